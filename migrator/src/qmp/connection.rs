@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use serde::Deserialize;
@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::time::timeout_at;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tracing::{debug, trace, warn};
 
@@ -25,6 +26,8 @@ const QUEUED_MAX: usize = 32;
 const UNANSWERED_MAX: usize = 64;
 /// Events a slow receiver may be behind before it is told to query instead.
 const EVENTS_MAX: usize = 256;
+/// How long a monitor that takes no more commands is still read, if it does not close.
+const REST_LIMIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -139,15 +142,24 @@ impl Task {
                     Some(request) => { self.accept(request); None }
                     None => Some("all handles dropped".to_owned()),
                 },
-                written = self.outbox.write(&mut self.connection.writer), if unsent => {
-                    written.err().map(|error| error.to_string())
-                }
+                written = self.outbox.write(&mut self.connection.writer), if unsent => match written {
+                    Ok(_) => None,
+                    Err(error) => { self.read_rest().await; Some(error.to_string()) }
+                },
             };
             if let Some(reason) = ended {
                 debug!(reason, "QMP connection ends");
                 closed.send_replace(Some(reason.into()));
                 return;
             }
+        }
+    }
+
+    /// A write fails as soon as QEMU has ended, while its last answers and the reason for its end may still be unread.
+    async fn read_rest(&mut self) {
+        let deadline = tokio::time::Instant::now() + REST_LIMIT;
+        while let Ok(Some(Ok(line))) = timeout_at(deadline, self.connection.lines.next()).await {
+            self.handle_line(&line);
         }
     }
 

@@ -160,6 +160,22 @@ async fn loss_is_told_to_everybody() {
 }
 
 #[tokio::test]
+async fn last_events_are_read_although_a_command_cannot_be_written() {
+    // Whether the write fails before the event is read is left to chance.
+    for _ in 0..64 {
+        let (qmp, mut monitor) = Monitor::connected().await;
+        let mut events = qmp.events();
+        monitor.say(r#"{"event": "STOP"}"#).await;
+        monitor.say(r#"{"event": "SHUTDOWN", "data": {"reason": "guest-panic"}}"#).await;
+        drop(monitor);
+        assert!(matches!(qmp.run_state().await, Err(QmpError::Closed { .. })));
+        assert_eq!(events.try_recv().unwrap().event, Event::Stop);
+        let reason = "guest-panic".to_owned();
+        assert_eq!(events.try_recv().unwrap().event, Event::Shutdown { reason });
+    }
+}
+
+#[tokio::test]
 async fn a_failed_migration_is_not_waited_for() {
     let (qmp, mut monitor) = Monitor::connected().await;
     let failed = r#"{"status": "failed", "error-desc": "no space"}"#;
