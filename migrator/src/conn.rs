@@ -142,6 +142,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         &self.inner
     }
 
+    /// The same, to change it.
+    pub fn get_mut(&mut self) -> &mut W {
+        &mut self.inner
+    }
+
     /// The peer takes digests with the pages that they are of, and says how long it waits for frames.
     #[must_use]
     pub fn direct(self, is_direct: bool) -> Self {

@@ -80,3 +80,6 @@ pub const NEIGHBOUR_BACKOFF: Duration = Duration::from_millis(300);
 /// The same where the connection is for READs: the neighbour may be an agent that knows nothing of them, and TCP does
 /// meanwhile.
 pub const READER_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Data of a batch for which a READ is worth its round trip; less goes over the session's connection.
+pub const WORTH_A_READ: usize = 16 << 10;

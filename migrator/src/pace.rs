@@ -6,9 +6,10 @@
 //! the window sees how long they took, and QEMU's stream is read no faster than that: the rate that the forecast of
 //! the stop and QEMU's own convergence work with is the true one.
 
+use std::future::poll_fn;
 use std::io;
 use std::io::IoSlice;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
@@ -148,6 +149,22 @@ impl<W> Paced<W> {
         self.waited
     }
 
+    /// Waits until `bytes` that take another way over the link would have been written, and counts them.
+    pub async fn admit(&mut self, mut bytes: usize) {
+        while bytes > 0 {
+            let allowed = poll_fn(|cx| self.poll_allow(cx, bytes)).await;
+            let part = allowed.unwrap_or(bytes);
+            self.count(allowed.is_some(), part);
+            bytes -= part;
+        }
+    }
+
+    /// Waits for something that takes as long as the link does.
+    pub async fn wait_for_link(&mut self, link: impl Future) {
+        let mut link = pin!(link);
+        poll_fn(|cx| self.note(link.as_mut().poll(cx))).await;
+    }
+
     fn note<T>(&mut self, written: Poll<T>) -> Poll<T> {
         if written.is_pending() {
             self.waits.get_or_insert_with(Instant::now);
@@ -195,12 +212,15 @@ impl<W> Paced<W> {
     }
 
     fn written(&mut self, limited: bool, result: io::Result<usize>) -> io::Result<usize> {
-        let written = *result.as_ref().unwrap_or(&0);
-        add(&self.counters.wire_bytes, written);
-        if limited {
-            self.pace.bucket().spend(written);
-        }
+        self.count(limited, *result.as_ref().unwrap_or(&0));
         result
+    }
+
+    fn count(&self, limited: bool, bytes: usize) {
+        add(&self.counters.wire_bytes, bytes);
+        if limited {
+            self.pace.bucket().spend(bytes);
+        }
     }
 }
 

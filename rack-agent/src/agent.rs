@@ -67,6 +67,7 @@ struct Inner {
     contents: Contents,
     consoles: Awaited,
     domains: Awaited,
+    lanes: Awaited,
     /// Domains that are shut off.
     domains_off: Mutex<Vec<String>>,
     disks: Awaited,
@@ -117,6 +118,7 @@ impl Agent {
             contents: Contents::default(),
             consoles: Awaited::default(),
             domains: Awaited::default(),
+            lanes: Awaited::default(),
             domains_off: Mutex::default(),
             disks: Awaited::default(),
             disk_sizes: disks::Sizes::default(),
@@ -203,6 +205,11 @@ impl Agent {
     /// Domains whose sources have something to say.
     pub(crate) fn domains(&self) -> &Awaited {
         &self.inner.domains
+    }
+
+    /// Migrations whose sources may set up RDMA.
+    pub(crate) fn lanes(&self) -> &Awaited {
+        &self.inner.lanes
     }
 
     /// Domains whose disks come from their sources.

@@ -75,8 +75,8 @@ pub struct Config {
     /// Where `/metrics` is served; nowhere if absent.
     #[serde(default, deserialize_with = "setting::some_address")]
     pub metrics_listen: Option<SocketAddr>,
-    /// Contents of rack neighbours by RDMA.
-    #[serde(default)]
+    /// Pages by RDMA, from rack neighbours and over the core link.
+    #[serde(default, deserialize_with = "rdma::Settings::checked")]
     pub rdma: rdma::Settings,
     /// Domains of this host's libvirt; none if absent.
     pub libvirt: Option<LibvirtSettings>,

@@ -19,10 +19,13 @@ use crate::agent::Agent;
 use crate::vm::Side;
 
 use rdma::{
-    ARENA_DAMAGED, ARENA_SLOTS, RDMA_ERRORS, RDMA_FALLBACKS, RDMA_QUEUE_PAIRS, RDMA_READS,
-    RDMA_REGISTERED,
+    ARENA_DAMAGED, ARENA_SLOTS, RDMA_CORE_BYTES, RDMA_CORE_FALLBACKS, RDMA_ERRORS, RDMA_FALLBACKS,
+    RDMA_QUEUE_PAIRS, RDMA_READS, RDMA_REGISTERED,
 };
-pub use rdma::{arena_damaged, rdma_ended, rdma_fallback, rdma_reads, rdma_sizes};
+pub use rdma::{
+    arena_damaged, rdma_core_fallback, rdma_core_read, rdma_ended, rdma_fallback, rdma_reads,
+    rdma_sizes,
+};
 
 /// Time between two looks at sizes.
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
@@ -44,7 +47,7 @@ const HOOK_FAILURES: &str = "rackferry_hook_failures_total";
 const CONNECTED: &str = "rackferry_coordinator_connected";
 
 /// Every metric.
-pub const METRICS: [Metric; 26] = [
+pub const METRICS: [Metric; 28] = [
     Metric::counter(BYTES, "Bytes of guest memory and of the core link, by kind"),
     Metric::counter(STAGE_SECONDS, "CPU time of sessions in whole seconds, by side and stage"),
     Metric::counter(MIGRATIONS, "Finished migration sessions by side and outcome"),
@@ -57,6 +60,8 @@ pub const METRICS: [Metric; 26] = [
     Metric::counter(ARENA_DAMAGED, "Damaged pages found in the arena and dropped"),
     Metric::counter(RDMA_READS, "Pages read from rack neighbours by RDMA, by outcome"),
     Metric::counter(RDMA_FALLBACKS, "Requests that went over TCP instead of RDMA, by reason"),
+    Metric::counter(RDMA_CORE_BYTES, "Bytes read from sources of migrations by RDMA"),
+    Metric::counter(RDMA_CORE_FALLBACKS, "Migrations that used TCP instead of RDMA, by reason"),
     Metric::counter(RDMA_ERRORS, "Failed batches of RDMA READs by status"),
     Metric::gauge(RDMA_QUEUE_PAIRS, "RDMA queue pairs by side"),
     Metric::gauge(RDMA_REGISTERED, "Memory registered with the RDMA device by use, bytes"),
@@ -275,6 +280,8 @@ mod tests {
             arena_damaged(1);
             rdma_reads(2, 1);
             rdma_fallback("busy");
+            rdma_core_read(1);
+            rdma_core_fallback("failed");
             rdma_ended("flushed");
             rdma_sizes([1, 2], [3, 4]);
             contents(1, 2, 3);

@@ -74,6 +74,7 @@ async fn prepare_vm(agent: &Agent, order: &PrepareTarget) -> anyhow::Result<()> 
     }
     agent.make_room(spec.memory_bytes());
     let (id, generation) = (order.migration, order.generation.0);
+    agent.lanes().expect(id, order.vm.as_str(), order.source.clone());
     if spec.is_domain() {
         agent.vms().expect(spec, id, generation).await?;
         agent.domains().expect(id, order.vm.as_str(), order.source.clone());
@@ -196,7 +197,8 @@ pub async fn receive(
     agent.consoles().expect(id, vm.name(), order.source);
     let precedence = precedence(&vm);
     let loaded = vm.domain(agent.vms()).map(|domain| domain.loaded()).unwrap_or_default();
-    let parts = TargetParts { vm: vm.arriving(loaded), rack, precedence };
+    let lane = agent.rdma().map(|rdma| rdma.take_lane(id)).unwrap_or_default();
+    let parts = TargetParts { vm: vm.arriving(loaded), rack, precedence, lane };
     let watched = vm.clone();
     let died = async move { watched.died().await };
     let (written, host) = (vm.clone(), agent.clone());
@@ -329,7 +331,12 @@ pub async fn send(
     };
     let _moving = agent.begins_to_move();
     let precedence = precedence(&vm);
-    let parts = SourceParts { vm: vm.leaving(), memory: vm.memory(), rack, pace, precedence, shut };
+    let lane = match agent.rdma() {
+        Some(rdma) => rdma.open_lane(&rack, id, target).await,
+        None => None,
+    };
+    let memory = vm.memory();
+    let parts = SourceParts { vm: vm.leaving(), memory, rack, pace, precedence, shut, lane };
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
     let watched = vm.clone();
     let session = source::run(spec, parts, async move { watched.died().await }, queue, notices);

@@ -125,6 +125,15 @@ async fn connection(
             }
             Err(_) => Err(FrameError::Unexpected { got: Kind::Hello }.into()),
         },
+        Role::Lane { migration_id } => {
+            let id =
+                migration_id.parse().ok().filter(|id| agent.lanes().take(*id, &peer).is_some());
+            let (Some(id), Some(rdma)) = (id, agent.rdma()) else {
+                return Err(FrameError::Unexpected { got: Kind::Hello }.into());
+            };
+            rdma.accept_lane(&rack, id, (reader, writer)).await;
+            Ok(())
+        }
         Role::Accepted => Err(FrameError::Unexpected { got: Kind::Hello }.into()),
     }
 }

@@ -176,6 +176,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
         pace,
         precedence: Precedence::default(),
         shut: Arc::default(),
+        lane: None,
     };
     let (commands, queue) = mpsc::channel(QUEUE);
     let (notices, mut noticed) = mpsc::channel(QUEUE);
@@ -211,7 +212,8 @@ pub async fn target(folder: PathBuf, load: Load) -> Figures {
         placed: vec![Placed { block: RAM_BLOCK.into(), memory, id }],
     };
     let vm = Arc::new(Arriving { folder });
-    let parts = TargetParts { vm, rack, precedence: Precedence::default() };
+    let parts =
+        TargetParts { vm, rack, precedence: Precedence::default(), lane: Default::default() };
     let (_commands, queue) = mpsc::channel(QUEUE);
     let meter = Meter::begin();
     let (died, noted) = (std::future::pending(), async { Ok(()) });

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use super::ask::Asked;
 use super::batch::{Batch, Packing};
 use super::flow::Flow;
+use super::lane::Posting;
 use super::pump::{Claiming, PageBuf, Parsed};
 use super::reading::Reading;
 use super::scratch::Scratch;
@@ -64,6 +65,7 @@ pub struct Emitter<W> {
     /// Batches on their way to the link.
     packed: InOrder<io::Result<Packed>>,
     similar: Option<Similar>,
+    lane: Option<Posting>,
 }
 
 /// A batch that can be sent, and the buffer that its pages lie in.
@@ -102,6 +104,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             scratch,
             packed: InOrder::default(),
             similar,
+            lane: None,
         }
     }
 
@@ -127,6 +130,11 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
     /// Of pages that are similar to what other VMs have sent to the target it sends what differs. The target must know that.
     pub fn with_similar(self, similar: Similar) -> Self {
         Self { similar: Some(similar), ..self }
+    }
+
+    /// The target READs the data of batches.
+    pub(super) fn with_lane(self, lane: Posting) -> Self {
+        Self { lane: Some(lane), ..self }
     }
 
     /// Runs until both queues are closed or the connection breaks. Orders go before batches.
@@ -324,7 +332,9 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let packing = self.packing(&batch);
         let rack = self.claiming.as_ref().map(|claiming| claiming.rack.clone());
         let is_much = packing != Packing::Off && batch.sent() >= WORTH_A_CORE;
-        let is_direct = self.writer.is_direct();
+        // TLS does not vouch for pages that are read by RDMA: the target hashes them.
+        let is_direct =
+            self.writer.is_direct() && !self.lane.as_ref().is_some_and(Posting::is_open);
         let pack = move || {
             let start = CpuMoment::now();
             let hasher = rack.as_ref().map(|rack| &rack.hasher);
@@ -387,7 +397,13 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let bytes = parts.iter().map(|part| part.len()).sum();
         self.flow.sent(seq, bytes, kept);
         let before = self.writer.get_ref().waited();
-        timed(&self.counters.send_ns, self.writer.send(Kind::Batch, &parts)).await?;
+        let sending = async {
+            match &mut self.lane {
+                Some(lane) => lane.send(&mut self.writer, &self.flow, seq, &parts).await,
+                None => self.writer.send(Kind::Batch, &parts).await,
+            }
+        };
+        timed(&self.counters.send_ns, sending).await?;
         if let Some(shortage) = &mut self.shortage {
             shortage.sent(bytes, self.writer.get_ref().waited() - before);
         }

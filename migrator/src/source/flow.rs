@@ -96,6 +96,11 @@ impl Flow {
         self.with(|s| s.has_room())
     }
 
+    /// Waits until the target has received a batch that was sent.
+    pub async fn received(&self, seq: u64) {
+        self.until(|s| s.unreceived.front().is_none_or(|oldest| oldest.0 > seq)).await;
+    }
+
     /// Waits until every batch that was sent is resolved at the target.
     pub async fn drained(&self) {
         self.until(|s| s.unresolved.is_empty()).await;

@@ -7,6 +7,7 @@
 //! | asker | nothing | either neighbour in the row ends |
 //! | emitter | the writing half of the connection | both its queues close, or the link breaks |
 //! | acks | the reading half | the link breaks |
+//! | lane | the lane's connection and queue pair | the session ends |
 //! | sampler | nothing | the VM is stopped |
 //!
 //! [`protocol::session::source`]: rackferry_migrator_protocol::session::source
@@ -20,6 +21,9 @@ mod batch;
 mod brake_tests;
 pub mod emit;
 pub mod flow;
+pub mod lane;
+#[cfg(test)]
+mod lane_tests;
 mod parts;
 pub mod pump;
 pub mod reading;
@@ -213,9 +217,12 @@ pub async fn run(
         };
         outcome = session.handle(input).await;
     }
+    let flow = session.flow.clone();
     let report = session.finish(outcome.expect("the loop ends with an outcome")).await;
     // The last words (Go, Abort) go out before the connection is dropped, if it still carries anything.
     let _ = tokio::time::timeout(LAST_WORDS, emitter).await;
+    // Nothing reads acknowledgements any more: an emitter that waits for one would keep its buffers for ever.
+    flow.break_off();
     report
 }
 
@@ -315,6 +322,14 @@ impl Session {
             .reading(self.reading.clone(), self.priority.clone());
         let emitter = match similar {
             Some(similar) => emitter.with_similar(similar),
+            None => emitter,
+        };
+        let emitter = match self.parts.lane.take() {
+            Some(lane) => {
+                let (posting, serving) = lane.start(self.parts.pace.clone(), self.counters.clone());
+                self.tasks.spawn(serving);
+                emitter.with_lane(posting)
+            }
             None => emitter,
         };
         let (inputs, flow) = (self.inputs.clone(), self.flow.clone());

@@ -8,6 +8,7 @@ use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::MoveOptions;
 
 use super::Progress;
+use super::lane::Lane;
 use crate::marks::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::Pace;
@@ -84,6 +85,8 @@ pub struct SourceParts {
     pub precedence: Precedence,
     /// Becomes true just before QEMU is told that the target has everything.
     pub shut: Arc<AtomicBool>,
+    /// If pages cross the core link by RDMA.
+    pub lane: Option<Lane>,
 }
 
 impl SourceReport {

@@ -92,7 +92,8 @@ impl Target {
     }
 
     pub(super) async fn run(mut self, reader: FrameReader<PageRead>) {
-        let (mut frames, read) = Frames::of(reader, self.rack.clone(), Arc::default());
+        let (mut frames, read) =
+            Frames::of(reader, Default::default(), self.rack.clone(), Arc::default());
         tokio::spawn(read);
         loop {
             tokio::select! {

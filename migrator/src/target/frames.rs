@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use rackferry_migrator_protocol::frame::{BatchView, Kind};
 use tokio::sync::mpsc;
 
+use super::lane::Awaited;
 use super::unpack::Contents;
 use crate::conn::{ConnError, FrameReader, PageRead};
 use crate::cores::{InOrder, Work};
@@ -74,6 +75,7 @@ impl Frames {
     /// Frames of a connection; the future reads them until it ends, or until nothing takes them any more.
     pub fn of(
         reader: FrameReader<PageRead>,
+        lane: Awaited,
         rack: Arc<Rack>,
         counters: Arc<Counters>,
     ) -> (Self, impl Future<Output = ()> + Send) {
@@ -82,7 +84,7 @@ impl Frames {
         let idle = Arc::new(Mutex::new(Idle::new()));
         (
             Self { queue, next: InOrder::default(), used, idle: idle.clone() },
-            read(reader, (rack, counters, idle), frames, reuse),
+            read((reader, lane), (rack, counters, idle), frames, reuse),
         )
     }
 
@@ -113,7 +115,7 @@ fn lock(idle: &Mutex<Idle>) -> MutexGuard<'_, Idle> {
 }
 
 async fn read(
-    mut reader: FrameReader<PageRead>,
+    (mut reader, mut lane): (FrameReader<PageRead>, Awaited),
     (rack, counters, idle): (Arc<Rack>, Arc<Counters>, Arc<Mutex<Idle>>),
     frames: mpsc::Sender<Result<Work<Frame>, String>>,
     mut reuse: mpsc::Receiver<Frame>,
@@ -124,7 +126,13 @@ async fn read(
         contents.clear();
         let before = counters.read_ns.load(Ordering::Relaxed);
         lock(&idle).begins();
-        let next = timed(&counters.read_ns, reader.next(&mut payload)).await;
+        let next = async {
+            match reader.next(&mut payload).await? {
+                Kind::Posted => lane.complete(&mut payload).await.map(|()| Kind::Batch),
+                kind => Ok(kind),
+            }
+        };
+        let next = timed(&counters.read_ns, next).await;
         let reading = counters.read_ns.load(Ordering::Relaxed) - before;
         lock(&idle).ends(Duration::from_nanos(reading));
         let item = match next {
@@ -176,7 +184,7 @@ mod tests {
     async fn a_target_waits_while_a_frame_is_on_its_way() {
         let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
         let (near, far) = connection().await;
-        let (mut frames, reading) = Frames::of(far.0, rack, Arc::default());
+        let (mut frames, reading) = Frames::of(far.0, Awaited::None, rack, Arc::default());
         let _reading = tokio::spawn(reading);
         let wait = Duration::from_millis(30);
         tokio::time::sleep(wait).await;
@@ -250,7 +258,8 @@ mod tests {
             let (read, write) = listener.accept().await.unwrap().0.into_split();
             let reader =
                 FrameReader::new(tokio_util::either::Either::Left(read), Default::default());
-            let (mut frames, reading) = Frames::of(reader, rack.clone(), Arc::default());
+            let (mut frames, reading) =
+                Frames::of(reader, Awaited::None, rack.clone(), Arc::default());
             targets.push(tokio::spawn(async move {
                 let _write = write;
                 let _reading = tokio::spawn(reading);

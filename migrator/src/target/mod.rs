@@ -3,7 +3,7 @@
 //! | task | owns | ends when |
 //! |---|---|---|
 //! | [`run`] | the state machine, the placer, everything outstanding | the machine says `Finish` |
-//! | reader | the reading half of the connection | the link breaks |
+//! | reader | the reading half of the connection, the lane | the link breaks |
 //! | return path | QEMU's return path | QEMU closes it |
 //! | questions | one of the source each, at most `limits::QUESTIONS` | answered |
 //! | fetches | one request to a neighbour each, at most `fetch::FETCHES` | answered, or timed out |
@@ -14,6 +14,7 @@ pub(crate) mod asked;
 mod changes;
 pub(crate) mod fetch;
 pub(crate) mod frames;
+pub mod lane;
 mod place;
 pub mod receive;
 pub mod unpack;
@@ -69,6 +70,8 @@ pub struct TargetParts {
     pub rack: Arc<Rack>,
     /// Of QEMU, on the processors: from the last page to the VM's start.
     pub precedence: Precedence,
+    /// For pages that cross the core link by RDMA.
+    pub lane: lane::Awaited,
 }
 
 /// What the coordinator tells a session.
@@ -135,7 +138,7 @@ struct Session {
 /// Not cancel safe: a dropped session leaves a QEMU that waits for its stream.
 pub async fn run(
     spec: TargetSpec,
-    parts: TargetParts,
+    mut parts: TargetParts,
     (reader, writer): Framed,
     died: impl Future<Output = ()> + Send + 'static,
     about_to_run: impl Future<Output = Result<(), String>> + Send + 'static,
@@ -145,7 +148,8 @@ pub async fn run(
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
     let counters = Arc::<Counters>::default();
     let mut tasks = JoinSet::new();
-    let (mut frames, read) = Frames::of(reader, parts.rack.clone(), counters.clone());
+    let lane = std::mem::take(&mut parts.lane);
+    let (mut frames, read) = Frames::of(reader, lane, parts.rack.clone(), counters.clone());
     tasks.spawn(read);
     tasks.spawn(tell_end(died, parts.vm.clone(), inputs.clone()));
     let receiver =

@@ -6,6 +6,8 @@ pub(super) const ARENA_SLOTS: &str = "rackferry_arena_slots";
 pub(super) const ARENA_DAMAGED: &str = "rackferry_arena_damaged_total";
 pub(super) const RDMA_READS: &str = "rackferry_rdma_reads_total";
 pub(super) const RDMA_FALLBACKS: &str = "rackferry_rdma_fallbacks_total";
+pub(super) const RDMA_CORE_BYTES: &str = "rackferry_rdma_core_bytes_total";
+pub(super) const RDMA_CORE_FALLBACKS: &str = "rackferry_rdma_core_fallbacks_total";
 pub(super) const RDMA_ERRORS: &str = "rackferry_rdma_errors_total";
 pub(super) const RDMA_QUEUE_PAIRS: &str = "rackferry_rdma_queue_pairs";
 pub(super) const RDMA_REGISTERED: &str = "rackferry_rdma_registered_bytes";
@@ -34,6 +36,16 @@ pub fn rdma_reads(matching: usize, mismatching: usize) {
 /// A request goes over TCP.
 pub fn rdma_fallback(reason: &'static str) {
     ::metrics::counter!(RDMA_FALLBACKS, "reason" => reason).increment(1);
+}
+
+/// Data of a batch was read from its source.
+pub fn rdma_core_read(bytes: usize) {
+    ::metrics::counter!(RDMA_CORE_BYTES).increment(bytes as u64);
+}
+
+/// A session uses TCP from its start, or from now on.
+pub fn rdma_core_fallback(reason: &'static str) {
+    ::metrics::counter!(RDMA_CORE_FALLBACKS, "reason" => reason).increment(1);
 }
 
 /// A batch of READs has ended with this status; `success` is none that is counted.

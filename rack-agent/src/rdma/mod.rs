@@ -1,4 +1,5 @@
-//! RDMA between rack neighbours: each host keeps requested contents in its arena, and neighbours READ them there.
+//! RDMA between rack neighbours: each host keeps requested contents in its arena, and neighbours READ them there. Over the core link,
+//! a target READs the batches of its session.
 //!
 //! | file | what |
 //! |---|---|
@@ -6,6 +7,8 @@
 //! | `opened.rs` | a device with its registered memory |
 //! | `holder.rs` | this host's arena, for one neighbour |
 //! | `reader.rs` | one neighbour's arena, for this host |
+//! | `lane.rs` | set-up of a session's lane over the core link |
+//! | `ring.rs` | READs of a source's batches |
 //! | `retry.rs` | when a neighbour that cannot be read is tried again |
 //! | `without.rs` | what there is in a build without the feature `rdma` |
 //!
@@ -19,11 +22,15 @@ pub use settings::{Fabric, Settings};
 #[cfg(feature = "rdma")]
 mod holder;
 #[cfg(feature = "rdma")]
+mod lane;
+#[cfg(feature = "rdma")]
 mod opened;
 #[cfg(feature = "rdma")]
 mod reader;
 #[cfg(feature = "rdma")]
 mod retry;
+#[cfg(feature = "rdma")]
+mod ring;
 #[cfg(feature = "rdma")]
 mod site;
 #[cfg(feature = "rdma")]

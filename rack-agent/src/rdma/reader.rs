@@ -81,6 +81,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The regions that a peer has offered, checked.
+pub(super) fn remote(regions: &[ArenaRegion]) -> Result<RemoteArena, RdmaError> {
+    let region = |region: &ArenaRegion| RemoteRegion::new(region.base, region.slots, region.key);
+    Ok(RemoteArena::new(regions.iter().map(region).collect::<Result<_, _>>()?)?)
+}
+
 impl Reader {
     /// Not connected yet.
     pub(super) fn new(rack: &Rack, holder: &Member) -> Self {
@@ -169,11 +175,7 @@ impl Reader {
         let ready =
             RdmaReady::decode(&answer).map_err(|error| Fallback::Refused(error.to_string()))?;
         let (end, regions) = ready.arena.map_err(Fallback::Refused)?;
-        let region =
-            |region: &ArenaRegion| RemoteRegion::new(region.base, region.slots, region.key);
-        let regions: Result<Vec<_>, _> = regions.iter().map(region).collect();
-        let arena = RemoteArena::new(regions.map_err(RdmaError::from)?).map_err(RdmaError::from)?;
-        Ok(setup.connect(&checked(&end)?, arena)?)
+        Ok(setup.connect(&checked(&end)?, remote(&regions)?)?)
     }
 
     async fn lease(

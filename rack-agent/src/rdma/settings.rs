@@ -25,6 +25,8 @@ pub enum Fabric {
 pub struct Settings {
     /// Whether it is used, and what keeps it confidential.
     pub fabric: Fabric,
+    /// The same for the way from a VM's source to its target, which crosses core links.
+    pub core: Fabric,
     /// Name of the device (`rdma link` lists them). If none is given: the one that has the page server's address, else the
     /// first whose port is up.
     pub device: Option<String>,
@@ -41,11 +43,27 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { fabric: Fabric::Off, device: None, arena_mib: 1024, landing_mib: 64, dscp: 0 }
+        Self {
+            fabric: Fabric::Off,
+            core: Fabric::Off,
+            device: None,
+            arena_mib: 1024,
+            landing_mib: 64,
+            dscp: 0,
+        }
     }
 }
 
 impl Settings {
+    /// Reads the section, and checks that its keys agree.
+    pub(crate) fn checked<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let settings = Self::deserialize(deserializer)?;
+        if settings.core != Fabric::Off && settings.fabric == Fabric::Off {
+            return Err(de::Error::custom("core is set while fabric is off: set fabric, too"));
+        }
+        Ok(settings)
+    }
+
     /// Pages of the arena that neighbours read; none if RDMA is off.
     #[must_use]
     pub fn arena_pages(&self) -> u32 {
@@ -78,10 +96,11 @@ mod tests {
     #[test]
     fn every_key_is_in_the_manual_with_its_default() {
         let manual = include_str!("../../../docs/rdma.md");
-        let Settings { fabric, device, arena_mib, landing_mib, dscp } = Settings::default();
-        assert_eq!((fabric, device), (Fabric::Off, None));
+        let Settings { fabric, core, device, arena_mib, landing_mib, dscp } = Settings::default();
+        assert_eq!((fabric, core, device), (Fabric::Off, Fabric::Off, None));
         for (key, default) in [
             ("fabric", "`\"off\"`".to_owned()),
+            ("core", "`\"off\"`".to_owned()),
             ("device", "none".to_owned()),
             ("arena_mib", arena_mib.to_string()),
             ("landing_mib", landing_mib.to_string()),
@@ -93,12 +112,12 @@ mod tests {
 
     #[test]
     fn rdma_is_off_unless_its_fabric_is_named() {
-        let read = |text: &str| toml::from_str::<Settings>(text);
+        let read = |text: &str| Settings::checked(toml::Deserializer::parse(text).unwrap());
         let unnamed = read("arena_mib = 8").unwrap();
         assert_eq!((unnamed.fabric, unnamed.arena_pages()), (Fabric::Off, 0));
         assert_eq!(read("fabric = \"trusted\"\narena_mib = 8").unwrap().arena_pages(), 2048);
         assert_eq!(read("fabric = \"trusted\"\narena_mib = 0").unwrap().arena_pages(), 256);
-        for wrong in ["fabric = \"on\"", "dscp = 64", "arena_mb = 8"] {
+        for wrong in ["fabric = \"on\"", "core = \"trusted\"", "dscp = 64", "arena_mb = 8"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
     }

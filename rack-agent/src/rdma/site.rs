@@ -6,9 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use rackferry_agent_core::MigrationId;
 use rackferry_dedup_index::Digest;
 use rackferry_migrator::conn::{ConnError, Framed};
 use rackferry_migrator::rack::{Fetched, Member, Rack, Reads};
+use rackferry_migrator::source::lane::Lane;
+use rackferry_migrator::target::lane::Awaited;
 use rackferry_rdma::RdmaError;
 use rackferry_rdma::limits::PAGE_BYTES;
 use rackferry_text::causes;
@@ -17,6 +20,7 @@ use tokio::task::spawn_blocking;
 use tracing::{debug, info, warn};
 
 use super::holder::Holder;
+use super::lane::{self, Lanes};
 use super::opened::{OpenError, Opened};
 use super::{Fabric, Settings};
 use crate::metrics;
@@ -34,6 +38,8 @@ pub struct Rdma {
     connections: AtomicU64,
     /// Queue pairs that neighbours read by.
     serving: AtomicU64,
+    /// None unless RDMA may cross the core link.
+    lanes: Option<Lanes>,
 }
 
 impl Rdma {
@@ -48,6 +54,7 @@ impl Rdma {
             device: watch::Sender::new(None),
             connections: AtomicU64::new(0),
             serving: AtomicU64::new(0),
+            lanes: (settings.core != Fabric::Off).then(Lanes::default),
         });
         rack.set_reads(rdma.clone());
         tokio::spawn(keep(rdma.clone(), settings.clone(), address, rack.clone()));
@@ -85,6 +92,29 @@ impl Rdma {
             _ = device.changed() => Ok(()),
             () = loses_its_right(&rack, host_id) => Ok(()),
         }
+    }
+
+    /// A lane for a session to `target`, its address and name; none if the session has to use TCP. Cancel safe.
+    pub async fn open_lane(
+        &self,
+        rack: &Rack,
+        id: MigrationId,
+        target: (&str, &str),
+    ) -> Option<Lane> {
+        self.lanes.as_ref()?;
+        lane::open(self.opened(), rack, id, target).await
+    }
+
+    /// Sets up the lane that the source of a migration has called for. Without RDMA over the core link it closes the connection.
+    pub async fn accept_lane(&self, rack: &Rack, id: MigrationId, control: Framed) {
+        if let (Some(lanes), Some(opened)) = (&self.lanes, self.opened()) {
+            lanes.accept(opened, (id, rack.own_host), control).await;
+        }
+    }
+
+    /// The lane of a target session that begins.
+    pub fn take_lane(&self, id: MigrationId) -> Awaited {
+        self.lanes.as_ref().map(|lanes| lanes.take(id)).unwrap_or_default()
     }
 
     /// Shows sizes to the metrics.

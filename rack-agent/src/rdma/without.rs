@@ -3,8 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use rackferry_agent_core::MigrationId;
 use rackferry_migrator::conn::{ConnError, Framed};
 use rackferry_migrator::rack::Rack;
+use rackferry_migrator::source::lane::Lane;
+use rackferry_migrator::target::lane::Awaited;
 
 use super::{Fabric, Settings};
 
@@ -28,6 +31,21 @@ impl Rdma {
     /// # Errors
     /// None.
     pub async fn serve(&self, _: Arc<Rack>, _: u32, _: Framed) -> Result<(), ConnError> {
+        match *self {}
+    }
+
+    /// Cannot be called.
+    pub async fn open_lane(&self, _: &Rack, _: MigrationId, _: (&str, &str)) -> Option<Lane> {
+        match *self {}
+    }
+
+    /// Cannot be called.
+    pub async fn accept_lane(&self, _: &Rack, _: MigrationId, _: Framed) {
+        match *self {}
+    }
+
+    /// Cannot be called.
+    pub fn take_lane(&self, _: MigrationId) -> Awaited {
         match *self {}
     }
 

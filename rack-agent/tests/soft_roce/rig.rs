@@ -64,6 +64,7 @@ impl Host {
     pub async fn start(number: u32, knows_readers: bool) -> Self {
         let settings = Settings {
             fabric: Fabric::Trusted,
+            core: Fabric::Off,
             device: Some(DEVICE.to_owned()),
             arena_mib: 16,
             landing_mib: 4,

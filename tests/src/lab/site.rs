@@ -61,6 +61,8 @@ pub struct Settings {
     pub tls: bool,
     /// The RDMA device of all hosts, if they have one.
     pub rdma: Option<String>,
+    /// They use it over the core link, too.
+    pub rdma_core: bool,
     /// The folder that has our programs.
     pub programs: PathBuf,
 }
@@ -83,6 +85,7 @@ impl Default for Settings {
             log: "info".into(),
             tls: true,
             rdma: None,
+            rdma_core: false,
             programs: programs(),
         }
     }
@@ -210,7 +213,8 @@ impl<'a> Site<'a> {
         // TCG of that age loses writes of its guests now and then; what tests look for is something else.
         let lossy = if qemu == Qemu::V7_2 { "allow_lost_writes = true\n" } else { "" };
         let rdma = self.settings.rdma.as_ref().map_or_else(String::new, |device| {
-            format!("[rdma]\nfabric = \"trusted\"\ndevice = \"{device}\"\narena_mib = 64\n")
+            let core = if self.settings.rdma_core { "core = \"trusted\"\n" } else { "" };
+            format!("[rdma]\nfabric = \"trusted\"\n{core}device = \"{device}\"\narena_mib = 64\n")
         });
         let config = format!(
             "host = \"{}\"\nrack = \"{}\"\ncoordinator = \"{}\"\nlisten = \"{}:{PAGE_PORT}\"\n\
@@ -479,7 +483,8 @@ impl Drop for Site<'_> {
 }
 
 impl Site<'_> {
-    fn show_logs(&self) {
+    /// Prints what the daemons have logged last.
+    pub(crate) fn show_logs(&self) {
         let agents = self.agents.iter().map(|(host, _)| format!("agent-{}", host.name()));
         for name in self.coordinators.names().chain(agents) {
             let printed = self.lab.printed(&name);

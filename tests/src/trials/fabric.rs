@@ -19,7 +19,7 @@ use crate::trials::memory::of_device;
 use crate::{Lab, leak};
 
 /// MiB of a VM. `fill` leaves out 16 at both ends.
-const MEMORY_MIB: u64 = 96;
+pub(super) const MEMORY_MIB: u64 = 96;
 /// Of it, up to here all VMs have the same.
 const COMMON_MIB: u64 = 72;
 /// Pages that VMs have in common.
@@ -28,7 +28,7 @@ const COMMON_PAGES: u64 = (COMMON_MIB - 16) << 8;
 const BEGUN: Duration = Duration::from_secs(2);
 
 /// Hosts say by then what they can run.
-const PATIENCE: Duration = Duration::from_secs(180);
+pub(super) const PATIENCE: Duration = Duration::from_secs(180);
 
 /// A firmware that writes to 128 pages, again and again. Assembler of a 16-bit CPU:
 ///
@@ -111,7 +111,7 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 /// Waits until the hosts know what they can run: an emulated one loads its QEMU for a minute.
-fn wait_until_known(site: &Site<'_>) -> Result<()> {
+pub(super) fn wait_until_known(site: &Site<'_>) -> Result<()> {
     let start = Instant::now();
     while site.cli_code(&["check", "a", "--to", "b", "--verify"])? != Some(0) {
         ensure!(start.elapsed() < PATIENCE, "`rackferry check a --to b` finds problems");
@@ -121,7 +121,7 @@ fn wait_until_known(site: &Site<'_>) -> Result<()> {
 }
 
 /// Starts the VMs and fills them; how many there are.
-fn boot(site: &Site<'_>, options: &Options) -> Result<usize> {
+pub(super) fn boot(site: &Site<'_>, options: &Options) -> Result<usize> {
     let (lab, mut count) = (site.lab(), 0);
     let [idle, busy] = [("idle", &IDLE[..]), ("busy", &BUSY)]
         .map(|(name, code)| firmware(&lab.folder().join(name), code));

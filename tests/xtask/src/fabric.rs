@@ -1,10 +1,11 @@
 //! `cargo xtask fabric`.
 
 use anyhow::{Result, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use rackferry_tests::lab::accel::Accel;
 use rackferry_tests::runs_here;
 use rackferry_tests::trials::fabric::{self, Options};
+use rackferry_tests::trials::lanes::{self, Figures};
 
 use crate::test::build_daemons;
 
@@ -22,6 +23,17 @@ pub struct Arguments {
     /// QEMU accelerator: tcg or kvm.
     #[arg(long, default_value = "kvm")]
     accel: Accel,
+    /// Use RDMA over the core link instead, between two hosts.
+    #[arg(long, value_name = "WHAT")]
+    core: Option<Core>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Core {
+    /// Compare CPU time with that of TLS and plain TCP.
+    Cost,
+    /// Cut the link, remove the device and kill each agent in the middle of a copy.
+    Faults,
 }
 
 /// Evacuates a rack to hosts with RDMA; an error if a VM's memory is not whole there, or little was read by RDMA.
@@ -30,8 +42,17 @@ pub fn run(arguments: Arguments) -> Result<()> {
     if std::env::var_os("RACKFERRY_BIN").is_none() {
         build_daemons()?;
     }
-    let Arguments { device, hosts, vms_per_host, accel } = arguments;
-    let report = fabric::run(&Options { hosts, vms_per_host, accel, device })?;
+    let Arguments { device, hosts, vms_per_host, accel, core } = arguments;
+    let options = Options { hosts, vms_per_host, accel, device };
+    if let Some(core) = core {
+        println!("{}", Figures::HEADING);
+        let say = &mut |figures| println!("{figures}");
+        return match core {
+            Core::Cost => lanes::compare(&options, say),
+            Core::Faults => lanes::faults(&options, say),
+        };
+    }
+    let report = fabric::run(&options)?;
     println!(
         "{} VMs moved and compared in {:.1} s; {:.1} MB crossed the core; the RDMA device received {} packets and was \
          given {} sends",

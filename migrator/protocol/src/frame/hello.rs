@@ -47,6 +47,12 @@ pub enum Role {
         /// The migration's name in the control plane.
         migration_id: String,
     },
+    /// Set-up of RDMA for the session that follows, and its fallback. Agents without RDMA over the core link refuse the connection:
+    /// then the session uses TCP.
+    Lane {
+        /// The migration's name in the control plane.
+        migration_id: String,
+    },
     /// The answer of the called side: come in.
     Accepted,
 }
@@ -94,6 +100,10 @@ impl Hello {
                 out.put_u8(12);
                 out.put_text(migration_id);
             }
+            Role::Lane { migration_id } => {
+                out.put_u8(13);
+                out.put_text(migration_id);
+            }
         }
     }
 
@@ -120,6 +130,7 @@ impl Hello {
             10 => Role::Console { migration_id: r.text()?.to_owned() },
             11 => Role::Domain { migration_id: r.text()?.to_owned() },
             12 => Role::Disk { migration_id: r.text()?.to_owned() },
+            13 => Role::Lane { migration_id: r.text()?.to_owned() },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

@@ -16,6 +16,7 @@
 mod ask;
 mod batch;
 mod hello;
+mod lane;
 mod neighbour;
 mod reads;
 mod session;
@@ -25,6 +26,7 @@ mod wire;
 pub use ask::{Ask, Present};
 pub use batch::{BatchHead, BatchView, Digests, MAX_BATCH_PAGES, Run, RunKind};
 pub use hello::{Hello, PROTOCOL_VERSION, Role};
+pub use lane::{LANE_PLACES, PLACE_BYTES, Posted};
 pub use neighbour::{
     ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead,
     FetchReplyView, FetchRequest, Forget, HoldBack, MAX_CLAIM_DIGESTS, MAX_FETCH_DIGESTS, Revoke,
@@ -168,6 +170,12 @@ kinds! {
     Domain = 19,
     /// Either: what a QEMU says to the other one to copy a disk; empty: nothing more.
     Disk = 20,
+    /// Source: a batch whose data the target READs by RDMA.
+    Posted = 21,
+    /// Target, on a lane: send the data of a posted batch over TCP, and post no more.
+    Resend = 22,
+    /// Source, on a lane: that data.
+    Resent = 23,
     /// Neighbour: claim digests at this index shard.
     Claim = 32,
     /// Neighbour: answer to a claim.

@@ -1,0 +1,155 @@
+//! Both ends of a lane over real sockets. The device is played: `rack-agent/tests/soft_roce` and `cargo xtask fabric` have a real one.
+
+use std::sync::Mutex;
+
+use futures::future::BoxFuture;
+use rackferry_migrator_protocol::frame::{Ack, Kind, LANE_PLACES, PLACE_BYTES, Posted};
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::lane::{Lane, Ring};
+use super::stop_tests::connection;
+use super::*;
+use crate::limits::WORTH_A_READ;
+use crate::pace::{Pace, Paced};
+use crate::target::lane::{self as far, Awaited, RingReader};
+
+const BATCHES: u64 = 3 * LANE_PLACES as u64;
+
+/// What the device does with a READ.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Fails,
+    Damages,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    reads: u64,
+    given_up: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Device {
+    ring: Arc<Ring>,
+    /// With the READ of this number.
+    fault: Option<(u64, Fault)>,
+    seen: Arc<Mutex<Seen>>,
+}
+
+impl RingReader for Device {
+    fn read<'a>(
+        &'a mut self,
+        posted: &'a Posted,
+        out: &'a mut Vec<u8>,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            // The source gets as far ahead as it can.
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            self.ring.read(posted, out).unwrap();
+            let mut seen = self.seen.lock().unwrap();
+            seen.reads += 1;
+            match self.fault.filter(|(at, _)| *at == seen.reads) {
+                Some((_, Fault::Fails)) => return Err("retries exceeded".to_owned()),
+                Some((_, Fault::Damages)) => *out.last_mut().unwrap() ^= 1,
+                None => {}
+            }
+            Ok(())
+        })
+    }
+
+    fn give_up(self: Box<Self>, why: &str) {
+        self.seen.lock().unwrap().given_up.push(why.to_owned());
+    }
+}
+
+fn batch(seq: u64, bytes: usize) -> [Vec<u8>; 2] {
+    let mut data = [seq as u8, 1, 2].repeat(bytes.div_ceil(3));
+    data.truncate(bytes);
+    [seq.to_le_bytes().into(), data]
+}
+
+/// Sends batches with so many bytes of data each, and compares what arrives. Gives the bytes that the source has counted, too.
+async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (Seen, u64) {
+    let ((_, writer), (mut reader, _open)) = connection().await;
+    let (near, control) = connection().await;
+    let (ring, seen) = (Arc::new(Ring::new().unwrap()), Arc::<Mutex<Seen>>::default());
+    let device = Device { ring: ring.clone(), fault, seen: seen.clone() };
+    let (set_up, coming) = oneshot::channel();
+    set_up.send(far::Lane { ring: Some(Box::new(device)), control }).unwrap();
+    let (counters, flow) = (Arc::<Counters>::default(), Flow::default());
+    let readable = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
+    let lane = Lane { ring, control: near, readable };
+    let (mut posting, serving) = lane.start(pace.clone(), counters.clone());
+    let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
+    let mut writer = writer.around(|inner| Paced::new(inner, pace, counters.clone()));
+    let source = async {
+        for seq in 0..BATCHES {
+            let [head, data] = batch(seq, bytes);
+            flow.sent(seq, bytes, None);
+            posting.send(&mut writer, &flow, seq, &[&head, &data]).await.unwrap();
+        }
+    };
+    let target = async {
+        let (mut lane, mut payload) = (Awaited::Coming(coming), Vec::new());
+        for seq in 0..BATCHES {
+            if reader.next(&mut payload).await.unwrap() == Kind::Posted {
+                lane.complete(&mut payload).await.unwrap();
+            }
+            assert!(payload == batch(seq, bytes).concat(), "batch {seq} is another");
+            flow.acked(&Ack { received: seq + 1, resolved: vec![seq], waited: None });
+        }
+    };
+    tokio::join!(source, target);
+    let seen = std::mem::take(&mut *seen.lock().unwrap());
+    (seen, counters.totals().wire_bytes)
+}
+
+#[tokio::test]
+async fn no_place_is_written_again_before_the_target_has_its_batch() {
+    for bytes in [WORTH_A_READ, 20_001, PLACE_BYTES] {
+        let (seen, counted) = cross(bytes, None, Arc::default()).await;
+        assert_eq!((seen.reads, seen.given_up), (BATCHES, Vec::new()), "{bytes}");
+        assert_eq!(counted / BATCHES / bytes as u64, 1, "{counted} bytes were counted");
+    }
+}
+
+#[tokio::test]
+async fn small_and_oversized_batches_use_the_connection() {
+    for bytes in [0, WORTH_A_READ - 1, PLACE_BYTES + 1] {
+        assert_eq!(cross(bytes, None, Arc::default()).await.0.reads, 0, "{bytes}");
+    }
+}
+
+#[tokio::test]
+async fn the_first_error_ends_rdma_and_loses_no_batch() {
+    for (fault, why) in [(Fault::Fails, "retries"), (Fault::Damages, "damaged")] {
+        for at in [1, LANE_PLACES as u64 + 1, BATCHES] {
+            let (seen, _) = cross(WORTH_A_READ, Some((at, fault)), Arc::default()).await;
+            assert_eq!(seen.reads, at, "{fault:?}");
+            assert!(matches!(&seen.given_up[..], [one] if one.contains(why)), "{seen:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn posted_data_keeps_to_the_limit_of_the_link() {
+    let pace = Arc::new(Pace::default());
+    pace.set(1 << 20);
+    let mut paced = Paced::new((), pace, Arc::default());
+    let start = tokio::time::Instant::now();
+    paced.admit(10 << 20).await;
+    // The clock is virtual.
+    assert_eq!(start.elapsed().as_secs(), 10);
+    assert!(paced.waited() > start.elapsed() / 2, "the link counts as short");
+}
+
+#[tokio::test]
+async fn a_source_without_a_lane_cannot_post() {
+    let mut payload = Vec::new();
+    Posted::of(0, &[b"data"]).unwrap().encode(&mut payload);
+    let (_, never_set_up) = oneshot::channel();
+    for mut lane in [Awaited::None, Awaited::Coming(never_set_up)] {
+        assert!(lane.complete(&mut payload).await.is_err());
+    }
+}

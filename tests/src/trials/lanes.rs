@@ -1,0 +1,254 @@
+//! RDMA over the core link with real agents and QEMUs: its cost beside TCP, and faults in the middle of a copy. All hosts share one
+//! device, whose packets bypass the lab's core link: so the counters of both show which way the pages took.
+
+use std::fmt;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::fabric::{MEMORY_MIB, Options, PATIENCE, boot, wait_until_known};
+use super::faults::view::{Evacuation, Move};
+use super::memory::of_device;
+use crate::bench::limit;
+use crate::lab::site::{Settings, Site};
+use crate::lab::topology::Topology;
+use crate::{Lab, leak};
+
+/// Bytes of a VM that are not zero, and so cross the link: `fill` leaves out 16 MiB at both ends.
+const FILLED: u64 = (MEMORY_MIB - 32) << 20;
+/// A packet of the device has a page.
+const PACKET: u64 = 4096;
+/// A copy has begun when the device has received so many packets.
+const BEGUN: u64 = FILLED / PACKET / 8;
+/// A limit of the link that leaves time for a fault.
+const SLOW_MBIT: u64 = 40;
+/// The link of Lab B's device.
+const LINK: &str = "rdma0";
+/// Agents look for a device every 10 s.
+const REOPENED: Duration = Duration::from_secs(15);
+/// Sessions of the way with many streams.
+const STREAMS: usize = 4;
+
+/// What fails in the middle of a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    None,
+    LinkCut,
+    DeviceRemoved,
+    SourceKilled,
+    TargetKilled,
+}
+
+/// One evacuation.
+#[derive(Clone, Debug)]
+pub struct Figures {
+    what: String,
+    /// VMs that moved.
+    vms: usize,
+    /// Attempts of the VM that needed most.
+    attempts: u64,
+    /// Packets that the RDMA device received.
+    packets: u64,
+    /// Bytes of TCP on the core link.
+    core_bytes: u64,
+    time: Duration,
+    /// Of the source's agent and of the target's; none if one was killed.
+    cpu: Option<[Duration; 2]>,
+}
+
+impl Figures {
+    /// What the columns are.
+    pub const HEADING: &str = " time s  RDMA MB  TCP MB  source s/GiB  target s/GiB  attempts";
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let gib = (self.vms as u64 * FILLED) as f64 / f64::from(1 << 30);
+        let cpu = |side: usize| {
+            self.cpu.map_or("-".to_owned(), |cpu| format!("{:.1}", cpu[side].as_secs_f64() / gib))
+        };
+        let [rdma, tcp] = [self.packets * PACKET, self.core_bytes].map(|bytes| bytes as f64 / 1e6);
+        let (time, source, target) = (self.time.as_secs_f64(), cpu(0), cpu(1));
+        let Self { attempts, what, .. } = self;
+        write!(
+            f,
+            "{time:7.1}  {rdma:7.1}  {tcp:6.1}  {source:>12}  {target:>12}  {attempts:8}  {what}"
+        )
+    }
+}
+
+/// Moves the same amount of noise by TLS, by plain TCP and by RDMA, with one stream and with several.
+///
+/// # Errors
+/// A VM stays, or its pages take another way.
+pub fn compare(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
+    for (way, tls, rdma) in
+        [("TLS", true, false), ("plain TCP", false, false), ("RDMA", true, true)]
+    {
+        let at_once = STREAMS as u32;
+        let settings = Settings {
+            tls,
+            outgoing_per_host: at_once,
+            incoming_per_host: at_once,
+            ..settings(options, rdma)
+        };
+        let options = Options { vms_per_host: STREAMS, ..options.clone() };
+        with_site(&options, settings, |site| {
+            for (racks, streams) in [(["a", "b"], STREAMS), (["b", "a"], 1)] {
+                let others: Vec<_> =
+                    (streams..STREAMS).map(|n| format!("--exclude=vm-{n}")).collect();
+                let mut how = vec!["--dedup", "off", "--compress", "off"];
+                how.extend(others.iter().map(String::as_str));
+                let figures = evacuate(site, &options, racks, &how, Fault::None)?;
+                ensure!(is_by_rdma(&figures) == rdma, "not all by {way}: {figures:?}");
+                say(Figures { what: format!("{way}, {streams} at a time"), ..figures });
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Moves a VM back and forth with all its memory compared, once for each fault.
+///
+/// # Errors
+/// It stays, its memory differs, or its pages take another way than they should.
+pub fn faults(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
+    ensure!(Path::new("/sys/class/net").join(LINK).exists(), "faults need Lab B's own device");
+    let options = Options { vms_per_host: 1, ..options.clone() };
+    with_site(&options, settings(&options, true), |site| {
+        limit::import(site)?;
+        let mut racks = ["a", "b"];
+        for fault in [
+            Fault::None,
+            Fault::LinkCut,
+            Fault::DeviceRemoved,
+            Fault::SourceKilled,
+            Fault::TargetKilled,
+        ] {
+            let limit = format!("core0={SLOW_MBIT}Mbit");
+            let how = ["--verify", "--link-limit", &limit];
+            let figures = evacuate(site, &options, racks, &how, fault)?;
+            let is_right = match fault {
+                Fault::None => is_by_rdma(&figures) && figures.attempts == 1,
+                Fault::LinkCut | Fault::DeviceRemoved => {
+                    figures.core_bytes > FILLED / 4 && figures.attempts == 1
+                }
+                Fault::SourceKilled | Fault::TargetKilled => figures.attempts > 1,
+            };
+            ensure!(is_right, "{fault:?} had another effect than it should: {figures:?}");
+            say(Figures { what: format!("fault: {fault:?}"), ..figures });
+            mend(&options.device, fault)?;
+            racks.reverse();
+        }
+        Ok(())
+    })
+}
+
+fn settings(options: &Options, rdma: bool) -> Settings {
+    // Scans would be counted as work for pages, and pages that a rack has seen would not cross again.
+    let scan = ["cpu_percent = 0"; 2];
+    Settings {
+        rdma: rdma.then(|| options.device.clone()),
+        rdma_core: rdma,
+        scan,
+        ..Settings::default()
+    }
+}
+
+fn is_by_rdma(figures: &Figures) -> bool {
+    let bytes = figures.vms as u64 * FILLED;
+    figures.packets * PACKET >= bytes && figures.core_bytes < bytes / 10
+}
+
+fn with_site(
+    options: &Options,
+    settings: Settings,
+    work: impl FnOnce(&mut Site<'_>) -> Result<()>,
+) -> Result<()> {
+    let lab = Lab::up(&Topology::of(1))?;
+    let mut site = Site::up(&lab, settings)?;
+    boot(&site, options)?;
+    wait_until_known(&site)?;
+    work(&mut site).inspect_err(|_| site.show_logs())?;
+    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    drop(site);
+    drop(lab);
+    leak::assert_nothing_left(&prefix, &folder)
+}
+
+fn evacuate(
+    site: &mut Site<'_>,
+    options: &Options,
+    [from, to]: [&str; 2],
+    how: &[&str],
+    fault: Fault,
+) -> Result<Figures> {
+    let hosts = [from, to].map(|rack| format!("{rack}-1"));
+    let cpu = |site: &Site<'_>| {
+        anyhow::Ok([site.agent(&hosts[0])?.cpu()?, site.agent(&hosts[1])?.cpu()?])
+    };
+    let packets = || of_device(&options.device, "rcvd_pkts");
+    let core = site.lab().core();
+    let (before, crossed, worked, start) =
+        (packets(), core.bytes()?.total(), cpu(site)?, Instant::now());
+    let order = [&["evacuate", from, "--to", to, "--no-cordon", "--yes", "--detach"], how].concat();
+    let id = site.cli_json(&order)?["id"].as_str().context("no evacuation")?.to_owned();
+    if fault != Fault::None {
+        while packets() < before + BEGUN {
+            ensure!(start.elapsed() < PATIENCE, "nothing is read by RDMA");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    // A device that is removed takes its counters along.
+    let received = packets();
+    strike(site, &options.device, &hosts, fault)?;
+    // It waits without taking a CPU.
+    site.cli(&["status", &id, "--watch"])?;
+    let end = Evacuation::watch(site, &id, PATIENCE, Evacuation::is_over)?;
+    ensure!(end.moves.iter().all(Move::is_done), "VMs stayed: {}", end.describe());
+    let is_killed = matches!(fault, Fault::SourceKilled | Fault::TargetKilled);
+    let now = cpu(site)?;
+    Ok(Figures {
+        what: String::new(),
+        vms: end.moves.len(),
+        attempts: end.moves.iter().map(|one| one.attempt).max().unwrap_or(0),
+        packets: packets().max(received) - before,
+        core_bytes: core.bytes()?.total() - crossed,
+        time: start.elapsed(),
+        cpu: (!is_killed).then(|| [now[0] - worked[0], now[1] - worked[1]]),
+    })
+}
+
+fn strike(site: &mut Site<'_>, device: &str, hosts: &[String; 2], fault: Fault) -> Result<()> {
+    match fault {
+        Fault::None => Ok(()),
+        Fault::LinkCut => run(&format!("ip link set {LINK} down")),
+        // It ends only when both agents have closed the device.
+        Fault::DeviceRemoved => run(&format!("timeout 60 rdma link delete {device}")),
+        Fault::SourceKilled | Fault::TargetKilled => {
+            let host = &hosts[usize::from(fault == Fault::TargetKilled)];
+            site.kill_agent(host)?;
+            site.start_agent(host)
+        }
+    }
+}
+
+fn mend(device: &str, fault: Fault) -> Result<()> {
+    match fault {
+        Fault::LinkCut => run(&format!("ip link set {LINK} up"))?,
+        Fault::DeviceRemoved => run(&format!("rdma link add {device} type rxe netdev {LINK}"))?,
+        _ => return Ok(()),
+    }
+    std::thread::sleep(REOPENED);
+    Ok(())
+}
+
+fn run(line: &str) -> Result<()> {
+    let mut words = line.split(' ');
+    let status = Command::new(words.next().unwrap_or_default()).args(words).status()?;
+    ensure!(status.success(), "{line}: {status}");
+    Ok(())
+}
