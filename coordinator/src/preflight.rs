@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
     AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Move, OTHER_SPEC, Plan,
-    SHUT_OFF, StayingVm, VmName,
+    SHUT_OFF, STARTED_AGAIN, StayingVm, VmName,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -316,6 +316,8 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
 pub fn stranger(StayingVm { vm, host, why }: StayingVm) -> VmCheck {
     let fix = if why == SHUT_OFF {
         "start it, or move its definition and its disks yourself: virsh migrate --offline --persistent"
+    } else if why.ends_with(STARTED_AGAIN) {
+        "have its manager move it"
     } else {
         "move it by other means, or have its host's agent manage it: libvirt.domains in agent.toml; its log \
          says what is in the way"

@@ -131,8 +131,12 @@ fn reports_come_back() {
     for said in words {
         assert_eq!(message(said.clone()).unwrap().try_into(), Ok(said));
     }
-    let strangers =
-        Strangers { count: 3, names: vec!["win10".to_owned()], off: vec!["db".to_owned()] };
+    let strangers = Strangers {
+        count: 3,
+        names: vec!["win10".to_owned()],
+        managers: [("win10".to_owned(), "Proxmox VE".to_owned())].into(),
+        off: vec!["db".to_owned()],
+    };
     let report = host_report(5, vec![vm()], strangers.clone(), gpus());
     assert_eq!((Strangers::from(&report), devices(&report.free_devices)), (strangers, gpus()));
     let said = Said::Report { memory_free_bytes: 5, vms: vec![vm()] };

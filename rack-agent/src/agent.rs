@@ -313,12 +313,16 @@ impl Agent {
 
     /// Makes a report of all VMs of this host.
     pub async fn report(&self) -> v1::HostReport {
-        let mut names = self.inner.vms.strangers().await;
-        let count = names.len() as u32;
-        names.truncate(STRANGERS_NAMED);
+        let mut all = self.inner.vms.strangers().await;
+        let count = all.len() as u32;
+        all.truncate(STRANGERS_NAMED);
+        let managers =
+            all.iter().filter_map(|one| Some((one.name.clone(), one.manager?.to_owned())));
+        let managers = managers.collect();
+        let names = all.into_iter().map(|one| one.name).collect();
         let free = self.inner.vms.memory_free_bytes();
         let off = self.domains_off().clone();
-        let strangers = Strangers { count, names, off };
+        let strangers = Strangers { count, names, managers, off };
         host_report(free, self.vm_reports().await, strangers, self.vms().free_devices())
     }
 

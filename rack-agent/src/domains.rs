@@ -71,7 +71,7 @@ pub async fn offer(
     let names = copied.iter().map(|disk| disk.name.clone()).collect();
     let along = Disks { names, socket: disk_socket(vm.name()) };
     let (departure, offer) = Departure::begin(libvirt.connect().await?, vm.name(), along).await?;
-    if let Some(obstacle) = Description::read(&offer.xml)?.obstacles.first() {
+    if let Some(obstacle) = libvirt.obstacles(Description::read(&offer.xml)?, &offer.xml).first() {
         bail!("{obstacle}");
     }
     let role = Role::Domain { migration_id: id.to_string() };

@@ -78,7 +78,7 @@ pub use record::{
     MigrationRecord, MigrationResult, Numbers, Record, Stage, Standing, TokenRecord, VmRecord,
 };
 pub use refusal::Refusal;
-pub use remains::{Remains, SHUT_OFF};
+pub use remains::{Remains, SHUT_OFF, STARTED_AGAIN};
 pub use restore::{Restore, RestoreRequest};
 pub use shown::{EvacuationView, HostView, Listed, MigrationView, VmView, Wait};
 pub use survey::{Leaving, Survey, Surveying};

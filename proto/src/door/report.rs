@@ -123,6 +123,7 @@ pub fn host_report(
         vms: vms.into_iter().map(Into::into).collect(),
         other_qemus: strangers.count,
         other_qemu_names: strangers.names,
+        other_qemu_managers: strangers.managers.into_iter().collect(),
         domains_off: strangers.off,
         free_devices: free_devices.into_iter().collect(),
     }
@@ -130,12 +131,13 @@ pub fn host_report(
 
 impl From<&v1::HostReport> for Strangers {
     fn from(report: &v1::HostReport) -> Self {
-        let read = |names: &[String]| {
-            let names = names.iter().take(STRANGERS_NAMED);
-            names.map(|name| readable(name.replace('\n', " "), STRANGER_LIMIT)).collect()
-        };
+        let clean = |name: &String| readable(name.replace('\n', " "), STRANGER_LIMIT);
+        let read = |names: &[String]| names.iter().take(STRANGERS_NAMED).map(clean).collect();
+        let named = report.other_qemu_names.iter().take(STRANGERS_NAMED);
+        let manager = |name| Some((clean(name), clean(report.other_qemu_managers.get(name)?)));
+        let managers = named.filter_map(manager).collect();
         let (names, off) = (read(&report.other_qemu_names), read(&report.domains_off));
-        Self { count: report.other_qemus, names, off }
+        Self { count: report.other_qemus, names, managers, off }
     }
 }
 

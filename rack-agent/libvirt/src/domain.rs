@@ -5,7 +5,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use quick_xml::events::Event;
-use quick_xml::{DeError, Reader};
+use quick_xml::name::{Namespace, ResolveResult};
+use quick_xml::{DeError, NsReader, Reader};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -20,6 +21,8 @@ const MANAGERS: [(&str, &str); 4] = [
     ("ovirt.org/vm", "oVirt"),
     ("opennebula.org/xmlns/libvirt", "OpenNebula"),
 ];
+/// Namespace of the element of `<metadata>` that has a domain's labels.
+const LABELS: &str = "urn:rackferry:labels";
 /// The longest name whose socket for a migration has a path that the kernel takes.
 const NAME_MAX: usize = 57;
 
@@ -289,6 +292,31 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
     has.chain(managed).collect()
 }
 
+/// The labels in a domain's metadata: the words of Rackferry's element, whatever it is called.
+#[must_use]
+pub fn labels(xml: &str) -> Vec<String> {
+    let mut reader = NsReader::from_str(xml);
+    // How many open elements are Rackferry's, or inside it.
+    let (mut inside, mut text) = (0_usize, String::new());
+    loop {
+        match reader.read_resolved_event() {
+            Ok((namespace, Event::Start(_))) => {
+                if inside > 0 || namespace == ResolveResult::Bound(Namespace(LABELS)) {
+                    inside += 1;
+                }
+            }
+            Ok((_, Event::End(_))) if inside > 0 => {
+                inside -= 1;
+                text.push(' ');
+            }
+            Ok((_, Event::Text(words))) if inside > 0 => text.push_str(&words),
+            Ok((_, Event::Eof)) | Err(_) => break,
+            Ok(_) => {}
+        }
+    }
+    text.replace(',', " ").split_whitespace().map(str::to_owned).collect()
+}
+
 /// The XML with memory that the agent can write to, if the domain has ordinary memory; else as it is. A guest sees no
 /// difference, and QEMU's stream has none.
 #[must_use]
@@ -388,6 +416,27 @@ mod tests {
         let obstacles = Description::read(&XML.replace("<os>", nova)).unwrap().obstacles;
         assert!(obstacles[0].cause.contains("OpenStack"), "{obstacles:?}");
         assert!(Description::read("<network/>").is_err());
+    }
+
+    #[test]
+    fn labels_are_the_words_of_our_namespace() {
+        let of = |inner: &str| {
+            labels(&XML.replace("<os>", &format!("<metadata>{inner}</metadata><os>")))
+        };
+        for ours in [
+            "<rackferry:labels xmlns:rackferry='urn:rackferry:labels'>web batch</rackferry:labels>",
+            "<x:tags xmlns:x='urn:rackferry:labels'>\n web,\n batch </x:tags><o:a xmlns:o='urn:o'>db</o:a>",
+            "<labels xmlns='urn:rackferry:labels'><label>web</label><label>batch</label></labels>",
+        ] {
+            assert_eq!(of(ours), ["web", "batch"], "{ours}");
+        }
+        for none in [
+            "",
+            "<o:labels xmlns:o='urn:other'>web</o:labels>",
+            "<l xmlns='urn:rackferry:labels'/>",
+        ] {
+            assert_eq!(of(none), [""; 0], "{none}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::wire::{Reason, Standing, call};
+use rackferry_libvirt::wire::{Domain, Reason, Standing, call};
 use rackferry_text::causes;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -47,9 +47,6 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
         let Ok(domains) = client.call(call::list_active()).await else { return };
         for domain in domains {
             let name = &domain.name;
-            if !libvirt.manages(name) {
-                continue;
-            }
             if agent.vms().has(name) {
                 if let Err(error) = agent.vms().describe_again(name).await {
                     debug!(vm = name, error = %causes(&error), "a domain is described as before");
@@ -57,7 +54,8 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
                 continue;
             }
             // Read after that: one that is being detached is written down before it is let go.
-            if agent.vms().left_alone().contains(name) {
+            if agent.vms().left_alone().contains(name) || !is_chosen(libvirt, client, &domain).await
+            {
                 continue;
             }
             match client.call(call::state(&domain)).await {
@@ -82,6 +80,15 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
         agent.see_domains_off(off.into_iter().map(|domain| domain.name).collect());
         let _ = timeout(LOOK_EVERY, events.recv()).await;
     }
+}
+
+/// Whether the settings let Rackferry manage a domain.
+async fn is_chosen(libvirt: &Libvirt, client: &Client, domain: &Domain) -> bool {
+    if let Some(is_chosen) = libvirt.manages_by_name(&domain.name) {
+        return is_chosen;
+    }
+    let xml = client.call(call::migratable_xml(domain)).await;
+    xml.is_ok_and(|xml| libvirt.manages(&domain.name, &xml))
 }
 
 /// libvirt keeps what is left of a domain: it may be started again, and is found then.

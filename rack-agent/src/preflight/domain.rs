@@ -76,11 +76,12 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
     }
     match Description::read(&xml) {
         Ok(domain) => {
-            let obstacles = domain.obstacles.into_iter();
+            let has_tpm = domain.has_tpm;
+            let obstacles = libvirt.obstacles(domain, &xml).into_iter();
             findings.extend(
                 obstacles.map(|one| blocks(FindingCode::QemuBlocks, one.cause, one.remedy)),
             );
-            findings.extend(shared_tpm(agent, domain.has_tpm).await);
+            findings.extend(shared_tpm(agent, has_tpm).await);
         }
         Err(error) => findings.push(unread(&error)),
     }

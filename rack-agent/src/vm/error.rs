@@ -239,6 +239,16 @@ pub enum VmError {
         /// Why.
         source: QmpError,
     },
+    /// The QEMU that a spec wants to attach to has a manager with a database of its own.
+    #[error(
+        "VM {name} belongs to {manager}, which would start it again where it came from: have its manager move it"
+    )]
+    OfManager {
+        /// Name of the VM.
+        name: String,
+        /// Who runs it.
+        manager: &'static str,
+    },
     /// A spec for a running VM lacks `[attach]`, or one to start has it where it cannot be used.
     #[error("spec of VM {name} has no [attach] section")]
     NoAttach {

@@ -29,7 +29,7 @@ use crate::policy::{Breach, Policy, Unseen};
 use crate::storage::Storage;
 
 use super::libvirt::remove_unused;
-use super::strangers::{Managed, Strangers};
+use super::strangers::{Managed, Stranger, Strangers};
 use super::{
     Act, Adoption, Libvirt, Mark, MigrationId, Qemu, QemuProcess, QemuUids, Side, Standing,
     StateDir, Status, Vm, VmError, VmSpec, VmState, VmSummary,
@@ -219,8 +219,8 @@ impl VmManager {
         list
     }
 
-    /// Names of QEMUs on this host that this agent does not manage. Cancel safe.
-    pub async fn strangers(&self) -> Vec<String> {
+    /// QEMUs on this host that this agent does not manage. Cancel safe.
+    pub async fn strangers(&self) -> Vec<Stranger> {
         self.inner.strangers.look(self.inner.managed()).await
     }
 

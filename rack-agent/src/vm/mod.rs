@@ -16,6 +16,7 @@ mod libvirt;
 pub(crate) mod logs;
 mod machine;
 mod manager;
+mod managers;
 mod process;
 mod spec;
 mod state_dir;
@@ -43,5 +44,6 @@ pub use spec::{
 };
 pub(crate) use state_dir::write_durably;
 pub use state_dir::{StateDir, Status, VmDir};
+pub use strangers::Stranger;
 pub(crate) use user::{Access, barred, kvm_barrier};
 pub use user::{QemuUids, UidRange, User};

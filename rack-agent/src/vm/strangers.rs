@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 
-use super::VmDir;
 use super::process::Stat;
 use super::spec::{is_of, is_of_an_agent};
+use super::{VmDir, managers};
 
 /// How long what was seen holds: a look goes through all processes of the host, and takes some 4 µs for each.
 const HOLDS: Duration = Duration::from_secs(1);
@@ -23,12 +23,19 @@ const SETTLED: u64 = 2 * TICKS;
 /// The names of QEMUs that run whole machines, without what is behind them.
 const QEMUS: [&str; 2] = ["qemu-system-", "qemu-kvm"];
 
-/// A process and its name.
-type Seen = (u32, String);
+/// A QEMU of others.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stranger {
+    /// What it is called.
+    pub name: String,
+    /// Who runs it, if that is known.
+    pub manager: Option<&'static str>,
+    pid: u32,
+}
 
 /// What was seen last, and when.
 #[derive(Debug, Default)]
-pub struct Strangers(Mutex<Option<(Instant, Vec<Seen>)>>);
+pub struct Strangers(Mutex<Option<(Instant, Vec<Stranger>)>>);
 
 /// The QEMUs that the agent manages.
 #[derive(Debug, Default)]
@@ -40,25 +47,18 @@ pub struct Managed {
 }
 
 impl Strangers {
-    /// What they are called. Cancel safe.
-    pub async fn look(&self, managed: Managed) -> Vec<String> {
+    /// All of them, by name. Cancel safe.
+    pub async fn look(&self, managed: Managed) -> Vec<Stranger> {
         let mut last = self.0.lock().await;
         if let Some((_, seen)) = last.as_ref().filter(|(at, _)| at.elapsed() < HOLDS) {
             // A domain that the agent has begun to manage since is none any more.
-            return names(seen.iter().filter(|(pid, _)| !managed.pids.contains(pid)));
+            return seen.iter().filter(|one| !managed.pids.contains(&one.pid)).cloned().collect();
         }
         let look = move || seen(Path::new("/proc"), std::process::id(), &managed);
         let seen = tokio::task::spawn_blocking(look).await.unwrap_or_default();
-        let names = names(seen.iter());
-        *last = Some((Instant::now(), seen));
-        names
+        *last = Some((Instant::now(), seen.clone()));
+        seen
     }
-}
-
-fn names<'a>(seen: impl Iterator<Item = &'a Seen>) -> Vec<String> {
-    let mut names: Vec<String> = seen.map(|(_, name)| name.clone()).collect();
-    names.sort_unstable();
-    names
 }
 
 /// A process that matters here.
@@ -71,7 +71,7 @@ struct Process {
 }
 
 /// `agent` is the process that looks.
-fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<Seen> {
+fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<Stranger> {
     let own = fs::read_link(proc.join("self/ns/net")).ok();
     let pids = fs::read_dir(proc).into_iter().flatten().flatten();
     let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -90,11 +90,14 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<Seen> {
         } else {
             stat.parent != agent && !runs_no_guest(&arguments)
         };
-        strange.then(|| (one.pid, name(one.pid, &arguments)))
+        let (pid, manager) = (one.pid, managers::of_command(&command));
+        strange.then(|| Stranger { name: name(pid, &arguments), manager, pid })
     };
     let here = qemus.iter().filter(|one| !others.contains(&one.network));
     let here = here.filter(|one| !managed.pids.contains(&one.pid));
-    here.filter_map(is_strange).collect()
+    let mut seen: Vec<Stranger> = here.filter_map(is_strange).collect();
+    seen.sort_unstable();
+    seen
 }
 
 fn process(proc: &Path, pid: u32) -> Option<Process> {
@@ -154,7 +157,7 @@ mod tests {
     const QEMU: &str = "/usr/bin/qemu-system-x86_64";
 
     fn called(proc: &Path, managed: &Managed) -> Vec<String> {
-        names(seen(proc, AGENT, managed).iter())
+        seen(proc, AGENT, managed).into_iter().map(|one| one.name).collect()
     }
 
     /// A folder like /proc, 100 s after the start of a host whose agent is in this namespace.
@@ -201,6 +204,35 @@ mod tests {
         with(proc, 8, "/usr/bin/rackferry-agent", "net:[3]", &["rackferry-agent"]);
         with(proc, AGENT, "/usr/bin/rackferry-agent", "net:[1]", &["rackferry-agent"]);
         assert_eq!(seen_by_new_agent(proc), ["QEMU 2", "old"]);
+    }
+
+    #[test]
+    fn managers_are_recognized() {
+        let host = host("net:[1]");
+        let proc = host.path();
+        let proxmox = [
+            "/usr/bin/kvm",
+            "-id",
+            "100",
+            "-name",
+            "a",
+            "-pidfile",
+            "/var/run/qemu-server/100.pid",
+        ];
+        with(proc, 1, QEMU, "net:[1]", &proxmox);
+        let key =
+            r#"{"file":"/var/run/kubevirt-private/libvirt/qemu/lib/domain-1-b/master-key.aes"}"#;
+        with(
+            proc,
+            2,
+            "/usr/libexec/qemu-kvm",
+            "net:[5]",
+            &["qemu-kvm", "-name", "guest=b", "-object", key],
+        );
+        with(proc, 3, QEMU, "net:[1]", &["qemu", "-name", "qemu-server"]);
+        let seen = seen(proc, AGENT, &Managed::default());
+        let managers: Vec<_> = seen.iter().map(|one| one.manager).collect();
+        assert_eq!(managers, [Some("Proxmox VE"), Some("KubeVirt"), None]);
     }
 
     #[test]

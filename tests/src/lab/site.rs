@@ -53,6 +53,8 @@ pub struct Settings {
     pub coordinator: &'static str,
     /// The hosts have libvirt daemons ([`crate::libvirt`]), and their agents manage the domains.
     pub libvirt: bool,
+    /// The label of the domains that agents manage; none: all.
+    pub label: Option<&'static str>,
     /// Devices that VMs may have beside those of the lab's guests.
     pub may_have: &'static [&'static str],
     /// `RACKFERRY_LOG` of the daemons.
@@ -81,6 +83,7 @@ impl Default for Settings {
             agent: [""; 2],
             coordinator: "",
             libvirt: false,
+            label: None,
             may_have: &[],
             log: "info".into(),
             tls: true,
@@ -205,7 +208,8 @@ impl<'a> Site<'a> {
             settings => format!("\n[scan]\n{settings}\n"),
         };
         let libvirt = if self.settings.libvirt {
-            format!("libvirt = {{ local_disks = [\"{}\"] }}\n", libvirt::DISKS)
+            let labels = self.settings.label.as_slice();
+            format!("libvirt = {{ local_disks = [\"{}\"], labels = {labels:?} }}\n", libvirt::DISKS)
         } else {
             String::new()
         };

@@ -74,7 +74,7 @@ const PARTS: [(&str, &str); 2] =
 /// Hidden where QEMU's user cannot open it: else libvirt finds it as root, misses it as that user, and asks QEMU anew what it can do
 /// at each call.
 const KVM: (&str, &str) = ("kvm", "/dev/kvm");
-/// Not 7.2: that one loses writes of guests whose memory is whole MiBs, and libvirt gives no other.
+/// Unless a test names another. Not 7.2: under emulation that one loses writes of guests whose memory is whole MiBs, and libvirt gives no other.
 pub const QEMU: Qemu = Qemu::V10_0;
 /// What domains are plugged into, on every host.
 const BRIDGE: &str = "link add guests type bridge mcast_snooping 0\nlink set guests up\n";
@@ -104,6 +104,7 @@ pub struct Libvirt<'a> {
     /// Where it is.
     pub host: Host,
     release: Release,
+    qemu: Qemu,
     folder: PathBuf,
     daemon: Option<Process>,
 }
@@ -111,11 +112,11 @@ pub struct Libvirt<'a> {
 impl<'a> Libvirt<'a> {
     /// Starts a daemon on a host.
     pub fn start(lab: &'a Lab, host: &Host) -> Result<Self> {
-        Self::start_release(lab, host, Release::default())
+        Self::start_with(lab, host, Release::default(), QEMU)
     }
 
-    /// Starts a daemon of a release on a host.
-    pub fn start_release(lab: &'a Lab, host: &Host, release: Release) -> Result<Self> {
+    /// Starts a daemon of a release on a host whose domains run in this QEMU.
+    pub fn start_with(lab: &'a Lab, host: &Host, release: Release, qemu: Qemu) -> Result<Self> {
         let folder = folder(lab, host);
         // Lab B begins with an empty `/run`.
         make_folders()?;
@@ -139,7 +140,7 @@ impl<'a> Libvirt<'a> {
             fs::set_permissions(folder.join(KVM.0), fs::Permissions::from_mode(0o600))?;
         }
         for (own, usual) in PARTS {
-            symlink(QEMU.root().join(usual), folder.join(own))?;
+            symlink(qemu.root().join(usual), folder.join(own))?;
         }
         for (own, usual) in PARTS_OF_RELEASE {
             symlink(release.root().join(usual), folder.join(own))?;
@@ -164,7 +165,7 @@ impl<'a> Libvirt<'a> {
                 security_driver()
             ),
         )?;
-        let mut libvirt = Self { lab, host: host.clone(), release, folder, daemon: None };
+        let mut libvirt = Self { lab, host: host.clone(), release, qemu, folder, daemon: None };
         libvirt.start_daemon()?;
         Ok(libvirt)
     }
@@ -187,7 +188,7 @@ impl<'a> Libvirt<'a> {
         }
         // libvirt looks there for its default QEMU.
         let path = std::env::var("PATH").unwrap_or_default();
-        let qemu = QEMU.binary();
+        let qemu = self.qemu.binary();
         let qemus = qemu.parent().context("a QEMU without a folder")?;
         command.env("PATH", format!("{}:{path}", qemus.display()));
         command.args(["--pid-file", &text(&self.folder.join("libvirtd.pid"))]);

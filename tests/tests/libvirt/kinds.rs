@@ -8,9 +8,10 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::netns;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::{self, Libvirt};
+use rackferry_tests::libvirt::{self, Libvirt, Release};
 use rackferry_tests::procs::MARK;
 use rackferry_tests::{Lab, Topology, leak};
 use serde_json::Value;
@@ -38,6 +39,7 @@ struct Was {
     memory: blake3::Hash,
 }
 
+/// With Debian 12's own QEMU. These guests write nothing while they move, so its emulation loses nothing.
 #[test]
 #[ignore = "needs an idle machine: a libvirt that is busy for seconds is a reason to stay"]
 fn common_kinds_of_domains_move_as_they_are() {
@@ -45,7 +47,8 @@ fn common_kinds_of_domains_move_as_they_are() {
     if !libvirt::is_here(name) {
         return;
     }
-    let rows = move_all(KINDS.iter().filter(|kind| FEW.contains(&kind.name)).copied().collect());
+    let few = KINDS.iter().filter(|kind| FEW.contains(&kind.name));
+    let rows = move_all(few.copied().collect(), Qemu::V7_2);
     let manual = manual();
     for row in rows.lines() {
         assert!(manual.lines().any(|line| line == row), "docs/libvirt.md does not have: {row}");
@@ -58,7 +61,8 @@ fn every_kind_of_domain_moves_or_the_manual_says_why_not() {
     if !libvirt::is_here("every_kind_of_domain_moves_or_the_manual_says_why_not") {
         return;
     }
-    let rows: String = KINDS.chunks(GROUP).map(|group| move_all(group.to_vec())).collect();
+    let rows: String =
+        KINDS.chunks(GROUP).map(|group| move_all(group.to_vec(), libvirt::QEMU)).collect();
     let table = format!("{HEADING}\n|---|---|\n{rows}");
     println!("{table}");
     let manual = manual();
@@ -72,7 +76,7 @@ fn manual() -> String {
 }
 
 /// Moves domains of these kinds; their rows of the manual's table.
-fn move_all(kinds: Vec<Kind>) -> String {
+fn move_all(kinds: Vec<Kind>, qemu: Qemu) -> String {
     let lab = Lab::up(&Topology::of(1)).unwrap();
     let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
@@ -84,7 +88,8 @@ fn move_all(kinds: Vec<Kind>) -> String {
     let files = Files::make(&lab, hosts[0]);
     let begun = Instant::now();
     let said = |what: &str| println!("{:.0?}: {what}", begun.elapsed());
-    let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
+    let [here, there] =
+        hosts.map(|host| Libvirt::start_with(&lab, host, Release::default(), qemu).unwrap());
     for host in [&here, &there] {
         host.virsh(&["net-define", &files.path("lan.xml")]).unwrap();
         host.virsh(&["net-start", "lan"]).unwrap();
@@ -92,7 +97,8 @@ fn move_all(kinds: Vec<Kind>) -> String {
     let address = hosts[0].address.to_string();
     let names = [("FOLDER", files.folder()), ("ADDRESS", address.as_str())];
     for (number, kind) in kinds.iter().enumerate() {
-        fs::write(files.path("domain.xml"), kind.xml(number, (MARK, &prefix), &names)).unwrap();
+        fs::write(files.path("domain.xml"), kind.xml(number, qemu, (MARK, &prefix), &names))
+            .unwrap();
         start(&here, kind, &files.path("domain.xml"));
     }
     said("started");
@@ -101,7 +107,7 @@ fn move_all(kinds: Vec<Kind>) -> String {
     }
     said("ready");
     let settings = Settings {
-        qemu: [libvirt::QEMU; 2],
+        qemu: [qemu; 2],
         libvirt: true,
         may_have: &["virtio-rng-pci"],
         outgoing_per_host: 4,

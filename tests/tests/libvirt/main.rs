@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod after_copy;
+mod chosen;
 mod cpu;
 mod disks;
 mod hook;
@@ -178,7 +179,7 @@ fn a_domain_moves_between_releases_of_libvirt() {
         ("b", 2, Release::V9_0),
     ];
     let hosts = hosts.map(|(rack, number, release)| {
-        Libvirt::start_release(&lab, lab.host(rack, number), release).unwrap()
+        Libvirt::start_with(&lab, lab.host(rack, number), release, libvirt::QEMU).unwrap()
     });
     let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
     let site = Site::up(&lab, settings).unwrap();

@@ -40,18 +40,25 @@ impl fmt::Display for Remains {
 
 /// Why a domain that is shut off is still there.
 pub const SHUT_OFF: &str = "it is shut off, and its definition is on this host alone";
+/// How the reason ends for which a VM of another manager is still there.
+pub const STARTED_AGAIN: &str = "which would start it again where it came from";
 
 /// QEMUs on a host that no agent has started, and domains that are shut off, by the names that they have there.
 fn strangers(agent: &Agent) -> impl Iterator<Item = (VmName, String)> {
     let off = agent.strangers.iter().flat_map(|strangers| &strangers.off);
     let off = off.map(|name| VmName::from(name.as_str()));
     let off = off.filter(|name| !agent.vms.contains_key(name));
-    let all = agent.strangers.iter().flat_map(|Strangers { names, count, .. }| {
+    let all = agent.strangers.iter().flat_map(|Strangers { names, count, managers, .. }| {
         let more = (*count as usize).saturating_sub(names.len());
-        let more = (more > 0).then(|| VmName::new(format!("{more} more")));
-        names.iter().map(|name| VmName::from(name.as_str())).chain(more)
+        let more = (more > 0).then(|| format!("{more} more"));
+        names.iter().cloned().chain(more).map(|name| {
+            let why = match managers.get(&name) {
+                Some(who) => format!("it belongs to {who}, {STARTED_AGAIN}"),
+                None => "Rackferry did not start it".to_owned(),
+            };
+            (VmName::new(name), why)
+        })
     });
-    let all = all.map(|name| (name, "Rackferry did not start it".to_owned()));
     all.chain(off.map(|name| (name, SHUT_OFF.to_owned())))
 }
 

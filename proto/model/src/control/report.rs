@@ -100,6 +100,8 @@ pub struct Strangers {
     pub count: u32,
     /// The names of the first ones.
     pub names: Vec<String>,
+    /// Who runs them, such as Proxmox VE, by name; of those whose manager is known.
+    pub managers: BTreeMap<String, String>,
     /// Domains of libvirt that are shut off there, the first ones.
     pub off: Vec<String>,
 }

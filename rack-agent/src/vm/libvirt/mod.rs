@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rackferry_libvirt::client::{Client, Error};
-use rackferry_libvirt::domain::{Description, Image};
+use rackferry_libvirt::domain::{Description, Image, Obstacle, labels};
 use rackferry_migrator::socket::StreamSocket;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
@@ -39,16 +39,14 @@ const OF_QEMU: &str = "/var/lib/libvirt/qemu";
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// The domains that Rackferry manages, by name; `*` at the end stands for any rest.
-    #[serde(default = "all")]
-    domains: Vec<String>,
+    /// The domains that Rackferry manages, by name; `*` at the end stands for any rest. Default: all, unless there are labels.
+    domains: Option<Vec<String>>,
+    /// It also manages those that have one of these labels in their metadata.
+    #[serde(default)]
+    labels: Vec<String>,
     /// Folders whose disks are this host's own: they are copied when their domains move.
     #[serde(default)]
     local_disks: Vec<PathBuf>,
-}
-
-fn all() -> Vec<String> {
-    vec!["*".to_owned()]
 }
 
 /// This host's libvirt. Clones share it.
@@ -66,13 +64,33 @@ impl Libvirt {
         Self { settings: Arc::new(settings), monitors: Arc::default() }
     }
 
-    /// Whether Rackferry manages a domain of this name.
+    /// Whether Rackferry manages a domain of this name; none if its labels decide.
     #[must_use]
-    pub fn manages(&self, name: &str) -> bool {
-        self.settings.domains.iter().any(|known| match known.strip_suffix('*') {
+    pub fn manages_by_name(&self, name: &str) -> Option<bool> {
+        let Settings { domains, labels, .. } = &*self.settings;
+        let is_it = |known: &String| match known.strip_suffix('*') {
             Some(begin) => name.starts_with(begin),
             None => name == known,
-        })
+        };
+        let is_named = domains.as_ref().map_or(labels.is_empty(), |all| all.iter().any(is_it));
+        (is_named || labels.is_empty()).then_some(is_named)
+    }
+
+    /// Whether Rackferry manages this domain.
+    #[must_use]
+    pub fn manages(&self, name: &str, xml: &str) -> bool {
+        let is_labelled = || labels(xml).iter().any(|label| self.settings.labels.contains(label));
+        self.manages_by_name(name).unwrap_or_else(is_labelled)
+    }
+
+    /// Why a domain on the list of VMs cannot leave. It stays on that list when the settings no longer name it.
+    #[must_use]
+    pub fn obstacles(&self, domain: Description, xml: &str) -> Vec<Obstacle> {
+        let excluded = (!self.manages(&domain.name, xml)).then(|| Obstacle {
+            cause: "[libvirt] in its host's agent.toml names neither it nor one of its labels".into(),
+            remedy: "add it to libvirt.domains or label it; or give it back: rackferry-agent vm detach",
+        });
+        excluded.into_iter().chain(domain.obstacles).collect()
     }
 
     /// Whether a disk is this host's own by its folder, so that it is copied along.
@@ -285,10 +303,16 @@ mod tests {
     }
 
     #[test]
-    fn settings_name_domains() {
+    fn settings_choose_domains_by_name_or_label() {
+        let xml =
+            "<domain><metadata><l xmlns='urn:rackferry:labels'>front batch</l></metadata></domain>";
         let manages = |text: &str, name| {
-            Libvirt::new(toml::from_str::<Settings>(text).unwrap()).manages(name)
+            Libvirt::new(toml::from_str::<Settings>(text).unwrap()).manages(name, xml)
         };
+        assert!(manages("labels = ['batch']", "web"));
+        assert!(manages("domains = []\nlabels = ['other', 'front']", "web"));
+        assert!(manages("domains = ['web']\nlabels = ['other']", "web"));
+        assert!(!manages("labels = ['bat']", "web"));
         assert!(manages("", "web"));
         assert!(manages("domains = ['db', 'web-*']", "web-1"));
         assert!(!manages("domains = ['db', 'web-*']", "db-1"));

@@ -19,6 +19,7 @@ use crate::vm::machine::Parts;
 use crate::vm::state_dir::at;
 use crate::vm::{
     Launch, QemuProcess, Role, Start, Status, User, Vm, VmDir, VmError, VmSpec, VmState, found,
+    managers,
 };
 
 /// A QEMU that was started answers within this.
@@ -229,6 +230,9 @@ impl Inner {
         let Some(attach) = spec.attach() else { return Err(VmError::NoAttach { name }) };
         let connected = Qmp::connect(&attach.qmp).await;
         let qmp = connected.map_err(|source| VmError::NotThere { name: name.clone(), source })?;
+        if let Some(manager) = qmp.peer_pid().and_then(managers::of_process) {
+            return Err(VmError::OfManager { name, manager });
+        }
         let actual = qmp.memory_bytes().await.of_vm(&name)?;
         if actual != spec.memory_bytes() {
             return Err(VmError::MemoryDiffers { name, actual, spec: spec.memory_bytes() });

@@ -1,6 +1,6 @@
 //! The kinds of domains that sites have: one small domain of each.
 
-use rackferry_tests::libvirt::QEMU;
+use rackferry_tests::image::Qemu;
 
 /// A domain that differs in one thing from an ordinary one. In its XML `FOLDER` stands for the folder with its files, `ADDRESS` for
 /// the address of its host.
@@ -232,7 +232,13 @@ impl Kind {
     }
 
     /// Its XML, for a host whose things have these names. `mark`: what ends its QEMU with the lab.
-    pub fn xml(&self, number: usize, mark: (&str, &str), names: &[(&str, &str)]) -> String {
+    pub fn xml(
+        &self,
+        number: usize,
+        qemu: Qemu,
+        mark: (&str, &str),
+        names: &[(&str, &str)],
+    ) -> String {
         let Self { name, machine, memory, os, features, cpu, devices, more, metadata, .. } = self;
         let xml = format!(
             "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
@@ -249,7 +255,7 @@ impl Kind {
 </domain>",
             mark.0,
             mark.1,
-            emulator = QEMU.binary().display(),
+            emulator = qemu.binary().display(),
         );
         with(&xml, names)
     }

@@ -1,0 +1,19 @@
+//! Managers that start QEMUs without this host's libvirt. Each has a database of its own, and would start a second copy of a VM
+//! that has moved without it.
+
+use std::fs;
+
+/// A folder that each names on the command lines of its QEMUs.
+const MARKS: [(&str, &str); 2] =
+    [("/run/qemu-server/", "Proxmox VE"), ("/run/kubevirt-private/", "KubeVirt")];
+
+/// The manager of the QEMU with this command line, as `/proc` has it.
+pub(super) fn of_command(command: &[u8]) -> Option<&'static str> {
+    let command = String::from_utf8_lossy(command);
+    MARKS.iter().find(|(mark, _)| command.contains(mark)).map(|(_, manager)| *manager)
+}
+
+/// The manager of a QEMU's process.
+pub(super) fn of_process(pid: u32) -> Option<&'static str> {
+    of_command(&fs::read(format!("/proc/{pid}/cmdline")).ok()?)
+}
