@@ -2,15 +2,27 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
 use rackferry_tests::lab_b::{self, Job, Options};
 
-use crate::run::target;
+use crate::run::{run as run_command, step, target};
 use crate::test::build_daemons;
 use crate::{setup, tracking};
+
+/// Domains of libvirt with KVM.
+const DOMAINS: &str = "--memory 6144 --module tun -- xtask trial --libvirt --accel kvm --hosts 1 --vms-per-host 1 --memory 96 --moves 2";
+/// The arguments of `--all`, in two parts each.
+const ALL: [[&str; 2]; 5] = [
+    ["", DOMAINS],
+    ["--apparmor", DOMAINS],
+    ["--soft-roce", "-- xtask fabric"],
+    ["--soft-roce", "-- xtask fabric --core faults"],
+    ["--vfs", "-- xtask functions --moves 4"],
+];
 
 #[derive(Args)]
 pub struct Arguments {
@@ -38,13 +50,19 @@ pub struct Arguments {
     /// Add two network cards with a virtual function for VMs each, `pf0` and `pf1`, and the end of their wires, `wire0`.
     #[arg(long)]
     vfs: bool,
+    /// Run every trial that needs this machine, one after the other.
+    #[arg(long, exclusive = true)]
+    all: bool,
     /// Command to run; `xtask` is this program.
-    #[arg(last = true, required = true)]
+    #[arg(last = true, required_unless_present = "all")]
     command: Vec<OsString>,
 }
 
 /// Sets up, builds, runs the command inside and ends with its exit code.
 pub fn run(arguments: &Arguments) -> Result<()> {
+    if arguments.all {
+        return run_all();
+    }
     setup::run_lab_b()?;
     if std::env::var_os("RACKFERRY_BIN").is_none() {
         build_daemons()?;
@@ -63,6 +81,19 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let code = lab_b::run(&options, &job(&arguments.command)?)?;
     if code != 0 {
         std::process::exit(code);
+    }
+    Ok(())
+}
+
+/// The arguments of each trial.
+pub fn trials() -> impl Iterator<Item = Vec<&'static str>> {
+    ALL.iter().map(|parts| parts.iter().flat_map(|part| part.split_whitespace()).collect())
+}
+
+fn run_all() -> Result<()> {
+    for trial in trials() {
+        let mut command = Command::new(std::env::current_exe()?);
+        step(&trial.join(" "), || run_command(command.arg("lab-b").args(&trial)))?;
     }
     Ok(())
 }

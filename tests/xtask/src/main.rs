@@ -96,6 +96,17 @@ fn main() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
+    #[test]
+    fn the_trials_of_lab_b_are_commands_outside_and_inside() {
+        for trial in super::lab_b::trials() {
+            let inside = trial.iter().skip_while(|word| **word != "xtask");
+            super::Arguments::try_parse_from(inside).unwrap();
+            super::Arguments::try_parse_from(["xtask", "lab-b"].iter().chain(&trial)).unwrap();
+        }
+    }
+
     #[test]
     fn every_command_line_in_the_manual_is_read() {
         rackferry_manual::is_read_by::<super::Arguments>(&["cargo xtask", "xtask"]);
