@@ -83,3 +83,7 @@ pub const READER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Data of a batch for which a READ is worth its round trip; less goes over the session's connection.
 pub const WORTH_A_READ: usize = 16 << 10;
+
+/// A batch that has no place in its lane's ring by then goes over the connection. The acknowledgement that frees one may be queued
+/// behind requests that only the waiting emitter can answer.
+pub const PLACE_WAIT: Duration = Duration::from_millis(100);

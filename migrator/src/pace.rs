@@ -160,9 +160,9 @@ impl<W> Paced<W> {
     }
 
     /// Waits for something that takes as long as the link does.
-    pub async fn wait_for_link(&mut self, link: impl Future) {
+    pub async fn wait_for_link<T>(&mut self, link: impl Future<Output = T>) -> T {
         let mut link = pin!(link);
-        poll_fn(|cx| self.note(link.as_mut().poll(cx))).await;
+        poll_fn(|cx| self.note(link.as_mut().poll(cx))).await
     }
 
     fn note<T>(&mut self, written: Poll<T>) -> Poll<T> {

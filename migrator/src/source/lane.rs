@@ -13,13 +13,14 @@ use std::sync::Arc;
 use rackferry_migrator_protocol::frame::{FrameError, Kind, LANE_PLACES, PLACE_BYTES, Posted};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use tokio::io::AsyncWrite;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
 use super::flow::Flow;
 use crate::conn::{ConnError, FrameReader, FrameWriter, Framed, PageRead};
-use crate::limits::WORTH_A_READ;
+use crate::limits::{PLACE_WAIT, WORTH_A_READ};
 use crate::pace::{Pace, Paced};
 use crate::stats::Counters;
 
@@ -85,14 +86,12 @@ impl Lane {
         let closed = CancellationToken::new();
         let places = [None; LANE_PLACES];
         let posting = Posting { ring: ring.clone(), closed: closed.clone(), places, next: 0 };
-        let ended = closed.clone().drop_guard();
         let serving = async move {
-            // The emitter must not wait for a place when the session is over.
-            let _ended = ended;
             let (reader, writer) = control;
             let writer = writer.around(|inner| Paced::new(inner, pace, counters));
             let readable = async {
-                closed.run_until_cancelled(readable).await;
+                // Also when nothing more is posted: the target may still read what was.
+                let _ = readable.await;
                 closed.cancel();
             };
             let resending = async {
@@ -158,12 +157,12 @@ impl Posting {
             return writer.send(Kind::Batch, parts).await;
         };
         if let Some(earlier) = self.places[self.next] {
-            let free = self.closed.run_until_cancelled(flow.received(earlier));
-            writer.get_mut().wait_for_link(free).await;
+            let free = timeout(PLACE_WAIT, flow.received(earlier));
+            if writer.get_mut().wait_for_link(free).await.is_err() {
+                return writer.send(Kind::Batch, parts).await;
+            }
         }
-        if self.is_open()
-            && let Err(error) = self.ring.write(&posted, data)
-        {
+        if let Err(error) = self.ring.write(&posted, data) {
             warn!(%error, "cannot write pages for RDMA; using TCP");
             self.closed.cancel();
         }

@@ -3,16 +3,21 @@
 use std::sync::Mutex;
 
 use futures::future::BoxFuture;
-use rackferry_migrator_protocol::frame::{Ack, Kind, LANE_PLACES, PLACE_BYTES, Posted};
+use rackferry_migrator_protocol::frame::{
+    Ack, FromTarget, Kind, LANE_PLACES, Lost, PLACE_BYTES, Posted,
+};
+use rackferry_migrator_protocol::stream::StreamWriter;
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::lane::{Lane, Ring};
-use super::stop_tests::connection;
+use super::pump::Pump;
+use super::stop_tests::{BYTES, PAGES, connection, page};
 use super::*;
 use crate::limits::WORTH_A_READ;
 use crate::pace::{Pace, Paced};
 use crate::target::lane::{self as far, Awaited, RingReader};
+use crate::target::receive::tests::head;
 
 const BATCHES: u64 = 3 * LANE_PLACES as u64;
 
@@ -152,4 +157,77 @@ async fn a_source_without_a_lane_cannot_post() {
     for mut lane in [Awaited::None, Awaited::Coming(never_set_up)] {
         assert!(lane.complete(&mut payload).await.is_err());
     }
+}
+
+/// A holder has died, so the target misses contents, one frame for each of its fetches, while all places are in use.
+#[tokio::test]
+async fn a_source_that_waits_for_a_place_hears_of_it_behind_many_missing_contents() {
+    let (mut stream, mut qemu) = (Vec::new(), StreamWriter::new());
+    qemu.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut stream);
+    qemu.ram_start(&head(BYTES), &mut stream).unwrap();
+    for number in 0..6 * PAGES {
+        qemu.page(0, number % PAGES, &page(number), &mut stream).unwrap();
+    }
+    // The window of a fast link.
+    let flow = Arc::<Flow>::default();
+    while flow.link().1 < 2 * LANE_PLACES * PLACE_BYTES {
+        flow.sent(0, flow.link().1, None);
+        flow.acked(&Ack { received: 1, resolved: vec![0], waited: None });
+    }
+    let (near, (mut reader, mut writer)) = connection().await;
+    let (control, _open) = connection().await;
+    let readable = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
+    let lane = Lane { ring: Arc::new(Ring::new().unwrap()), control, readable };
+    let (posting, serving) = lane.start(Arc::default(), Arc::default());
+    let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
+    let (inputs, _inputs_queue) = mpsc::channel(SESSION_EVENTS);
+    let (parsed, parsed_queue) = mpsc::channel(CLAIMED_BATCHES);
+    let stream = std::io::Cursor::new(stream);
+    let pump = Pump::new(stream, flow.clone(), None, Arc::default(), Arc::default());
+    let emitter =
+        Emitter::new(near.1, Arc::default(), flow.clone(), Arc::default(), None, Compress::Off);
+    tokio::spawn(serving);
+    tokio::spawn(pump.run(parsed));
+    tokio::spawn(acks::run(near.0, flow, Arc::default(), orders, inputs));
+    tokio::spawn(emitter.with_lane(posting).run(parsed_queue, orders_queue));
+
+    let mut payload = Vec::new();
+    let mut posted = async || while reader.next(&mut payload).await.unwrap() != Kind::Posted {};
+    for _ in 0..LANE_PLACES {
+        posted().await;
+    }
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let missing =
+        (0..=SESSION_EVENTS as u32).map(|index| FromTarget::Missing(vec![Lost { seq: 0, index }]));
+    let ack = Ack { received: LANE_PLACES as u64, resolved: Vec::new(), waited: None };
+    for frame in missing.chain([FromTarget::Ack(ack)]) {
+        let mut payload = Vec::new();
+        let kind = frame.encode(&mut payload);
+        writer.send(kind, &[&payload]).await.unwrap();
+    }
+    let next = tokio::time::timeout(Duration::from_secs(5), posted()).await;
+    assert!(next.is_ok(), "all places are free, and nothing is posted");
+}
+
+/// Nothing can be sent again without the lane's connection, so READs are the only way that is left for what was posted.
+#[tokio::test]
+async fn posted_data_stays_readable_when_the_connection_of_the_lane_is_lost() {
+    let ((_, writer), _open) = connection().await;
+    let (control, far) = connection().await;
+    let (queue_pair, destroyed) = oneshot::channel::<()>();
+    let readable = AbortOnDropHandle::new(tokio::spawn(async move {
+        let _queue_pair = queue_pair;
+        std::future::pending().await
+    }));
+    let lane = Lane { ring: Arc::new(Ring::new().unwrap()), control, readable };
+    let (mut posting, serving) = lane.start(Arc::default(), Arc::default());
+    let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
+    let mut writer = writer.around(|inner| Paced::new(inner, Arc::default(), Arc::default()));
+    let (flow, [head, data]) = (Flow::default(), batch(0, WORTH_A_READ));
+    flow.sent(0, data.len(), None);
+    posting.send(&mut writer, &flow, 0, &[&head, &data]).await.unwrap();
+    drop(far);
+    let destroyed = tokio::time::timeout(Duration::from_millis(500), destroyed).await;
+    assert!(destroyed.is_err(), "the queue pair is gone before its batch was read");
+    assert!(!posting.is_open());
 }

@@ -7,7 +7,7 @@
 //! | asker | nothing | either neighbour in the row ends |
 //! | emitter | the writing half of the connection | both its queues close, or the link breaks |
 //! | acks | the reading half | the link breaks |
-//! | lane | the lane's connection and queue pair | the session ends |
+//! | lane | the lane's connection and queue pair | shortly after the session |
 //! | sampler | nothing | the VM is stopped |
 //!
 //! [`protocol::session::source`]: rackferry_migrator_protocol::session::source
@@ -51,6 +51,7 @@ use rackferry_model::Compress;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
 use crate::conn;
@@ -125,6 +126,7 @@ struct Session {
     parsed: Option<mpsc::Sender<pump::Parsed>>,
     return_path: Option<OwnedWriteHalf>,
     tasks: JoinSet<()>,
+    lane: Option<AbortOnDropHandle<()>>,
     pump: Option<tokio::task::AbortHandle>,
     asked_at: Option<Instant>,
     stopped_at: Option<Instant>,
@@ -189,6 +191,7 @@ pub async fn run(
         parsed: Some(parsed),
         return_path: None,
         tasks: JoinSet::new(),
+        lane: None,
         pump: None,
         asked_at: None,
         stopped_at: None,
@@ -217,13 +220,21 @@ pub async fn run(
         };
         outcome = session.handle(input).await;
     }
-    let flow = session.flow.clone();
+    let (flow, lane) = (session.flow.clone(), session.lane.take());
     let report = session.finish(outcome.expect("the loop ends with an outcome")).await;
-    // The last words (Go, Abort) go out before the connection is dropped, if it still carries anything.
+    last_words(emitter, &flow, lane).await;
+    report
+}
+
+/// Go or Abort go out before the connection is dropped, if it still carries anything.
+async fn last_words(emitter: JoinHandle<()>, flow: &Flow, lane: Option<AbortOnDropHandle<()>>) {
     let _ = tokio::time::timeout(LAST_WORDS, emitter).await;
     // Nothing reads acknowledgements any more: an emitter that waits for one would keep its buffers for ever.
     flow.break_off();
-    report
+    // The target reads what was posted before an Abort.
+    if let Some(lane) = lane {
+        tokio::spawn(tokio::time::timeout(LAST_WORDS, lane));
+    }
 }
 
 /// What a target knows that older agents do not.
@@ -327,7 +338,7 @@ impl Session {
         let emitter = match self.parts.lane.take() {
             Some(lane) => {
                 let (posting, serving) = lane.start(self.parts.pace.clone(), self.counters.clone());
-                self.tasks.spawn(serving);
+                self.lane = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
                 emitter.with_lane(posting)
             }
             None => emitter,
