@@ -95,6 +95,8 @@ fn least(
 
 /// The least time in which `fits` succeeds, but for what counts as the same; `high` if it never does.
 pub(crate) fn shortest(mut low: f64, mut high: f64, mut fits: impl FnMut(f64) -> bool) -> f64 {
+    // From zero the geometric mean would never rise.
+    low = low.max(high * f64::EPSILON);
     while high > low * SAME_TIME {
         let middle = (low * high).sqrt();
         if fits(middle) {

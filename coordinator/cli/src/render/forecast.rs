@@ -68,12 +68,21 @@ pub fn rest(evacuation: &Evacuation) -> String {
     format!("  left    {left}\n")
 }
 
-/// Why every VM goes where it goes.
-pub fn explain<'a>(moves: impl IntoIterator<Item = &'a Migration>) -> String {
-    moves
-        .into_iter()
-        .map(|one| format!("\n  {} -> {}: {}{}", one.vm, one.target_host, why(one), how(one)))
-        .collect()
+/// What the planner has weighed, and why every VM goes where it goes.
+pub fn explain(plan: &Evacuation) -> String {
+    let weighed = if plan.prefer_bytes {
+        "bytes between racks first, then time"
+    } else {
+        "time first, then bytes between racks"
+    };
+    let line = |one: &Migration| {
+        let seconds = one.forecast.as_ref().and_then(|forecast| forecast.seconds);
+        let takes = seconds.map(|seconds| format!("; takes about {}", time(seconds.expected)));
+        let (why, takes) = (why(one), takes.unwrap_or_default());
+        format!("\n  {} -> {}: {why}{takes}{}", one.vm, one.target_host, how(one))
+    };
+    let lines: String = plan.migrations.iter().map(line).collect();
+    format!("\n  weighed: {weighed}{lines}")
 }
 
 /// What policies of the inventory make of a migration; empty if none is for its VM.
@@ -113,7 +122,7 @@ fn why(one: &Migration) -> String {
         1.. => text += &format!("; {} more to {next}", bytes(extra.unsigned_abs())),
         _ => {
             text += &format!(
-                "; {} less to {next}, but its memory or other VMs prevent that",
+                "; {} less to {next}, but that would take longer, or its memory or other VMs prevent it",
                 bytes(extra.unsigned_abs())
             )
         }

@@ -130,7 +130,7 @@ fn forecast() -> v1::Evacuation {
 #[test]
 fn forecasts() {
     let plan = forecast();
-    let text = plan::screen(&plan, &[], &[]) + &crate::render::forecast::explain(&plan.migrations);
+    let text = plan::screen(&plan, &[], &[]) + &crate::render::forecast::explain(&plan);
     assert_snapshot!("plan_forecast", text);
     assert_snapshot!("json_plan_forecast", json::plan(&plan, [&[], &[]], None, None, Code::Done));
     let with =
