@@ -70,7 +70,7 @@ pub struct Report {
     pub again: usize,
     /// VMs that stayed.
     pub stayed: usize,
-    /// Pauses by QEMU of the moves, milliseconds, in ascending order.
+    /// Pauses of the moves, milliseconds, in ascending order.
     pub pauses_ms: Vec<u64>,
     /// Moves rolled back because the memories differed: what was said.
     pub differences: Vec<String>,
@@ -167,7 +167,7 @@ fn moves(
         ));
         differences.iter().for_each(|difference| say(format!("  {difference}")));
         report.differences.extend(differences);
-        ensure!(end["state"] == "done", "VMs stayed: {:#}", end["vms"]);
+        ensure!(end["state"] == "done", "the rack is not empty: {end:#}");
         site.lab().heartbeats().assert_healthy()?;
         racks.reverse();
         if report.runs.is_multiple_of(CHECK_EVERY) {
@@ -189,7 +189,7 @@ impl Report {
             ensure!(digest.len() == 64, "moved without verification: {vm:#}");
             self.moved += 1;
             self.again += usize::from(vm["attempt"].as_u64() > Some(1));
-            self.pauses_ms.extend(vm["qemu_downtime_ms"].as_u64());
+            self.pauses_ms.extend(vm["blackout_ms"].as_u64());
         }
         Ok(())
     }

@@ -76,7 +76,7 @@ pub fn run(arguments: Arguments) -> Result<()> {
     })?;
     let [median, p99, longest] = [0.5, 0.99, 1.0].map(|part| report.pause_ms(part));
     println!(
-        "{} moves verified in {} evacuations, {:.0} s; {} needed more than one attempt, {} VMs stayed; pause by QEMU: \
+        "{} moves verified in {} evacuations, {:.0} s; {} needed more than one attempt, {} VMs stayed; pause: \
          median {median} ms, p99 {p99} ms, longest {longest} ms; memories that differed: {}",
         report.moved,
         report.runs,

@@ -60,7 +60,11 @@ impl Report {
             format!("{:.1} / {:.1} s", spread.median, spread.max)
         });
         row("pause from outside, median / p99", &|one| pause(one.pauses.blackout));
-        row("pause by QEMU, median / p99", &|one| pause(one.pauses.qemu_downtime));
+        row("pause by QEMU, median / p99", &|one| match one.pauses.qemu_downtime {
+            // Agents do not learn it of domains.
+            unknown if unknown.p99 == 0.0 => "-".into(),
+            known => pause(known),
+        });
         let parts = self.methods.iter().flat_map(|one| &one.stops).map(|stop| &stop.part);
         for part in parts.fold(Vec::new(), |known, part| add(known, part)) {
             row(&format!("  stop: {part}, median / p99"), &|one| {
