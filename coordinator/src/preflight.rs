@@ -265,6 +265,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
     }
     if verify {
         findings.iter_mut().for_each(verified);
+        findings.extend(report.as_ref().ok().and_then(unverifiable));
     }
     // The agent says the same in its own words.
     if let Some(why) = &candidate.obstacle
@@ -328,6 +329,15 @@ pub fn stranger(StayingVm { vm, host, why }: StayingVm) -> VmCheck {
         findings: vec![finding(Severity::Blocks, FindingCode::VmState, why, fix.to_owned())],
         ..VmCheck::default()
     }
+}
+
+/// Verify mode would copy such a VM, pause it, and only then roll back.
+fn unverifiable(report: &CheckReport) -> Option<Finding> {
+    let cause = "--verify needs memory that the agent can read, which attached VMs and most domains have only after their first move";
+    let fix = "move it without --verify".to_owned();
+    report
+        .memory_unreadable
+        .then(|| finding(Severity::Blocks, FindingCode::VmState, cause.to_owned(), fix))
 }
 
 /// What verify mode finds out by itself, and takes the move back for, blocks none.

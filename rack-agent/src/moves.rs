@@ -253,6 +253,7 @@ async fn get_ready(
     pace: &Arc<Pace>,
     queue: &mut mpsc::Receiver<source::Command>,
 ) -> anyhow::Result<(Arc<AtomicBool>, Option<disks::Kept>)> {
+    vm.has_no_other_manager()?;
     let _begun = begins_to_leave(agent, order, vm).await?;
     vm.keep_settings().await?;
     release(agent, order.migration, vm, queue).await?;

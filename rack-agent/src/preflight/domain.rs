@@ -147,6 +147,14 @@ pub async fn arrives(agent: &Agent, xml: &str) -> Vec<v1::Finding> {
         Err(error) => return vec![unread(&error)],
     };
     let mut findings = own(&needs, xml);
+    if Description::read(xml).is_ok_and(|domain| !libvirt.manages(&domain.name, xml)) {
+        let cause = "it could not leave this host again: [libvirt] in its agent.toml names neither it nor one of its labels";
+        findings.push(warns(
+            FindingCode::Spec,
+            cause,
+            "give all hosts the same libvirt.domains and libvirt.labels",
+        ));
+    }
     for path in needs.files.iter().chain(&needs.folders) {
         if let Err(error) = agent.storage().identity(path).await {
             findings.push(files::out_of_reach(path, &error));

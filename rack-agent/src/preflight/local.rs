@@ -5,11 +5,13 @@ use std::path::Path;
 
 use futures::future::join_all;
 use rackferry_proto::v1::{self, FindingCode};
+use rackferry_text::causes;
 use rackferry_text::unit::show_size;
 
 use super::{blocks, warns};
 use crate::agent::Agent;
 use crate::domains::disks;
+use crate::storage::StorageError;
 use crate::vm::{Needs, Room, Vm, VmSpec, in_the_way};
 
 /// Names what goes along, and how much that is.
@@ -62,10 +64,26 @@ pub async fn arrives(agent: &Agent, spec: &VmSpec, bytes: u64) -> Vec<v1::Findin
     });
     let mut findings: Vec<_> = join_all(found).await.into_iter().flatten().collect();
     let folders: BTreeSet<_> = copied.iter().filter_map(|path| path.parent()).collect();
-    let rooms = folders.into_iter().map(|folder| agent.vms().room_for_disks(folder));
-    let rooms: Result<Vec<_>, _> = join_all(rooms).await.into_iter().collect();
-    findings.extend(rooms.ok().and_then(|rooms| lack(&rooms, bytes)));
+    let asked = join_all(folders.iter().map(|folder| agent.vms().room_for_disks(folder))).await;
+    let mut rooms = Vec::new();
+    for (folder, room) in folders.iter().zip(asked) {
+        match room {
+            Ok(room) => rooms.push(room),
+            Err(error) => findings.push(no_folder(agent, folder, &error)),
+        }
+    }
+    findings.extend(lack(&rooms, bytes).filter(|_| rooms.len() == folders.len()));
     findings
+}
+
+/// The site's hook may make it when the domain comes.
+fn no_folder(agent: &Agent, folder: &Path, error: &StorageError) -> v1::Finding {
+    let cause = format!("a disk is copied to {}: {}", folder.display(), causes(error));
+    let fix = "create that folder as on the VM's host";
+    match agent.hooks().program() {
+        Some(_) => warns(FindingCode::File, cause, fix),
+        None => blocks(FindingCode::File, cause, fix),
+    }
 }
 
 /// Says so if disks do not fit in. How much goes where only their source knows.

@@ -36,7 +36,15 @@ pub async fn check_source(agent: &Agent, order: v1::CheckSource) -> v1::CheckRep
     let v1::CheckSource { check, vm, targets } = order;
     let (found, targets) =
         tokio::join!(source::findings(agent, &vm), agent.reach().findings(targets, agent.tls()));
-    let source::Found { findings, cpu_features, cpu_properties, taps, disks, domain_xml } = found;
+    let source::Found {
+        findings,
+        cpu_features,
+        cpu_properties,
+        taps,
+        disks,
+        domain_xml,
+        memory_unreadable,
+    } = found;
     let authorities = agent.tls().map(Tls::authorities).unwrap_or_default();
     v1::CheckReport {
         authorities: authorities.trusted,
@@ -46,6 +54,7 @@ pub async fn check_source(agent: &Agent, order: v1::CheckSource) -> v1::CheckRep
         taps,
         disks,
         domain_xml,
+        memory_unreadable,
         targets,
         ..report(check, findings)
     }

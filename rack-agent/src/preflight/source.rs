@@ -27,10 +27,29 @@ pub struct Found {
     pub disks: Vec<v1::DiskPlace>,
     /// What it is, if it is a domain of libvirt.
     pub domain_xml: String,
+    /// The agent cannot read its memory.
+    pub memory_unreadable: bool,
 }
 
 /// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the first two take the VM along.
 const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
+
+fn does_not_run(agent: &Agent, vm: &Vm, state: VmState) -> v1::Finding {
+    let fix = match state {
+        VmState::Paused if vm.spec().is_domain() => "resume it: virsh resume".to_owned(),
+        VmState::Paused => {
+            let host = &agent.config().host;
+            format!("resume it, on {host}: rackferry-agent vm resume {}", vm.name())
+        }
+        VmState::Dead => format!(
+            "start it again: rackferry-agent vm start {}; or, if it is not needed: rackferry-agent vm destroy {}",
+            vm.dir().path().join("spec.toml").display(),
+            vm.name()
+        ),
+        _ => "wait until it runs".to_owned(),
+    };
+    blocks(FindingCode::VmState, format!("it is {state}"), fix)
+}
 
 /// Looks at a VM of this host.
 pub async fn findings(agent: &Agent, name: &str) -> Found {
@@ -43,20 +62,11 @@ pub async fn findings(agent: &Agent, name: &str) -> Found {
     let state = vm.run_state().await;
     let mut findings = Vec::new();
     if state != VmState::Running {
-        let fix = match state {
-            VmState::Paused if vm.spec().is_domain() => "resume it: virsh resume".to_owned(),
-            VmState::Paused => {
-                let host = &agent.config().host;
-                format!("resume it, on {host}: rackferry-agent vm resume {}", vm.name())
-            }
-            VmState::Dead => format!(
-                "start it again: rackferry-agent vm start {}; or, if it is not needed: rackferry-agent vm destroy {}",
-                vm.dir().path().join("spec.toml").display(),
-                vm.name()
-            ),
-            _ => "wait until it runs".to_owned(),
-        };
-        findings.push(blocks(FindingCode::VmState, format!("it is {state}"), fix));
+        findings.push(does_not_run(agent, &vm, state));
+    }
+    if let Err(error) = vm.has_no_other_manager() {
+        let fix = format!("give it back: rackferry-agent vm detach {name}");
+        findings.push(blocks(FindingCode::VmState, error.to_string(), fix));
     }
     findings.extend(devices::leaves(vm.spec()));
     findings.extend(room::finding(&agent.config().state_dir));
@@ -97,7 +107,15 @@ pub async fn findings(agent: &Agent, name: &str) -> Found {
         findings.push(warns(FindingCode::CpuFeatures, cause, fix));
         Vec::new()
     });
-    Found { findings, cpu_features, cpu_properties, taps, disks, domain_xml }
+    Found {
+        findings,
+        cpu_features,
+        cpu_properties,
+        taps,
+        disks,
+        domain_xml,
+        memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
+    }
 }
 
 /// What its QEMU says against it, and what is known of such QEMUs.
@@ -126,7 +144,12 @@ async fn qemu(agent: &Agent, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
                 "QEMU {} without KVM loses writes of its guest during migrations (fixed in 9.0)",
                 facts.version
             );
-            let fix = "restart the VM under QEMU 9.0 or later, or move it with --verify";
+            let fix = match vm.memory() {
+                Some(_) => "restart the VM under QEMU 9.0 or later, or move it with --verify",
+                None => {
+                    "restart the VM under QEMU 9.0 or later; on test sites: allow_lost_writes in agent.toml"
+                }
+            };
             let allowed = agent.config().allow_lost_writes;
             let severity = if allowed { Severity::Warns } else { Severity::Blocks };
             findings.push(finding(severity, FindingCode::DirtyTracking, cause, fix.to_owned()));

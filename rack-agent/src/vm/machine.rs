@@ -22,7 +22,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::devices::Given;
-use super::{QemuProcess, Role, Standing, Status, VmDir, VmError, VmSpec, VmState, Writing, found};
+use super::{
+    QemuProcess, Role, Standing, Status, VmDir, VmError, VmSpec, VmState, Writing, found, managers,
+};
 
 /// How long a QEMU may take to tell its state before that is unknown: messages to the coordinator wait for lists.
 const OBSERVE_LIMIT: Duration = Duration::from_millis(300);
@@ -151,6 +153,15 @@ impl Vm {
     #[must_use]
     pub fn process(&self) -> Option<&QemuProcess> {
         self.process.as_deref()
+    }
+
+    /// Refuses an attached VM that belongs to a manager with a database of its own: earlier agents have attached those.
+    ///
+    /// # Errors
+    /// It does.
+    pub fn has_no_other_manager(&self) -> Result<(), VmError> {
+        let process = self.process().filter(|_| self.status().attached);
+        managers::refuse(self.name(), process.map(|process| process.id().pid))
     }
 
     /// Its monitor. Not to be kept for long: a lost connection is replaced by a new one here.

@@ -3,6 +3,8 @@
 
 use std::fs;
 
+use super::VmError;
+
 /// A folder that each names on the command lines of its QEMUs.
 const MARKS: [(&str, &str); 2] =
     [("/run/qemu-server/", "Proxmox VE"), ("/run/kubevirt-private/", "KubeVirt")];
@@ -13,7 +15,11 @@ pub(super) fn of_command(command: &[u8]) -> Option<&'static str> {
     MARKS.iter().find(|(mark, _)| command.contains(mark)).map(|(_, manager)| *manager)
 }
 
-/// The manager of a QEMU's process.
-pub(super) fn of_process(pid: u32) -> Option<&'static str> {
-    of_command(&fs::read(format!("/proc/{pid}/cmdline")).ok()?)
+/// An error if the process of a VM belongs to one of them.
+pub(super) fn refuse(name: &str, pid: Option<u32>) -> Result<(), VmError> {
+    let command = pid.and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
+    match command.as_deref().and_then(of_command) {
+        Some(manager) => Err(VmError::OfManager { name: name.to_owned(), manager }),
+        None => Ok(()),
+    }
 }

@@ -208,8 +208,9 @@ impl<'a> Site<'a> {
             settings => format!("\n[scan]\n{settings}\n"),
         };
         let libvirt = if self.settings.libvirt {
-            let labels = self.settings.label.as_slice();
-            format!("libvirt = {{ local_disks = [\"{}\"], labels = {labels:?} }}\n", libvirt::DISKS)
+            let labels = self.settings.label.map(|label| format!(", labels = [{label:?}]"));
+            let labels = labels.unwrap_or_default();
+            format!("libvirt = {{ local_disks = [\"{}\"]{labels} }}\n", libvirt::DISKS)
         } else {
             String::new()
         };

@@ -72,7 +72,11 @@ fn disks_that_are_not_shared_go_along_with_a_domain() {
     assert!(found.to_string().contains("exists already, and is not overwritten"), "{found:#}");
     site.cli(&["migrate", GUEST, "--to", "b-1"]).unwrap();
     assert_eq!(fs::read(&in_the_way).unwrap(), b"mine");
-    fs::remove_file(&in_the_way).unwrap();
+    fs::remove_dir_all(&to).unwrap();
+    let found = check();
+    assert_eq!(found["vms"][0]["can_move"], false, "{found:#}");
+    assert!(found.to_string().contains("create that folder"), "{found:#}");
+    there.disks().unwrap();
     let found = check();
     assert_eq!(found["vms"][0]["can_move"], true, "{found:#}");
     assert!(found.to_string().contains("is copied to the target"), "{found:#}");

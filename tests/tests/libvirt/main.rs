@@ -215,6 +215,7 @@ fn is_named_though_shut_off(site: &Site<'_>, host: &Libvirt<'_>) {
 
 /// A domain is given back after a move that was undone, and its operator moves it.
 fn is_migrated_by_others(lab: &Lab, site: &Site<'_>, [from, to]: [&Libvirt<'_>; 2]) {
+    from.virsh(&["migrate-setmaxdowntime", GUEST, "450"]).unwrap();
     lab.core().shape(Rate::mbit(40)).unwrap();
     let order = ["evacuate", from.host.rack, "--to", to.host.rack, "--no-cordon", "--yes"];
     let begun = site.cli_json(&[&order[..], &["--detach"]].concat()).unwrap();
@@ -226,6 +227,7 @@ fn is_migrated_by_others(lab: &Lab, site: &Site<'_>, [from, to]: [&Libvirt<'_>; 
     site.detach_vm(&from.host, GUEST).unwrap();
     let owner = || site.cli_json(&["vm", "list"]).unwrap()["vms"][0]["host"].clone();
     wait_for(|| owner() == Value::Null);
+    assert_eq!(from.virsh(&["migrate-getmaxdowntime", GUEST]).unwrap(), "450");
 
     let uri = format!("qemu:///system?socket={}", to.socket().display());
     let stream = format!("unix://{}", to.listening("stock").unwrap().display());

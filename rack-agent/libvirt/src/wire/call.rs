@@ -194,6 +194,12 @@ pub fn set_max_downtime(domain: &Domain, millis: u64) -> Call<()> {
     call("DomainMigrateSetMaxDowntime", 166, domain.write().u64(millis).u32(0), nothing)
 }
 
+/// What [`set_max_downtime`] has set, or QEMU's default.
+#[must_use]
+pub fn max_downtime(domain: &Domain) -> Call<u64> {
+    call("DomainMigrateGetMaxDowntime", 387, domain.write().u32(0), |r| r.u64())
+}
+
 /// Takes a migration back.
 #[must_use]
 pub fn abort_job(domain: &Domain) -> Call<()> {

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::domain::{Description, Image, Obstacle, labels};
 use rackferry_migrator::socket::StreamSocket;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use tokio::net::UnixListener;
 
 use super::{QemuProcess, SpecError, VmDir, VmSpec};
@@ -40,13 +40,42 @@ const OF_QEMU: &str = "/var/lib/libvirt/qemu";
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// The domains that Rackferry manages, by name; `*` at the end stands for any rest. Default: all, unless there are labels.
+    #[serde(default, deserialize_with = "patterns")]
     domains: Option<Vec<String>>,
     /// It also manages those that have one of these labels in their metadata.
-    #[serde(default)]
-    labels: Vec<String>,
+    #[serde(default, deserialize_with = "words")]
+    labels: Option<Vec<String>>,
     /// Folders whose disks are this host's own: they are copied when their domains move.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "folders")]
     local_disks: Vec<PathBuf>,
+}
+
+/// A list in which nothing is wrong; `advice` says what is right.
+fn list<'de, D: Deserializer<'de>>(
+    deserializer: D,
+    is_wrong: impl Fn(&str) -> bool,
+    advice: &str,
+) -> Result<Vec<String>, D::Error> {
+    let list = Vec::<String>::deserialize(deserializer)?;
+    match list.iter().find(|one| is_wrong(one)) {
+        Some(wrong) => Err(de::Error::custom(format!("{wrong:?} can never match: {advice}"))),
+        None => Ok(list),
+    }
+}
+
+fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    let is_wrong = |name: &str| name.strip_suffix('*').unwrap_or(name).contains(['*', '?', ',']);
+    list(deserializer, is_wrong, "write one name each, with * only at its end").map(Some)
+}
+
+fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    let is_wrong = |label: &str| label.contains(',') || label.split_whitespace().ne([label]);
+    list(deserializer, is_wrong, "write one word for each label").map(Some)
+}
+
+fn folders<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+    let folders = list(deserializer, |path| !path.starts_with('/'), "write the whole path")?;
+    Ok(folders.into_iter().map(PathBuf::from).collect())
 }
 
 /// This host's libvirt. Clones share it.
@@ -72,14 +101,15 @@ impl Libvirt {
             Some(begin) => name.starts_with(begin),
             None => name == known,
         };
-        let is_named = domains.as_ref().map_or(labels.is_empty(), |all| all.iter().any(is_it));
-        (is_named || labels.is_empty()).then_some(is_named)
+        let is_named = domains.as_ref().map_or(labels.is_none(), |all| all.iter().any(is_it));
+        (is_named || labels.is_none()).then_some(is_named)
     }
 
     /// Whether Rackferry manages this domain.
     #[must_use]
     pub fn manages(&self, name: &str, xml: &str) -> bool {
-        let is_labelled = || labels(xml).iter().any(|label| self.settings.labels.contains(label));
+        let chosen = self.settings.labels.as_deref().unwrap_or_default();
+        let is_labelled = || labels(xml).iter().any(|label| chosen.contains(label));
         self.manages_by_name(name).unwrap_or_else(is_labelled)
     }
 
@@ -312,7 +342,12 @@ mod tests {
         assert!(manages("labels = ['batch']", "web"));
         assert!(manages("domains = []\nlabels = ['other', 'front']", "web"));
         assert!(manages("domains = ['web']\nlabels = ['other']", "web"));
-        assert!(!manages("labels = ['bat']", "web"));
+        assert!(!manages("labels = ['bat']", "web") && !manages("labels = []", "web"));
+        for wrong in
+            ["labels = ['a b']", "labels = ['']", "domains = ['*-1']", "local_disks = ['images']"]
+        {
+            assert!(toml::from_str::<Settings>(wrong).is_err(), "{wrong}");
+        }
         assert!(manages("", "web"));
         assert!(manages("domains = ['db', 'web-*']", "web-1"));
         assert!(!manages("domains = ['db', 'web-*']", "db-1"));

@@ -20,7 +20,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::AbortHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
@@ -31,6 +31,10 @@ use crate::vm::{Role, VmDir, VmSpec};
 
 /// Bytes a second that a stream is taken to have before libvirt has measured it.
 const RATE: u64 = 100_000_000;
+/// QEMU's default limit of a migration's pause.
+const DOWNTIME_MS: u64 = 300;
+/// libvirt answers questions to QEMU within this, unless the domain has another job.
+const ASKED_WITHIN: Duration = Duration::from_secs(1);
 /// Pause before a daemon that was lost is looked for.
 const AGAIN: Duration = Duration::from_millis(100);
 
@@ -284,7 +288,7 @@ impl Shared {
                 let on = ["return-path"].into_iter().chain(ack);
                 on.map(|name| json!({ "capability": name, "state": true })).collect()
             }
-            "query-migrate-parameters" => json!({}),
+            "query-migrate-parameters" => self.parameters(&state.client).await,
             "migrate-set-parameters" => self.limit(state, arguments).await,
             "qom-get" if arguments["property"] == "type" => {
                 json!(format!("{}-machine", about.machine))
@@ -368,6 +372,12 @@ impl Shared {
                 ram => json!({ "status": "active", "ram": ram }),
             },
         })
+    }
+
+    /// The only one that a session changes and that outlasts it. QEMU's default if libvirt does not say it at once.
+    async fn parameters(&self, client: &Client) -> Value {
+        let millis = timeout(ASKED_WITHIN, client.call(call::max_downtime(&self.domain))).await;
+        json!({ "downtime-limit": millis.ok().and_then(Result::ok).unwrap_or(DOWNTIME_MS) })
     }
 
     /// How long the domain may be stopped. Newer QEMUs are told bytes, which libvirt does not know.

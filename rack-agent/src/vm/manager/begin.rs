@@ -230,9 +230,7 @@ impl Inner {
         let Some(attach) = spec.attach() else { return Err(VmError::NoAttach { name }) };
         let connected = Qmp::connect(&attach.qmp).await;
         let qmp = connected.map_err(|source| VmError::NotThere { name: name.clone(), source })?;
-        if let Some(manager) = qmp.peer_pid().and_then(managers::of_process) {
-            return Err(VmError::OfManager { name, manager });
-        }
+        managers::refuse(&name, qmp.peer_pid())?;
         let actual = qmp.memory_bytes().await.of_vm(&name)?;
         if actual != spec.memory_bytes() {
             return Err(VmError::MemoryDiffers { name, actual, spec: spec.memory_bytes() });
