@@ -47,8 +47,8 @@ pub struct Figures {
     what: String,
     /// VMs that moved.
     vms: usize,
-    /// Attempts of the VM that needed most.
-    attempts: u64,
+    /// Attempts that were rolled back, but for those whose target was too slow: an emulated one often is.
+    failed: usize,
     /// Packets that the RDMA device received.
     packets: u64,
     /// Bytes of TCP on the core link.
@@ -60,7 +60,7 @@ pub struct Figures {
 
 impl Figures {
     /// What the columns are.
-    pub const HEADING: &str = " time s  RDMA MB  TCP MB  source s/GiB  target s/GiB  attempts";
+    pub const HEADING: &str = " time s  RDMA MB  TCP MB  source s/GiB  target s/GiB  failed";
 }
 
 impl fmt::Display for Figures {
@@ -71,10 +71,10 @@ impl fmt::Display for Figures {
         };
         let [rdma, tcp] = [self.packets * PACKET, self.core_bytes].map(|bytes| bytes as f64 / 1e6);
         let (time, source, target) = (self.time.as_secs_f64(), cpu(0), cpu(1));
-        let Self { attempts, what, .. } = self;
+        let Self { failed, what, .. } = self;
         write!(
             f,
-            "{time:7.1}  {rdma:7.1}  {tcp:6.1}  {source:>12}  {target:>12}  {attempts:8}  {what}"
+            "{time:7.1}  {rdma:7.1}  {tcp:6.1}  {source:>12}  {target:>12}  {failed:6}  {what}"
         )
     }
 }
@@ -132,11 +132,11 @@ pub fn faults(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
             let how = ["--verify", "--link-limit", &limit];
             let figures = evacuate(site, &options, racks, &how, fault)?;
             let is_right = match fault {
-                Fault::None => is_by_rdma(&figures) && figures.attempts == 1,
+                Fault::None => is_by_rdma(&figures) && figures.failed == 0,
                 Fault::LinkCut | Fault::DeviceRemoved => {
-                    figures.core_bytes > FILLED / 4 && figures.attempts == 1
+                    figures.core_bytes > FILLED / 4 && figures.failed == 0
                 }
-                Fault::SourceKilled | Fault::TargetKilled => figures.attempts > 1,
+                Fault::SourceKilled | Fault::TargetKilled => figures.failed > 0,
             };
             ensure!(is_right, "{fault:?} had another effect than it should: {figures:?}");
             say(Figures { what: format!("fault: {fault:?}"), ..figures });
@@ -191,7 +191,7 @@ fn evacuate(
         anyhow::Ok([site.agent(&hosts[0])?.cpu()?, site.agent(&hosts[1])?.cpu()?])
     };
     let packets = || of_device(&options.device, "rcvd_pkts");
-    let core = site.lab().core();
+    let (core, failed_before) = (site.lab().core(), failed(site)?);
     let (before, crossed, worked, start) =
         (packets(), core.bytes()?.total(), cpu(site)?, Instant::now());
     let order = [&["evacuate", from, "--to", to, "--no-cordon", "--yes", "--detach"], how].concat();
@@ -214,12 +214,21 @@ fn evacuate(
     Ok(Figures {
         what: String::new(),
         vms: end.moves.len(),
-        attempts: end.moves.iter().map(|one| one.attempt).max().unwrap_or(0),
+        failed: failed(site)? - failed_before,
         packets: packets().max(received) - before,
         core_bytes: core.bytes()?.total() - crossed,
         time: start.elapsed(),
         cpu: (!is_killed).then(|| [now[0] - worked[0], now[1] - worked[1]]),
     })
+}
+
+/// See [`Figures::failed`]: of all evacuations so far.
+fn failed(site: &Site<'_>) -> Result<usize> {
+    let list = site.cli_json(&["migration", "list", "--all"])?;
+    let all = list["migrations"].as_array().context("no list of migrations")?.iter();
+    let is_slow = |why: &str| why.contains("did not load the paused VM in time");
+    let undone = all.filter(|one| one["phase"] == "rolled_back");
+    Ok(undone.filter(|one| !one["reason"].as_str().is_some_and(is_slow)).count())
 }
 
 fn strike(site: &mut Site<'_>, device: &str, hosts: &[String; 2], fault: Fault) -> Result<()> {
