@@ -10,7 +10,7 @@ use std::{
 
 use figment::value::UncasedStr;
 use figment::{Figment, providers::Env};
-use rackferry_fleet::{BalanceLimits, Limits};
+use rackferry_fleet::{BalanceLimits, GroupLimits, Limits};
 use rackferry_text::{setting, settings};
 use rackferry_tls::admission;
 use serde::Deserialize;
@@ -32,6 +32,9 @@ pub struct Config {
     /// How much load balancers may do.
     #[serde(with = "BalanceSettings")]
     pub balance: BalanceLimits,
+    /// How groups are suspended.
+    #[serde(with = "GroupSettings")]
+    pub groups: GroupLimits,
     /// Which coordinator this is, and which others there are.
     pub cluster: Cluster,
     /// Where the coordinator places VMs.
@@ -170,11 +173,24 @@ struct LimitSettings {
     events_age_ns: u64,
     #[serde(rename = "link_share_min_mbit", deserialize_with = "units::mbit")]
     link_share_min: u64,
+    #[serde(deserialize_with = "units::one_or_more")]
+    device_migrations_per_host: u32,
     /// In sections of their own.
+    #[serde(skip)]
+    groups: GroupLimits,
     #[serde(skip)]
     jobs: bool,
     #[serde(skip)]
     balance: BalanceLimits,
+}
+
+/// [`GroupLimits`] likewise.
+#[derive(Deserialize)]
+#[serde(remote = "GroupLimits", default = "GroupLimits::default", deny_unknown_fields)]
+struct GroupSettings {
+    seed: bool,
+    #[serde(rename = "limit_seconds", deserialize_with = "units::a_second_or_more")]
+    limit_ns: u64,
 }
 
 /// [`BalanceLimits`] likewise.
@@ -204,7 +220,12 @@ const RENAMED: [(&str, &str); 2] = [
 impl Config {
     /// Every limit of the fleet.
     pub fn fleet_limits(&self) -> Limits {
-        Limits { balance: self.balance, jobs: self.jobs.is_some(), ..self.limits }
+        Limits {
+            balance: self.balance,
+            groups: self.groups,
+            jobs: self.jobs.is_some(),
+            ..self.limits
+        }
     }
 
     /// The coordinators that take part in the log.

@@ -1,5 +1,6 @@
-//! The site's problems: those of the fleet, clocks of hosts, and this coordinator's certificate.
+//! The site's problems: those of the fleet, clocks and devices of hosts, and this coordinator's certificate.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -61,8 +62,22 @@ pub async fn problems(handle: &Handle, tls: Option<&Tls>) -> Result<Vec<Problem>
             ..Problem::default()
         }
     }));
+    problems.extend(handle.ask(|fleet, _| apart(fleet).collect::<Vec<_>>()).await?);
     problems.extend(tls.and_then(|tls| certificate(tls.expires(), clock::unix())));
     Ok(problems)
+}
+
+/// VMs that have not rejoined their groups.
+pub fn apart(fleet: &Fleet) -> impl Iterator<Item = Problem> {
+    fleet.vms_apart().into_iter().map(|(vm, host, cause)| Problem {
+        code: ProblemCode::GroupApart.into(),
+        cause,
+        host: host.to_string(),
+        fix: "read the log of rackferry-guest in the VM; it is fetched back after pauses that grow, or with the next migration of the group"
+            .to_owned(),
+        vm: vm.to_string(),
+        ..Problem::default()
+    })
 }
 
 async fn connected(handle: &Handle) -> Result<Vec<(HostName, Connection)>, Away> {
@@ -71,7 +86,7 @@ async fn connected(handle: &Handle) -> Result<Vec<(HostName, Connection)>, Away>
     Ok(hosts.filter_map(|host| Some((host.name.clone(), host.connection?))).collect())
 }
 
-/// An agent's clock and its CAs, which go with every answer: also with the one that there is no such VM.
+/// An agent's clock, its CAs and the devices that its VMs lack: it reports them when it is asked about no VM.
 async fn host_problems(
     handle: &Handle,
     host: HostName,
@@ -91,7 +106,13 @@ async fn host_problems(
     let clock = clock.map(|found| problem(ProblemCode::Clock, found.cause, found.fix));
     let authority = authority(&report, site)
         .map(|(cause, fix)| problem(ProblemCode::Certificate, cause.to_owned(), fix.to_owned()));
-    clock.into_iter().chain(authority).collect()
+    let missing: BTreeMap<_, _> = report.devices_missing.into_iter().collect();
+    let missing = missing.into_iter().map(|(vm, why)| {
+        let cause = format!("VM {vm} runs without a device of its host: {why}");
+        let fix = "mend the device, which the agent tries to attach again and again; or migrate the VM, which gives it another one";
+        Problem { vm, ..problem(ProblemCode::DeviceMissing, cause, fix.to_owned()) }
+    });
+    clock.into_iter().chain(authority).chain(missing).collect()
 }
 
 /// Why the CA that is being replaced is still needed for a host, and what to do.

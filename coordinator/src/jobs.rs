@@ -130,7 +130,7 @@ impl Jobs {
 fn state(line: &str) -> Result<JobState, String> {
     match line.split_whitespace().next() {
         Some("idle") => Ok(JobState::Idle),
-        Some("busy") => Ok(JobState::Busy(line.to_owned())),
+        Some("busy" | "busy:") => Ok(JobState::Busy(line.to_owned())),
         _ => Err(format!("the program for jobs must say idle or busy, and says: {line:?}")),
     }
 }
@@ -142,9 +142,10 @@ mod tests {
     #[test]
     fn only_idle_is_idle() {
         assert_eq!(state("idle"), Ok(JobState::Idle));
-        let busy = "busy until 14:30";
-        assert_eq!(state(busy), Ok(JobState::Busy(busy.to_owned())));
-        for other in ["", "idleness", "Idle", "drained"] {
+        for busy in ["busy until 14:30", "busy: two jobs"] {
+            assert_eq!(state(busy), Ok(JobState::Busy(busy.to_owned())));
+        }
+        for other in ["", "idleness", "idle: unknown", "Idle", "drained"] {
             assert!(state(other).is_err(), "{other}");
         }
     }

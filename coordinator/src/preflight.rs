@@ -254,6 +254,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         check: 0,
         vm: candidate.vm.to_string(),
         targets: reached.collect(),
+        suspend_group: candidate.suspend_group.clone().unwrap_or_default(),
     });
     let report = ask(handle, candidate.connection, question).await;
     match &report {
@@ -267,17 +268,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         findings.iter_mut().for_each(verified);
         findings.extend(report.as_ref().ok().and_then(unverifiable));
     }
-    // The agent says the same in its own words.
-    if let Some(why) = &candidate.obstacle
-        && !findings.iter().any(|finding| finding.severity() == Severity::Blocks)
-    {
-        let fix = match why.as_str() {
-            OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
-            _ => "wait until it runs and is not being migrated, then check again",
-        };
-        let fix = fix.to_owned();
-        findings.push(finding(Severity::Blocks, FindingCode::VmState, why.clone(), fix));
-    }
+    add_obstacles(&candidate, &mut findings);
     let report = report.unwrap_or_default();
     let checks = targets.into_iter().map(|(host, connection)| {
         let question = Question::Target(CheckTarget {
@@ -292,6 +283,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
             disks: report.disks.clone(),
             domain_xml: report.domain_xml.clone(),
             copied_disk_bytes: candidate.copied_disk_bytes,
+            device_models: report.device_models.clone(),
         });
         target(handle, host, connection, question, report.page_protocol_version)
     });
@@ -311,6 +303,25 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         targets,
         can_move,
     }
+}
+
+/// Adds what the coordinator itself knows against a move.
+fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
+    let blocks = |why: &String, fix: &str| {
+        finding(Severity::Blocks, FindingCode::VmState, why.clone(), fix.to_owned())
+    };
+    // The agent says the same in its own words.
+    if let Some(why) = &candidate.obstacle
+        && !findings.iter().any(|finding| finding.severity() == Severity::Blocks)
+    {
+        let fix = match why.as_str() {
+            OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
+            _ => "wait until it runs and is not being migrated, then check again",
+        };
+        findings.push(blocks(why, fix));
+    }
+    let fix = "have that VM run, or remove its label suspend_group";
+    findings.extend(candidate.group_obstacle.as_ref().map(|why| blocks(why, fix)));
 }
 
 /// A QEMU that no agent manages.

@@ -12,7 +12,7 @@ use crate::{
     gate::leads,
     raft::{
         Command, Metrics, Network, Node, NodeId, Raft,
-        command::{BATCHES, EVENTS},
+        command::{BATCHES, EVENTS, GROUPS},
         state::Verdict,
     },
 };
@@ -101,6 +101,11 @@ impl Term {
     /// Whether every member has said that it reads records of batches of moves.
     pub fn reads_batches(&self) -> bool {
         self.read_by_all() >= BATCHES
+    }
+
+    /// Whether every member has said that it reads records of suspensions.
+    pub fn reads_groups(&self) -> bool {
+        self.read_by_all() >= GROUPS
     }
 
     /// The latest version of an entry that every member reads.

@@ -20,6 +20,9 @@ use tokio::time::timeout;
 pub const LIMIT: Duration = Duration::from_secs(30);
 /// What is kept of what it says: its last line is shown.
 const KEPT: usize = 1024;
+/// Why the kernel does not find a script that exists.
+const NO_INTERPRETER: &str =
+    "; check the interpreter in its first line, and that its lines do not end in CRLF";
 
 /// The section of the settings that names a program.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -75,8 +78,14 @@ impl Call {
                 .spawn()?;
             Ok((child, said))
         };
-        let (child, said) =
-            start().map_err(|error| format!("cannot run the hook {name}: {error}"))?;
+        let (child, said) = start().map_err(|error| {
+            let hint = if error.kind() == io::ErrorKind::NotFound && program.exists() {
+                NO_INTERPRETER
+            } else {
+                ""
+            };
+            format!("cannot run the hook {name}: {error}{hint}")
+        })?;
         Ok(Self { name, child, said })
     }
 

@@ -36,7 +36,12 @@ macro_rules! counters {
 impl Totals {
     /// Pages as QEMU sent them, zero pages included, bytes.
     pub const fn logical_bytes(&self) -> u64 {
-        self.zero_bytes + self.duplicate_bytes + self.raw_bytes
+        self.zero_bytes + self.saved_bytes() + self.raw_bytes
+    }
+
+    /// Sent as references, bytes. That a seeded page is named a second time saves nothing.
+    pub const fn saved_bytes(&self) -> u64 {
+        self.duplicate_bytes.saturating_sub(self.seeded_bytes)
     }
 
     /// Bytes by kind: what is counted in bytes, under its name without the unit.
@@ -69,6 +74,8 @@ counters! {
     raw_bytes,
     /// Of them: sent as what differs from a similar content of another VM, bytes of whole pages.
     similar_bytes,
+    /// Read from guest memory and sent before QEMU's stream, bytes. Counted as raw or duplicate, too.
+    seeded_bytes,
     /// Everything written to the session's connection, bytes.
     wire_bytes,
     /// Contents sent again because the target could not resolve a reference, bytes.

@@ -36,6 +36,7 @@ fn prepare() -> PrepareTarget {
 
 fn start() -> StartSource {
     StartSource {
+        hold: Some(rackferry_model::control::Hold { seed: true }),
         migration: ID,
         vm: "web".into(),
         generation: GENERATION,
@@ -56,6 +57,7 @@ fn vm() -> VmReport {
         machine_type: "pc-q35-10.0".to_owned(),
         spec_toml: "name = 'web'".into(),
         copied_disk_bytes: 7,
+        migrating_devices: 1,
         may_have_run: true,
         destroyed: true,
         powered_off: true,
@@ -137,7 +139,7 @@ fn reports_come_back() {
         managers: [("win10".to_owned(), "Proxmox VE".to_owned())].into(),
         off: vec!["db".to_owned()],
     };
-    let report = host_report(5, vec![vm()], strangers.clone(), gpus());
+    let report = host_report(5, vec![vm()], strangers.clone(), gpus(), Vec::new());
     assert_eq!((Strangers::from(&report), devices(&report.free_devices)), (strangers, gpus()));
     let said = Said::Report { memory_free_bytes: 5, vms: vec![vm()] };
     assert_eq!(up::Message::HostReport(report).try_into(), Ok(said));

@@ -7,7 +7,7 @@ use rackferry_agent_core as core;
 use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::rack::Rack;
-use rackferry_model::control::{Hello, Member, Strangers, VmReport};
+use rackferry_model::control::{Hello, Member, Said, Strangers, VmReport};
 use rackferry_model::{BootId, Crossing, Installation, RackName};
 use rackferry_proto::door::{STRANGERS_NAMED, host_report};
 use rackferry_proto::v1;
@@ -19,8 +19,10 @@ use crate::config::Config;
 use crate::console::Awaited;
 use crate::contents::Contents;
 use crate::convert;
+use crate::devices::cards::Cards;
 use crate::domains::disks;
 use crate::expelled::ExpelledList;
+use crate::group::Ports;
 use crate::hooks::Hooks;
 use crate::memories::Memories;
 use crate::preflight::{Model, Models, Programs, Properties, Reach};
@@ -39,6 +41,8 @@ const INPUTS: usize = 256;
 pub enum Input {
     /// An event for the agent's rules.
     Event(core::Event),
+    /// A report that the rules do not know. It is dropped if the stream has no room: it will be repeated.
+    Say(Said),
     /// The source of a session calls.
     Called {
         /// The migration.
@@ -73,6 +77,8 @@ struct Inner {
     disks: Awaited,
     disk_sizes: disks::Sizes,
     hooks: Hooks,
+    ports: Ports,
+    cards: Cards,
     connected: AtomicBool,
     /// Coordinators as a leader has named them.
     coordinators: Mutex<Vec<String>>,
@@ -114,6 +120,8 @@ impl Agent {
             tls,
             rack: OnceLock::new(),
             rdma: OnceLock::new(),
+            ports: Ports::default(),
+            cards: Cards::default(),
             memories: Memories::default(),
             contents: Contents::default(),
             consoles: Awaited::default(),
@@ -262,6 +270,21 @@ impl Agent {
         self.input(Input::Event(event)).await;
     }
 
+    /// See [`Input::Say`].
+    pub async fn say(&self, said: Said) {
+        self.input(Input::Say(said)).await;
+    }
+
+    /// The connections to guests of groups.
+    pub(crate) fn ports(&self) -> &Ports {
+        &self.inner.ports
+    }
+
+    /// What is known of this host's cards.
+    pub(crate) fn cards(&self) -> &Cards {
+        &self.inner.cards
+    }
+
     /// Makes the first message of a stream.
     pub async fn hello(&self) -> v1::Hello {
         let config = self.config();
@@ -323,7 +346,8 @@ impl Agent {
         let free = self.inner.vms.memory_free_bytes();
         let off = self.domains_off().clone();
         let strangers = Strangers { count, names, managers, off };
-        host_report(free, self.vm_reports().await, strangers, self.vms().free_devices())
+        let cards = self.cards().list(self.vms().functions());
+        host_report(free, self.vm_reports().await, strangers, self.vms().free_devices(), cards)
     }
 
     /// These domains are shut off now.

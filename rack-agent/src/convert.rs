@@ -71,6 +71,7 @@ pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u6
         powered_off: vm.powered_off,
         cpu_properties: cpu_properties.into(),
         devices: vm.devices,
+        migrating_devices: vm.migrating_devices,
     }
 }
 
@@ -78,7 +79,7 @@ fn counters(t: &Totals) -> Counters {
     Counters {
         logical: t.logical_bytes(),
         zero: t.zero_bytes,
-        duplicate: t.duplicate_bytes,
+        duplicate: t.saved_bytes(),
         raw: t.raw_bytes,
         wire: t.wire_bytes,
         supplied: t.supplied_bytes,

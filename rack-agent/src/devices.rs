@@ -1,5 +1,6 @@
 //! Devices of this host that VMs can have: `[devices]` in the agent's settings.
 
+pub(crate) mod cards;
 pub mod vfio;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,6 +8,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Deserializer, de};
+
+use cards::Function;
+
+/// The kernel's folder of PCI devices.
+const PCI: &str = "/sys/bus/pci/devices";
 
 /// The devices, by kind. Each is described as for QEMU's option `-device`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,8 +24,11 @@ pub enum NoDevice {
     /// The host has none at all.
     #[error("this host has no device of the kind {0} ([devices] in agent.toml)")]
     Unknown(String),
+    /// libvirt has no network for a domain's functions.
+    #[error("this host's libvirt has no active network {0} with <forward mode='hostdev'>")]
+    NoPool(String),
     /// Other VMs have them, or there are fewer than it needs.
-    #[error("of the {count} devices of the kind {kind} on this host not enough are free")]
+    #[error("too few devices of the kind {kind} are free on this host, which has {count}")]
     InUse {
         /// The kind.
         kind: String,
@@ -93,7 +102,7 @@ pub fn key(device: &str) -> String {
 
 /// The device in the kernel's tree that a description names, if it is one of PCI.
 fn in_kernel(device: &str) -> Option<PathBuf> {
-    Some(Path::new("/sys/bus/pci/devices").join(address(device)?))
+    Some(Path::new(PCI).join(address(device)?))
 }
 
 impl HostDevices {
@@ -124,32 +133,74 @@ impl HostDevices {
         self.0.iter().map(|(kind, list)| (kind.clone(), free(list))).collect()
     }
 
+    /// Those of PCI. `used`: see [`key`].
+    pub(crate) fn functions(&self, used: &BTreeSet<String>) -> Vec<Function> {
+        let all = self.0.iter().flat_map(|(kind, list)| list.iter().map(move |one| (kind, one)));
+        let function = |(kind, device): (&String, &String)| {
+            let address = address(device)?;
+            let is_free = !used.contains(&address) && obstacle(device).is_none();
+            Some(Function { kind: kind.clone(), address, is_free })
+        };
+        all.filter_map(function).collect()
+    }
+
+    /// Those of a kind.
+    pub fn of_kind(&self, kind: &str) -> &[String] {
+        self.0.get(kind).map_or(&[], Vec::as_slice)
+    }
+
+    /// Those of a kind that QEMU can use.
+    pub fn usable(&self, kind: &str) -> impl Iterator<Item = &String> {
+        self.of_kind(kind).iter().filter(|device| obstacle(device).is_none())
+    }
+
     /// Why devices of a kind cannot be used, one by one, and what to do.
     pub fn unusable(&self, kind: &str) -> Vec<(String, String)> {
-        let list = self.0.get(kind).into_iter().flatten();
-        list.filter_map(|device| obstacle(device)).collect()
+        self.of_kind(kind).iter().filter_map(|device| obstacle(device)).collect()
     }
+}
+
+/// The name of what a link in the kernel's tree leads to.
+fn linked(link: &Path) -> Option<String> {
+    Some(fs::read_link(link).ok()?.file_name()?.to_string_lossy().into_owned())
 }
 
 /// What keeps QEMU from using a device, if it is one of PCI.
 fn obstacle(device: &str) -> Option<(String, String)> {
-    let device = in_kernel(device)?;
+    obstacle_at(&in_kernel(device)?)
+}
+
+fn obstacle_at(device: &Path) -> Option<(String, String)> {
     let address = device.file_name()?.to_string_lossy();
     if !device.exists() {
         let fix = "correct [devices] in this host's agent.toml: lspci -D lists addresses";
         return Some((format!("there is no PCI device {address}"), fix.to_owned()));
     }
-    let driver = fs::read_link(device.join("driver")).ok();
-    let driver =
-        driver.as_ref().and_then(|link| link.file_name()).map(|name| name.to_string_lossy());
+    let Ok(group) = fs::read_dir(device.join("iommu_group/devices")) else {
+        let fix = "enable the IOMMU in the host's firmware, and boot with intel_iommu=on on Intel";
+        return Some((format!("the PCI device {address} is in no IOMMU group"), fix.to_owned()));
+    };
+    let bind =
+        |address: &str| format!("bind it to vfio-pci: driverctl set-override {address} vfio-pci");
     // Some cards have a driver of their own for it, such as mlx5_vfio_pci.
-    if driver.as_ref().is_some_and(|driver| driver.contains("vfio")) {
-        return None;
+    let uses = match linked(&device.join("driver")) {
+        Some(driver) if driver.contains("vfio") => None,
+        Some(driver) => Some(format!("the driver {driver}")),
+        None => Some("no driver".to_owned()),
+    };
+    if let Some(uses) = uses {
+        return Some((
+            format!("the PCI device {address} has {uses}, not vfio-pci"),
+            bind(&address),
+        ));
     }
-    let uses =
-        driver.map_or_else(|| "no driver".to_owned(), |driver| format!("the driver {driver}"));
-    let fix = format!("bind it to vfio-pci: driverctl set-override {address} vfio-pci");
-    Some((format!("the PCI device {address} has {uses}, not vfio-pci"), fix))
+    group.flatten().find_map(|other| {
+        let driver = linked(&other.path().join("driver"))?;
+        let is_harmless = driver.contains("vfio") || ["pcieport", "pci-stub"].contains(&&*driver);
+        let other = other.file_name().to_string_lossy().into_owned();
+        let cause = format!("the PCI device {address} shares its IOMMU group with {other}, which has the driver {driver}");
+        (!is_harmless).then(|| (cause, bind(&other)))
+    })
 }
 
 #[cfg(test)]
@@ -180,6 +231,27 @@ mod tests {
             let refused = devices(text).unwrap_err();
             assert!(refused.contains(why), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_device_needs_vfio_and_an_iommu_group_without_other_drivers() {
+        let root = tempfile::tempdir().unwrap();
+        let (device, group) = (root.path().join("0000:01:00.1"), root.path().join("7/devices"));
+        let cause = || obstacle_at(&device).map(|(cause, _)| cause).unwrap_or_default();
+        let link = |to: &str, at: PathBuf| std::os::unix::fs::symlink(to, at).unwrap();
+        assert!(cause().contains("there is no"));
+        fs::create_dir(&device).unwrap();
+        assert!(cause().contains("no IOMMU group"));
+        for other in ["0000:00:01.0", "0000:01:00.0"] {
+            fs::create_dir_all(group.join(other)).unwrap();
+        }
+        link("../7", device.join("iommu_group"));
+        assert!(cause().contains("no driver"));
+        link("../mlx5_vfio_pci", device.join("driver"));
+        link("../pcieport", group.join("0000:00:01.0/driver"));
+        assert_eq!(cause(), "");
+        link("../igb", group.join("0000:01:00.0/driver"));
+        assert!(cause().contains("with 0000:01:00.0, which has the driver igb"));
     }
 
     #[test]

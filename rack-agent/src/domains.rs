@@ -10,6 +10,7 @@
 
 pub mod disks;
 mod found;
+pub mod functions;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

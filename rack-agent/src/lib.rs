@@ -27,6 +27,7 @@ pub mod devices;
 pub mod domains;
 pub mod enrol;
 mod expelled;
+mod group;
 pub mod hooks;
 pub mod lists;
 pub mod local;

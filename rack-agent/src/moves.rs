@@ -13,21 +13,21 @@ use rackferry_migrator::memory::RAM_BLOCK;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::precedence::Precedence;
 use rackferry_migrator::rack::Rack;
-use rackferry_migrator::source::{self, Notice, SourceParts, SourceSpec};
+use rackferry_migrator::source::{self, Notice, Seed, SourceParts, SourceSpec};
 use rackferry_migrator::target::{self, Placed, TargetOutcome, TargetParts, TargetSpec};
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::VmName;
-use rackferry_model::control::{PrepareTarget, Progress, SessionEnd, StartSource};
+use rackferry_model::control::{PrepareTarget, Progress, Said, SessionEnd, StartSource};
 use rackferry_proto::door::Invalid;
 use rackferry_text::causes;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::agent::Agent;
 use crate::console;
 use crate::convert;
-use crate::domains::{self, disks};
+use crate::domains::{self, disks, functions};
 use crate::hooks::{Begun, Note};
 use crate::metrics::{self, Meter};
 use crate::preflight;
@@ -192,6 +192,7 @@ pub async fn receive(
         migration_id: id.to_string(),
         verify: order.options.verify,
         placed: placed(agent, &rack, &vm, session),
+        has_devices: vm.spec().migrating_devices() > 0,
     };
     // Its source may call as soon as the VM runs.
     agent.consoles().expect(id, vm.name(), order.source);
@@ -250,13 +251,15 @@ async fn get_ready(
     agent: &Agent,
     order: &StartSource,
     vm: &Arc<Vm>,
-    pace: &Arc<Pace>,
+    (pace, release): (&Arc<Pace>, Option<impl Future<Output = anyhow::Result<()>>>),
     queue: &mut mpsc::Receiver<source::Command>,
 ) -> anyhow::Result<(Arc<AtomicBool>, Option<disks::Kept>)> {
     vm.has_no_other_manager()?;
     let _begun = begins_to_leave(agent, order, vm).await?;
     vm.keep_settings().await?;
-    release(agent, order.migration, vm, queue).await?;
+    if let Some(release) = release {
+        obeying(agent, order.migration, vm, release, queue).await?;
+    }
     let target = (order.target.page_addr.as_str(), order.target.host.as_str());
     let (shut, disk_bytes) = domains::offer(agent, order.migration, vm, target).await?;
     let Some(bytes) = disk_bytes else { return Ok((shut, None)) };
@@ -271,13 +274,36 @@ async fn get_ready(
 }
 
 /// Has a VM release the devices of its host: it cannot migrate with them. What it has released it gets back when its move is undone.
+/// The VM of a group first waits until that is `suspended`.
 async fn release(
+    agent: Agent,
+    id: MigrationId,
+    vm: Arc<Vm>,
+    suspended: Option<Arc<Notify>>,
+) -> anyhow::Result<()> {
+    if let Some(suspended) = suspended {
+        loop {
+            agent.say(Said::AwaitsGroup(id)).await;
+            if timeout(WAITS_EVERY, suspended.notified()).await.is_ok() {
+                break;
+            }
+        }
+    }
+    if vm.spec().is_domain() {
+        return functions::release(&agent, &vm).await;
+    }
+    Ok(vm.release_devices().await?)
+}
+
+/// Waits for that before there is a session, and obeys the coordinator meanwhile.
+async fn obeying(
     agent: &Agent,
     id: MigrationId,
-    vm: &Arc<Vm>,
+    vm: &Vm,
+    release: impl Future<Output = anyhow::Result<()>>,
     queue: &mut mpsc::Receiver<source::Command>,
 ) -> anyhow::Result<()> {
-    let (mut release, mut early) = (pin!(vm.release_devices()), None);
+    let (mut release, mut early) = (pin!(release), None);
     loop {
         tokio::select! {
             released = &mut release => {
@@ -299,11 +325,22 @@ async fn release(
     }
 }
 
+/// libvirt starts the QEMU of a target only for a domain that has released its devices. A guest that is shut down needs no memory.
+fn can_seed(spec: &VmSpec) -> bool {
+    !spec.is_domain() && !spec.moves_off()
+}
+
+/// The session seeds its target, and has the devices released afterwards.
+fn seed(agent: &Agent, release: impl Future<Output = anyhow::Result<()>> + Send + 'static) -> Seed {
+    let agent = agent.clone();
+    Seed::new(async move { release.await.map_err(|error| here(&agent, &format!("{error:#}"))) })
+}
+
 /// Moves a VM away: a source session, from its call to its last frame.
 pub async fn send(
     agent: &Agent,
     order: StartSource,
-    pace: Arc<Pace>,
+    (pace, suspended): (Arc<Pace>, Arc<Notify>),
     mut queue: mpsc::Receiver<source::Command>,
 ) -> Event {
     let id = order.migration;
@@ -315,7 +352,12 @@ pub async fn send(
         }
     };
     let target = (order.target.page_addr.as_str(), order.target.host.as_str());
-    let (shut, disks) = match get_ready(agent, &order, &vm, &pace, &mut queue).await {
+    let release = release(agent.clone(), id, vm.clone(), order.hold.map(|_| suspended));
+    let (first, seed) = match order.hold.is_some_and(|hold| hold.seed && can_seed(vm.spec())) {
+        true => (None, Some(seed(agent, release))),
+        false => (Some(release), None),
+    };
+    let (shut, disks) = match get_ready(agent, &order, &vm, (&pace, first), &mut queue).await {
         Ok(ready) => ready,
         Err(error) => return not_begun(agent, id, &format!("{error:#}")),
     };
@@ -329,6 +371,7 @@ pub async fn send(
         target_addr: order.target.page_addr.clone(),
         options: order.options,
         dscp: agent.config().dscp,
+        has_devices: vm.spec().migrating_devices() > 0,
     };
     let _moving = agent.begins_to_move();
     let precedence = precedence(&vm);
@@ -337,7 +380,7 @@ pub async fn send(
         None => None,
     };
     let memory = vm.memory();
-    let parts = SourceParts { vm: vm.leaving(), memory, rack, pace, precedence, shut, lane };
+    let parts = SourceParts { vm: vm.leaving(), memory, rack, pace, precedence, shut, lane, seed };
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
     let watched = vm.clone();
     let session = source::run(spec, parts, async move { watched.died().await }, queue, notices);

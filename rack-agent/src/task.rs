@@ -18,7 +18,7 @@ use rackferry_proto::door;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, error, warn};
 
@@ -27,6 +27,7 @@ use crate::cluster::Cluster;
 use crate::console;
 use crate::control::{Control, Happened, Sender, name_of};
 use crate::convert;
+use crate::group;
 use crate::hooks;
 use crate::lists::Lists;
 use crate::moves::{self, SESSION_QUEUE};
@@ -36,6 +37,8 @@ use crate::preflight;
 struct Source {
     commands: mpsc::Sender<source::Command>,
     pace: Arc<Pace>,
+    /// The group of its VM is suspended.
+    suspended: Arc<Notify>,
 }
 
 /// The task's state. Nothing else has any of it.
@@ -136,6 +139,11 @@ impl Task {
                 }
                 self.handle(event, None);
             }
+            Next::Input(Input::Say(said)) => {
+                if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
+                    room.send(v1::ConnectRequest { message: door::message(said) });
+                }
+            }
             Next::Input(Input::Called { migration, generation, caller, framed }) => {
                 let called = Event::Called { migration, generation, caller };
                 self.handle(called, Some(*framed));
@@ -210,6 +218,10 @@ impl Task {
                 match (Order::try_from(order), leaves) {
                     (Ok(Order::RackView { epoch, members, open }), _) => {
                         self.agent.rack_view(epoch, &members, &open);
+                    }
+                    (Ok(Order::Guest(order)), _) => group::order(&self.agent, order),
+                    (Ok(Order::GroupSuspended(id)), _) => {
+                        self.sources.get(&id).inspect(|source| source.suspended.notify_one());
                     }
                     (Ok(order), _) => self.handle(Event::Ordered(order), None),
                     // A later coordinator wants the VM to leave in a way that is not known here.
@@ -331,10 +343,12 @@ impl Task {
         let (commands, queue) = mpsc::channel(SESSION_QUEUE);
         let pace = Arc::new(Pace::default());
         pace.set(order.rate.unwrap_or(0));
-        self.sources.insert(order.migration, Source { commands, pace: pace.clone() });
+        let suspended = Arc::<Notify>::default();
+        let source = Source { commands, pace: pace.clone(), suspended: suspended.clone() };
+        self.sources.insert(order.migration, source);
         let agent = self.agent.clone();
         let lost = moves::lost(self.agent.clone(), order.migration, order.vm.clone());
-        self.begin(lost, async move { moves::send(&agent, order, pace, queue).await });
+        self.begin(lost, async move { moves::send(&agent, order, (pace, suspended), queue).await });
     }
 
     fn receive(&mut self, order: PrepareTarget, framed: Framed) {

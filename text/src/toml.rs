@@ -44,7 +44,9 @@ fn advice(what: &str, key: &str, value: &str, tables: &[(&str, &str)]) -> Option
     }
     let is_bare =
         value.starts_with(|c: char| !matches!(c, '"' | '\'' | '[' | '{')) && !value.contains('"');
-    (is_bare && !is_value && !what.contains("key")).then(|| format!("write {key} = \"{value}\""))
+    // A switch in quotes is no value of a key that takes words.
+    let is_word = is_bare && !matches!(value, "true" | "false");
+    (is_word && !is_value && !what.contains("key")).then(|| format!("write {key} = \"{value}\""))
 }
 
 #[cfg(test)]

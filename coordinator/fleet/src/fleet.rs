@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    BalanceLimits, Connection, Effect, Event, HostName, MigrationId, Moment, Notice, Order, Record,
-    audit::Audit, balance::Balance, live::Live, ownership::Ownership, placement::Placer,
-    planning::Planning, scheduling::Scheduling, store::Store, view::View,
+    BalanceLimits, Connection, Effect, Event, GroupLimits, HostName, MigrationId, Moment, Notice,
+    Order, Record, audit::Audit, balance::Balance, groups::Groups, live::Live,
+    ownership::Ownership, placement::Placer, planning::Planning, scheduling::Scheduling,
+    store::Store, view::View,
 };
 
 /// How much may happen at once.
@@ -38,6 +39,10 @@ pub struct Limits {
     pub events_age_ns: u64,
     /// Bytes per second that a move should have at least on a link with a limit; more moves wait. One always may.
     pub link_share_min: u64,
+    /// Devices that migrate with their VMs from or to a host at a time. One VM always may.
+    pub device_migrations_per_host: u32,
+    /// How groups are suspended.
+    pub groups: GroupLimits,
     /// Evacuations wait until the jobs of their VMs are idle.
     pub jobs: bool,
     /// What balancers may do.
@@ -60,6 +65,8 @@ impl Default for Limits {
             events: 10_000,
             events_age_ns: 90 * 24 * 3600 * 1_000_000_000,
             link_share_min: 4_000_000,
+            device_migrations_per_host: 4,
+            groups: GroupLimits::default(),
             jobs: false,
             balance: BalanceLimits::default(),
         }
@@ -75,6 +82,7 @@ pub struct Fleet {
     pub(crate) scheduling: Scheduling,
     pub(crate) planning: Planning,
     pub(crate) balance: Balance,
+    pub(crate) groups: Groups,
     pub(crate) view: View,
     pub(crate) audit: Audit,
     pub(crate) now: Moment,
@@ -109,6 +117,7 @@ impl Fleet {
             scheduling: Scheduling::new(&store, now),
             planning: Planning::new(&store),
             balance: Balance::new(&store),
+            groups: Groups::new(now),
             view: View::default(),
             audit: Audit::default(),
             store,
@@ -188,6 +197,7 @@ impl Fleet {
     /// Ends a turn, or a client's request, whose answer shows what it has started: starts what may start, then lets the
     /// effects out, records first. Within a batch the records wait for its end.
     pub(crate) fn finish(&mut self, out: &mut Vec<Effect>) {
+        self.advance_due_groups();
         // Before anything starts: a batch may have to stop.
         self.close_batches();
         self.dispatch();

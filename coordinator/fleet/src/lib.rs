@@ -27,6 +27,7 @@ macro_rules! planted {
 mod audit;
 mod balance;
 mod fleet;
+mod groups;
 mod leader;
 mod live;
 mod message;
@@ -61,6 +62,7 @@ pub use evacuate::{EvacuationRequest, MigrationRequest, Move, OTHER_SPEC};
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use figures::{Figures, HostState, LinkFigures};
 pub use fleet::{Fleet, Limits};
+pub use groups::{GroupLimits, SuspensionRecord, SuspensionStage};
 pub use leader::{Admission, Decision, Gate, Leader, Outputs};
 pub use left_out::{Plan, StayingVm};
 pub use links::{LaneView, LinkView};
@@ -89,9 +91,10 @@ pub use vm::{CopyView, VmDetail};
 
 /// What the fleet and agents tell each other.
 pub use rackferry_model::control::{
-    Activity, Devices, Hello, Member, Order, PrepareTarget, Progress, Said, SessionEnd,
+    Activity, Devices, Hello, Hold, Member, Order, PrepareTarget, Progress, Said, SessionEnd,
     SessionFigures, SpecText, StartSource, Strangers, VmReport,
 };
+pub use rackferry_model::view::Card;
 /// The vocabulary of [`rackferry_model`] that the fleet speaks.
 pub use rackferry_model::{
     Action, AskedOptions, BatchAdmission, BatchId, BatchPriority, BatchState, BootId, Compress,

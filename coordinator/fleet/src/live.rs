@@ -19,10 +19,14 @@ pub(crate) struct Live {
     pub(crate) wait: Option<Wait>,
     /// What an agent said about a failure.
     pub(crate) reason: Option<String>,
+    /// The source has reported that it waits for the suspension of its VM's group.
+    pub(crate) awaits_group: bool,
     /// The source's present agent was told to switch over.
     pub(crate) force_told: bool,
     /// The source gave up because the VM does not converge.
     pub(crate) not_converged: bool,
+    /// A list has shown that the source's session is over, before its last message has come.
+    pub(crate) end_is_due: bool,
     /// Its guest powered itself off, where it ran last.
     pub(crate) powered_off: bool,
     /// An agent did what it was not told to do.

@@ -31,6 +31,10 @@ pub enum PlantedBug {
     JobOverlooked,
     /// A job is not resumed.
     JobForgotten,
+    /// The VMs of a group move as soon as one guest has closed its devices.
+    MovesBeforeClosed,
+    /// A guest that was left out of its group is not fetched back.
+    ApartForgotten,
     /// Another attempt begins without a pause.
     RetriesAtOnce,
     /// After a deadline VMs are stopped though their stops have a limit.

@@ -1,6 +1,6 @@
 //! VMs with devices of their hosts go where others of the kind are free.
 
-use crate::common::{Desk, moving, request, vm};
+use crate::common::{Desk, SECOND, moving, request, vm};
 use rackferry_fleet::{
     Connection, Devices, Limits, MigrationId, Phase, Refusal, RunState, Said, VmReport, WaitCode,
 };
@@ -73,5 +73,22 @@ fn a_vm_waits_for_a_device_that_another_one_has_taken() {
     let wait = wait.expect("it waits");
     assert_eq!((wait.code, &*wait.detail), (WaitCode::NoDevice, "gpu on b1"));
     desk.say(b1, Said::Devices(gpus(1)));
+    assert_eq!(desk.phase(2), Phase::Preparing);
+}
+
+#[test]
+fn no_more_devices_migrate_at_a_host_than_its_cards_allow() {
+    let mut desk = Desk::with(Limits { device_migrations_per_host: 3, ..Limits::default() });
+    let with =
+        |name, migrating_devices| VmReport { migrating_devices, ..vm(name, RunState::Running) };
+    let a1 = desk.connect("a1", "a", "a1", vec![with("v1", 4)]);
+    desk.connect("a2", "a", "a2", vec![with("v2", 1), with("v3", 0)]);
+    let b1 = desk.connect("b1", "b", "b1", vec![]);
+    desk.evacuate("a", "b");
+    // One VM always may, and one without such devices is not counted.
+    let phases = [1, 2, 3].map(|id| desk.phase(id));
+    assert_eq!(phases, [Phase::Preparing, Phase::Queued, Phase::Preparing]);
+    desk.complete(a1, b1, 1);
+    desk.pass(SECOND);
     assert_eq!(desk.phase(2), Phase::Preparing);
 }

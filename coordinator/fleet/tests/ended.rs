@@ -49,6 +49,17 @@ fn a_guest_that_powers_itself_off_at_the_source_has_ended() {
     has_ended(&desk, id, true);
 }
 
+/// Its migration was undone while its host was cut off.
+#[test]
+fn a_vm_that_its_operator_destroyed_at_the_source_is_not_lost() {
+    let (mut desk, _, _, _) = started();
+    let destroyed = VmReport { destroyed: true, may_have_run: true, ..vm("web", RunState::Dead) };
+    desk.connect("a1", "a", "boot-a", vec![destroyed]);
+    let stage = desk.fleet.migration(M1).expect("known").record.stage.clone();
+    assert!(matches!(stage, Stage::Ended { end: End::Ended, .. }), "{stage:?}");
+    assert!(desk.notices.iter().all(|notice| !notice.urgent), "{:?}", desk.notices);
+}
+
 /// The list is faster than the session's word.
 #[test]
 fn a_list_says_it_as_well() {

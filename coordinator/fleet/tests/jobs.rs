@@ -259,3 +259,31 @@ fn jobs_are_called_for_in_turn() {
         }
     }
 }
+
+#[test]
+fn a_vm_that_moves_no_more_keeps_no_other_waiting_and_is_resumed_with_them() {
+    let mut site = site();
+    site.desk.connect("c1", "c", "c1", vec![vm("v4", RunState::Running)]);
+    let jobs = ["v1", "v4"].map(|vm| (vm.into(), "train".to_owned()));
+    let (topology, mut out) = (Topology { jobs: jobs.into(), ..Topology::default() }, Vec::new());
+    site.desk.fleet.import_inventory("more".to_owned(), topology, site.desk.now, &mut out);
+    site.desk.take(out);
+    let first = site.evacuate(0);
+    let (mut second, mut out) = (request("c", "b"), Vec::new());
+    second.request = "second".to_owned();
+    let second = site.desk.fleet.create_evacuation(&second, site.desk.now, &mut out).unwrap();
+    site.desk.take(out);
+    assert_eq!(site.calls()[0].vms, ["v1", "v4"].map(Into::into));
+    site.answer(JobOrder::Drain, busy("on v1"));
+
+    site.desk.cancel(first);
+    site.desk.pass(15 * SECOND);
+    let call = |order, vms: &[&str]| {
+        let vms = vms.iter().map(|&vm| vm.into()).collect();
+        [JobCall { job: "train".to_owned(), order, vms }]
+    };
+    assert_eq!(site.calls(), call(JobOrder::Drain, &["v4"]));
+    site.answer(JobOrder::Drain, busy("on v4"));
+    site.desk.cancel(second);
+    assert_eq!(site.calls(), call(JobOrder::Resume, &["v1", "v4"]));
+}

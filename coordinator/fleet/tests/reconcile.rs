@@ -75,7 +75,19 @@ fn a_list_from_before_the_start_does_not_end_the_session() {
     assert_eq!(desk.phase(1), Phase::Copying);
     desk.report(a, list(RunState::Running));
     desk.report(a, vec![vm("web", RunState::Running)]);
+    assert_eq!(desk.phase(1), Phase::Copying, "the session's last message is due");
+    desk.report(a, vec![vm("web", RunState::Running)]);
     assert_stays(&desk);
+}
+
+#[test]
+fn a_request_to_commit_that_the_end_of_its_session_has_overtaken_is_refused() {
+    let (mut desk, a, _) = started();
+    desk.report(a, list(RunState::Running));
+    desk.report(a, vec![vm("web", RunState::Running)]);
+    desk.say(a, Said::CommitRequest(M1, generation(&desk)));
+    let told = orders(&mut desk);
+    assert!(matches!(told[..], [Order::CommitDecision { refusal: Some(_), .. }]), "{told:?}");
 }
 
 #[test]

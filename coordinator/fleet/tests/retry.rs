@@ -1,6 +1,6 @@
 //! Retries of rolled-back migrations.
 
-use crate::common::{Desk, SECOND, ended, vm};
+use crate::common::{Desk, SECOND, ended, moving, vm};
 use rackferry_fleet::{
     Connection, EvacuationState, Limits, MigrationId, Moment, Outcome, Phase, RunState, Said,
     SessionEnd, Wait, WaitCode,
@@ -60,6 +60,15 @@ fn a_vm_that_does_not_converge_waits_longer_and_goes_to_the_same_host() {
     assert_eq!(target(&desk, 2), "b1");
     let record = desk.fleet.migration(MigrationId(2)).expect("known").record;
     assert_eq!(record.not_before, Some(Moment(desk.now.0 + 30 * SECOND)));
+}
+
+#[test]
+fn a_list_that_overtakes_the_end_of_a_session_does_not_hide_its_cause() {
+    let (mut desk, a) = started();
+    desk.report(a, vec![moving("web", RunState::Running, 1)]);
+    desk.report(a, vec![vm("web", RunState::Running)]);
+    desk.say(a, Said::Ended(MigrationId(1), undone(true)));
+    assert_eq!(target(&desk, 2), "b1", "the VM itself was the cause");
 }
 
 #[test]

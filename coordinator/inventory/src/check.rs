@@ -4,6 +4,7 @@ mod hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rackferry_model::control::GROUP_VMS_MAX;
 use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_written_name};
 use rackferry_text::{
     list::expand,
@@ -12,7 +13,7 @@ use rackferry_text::{
 use serde_saphyr::{Location, Spanned};
 
 use crate::{
-    Inventory, Link, Policy, VmLabels,
+    Inventory, Link, Policy, SUSPEND_GROUP, VmLabels,
     file::{self, File, Text},
     mistake::Mistake,
 };
@@ -43,8 +44,21 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
     inventory.links = check.links(&file);
     check.unlinked(&file, &inventory.links);
     inventory.policies = file.policies.iter().map(|policy| check.policy(policy)).collect();
+    let mut sizes = BTreeMap::new();
     for vm in &file.vms {
         let names = check.names(&vm.name, Kind::Vm);
+        if let Some(group) = vm.labels.get(SUSPEND_GROUP).filter(|group| !group.is_empty()) {
+            let size = sizes.entry(group).or_insert(0);
+            if (*size..*size + names.len()).contains(&GROUP_VMS_MAX) {
+                let what = format!("the {SUSPEND_GROUP} {group} has more than {GROUP_VMS_MAX} VMs");
+                check.found(Mistake::of(
+                    &vm.name,
+                    what,
+                    "split it into groups that do not talk to each other",
+                ));
+            }
+            *size += names.len();
+        }
         let labels = || vm.labels.clone();
         inventory.vms.extend(names.into_iter().map(|name| VmLabels { name, labels: labels() }));
         if inventory.vms.len() > COUNT_LIMIT {

@@ -18,6 +18,7 @@ macro_rules! units {
 
 units! {
     seconds: seconds, 0, SECOND;
+    a_second_or_more: seconds, 1, SECOND;
     minutes: minutes, 0, MINUTE;
     a_minute_or_more: minutes, 1, MINUTE;
     days: days, 1, DAY;

@@ -31,6 +31,12 @@ pub fn check_report(mut report: v1::CheckReport) -> v1::CheckReport {
             *text = readable(std::mem::take(text), TEXT_LIMIT);
         }
     }
+    for texts in [&mut report.device_models, &mut report.devices_missing] {
+        let some = std::mem::take(texts).into_iter().take(FINDINGS_LIMIT);
+        *texts = some
+            .map(|(key, text)| (readable(key, TEXT_LIMIT), readable(text, TEXT_LIMIT)))
+            .collect();
+    }
     report.disks.truncate(DISKS_LIMIT);
     report.targets.truncate(TARGETS_LIMIT);
     if report.domain_xml.len() > DOMAIN_LIMIT {

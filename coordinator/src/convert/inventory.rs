@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rackferry_fleet::{
     Fleet, LaneView, Link, LinkView, Listed, MovePolicy, Record, Topology, VmName,
 };
-use rackferry_inventory::{Inventory, Policy, VmLabels};
+use rackferry_inventory::{Inventory, Policy, SUSPEND_GROUP, VmLabels};
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
 use rackferry_proto::{Reason, refuse, v1};
 use tonic::Status;
@@ -24,15 +24,15 @@ pub fn add_jobs(record: &mut Record) {
         && known.topology.jobs.is_empty()
         && let Ok(inventory) = rackferry_inventory::read("inventory", &known.text)
     {
-        known.topology.jobs = jobs(&inventory);
+        known.topology.jobs = named(&inventory, JOB);
     }
 }
 
 /// An empty label is none.
-fn jobs(inventory: &Inventory) -> BTreeMap<VmName, String> {
-    let mut jobs = labels(inventory, JOB);
-    jobs.retain(|_, job| !job.is_empty());
-    jobs
+fn named(inventory: &Inventory, label: &str) -> BTreeMap<VmName, String> {
+    let mut values = labels(inventory, label);
+    values.retain(|_, value| !value.is_empty());
+    values
 }
 
 /// The VMs that have a label, each with its value.
@@ -78,7 +78,8 @@ fn topology(inventory: &Inventory) -> Topology {
         headroom: headroom.collect(),
         memory: memory.collect(),
         groups: labels(inventory, ANTI_AFFINITY),
-        jobs: jobs(inventory),
+        jobs: named(inventory, JOB),
+        suspend_groups: named(inventory, SUSPEND_GROUP),
         policies: inventory.policies.iter().map(|one| policy(one, &inventory.vms)).collect(),
     }
 }
@@ -203,6 +204,18 @@ policies:
         };
         assert_eq!(topology.policies[0], databases);
         assert!(topology.policies[1].vms.is_empty(), "web has one of two labels");
+    }
+
+    #[test]
+    fn a_group_that_is_too_large_is_refused() {
+        let with = |vms| {
+            let text = format!(
+                "version: 1\nvms: [{{name: 'w[1-{vms}]', labels: {{suspend_group: mpi}}}}]\n"
+            );
+            import(v1::ImportInventoryRequest { name: String::new(), text })
+        };
+        assert_eq!(with(256).unwrap().1.suspend_groups.len(), 256);
+        assert!(with(257).unwrap_err().message().contains("more than 256 VMs"));
     }
 
     #[test]

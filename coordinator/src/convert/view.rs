@@ -181,6 +181,7 @@ pub fn host(view: HostView) -> v1::Host {
         listed: listed.into(),
         listed_rack,
         declared_dead: view.declared_dead,
+        cards: view.cards.into_iter().map(Into::into).collect(),
         installation_id: view.installation.map(|it| it.to_string()).unwrap_or_default(),
     }
 }
@@ -205,7 +206,7 @@ pub fn vm_detail(detail: VmDetail<'_>, calendar: &Calendar) -> v1::GetVmResponse
             registered_toml: specs.registered.map(String::from).unwrap_or_default(),
             reported_toml: specs.reported.unwrap_or_default(),
         }),
-        memory: None,
+        ..v1::GetVmResponse::default()
     }
 }
 

@@ -11,7 +11,9 @@ use super::{
 use crate::key::DomainKey;
 
 /// What this coordinator says that it reads.
-pub const LATEST: u32 = BATCHES;
+pub const LATEST: u32 = GROUPS;
+/// Records may be suspensions of groups, too. No entry has this version.
+pub const GROUPS: u32 = 5;
 /// Records may be batches of moves, too. No entry has this version.
 pub const BATCHES: u32 = 4;
 /// Records may be events, in entries of the versions below. No entry has this version.

@@ -158,6 +158,7 @@ fn kept(records: Vec<Record>, incarnation: u64) -> Vec<Record> {
             | Record::Limit(_)
             | Record::Recent(_)
             | Record::Expelled(_)
+            | Record::Suspension(_)
             | Record::Event(_) => kept.push(record),
             Record::Vm(_)
             | Record::Migration(_)

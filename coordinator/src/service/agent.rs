@@ -5,7 +5,7 @@ use std::time::Duration;
 use rackferry_fleet::{Act, Action, Connection, Devices, Hello, HostName, Said, Strangers, VmName};
 use rackferry_proto::{
     Reason,
-    door::{Invalid, devices},
+    door::{Invalid, cards, devices},
     refuse,
     v1::{
         ConnectRequest, ConnectResponse, GetVmOwnerRequest, GetVmOwnerResponse,
@@ -193,7 +193,7 @@ async fn read(
     link: &Link,
     shutdown: &CancellationToken,
 ) -> String {
-    let (mut strangers, mut free_devices) = (None, Devices::new());
+    let (mut strangers, mut free_devices, mut known_cards) = (None, Devices::new(), Vec::new());
     loop {
         let message = tokio::select! {
             message = stream.message() => message,
@@ -214,7 +214,10 @@ async fn read(
             let now = devices(&report.free_devices);
             let changed = (free_devices != now).then(|| Said::Devices(now.clone()));
             free_devices = now;
-            for said in new.into_iter().chain(changed) {
+            let now = cards(&report.cards);
+            let other_cards = (known_cards != now).then(|| Said::Cards(now.clone()));
+            known_cards = now;
+            for said in new.into_iter().chain(changed).chain(other_cards) {
                 if says.handle.said(link.connection, said).await.is_err() {
                     return "shutdown".to_owned();
                 }

@@ -103,9 +103,13 @@ impl InventoryService for Inventory {
         drop(published);
         let look = move |fleet: &Fleet, _| {
             let detail = fleet.vm_detail(&name, crate::VERSION);
-            detail
-                .map(|detail| convert::vm_detail(detail, fleet.calendar()))
-                .ok_or(Refusal::UnknownVm(name))
+            let Some(detail) = detail else { return Err(Refusal::UnknownVm(name)) };
+            let mut answer = convert::vm_detail(detail, fleet.calendar());
+            answer.job = fleet.job_of(&name).cloned().unwrap_or_default();
+            answer.suspend_group = fleet.suspend_group_of(&name).cloned().unwrap_or_default();
+            answer.group_stage = fleet.group_stage(&name).unwrap_or_default();
+            answer.problems.extend(doctor::apart(fleet).filter(|one| one.vm == name.as_str()));
+            Ok(answer)
         };
         let mut answer = answer(self.handle.ask(look).await?)?;
         answer.memory = sharing.as_ref().map(convert::memory);
@@ -145,6 +149,7 @@ impl InventoryService for Inventory {
         recorded(&self.handle, request, |message, act| async move {
             let (text, topology, summary) = convert::import(message)?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
+                fleet.may_import(&topology)?;
                 let changed = fleet.import_inventory(text, topology, now, out);
                 Ok(Done::new(changed, if changed { "" } else { "the same as before" }))
             };

@@ -155,6 +155,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
     let pace = Arc::new(Pace::default());
     pace.set(load.limit * 125_000);
     let spec = SourceSpec {
+        has_devices: false,
         session: SESSION,
         migration_id: "m-2".into(),
         generation: 1,
@@ -170,6 +171,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
         dscp: Dscp::default(),
     };
     let parts = SourceParts {
+        seed: None,
         vm: Arc::new(Leaving { folder, bytes: load.bytes() }),
         memory: Some(Arc::new(memory)),
         rack,
@@ -206,6 +208,7 @@ pub async fn target(folder: PathBuf, load: Load) -> Figures {
     let (_, _peer, (reader, mut writer)) = greeted.expect("a source");
     conn::accept(&mut writer, 2).await.expect("it listens");
     let spec = TargetSpec {
+        has_devices: false,
         session: SESSION,
         migration_id: "m-2".into(),
         verify: false,

@@ -89,7 +89,7 @@ impl GuestMemory {
 
     /// True only if nothing was ever stored there. The file's position is of no other use, so threads
     /// may fight for it.
-    fn is_hole(&self, offset: u64, bytes: u64) -> bool {
+    pub(crate) fn is_hole(&self, offset: u64, bytes: u64) -> bool {
         match seek(self.file(), SeekFrom::Data(offset)) {
             Ok(data) => data >= offset + bytes,
             Err(error) => error == rustix::io::Errno::NXIO,

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use qapi::qmp::{self, ShutdownAction};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
+use super::command::command;
 use super::hardware::QomList;
 use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState, TimedEvent};
 
@@ -13,6 +15,36 @@ use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState, TimedEvent};
 const NAMED: &str = "/machine/peripheral";
 /// QEMU maps all guest memory for a device of the host before it answers, which takes long for a large VM with small pages.
 const PLUG_LIMIT: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Serialize)]
+struct ListProperties {
+    typename: String,
+}
+command!(ListProperties, "device-list-properties", Vec<Property>);
+
+#[derive(Debug, Deserialize)]
+struct Property {
+    name: String,
+    r#type: String,
+}
+
+/// A value of `-device` as JSON of the property's type: from 9.2 on, QEMU takes no text for numbers and switches.
+fn typed(value: &str, kind: &str) -> Value {
+    let is_number = kind == "size" || kind.starts_with("int") || kind.starts_with("uint");
+    let number = || {
+        if let Some(digits) = value.strip_prefix("0x") {
+            return i64::from_str_radix(digits, 16).ok();
+        }
+        let unit = "KMGT".find(value.chars().last()?.to_ascii_uppercase());
+        let digits = &value[..value.len() - usize::from(unit.is_some())];
+        digits.parse::<i64>().ok()?.checked_mul(unit.map_or(1, |unit| 1 << (10 * (unit + 1))))
+    };
+    match (kind, value) {
+        ("bool", "on" | "yes" | "true") => true.into(),
+        ("bool", "off" | "no" | "false") => false.into(),
+        _ => is_number.then(number).flatten().map_or_else(|| value.into(), Value::from),
+    }
+}
 
 impl Qmp {
     /// Ids of the VM's devices. Cancel safe.
@@ -31,9 +63,13 @@ impl Qmp {
     pub async fn plug(&self, id: &str, bus: &str, device: &str) -> Result<(), QmpError> {
         let mut words = device.split(',');
         let driver = words.next().unwrap_or_default().to_owned();
+        // If QEMU does not know the driver, it says so below.
+        let known =
+            self.execute(ListProperties { typename: driver.clone() }).await.unwrap_or_default();
+        let kind_of = |key| known.iter().find(|one| one.name == key).map_or("", |one| &one.r#type);
         let arguments: Map<String, Value> = words
             .map(|word| word.split_once('=').unwrap_or((word, "on")))
-            .map(|(key, value)| (key.to_owned(), value.into()))
+            .map(|(key, value)| (key.to_owned(), typed(value, kind_of(key))))
             .collect();
         let (id, bus) = (Some(id.to_owned()), Some(bus.to_owned()));
         self.within(PLUG_LIMIT).execute(qmp::device_add { driver, id, bus, arguments }).await?;
@@ -94,5 +130,27 @@ impl Qmp {
         };
         let _ = timeout(DEFAULT_TIMEOUT, is_reset).await;
         self.wait_run_state(DEFAULT_TIMEOUT, |state| *state == RunState::Prelaunch).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn values_get_the_types_of_their_properties() {
+        for (value, kind, expected) in [
+            ("off", "bool", json!(false)),
+            ("off", "OnOffAuto", json!("off")),
+            ("-1", "int32", json!(-1)),
+            ("0x1e", "uint32", json!(30)),
+            ("4M", "size", json!(4 << 20)),
+            ("123", "str", json!("123")),
+            ("many", "uint64", json!("many")),
+        ] {
+            assert_eq!(typed(value, kind), expected);
+        }
     }
 }

@@ -149,6 +149,7 @@ async fn an_agent_of_before_is_called_again_without_what_it_does_not_know() {
         greetings
     });
     let spec = SourceSpec {
+        has_devices: false,
         session: 1,
         migration_id: "mig-1".into(),
         generation: 1,

@@ -22,6 +22,7 @@ use super::lane::Posting;
 use super::pump::{Claiming, PageBuf, Parsed};
 use super::reading::Reading;
 use super::scratch::Scratch;
+use super::seeded::Seeded;
 use super::similar::Similar;
 use crate::compress::Compressibility;
 use crate::conn::{ConnError, FrameWriter};
@@ -65,6 +66,7 @@ pub struct Emitter<W> {
     /// Batches on their way to the link.
     packed: InOrder<io::Result<Packed>>,
     similar: Option<Similar>,
+    seeded: Seeded,
     lane: Option<Posting>,
 }
 
@@ -104,6 +106,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             scratch,
             packed: InOrder::default(),
             similar,
+            seeded: Seeded::default(),
             lane: None,
         }
     }
@@ -181,17 +184,15 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         orders: &mut mpsc::Receiver<Order>,
     ) -> Result<(), ConnError> {
         let Parsed { buf, items, digests, claims, asked } = parsed;
-        let answers = match claims {
+        let mut answers = match claims {
             // All of it is sent, and nothing waits for a shard or a holder.
             Some(_) if self.reading.is_straight() => Vec::new(),
             Some(claims) => self.holders(claims, asked, orders).await?,
             None => Vec::new(),
         };
-        for item in &items {
-            // The first pages come in the same piece.
-            if let Item::RamStart { head, .. } = item {
-                self.scratch.ram_starts(&buf.bytes()[head.clone()]);
-            }
+        self.find_ram(&items, &buf);
+        if let Some(Claiming { claimant, .. }) = &self.claiming {
+            self.seeded.apply((self.scratch.ram(), &items), &digests, &mut answers, *claimant);
         }
         let mut similar = self.similar.take();
         // A stopped VM waits for no content of another.
@@ -237,6 +238,15 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         drop(bases);
         self.similar = similar;
         self.flush(&buf).await
+    }
+
+    /// The first pages come in the same piece as the list of blocks.
+    fn find_ram(&mut self, items: &[Item], buf: &PageBuf) {
+        for item in items {
+            if let Item::RamStart { head, .. } = item {
+                self.scratch.ram_starts(&buf.bytes()[head.clone()]);
+            }
+        }
     }
 
     /// Who has or brings the contents of a piece; no word of any if the VM stops meanwhile.
@@ -395,7 +405,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let (seq, kept) = batch.kept(&buf);
         let parts = batch.payload(&buf);
         let bytes = parts.iter().map(|part| part.len()).sum();
-        self.flow.sent(seq, bytes, kept);
+        self.flow.sent(seq, bytes, batch.sent() + batch.references(), kept);
         let before = self.writer.get_ref().waited();
         let sending = async {
             match &mut self.lane {

@@ -57,6 +57,8 @@ struct State {
     open: Open,
     target: Waiting,
     memory_ended: Option<Instant>,
+    /// Pages in the batches that were sent, zeros left out.
+    pages: u64,
     broken: bool,
 }
 
@@ -106,6 +108,11 @@ impl Flow {
         self.until(|s| s.unresolved.is_empty()).await;
     }
 
+    /// Waits until so many pages were sent, and all are in place at the target.
+    pub async fn placed(&self, pages: u64) {
+        self.until(|s| s.pages >= pages && s.unresolved.is_empty()).await;
+    }
+
     async fn until(&self, ready: impl Fn(&State) -> bool) {
         loop {
             let changed = self.changed.notified();
@@ -118,9 +125,10 @@ impl Flow {
         }
     }
 
-    /// A batch of `bytes` is about to be written; `kept` if it has references.
-    pub fn sent(&self, seq: u64, bytes: usize, kept: Option<Kept>) {
+    /// A batch of `bytes` with so many `pages` that are not zero is about to be written; `kept` if it has references.
+    pub fn sent(&self, seq: u64, bytes: usize, pages: usize, kept: Option<Kept>) {
         self.with(|s| {
+            s.pages += pages as u64;
             s.window.sent(bytes);
             s.unreceived.push_back((seq, bytes, Instant::now()));
             if kept.is_some() {

@@ -3,6 +3,7 @@
 //! | task | owns | ends when |
 //! |---|---|---|
 //! | [`run`] | the state machine, QEMU's return path | the machine says `Finish` |
+//! | seeder | nothing | QEMU may begin |
 //! | pump | QEMU's stream | QEMU closes it, or the session ends |
 //! | asker | nothing | either neighbour in the row ends |
 //! | emitter | the writing half of the connection | both its queues close, or the link breaks |
@@ -30,6 +31,8 @@ pub mod reading;
 pub mod recorder;
 mod sampler;
 mod scratch;
+mod seed;
+mod seeded;
 mod similar;
 #[cfg(test)]
 mod similar_tests;
@@ -72,6 +75,7 @@ use similar::{Departing, Similar};
 pub use rackferry_migrator_protocol::session::source::Command;
 pub use rackferry_model::Dedup;
 pub use sampler::Progress;
+pub use seed::Seed;
 pub use spec::{Notice, SourceParts, SourceReport, SourceSpec};
 
 /// SHUT(0): the target has loaded everything.
@@ -87,6 +91,8 @@ const ASK_AGAIN: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 enum Input {
     Event(Event),
+    /// QEMU may begin.
+    Begin,
     ReturnPath(Vec<u8>),
     Progress(Progress),
     ForceSwitchover,
@@ -113,6 +119,10 @@ struct Session {
     memory_bytes: u64,
     /// QEMU waits for a word before it stops the VM.
     awaits_ack: bool,
+    /// The target's QEMU has given that word.
+    is_acked: bool,
+    /// Since when it has been waited for.
+    devices_awaited: Option<Instant>,
     /// QEMU is no longer held.
     valve_open: bool,
     stop: Stop,
@@ -185,6 +195,8 @@ pub async fn run(
         recording,
         memory_bytes: 0,
         awaits_ack: false,
+        is_acked: false,
+        devices_awaited: None,
         notices,
         inputs,
         orders,
@@ -204,15 +216,12 @@ pub async fn run(
         left_stopped: None,
         stays_stopped: Arc::default(),
     };
-    session.watch_vm(died);
-    let (flow, orders, inputs) =
-        (session.flow.clone(), session.orders.clone(), session.inputs.clone());
-    let questions = Arc::<Questions>::default();
-    session.tasks.spawn(acks::run(reader, flow, questions.clone(), orders, inputs));
+    session.watch_end(died);
+    let questions = session.start_reading(reader);
     let parsed_queue =
         if asks { session.start_asking(questions, parsed_queue) } else { parsed_queue };
     let emitter = session.start_emitter(writer, greeting, parsed_queue, orders_queue);
-    let mut outcome = session.handle(Input::Event(Event::Accepted)).await;
+    let mut outcome = session.begin().await;
     while outcome.is_none() {
         let input = tokio::select! {
             input = queue.recv() => input.expect("the session holds a sender itself"),
@@ -290,6 +299,12 @@ impl From<Command> for Input {
 }
 
 impl Session {
+    async fn begin(&mut self) -> Option<Outcome> {
+        let Some(seed) = self.parts.seed.take() else { return self.handle(Input::Begin).await };
+        self.seed(seed);
+        None
+    }
+
     fn claiming(&self) -> Option<Claiming> {
         let scope = match self.spec.options.dedup {
             Dedup::Off => return None,
@@ -303,6 +318,14 @@ impl Session {
             crossing: self.spec.crossing,
             claimant,
         })
+    }
+
+    /// Has the target's frames read; gives what its answers go to.
+    fn start_reading(&mut self, reader: conn::FrameReader<conn::PageRead>) -> Arc<Questions> {
+        let (flow, orders, inputs) = (self.flow.clone(), self.orders.clone(), self.inputs.clone());
+        let questions = Arc::<Questions>::default();
+        self.tasks.spawn(acks::run(reader, flow, questions.clone(), orders, inputs));
+        questions
     }
 
     /// Has the target asked about batches on their way to the emitter.
@@ -363,8 +386,13 @@ impl Session {
     async fn handle(&mut self, input: Input) -> Option<Outcome> {
         let event = match input {
             Input::Event(event) => event,
+            Input::Begin => {
+                self.began = Instant::now();
+                self.watch_stops();
+                Event::Accepted
+            }
             Input::ReturnPath(bytes) => {
-                self.write_return_path(&bytes).await;
+                self.pass_back(&bytes).await;
                 return None;
             }
             Input::Progress(progress) => {

@@ -2,6 +2,7 @@
 
 mod buf;
 mod intake;
+mod seeder;
 
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ use crate::stats::{Counters, CpuMoment, lap};
 use intake::Intake;
 
 pub use buf::PageBuf;
+pub use seeder::Seeder;
 
 /// A piece of QEMU's stream on its way to the sender.
 #[derive(Debug)]

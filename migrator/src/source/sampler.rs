@@ -73,7 +73,7 @@ impl Sampler {
     pub async fn run(self) {
         let mut trend = Trend {
             at: Instant::now(),
-            totals: Totals::default(),
+            totals: self.counters.totals(),
             wire_rate: 0.0,
             wire_ratio: 1.0,
             local_rate: LOCAL_RATE_START,

@@ -9,6 +9,7 @@ use rackferry_model::MoveOptions;
 
 use super::Progress;
 use super::lane::Lane;
+use super::seed::Seed;
 use crate::marks::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::Pace;
@@ -38,6 +39,8 @@ pub struct SourceSpec {
     pub options: MoveOptions,
     /// Marks of its packets.
     pub dscp: Dscp,
+    /// Devices migrate with the VM: it is not stopped before the target's QEMU has loaded their first data.
+    pub has_devices: bool,
 }
 
 /// What a session tells the coordinator.
@@ -75,7 +78,7 @@ pub struct SourceReport {
 pub struct SourceParts {
     /// The VM.
     pub vm: Arc<dyn LeavingVm>,
-    /// The guest's memory, if the agent has it mapped; needed for verify mode only.
+    /// The guest's memory, if the agent has it mapped; needed for verify mode and seeding.
     pub memory: Option<Arc<GuestMemory>>,
     /// The rack.
     pub rack: Arc<Rack>,
@@ -87,6 +90,8 @@ pub struct SourceParts {
     pub shut: Arc<AtomicBool>,
     /// If pages cross the core link by RDMA.
     pub lane: Option<Lane>,
+    /// If the target is seeded first.
+    pub seed: Option<Seed>,
 }
 
 impl SourceReport {

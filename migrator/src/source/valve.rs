@@ -1,5 +1,7 @@
 //! Lets QEMU stop the VM when [`Stop`](rackferry_migrator_protocol::session::stop::Stop) decides so.
 
+use std::time::{Duration, Instant};
+
 use rackferry_migrator_protocol::session::open::{Hurry, SETTLE_LIMIT};
 use rackferry_migrator_protocol::session::source::{Event, Phase};
 use rackferry_migrator_protocol::session::stop::{Sight, Verdict};
@@ -12,14 +14,17 @@ use crate::vm::Left;
 
 /// SWITCHOVER_ACK: QEMU may stop the VM.
 const SWITCHOVER_ACK: [u8; 4] = [0, 7, 0, 0];
+/// Devices at the target load their first data within this after the first pass; else the VM is stopped without that.
+const DEVICES_LIMIT: Duration = Duration::from_secs(30);
 
 impl Session {
     /// Takes the sampler's look at QEMU; the event that follows from it, if there is one.
     pub(super) fn looked(&mut self, mut progress: Progress) -> Option<Event> {
+        let awaits_devices = progress.first_pass_done && self.awaits_devices();
         let sight = Sight {
             at: self.began.elapsed(),
             round: progress.round,
-            first_pass_done: progress.first_pass_done,
+            first_pass_done: progress.first_pass_done && !awaits_devices,
             stopped: self.stopped_at.is_some(),
             stop_ms: progress.predicted_stop_ms,
             last_pass_rate: progress.last_pass_rate,
@@ -32,6 +37,22 @@ impl Session {
         progress.limit_ms = self.stop.limit_ms();
         let _ = self.notices.try_send(Notice::Progress(Box::new(progress)));
         event
+    }
+
+    /// The target's QEMU has not loaded the first data of the VM's devices, which would make the pause longer. Asked from
+    /// the end of the first pass on.
+    fn awaits_devices(&mut self) -> bool {
+        let awaits = self.spec.has_devices && self.awaits_ack && !self.is_acked;
+        awaits && self.devices_awaited.get_or_insert_with(Instant::now).elapsed() < DEVICES_LIMIT
+    }
+
+    /// Gives QEMU what the target's has said. When the VM may stop, the session says.
+    pub(super) async fn pass_back(&mut self, bytes: &[u8]) {
+        if bytes == SWITCHOVER_ACK {
+            self.is_acked = true;
+        } else {
+            self.write_return_path(bytes).await;
+        }
     }
 
     /// The VM is to be stopped soon, however long. It still waits for its slot.

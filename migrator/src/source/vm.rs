@@ -15,13 +15,17 @@ use crate::memory::{GuestMemory, MemoryError};
 use crate::vm::{LeavingVm, Perform, Performing, Stop, Stopped};
 
 impl Session {
-    /// Tells the machine what it needs to know of the VM.
-    pub(super) fn watch_vm(&mut self, died: impl Future<Output = ()> + Send + 'static) {
+    /// Tells the machine when QEMU has ended.
+    pub(super) fn watch_end(&mut self, died: impl Future<Output = ()> + Send + 'static) {
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             died.await;
             let _ = inputs.send(Input::Event(Event::QemuDied)).await;
         });
+    }
+
+    /// Tells the machine when the VM is stopped.
+    pub(super) fn watch_stops(&mut self) {
         let (inputs, stays_stopped) = (self.inputs.clone(), self.stays_stopped.clone());
         let mut stops = self.parts.vm.stops();
         self.tasks.spawn(async move {

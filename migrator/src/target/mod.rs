@@ -59,6 +59,8 @@ pub struct TargetSpec {
     pub verify: bool,
     /// Guest memories that pages are placed in.
     pub placed: Vec<Placed>,
+    /// Devices migrate with the VM: its source waits until QEMU has loaded their first data.
+    pub has_devices: bool,
 }
 
 /// The parts a session works with.
@@ -230,7 +232,8 @@ impl Session {
     async fn connect_qemu(&mut self) -> std::io::Result<()> {
         let (read, write) = self.parts.vm.connect().await?.into_split();
         self.receiver.qemu = Some(write);
-        self.tasks.spawn(vm::return_path(read, self.parts.vm.clone(), self.inputs.clone()));
+        let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
+        self.tasks.spawn(vm::return_path(read, vm, self.spec.has_devices, inputs));
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::frame::SEED_BLOCK;
 use rackferry_migrator_protocol::session::outstanding::PageId;
 use rackferry_migrator_protocol::stream::{self, PageContent, StreamWriter, WriteError};
 use thiserror::Error;
@@ -106,8 +107,17 @@ impl Placer {
 
     /// Number of the memory that pages of this block lie in afterwards, for the content store.
     pub fn memory_of(&self, block: u16) -> Option<u32> {
-        let (placed, _) = self.blocks.get(usize::from(block))?;
+        let (placed, _) = self.block(block)?;
         placed.map(|i| self.offered[i].id)
+    }
+
+    /// A block of QEMU's stream; before that begins, the guest's memory, which is seeded.
+    fn block(&self, block: u16) -> Option<(Option<usize>, u32)> {
+        if block == SEED_BLOCK && self.blocks.is_empty() {
+            let pages = self.offered.first()?.memory.bytes() / PAGE_SIZE as u64;
+            return Some((Some(0), u32::try_from(pages).ok()?));
+        }
+        self.blocks.get(usize::from(block)).copied()
     }
 
     /// Puts the contents of pages where they belong, from `first` on.
@@ -145,8 +155,8 @@ impl Placer {
     /// Index into `offered` if these pages are placed.
     fn target(&self, first: PageId, count: u32) -> Result<Option<usize>, PlaceError> {
         let PageId { block, page } = first;
-        match (self.blocks.get(usize::from(block)), page.checked_add(count)) {
-            (Some((placed, pages)), Some(end)) if end <= *pages => Ok(*placed),
+        match (self.block(block), page.checked_add(count)) {
+            (Some((placed, pages)), Some(end)) if end <= pages => Ok(placed),
             _ => Err(PlaceError::NoSuchPage { block, page }),
         }
     }

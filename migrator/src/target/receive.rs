@@ -92,6 +92,10 @@ pub struct Receiver {
     next_seq: u64,
     resolved: Vec<u64>,
     ack_due: bool,
+    /// Pages came before QEMU's stream: many of its references name what is in place already.
+    is_seeded: bool,
+    /// Pages as they are in place.
+    in_place: Vec<[u8; PAGE_SIZE]>,
 }
 
 impl Receiver {
@@ -122,6 +126,8 @@ impl Receiver {
             next_seq: 0,
             resolved: Vec::new(),
             ack_due: false,
+            is_seeded: false,
+            in_place: Vec::new(),
         }
     }
 
@@ -140,7 +146,11 @@ impl Receiver {
                     self.placer.forward(&bytes, boundary);
                     self.flush().await?;
                 }
-                FromSource::RamStart(head) => self.placer.ram_start(&head)?,
+                FromSource::RamStart(head) => {
+                    self.all_resolved()?;
+                    self.is_seeded = self.next_seq > 0;
+                    self.placer.ram_start(&head)?;
+                }
                 FromSource::RamEnd => {
                     self.all_resolved()?;
                     self.placer.ram_end()?;

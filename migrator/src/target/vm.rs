@@ -34,6 +34,7 @@ pub async fn broken(error: &io::Error, vm: &dyn ArrivingVm) -> Event {
 pub async fn return_path(
     mut socket: OwnedReadHalf,
     vm: Arc<dyn ArrivingVm>,
+    has_devices: bool,
     inputs: mpsc::Sender<Input>,
 ) {
     let mut path = ReturnPath::new();
@@ -59,8 +60,8 @@ pub async fn return_path(
         for event in events.drain(..) {
             let is_last = matches!(event, ReturnPathEvent::Shut(_));
             let input = match event {
-                // The source's session says when its VM may stop.
-                ReturnPathEvent::Forward(Message::SwitchoverAck) => continue,
+                // The source's session says when its VM may stop. Earlier ones would give this to their QEMU.
+                ReturnPathEvent::Forward(Message::SwitchoverAck) if !has_devices => continue,
                 ReturnPathEvent::Forward(message) => {
                     let mut out = Vec::new();
                     message.encode(&mut out);

@@ -68,6 +68,10 @@ words! {
         OwnerUncertain = "owner-uncertain",
         /// The uncertain owner of a VM has become known.
         OwnerSettled = "owner-settled",
+        /// A group of VMs is being suspended.
+        GroupSuspended = "group-suspended",
+        /// The suspension of a group has ended.
+        GroupResumed = "group-resumed",
         /// A new installation of an agent replaces one whose host is dead or had no VMs.
         InstallationAdmitted = "installation-admitted",
         /// The leader's wall clock was set.

@@ -92,6 +92,10 @@ words! {
         Certificate = "certificate",
         /// A job that was drained for an evacuation cannot be resumed.
         JobDrained = "job_drained",
+        /// A VM has not rejoined its group after a suspension.
+        GroupApart = "group_apart",
+        /// A device of its host could not be attached to a VM.
+        DeviceMissing = "device_missing",
     }
 }
 

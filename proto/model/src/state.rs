@@ -116,6 +116,10 @@ words! {
         AfterMove = "after_move",
         /// The VM's job is not idle.
         JobBusy = "job_busy",
+        /// The VM's group is not suspended yet.
+        GroupSuspension = "group_suspension",
+        /// As many devices migrate from or to a host as its cards allow.
+        CardBusy = "card_busy",
     }
 
     /// How sure the ownership of a VM is.

@@ -6,6 +6,7 @@
 
 mod balance;
 mod forecast;
+mod group;
 mod options;
 mod order;
 mod report;
@@ -15,7 +16,7 @@ mod words;
 use rackferry_model::{MigrationId, name::is_received_name};
 use thiserror::Error;
 
-pub use report::{STRANGERS_NAMED, devices, host_report, message};
+pub use report::{STRANGERS_NAMED, cards, devices, host_report, message};
 
 /// A message is malformed: the field, and behind a colon what is wrong with it, if that is more than its form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]

@@ -2,7 +2,7 @@
 
 use rackferry_model::{
     Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName,
-    control::{Member, Order, PrepareTarget, StartSource},
+    control::{Hold, Member, Order, PrepareTarget, StartSource},
 };
 
 use super::{Invalid, migration};
@@ -57,6 +57,10 @@ impl From<Order> for Message {
                 let (migration_id, generation) = (migration.to_string(), generation.0);
                 Self::ReleaseSource(v1::ReleaseSource { migration_id, generation, resume })
             }
+            Order::Guest(order) => Self::GuestOrder(order.into()),
+            Order::GroupSuspended(id) => {
+                Self::GroupSuspended(v1::GroupSuspended { migration_id: id.to_string() })
+            }
         }
     }
 }
@@ -98,6 +102,8 @@ impl TryFrom<Message> for Order {
                 generation: Generation(o.generation),
                 resume: o.resume,
             },
+            Message::GuestOrder(o) => Self::Guest(o.try_into()?),
+            Message::GroupSuspended(o) => Self::GroupSuspended(migration(&o.migration_id)?),
             Message::Expelled(_)
             | Message::Coordinators(_)
             | Message::CheckSource(_)
@@ -157,6 +163,7 @@ impl From<StartSource> for v1::StartSource {
             target_page_addr: order.target.page_addr,
             options: Some(order.options.into()),
             bytes_per_second: on_the_wire(order.rate),
+            hold: order.hold.map(|Hold { seed }| v1::Hold { seed }),
         }
     }
 }
@@ -178,6 +185,7 @@ impl TryFrom<v1::StartSource> for StartSource {
             },
             options: order.options.unwrap_or_default().try_into()?,
             rate: rate(order.bytes_per_second),
+            hold: order.hold.map(|v1::Hold { seed }| Hold { seed }),
         })
     }
 }

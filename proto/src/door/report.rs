@@ -7,9 +7,10 @@ use rackferry_model::{
     control::{
         Activity, Devices, Hello, Progress, Said, SessionEnd, SessionFigures, Strangers, VmReport,
     },
+    view::Card,
 };
 
-use super::{Invalid, migration, name, readable, word};
+use super::{Invalid, group, migration, name, readable, word};
 use crate::v1::{self, connect_request::Message};
 
 /// The longest reason for the end of a session: records keep it, and 2 KiB of it may be a QEMU's log.
@@ -75,6 +76,7 @@ impl From<VmReport> for v1::VmState {
             cpu_properties: vm.cpu_properties.to_vec(),
             details_apart: false,
             devices: vm.devices.into_iter().collect(),
+            migrating_devices: vm.migrating_devices,
         }
     }
 }
@@ -101,6 +103,7 @@ impl TryFrom<v1::VmState> for VmReport {
             powered_off: vm.powered_off,
             cpu_properties: vm.cpu_properties.into(),
             devices: devices(&vm.devices),
+            migrating_devices: vm.migrating_devices,
         })
     }
 }
@@ -111,12 +114,48 @@ pub fn devices(listed: &HashMap<String, u32>) -> Devices {
     kinds.take(KINDS_LIMIT).collect()
 }
 
-/// Everything on a host: [`Said::Report`], [`Said::Strangers`] and [`Said::Devices`] in one message.
+/// Cards as an agent lists them.
+pub fn cards(listed: &[v1::Card]) -> Vec<Card> {
+    let text = |text: &String| readable(text.replace('\n', " "), WORD_LIMIT);
+    let card = |card: &v1::Card| Card {
+        kind: text(&card.kind),
+        address: text(&card.address),
+        interface: text(&card.interface),
+        model: text(&card.model),
+        driver: text(&card.driver),
+        firmware: text(&card.firmware),
+        link_up: card.link_up,
+        functions: card.functions,
+        free: card.free,
+        iommu_groups: card.iommu_groups.iter().copied().take(KINDS_LIMIT).collect(),
+    };
+    listed.iter().take(KINDS_LIMIT).map(card).collect()
+}
+
+impl From<Card> for v1::Card {
+    fn from(card: Card) -> Self {
+        Self {
+            kind: card.kind,
+            address: card.address,
+            interface: card.interface,
+            model: card.model,
+            driver: card.driver,
+            firmware: card.firmware,
+            link_up: card.link_up,
+            functions: card.functions,
+            free: card.free,
+            iommu_groups: card.iommu_groups,
+        }
+    }
+}
+
+/// Everything on a host: [`Said::Report`], [`Said::Strangers`], [`Said::Devices`] and [`Said::Cards`] in one message.
 pub fn host_report(
     free: u64,
     vms: Vec<VmReport>,
     strangers: Strangers,
     free_devices: Devices,
+    cards: Vec<Card>,
 ) -> v1::HostReport {
     v1::HostReport {
         memory_free_bytes: free,
@@ -126,6 +165,7 @@ pub fn host_report(
         other_qemu_managers: strangers.managers.into_iter().collect(),
         domains_off: strangers.off,
         free_devices: free_devices.into_iter().collect(),
+        cards: cards.into_iter().map(Into::into).collect(),
     }
 }
 
@@ -145,7 +185,11 @@ impl From<&v1::HostReport> for Strangers {
 pub fn message(said: Said) -> Option<Message> {
     let of = |id: MigrationId| id.to_string();
     Some(match said {
-        Said::Report { .. } | Said::Strangers(_) | Said::Devices(_) => return None,
+        Said::Report { .. } | Said::Strangers(_) | Said::Devices(_) | Said::Cards(_) => {
+            return None;
+        }
+        Said::Guest(vm, report) => Message::GuestReport(group::message(&vm, report)),
+        Said::AwaitsGroup(id) => Message::AwaitsGroup(v1::AwaitsGroup { migration_id: of(id) }),
         Said::TargetReady(id) => Message::TargetReady(v1::TargetReady { migration_id: of(id) }),
         Said::Progress(id, progress) => {
             Message::Progress(v1::MigrationProgress { migration_id: of(id), ..progress.into() })
@@ -184,6 +228,11 @@ impl TryFrom<Message> for Said {
                 memory_free_bytes: report.memory_free_bytes,
                 vms: report.vms.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             },
+            Message::GuestReport(said) => {
+                let (vm, report) = group::report(said)?;
+                Self::Guest(vm, report)
+            }
+            Message::AwaitsGroup(said) => Self::AwaitsGroup(migration(&said.migration_id)?),
             Message::TargetReady(said) => Self::TargetReady(migration(&said.migration_id)?),
             Message::Progress(said) => Self::Progress(migration(&said.migration_id)?, said.into()),
             Message::CommitRequest(said) => {

@@ -206,6 +206,7 @@ impl From<v1::Host> for view::Host {
             declared_dead: host.declared_dead,
             listed: word(host.listed),
             listed_rack: text(host.listed_rack),
+            cards: super::cards(&host.cards),
         }
     }
 }
@@ -323,7 +324,17 @@ impl From<v1::VmCopy> for view::VmCopy {
 
 impl From<v1::GetVmResponse> for view::VmDetail {
     fn from(answer: v1::GetVmResponse) -> Self {
-        let v1::GetVmResponse { vm, copies, migration, problems, specs, memory } = answer;
+        let v1::GetVmResponse {
+            vm,
+            copies,
+            migration,
+            problems,
+            specs,
+            memory,
+            job,
+            suspend_group,
+            group_stage,
+        } = answer;
         Self {
             vm: vm.unwrap_or_default().into(),
             copies: copies.into_iter().map(Into::into).collect(),
@@ -331,6 +342,9 @@ impl From<v1::GetVmResponse> for view::VmDetail {
             problems: problems.into_iter().map(Into::into).collect(),
             specs: specs.unwrap_or_default().into(),
             memory: memory.map(Into::into),
+            job,
+            suspend_group,
+            group_stage,
         }
     }
 }

@@ -41,7 +41,7 @@ words! {
     model::WaitCode = v1::WaitCode {
         FleetBusy SourceBusy TargetBusy SourceDisconnected TargetDisconnected SwitchoverSlot TargetDiscard NoRoom
         VmNotRunning LinkFull EvacuationPaused EvacuationOnHold TargetCordoned RetryBackoff AntiAffinity AfterMove
-        JobBusy NoDevice
+        JobBusy NoDevice GroupSuspension CardBusy
     }
     model::MoveVerdict = v1::MoveVerdict { Accepted AlreadyThere Merged Rejected }
     model::RejectionReason = v1::RejectionReason {
@@ -68,6 +68,8 @@ words! {
     }
     model::ProblemCode = v1::ProblemCode {
         OwnerUncertain Astray Halted QemuSilent Leftover AgentAway AgentVersion HostMissing HostUnlisted HostElsewhere
-        Clock Certificate HostDuplicate VmSpecChanged VmDown CoordinatorAway JobDrained
+        Clock Certificate HostDuplicate VmSpecChanged VmDown CoordinatorAway JobDrained GroupApart
+        DeviceMissing
     }
+    model::control::Step = v1::SuspensionStep { Prepare Suspend Close Reopen Resume Cancel }
 }

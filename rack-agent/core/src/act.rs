@@ -59,7 +59,7 @@ pub enum Step {
 pub enum Writing {
     /// It takes part in a migration.
     Marked(Mark),
-    /// It takes part in none any more.
+    /// Its migration is undone: it takes part in none any more.
     Unmarked,
     /// It arrived and is about to be let run: if it dies from now on, what it wrote may be newer than what its source has.
     AboutToRun,
@@ -80,7 +80,10 @@ impl Writing {
     pub fn apply(self, standing: &mut Standing) {
         match self {
             Self::Marked(mark) => standing.mark = Some(mark),
-            Self::Unmarked => standing.mark = None,
+            // The coordinator may have committed the migration: until it hears otherwise, it counts on the target's older copy.
+            Self::Unmarked => {
+                (standing.mark, standing.generation) = (None, standing.generation.max(1));
+            }
             Self::AboutToRun => standing.about_to_run = standing.role == Role::Incoming,
             Self::Owned(generation) => {
                 let destroyed = standing.destroyed;
@@ -250,20 +253,20 @@ pub fn preparation(found: Option<&Facts>, migration: MigrationId) -> Preparation
 pub enum Remains {
     /// Nothing: no copy that another host has can be older.
     Nothing,
-    /// The word that it was here, until the coordinator has heard it: it may have run here since it came, and where it came
-    /// from it must not go on.
+    /// The word that it was here, until the coordinator has heard it: it may have run here since it came or since its
+    /// migration was undone, and the other host's copy must not go on.
     Word,
 }
 
 /// What stays of a VM that the operator of its host ends. By force not even the word that stayed before.
 pub fn remains(vm: &Facts, force: bool) -> Remains {
     let Standing { generation, mark, destroyed, .. } = vm.standing;
-    let came = generation > 0 || mark.is_some();
+    let has_migrated = generation > 0 || mark.is_some();
     let never_ran = matches!(vm.state, VmState::Incoming | VmState::Loaded);
     // The other host goes on as soon as a source is gone.
     let leaves = mark.is_some_and(|mark| mark.side == Side::Source);
     let wanted_gone = (destroyed && force) || leaves;
-    if came && vm.may_have_run && !never_ran && !wanted_gone {
+    if has_migrated && vm.may_have_run && !never_ran && !wanted_gone {
         Remains::Word
     } else {
         Remains::Nothing

@@ -5,6 +5,7 @@
 //! | it belongs here | a migration that is not over | cancel it: its session died with the agent, so it can only end |
 //! | it belongs here | never let run | let it run: the agent died just before it did |
 //! | it was leaving | stopped by its migration, which has failed | let it run: its target was never told to |
+//! | it was leaving | it runs, and its migration is over | write down that it stays: no session is left to do that |
 //! | it arrives | it runs | write down that it belongs here: only the owner lets a VM go |
 //! | anything | anything else | adopt it |
 //!
@@ -102,6 +103,11 @@ pub fn adoption(standing: &Standing, attached: bool, seen: Seen) -> Adoption {
             if seen.migration == Migration::None && standing.mark.is_some() =>
         {
             Adoption::LetRun
+        }
+        (Role::Run, Guest::Running | Guest::Suspended)
+            if seen.migration != Migration::Active && standing.mark.is_some() =>
+        {
+            Adoption::Write(Writing::Unmarked)
         }
         (Role::Incoming, _) if state == VmState::Running => {
             let generation = standing.mark.map_or(standing.generation, |mark| mark.generation);

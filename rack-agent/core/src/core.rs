@@ -49,7 +49,10 @@ impl Core {
                     self.end(migration, Outcome::RolledBack, why, out);
                 }
             }
-            Event::Dialling => self.stream.dialling(),
+            Event::Dialling => {
+                self.stream.dialling();
+                self.targets.dialling();
+            }
             Event::Connected => {
                 if !self.stream.connected(now) {
                     self.restart_stream(out);
@@ -70,12 +73,7 @@ impl Core {
                 }
             }
             Event::Prepared(migration, Ok(())) => self.prepared(migration, out),
-            Event::Prepared(migration, Err(why)) => {
-                if self.targets.not_prepared(migration) {
-                    self.discard(migration, out);
-                }
-                self.end(migration, Outcome::RolledBack, why, out);
-            }
+            Event::Prepared(migration, Err(why)) => self.not_prepared(migration, why, out),
             Event::Acted(act, result) => self.acted(act, result, out),
             Event::SourceSaid(migration, word) => self.source_said(migration, word, out),
             Event::SourceOver(migration, end) => self.source_over(migration, end, out),
@@ -128,7 +126,7 @@ impl Core {
         match order {
             Order::Welcome(_) => self.welcomed = true,
             // The shell's.
-            Order::RackView { .. } => {}
+            Order::RackView { .. } | Order::Guest(_) | Order::GroupSuspended(_) => {}
             Order::PrepareTarget(order) => self.prepare(order, out),
             Order::StartSource(order) => self.start(order, out),
             Order::SetRate(migration, rate) => self.set_rate(migration, rate, out),
@@ -185,10 +183,19 @@ impl Core {
 
     fn prepared(&mut self, migration: MigrationId, out: &mut Vec<Effect>) {
         match self.targets.prepared(migration) {
-            Some(Prepared::Ready) => self.tell(Said::TargetReady(migration), out),
+            Some(Prepared::Wanted) => self.tell(Said::TargetReady(migration), out),
             Some(Prepared::Unwanted) => self.discard(migration, out),
-            None => {}
+            Some(Prepared::Obsolete) | None => {}
         }
+    }
+
+    fn not_prepared(&mut self, migration: MigrationId, why: String, out: &mut Vec<Effect>) {
+        match self.targets.not_prepared(migration) {
+            Some(Prepared::Obsolete) => return,
+            Some(Prepared::Unwanted) => self.discard(migration, out),
+            Some(Prepared::Wanted) | None => {}
+        }
+        self.end(migration, Outcome::RolledBack, why, out);
     }
 
     /// Removes what is to arrive, as soon as it is there if it is being prepared, and says so also if there is nothing: that

@@ -1,10 +1,13 @@
 //! Arriving VMs: prepared, expected, received, discarded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::control::PrepareTarget;
 
 use crate::{HostName, MigrationId};
+
+/// So many migrations whose sources have called are remembered. A late order is seconds late, not a thousand migrations.
+const CALLED_MAX: usize = 1024;
 
 /// A VM whose QEMU is being made.
 #[derive(Debug)]
@@ -12,15 +15,29 @@ struct Preparing {
     order: PrepareTarget,
     /// It is to be removed as soon as it is made.
     unwanted: bool,
+    /// Its source has called meanwhile: the order was a repetition.
+    obsolete: bool,
 }
 
 /// What became of a preparation.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Prepared {
-    /// Its source may call, or has called already.
-    Ready,
+    /// Its result is reported.
+    Wanted,
     /// It is to be removed.
     Unwanted,
+    /// Its result is dropped.
+    Obsolete,
+}
+
+impl Preparing {
+    fn end(&self) -> Prepared {
+        match (self.unwanted, self.obsolete) {
+            (true, _) => Prepared::Unwanted,
+            (false, true) => Prepared::Obsolete,
+            (false, false) => Prepared::Wanted,
+        }
+    }
 }
 
 /// All of them.
@@ -30,39 +47,47 @@ pub(crate) struct Targets {
     expected: BTreeMap<MigrationId, PrepareTarget>,
     /// Generations of those that are received.
     sessions: BTreeMap<MigrationId, u64>,
+    /// Those whose sources have called since the stream to the coordinator was dialled. A slow stream may still deliver a repeated
+    /// order to prepare them. It would expect a source for ever, or find the name taken and report a VM that runs here as gone.
+    called: BTreeSet<MigrationId>,
 }
 
 impl Targets {
     pub(crate) fn new() -> Self {
-        let (preparing, expected, sessions) = Default::default();
-        Self { preparing, expected, sessions }
+        let (preparing, expected, sessions, called) = Default::default();
+        Self { preparing, expected, sessions, called }
     }
 
-    /// A VM is to be prepared; false if it is being prepared already: that will be said of both orders.
+    /// A new stream has no late orders, and a cluster that has begun anew uses the same numbers again.
+    pub(crate) fn dialling(&mut self) {
+        self.called.clear();
+    }
+
+    /// A VM is to be prepared. False if its source has called, or if it is being prepared already: one result answers both orders.
     pub(crate) fn prepare(&mut self, order: &PrepareTarget) -> bool {
-        let fresh = !self.preparing.contains_key(&order.migration);
+        let id = order.migration;
+        let is_late = self.receives(id) || self.called.contains(&id);
+        let fresh = !self.preparing.contains_key(&id) && (!is_late || planted!(ExpectsTheCalled));
         if fresh {
-            let preparing = Preparing { order: order.clone(), unwanted: false };
-            self.preparing.insert(order.migration, preparing);
+            let preparing = Preparing { order: order.clone(), unwanted: false, obsolete: false };
+            self.preparing.insert(id, preparing);
         }
         fresh
     }
 
     /// The VM is ready. Its source is expected, unless it has called already: it will not call again.
     pub(crate) fn prepared(&mut self, migration: MigrationId) -> Option<Prepared> {
-        let Preparing { order, unwanted } = self.preparing.remove(&migration)?;
-        if unwanted {
-            return Some(Prepared::Unwanted);
+        let preparing = self.preparing.remove(&migration)?;
+        let end = preparing.end();
+        if end == Prepared::Wanted {
+            self.expected.insert(migration, preparing.order);
         }
-        if !self.sessions.contains_key(&migration) || planted!(ExpectsTheCalled) {
-            self.expected.insert(migration, order);
-        }
-        Some(Prepared::Ready)
+        Some(end)
     }
 
-    /// It could not be prepared; true if it was to be removed anyway.
-    pub(crate) fn not_prepared(&mut self, migration: MigrationId) -> bool {
-        self.preparing.remove(&migration).is_some_and(|preparing| preparing.unwanted)
+    /// It could not be prepared.
+    pub(crate) fn not_prepared(&mut self, migration: MigrationId) -> Option<Prepared> {
+        self.preparing.remove(&migration).map(|preparing| preparing.end())
     }
 
     /// If it is being prepared, removes it as soon as it is there.
@@ -85,6 +110,13 @@ impl Targets {
             return None;
         }
         self.sessions.insert(migration, generation);
+        if self.called.len() >= CALLED_MAX {
+            self.called.pop_first();
+        }
+        self.called.insert(migration);
+        if let Some(preparing) = self.preparing.get_mut(&migration) {
+            preparing.obsolete = true;
+        }
         self.expected.remove(&migration)
     }
 

@@ -31,7 +31,7 @@ pub struct Mark {
 pub struct Standing {
     /// Whether the VM belongs here.
     pub role: Role,
-    /// Generation of the ownership this host believes in; 0: none yet.
+    /// A lower bound of the generation with which this host owns it; 0: no other host has ever had a copy.
     pub generation: u64,
     /// Migration under way.
     #[serde(rename = "migration")]

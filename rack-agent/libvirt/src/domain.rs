@@ -10,6 +10,8 @@ use quick_xml::{DeError, NsReader, Reader};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::functions::interfaces;
+
 /// Guest memory that the agent can write to while the domain waits for its stream.
 const SHARED_MEMORY: &str =
     "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>";
@@ -51,6 +53,8 @@ pub struct Description {
     pub arguments: Vec<String>,
     /// It has a TPM, whose state is a file on its host.
     pub has_tpm: bool,
+    /// The network of each interface that is on one of libvirt, also while it is detached for a move.
+    pub networks: Vec<String>,
     /// Why it cannot move, although libvirt may allow it.
     pub obstacles: Vec<Obstacle>,
 }
@@ -142,6 +146,39 @@ struct Devices {
     filesystem: Vec<IgnoredAny>,
     #[serde(default)]
     tpm: Vec<Tpm>,
+    #[serde(default)]
+    interface: Vec<Interface>,
+    #[serde(default)]
+    channel: Vec<Channel>,
+}
+
+#[derive(Deserialize)]
+struct Interface {
+    #[serde(rename = "@type")]
+    kind: String,
+    teaming: Option<Backend>,
+}
+
+#[derive(Deserialize)]
+struct Channel {
+    /// One by UDP has two.
+    #[serde(default)]
+    source: Vec<Socket>,
+    target: Option<Port>,
+}
+
+#[derive(Deserialize)]
+struct Socket {
+    #[serde(rename = "@mode")]
+    mode: Option<String>,
+    #[serde(rename = "@path")]
+    path: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+struct Port {
+    #[serde(rename = "@name")]
+    name: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -208,6 +245,7 @@ impl Description {
         Ok(Self {
             arguments: arguments.map(|argument| argument.value.clone()).collect(),
             obstacles: obstacles(&domain, xml),
+            networks: interfaces(xml).into_iter().map(|interface| interface.network).collect(),
             has_tpm: !domain.devices.tpm.is_empty(),
             name: domain.name,
             memory_bytes: domain.memory.bytes()?,
@@ -254,7 +292,19 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
     let devices = &domain.devices;
     let has_host_tpm = devices.tpm.iter().any(|tpm| tpm.backend.kind != "emulator");
     let has_volume = devices.disk.iter().any(|disk| disk.kind.as_deref() == Some("volume"));
+    let has_function = devices.interface.iter().any(|interface| interface.kind == "hostdev");
+    let mut teams = devices.interface.iter().filter_map(|interface| interface.teaming.as_ref());
     let has = [
+        (
+            has_function,
+            "it has a virtual function by its PCI address, which is another one on other hosts",
+            "name a network with <forward mode='hostdev'> instead: <interface type='network'>",
+        ),
+        (
+            teams.any(|team| team.kind == "transient"),
+            "QEMU would attach the virtual function of this host again after a reboot",
+            "remove <teaming type='transient'>; the virtio interface keeps its <teaming type='persistent'/>",
+        ),
         (has_host_tpm, "it has the TPM of its host", "shut it down and give it an emulated TPM"),
         (
             has_volume,
@@ -290,6 +340,15 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
         remedy: "have its manager move it",
     });
     has.chain(managed).collect()
+}
+
+/// The socket at which the QEMU of a running domain listens for the host's end of a virtio-serial port.
+#[must_use]
+pub fn port_socket(xml: &str, port: &str) -> Option<PathBuf> {
+    let channels = quick_xml::de::from_str::<Domain>(xml).ok()?.devices.channel;
+    let is_it = |one: &Channel| one.target.as_ref().and_then(|to| to.name.as_deref()) == Some(port);
+    let socket = channels.into_iter().find(is_it)?.source.pop()?;
+    socket.path.filter(|_| socket.mode.as_deref() == Some("bind"))
 }
 
 /// The labels in a domain's metadata: the words of Rackferry's element, whatever it is called.
@@ -392,6 +451,7 @@ mod tests {
             ],
             arguments: vec!["-no-hpet".to_owned()],
             has_tpm: false,
+            networks: Vec::new(),
             obstacles: Vec::new(),
         };
         assert_eq!(read, expected);
@@ -401,6 +461,8 @@ mod tests {
     fn what_cannot_move_is_told() {
         for (insert, told) in [
             ("<hostdev mode='subsystem'><source/></hostdev>", "a device of its host"),
+            ("<interface type='hostdev'><source/></interface>", "by its PCI address"),
+            ("<interface type='network'><teaming type='transient'/></interface>", "after a reboot"),
             ("<filesystem type='mount'><source dir='/srv'/></filesystem>", "a folder of its host"),
             ("<tpm><backend type='passthrough'/></tpm>", "the TPM of its host"),
             ("<disk type='volume'><source pool='default' volume='a'/></disk>", "storage pool"),
@@ -416,6 +478,19 @@ mod tests {
         let obstacles = Description::read(&XML.replace("<os>", nova)).unwrap().obstacles;
         assert!(obstacles[0].cause.contains("OpenStack"), "{obstacles:?}");
         assert!(Description::read("<network/>").is_err());
+    }
+
+    #[test]
+    fn a_port_is_found_beside_a_channel_with_two_sources() {
+        let channels = "<channel type='udp'><source mode='bind' service='1'/><source mode='connect' host='h' service='2'/>
+              <target type='virtio' name='log'/></channel>
+            <channel type='unix'><source mode='bind' path='/run/a'/><target type='virtio' name='ours'/></channel></devices>";
+        let xml = XML.replace("</devices>", channels);
+        assert_eq!(Description::read(&xml).unwrap(), Description::read(XML).unwrap());
+        assert_eq!(
+            [port_socket(&xml, "ours"), port_socket(&xml, "log")],
+            [Some("/run/a".into()), None]
+        );
     }
 
     #[test]

@@ -24,6 +24,7 @@ macro_rules! planted {
 
 pub mod client;
 pub mod domain;
+pub mod functions;
 pub mod moves;
 pub mod needs;
 pub mod phases;

@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use rustix::thread::{CapabilitySet, capabilities};
 use tokio::process::Command;
 use tokio::time::timeout;
 use tracing::warn;
@@ -17,6 +18,8 @@ use super::in_kernel;
 
 /// What QEMU locks beside guest memory, bytes.
 const LOCKED_BESIDE: u64 = 1 << 30;
+/// What every user of VFIO opens.
+const CONTAINER: &str = "/dev/vfio/vfio";
 /// A driver sets up a virtual function within this.
 const SET_LIMIT: Duration = Duration::from_secs(5);
 /// A virtual function with this address has none.
@@ -41,6 +44,31 @@ pub struct User<'a> {
 fn node(device: &str) -> Option<PathBuf> {
     let group = fs::read_link(in_kernel(device)?.join("iommu_group")).ok()?;
     Some(Path::new("/dev/vfio").join(group.file_name()?))
+}
+
+/// What would keep [`lend`] from working for a guest with this much memory, and what to do.
+pub fn lacks_rights(device: &str, memory_bytes: u64, has_uid: bool) -> Option<(String, String)> {
+    let (node, own) = (node(device)?, capabilities(None).ok()?.effective);
+    let limit = getrlimit(Resource::Memlock).maximum;
+    let unit = "in the agent's unit: systemctl edit rackferry-agent";
+    if !node.exists() {
+        let fix = format!("remove PrivateDevices= {unit}");
+        return Some((format!("the agent does not see {}", node.display()), fix));
+    }
+    if let Err(error) = fs::File::open(CONTAINER) {
+        let fix = format!("add DeviceAllow=char-vfio and DeviceAllow={CONTAINER} {unit}");
+        return Some((format!("the agent cannot open {CONTAINER}: {error}"), fix));
+    }
+    let needed = memory_bytes.saturating_add(LOCKED_BESIDE);
+    let is_low = limit.is_some_and(|limit| limit < needed);
+    if (is_low || has_uid) && !own.contains(CapabilitySet::SYS_RESOURCE) {
+        let cause = format!("the agent may not let QEMU lock {} MiB for a device", needed >> 20);
+        return Some((cause, format!("add CapabilityBoundingSet=CAP_SYS_RESOURCE {unit}")));
+    }
+    (has_uid && !own.contains(CapabilitySet::CHOWN)).then(|| {
+        let cause = format!("the agent may not give {} to the VM's user", node.display());
+        (cause, format!("add CapabilityBoundingSet=CAP_CHOWN {unit}"))
+    })
 }
 
 /// Lets a QEMU use a device. Does nothing for devices other than those of PCI.

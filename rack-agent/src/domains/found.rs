@@ -26,7 +26,10 @@ pub async fn watch(agent: Agent) {
             Ok(client) => {
                 info!("the domains of this host's libvirt are managed");
                 told = false;
-                follow(&agent, &libvirt, &client, &mut refused).await;
+                tokio::select! {
+                    () = follow(&agent, &libvirt, &client, &mut refused) => {}
+                    () = super::functions::keep(&agent, &client) => {}
+                }
             }
             Err(error) if !std::mem::replace(&mut told, true) => {
                 warn!(error = %causes(&error), "cannot list the domains of this host");
@@ -45,6 +48,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
     }
     while !client.is_closed() {
         let Ok(domains) = client.call(call::list_active()).await else { return };
+        libvirt.find_pools(client).await;
         for domain in domains {
             let name = &domain.name;
             if agent.vms().has(name) {

@@ -1,22 +1,27 @@
 //! Devices of the host: what becomes of them in a move, and whether a target has others.
 
+use std::collections::HashMap;
+
 use rackferry_proto::v1::{self, FindingCode};
 
 use super::{blocks, warns};
 use crate::agent::Agent;
-use crate::vm::{Detach, VmSpec};
+use crate::devices::cards::model_and_firmware;
+use crate::devices::vfio;
+use crate::group;
+use crate::vm::{Detach, QemuUids, Vm, VmSpec};
 
 /// What becomes of a VM that has devices of its host.
 pub fn leaves(spec: &VmSpec) -> Vec<v1::Finding> {
     let kinds = |when: Option<Detach>| {
-        let devices = spec.devices().iter().filter(|device| device.detach == when);
+        let devices = spec.devices().iter().filter(|one| one.detach == when && !one.migrates);
         devices.map(|device| device.kind.get_ref().as_str()).collect::<Vec<_>>().join(", ")
     };
     let mut findings = Vec::new();
     let (never, off) = (kinds(None), kinds(Some(Detach::Off)));
     if !never.is_empty() {
         let cause = format!("it has a device of its host: {never}");
-        let fix = "say in its spec when that can be detached: detach = \"off\" or \"running\"";
+        let fix = "say in its spec when that can be detached: detach = \"off\" or \"running\"; or migrates = true";
         findings.push(blocks(FindingCode::Device, cause, fix));
     }
     if !off.is_empty() {
@@ -24,6 +29,64 @@ pub fn leaves(spec: &VmSpec) -> Vec<v1::Finding> {
             "its guest is shut down, and boots at the target, because of its device: {off}"
         );
         findings.push(warns(FindingCode::Device, cause, "none needed, if its users know"));
+    }
+    findings
+}
+
+/// What becomes of the group that a VM belongs to.
+pub async fn suspends(agent: &Agent, vm: &Vm, group: &str) -> v1::Finding {
+    if vm.spec().moves_off() {
+        let cause = format!("its group {group} would stay suspended while its guest is shut down");
+        let fix = "start the VM with detach = \"running\" for all its devices; or replace its label suspend_group by job";
+        return blocks(FindingCode::Device, cause, fix);
+    }
+    let Err(why) = group::check(agent, vm.name()).await else {
+        let cause = format!("all VMs of its group {group} are suspended while it moves");
+        return warns(FindingCode::Device, cause, "none needed, if their users know");
+    };
+    let port = if vm.spec().is_domain() { "a channel for that port" } else { "group_port = true" };
+    let fix = format!(
+        "start the VM with {port}, and run rackferry-guest in it; or remove its label suspend_group"
+    );
+    blocks(FindingCode::Device, format!("its group {group} cannot be suspended: {why}"), fix)
+}
+
+/// Why VMs of this host lack devices, by VM.
+pub fn missing(agent: &Agent) -> HashMap<String, String> {
+    let vms = agent.vms().all().into_iter();
+    vms.filter_map(|vm| Some((vm.name().to_owned(), vm.device_failure()?))).collect()
+}
+
+/// The devices that a VM has, and that are detached before it migrates.
+pub fn detached(vm: &Vm) -> Vec<String> {
+    let all = vm.status().devices.into_iter().zip(vm.spec().devices());
+    all.filter(|(_, wanted)| !wanted.migrates).map(|(device, _)| device).collect()
+}
+
+/// Model and firmware of the devices that migrate with a VM, by kind.
+pub async fn models(vm: &Vm) -> HashMap<String, String> {
+    let mut models = HashMap::new();
+    for (device, wanted) in vm.status().devices.iter().zip(vm.spec().devices()) {
+        if wanted.migrates {
+            models.insert(wanted.kind.get_ref().clone(), model_and_firmware(device).await);
+        }
+    }
+    models
+}
+
+/// Whether each device that the VM may get here can load the state of one with these models.
+pub async fn differ(agent: &Agent, models: &HashMap<String, String>) -> Vec<v1::Finding> {
+    let mut findings = Vec::new();
+    for (kind, theirs) in models {
+        for device in agent.vms().devices().of_kind(kind) {
+            let ours = model_and_firmware(device).await;
+            if ours != *theirs {
+                let cause = format!("its {kind} migrates, and is {theirs}; this host has {ours}");
+                let fix = "install the same firmware, or choose a host with the same model";
+                findings.push(blocks(FindingCode::Device, cause, fix));
+                break;
+            }
+        }
     }
     findings
 }
@@ -41,13 +104,22 @@ pub fn is_about(reason: &str, given: &[String]) -> bool {
 
 /// Whether this host has the devices that a VM needs.
 pub fn arrives(agent: &Agent, spec: &VmSpec) -> Vec<v1::Finding> {
-    let kinds: Vec<&str> = spec.devices().iter().map(|one| one.kind.get_ref().as_str()).collect();
-    let vms = agent.vms();
-    let Err(lack) = vms.lacks_devices(&kinds) else { return Vec::new() };
-    let fix = "choose another host, or free a device of that kind";
-    let mut findings = vec![blocks(FindingCode::Device, lack.to_string(), fix)];
-    let unusable = kinds.iter().flat_map(|kind| vms.devices().unusable(kind));
-    findings.extend(unusable.map(|(cause, fix)| blocks(FindingCode::Device, cause, fix)));
+    let (vms, kinds) = (agent.vms(), spec.device_kinds());
+    // libvirt hands out those of a domain.
+    let own = kinds.keys().filter(|_| !spec.is_domain());
+    let mut obstacles = Vec::new();
+    if let Err(lack) = vms.lacks_devices(spec) {
+        let fix = "choose another host, or free a device of that kind";
+        obstacles.push((lack.to_string(), fix.to_owned()));
+        obstacles.extend(own.flat_map(|kind| vms.devices().unusable(kind)));
+    } else {
+        let has_uid = matches!(agent.config().qemu_uids, QemuUids::Range(_));
+        let lacks = |device: &String| vfio::lacks_rights(device, spec.memory_bytes(), has_uid);
+        let usable = own.flat_map(|kind| vms.devices().usable(kind));
+        obstacles.extend(usable.filter_map(lacks).take(1));
+    }
+    let finding = |(cause, fix)| blocks(FindingCode::Device, cause, fix);
+    let mut findings: Vec<_> = obstacles.into_iter().map(finding).collect();
     findings.dedup();
     findings
 }
@@ -75,5 +147,6 @@ mod tests {
         assert_eq!(found(""), [v1::Severity::Blocks]);
         assert_eq!(found("detach = 'off'"), [v1::Severity::Warns]);
         assert_eq!(found("detach = 'running'"), []);
+        assert_eq!(found("migrates = true"), []);
     }
 }

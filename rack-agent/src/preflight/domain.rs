@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::functions::interfaces;
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::needs::{Cpu, Needs};
 use rackferry_libvirt::wire::call;
@@ -69,7 +70,22 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
             return (vec![blocks(FindingCode::QemuBlocks, cause, fix)], String::new());
         }
     };
+    // Its functions are detached before libvirt is asked again.
+    let is_about_functions = |error: &Error| {
+        let words = ["hostdev", "host devices", "VFIO", "vfio"];
+        !vm.spec().devices().is_empty() && words.iter().any(|word| error.to_string().contains(word))
+    };
+    let refused = refused.filter(|error| !is_about_functions(error));
     let mut findings: Vec<_> = refused.iter().map(self::refused).collect();
+    for function in interfaces(&xml).iter().filter(|interface| !interface.is_attached) {
+        let cause =
+            format!("it runs without its virtual function of the network {}", function.network);
+        findings.push(warns(
+            FindingCode::Device,
+            cause,
+            "see the agent's log; a move gives it another one",
+        ));
+    }
     if checkpoints > 0 {
         let cause = "its checkpoints stay behind: libvirt does not carry them over";
         findings.push(warns(FindingCode::QemuBlocks, cause, "make a full backup after the move"));

@@ -33,47 +33,28 @@ use told::Late;
 
 /// Answers whether a VM could leave.
 pub async fn check_source(agent: &Agent, order: v1::CheckSource) -> v1::CheckReport {
-    let v1::CheckSource { check, vm, targets } = order;
-    let (found, targets) =
-        tokio::join!(source::findings(agent, &vm), agent.reach().findings(targets, agent.tls()));
-    let source::Found {
-        findings,
-        cpu_features,
-        cpu_properties,
-        taps,
-        disks,
-        domain_xml,
-        memory_unreadable,
-    } = found;
+    let v1::CheckSource { check, vm, targets, suspend_group } = order;
+    let found = source::findings(agent, &vm, &suspend_group);
+    let (found, targets) = tokio::join!(found, agent.reach().findings(targets, agent.tls()));
     let authorities = agent.tls().map(Tls::authorities).unwrap_or_default();
-    v1::CheckReport {
-        authorities: authorities.trusted,
-        authority: authorities.own,
-        cpu_features,
-        cpu_properties,
-        taps,
-        disks,
-        domain_xml,
-        memory_unreadable,
-        targets,
-        ..report(check, findings)
-    }
+    let (authority, authorities) = (authorities.own, authorities.trusted);
+    let devices_missing = if vm.is_empty() { devices::missing(agent) } else { Default::default() };
+    answer(check, v1::CheckReport { authorities, authority, targets, devices_missing, ..found })
 }
 
 /// Answers whether a VM could run here.
 pub async fn check_target(agent: &Agent, order: v1::CheckTarget) -> v1::CheckReport {
     let findings = target::findings(agent, &order).await;
-    report(order.check, findings)
+    answer(order.check, v1::CheckReport { findings, ..Default::default() })
 }
 
-fn report(check: u64, findings: Vec<v1::Finding>) -> v1::CheckReport {
+fn answer(check: u64, found: v1::CheckReport) -> v1::CheckReport {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     v1::CheckReport {
         check,
-        findings,
         clock_unix_ms: now.as_millis() as u64,
         page_protocol_version: PROTOCOL_VERSION.into(),
-        ..Default::default()
+        ..found
     }
 }
 

@@ -11,26 +11,6 @@ use super::{
 use crate::agent::Agent;
 use crate::vm::{Vm, VmState};
 
-/// What speaks against it, and what targets compare.
-#[derive(Debug, Default)]
-pub struct Found {
-    /// What speaks against it.
-    pub findings: Vec<v1::Finding>,
-    /// Features of its CPU as the kernel names them, if the guest sees the host's own: for domains of libvirt, and for targets of an
-    /// earlier version.
-    pub cpu_features: Vec<String>,
-    /// Features of its CPU as QEMU names them; none if it does not say.
-    pub cpu_properties: Vec<String>,
-    /// How its tap devices are connected here.
-    pub taps: Vec<v1::TapLink>,
-    /// Where its disks are.
-    pub disks: Vec<v1::DiskPlace>,
-    /// What it is, if it is a domain of libvirt.
-    pub domain_xml: String,
-    /// The agent cannot read its memory.
-    pub memory_unreadable: bool,
-}
-
 /// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the first two take the VM along.
 const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
 
@@ -51,13 +31,13 @@ fn does_not_run(agent: &Agent, vm: &Vm, state: VmState) -> v1::Finding {
     blocks(FindingCode::VmState, format!("it is {state}"), fix)
 }
 
-/// Looks at a VM of this host.
-pub async fn findings(agent: &Agent, name: &str) -> Found {
+/// What speaks against the move of a VM of this host, and what targets compare. `group`: the one that is suspended for it, if any.
+pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport {
     let Ok(vm) = agent.vms().get(name) else {
         let cause = format!("there is no VM {name} on {}", agent.config().host);
         let fix = "find its host: rackferry vm list";
         let findings = vec![blocks(FindingCode::VmState, cause, fix)];
-        return Found { findings, ..Found::default() };
+        return v1::CheckReport { findings, ..Default::default() };
     };
     let state = vm.run_state().await;
     let mut findings = Vec::new();
@@ -77,14 +57,7 @@ pub async fn findings(agent: &Agent, name: &str) -> Found {
     findings.extend(obstacles);
     findings.extend(qemu(agent, &vm, state).await);
     if state == VmState::Running {
-        // A QEMU that does not answer has been found out above.
-        findings.extend(changed::findings(agent.storage(), &vm).await.unwrap_or_default());
-        let lacks = vm.lacks_devices().await;
-        if !lacks.is_empty() {
-            let cause = format!("it runs without a device that its spec has: {lacks}");
-            let fix = "see the agent's log; a move gives it another one";
-            findings.push(warns(FindingCode::Device, cause, fix));
-        }
+        findings.extend(running(agent, &vm, group).await);
     }
     let mut needs = vm.spec().needs();
     local::take_out(agent, vm.spec(), &mut needs);
@@ -107,7 +80,7 @@ pub async fn findings(agent: &Agent, name: &str) -> Found {
         findings.push(warns(FindingCode::CpuFeatures, cause, fix));
         Vec::new()
     });
-    Found {
+    v1::CheckReport {
         findings,
         cpu_features,
         cpu_properties,
@@ -115,7 +88,32 @@ pub async fn findings(agent: &Agent, name: &str) -> Found {
         disks,
         domain_xml,
         memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
+        device_models: devices::models(&vm).await,
+        ..Default::default()
     }
+}
+
+/// What only a VM that runs can tell.
+async fn running(agent: &Agent, vm: &Vm, group: &str) -> Vec<v1::Finding> {
+    // A QEMU that does not answer is found out by another check.
+    let mut findings = changed::findings(agent.storage(), vm).await.unwrap_or_default();
+    let lacks = vm.lacks_devices().await;
+    if !lacks.is_empty() {
+        let cause = format!("it runs without a device that its spec has: {lacks}");
+        let fix = "see the agent's log; a move gives it another one";
+        findings.push(warns(FindingCode::Device, cause, fix));
+    }
+    if !group.is_empty() {
+        findings.push(devices::suspends(agent, vm, group).await);
+    } else if vm.spec().has_group_port() {
+        let cause = "it has group_port, but no group is suspended when it moves";
+        findings.push(warns(
+            FindingCode::Device,
+            cause,
+            "give it the label suspend_group in the inventory",
+        ));
+    }
+    findings
 }
 
 /// What its QEMU says against it, and what is known of such QEMUs.
@@ -128,7 +126,7 @@ async fn qemu(agent: &Agent, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
     }
     match vm.qmp().check_can_migrate().await {
         Err(QmpError::Blocked { mut reasons }) => {
-            let given = vm.status().devices;
+            let given = devices::detached(vm);
             reasons.retain(|reason| !devices::is_about(reason, &given));
             findings.extend(reasons.into_iter().map(|reason| {
                 blocks(FindingCode::QemuBlocks, reason, "remove that from the VM, or stop the VM")

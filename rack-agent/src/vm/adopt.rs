@@ -20,7 +20,8 @@ use super::machine::{Parts, seen};
 use super::manager::{Inner, arranged, blocking, of_domain, process_behind};
 use super::spec::is_of;
 use super::{
-    QemuProcess, SpecError, Standing, Status, Vm, VmDir, VmError, VmSpec, VmState, VmSummary, found,
+    QemuProcess, SpecError, Standing, Status, Vm, VmDir, VmError, VmSpec, VmState, VmSummary,
+    Writing, found,
 };
 use crate::devices;
 
@@ -120,6 +121,7 @@ fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {
         qemu_version: String::new(),
         machine: spec.as_ref().map_or_else(String::new, |spec| spec.machine().to_owned()),
         devices: spec.as_ref().map(VmSpec::device_kinds).unwrap_or_default(),
+        migrating_devices: spec.as_ref().map_or(0, VmSpec::migrating_devices),
         spec_toml: spec.map_or_else(String::new, |spec| spec.text().to_owned()),
     }
 }
@@ -248,7 +250,13 @@ async fn settle(
             Next::Write(writing) => {
                 writing.apply(&mut status.standing);
                 let (dir, status) = (dir.clone(), status.clone());
-                blocking(move || dir.write_status(&status)).await?;
+                match blocking(move || dir.write_status(&status)).await {
+                    // A full disk must not hide a VM that runs where it belongs.
+                    Err(error) if writing == Writing::Unmarked => {
+                        warn!(vm = name, error = %causes(&error), "cannot save the VM's new state");
+                    }
+                    written => written?,
+                }
             }
             Next::Adopt(state) => return Ok(state),
         }

@@ -38,6 +38,8 @@ pub struct Descriptors {
     pub log: RawFd,
     /// File, or bound socket, of the serial port.
     pub serial: Option<RawFd>,
+    /// Bound socket of the port of its group.
+    pub group: Option<RawFd>,
     /// Kernel, and initrd.
     pub boot: Option<(RawFd, Option<RawFd>)>,
     /// Firmware that further arguments name, in their order.
@@ -96,6 +98,10 @@ impl Opened {
         opened.numbers.log = opened.keep(log.try_clone().map_err(own(dir.path()))?);
         if let Some(serial) = opening.serial(spec.serial(), dir.path()).await? {
             opened.numbers.serial = Some(opened.keep(serial));
+        }
+        if spec.has_group_port() {
+            let socket = dir.group_socket();
+            opened.numbers.group = Some(opened.keep(bind(&socket).map_err(own(&socket))?));
         }
         if let Some(BootFiles { kernel, initrd }) = spec.boot_files() {
             let kernel = opened.keep(opening.readable(kernel).await?);

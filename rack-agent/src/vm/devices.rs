@@ -1,4 +1,4 @@
-//! Devices of the host in a VM. They do not migrate: a VM releases them before it moves, and gets others of their kinds at its target.
+//! Devices of the host in a VM. A VM releases those that do not migrate before it moves, and gets others of their kinds at its target.
 //!
 //! Invariant: a VM that belongs here and takes part in no migration has all its devices, and does not stay shut down for want of them.
 //! What a VM has is only known to its QEMU; so whoever is killed, the next look there tells what is left to do.
@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use rackferry_migrator::qmp::{Qmp, QmpError, RunState};
 use rackferry_text::causes;
+use tokio::sync::MutexGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::error::Named;
+use super::spec::Device;
 use super::{Status, Vm, VmError, VmSpec};
 use crate::devices::vfio;
 
 /// A guest that runs releases its devices within this.
-const RELEASE_LIMIT: Duration = Duration::from_secs(30);
+pub const RELEASE_LIMIT: Duration = Duration::from_secs(30);
 /// A guest shuts down within this.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(300);
 /// Some guests take only a second press of the power button: the first one wakes them, or comes too early.
@@ -33,6 +35,8 @@ const AGAIN: Duration = Duration::from_secs(10);
 pub(super) struct Given<'a> {
     status: &'a Status,
     spec: &'a VmSpec,
+    /// Which of them are meant.
+    which: fn(&Device) -> bool,
 }
 
 fn id(n: usize) -> String {
@@ -54,24 +58,40 @@ pub fn is_of_host(id: &str) -> bool {
 impl<'a> Given<'a> {
     /// What is written down of a VM with this spec.
     pub(super) fn of(status: &'a Status, spec: &'a VmSpec) -> Self {
-        Self { status, spec }
+        Self { status, spec, which: |_| true }
+    }
+
+    /// Only those that migrate with the VM.
+    pub(super) fn migrating(self) -> Self {
+        Self { which: |device| device.migrates, ..self }
+    }
+
+    /// Only those that are detached for a move.
+    fn detached(self) -> Self {
+        Self { which: |device| !device.migrates, ..self }
+    }
+
+    /// Each with its number, and what the spec says of it.
+    fn each(self) -> impl Iterator<Item = (usize, (&'a String, &'a Device))> {
+        let all = self.status.devices.iter().zip(self.spec.devices()).enumerate();
+        all.filter(move |(_, (_, wanted))| (self.which)(wanted))
     }
 
     /// Those that the VM has.
     async fn present(self, qmp: &Qmp) -> Result<Vec<String>, QmpError> {
-        if self.status.devices.is_empty() {
+        if self.each().next().is_none() {
             return Ok(Vec::new());
         }
         let all = qmp.devices().await?;
-        Ok((0..self.status.devices.len()).map(id).filter(|id| all.contains(id)).collect())
+        Ok(self.each().map(|(n, _)| id(n)).filter(|id| all.contains(id)).collect())
     }
 
     /// Plugs in what the VM lacks. Gives the first failure when all were tried.
     pub(super) async fn plug(self, qmp: &Qmp) -> Result<(), QmpError> {
         let present = self.present(qmp).await?;
         let mut plugged = Ok(());
-        let devices = self.status.devices.iter().zip(self.spec.devices()).enumerate();
-        for (n, (device, wanted)) in devices.filter(|(n, _)| !present.contains(&id(*n))) {
+        let lacking: Vec<_> = self.each().filter(|(n, _)| !present.contains(&id(*n))).collect();
+        for (n, (device, wanted)) in lacking {
             if let Some(process) = &self.status.process {
                 let user = vfio::User {
                     pid: process.pid,
@@ -91,7 +111,7 @@ impl<'a> Given<'a> {
 
     /// Takes back what its QEMU does not use any more.
     pub(super) async fn take_back(self) {
-        for (device, wanted) in self.status.devices.iter().zip(self.spec.devices()) {
+        for (_, (device, wanted)) in self.each().collect::<Vec<_>>() {
             vfio::take_back(device, wanted.mac.is_some(), wanted.vlan.is_some()).await;
         }
     }
@@ -108,19 +128,30 @@ impl<'a> Given<'a> {
 }
 
 impl Vm {
+    /// No other task attaches or detaches its devices while this is held.
+    pub async fn lock_devices(&self) -> MutexGuard<'_, ()> {
+        self.devices_change.lock().await
+    }
+
+    /// The same; and it gets no device back before its move is over.
+    pub async fn begin_release(&self) -> MutexGuard<'_, ()> {
+        let alone = self.lock_devices().await;
+        self.without_devices.store(true, Ordering::SeqCst);
+        alone
+    }
+
     /// Has the VM release its devices: its guest does while it runs, or shuts down before. Cancel safe: what is released comes
     /// back when the VM stays.
     ///
     /// # Errors
     /// The guest does not do it in time, or QEMU refuses.
     pub async fn release_devices(self: &Arc<Self>) -> Result<(), VmError> {
-        if self.spec().devices().is_empty() {
+        if self.spec().devices().iter().all(|device| device.migrates) {
             return Ok(());
         }
-        let _alone = self.devices_change.lock().await;
-        self.without_devices.store(true, Ordering::SeqCst);
+        let _alone = self.begin_release().await;
         let (qmp, status) = (self.qmp(), self.status());
-        let given = Given::of(&status, self.spec());
+        let given = Given::of(&status, self.spec()).detached();
         let present = given.present(&qmp).await.of_vm(self.name())?;
         if self.spec().moves_off() {
             self.shut_down(&qmp).await?;
@@ -237,14 +268,16 @@ impl Vm {
 
     /// Its move is over, and it is here: see [`Vm::complete`].
     pub(super) fn has_devices_again(self: &Arc<Self>) {
-        self.without_devices.store(false, Ordering::SeqCst);
+        if self.without_devices.swap(false, Ordering::SeqCst) {
+            self.changed();
+        }
         self.complete();
     }
 
     /// Gives the VM the devices that it lacks, if it belongs here and takes part in no migration; one that was shut down for them
-    /// boots. Tries until that is done.
+    /// boots. Tries until that is done. For domains [`crate::domains::functions`] does.
     pub(super) fn complete(self: &Arc<Self>) {
-        if self.spec().devices().is_empty() {
+        if self.spec().devices().is_empty() || self.spec().is_domain() {
             return;
         }
         let vm = Arc::downgrade(self);
@@ -255,11 +288,12 @@ impl Vm {
                     return;
                 }
                 match vm.complete_now().await {
-                    Ok(()) => return,
+                    Ok(()) => return vm.set_device_failure(None),
                     // It ends, or its monitor comes back.
                     Err(QmpError::Closed { .. }) => {}
                     Err(error) => {
                         warn!(vm = vm.name(), error = %causes(&error), "the VM lacks a device");
+                        vm.set_device_failure(Some(causes(&error).to_string()));
                     }
                 }
                 drop(_alone);

@@ -58,6 +58,8 @@ pub struct VmSummary {
     pub spec_toml: String,
     /// Devices of its host that it needs.
     pub devices: Devices,
+    /// How many of them migrate with it.
+    pub migrating_devices: u32,
 }
 
 /// A VM. Its QEMU lives on when this is dropped.
@@ -86,6 +88,8 @@ pub struct Vm {
     pub(super) devices_change: tokio::sync::Mutex<()>,
     /// A session moves it without its devices. Not written down: a session ends with its agent.
     pub(super) without_devices: AtomicBool,
+    /// Why the last attempt to attach its devices has failed.
+    device_failure: Mutex<Option<String>>,
     /// How often its guest was shut down for a move.
     pub(super) shut_downs: AtomicU64,
     dead: watch::Sender<bool>,
@@ -127,6 +131,7 @@ impl Vm {
             in_doubt: AtomicBool::new(false),
             devices_change: tokio::sync::Mutex::default(),
             without_devices: AtomicBool::new(false),
+            device_failure: Mutex::default(),
             shut_downs: AtomicU64::new(0),
             dead: watch::Sender::new(false),
             changes: parts.changes,
@@ -292,9 +297,19 @@ impl Vm {
     }
 
     /// It belongs here, and no session moves it without its devices.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         let is_here = self.status().standing.role == Role::Run && !self.is_dead();
         is_here && !self.without_devices.load(Ordering::SeqCst)
+    }
+
+    /// Why it lacks a device that it should have by now.
+    pub(crate) fn device_failure(&self) -> Option<String> {
+        locked(&self.device_failure).clone().filter(|_| self.is_settled())
+    }
+
+    /// Keeps the outcome of an attempt to attach its devices.
+    pub(crate) fn set_device_failure(&self, why: Option<String>) {
+        *locked(&self.device_failure) = why;
     }
 
     /// Waits until its QEMU is gone. Cancel safe.
@@ -382,10 +397,11 @@ impl Vm {
             machine: self.machine.clone(),
             spec_toml: self.spec.text().to_owned(),
             devices: self.spec.device_kinds(),
+            migrating_devices: self.spec.migrating_devices(),
         }
     }
 
-    fn changed(&self) {
+    pub(super) fn changed(&self) {
         self.changes.send_modify(|count| *count = count.wrapping_add(1));
     }
 

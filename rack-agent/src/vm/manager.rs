@@ -4,6 +4,7 @@ mod act;
 mod begin;
 mod confine;
 mod detach;
+mod devices;
 mod domain;
 mod end;
 mod left;
@@ -13,7 +14,7 @@ mod resume;
 pub(super) use begin::arranged;
 pub(super) use domain::of_domain;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -24,7 +25,7 @@ use rackferry_migrator::qmp::Qmp;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::task::spawn_blocking;
 
-use crate::devices::{self, HostDevices, NoDevice};
+use crate::devices::{HostDevices, key};
 use crate::policy::{Breach, Policy, Unseen};
 use crate::storage::Storage;
 
@@ -242,27 +243,6 @@ impl VmManager {
     #[must_use]
     pub fn memory_free_bytes(&self) -> u64 {
         self.inner.memory_free_bytes()
-    }
-
-    /// How many devices of each kind are free.
-    #[must_use]
-    pub fn free_devices(&self) -> BTreeMap<String, u32> {
-        self.inner.config.devices.free(&self.inner.used_devices())
-    }
-
-    /// Why a VM that needs devices of these kinds could not have them now.
-    ///
-    /// # Errors
-    /// [`NoDevice`].
-    pub fn lacks_devices(&self, kinds: &[&str]) -> Result<(), NoDevice> {
-        let used = self.inner.used_devices();
-        self.devices().choose(kinds.iter().copied(), &used).map(drop)
-    }
-
-    /// The devices that VMs can have.
-    #[must_use]
-    pub fn devices(&self) -> &HostDevices {
-        &self.inner.config.devices
     }
 
     /// Rises whenever [`VmManager::list`] may have changed.
@@ -510,7 +490,7 @@ impl Inner {
 /// Devices that VMs have, or are to have.
 fn used_devices(table: &HashMap<String, Entry>) -> BTreeSet<String> {
     let living = table.values().filter(|entry| !entry.is_dead());
-    living.flat_map(|entry| entry.devices.iter().map(|device| devices::key(device))).collect()
+    living.flat_map(|entry| entry.devices.iter().map(|device| key(device))).collect()
 }
 
 /// The QEMU that listens at the monitor, if it is one.

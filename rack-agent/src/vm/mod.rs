@@ -25,7 +25,7 @@ mod user;
 
 pub use adopt::{Adoption, DeadVm};
 pub use descriptors::{Descriptors, OpenDisk};
-pub(crate) use devices::is_of_host;
+pub(crate) use devices::{RELEASE_LIMIT, is_of_host};
 pub use error::VmError;
 pub use image::Base;
 pub(crate) use image::{Chain, chain};

@@ -110,6 +110,8 @@ struct Fields {
     hugepages: Option<Spanned<String>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     serial: Option<Spanned<String>>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    group_port: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     extra_args: Option<Spanned<Vec<String>>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -388,6 +390,12 @@ impl VmSpec {
     #[must_use]
     pub fn is_domain(&self) -> bool {
         self.fields.libvirt
+    }
+
+    /// Whether the guest has the port by which its group is suspended.
+    #[must_use]
+    pub fn has_group_port(&self) -> bool {
+        self.fields.group_port
     }
 
     /// The TOML text.

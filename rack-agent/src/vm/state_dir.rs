@@ -192,6 +192,12 @@ impl VmDir {
         self.path.join("qmp.sock")
     }
 
+    /// The host's end of the port by which the guest's group is suspended.
+    #[must_use]
+    pub fn group_socket(&self) -> PathBuf {
+        self.path.join("port.sock")
+    }
+
     /// The folder that a QEMU with a uid of its own has for itself.
     #[must_use]
     pub fn run(&self) -> PathBuf {

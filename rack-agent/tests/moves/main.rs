@@ -47,6 +47,7 @@ fn options(spec: &str) -> v1::MigrationOptions {
 
 fn start(target: &Host, spec: &str) -> Down {
     Down::StartSource(v1::StartSource {
+        hold: None,
         migration_id: id(),
         session: 7,
         vm: "mover".to_owned(),

@@ -170,8 +170,7 @@ async fn vms_survive_the_agent_and_are_adopted() {
         let arriving =
             host.vms.prepare_incoming(spec("arriving", ""), MigrationId(1), 9).await.unwrap();
         let doomed = host.vms.start(spec("doomed", ""), 1).await.unwrap();
-        let mark = leaves(2, 6);
-        running.write(Writing::Marked(mark)).await.unwrap();
+        running.write(Writing::Marked(leaves(2, 6))).await.unwrap();
         running.memory().unwrap().write_page(9000, &[9; 4096]).unwrap();
         let pid = running.process().unwrap().id().clone();
         let doomed_pid = doomed.process().unwrap().id().pid;
@@ -191,8 +190,7 @@ async fn vms_survive_the_agent_and_are_adopted() {
         let dead = (list[1].name.as_str(), list[1].run_state, list[1].spec_toml.is_empty());
         assert_eq!(dead, ("doomed", VmState::Dead, false));
         assert_eq!(list[2].run_state, VmState::Running);
-        let standing = Standing { mark: Some(mark), ..Standing::owned(5) };
-        assert_eq!(list[2].standing, standing);
+        assert_eq!(list[2].standing, Standing::owned(5), "its migration has ended with the agent");
         assert_eq!(host.vms.memory_free_bytes(), (1 << 30) - (128 << 20));
         let running = host.vms.get("running").unwrap();
         assert_eq!(*running.process().unwrap().id(), pid);
@@ -224,11 +222,21 @@ async fn vms_survive_the_agent_and_are_adopted() {
         assert!(again.is_ok(), "it is there already: {again:?}");
         let other = host.vms.prepare_incoming(spec("arriving", ""), MigrationId(3), 9).await;
         assert!(matches!(other, Err(VmError::Exists { .. })), "{other:?}");
+        let refused = host.vms.destroy("arriving", false).await;
+        assert!(matches!(refused, Err(VmError::InMigration { .. })), "{refused:?}");
         assert!(host.vms.act(&discard(1)).await.unwrap());
         assert!(!host.vms.act(&discard(1)).await.unwrap());
-        let refused = host.vms.destroy("running", false).await;
+        // Its migration may have been committed: the target's copy is older, and the coordinator must hear of that.
+        host.vms.destroy("running", false).await.unwrap();
+        assert!(host.vms.list().await[0].standing.destroyed);
+        host.vms.forget("running").await.unwrap();
+        // One that is still leaving ends only by force, and then without a trace.
+        let leaving = host.vms.start(spec("leaving", ""), 5).await.unwrap();
+        leaving.write(Writing::Marked(leaves(4, 6))).await.unwrap();
+        drop(leaving);
+        let refused = host.vms.destroy("leaving", false).await;
         assert!(matches!(refused, Err(VmError::InMigration { .. })), "{refused:?}");
-        host.vms.destroy("running", true).await.unwrap();
+        host.vms.destroy("leaving", true).await.unwrap();
         assert!(host.leftovers().is_empty(), "{:?}", host.leftovers());
     }
 }

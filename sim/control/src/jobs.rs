@@ -39,7 +39,7 @@ impl World {
     /// The site says which VMs belong to the job.
     pub fn name_job(&mut self) {
         if self.plan.jobs {
-            self.call(Request::Import(false));
+            self.call(Request::Import(false, self.plan.group_lease.is_some()));
         }
     }
 

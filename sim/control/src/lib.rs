@@ -7,13 +7,14 @@
 //!
 //! * [`world`]: what there is and what happens next; [`plan`]: what a seed makes of it.
 //! * [`raft`], [`leader`], [`machine`], [`truth`]: the coordinators; [`host`]: agents and their QEMUs; [`net`]: what connects them.
-//! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`]: what runs in the VMs.
+//! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what runs in the VMs.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
 pub mod coverage;
 pub mod dice;
 pub mod faults;
+pub mod group;
 pub mod heal;
 pub mod host;
 pub mod invariants;

@@ -292,6 +292,8 @@ pub fn wait(reason: &WaitReason) -> String {
         WaitCode::AntiAffinity => format!("anti-affinity group {detail}"),
         WaitCode::AfterMove => format!("VM {detail} moves first"),
         WaitCode::JobBusy => format!("job {detail}"),
+        WaitCode::GroupSuspension => format!("suspension of group {detail}"),
+        WaitCode::CardBusy => format!("cards of {detail} busy ({used}/{limit})"),
         WaitCode::Unspecified => detail.clone(),
     }
 }

@@ -1,6 +1,6 @@
 //! Tables of hosts and VMs.
 
-use rackferry_proto::v1::{Host, Listed, Ownership, Vm};
+use rackferry_proto::v1::{Card, Host, Listed, Ownership, Vm};
 
 use super::{table, word};
 use crate::units::bytes;
@@ -50,7 +50,31 @@ pub fn hosts(hosts: &[Host]) -> String {
         ]
     });
     let header = ["host", "rack", "agent", "memory", "free", "vms", "out", "in", "version", "note"];
-    table(&header, &["memory", "free", "vms", "out", "in"], rows)
+    let all = table(&header, &["memory", "free", "vms", "out", "in"], rows);
+    match cards(hosts) {
+        Some(cards) => format!("{all}\n\n{cards}"),
+        None => all,
+    }
+}
+
+/// Cards whose virtual functions VMs can have, if there are any.
+fn cards(hosts: &[Host]) -> Option<String> {
+    let cards = hosts.iter().flat_map(|host| host.cards.iter().map(move |card| (host, card)));
+    let row = |(host, card): (&Host, &Card)| {
+        vec![
+            host.name.clone(),
+            card.kind.clone(),
+            card.address.clone(),
+            card.interface.clone(),
+            if card.link_up { "up" } else { "down" }.to_owned(),
+            format!("{}/{}", card.free, card.functions),
+            card.driver.clone(),
+            card.firmware.clone(),
+        ]
+    };
+    let rows: Vec<_> = cards.map(row).collect();
+    let header = ["host", "kind", "card", "interface", "link", "free", "driver", "firmware"];
+    (!rows.is_empty()).then(|| table(&header, &["free"], rows))
 }
 
 /// What else is to be known of a host.

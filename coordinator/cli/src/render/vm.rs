@@ -17,6 +17,8 @@ pub fn detail(detail: &GetVmResponse, now_unix_ms: u64) -> String {
     line("memory", bytes(vm.memory_bytes));
     line("machine", vm.machine_type.clone());
     line("generation", vm.generation.to_string());
+    line("job", detail.job.clone());
+    line("group", group(&detail.suspend_group, &detail.group_stage));
     line(
         "contents",
         detail.memory.as_ref().map_or_else(String::new, |one| contents(one, now_unix_ms)),
@@ -35,6 +37,14 @@ pub fn detail(detail: &GetVmResponse, now_unix_ms: u64) -> String {
         text += &format!("\n\n{}", doctor::list(&detail.problems).trim_end());
     }
     text
+}
+
+fn group(name: &str, stage: &str) -> String {
+    match stage {
+        "" => name.to_owned(),
+        "prepare" => format!("{name}, which prepares a suspension"),
+        stage => format!("{name}, which is suspended: {stage}"),
+    }
 }
 
 /// What its memory holds, in plain words.

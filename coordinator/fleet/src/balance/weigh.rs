@@ -192,6 +192,11 @@ impl<'a> Scales<'a> {
                 format!("job {job} runs in it, and only evacuations wait until a job is idle");
             return Some(Rejected::new(Reason::VmNotMovable, why));
         }
+        if let Some(group) = self.fleet.suspend_group_of(&vm.name).filter(|_| self.is_balance()) {
+            let why =
+                format!("its group {group} would be suspended, which only operators may cause");
+            return Some(Rejected::new(Reason::VmNotMovable, why));
+        }
         let recent = self.fleet.store.recent().get(&vm.name).filter(|_| self.is_balance())?;
         let (until, last) = recent.cools_until(self.fleet.now, &self.fleet.limits.balance)?;
         let other = last.origin != self.request.origin;

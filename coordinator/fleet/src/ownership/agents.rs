@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use crate::{
-    Action, BootId, Connection, Devices, Fleet, Hello, HostName, HostRecord, MigrationId, Moment,
-    Order, Record, RunState, Strangers, VmName, VmReport, ownership::Target,
+    Action, BootId, Card, Connection, Devices, Fleet, Hello, HostName, HostRecord, MigrationId,
+    Moment, Order, Record, RunState, Strangers, VmName, VmReport, ownership::Target,
 };
 
 /// An agent reports everything on its host within this; it does so every two seconds.
@@ -24,6 +24,8 @@ pub(crate) struct Agent {
     pub(crate) strangers: Option<Strangers>,
     /// Devices that none of its VMs has.
     pub(crate) free_devices: Devices,
+    /// Its cards whose virtual functions VMs can have.
+    pub(crate) cards: Vec<Card>,
     connected: Moment,
     /// When VMs came to do what they do, as far as that was later.
     changed: BTreeMap<VmName, Moment>,
@@ -172,6 +174,7 @@ impl Fleet {
             vms: by_name(vms),
             strangers: None,
             free_devices: Devices::new(),
+            cards: Vec::new(),
             connected: self.now,
             changed: BTreeMap::new(),
         };
@@ -228,6 +231,14 @@ impl Fleet {
         }
     }
 
+    /// The cards of a host have changed.
+    pub(crate) fn see_cards(&mut self, host: &HostName, cards: Vec<Card>) {
+        if let Some(agent) = self.ownership.agents.get_mut(host) {
+            agent.cards = cards;
+            self.view.touch_host(host);
+        }
+    }
+
     pub(crate) fn report(&mut self, host: &HostName, free: u64, vms: Vec<VmReport>) {
         let Some(agent) = self.ownership.agents.get_mut(host) else { return };
         // They are named before the report.
@@ -273,6 +284,7 @@ impl Fleet {
         self.lose_patience();
         self.watch_deadlines();
         self.watch_job_windows();
+        self.watch_groups();
         self.tidy_batches();
         self.dispatch_tick();
         self.scheduling.review();

@@ -2,7 +2,7 @@
 
 use crate::{
     Fleet, HostName, MigrationId, Progress, RunState, Stage, VmReport,
-    ownership::{Source, Target},
+    ownership::{Passed, Source, Target},
 };
 
 impl Fleet {
@@ -33,6 +33,7 @@ impl Fleet {
     pub(super) fn hear_list(&mut self, id: MigrationId, host: &HostName, hello: bool) {
         let died_is_gone = planted!(self, DiedIsGone);
         let early_counts = planted!(self, EarlyListsCount);
+        let is_uncommitted = self.passed(id) == Some(Passed::Copying);
         let Some(migration) = self.store.migrations().get(&id) else { return };
         let Some(agent) = self.ownership.agents.get(host) else { return };
         let lost = self.store.lost(host, migration.generation);
@@ -56,8 +57,16 @@ impl Fleet {
             // that was restarted since never had the order.
             let conclusive =
                 live.session.is_heard() || session != Some(&agent.boot) || early_counts;
-            if let Some(word) = source_word(listed, alive, conclusive) {
-                live.source = word;
+            match source_word(listed, alive, conclusive) {
+                // The session's last message follows on this stream, and its cause decides about the retry. If it does
+                // not come, the next list ends the migration.
+                Some(Source::Runs)
+                    if is_uncommitted && live.source == Source::Moving && !live.end_is_due =>
+                {
+                    live.end_is_due = true;
+                }
+                Some(word) => live.source = word,
+                None => {}
             }
         } else {
             let ours = listed.filter(|vm| vm.migration.is_none_or(|other| other == id));

@@ -159,6 +159,7 @@ impl Fleet {
         self.store.change_vm(&migration.vm, |vm| vm.generation = migration.generation);
         self.store.change_migration(id, |record| record.stage = Stage::Settling);
         self.scheduling.free_slot(id);
+        self.look_at_group_of(&migration.vm);
         self.free_ends(&migration.source, &migration.target);
         self.reconcile_settling(id);
     }
@@ -225,7 +226,9 @@ impl Fleet {
             self.note(false, format!("VM {} has ended: {reason}", migration.vm));
             return self.end(id, End::Ended, reason);
         }
-        if source_gone && owner == migration.source && self.was_removed(&migration) {
+        let is_destroyed = self.listed_vm(&owner, &migration.vm).is_some_and(|vm| vm.destroyed);
+        let is_removed = is_destroyed || (source_gone && self.was_removed(&migration));
+        if owner == migration.source && is_removed {
             let reason = format!("it was ended on {owner}");
             self.note(false, format!("VM {} has ended: {reason}", migration.vm));
             return self.end(id, End::Ended, reason);
@@ -306,6 +309,7 @@ impl Fleet {
             self.tell_of_end(&record, was_uncertain);
         }
         self.free_ends(&record.source, &record.target);
+        self.look_at_group_of(&record.vm);
         self.planning.may_close(record.evacuation);
         self.close_batches_of(&record);
         self.remember_move(&record, end);

@@ -13,6 +13,9 @@ impl Fleet {
             Said::Report { memory_free_bytes, vms } => self.report(host, memory_free_bytes, vms),
             Said::Strangers(strangers) => self.see_strangers(host, strangers),
             Said::Devices(free) => self.see_devices(host, free),
+            Said::Cards(cards) => self.see_cards(host, cards),
+            Said::Guest(vm, report) => self.guest_reported(host, &vm, report),
+            Said::AwaitsGroup(id) => self.awaits_group(host, id),
             Said::TargetReady(id) => self.target_ready(host, id),
             Said::Progress(id, progress) => self.progressed(host, id, progress),
             Said::CommitRequest(id, generation) => self.commit_requested(host, id, generation),
@@ -129,6 +132,9 @@ impl Fleet {
         let no_copy = matches!(live.target, Target::Gone | Target::Died | Target::Orphaned);
         if live.call_off.why().is_some() || no_copy {
             return Some("the target's copy is gone".to_owned());
+        }
+        if live.end_is_due {
+            return Some("its session has ended".to_owned());
         }
         if live.conflict {
             return Some("the owner of the VM is uncertain".to_owned());

@@ -23,6 +23,10 @@ pub struct Candidate {
     pub spec_toml: String,
     /// What its disks take that are copied along with it.
     pub copied_disk_bytes: u64,
+    /// The group that is suspended when it moves.
+    pub suspend_group: Option<String>,
+    /// Why that cannot be done now.
+    pub group_obstacle: Option<String>,
 }
 
 impl Fleet {
@@ -65,6 +69,8 @@ impl Fleet {
             machine_type: told(|vm| &vm.machine_type),
             spec_toml: listed.map(|vm| self.spec_for_target(vm)).unwrap_or_default(),
             copied_disk_bytes: self.disk_bytes(vm),
+            suspend_group: self.suspend_group_of(name).cloned(),
+            group_obstacle: self.group_obstacle(name),
         })
     }
 

@@ -28,6 +28,9 @@ pub struct Topology {
     /// The jobs that VMs work on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub jobs: BTreeMap<VmName, String>,
+    /// The groups that are suspended when these VMs move.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub suspend_groups: BTreeMap<VmName, String>,
     /// How VMs are to be moved, in the order of the inventory.
     #[serde(default)]
     pub policies: Vec<MovePolicy>,

@@ -11,7 +11,7 @@ use crate::{
     AskedOptions, BatchId, BatchRecord, BootId, Calendar, Counters, Crossing, End, EvacuationId,
     EvacuationOptions, EventId, EventRecord, Generation, HostId, HostName, Installation, JobStage,
     LinkLimit, LinkName, Mark, MigrationId, Moment, MoveOptions, RackName, RecentRecord, Remains,
-    SessionFigures, SpecText, StayingVm, Topology, VmName,
+    SessionFigures, SpecText, StayingVm, SuspensionRecord, Topology, VmName,
 };
 
 /// One change of the durable state; changes of one batch are committed together.
@@ -62,6 +62,9 @@ pub enum Record {
     /// A certificate that is expelled.
     #[serde(rename = "expelled.v1")]
     Expelled(ExpelledRecord),
+    /// A group that is suspended, or that a VM has not rejoined.
+    #[serde(rename = "suspension.v1")]
+    Suspension(Box<SuspensionRecord>),
 }
 
 /// What a record is found by.
@@ -91,6 +94,8 @@ pub enum Key {
     Event(EventId),
     /// A name that is expelled, or one certificate of it, by its serial number.
     Expelled(String, Option<String>),
+    /// The suspension of a group.
+    Suspension(String),
 }
 
 impl Record {
@@ -109,6 +114,7 @@ impl Record {
             Self::Token(token) => Key::Token(token.host.clone()),
             Self::Event(event) => Key::Event(event.id),
             Self::Expelled(one) => Key::Expelled(one.name.clone(), one.serial.clone()),
+            Self::Suspension(one) => Key::Suspension(one.group.clone()),
         }
     }
 }
@@ -132,6 +138,9 @@ pub struct Numbers {
     pub generation: Generation,
     /// Of rack views.
     pub epoch: u64,
+    /// Of suspensions of groups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspension: Option<u64>,
     /// Of the cluster of coordinators: it rises when one begins anew from a log that may miss something. Agents refuse
     /// coordinators of a lower one.
     #[serde(default)]
@@ -164,6 +173,7 @@ impl Numbers {
         for number in all {
             *number = number.saturating_add(JUMP);
         }
+        self.suspension = self.suspension.map(|number| number.saturating_add(JUMP));
         self.incarnation = incarnation;
     }
 

@@ -6,7 +6,7 @@ use crate::{
     BatchId, BatchRecord, Calendar, Change, Clocks, EvacuationId, EvacuationRecord, EventId,
     ExpelledRecord, Generation, HostName, HostRecord, InventoryRecord, Key, LimitRecord, LinkLimit,
     LinkName, Mark, MigrationId, MigrationRecord, Moment, Numbers, RackName, RecentRecord, Record,
-    TokenRecord, VmName, VmRecord,
+    SuspensionRecord, TokenRecord, VmName, VmRecord,
     event::History,
     index::{Index, Place},
     record::Numbered,
@@ -23,10 +23,13 @@ pub(crate) struct Store {
     batches: BTreeMap<BatchId, BatchRecord>,
     recent: BTreeMap<VmName, RecentRecord>,
     inventory: Option<Box<InventoryRecord>>,
+    /// The VMs of each group that the inventory names.
+    labelled: BTreeMap<String, Vec<VmName>>,
     limits: BTreeMap<LinkName, LinkLimit>,
     tokens: BTreeMap<HostName, TokenRecord>,
     events: History,
     expelled: BTreeMap<(String, Option<String>), ExpelledRecord>,
+    suspensions: BTreeMap<String, SuspensionRecord>,
     index: Index,
     changed: BTreeSet<Key>,
 }
@@ -84,7 +87,13 @@ impl Store {
             Record::Recent(recent) => {
                 self.recent.insert(recent.vm.clone(), *recent);
             }
-            Record::Inventory(inventory) => self.inventory = Some(inventory),
+            Record::Inventory(inventory) => {
+                self.labelled.clear();
+                for (vm, group) in &inventory.topology.suspend_groups {
+                    self.labelled.entry(group.clone()).or_default().push(vm.clone());
+                }
+                self.inventory = Some(inventory);
+            }
             Record::Limit(LimitRecord { link, limit }) => {
                 self.limits.insert(link, limit);
             }
@@ -93,6 +102,9 @@ impl Store {
             }
             Record::Token(token) => {
                 self.tokens.insert(token.host.clone(), token);
+            }
+            Record::Suspension(one) => {
+                self.suspensions.insert(one.group.clone(), *one);
             }
             Record::Event(event) => self.events.insert(*event),
         }
@@ -162,6 +174,11 @@ impl Store {
         removed
     }
 
+    pub(crate) fn remove_suspension(&mut self, group: &str) {
+        self.suspensions.remove(group);
+        self.changed.insert(Key::Suspension(group.to_owned()));
+    }
+
     pub(crate) fn remove_token(&mut self, host: &HostName) {
         self.tokens.remove(host);
         self.changed.insert(Key::Token(host.clone()));
@@ -193,6 +210,12 @@ impl Store {
         self.changed.insert(Key::Numbers);
         self.numbers.epoch += 1;
         self.numbers.epoch
+    }
+
+    /// A number that no suspension had before.
+    pub(crate) fn next_suspension(&mut self) -> u64 {
+        self.changed.insert(Key::Numbers);
+        *self.numbers.suspension.insert(self.numbers.suspension.unwrap_or(0) + 1)
     }
 
     /// How far the site's time was when it was written down.
@@ -254,6 +277,15 @@ impl Store {
 
     pub(crate) fn tokens(&self) -> &BTreeMap<HostName, TokenRecord> {
         &self.tokens
+    }
+
+    /// The VMs that the inventory names for a group that is suspended.
+    pub(crate) fn labelled(&self, group: &str) -> &[VmName] {
+        self.labelled.get(group).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn suspensions(&self) -> &BTreeMap<String, SuspensionRecord> {
+        &self.suspensions
     }
 
     pub(crate) fn events(&self) -> &History {
@@ -383,6 +415,9 @@ impl Store {
                 one.cloned().map(Record::Expelled)
             }
             Key::Token(host) => self.tokens.get(host).cloned().map(Record::Token),
+            Key::Suspension(group) => {
+                self.suspensions.get(group).cloned().map(|one| Record::Suspension(Box::new(one)))
+            }
             Key::Event(id) => {
                 self.events.get(*id).cloned().map(|event| Record::Event(Box::new(event)))
             }

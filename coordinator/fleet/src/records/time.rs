@@ -77,6 +77,7 @@ fn latest(record: &Record) -> Moment {
         Record::Event(one) => one.last,
         Record::Inventory(one) => one.imported,
         Record::Expelled(one) => one.at,
+        Record::Suspension(one) => one.since,
         Record::Numbers(one) => one.time.map_or(Moment(0), |mark| mark.at),
         Record::Host(_) | Record::Vm(_) | Record::Limit(_) | Record::Token(_) => Moment(0),
     }

@@ -87,7 +87,7 @@ impl Fleet {
     /// Tells the source to start, once the target waits and the source is there.
     pub(crate) fn start_source(&mut self, id: MigrationId) {
         let Some((migration, live)) = self.active(id) else { return };
-        let Stage::Preparing { target_boot } = migration.stage else { return };
+        let Stage::Preparing { target_boot } = migration.stage.clone() else { return };
         if !live.ready || live.source != Source::Runs || live.target != Target::Paused {
             return;
         }
@@ -103,6 +103,8 @@ impl Fleet {
         let stage = Stage::Started { source_boot, target_boot };
         self.store.change_migration(id, |record| record.stage = stage);
         let rate = self.first_rate(id);
+        let hold = self.hold(&migration);
+        self.look_at_group_of(&migration.vm);
         let order = Order::StartSource(StartSource {
             migration: id,
             vm: migration.vm,
@@ -111,6 +113,7 @@ impl Fleet {
             target,
             options: migration.options,
             rate,
+            hold,
         });
         self.tell(&migration.source, order);
     }

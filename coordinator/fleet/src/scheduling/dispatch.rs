@@ -1,8 +1,8 @@
 //! Starts queued migrations within limits and memory; examines only those whose blocker has cleared.
 
 use crate::{
-    End, EvacuationId, Fleet, HostName, MigrationId, MigrationRecord, RunState, Stage, Wait,
-    WaitCode, links::Loads, ownership::POWERED_OFF, placement::lacking, queue::Blocker,
+    End, EvacuationId, Fleet, HostName, MigrationId, MigrationRecord, Moment, RunState, Stage,
+    Wait, WaitCode, links::Loads, ownership::POWERED_OFF, placement::lacking, queue::Blocker,
 };
 
 /// Moves and targets looked at in one turn; the others come to theirs in the next.
@@ -181,6 +181,9 @@ impl Fleet {
             let wait = Wait::full(WaitCode::SourceBusy, source, limit, used);
             return Err((wait, Blocker::Leaving(source.clone())));
         }
+        if let Some(wait) = self.cards_busy(migration, source) {
+            return Err((wait, self.soon()));
+        }
         let target = &migration.target;
         let Err(wait) = self.may_reach(migration, target, pass) else { return Ok(target.clone()) };
         self.another_target(migration, wait, towards, pass)
@@ -223,9 +226,33 @@ impl Fleet {
         if used >= limit {
             return Err(Wait::full(WaitCode::TargetBusy, target, limit, used));
         }
+        if let Some(wait) = self.cards_busy(migration, target) {
+            return Err(wait);
+        }
         let (from, to) = (self.rack_of(&migration.source), self.rack_of(target));
         let loads = pass.loads.get_or_insert_with(|| self.loads());
         self.link_room(migration.evacuation, &from, &to, loads)
+    }
+
+    /// Why a VM whose devices migrate must wait at one of its hosts: cards migrate few functions at a time.
+    fn cards_busy(&self, migration: &MigrationRecord, host: &HostName) -> Option<Wait> {
+        let devices = |one: &MigrationRecord| {
+            let mut copies = [&one.source, &one.target].into_iter();
+            let copy = copies.find_map(|host| self.listed_vm(host, &one.vm));
+            copy.map_or(0, |vm| vm.migrating_devices)
+        };
+        let own = Some(devices(migration)).filter(|own| *own > 0)?;
+        let others = self.active_on(host).into_iter();
+        let others = others.filter_map(|id| self.store.migrations().get(&id));
+        let used = others.filter(|one| one.is_ordered()).map(devices).fold(0, u32::saturating_add);
+        let limit = self.limits.device_migrations_per_host;
+        (used > 0 && used.saturating_add(own) > limit)
+            .then(|| Wait::full(WaitCode::CardBusy, host, limit, used))
+    }
+
+    /// With the next tick.
+    const fn soon(&self) -> Blocker {
+        Blocker::Until(Moment(self.now.0.saturating_add(1_000_000_000)))
     }
 
     /// Another target for a VM of an evacuation whose target is gone, full or cordoned; else the reason stays, and what
@@ -250,6 +277,7 @@ impl Fleet {
                 (patient, Blocker::Host(target.clone()))
             }
             WaitCode::TargetBusy => (true, Blocker::Reaching(target.clone())),
+            WaitCode::CardBusy => (true, self.soon()),
             WaitCode::LinkFull => {
                 let racks = (self.rack_of(&migration.source), self.rack_of(target));
                 (true, Blocker::Corridor(migration.evacuation, racks.0, racks.1))

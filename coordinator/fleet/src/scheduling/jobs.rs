@@ -49,7 +49,7 @@ pub struct JobCall {
     pub job: String,
     /// What to do.
     pub order: JobOrder,
-    /// Its VMs that are evacuated.
+    /// To drain it, its VMs that have yet to move; to resume it, all that were drained.
     pub vms: Vec<VmName>,
 }
 
@@ -234,7 +234,7 @@ impl Fleet {
         due.into_iter().map(call).collect()
     }
 
-    /// What a job must be told that evacuations hold; nothing while its VMs move.
+    /// The order for a job that evacuations hold; none while its VMs move, or are suspended with their group.
     fn order_for(&self, job: &str) -> Option<JobOrder> {
         let moves = self.store.index().moves_of_job(job);
         let moves = moves.filter_map(|id| self.store.migrations().get(&id)?.evacuation);
@@ -244,21 +244,30 @@ impl Fleet {
         if stages.contains(&Some(&JobStage::Draining)) {
             return Some(JobOrder::Drain);
         }
-        (stages.is_empty() && !planted!(self, JobForgotten)).then_some(JobOrder::Resume)
+        let mut suspended = self.store.suspensions().values().flat_map(|record| &record.members);
+        let is_needed =
+            !stages.is_empty() || suspended.any(|vm| self.job_of(vm).is_some_and(|of| of == job));
+        (!is_needed && !planted!(self, JobForgotten)).then_some(JobOrder::Resume)
     }
 
-    /// Adds the VMs of jobs that the evacuations move, or have moved, which hold them. All jobs at once: an evacuation may have
+    /// Adds the VMs of [`JobCall`]. One that moves no more must not keep others waiting. All jobs at once: an evacuation may have
     /// thousands of VMs.
     fn name_vms<'a>(&'a self, due: &mut BTreeMap<String, (JobOrder, BTreeSet<&'a VmName>)>) {
         if due.is_empty() {
             return;
+        }
+        for (job, (_, vms)) in due.iter_mut().filter(|(_, (order, _))| *order == JobOrder::Drain) {
+            let moves = self.store.index().moves_of_job(job);
+            vms.extend(moves.filter_map(|id| Some(&self.store.migrations().get(&id)?.vm)));
         }
         let holding = self.store.evacuations().values().filter(|record| record.holds_jobs());
         for record in holding {
             for (vm, attempts) in &record.vms {
                 let moves = attempts.iter().filter_map(|id| self.store.migrations().get(id));
                 for job in moves.filter_map(|one| one.job.as_ref()) {
-                    if let Some((_, vms)) = due.get_mut(job).filter(|_| record.holds(job)) {
+                    if let Some((JobOrder::Resume, vms)) = due.get_mut(job)
+                        && record.holds(job)
+                    {
                         vms.insert(vm);
                     }
                 }

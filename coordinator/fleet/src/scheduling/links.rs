@@ -340,14 +340,14 @@ impl Fleet {
     }
 
     /// The most a source has a use for, if it is known to need less than its share. Not while it switches or wants
-    /// to: its VM would be stopped for longer than was forecast.
+    /// to: its VM would be stopped for longer than was forecast. Nor while its group is suspended.
     fn use_of(&self, id: MigrationId, fair: u64) -> Option<u64> {
         let live = self.live.get(&id)?;
         let told = live.told?;
         let rate = told.rate?;
         let switching = self.scheduling.slots.holds(id)
             || self.scheduling.slots.waiting().any(|waiting| waiting == id);
-        if switching || live.progress.activity != Activity::Copying {
+        if switching || self.keeps_suspended(id) || live.progress.activity != Activity::Copying {
             return None;
         }
         let sent = live.progress.send_bytes_per_second;

@@ -149,7 +149,8 @@ impl Fleet {
                         format!(
                             "to continue on {target} from the moment of its pause: rackferry-agent vm destroy --force \
                              {vm} on {source}; \
-                         to start it on {source} from its disks instead: the same command on {target}"
+                         to start it on {source} from its disks instead, or if it was detached there and still \
+                         runs: the same command on {target}"
                         ),
                     )
                 }

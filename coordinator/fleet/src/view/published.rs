@@ -359,6 +359,7 @@ impl Fleet {
                     | Record::Recent(_)
                     | Record::Limit(_)
                     | Record::Token(_)
+                    | Record::Suspension(_)
                     | Record::Expelled(_),
                 )
                 | Change::Remove(
@@ -367,6 +368,7 @@ impl Fleet {
                     | Key::Recent(_)
                     | Key::Limit(_)
                     | Key::Token(_)
+                    | Key::Suspension(_)
                     | Key::Expelled(..),
                 ) => {}
             }

@@ -102,6 +102,8 @@ pub struct HostView {
     pub installation: Option<Installation>,
     /// What the inventory says of it.
     pub listed: Listed,
+    /// Its cards whose virtual functions VMs can have.
+    pub cards: Vec<crate::Card>,
 }
 
 /// What the inventory says of a host.
@@ -295,6 +297,7 @@ impl Fleet {
             declared_dead: record.declared_dead,
             installation: record.installation.clone(),
             listed: self.listed_as(record),
+            cards: agent.map(|agent| agent.cards.clone()).unwrap_or_default(),
         }
     }
 

@@ -215,6 +215,7 @@ pub fn vm(name: &str, run_state: RunState) -> VmReport {
         machine_type: "q35".to_owned(),
         spec_toml: format!("name = '{name}'").into(),
         copied_disk_bytes: 0,
+        migrating_devices: 0,
         may_have_run: false,
         destroyed: false,
         powered_off: false,

@@ -43,6 +43,9 @@ pub use rackferry_dedup_index::{Digest, Holder};
 use thiserror::Error;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+/// The number of the guest's memory in batches that seed a target, before QEMU has named its blocks.
+pub const SEED_BLOCK: u16 = u16::MAX;
+
 /// Bytes of a frame header.
 pub const HEADER_LEN: usize = 24;
 

@@ -28,7 +28,10 @@ impl Receiver {
             return Ok(());
         }
         let start = CpuMoment::now();
-        let references = std::mem::take(&mut self.references);
+        let mut references = std::mem::take(&mut self.references);
+        if self.is_seeded {
+            self.keep_seeded(&mut references)?;
+        }
         let similar = std::mem::take(&mut self.similar);
         let mut reader = std::mem::take(&mut self.reader);
         for part in similar.chunks(PART) {
@@ -42,6 +45,40 @@ impl Receiver {
         (self.references, self.similar) = (references, similar);
         self.reader = reader;
         lap(&self.counters.local_ns, start);
+        Ok(())
+    }
+
+    /// Settles, and takes out, the references to this session whose pages have their contents since the seeding.
+    fn keep_seeded(&mut self, references: &mut Vec<Reference>) -> Result<(), ReceiveError> {
+        self.in_place.resize(PART, [0; PAGE_SIZE]);
+        let mut kept = 0;
+        for first in (0..references.len()).step_by(PART) {
+            let part = first..references.len().min(first + PART);
+            let (mut asked, mut read) = ([false; PART], 0);
+            for ((page, _, _, holder), asked) in references[part.clone()].iter().zip(&mut asked) {
+                *asked =
+                    holder.session == self.session && self.placer.memory_of(page.block).is_some();
+                if *asked {
+                    self.placer.read(*page, &mut self.in_place[read])?;
+                    read += 1;
+                }
+            }
+            let pages: [_; PART] = std::array::from_fn(|at| &self.in_place[at]);
+            self.digests.clear();
+            self.rack.hasher.digest_batch(&pages[..read], &mut self.digests);
+            let mut next = 0;
+            for (at, asked) in part.zip(asked) {
+                let (page, reference, digest, _) = references[at];
+                next += usize::from(asked);
+                if asked && self.digests[next - 1] == digest {
+                    self.settle(page, reference);
+                } else {
+                    references[kept] = references[at];
+                    kept += 1;
+                }
+            }
+        }
+        references.truncate(kept);
         Ok(())
     }
 

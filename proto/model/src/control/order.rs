@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::GuestOrder;
 use crate::{Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName};
 
 /// What an agent is told. Each order may come more than once, and late.
@@ -56,6 +57,10 @@ pub enum Order {
         /// Run it again.
         resume: bool,
     },
+    /// Pass this on to a guest of a group.
+    Guest(GuestOrder),
+    /// The VM's group is suspended: its devices may be detached, and it may move.
+    GroupSuspended(MigrationId),
 }
 
 /// How a VM arrives.
@@ -96,6 +101,15 @@ pub struct StartSource {
     pub options: MoveOptions,
     /// What it may send, bytes per second; none: as fast as it can.
     pub rate: Option<u64>,
+    /// The VM belongs to a group, and waits for [`Order::GroupSuspended`].
+    pub hold: Option<Hold>,
+}
+
+/// What a source does until its VM's group is suspended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hold {
+    /// Send the guest's memory in advance.
+    pub seed: bool,
 }
 
 /// A live agent.

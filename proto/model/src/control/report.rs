@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Progress, SessionEnd, SpecText};
+use super::{GuestReport, Progress, SessionEnd, SpecText};
+use crate::view::Card;
 use crate::{BootId, Generation, HostName, Installation, MigrationId, RackName, RunState, VmName};
 
 /// An agent introduces itself.
@@ -59,6 +60,8 @@ pub struct VmReport {
     pub cpu_properties: Arc<[String]>,
     /// Devices of its host that it needs.
     pub devices: Devices,
+    /// How many of them migrate with it.
+    pub migrating_devices: u32,
 }
 
 /// What an agent says after it introduced itself.
@@ -75,6 +78,12 @@ pub enum Said {
     Strangers(Strangers),
     /// Devices of the host that no VM has.
     Devices(Devices),
+    /// The cards whose virtual functions VMs can have.
+    Cards(Vec<Card>),
+    /// A guest of a group answers.
+    Guest(VmName, GuestReport),
+    /// The source has nothing to do before its VM's group is suspended. Repeated each second.
+    AwaitsGroup(MigrationId),
     /// The target waits for the source.
     TargetReady(MigrationId),
     /// The source goes on.

@@ -19,7 +19,7 @@ pub use forecast::{
 };
 pub use migration::{AppliedPolicies, Evacuation, Migration, Staying, Totals, WaitReason};
 pub use site::{
-    Cluster, Host, Inventory, Lane, Limit, Link, Node, Problem, Rack, RackDetail, ServedPart,
+    Card, Cluster, Host, Inventory, Lane, Limit, Link, Node, Problem, Rack, RackDetail, ServedPart,
     Summary, Vm, VmCopy, VmDetail, VmMemory, VmSpecs,
 };
 

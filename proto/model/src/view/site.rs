@@ -76,6 +76,15 @@ pub struct VmDetail {
     /// What its memory holds, if an agent has looked at it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<VmMemory>,
+    /// The job that evacuations wait for.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub job: String,
+    /// The group that is suspended when it moves.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub suspend_group: String,
+    /// The stage of that group's suspension.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub group_stage: String,
 }
 
 /// What a VM's memory holds.
@@ -171,6 +180,34 @@ pub struct Host {
     pub listed: Option<Listed>,
     /// The inventory's rack, if it is another one.
     pub listed_rack: Option<String>,
+    /// Its cards whose virtual functions VMs can have.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cards: Vec<Card>,
+}
+
+/// A physical function, with those of its virtual functions that are of one kind. Texts are empty where the kernel gives none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Card {
+    /// The kind, which names their network.
+    pub kind: String,
+    /// Its PCI address.
+    pub address: String,
+    /// Its network interface.
+    pub interface: String,
+    /// Vendor and device, as `lspci -n` shows them.
+    pub model: String,
+    /// Its driver.
+    pub driver: String,
+    /// The version of its firmware.
+    pub firmware: String,
+    /// Its link is up.
+    pub link_up: bool,
+    /// Virtual functions of the kind.
+    pub functions: u32,
+    /// Those that a VM could get now.
+    pub free: u32,
+    /// Their IOMMU groups.
+    pub iommu_groups: Vec<u32>,
 }
 
 /// A limit of a link: one of the two, or neither.

@@ -26,6 +26,7 @@ pub fn arrives() -> PrepareTarget {
 /// VM `a` leaves for host `b`.
 pub fn leaves() -> StartSource {
     StartSource {
+        hold: None,
         migration: ID,
         vm: "a".into(),
         generation: Generation(GENERATION),

@@ -92,14 +92,44 @@ fn without_tls_or_with_an_older_coordinator_any_caller_may_be_the_source() {
     assert_eq!(agent.takes(called_by(Some("b"))), [Effect::Receive(order)]);
 }
 
-/// Its source will not call again: it would be expected for ever.
+/// A slow stream delivers the order again at any time. The preparation would expect a source for ever, or find the name
+/// taken; the coordinator would take that for the end of a copy that runs.
 #[test]
-fn what_is_received_is_not_expected_again() {
+fn an_order_to_prepare_has_no_effect_once_the_source_has_called() {
+    let life = [
+        called(GENERATION),
+        Event::TargetOver(ID, TargetEnd::Running),
+        Event::Acted(act(What::Own(GENERATION)), Ok(true)),
+    ];
+    let mut agent = expecting();
+    for event in life.clone() {
+        agent.takes(event);
+        assert_eq!(agent.obeys(prepare()), []);
+    }
+    assert_eq!(agent.says(), [Said::TargetRunning(ID)]);
+
+    // It came before the call, and its work ends after so many events.
+    for prepared in [Ok(()), Err("the name is taken".to_owned())] {
+        for events in 1..=life.len() {
+            let mut agent = expecting();
+            assert_eq!(agent.obeys(prepare()), [Effect::Prepare(arrives())]);
+            let (before, after) = life.split_at(events);
+            let end = [Event::Prepared(ID, prepared.clone())];
+            [before, &end, after].concat().into_iter().for_each(|one| drop(agent.takes(one)));
+            assert_eq!(agent.says(), [Said::TargetRunning(ID)], "{prepared:?} after {events}");
+            assert_eq!(agent.core.expected().count(), 0, "{prepared:?} after {events}");
+        }
+    }
+}
+
+#[test]
+fn a_cluster_that_begins_anew_may_use_the_number_of_a_migration_again() {
     let mut agent = receiving();
+    agent.takes(Event::TargetOver(ID, TargetEnd::LeftLoaded));
+    for event in [Event::Disconnected, Event::Dialling, Event::Connected] {
+        agent.takes(event);
+    }
     assert_eq!(agent.obeys(prepare()), [Effect::Prepare(arrives())]);
-    agent.takes(Event::Prepared(ID, Ok(())));
-    assert_eq!(agent.says(), [Said::TargetReady(ID)]);
-    assert_eq!(agent.core.expected().count(), 0);
 }
 
 #[test]
@@ -211,23 +241,26 @@ fn what_is_being_prepared_is_removed_when_it_is_there() {
 /// The order to prepare came again, and its work goes on while the session's copy is discarded: it makes another.
 #[test]
 fn nothing_is_called_gone_while_a_repeated_order_is_at_work() {
-    for late in [false, true] {
-        let mut agent = receiving();
-        let over = Event::TargetOver(ID, TargetEnd::Discard("why".to_owned()));
-        let removed = || Event::Acted(act(What::Discard), Ok(true));
-        if late {
-            assert_eq!(agent.takes(over), [Effect::Act(act(What::Discard))]);
-            agent.obeys(prepare());
-            assert_eq!(agent.takes(removed()), []);
-        } else {
-            agent.obeys(prepare());
-            assert_eq!(agent.takes(over), []);
-        }
-        assert_eq!(agent.says(), []);
-        assert_eq!(agent.takes(Event::Prepared(ID, Ok(()))), [Effect::Act(act(What::Discard))]);
-        agent.takes(removed());
-        let words = [Said::TargetDiscarded(ID), ended(Outcome::RolledBack, "why")];
-        assert_eq!(agent.says(), words);
-        assert_eq!(agent.core.expected().count(), 0);
-    }
+    let removed = || Event::Acted(act(What::Discard), Ok(true));
+    let discards = [Effect::Act(act(What::Discard))];
+    let mut agent = expecting();
+    agent.obeys(prepare());
+    agent.takes(called(GENERATION));
+    assert_eq!(agent.takes(Event::TargetOver(ID, TargetEnd::Discard("why".to_owned()))), []);
+    assert_eq!(agent.says(), []);
+    assert_eq!(agent.takes(Event::Prepared(ID, Ok(()))), discards);
+    agent.takes(removed());
+    assert_eq!(agent.says(), [Said::TargetDiscarded(ID), ended(Outcome::RolledBack, "why")]);
+    assert_eq!(agent.core.expected().count(), 0);
+
+    // It came while the copy was being removed.
+    let mut agent = expecting();
+    assert_eq!(agent.obeys(discard()), discards);
+    agent.obeys(prepare());
+    assert_eq!(agent.takes(removed()), []);
+    assert_eq!(agent.says(), []);
+    assert_eq!(agent.takes(Event::Prepared(ID, Ok(()))), discards);
+    agent.takes(removed());
+    assert_eq!(agent.says(), [Said::TargetDiscarded(ID)]);
+    assert_eq!(agent.core.expected().count(), 0);
 }

@@ -152,7 +152,7 @@ impl Reading {
             return self.send(pong);
         }
         match (packet.header.program, packet.header.kind) {
-            (Program::Remote, Kind::Reply) => self.waiting.answered(packet),
+            (Program::Remote | Program::Qemu, Kind::Reply) => self.waiting.answered(packet),
             (Program::Remote, Kind::Event) if packet.header.procedure == Event::LIFECYCLE => {
                 match Event::read(&packet.payload) {
                     // No receiver is fine.

@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::wire::{Call, Event, Fault, Header, Kind, Packet, Program, call};
+use crate::wire::{Call, Event, Fault, Header, Kind, Packet, call};
 use connection::Waiting;
 
 pub use error::Error;
@@ -99,7 +99,7 @@ impl Client {
     pub async fn call<A>(&self, call: Call<A>) -> Result<A, Error> {
         let shared = &self.shared;
         let serial = shared.serial.fetch_add(1, Ordering::Relaxed);
-        let (program, procedure, kind) = (Program::Remote, call.procedure, Kind::Call);
+        let (program, procedure, kind) = (call.program, call.procedure, Kind::Call);
         let header = Header { program, procedure, kind, serial, failed: false };
         let lost = || self.lost(call.name);
         let answer = shared.waiting.add(serial).ok_or_else(lost)?;

@@ -3,8 +3,10 @@
 use std::fmt;
 
 use super::error::WireError;
+use super::packet::Program;
 use super::types::{Domain, Named, Parameter, Standing, read_parameters};
 use super::xdr::{Reader, Writer};
+use crate::functions::{NOTE, NOTE_PREFIX};
 use crate::needs::Cpu;
 
 /// What one phase of a migration hands to the next one, which may be at the other host. libvirt's own affair.
@@ -13,10 +15,15 @@ pub type Cookie = Vec<u8>;
 /// More domains than a host has.
 const DOMAINS_MAX: usize = 16 << 10;
 
+/// A change is for the running domain, not for its definition.
+const LIVE: u32 = 1;
+
 /// A call with its arguments.
 pub struct Call<A> {
     /// The procedure's name, for messages.
     pub name: &'static str,
+    /// Whom it is for.
+    pub program: Program,
     /// Its number.
     pub procedure: i32,
     /// Its arguments.
@@ -49,7 +56,7 @@ fn call<A>(
     arguments: Writer,
     read: fn(&mut Reader<'_>) -> Result<A, WireError>,
 ) -> Call<A> {
-    Call { name, procedure, arguments: arguments.finish(), read }
+    Call { name, program: Program::Remote, procedure, arguments: arguments.finish(), read }
 }
 
 fn none() -> Writer {
@@ -130,6 +137,44 @@ pub fn state(domain: &Domain) -> Call<Standing> {
 #[must_use]
 pub fn migratable_xml(domain: &Domain) -> Call<String> {
     call("DomainGetXMLDesc", 14, domain.write().u32(8), |r| r.string())
+}
+
+/// A domain's XML with what it has on this host.
+#[must_use]
+pub fn live_xml(domain: &Domain) -> Call<String> {
+    call("DomainGetXMLDesc", 14, domain.write().u32(0), |r| r.string())
+}
+
+/// Gives a running domain a device; its definition stays as it is.
+#[must_use]
+pub fn attach(domain: &Domain, device: &str) -> Call<()> {
+    call("DomainAttachDeviceFlags", 160, domain.write().string(device).u32(LIVE), nothing)
+}
+
+/// Asks the guest of a running domain to release a device. The answer comes after at most 5 s, whether or not it has.
+#[must_use]
+pub fn detach(domain: &Domain, device: &str) -> Call<()> {
+    call("DomainDetachDeviceFlags", 161, domain.write().string(device).u32(LIVE), nothing)
+}
+
+/// Has the guest of a running domain announce its addresses on its virtio cards. libvirt has no call for that, so it marks the domain
+/// as tainted by a command for its monitor.
+#[must_use]
+pub fn announce(domain: &Domain) -> Call<()> {
+    let command =
+        r#"{"execute":"announce-self","arguments":{"initial":50,"max":550,"rounds":5,"step":100}}"#;
+    let arguments = domain.write().string(command).u32(0);
+    let call = call("DomainMonitorCommand", 1, arguments, |r| r.string().map(drop));
+    Call { program: Program::Qemu, ..call }
+}
+
+/// Replaces or removes the [note](crate::functions::note) of a running domain.
+#[must_use]
+pub fn set_note(domain: &Domain, note: Option<&str>) -> Call<()> {
+    const ELEMENT: i32 = 2;
+    let arguments = domain.write().i32(ELEMENT).some_string(note);
+    let arguments = arguments.some_string(Some(NOTE_PREFIX)).some_string(Some(NOTE)).u32(LIVE);
+    call("DomainSetMetadata", 264, arguments, nothing)
 }
 
 /// Whether a domain is defined, and not only running.
@@ -221,6 +266,22 @@ pub fn compare_cpu(cpu: &Cpu, explains: bool) -> Call<i32> {
 #[must_use]
 pub fn network(name: &str) -> Call<Named> {
     call("NetworkLookupByName", 46, none().string(name), Named::read)
+}
+
+/// The networks that are active.
+#[must_use]
+pub fn active_networks() -> Call<Vec<Named>> {
+    call("ConnectListAllNetworks", 283, none().i32(1).u32(2), |r| {
+        let networks = r.list(DOMAINS_MAX, Named::read)?;
+        let _number = r.u32()?;
+        Ok(networks)
+    })
+}
+
+/// A network's XML.
+#[must_use]
+pub fn network_xml(network: &Named) -> Call<String> {
+    call("NetworkGetXMLDesc", 43, network.write().u32(0), |r| r.string())
 }
 
 /// Whether a network is active.

@@ -7,7 +7,7 @@ use super::xdr::{Reader, Writer};
 const HEADER: usize = 28;
 /// The longest packet that libvirt sends or takes, its length included.
 pub const LENGTH_MAX: usize = (32 << 20) + 4;
-/// The version of both programs.
+/// The version of all programs.
 const VERSION: u32 = 1;
 
 /// Whom a packet is for.
@@ -15,6 +15,8 @@ const VERSION: u32 = 1;
 pub enum Program {
     /// The procedures of domains and hosts.
     Remote,
+    /// Those that only QEMU's driver has.
+    Qemu,
     /// Tells both sides that the other one lives.
     KeepAlive,
 }
@@ -55,7 +57,8 @@ pub struct Packet {
 }
 
 impl Program {
-    const ALL: [(Self, u32); 2] = [(Self::Remote, 0x2000_8086), (Self::KeepAlive, 0x6b65_6570)];
+    const ALL: [(Self, u32); 3] =
+        [(Self::Remote, 0x2000_8086), (Self::Qemu, 0x2000_8087), (Self::KeepAlive, 0x6b65_6570)];
 }
 
 impl Kind {

@@ -7,6 +7,7 @@ mod monitor;
 pub mod note;
 mod part;
 mod ram;
+mod spec;
 
 use std::collections::HashMap;
 use std::fs;
@@ -16,15 +17,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::domain::{Description, Image, Obstacle, labels};
+use rackferry_libvirt::functions::Pool;
+use rackferry_libvirt::wire::call;
 use rackferry_migrator::socket::StreamSocket;
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Deserializer, de};
 use tokio::net::UnixListener;
 
-use super::{QemuProcess, SpecError, VmDir, VmSpec};
+use super::{QemuProcess, VmDir, VmSpec};
 
 pub use images::{CopiedDisk, Room, in_the_way, make as make_images, remove_unused, room};
 pub use monitor::Monitor;
 pub use part::Departs;
+pub use spec::spec;
 
 /// The name of a domain's memory, if other processes can open it.
 pub const MEMFD: &str = "memory-backend-memfd";
@@ -84,13 +88,15 @@ pub struct Libvirt {
     settings: Arc<Settings>,
     /// By domain. Held for look-ups only.
     monitors: Arc<Mutex<HashMap<String, Arc<Monitor>>>>,
+    /// Its networks of virtual functions, as last seen. Held for a copy only.
+    pools: Arc<Mutex<Vec<Pool>>>,
 }
 
 impl Libvirt {
     /// With these settings. Nothing is done yet.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self { settings: Arc::new(settings), monitors: Arc::default() }
+        Self { settings: Arc::new(settings), monitors: Arc::default(), pools: Arc::default() }
     }
 
     /// Whether Rackferry manages a domain of this name; none if its labels decide.
@@ -140,6 +146,23 @@ impl Libvirt {
     #[must_use]
     pub fn local_disks(&self) -> &[PathBuf] {
         &self.settings.local_disks
+    }
+
+    /// The networks that hand out virtual functions.
+    #[must_use]
+    pub fn pools(&self) -> Vec<Pool> {
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Asks for them again. If libvirt does not answer, they stay: the specs of domains depend on them.
+    pub async fn find_pools(&self, client: &Client) {
+        let Ok(networks) = client.call(call::active_networks()).await else { return };
+        let mut pools = Vec::new();
+        for network in networks {
+            let Ok(xml) = client.call(call::network_xml(&network)).await else { return };
+            pools.extend(Pool::read(&xml).ok().flatten());
+        }
+        *self.pools.lock().unwrap_or_else(PoisonError::into_inner) = pools;
     }
 
     /// A new connection.
@@ -234,64 +257,6 @@ pub fn listen_for_disks(name: &str) -> std::io::Result<UnixListener> {
     StreamSocket { uid, ..StreamSocket::shared(disk_socket(name)) }.listen()
 }
 
-/// A domain as coordinators and the checks of hosts see it: the same text on each host that it comes to.
-///
-/// # Errors
-/// It has something that no spec can have, such as capital letters in its name.
-pub fn spec(domain: &Description) -> Result<VmSpec, SpecError> {
-    #[derive(Serialize)]
-    struct Spec<'a> {
-        name: &'a str,
-        memory: String,
-        machine: &'a str,
-        accel: &'static str,
-        cpus: u32,
-        serial: &'static str,
-        libvirt: bool,
-        #[serde(skip_serializing_if = "<[String]>::is_empty")]
-        extra_args: &'a [String],
-        qemu: Qemu<'a>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        boot: Option<Boot<'a>>,
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        disk: Vec<Disk<'a>>,
-    }
-    #[derive(Serialize)]
-    struct Qemu<'a> {
-        binary: &'a Path,
-    }
-    #[derive(Serialize)]
-    struct Boot<'a> {
-        kernel: &'a Path,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        initrd: Option<&'a Path>,
-    }
-    #[derive(Serialize)]
-    struct Disk<'a> {
-        path: &'a Path,
-        format: &'a str,
-        readonly: bool,
-    }
-    let boot = domain.boot.as_ref();
-    let disks = domain.disks.iter();
-    let spec = Spec {
-        name: &domain.name,
-        memory: format!("{}KiB", domain.memory_bytes >> 10),
-        machine: &domain.machine,
-        accel: if domain.kvm { "kvm" } else { "tcg" },
-        cpus: domain.cpus,
-        serial: "none",
-        libvirt: true,
-        extra_args: &domain.arguments,
-        qemu: Qemu { binary: &domain.emulator },
-        boot: boot.map(|(kernel, initrd)| Boot { kernel, initrd: initrd.as_deref() }),
-        disk: disks
-            .map(|disk| Disk { path: &disk.path, format: &disk.format, readonly: disk.readonly })
-            .collect(),
-    };
-    VmSpec::parse(&toml::to_string(&spec)?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -304,14 +269,14 @@ mod tests {
 
     #[test]
     fn a_domain_has_a_spec_that_says_what_it_needs() {
-        let spec = spec(&Description::read(XML).unwrap()).unwrap();
+        let spec = spec(&Description::read(XML).unwrap(), |_| false).unwrap();
         assert!(spec.is_domain());
         assert_eq!((spec.name(), spec.memory_bytes()), ("web", 96 << 20));
         let needs = spec.needs();
         assert_eq!(needs.disks, [Path::new("/srv/a.img")]);
         assert_eq!(needs.files.len(), 2);
         let text = rackferry_libvirt::domain::with_shared_memory(XML);
-        let there = super::spec(&Description::read(&text).unwrap()).unwrap();
+        let there = super::spec(&Description::read(&text).unwrap(), |_| false).unwrap();
         assert_eq!(there.text(), spec.text(), "the same where it arrives");
     }
 
@@ -321,7 +286,7 @@ mod tests {
         let text = |cpu: &str| {
             let xml =
                 XML.replace("type='qemu'", "type='kvm'").replace("<os>", &format!("{cpu}<os>"));
-            spec(&Description::read(&xml).unwrap()).unwrap().text().to_owned()
+            spec(&Description::read(&xml).unwrap(), |_| false).unwrap().text().to_owned()
         };
         assert_eq!(text("<cpu mode='host-passthrough'/>"), text(""));
     }
@@ -329,7 +294,7 @@ mod tests {
     #[test]
     fn what_no_spec_can_have_is_refused() {
         let xml = XML.replace("<name>web", "<name>Web Server");
-        assert!(super::spec(&Description::read(&xml).unwrap()).is_err());
+        assert!(super::spec(&Description::read(&xml).unwrap(), |_| false).is_err());
     }
 
     #[test]

@@ -41,7 +41,9 @@ impl Inner {
         if needed > free {
             return Err(VmError::NoMemory { name: spec.name().to_owned(), needed, free });
         }
-        let kinds = spec.devices().iter().map(|device| device.kind.get_ref().as_str());
+        // libvirt chooses those of a domain.
+        let own = spec.devices().iter().filter(|_| !spec.is_domain());
+        let kinds = own.map(|device| device.kind.get_ref().as_str());
         let devices = self.config.devices.choose(kinds, &used);
         let named = |source| VmError::Device { name: spec.name().to_owned(), source };
         entry.devices = devices.map_err(named)?;
@@ -183,6 +185,7 @@ impl Inner {
                 // Its failure shows again when a page is placed.
                 drop(memory.preallocate_in_background(how));
             }
+            Given::of(&status, &spec).migrating().plug(&qmp).await.of_vm(&name)?;
             found::keep(&qmp, &name, dir).await?;
             qmp.prepare_target().await.of_vm(&name)?;
             qmp.incoming(&dir.arrival_socket(status.uid).qemu_path).await.of_vm(&name)?;

@@ -91,6 +91,11 @@ impl VmManager {
         generation: u64,
     ) -> Result<(), VmError> {
         let mark = Mark { migration, generation, side: Side::Target };
+        // A repeated order finds its own functions taken.
+        if self.standing(spec.name()).and_then(|standing| standing.mark) != Some(mark) {
+            let named = |source| VmError::Device { name: spec.name().to_owned(), source };
+            self.lacks_devices(&spec).map_err(named)?;
+        }
         self.detached(async move |inner| inner.expect(spec, mark).await).await
     }
 
@@ -146,7 +151,12 @@ impl Inner {
             let client = libvirt.connect().await?;
             let domain = client.call(call::lookup(name)).await?;
             let xml = client.call(call::migratable_xml(&domain)).await?;
-            anyhow::Ok(libvirt::spec(&Description::read(&xml)?)?)
+            let (domain, pools) = (Description::read(&xml)?, libvirt.pools());
+            // A network that is not seen at the moment is still what it was.
+            let known = self.get(name).map(|vm| vm.spec().device_kinds()).unwrap_or_default();
+            let is_pool =
+                |name: &str| known.contains_key(name) || pools.iter().any(|pool| pool.name == name);
+            anyhow::Ok(libvirt::spec(&domain, is_pool)?)
         };
         described.await.map_err(of_domain(name))
     }
@@ -203,7 +213,8 @@ impl Inner {
             qemu_version: String::new(),
             machine: spec.machine().to_owned(),
             spec_toml: spec.text().to_owned(),
-            devices: Default::default(),
+            devices: spec.device_kinds(),
+            migrating_devices: 0,
         });
         Ok(())
     }
@@ -346,7 +357,8 @@ async fn memory(pid: u32, bytes: u64) -> Option<Arc<GuestMemory>> {
 
 /// Makes sure that a domain has what its registered spec says, and no more: that is what this host was asked for.
 fn check(spec: &VmSpec, offer: &Offer) -> anyhow::Result<()> {
-    let offered = libvirt::spec(&Description::read(&offer.xml)?)?;
+    let kinds = spec.device_kinds();
+    let offered = libvirt::spec(&Description::read(&offer.xml)?, |name| kinds.contains_key(name))?;
     anyhow::ensure!(
         offered.text() == spec.text(),
         "the domain is not as its registered spec says: see `rackferry vm spec {}`",

@@ -4,6 +4,7 @@ use std::os::fd::RawFd;
 use std::path::Path;
 
 use rackferry_migrator::qmp::FdSets;
+use rackferry_model::control::GROUP_PORT;
 
 use super::{Disk, DiskFormat, Numa, Qemu, Serial, VmSpec};
 use crate::vm::descriptors::{Descriptors, OpenDisk, added, own_path};
@@ -171,6 +172,12 @@ impl VmSpec {
         }
         for slot in self.slots() {
             argv.option("-device", slot);
+        }
+        if let Some(fd) = open.group {
+            argv.option("-device", "virtio-serial-pci,id=rackferry-ports,max_ports=2");
+            argv.option("-chardev", format!("socket,id=rackferry-group,fd={fd}{ON}"));
+            let port = "virtserialport,bus=rackferry-ports.0,chardev=rackferry-group";
+            argv.option("-device", format!("{port},name={GROUP_PORT}"));
         }
     }
 }

@@ -10,16 +10,18 @@ const DEVICES_MAX: usize = 16;
 /// The first number of their slots, away from those that further arguments may use.
 const CHASSIS: usize = 200;
 
-/// A device of the host, such as a GPU or a function of a network card. It does not migrate: at its target the VM gets another one of
-/// its kind.
+/// A device of the host, such as a GPU or a function of a network card. At its target the VM gets another one of its kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Device {
     /// Its kind, as the settings of agents name it.
     pub kind: Spanned<String>,
-    /// When it can be detached; if that is not said, the VM does not move.
+    /// When it can be detached; if that is not said and it does not migrate, the VM does not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detach: Option<Detach>,
+    /// It is not detached: QEMU moves its state to the other one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub migrates: bool,
     /// The hardware address of a virtual function of a network card.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Spanned<String>>,
@@ -40,8 +42,14 @@ pub enum Detach {
 
 pub(super) fn check(at: &Place<'_>, fields: &Fields) -> Result<(), SpecError> {
     let (devices, machine) = (&fields.devices, &fields.machine);
-    for (n, Device { kind, mac, vlan, .. }) in devices.iter().enumerate() {
-        if !unplugs(machine) {
+    let off = devices.iter().any(|device| device.detach == Some(Detach::Off));
+    for (n, Device { kind, mac, vlan, detach, migrates }) in devices.iter().enumerate() {
+        if *migrates && (off || detach.is_some()) {
+            let advice = "leave out either migrates or detach; and a VM that is shut down for another device cannot have one that migrates";
+            return Err(at.refuse("device.kind", kind, advice));
+        }
+        // libvirt has slots of its own.
+        if !unplugs(machine) && !fields.libvirt {
             let advice = "devices need machine = \"q35\", from version 6.1 on";
             return Err(at.refuse("device.kind", kind, advice));
         }
@@ -60,7 +68,6 @@ pub(super) fn check(at: &Place<'_>, fields: &Fields) -> Result<(), SpecError> {
             return Err(at.refuse("device.kind", kind, advice));
         }
     }
-    let off = devices.iter().any(|device| device.detach == Some(Detach::Off));
     let args = fields.extra_args.iter().filter(|_| off);
     let kept =
         |arg: &String| matches!(option_name(arg), Some("no-shutdown" | "no-reboot" | "action"));
@@ -106,6 +113,12 @@ impl VmSpec {
             *kinds.entry(device.kind.get_ref().clone()).or_default() += 1;
         }
         kinds
+    }
+
+    /// How many of them migrate with it.
+    #[must_use]
+    pub fn migrating_devices(&self) -> u32 {
+        self.devices().iter().filter(|device| device.migrates).count() as u32
     }
 
     /// Its guest is shut down before it moves, and boots at its target.

@@ -47,6 +47,8 @@ pub enum Chore {
     CallFailed(u64),
     /// A session's event.
     Session(SessionEvent),
+    /// A source session reports that it waits for the suspension of its group.
+    AwaitGroup(u64),
     /// A source session looks how far QEMU is.
     Sample(u64),
     /// Asks QEMU what became of the VM of a source session that was lost.
@@ -94,6 +96,7 @@ impl World {
             Chore::CallFailed(id) => self.call_failed(host, id),
             Chore::Session(SessionEvent::Source(id, event)) => self.source_event(host, id, event),
             Chore::Session(SessionEvent::Target(id, event)) => self.target_event(host, id, event),
+            Chore::AwaitGroup(id) => self.await_group(host, id),
             Chore::Sample(id) => self.sample(host, id),
             Chore::AskAfterLoss(id) => self.ask_after_loss(host, id),
             Chore::SourceOver(id, outcome) => self.source_over(host, id, outcome),

@@ -147,6 +147,13 @@ impl World {
         }
     }
 
+    /// Something that is repeated, and does not wait for a stream.
+    pub fn say_if_heard(&mut self, host: usize, said: Said) {
+        if self.hosts[host].agent.as_ref().is_some_and(|agent| agent.taken) {
+            self.say(host, said);
+        }
+    }
+
     fn say(&mut self, host: usize, said: Said) {
         let stream = self.hosts[host].agent.as_ref().and_then(|agent| agent.stream);
         if let Some(id) = stream {

@@ -17,9 +17,12 @@ impl World {
     pub(super) fn obey(&mut self, host: usize, order: Order) {
         self.trace
             .say(self.clock.now, || format!("{} takes {}", self.hosts[host].name, short(&order)));
-        // It is about pages, which are not simulated.
-        if matches!(order, Order::RackView { .. }) {
-            return;
+        match order {
+            // It is about pages, which are not simulated.
+            Order::RackView { .. } => return,
+            Order::Guest(order) => return self.order_guest(host, order),
+            Order::GroupSuspended(id) => return self.group_suspended(host, id.0),
+            _ => {}
         }
         let left = self.left_copy(host, &order);
         self.agent_event(host, Event::Ordered(order));

@@ -4,6 +4,7 @@ mod answers_durable;
 mod force_asked;
 mod generations_rise;
 mod gone_is_gone;
+pub(crate) mod groups_kept;
 mod holds_kept;
 mod intents_reached;
 mod jobs_left_alone;
@@ -205,7 +206,7 @@ enum When {
 }
 
 /// All of them.
-const INVARIANTS: [(&str, When); 22] = [
+const INVARIANTS: [(&str, When); 23] = [
     ("one running copy", When::Always(one_running_copy::check)),
     ("gone is gone", When::Always(gone_is_gone::check)),
     ("no VM lost", When::Always(no_vm_lost::check)),
@@ -231,6 +232,7 @@ const INVARIANTS: [(&str, When); 22] = [
     ("intents reached", When::AtRest(intents_reached::check)),
     ("nothing left over", When::AtRest(nothing_left::check)),
     ("jobs left alone", When::AtRest(jobs_left_alone::resumed)),
+    ("groups kept", When::AtRest(groups_kept::resumed)),
 ];
 
 /// The move that an order begins, and the fleet that says so; none if it begins none: an order that is repeated does not.
@@ -288,6 +290,8 @@ fn order_name(order: &Order) -> &'static str {
         Order::ResumeTarget(..) => "ResumeTarget",
         Order::DiscardTarget(..) => "DiscardTarget",
         Order::SwitchoverGrant(_) => "SwitchoverGrant",
+        Order::Guest(_) => "Guest",
+        Order::GroupSuspended(_) => "GroupSuspended",
         Order::SetRate(..) => "SetRate",
         Order::ForceSwitchover(_) => "ForceSwitchover",
         Order::ReleaseSource { resume: true, .. } => "ReleaseSource to run",

@@ -165,11 +165,11 @@ impl World {
 
     fn limit_link(&mut self) {
         let imported =
-            self.operator.calls.iter().any(|call| matches!(call.request, Request::Import(_)));
+            self.operator.calls.iter().any(|call| matches!(call.request, Request::Import(..)));
         if !imported || self.dice.chance(100) {
             // With one host per rack no VM could leave.
             let apart = self.plan.hosts_per_rack > 1 && self.dice.chance(600);
-            self.call(Request::Import(apart));
+            self.call(Request::Import(apart, self.plan.group_lease.is_some()));
         }
         let limit = match self.dice.below(4) {
             0 => None,

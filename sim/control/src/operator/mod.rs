@@ -35,8 +35,8 @@ pub enum Request {
     Cancel(EvacuationId),
     /// Stop one move.
     CancelMigration(MigrationId),
-    /// Import an inventory with one link between the racks; with it, that the first two VMs are kept apart or not.
-    Import(bool),
+    /// Import an inventory with one link between the racks; with it, that the first two VMs are kept apart or not, and that there is a group or not.
+    Import(bool, bool),
     /// Set the limit of that link, or remove it.
     Limit(Option<LinkLimit>),
     /// Let the VM of a move be stopped for as long as it takes.
@@ -143,8 +143,8 @@ impl Operator {
                 fleet.cancel_migration(*id, now, out).map(|()| Reply::Cancelled)
             }
             Request::Force(id) => fleet.force_switchover(*id, now, out).map(|()| Reply::Done),
-            Request::Import(apart) => {
-                fleet.import_inventory(LINK.to_owned(), topology(*apart), now, out);
+            Request::Import(apart, has_group) => {
+                fleet.import_inventory(LINK.to_owned(), topology(*apart, *has_group), now, out);
                 Ok(Reply::Done)
             }
             Request::Limit(limit) => {
@@ -199,7 +199,7 @@ pub const LINK: &str = "core0";
 /// What it can carry, bytes per second.
 const LINK_RATE: u64 = 100_000_000;
 
-fn topology(apart: bool) -> Topology {
+fn topology(apart: bool, has_group: bool) -> Topology {
     let (a, b) = ("a".to_owned(), "b".to_owned());
     let link = Link { name: LINK.into(), a, b, rate: LINK_RATE, cost: 1 };
     let pair = (0..2).filter(|_| apart).map(|vm| (vm_name(vm).as_str().into(), "pair".to_owned()));
@@ -207,6 +207,7 @@ fn topology(apart: bool) -> Topology {
         links: vec![link],
         groups: pair.collect(),
         jobs: members().collect(),
+        suspend_groups: crate::group::members().filter(|_| has_group).collect(),
         ..Topology::default()
     }
 }

@@ -8,6 +8,7 @@ use crate::render::inventory;
 
 pub(super) fn hosts() -> Vec<v1::Host> {
     let host = v1::Host {
+        cards: Vec::new(),
         name: "r1-h1".to_owned(),
         rack: "r1".to_owned(),
         host_id: 1,

@@ -96,6 +96,7 @@ fn vm_detail() -> v1::GetVmResponse {
             shared_ratio: 0.8,
             written_bytes_per_minute: GIB / 100,
         }),
+        ..v1::GetVmResponse::default()
     }
 }
 
@@ -132,4 +133,12 @@ fn one_vm() {
 #[test]
 fn lists() {
     assert_snapshot!("vms", inventory::vms(&vms()));
+}
+
+#[test]
+fn a_vm_shows_its_job_and_the_stage_of_its_group() {
+    let [job, suspend_group, group_stage] = ["train", "ranks", "move"].map(str::to_owned);
+    let text = vm::detail(&v1::GetVmResponse { job, suspend_group, group_stage, ..vm_detail() }, 0);
+    let lines = "  job         train\n  group       ranks, which is suspended: move\n";
+    assert!(text.contains(lines), "{text}");
 }

@@ -1,0 +1,119 @@
+//! Seeding: a session sends the guest's memory before QEMU migrates, while the guest still has its devices.
+//!
+//! The pages go the way of all others, with claims and references, into the memory of the target's VM. QEMU's first pass then finds
+//! them there by their digests. It sends every page again, so what the guest or a device writes meanwhile does no harm.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::session::source::Event;
+use tokio::sync::{Mutex, mpsc};
+
+use super::flow::Flow;
+use super::pump::{Parsed, Seeder};
+use super::{Input, Notice, Progress, Session};
+use crate::memory::GuestMemory;
+use crate::stats::{Counters, Totals};
+
+/// Time between two reports.
+const REPORT_EVERY: Duration = Duration::from_millis(250);
+
+/// What a session waits for when it has seeded its target. An error ends the move.
+pub struct Seed(Mutex<BoxFuture<'static, Result<(), String>>>);
+
+impl Seed {
+    /// QEMU migrates when `then` has succeeded.
+    pub fn new(then: impl Future<Output = Result<(), String>> + Send + 'static) -> Self {
+        // The lock only lets sessions be shared between threads.
+        Self(Mutex::new(Box::pin(then)))
+    }
+}
+
+impl fmt::Debug for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Seed")
+    }
+}
+
+impl Session {
+    /// Seeds the target if the memory is the agent's; [`Input::Begin`] follows.
+    pub(super) fn seed(&mut self, Seed(then): Seed) {
+        let (flow, counters) = (self.flow.clone(), self.counters.clone());
+        let seeder = Seeder::new(flow.clone(), self.claiming(), counters.clone());
+        let reports = Reports::new(counters, self.notices.clone());
+        let (parts, inputs) =
+            (self.parts.memory.clone().zip(self.parsed.clone()), self.inputs.clone());
+        self.tasks.spawn(async move {
+            let seeded = async {
+                if let Some((memory, out)) = parts {
+                    send(&memory, &seeder, (&out, &flow), reports).await?;
+                }
+                then.into_inner().await
+            };
+            let input =
+                seeded.await.map_or_else(|why| Input::Event(Event::Cancel(why)), |()| Input::Begin);
+            let _ = inputs.send(input).await;
+        });
+    }
+}
+
+/// Sends all pages that are not zero, and waits until they are in place: none may overwrite a page of QEMU's stream.
+async fn send(
+    memory: &GuestMemory,
+    seeder: &Seeder,
+    (out, flow): (&mpsc::Sender<Parsed>, &Flow),
+    mut reports: Reports,
+) -> Result<(), String> {
+    let (pages, mut next, mut sent) = (memory.bytes() / PAGE_SIZE as u64, 0, 0);
+    while next < pages {
+        let piece = seeder.piece(memory, &mut next).await;
+        let piece = piece.map_err(|error| format!("cannot read guest memory: {error}"))?;
+        sent += (piece.items.len() * PAGE_SIZE) as u64;
+        if !piece.items.is_empty() {
+            out.send(piece).await.map_err(|_| "the session ended".to_owned())?;
+        }
+        if reports.last.elapsed() >= REPORT_EVERY {
+            reports.report(next, pages);
+        }
+        // Zeros make no piece that anything would wait for.
+        tokio::task::yield_now().await;
+    }
+    flow.placed(sent / PAGE_SIZE as u64).await;
+    reports.report(pages, pages);
+    Ok(())
+}
+
+/// Tells the coordinator how far the seeding is, and what it takes of the link.
+struct Reports {
+    counters: Arc<Counters>,
+    notices: mpsc::Sender<Notice>,
+    last: Instant,
+    before: Totals,
+}
+
+impl Reports {
+    fn new(counters: Arc<Counters>, notices: mpsc::Sender<Notice>) -> Self {
+        Self { counters, notices, last: Instant::now(), before: Totals::default() }
+    }
+
+    fn report(&mut self, done: u64, pages: u64) {
+        let totals = self.counters.totals();
+        let wire = (totals.wire_bytes - self.before.wire_bytes) as f64;
+        let rate = if done < pages { wire / self.last.elapsed().as_secs_f64() } else { 0.0 };
+        let progress = Progress {
+            pass1_ratio: done as f64 / pages.max(1) as f64,
+            round: 1,
+            remaining_bytes: (pages - done) * PAGE_SIZE as u64,
+            send_rate: rate as u64,
+            predicted_stop_ms: u32::MAX,
+            limit_ms: u32::MAX,
+            totals,
+            ..Progress::default()
+        };
+        let _ = self.notices.try_send(Notice::Progress(Box::new(progress)));
+        (self.last, self.before) = (Instant::now(), totals);
+    }
+}
