@@ -58,6 +58,11 @@ pub fn lab_b_guest() -> PathBuf {
     lab_b().join("guest.cpio")
 }
 
+/// The initrd of guests with Soft-RoCE, `rackferry-guest` and its example, for the same kernel.
+pub fn group_guest() -> PathBuf {
+    lab_b().join("group.cpio")
+}
+
 /// All modules of the outer machine's kernel, as `modprobe` wants them.
 pub fn lab_b_modules() -> PathBuf {
     lab_b().join("modules")

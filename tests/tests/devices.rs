@@ -1,4 +1,4 @@
-//! VMs with devices of their hosts, which do not migrate.
+//! VMs with devices of their hosts.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::ffi::OsString;
@@ -69,12 +69,21 @@ impl Guests<'_> {
     }
 
     /// How often a guest has booted since its memory was empty.
-    fn boots(&self, rack: &str, name: &str) -> u8 {
+    fn boots(&self, rack: &str, name: &str) -> u16 {
+        self.number(rack, name, &format!("xp /1xb {BOOTS:#x}"))
+    }
+
+    /// Whether the power button of a guest of rack a was pressed since it booted: bit 8 of ACPI's status register.
+    fn is_pressed(&self, name: &str) -> bool {
+        self.number("a", name, "i /h 0x600") & 0x100 != 0
+    }
+
+    /// The number that a command of QEMU's monitor prints.
+    fn number(&self, rack: &str, name: &str, command: &str) -> u16 {
         let (_, mut qmp) = self.lab.monitor(self.lab.host(rack, 1), name).unwrap();
-        let line = json!({"command-line": format!("xp /1xb {BOOTS:#x}")});
-        let said = qmp.execute("human-monitor-command", line).unwrap();
-        let byte = said.as_str().unwrap().trim().rsplit("0x").next().unwrap().to_owned();
-        u8::from_str_radix(&byte, 16).unwrap()
+        let said = qmp.execute("human-monitor-command", json!({"command-line": command})).unwrap();
+        let digits = said.as_str().unwrap().trim().rsplit("0x").next().unwrap().to_owned();
+        u16::from_str_radix(&digits, 16).unwrap()
     }
 
     /// Devices of its host that it has.
@@ -98,7 +107,11 @@ impl Guests<'_> {
     fn wait_place(&self, site: &Site<'_>, from: &str, to: &str) {
         let plan = self.lab.folder().join("plan.json");
         let plan = ["plan", from, "--to", to, "--out", plan.to_str().unwrap()];
-        self.wait("there is a place", || site.cli_code(&plan).unwrap() == Some(0));
+        let end = Instant::now() + LIMIT;
+        while site.cli_code(&plan).unwrap() != Some(0) {
+            assert!(Instant::now() < end, "there is no place: {:?}", site.cli(&plan));
+            sleep(Duration::from_millis(200));
+        }
     }
 
     fn wait(&self, what: &str, is_so: impl Fn() -> bool) {
@@ -147,8 +160,7 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
     let order = ["evacuate", "a", "--to", "b", "--yes", "--detach"];
     let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
     Evacuation::watch(&site, &id, LIMIT, |now| now.moves[0].phase == "copying").unwrap();
-    let pressed = || lab.printed("agent-a-1").matches("is shut down for its move").count();
-    guests.wait("its power button is pressed", || pressed() == 2);
+    guests.wait("its power button is pressed", || guests.is_pressed("late"));
     site.cli_json(&["cancel", &id]).unwrap();
     Evacuation::watch(&site, &id, LIMIT, Evacuation::is_over).unwrap();
     assert_eq!(guests.boots("a", "late"), 1);
@@ -157,11 +169,12 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
     assert_eq!(guests.devices("a", "late"), 1);
 
     // So does one whose agent dies meanwhile.
+    assert!(!guests.is_pressed("late"));
     guests.wait_place(&site, "a", "b");
     let order = ["evacuate", "a", "--to", "b", "--yes", "--detach"];
     let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
     Evacuation::watch(&site, &id, LIMIT, |now| now.moves[0].phase == "copying").unwrap();
-    guests.wait("its power button is pressed", || pressed() == 3);
+    guests.wait("its power button is pressed", || guests.is_pressed("late"));
     site.kill_agent("a-1").unwrap();
     guests.obey("late");
     guests.wait("it is off", || {
@@ -200,6 +213,84 @@ fn a_guest_that_releases_its_device_moves_while_it_runs() {
     lab.heartbeats().assert_healthy().unwrap();
     guests.wait("it gets a device at its target", || guests.devices("b", "web") == 1);
     site.destroy_vm(lab.host("b", 1), "web").unwrap();
+    drop(site);
+    drop(lab);
+    leak::assert_nothing_left(&prefix, &folder).unwrap();
+}
+
+#[test]
+fn a_vm_that_gets_no_device_at_its_target_is_a_problem() {
+    if !runs_here("a_vm_that_gets_no_device_at_its_target_is_a_problem") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let agent = [ONE, "devices = { store = ['nvmee,serial=one'] }"];
+    let site = Site::up(&lab, Settings { agent, ..Settings::default() }).unwrap();
+    let guests = Guests { lab: &lab, accel: "tcg" };
+    site.start_spec(lab.host("a", 1), "web", &guests.spec("web", true)).unwrap();
+    guests.wait("it boots", || guests.boots("a", "web") == 1);
+    site.wait_listed(&["web"]).unwrap();
+    guests.wait_place(&site, "a", "b");
+    let missing = || {
+        let said = site.cli_outcome(&["doctor"]).unwrap().to_string();
+        said.contains("device_missing").then_some(said)
+    };
+    assert_eq!(missing(), None);
+
+    // As a member of a group it would keep the others suspended until it has booted.
+    let inventory = lab.folder().join("site.yaml");
+    let import = |vms: &str| {
+        let racks = "racks: [{name: a, hosts: [{name: a-1}]}, {name: b, hosts: [{name: b-1}]}]";
+        fs::write(&inventory, format!("version: 1\n{racks}\n{vms}")).unwrap();
+        site.cli_json(&["inventory", "import", inventory.to_str().unwrap()]).unwrap();
+    };
+    import("vms: [{name: web, labels: {suspend_group: mpi}}]");
+    assert_eq!(site.cli_json(&["vm", "show", "web"]).unwrap()["suspend_group"], "mpi");
+    let said = site.cli_outcome(&["check", "web", "--to", "b"]).unwrap().to_string();
+    assert!(said.contains("would stay suspended while its guest is shut down"), "{said}");
+    import("");
+
+    site.cli_json(&["migrate", "web", "--to", "b-1"]).unwrap();
+    guests.wait("doctor names it", || missing().is_some_and(|said| said.contains("nvmee")));
+    site.destroy_vm(lab.host("b", 1), "web").unwrap();
+    drop(site);
+    drop(lab);
+    leak::assert_nothing_left(&prefix, &folder).unwrap();
+}
+
+/// An emulated device: none with VFIO migration is at hand. QEMU would not load the VM without one at the target.
+#[test]
+fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
+    if !runs_here("a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let agent = [
+        "devices = { same = ['virtio-mouse-pci,ats=off'], other = ['virtio-rng-pci,max-bytes=1024'] }",
+        "devices = { same = ['virtio-mouse-pci'], other = ['virtio-keyboard-pci'] }",
+    ];
+    let site = Site::up(&lab, Settings { agent, ..Settings::default() }).unwrap();
+    let guests = Guests { lab: &lab, accel: "tcg" };
+    for kind in ["same", "other"] {
+        // Its guest would never release a device.
+        let spec = guests
+            .spec(kind, false)
+            .replace("'store'\ndetach = 'off'", &format!("'{kind}'\nmigrates = true"));
+        site.start_spec(lab.host("a", 1), kind, &spec).unwrap();
+        guests.wait("it boots", || guests.boots("a", kind) == 1);
+    }
+    site.wait_listed(&["same", "other"]).unwrap();
+    let refused = site.cli(&["check", "other", "--to", "b"]).unwrap();
+    let said = String::from_utf8_lossy(&refused.stdout);
+    assert!(said.contains("is virtio-rng-pci; this host has virtio-keyboard-pci"), "{said}");
+    site.destroy_vm(lab.host("a", 1), "other").unwrap();
+    guests.wait_place(&site, "a", "b");
+    let moved = site.cli_json(&["evacuate", "a", "--to", "b", "--verify", "--yes"]).unwrap();
+    assert_eq!(moved["state"], "done", "{moved:#}");
+    assert_eq!((guests.devices("b", "same"), guests.boots("b", "same")), (1, 1));
+    site.destroy_vm(lab.host("b", 1), "same").unwrap();
     drop(site);
     drop(lab);
     leak::assert_nothing_left(&prefix, &folder).unwrap();

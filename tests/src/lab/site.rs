@@ -57,6 +57,8 @@ pub struct Settings {
     pub label: Option<&'static str>,
     /// Devices that VMs may have beside those of the lab's guests.
     pub may_have: &'static [&'static str],
+    /// Other arguments that their QEMUs may have, as a policy names them.
+    pub may_use: &'static [&'static str],
     /// `RACKFERRY_LOG` of the daemons.
     pub log: String,
     /// Every link is TLS, as it is unless an operator wants otherwise.
@@ -85,6 +87,7 @@ impl Default for Settings {
             libvirt: false,
             label: None,
             may_have: &[],
+            may_use: &[],
             log: "info".into(),
             tls: true,
             rdma: None,
@@ -258,6 +261,7 @@ impl<'a> Site<'a> {
             .map(str::to_owned)
             .to_vec();
         extra_args.extend(self.settings.may_have.iter().map(|device| format!("-device {device}")));
+        extra_args.extend(self.settings.may_use.iter().map(|option| (*option).to_owned()));
         // Earlier agents do not know the key.
         let domains = if self.settings.libvirt { "domains = true\n" } else { "" };
         format!(
@@ -280,6 +284,11 @@ impl<'a> Site<'a> {
     /// Has whatever is started from now on taken from another folder of programs.
     pub fn use_programs(&mut self, folder: &Path) {
         self.settings.programs = folder.to_path_buf();
+    }
+
+    /// Has coordinators that are started from now on take other [`Settings::coordinator`].
+    pub fn set_coordinator(&mut self, sections: &'static str) {
+        self.settings.coordinator = sections;
     }
 
     /// Ends the agent of a host in order, and starts it again from the folder of programs of now.

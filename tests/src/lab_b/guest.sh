@@ -6,16 +6,20 @@ $b mount -t sysfs sysfs /sys
 for module in /modules/*.ko; do
     $b insmod "$module"
 done
-while :; do
-    # A device without hardware stands for the cards of one address: the kernel uses one of them.
-    cards=
+$b mkfifo /never
+known=
+# While its cards stay, it starts no process: that is slow in a guest of an emulated machine.
+while read -r -t 0.1 _ <>/never || :; do
+    now=
     for card in /sys/class/net/*; do
-        [ -e "$card/device" ] || [ "$card" = /sys/class/net/lo ] || cards=${card##*/}
+        read -r number <"$card/ifindex" && now="$now $number"
     done
-    [ "$cards" ] || cards=$($b ls /sys/class/net | $b grep -v lo)
-    for card in $cards; do
-        $b ip addr show dev "$card" | $b grep -q 10.77.0.2 ||
-            { $b ip addr add 10.77.0.2/24 dev "$card" && $b ip link set "$card" up; }
+    [ "$now" != "$known" ] || continue
+    known=$now
+    for card in /sys/class/net/*; do
+        # Cards with one hardware address are behind a third: the kernel uses one of them.
+        [ "$card" != /sys/class/net/lo ] && [ ! -e "$card/master" ] || continue
+        $b ip addr add 10.77.0.2/24 dev "${card##*/}"
+        $b ip link set "${card##*/}" up || known=
     done
-    $b sleep 0.1
 done

@@ -2,7 +2,7 @@
 //! program that was built here runs there at the same path; Lab A runs inside with guests under KVM.
 //!
 //! The root is read-only below a tmpfs: what a job writes ends with the machine, except in the results folder, which
-//! is the same folder inside and outside. One Lab B runs on a machine at a time (per name prefix, as with Lab A).
+//! is the same folder inside and outside. One lab, A or B, runs on a machine at a time (per name prefix).
 
 mod job;
 mod outer;
@@ -96,8 +96,9 @@ pub fn run(options: &Options, job: &Job) -> Result<i32> {
     fs::create_dir_all(&options.results)?;
     let results = options.results.canonicalize()?;
     let options = Options { results, ..options.clone() };
+    // Not beside Lab A: its agents would report the outer machine as a QEMU that stays on their hosts.
+    let lock = lab::lock(&lab::prefix()?)?;
     let prefix = format!("{}.b", lab::prefix()?);
-    let lock = lab::lock(&prefix)?;
     procs::guard(&prefix)?;
     let outcome = procs::sweep(&prefix).and_then(|()| boot(&prefix, &options, job));
     procs::unguard(&prefix);

@@ -39,7 +39,8 @@ pub(super) fn arguments(options: &Options, console: &Path) -> Result<Vec<OsStrin
     let mut add = |words: &[&str]| arguments.extend(words.iter().map(OsString::from));
     add(&["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
     add(&["-machine", "q35", "-accel", "tcg,thread=multi", "-cpu", "max"]);
-    add(&["-smp", &options.cpus.to_string(), "-m", &options.memory_mib.to_string()]);
+    // The first one runs no programs: see `kernel_arguments`.
+    add(&["-smp", &(options.cpus + 1).to_string(), "-m", &options.memory_mib.to_string()]);
     add(&["-kernel", &text(&image::lab_b_kernel()), "-initrd", &text(&image::lab_b_initrd())]);
     let iommu = if options.vfs { " intel_iommu=on iommu=pt" } else { "" };
     add(&["-append", &(kernel_arguments(&results) + iommu)]);
@@ -64,10 +65,11 @@ pub(super) fn arguments(options: &Options, console: &Path) -> Result<Vec<OsStrin
 }
 
 /// `no_timer_check`: on a busy machine the kernel's check of its timer panics. `tsc=reliable`: reading any other clock
-/// is a device access, which stops the other virtual CPU. A panic ends QEMU, which does not reboot.
+/// is a device access, which stops the other virtual CPU. `isolcpus`: the other emulated CPUs overwrite flags of the first
+/// one, which crashes the kernel if a guest runs there (decision 16). A panic ends QEMU, which does not reboot.
 fn kernel_arguments(results: &str) -> String {
     format!(
-        "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable panic=-1 lab_b.results={results}"
+        "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable isolcpus=0 panic=-1 lab_b.results={results}"
     )
 }
 

@@ -87,6 +87,7 @@ const START_WAIT: Duration = Duration::from_secs(30);
 /// Puts a host's folders and files in the place of the machine's, for one program: each start makes the same mounts again.
 const ENTER: &str = r#"set -e
 folder=$1 host=$2; shift 2
+[ ! -e "$folder/cards" ] || { mount -t sysfs sysfs /sys; mount -t cgroup2 cgroup2 /sys/fs/cgroup; }
 while [ "$1" != -- ]; do mount --bind "$folder/$1" "$2"; shift 2; done
 shift; hostname "$host"; exec "$@""#;
 
@@ -252,11 +253,16 @@ impl<'a> Libvirt<'a> {
 
     /// The same, with more devices, as libvirt writes them.
     pub fn start_domain_with(&self, def: &VmDef, devices: &str) -> Result<()> {
-        let path = self.folder.join(format!("{}.xml", def.name));
         let xml = domain::xml(def, self.lab.prefix());
-        fs::write(&path, xml.replace("</devices>", &format!("{devices}</devices>")))?;
+        self.start_xml(&def.name, &xml.replace("</devices>", &format!("{devices}</devices>")))
+    }
+
+    /// Defines the domain that this XML describes, and starts it.
+    pub fn start_xml(&self, name: &str, xml: &str) -> Result<()> {
+        let path = self.folder.join(format!("{name}.xml"));
+        fs::write(&path, xml)?;
         self.virsh(&["define", &text(&path)])?;
-        self.virsh(&["start", &def.name]).map(drop)
+        self.virsh(&["start", name]).map(drop)
     }
 
     /// The process of a domain's QEMU.
@@ -273,6 +279,13 @@ impl<'a> Libvirt<'a> {
 
 fn folder(lab: &Lab, host: &Host) -> PathBuf {
     lab.folder().join(host.name()).join("libvirt")
+}
+
+/// Lets the programs of a host see the cards of its network namespace: the kernel lists them by who has mounted `/sys`. To be done
+/// before they start.
+pub fn show_cards(lab: &Lab, host: &Host) -> Result<()> {
+    fs::create_dir_all(folder(lab, host))?;
+    Ok(fs::write(folder(lab, host).join("cards"), "")?)
 }
 
 /// A command that finds the libvirt of its host under the usual names.

@@ -3,6 +3,7 @@
 pub mod fabric;
 pub mod faults;
 pub mod functions;
+pub mod group;
 pub mod lanes;
 pub mod memory;
 pub mod packages;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use clap::Args;
 use rackferry_tests::runs_here;
-use rackferry_tests::trials::functions::{self, Options};
+use rackferry_tests::trials::functions::{self, Options, Report};
 
 #[derive(Args)]
 pub struct Arguments {
@@ -13,19 +13,18 @@ pub struct Arguments {
     /// The VM has no other network card: it has no network while it moves.
     #[arg(long)]
     no_standby: bool,
+    /// The VM is a domain of libvirt.
+    #[arg(long)]
+    libvirt: bool,
 }
 
 /// Moves a VM with a virtual function while it is pinged.
 pub fn run(arguments: &Arguments) -> Result<()> {
     ensure!(runs_here("functions"), "this machine cannot run the lab");
-    let options = Options { moves: arguments.moves, standby: !arguments.no_standby };
-    let report = functions::run(options)?;
-    println!(
-        "{} moves, {} of {} pings lost, longest gap {} ms",
-        options.moves,
-        report.lost,
-        report.pings,
-        report.gap.as_millis()
-    );
-    Ok(())
+    let &Arguments { moves, no_standby, libvirt } = arguments;
+    let options = Options { moves, standby: !no_standby, libvirt };
+    functions::run(options, &mut |moved, Report { pings, lost, gap }| {
+        let gap = gap.as_millis();
+        println!("{moved} moves, {lost} of {pings} pings lost, longest gap {gap} ms");
+    })
 }

@@ -16,12 +16,13 @@ use crate::{setup, tracking};
 /// Domains of libvirt with KVM.
 const DOMAINS: &str = "--memory 6144 --module tun -- xtask trial --libvirt --accel kvm --hosts 1 --vms-per-host 1 --memory 96 --moves 2";
 /// The arguments of `--all`, in two parts each.
-const ALL: [[&str; 2]; 5] = [
+const ALL: [[&str; 2]; 6] = [
     ["", DOMAINS],
     ["--apparmor", DOMAINS],
     ["--soft-roce", "-- xtask fabric"],
     ["--soft-roce", "-- xtask fabric --core faults"],
     ["--vfs", "-- xtask functions --moves 4"],
+    ["--vfs --memory 6144", "-- xtask functions --libvirt --moves 4"],
 ];
 
 #[derive(Args)]

@@ -12,6 +12,7 @@ mod demo;
 mod fabric;
 mod faults;
 mod functions;
+mod group;
 mod lab_b;
 mod package;
 mod pauses;
@@ -52,9 +53,11 @@ enum Command {
     Fabric(fabric::Arguments),
     /// Move a VM with a virtual function of a network card while it is pinged; in Lab B with `--vfs`. Needs root.
     Functions(functions::Arguments),
+    /// Move a group of guests whose applications talk by RDMA, and count their messages. Needs root.
+    Group(group::Arguments),
     /// Run a command in Lab B, an emulated machine with KVM: `lab-b -- COMMAND ARGS...`. Needs root.
     LabB(lab_b::Arguments),
-    /// Build Debian packages of the agent, the coordinator and the command line.
+    /// Build Debian packages of the agent, the coordinator, the command line and the daemon for guests.
     Package(package::Arguments),
     /// Freeze an agent of each rack repeatedly while VMs of other hosts move, and print their longest pause. Needs root.
     Pauses(pauses::Arguments),
@@ -82,6 +85,7 @@ fn main() -> Result<()> {
         Command::Faults(arguments) => faults::run(arguments),
         Command::Fabric(arguments) => fabric::run(arguments),
         Command::Functions(arguments) => functions::run(&arguments),
+        Command::Group(arguments) => group::run(arguments),
         Command::LabB(arguments) => lab_b::run(&arguments),
         Command::Package(arguments) => package::run(&arguments),
         Command::Pauses(arguments) => pauses::run(&arguments),

@@ -12,7 +12,7 @@ pub struct Package {
     pub service: bool,
 }
 
-/// All packages.
+/// The packages for hosts.
 pub const PACKAGES: [Package; 3] = [
     Package {
         name: "rackferry-agent",
@@ -57,3 +57,17 @@ pub const PACKAGES: [Package; 3] = [
         service: false,
     },
 ];
+
+/// The package for guests. Its program is static, and may be for another architecture: nothing runs or strips it here.
+pub const GUEST: Package = Package {
+    name: "rackferry-guest",
+    programs: &[],
+    files: &[
+        ("docs/examples/systemd/rackferry-guest.service", "usr/lib/systemd/system/"),
+        ("docs/examples/systemd/rackferry-guest.conf", "usr/lib/sysusers.d/"),
+        ("docs/guest.md", "usr/share/doc/rackferry-guest/"),
+        ("guest/c/rackferry_group.h", "usr/include/"),
+        ("guest/c/exchange.c", "usr/share/doc/rackferry-guest/examples/"),
+    ],
+    service: true,
+};

@@ -17,7 +17,10 @@ use rackferry_tests::trials::packages::{self, Options};
 use crate::run::{cargo, quiet, root, run as run_command, target};
 use crate::setup;
 use crate::test::daemons;
-use contents::PACKAGES;
+use contents::{GUEST, PACKAGES, Package};
+
+/// The architectures of guests, as Debian and Rust name them.
+const GUESTS: [(&str, &str); 2] = [("amd64", setup::HOST), ("arm64", "aarch64-unknown-linux-gnu")];
 
 #[derive(Args)]
 pub struct Arguments {
@@ -27,6 +30,9 @@ pub struct Arguments {
     /// Folder that the packages are written to; `target/package` by default.
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
+    /// Build only the packages for guests, amd64 and arm64. `--programs`, `--test` and `--machines` leave them out.
+    #[arg(long, conflicts_with_all = ["programs", "test", "machines"])]
+    guest: bool,
     /// Then try them on three machines that boot Debian: a site is made, evacuates, upgrades and is removed. Needs root.
     #[arg(long)]
     test: bool,
@@ -40,10 +46,16 @@ pub struct Arguments {
 
 /// Builds the programs if there are none, and the packages.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let programs = arguments.programs.clone().map_or_else(build_programs, Ok)?;
     let out = arguments.out.clone().unwrap_or_else(|| target().join("package"));
+    if arguments.guest {
+        return for_guests(&out);
+    }
+    let programs = arguments.programs.clone().map_or_else(build_programs, Ok)?;
     for package in make(&programs, &out, &version()?)? {
         println!("{}", package.display());
+    }
+    if arguments.programs.is_none() && !arguments.test && !arguments.machines {
+        for_guests(&out)?;
     }
     if arguments.test {
         setup::for_machines()?;
@@ -73,25 +85,59 @@ fn build_programs() -> Result<PathBuf> {
     Ok(target().join("release"))
 }
 
-/// Makes all packages; their files.
-fn make(programs: &Path, out: &Path, version: &str) -> Result<Vec<PathBuf>> {
-    fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
-    let architecture = quiet(Command::new("dpkg").arg("--print-architecture"))?;
-    let architecture = architecture.trim();
-    let stage = out.join("stage");
-    let mut files = Vec::new();
-    for package in &PACKAGES {
-        if stage.exists() {
-            fs::remove_dir_all(&stage)?;
+/// Builds the daemon for guests of each architecture, and its packages.
+fn for_guests(out: &Path) -> Result<()> {
+    let version = version()?;
+    for (architecture, triple) in GUESTS {
+        if triple != setup::HOST {
+            setup::for_arm64(triple).context("the package for arm64 guests cannot be built")?;
         }
-        package.stage(programs, &stage, &[("Version", version), ("Architecture", architecture)])?;
-        let file = out.join(format!("{}_{version}_{architecture}.deb", package.name));
-        let options = ["--root-owner-group", "-Zzstd", "-z3", "--build"];
-        quiet(Command::new("dpkg-deb").args(options).args([&stage, &file]))?;
-        files.push(file);
+        let program = setup::static_program(GUEST.name, triple, Some(&version))?;
+        println!("{}", make_guest(&program, out, &version, architecture)?.display());
     }
-    fs::remove_dir_all(&stage)?;
-    Ok(files)
+    Ok(())
+}
+
+/// Makes the packages for hosts; their files.
+fn make(programs: &Path, out: &Path, version: &str) -> Result<Vec<PathBuf>> {
+    let architecture = quiet(Command::new("dpkg").arg("--print-architecture"))?;
+    let one = |package| pack(package, programs, &empty_stage(out)?, version, architecture.trim());
+    PACKAGES.iter().map(one).collect()
+}
+
+/// Makes the package for guests of an architecture; its file.
+fn make_guest(program: &Path, out: &Path, version: &str, architecture: &str) -> Result<PathBuf> {
+    let stage = empty_stage(out)?;
+    for folder in ["usr/bin", "etc/rackferry-guest/hooks.d"] {
+        fs::create_dir_all(stage.join(folder))?;
+    }
+    fs::copy(program, stage.join("usr/bin").join(GUEST.name))?;
+    pack(&GUEST, out, &stage, version, architecture)
+}
+
+fn empty_stage(out: &Path) -> Result<PathBuf> {
+    let stage = out.join("stage");
+    if stage.exists() {
+        fs::remove_dir_all(&stage)?;
+    }
+    fs::create_dir_all(&stage).with_context(|| format!("cannot create {}", stage.display()))?;
+    Ok(stage)
+}
+
+/// Fills a staging folder, and makes a package beside it.
+fn pack(
+    package: &Package,
+    programs: &Path,
+    stage: &Path,
+    version: &str,
+    architecture: &str,
+) -> Result<PathBuf> {
+    package.stage(programs, stage, &[("Version", version), ("Architecture", architecture)])?;
+    let file = stage.with_file_name(format!("{}_{version}_{architecture}.deb", package.name));
+    let options = ["--root-owner-group", "-Zzstd", "-z3", "--build"];
+    quiet(Command::new("dpkg-deb").args(options).args([stage, &file]))?;
+    fs::remove_dir_all(stage)?;
+    Ok(file)
 }
 
 /// The version of the workspace, and the commit: a later one is an upgrade.

@@ -30,7 +30,7 @@ impl Package {
         let about = stage.join("usr/share/doc").join(self.name);
         fs::create_dir_all(&about)?;
         fs::write(about.join("copyright"), COPYRIGHT)?;
-        if self.service {
+        if self.service && !self.programs.is_empty() {
             fs::create_dir_all(stage.join("etc/rackferry"))?;
         }
         // Whatever the umask is here.
@@ -42,8 +42,10 @@ impl Package {
     fn describe(&self, stage: &Path, fields: &[(&str, &str)]) -> Result<()> {
         let sources = root().join("tests/xtask/debian");
         let ours = stage.join("DEBIAN");
-        let libraries =
-            libraries(self.programs.iter().map(|name| stage.join("usr/bin").join(name)))?;
+        let libraries = match self.programs {
+            [] => String::new(),
+            all => libraries(all.iter().map(|name| stage.join("usr/bin").join(name)))?,
+        };
         fs::create_dir(&ours)?;
         fs::set_permissions(&ours, fs::Permissions::from_mode(0o755))?;
         let control = fs::read_to_string(sources.join(format!("{}.control", self.name)))?;

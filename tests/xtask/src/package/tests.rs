@@ -14,7 +14,8 @@ fn programs() -> Option<PathBuf> {
     let test = std::env::current_exe().unwrap();
     let folder = test.ancestors().nth(2).unwrap().to_path_buf();
     let mut all = PACKAGES.iter().flat_map(|package| package.programs);
-    let built = all.all(|program| folder.join(program).exists());
+    let built =
+        all.all(|program| folder.join(program).exists()) && folder.join(GUEST.name).exists();
     if !built {
         eprintln!("SKIPPED: the programs are not built; cargo test --workspace builds them");
     }
@@ -49,9 +50,10 @@ fn packages_are_whole_and_a_purge_leaves_nothing() {
         eprintln!("SKIPPED: the installation needs root");
         return;
     }
+    let guest = make_guest(&programs.join(GUEST.name), out.path(), "1.0", "amd64").unwrap();
     let mut trial = Command::new("unshare");
     trial.args(["--mount", "--pid", "--fork", "sh", "-c", TRIAL, "trial"]);
-    quiet(trial.arg(out.path()).args(&packages)).unwrap();
+    quiet(trial.arg(out.path()).args(&packages).arg(guest)).unwrap();
 }
 
 #[test]

@@ -9,25 +9,33 @@ use rackferry_tests::image;
 use super::initrd::Archive;
 use super::kernel;
 use super::stamp::{Stamp, fingerprint};
-use crate::run::{cargo, root, run, target};
+use crate::run::{cargo, run, target};
 
-const HOST: &str = "x86_64-unknown-linux-gnu";
+/// What the lab runs on.
+pub const HOST: &str = "x86_64-unknown-linux-gnu";
 
 /// Builds the init statically and packs the initrd.
+///
+/// The stamp names the program, not its sources: other checkouts share the cache, and may pack another one.
 pub fn build(stamp: &Stamp) -> Result<()> {
-    let sources = root().join("tests/guest");
-    let input = format!("2 {:x}", fingerprint_of(&sources)?);
-    stamp.step(&input, &[image::initrd()], || {
-        println!("set-up: building the guests' init");
-        let folder = target().join("guest");
-        run(cargo(["build", "--quiet", "--package", "rackferry-guest", "--profile", "guest"])
-            .args(["--target", HOST, "--target-dir"])
-            .arg(&folder)
-            .env_remove("CARGO_ENCODED_RUSTFLAGS")
-            .env("RUSTFLAGS", "-C target-feature=+crt-static"))?;
-        let init = fs::read(folder.join(HOST).join("guest/rackferry-guest"))?;
+    let init = fs::read(static_program("rackferry-lab-init", HOST, None)?)?;
+    stamp.step(&format!("3 {:x}", fingerprint(&init)), &[image::initrd()], || {
+        println!("set-up: packing the guests' initrd");
         fs::write(image::initrd(), pack(&init)?).context("cannot write the initrd")
     })
+}
+
+/// Builds the program of a package so that it needs no libraries; its file.
+pub fn static_program(package: &str, triple: &str, version: Option<&str>) -> Result<PathBuf> {
+    let folder = target().join("guest");
+    run(cargo(["build", "--quiet", "--package", package, "--profile", "guest"])
+        .args(["--target", triple, "--target-dir"])
+        .arg(&folder)
+        .envs(version.map(|version| ("RACKFERRY_VERSION", version)))
+        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER", "aarch64-linux-gnu-gcc")
+        .env_remove("CARGO_ENCODED_RUSTFLAGS")
+        .env("RUSTFLAGS", "-C target-feature=+crt-static"))?;
+    Ok(folder.join(triple).join("guest").join(package))
 }
 
 fn pack(init: &[u8]) -> Result<Vec<u8>> {
@@ -41,14 +49,6 @@ fn pack(init: &[u8]) -> Result<Vec<u8>> {
         archive.program(&format!("modules/{name}"), &fs::read(&module)?);
     }
     Ok(archive.finish())
-}
-
-fn fingerprint_of(sources: &Path) -> Result<u64> {
-    let mut bytes = Vec::new();
-    for file in files(sources)?.into_iter().chain(files(&sources.join("src"))?) {
-        bytes.extend(fs::read(file)?);
-    }
-    Ok(fingerprint(&bytes))
 }
 
 fn files(folder: &Path) -> Result<Vec<PathBuf>> {

@@ -30,10 +30,7 @@ const OTHERS: [&str; 3] = ["busybox-static", "apparmor", "libvirt-daemon-system"
 
 /// Fetches kernel and busybox, and packs the initrd.
 pub fn build() -> Result<()> {
-    apt::install(&PACKAGES)?;
-    let unpacked = image::lab_b_packages();
-    let leaves = [image::lab_b_kernel(), image::lab_b_modules(), unpacked.join(BUSYBOX)];
-    Stamp::new("lab-b-kernel").step("2", &leaves, || fetch(&unpacked))?;
+    let unpacked = unpack()?;
     let input = format!("1 {:x}", fingerprint(lab_b::INITRD.as_bytes()));
     Stamp::new("lab-b-initrd").step(&input, &[image::lab_b_initrd()], || {
         println!("set-up: packing the initrd of Lab B");
@@ -44,6 +41,15 @@ pub fn build() -> Result<()> {
         let archive = archive(&unpacked, lab_b::GUEST, &GUEST_MODULES)?;
         fs::write(image::lab_b_guest(), archive.finish()).context("cannot write the guest's initrd")
     })
+}
+
+/// Fetches kernel and busybox; where they are unpacked.
+pub fn unpack() -> Result<PathBuf> {
+    apt::install(&PACKAGES)?;
+    let unpacked = image::lab_b_packages();
+    let leaves = [image::lab_b_kernel(), image::lab_b_modules(), unpacked.join(BUSYBOX)];
+    Stamp::new("lab-b-kernel").step("2", &leaves, || fetch(&unpacked))?;
+    Ok(unpacked)
 }
 
 const BUSYBOX: &str = "bin/busybox";
@@ -76,7 +82,7 @@ fn pack(root: &Path) -> Result<Vec<u8>> {
 }
 
 /// An initrd with busybox and modules.
-fn archive(root: &Path, init: &str, names: &[&str]) -> Result<Archive> {
+pub fn archive(root: &Path, init: &str, names: &[&str]) -> Result<Archive> {
     let mut archive = Archive::default();
     for folder in ["bin", "dev", "modules", "proc", "sys"] {
         archive.folder(folder);

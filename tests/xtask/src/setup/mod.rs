@@ -3,6 +3,7 @@
 
 mod apt;
 mod base;
+mod group;
 mod guest;
 mod initrd;
 mod kernel;
@@ -17,6 +18,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::image;
 
+pub use guest::{HOST, static_program};
 use stamp::Stamp;
 
 #[derive(Args)]
@@ -27,6 +29,9 @@ pub struct Arguments {
     /// Build the root file system of machines that boot Debian, for `cargo xtask package --test`, and unpack a newer libvirt.
     #[arg(long, conflicts_with = "lab_b")]
     machines: bool,
+    /// Pack the initrd of `cargo xtask group`, for the kernel of Lab B.
+    #[arg(long, conflicts_with_all = ["lab_b", "machines"])]
+    group: bool,
 }
 
 /// Runs the steps that are asked for.
@@ -34,6 +39,7 @@ pub fn set_up(arguments: &Arguments) -> Result<()> {
     match arguments {
         Arguments { lab_b: true, .. } => run_lab_b(),
         Arguments { machines: true, .. } => for_machines(),
+        Arguments { group: true, .. } => for_groups(),
         _ => run(),
     }
 }
@@ -50,16 +56,21 @@ pub fn run() -> Result<()> {
 
 /// Runs the steps that a lab with guests needs.
 pub fn for_guests() -> Result<()> {
+    for_hosts()?;
+    kernel::fetch(&Stamp::new("kernel"))?;
+    guest::build(&Stamp::new("guest"))?;
+    base::build(&Stamp::new("base"))
+}
+
+/// Runs the steps that hosts of the lab need, whatever their guests are.
+fn for_hosts() -> Result<()> {
     check_machine()?;
     let cache = image::cache();
     std::fs::create_dir_all(&cache)
         .with_context(|| format!("cannot create {}", cache.display()))?;
     apt::add_backports()?;
     apt::install(&GUESTS)?;
-    qemu::fetch()?;
-    kernel::fetch(&Stamp::new("kernel"))?;
-    guest::build(&Stamp::new("guest"))?;
-    base::build(&Stamp::new("base"))
+    qemu::fetch()
 }
 
 /// Installs what crates of the workspace are built with, beside a C compiler. This program itself needs none of it.
@@ -81,6 +92,19 @@ pub fn for_machines() -> Result<()> {
     machines::build()
 }
 
+/// Makes what guests that talk by RDMA need.
+pub fn for_groups() -> Result<()> {
+    for_hosts()?;
+    group::build()
+}
+
+/// Installs the linker and Rust's library for programs of arm64 guests.
+pub fn for_arm64(target: &str) -> Result<()> {
+    apt::install(&["gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross"])?;
+    crate::run::quiet(std::process::Command::new("rustup").args(["target", "add", target]))
+        .map(drop)
+}
+
 /// Runs the steps of Lab B that are not done yet, after all others.
 pub fn run_lab_b() -> Result<()> {
     run()?;
@@ -91,8 +115,10 @@ pub fn run_lab_b() -> Result<()> {
 const GUESTS: [&str; 5] = ["build-essential", "iproute2", "ipxe-qemu", "seabios", "e2fsprogs"];
 
 /// What single tests run.
-const WITNESSES: [&str; 8] = [
+const WITNESSES: [&str; 9] = [
     "ovmf",
+    // The example for guests in guest/c.
+    "libibverbs-dev",
     // The example balancer in docs/examples.
     "python3-grpcio",
     "python3-protobuf",

@@ -1,0 +1,53 @@
+//! The initrd of guests that talk by RDMA: Soft-RoCE for Lab B's kernel, `rackferry-guest` and its example.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use rackferry_tests::image;
+use rackferry_tests::trials::group::{HOOKS, INIT};
+
+use super::{HOST, apt, lab_b, static_program};
+use crate::run::{quiet, root, run};
+
+/// Soft-RoCE asks for its check sum by name, so nothing depends on that module.
+const MODULES: [&str; 5] =
+    ["virtio_pci", "virtio_net", "virtio_console", "crc32_generic", "rdma_rxe"];
+/// Taken from this machine, with their libraries.
+const PROGRAMS: [&str; 3] = [
+    "/usr/bin/rdma",
+    "/usr/bin/ibv_rc_pingpong",
+    "/usr/lib/x86_64-linux-gnu/libibverbs/librxe-rdmav34.so",
+];
+const DRIVER: &str = "/etc/libibverbs.d/rxe.driver";
+
+/// Builds and packs it, each time: cargo knows best whether the daemon has changed.
+pub fn build() -> Result<()> {
+    apt::install(&["libibverbs-dev"])?;
+    let mut archive = lab_b::archive(&lab_b::unpack()?, INIT, &MODULES)?;
+    let built = tempfile::tempdir()?;
+    let example = built.path().join("exchange");
+    let source = root().join("guest/c/exchange.c");
+    run(Command::new("cc").args(["-O2", "-o"]).args([&example, &source]).arg("-libverbs"))?;
+
+    let mut files: BTreeMap<PathBuf, Vec<u8>> = BTreeMap::new();
+    files.insert("/usr/bin/exchange".into(), fs::read(&example)?);
+    let daemon = static_program("rackferry-guest", HOST, None)?;
+    files.insert("/usr/bin/rackferry-guest".into(), fs::read(daemon)?);
+    for (name, script) in HOOKS {
+        files.insert(Path::new("/etc/rackferry-guest/hooks.d").join(name), script.into());
+    }
+    let linked = quiet(Command::new("ldd").args(PROGRAMS).arg(&example))?;
+    let libraries =
+        linked.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));
+    for path in libraries.chain(PROGRAMS).chain([DRIVER]) {
+        files.insert(path.into(), fs::read(path).with_context(|| format!("cannot read {path}"))?);
+    }
+    let folders: BTreeSet<&Path> = files.keys().flat_map(|path| path.ancestors().skip(1)).collect();
+    let name = |path: &Path| format!(".{}", path.display());
+    folders.into_iter().for_each(|folder| archive.folder(&name(folder)));
+    files.iter().for_each(|(path, content)| archive.program(&name(path), content));
+    fs::write(image::group_guest(), archive.finish()).context("cannot write the initrd")
+}
