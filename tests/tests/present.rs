@@ -13,6 +13,16 @@ const CHECK: Duration = Duration::from_secs(120);
 /// An agent with a whole core scans a small guest within this.
 const SCAN: Duration = Duration::from_secs(60);
 
+/// A guest with 256 MiB of its image in the page cache.
+///
+/// Batches that are queued or unresolved when a VM is paused cross whole, whatever the target's rack has. By chance that is
+/// between nothing and several megabytes, for any size of VM: the image must be large beside it.
+fn guest(name: &str) -> VmDef {
+    let mut def = VmDef::named(name).memory_mib(384).profile(Profile::Template);
+    def.guest.fill_mib = 256;
+    def
+}
+
 /// Moves a VM and compares its memory at both ends; the bytes that crossed the core link for it.
 fn migrate(site: &Site<'_>, vm: &str, to: &str, dedup: &str) -> u64 {
     let order = ["migrate", vm, "--to", to, "--dedup", dedup, "--verify"];
@@ -53,8 +63,7 @@ fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
     let mut site = Site::up(&lab, Settings { scan, ..Settings::default() }).unwrap();
     let all = ["web-1", "web-2", "there-3"];
     let hosts = [lab.host("a", 1), lab.host("a", 2), lab.host("b", 2)].map(Clone::clone);
-    let def = |name| VmDef::named(name).profile(Profile::Template);
-    let places: Vec<_> = hosts.into_iter().zip(all.map(def)).collect();
+    let places: Vec<_> = hosts.into_iter().zip(all.map(guest)).collect();
     site.boot(&places, 3, BOOT).unwrap();
     site.wait_listed(&all).unwrap();
     // An agent that begins anew takes all that it sees for worth knowing: there is no waiting until a guest that has just
@@ -67,12 +76,12 @@ fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
     let empty = migrate(&site, "web-1", "b-1", "host");
     wait_until("what a VM has left is scanned", || scans(&site, "a", "web-1") == 2);
     let back = migrate(&site, "web-1", "a-1", "rack");
-    assert!(back * 100 <= empty * 15, "{back} bytes for the way back, {empty} for the way there");
+    assert!(back * 100 <= empty * 12, "{back} bytes for the way back, {empty} for the way there");
 
     // The other host of the rack runs a guest of the image.
     let known = migrate(&site, "web-2", "b-1", "rack");
     assert!(
-        known * 100 <= empty * 25,
+        known * 100 <= empty * 20,
         "{known} bytes to a rack that runs the image, {empty} to an empty one"
     );
 
