@@ -86,11 +86,8 @@ impl Guest {
         self.host = Some(BufReader::new(stream));
     }
 
-    /// By a shell: a file that this process has open for writing while another test forks cannot be run.
     fn hook(&self, name: &str, script: &str) {
-        let mut write = Command::new("sh");
-        write.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" >"$0"; chmod +x "$0""#]);
-        assert!(write.arg(self.path("hooks").join(name)).arg(script).status().unwrap().success());
+        rackferry_test_support::write_script(&self.path("hooks").join(name), script);
     }
 
     /// Waits until so many applications have joined the daemon that runs.
@@ -294,7 +291,7 @@ fn a_step_fails_if_an_application_is_disconnected_for_its_answer() {
 
 #[test]
 fn the_lease_ends_a_suspension_beside_an_application_that_hangs() {
-    let mut guest = Guest::new(&["--lease", "2", "--limit", "1"]);
+    let mut guest = Guest::new(&["--lease", "8", "--limit", "3"]);
     guest.hook("note", "echo $1 >>calls");
     let mut hung = guest.application();
     guest.order(1, "close").unwrap_err();

@@ -173,16 +173,14 @@ fn last_line(said: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, Permissions};
-    use std::os::unix::fs::PermissionsExt;
+    use rackferry_test_support::write_script;
 
     use super::*;
 
     async fn called(script: &str) -> Result<Option<String>, String> {
         let folder = tempfile::tempdir().unwrap();
         let program = folder.path().join("hook");
-        fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+        write_script(&program, script);
         let variable = Some(("MOVE", "mig-7".to_owned()));
         let input = vec![b'x'; 1 << 20];
         Call::start(&program, &["web", "begin"], variable, &input)?.end().await?.said()

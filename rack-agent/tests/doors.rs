@@ -7,7 +7,6 @@ mod common;
 mod qemus;
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,8 +110,7 @@ async fn bring(site: &Site, tls: &Tls) -> Result<(), ConnError> {
 async fn poisoned(more: &str, hint: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (program, ran) = (dir.path().join("qemu-evil"), dir.path().join("ran"));
-    fs::write(&program, format!("#!/bin/sh\ntouch {}\n", ran.display())).unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    rackferry_test_support::write_script(&program, &format!("touch {}", ran.display()));
     let more = more.replace("PROGRAM", &program.display().to_string());
     let prepare = v1::PrepareTarget {
         migration_id: "mig-7".to_owned(),

@@ -3,12 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use rackferry_test_support::free_addr;
 use rackferry_tests::lab::site::Settings;
 use rackferry_tests::runs_here;
 use serde_json::Value;
@@ -36,10 +36,9 @@ struct Site {
 
 impl Site {
     fn new(tls: bool) -> Self {
-        let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let dir = tempfile::tempdir().unwrap();
         let tls = if tls { dir.path().join("admin").display().to_string() } else { "off".into() };
-        Self { dir, tls, address: free(), pages: free() }
+        Self { dir, tls, address: free_addr(), pages: free_addr() }
     }
 
     fn path(&self, name: &str) -> PathBuf {

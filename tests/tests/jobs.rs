@@ -1,8 +1,7 @@
 //! Jobs that run in several VMs: an evacuation waits for them, within its window, and other racks empty meanwhile.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -26,11 +25,9 @@ struct Scheduler(PathBuf);
 impl Scheduler {
     fn new(folder: &Path) -> Self {
         let program = folder.join("jobs");
-        let script = "#!/bin/sh
-            echo \"$* $(paste -sd, -)\" >> \"$0.log\"
-            if [ -e \"$0.work\" ]; then echo busy until 14:30; else echo idle; fi\n";
-        fs::write(&program, script).unwrap();
-        fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+        let script = "echo \"$* $(paste -sd, -)\" >> \"$0.log\"
+            if [ -e \"$0.work\" ]; then echo busy until 14:30; else echo idle; fi";
+        rackferry_test_support::write_script(&program, script);
         Self(program)
     }
 

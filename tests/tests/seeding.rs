@@ -29,14 +29,11 @@ fn play(port: &UnixListener, closes: impl FnOnce()) {
     for stream in port.incoming().map(Result::unwrap) {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         for order in lines.filter_map(|line| serde_json::from_str::<Value>(&line).ok()) {
-            let is_last = order["step"] == "close";
-            closes.take_if(|_| is_last).into_iter().for_each(|closes| closes());
+            closes.take_if(|_| order["step"] == "close").into_iter().for_each(|closes| closes());
             let done =
                 json!({"suspension": order["suspension"], "step": order["step"], "state": "done"});
-            writeln!(&stream, "what a guest may write as well\n{done}").unwrap();
-            if is_last {
-                return;
-            }
+            // The agent may have hung up.
+            let _ = writeln!(&stream, "what a guest may write as well\n{done}");
         }
     }
 }
@@ -72,18 +69,18 @@ fn memory_crosses_the_link_before_the_suspension_and_late_writes_arrive() {
     let port = UnixListener::bind(&socket).unwrap();
     let (sender, seeded) = std::sync::mpsc::channel();
     let core = lab.core();
-    let guest = thread::spawn(move || {
+    thread::spawn(move || {
         play(&port, || {
-            sender.send(core.bytes().unwrap().total()).unwrap();
+            let seeded = core.bytes().unwrap().total();
             fill::write(pid, MEMORY, LATE, &[[7; 4096], [0; 4096]].concat()).unwrap();
+            sender.send(seeded).unwrap();
         });
     });
     site.wait_connected(2).unwrap();
     site.wait_listed(&["mpi"]).unwrap();
     let moved = site.cli_json(&["migrate", "mpi", "--to", "b-1", "--verify"]).unwrap();
-    guest.join().unwrap();
     assert_eq!((&moved["phase"], &moved["attempt"]), (&json!("done"), &json!(1)), "{moved:#}");
-    let (seeded, all) = (seeded.recv().unwrap(), lab.core().bytes().unwrap().total());
+    let (seeded, all) = (seeded.try_recv().unwrap(), lab.core().bytes().unwrap().total());
     assert!(seeded > MEMORY / 2 && all - seeded < MEMORY / 20, "{seeded} of {all} bytes");
 
     site.destroy_vm(lab.host("b", 1), "mpi").unwrap();

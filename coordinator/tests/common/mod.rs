@@ -8,7 +8,6 @@ pub mod site;
 
 use std::{
     fs::OpenOptions,
-    net::TcpListener,
     path::Path,
     process::{Child, Command, Stdio},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -22,6 +21,7 @@ use rackferry_proto::v1::{
     connect_request as up, connect_response as down,
     evacuation_service_client::EvacuationServiceClient,
 };
+pub use rackferry_test_support::free_port;
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
@@ -167,11 +167,6 @@ pub fn spawn_with(dir: &Path, port: u16, first: &str, settings: &str, log_filter
 pub fn binary() -> String {
     let built = || env!("CARGO_BIN_EXE_rackferry-coordinator").to_owned();
     std::env::var("COORDINATOR").unwrap_or_else(|_| built())
-}
-
-/// A port that no process listens on.
-pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// An agent, played by the test. Whether VMs can move it answers by itself: nothing is found.

@@ -58,19 +58,17 @@ fn name_process(call: &Call, running: &Path) -> Option<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::Permissions;
-    use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
     use rackferry_agent_core::{Mark, MigrationId};
+    use rackferry_test_support::write_script;
     use tokio::time::sleep;
 
     use super::*;
 
     async fn called_in(folder: &Path, script: &str) -> Result<(), String> {
         let program = folder.join("hook");
-        fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+        write_script(&program, script);
         let migration = Mark { migration: MigrationId(7), generation: 3, side: Side::Target };
         let (vm, other) = ("web".to_owned(), "r12-h01".to_owned());
         let note = Note { vm, migration, other, description: "<domain/>".to_owned() };

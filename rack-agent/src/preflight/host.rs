@@ -162,10 +162,8 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let binary = folder.path().join("qemu");
-        fs::write(&binary, "#!/bin/sh\necho version $(id -u)/$(id -G)\n").unwrap();
-        for path in [folder.path(), &binary] {
-            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
-        }
+        rackferry_test_support::write_script(&binary, "echo version $(id -u)/$(id -G)");
+        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let programs = Programs::new(QemuUids::default());
         let program = programs.get(&Storage::default(), &binary).await.unwrap();
         let user = match QemuUids::default().in_force() {

@@ -350,6 +350,8 @@ mod tests {
         dir.write_status(&status(2)).unwrap();
         assert_eq!(dir.read_status().unwrap(), status(2));
         fs::create_dir(temp.path().join("vms/.new-b")).unwrap();
+        // A child of another test may share the lock until it runs its program.
+        flock(&state._lock, FlockOperation::Unlock).unwrap();
         drop(state);
         let state = StateDir::open(temp.path()).unwrap();
         assert_eq!(state.all().unwrap().len(), 1);

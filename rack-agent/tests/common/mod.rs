@@ -2,7 +2,6 @@
 #![allow(dead_code, reason = "each test file uses some of it")]
 
 use std::fs::OpenOptions;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -16,6 +15,7 @@ use rackferry_proto::v1::{
     PrepareTarget, RackMember, RackView, ReadmitCertificateRequest, ReadmitCertificateResponse,
     RenewRequest, RenewResponse, Welcome, connect_response::Message,
 };
+use rackferry_test_support::free_addr;
 use rackferry_tls::authority::LIFE;
 use rackferry_tls::{Admission, Authority, Identity, Role, Tls, grpc};
 use tokio::sync::{mpsc, watch};
@@ -168,10 +168,6 @@ fn spawn(dir: &Path, page_addr: &str, coordinator: &str, tls: &str) -> Child {
 
 fn log(dir: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(dir.join("log")).unwrap()).into_owned()
-}
-
-fn free_addr() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
 /// A coordinator that welcomes every agent, and signs every request.

@@ -1,7 +1,6 @@
 //! The program of a site is told of each move, and may refuse it.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,8 +14,7 @@ use super::qemus::qemus;
 use super::{begin, complete, ended, id, listed, prepare, start};
 
 /// Writes down what it is told, and the first line of the spec; refuses what a file beside it names.
-const SCRIPT: &str = r#"#!/bin/sh
-read -r spec
+const SCRIPT: &str = r#"read -r spec
 echo "$* ($spec)" >> $0.log
 if grep -qsx "$2 $3" $0.refused; then echo "no port is free" >&2; exit 1; fi
 "#;
@@ -30,9 +28,7 @@ impl Hooks {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         for host in ["source", "target"] {
-            let program = folder.path().join(host);
-            fs::write(&program, SCRIPT).unwrap();
-            fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+            rackferry_test_support::write_script(&folder.path().join(host), SCRIPT);
         }
         Self { folder }
     }

@@ -9,10 +9,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rackferry_agent::policy::Policy;
-use rackferry_agent::vm::{Adoption, ManagerConfig, Qemu, QemuUids, VmManager, VmSpec};
+use rackferry_agent::vm::{
+    Adoption, ManagerConfig, Qemu, QemuUids, Vm, VmManager, VmSpec, VmState,
+};
 use rackferry_migrator::memory::{GuestMemory, Preallocate};
 use rackferry_migrator::qmp::Qmp;
 use rustix::process::Signal;
+
+use crate::answers::answered;
 
 pub struct Host {
     pub vms: VmManager,
@@ -32,6 +36,11 @@ pub fn guest_pages(memory: &GuestMemory) {
         content.chunks_mut(8).for_each(|word| word.copy_from_slice(&(page * 77).to_le_bytes()));
         memory.write_page(page, &content).unwrap();
     }
+}
+
+/// The state of a VM whose QEMU answers.
+pub async fn state_of(vm: &Vm) -> VmState {
+    answered(async || vm.run_state().await, |state| *state == VmState::Unknown).await
 }
 
 pub async fn eventually(check: impl Fn() -> bool) -> bool {

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests as well")]
 
+#[path = "../answers/mod.rs"]
+mod answers;
 mod disk;
 mod found;
 mod host;
@@ -11,8 +13,9 @@ mod user;
 
 use std::time::Duration;
 
+use answers::list_of;
 use disk::Image;
-use host::{Host, eventually, guest_pages, order, spec};
+use host::{Host, eventually, guest_pages, order, spec, state_of};
 use qemus::qemus;
 use rackferry_agent::vm::{
     Act, Mark, MigrationId, Role, Side, Standing, VmError, VmSpec, VmState, VmSummary, What,
@@ -47,7 +50,7 @@ async fn a_vm_starts_is_listed_and_its_death_is_told() {
         let host = Host::open(&qemu, 100 << 20).await;
         let vms = &host.vms;
         let vm = vms.start(spec("a", ""), 7).await.unwrap();
-        let listed = vms.list().await.remove(0);
+        let listed = list_of(vms).await.remove(0);
         assert!(listed.qemu_version.starts_with(version), "{}", listed.qemu_version);
         assert_eq!((listed.run_state, listed.standing.generation), (VmState::Running, 7));
         assert_eq!(listed.memory_bytes, 64 << 20);
@@ -142,7 +145,7 @@ async fn what_died_says_whether_it_may_have_run() {
         let listed =
             |state, ran| vec![("came".to_owned(), state, ran), ("comes".to_owned(), state, false)];
         // This agent knows that it has let neither run.
-        assert_eq!(seen(host.vms.list().await), listed(VmState::Incoming, false));
+        assert_eq!(seen(list_of(&host.vms).await), listed(VmState::Incoming, false));
         let pids = [&came, &comes].map(|vm| vm.process().unwrap().id().pid);
         drop((came, comes));
         host.close().await;
@@ -185,7 +188,7 @@ async fn vms_survive_the_agent_and_are_adopted() {
         assert_eq!(adoption.dead.len(), 1);
         assert_eq!(adoption.dead[0].name, "doomed");
         assert!(adoption.unreachable.is_empty(), "{:?}", adoption.unreachable);
-        let list = host.vms.list().await;
+        let list = list_of(&host.vms).await;
         assert_eq!(list[0].run_state, VmState::Incoming);
         let dead = (list[1].name.as_str(), list[1].run_state, list[1].spec_toml.is_empty());
         assert_eq!(dead, ("doomed", VmState::Dead, false));
@@ -203,7 +206,7 @@ async fn vms_survive_the_agent_and_are_adopted() {
 
         // What died is its operator's to start again, or to remove.
         let restarted = host.vms.start(spec("doomed", ""), 1).await.unwrap();
-        assert_eq!(restarted.run_state().await, VmState::Running);
+        assert_eq!(state_of(&restarted).await, VmState::Running);
         drop(restarted);
         host.vms.destroy("doomed", false).await.unwrap();
         // The coordinator is to hear of it, also from the next agent.
@@ -259,7 +262,7 @@ async fn a_qemu_nobody_wrote_down_is_found() {
         let vm = host.vms.get("lost").unwrap();
         assert_eq!(*vm.process().unwrap().id(), pid);
         assert_eq!(vm.dir().read_status().unwrap().process, Some(pid));
-        assert_eq!(vm.run_state().await, VmState::Paused);
+        assert_eq!(state_of(&vm).await, VmState::Paused);
         assert!(vm.memory().is_some());
     }
 }
@@ -297,7 +300,7 @@ async fn a_vm_of_somebody_else_is_attached_to() {
         host.close().await;
         assert_eq!(host.reopen().await.adopted, ["other"]);
         let vm = host.vms.get("other").unwrap();
-        assert_eq!(vm.run_state().await, VmState::Running);
+        assert_eq!(state_of(&vm).await, VmState::Running);
         host.vms.destroy("other", false).await.unwrap();
         assert!(vm.is_dead() || eventually(|| vm.is_dead()).await);
     }
@@ -376,8 +379,8 @@ async fn migrate(source: &Host, target: &mut Host) {
     arrival.qmp().wait_loaded(LIMIT).await.unwrap();
     qmp.wait_moved_out(LIMIT).await.unwrap();
     carrier.await.unwrap();
-    assert_eq!(vm.run_state().await, VmState::MovedOut);
-    assert_eq!(arrival.run_state().await, VmState::Loaded);
+    assert_eq!(state_of(&vm).await, VmState::MovedOut);
+    assert_eq!(state_of(&arrival).await, VmState::Loaded);
     let mut stopped = false;
     while let Ok(event) = events.try_recv() {
         stopped |= event.event == Event::Stop && event.sent_at_us > 0;
@@ -403,7 +406,7 @@ async fn migrate(source: &Host, target: &mut Host) {
     assert_eq!(target.reopen().await.adopted, ["mover"]);
     assert!(source.vms.act(&release(4)).await.unwrap());
     assert!(source.leftovers().is_empty(), "{:?}", source.leftovers());
-    let listed = target.vms.list().await.remove(0);
+    let listed = list_of(&target.vms).await.remove(0);
     let standing = Standing::owned(2);
     assert_eq!((listed.run_state, listed.standing), (VmState::Running, standing));
 }
@@ -445,7 +448,7 @@ async fn a_vm_that_does_not_answer_is_unknown_until_it_does() {
         assert!(refused, "{discarded:?}");
         host.signal(pid, Signal::CONT);
         assert!(eventually(|| host.vms.get("deaf").is_ok()).await);
-        assert_eq!(host.vms.list().await[0].run_state, VmState::Incoming);
+        assert_eq!(list_of(&host.vms).await[0].run_state, VmState::Incoming);
         assert!(host.vms.act(&discard(5)).await.unwrap());
         assert!(host.leftovers().is_empty(), "{:?}", host.leftovers());
     }
@@ -499,7 +502,7 @@ async fn a_cut_migration_leaves_the_vm_running() {
         let (host, adoption) = reopened.await.unwrap();
         assert_eq!(adoption.adopted, ["stays"], "{:?}", adoption.unreachable);
         let vm = host.vms.get("stays").unwrap();
-        assert_eq!(vm.run_state().await, VmState::Running);
+        assert_eq!(state_of(&vm).await, VmState::Running);
         vm.qmp().check_can_migrate().await.unwrap();
     }
 }

@@ -8,12 +8,13 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use rackferry_agent::policy::Policy;
 use rackferry_agent::vm::{MigrationId, QemuUids, Vm, VmError, VmState};
 
 use crate::disk::Image;
-use crate::host::{Host, spec};
+use crate::host::{Host, spec, state_of};
 use crate::qemus::qemus;
 
 /// The socket that a process of this test, started as another user, tries.
@@ -224,7 +225,7 @@ async fn an_operator_may_have_qemus_run_as_root() {
         host.set_uids(QemuUids::default());
         assert_eq!(host.reopen().await.adopted, ["a"]);
         let vm = host.vms.get("a").unwrap();
-        assert_eq!((vm.status().uid, vm.run_state().await), (None, VmState::Incoming));
+        assert_eq!((vm.status().uid, state_of(&vm).await), (None, VmState::Incoming));
     }
 }
 
@@ -286,7 +287,9 @@ struct Tap(String, &'static str);
 impl Tap {
     /// None where this machine makes none.
     fn make(kind: &'static str) -> Option<Self> {
-        let tap = Self(format!("rf{}-{}", kind.len(), std::process::id()), kind);
+        static MADE: AtomicU32 = AtomicU32::new(0);
+        let number = MADE.fetch_add(1, Ordering::Relaxed);
+        let tap = Self(format!("rf{number}-{}", std::process::id()), kind);
         if !tap.ip("add") {
             println!("skipped: no tap device can be made here");
             return None;

@@ -1,15 +1,13 @@
 //! A program that agents call when domains move.
 
 use std::collections::BTreeSet;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::PathBuf;
 
 use rackferry_tests::Lab;
 
 /// Writes down where it is told what, if it gets the domain's XML.
-const SCRIPT: &str =
-    "#!/bin/sh\ngrep -q \"<name>$1</name>\" && echo \"$(hostname): $*\" >> \"$0.log\"\n";
+const SCRIPT: &str = "grep -q \"<name>$1</name>\" && echo \"$(hostname): $*\" >> \"$0.log\"";
 
 /// One for all hosts of a lab.
 pub struct Hook {
@@ -19,8 +17,7 @@ pub struct Hook {
 impl Hook {
     pub fn new(lab: &Lab) -> Self {
         let program = lab.folder().join("hook");
-        fs::write(&program, SCRIPT).unwrap();
-        fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+        rackferry_test_support::write_script(&program, SCRIPT);
         Self { program }
     }
 

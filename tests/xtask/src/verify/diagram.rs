@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::metadata::{Kind, Package};
 
 /// Crates that the diagram leaves out: they only build, start or test the others.
-const NOT_DRAWN: [&str; 3] = ["xtask", "rackferry-lab-init", "rackferry-manual"];
+const NOT_DRAWN: [&str; 4] =
+    ["xtask", "rackferry-lab-init", "rackferry-manual", "rackferry-test-support"];
 
 /// Every difference between the diagram in a page and the crates, one a line.
 pub fn differences(page: &str, packages: &BTreeMap<String, Package>) -> Vec<String> {
