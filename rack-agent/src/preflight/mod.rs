@@ -16,11 +16,12 @@ mod source;
 mod target;
 mod told;
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rackferry_migrator_protocol::frame::PROTOCOL_VERSION;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 use rackferry_tls::Tls;
+use tokio::time::{Instant, sleep};
 
 use crate::agent::Agent;
 
@@ -30,6 +31,10 @@ pub use reach::Reach;
 pub(crate) use same::{Place, place};
 pub use target::{blockers, cpu_lacks, refusals};
 use told::Late;
+
+/// A state that usually passes in a moment blocks a migration only if it lasts this long.
+const PASSES_WITHIN: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Answers whether a VM could leave.
 pub async fn check_source(agent: &Agent, order: v1::CheckSource) -> v1::CheckReport {
@@ -46,6 +51,18 @@ pub async fn check_source(agent: &Agent, order: v1::CheckSource) -> v1::CheckRep
 pub async fn check_target(agent: &Agent, order: v1::CheckTarget) -> v1::CheckReport {
     let findings = target::findings(agent, &order).await;
     answer(order.check, v1::CheckReport { findings, ..Default::default() })
+}
+
+/// Looks again while the result is a state that usually passes in a moment; the last result.
+async fn settled<T, F: Future<Output = T>>(look: impl Fn() -> F, passes: impl Fn(&T) -> bool) -> T {
+    let deadline = Instant::now() + PASSES_WITHIN;
+    loop {
+        let seen = look().await;
+        if !passes(&seen) || Instant::now() >= deadline {
+            return seen;
+        }
+        sleep(LOOK_EVERY).await;
+    }
 }
 
 fn answer(check: u64, found: v1::CheckReport) -> v1::CheckReport {

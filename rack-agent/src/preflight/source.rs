@@ -5,8 +5,8 @@ use rackferry_migrator::qmp::QmpError;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    blocks, changed, devices, domain, finding, hook, host, local, network, room, same, unless_late,
-    warns,
+    blocks, changed, devices, domain, finding, hook, host, local, network, room, same, settled,
+    unless_late, warns,
 };
 use crate::agent::Agent;
 use crate::vm::{Vm, VmState};
@@ -39,7 +39,8 @@ pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport
         let findings = vec![blocks(FindingCode::VmState, cause, fix)];
         return v1::CheckReport { findings, ..Default::default() };
     };
-    let state = vm.run_state().await;
+    // A QEMU on a busy host answers late.
+    let state = settled(|| vm.run_state(), |state| *state == VmState::Unknown).await;
     let mut findings = Vec::new();
     if state != VmState::Running {
         findings.push(does_not_run(agent, &vm, state));

@@ -1,12 +1,15 @@
 //! Preflight checks at the target.
 
 use std::fs::OpenOptions;
+use std::future::ready;
 use std::sync::Arc;
 
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::host::{self, Program};
-use super::{blocks, devices, domain, files, hook, local, network, room, same, unless_late, warns};
+use super::{
+    blocks, devices, domain, files, hook, local, network, room, same, settled, unless_late, warns,
+};
 use crate::agent::Agent;
 use crate::policy::{Breach, Unseen};
 use crate::vm::{Access, Mark, Needs, Role, Standing, VmSpec, kvm_barrier};
@@ -26,7 +29,8 @@ pub async fn findings(agent: &Agent, order: &v1::CheckTarget) -> Vec<v1::Finding
             return vec![blocks(FindingCode::Spec, error.to_string(), fix)];
         }
     };
-    let mut findings = place(agent, &spec);
+    let mut findings = Vec::from_iter(name_taken(agent, spec.name()).await);
+    findings.extend(place(agent, &spec));
     findings.extend(devices::differ(agent, &order.device_models).await);
     findings.extend(room::finding(&agent.config().state_dir));
     findings.extend(hook::finding(agent));
@@ -118,23 +122,29 @@ fn features(order: &v1::CheckTarget) -> Vec<v1::Finding> {
     findings
 }
 
-/// A place, a name, and memory.
+/// A VM of that name is here, and stays.
+async fn name_taken(agent: &Agent, name: &str) -> Option<v1::Finding> {
+    let standing = || agent.vms().get(name).ok().map(|vm| vm.status().standing);
+    let Standing { role, mark, .. } = standing()?;
+    // A migration that is rolled back ends before its copy here is removed.
+    let is_incoming = |now: &Option<Standing>| now.is_some_and(|now| now.role == Role::Incoming);
+    settled(|| ready(standing()), is_incoming).await?;
+    // By the first look: a VM that has arrived since then is not one to remove.
+    let remove = format!("remove it if it is not needed: rackferry-agent vm destroy {name}");
+    let (cause, fix) = match (role, mark) {
+        (Role::Run, _) => ("there is already a VM of that name".to_owned(), remove),
+        (_, Some(Mark { migration, .. })) => (
+            format!("{migration} is already moving it here"),
+            format!("wait until it has arrived, or: rackferry cancel {migration}"),
+        ),
+        (_, None) => ("a copy of it is left here".to_owned(), format!("{remove} --force")),
+    };
+    Some(blocks(FindingCode::NameTaken, cause, fix))
+}
+
+/// Memory, devices and NUMA nodes.
 fn place(agent: &Agent, spec: &VmSpec) -> Vec<v1::Finding> {
     let mut findings = Vec::new();
-    if let Ok(vm) = agent.vms().get(spec.name()) {
-        let Standing { role, mark, .. } = vm.status().standing;
-        let remove =
-            format!("remove it if it is not needed: rackferry-agent vm destroy {}", vm.name());
-        let (cause, fix) = match (role, mark) {
-            (Role::Run, _) => ("there is already a VM of that name".to_owned(), remove),
-            (_, Some(Mark { migration, .. })) => (
-                format!("{migration} is already moving it here"),
-                format!("wait until it has arrived, or: rackferry cancel {migration}"),
-            ),
-            (_, None) => ("a copy of it is left here".to_owned(), format!("{remove} --force")),
-        };
-        findings.push(blocks(FindingCode::NameTaken, cause, fix));
-    }
     let (need, free) = (spec.memory_bytes(), agent.vms().memory_free_bytes());
     if free < need {
         let cause = format!("needs {} MiB, {} MiB are free", need >> 20, free >> 20);

@@ -11,7 +11,8 @@ use tokio::time::timeout;
 
 use crate::storage::{FileId, Storage};
 
-/// A check waits this long for a QEMU's answer. Two of them and the storage's limit twice are less than a coordinator waits.
+/// A check waits this long for a QEMU's answer. Two of them, the storage's limit twice and `PASSES_WITHIN` are less than a
+/// coordinator waits.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A QEMU is killed that says nothing for so long. A cold host takes seconds to load one.
 const ANSWER: Duration = Duration::from_secs(60);

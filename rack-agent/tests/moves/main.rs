@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests as well")]
 
+#[path = "../answers/mod.rs"]
+mod answers;
+mod checks;
 mod foreign;
 mod hooks;
 mod hung;
@@ -63,7 +66,7 @@ fn start(target: &Host, spec: &str) -> Down {
 
 /// What there is on a host, by its own list.
 async fn listed(host: &Host) -> Vec<(VmState, Standing)> {
-    let vms = host.agent.vms().list().await;
+    let vms = answers::list_of(host.agent.vms()).await;
     vms.into_iter().map(|vm| (vm.run_state, vm.standing)).collect()
 }
 
