@@ -45,12 +45,17 @@ impl Ports {
     fn send(&self, agent: &Agent, request: Request) {
         let mut ports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         ports.retain(|_, port| !port.is_closed());
-        let port = ports.entry(request.0.vm.clone()).or_insert_with_key(|vm| {
+        let (vm, mut new) = (request.0.vm.clone(), None);
+        let port = ports.entry(vm.clone()).or_insert_with(|| {
             let (port, requests) = mpsc::channel(ORDERS);
-            tokio::spawn(serve(agent.clone(), vm.clone(), requests));
+            new = Some(requests);
             port
         });
+        // Queued first: the task of a VM without a port answers what is queued, and ends.
         let _ = port.try_send(request);
+        if let Some(requests) = new {
+            tokio::spawn(serve(agent.clone(), vm, requests));
+        }
     }
 }
 
