@@ -39,9 +39,6 @@ pub trait LeavingVm: Debug + Send + Sync {
     /// against that.
     fn stays<'a>(&'a self, stopped: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Lets it run if its migration has failed and left it stopped.
-    fn see_it_run(&self) -> BoxFuture<'_, Result<(), String>>;
-
     /// How long it was stopped by its QEMU's reckoning, milliseconds.
     fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>>;
 }

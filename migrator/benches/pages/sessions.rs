@@ -101,10 +101,6 @@ impl LeavingVm for Leaving {
         Box::pin(async { Ok(()) })
     }
 
-    fn see_it_run(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
-
     fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>> {
         Box::pin(async { None })
     }

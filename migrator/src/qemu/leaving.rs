@@ -1,8 +1,8 @@
 //! A QEMU that sends its VM: start, success and failure.
 
 use std::future::pending;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -44,6 +44,8 @@ pub struct LeavingQemu {
     is_off: bool,
     /// What it has said of itself and of the VM when it was to begin.
     facts: OnceLock<SourceFacts>,
+    /// See [`LeavingQemu::reporting`].
+    rolls_back: Arc<AtomicBool>,
 }
 
 impl LeavingQemu {
@@ -51,7 +53,15 @@ impl LeavingQemu {
     /// migration fails, its VM runs again, even if others have stopped it. libvirt does so.
     #[must_use]
     pub fn new(qmp: Qmp, socket: Option<StreamSocket>, always_resumes: bool) -> Self {
-        Self { qmp, socket, always_resumes, is_off: false, facts: OnceLock::new() }
+        let (facts, rolls_back) = Default::default();
+        Self { qmp, socket, always_resumes, is_off: false, facts, rolls_back }
+    }
+
+    /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next migration begins. QEMU may be in
+    /// `postmigrate` meanwhile, and the VM must not be reported as moved out: its target would be resumed, too.
+    #[must_use]
+    pub fn reporting(self, rolls_back: Arc<AtomicBool>) -> Self {
+        Self { rolls_back, ..self }
     }
 
     /// Its guest was shut down for the move, or is not: a VM that does not run for another reason does not move.
@@ -67,6 +77,7 @@ impl LeavingQemu {
         if !facts.run_state.is_live() && !is_off {
             return Err(QmpError::Blocked { reasons: vec![Stopped::from(&facts.run_state).why] });
         }
+        self.rolls_back.store(false, Ordering::SeqCst);
         let caps = SourceCaps {
             valve: facts.valve,
             rest: facts.holding(how.limit_ms),
@@ -99,8 +110,8 @@ impl LeavingQemu {
     /// Waits until the VM does again what it did before its migration. One that others have stopped stays so.
     async fn goes_on(&self, stopped: &AtomicBool) -> Result<(), QmpError> {
         let state = self.qmp.end_migration(ROLLBACK_LIMIT).await?;
-        if self.is_off {
-            // It boots when it has its devices again.
+        if self.is_off && state != RunState::FinishMigrate {
+            // It boots when it has its devices again; only `let_run` leads out of `finish-migrate`.
             return Ok(());
         }
         if state.is_migration() {
@@ -197,6 +208,7 @@ impl LeavingVm for LeavingQemu {
 
     fn stays<'a>(&'a self, stopped: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
+            self.rolls_back.store(true, Ordering::SeqCst);
             let until = Instant::now() + ROLLBACK_TRIES_END;
             while let Err(error) = self.goes_on(stopped).await {
                 if self.qmp.is_closed() {
@@ -208,16 +220,7 @@ impl LeavingVm for LeavingQemu {
                 }
                 sleep(Duration::from_millis(20)).await;
             }
-            Ok(())
-        })
-    }
-
-    fn see_it_run(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let begun = self.facts.get().is_some();
-            if begun && matches!(self.qmp.run_state().await, Ok(RunState::FinishMigrate)) {
-                return self.qmp.let_run().await.map_err(|error| error.to_string());
-            }
+            self.rolls_back.store(false, Ordering::SeqCst);
             Ok(())
         })
     }
@@ -289,6 +292,17 @@ mod tests {
         let stopped = AtomicBool::new(false);
         let (ended, ()) = tokio::join!(vm.goes_on(&stopped), serve);
         ended.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_vm_that_is_off_is_freed_from_finish_migrate() {
+        let (qmp, mut monitor) = Monitor::connected().await;
+        let vm = LeavingQemu::new(qmp, None, false).switched_off(true);
+        let stopped = AtomicBool::new(false);
+        tokio::select! {
+            ended = vm.goes_on(&stopped) => panic!("it is left there: {ended:?}"),
+            orders = monitor.stuck_until("migrate-set-capabilities") => assert_eq!(orders.len(), 1),
+        }
     }
 
     #[tokio::test]

@@ -62,6 +62,35 @@ impl Monitor {
         let id = self.expect(command).await;
         self.say(&format!(r#"{{"return": {value}, "id": {id}}}"#)).await;
     }
+
+    /// Plays a QEMU that a failed migration has left in `finish-migrate`, up to the command `last`. Its commands, without queries.
+    pub(crate) async fn stuck_until(&mut self, last: &str) -> Vec<String> {
+        let mut status = ["finish-migrate", "failed"];
+        let mut said = Vec::new();
+        loop {
+            let line = self.lines.next_line().await.unwrap().unwrap();
+            let command: serde_json::Value = serde_json::from_str(&line).unwrap();
+            let name = command["execute"].as_str().unwrap().to_owned();
+            let answer = match name.as_str() {
+                "query-status" => format!(r#"{{"status": "{}"}}"#, status[0]),
+                "query-migrate" => format!(r#"{{"status": "{}"}}"#, status[1]),
+                "query-migrate-capabilities" => {
+                    r#"[{"capability": "return-path", "state": true}]"#.to_owned()
+                }
+                _ => "{}".to_owned(),
+            };
+            self.say(&format!(r#"{{"return": {answer}, "id": {}}}"#, command["id"])).await;
+            if !name.starts_with("query") {
+                said.push(name.clone());
+            }
+            if name == last {
+                return said;
+            }
+            if name == "migrate" {
+                status = ["postmigrate", "completed"];
+            }
+        }
+    }
 }
 
 #[tokio::test]
@@ -251,30 +280,7 @@ async fn a_rest_of_bytes_is_no_matter_of_measured_rates() {
 async fn a_vm_that_a_failed_migration_has_left_stopped_runs_on() {
     let (qmp, mut monitor) = Monitor::connected().await;
     let running = tokio::spawn(async move { qmp.let_run().await });
-    let mut status = ["finish-migrate", "failed"];
-    let mut said = Vec::new();
-    loop {
-        let line = monitor.lines.next_line().await.unwrap().unwrap();
-        let command: serde_json::Value = serde_json::from_str(&line).unwrap();
-        let name = command["execute"].as_str().unwrap().to_owned();
-        let answer = match name.as_str() {
-            "query-status" => format!(r#"{{"status": "{}"}}"#, status[0]),
-            "query-migrate" => format!(r#"{{"status": "{}"}}"#, status[1]),
-            "query-migrate-capabilities" => {
-                r#"[{"capability": "return-path", "state": true}]"#.to_owned()
-            }
-            _ => "{}".to_owned(),
-        };
-        monitor.say(&format!(r#"{{"return": {answer}, "id": {}}}"#, command["id"])).await;
-        if !name.starts_with("query") {
-            said.push(name.clone());
-        }
-        match name.as_str() {
-            "migrate" => status = ["postmigrate", "completed"],
-            "cont" => break,
-            _ => {}
-        }
-    }
+    let said = monitor.stuck_until("cont").await;
     running.await.unwrap().unwrap();
     let (set, give) = ("migrate-set-capabilities", "migrate-set-parameters");
     assert_eq!(said, [set, give, "getfd", "migrate", set, give, "cont"]);

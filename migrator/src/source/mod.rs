@@ -528,10 +528,6 @@ impl Session {
             Outcome::Moved => self.parts.vm.downtime_ms().await,
             _ => None,
         };
-        if matches!(outcome, Outcome::RolledBack(_)) {
-            // QEMU may have failed after it was told that the target has everything.
-            self.see_it_run().await;
-        }
         let outcome = match (outcome, self.left_stopped.take()) {
             (Outcome::RolledBack(why), Some(stopped)) => {
                 Outcome::RolledBack(format!("{why}; the VM is stopped: {stopped}"))

@@ -139,13 +139,6 @@ impl Session {
         });
     }
 
-    /// Makes sure that a VM that stays runs.
-    pub(super) async fn see_it_run(&mut self) {
-        if self.left_stopped.is_none() {
-            self.left_stopped = self.parts.vm.see_it_run().await.err();
-        }
-    }
-
     /// Writes to QEMU's return path. An error shows as the end of the stream as well.
     pub(super) async fn write_return_path(&mut self, bytes: &[u8]) {
         if let Some(path) = &mut self.return_path

@@ -80,6 +80,8 @@ pub struct Vm {
     known: Mutex<Known>,
     /// This agent has let it run, or an earlier one may have.
     let_run: Arc<AtomicBool>,
+    /// Its migration is rolled back, and it does not run again yet.
+    rolls_back: Arc<AtomicBool>,
     /// QEMU's word for its shutdown, after which it lives on with `-no-shutdown`. Held for a copy only.
     shutdown: Mutex<Option<String>>,
     /// It was to run here, and nobody can tell whether it did.
@@ -127,6 +129,7 @@ impl Vm {
             status_writer: Mutex::new(()),
             known: Mutex::new(Known::new(parts.state)),
             let_run: Arc::new(AtomicBool::new(parts.let_run)),
+            rolls_back: Arc::default(),
             shutdown: Mutex::default(),
             in_doubt: AtomicBool::new(false),
             devices_change: tokio::sync::Mutex::default(),
@@ -192,7 +195,7 @@ impl Vm {
     pub fn leaving(&self) -> Arc<dyn LeavingVm> {
         let socket = self.reaches_agent().then(|| self.departure_socket());
         let qemu = LeavingQemu::new(self.qmp(), socket, self.spec().is_domain());
-        Arc::new(qemu.switched_off(self.spec().moves_off()))
+        Arc::new(qemu.switched_off(self.spec().moves_off()).reporting(self.rolls_back.clone()))
     }
 
     /// The VM as the session drives it that receives it. `loaded` becomes true when its QEMU says that it has loaded everything.
@@ -366,6 +369,8 @@ impl Vm {
         }
         let asked = locked(&self.known).asked();
         let qmp = self.qmp().within(OBSERVE_LIMIT);
+        let rolls_back = || self.rolls_back.load(Ordering::SeqCst);
+        let rolled_back = rolls_back();
         // In this order: a VM runs on a moment after its migration has failed.
         let answer = tokio::try_join!(qmp.migration_status(), qmp.run_state());
         if self.is_dead() {
@@ -375,6 +380,10 @@ impl Vm {
         let answer = answer.ok();
         let answer =
             answer.map(|(migration, state)| classify(role, seen(&state, &migration.status())));
+        let answer = answer.map(|state| match state {
+            VmState::MovedOut if rolled_back || rolls_back() => VmState::Paused,
+            state => state,
+        });
         locked(&self.known).answered(asked, answer)
     }
 

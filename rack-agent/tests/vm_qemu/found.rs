@@ -1,16 +1,18 @@
 //! What a QEMU has after a move that did not come to its end, with agents that are killed and storage that refuses.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use rackferry_agent::vm::{Vm, VmState, Writing};
 use rackferry_migrator::qmp::{Qmp, Rest, RunState, SourceCaps, Valve};
 use rustix::fs::{FlockOperation, fcntl_lock};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, copy, sink};
 use tokio::net::UnixStream;
+use tokio::time::timeout;
 
 use crate::disk::Image;
-use crate::host::{Host, spec};
+use crate::host::{Host, spec, state_of};
 use crate::qemus::qemus;
 use crate::{LIMIT, leaves};
 
@@ -46,7 +48,7 @@ async fn the_next_agent_gives_a_qemu_its_settings_back() {
             host.reopen().await;
             let vm = host.vms.get(&name).unwrap();
             assert_eq!(vm.qmp().migration_settings().await.unwrap(), found, "{version} {name}");
-            assert_eq!(vm.run_state().await, VmState::Running);
+            assert_eq!(state_of(&vm).await, VmState::Running);
         }
     }
 }
@@ -55,10 +57,19 @@ async fn the_next_agent_gives_a_qemu_its_settings_back() {
 async fn stops(qmp: &Qmp, stream: &mut UnixStream) {
     qmp.allow_rest(Rest::Millis(2000)).await.unwrap();
     let mut bytes = vec![0; 1 << 20];
-    while let Ok(Ok(1..)) =
-        tokio::time::timeout(Duration::from_secs(1), stream.read(&mut bytes)).await
-    {}
-    assert_eq!(qmp.run_state().await.unwrap(), RunState::FinishMigrate);
+    let mut silence = async || {
+        while let Ok(Ok(1..)) = timeout(Duration::from_secs(1), stream.read(&mut bytes)).await {}
+    };
+    // A QEMU that flushes its disks is silent, too.
+    let stopped = async {
+        loop {
+            silence().await;
+            if let Ok(RunState::FinishMigrate) = qmp.run_state().await {
+                return silence().await;
+            }
+        }
+    };
+    timeout(LIMIT, stopped).await.expect("the VM is stopped");
 }
 
 /// From 10.2 on QEMU leaves such a VM stopped, and takes no order to let it run.
@@ -87,8 +98,34 @@ async fn a_vm_whose_disk_is_refused_for_a_while_runs_on() {
                 qmp.let_run().await.unwrap();
             }
             let vm = host.vms.get("stays").unwrap();
-            assert_eq!(vm.run_state().await, VmState::Running, "{version}");
+            assert_eq!(state_of(&vm).await, VmState::Running, "{version}");
             vm.qmp().check_can_migrate().await.unwrap();
         }
+    }
+}
+
+/// Freeing such a QEMU leaves it in `postmigrate`, as a migration does that has succeeded.
+#[tokio::test]
+async fn a_vm_whose_rollback_waits_for_its_disk_is_not_listed_as_moved_out() {
+    for (version, qemu) in qemus() {
+        let host = Host::open(&qemu, 1 << 30).await;
+        let [image, _] = Image::all(host.path(), &[]);
+        let vm = host.vms.start(spec("stays", &image.spec()), 1).await.unwrap();
+        let qmp = vm.qmp();
+        let mut stream = qmp.migrate_to_connection().await.unwrap();
+        copy(&mut stream, &mut sink()).await.unwrap();
+        qmp.wait_moved_out(LIMIT).await.unwrap();
+        assert_eq!(state_of(&vm).await, VmState::MovedOut, "{version}");
+
+        let disk = std::fs::File::options().read(true).write(true).open(&image.path).unwrap();
+        fcntl_lock(&disk, FlockOperation::NonBlockingLockExclusive).unwrap();
+        let (leaving, by_others) = (vm.leaving(), AtomicBool::new(false));
+        let (resumed, ()) = tokio::join!(biased; leaving.stays(&by_others), async {
+            assert_eq!(state_of(&vm).await, VmState::Paused, "{version}");
+            assert_eq!(qmp.run_state().await.unwrap(), RunState::PostMigrate, "{version}");
+            drop(disk);
+        });
+        resumed.unwrap();
+        assert_eq!(state_of(&vm).await, VmState::Running, "{version}");
     }
 }

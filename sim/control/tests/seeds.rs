@@ -16,6 +16,12 @@ fn the_first_seeds_hold() {
     (0..200).for_each(assert_holds);
 }
 
+/// The source's libvirt dies around the commit, and its agent before libvirt is back.
+#[test]
+fn seeds_with_a_rare_order_of_faults_hold() {
+    [142_197, 227_174, 268_412].into_iter().for_each(assert_holds);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {

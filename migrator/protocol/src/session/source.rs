@@ -3,13 +3,15 @@
 //! # The point of no return
 //! It is [`Effect::ForwardShut`]. Until the source QEMU is told `SHUT(0)` it runs again by itself as soon as its
 //! migration socket closes, so before that every failure rolls back; after that it never runs again by itself,
-//! so from there on the state only moves forward and the coordinator's log decides (qemu-stream 6.3).
+//! so from there on the state only moves forward and the coordinator's log decides (qemu-stream 6.3), unless QEMU
+//! reports that it did not complete.
 //!
 //! # Why no two copies run
 //! The target runs only on [`Effect::SendGo`] or on the coordinator's order; both need
 //! [`Effect::AttestStopped`], which is emitted only in answer to [`Event::Postmigrate`] or [`Event::QemuDied`]
-//! after a granted commit. The source resumes only by [`Effect::CloseStream`], which is never emitted after
-//! `ForwardShut`. The four ways to lose a message or a process between the two are tests below.
+//! after a granted commit. The source resumes only by [`Effect::CloseStream`]. After `ForwardShut` that needs
+//! [`Event::QemuFailed`], and no session emits both it and `AttestStopped`. The four ways to lose a message or a
+//! process between the two are tests below.
 
 use rackferry_model as model;
 use rackferry_model::control::SessionEnd;
@@ -366,10 +368,7 @@ impl Source {
                 Phase::Ended
             }
             phase @ (Phase::RollingBack { .. } | Phase::Ended) => phase,
-            _ => {
-                out.extend([Effect::CloseStream, Effect::SendAbort(reason.clone())]);
-                Phase::RollingBack { reason }
-            }
+            _ => rolling_back(reason, out),
         };
     }
 
@@ -384,12 +383,8 @@ impl Source {
     fn qemu_failed(&mut self, why: String, out: &mut Vec<Effect>) {
         let reason = format!("QEMU's migration failed: {why}");
         match self.phase {
-            // SHUT(0) and a failure crossed: QEMU says itself that it did not complete.
-            Phase::Stopping { .. } => {
-                out.push(Effect::SendAbort(reason.clone()));
-                out.push(Effect::Finish(Outcome::RolledBack(reason)));
-                self.phase = Phase::Ended;
-            }
+            // SHUT(0) and a failure crossed: QEMU says itself that it did not complete. The VM may still be paused.
+            Phase::Stopping { .. } => self.phase = rolling_back(reason, out),
             Phase::Handed { .. } => {}
             _ => self.failed(reason, out),
         }
@@ -425,6 +420,12 @@ fn difference(unsent: &Unsent) -> String {
         format!("QEMU never sent the last content of {pages} pages of the VM's memory ({named})")
     };
     format!("guest memory differs between source and target: {whose}")
+}
+
+/// The session lasts until the VM runs again, or that is given up: an agent that starts before must find the migration unfinished.
+fn rolling_back(reason: String, out: &mut Vec<Effect>) -> Phase {
+    out.extend([Effect::CloseStream, Effect::SendAbort(reason.clone())]);
+    Phase::RollingBack { reason }
 }
 
 /// The source cannot run the VM any more; if the target cannot be told, the coordinator will.

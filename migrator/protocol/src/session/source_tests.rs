@@ -87,6 +87,16 @@ fn a_lost_peer_rolls_back_until_shut_is_forwarded() {
 }
 
 #[test]
+fn a_failure_that_crosses_shut_is_rolled_back_only_when_the_vm_runs() {
+    let failed = [granted(), Event::QemuFailed("libvirt was lost".into()), Event::Postmigrate];
+    let (source, out) = drive(false, &then(&failed));
+    assert!(matches!(out[4..], [Effect::ForwardShut, Effect::CloseStream, Effect::SendAbort(_)]));
+    assert!(matches!(source.phase(), Phase::RollingBack { .. }));
+    let (_, out) = drive(false, &then(&[&failed[..], &[Event::Resumed]].concat()));
+    assert!(matches!(out.last(), Some(Effect::Finish(Outcome::RolledBack(_)))));
+}
+
+#[test]
 fn a_peer_lost_after_go_leaves_the_decision_to_the_log() {
     let lost = Event::PeerLost("reset".into());
     let (_, out) = drive(false, &then(&[granted(), Event::Postmigrate, lost]));
@@ -165,7 +175,8 @@ fn any_event() -> impl Strategy<Value = Event> {
 
 proptest! {
     /// The heart of P1, for any order of events: Go only after a granted commit and a source that is stopped
-    /// for good or dead; nothing that makes the source run again after SHUT; one end.
+    /// for good or dead; nothing that makes the source run again after SHUT, unless QEMU has failed and Go never follows;
+    /// one end.
     #[test]
     fn no_order_of_events_lets_two_copies_run(
         events in prop::collection::vec(any_event(), 0..40),
@@ -176,7 +187,9 @@ proptest! {
         all.extend(events);
         let mut source = Source::new(verify);
         let (mut shut, mut attested, mut stopped, mut grants, mut ends) = (false, false, false, false, 0);
+        let mut closed = false;
         for event in all {
+            let has_failed = matches!(event, Event::QemuFailed(_));
             let was_committing = matches!(source.phase(), Phase::Committing { .. });
             grants |= was_committing && event == granted();
             stopped |= event == Event::QemuDied || (event == Event::Postmigrate && shut);
@@ -185,9 +198,9 @@ proptest! {
             for effect in out {
                 match effect {
                     Effect::ForwardShut => { prop_assert!(grants && !shut); shut = true; }
-                    Effect::AttestStopped => { prop_assert!(grants && stopped); attested = true; }
+                    Effect::AttestStopped => { prop_assert!(grants && stopped && !closed); attested = true; }
                     Effect::SendGo => prop_assert!(attested),
-                    Effect::CloseStream => prop_assert!(!shut),
+                    Effect::CloseStream => { prop_assert!(!attested && (!shut || has_failed)); closed = true; }
                     Effect::QuitQemu => prop_assert!(attested),
                     Effect::Finish(_) => ends += 1,
                     _ => {}
