@@ -67,7 +67,9 @@ pub enum Refusal {
     #[error("{0} is being emptied by {1}")]
     BeingEmptied(String, EvacuationId),
     /// The VM takes part in another move.
-    #[error("VM {vm} takes part in {migration}")]
+    #[error(
+        "VM {vm} takes part in {migration}; wait for its end: rackferry migration show --watch {migration}"
+    )]
     VmBusy {
         /// The VM.
         vm: VmName,

@@ -42,7 +42,7 @@ pub use hardware::Topology;
 pub use hold::{Accelerator, Rest};
 pub use names::FdSets;
 pub use settings::MigrationSettings;
-pub use source::{SourceCaps, SourceFacts};
+pub use source::{MIGRATES_ALREADY, SourceCaps, SourceFacts};
 pub use types::{MigrationInfo, MigrationStatus, QemuVersion, RamInfo, RunState, Valve};
 
 use connection::{Connection, Request};

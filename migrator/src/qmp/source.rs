@@ -11,6 +11,9 @@ use super::{
     Accelerator, MigrationInfo, MigrationStatus, QemuVersion, Qmp, QmpError, Rest, RunState, Valve,
 };
 
+/// Begins the one reason of [`Qmp::check_can_migrate`] that passes by itself.
+pub const MIGRATES_ALREADY: &str = "it is already migrating";
+
 /// Capabilities that change the stream in ways we cannot carry, or are not ours to use: always off.
 pub(super) const ALWAYS_OFF: [&str; 16] = [
     "xbzrle",
@@ -113,7 +116,7 @@ impl Qmp {
             reasons.push("this QEMU has no return path".to_owned());
         }
         if !migration.status().is_final() {
-            reasons.push(format!("a migration is already {}", migration.status()));
+            reasons.push(format!("{MIGRATES_ALREADY} (QEMU says: {})", migration.status()));
         }
         match parameters.mode.as_deref() {
             None | Some("normal") => {}

@@ -46,7 +46,7 @@ pub async fn suspends(agent: &Agent, vm: &Vm, group: &str) -> v1::Finding {
     };
     let port = if vm.spec().is_domain() { "a channel for that port" } else { "group_port = true" };
     let fix = format!(
-        "start the VM with {port}, and run rackferry-guest in it; or remove its label suspend_group"
+        "the VM needs {port}, and rackferry-guest running in it; or remove its label suspend_group"
     );
     blocks(FindingCode::Device, format!("its group {group} cannot be suspended: {why}"), fix)
 }

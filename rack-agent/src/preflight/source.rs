@@ -1,7 +1,7 @@
 //! Preflight checks at the source.
 
 use rackferry_libvirt::domain::Description;
-use rackferry_migrator::qmp::QmpError;
+use rackferry_migrator::qmp::{MIGRATES_ALREADY, QmpError};
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
@@ -16,6 +16,11 @@ const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
 
 fn does_not_run(agent: &Agent, vm: &Vm, state: VmState) -> v1::Finding {
     let fix = match state {
+        VmState::Unknown => {
+            let silent = if vm.spec().is_domain() { "its QEMU or libvirt" } else { "its QEMU" };
+            let fix = "check whether that process is running, stopped, or waiting for storage";
+            return blocks(FindingCode::VmState, format!("{silent} does not answer"), fix);
+        }
         VmState::Paused if vm.spec().is_domain() => "resume it: virsh resume".to_owned(),
         VmState::Paused => {
             let host = &agent.config().host;
@@ -130,7 +135,12 @@ async fn qemu(agent: &Agent, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
             let given = devices::detached(vm);
             reasons.retain(|reason| !devices::is_about(reason, &given));
             findings.extend(reasons.into_iter().map(|reason| {
-                blocks(FindingCode::QemuBlocks, reason, "remove that from the VM, or stop the VM")
+                let fix = if reason.starts_with(MIGRATES_ALREADY) {
+                    "wait until that migration has ended"
+                } else {
+                    "remove that from the VM, or stop the VM"
+                };
+                blocks(FindingCode::QemuBlocks, reason, fix)
             }));
         }
         Err(error) if state == VmState::Running => {

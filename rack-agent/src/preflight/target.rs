@@ -132,7 +132,11 @@ async fn name_taken(agent: &Agent, name: &str) -> Option<v1::Finding> {
     // By the first look: a VM that has arrived since then is not one to remove.
     let remove = format!("remove it if it is not needed: rackferry-agent vm destroy {name}");
     let (cause, fix) = match (role, mark) {
-        (Role::Run, _) => ("there is already a VM of that name".to_owned(), remove),
+        (Role::Run, Some(Mark { migration, .. })) => (
+            format!("{migration} is moving it away from here"),
+            format!("wait until {migration} has ended"),
+        ),
+        (Role::Run, None) => ("there is already a VM of that name".to_owned(), remove),
         (_, Some(Mark { migration, .. })) => (
             format!("{migration} is already moving it here"),
             format!("wait until it has arrived, or: rackferry cancel {migration}"),

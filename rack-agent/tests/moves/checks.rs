@@ -11,17 +11,17 @@ use tokio::time::sleep;
 
 use super::played::{Host, Stream};
 use super::qemus::qemus;
-use super::{id, prepare};
+use super::{id, prepare, prepared};
 
 const SPEC: &str = "name = 'mover'\nmemory = '64MiB'\n";
 /// Longer than one question to a QEMU may take.
 const A_MOMENT: Duration = Duration::from_millis(500);
 
-async fn finds(stream: &mut Stream, code: FindingCode) -> bool {
+async fn fix_for(stream: &mut Stream, code: FindingCode) -> Option<String> {
     let Up::CheckReport(report) = stream.hears(|up| matches!(up, Up::CheckReport(_))).await else {
         unreachable!()
     };
-    report.findings.iter().any(|finding| finding.code() == code)
+    report.findings.into_iter().find(|finding| finding.code() == code).map(|finding| finding.fix)
 }
 
 #[tokio::test]
@@ -34,13 +34,13 @@ async fn a_copy_that_is_being_removed_does_not_take_its_name() {
     let check =
         v1::CheckTarget { vm: "mover".into(), spec_toml: SPEC.into(), ..Default::default() };
     to.order(Down::CheckTarget(check.clone())).await;
-    assert!(finds(&mut to, FindingCode::NameTaken).await, "the copy stays");
+    assert!(fix_for(&mut to, FindingCode::NameTaken).await.is_some(), "the copy stays");
 
     to.order(Down::CheckTarget(check)).await;
     sleep(A_MOMENT).await;
     let discard = v1::DiscardTarget { migration_id: id(), reason: String::new() };
     to.order(Down::DiscardTarget(discard)).await;
-    assert!(!finds(&mut to, FindingCode::NameTaken).await);
+    assert_eq!(fix_for(&mut to, FindingCode::NameTaken).await, None);
 }
 
 #[tokio::test]
@@ -55,5 +55,20 @@ async fn a_vm_whose_qemu_answers_late_may_leave() {
     from.order(Down::CheckSource(check)).await;
     sleep(A_MOMENT).await;
     kill_process(pid, Signal::CONT).unwrap();
-    assert!(!finds(&mut from, FindingCode::VmState).await);
+    assert_eq!(fix_for(&mut from, FindingCode::VmState).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_vm_that_migrates_is_waited_for_not_stopped_or_destroyed() {
+    let Some((_source, _target, mut from, _to)) = prepared().await else { return };
+    from.hears(|up| matches!(up, Up::SwitchoverRequest(_))).await;
+    let check = v1::CheckSource { vm: "mover".into(), ..Default::default() };
+    from.order(Down::CheckSource(check)).await;
+    let fix = fix_for(&mut from, FindingCode::QemuBlocks).await;
+    assert_eq!(fix.unwrap(), "wait until that migration has ended");
+    let check =
+        v1::CheckTarget { vm: "mover".into(), spec_toml: SPEC.into(), ..Default::default() };
+    from.order(Down::CheckTarget(check)).await;
+    let fix = fix_for(&mut from, FindingCode::NameTaken).await;
+    assert_eq!(fix.unwrap(), "wait until mig-7 has ended");
 }
