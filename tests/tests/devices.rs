@@ -11,7 +11,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
 use rackferry_tests::lab_b::{self, Job, Options};
 use rackferry_tests::trials::faults::view::Evacuation;
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::json;
 
 /// QEMU cannot migrate a VM that has one.
@@ -129,7 +129,6 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let mut site = Site::up(&lab, Settings { agent: [TWO, ONE], ..Settings::default() }).unwrap();
     let guests = Guests { lab: &lab, accel: "tcg" };
     for (name, obeys) in [("obeys", true), ("late", false)] {
@@ -188,8 +187,7 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
 
     site.destroy_vm(lab.host("a", 1), "late").unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 #[test]
@@ -198,7 +196,6 @@ fn a_guest_that_releases_its_device_moves_while_it_runs() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let site = Site::up(&lab, Settings { agent: [ONE, ONE], ..Settings::default() }).unwrap();
     let def = VmDef::named("web");
     let spec = format!("{}\n[[device]]\nkind = 'store'\ndetach = 'running'\n", def.spec().unwrap());
@@ -214,8 +211,7 @@ fn a_guest_that_releases_its_device_moves_while_it_runs() {
     guests.wait("it gets a device at its target", || guests.devices("b", "web") == 1);
     site.destroy_vm(lab.host("b", 1), "web").unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 #[test]
@@ -224,7 +220,6 @@ fn a_vm_that_gets_no_device_at_its_target_is_a_problem() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let agent = [ONE, "devices = { store = ['nvmee,serial=one'] }"];
     let site = Site::up(&lab, Settings { agent, ..Settings::default() }).unwrap();
     let guests = Guests { lab: &lab, accel: "tcg" };
@@ -255,8 +250,7 @@ fn a_vm_that_gets_no_device_at_its_target_is_a_problem() {
     guests.wait("doctor names it", || missing().is_some_and(|said| said.contains("nvmee")));
     site.destroy_vm(lab.host("b", 1), "web").unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 /// An emulated device: none with VFIO migration is at hand. QEMU would not load the VM without one at the target.
@@ -266,7 +260,6 @@ fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let agent = [
         "devices = { same = ['virtio-mouse-pci,ats=off'], other = ['virtio-rng-pci,max-bytes=1024'] }",
         "devices = { same = ['virtio-mouse-pci'], other = ['virtio-keyboard-pci'] }",
@@ -292,8 +285,7 @@ fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
     assert_eq!((guests.devices("b", "same"), guests.boots("b", "same")), (1, 1));
     site.destroy_vm(lab.host("b", 1), "same").unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 /// VFIO, with a card that is emulated: no machine that builds Rackferry has virtual functions.

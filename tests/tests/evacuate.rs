@@ -7,7 +7,7 @@ use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::Value;
 
 const BOOT: Duration = Duration::from_secs(300);
@@ -42,7 +42,7 @@ fn guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled() {
         return;
     }
     let lab = Lab::up(&Topology::of(2)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let folder = lab.folder().to_path_buf();
     lab.core().shape(Rate::gbit(1)).unwrap();
     let settings = Settings { qemu: [Qemu::V7_2, Qemu::V10_0], ..Settings::default() };
     let site = Site::up(&lab, settings).unwrap();
@@ -86,8 +86,7 @@ fn guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled() {
     lab.heartbeats().assert_healthy().unwrap();
     drop(foreign);
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 fn wait_ended(site: &Site<'_>, id: &str) -> Value {

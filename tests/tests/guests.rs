@@ -8,7 +8,7 @@ use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
 use rackferry_tests::trials::faults::view::Evacuation;
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 
 const MEMORY: u64 = 128 << 20;
 /// Where the guest looks whether it is time.
@@ -42,7 +42,7 @@ fn a_guest_that_ends_is_told_from_one_that_moves() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let folder = lab.folder().to_path_buf();
     let settings = Settings {
         may_have: &["pvpanic"],
         outgoing_per_host: 3,
@@ -97,6 +97,5 @@ fn a_guest_that_ends_is_told_from_one_that_moves() {
         ]
     );
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::Value;
 
 const INVENTORY: &str = "
@@ -60,7 +60,7 @@ fn a_rack_waits_for_a_busy_job_while_another_empties() {
         return;
     }
     let lab = Lab::up(&Topology { third_rack: true, ..Topology::of(1) }).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let folder = lab.folder().to_path_buf();
     let scheduler = Scheduler::new(&folder);
     let coordinator = format!("[jobs]\nprogram = {:?}\n", scheduler.0).leak();
     let site = Site::up(&lab, Settings { coordinator, ..Settings::default() }).unwrap();
@@ -115,6 +115,5 @@ fn a_rack_waits_for_a_busy_job_while_another_empties() {
         site.destroy_vm(lab.host(rack, 1), name).unwrap();
     }
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

@@ -9,7 +9,7 @@ use rackferry_tests::bench::baseline::{self, Options, Stock};
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 
 const BOOT: Duration = Duration::from_secs(300);
 const BEAT: Duration = Duration::from_secs(5);
@@ -73,7 +73,6 @@ fn stock_qemu_moves_two_guests_over_a_shaped_core_and_nothing_is_left() {
     }
     let lab = Lab::up(&Topology::of(2)).unwrap();
     lab.core().shape(Rate::gbit(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let names = ["web-1", "web-2"];
     let places: Vec<_> = lab.rack("a").cloned().zip(names.map(VmDef::named)).collect();
     let vms = lab.boot(&places, 2, BOOT).unwrap();
@@ -112,6 +111,5 @@ fn stock_qemu_moves_two_guests_over_a_shaped_core_and_nothing_is_left() {
     assert_eq!(lab.heartbeats().host_of("web-2").as_deref(), Some("a-2"));
 
     drop(vms);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
-use rackferry_tests::{Lab, Topology, bench::limit, leak, runs_here};
+use rackferry_tests::{Lab, Topology, bench::limit, runs_here};
 use serde_json::Value;
 
 const BOOT: Duration = Duration::from_secs(300);
@@ -24,7 +24,6 @@ fn guests_move_within_a_limit_wait_while_paused_and_avoid_cordoned_hosts() {
         return;
     }
     let lab = Lab::up(&Topology::of(2)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     lab.core().shape(Rate::gbit(1)).unwrap();
     let site = Site::up(&lab, Settings::default()).unwrap();
     let names = ["web-1", "web-2", "web-3"];
@@ -77,6 +76,5 @@ fn guests_move_within_a_limit_wait_while_paused_and_avoid_cordoned_hosts() {
     lab.heartbeats().check(&names, CHECK).unwrap();
     lab.heartbeats().assert_healthy().unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

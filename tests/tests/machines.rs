@@ -7,7 +7,7 @@ use std::time::Duration;
 use rackferry_tests::lab::fill::fill;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 
 /// The firmware has given up looking for a disk by then.
 const FIRMWARE: Duration = Duration::from_secs(6);
@@ -31,7 +31,7 @@ fn other_machines_move_there_and_back() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let folder = lab.folder().to_path_buf();
     let settings =
         Settings { may_have: &DEVICES, guest_memory_mib: 16 << 10, ..Settings::default() };
     let site = Site::up(&lab, settings).unwrap();
@@ -83,6 +83,5 @@ fn other_machines_move_there_and_back() {
         assert!(memory.contains(" bind:0 "), "{memory}");
     }
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

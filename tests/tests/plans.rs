@@ -7,7 +7,7 @@ use rackferry_tests::bench::limit;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 
 const BOOT: Duration = Duration::from_secs(300);
 const CHECK: Duration = Duration::from_secs(120);
@@ -18,7 +18,7 @@ fn guests_move_as_planned_and_come_back() {
         return;
     }
     let lab = Lab::up(&Topology::of(2)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let folder = lab.folder().to_path_buf();
     lab.core().shape(Rate::gbit(1)).unwrap();
     let site = Site::up(&lab, Settings::default()).unwrap();
     let names = ["web-1", "web-2", "web-3"];
@@ -67,8 +67,7 @@ fn guests_move_as_planned_and_come_back() {
     lab.heartbeats().check(&names, CHECK).unwrap();
     lab.heartbeats().assert_healthy().unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 /// A guest that rewrites 20 MiB a second, half of it with new content, over a link that is given 40 Mbit/s.
@@ -78,7 +77,6 @@ fn a_guest_that_writes_too_fast_stays_or_is_stopped_as_was_asked() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     lab.core().shape(Rate::gbit(1)).unwrap();
     let site = Site::up(&lab, Settings::default()).unwrap();
     let mut def = VmDef::named("busy").memory_mib(128).profile(Profile::Busy);
@@ -105,6 +103,5 @@ fn a_guest_that_writes_too_fast_stays_or_is_stopped_as_was_asked() {
     lab.heartbeats().check(&["busy"], CHECK).unwrap();
     lab.heartbeats().assert_healthy().unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

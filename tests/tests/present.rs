@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 
 const BOOT: Duration = Duration::from_secs(300);
 const CHECK: Duration = Duration::from_secs(120);
@@ -55,7 +55,6 @@ fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
         return;
     }
     let lab = Lab::up(&Topology::of(2)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     // So slow that all that crosses is compressed, however busy the machine is.
     lab.core().shape(Rate::mbit(100)).unwrap();
     // Rack a keeps what leaves it; rack b knows what runs there.
@@ -88,6 +87,5 @@ fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
     lab.heartbeats().check(&all, CHECK).unwrap();
     lab.heartbeats().assert_healthy().unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

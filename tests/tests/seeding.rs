@@ -9,7 +9,7 @@ use std::thread;
 
 use rackferry_tests::lab::fill;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::{Lab, Topology, leak, runs_here};
+use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::{Value, json};
 
 const MEMORY: u64 = 96 << 20;
@@ -44,7 +44,7 @@ fn memory_crosses_the_link_before_the_suspension_and_late_writes_arrive() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let folder = lab.folder().to_path_buf();
     // As for a VM that is far larger than what the tables of the agents can hold.
     let settings = Settings { agent: ["index_mib = 0\ncontent_mib = 0"; 2], ..Settings::default() };
     let (mut site, a) = (Site::up(&lab, settings).unwrap(), lab.host("a", 1));
@@ -85,6 +85,5 @@ fn memory_crosses_the_link_before_the_suspension_and_late_writes_arrive() {
 
     site.destroy_vm(lab.host("b", 1), "mpi").unwrap();
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }

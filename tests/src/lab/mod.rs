@@ -53,7 +53,7 @@ pub struct Lab {
     heartbeats: Option<Heartbeats>,
     _shares: Shares,
     /// Held for as long as the lab lives: there is one at a time.
-    _lock: File,
+    lock: File,
 }
 
 impl Lab {
@@ -65,20 +65,22 @@ impl Lab {
         let lock = lock(&prefix)?;
         procs::guard(&prefix)?;
         let (hosts, seats) = (topology.hosts(&prefix), topology.seats(&prefix));
-        let mut lab = Self {
-            prefix,
-            hosts,
-            seats,
-            folder,
-            heartbeats: None,
-            _shares: Shares::take(),
-            _lock: lock,
-        };
+        let mut lab =
+            Self { prefix, hosts, seats, folder, heartbeats: None, _shares: Shares::take(), lock };
         clear(&lab.prefix)?;
         fs::create_dir_all(lab.folder.join("logs"))?;
         netns::build(&lab.prefix, &lab.hosts, &lab.seats)?;
         lab.heartbeats = Some(Heartbeats::listen(&lab.hosts)?);
         Ok(lab)
+    }
+
+    /// Ends the lab, and fails if anything of it is left.
+    pub fn down(self) -> Result<()> {
+        // A lab that waits for this one must not come up, and be counted.
+        let _lock = self.lock.try_clone()?;
+        let (prefix, folder) = (self.prefix.clone(), self.folder.clone());
+        drop(self);
+        crate::leak::assert_nothing_left(&prefix, &folder)
     }
 
     /// What its namespaces' names begin with.

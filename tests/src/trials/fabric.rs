@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::Lab;
 use crate::lab::accel::Accel;
 use crate::lab::fill::fill;
 use crate::lab::rate::Rate;
@@ -16,7 +17,6 @@ use crate::lab::topology::Topology;
 use crate::lab::vm::MACHINE;
 use crate::trials::faults::strike::qemus;
 use crate::trials::memory::of_device;
-use crate::{Lab, leak};
 
 /// MiB of a VM. `fill` leaves out 16 at both ends.
 pub(super) const MEMORY_MIB: u64 = 96;
@@ -103,10 +103,8 @@ pub fn run(options: &Options) -> Result<Report> {
     // Each of the other hosts needs them, and gets them from one that has them.
     let wanted = COMMON_PAGES * u64::from(options.hosts - 1);
     ensure!(report.packets > wanted / 2, "of {wanted} pages few came by RDMA: {report:?}");
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder)?;
+    lab.down()?;
     Ok(report)
 }
 

@@ -11,10 +11,10 @@ use anyhow::{Context, Result, ensure};
 use super::fabric::{MEMORY_MIB, Options, PATIENCE, boot, wait_until_known};
 use super::faults::view::{Evacuation, Move};
 use super::memory::of_device;
+use crate::Lab;
 use crate::bench::limit;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology::Topology;
-use crate::{Lab, leak};
 
 /// Bytes of a VM that are not zero, and so cross the link: `fill` leaves out 16 MiB at both ends.
 const FILLED: u64 = (MEMORY_MIB - 32) << 20;
@@ -173,10 +173,8 @@ fn with_site(
     boot(&site, options)?;
     wait_until_known(&site)?;
     work(&mut site).inspect_err(|_| site.show_logs())?;
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder)
+    lab.down()
 }
 
 fn evacuate(

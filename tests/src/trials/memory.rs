@@ -17,7 +17,7 @@ use crate::lab::topology::{RACKS, Topology};
 use crate::lab::vm::{Profile, VmDef};
 use crate::libvirt::{self, Libvirts};
 use crate::trials::faults::check::check;
-use crate::{Host, Lab, leak};
+use crate::{Host, Lab};
 
 const BOOT: Duration = Duration::from_secs(300);
 
@@ -119,11 +119,9 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
         keep_logs(&lab, options)?;
     }
     ended?;
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     drop(site);
     drop(libvirt);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder)?;
+    lab.down()?;
     Ok(report)
 }
 

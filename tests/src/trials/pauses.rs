@@ -18,7 +18,7 @@ use crate::lab::vm::{Profile, VmDef};
 use crate::procs::Frozen;
 use crate::trials::faults::check::check;
 use crate::trials::faults::view::Evacuation;
-use crate::{Host, Lab, Topology, leak};
+use crate::{Host, Lab, Topology};
 
 const BOOT: Duration = Duration::from_secs(300);
 /// An evacuation beside frozen agents is over within this, or is stuck.
@@ -79,10 +79,8 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
         say(line);
         check(&site, &vms)?;
     }
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder)?;
+    lab.down()?;
     Ok(report)
 }
 

@@ -15,7 +15,7 @@ use crate::lab::vm::VmDef;
 use crate::procs::Process;
 use crate::trials::faults::check::{check, vm_list};
 use crate::trials::faults::view::Evacuation;
-use crate::{Host, Lab, leak};
+use crate::{Host, Lab};
 
 const BOOT: Duration = Duration::from_secs(240);
 /// All moves have come to an end by then.
@@ -107,10 +107,8 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
     let stayed = vm_list(&site)?.into_values().find(|vm| !vm.host.starts_with(RACKS[1]));
     ensure!(stayed.is_none(), "not in rack {}: {stayed:?}", RACKS[1]);
     let again = end.moves.iter().filter(|m| m.attempt > 1).count();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     drop(site);
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder)?;
+    lab.down()?;
     Ok(Report { restarts, vms: vms.len(), again, whole })
 }
 

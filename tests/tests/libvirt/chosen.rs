@@ -5,7 +5,7 @@ use std::process::Command;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::{Lab, Topology, leak};
+use rackferry_tests::{Lab, Topology};
 use serde_json::Value;
 
 use super::wait_for;
@@ -60,8 +60,7 @@ fn only_labelled_domains_move_and_no_vm_of_proxmox() {
     vms_of_proxmox_stay(&site);
     drop(site);
     drop((here, there));
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 /// A QEMU whose monitor is where Proxmox VE has it.

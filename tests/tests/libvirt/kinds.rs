@@ -13,7 +13,7 @@ use rackferry_tests::lab::netns;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt, Release};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::{Lab, Topology, leak};
+use rackferry_tests::{Lab, Topology};
 use serde_json::Value;
 
 use super::wait_for;
@@ -78,7 +78,7 @@ fn manual() -> String {
 /// Moves domains of these kinds; their rows of the manual's table.
 fn move_all(kinds: Vec<Kind>, qemu: Qemu) -> String {
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
+    let prefix = lab.prefix().to_string();
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     for host in hosts {
         let bridge = "link add br0 type bridge\nlink set br0 up\n";
@@ -137,8 +137,7 @@ fn move_all(kinds: Vec<Kind>, qemu: Qemu) -> String {
     let rows = rows.collect();
     drop(site);
     drop((here, there, files));
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
     rows
 }
 

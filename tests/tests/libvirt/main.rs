@@ -23,7 +23,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
 use rackferry_tests::libvirt::witness::Witness;
 use rackferry_tests::libvirt::{self, Libvirt, Release};
-use rackferry_tests::{Lab, Topology, leak};
+use rackferry_tests::{Lab, Topology};
 use relay::Relay;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
@@ -82,7 +82,6 @@ async fn a_domain_runs_once_whichever_daemon_is_killed() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
     let def = def.profile(Profile::Template);
     let mut here = Libvirt::start(&lab, lab.host("a", 1)).unwrap();
@@ -106,8 +105,7 @@ async fn a_domain_runs_once_whichever_daemon_is_killed() {
         lab.heartbeats().check(&[GUEST], CHECK).unwrap();
     }
     drop((here, there));
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 /// Nothing was made for Rackferry: not the domain, nor its definition.
@@ -117,7 +115,6 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(128) };
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
@@ -159,8 +156,7 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
     is_migrated_by_others(&lab, &site, [&here, &there]);
     drop(site);
     drop((here, there));
-    drop(lab);
-    leak::assert_nothing_left(&prefix, &folder).unwrap();
+    lab.down().unwrap();
 }
 
 /// From an older libvirt to a newer one, between two newer ones, and back.
