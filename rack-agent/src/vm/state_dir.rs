@@ -350,10 +350,13 @@ mod tests {
         dir.write_status(&status(2)).unwrap();
         assert_eq!(dir.read_status().unwrap(), status(2));
         fs::create_dir(temp.path().join("vms/.new-b")).unwrap();
-        // A child of another test may share the lock until it runs its program.
-        flock(&state._lock, FlockOperation::Unlock).unwrap();
         drop(state);
-        let state = StateDir::open(temp.path()).unwrap();
+        // A child of another test may share the lock until it runs its program.
+        let open = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            StateDir::open(temp.path()).ok()
+        };
+        let state = (0..500).find_map(open).expect("the lock is released");
         assert_eq!(state.all().unwrap().len(), 1);
         assert!(!temp.path().join("vms/.new-b").exists());
         state.remove("a").unwrap();
