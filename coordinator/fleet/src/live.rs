@@ -33,8 +33,10 @@ pub(crate) struct Live {
     pub(crate) conflict: bool,
     /// What the source was told that it may send, as far as its present agent has heard it.
     pub(crate) told: Option<Told>,
-    /// The VM has moved, and its old copy was first seen to be gone, without the session's figures.
-    pub(crate) without_figures: Option<Moment>,
+    /// The target has reported that it runs the VM as its own.
+    pub(crate) arrived: bool,
+    /// Since then the VM has moved and its old copy is gone, but the last message of an agent is missing.
+    pub(crate) awaits_last_message: Option<Moment>,
 }
 
 /// What the source has said of its session.

@@ -92,3 +92,19 @@ fn no_more_devices_migrate_at_a_host_than_its_cards_allow() {
     desk.pass(SECOND);
     assert_eq!(desk.phase(2), Phase::Preparing);
 }
+
+#[test]
+fn a_vm_can_return_to_its_device_as_soon_as_its_migration_has_ended() {
+    let mut desk = Desk::new();
+    let a1 = desk.connect("a1", "a", "a1", vec![with_gpu("v1")]);
+    let b1 = desk.connect("b1", "b", "b1", vec![]);
+    desk.say(b1, Said::Devices(gpus(1)));
+    desk.evacuate("a", "b");
+    desk.complete(a1, b1, 1);
+    desk.report(b1, vec![with_gpu("v1")]);
+    assert_eq!(desk.phase(1), Phase::Announcing, "a1 has not reported its device as free");
+    desk.say(a1, Said::Devices(gpus(1)));
+    desk.report(a1, vec![]);
+    assert_eq!(desk.phase(1), Phase::Done);
+    assert_eq!(desk.migrate("v1", "a1"), Ok(MigrationId(2)));
+}

@@ -295,10 +295,67 @@ fn a_target_that_runs_unasked_is_a_conflict_and_nothing_is_ordered() {
 fn the_sources_word_settles_before_the_targets() {
     let (mut desk, a, b) = committed();
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
-    assert_eq!(desk.phase(1), Phase::Done);
+    assert_eq!(desk.phase(1), Phase::Announcing);
     assert_eq!(desk.vm("web").standing, Standing::Stable);
     desk.say(b, Said::TargetRunning(M1));
+    assert_eq!(desk.phase(1), Phase::Done);
     assert_eq!(urgent(&desk), Vec::<&Notice>::new());
+}
+
+/// The source has finished; the target's latest list is from before it recorded the VM as its own.
+fn source_finished_first(listed: RunState) -> (Desk, Connection) {
+    let (mut desk, a, b) = committed();
+    desk.report(b, list(RunState::Incoming));
+    desk.say(a, Said::SourceStopped(M1));
+    desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
+    desk.report(b, list(listed));
+    assert_eq!(desk.phase(1), Phase::Announcing, "{listed:?}");
+    assert_eq!(desk.vm("web").standing, Standing::Stable);
+    (desk, b)
+}
+
+#[test]
+fn a_vm_can_migrate_again_as_soon_as_its_migration_has_ended() {
+    let finishes: [fn(&mut Desk, Connection); 2] = [
+        |desk, b| desk.say(b, Said::TargetRunning(M1)),
+        |desk, b| desk.report(b, vec![vm("web", RunState::Running)]),
+    ];
+    for finish in finishes {
+        for listed in [RunState::Incoming, RunState::Loaded, RunState::Running, RunState::Unknown] {
+            let (mut desk, b) = source_finished_first(listed);
+            finish(&mut desk, b);
+            assert_eq!(desk.phase(1), Phase::Done);
+            assert_eq!(desk.vm("web").condition, Condition::Running);
+            assert_eq!(desk.migrate("web", "a1"), Ok(MigrationId(2)));
+        }
+    }
+}
+
+#[test]
+fn a_migration_ends_although_its_target_never_finishes() {
+    let failures: [fn(&mut Desk, Connection); 3] = [
+        |desk, _| desk.pass(11 * SECOND),
+        |desk, b| desk.handle(Event::Disconnected(b)),
+        |desk, b| desk.report(b, list(RunState::Dead)),
+    ];
+    for fail in failures {
+        let (mut desk, b) = source_finished_first(RunState::Loaded);
+        fail(&mut desk, b);
+        assert_eq!(desk.phase(1), Phase::Done);
+        assert_eq!(desk.vm("web").owner.as_str(), "b1");
+    }
+}
+
+#[test]
+fn a_target_is_ordered_to_finish_only_after_it_has_reconnected() {
+    let (mut desk, b) = source_finished_first(RunState::Loaded);
+    desk.told();
+    desk.report(b, list(RunState::Running));
+    assert_eq!(orders(&mut desk), []);
+    let b = desk.connect("b1", "b", "boot-b", list(RunState::Running));
+    assert_eq!(orders(&mut desk), [Order::ResumeTarget(M1, generation(&desk))]);
+    desk.say(b, Said::TargetRunning(M1));
+    assert_eq!(desk.phase(1), Phase::Done);
 }
 
 #[test]

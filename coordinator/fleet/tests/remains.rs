@@ -151,7 +151,8 @@ fn a_new_leader_waits_for_the_lists_of_all_sources() {
     let generation = desk.fleet.migration(M1).expect("known").record.generation;
     desk.say(agents[0], Said::CommitRequest(M1, generation));
     desk.restart();
-    desk.connect(&host, "b", &host, vec![moving("one", RunState::Running, 1)]);
+    let to = desk.connect(&host, "b", &host, vec![moving("one", RunState::Running, 1)]);
+    desk.say(to, Said::TargetRunning(M1));
     desk.connect("a1", "a", "boot-a1", vec![]);
     desk.pass(SECOND);
     assert_eq!(state(&desk), EvacuationState::Running);

@@ -174,7 +174,9 @@ impl Fleet {
         if record.owner == *host {
             // Its agent was restarted just as it was let run, and still takes it for one that arrives.
             let arrived = |one: &&MigrationRecord| {
-                vm.migration == Some(one.id) && one.target == *host && !one.is_active()
+                // A new stream may have lost the last message, for which a settling migration waits.
+                let is_due = !one.is_active() || (is_news && !one.is_ordered());
+                vm.migration == Some(one.id) && one.target == *host && is_due
             };
             if let Some(migration) = moved_by.as_ref().filter(arrived)
                 && record.standing == Standing::Stable

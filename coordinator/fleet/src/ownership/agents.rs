@@ -114,7 +114,10 @@ impl Agents {
     ) {
         let waits = |copy: &VmReport| {
             copy.migration == Some(migration)
-                && matches!(copy.run_state, RunState::Incoming | RunState::Loaded)
+                && matches!(
+                    copy.run_state,
+                    RunState::Incoming | RunState::Loaded | RunState::Unknown
+                )
         };
         let Some(agent) = self.by_host.get_mut(host) else { return };
         if agent.vms.get(vm).is_some_and(waits)

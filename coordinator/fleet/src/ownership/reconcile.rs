@@ -7,8 +7,8 @@ use crate::{
     ownership::{Passed, Source, Target, Verdict, decide},
 };
 
-/// A source sends the figures of its session when it has cleaned up; libvirt takes seconds for that after the end of a domain.
-const FIGURES_WITHIN_NS: u64 = 10_000_000_000;
+/// An agent sends its last message about a migration when it has cleaned up; libvirt takes seconds for that.
+const LAST_MESSAGE_WITHIN_NS: u64 = 10_000_000_000;
 /// Agents find a new leader within this.
 const RETURNS_WITHIN_NS: u64 = 10_000_000_000;
 
@@ -164,15 +164,10 @@ impl Fleet {
         self.reconcile_settling(id);
     }
 
-    /// The VM runs at the target; the migration ends when the source has nothing left to say.
+    /// The VM runs at the target. The migration ends when both agents have finished: only then can the VM migrate again.
     fn reconcile_settling(&mut self, id: MigrationId) {
-        let now = self.now;
         let Some((migration, live)) = self.active(id) else { return };
-        let (source, ended) = (live.source, live.session == Session::Ended);
-        if matches!(source, Source::Gone | Source::Died) && !ended {
-            live.without_figures.get_or_insert(now);
-            return;
-        }
+        let source = live.source;
         match source {
             Source::Moving => {}
             Source::Stopped => {
@@ -191,9 +186,31 @@ impl Fleet {
                 self.end(id, End::Moved, String::new());
             }
             Source::Unknown | Source::Gone | Source::Died => {
-                self.end(id, End::Moved, String::new());
+                if !self.awaits_source(&migration) && !self.awaits_target(&migration) {
+                    self.end(id, End::Moved, String::new());
+                } else if let Some(live) = self.live.get_mut(&id) {
+                    live.awaits_last_message.get_or_insert(self.now);
+                }
             }
         }
+    }
+
+    /// The source is connected, and has not yet sent the figures of its session, or reported the VM's devices as free.
+    fn awaits_source(&self, migration: &MigrationRecord) -> bool {
+        let Some(live) = self.live.get(&migration.id) else { return false };
+        let listed = self.listed_vm(&migration.source, &migration.vm);
+        self.ownership.agents.contains_key(&migration.source)
+            && (live.session != Session::Ended || listed.is_some_and(holds_devices))
+    }
+
+    /// The target is connected, and has not yet reported that the VM is its own, or is gone.
+    fn awaits_target(&self, migration: &MigrationRecord) -> bool {
+        let Some(live) = self.live.get(&migration.id) else { return false };
+        let is_own = |copy: &VmReport| copy.migration.is_none() && copy.run_state != RunState::Dead;
+        let has_finished = live.arrived
+            || matches!(live.target, Target::Gone | Target::Died)
+            || self.listed_vm(&migration.target, &migration.vm).is_some_and(is_own);
+        self.ownership.agents.contains_key(&migration.target) && !has_finished
     }
 
     fn lose(&mut self, id: MigrationId) {
@@ -346,8 +363,8 @@ impl Fleet {
     pub(crate) fn give_up_silent(&mut self, id: MigrationId) {
         let now = self.now;
         let Some((migration, live)) = self.active(id) else { return };
-        let no_figures =
-            live.without_figures.is_some_and(|since| now.since(since) > FIGURES_WITHIN_NS);
+        let overdue =
+            live.awaits_last_message.is_some_and(|since| now.since(since) > LAST_MESSAGE_WITHIN_NS);
         let timeout = self.limits.host_silence_timeout_ns;
         let target_silent = self.silent_for(&migration.target).is_some_and(|ns| ns > timeout);
         let source_silent = self.silent_for(&migration.source).is_some_and(|ns| ns > timeout);
@@ -381,7 +398,7 @@ impl Fleet {
             // What is left of its source is removed whenever that answers.
             Stage::Settling
                 if source_silent
-                    || no_figures
+                    || overdue
                     || self.is_unanswered(&migration.source, &migration.vm) =>
             {
                 self.end(id, End::Moved, String::new());
@@ -418,6 +435,11 @@ impl Fleet {
         now.since(began) < within_ns
             && self.ownership.silent_since.values().any(|&since| since == began)
     }
+}
+
+/// Only a report of its host says when the devices of such a copy are free.
+pub(super) fn holds_devices(copy: &VmReport) -> bool {
+    !copy.devices.is_empty() && copy.run_state != RunState::Dead
 }
 
 fn is_moved_out(vm: &crate::VmReport) -> bool {

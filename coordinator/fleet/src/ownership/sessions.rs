@@ -4,7 +4,7 @@ use crate::{
     Activity, End, Fleet, Generation, HostName, MigrationId, MigrationRecord, Order, Outcome, Said,
     SessionEnd, Stage, Standing,
     live::Session,
-    ownership::{Source, Target},
+    ownership::{Source, Target, reconcile::holds_devices},
 };
 
 impl Fleet {
@@ -166,6 +166,7 @@ impl Fleet {
         let Some(migration) = self.as_target(host, id) else { return };
         if let Some(live) = self.live.get_mut(&id) {
             live.target = Target::Runs;
+            live.arrived = true;
             self.ownership.agents.copy_runs(host, &migration.vm, id, self.now);
             return self.reconcile(id);
         }
@@ -257,7 +258,8 @@ impl Fleet {
             Outcome::RolledBack => Source::Runs,
             Outcome::Stopped => Source::Stopped,
         };
-        if outcome == Outcome::Moved {
+        let copy = self.listed_vm(&migration.source, &migration.vm);
+        if outcome == Outcome::Moved && !copy.is_some_and(holds_devices) {
             // It is released before the source says so: its memory takes the next VM, or the same one back.
             self.ownership.agents.forget_copy(&migration.source, &migration.vm);
             self.free_room(&migration.source);
