@@ -12,7 +12,7 @@ use rackferry_model::{BootId, Crossing, Installation, RackName};
 use rackferry_proto::door::{STRANGERS_NAMED, host_report};
 use rackferry_proto::v1;
 use rackferry_tls::{Admission, Tls};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, warn};
 
 use crate::config::Config;
@@ -43,6 +43,8 @@ pub enum Input {
     Event(core::Event),
     /// A report that the rules do not know. It is dropped if the stream has no room: it will be repeated.
     Say(Said),
+    /// A report is wanted. The sender is dropped when one has been sent, or if there is no stream.
+    Report(oneshot::Sender<()>),
     /// The source of a session calls.
     Called {
         /// The migration.
@@ -273,6 +275,13 @@ impl Agent {
     /// See [`Input::Say`].
     pub async fn say(&self, said: Said) {
         self.input(Input::Say(said)).await;
+    }
+
+    /// Waits until a connected coordinator has been sent a report of the host as it is now. Cancel safe.
+    pub(crate) async fn reported(&self) {
+        let (sent, is_sent) = oneshot::channel();
+        self.input(Input::Report(sent)).await;
+        let _ = is_sent.await;
     }
 
     /// The connections to guests of groups.

@@ -10,7 +10,7 @@ use rackferry_text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::agent::Agent;
@@ -21,6 +21,8 @@ use crate::vm::{VmError, VmSpec, VmSummary};
 const MAX_ORDER: u64 = 256 << 10;
 /// Pause after a caller that could not be accepted.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(200);
+/// An answer waits no longer for a coordinator that does not read its stream.
+const REPORT_LIMIT: Duration = Duration::from_secs(5);
 
 /// An operator's order to the agent of this host.
 #[derive(Debug, Serialize, Deserialize)]
@@ -123,6 +125,10 @@ async fn serve(agent: Agent, stream: UnixStream) -> std::io::Result<()> {
         Ok(order) => obey(&agent, order).await.unwrap_or_else(Answer::Error),
         Err(error) => Answer::Error(format!("not a valid command: {error}")),
     };
+    if matches!(answer, Answer::Done) {
+        // The next command of a script may go to the coordinator, and rely on this one.
+        let _ = timeout(REPORT_LIMIT, agent.reported()).await;
+    }
     let mut text = serde_json::to_string(&answer).map_err(std::io::Error::other)?;
     text.push('\n');
     write.write_all(text.as_bytes()).await

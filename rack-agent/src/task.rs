@@ -18,7 +18,7 @@ use rackferry_proto::door;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, error, warn};
 
@@ -54,6 +54,8 @@ struct Task {
     lists: Lists,
     /// The report that is being made.
     report: Option<Report>,
+    /// Callers that wait for the next report.
+    awaiting_report: Vec<oneshot::Sender<()>>,
     /// Sessions by migration.
     sources: HashMap<MigrationId, Source>,
     targets: HashMap<MigrationId, mpsc::Sender<target::Command>>,
@@ -93,6 +95,7 @@ pub async fn run(agent: Agent, inputs: mpsc::Receiver<Input>) -> anyhow::Result<
         up: None,
         lists: Lists::default(),
         report: None,
+        awaiting_report: Vec::new(),
         sources: HashMap::new(),
         targets: HashMap::new(),
         began: Instant::now(),
@@ -144,6 +147,12 @@ impl Task {
                     room.send(v1::ConnectRequest { message: door::message(said) });
                 }
             }
+            Next::Input(Input::Report(sent)) => {
+                if self.up.is_some() {
+                    self.awaiting_report.push(sent);
+                    self.handle(Event::Changed, None);
+                }
+            }
             Next::Input(Input::Called { migration, generation, caller, framed }) => {
                 let called = Event::Called { migration, generation, caller };
                 self.handle(called, Some(*framed));
@@ -161,8 +170,13 @@ impl Task {
     }
 
     fn disconnected(&mut self) {
-        (self.up, self.report) = (None, None);
+        self.drop_stream();
         self.handle(Event::Disconnected, None);
+    }
+
+    fn drop_stream(&mut self) {
+        (self.up, self.report) = (None, None);
+        self.awaiting_report.clear();
     }
 
     fn send_words(&mut self) {
@@ -309,11 +323,12 @@ impl Task {
             Effect::Report => {
                 // Nothing to send it to: the stream ends.
                 let Some(up) = self.up.clone() else { return Some(Event::Reported) };
-                self.report = Some(Box::pin(report(agent, up, take(&mut self.lists))));
+                let (lists, awaiting) = (take(&mut self.lists), take(&mut self.awaiting_report));
+                self.report = Some(Box::pin(report(agent, up, lists, awaiting)));
             }
             Effect::RestartStream => {
                 self.control.restart("a message was lost");
-                (self.up, self.report) = (None, None);
+                self.drop_stream();
                 return Some(Event::Disconnected);
             }
         }
@@ -362,13 +377,19 @@ impl Task {
 
 const ENDED: &str = "its task in the agent ended";
 
-async fn report(agent: Agent, up: Sender, mut lists: Lists) -> Lists {
+async fn report(
+    agent: Agent,
+    up: Sender,
+    mut lists: Lists,
+    awaiting: Vec<oneshot::Sender<()>>,
+) -> Lists {
     let report = lists.report(agent.report().await);
     let contents = agent.contents().take_untold().into_iter().map(Up::VmContent);
     for message in report.into_iter().chain(contents) {
         // A stream that is gone says so itself.
         let _ = up.send(v1::ConnectRequest { message: Some(message) }).await;
     }
+    drop(awaiting);
     lists
 }
 

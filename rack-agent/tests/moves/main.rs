@@ -8,6 +8,7 @@ mod checks;
 mod foreign;
 mod hooks;
 mod hung;
+mod local;
 mod played;
 #[path = "../qemus/mod.rs"]
 mod qemus;
