@@ -1,6 +1,9 @@
 //! Every exit code, against a scripted coordinator.
 
-use std::process::{Command, Output};
+use std::{
+    process::{Command, Output},
+    time::{Duration, Instant},
+};
 
 use rackferry_proto::{
     Reason, refuse,
@@ -367,8 +370,7 @@ async fn what_is_not_over_is_6() {
 async fn an_uncertain_owner_is_8_after_a_while() {
     let address = serve(Acts::Stuck).await;
     for args in [&EVACUATE[..], &["status", "--watch", "evac-7"]] {
-        let waited =
-            tokio::time::timeout(std::time::Duration::from_secs(60), rackferry(&address, args));
+        let waited = tokio::time::timeout(Duration::from_secs(60), rackferry(&address, args));
         let output = waited.await.expect("it waits no longer");
         assert_eq!(output.status.code(), Some(8));
         let said = String::from_utf8_lossy(&output.stdout);
@@ -502,6 +504,13 @@ async fn no_longer_waited_for_is_6_and_the_work_goes_on() {
     assert!(text.contains("rackferry cancel evac-7"), "{text}");
 }
 
+/// SIGINT is the second bit of the mask of signals that have a handler.
+fn catches_interrupts(pid: &str) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+    u64::from_str_radix(mask.trim(), 16).unwrap() & 2 != 0
+}
+
 #[tokio::test]
 async fn an_interrupt_detaches() {
     let address = serve(Acts::Never).await;
@@ -510,8 +519,11 @@ async fn an_interrupt_detaches() {
     command.arg("--coordinator").arg(address).args(EVACUATE).kill_on_drop(true);
     let child = command.stdout(std::process::Stdio::piped()).spawn().unwrap();
     let pid = child.id().unwrap().to_string();
-    // It has no way to say that it listens to signals; it certainly does after the first snapshot.
-    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !catches_interrupts(&pid) {
+        assert!(Instant::now() < deadline, "it does not listen for SIGINT");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     assert!(Command::new("kill").args(["-INT", &pid]).status().unwrap().success());
     let output = child.wait_with_output().await.unwrap();
     assert_eq!(output.status.code(), Some(6));

@@ -10,6 +10,7 @@ use rackferry_proto::v1::{
     Evacuation, Migration, MoveBatch, WatchEvacuationRequest, WatchEvacuationResponse,
     WatchMigrationsRequest, WatchMigrationsResponse, WatchMoveBatchRequest, WatchMoveBatchResponse,
 };
+use tokio::signal::unix::{SignalKind, signal};
 use tonic::{Status, Streaming};
 
 use super::Context;
@@ -169,6 +170,8 @@ pub async fn follow<W: Work>(
         Some(timeout) => Box::pin(tokio::time::sleep(timeout)),
         None => Box::pin(std::future::pending()),
     };
+    // One listener for the whole loop: a signal between two listeners would be lost.
+    let mut interrupts = signal(SignalKind::interrupt())?;
     let mut stuck_since: Option<Instant> = None;
     loop {
         let gives_up = async {
@@ -181,7 +184,7 @@ pub async fn follow<W: Work>(
             snapshot = stream.next() => snapshot?,
             () = &mut expired => return Ok(stream.latest),
             () = gives_up => return Ok(stream.latest),
-            interrupt = tokio::signal::ctrl_c() => { interrupt?; return Ok(stream.latest) }
+            _ = interrupts.recv() => return Ok(stream.latest),
         };
         match after(snapshot) {
             Next::GoesOn => stuck_since = None,
