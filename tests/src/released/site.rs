@@ -87,7 +87,9 @@ impl Site {
     fn start(&mut self, program: &str, settings: &Path) -> Result<()> {
         let name = settings.file_stem().context("no name")?.to_string_lossy();
         let log = fs::File::create(self.folder.join(format!("{name}.log")))?;
-        let mut command = Command::new(self.programs.join(program));
+        // In one process namespace, each agent would report the QEMUs of the others as left on its host.
+        let mut command = Command::new("unshare");
+        command.args(["--pid", "--kill-child", "--mount-proc"]).arg(self.programs.join(program));
         command.arg("--config").arg(settings).current_dir(&self.folder);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.daemons.push(Process::start_here(PREFIX, program, &mut command)?);
