@@ -28,7 +28,8 @@ impl World {
         for request in lift {
             self.call(request);
         }
-        self.declare_lost_hosts() || self.accept_specs() || self.give_up_loaded_copies() || any
+        // Specs come last: one is refused while its VM's migration waits behind an uncertain one.
+        self.declare_lost_hosts() || self.give_up_loaded_copies() || self.accept_specs() || any
     }
 
     /// Where a source died and may have run on before, the copy that its target has loaded is not let run; true if there
