@@ -359,7 +359,10 @@ pub async fn send(
     };
     let (shut, disks) = match get_ready(agent, &order, &vm, (&pace, first), &mut queue).await {
         Ok(ready) => ready,
-        Err(error) => return not_begun(agent, id, &format!("{error:#}")),
+        Err(error) => {
+            let why = why_not(agent, id, &format!("{error:#}"));
+            return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
+        }
     };
     let spec = SourceSpec {
         session: id.0,
@@ -399,8 +402,11 @@ pub async fn send(
     meter.read(&report.totals);
     metrics::migration_ended(Side::Source, source_word(&report.outcome));
     info!(%id, figures = ?report.totals.fields(), "sent");
-    let powered_off = vm.is_dead() && vm.powered_off();
-    Event::SourceOver(id, SessionEnd { powered_off, ..convert::source_end(report) })
+    source_over(id, &vm, convert::source_end(report))
+}
+
+fn source_over(id: MigrationId, vm: &Vm, end: SessionEnd) -> Event {
+    Event::SourceOver(id, SessionEnd { powered_off: vm.is_dead() && vm.powered_off(), ..end })
 }
 
 /// The end of a source session whose task was lost: QEMU says what became of the VM, for its streams are closed.

@@ -22,6 +22,7 @@ use rackferry_agent::vm::{Qemu, Standing, VmSpec, VmState};
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
+use rustix::process::{Pid, Signal, kill_process};
 
 const ID: &str = "mig-7";
 
@@ -119,6 +120,20 @@ async fn complete(from: &mut Stream, to: &mut Stream) -> v1::MigrationEnded {
 async fn ended(from: &mut Stream) -> v1::MigrationEnded {
     let Up::Ended(end) = from.hears(|up| matches!(up, Up::Ended(_))).await else { unreachable!() };
     end
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_vm_that_dies_before_its_session_is_lost_not_rolled_back() {
+    let Some((_, qemu)) = qemus().into_iter().next() else { return };
+    let (source, target, mut from, mut to) = hosts(&qemu).await;
+    let spec = VmSpec::parse("name = 'mover'\nmemory = '64MiB'\n").unwrap();
+    let vm = source.agent.vms().start(spec, 1).await.unwrap();
+    let pid = Pid::from_raw(vm.process().unwrap().id().pid.cast_signed()).unwrap();
+    kill_process(pid, Signal::KILL).unwrap();
+    vm.died().await;
+    begin(&target, vm.spec(), &from, &mut to).await;
+    let end = ended(&mut from).await;
+    assert_eq!(end.outcome(), v1::Outcome::VmLost, "{end:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
