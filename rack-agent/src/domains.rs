@@ -8,6 +8,7 @@
 //! | source | the cookie of the end of the stream |
 //! | target | nothing: it was heard |
 
+pub mod copied;
 pub mod disks;
 mod found;
 pub mod functions;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use rackferry_agent_core::MigrationId;
 use rackferry_libvirt::domain::Description;
-use rackferry_libvirt::moves::{Departure, Disks, Offer};
+use rackferry_libvirt::moves::{Departure, Offer};
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_migrator::conn::{self, ConnError, Framed, Peer};
 use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, Put, Reader, Role};
@@ -68,9 +69,8 @@ pub async fn offer(
     let libvirt = agent.vms().libvirt().context("this host's agent.toml has no [libvirt]")?;
     let monitor = vm.domain(agent.vms()).context("libvirt does not answer")?;
     let rack = agent.rack().context("not welcomed")?;
-    let copied = disks::of(agent, vm).await?;
-    let names = copied.iter().map(|disk| disk.name.clone()).collect();
-    let along = Disks { names, socket: disk_socket(vm.name()) };
+    let copied = copied::of(agent, vm).await?;
+    let along = CopiedDisk::along(&copied, disk_socket(vm.name()));
     let (departure, offer) = Departure::begin(libvirt.connect().await?, vm.name(), along).await?;
     if let Some(obstacle) = libvirt.obstacles(Description::read(&offer.xml)?, &offer.xml).first() {
         bail!("{obstacle}");

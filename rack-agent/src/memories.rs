@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
-use rackferry_migrator::memory::GuestMemory;
+use rackferry_migrator::memory::{GuestMemory, RAM_BLOCK};
 use rackferry_migrator::rack::{Rack, SCANNED};
+use rackferry_migrator::target::Placed;
 use tokio::task::spawn_blocking;
 use tracing::{debug, info};
 
@@ -78,6 +79,14 @@ impl Offered {
 }
 
 impl Agent {
+    /// The memory that a session places the pages of an arriving VM in.
+    pub fn placed(&self, rack: &Rack, vm: &Vm, session: u64) -> Vec<Placed> {
+        let Some(memory) = vm.memory() else { return Vec::new() };
+        let id = rack.store.add_memory(memory.clone());
+        self.memory_added(vm.name(), id, session);
+        vec![Placed { block: RAM_BLOCK.to_owned(), memory, id }]
+    }
+
     /// Notes that a VM's memory is in the content store under this number, and which session brings its contents.
     pub fn memory_added(&self, vm: &str, id: u32, session: u64) {
         if let Some(old) = self.memories().known.insert(vm.to_owned(), Known { id, session }) {

@@ -44,10 +44,11 @@ const PRESENT_CONTENTS: &str = "rackferry_present_contents";
 const UNSCANNED_VMS: &str = "rackferry_unscanned_vms";
 const LEFT_BYTES: &str = "rackferry_left_bytes";
 const HOOK_FAILURES: &str = "rackferry_hook_failures_total";
+const FALLBACKS: &str = "rackferry_fallbacks_total";
 const CONNECTED: &str = "rackferry_coordinator_connected";
 
 /// Every metric.
-pub const METRICS: [Metric; 28] = [
+pub const METRICS: [Metric; 29] = [
     Metric::counter(BYTES, "Bytes of guest memory and of the core link, by kind"),
     Metric::counter(STAGE_SECONDS, "CPU time of sessions in whole seconds, by side and stage"),
     Metric::counter(MIGRATIONS, "Finished migration sessions by side and outcome"),
@@ -71,6 +72,7 @@ pub const METRICS: [Metric; 28] = [
     Metric::gauge(UNSCANNED_VMS, "Running VMs that cannot be scanned"),
     Metric::gauge(LEFT_BYTES, "Memory kept of departed VMs, bytes"),
     Metric::counter(HOOK_FAILURES, "Hooks that failed after a VM had moved or stayed"),
+    Metric::counter(FALLBACKS, "Steps of migrations that took a second-best way, by kind"),
     Metric::gauge(CONNECTED, "1 while connected to the leading coordinator, else 0"),
     Metric::gauge(CERTIFICATE_EXPIRY, "Expiry of this host's certificate, Unix time in seconds"),
     Metric::gauge(
@@ -100,6 +102,12 @@ pub fn describe() {
 /// A hook has failed when nothing could be refused any more.
 pub fn hook_failed() {
     ::metrics::counter!(HOOK_FAILURES).increment(1);
+}
+
+/// Warns of a step that takes a second-best way, and counts it. Undisturbed migrations take none.
+pub fn fallback(kind: &'static str, vm: &str, why: impl std::fmt::Display) {
+    tracing::warn!(kind, vm, %why, "fallback");
+    ::metrics::counter!(FALLBACKS, "kind" => kind).increment(1);
 }
 
 /// Looks at sizes now and then until the agent ends.
@@ -277,6 +285,7 @@ mod tests {
             ::metrics::gauge!(CONNECTED).set(1.0);
             sizes(1, 2, 3);
             rdma::arena(ArenaUse::default());
+            fallback("confirm", "web", "refused");
             arena_damaged(1);
             rdma_reads(2, 1);
             rdma_fallback("busy");

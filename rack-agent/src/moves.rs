@@ -9,12 +9,10 @@ use rackferry_agent_core::{
     Act, Event, Mark, MigrationId, Preparation, Refusal, SourceWord, TargetEnd, What, preparation,
 };
 use rackferry_migrator::conn::{self, Framed};
-use rackferry_migrator::memory::RAM_BLOCK;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::precedence::Precedence;
-use rackferry_migrator::rack::Rack;
 use rackferry_migrator::source::{self, Notice, Seed, SourceParts, SourceSpec};
-use rackferry_migrator::target::{self, Placed, TargetOutcome, TargetParts, TargetSpec};
+use rackferry_migrator::target::{self, TargetOutcome, TargetParts, TargetSpec};
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::VmName;
 use rackferry_model::control::{PrepareTarget, Progress, Said, SessionEnd, StartSource};
@@ -191,7 +189,7 @@ pub async fn receive(
         session,
         migration_id: id.to_string(),
         verify: order.options.verify,
-        placed: placed(agent, &rack, &vm, session),
+        placed: agent.placed(&rack, &vm, session),
         has_devices: vm.spec().migrating_devices() > 0,
     };
     // Its source may call as soon as the VM runs.
@@ -238,13 +236,6 @@ fn target_word(outcome: &TargetOutcome) -> &'static str {
     }
 }
 
-fn placed(agent: &Agent, rack: &Rack, vm: &Vm, session: u64) -> Vec<Placed> {
-    let Some(memory) = vm.memory() else { return Vec::new() };
-    let id = rack.store.add_memory(memory.clone());
-    agent.memory_added(vm.name(), id, session);
-    vec![Placed { block: RAM_BLOCK.to_owned(), memory, id }]
-}
-
 /// Does what comes before a source session. Of a domain libvirt is asked, and its disks are copied. Gives what is to be set before
 /// QEMU hears that the target has everything, and what keeps the disks equal.
 async fn get_ready(
@@ -262,6 +253,10 @@ async fn get_ready(
     }
     let target = (order.target.page_addr.as_str(), order.target.host.as_str());
     let (shut, disk_bytes) = domains::offer(agent, order.migration, vm, target).await?;
+    if let Err(error) = preflight::compare_disks(agent, order.migration, vm, target).await {
+        domains::stays(agent, vm).await;
+        return Err(error);
+    }
     let Some(bytes) = disk_bytes else { return Ok((shut, None)) };
     let way = disks::Way::new(agent, order.migration, target, pace.clone());
     match disks::copy(way, vm, bytes, queue).await {

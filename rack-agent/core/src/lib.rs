@@ -7,6 +7,7 @@
 //!   else happens to it, looks what it does, and does the [`Step`]s that [`Act::verdict`] names.
 //! * [`scan`] says which guest memory is scanned next for contents, and how fast.
 //! * [`adopt`] says what a QEMU does, and what is done about one that an earlier agent has left.
+//! * [`definition`] says which host may have a domain's definition, and start the domain by it.
 //! * [`silent`] says what is known of one that does not answer, or whose session was lost.
 //!
 //! Two shells drive it: the daemon (`rack-agent`) with QEMU, files and streams, and the simulation (`sim/control`).
@@ -28,6 +29,7 @@ macro_rules! planted {
 mod act;
 pub mod adopt;
 mod core;
+pub mod definition;
 mod event;
 #[cfg(feature = "planted-bugs")]
 mod planted;

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::domain::with_shared_memory;
 use rackferry_libvirt::moves::{Arrival, Departure, Disks};
 use rackferry_libvirt::wire::call;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
@@ -26,9 +25,8 @@ async fn main() {
     source.call(call::subscribe()).await.unwrap();
     source.call(call::list_active()).await.unwrap();
     source.call(call::lookup("no such domain")).await.unwrap_err();
-    let (mut departure, mut offer) =
+    let (mut departure, offer) =
         Departure::begin(source.clone(), name, Disks::default()).await.unwrap();
-    offer.xml = with_shared_memory(&offer.xml).into_owned();
 
     let target = Client::connect(&tap(target, folder, "target")).await.unwrap();
     let sockets = ["leaves", "arrives"].map(|name| folder.join(name));

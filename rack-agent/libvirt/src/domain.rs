@@ -1,20 +1,15 @@
-//! A domain's XML: what Rackferry has to know of it, and the one thing that it changes.
+//! A domain's XML: what Rackferry has to know of it.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::path::PathBuf;
 
 use quick_xml::events::Event;
 use quick_xml::name::{Namespace, ResolveResult};
-use quick_xml::{DeError, NsReader, Reader};
+use quick_xml::{DeError, NsReader};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::functions::interfaces;
-
-/// Guest memory that the agent can write to while the domain waits for its stream.
-const SHARED_MEMORY: &str =
-    "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>";
 
 /// Managers that have a database of their own: their domain would be started a second time where it came from.
 const MANAGERS: [(&str, &str); 4] = [
@@ -25,8 +20,6 @@ const MANAGERS: [(&str, &str); 4] = [
 ];
 /// Namespace of the element of `<metadata>` that has a domain's labels.
 const LABELS: &str = "urn:rackferry:labels";
-/// The longest name whose socket for a migration has a path that the kernel takes.
-const NAME_MAX: usize = 57;
 
 /// What is read from a domain's XML.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -326,11 +319,6 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
             "it has encrypted memory",
             "shut it down, and start it on the other host",
         ),
-        (
-            domain.name.len() > NAME_MAX,
-            "its name has more than 57 characters",
-            "shut it down and rename it: virsh domrename",
-        ),
     ];
     let has = has.into_iter().filter(|(has, ..)| *has);
     let has = has.map(|(_, cause, remedy)| Obstacle { cause: cause.to_owned(), remedy });
@@ -374,35 +362,6 @@ pub fn labels(xml: &str) -> Vec<String> {
         }
     }
     text.replace(',', " ").split_whitespace().map(str::to_owned).collect()
-}
-
-/// The XML with memory that the agent can write to, if the domain has ordinary memory; else as it is. A guest sees no
-/// difference, and QEMU's stream has none.
-#[must_use]
-pub fn with_shared_memory(xml: &str) -> Cow<'_, str> {
-    let mut reader = Reader::from_str(xml);
-    let (mut depth, mut place) = (0, None);
-    loop {
-        let at = reader.buffer_position() as usize;
-        match reader.read_event() {
-            Ok(Event::Start(tag)) => {
-                match (depth, tag.name().as_ref()) {
-                    (1, "vcpu") => place = Some(at),
-                    // It is laid out by its operator. With NUMA cells older machine types have one block or several by it.
-                    (1, "memoryBacking") | (2, "numa") => return xml.into(),
-                    _ => {}
-                }
-                depth += 1;
-            }
-            Ok(Event::End(_)) => depth -= 1,
-            Ok(Event::Eof) | Err(_) => break,
-            Ok(_) => {}
-        }
-    }
-    match place {
-        Some(at) => format!("{}{SHARED_MEMORY}{}", &xml[..at], &xml[at..]).into(),
-        None => xml.into(),
-    }
 }
 
 #[cfg(test)]
@@ -512,19 +471,5 @@ mod tests {
         ] {
             assert_eq!(of(none), [""; 0], "{none}");
         }
-    }
-
-    #[test]
-    fn ordinary_memory_becomes_shared_and_nothing_else_changes() {
-        let changed = with_shared_memory(XML);
-        assert!(changed.contains(&format!("{SHARED_MEMORY}<vcpu")), "{changed}");
-        assert_eq!(changed.replace(SHARED_MEMORY, ""), XML);
-        for other in
-            ["<memoryBacking><hugepages/></memoryBacking>", "<cpu><numa><cell/></numa></cpu>"]
-        {
-            let xml = XML.replace("<os>", &format!("{other}<os>"));
-            assert_eq!(with_shared_memory(&xml), xml);
-        }
-        assert_eq!(with_shared_memory("<domain><vcpu"), "<domain><vcpu");
     }
 }

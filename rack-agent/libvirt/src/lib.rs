@@ -5,7 +5,7 @@
 //! * [`client`]: a connection to the daemon of this host.
 //! * [`phases`]: what each phase of a migration means for who may run the domain. No I/O.
 //! * [`moves`]: both ends of a migration, driven by the phases.
-//! * [`domain`]: what is read from a domain's XML, and what is changed in it. No I/O.
+//! * [`domain`]: what is read from a domain's XML. No I/O.
 //! * [`needs`]: what a domain needs of the host that it comes to. No I/O.
 
 /// Is this bug planted? One line at its place; nothing in a build without the feature `planted-bugs`.
@@ -23,6 +23,7 @@ macro_rules! planted {
 }
 
 pub mod client;
+pub mod disks;
 pub mod domain;
 pub mod functions;
 pub mod moves;

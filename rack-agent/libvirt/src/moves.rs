@@ -1,7 +1,7 @@
 //! Both ends of a migration, each with the libvirt of its own host. What one phase hands to the next one at the other host is
 //! libvirt's own affair, and carried as it is.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use crate::client::{Client, Error};
+pub use crate::disks::Disks;
 use crate::phases::{Copy, Source, SourceEvent, Step, Target, TargetEvent, after_confirm};
 use crate::wire::call::{self, Cookie};
 use crate::wire::{Domain, Parameter, Reason, Standing, Value};
@@ -20,8 +21,6 @@ const KEPT: u32 = 256;
 const FLAGS: u32 = 1 | KEPT;
 /// `PERSIST_DEST` and `UNDEFINE_SOURCE`: a definition moves as well.
 const WITH_DEFINITION: u32 = 8 | 16;
-/// `NON_SHARED_DISK` and `NON_SHARED_SYNCHRONOUS_WRITES`: QEMU copies disks as well, and a guest cannot write faster than that.
-const WITH_DISKS: u32 = 64 | 1 << 18;
 /// Pause between two looks at a domain that is about to change.
 const AGAIN: Duration = Duration::from_millis(100);
 
@@ -48,30 +47,6 @@ pub async fn may_leave(client: &Client, name: &str, disks: &Disks) -> Result<(),
     let named: Vec<_> = disks.named().collect();
     let flags = flags(persistent) & !KEPT | disks.flag();
     client.call(call::begin(&domain, &named, flags)).await.map(drop)
-}
-
-/// Disks that QEMU copies along.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Disks {
-    /// What libvirt calls them: `vda`.
-    pub names: Vec<String>,
-    /// What their contents go through: at the target its QEMU listens there, at the source an agent must.
-    pub socket: PathBuf,
-}
-
-impl Disks {
-    fn flag(&self) -> u32 {
-        if self.names.is_empty() { 0 } else { WITH_DISKS }
-    }
-
-    fn named(&self) -> impl Iterator<Item = Parameter> {
-        self.names.iter().map(|name| text("migrate_disks", name.clone()))
-    }
-
-    fn parameters(&self) -> impl Iterator<Item = Parameter> {
-        let way = (!self.names.is_empty()).then(|| text("disks_uri", uri(&self.socket)));
-        self.named().chain(way)
-    }
 }
 
 /// A domain that leaves this host. Its connection to libvirt must have no other use.
@@ -396,11 +371,11 @@ fn flags(persistent: bool) -> u32 {
     if persistent { FLAGS | WITH_DEFINITION } else { FLAGS }
 }
 
-fn text(name: &str, value: String) -> Parameter {
+pub(crate) fn text(name: &str, value: String) -> Parameter {
     (name.to_owned(), Value::Text(value))
 }
 
-fn uri(socket: &Path) -> String {
+pub(crate) fn uri(socket: &Path) -> String {
     format!("unix://{}", socket.display())
 }
 

@@ -7,15 +7,12 @@ mod sizes;
 
 use std::future::pending;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, bail};
-use futures::future::join_all;
 use rackferry_agent_core::{Event, MigrationId, SourceWord};
-use rackferry_libvirt::domain::{Description, Image};
 use rackferry_migrator::conn::{self, ConnError, FrameReader, FrameWriter, Framed, Peer};
 use rackferry_migrator::pace::{Pace, Paced};
 use rackferry_migrator::qmp::{self, Qmp};
@@ -33,11 +30,9 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info};
 
-use super::description;
 use crate::agent::Agent;
 use crate::moves::SESSION_QUEUE;
-use crate::storage::StorageError;
-use crate::vm::{CopiedDisk, Vm, disk_socket, listen_for_disks};
+use crate::vm::{Vm, disk_socket, listen_for_disks};
 use answers::Answers;
 
 pub use sizes::{Sizes, bytes};
@@ -46,37 +41,10 @@ pub use sizes::{Sizes, bytes};
 const PART: usize = 256 << 10;
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// `qemu-img` has looked at an image within this, or its storage counts as hung.
-const LOOKED_AT_WITHIN: Duration = Duration::from_secs(10);
 /// A target writes within this, once disks are equal: its guest waits for that, and so does a QEMU that is to stop it.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(5);
 /// Before that, the target may have to bring everything to its storage that it has taken so far.
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
-
-/// The disks of a domain that its host does not share: they have to go along.
-///
-/// # Errors
-/// One of them cannot be copied, or libvirt does not answer.
-pub async fn of(agent: &Agent, vm: &Vm) -> Result<Vec<CopiedDisk>> {
-    let Some(libvirt) = agent.vms().libvirt().filter(|_| vm.spec().is_domain()) else {
-        return Ok(Vec::new());
-    };
-    if !vm.spec().needs().disks.iter().any(|path| libvirt.is_local(path)) {
-        return Ok(Vec::new());
-    }
-    let images = libvirt.copied(Description::read(&description(agent, vm).await?)?.disks);
-    // All of them: what is not waited for is not known to hang.
-    join_all(images.into_iter().map(|image| look(agent, image))).await.into_iter().collect()
-}
-
-async fn look(agent: &Agent, Image { name, path, format, .. }: Image) -> Result<CopiedDisk> {
-    let look = move |path: &Path| CopiedDisk::look(&name, path, &format).map_err(io::Error::other);
-    let looked = agent.storage().ask_within(LOOKED_AT_WITHIN, &path, look).await;
-    looked.map_err(|error| match error {
-        StorageError::Failed(error) => error.into(),
-        silent => Error::new(silent).context(path.display().to_string()),
-    })
-}
 
 /// Disks that are kept equal; not any more when this is dropped.
 #[derive(Debug)]

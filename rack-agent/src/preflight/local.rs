@@ -10,13 +10,13 @@ use rackferry_text::unit::show_size;
 
 use super::{blocks, warns};
 use crate::agent::Agent;
-use crate::domains::disks;
+use crate::domains::copied;
 use crate::storage::StorageError;
 use crate::vm::{Needs, Room, Vm, VmSpec, in_the_way};
 
 /// Names what goes along, and how much that is.
 pub async fn leaves(agent: &Agent, vm: &Vm) -> Vec<v1::Finding> {
-    match disks::of(agent, vm).await {
+    match copied::of(agent, vm).await {
         Ok(disks) => disks
             .iter()
             .map(|disk| {

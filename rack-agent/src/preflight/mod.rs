@@ -28,7 +28,7 @@ use crate::agent::Agent;
 pub use cpu::{Model, Models, Properties};
 pub use host::Programs;
 pub use reach::Reach;
-pub(crate) use same::{Place, place};
+pub(crate) use same::{Place, compare_disks, place};
 pub use target::{blockers, cpu_lacks, refusals};
 use told::Late;
 

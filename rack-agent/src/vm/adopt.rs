@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use rackferry_agent_core::adopt::{Adoption as Next, Guest, Migration, Seen, adoption};
 use rackferry_agent_core::silent;
-use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::precedence::Precedence;
 use rackferry_migrator::qmp::{Qmp, QmpError};
 use rackferry_migrator_protocol::session::source::Outcome;
@@ -18,6 +17,7 @@ use super::devices::Given;
 use super::error::Named;
 use super::machine::{Parts, seen};
 use super::manager::{Inner, arranged, blocking, of_domain, process_behind};
+use super::memory::Memory;
 use super::spec::is_of;
 use super::{
     QemuProcess, SpecError, Standing, Status, Vm, VmDir, VmError, VmSpec, VmState, VmSummary,
@@ -113,6 +113,7 @@ fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {
     let standing = status.as_ref().map_or(UNREADABLE, |status| status.standing);
     VmSummary {
         name: name.to_owned(),
+        uuid: None,
         memory_bytes: spec.as_ref().map_or(0, VmSpec::memory_bytes),
         run_state,
         standing,
@@ -187,13 +188,7 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
         blocking(move || dir.write_status(&status)).await?;
     }
     let state = settle(&qmp, &spec, dir, &mut status).await?;
-    let memory = match (&status.memfd, &process) {
-        (Some(memfd), Some(process)) => {
-            let (pid, bytes) = (process.id().pid, spec.memory_bytes());
-            Some(GuestMemory::open_of_process(pid, memfd, bytes).of_vm(name)?)
-        }
-        _ => None,
-    };
+    let memory = Memory::find(&spec, &status, process.as_ref()).await?;
     if matches!(state, VmState::Running | VmState::Paused) {
         let given = found::give_back(&qmp, name, dir).await;
         given.unwrap_or_else(|error| warn!(vm = name, %error, "migration settings not given back"));
@@ -201,9 +196,10 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     let machine = qmp.machine_type().await.of_vm(name)?;
     // An agent of an earlier version has not written it down.
     let spec = if status.attached && !spec.is_domain() { arranged(spec, &qmp).await } else { spec };
-    let (dir, memory, changes) = (dir.clone(), memory.map(Arc::new), inner.changes.clone());
+    let (dir, driver, changes) = (dir.clone(), super::driver::of_qemu(qmp), inner.changes.clone());
     let let_run = true;
-    let parts = Parts { spec, dir, machine, process, qmp, memory, status, state, let_run, changes };
+    let parts =
+        Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
     let vm = Vm::new(parts);
     vm.complete();
     vm.ends_with_guest_later();

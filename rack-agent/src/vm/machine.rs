@@ -22,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::devices::Given;
+use super::memory::Memory;
 use super::{
     QemuProcess, Role, Standing, Status, VmDir, VmError, VmSpec, VmState, Writing, found, managers,
 };
@@ -40,6 +41,8 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 pub struct VmSummary {
     /// Its name.
     pub name: String,
+    /// Of a domain: what tells it from others of its name.
+    pub uuid: Option<String>,
     /// Bytes of guest memory.
     pub memory_bytes: u64,
     /// What it does.
@@ -71,7 +74,7 @@ pub struct Vm {
     process: Option<Arc<QemuProcess>>,
     /// Held for a clone only. Replaced when a lost monitor comes back.
     qmp: Mutex<Qmp>,
-    memory: Mutex<Option<Arc<GuestMemory>>>,
+    pub(super) memory: Memory,
     /// What `status.json` says. Held for a copy only.
     status: Mutex<Status>,
     /// Held while `status.json` is replaced, by threads that may block.
@@ -105,8 +108,8 @@ pub(super) struct Parts {
     pub(super) dir: VmDir,
     pub(super) machine: String,
     pub(super) process: Option<QemuProcess>,
-    pub(super) qmp: Qmp,
-    pub(super) memory: Option<Arc<GuestMemory>>,
+    pub(super) driver: Qmp,
+    pub(super) memory: Memory,
     pub(super) status: Status,
     /// What its QEMU was last seen to do.
     pub(super) state: VmState,
@@ -123,8 +126,8 @@ impl Vm {
             dir: parts.dir,
             machine: parts.machine,
             process: parts.process.map(Arc::new),
-            qmp: Mutex::new(parts.qmp),
-            memory: Mutex::new(parts.memory),
+            qmp: Mutex::new(parts.driver),
+            memory: parts.memory,
             status: Mutex::new(parts.status),
             status_writer: Mutex::new(()),
             known: Mutex::new(Known::new(parts.state)),
@@ -181,7 +184,7 @@ impl Vm {
     /// Its memory, if the agent owns it and QEMU lives.
     #[must_use]
     pub fn memory(&self) -> Option<Arc<GuestMemory>> {
-        locked(&self.memory).clone()
+        self.memory.get()
     }
 
     /// Socket of its migration stream when it leaves: the session listens there.
@@ -397,6 +400,7 @@ impl Vm {
         let run_state = self.run_state().await;
         VmSummary {
             name: self.name().to_owned(),
+            uuid: None,
             memory_bytes: self.spec.memory_bytes(),
             run_state,
             standing: self.status().standing,
@@ -442,7 +446,7 @@ impl Vm {
 
     fn mark_dead(&self) {
         info!(vm = self.name(), log = self.dir.log_tail(), "QEMU ended");
-        locked(&self.memory).take();
+        self.memory.release();
         self.dead.send_replace(true);
         self.changed();
     }

@@ -537,7 +537,7 @@ mod tests {
             let start = std::sync::Barrier::new(specs.len());
             let reserve = |spec| {
                 start.wait();
-                inner.reserve(spec).is_ok()
+                inner.reserve(spec, false).is_ok()
             };
             let got = std::thread::scope(|scope| {
                 let all: Vec<_> = specs.iter().map(|spec| scope.spawn(|| reserve(spec))).collect();

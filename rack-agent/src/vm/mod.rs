@@ -8,15 +8,17 @@
 mod adopt;
 mod descriptors;
 mod devices;
+mod driver;
 mod error;
 mod found;
 mod image;
 mod installation;
-mod libvirt;
+pub(crate) mod libvirt;
 pub(crate) mod logs;
 mod machine;
 mod manager;
 mod managers;
+mod memory;
 mod process;
 mod spec;
 mod state_dir;

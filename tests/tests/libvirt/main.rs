@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use hook::Hook;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::domain::with_shared_memory;
 use rackferry_libvirt::moves::{Arrival, Departure, Disks};
 use rackferry_libvirt::phases::Copy;
 use rackferry_tests::lab::rate::Rate;
@@ -323,9 +322,8 @@ fn wait_for(is_so: impl Fn() -> bool) {
 async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -> [Copy; 2] {
     let (leaves, arrives) = (lab.folder().join("leaves"), to.listening("arrives").unwrap());
     let client = Client::connect(&from.socket()).await.unwrap();
-    let (mut departure, mut offer) =
+    let (mut departure, offer) =
         Departure::begin(client, GUEST, Disks::default()).await.unwrap();
-    offer.xml = with_shared_memory(&offer.xml).into_owned();
     let client = Client::connect(&to.socket()).await.unwrap();
     let prepared = Arrival::prepare(client, (GUEST, &offer), &arrives, &Disks::default()).await;
     let (mut arrival, cookie) = prepared.unwrap();

@@ -1,5 +1,7 @@
 //! Procedures: each function makes a call that knows how its answer is read.
 
+pub mod storage;
+
 use std::fmt;
 
 use super::error::WireError;

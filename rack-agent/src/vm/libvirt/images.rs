@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use rackferry_libvirt::disks::Disks;
 use rackferry_text::unit::show_size;
 use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
@@ -67,6 +68,12 @@ struct Told {
 }
 
 impl CopiedDisk {
+    /// What libvirt is told of these disks; their contents go through `socket`.
+    #[must_use]
+    pub fn along(copied: &[Self], socket: PathBuf) -> Disks {
+        Disks { names: copied.iter().map(|disk| disk.name.clone()).collect(), socket }
+    }
+
     /// Looks at the image of a disk that a guest may be writing to. Blocks.
     ///
     /// # Errors

@@ -2,7 +2,8 @@
 //! agent answers there, by way of libvirt ([`Monitor`]). What libvirt alone knows of a domain, its XML first of all, goes from
 //! agent to agent ([`crate::domains`]); coordinators see a spec that says what the domain has.
 
-mod images;
+pub mod images;
+pub mod local;
 mod monitor;
 pub mod note;
 mod part;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rackferry_libvirt::client::{Client, Error};
-use rackferry_libvirt::domain::{Description, Image, Obstacle, labels};
+use rackferry_libvirt::domain::{Description, Obstacle, labels};
 use rackferry_libvirt::functions::Pool;
 use rackferry_libvirt::wire::call;
 use rackferry_migrator::socket::StreamSocket;
@@ -30,8 +31,6 @@ pub use monitor::Monitor;
 pub use part::Departs;
 pub use spec::spec;
 
-/// The name of a domain's memory, if other processes can open it.
-pub const MEMFD: &str = "memory-backend-memfd";
 /// Where libvirt keeps the process ids of QEMUs.
 const PIDS: &str = "/run/libvirt/qemu";
 /// Where QEMUs listen for their streams: below a folder that libvirt's rules for AppArmor and SELinux know.
@@ -127,25 +126,6 @@ impl Libvirt {
             remedy: "add it to libvirt.domains or label it; or give it back: rackferry-agent vm detach",
         });
         excluded.into_iter().chain(domain.obstacles).collect()
-    }
-
-    /// Whether a disk is this host's own by its folder, so that it is copied along.
-    #[must_use]
-    pub fn is_local(&self, path: &Path) -> bool {
-        self.local_disks().iter().any(|folder| path.starts_with(folder))
-    }
-
-    /// Those of a domain's disks that are copied along with it: the host's own that are written.
-    #[must_use]
-    pub fn copied(&self, mut disks: Vec<Image>) -> Vec<Image> {
-        disks.retain(|disk| !disk.readonly && self.is_local(&disk.path));
-        disks
-    }
-
-    /// Folders whose disks are this host's own.
-    #[must_use]
-    pub fn local_disks(&self) -> &[PathBuf] {
-        &self.settings.local_disks
     }
 
     /// The networks that hand out virtual functions.
@@ -260,42 +240,6 @@ pub fn listen_for_disks(name: &str) -> std::io::Result<UnixListener> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const XML: &str =
-        "<domain type='qemu'><name>web</name><memory unit='KiB'>98304</memory><vcpu>1</vcpu>
-        <os><type machine='pc-q35-7.2'>hvm</type><kernel>/srv/k</kernel></os>
-        <devices><emulator>/usr/bin/qemu-system-x86_64</emulator>
-        <disk type='file'><source file='/srv/a.img'/></disk></devices></domain>";
-
-    #[test]
-    fn a_domain_has_a_spec_that_says_what_it_needs() {
-        let spec = spec(&Description::read(XML).unwrap(), |_| false).unwrap();
-        assert!(spec.is_domain());
-        assert_eq!((spec.name(), spec.memory_bytes()), ("web", 96 << 20));
-        let needs = spec.needs();
-        assert_eq!(needs.disks, [Path::new("/srv/a.img")]);
-        assert_eq!(needs.files.len(), 2);
-        let text = rackferry_libvirt::domain::with_shared_memory(XML);
-        let there = super::spec(&Description::read(&text).unwrap(), |_| false).unwrap();
-        assert_eq!(there.text(), spec.text(), "the same where it arrives");
-    }
-
-    /// A text that differs would have to be accepted by a person for each domain.
-    #[test]
-    fn a_spec_says_nothing_of_the_cpu() {
-        let text = |cpu: &str| {
-            let xml =
-                XML.replace("type='qemu'", "type='kvm'").replace("<os>", &format!("{cpu}<os>"));
-            spec(&Description::read(&xml).unwrap(), |_| false).unwrap().text().to_owned()
-        };
-        assert_eq!(text("<cpu mode='host-passthrough'/>"), text(""));
-    }
-
-    #[test]
-    fn what_no_spec_can_have_is_refused() {
-        let xml = XML.replace("<name>web", "<name>Web Server");
-        assert!(super::spec(&Description::read(&xml).unwrap(), |_| false).is_err());
-    }
 
     #[test]
     fn settings_choose_domains_by_name_or_label() {

@@ -79,3 +79,41 @@ pub fn spec(domain: &Description, is_pool: impl Fn(&str) -> bool) -> Result<VmSp
     };
     VmSpec::parse(&toml::to_string(&spec)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const XML: &str =
+        "<domain type='qemu'><name>web</name><memory unit='KiB'>98304</memory><vcpu>1</vcpu>
+        <os><type machine='pc-q35-7.2'>hvm</type><kernel>/srv/k</kernel></os>
+        <devices><emulator>/usr/bin/qemu-system-x86_64</emulator>
+        <disk type='file'><source file='/srv/a.img'/></disk></devices></domain>";
+
+    #[test]
+    fn a_domain_has_a_spec_that_says_what_it_needs() {
+        let spec = spec(&Description::read(XML).unwrap(), |_| false).unwrap();
+        assert!(spec.is_domain());
+        assert_eq!((spec.name(), spec.memory_bytes()), ("web", 96 << 20));
+        let needs = spec.needs();
+        assert_eq!(needs.disks, [Path::new("/srv/a.img")]);
+        assert_eq!(needs.files.len(), 2);
+    }
+
+    /// A text that differs would have to be accepted by a person for each domain.
+    #[test]
+    fn a_spec_says_nothing_of_the_cpu() {
+        let text = |cpu: &str| {
+            let xml =
+                XML.replace("type='qemu'", "type='kvm'").replace("<os>", &format!("{cpu}<os>"));
+            spec(&Description::read(&xml).unwrap(), |_| false).unwrap().text().to_owned()
+        };
+        assert_eq!(text("<cpu mode='host-passthrough'/>"), text(""));
+    }
+
+    #[test]
+    fn what_no_spec_can_have_is_refused() {
+        let xml = XML.replace("<name>web", "<name>Web Server");
+        assert!(super::spec(&Description::read(&xml).unwrap(), |_| false).is_err());
+    }
+}

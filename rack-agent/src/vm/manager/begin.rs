@@ -16,18 +16,20 @@ use crate::vm::descriptors::Opened;
 use crate::vm::devices::Given;
 use crate::vm::error::Named;
 use crate::vm::machine::Parts;
+use crate::vm::memory::Memory;
 use crate::vm::state_dir::at;
 use crate::vm::{
-    Launch, QemuProcess, Role, Start, Status, User, Vm, VmDir, VmError, VmSpec, VmState, found,
-    managers,
+    Launch, QemuProcess, Role, Start, Status, User, Vm, VmDir, VmError, VmSpec, VmState, driver,
+    found, managers,
 };
 
 /// A QEMU that was started answers within this.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
 impl Inner {
-    /// Takes memory and devices for a VM whose name nothing has but what is left of a dead one. Gives the devices.
-    pub(super) fn reserve(&self, spec: &VmSpec) -> Result<Vec<String>, VmError> {
+    /// Takes memory and devices for a VM whose name nothing has but what is left of a dead one. Gives the devices. A VM that `runs`
+    /// here already has its memory, also on a host that overcommits.
+    pub(super) fn reserve(&self, spec: &VmSpec, runs: bool) -> Result<Vec<String>, VmError> {
         // Under one lock: two VMs that come together must not both take what is free for one.
         let mut table = self.table();
         let free = self.free_bytes(&table);
@@ -38,7 +40,7 @@ impl Inner {
             return Err(VmError::Exists { name: spec.name().to_owned() });
         }
         let needed = spec.memory_bytes();
-        if needed > free {
+        if needed > free && !runs {
             return Err(VmError::NoMemory { name: spec.name().to_owned(), needed, free });
         }
         // libvirt chooses those of a domain.
@@ -94,7 +96,7 @@ impl Inner {
         if let Some(dead) = found {
             self.insert_left(dead.summary().await);
         }
-        status.devices = self.reserve(&spec)?;
+        status.devices = self.reserve(&spec, status.attached)?;
         let bytes = spec.memory_bytes();
         let comes = Box::pin(self.bring(spec, status, confined));
         let come = if replaces { self.replace(&name, comes).await } else { comes.await };
@@ -194,12 +196,12 @@ impl Inner {
             qmp.cont().await.of_vm(&name)?;
         }
         let dir = dir.clone();
-        let (process, memory) = (started.take(), Some(memory));
+        let (process, driver, memory) = (started.take(), driver::of_qemu(qmp), Memory::of(memory));
         let changes = self.changes.clone();
         let state = if incoming { VmState::Incoming } else { VmState::Running };
         let let_run = !incoming;
         let parts =
-            Parts { spec, dir, machine, process, qmp, memory, status, state, let_run, changes };
+            Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
         Ok(Vm::new(parts))
     }
 
@@ -244,9 +246,10 @@ impl Inner {
         let spec = arranged(pinned(spec, &machine, false), &qmp).await;
         let dir = self.create_dir(&spec, &status).await?;
         let changes = self.changes.clone();
-        let (memory, state, let_run) = (None, VmState::Running, true);
+        let (driver, memory) = (driver::of_qemu(qmp), Memory::default());
+        let (state, let_run) = (VmState::Running, true);
         let parts =
-            Parts { spec, dir, machine, process, qmp, memory, status, state, let_run, changes };
+            Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
         Ok(Vm::new(parts))
     }
 

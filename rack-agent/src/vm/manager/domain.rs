@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_agent_core::{Preparation, preparation};
-use rackferry_libvirt::domain::{Description, with_shared_memory};
-use rackferry_libvirt::moves::{Arrival, Disks, Offer};
+use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::moves::{Arrival, Offer};
 use rackferry_libvirt::wire::Standing as Runs;
 use rackferry_libvirt::wire::call::{self, Cookie};
-use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::qmp::Qmp;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -18,8 +17,9 @@ use tracing::info;
 use super::{Entry, Inner, Taken, VmManager, blocking};
 use crate::storage::{STORAGE_LIMIT, StorageError};
 use crate::vm::error::Named;
-use crate::vm::libvirt::{self, Libvirt, MEMFD, Monitor};
+use crate::vm::libvirt::{self, Libvirt, Monitor};
 use crate::vm::machine::Parts;
+use crate::vm::memory::Memory;
 use crate::vm::{
     CopiedDisk, Mark, MigrationId, QemuProcess, Room, Side, Standing, Status, Vm, VmDir, VmError,
     VmSpec, VmState, VmSummary,
@@ -197,7 +197,7 @@ impl Inner {
         }
         // libvirt says how its QEMU is held, so the answer matters only if it is a refusal.
         self.is_confined(&spec).await?;
-        self.reserve(&spec)?;
+        self.reserve(&spec, false)?;
         let status = status(Standing::incoming(mark), false);
         if let Err(error) = self.create_dir(&spec, &status).await {
             self.vacate(&name);
@@ -205,6 +205,7 @@ impl Inner {
         }
         self.insert_left(VmSummary {
             name,
+            uuid: None,
             memory_bytes: spec.memory_bytes(),
             run_state: VmState::Incoming,
             standing: status.standing,
@@ -247,12 +248,10 @@ impl Inner {
         };
         let dir = self.state.vm(name);
         let spec = self.expected(name, &offer)?;
-        let offer = Offer { xml: with_shared_memory(&offer.xml).into_owned(), ..offer };
         let prepared = async {
             let socket = libvirt::make_way(name)?;
             libvirt::note::make(&dir)?;
-            let names = copied.iter().map(|disk| disk.name.clone()).collect();
-            let disks = Disks { names, socket: libvirt::disk_socket(name) };
+            let disks = CopiedDisk::along(&copied, libvirt::disk_socket(name));
             let (state, folders) = (Arc::clone(&self.state), libvirt.local_disks().to_vec());
             let named = name.to_owned();
             let make = move || libvirt::make_images(&state, &named, &copied, &folders);
@@ -269,7 +268,7 @@ impl Inner {
         // It may have been detached here before it left by other means.
         self.attach_again(name).await?;
         self.insert(name, vm.spec().memory_bytes(), Some(vm.clone()));
-        info!(vm = name, placed = vm.memory().is_some(), "libvirt waits for a domain");
+        info!(vm = name, "libvirt waits for a domain");
         Ok((vm, cookie))
     }
 
@@ -330,16 +329,13 @@ impl Inner {
         let machine = qmp.machine_type().await.of_vm(&name)?;
         let process = libvirt::pid(&name).map(QemuProcess::of_pid).transpose()?.flatten();
         status.process = process.as_ref().map(|process| process.id().clone());
-        let memory = match &status.process {
-            Some(id) => memory(id.pid, spec.memory_bytes()).await,
-            None => None,
-        };
-        status.memfd = memory.as_ref().map(|_| MEMFD.to_owned());
+        let memory = Memory::find(&spec, &status, process.as_ref()).await?;
+        let driver = crate::vm::driver::of_qemu(qmp);
         let (written, kept) = (dir.clone(), status.clone());
         blocking(move || written.write_status(&kept)).await?;
         let (changes, let_run) = (self.changes.clone(), state == VmState::Running);
         let parts =
-            Parts { spec, dir, machine, process, qmp, memory, status, state, let_run, changes };
+            Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
         Ok(Vm::new(parts))
     }
 }
@@ -347,12 +343,6 @@ impl Inner {
 /// A target that was told of its spec would refuse it with another one.
 fn may_change(vm: &Vm) -> bool {
     vm.spec().is_domain() && !vm.is_dead() && vm.status().standing.mark.is_none()
-}
-
-/// Memory that other processes can open; none of a domain with ordinary memory.
-async fn memory(pid: u32, bytes: u64) -> Option<Arc<GuestMemory>> {
-    let open = move || GuestMemory::open_of_process(pid, MEMFD, bytes);
-    spawn_blocking(open).await.ok()?.ok().map(Arc::new)
 }
 
 /// Makes sure that a domain has what its registered spec says, and no more: that is what this host was asked for.

@@ -1,0 +1,1 @@
+//! Procedures for storage pools and their volumes.
