@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
     AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Move, OTHER_SPEC, Plan,
-    SHUT_OFF, STARTED_AGAIN, StayingVm, VmName,
+    StayingVm, Stranger, VmName,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -29,6 +29,8 @@ const A_TURN: usize = 512;
 const CLOCK: Duration = Duration::from_secs(2);
 /// VMs named in a refusal.
 const NAMED: usize = 20;
+/// What to do about a VM with two copies.
+const SEE_DOCTOR: &str = "start, resume and end no copy before you have read: rackferry doctor";
 
 /// Where agents serve pages.
 type Addresses = BTreeMap<HostName, String>;
@@ -293,6 +295,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
             target.findings.extend(findings);
         }
     }
+    targets.iter_mut().for_each(|target| correct_name_taken(&candidate, target));
     let free = |findings: &[Finding]| !findings.iter().any(|f| f.severity() == Severity::Blocks);
     let can_move =
         free(&findings) && (targets.is_empty() || targets.iter().any(|t| free(&t.findings)));
@@ -310,34 +313,45 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     let blocks = |why: &String, fix: &str| {
         finding(Severity::Blocks, FindingCode::VmState, why.clone(), fix.to_owned())
     };
+    if candidate.has_rival {
+        // Its agent would advise to resume or start it.
+        findings.clear();
+    }
     // The agent says the same in its own words.
     if let Some(why) = &candidate.obstacle
         && !findings.iter().any(|finding| finding.severity() == Severity::Blocks)
     {
         let fix = match why.as_str() {
             OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
+            _ if candidate.has_rival => SEE_DOCTOR,
             _ => "wait until it runs and is not being migrated, then check again",
         };
         findings.push(blocks(why, fix));
     }
     let fix = "have that VM run, or remove its label suspend_group";
     findings.extend(candidate.group_obstacle.as_ref().map(|why| blocks(why, fix)));
+    findings.extend(candidate.namesakes.iter().map(|(host, fix)| {
+        let cause = format!("another domain of this name, with another UUID, is on {host}");
+        finding(Severity::Warns, FindingCode::NameTaken, cause, fix.clone())
+    }));
 }
 
-/// A QEMU that no agent manages.
-pub fn stranger(StayingVm { vm, host, why }: StayingVm) -> VmCheck {
-    let fix = if why == SHUT_OFF {
-        "start it, or move its definition and its disks yourself: virsh migrate --offline --persistent"
-    } else if why.ends_with(STARTED_AGAIN) {
-        "have its manager move it"
-    } else {
-        "move it by other means, or have its host's agent manage it: libvirt.domains in agent.toml; its log \
-         says what is in the way"
-    };
+/// An agent that has a VM of the name cannot know what else has it, and may advise to remove the wrong one.
+fn correct_name_taken(candidate: &Candidate, target: &mut TargetCheck) {
+    let namesake = candidate.namesakes.iter().find(|(host, _)| host.as_str() == target.host);
+    let fix = namesake.map(|(_, fix)| fix.as_str()).or(candidate.has_rival.then_some(SEE_DOCTOR));
+    let Some(fix) = fix else { return };
+    let taken = target.findings.iter_mut().filter(|one| one.code() == FindingCode::NameTaken);
+    taken.for_each(|finding| fix.clone_into(&mut finding.fix));
+}
+
+/// What Rackferry does not move.
+pub fn stranger(stranger: Stranger) -> VmCheck {
+    let Stranger { staying: StayingVm { vm, host, why }, fix, .. } = stranger;
     VmCheck {
         vm: vm.to_string(),
         host: host.map(|host| host.to_string()).unwrap_or_default(),
-        findings: vec![finding(Severity::Blocks, FindingCode::VmState, why, fix.to_owned())],
+        findings: vec![finding(Severity::Blocks, FindingCode::VmState, why, fix)],
         ..VmCheck::default()
     }
 }

@@ -63,6 +63,22 @@ fn vm() -> VmReport {
         powered_off: true,
         cpu_properties: ["sse2".to_owned()].into(),
         devices: gpus(),
+        uuid: Some(UUID.to_owned()),
+    }
+}
+
+const UUID: &str = "0f1e2d3c-4b5a-4978-8695-a4b3c2d1e0ff";
+
+/// Different texts would make two domains of one.
+#[test]
+fn a_uuid_has_one_spelling() {
+    let read = |uuid: &str| {
+        let state = v1::VmState { uuid: uuid.to_owned(), ..vm().into() };
+        VmReport::try_from(state).unwrap().uuid
+    };
+    assert_eq!(read(&UUID.replace('-', "").to_uppercase()).as_deref(), Some(UUID));
+    for none in ["", "web", &"\u{e4}".repeat(16)] {
+        assert_eq!(read(none), None);
     }
 }
 
@@ -138,6 +154,9 @@ fn reports_come_back() {
         names: vec!["win10".to_owned()],
         managers: [("win10".to_owned(), "Proxmox VE".to_owned())].into(),
         off: vec!["db".to_owned()],
+        uuids: [("win10".to_owned(), UUID.to_owned())].into(),
+        off_uuids: [("db".to_owned(), UUID.to_owned())].into(),
+        contained: ["win10".to_owned()].into(),
     };
     let report = host_report(5, vec![vm()], strangers.clone(), gpus(), Vec::new());
     assert_eq!((Strangers::from(&report), devices(&report.free_devices)), (strangers, gpus()));

@@ -1,15 +1,17 @@
 //! Shared state of the agent: settings, VMs, rack, and the channel to the task with the rules.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rackferry_agent_core as core;
 use rackferry_dedup_index::DomainKey;
+use rackferry_libvirt::wire::Domain;
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::rack::Rack;
-use rackferry_model::control::{Hello, Member, Said, Strangers, VmReport};
+use rackferry_model::control::{Hello, Member, Said, VmReport};
 use rackferry_model::{BootId, Crossing, Installation, RackName};
-use rackferry_proto::door::{STRANGERS_NAMED, host_report};
+use rackferry_proto::door::host_report;
 use rackferry_proto::v1;
 use rackferry_tls::{Admission, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -74,8 +76,8 @@ struct Inner {
     consoles: Awaited,
     domains: Awaited,
     lanes: Awaited,
-    /// Domains that are shut off.
-    domains_off: Mutex<Vec<String>>,
+    /// Domains that are shut off, by name with their UUIDs.
+    domains_off: Mutex<BTreeMap<String, String>>,
     disks: Awaited,
     disk_sizes: disks::Sizes,
     hooks: Hooks,
@@ -345,28 +347,26 @@ impl Agent {
 
     /// Makes a report of all VMs of this host.
     pub async fn report(&self) -> v1::HostReport {
-        let mut all = self.inner.vms.strangers().await;
-        let count = all.len() as u32;
-        all.truncate(STRANGERS_NAMED);
-        let managers =
-            all.iter().filter_map(|one| Some((one.name.clone(), one.manager?.to_owned())));
-        let managers = managers.collect();
-        let names = all.into_iter().map(|one| one.name).collect();
         let free = self.inner.vms.memory_free_bytes();
-        let off = self.domains_off().clone();
-        let strangers = Strangers { count, names, managers, off };
         let cards = self.cards().list(self.vms().functions());
-        host_report(free, self.vm_reports().await, strangers, self.vms().free_devices(), cards)
+        // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
+        let vms = self.vm_reports().await;
+        let running = self.inner.vms.strangers().await;
+        let strangers = convert::strangers(&running, &self.domains_off());
+        host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 
     /// These domains are shut off now.
-    pub(crate) fn see_domains_off(&self, mut names: Vec<String>) {
-        names.sort_unstable();
-        names.truncate(STRANGERS_NAMED);
-        *self.domains_off() = names;
+    pub(crate) fn see_domains_off(&self, domains: Vec<Domain>) {
+        let named = |one: Domain| (one.name, uuid::Uuid::from_bytes(one.uuid).to_string());
+        let now: BTreeMap<_, _> = domains.into_iter().map(named).collect();
+        if std::mem::replace(&mut *self.domains_off(), now.clone()) != now {
+            // An evacuation may wait for it. If the queue is full, the next regular report has it.
+            let _ = self.inner.inputs.try_send(Input::Event(core::Event::Changed));
+        }
     }
 
-    fn domains_off(&self) -> MutexGuard<'_, Vec<String>> {
+    fn domains_off(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
         // Nothing panics under this lock.
         self.inner.domains_off.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,13 +1,16 @@
 //! Conversion of what sessions and VMs report to what the rules take and the coordinator is told.
 
+use std::collections::BTreeMap;
+
 use rackferry_agent_core::{SourceWord, TargetCommand, TargetEnd};
 use rackferry_migrator::source::{Notice, Progress, SourceReport};
 use rackferry_migrator::stats::Totals;
 use rackferry_migrator::target::{self, TargetOutcome};
-use rackferry_model::control::{self, Activity, SessionEnd, SessionFigures, VmReport};
+use rackferry_model::control::{self, Activity, SessionEnd, SessionFigures, Strangers, VmReport};
 use rackferry_model::{Counters, VmName};
+use rackferry_proto::door::STRANGERS_NAMED;
 
-use crate::vm::VmSummary;
+use crate::vm::{Stranger, VmSummary};
 
 /// The end of a source session.
 pub fn source_end(report: SourceReport) -> SessionEnd {
@@ -72,7 +75,34 @@ pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u6
         cpu_properties: cpu_properties.into(),
         devices: vm.devices,
         migrating_devices: vm.migrating_devices,
+        uuid: vm.uuid,
     }
+}
+
+/// What is on a host beside its agent's VMs: QEMUs of others, and domains that are shut off, by name with their UUIDs.
+pub fn strangers(running: &[Stranger], off: &BTreeMap<String, String>) -> Strangers {
+    let off_uuids: BTreeMap<_, _> = off.clone().into_iter().take(STRANGERS_NAMED).collect();
+    let mut all = Strangers {
+        count: running.len() as u32,
+        off: off_uuids.keys().cloned().collect(),
+        off_uuids,
+        ..Strangers::default()
+    };
+    let named = &running[..running.len().min(STRANGERS_NAMED)];
+    for one in named {
+        let name = || one.name.clone();
+        all.names.push(name());
+        all.managers.extend(one.manager.map(|manager| (name(), manager.to_owned())));
+        // These rule out that a QEMU is a copy of a VM, so they must hold for every QEMU of the name.
+        let namesakes = || running.iter().filter(|other| other.name == one.name);
+        if namesakes().all(|other| other.uuid == one.uuid) {
+            all.uuids.extend(one.uuid.clone().map(|uuid| (name(), uuid)));
+        }
+        if namesakes().all(|other| other.is_contained) {
+            all.contained.insert(name());
+        }
+    }
+    all
 }
 
 fn counters(t: &Totals) -> Counters {

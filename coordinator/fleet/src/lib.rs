@@ -80,13 +80,14 @@ pub use record::{
     MigrationRecord, MigrationResult, Numbers, Record, Stage, Standing, TokenRecord, VmRecord,
 };
 pub use refusal::Refusal;
-pub use remains::{Remains, SHUT_OFF, STARTED_AGAIN};
+pub use remains::Remains;
 pub use restore::{Restore, RestoreRequest};
 pub use shown::{EvacuationView, HostView, Listed, MigrationView, VmView, Wait};
 pub use survey::{Leaving, Survey, Surveying};
 pub use time::{Calendar, Clocks, Mark, WallClock};
 pub use tokens::TOKENS;
 pub use topology::{Lane, Link, Route, Topology};
+pub use view::Stranger;
 pub use vm::{CopyView, VmDetail};
 
 /// What the fleet and agents tell each other.

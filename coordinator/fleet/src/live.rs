@@ -31,6 +31,8 @@ pub(crate) struct Live {
     pub(crate) powered_off: bool,
     /// An agent did what it was not told to do.
     pub(crate) conflict: bool,
+    /// The VM was started on its source again after the commit: what its target has loaded is older than its disks.
+    pub(crate) restarted: bool,
     /// What the source was told that it may send, as far as its present agent has heard it.
     pub(crate) told: Option<Told>,
     /// The target has reported that it runs the VM as its own.

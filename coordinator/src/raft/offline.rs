@@ -284,6 +284,7 @@ mod tests {
             standing: Standing::Stable,
             spec: None,
             found_in: None,
+            uuid: None,
         };
         let expelled = ExpelledRecord {
             name: "bad".to_owned(),

@@ -96,6 +96,8 @@ words! {
         GroupApart = "group_apart",
         /// A device of its host could not be attached to a VM.
         DeviceMissing = "device_missing",
+        /// Two domains with different UUIDs have one name.
+        NameShared = "name_shared",
     }
 }
 

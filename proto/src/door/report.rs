@@ -7,6 +7,7 @@ use rackferry_model::{
     control::{
         Activity, Devices, Hello, Progress, Said, SessionEnd, SessionFigures, Strangers, VmReport,
     },
+    name::RECEIVED_NAME_LIMIT,
     view::Card,
 };
 
@@ -17,12 +18,10 @@ use crate::v1::{self, connect_request::Message};
 const REASON_LIMIT: usize = 4000;
 /// The longest version, machine type or digest.
 const WORD_LIMIT: usize = 128;
-/// QEMUs of others that are named.
-pub const STRANGERS_NAMED: usize = 32;
+/// QEMUs of others that are named, and domains that are shut off: each may be a copy of a VM.
+pub const STRANGERS_NAMED: usize = 512;
 /// Most kinds of devices of a host.
 const KINDS_LIMIT: usize = 256;
-/// The longest of these names.
-const STRANGER_LIMIT: usize = 64;
 
 impl From<Hello> for v1::Hello {
     fn from(hello: Hello) -> Self {
@@ -77,6 +76,7 @@ impl From<VmReport> for v1::VmState {
             details_apart: false,
             devices: vm.devices.into_iter().collect(),
             migrating_devices: vm.migrating_devices,
+            uuid: vm.uuid.unwrap_or_default(),
         }
     }
 }
@@ -104,8 +104,18 @@ impl TryFrom<v1::VmState> for VmReport {
             cpu_properties: vm.cpu_properties.into(),
             devices: devices(&vm.devices),
             migrating_devices: vm.migrating_devices,
+            uuid: uuid(&vm.uuid),
         })
     }
+}
+
+/// A UUID as libvirt prints it, so that equal ones have equal texts; none if this is no UUID.
+fn uuid(text: &str) -> Option<String> {
+    let digits = text.replace('-', "").to_ascii_lowercase();
+    if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    Some([0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-"))
 }
 
 /// Devices as an agent lists them.
@@ -163,7 +173,10 @@ pub fn host_report(
         other_qemus: strangers.count,
         other_qemu_names: strangers.names,
         other_qemu_managers: strangers.managers.into_iter().collect(),
+        other_qemu_uuids: strangers.uuids.into_iter().collect(),
+        other_qemus_in_containers: strangers.contained.into_iter().collect(),
         domains_off: strangers.off,
+        domain_off_uuids: strangers.off_uuids.into_iter().collect(),
         free_devices: free_devices.into_iter().collect(),
         cards: cards.into_iter().map(Into::into).collect(),
     }
@@ -171,13 +184,25 @@ pub fn host_report(
 
 impl From<&v1::HostReport> for Strangers {
     fn from(report: &v1::HostReport) -> Self {
-        let clean = |name: &String| readable(name.replace('\n', " "), STRANGER_LIMIT);
-        let read = |names: &[String]| names.iter().take(STRANGERS_NAMED).map(clean).collect();
+        let clean = |name: &String| readable(name.replace('\n', " "), RECEIVED_NAME_LIMIT);
+        let read = |names: &[String]| -> Vec<String> {
+            names.iter().take(STRANGERS_NAMED).map(clean).collect()
+        };
+        let uuids = |names: &[String], all: &HashMap<String, String>| {
+            let of = |name| Some((clean(name), uuid(all.get(name)?)?));
+            names.iter().take(STRANGERS_NAMED).filter_map(of).collect()
+        };
         let named = report.other_qemu_names.iter().take(STRANGERS_NAMED);
         let manager = |name| Some((clean(name), clean(report.other_qemu_managers.get(name)?)));
-        let managers = named.filter_map(manager).collect();
-        let (names, off) = (read(&report.other_qemu_names), read(&report.domains_off));
-        Self { count: report.other_qemus, names, managers, off }
+        Self {
+            count: report.other_qemus,
+            names: read(&report.other_qemu_names),
+            managers: named.filter_map(manager).collect(),
+            off: read(&report.domains_off),
+            uuids: uuids(&report.other_qemu_names, &report.other_qemu_uuids),
+            off_uuids: uuids(&report.domains_off, &report.domain_off_uuids),
+            contained: read(&report.other_qemus_in_containers).into_iter().collect(),
+        }
     }
 }
 

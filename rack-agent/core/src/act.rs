@@ -29,7 +29,7 @@ pub enum What {
     Own(u64),
     /// The log says that the loaded VM runs here, with this generation.
     Resume(u64),
-    /// It died here, where it belongs with this generation.
+    /// It belongs here with this generation, and its migration is over: it died here, or was resumed by hand.
     KeepDead(u64),
     /// What was to arrive is removed.
     Discard,
@@ -185,7 +185,8 @@ impl Act {
                     vec![about, Step::Cont, own, Step::Announce]
                 }
             }
-            (&What::KeepDead(generation), _, VmState::Dead) => {
+            (&What::KeepDead(generation), _, VmState::Dead)
+            | (&What::KeepDead(generation), Role::Run, VmState::Running | VmState::Paused) => {
                 vec![Step::Write(Writing::Owned(generation))]
             }
             (What::Discard, Role::Incoming, state) if may_discard(state) => vec![Step::Kill],

@@ -5,7 +5,7 @@
 //! | it belongs here | a migration that is not over | cancel it: its session died with the agent, so it can only end |
 //! | it belongs here | never let run | let it run: the agent died just before it did |
 //! | it was leaving | stopped by its migration, which has failed | let it run: its target was never told to |
-//! | it was leaving | it runs, and its migration is over | write down that it stays: no session is left to do that |
+//! | it was leaving | it runs or is paused, and its migration is over and has not completed | write down that it stays: no session is left to do that |
 //! | it arrives | it runs | write down that it belongs here: only the owner lets a VM go |
 //! | anything | anything else | adopt it |
 //!
@@ -104,8 +104,12 @@ pub fn adoption(standing: &Standing, attached: bool, seen: Seen) -> Adoption {
         {
             Adoption::LetRun
         }
-        (Role::Run, Guest::Running | Guest::Suspended)
-            if seen.migration != Migration::Active && standing.mark.is_some() =>
+        // Its operator has yet to let it run.
+        (Role::Run, Guest::Prelaunch) => Adoption::Adopt(state),
+        (Role::Run, _)
+            if matches!(state, VmState::Running | VmState::Paused)
+                && seen.migration != Migration::Active
+                && standing.mark.is_some() =>
         {
             Adoption::Write(Writing::Unmarked)
         }

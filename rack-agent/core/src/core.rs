@@ -159,6 +159,8 @@ impl Core {
                     self.discard(migration, out);
                 }
             }
+            // A session may still stop its VM, and then the mark is needed. The order is repeated.
+            Order::KeepDead(migration, _) if self.sources.get(migration).is_some() => {}
             Order::KeepDead(migration, Generation(generation)) => {
                 self.act(migration, What::KeepDead(generation), out);
             }

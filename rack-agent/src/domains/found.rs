@@ -81,7 +81,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
         }
         forget_ended(agent).await;
         let Ok(off) = client.call(call::list_inactive()).await else { return };
-        agent.see_domains_off(off.into_iter().map(|domain| domain.name).collect());
+        agent.see_domains_off(off);
         let _ = timeout(LOOK_EVERY, events.recv()).await;
     }
 }

@@ -30,6 +30,10 @@ pub struct Stranger {
     pub name: String,
     /// Who runs it, if that is known.
     pub manager: Option<&'static str>,
+    /// Its UUID, if it has one: libvirt gives every QEMU that of its domain.
+    pub uuid: Option<String>,
+    /// It runs in another network namespace, as those of containers do.
+    pub is_contained: bool,
     pid: u32,
 }
 
@@ -51,8 +55,10 @@ impl Strangers {
     pub async fn look(&self, managed: Managed) -> Vec<Stranger> {
         let mut last = self.0.lock().await;
         if let Some((_, seen)) = last.as_ref().filter(|(at, _)| at.elapsed() < HOLDS) {
-            // A domain that the agent has begun to manage since is none any more.
-            return seen.iter().filter(|one| !managed.pids.contains(&one.pid)).cloned().collect();
+            // One that has ended since is none any more, nor is a domain that the agent has begun to manage.
+            let lives = |one: &&Stranger| process(Path::new("/proc"), one.pid).is_some();
+            let unmanaged = seen.iter().filter(|one| !managed.pids.contains(&one.pid));
+            return unmanaged.filter(lives).cloned().collect();
         }
         let look = move || seen(Path::new("/proc"), std::process::id(), &managed);
         let seen = tokio::task::spawn_blocking(look).await.unwrap_or_default();
@@ -91,7 +97,8 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<Stranger> {
             stat.parent != agent && !runs_no_guest(&arguments)
         };
         let (pid, manager) = (one.pid, managers::of_command(&command));
-        strange.then(|| Stranger { name: name(pid, &arguments), manager, pid })
+        let (uuid, is_contained) = (value(&arguments, "uuid"), one.network != own);
+        strange.then(|| Stranger { name: name(pid, &arguments), manager, uuid, is_contained, pid })
     };
     let here = qemus.iter().filter(|one| !others.contains(&one.network));
     let here = here.filter(|one| !managed.pids.contains(&one.pid));
@@ -139,13 +146,22 @@ fn runs_no_guest(arguments: &[&[u8]]) -> bool {
         .is_some_and(|pair| pair[1].split(|byte| *byte == b',').next() == Some(b"none".as_slice()))
 }
 
+/// The value of an option, which QEMU takes with one hyphen or two.
+fn value(arguments: &[&[u8]], option: &str) -> Option<String> {
+    let is_it = |argument: &[u8]| {
+        argument.strip_prefix(b"--").or(argument.strip_prefix(b"-")) == Some(option.as_bytes())
+    };
+    let pair = arguments.windows(2).find(|pair| is_it(pair[0]))?;
+    Some(String::from_utf8_lossy(pair[1]).into_owned())
+}
+
 /// What a QEMU is called.
 fn name(pid: u32, arguments: &[&[u8]]) -> String {
-    let named = arguments.windows(2).find(|pair| matches!(pair[0], b"-name" | b"--name"));
-    let guest = named.map(|pair| String::from_utf8_lossy(pair[1]));
-    let guest = guest.as_deref().and_then(|text| text.split(',').next());
-    let guest = guest.map(|text| text.strip_prefix("guest=").unwrap_or(text));
-    guest.map_or_else(|| format!("QEMU {pid}"), ToOwned::to_owned)
+    let Some(text) = value(arguments, "name") else { return format!("QEMU {pid}") };
+    // A comma in a name is doubled.
+    let text = text.replace(",,", "\0");
+    let guest = text.split(',').next().unwrap_or_default();
+    guest.strip_prefix("guest=").unwrap_or(guest).replace('\0', ",")
 }
 
 #[cfg(test)]
@@ -204,6 +220,22 @@ mod tests {
         with(proc, 8, "/usr/bin/rackferry-agent", "net:[3]", &["rackferry-agent"]);
         with(proc, AGENT, "/usr/bin/rackferry-agent", "net:[1]", &["rackferry-agent"]);
         assert_eq!(seen_by_new_agent(proc), ["QEMU 2", "old"]);
+    }
+
+    #[test]
+    fn what_tells_a_copy_from_a_namesake_is_reported() {
+        let host = host("net:[1]");
+        let proc = host.path();
+        let domain = |name, uuid| ["qemu", "-name", name, "-uuid", uuid];
+        with(proc, 1, QEMU, "net:[1]", &domain("guest=a,,b,debug-threads=on", "1"));
+        with(proc, 2, QEMU, "net:[2]", &domain("guest=pod", "2"));
+        with(proc, 3, QEMU, "net:[1]", &domain("twice", "3"));
+        with(proc, 4, QEMU, "net:[2]", &domain("twice", "4"));
+        let seen = seen(proc, AGENT, &Managed::default());
+        let all = crate::convert::strangers(&seen, &Default::default());
+        let uuids: Vec<_> = all.uuids.iter().map(|(name, id)| format!("{name}={id}")).collect();
+        assert_eq!(uuids, ["a,b=1", "pod=2"]);
+        assert_eq!(Vec::from_iter(all.contained), ["pod"]);
     }
 
     #[test]

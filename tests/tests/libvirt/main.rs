@@ -322,8 +322,7 @@ fn wait_for(is_so: impl Fn() -> bool) {
 async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -> [Copy; 2] {
     let (leaves, arrives) = (lab.folder().join("leaves"), to.listening("arrives").unwrap());
     let client = Client::connect(&from.socket()).await.unwrap();
-    let (mut departure, offer) =
-        Departure::begin(client, GUEST, Disks::default()).await.unwrap();
+    let (mut departure, offer) = Departure::begin(client, GUEST, Disks::default()).await.unwrap();
     let client = Client::connect(&to.socket()).await.unwrap();
     let prepared = Arrival::prepare(client, (GUEST, &offer), &arrives, &Disks::default()).await;
     let (mut arrival, cookie) = prepared.unwrap();

@@ -348,6 +348,7 @@ fn report(name: VmName, memory_bytes: u64) -> VmReport {
         may_have_run: false,
         destroyed: false,
         powered_off: false,
+        uuid: None,
         devices: Default::default(),
         cpu_properties: (0..100).map(|n| format!("cpu-flag-{n}")).collect(),
         name,
@@ -386,6 +387,7 @@ fn records(size: Size) -> Vec<Record> {
             standing: Standing::Stable,
             spec: Some(report(vm_name(vm), GIB).spec_toml),
             found_in: None,
+            uuid: None,
         }));
     }
     let past = size.vms / 10;

@@ -1,9 +1,12 @@
 //! Changes in a host's list beyond its migrations: new VMs, missing VMs, leftovers.
 
 use crate::{
-    End, Fleet, HostName, MigrationId, MigrationRecord, Order, RunState, Stage, Standing, VmName,
-    VmReport, refusal::shorten,
+    Fleet, Generation, HostName, MigrationId, MigrationRecord, Order, RunState, Stage, Standing,
+    VmName, VmRecord, VmReport, refusal::shorten,
 };
+
+/// A source reports within this that a VM whose migration was undone is its own again.
+const UNMARKED_WITHIN_NS: u64 = 5_000_000_000;
 
 impl Fleet {
     /// Sets right what no migration in flight takes care of.
@@ -12,6 +15,7 @@ impl Fleet {
         let listed = agent.vms.clone();
         let before = self.ownership.astray.take(host);
         self.ownership.unclear.take(host);
+        self.ownership.namesakes.take(host);
         for vm in listed.values() {
             // What runs astray is no word that came late.
             let is_news = hello || before.contains(&vm.name);
@@ -25,6 +29,11 @@ impl Fleet {
     fn sweep_vm(&mut self, host: &HostName, vm: &VmReport, hello: bool, is_news: bool) {
         let moved_by = self.migration_of(host, vm);
         match vm.run_state {
+            RunState::Running | RunState::Paused | RunState::Unknown
+                if self.is_namesake(host, vm) =>
+            {
+                self.ownership.namesakes.insert(vm.name.clone(), host.clone());
+            }
             RunState::Unknown => {
                 let others = self.store.vms().get(&vm.name).is_some_and(|one| one.owner != *host);
                 if others && vm.may_have_run {
@@ -43,7 +52,7 @@ impl Fleet {
                 None => self.sweep_forgotten(host, vm),
             },
             RunState::MovedOut => match moved_by {
-                Some(migration) => self.sweep_moved_out(host, &migration),
+                Some(migration) => self.sweep_moved_out(host, vm, &migration),
                 None => self.sweep_forgotten(host, vm),
             },
             RunState::Running | RunState::Paused => {
@@ -91,19 +100,39 @@ impl Fleet {
     /// What is left of a copy that died in a move, or after it. As long as it is there its name is taken, so the VM
     /// could not come to this host.
     fn sweep_dead(&mut self, host: &HostName, vm: &VmReport, migration: &MigrationRecord) {
-        let record = self.store.vms().get(&migration.vm);
-        let owns = record.is_none_or(|vm| vm.owner == *host);
-        if owns && vm.may_have_run && !migration.is_active() {
-            let generation = record.map_or(migration.generation, |record| record.generation);
-            return self.tell(host, Order::KeepDead(migration.id, generation));
-        }
-        if owns || migration.is_ordered() {
+        if migration.is_ordered() {
             return;
         }
-        if migration.target == *host {
+        let record = self.record_of(host, vm);
+        let is_source = migration.source == *host;
+        let keeps = match record {
+            Some(record) => record.owner == *host,
+            // Of a domain that was lost in its move both ends may have a definition, and only one may start it.
+            None if vm.is_domain() => !is_source || !(migration.has_moved() || migration.is_lost()),
+            None => !is_source || !migration.has_moved(),
+        };
+        if keeps {
+            if vm.may_have_run && !migration.is_active() {
+                let generation = record.map_or(migration.generation, |record| record.generation);
+                self.keep_dead(host, vm, migration.id, generation);
+            }
+        } else if migration.target == *host {
             self.tell(host, Order::DiscardTarget(migration.id, "it is over".to_owned()));
-        } else if migration.source == *host {
+        } else if is_source && self.is_superseded(migration, vm) {
             self.release(migration, host, false);
+        }
+    }
+
+    /// Gives a dead copy to its host. That may start a domain, so not beside another copy: the next list asks again.
+    pub(super) fn keep_dead(
+        &mut self,
+        host: &HostName,
+        vm: &VmReport,
+        id: MigrationId,
+        generation: Generation,
+    ) {
+        if !vm.is_domain() || self.alive_beside(&vm.name, &[host]).is_none() {
+            self.tell(host, Order::KeepDead(id, generation));
         }
     }
 
@@ -133,17 +162,14 @@ impl Fleet {
     }
 
     /// A copy that cannot run by itself any more.
-    fn sweep_moved_out(&mut self, host: &HostName, migration: &MigrationRecord) {
+    fn sweep_moved_out(&mut self, host: &HostName, vm: &VmReport, migration: &MigrationRecord) {
         if migration.source != *host || migration.is_ordered() {
             return;
         }
-        // Once the VM may have run at its target this copy is old, whoever owns the VM by now.
-        let lost = matches!(migration.stage, Stage::Ended { end: End::Lost | End::Ended, .. });
-        let resume = (!lost || planted!(self, LostGoesOn)) && self.stays_with(host, &migration.vm);
-        let moved =
-            matches!(migration.stage, Stage::Settling | Stage::Ended { end: End::Moved, .. });
+        let resume = self.source_goes_on(migration);
         // Its memory is of no use any more once the VM was started again where it died.
-        if resume || moved || (lost && self.runs_at_owner(&migration.vm)) {
+        let may_go = migration.has_moved() || migration.is_lost();
+        if resume || may_go && self.is_superseded(migration, vm) {
             self.release(migration, host, resume);
         }
     }
@@ -183,7 +209,11 @@ impl Fleet {
             {
                 self.tell(host, Order::ResumeTarget(migration.id, record.generation));
             }
+            self.unmark(host, vm, &record, moved_by.as_ref());
             self.register_spec(vm);
+            if vm.uuid.is_some() && record.uuid != vm.uuid {
+                self.store.change_vm(&vm.name, |record| record.uuid.clone_from(&vm.uuid));
+            }
             if record.memory_bytes != vm.memory_bytes {
                 self.store.change_vm(&vm.name, |record| record.memory_bytes = vm.memory_bytes);
             }
@@ -192,6 +222,28 @@ impl Fleet {
         let takes_part = self.active_on(host).into_iter().any(|id| self.moves(id, &vm.name));
         if !takes_part {
             self.running_elsewhere(host, &record);
+        }
+    }
+
+    /// A VM lives on its source and still counts as leaving, long after its migration: no session is left to change that. It was
+    /// resumed or started by hand, or has not run since its agent was restarted.
+    fn unmark(
+        &mut self,
+        host: &HostName,
+        vm: &VmReport,
+        record: &VmRecord,
+        moved_by: Option<&MigrationRecord>,
+    ) {
+        let Some(id) = vm.migration.filter(|_| record.standing == Standing::Stable) else { return };
+        let is_over = match moved_by.map(|one| (&one.source, &one.stage)) {
+            Some((source, Stage::Ended { at, .. })) => {
+                source == host && self.now.since(*at) > UNMARKED_WITHIN_NS
+            }
+            Some(_) => false,
+            None => record.found_in != Some(id) && vm.is_domain(),
+        };
+        if is_over && !self.ownership.astray.contains(&vm.name) {
+            self.tell(host, Order::KeepDead(id, record.generation));
         }
     }
 

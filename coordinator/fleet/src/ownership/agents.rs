@@ -26,7 +26,7 @@ pub(crate) struct Agent {
     pub(crate) free_devices: Devices,
     /// Its cards whose virtual functions VMs can have.
     pub(crate) cards: Vec<Card>,
-    connected: Moment,
+    pub(super) connected: Moment,
     /// When VMs came to do what they do, as far as that was later.
     changed: BTreeMap<VmName, Moment>,
 }
@@ -90,7 +90,7 @@ impl Agents {
         }
     }
 
-    fn get_mut(&mut self, host: &HostName) -> Option<&mut Agent> {
+    pub(super) fn get_mut(&mut self, host: &HostName) -> Option<&mut Agent> {
         self.by_host.get_mut(host)
     }
 
@@ -167,6 +167,7 @@ impl Fleet {
         }
         // Whatever was known of it came through a stream that is void now.
         self.forget_words(&host);
+        self.forget_strangers(&host);
         self.ownership.silent_since.remove(&host);
         let agent = Agent {
             connection,
@@ -198,6 +199,8 @@ impl Fleet {
         self.forget_words(&host);
         self.ownership.astray.take(&host);
         self.ownership.unclear.take(&host);
+        self.ownership.namesakes.take(&host);
+        self.forget_strangers(&host);
         self.ownership
             .racks_due
             .extend(self.store.hosts().get(&host).map(|record| record.rack.clone()));
@@ -217,13 +220,6 @@ impl Fleet {
         self.look_at_reaching(&host);
         self.scheduling.review();
         self.outbox.publish = true;
-    }
-
-    /// An agent sees QEMUs that it does not manage.
-    pub(crate) fn see_strangers(&mut self, host: &HostName, strangers: Strangers) {
-        if let Some(agent) = self.ownership.agents.get_mut(host) {
-            agent.strangers = Some(strangers);
-        }
     }
 
     /// An agent has other devices free than before.
@@ -306,6 +302,7 @@ impl Fleet {
     fn listed(&mut self, host: &HostName, hello: bool) {
         for id in self.active_on(host) {
             self.hear_list(id, host, hello);
+            self.notice_restart(id, host);
             self.reconcile(id);
         }
         self.sweep(host, hello);

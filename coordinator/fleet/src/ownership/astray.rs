@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Fleet, HostName, Notice, RunState, Standing, VmName, VmRecord, VmReport};
 
-/// VMs that run on hosts which do not own them.
+/// Names of VMs, each with hosts that have something of that name without owning it.
 #[derive(Debug, Default)]
 pub(crate) struct Astray(BTreeMap<VmName, BTreeSet<HostName>>);
 
@@ -77,12 +77,17 @@ impl Fleet {
         self.outbox.notices.extend(notices);
     }
 
-    /// A host, other than these, that lists a copy of a VM which runs or may run: no other copy is resumed beside it.
-    pub(crate) fn alive_beside(&self, vm: &VmName, others: &[&HostName]) -> Option<&HostName> {
-        self.copy_beside(vm, others, |_| true)
+    /// A host, other than these, that has a copy of a VM which runs or may run, managed or not: no other copy is resumed beside it.
+    pub(crate) fn alive_beside<'a>(
+        &'a self,
+        vm: &'a VmName,
+        others: &[&HostName],
+    ) -> Option<&'a HostName> {
+        let unmanaged = || self.unmanaged_copies(vm).find(|host| !others.contains(host));
+        self.copy_beside(vm, others, |_| true).or_else(unmanaged)
     }
 
-    /// The same, of those copies that count.
+    /// The same, of those copies that agents list and that count.
     pub(crate) fn copy_beside(
         &self,
         vm: &VmName,
@@ -97,8 +102,10 @@ impl Fleet {
             RunState::Incoming | RunState::Loaded | RunState::MovedOut | RunState::Dead => false,
         };
         let mut agents = self.ownership.agents.iter().filter(|(host, _)| !others.contains(host));
-        let found = agents
-            .find(|(_, agent)| agent.vms.get(vm).is_some_and(|copy| alive(copy) && counts(copy)));
+        let found = agents.find(|(host, agent)| {
+            let copy = agent.vms.get(vm);
+            copy.is_some_and(|copy| alive(copy) && counts(copy) && !self.is_namesake(host, copy))
+        });
         found.map(|(host, _)| host)
     }
 }

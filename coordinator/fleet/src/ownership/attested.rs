@@ -92,6 +92,27 @@ impl Fleet {
             self.repeat_prepare(id);
         }
     }
+
+    /// Notes that a source's list shows the VM running after the commit, by an order that was not Rackferry's. That stays true
+    /// when this copy has ended again.
+    pub(super) fn notice_restart(&mut self, id: MigrationId, host: &HostName) {
+        let Some(migration) = self.store.migrations().get(&id) else { return };
+        let passed = self.passed(id).filter(|_| migration.source == *host);
+        let runs = |vm: &VmReport| vm.is_domain() && vm.run_state == RunState::Running;
+        let unmanaged = || self.unmanaged_copies(&migration.vm).any(|at| at == host);
+        let restarted = match passed {
+            Some(Passed::Committed) => unmanaged(),
+            Some(Passed::Stopped) => {
+                // A list that still counts the domain to a session may be older than the message that it has stopped.
+                let is_news = self.live.get(&id).is_some_and(|live| live.source == Source::Runs);
+                unmanaged() || is_news && self.listed_vm(host, &migration.vm).is_some_and(runs)
+            }
+            _ => false,
+        };
+        if let Some(live) = self.live.get_mut(&id) {
+            live.restarted |= restarted;
+        }
+    }
 }
 
 /// What a source's list says, or nothing new.

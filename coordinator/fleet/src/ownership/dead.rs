@@ -168,9 +168,12 @@ impl Fleet {
 
     /// A host whose copy of a VM could go on.
     fn has_copy(&self, name: &VmName) -> Option<HostName> {
-        let goes_on = |vm: &VmReport| vm.run_state != RunState::Dead;
         let mut agents = self.ownership.agents.iter();
-        let found = agents.find(|(_, agent)| agent.vms.get(name).is_some_and(goes_on));
+        let found = agents.find(|(host, agent)| {
+            let goes_on =
+                |vm: &VmReport| vm.run_state != RunState::Dead && !self.is_namesake(host, vm);
+            agent.vms.get(name).is_some_and(goes_on)
+        });
         found.map(|(host, _)| host.clone())
     }
 }

@@ -6,7 +6,7 @@ impl Fleet {
     /// The record of its VM alone says what becomes of a copy.
     pub(super) fn sweep_forgotten(&mut self, host: &HostName, vm: &VmReport) {
         let Some(id) = vm.migration else { return };
-        let Some(record) = self.store.vms().get(&vm.name) else {
+        let Some(record) = self.record_of(host, vm) else {
             // Of a VM that has ended, too. What has arrived whole is left to a person.
             if vm.run_state == RunState::Incoming {
                 self.tell(host, Order::DiscardTarget(id, "it is over".to_owned()));
@@ -26,7 +26,9 @@ impl Fleet {
         }
         // Stopped memory is of no use any more once the VM runs where it belongs.
         let outrun = stable && vm.run_state == RunState::MovedOut && self.runs_at_owner(&vm.name);
-        if !owns && (outrun || vm.run_state == RunState::Dead) {
+        // Until then a dead domain may have the only definition.
+        let is_dead = vm.run_state == RunState::Dead;
+        if !owns && (outrun || is_dead && (!vm.is_domain() || self.runs_at_owner(&vm.name))) {
             self.tell(host, Order::ReleaseSource { migration: id, generation, resume: false });
         }
         if !owns || !stable {
@@ -42,7 +44,7 @@ impl Fleet {
                 let order = Order::ReleaseSource { migration: id, generation, resume: true };
                 self.tell(host, order);
             }
-            RunState::Dead if vm.may_have_run => self.tell(host, Order::KeepDead(id, generation)),
+            RunState::Dead if vm.may_have_run => self.keep_dead(host, vm, id, generation),
             _ => {}
         }
     }

@@ -11,12 +11,15 @@ mod attested;
 mod dead;
 mod forgotten;
 mod installation;
+mod leftovers;
 mod newcomers;
 mod racks;
 mod reconcile;
+mod resources;
 mod sessions;
 mod spec;
 mod starting;
+mod strangers;
 mod table;
 mod unanswered;
 
@@ -27,6 +30,7 @@ use starting::Starting;
 pub(crate) use reconcile::POWERED_OFF;
 pub use spec::VmSpecs;
 pub use starting::OwnedElsewhere;
+pub(crate) use strangers::differ;
 pub use table::*;
 
 /// What agents have said, and what follows from it. Others read it.
@@ -41,6 +45,12 @@ pub(crate) struct Ownership {
     astray: Astray,
     /// Copies of VMs that other hosts own, and whose QEMUs do not say whether they run.
     unclear: Astray,
+    /// Domains that run under the name of another one.
+    namesakes: Astray,
+    /// QEMUs that no agent manages, and no other manager is known to.
+    unmanaged: Astray,
+    /// Domains that are shut off.
+    shut_off: Astray,
     /// VMs that hosts are starting.
     starting: Starting,
     /// New VMs that each host may still bring.
@@ -60,6 +70,9 @@ impl Ownership {
             silent_since: store.hosts().keys().map(|host| (host.clone(), now)).collect(),
             astray: Astray::default(),
             unclear: Astray::default(),
+            namesakes: Astray::default(),
+            unmanaged: Astray::default(),
+            shut_off: Astray::default(),
             starting: Starting::default(),
             newcomers: BTreeMap::new(),
             refused_installations: BTreeMap::new(),
@@ -73,5 +86,9 @@ impl Ownership {
 
     pub(crate) const fn astray(&self) -> &Astray {
         &self.astray
+    }
+
+    pub(crate) const fn namesakes(&self) -> &Astray {
+        &self.namesakes
     }
 }

@@ -63,6 +63,7 @@ impl Fleet {
             standing: Standing::Stable,
             spec: None,
             found_in,
+            uuid: vm.uuid.clone(),
         };
         self.store.put(Record::Vm(record));
         self.register_spec(vm);

@@ -2,7 +2,7 @@
 
 use crate::{
     Action, End, Fleet, HostName, MigrationId, MigrationRecord, Moment, Order, RunState, Stage,
-    Standing, VmName, VmReport,
+    Standing, VmName, VmRecord, VmReport,
     live::{Live, Session},
     ownership::{Passed, Source, Target, Verdict, decide},
 };
@@ -86,13 +86,25 @@ impl Fleet {
     }
 
     fn resume_target(&mut self, id: MigrationId) {
-        let Some((migration, _)) = self.active(id) else { return };
+        let Some((migration, live)) = self.active(id) else { return };
+        if live.restarted {
+            return self.conflict(id);
+        }
         let ends = [&migration.source, &migration.target];
         // Who claims a part in a migration of others lies, and must not keep its VM stopped.
         let counts = |copy: &VmReport| copy.migration != Some(id);
-        if self.copy_beside(&migration.vm, &ends, counts).is_none() {
+        let beside = self.copy_beside(&migration.vm, &ends, counts).is_some()
+            || self.unmanaged_copies(&migration.vm).next().is_some();
+        if !beside && !self.may_have_restarted(&migration) {
             self.tell(&migration.target, Order::ResumeTarget(id, migration.generation));
         }
+    }
+
+    /// The source of a domain has just connected, and its first report is yet to say whether libvirt has started the domain.
+    fn may_have_restarted(&self, migration: &MigrationRecord) -> bool {
+        let is_domain = self.store.vms().get(&migration.vm).is_some_and(VmRecord::is_domain);
+        let source = self.ownership.agents.get(&migration.source);
+        is_domain && source.is_some_and(|agent| agent.is_heard_in_part(self.now))
     }
 
     /// Tells the source to cancel; its answer ends the migration.
@@ -195,12 +207,12 @@ impl Fleet {
         }
     }
 
-    /// The source is connected, and has not yet sent the figures of its session, or reported the VM's devices as free.
+    /// The source is connected, and has not yet sent the figures of its session, or reported that its copy is gone.
     fn awaits_source(&self, migration: &MigrationRecord) -> bool {
         let Some(live) = self.live.get(&migration.id) else { return false };
         let listed = self.listed_vm(&migration.source, &migration.vm);
         self.ownership.agents.contains_key(&migration.source)
-            && (live.session != Session::Ended || listed.is_some_and(holds_devices))
+            && (live.session != Session::Ended || listed.is_some_and(ends_by_report))
     }
 
     /// The target is connected, and has not yet reported that the VM is its own, or is gone.
@@ -288,10 +300,17 @@ impl Fleet {
 
     /// A host owns a VM, and no commit says that it leaves. It may be moving once more: a copy that an
     /// earlier move stopped goes on all the same.
-    pub(crate) fn stays_with(&self, host: &HostName, vm: &VmName) -> bool {
+    fn stays_with(&self, host: &HostName, vm: &VmName) -> bool {
         self.store.vms().get(vm).is_some_and(|vm| {
             vm.owner == *host && !matches!(vm.standing, Standing::Committed { .. })
         })
+    }
+
+    /// Whether the copy that a migration has stopped goes on. Once the VM may have run at the target that copy is old, whoever
+    /// owns the VM by now.
+    pub(super) fn source_goes_on(&self, migration: &MigrationRecord) -> bool {
+        let is_old = migration.has_moved() || migration.is_lost() && !planted!(self, LostGoesOn);
+        !is_old && self.stays_with(&migration.source, &migration.vm)
     }
 
     /// Tells a host what to do with a copy that moved out. It is not run beside another one: the next list asks again.
@@ -437,9 +456,10 @@ impl Fleet {
     }
 }
 
-/// Only a report of its host says when the devices of such a copy are free.
-pub(super) fn holds_devices(copy: &VmReport) -> bool {
-    !copy.devices.is_empty() && copy.run_state != RunState::Dead
+/// Only a report of its host says when such a copy has freed its devices, or whether libvirt has removed its definition.
+pub(super) fn ends_by_report(copy: &VmReport) -> bool {
+    let holds_devices = !copy.devices.is_empty() && copy.run_state != RunState::Dead;
+    holds_devices || copy.is_domain()
 }
 
 fn is_moved_out(vm: &crate::VmReport) -> bool {

@@ -4,7 +4,7 @@ use crate::{
     Activity, End, Fleet, Generation, HostName, MigrationId, MigrationRecord, Order, Outcome, Said,
     SessionEnd, Stage, Standing,
     live::Session,
-    ownership::{Source, Target, reconcile::holds_devices},
+    ownership::{Source, Target, reconcile::ends_by_report},
 };
 
 impl Fleet {
@@ -157,7 +157,7 @@ impl Fleet {
             return self.reconcile(id);
         }
         // The commit was undone meanwhile, because the target lost its copy.
-        if self.stays_with(host, &migration.vm) {
+        if self.source_goes_on(&migration) {
             self.release(&migration, host, true);
         }
     }
@@ -259,7 +259,7 @@ impl Fleet {
             Outcome::Stopped => Source::Stopped,
         };
         let copy = self.listed_vm(&migration.source, &migration.vm);
-        if outcome == Outcome::Moved && !copy.is_some_and(holds_devices) {
+        if outcome == Outcome::Moved && !copy.is_some_and(ends_by_report) {
             // It is released before the source says so: its memory takes the next VM, or the same one back.
             self.ownership.agents.forget_copy(&migration.source, &migration.vm);
             self.free_room(&migration.source);

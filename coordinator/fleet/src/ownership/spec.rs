@@ -1,8 +1,10 @@
 //! Registered specs: stored once; later reports of agents are compared with them and never passed on.
 //!
 //! A host's word on its own VM is all there is when the VM is new. After that another word may be an attacker's: the
-//! VM's next host would run it. So targets get the registered text, and a difference waits for a person.
+//! VM's next host would run it. So targets get the registered text, and a difference waits for a person, unless it
+//! gives a domain nothing new ([`super::resources`]).
 
+use super::resources::are_no_more;
 use crate::{
     Effect, Fleet, HostName, Moment, Problem, ProblemCode, Refusal, RunState, SpecText, VmName,
     VmReport, view::problems::about,
@@ -71,17 +73,16 @@ impl Fleet {
         Ok(specs.host)
     }
 
-    /// Registers what the owner reports, if nothing is registered: records of earlier versions have no spec.
+    /// Registers what the owner reports, if nothing is registered, as in records of earlier versions, or if it gives a domain no new
+    /// resource of a host.
     pub(crate) fn register_spec(&mut self, listed: &VmReport) {
-        if !listed.spec_toml.is_empty()
-            && self
-                .store
-                .vms()
-                .get(&listed.name)
-                .is_some_and(|record| record.spec.is_none() || planted!(self, RegistersEachReport))
+        let Some(record) = self.store.vms().get(&listed.name) else { return };
+        let reported = &listed.spec_toml;
+        let is_free = |spec: &SpecText| spec != reported && are_no_more(spec, reported);
+        if !reported.is_empty()
+            && (record.spec.as_ref().is_none_or(is_free) || planted!(self, RegistersEachReport))
         {
-            let spec = listed.spec_toml.clone();
-            self.store.change_vm(&listed.name, |record| record.spec = Some(spec));
+            self.store.change_vm(&listed.name, |record| record.spec = Some(reported.clone()));
         }
     }
 

@@ -60,9 +60,15 @@ impl Fleet {
         }
         // Also one that is on no record, or on this host's.
         if let Some(other) = self.alive_beside(name, &[host]).cloned() {
-            let advice = format!(
-                "a copy of it runs there, or may; if it is not needed, on {other}: rackferry-agent vm destroy {name}"
-            );
+            let advice = if self.unmanaged_copies(name).any(|host| *host == other) {
+                "a QEMU of that name runs there, which its agent does not manage; if that is another VM with other \
+                 disks, choose another name"
+                    .to_owned()
+            } else {
+                format!(
+                    "a copy of it runs there, or may; if it is not needed, on {other}: rackferry-agent vm destroy {name}"
+                )
+            };
             return elsewhere(other, advice);
         }
         if owned.is_some() {

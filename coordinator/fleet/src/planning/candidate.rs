@@ -2,6 +2,8 @@
 
 use crate::{
     Connection, EvacuationRequest, Fleet, HostName, MigrationRequest, Move, Plan, Refusal, VmName,
+    evacuate::{ASTRAY, UNCLEAR},
+    view::advice,
 };
 
 /// A VM that a client asks about.
@@ -27,6 +29,10 @@ pub struct Candidate {
     pub suspend_group: Option<String>,
     /// Why that cannot be done now.
     pub group_obstacle: Option<String>,
+    /// Another copy of it runs, or may: its agent, which knows only one, cannot give advice.
+    pub has_rival: bool,
+    /// Hosts that run another domain of its name, each with what to do about that.
+    pub namesakes: Vec<(HostName, String)>,
 }
 
 impl Fleet {
@@ -60,7 +66,13 @@ impl Fleet {
         let listed = self.listed_vm(&vm.owner, name);
         let told =
             |of: fn(&crate::VmReport) -> &String| listed.map(of).cloned().unwrap_or_default();
+        let rename = |host: HostName| {
+            let fix = advice::rename(name, &vm.owner, &host);
+            (host, fix)
+        };
         Some(Candidate {
+            has_rival: matches!(obstacle.as_deref(), Some(ASTRAY | UNCLEAR)),
+            namesakes: self.namesakes_of(vm).into_iter().map(rename).collect(),
             vm: name.clone(),
             host: vm.owner.clone(),
             connection: self.ownership.agents().get(&vm.owner).map(|agent| agent.connection),

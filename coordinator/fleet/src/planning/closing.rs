@@ -3,11 +3,12 @@
 use crate::{Action, EvacuationId, EvacuationRecord, Fleet, HostName};
 
 impl Fleet {
-    /// An agent of a source is away, and not for so long that it is given up, or has not said everything: its list may come.
+    /// An agent of a source is away, and not for so long that it is given up, has not said everything, or is removing a
+    /// definition: its list may come.
     pub(crate) fn awaits_lists(&self, evacuation: &EvacuationRecord) -> bool {
         let timeout = self.limits.host_silence_timeout_ns;
         let away = |host: &HostName| match self.ownership.agents().get(host) {
-            Some(agent) => agent.is_heard_in_part(self.now),
+            Some(agent) => agent.is_heard_in_part(self.now) || self.removes_domains(host, agent),
             None => {
                 !self.is_declared_dead(host)
                     && self.silent_for(host).is_some_and(|silent| silent <= timeout)

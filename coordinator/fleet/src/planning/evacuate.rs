@@ -462,11 +462,13 @@ impl Fleet {
         if !self.ownership.agents().contains_key(&vm.owner) {
             return Err(Refusal::Disconnected(vm.owner.clone()));
         }
-        if self.ownership.astray().contains(name) {
-            return Ok(Some("it runs on a host that does not own it"));
+        if self.ownership.astray().contains(name)
+            || self.unmanaged_copies(name).any(|host| *host != vm.owner)
+        {
+            return Ok(Some(ASTRAY));
         }
         if self.has_unclear_copy(name) {
-            return Ok(Some("another copy of it, whose QEMU does not answer, may run"));
+            return Ok(Some(UNCLEAR));
         }
         let Some(listed) = self.listed_vm(&vm.owner, name) else {
             return Ok(Some(DEAD));
@@ -514,5 +516,9 @@ impl Fleet {
 /// Why a VM cannot move whose agent may not be believed.
 pub const OTHER_SPEC: &str =
     "its agent reports another spec than the registered one (rackferry vm spec)";
+/// Why a VM with a second copy does not move.
+pub(super) const ASTRAY: &str = "it runs on a host that does not own it";
+/// The same, if that copy is silent.
+pub(super) const UNCLEAR: &str = "another copy of it, whose QEMU does not answer, may run";
 /// Why a VM cannot move whose QEMU died.
 pub(crate) const DEAD: &str = "its QEMU is gone";

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     End, EvacuationRecord, EvacuationRequest, Fleet, HostName, Listed, MigrationId,
-    MigrationRecord, Plan, RackName, RunState, Stage, Standing, StayingVm, Strangers, VmName,
-    VmReport, agents::Agent,
+    MigrationRecord, Plan, RackName, RunState, Stage, Standing, StayingVm, Stranger, VmName,
+    VmReport,
 };
 
 /// What is on hosts that should be empty, as far as is known.
@@ -38,43 +38,30 @@ impl fmt::Display for Remains {
     }
 }
 
-/// Why a domain that is shut off is still there.
-pub const SHUT_OFF: &str = "it is shut off, and its definition is on this host alone";
-/// How the reason ends for which a VM of another manager is still there.
-pub const STARTED_AGAIN: &str = "which would start it again where it came from";
-
-/// QEMUs on a host that no agent has started, and domains that are shut off, by the names that they have there.
-fn strangers(agent: &Agent) -> impl Iterator<Item = (VmName, String)> {
-    let off = agent.strangers.iter().flat_map(|strangers| &strangers.off);
-    let off = off.map(|name| VmName::from(name.as_str()));
-    let off = off.filter(|name| !agent.vms.contains_key(name));
-    let all = agent.strangers.iter().flat_map(|Strangers { names, count, managers, .. }| {
-        let more = (*count as usize).saturating_sub(names.len());
-        let more = (more > 0).then(|| format!("{more} more"));
-        names.iter().cloned().chain(more).map(|name| {
-            let why = match managers.get(&name) {
-                Some(who) => format!("it belongs to {who}, {STARTED_AGAIN}"),
-                None => "Rackferry did not start it".to_owned(),
-            };
-            (VmName::new(name), why)
-        })
-    });
-    all.chain(off.map(|name| (name, SHUT_OFF.to_owned())))
-}
+/// So many strangers of a host are named: the result of an evacuation is a record.
+const NAMED: usize = 64;
 
 impl Fleet {
-    /// QEMUs on hosts, and on those of racks, that no agent has started. A place that is a VM has none.
-    pub fn strangers_on(&self, places: &[String]) -> Vec<StayingVm> {
+    /// What hosts, and those of racks, have beside the VMs on record. A place that is a VM has nothing.
+    pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {
         let is_vm = |place: &str| self.store.vms().contains_key(&VmName::from(place));
         let places = places.iter().filter(|place| !is_vm(place));
         let hosts = places.filter_map(|place| self.resolve(std::slice::from_ref(place)).ok());
         let hosts: BTreeSet<HostName> = hosts.flatten().collect();
-        let at = |host: HostName| {
-            let agent = self.ownership.agents().get(&host);
-            let all = agent.into_iter().flat_map(strangers);
-            all.map(move |(vm, why)| StayingVm { vm, host: Some(host.clone()), why })
-        };
-        hosts.into_iter().flat_map(at).collect()
+        hosts.iter().flat_map(|host| self.strangers_of(host)).collect()
+    }
+
+    /// The same of one host, as part of its remains.
+    fn strangers_left(&self, host: &HostName) -> Vec<StayingVm> {
+        let all = self.strangers_of(host).into_iter();
+        let mut all: Vec<StayingVm> = all.map(|one| one.staying).collect();
+        if all.len() > NAMED {
+            let vm = VmName::new(format!("{} more", all.len() - NAMED));
+            all.truncate(NAMED);
+            let why = "rackferry check lists them".to_owned();
+            all.push(StayingVm { vm, host: Some(host.clone()), why });
+        }
+        all
     }
 
     /// What is on the sources of an evacuation. One that brings VMs back empties nothing.
@@ -106,7 +93,11 @@ impl Fleet {
         let mut planned = plan.left_out_names();
         planned.extend(plan.moves.iter().map(|step| &step.vm));
         let leaves = |vm: &VmName| self.move_of(vm).is_some_and(|id| self.can_be_adopted(id));
-        remains.vms.retain(|one| !planned.contains(&one.vm) && !leaves(&one.vm));
+        // What else has the name of a VM does not leave with it.
+        let is_other = |one: &StayingVm| {
+            one.host.as_ref().is_some_and(|host| self.has_other_of(host, &one.vm))
+        };
+        remains.vms.retain(|one| !planned.contains(&one.vm) && !leaves(&one.vm) || is_other(one));
         remains
     }
 
@@ -159,7 +150,7 @@ impl Fleet {
                 (vm, why + &self.doubt_of_rack(host))
             });
             remains.vms.extend(here.map(at));
-            remains.vms.extend(agent.into_iter().flat_map(strangers).map(at));
+            remains.vms.extend(self.strangers_left(host));
         }
         remains
     }
@@ -187,15 +178,23 @@ impl Fleet {
 
     /// Why a VM that a host lists is still there; none if nothing of it is left there that is of use.
     fn is_on(&self, host: &HostName, vm: &VmReport) -> Option<String> {
-        let record = self.store.vms().get(&vm.name);
+        if self.ownership.namesakes().is_at(&vm.name, host) {
+            // It is among the strangers.
+            return None;
+        }
+        let record = self.record_of(host, vm);
         if self.ownership.astray().is_at(&vm.name, host) {
             let owner = record.map(|record| record.owner.to_string()).unwrap_or_default();
             return Some(format!("it runs here, but belongs to {owner}"));
         }
         let is_owner = record.is_some_and(|record| record.owner == *host);
         let is_stable = record.is_some_and(|record| record.standing == Standing::Stable);
+        let is_left = vm.is_domain() && vm.migration.is_some() && !self.takes_part(host, &vm.name);
         let why = match vm.run_state {
             RunState::Unknown => "its QEMU does not answer",
+            _ if is_left && !is_owner => {
+                return Some("a migration has left its definition here".to_owned());
+            }
             RunState::Running | RunState::Paused if self.has_left(host, vm) => return None,
             RunState::Running => "it runs, but is not part of the evacuation",
             RunState::Paused => "it is paused",

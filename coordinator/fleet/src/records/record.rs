@@ -278,6 +278,16 @@ pub struct VmRecord {
     /// The migration that it was in when it was taken from its host's list, if this log does not know that one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found_in: Option<MigrationId>,
+    /// The UUID of a domain, as its owner reports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uuid: Option<String>,
+}
+
+impl VmRecord {
+    /// Whether it is a domain of libvirt.
+    pub fn is_domain(&self) -> bool {
+        self.uuid.is_some() || self.spec.as_ref().is_some_and(SpecText::is_domain)
+    }
 }
 
 /// How sure ownership is.

@@ -1,17 +1,199 @@
 //! Advice on problems: existing commands with their arguments and hosts.
+//!
+//! Followed as it stands, no advice ends the only copy, removes the last definition or a disk, or starts a second copy. Where that
+//! depends on something that only a person can see, the advice says so first.
 
 use crate::{HostName, VmName};
 
-/// Two copies, of which one must go.
-pub(super) fn two_copies(vm: &VmName, first: &HostName, second: &HostName) -> String {
+/// What a VM is, as far as its commands differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// An agent's own or attached VM.
+    Own,
+    /// A domain of libvirt.
+    Domain {
+        /// The UUIDs of its copies are known to be equal.
+        is_certain: bool,
+    },
+}
+
+/// What comes first if two domains are only known to have one name.
+fn identity(vm: &VmName, is_certain: bool) -> String {
+    if is_certain {
+        return String::new();
+    }
     format!(
-        "compare the copies on {first} and {second}: rackferry-agent vm list; end the wrong one, on its host: \
-         rackferry-agent vm destroy {vm} (--force if it takes part in a migration)"
+        "first compare virsh domuuid {vm} on both hosts: if they differ, these are two domains; keep both, and rename \
+         one. Otherwise: "
+    )
+}
+
+/// Two copies that both run, of which one must go.
+pub(crate) fn two_copies(vm: &VmName, first: &HostName, second: &HostName, kind: Kind) -> String {
+    match kind {
+        Kind::Own => format!(
+            "compare the copies on {first} and {second}: rackferry-agent vm list; if both run and are the same VM, keep \
+             the one that its users reach, and end the other, on its host: rackferry-agent vm destroy {vm} (--force if \
+             it takes part in a migration)"
+        ),
+        Kind::Domain { is_certain } => format!(
+            "{}compare the copies on {first} and {second}; if both run, keep the one that its users reach, and end the \
+             other, on its host: virsh autostart --disable {vm}, then virsh destroy {vm}",
+            identity(vm, is_certain)
+        ),
+    }
+}
+
+/// A copy runs, and it is not known what the other one does.
+pub(crate) fn other_unknown(runs: &HostName, other: &HostName) -> String {
+    format!(
+        "do not end it on {runs}: it may be the only copy. Wait until {other} reports its copy; there: journalctl -u \
+         rackferry-agent"
+    )
+}
+
+/// The source runs a VM, or has run it, since its target has loaded it.
+pub(crate) fn old_target(vm: &VmName, source: &HostName, target: &HostName) -> String {
+    format!(
+        "leave it as it is on {source}, and remove the paused copy, whose memory is older than the disks; on {target}: \
+         rackferry-agent vm destroy --force {vm}"
+    )
+}
+
+/// The target runs a VM before the commit, and its source does not.
+pub(crate) fn early_target(vm: &VmName, source: &HostName, target: &HostName) -> String {
+    format!(
+        "do not end it on {target}: it is the only copy that runs. There: systemctl restart rackferry-agent; then remove \
+         what is left on {source}: rackferry-agent vm destroy --force {vm}"
+    )
+}
+
+/// The source has died after the commit, perhaps after it ran again.
+pub(crate) fn died_source(vm: &VmName, source: &HostName, target: &HostName) -> String {
+    format!(
+        "do not start it yet. To start it on {source} from its disks, first remove the paused copy; on {target}: \
+         rackferry-agent vm destroy --force {vm}. Only if you know that it has not run on {source} since its pause can it \
+         continue on {target} instead: rackferry-agent vm destroy --force {vm} on {source}"
+    )
+}
+
+/// Two domains of one name.
+pub(crate) fn rename(vm: &VmName, first: &HostName, second: &HostName) -> String {
+    format!(
+        "the domains on {first} and {second} are different ones: keep both, and rename one while it is shut off: virsh \
+         domrename {vm} NEW-NAME"
+    )
+}
+
+/// A QEMU that Rackferry does not know.
+pub(crate) fn unmanaged() -> String {
+    "move it by other means, or have its host's agent manage it: libvirt.domains in agent.toml; its log says what is in \
+     the way"
+        .to_owned()
+}
+
+/// The same, with the name of a VM of another host.
+pub(crate) fn unmanaged_copy(
+    vm: &VmName,
+    (owner, host): (&HostName, &HostName),
+    is_certain: bool,
+    both_run: bool,
+) -> String {
+    let first = if is_certain {
+        ""
+    } else {
+        "first compare the UUIDs and disks of both: if they differ, these are two VMs; keep both, and rename one. Otherwise: "
+    };
+    if both_run {
+        format!(
+            "{first}keep the copy that its users reach, on {owner} or on {host}, and end the other; a domain with virsh \
+             autostart --disable {vm}, then virsh destroy {vm}"
+        )
+    } else {
+        format!(
+            "{first}do not end it: it may be the only copy; and do not start it on {owner}. To see why the agent of {host} \
+             does not manage it, there: journalctl -u rackferry-agent"
+        )
+    }
+}
+
+/// A domain that is shut off, and is nowhere else as far as agents report.
+pub(crate) fn shut_off() -> String {
+    "start it, unless it runs on a host that is not connected; or move its definition and its disks yourself: virsh migrate \
+     --offline --persistent --undefinesource"
+        .to_owned()
+}
+
+/// A domain that is shut off on several hosts.
+pub(crate) fn two_definitions(vm: &VmName) -> String {
+    format!(
+        "start it on one host only, the one where it ran last: that has its latest disks. On the others: virsh autostart \
+         --disable {vm}; once it runs: rackferry doctor"
+    )
+}
+
+/// A definition of a domain that runs elsewhere.
+pub(crate) fn left_definition(
+    vm: &VmName,
+    (runs, host): (&HostName, &HostName),
+    is_certain: bool,
+) -> String {
+    format!(
+        "{}do not start it on {host}; there: virsh autostart --disable {vm}. If virsh dominfo {vm} on {runs} says \
+         \"Persistent: yes\", on {host}: virsh undefine --keep-nvram {vm} (with a TPM also --keep-tpm); leave its disks, \
+         which may be in use",
+        identity(vm, is_certain)
+    )
+}
+
+/// A definition of a domain whose owner is not known to run it.
+pub(crate) fn spare_definition(vm: &VmName, owner: &HostName, host: &HostName) -> String {
+    format!(
+        "keep it until the domain runs on {owner}: it may be the only definition. Do not start it on {host}; there: virsh \
+         autostart --disable {vm}"
+    )
+}
+
+/// The source of a domain that died on its target.
+pub(crate) fn lost_domain(vm: &VmName, source: &HostName, target: &HostName) -> String {
+    format!(
+        "do not resume or start it on {source}. Unless it runs, start it on {target}, which has its latest disks: virsh \
+         start {vm}; if it is not defined there, first take its definition from {source}: virsh dumpxml --inactive \
+         --security-info {vm}, and on {target}: virsh define. The copy on {source} is removed when it runs"
+    )
+}
+
+/// What is left of a domain that is not on record, and whose migration may not be either.
+pub(crate) fn unrecorded_domain(vm: &VmName, host: &HostName) -> String {
+    format!(
+        "do not resume it. To remove this copy, on {host}: rackferry-agent vm destroy --force {vm}; keep its definition \
+         first: virsh dumpxml --inactive --security-info {vm}. If the domain runs on no host, remove all its copies so, \
+         then start it where it ran last: virsh start {vm}"
+    )
+}
+
+/// A source whose agent was told to remove a domain, and has not.
+pub(crate) fn not_released(vm: &VmName, host: &HostName) -> String {
+    format!(
+        "do not start it on {host}. Its agent removes the definition as soon as libvirt lets it; to see why that fails, \
+         there: journalctl -u rackferry-agent; until then: virsh autostart --disable {vm}"
+    )
+}
+
+/// A copy runs, or may, that is a problem of its own.
+pub(crate) fn runs_on(there: &HostName) -> String {
+    format!("do not start or resume it: a copy runs on {there}, or may; settle that one first")
+}
+
+/// A dead copy of a VM that runs on another host.
+pub(crate) fn runs_elsewhere(vm: &VmName, host: &HostName, there: &HostName) -> String {
+    format!(
+        "do not start it: it runs on {there}, or may. If it does, remove the remains on {host}: rackferry-agent vm destroy {vm}"
     )
 }
 
 /// The owner of a VM that runs elsewhere is silent: the copy that is seen may be the only one.
-pub(super) fn silent_owner(vm: &VmName, owner: &HostName, host: &HostName) -> String {
+pub(crate) fn silent_owner(vm: &VmName, owner: &HostName, host: &HostName) -> String {
     format!(
         "do not end it until {owner} is back: it may be the only copy. {}; if {owner} never comes back, give VM {vm} \
          to {host} with: rackferry host declare-dead {owner}",
@@ -20,7 +202,7 @@ pub(super) fn silent_owner(vm: &VmName, owner: &HostName, host: &HostName) -> St
 }
 
 /// A host has a new name, and its VMs are on record under the old one.
-pub(super) fn renamed_host(vm: &VmName, old: &HostName, new: &HostName) -> String {
+pub(crate) fn renamed_host(vm: &VmName, old: &HostName, new: &HostName) -> String {
     format!(
         "{new} has the installation of {old}: if the host was renamed, give VM {vm} and its other VMs to {new} with: \
          rackferry host \
@@ -29,7 +211,7 @@ pub(super) fn renamed_host(vm: &VmName, old: &HostName, new: &HostName) -> Strin
 }
 
 /// The agent of a host that was declared dead dials in: it still runs.
-pub(super) fn not_dead(host: &HostName) -> String {
+pub(crate) fn not_dead(host: &HostName) -> String {
     format!(
         "if its VMs were started elsewhere, power {host} off; if it was declared dead by mistake, take it back: rackferry vm \
          forget VM for each of its VMs, then rackferry host forget {host}"
@@ -37,72 +219,93 @@ pub(super) fn not_dead(host: &HostName) -> String {
 }
 
 /// Two installations have the name of one host.
-pub(super) fn two_installations(host: &HostName) -> String {
+pub(crate) fn two_installations(host: &HostName) -> String {
     format!(
         "power the wrong one off; if the host's own installation is dead for good: rackferry host declare-dead {host}"
     )
 }
 
 /// A VM that its owner has not, or only dead or stopped, runs elsewhere.
-pub(super) fn runs_here_alone(vm: &VmName, owner: &HostName, host: &HostName) -> String {
+pub(crate) fn runs_here_alone(vm: &VmName, owner: &HostName, host: &HostName) -> String {
     format!(
-        "to keep the copy on {host}: remove the remains on {owner}: rackferry-agent vm destroy {vm} (--force if it \
-         takes part in a migration); to end it instead: the same command on {host}"
+        "do not end it on {host}: it is the only copy that runs. Remove the remains on {owner}: rackferry-agent vm destroy \
+         {vm} (--force if it takes part in a migration)"
     )
 }
 
 /// A source whose QEMU does not say whether it has stopped.
-pub(super) fn hung_source(vm: &VmName, source: &HostName, target: &HostName) -> String {
+pub(crate) fn hung_source(vm: &VmName, source: &HostName, target: &HostName) -> String {
     format!(
-        "wait until its QEMU on {source} answers; if it hangs for good, end it there, and the VM continues on {target}: \
-         rackferry-agent vm destroy --force {vm}"
+        "wait until its QEMU on {source} answers, and start libvirt there if that is down; if it hangs for good, and its \
+         guest has not run since its pause, end it there, and the VM continues on {target}: rackferry-agent vm destroy \
+         --force {vm}; if the guest has run, use that command on {target} instead"
     )
 }
 
 /// A target whose QEMU does not obey.
-pub(super) fn hung_target(vm: &VmName, source: &HostName, target: &HostName) -> String {
+pub(crate) fn hung_target(vm: &VmName, source: &HostName, target: &HostName) -> String {
     format!(
-        "wait until its QEMU on {target} answers; if it hangs for good, end it there, and the VM continues on {source} \
-         unless it has run on {target}: rackferry-agent vm destroy --force {vm}"
+        "wait until its QEMU on {target} answers, and start libvirt there if that is down; if it hangs for good and its \
+         guest does not answer either, end it there, and the VM continues on {source} unless it has run on {target}: \
+         rackferry-agent vm destroy --force {vm}"
     )
 }
 
 /// A copy that has to go if it is not needed. `marked`: its agent still counts it to a migration.
-pub(super) fn unneeded_copy(vm: &VmName, host: &HostName, marked: bool) -> String {
+pub(crate) fn unneeded_copy(vm: &VmName, host: &HostName, marked: bool) -> String {
     let force = if marked { " --force" } else { "" };
     format!(
         "if the VM runs elsewhere or is not needed, on {host}: rackferry-agent vm destroy {vm}{force}"
     )
 }
 
-/// A dead VM whose spec is in its host's folder.
-pub(super) fn start_again(vm: &VmName, host: &HostName) -> String {
+/// A dead VM whose spec or definition is on its host.
+pub(crate) fn start_again(vm: &VmName, host: &HostName, kind: Kind) -> String {
+    let start = match kind {
+        Kind::Own => {
+            format!("rackferry-agent vm start STATE/vms/{vm}/spec.toml (STATE: its state_dir)")
+        }
+        Kind::Domain { .. } => format!("virsh start {vm}"),
+    };
     format!(
-        "on {host}, to start it again: rackferry-agent vm start STATE/vms/{vm}/spec.toml (STATE: its state_dir), or virsh \
-         start {vm} if it is a domain of libvirt; if it is not needed: rackferry-agent vm destroy {vm}"
+        "on {host}, to start it again: {start}; if it is not needed: rackferry-agent vm destroy {vm}"
+    )
+}
+
+/// The same, if no record says that it belongs there.
+pub(crate) fn start_unrecorded(vm: &VmName, host: &HostName, kind: Kind) -> String {
+    format!(
+        "wait until all agents are connected; only if it runs on no host, and ran here last: {}",
+        start_again(vm, host, kind)
     )
 }
 
 /// A VM whose host does not come back.
-pub(super) fn start_elsewhere(vm: &VmName) -> String {
-    format!(
-        "to start it from its disks: rackferry vm spec {vm} > spec.toml, then on another host: rackferry-agent vm start \
-         spec.toml; if it is not needed: rackferry vm forget {vm}"
-    )
+pub(crate) fn start_elsewhere(vm: &VmName, kind: Kind) -> String {
+    let start = match kind {
+        Kind::Own => format!(
+            "rackferry vm spec {vm} > spec.toml, then on another host: rackferry-agent vm start spec.toml"
+        ),
+        Kind::Domain { .. } => format!(
+            "on one other host that has its latest disks: virsh define, with a copy of its XML (hosts that it has left keep \
+             one in definitions/ of their state_dir), then virsh start {vm}"
+        ),
+    };
+    format!("to start it from its disks: {start}; if it is not needed: rackferry vm forget {vm}")
 }
 
 /// An agent that does not run.
-pub(super) fn start_agent(host: &HostName) -> String {
+pub(crate) fn start_agent(host: &HostName) -> String {
     format!("on {host}: systemctl start rackferry-agent")
 }
 
 /// An agent that is not connected, for whatever reason.
-pub(super) fn find_agent(host: &HostName) -> String {
+pub(crate) fn find_agent(host: &HostName) -> String {
     format!("{}; if it runs: journalctl -u rackferry-agent", start_agent(host))
 }
 
 /// An agent whose certificate is refused.
-pub(super) fn readmit(host: &HostName) -> String {
+pub(crate) fn readmit(host: &HostName) -> String {
     format!(
         "its certificate is expelled: to let it in again: rackferry certificate readmit {host}; if the host is gone for good: \
          rackferry host declare-dead {host}"
@@ -110,19 +313,19 @@ pub(super) fn readmit(host: &HostName) -> String {
 }
 
 /// The only copy of a VM stands still, and reconciliation does not help.
-pub(super) fn only_copy(host: &HostName) -> String {
+pub(crate) fn only_copy(host: &HostName) -> String {
     format!("wait 10 s; if that does not help, on {host}: journalctl -u rackferry-agent")
 }
 
 /// A QEMU that does not answer.
-pub(super) fn silent_qemu(vm: &VmName, host: &HostName) -> String {
+pub(crate) fn silent_qemu(vm: &VmName, host: &HostName) -> String {
     format!(
         "wait: its agent retries every second; if it never answers, read vms/{vm}/qemu.log in the state_dir of {host}"
     )
 }
 
 /// Two versions.
-pub(super) fn other_version(host: &HostName) -> String {
+pub(crate) fn other_version(host: &HostName) -> String {
     format!(
         "install the newer version, then on the coordinator: systemctl restart rackferry-coordinator, or on {host}: \
          systemctl restart rackferry-agent"
@@ -130,12 +333,12 @@ pub(super) fn other_version(host: &HostName) -> String {
 }
 
 /// A host that the inventory does not have.
-pub(super) fn list_host() -> String {
+pub(crate) fn list_host() -> String {
     "add it to the inventory file: rackferry inventory import FILE".to_owned()
 }
 
 /// A host in another rack than the inventory says.
-pub(super) fn other_rack(host: &HostName) -> String {
+pub(crate) fn other_rack(host: &HostName) -> String {
     format!(
         "correct the inventory file: rackferry inventory import FILE; or correct `rack` in the settings of the agent, \
          on {host}: systemctl restart rackferry-agent"
@@ -143,7 +346,7 @@ pub(super) fn other_rack(host: &HostName) -> String {
 }
 
 /// A host that the inventory has, and that was never here.
-pub(super) fn missing_host(host: &HostName) -> String {
+pub(crate) fn missing_host(host: &HostName) -> String {
     format!(
         "let it join: rackferry token create {host}, then on {host}: rackferry-agent join; or remove it from the \
          inventory file: rackferry inventory import FILE"

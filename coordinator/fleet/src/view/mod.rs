@@ -1,17 +1,19 @@
 //! Views for clients. Nothing here changes a decision.
 
-mod advice;
+pub(crate) mod advice;
 pub(crate) mod figures;
 pub(crate) mod problems;
 pub(crate) mod published;
 mod rows;
 pub(crate) mod shown;
+mod strangers;
 pub(crate) mod vm;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{End, HostName, MigrationId, VmName};
 use published::{Published, Unpublished};
+pub use strangers::Stranger;
 
 /// What readers see.
 #[derive(Debug, Default)]

@@ -1,9 +1,9 @@
 //! Problems of the site, and those that can be repaired without asking a person.
 
-use super::advice;
+use super::advice::{self, Kind};
 use crate::{
     Effect, Fleet, Generation, HostName, Listed, MigrationRecord, Moment, Order, Phase,
-    ProblemCode, RunState, Standing, VmName, VmReport, agents::Agent, ownership::Source,
+    ProblemCode, RunState, Standing, VmName, VmRecord, VmReport, agents::Agent, ownership::Source,
     refusal::shorten,
 };
 
@@ -72,7 +72,8 @@ impl Fleet {
             about(ProblemCode::AgentVersion, host, cause, advice::other_version(host))
         });
         let of_vm = |vm: &VmReport| [self.copy_problem(host, vm), self.spec_problem(host, vm)];
-        agent.vms.values().flat_map(of_vm).flatten().chain(other_version)
+        let strangers = self.stranger_problems(host, agent);
+        agent.vms.values().flat_map(of_vm).flatten().chain(strangers).chain(other_version)
     }
 
     /// What is amiss with migrations, strays and hosts.
@@ -95,7 +96,10 @@ impl Fleet {
         });
         lost.map(|vm| {
             let cause = format!("it ran on {} when that host was declared dead", vm.owner);
-            let fix = advice::start_elsewhere(&vm.name);
+            let fix = match self.alive_beside(&vm.name, &[]) {
+                Some(there) => advice::runs_on(there),
+                None => advice::start_elsewhere(&vm.name, self.kind(&vm.name, &[])),
+            };
             let down = about(ProblemCode::VmDown, &vm.owner, cause, fix);
             Problem { vm: Some(vm.name.clone()), ..down }
         })
@@ -130,13 +134,10 @@ impl Fleet {
         let problem = |view: crate::MigrationView<'_>| {
             let MigrationRecord { id, vm, source, target, .. } = view.record;
             let (kind, cause, fix) = match view.phase {
-                Phase::OwnerUnknown if self.live.get(id).is_some_and(|live| live.conflict) => (
-                    ProblemCode::OwnerUncertain,
-                    format!(
-                        "{id}: both {source} and {target} report that they run it, or neither does"
-                    ),
-                    advice::two_copies(vm, source, target),
-                ),
+                Phase::OwnerUnknown if self.is_contested(view.record) => {
+                    let (cause, fix) = self.contest(view.record);
+                    (ProblemCode::OwnerUncertain, format!("{id}: {cause}"), fix)
+                }
                 Phase::OwnerUnknown
                     if self.live.get(id).is_some_and(|l| l.source == Source::Died) =>
                 {
@@ -146,12 +147,7 @@ impl Fleet {
                             "{id}: it was about to switch to {target}, but died on {source}, where it may have run \
                              again after its pause"
                         ),
-                        format!(
-                            "to continue on {target} from the moment of its pause: rackferry-agent vm destroy --force \
-                             {vm} on {source}; \
-                         to start it on {source} from its disks instead, or if it was detached there and still \
-                         runs: the same command on {target}"
-                        ),
+                        advice::died_source(vm, source, target),
                     )
                 }
                 Phase::OwnerUnknown => (
@@ -184,6 +180,59 @@ impl Fleet {
         live.filter_map(problem).collect()
     }
 
+    /// A copy runs, or has run, that no order of this migration allows to.
+    fn is_contested(&self, migration: &MigrationRecord) -> bool {
+        self.live.get(&migration.id).is_some_and(|live| live.conflict || live.restarted)
+            || self.unmanaged_copies(&migration.vm).any(|host| *host == migration.source)
+    }
+
+    /// What is known of such a migration's copies, and which of them may go.
+    fn contest(&self, migration: &MigrationRecord) -> (String, String) {
+        let MigrationRecord { id, vm, source, target, .. } = migration;
+        let state = |host: &HostName| match self.listed_vm(host, vm).map(|vm| vm.run_state) {
+            _ if !self.ownership.agents().contains_key(host) => RunState::Unknown,
+            _ if self.unmanaged_copies(vm).any(|at| at == host) => RunState::Running,
+            Some(RunState::Paused) => RunState::Running,
+            state => state.unwrap_or(RunState::Dead),
+        };
+        let restarted = self.live.get(id).is_some_and(|live| live.restarted);
+        let unknown = |runs, other| {
+            let cause = format!("it may run on {runs}, and the copy on {other} is unknown");
+            (cause, advice::other_unknown(runs, other))
+        };
+        match (state(source), state(target)) {
+            (RunState::Running, RunState::Running) => (
+                format!("both {source} and {target} report that they run it"),
+                advice::two_copies(vm, source, target, self.kind(vm, &[source, target])),
+            ),
+            (_, RunState::Unknown) => unknown(source, target),
+            (RunState::Unknown, _) => unknown(target, source),
+            (_, RunState::Running) => (
+                format!("it runs on {target}, which was not told to run it"),
+                advice::early_target(vm, source, target),
+            ),
+            (state, _) if state == RunState::Running || restarted => (
+                format!(
+                    "it has run on {source} again since it was paused for its move to {target}"
+                ),
+                advice::old_target(vm, source, target),
+            ),
+            _ => (
+                format!("the reports of {source} and {target} have contradicted each other"),
+                advice::only_copy(target),
+            ),
+        }
+    }
+
+    /// What a VM is. `hosts` have the copies that are compared.
+    fn kind(&self, vm: &VmName, hosts: &[&HostName]) -> Kind {
+        let listed = || hosts.iter().map(|host| self.listed_vm(host, vm));
+        let is_domain = self.store.vms().get(vm).is_some_and(VmRecord::is_domain)
+            || listed().flatten().any(VmReport::is_domain);
+        let is_certain = listed().all(|copy| copy.is_some_and(|copy| copy.uuid.is_some()));
+        if is_domain { Kind::Domain { is_certain } } else { Kind::Own }
+    }
+
     fn stray(&self, vm: &VmName, host: &HostName) -> Problem {
         let owner = self.store.vms().get(vm).map_or(host, |vm| &vm.owner);
         let (cause, fix) = match self.listed_vm(owner, vm).map(|vm| vm.run_state) {
@@ -201,9 +250,13 @@ impl Fleet {
                 format!("it runs here, but belongs to {owner}, where it does not run"),
                 advice::runs_here_alone(vm, owner, host),
             ),
-            Some(_) => (
+            Some(RunState::Running | RunState::Paused) => (
                 format!("it runs here, but belongs to {owner}"),
-                advice::two_copies(vm, owner, host),
+                advice::two_copies(vm, owner, host, self.kind(vm, &[owner, host])),
+            ),
+            Some(RunState::Unknown | RunState::Incoming | RunState::Loaded) => (
+                format!("it runs here, but belongs to {owner}, where it is not known to run"),
+                advice::other_unknown(host, owner),
             ),
         };
         Problem { vm: Some(vm.clone()), ..about(ProblemCode::Astray, host, cause, fix) }
@@ -222,13 +275,11 @@ impl Fleet {
         if matches!(vm.run_state, RunState::Running | RunState::Paused) {
             return None;
         }
-        let in_a_move = self.store.index().attempts_of_vm(&vm.name);
-        let mut in_a_move = in_a_move.filter_map(|id| self.store.migrations().get(&id));
-        let takes_part = |one: &MigrationRecord| one.source == *host || one.target == *host;
-        if in_a_move.any(|one| one.is_active() && takes_part(one)) {
+        if self.takes_part(host, &vm.name) {
             return None;
         }
-        let owner = self.store.vms().get(&vm.name).map(|record| &record.owner);
+        let owner = self.record_of(host, vm).map(|record| &record.owner);
+        let is_leftover = vm.is_domain() && vm.migration.is_some() && owner != Some(host);
         let (kind, cause, fix) = match vm.run_state {
             RunState::Running | RunState::Paused => return None,
             RunState::Unknown => (
@@ -236,6 +287,10 @@ impl Fleet {
                 "its QEMU does not answer its agent".to_owned(),
                 advice::silent_qemu(&vm.name, host),
             ),
+            state if is_leftover => {
+                let cause = format!("a leftover copy {}, with its definition", what(state));
+                (ProblemCode::Leftover, cause, self.leftover_domain(host, vm))
+            }
             RunState::MovedOut if owner.is_some_and(|owner| self.died_at(owner, &vm.name)) => {
                 let owner = owner.map_or("", HostName::as_str);
                 let cause = format!(
@@ -253,12 +308,12 @@ impl Fleet {
                 ProblemCode::VmDown,
                 "its QEMU is gone, and its guest did not power itself off: it died, or the host was rebooted"
                     .to_owned(),
-                advice::start_again(&vm.name, host),
+                self.dead_copy(host, vm, advice::start_again),
             ),
             RunState::Dead if owner.is_none() => (
                 ProblemCode::Leftover,
                 "it is dead, and the coordinator has no record of it, as after recover or restore".to_owned(),
-                advice::start_again(&vm.name, host),
+                self.dead_copy(host, vm, advice::start_unrecorded),
             ),
             state if owner == Some(host) => (
                 ProblemCode::Halted,
@@ -283,6 +338,44 @@ impl Fleet {
         Some(Problem { vm, repairable, ..about(kind, host, cause, fix) })
     }
 
+    /// What to do about a dead copy that may be started again, unless the VM runs elsewhere.
+    fn dead_copy(
+        &self,
+        host: &HostName,
+        vm: &VmReport,
+        start: fn(&VmName, &HostName, Kind) -> String,
+    ) -> String {
+        match self.alive_beside(&vm.name, &[host]).filter(|_| !self.is_namesake(host, vm)) {
+            Some(there) => advice::runs_elsewhere(&vm.name, host, there),
+            None => start(&vm.name, host, self.kind(&vm.name, &[host])),
+        }
+    }
+
+    /// What to do about a domain that a migration has left on a host which does not own it.
+    fn leftover_domain(&self, host: &HostName, vm: &VmReport) -> String {
+        if self.removal(host, vm).is_some() {
+            return "rackferry doctor --repair".to_owned();
+        }
+        let migration = vm.migration.and_then(|id| self.store.migrations().get(&id));
+        let left = migration.filter(|one| one.source == *host);
+        let record = self.record_of(host, vm);
+        let owner = record.map(|record| &record.owner).or(left.map(|one| &one.target));
+        let goes = record.is_some() && self.runs_at_owner(&vm.name)
+            || left.is_some_and(|one| self.is_superseded(one, vm));
+        let is_source = left.is_some() || vm.run_state == RunState::MovedOut;
+        let runs = self.alive_beside(&vm.name, &[]).filter(|_| !self.is_namesake(host, vm));
+        if let Some(there) = runs.filter(|there| !goes || *there == host) {
+            return advice::runs_on(there);
+        }
+        match owner {
+            _ if goes => advice::not_released(&vm.name, host),
+            Some(owner) if is_source && !self.is_declared_dead(owner) => {
+                advice::lost_domain(&vm.name, host, owner)
+            }
+            _ => advice::unrecorded_domain(&vm.name, host),
+        }
+    }
+
     fn died_at(&self, owner: &HostName, vm: &VmName) -> bool {
         let listed = self.listed_vm(owner, vm);
         listed.is_some_and(|vm| vm.run_state == RunState::Dead && vm.may_have_run)
@@ -291,7 +384,7 @@ impl Fleet {
     /// How a leftover is removed; not at all if it could be the only copy. The owner's own word is needed that it has
     /// the VM, not only the log's.
     fn removal(&self, host: &HostName, vm: &VmReport) -> Option<Order> {
-        let record = self.store.vms().get(&vm.name)?;
+        let record = self.record_of(host, vm)?;
         let owner_has_it = self
             .listed_vm(&record.owner, &vm.name)
             .is_some_and(|theirs| matches!(theirs.run_state, RunState::Running | RunState::Paused));

@@ -219,6 +219,7 @@ pub fn vm(name: &str, run_state: RunState) -> VmReport {
         may_have_run: false,
         destroyed: false,
         powered_off: false,
+        uuid: None,
         devices: Default::default(),
         cpu_properties: ["sse2".to_owned()].into(),
     }
@@ -238,4 +239,26 @@ pub fn ended(outcome: Outcome) -> SessionEnd {
 
 pub fn progress(pass1_ratio: f64) -> Progress {
     Progress { pass1_ratio, ..Progress::default() }
+}
+
+/// A domain as an agent lists it, with this UUID.
+pub fn domain(name: &str, uuid: &str, run_state: RunState) -> VmReport {
+    VmReport {
+        uuid: Some(uuid.to_owned()),
+        spec_toml: format!("name = '{name}'\nmemory = '100MiB'\nlibvirt = true\n").into(),
+        may_have_run: !matches!(run_state, RunState::Incoming | RunState::Loaded),
+        ..vm(name, run_state)
+    }
+}
+
+/// A domain runs that its agent does not manage.
+pub fn unmanaged(name: &str, uuid: &str) -> Strangers {
+    let (names, uuids) = (vec![name.to_owned()], [(name.to_owned(), uuid.to_owned())].into());
+    Strangers { count: 1, names, uuids, ..Strangers::default() }
+}
+
+/// A domain is shut off.
+pub fn shut_off(name: &str, uuid: &str) -> Strangers {
+    let (off, off_uuids) = (vec![name.to_owned()], [(name.to_owned(), uuid.to_owned())].into());
+    Strangers { off, off_uuids, ..Strangers::default() }
 }

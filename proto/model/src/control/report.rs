@@ -1,6 +1,6 @@
 //! Reports of an agent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{GuestReport, Progress, SessionEnd, SpecText};
@@ -62,6 +62,15 @@ pub struct VmReport {
     pub devices: Devices,
     /// How many of them migrate with it.
     pub migrating_devices: u32,
+    /// The UUID of a domain of libvirt. Earlier agents report none.
+    pub uuid: Option<String>,
+}
+
+impl VmReport {
+    /// Whether it is a domain of libvirt: its host can start it by its definition, without an order.
+    pub fn is_domain(&self) -> bool {
+        self.uuid.is_some() || self.spec_toml.is_domain()
+    }
 }
 
 /// What an agent says after it introduced itself.
@@ -113,4 +122,10 @@ pub struct Strangers {
     pub managers: BTreeMap<String, String>,
     /// Domains of libvirt that are shut off there, the first ones.
     pub off: Vec<String>,
+    /// UUIDs of those that run, by name, as far as they are known.
+    pub uuids: BTreeMap<String, String>,
+    /// UUIDs of those that are shut off.
+    pub off_uuids: BTreeMap<String, String>,
+    /// Those that run in containers: neither an agent nor the host's libvirt has started them.
+    pub contained: BTreeSet<String>,
 }

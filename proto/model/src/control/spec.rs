@@ -20,6 +20,11 @@ impl SpecText {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
+    /// Whether it describes a domain of libvirt. Agents write these specs themselves.
+    pub fn is_domain(&self) -> bool {
+        self.0.lines().any(|line| line == "libvirt = true")
+    }
 }
 
 impl fmt::Debug for SpecText {

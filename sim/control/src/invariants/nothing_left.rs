@@ -2,7 +2,7 @@
 //! at any host, no connection between hosts.
 
 use rackferry_agent_core::{MigrationId, Side};
-use rackferry_fleet::{Key, Record, VmName};
+use rackferry_fleet::{End, Key, Record, Stage, VmName};
 
 use crate::host::qemu::{Copy, Qemu};
 use crate::net::Purpose;
@@ -35,8 +35,17 @@ pub(super) fn check(world: &World) -> Option<String> {
         // What died and takes part in no move is its user's to remove.
         let belongs = |vm: usize, copy: &Copy| {
             let record = world.truth.records.get(&Key::Vm(VmName::new(vm_name(vm))));
-            let elsewhere = matches!(record, Some(Record::Vm(record)) if record.owner != *name);
-            copy.standing.mark.is_none() || !elsewhere
+            let Some((Record::Vm(record), mark)) = record.zip(copy.standing.mark) else {
+                return true;
+            };
+            // The source of a VM that was lost stays until the VM runs again.
+            let owner = world.hosts.iter().find(|host| host.name == record.owner);
+            let runs = owner.and_then(|host| host.copies[vm].as_ref()).is_some_and(|it| it.qemu.runs());
+            let moved = matches!(
+                world.truth.records.get(&Key::Migration(mark.migration)),
+                Some(Record::Migration(it)) if matches!(it.stage, Stage::Ended { end: End::Moved, .. })
+            );
+            record.owner == *name || mark.side == Side::Source && !runs && !moved
         };
         let left = copies.find(|(vm, copy)| {
             let stays = match copy.qemu {

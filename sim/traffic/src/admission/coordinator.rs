@@ -295,6 +295,7 @@ fn report(name: VmName, memory_bytes: u64) -> VmReport {
         may_have_run: false,
         destroyed: false,
         powered_off: false,
+        uuid: None,
         devices: Default::default(),
         cpu_properties: [].into(),
         name,
@@ -346,6 +347,7 @@ fn records(scenario: &Scenario, population: &Population, topology: &Topology) ->
             standing: Standing::Stable,
             spec: Some(report(name.clone(), 0).spec_toml),
             found_in: None,
+            uuid: None,
             name,
         }));
     }
