@@ -82,7 +82,7 @@ pub struct Performing {
     pub memory_bytes: u64,
     /// Before its QEMU stops it, that waits for a word on the return path.
     pub awaits_ack: bool,
-    /// Its guest was shut down for the move.
+    /// It moves although its guest does not run.
     pub is_off: bool,
 }
 

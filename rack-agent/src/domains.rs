@@ -3,39 +3,49 @@
 //!
 //! | from | what |
 //! |---|---|
-//! | source | the domain's XML, and the cookie of its libvirt |
-//! | target | the cookie of its libvirt, which waits for the stream; or why it does not |
+//! | source | the [offer](wire): the domain's XML, and the cookie of its libvirt |
+//! | target | nothing: it takes a definition. Agents of earlier versions leave this out, and the next two |
+//! | source | the definition; nothing of a transient domain |
+//! | source | its UEFI variables, if it has some |
+//! | target | the cookie of its libvirt, which has defined the domain and waits for the stream; or why it does not |
 //! | source | the cookie of the end of the stream |
-//! | target | nothing: it was heard |
+//! | target | nothing: it was received |
 
 pub mod copied;
 pub mod disks;
 mod found;
 pub mod functions;
+mod wire;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use futures::future::BoxFuture;
 use rackferry_agent_core::MigrationId;
 use rackferry_libvirt::domain::Description;
-use rackferry_libvirt::moves::{Departure, Offer};
+use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::wire::call::{self, Cookie};
-use rackferry_migrator::conn::{self, ConnError, Framed, Peer};
-use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, Put, Reader, Role};
+use rackferry_migrator::conn::{self, ConnError, FrameReader, Framed, PageRead, Peer};
+use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, MAX_PAYLOAD, Role};
+use rackferry_model::Disruption;
+use rackferry_model::control::StartSource;
 use rackferry_text::causes;
 use tokio::time::timeout;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::agent::Agent;
 use crate::hooks::Note;
-use crate::vm::{CopiedDisk, Departs, Vm, disk_socket};
+use crate::metrics;
+use crate::vm::libvirt::{Definition, Departs, Handover, Leaving};
+use crate::vm::{CopiedDisk, Vm, disk_socket};
 
 pub use found::watch;
 
 /// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's hook may take 30 s.
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
+/// And so much longer for each GiB: QEMU may allocate and lock all memory before it answers.
+const PREPARED_PER_GIB: Duration = Duration::from_secs(2);
 /// The VM is stopped meanwhile, and libvirt can do without.
 const HEARD_WITHIN: Duration = Duration::from_millis(500);
 /// A source that is silent for so long has given up: a VM may take hours to copy.
@@ -46,75 +56,150 @@ const SILENCE: Duration = Duration::from_secs(24 * 60 * 60);
 /// # Errors
 /// libvirt does not answer.
 pub async fn description(agent: &Agent, vm: &Vm) -> anyhow::Result<String> {
-    let Some(libvirt) = agent.vms().libvirt().filter(|_| vm.spec().is_domain()) else {
+    let Some((libvirt, driver)) = agent.vms().libvirt().zip(vm.domain()) else {
         return Ok(vm.spec().text().to_owned());
     };
-    let client = libvirt.connect().await?;
-    let domain = client.call(call::lookup(vm.name())).await?;
-    Ok(client.call(call::migratable_xml(&domain)).await?)
+    Ok(libvirt.connect().await?.call(call::migratable_xml(driver.domain())).await?)
 }
 
-/// Offers a domain to its target, and has its monitor send it there; nothing is done about other VMs. Gives what is to be set
-/// before QEMU hears that the target has everything, and the bytes of disks that have to be copied first, if there are some
-/// ([`disks::copy`]).
+/// Offers a domain to its target; nothing is done about other VMs. Gives the domain that leaves, and the bytes of disks that have to
+/// be copied first, if there are some ([`disks::copy`]).
+///
+/// # Errors
+/// Why the domain stays.
 pub async fn offer(
     agent: &Agent,
-    id: MigrationId,
+    order: &StartSource,
     vm: &Vm,
-    (addr, host): (&str, &str),
-) -> anyhow::Result<(Arc<AtomicBool>, Option<u64>)> {
-    if !vm.spec().is_domain() {
-        return Ok(Default::default());
-    }
-    let libvirt = agent.vms().libvirt().context("this host's agent.toml has no [libvirt]")?;
-    let monitor = vm.domain(agent.vms()).context("libvirt does not answer")?;
-    let rack = agent.rack().context("not welcomed")?;
+) -> anyhow::Result<Option<(Arc<Leaving>, Option<u64>)>> {
+    let Some(driver) = vm.domain() else { return Ok(None) };
+    let found = agent.vms().libvirt().zip(agent.vms().definitions());
+    let (libvirt, definitions) = found.context("this host's agent.toml has no [libvirt]")?;
+    let (name, domain) = (vm.name(), driver.domain());
     let copied = copied::of(agent, vm).await?;
-    let along = CopiedDisk::along(&copied, disk_socket(vm.name()));
-    let (departure, offer) = Departure::begin(libvirt.connect().await?, vm.name(), along).await?;
-    if let Some(obstacle) = libvirt.obstacles(Description::read(&offer.xml)?, &offer.xml).first() {
-        bail!("{obstacle}");
+    let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
+    let autostart = definitions.hold(name, domain).await?;
+    // Under emulation QEMU would look for dirty pages in the middle of a pass.
+    let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
+    let along = CopiedDisk::along(&copied, disk_socket(domain));
+    let begun = Departure::begin(libvirt.connect().await?, domain, along, converges).await;
+    let (mut departure, offer) = begun?;
+    let is_paused = offer.paused;
+    let offered = async {
+        let obstacles = libvirt.obstacles(Description::read(&offer.xml)?, &offer.xml);
+        if let Some(obstacle) = obstacles.first() {
+            bail!("{obstacle}");
+        }
+        definitions
+            .save_owners(name, copied.iter().map(|disk| disk.path.clone()).collect())
+            .await?;
+        let definition = match offer.persistent {
+            true => Some(definitions.read_out(name, domain).await?),
+            false => None,
+        };
+        let handover = Handover { offer, autostart, copied, definition };
+        let answer = hand_over(agent, order, vm, &handover).await?;
+        Ok((answer, handover.definition.map(|definition| definition.xml)))
+    };
+    let ((framed, cookie, is_defined), definition) = match offered.await {
+        Ok(offered) => offered,
+        Err(error) => {
+            // Its autostart can be restored only when it is unlocked.
+            let _ = timeout(PREPARED_WITHIN, departure.give_up()).await;
+            return Err(error);
+        }
+    };
+    if is_defined {
+        departure.is_defined_at_target();
     }
-    let role = Role::Domain { migration_id: id.to_string() };
-    let hello = Hello { host_id: rack.own_host, role };
+    let name = name.to_owned();
+    let hand = Box::new(move |cookie| hand_last(name, framed, cookie));
+    let departs = Departs { departure, cookie, hand, definition, is_paused, converges };
+    Ok(Some((driver.departs(departs), bytes)))
+}
+
+/// Has the target prepare a domain. Gives the connection, the cookie of the target's libvirt, and whether the target has taken the
+/// definition.
+async fn hand_over(
+    agent: &Agent,
+    order: &StartSource,
+    vm: &Vm,
+    handover: &Handover,
+) -> anyhow::Result<(Framed, Cookie, bool)> {
+    let (addr, host) = (order.target.page_addr.as_str(), order.target.host.as_str());
+    let host_id = agent.rack().context("not welcomed")?.own_host;
+    let hello = Hello { host_id, role: Role::Domain { migration_id: order.migration.to_string() } };
     let called = conn::dial(addr, host, &hello, agent.tls()).await;
     let (mut reader, mut writer) = called.with_context(|| {
         format!("the agent of {host} does not take domains: update it, and add [libvirt] to its agent.toml")
     })?;
-    writer.send(Kind::Domain, &[&encode(&offer, &copied)?]).await?;
-    let mut answer = Vec::new();
-    let answered = timeout(PREPARED_WITHIN, reader.next(&mut answer)).await.ok();
-    let silent = || {
-        let limit = PREPARED_WITHIN.as_secs();
+    let offer = wire::encode(handover)?;
+    let (xml, variables) = match &handover.definition {
+        Some(Definition { xml, variables }) => (xml.as_bytes(), &variables[..]),
+        None => Default::default(),
+    };
+    ensure!(offer.len().max(xml.len()) <= MAX_PAYLOAD, "its XML has more than 4 MiB");
+    let exchange = async {
+        writer.send(Kind::Domain, &[&offer]).await?;
+        let cookie = answer(&mut reader).await?;
+        if !cookie.is_empty() {
+            let why = format!("the agent of {host} is of an earlier version");
+            ensure!(!handover.offer.paused, "it is paused, and {why}: update that");
+            metrics::fallback("late_definition", vm.name(), why);
+            return Ok((cookie, false));
+        }
+        writer.send(Kind::Domain, &[xml]).await?;
+        writer.send(Kind::Domain, &[variables]).await?;
+        Ok((answer(&mut reader).await?, true))
+    };
+    let limit = PREPARED_WITHIN + PREPARED_PER_GIB * (vm.spec().memory_bytes() >> 30) as u32;
+    let (cookie, is_defined) = timeout(limit, exchange).await.ok().with_context(|| {
+        let limit = limit.as_secs();
         format!(
             "the hook and the libvirt of {host} have not made the domain ready within {limit} s"
         )
-    };
-    match answered.with_context(silent)?? {
-        Kind::Domain => {}
+    })??;
+    Ok(((reader, writer), cookie, is_defined))
+}
+
+async fn answer(reader: &mut FrameReader<PageRead>) -> anyhow::Result<Vec<u8>> {
+    let mut answer = Vec::new();
+    match reader.next(&mut answer).await? {
+        Kind::Domain => Ok(answer),
         Kind::Abort => bail!("{}", String::from_utf8_lossy(&answer)),
-        got => return Err(FrameError::Unexpected { got }.into()),
+        got => Err(FrameError::Unexpected { got }.into()),
     }
-    let shut = departure.shut();
-    let hand = Box::new(move |cookie: Vec<u8>| -> futures::future::BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let hand = async {
-                writer.send(Kind::Domain, &[&cookie]).await?;
-                reader.next(&mut Vec::new()).await
-            };
-            let heard = timeout(HEARD_WITHIN, hand).await;
-            debug!(%id, ?heard, "the end of a domain's stream was told");
-        })
-    });
-    monitor.departs(Departs { departure, cookie: answer, hand }).await;
-    let bytes = copied.iter().map(|disk| disk.used).sum();
-    Ok((shut, (!copied.is_empty()).then_some(bytes)))
+}
+
+/// Sends the last cookie: it has libvirt's figures, and the state of locks and switch ports.
+fn hand_last(
+    vm: String,
+    (mut reader, mut writer): Framed,
+    cookie: Cookie,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let hand = async {
+            writer.send(Kind::Domain, &[&cookie]).await?;
+            answer(&mut reader).await
+        };
+        if let Err(error) =
+            timeout(HEARD_WITHIN, hand).await.unwrap_or_else(|late| Err(late.into()))
+        {
+            metrics::fallback(
+                "last_cookie",
+                &vm,
+                format!("the target has not confirmed it: {error}"),
+            );
+        }
+    })
 }
 
 /// The move of a domain was taken back.
-pub async fn stays(agent: &Agent, vm: &Vm) {
-    if let Some(monitor) = vm.domain(agent.vms()) {
-        monitor.stays().await;
+pub async fn stays(vm: &Vm) {
+    if let Some(driver) = vm.domain()
+        && let Err(error) = driver.stays().await
+    {
+        warn!(vm = vm.name(), %error, "the domain's migration is not over");
     }
 }
 
@@ -126,24 +211,20 @@ pub async fn receive(
     agent: &Agent,
     id: MigrationId,
     peer: Peer,
-    (mut reader, mut writer): Framed,
+    mut framed: Framed,
     own_host: u32,
 ) -> Result<(), ConnError> {
     let Some(name) = agent.domains().take(id, &peer) else {
         return Err(FrameError::Unexpected { got: Kind::Hello }.into());
     };
-    conn::accept(&mut writer, own_host).await?;
-    let mut payload = Vec::new();
-    let got = timeout(PREPARED_WITHIN, reader.next(&mut payload)).await;
-    let got = got.unwrap_or(Err(ConnError::Closed))?;
-    if got != Kind::Domain {
-        return Err(FrameError::Unexpected { got }.into());
-    }
-    let (offer, copied) = decode(&payload)?;
-    if !copied.is_empty() {
+    conn::accept(&mut framed.1, own_host).await?;
+    let handover = timeout(PREPARED_WITHIN, read_handover(&mut framed)).await;
+    let (handover, (mut reader, mut writer)) =
+        (handover.unwrap_or(Err(ConnError::Closed))?, framed);
+    if !handover.copied.is_empty() {
         agent.disks().expect(id, &name, peer.name());
     }
-    let vm = match take(agent, (id, &name), &peer, (offer, copied)).await {
+    let vm = match take(agent, (id, &name), &peer, handover).await {
         Ok((vm, cookie)) => {
             writer.send(Kind::Domain, &[&cookie]).await?;
             vm
@@ -156,12 +237,33 @@ pub async fn receive(
         }
     };
     agent.watch_memory(&vm);
-    let end = timeout(SILENCE, reader.next(&mut payload)).await;
-    if let (Ok(Ok(Kind::Domain)), Some(monitor)) = (end, vm.domain(agent.vms())) {
-        monitor.hear(payload).await;
-        writer.send(Kind::Domain, &[]).await?;
+    // It must not keep the VM, whose connection to libvirt keeps its QEMU.
+    let vm = Arc::downgrade(&{ vm });
+    // A source that rolls back closes the connection.
+    let Ok(Ok(cookie)) = timeout(SILENCE, next(&mut reader)).await else { return Ok(()) };
+    if let Some(driver) = vm.upgrade().as_deref().and_then(Vm::domain) {
+        driver.hear(cookie);
     }
-    Ok(())
+    writer.send(Kind::Domain, &[]).await.map(drop)
+}
+
+async fn read_handover((reader, writer): &mut Framed) -> Result<Handover, ConnError> {
+    let (mut handover, definition_follows) = wire::decode(&next(reader).await?)?;
+    if definition_follows {
+        writer.send(Kind::Domain, &[]).await?;
+        let xml = String::from_utf8(next(reader).await?).map_err(|_| FrameError::Text)?;
+        let variables = next(reader).await?;
+        handover.definition = (!xml.is_empty()).then_some(Definition { xml, variables });
+    }
+    Ok(handover)
+}
+
+async fn next(reader: &mut FrameReader<PageRead>) -> Result<Vec<u8>, ConnError> {
+    let mut payload = Vec::new();
+    match reader.next(&mut payload).await? {
+        Kind::Domain => Ok(payload),
+        got => Err(FrameError::Unexpected { got }.into()),
+    }
 }
 
 /// Has libvirt prepare a domain, after the site's program.
@@ -169,72 +271,21 @@ async fn take(
     agent: &Agent,
     (id, name): (MigrationId, &str),
     peer: &Peer,
-    (offer, copied): (Offer, Vec<CopiedDisk>),
+    handover: Handover,
 ) -> Result<(Arc<Vm>, Cookie), String> {
     let mark = agent.vms().standing(name).and_then(|vm| vm.mark);
     let migration = mark.ok_or("it is not expected any more")?;
     // The program is called only for what this host was asked for.
-    agent.vms().check_offer(name, &offer).map_err(|error| causes(&error))?;
+    agent.vms().check_offer(name, &handover.offer).map_err(|error| causes(&error))?;
+    if handover.offer.persistent && handover.definition.is_none() {
+        metrics::fallback("late_definition", name, "its source's agent is of an earlier version");
+    }
     let note = Note {
         vm: name.to_owned(),
         migration,
         other: peer.name().map_or_else(|| "-".to_owned(), |name| name.to_string()),
-        description: offer.xml.clone(),
+        description: handover.offer.xml.clone(),
     };
     let _begun = agent.hooks().begin(agent.vms(), note).await?;
-    agent.vms().receive(name, id, offer, copied).await.map_err(|error| causes(&error))
-}
-
-/// Says that disks are copied. Agents that know nothing of it find no domain's XML behind.
-const COPIES: u8 = 8;
-
-fn encode(offer: &Offer, copied: &[CopiedDisk]) -> anyhow::Result<Vec<u8>> {
-    let mut out = Vec::new();
-    let copies = if copied.is_empty() { 0 } else { COPIES };
-    out.put_u8(u8::from(offer.persistent) | u8::from(offer.autostart) << 1 | copies);
-    if !copied.is_empty() {
-        let copied = serde_json::to_vec(copied)?;
-        out.put_u32(copied.len() as u32);
-        out.extend_from_slice(&copied);
-    }
-    out.put_u32(offer.cookie.len() as u32);
-    out.extend_from_slice(&offer.cookie);
-    out.extend_from_slice(offer.xml.as_bytes());
-    Ok(out)
-}
-
-fn decode(payload: &[u8]) -> Result<(Offer, Vec<CopiedDisk>), FrameError> {
-    let mut reader = Reader::new(payload);
-    let flags = reader.u8()?;
-    let mut copied = Vec::new();
-    if flags & COPIES != 0 {
-        let length = reader.count(1)?;
-        copied = serde_json::from_slice(reader.bytes(length)?).map_err(|_| FrameError::Text)?;
-    }
-    let length = reader.count(1)?;
-    let cookie = reader.bytes(length)?.to_vec();
-    let xml = str::from_utf8(reader.rest()).map_err(|_| FrameError::Text)?.to_owned();
-    let is = |flag: u8| flags & flag != 0;
-    let offer = Offer { xml, cookie, persistent: is(1), autostart: is(2) };
-    Ok((offer, copied))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_offer_arrives_as_it_was_made() {
-        let (xml, cookie) = ("<domain/>".into(), b"<qemu-migration/>\0".into());
-        let offer = Offer { xml, cookie, persistent: false, autostart: true };
-        let (name, path, format) = ("vda".into(), "/srv/a.img".into(), "raw".into());
-        let disk = CopiedDisk { name, path, format, bytes: 1 << 40, used: 7 };
-        for copied in [Vec::new(), vec![disk]] {
-            let sent = encode(&offer, &copied).unwrap();
-            assert_eq!(decode(&sent).unwrap(), (offer.clone(), copied));
-            for end in 0..20 {
-                assert!(decode(&sent[..end]).is_err(), "{end} bytes");
-            }
-        }
-    }
+    agent.vms().receive(name, id, handover).await.map_err(|error| causes(&error))
 }

@@ -93,13 +93,12 @@ async fn serve(agent: Agent, vm: VmName, mut requests: mpsc::Receiver<Request>) 
 /// Where a VM's QEMU listens for its port, if it has one.
 async fn socket(agent: &Agent, name: &VmName) -> anyhow::Result<Option<PathBuf>> {
     let vm = agent.vms().get(name.as_str())?;
-    if !vm.spec().is_domain() {
+    let Some(driver) = vm.domain() else {
         let has_port = vm.spec().has_group_port() && !vm.status().attached;
         return Ok(has_port.then(|| vm.dir().group_socket()));
-    }
+    };
     let client = agent.vms().libvirt().context("no libvirt")?.connect().await?;
-    let domain = client.call(call::lookup(vm.name())).await?;
-    Ok(port_socket(&client.call(call::live_xml(&domain)).await?, GROUP_PORT))
+    Ok(port_socket(&client.call(call::live_xml(driver.domain())).await?, GROUP_PORT))
 }
 
 /// Answers for a VM that has no port.

@@ -13,6 +13,7 @@ use rackferry_migrator::pace::Pace;
 use rackferry_migrator::precedence::Precedence;
 use rackferry_migrator::source::{self, Notice, Seed, SourceParts, SourceSpec};
 use rackferry_migrator::target::{self, TargetOutcome, TargetParts, TargetSpec};
+use rackferry_migrator::vm::LeavingVm;
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::VmName;
 use rackferry_model::control::{PrepareTarget, Progress, Said, SessionEnd, StartSource};
@@ -171,8 +172,9 @@ pub async fn receive(
     queue: mpsc::Receiver<target::Command>,
 ) -> Event {
     let (id, session) = (order.migration, order.migration.0);
-    let (rack, vm) = match (agent.rack(), agent.vms().get(order.vm.as_str())) {
-        (Some(rack), Ok(vm)) => (rack.clone(), vm),
+    let found = agent.vms().get(order.vm.as_str()).and_then(|vm| Ok((vm.arriving()?, vm)));
+    let (rack, (arriving, vm)) = match (agent.rack(), found) {
+        (Some(rack), Ok(found)) => (rack.clone(), found),
         (_, vm) => {
             warn!(%id, error = ?vm.err(), "the VM to receive is gone");
             return Event::TargetOver(id, TargetEnd::NotBegun);
@@ -195,9 +197,8 @@ pub async fn receive(
     // Its source may call as soon as the VM runs.
     agent.consoles().expect(id, vm.name(), order.source);
     let precedence = precedence(&vm);
-    let loaded = vm.domain(agent.vms()).map(|domain| domain.loaded()).unwrap_or_default();
     let lane = agent.rdma().map(|rdma| rdma.take_lane(id)).unwrap_or_default();
-    let parts = TargetParts { vm: vm.arriving(loaded), rack, precedence, lane };
+    let parts = TargetParts { vm: arriving, rack, precedence, lane };
     let watched = vm.clone();
     let died = async move { watched.died().await };
     let (written, host) = (vm.clone(), agent.clone());
@@ -236,15 +237,23 @@ fn target_word(outcome: &TargetOutcome) -> &'static str {
     }
 }
 
-/// Does what comes before a source session. Of a domain libvirt is asked, and its disks are copied. Gives what is to be set before
-/// QEMU hears that the target has everything, and what keeps the disks equal.
+/// A VM whose source session can begin.
+struct Ready {
+    vm: Arc<dyn LeavingVm>,
+    /// To be set before QEMU hears that the target has everything.
+    shut: Arc<AtomicBool>,
+    /// What keeps its disks equal.
+    disks: Option<disks::Kept>,
+}
+
+/// Does what comes before a source session. Of a domain libvirt is asked, and its disks are copied.
 async fn get_ready(
     agent: &Agent,
     order: &StartSource,
     vm: &Arc<Vm>,
     (pace, release): (&Arc<Pace>, Option<impl Future<Output = anyhow::Result<()>>>),
     queue: &mut mpsc::Receiver<source::Command>,
-) -> anyhow::Result<(Arc<AtomicBool>, Option<disks::Kept>)> {
+) -> anyhow::Result<Ready> {
     vm.has_no_other_manager()?;
     let _begun = begins_to_leave(agent, order, vm).await?;
     vm.keep_settings().await?;
@@ -252,20 +261,23 @@ async fn get_ready(
         obeying(agent, order.migration, vm, release, queue).await?;
     }
     let target = (order.target.page_addr.as_str(), order.target.host.as_str());
-    let (shut, disk_bytes) = domains::offer(agent, order.migration, vm, target).await?;
-    if let Err(error) = preflight::compare_disks(agent, order.migration, vm, target).await {
-        domains::stays(agent, vm).await;
-        return Err(error);
-    }
-    let Some(bytes) = disk_bytes else { return Ok((shut, None)) };
-    let way = disks::Way::new(agent, order.migration, target, pace.clone());
-    match disks::copy(way, vm, bytes, queue).await {
-        Ok(kept) => Ok((shut, Some(kept))),
-        Err(error) => {
-            domains::stays(agent, vm).await;
-            Err(error)
+    let offered = domains::offer(agent, order, vm).await?;
+    preflight::compare_disks(agent, order.migration, vm, target).await?;
+    let mut ready = Ready { vm: vm.leaving()?, shut: Arc::default(), disks: None };
+    if let Some((leaving, disk_bytes)) = offered {
+        ready.shut = leaving.shut();
+        if let Some(bytes) = disk_bytes {
+            let way = disks::Way::new(agent, order.migration, target, pace.clone());
+            ready.disks = Some(disks::copy(way, (vm, &leaving), bytes, queue).await?);
         }
     }
+    Ok(ready)
+}
+
+/// Undoes what was done to a VM for a move that is rolled back.
+async fn stays(vm: &Vm) {
+    domains::stays(vm).await;
+    vm.give_settings_back().await;
 }
 
 /// Has a VM release the devices of its host: it cannot migrate with them. What it has released it gets back when its move is undone.
@@ -284,7 +296,7 @@ async fn release(
             }
         }
     }
-    if vm.spec().is_domain() {
+    if vm.domain().is_some() {
         return functions::release(&agent, &vm).await;
     }
     Ok(vm.release_devices().await?)
@@ -352,9 +364,11 @@ pub async fn send(
         true => (None, Some(seed(agent, release))),
         false => (Some(release), None),
     };
-    let (shut, disks) = match get_ready(agent, &order, &vm, (&pace, first), &mut queue).await {
+    let ready = get_ready(agent, &order, &vm, (&pace, first), &mut queue).await;
+    let Ready { vm: leaving, shut, disks } = match ready {
         Ok(ready) => ready,
         Err(error) => {
+            stays(&vm).await;
             let why = why_not(agent, id, &format!("{error:#}"));
             return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
         }
@@ -378,7 +392,7 @@ pub async fn send(
         None => None,
     };
     let memory = vm.memory();
-    let parts = SourceParts { vm: vm.leaving(), memory, rack, pace, precedence, shut, lane, seed };
+    let parts = SourceParts { vm: leaving, memory, rack, pace, precedence, shut, lane, seed };
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
     let watched = vm.clone();
     let session = source::run(spec, parts, async move { watched.died().await }, queue, notices);
@@ -390,8 +404,7 @@ pub async fn send(
         console::follow(agent, id, &vm, target).await;
     }
     if matches!(report.outcome, Outcome::RolledBack(_)) {
-        domains::stays(agent, &vm).await;
-        vm.give_settings_back().await;
+        stays(&vm).await;
     }
     report.outcome = explained(report.outcome, &vm).await;
     meter.read(&report.totals);

@@ -38,8 +38,6 @@ pub struct ArrivingQemu {
     pub log: PathBuf,
     /// Becomes true just before it is told to let the guest run.
     pub let_run: Arc<AtomicBool>,
-    /// Becomes true when it says that it has loaded everything.
-    pub loaded: Arc<AtomicBool>,
     /// Its guest is shut down for the move.
     pub is_off: bool,
 }
@@ -52,7 +50,6 @@ impl ArrivingVm for ArrivingQemu {
     /// What is loaded may run only if it ran at its source.
     fn loaded(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            self.loaded.store(true, Ordering::SeqCst);
             match self.qmp.wait_loaded(LOADED_LIMIT).await {
                 Ok(state) if state == RunState::Paused || state.is_live() => Ok(()),
                 Ok(RunState::Prelaunch) if self.is_off => Ok(()),
@@ -121,8 +118,8 @@ mod tests {
         let (qmp, monitor) = Monitor::connected().await;
         let socket = StreamSocket::shared(folder.join("migrate.sock"));
         let log = folder.join("qemu.log");
-        let (let_run, loaded) = (Arc::default(), Arc::default());
-        (ArrivingQemu { qmp, socket, log, let_run, loaded, is_off: false }, monitor)
+        let let_run = Arc::default();
+        (ArrivingQemu { qmp, socket, log, let_run, is_off: false }, monitor)
     }
 
     #[tokio::test]

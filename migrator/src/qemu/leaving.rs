@@ -38,8 +38,6 @@ pub struct LeavingQemu {
     qmp: Qmp,
     /// Where it connects to; none if it reaches no socket of the agent.
     socket: Option<StreamSocket>,
-    /// When a migration fails, its VM runs again, even if others have stopped it.
-    always_resumes: bool,
     /// Its guest was shut down for the move.
     is_off: bool,
     /// What it has said of itself and of the VM when it was to begin.
@@ -49,12 +47,11 @@ pub struct LeavingQemu {
 }
 
 impl LeavingQemu {
-    /// The QEMU of this monitor. If it reaches no socket of the agent, it sends all pages in its stream. `always_resumes`: when a
-    /// migration fails, its VM runs again, even if others have stopped it. libvirt does so.
+    /// The QEMU of this monitor. If it reaches no socket of the agent, it sends all pages in its stream.
     #[must_use]
-    pub fn new(qmp: Qmp, socket: Option<StreamSocket>, always_resumes: bool) -> Self {
+    pub fn new(qmp: Qmp, socket: Option<StreamSocket>) -> Self {
         let (facts, rolls_back) = Default::default();
-        Self { qmp, socket, always_resumes, is_off: false, facts, rolls_back }
+        Self { qmp, socket, is_off: false, facts, rolls_back }
     }
 
     /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next migration begins. QEMU may be in
@@ -114,13 +111,12 @@ impl LeavingQemu {
             // It boots when it has its devices again; only `let_run` leads out of `finish-migrate`.
             return Ok(());
         }
-        if state.is_migration() {
-            self.qmp.let_run().await?;
-        } else if !(self.always_resumes && state.is_live()) {
+        if !state.is_migration() {
             return Ok(());
         }
+        self.qmp.let_run().await?;
         if stopped.load(Ordering::Relaxed) {
-            // Neither QEMU 7.2 nor libvirt stops it again, and only a VM that runs can be stopped.
+            // QEMU 7.2 does not stop it again, and only a VM that runs can be stopped.
             self.qmp.stop().await?;
         }
         Ok(())
@@ -281,7 +277,7 @@ mod tests {
     #[tokio::test]
     async fn a_vm_that_is_off_is_not_let_run_before_it_has_its_devices() {
         let (qmp, mut monitor) = Monitor::connected().await;
-        let vm = LeavingQemu::new(qmp, None, false).switched_off(true);
+        let vm = LeavingQemu::new(qmp, None).switched_off(true);
         let serve = async {
             for _ in 0..2 {
                 monitor.answer("query-migrate", r#"{"status": "failed"}"#).await;
@@ -297,32 +293,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_vm_that_is_off_is_freed_from_finish_migrate() {
         let (qmp, mut monitor) = Monitor::connected().await;
-        let vm = LeavingQemu::new(qmp, None, false).switched_off(true);
+        let vm = LeavingQemu::new(qmp, None).switched_off(true);
         let stopped = AtomicBool::new(false);
         tokio::select! {
             ended = vm.goes_on(&stopped) => panic!("it is left there: {ended:?}"),
             orders = monitor.stuck_until("migrate-set-capabilities") => assert_eq!(orders.len(), 1),
-        }
-    }
-
-    #[tokio::test]
-    async fn a_vm_that_others_have_stopped_is_stopped_again_where_a_failure_lets_it_run() {
-        for (always_resumes, stopped) in [(true, true), (true, false), (false, true)] {
-            let (qmp, mut monitor) = Monitor::connected().await;
-            let vm = LeavingQemu::new(qmp, None, always_resumes);
-            let serve = async {
-                for _ in 0..2 {
-                    monitor.answer("query-migrate", r#"{"status": "failed"}"#).await;
-                }
-                let running = r#"{"status": "running", "running": true}"#;
-                monitor.answer("query-status", running).await;
-                if always_resumes && stopped {
-                    monitor.answer("stop", "{}").await;
-                }
-            };
-            let stopped = AtomicBool::new(stopped);
-            let (ended, ()) = tokio::join!(vm.goes_on(&stopped), serve);
-            ended.unwrap();
         }
     }
 }

@@ -25,12 +25,14 @@ async fn main() {
     source.call(call::subscribe()).await.unwrap();
     source.call(call::list_active()).await.unwrap();
     source.call(call::lookup("no such domain")).await.unwrap_err();
+    let domain = source.call(call::lookup(name)).await.unwrap();
     let (mut departure, offer) =
-        Departure::begin(source.clone(), name, Disks::default()).await.unwrap();
+        Departure::begin(source.clone(), &domain, Disks::default(), false).await.unwrap();
 
     let target = Client::connect(&tap(target, folder, "target")).await.unwrap();
     let sockets = ["leaves", "arrives"].map(|name| folder.join(name));
-    let prepared = Arrival::prepare(target, (name, &offer), &sockets[1], &Disks::default()).await;
+    let prepared =
+        Arrival::prepare(target, (&domain, &offer), &sockets[1], &Disks::default()).await;
     let (mut arrival, cookie) = prepared.unwrap();
     let listener = UnixListener::bind(&sockets[0]).unwrap();
     let [leaves, arrives] = sockets;
@@ -43,7 +45,7 @@ async fn main() {
     departure.shut().store(true, Ordering::SeqCst);
     let cookie = departure.perform(&leaves, &cookie).await.unwrap();
     println!("stream: {:?}", stream.await.unwrap());
-    println!("target: {:?}", arrival.finish(&cookie).await);
+    println!("target: {:?}", arrival.finish(Some(cookie)).await);
     println!("source: {:?}", departure.moved().await);
     std::fs::remove_file(leaves).unwrap();
 }

@@ -6,6 +6,7 @@
 //! * [`phases`]: what each phase of a migration means for who may run the domain. No I/O.
 //! * [`moves`]: both ends of a migration, driven by the phases.
 //! * [`domain`]: what is read from a domain's XML. No I/O.
+//! * [`identity`]: which domain an XML describes. No I/O.
 //! * [`needs`]: what a domain needs of the host that it comes to. No I/O.
 
 /// Is this bug planted? One line at its place; nothing in a build without the feature `planted-bugs`.
@@ -26,6 +27,7 @@ pub mod client;
 pub mod disks;
 pub mod domain;
 pub mod functions;
+pub mod identity;
 pub mod moves;
 pub mod needs;
 pub mod phases;

@@ -150,12 +150,12 @@ impl Source {
 
 /// What is left to do at the source after the migration was confirmed, or cancelled, if libvirt has left its copy like this.
 #[must_use]
-pub fn after_confirm(standing: Standing, cancelled: bool, is_defined: bool) -> Option<Step> {
+pub fn after_confirm(standing: Standing, cancelled: bool) -> Option<Step> {
     match standing {
         Standing::Paused(Reason::Migration) if cancelled => Some(Step::Back),
         // It runs, or stays as its operator or a fault has left it.
         _ if cancelled => None,
-        Standing::Off(_) => is_defined.then_some(Step::Undefine),
+        Standing::Off(_) => None,
         _ => Some(Step::End),
     }
 }
@@ -236,7 +236,7 @@ impl Target {
             // libvirt is about to kill it, or to let it run.
             Some(Standing::Paused(_) | Standing::Other(_)) => (Copy::Unknown, Some(Step::Look)),
             // It has a definition, so libvirt keeps why it ended.
-            Some(Standing::Off(Reason::NeverRan)) => {
+            Some(Standing::Off(reason)) if reason == Reason::NeverRan || !self.may_run => {
                 (Copy::Gone, (!self.was_defined).then_some(Step::Undefine))
             }
             Some(Standing::Off(_)) if planted!(OffNeverRan) => (Copy::Gone, None),

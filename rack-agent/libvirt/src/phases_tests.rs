@@ -250,14 +250,13 @@ fn a_copy_that_libvirt_says_it_has_killed_is_gone_with_its_definition() {
 #[test]
 fn a_domain_that_stays_is_resumed_only_if_its_migration_has_paused_it() {
     let (paused, off) = (Standing::Paused(Reason::Migration), Standing::Off(Reason::Migration));
-    assert_eq!(after_confirm(paused, true, true), Some(Step::Back));
+    assert_eq!(after_confirm(paused, true), Some(Step::Back));
     let by_operator = Standing::Paused(Reason::Operator);
     for standing in [by_operator, Standing::Running, Standing::Other(6), off] {
-        assert_eq!(after_confirm(standing, true, true), None, "{standing:?}");
+        assert_eq!(after_confirm(standing, true), None, "{standing:?}");
     }
-    assert_eq!(after_confirm(paused, false, true), Some(Step::End));
-    assert_eq!(after_confirm(off, false, true), Some(Step::Undefine));
-    assert_eq!(after_confirm(off, false, false), None);
+    assert_eq!(after_confirm(paused, false), Some(Step::End));
+    assert_eq!(after_confirm(off, false), None);
 }
 
 #[test]
@@ -267,4 +266,17 @@ fn a_source_that_was_not_told_of_the_commit_runs_again() {
     let stands = SourceEvent::Seen(Some(Standing::Paused(Reason::Migration)));
     assert_eq!(source.handle(stands), Some(Step::Back));
     assert_eq!(source.copy(), Copy::Runs);
+}
+
+/// It is defined before it arrives, so libvirt lists it as shut off for whatever reason its QEMU has ended.
+#[test]
+fn a_copy_that_was_never_resumed_is_gone_however_it_ended() {
+    let crashed = TargetEvent::Seen(Some(Standing::Off(Reason::Other(3))));
+    for (first, copy) in [(TargetEvent::Abort, Copy::Gone), (TargetEvent::Go, Copy::Ended)] {
+        let mut target = Target::new(true);
+        for event in [first, TargetEvent::Lost, crashed] {
+            target.handle(event);
+        }
+        assert_eq!(target.copy(), copy, "{first:?}");
+    }
 }

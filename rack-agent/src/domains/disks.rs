@@ -6,20 +6,21 @@ mod answers;
 mod sizes;
 
 use std::future::pending;
-use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, bail};
+use anyhow::{Context, Result, bail};
+use futures::stream::{BoxStream, StreamExt};
 use rackferry_agent_core::{Event, MigrationId, SourceWord};
 use rackferry_migrator::conn::{self, ConnError, FrameReader, FrameWriter, Framed, Peer};
 use rackferry_migrator::pace::{Pace, Paced};
-use rackferry_migrator::qmp::{self, Qmp};
 use rackferry_migrator::source::Command;
 use rackferry_migrator::source::reading::Reading;
 use rackferry_migrator::stats::Counters;
 use rackferry_migrator::uplink::Yielding;
+use rackferry_migrator::vm::{LeavingVm, Stop};
 use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, Role};
 use rackferry_model::control::Progress;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -32,6 +33,7 @@ use tracing::{debug, info};
 
 use crate::agent::Agent;
 use crate::moves::SESSION_QUEUE;
+use crate::vm::libvirt::Leaving;
 use crate::vm::{Vm, disk_socket, listen_for_disks};
 use answers::Answers;
 
@@ -67,31 +69,27 @@ impl Kept {
 /// Why the domain stays.
 pub async fn copy(
     way: Way,
-    vm: &Vm,
+    (vm, leaving): (&Vm, &Leaving),
     bytes: u64,
     commands: &mut mpsc::Receiver<Command>,
 ) -> Result<Kept> {
     let (agent, id, counters) = (way.agent.clone(), way.id, way.counters.clone());
     let are_equal = way.are_equal.clone();
-    let monitor = vm.domain(agent.vms()).context("libvirt does not answer")?;
-    let stops = go_first_when_stopped(vm.qmp(), way.reading.clone());
-    let listener = listen_for_disks(vm.name())?;
+    let stops = go_first_when_stopped(leaving.stops(), way.reading.clone());
+    let listener = listen_for_disks(leaving.domain())?;
     let carried = AbortOnDropHandle::new(tokio::spawn(async move {
         tokio::join!(way.carry_all(listener), stops);
     }));
-    // libvirt comes here with the stream of the memory when the disks are equal.
-    let gate = vm.dir().path().join("copied.sock");
-    let _ = std::fs::remove_file(&gate);
-    let copied = UnixListener::bind(&gate)?;
     info!(%id, bytes, "disks are being copied");
-    monitor.copies_disks(gate.clone()).await?;
+    let mut copied = pin!(leaving.copy_disks(carried.abort_handle()));
     let (all, mut sent, mut early) = (bytes + vm.spec().memory_bytes(), 0, None);
     let why = loop {
         tokio::select! {
-            stream = copied.accept() => {
-                let _ = std::fs::remove_file(&gate);
+            copied = &mut copied => {
+                if let Err(why) = copied {
+                    break format!("its disks could not be copied: {why}");
+                }
                 are_equal.store(true, Ordering::Relaxed);
-                monitor.has_copied_disks(stream?.0, carried.abort_handle()).await;
                 if let Some(command) = early {
                     put_back(commands, command);
                 }
@@ -99,9 +97,6 @@ pub async fn copy(
                 return Ok(Kept { _carried: carried, counters });
             }
             () = sleep(LOOK_EVERY) => {
-                if let Some(why) = monitor.why_failed().await {
-                    break format!("its disks could not be copied: {why}");
-                }
                 let before = std::mem::replace(&mut sent, counters.totals().wire_bytes);
                 let progress = Progress {
                     pass1_ratio: sent.min(bytes) as f64 / all as f64,
@@ -136,10 +131,9 @@ pub fn put_back(commands: &mut mpsc::Receiver<Command>, command: Command) {
 }
 
 /// While the domain is stopped it waits for what it wrote last: others do not come first any more.
-async fn go_first_when_stopped(qmp: Qmp, reading: Arc<Reading>) {
-    let mut events = qmp.events();
-    while let Ok(event) = events.recv().await {
-        if event.event == qmp::Event::Stop {
+async fn go_first_when_stopped(mut stops: BoxStream<'static, Stop>, reading: Arc<Reading>) {
+    while let Some(stop) = stops.next().await {
+        if stop == Stop::Seen {
             reading.go_straight();
         }
     }
@@ -227,10 +221,12 @@ pub async fn receive(
         let mark = agent.vms().standing(name).and_then(|vm| vm.mark);
         mark.is_some_and(|mark| mark.migration == id)
     };
-    let Some(name) = agent.disks().awaited(id, peer).filter(arrives) else {
+    let name = agent.disks().awaited(id, peer).filter(arrives);
+    let vm = name.and_then(|name| agent.vms().get(&name).ok());
+    let Some(socket) = vm.and_then(|vm| Some(disk_socket(vm.domain()?.domain()))) else {
         return Err(FrameError::Unexpected { got: Kind::Hello }.into());
     };
-    let stream = UnixStream::connect(disk_socket(&name)).await?;
+    let stream = UnixStream::connect(socket).await?;
     conn::accept(&mut writer, own_host).await?;
     carry(stream, (reader, writer), &Answers::default()).await
 }

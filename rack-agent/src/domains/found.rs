@@ -11,6 +11,7 @@ use tracing::{debug, info, warn};
 
 use crate::agent::Agent;
 use crate::vm::Libvirt;
+use crate::vm::libvirt::identity::vm_name;
 
 /// Also without an event domains are looked at now and then.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -50,7 +51,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
         let Ok(domains) = client.call(call::list_active()).await else { return };
         libvirt.find_pools(client).await;
         for domain in domains {
-            let name = &domain.name;
+            let name = &vm_name(&domain);
             if agent.vms().has(name) {
                 if let Err(error) = agent.vms().describe_again(name).await {
                     debug!(vm = name, error = %causes(&error), "a domain is described as before");
@@ -67,7 +68,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
                 // It comes, or goes.
                 _ => continue,
             }
-            match agent.vms().manage(name).await {
+            match agent.vms().manage(&domain).await {
                 Ok(_) => {
                     refused.remove(name);
                     info!(vm = name, "a domain of libvirt is managed");
@@ -79,6 +80,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
                 Err(_) => {}
             }
         }
+        agent.vms().restore_definitions().await;
         forget_ended(agent).await;
         let Ok(off) = client.call(call::list_inactive()).await else { return };
         agent.see_domains_off(off);
@@ -101,7 +103,7 @@ async fn forget_ended(agent: &Agent) {
         let standing = vm.status().standing;
         // Of one in doubt the coordinator must know: its source may have the only copy.
         let is_noted = standing.mark.is_some() || standing.destroyed || vm.is_in_doubt();
-        if vm.spec().is_domain() && vm.is_dead() && !is_noted {
+        if vm.domain().is_some() && vm.is_dead() && !is_noted {
             let ended = agent.vms().destroy(vm.name(), false).await;
             info!(vm = vm.name(), ?ended, "a domain of libvirt has ended");
         }

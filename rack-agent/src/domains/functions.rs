@@ -35,11 +35,11 @@ struct Running<'a> {
 impl<'a> Running<'a> {
     /// By a connection of its own: attaching and detaching take long.
     async fn of(agent: &Agent, vm: &'a Vm) -> anyhow::Result<Self> {
-        Ok(Self::by(agent.vms().libvirt().context("no libvirt")?.connect().await?, vm).await?)
+        Self::by(agent.vms().libvirt().context("no libvirt")?.connect().await?, vm)
     }
 
-    async fn by(client: Client, vm: &'a Vm) -> Result<Self, Error> {
-        let domain = client.call(call::lookup(vm.name())).await?;
+    fn by(client: Client, vm: &'a Vm) -> anyhow::Result<Self> {
+        let domain = vm.domain().context("it is no domain")?.domain().clone();
         Ok(Self { vm, client, domain })
     }
 
@@ -110,7 +110,7 @@ pub(super) async fn keep(agent: &Agent, client: &Client) {
     let (mut changes, mut tasks) = (agent.changes(), HashMap::<String, JoinHandle<()>>::new());
     loop {
         tasks.retain(|_, task| !task.is_finished());
-        let needs = |vm: &Arc<Vm>| vm.spec().is_domain() && !vm.spec().devices().is_empty();
+        let needs = |vm: &Arc<Vm>| vm.domain().is_some() && !vm.spec().devices().is_empty();
         for vm in agent.vms().all().into_iter().filter(|vm| needs(vm) && vm.is_settled()) {
             let begin =
                 |_: &String| tokio::spawn(complete(agent.clone(), client.clone(), vm.clone()));
@@ -122,7 +122,7 @@ pub(super) async fn keep(agent: &Agent, client: &Client) {
 }
 
 async fn complete(agent: Agent, client: Client, vm: Arc<Vm>) {
-    let functions = async { Running::by(client, &vm).await?.functions().await };
+    let functions = async { anyhow::Ok(Running::by(client, &vm)?.functions().await?) };
     let Ok(functions) = functions.await else { return };
     if functions.iter().all(|function| function.is_attached) {
         return vm.set_device_failure(None);

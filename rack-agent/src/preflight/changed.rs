@@ -18,7 +18,8 @@ const GIVEN: [&str; 2] = ["/dev/fdset", "/proc"];
 /// # Errors
 /// Trouble with QMP.
 pub async fn findings(storage: &Storage, vm: &Vm) -> Result<Vec<v1::Finding>, QmpError> {
-    let qmp = vm.qmp();
+    // A domain is described by its XML.
+    let Some(qmp) = vm.qmp() else { return Ok(Vec::new()) };
     let (devices, files) = tokio::try_join!(qmp.plugged_in(), qmp.written_files())?;
     // Who attaches a VM may have written into its spec what was plugged in before.
     let severity = if vm.spec().attach().is_some() { Severity::Warns } else { Severity::Blocks };

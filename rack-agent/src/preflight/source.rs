@@ -9,7 +9,7 @@ use super::{
     unless_late, warns,
 };
 use crate::agent::Agent;
-use crate::vm::{Vm, VmState};
+use crate::vm::{DriverError, Vm, VmState};
 
 /// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the first two take the VM along.
 const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
@@ -73,12 +73,12 @@ pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport
     let cpu_features = if has_host_cpu { host::cpu_features() } else { Vec::new() };
     let taps = network::links(&needs.taps).await;
     let disks = same::places(agent.storage(), &needs.disks).await;
-    let known = match vm.spec().attach() {
-        // Its spec may not say what others have started it with.
-        Some(_) => vm.qmp().cpu_features().await.map_err(Into::into),
+    let known = match vm.qmp() {
         // libvirt compares the CPUs itself.
-        None if vm.spec().is_domain() => Ok(Vec::new()),
-        None => agent.cpu_properties(&needs).await.map(|known| known.features.clone()),
+        None => Ok(Vec::new()),
+        // Its spec may not say what others have started it with.
+        Some(qmp) if vm.spec().attach().is_some() => qmp.cpu_features().await.map_err(Into::into),
+        Some(_) => agent.cpu_properties(&needs).await.map(|known| known.features.clone()),
     };
     let cpu_properties = known.unwrap_or_else(|error| {
         let cause = format!("the features of its CPU are unknown and were not compared: {error:#}");
@@ -130,8 +130,8 @@ async fn qemu(agent: &Agent, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
         let fix = "remove that from the VM, or stop the VM";
         findings.push(blocks(FindingCode::QemuBlocks, cause, fix));
     }
-    match vm.qmp().check_can_migrate().await {
-        Err(QmpError::Blocked { mut reasons }) => {
+    match vm.check_source().await {
+        Err(DriverError::Qmp(QmpError::Blocked { mut reasons })) => {
             let given = devices::detached(vm);
             reasons.retain(|reason| !devices::is_about(reason, &given));
             findings.extend(reasons.into_iter().map(|reason| {
@@ -148,10 +148,9 @@ async fn qemu(agent: &Agent, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
             let cause = format!("its QEMU does not answer: {error}");
             findings.push(blocks(FindingCode::QemuBlocks, cause, fix));
         }
-        Ok(facts) if facts.accelerator.loses_writes(facts.version) => {
+        Ok((version, accelerator)) if accelerator.loses_writes(version) => {
             let cause = format!(
-                "QEMU {} without KVM loses writes of its guest during migrations (fixed in 9.0)",
-                facts.version
+                "QEMU {version} without KVM loses writes of its guest during migrations (fixed in 9.0)"
             );
             let fix = match vm.memory() {
                 Some(_) => "restart the VM under QEMU 9.0 or later, or move it with --verify",

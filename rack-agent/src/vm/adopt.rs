@@ -7,16 +7,18 @@ use futures::future::join_all;
 use rackferry_agent_core::adopt::{Adoption as Next, Guest, Migration, Seen, adoption};
 use rackferry_agent_core::silent;
 use rackferry_migrator::precedence::Precedence;
-use rackferry_migrator::qmp::{Qmp, QmpError};
+use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_text::causes;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::devices::Given;
+use super::driver::{Driver, DriverError, of_qemu};
 use super::error::Named;
-use super::machine::{Parts, seen};
-use super::manager::{Inner, arranged, blocking, of_domain, process_behind};
+use super::libvirt::identity;
+use super::machine::Parts;
+use super::manager::{Inner, arranged, blocking, process_behind};
 use super::memory::Memory;
 use super::spec::is_of;
 use super::{
@@ -113,7 +115,7 @@ fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {
     let standing = status.as_ref().map_or(UNREADABLE, |status| status.standing);
     VmSummary {
         name: name.to_owned(),
-        uuid: None,
+        uuid: identity::read(dir).ok().flatten().as_ref().map(identity::uuid),
         memory_bytes: spec.as_ref().map_or(0, VmSpec::memory_bytes),
         run_state,
         standing,
@@ -154,26 +156,17 @@ async fn look_again(inner: Weak<Inner>, name: String, dir: VmDir) {
 async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmError> {
     let mut status = dir.read_status()?;
     let spec = parse(dir)?;
-    let socket = match spec.attach().filter(|_| status.attached) {
-        Some(attach) => attach.qmp.clone(),
-        None => dir.qmp_socket(),
-    };
     let mut process = find_process(dir, &status)?;
     if process.is_none() && !(status.attached && status.process.is_none()) {
         return Ok(Found::Dead(status));
     }
-    if spec.is_domain() {
-        let why = || of_domain(name)(anyhow::anyhow!("this host's agent.toml has no [libvirt]"));
-        let libvirt = inner.libvirt.as_ref().ok_or_else(why)?;
-        libvirt.serve(&spec, dir, None).await.map_err(of_domain(name))?;
-    }
-    let qmp = tokio::select! {
-        qmp = Qmp::connect_within(&socket, ANSWER_LIMIT) => qmp.of_vm(name)?,
+    let connected = tokio::select! {
+        connected = connect(inner, &spec, dir, &status) => connected?,
         () = gone(process.as_ref()) => return Ok(Found::Dead(status)),
     };
-    let qmp = if status.attached { qmp } else { qmp.naming(spec.fd_sets()) };
-    if process.is_none() && !spec.is_domain() {
-        process = process_behind(&qmp)?;
+    let (driver, qmp) = connected;
+    if let (None, Some(qmp)) = (&process, &qmp) {
+        process = process_behind(qmp)?;
     }
     let id = process.as_ref().map(|process| process.id().clone());
     if let Some(id) = &id {
@@ -187,16 +180,21 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
         let (dir, status) = (dir.clone(), status.clone());
         blocking(move || dir.write_status(&status)).await?;
     }
-    let state = settle(&qmp, &spec, dir, &mut status).await?;
+    let state = settle(&*driver, &spec, dir, &mut status).await?;
     let memory = Memory::find(&spec, &status, process.as_ref()).await?;
     if matches!(state, VmState::Running | VmState::Paused) {
-        let given = found::give_back(&qmp, name, dir).await;
+        let given = found::give_back(&*driver, name, dir).await;
         given.unwrap_or_else(|error| warn!(vm = name, %error, "migration settings not given back"));
     }
-    let machine = qmp.machine_type().await.of_vm(name)?;
-    // An agent of an earlier version has not written it down.
-    let spec = if status.attached && !spec.is_domain() { arranged(spec, &qmp).await } else { spec };
-    let (dir, driver, changes) = (dir.clone(), super::driver::of_qemu(qmp), inner.changes.clone());
+    let (machine, spec) = match qmp {
+        // An agent of an earlier version has not written it down.
+        Some(qmp) if status.attached => {
+            (qmp.machine_type().await.of_vm(name)?, arranged(spec, &qmp).await)
+        }
+        Some(qmp) => (qmp.machine_type().await.of_vm(name)?, spec),
+        None => (spec.machine().to_owned(), spec),
+    };
+    let (dir, changes) = (dir.clone(), inner.changes.clone());
     let let_run = true;
     let parts =
         Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
@@ -204,6 +202,26 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     vm.complete();
     vm.ends_with_guest_later();
     Ok(Found::Alive(vm))
+}
+
+/// Chooses the driver of a VM. Gives its QEMU's monitor, too, unless libvirt has that.
+async fn connect(
+    inner: &Inner,
+    spec: &VmSpec,
+    dir: &VmDir,
+    status: &Status,
+) -> Result<(Arc<dyn Driver>, Option<Qmp>), VmError> {
+    let name = spec.name();
+    if spec.is_domain() {
+        return Ok((inner.domain_driver(spec, dir).await?, None));
+    }
+    let socket = match spec.attach().filter(|_| status.attached) {
+        Some(attach) => attach.qmp.clone(),
+        None => dir.qmp_socket(),
+    };
+    let qmp = Qmp::connect_within(&socket, ANSWER_LIMIT).await.of_vm(name)?;
+    let qmp = if status.attached { qmp } else { qmp.naming(spec.fd_sets()) };
+    Ok((of_qemu(qmp.clone()), Some(qmp)))
 }
 
 fn parse(dir: &VmDir) -> Result<VmSpec, VmError> {
@@ -227,22 +245,23 @@ pub(super) fn find_process(dir: &VmDir, status: &Status) -> Result<Option<QemuPr
 
 /// Brings it to a state that lasts, step by step; the rules say which.
 async fn settle(
-    qmp: &Qmp,
+    driver: &dyn Driver,
     spec: &VmSpec,
     dir: &VmDir,
     status: &mut Status,
 ) -> Result<VmState, VmError> {
     let name = spec.name();
     loop {
-        let seen = look(qmp).await.of_vm(name)?;
+        // A guess would not do: the coordinator decides by an agent's first list.
+        let seen = driver.look(ANSWER_LIMIT).await.of_vm(name)?;
         match adoption(&status.standing, status.attached, seen) {
             // If SHUT had been forwarded it ends in `postmigrate`, else the VM runs on.
-            Next::Cancel => drop(qmp.end_migration(SETTLE_LIMIT).await.of_vm(name)?),
+            Next::Cancel => driver.end_migration(SETTLE_LIMIT).await.of_vm(name)?,
             // It boots as soon as it has its devices, which may take minutes.
             Next::LetRun if spec.moves_off() && seen.guest == Guest::Prelaunch => {
                 return Ok(VmState::Paused);
             }
-            Next::LetRun => qmp.let_run().await.of_vm(name)?,
+            Next::LetRun => driver.resume().await.of_vm(name)?,
             Next::Write(writing) => {
                 writing.apply(&mut status.standing);
                 let (dir, status) = (dir.clone(), status.clone());
@@ -262,10 +281,9 @@ async fn settle(
 /// What QEMU makes of a migration whose source session was lost with its task; waits as long as it does not answer.
 pub(super) async fn after_loss(vm: &Vm) -> Outcome {
     loop {
-        let qmp = vm.qmp();
         let seen = tokio::select! {
             () = vm.died() => None,
-            seen = look_after_loss(&qmp) => match seen {
+            seen = look_after_loss(&*vm.driver) => match seen {
                 Ok(seen) => Some(seen),
                 Err(error) => {
                     warn!(vm = vm.name(), %error, "a session was lost, and QEMU does not report its result");
@@ -280,18 +298,11 @@ pub(super) async fn after_loss(vm: &Vm) -> Outcome {
     }
 }
 
-async fn look_after_loss(qmp: &Qmp) -> Result<Seen, QmpError> {
-    if look(qmp).await?.migration == Migration::Active {
-        qmp.end_migration(SETTLE_LIMIT).await?;
+async fn look_after_loss(driver: &dyn Driver) -> Result<Seen, DriverError> {
+    if driver.look(ANSWER_LIMIT).await?.migration == Migration::Active {
+        driver.end_migration(SETTLE_LIMIT).await?;
     }
-    look(qmp).await
-}
-
-/// What it does now. A guess would not do: the coordinator decides by an agent's first list.
-async fn look(qmp: &Qmp) -> Result<Seen, QmpError> {
-    let qmp = qmp.within(ANSWER_LIMIT);
-    let (state, migration) = tokio::try_join!(qmp.run_state(), qmp.migration_status())?;
-    Ok(seen(&state, &migration.status()))
+    driver.look(ANSWER_LIMIT).await
 }
 
 async fn gone(process: Option<&QemuProcess>) {

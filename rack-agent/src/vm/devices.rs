@@ -149,8 +149,9 @@ impl Vm {
         if self.spec().devices().iter().all(|device| device.migrates) {
             return Ok(());
         }
+        let Some(qmp) = self.qmp() else { return Ok(()) };
         let _alone = self.begin_release().await;
-        let (qmp, status) = (self.qmp(), self.status());
+        let status = self.status();
         let given = Given::of(&status, self.spec()).detached();
         let present = given.present(&qmp).await.of_vm(self.name())?;
         if self.spec().moves_off() {
@@ -203,8 +204,8 @@ impl Vm {
 
     /// Kinds of the devices that its QEMU lacks; none if that does not answer.
     pub async fn lacks_devices(&self) -> String {
-        let status = self.status();
-        let present = Given::of(&status, self.spec()).present(&self.qmp()).await;
+        let (Some(qmp), status) = (self.qmp(), self.status()) else { return String::new() };
+        let present = Given::of(&status, self.spec()).present(&qmp).await;
         let lacking = |present: &Vec<String>| {
             let all = (0..status.devices.len()).map(id);
             all.filter(|id| !present.contains(id)).collect::<Vec<_>>()
@@ -242,9 +243,10 @@ impl Vm {
             sleep(LATE_LIMIT).await;
             // A later move has its own time.
             let is_last = |vm: &Arc<Vm>| vm.shut_downs.load(Ordering::SeqCst) == number;
-            if let Some(vm) = vm.upgrade().filter(|vm| vm.is_settled() && is_last(vm)) {
+            let vm = vm.upgrade().filter(|vm| vm.is_settled() && is_last(vm));
+            if let Some(qmp) = vm.and_then(|vm| vm.qmp()) {
                 // Its QEMU may have ended.
-                let _ = vm.qmp().outlives_guest(false).await;
+                let _ = qmp.outlives_guest(false).await;
             }
         });
     }
@@ -255,10 +257,7 @@ impl Vm {
     /// # Errors
     /// Trouble with QMP.
     pub async fn ready_to_boot(&self) -> Result<(), VmError> {
-        let qmp = self.qmp();
-        if !self.spec().moves_off() {
-            return Ok(());
-        }
+        let Some(qmp) = self.qmp().filter(|_| self.spec().moves_off()) else { return Ok(()) };
         if !is_off(self.spec(), &qmp.run_state().await.of_vm(self.name())?) {
             return Ok(());
         }
@@ -277,7 +276,7 @@ impl Vm {
     /// Gives the VM the devices that it lacks, if it belongs here and takes part in no migration; one that was shut down for them
     /// boots. Tries until that is done. For domains [`crate::domains::functions`] does.
     pub(super) fn complete(self: &Arc<Self>) {
-        if self.spec().devices().is_empty() || self.spec().is_domain() {
+        if self.spec().devices().is_empty() || self.qmp().is_none() {
             return;
         }
         let vm = Arc::downgrade(self);
@@ -304,7 +303,7 @@ impl Vm {
     }
 
     async fn complete_now(&self) -> Result<(), QmpError> {
-        let (qmp, status) = (self.qmp(), self.status());
+        let (Some(qmp), status) = (self.qmp(), self.status()) else { return Ok(()) };
         let given = Given::of(&status, self.spec());
         let state = qmp.run_state().await?;
         if state.is_migration() && !qmp.migration_status().await?.status().is_failure() {

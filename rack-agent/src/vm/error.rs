@@ -7,6 +7,7 @@ use rackferry_migrator::memory::MemoryError;
 use rackferry_migrator::qmp::{QmpError, RunState};
 use rackferry_text::unit::show_size;
 
+use super::driver::DriverError;
 use crate::devices::NoDevice;
 use crate::policy::{Breach, Unseen};
 use crate::storage::StorageError;
@@ -263,6 +264,14 @@ pub enum VmError {
         /// What is wrong.
         why: String,
     },
+    /// Its driver has failed.
+    #[error("VM {name}")]
+    Driver {
+        /// Name of the VM.
+        name: String,
+        /// Why.
+        source: DriverError,
+    },
     /// Another agent uses the state directory.
     #[error("{} is in use by another agent", path.display())]
     InUse {
@@ -335,6 +344,15 @@ impl VmError {
 /// Gives an error of a lower layer the VM's name.
 pub(super) trait Named<T> {
     fn of_vm(self, name: &str) -> Result<T, VmError>;
+}
+
+impl<T> Named<T> for Result<T, DriverError> {
+    fn of_vm(self, name: &str) -> Result<T, VmError> {
+        self.map_err(|error| match error {
+            DriverError::Qmp(source) => VmError::Qmp { name: name.to_owned(), source },
+            source => VmError::Driver { name: name.to_owned(), source },
+        })
+    }
 }
 
 impl<T> Named<T> for Result<T, QmpError> {

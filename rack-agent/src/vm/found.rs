@@ -3,10 +3,8 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::time::Duration;
 
-use rackferry_migrator::qmp::{MigrationSettings, Qmp};
-
+use super::driver::Driver;
 use super::error::Named;
 use super::manager::blocking;
 use super::state_dir::{at, write_durably};
@@ -14,15 +12,12 @@ use super::{VmDir, VmError};
 
 const FILE: &str = "migration-settings.json";
 
-/// A QEMU that lives answers within this.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-
 /// Writes down how a QEMU migrates. What is written down already stays: a move before this one has not given it back.
-pub(super) async fn keep(qmp: &Qmp, name: &str, dir: &VmDir) -> Result<(), VmError> {
+pub(super) async fn keep(driver: &dyn Driver, name: &str, dir: &VmDir) -> Result<(), VmError> {
     if dir.path().join(FILE).exists() {
         return Ok(());
     }
-    let settings = qmp.within(ANSWER_LIMIT).migration_settings().await.of_vm(name)?;
+    let settings = driver.settings().await.of_vm(name)?;
     let dir = dir.path().to_owned();
     blocking(move || {
         let text = serde_json::to_vec(&settings).map_err(|error| at(&dir)(error.into()))?;
@@ -32,14 +27,13 @@ pub(super) async fn keep(qmp: &Qmp, name: &str, dir: &VmDir) -> Result<(), VmErr
 }
 
 /// Gives a QEMU back what [`keep`] has written down, if there is something.
-pub(super) async fn give_back(qmp: &Qmp, name: &str, dir: &VmDir) -> Result<(), VmError> {
+pub(super) async fn give_back(driver: &dyn Driver, name: &str, dir: &VmDir) -> Result<(), VmError> {
     let path = dir.path().join(FILE);
     let text = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         read => read.map_err(at(&path))?,
     };
-    let settings: MigrationSettings =
-        serde_json::from_slice(&text).map_err(|error| at(&path)(error.into()))?;
-    qmp.within(ANSWER_LIMIT).set_migration_settings(settings).await.of_vm(name)?;
+    let settings = serde_json::from_slice(&text).map_err(|error| at(&path)(error.into()))?;
+    driver.restore_settings(settings).await.of_vm(name)?;
     fs::remove_file(&path).map_err(at(&path))
 }

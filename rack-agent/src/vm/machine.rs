@@ -1,15 +1,16 @@
 //! One VM of this host with its process, monitor and memory.
 
+use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use futures::stream::{BoxStream, StreamExt};
 use rackferry_agent_core::Facts;
-use rackferry_agent_core::adopt::{Guest, Migration, Seen, classify};
+use rackferry_agent_core::adopt::classify;
 use rackferry_agent_core::silent::Known;
 use rackferry_migrator::memory::GuestMemory;
-use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
-use rackferry_migrator::qmp::{Event, MigrationStatus, Qmp, RunState};
+use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use rackferry_migrator_protocol::session::source::Outcome;
@@ -17,11 +18,14 @@ use rackferry_model::control::Devices;
 use rackferry_text::causes;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::devices::Given;
+use super::driver::{Driver, DriverError, Event, QemuDriver, Way};
+use super::error::Named;
+use super::libvirt::DomainDriver;
 use super::memory::Memory;
 use super::{
     QemuProcess, Role, Standing, Status, VmDir, VmError, VmSpec, VmState, Writing, found, managers,
@@ -29,12 +33,8 @@ use super::{
 
 /// How long a QEMU may take to tell its state before that is unknown: messages to the coordinator wait for lists.
 const OBSERVE_LIMIT: Duration = Duration::from_millis(300);
-/// One attempt to get a lost monitor back.
-const RECONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// A monitor whose QEMU has ended closes within this.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// Pause between attempts.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a host tells about a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,8 +72,7 @@ pub struct Vm {
     dir: VmDir,
     machine: String,
     process: Option<Arc<QemuProcess>>,
-    /// Held for a clone only. Replaced when a lost monitor comes back.
-    qmp: Mutex<Qmp>,
+    pub(super) driver: Arc<dyn Driver>,
     pub(super) memory: Memory,
     /// What `status.json` says. Held for a copy only.
     status: Mutex<Status>,
@@ -83,8 +82,6 @@ pub struct Vm {
     known: Mutex<Known>,
     /// This agent has let it run, or an earlier one may have.
     let_run: Arc<AtomicBool>,
-    /// Its migration is rolled back, and it does not run again yet.
-    rolls_back: Arc<AtomicBool>,
     /// QEMU's word for its shutdown, after which it lives on with `-no-shutdown`. Held for a copy only.
     shutdown: Mutex<Option<String>>,
     /// It was to run here, and nobody can tell whether it did.
@@ -108,7 +105,7 @@ pub(super) struct Parts {
     pub(super) dir: VmDir,
     pub(super) machine: String,
     pub(super) process: Option<QemuProcess>,
-    pub(super) driver: Qmp,
+    pub(super) driver: Arc<dyn Driver>,
     pub(super) memory: Memory,
     pub(super) status: Status,
     /// What its QEMU was last seen to do.
@@ -126,13 +123,12 @@ impl Vm {
             dir: parts.dir,
             machine: parts.machine,
             process: parts.process.map(Arc::new),
-            qmp: Mutex::new(parts.driver),
+            driver: parts.driver,
             memory: parts.memory,
             status: Mutex::new(parts.status),
             status_writer: Mutex::new(()),
             known: Mutex::new(Known::new(parts.state)),
             let_run: Arc::new(AtomicBool::new(parts.let_run)),
-            rolls_back: Arc::default(),
             shutdown: Mutex::default(),
             in_doubt: AtomicBool::new(false),
             devices_change: tokio::sync::Mutex::default(),
@@ -143,7 +139,8 @@ impl Vm {
             changes: parts.changes,
             watcher: OnceLock::new(),
         });
-        let watcher = tokio::spawn(watch_vm(Arc::downgrade(&vm), vm.process.clone(), vm.qmp()));
+        let events = vm.driver.events();
+        let watcher = tokio::spawn(watch_vm(Arc::downgrade(&vm), vm.process.clone(), events));
         let _ = vm.watcher.set(AbortOnDropHandle::new(watcher));
         vm
     }
@@ -175,10 +172,24 @@ impl Vm {
         managers::refuse(self.name(), process.map(|process| process.id().pid))
     }
 
-    /// Its monitor. Not to be kept for long: a lost connection is replaced by a new one here.
+    /// Its QEMU's monitor, unless libvirt has that. Not to be kept for long: a lost connection is replaced by a new one here.
     #[must_use]
-    pub fn qmp(&self) -> Qmp {
-        locked(&self.qmp).clone()
+    pub fn qmp(&self) -> Option<Qmp> {
+        (&*self.driver as &dyn Any).downcast_ref().map(QemuDriver::qmp)
+    }
+
+    /// Its driver, if it is a domain.
+    #[must_use]
+    pub fn domain(&self) -> Option<&DomainDriver> {
+        (&*self.driver as &dyn Any).downcast_ref()
+    }
+
+    /// Checks that it can begin a migration; its QEMU's version, and what runs its CPUs.
+    ///
+    /// # Errors
+    /// It cannot, or its QEMU does not answer.
+    pub async fn check_source(&self) -> Result<(QemuVersion, Accelerator), DriverError> {
+        Ok((self.driver.version(), self.driver.check_source().await?))
     }
 
     /// Its memory, if the agent owns it and QEMU lives.
@@ -194,33 +205,33 @@ impl Vm {
     }
 
     /// The VM as the session drives it that sends it.
-    #[must_use]
-    pub fn leaving(&self) -> Arc<dyn LeavingVm> {
+    ///
+    /// # Errors
+    /// It is a domain that was not offered to a target.
+    pub fn leaving(&self) -> Result<Arc<dyn LeavingVm>, VmError> {
         let socket = self.reaches_agent().then(|| self.departure_socket());
-        let qemu = LeavingQemu::new(self.qmp(), socket, self.spec().is_domain());
-        Arc::new(qemu.switched_off(self.spec().moves_off()).reporting(self.rolls_back.clone()))
+        self.driver.leave(self.way(socket)).of_vm(self.name())
     }
 
-    /// The VM as the session drives it that receives it. `loaded` becomes true when its QEMU says that it has loaded everything.
-    #[must_use]
-    pub fn arriving(&self, loaded: Arc<AtomicBool>) -> Arc<dyn ArrivingVm> {
-        let (socket, log) = (self.arrival_socket(), self.dir.log());
-        let (let_run, is_off) = (self.let_run(), self.spec().moves_off());
-        Arc::new(ArrivingQemu { qmp: self.qmp(), socket, log, let_run, loaded, is_off })
+    /// The VM as the session drives it that receives it.
+    ///
+    /// # Errors
+    /// It is a domain that libvirt does not wait for.
+    pub fn arriving(&self) -> Result<Arc<dyn ArrivingVm>, VmError> {
+        self.driver.arrive(self.way(Some(self.arrival_socket()))).of_vm(self.name())
+    }
+
+    fn way(&self, socket: Option<StreamSocket>) -> Way {
+        Way { socket, log: self.dir.log(), is_off: self.spec.moves_off(), let_run: self.let_run() }
     }
 
     /// Its QEMU answers within this time. Cancel safe.
     pub async fn answers(&self, limit: Duration) -> bool {
-        self.qmp().within(limit).run_state().await.is_ok()
+        self.driver.look(limit).await.is_ok()
     }
 
     /// Its QEMU can connect to sockets of this agent. One that others have started as another user passes no folder of it.
-    #[must_use]
-    pub fn reaches_agent(&self) -> bool {
-        if self.spec.is_domain() {
-            // libvirt's daemon connects, as root.
-            return true;
-        }
+    fn reaches_agent(&self) -> bool {
         let same_user = |process: &QemuProcess| process.other_uid().is_none();
         !self.status().attached || self.process().is_some_and(same_user)
     }
@@ -230,13 +241,13 @@ impl Vm {
     /// # Errors
     /// QEMU does not answer, or the state directory cannot be written.
     pub async fn keep_settings(&self) -> Result<(), VmError> {
-        found::keep(&self.qmp(), self.name(), &self.dir).await
+        found::keep(&*self.driver, self.name(), &self.dir).await
     }
 
     /// Gives its QEMU back what [`Vm::keep_settings`] has written down. If that fails it is tried again after the next move, and by
     /// the next agent.
     pub async fn give_settings_back(&self) {
-        if let Err(error) = found::give_back(&self.qmp(), self.name(), &self.dir).await {
+        if let Err(error) = found::give_back(&*self.driver, self.name(), &self.dir).await {
             warn!(vm = self.name(), %error, "cannot restore QEMU's own migration settings");
         }
     }
@@ -244,9 +255,6 @@ impl Vm {
     /// Socket of its migration stream when it arrives: QEMU listens there.
     #[must_use]
     pub fn arrival_socket(&self) -> StreamSocket {
-        if self.spec.is_domain() {
-            return super::libvirt::arrival_socket(self.name());
-        }
         self.dir.arrival_socket(self.status().uid)
     }
 
@@ -293,11 +301,11 @@ impl Vm {
 
     fn heard(&self, event: &Event) {
         match event {
-            Event::Shutdown { reason } => {
+            Event::Shutdown(reason) => {
                 info!(vm = self.name(), reason, "QEMU shuts down");
                 *locked(&self.shutdown) = Some(reason.clone());
             }
-            Event::Resume | Event::Reset => *locked(&self.shutdown) = None,
+            Event::Resumed => *locked(&self.shutdown) = None,
             _ => {}
         }
     }
@@ -371,22 +379,12 @@ impl Vm {
             return VmState::Dead;
         }
         let asked = locked(&self.known).asked();
-        let qmp = self.qmp().within(OBSERVE_LIMIT);
-        let rolls_back = || self.rolls_back.load(Ordering::SeqCst);
-        let rolled_back = rolls_back();
-        // In this order: a VM runs on a moment after its migration has failed.
-        let answer = tokio::try_join!(qmp.migration_status(), qmp.run_state());
+        let seen = self.driver.look(OBSERVE_LIMIT).await;
         if self.is_dead() {
             return VmState::Dead;
         }
         let role = self.status().standing.role;
-        let answer = answer.ok();
-        let answer =
-            answer.map(|(migration, state)| classify(role, seen(&state, &migration.status())));
-        let answer = answer.map(|state| match state {
-            VmState::MovedOut if rolled_back || rolls_back() => VmState::Paused,
-            state => state,
-        });
+        let answer = seen.ok().map(|seen| classify(role, seen));
         locked(&self.known).answered(asked, answer)
     }
 
@@ -400,13 +398,13 @@ impl Vm {
         let run_state = self.run_state().await;
         VmSummary {
             name: self.name().to_owned(),
-            uuid: None,
+            uuid: self.domain().map(|driver| super::libvirt::uuid(driver.domain())),
             memory_bytes: self.spec.memory_bytes(),
             run_state,
             standing: self.status().standing,
             may_have_run: self.may_have_run(),
             powered_off: run_state == VmState::Dead && self.powered_off(),
-            qemu_version: self.qmp().version().to_string(),
+            qemu_version: self.driver.version().to_string(),
             machine: self.machine.clone(),
             spec_toml: self.spec.text().to_owned(),
             devices: self.spec.device_kinds(),
@@ -457,84 +455,44 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What QEMU says, as far as the rules distinguish it.
-pub(super) fn seen(state: &RunState, migration: &MigrationStatus) -> Seen {
-    let guest = match state {
-        RunState::Running => Guest::Running,
-        RunState::Suspended => Guest::Suspended,
-        RunState::FinishMigrate => Guest::FinishMigrate,
-        RunState::PostMigrate => Guest::PostMigrate,
-        RunState::InMigrate => Guest::InMigrate,
-        RunState::Prelaunch => Guest::Prelaunch,
-        _ => Guest::Stopped,
-    };
-    let migration = match migration {
-        MigrationStatus::Completed => Migration::Completed,
-        status if status.is_final() => Migration::None,
-        _ => Migration::Active,
-    };
-    Seen { guest, migration }
-}
-
-/// One task per VM, ended with it: tells of its death, of changes, and gets a lost monitor back.
-async fn watch_vm(vm: Weak<Vm>, process: Option<Arc<QemuProcess>>, mut qmp: Qmp) {
-    let mut events = qmp.events();
-    loop {
-        tokio::select! {
-            gone = gone(process.as_deref()) => {
-                let Some(vm) = vm.upgrade() else { return };
-                // What it said before it ended may not have been read yet.
-                let _ = timeout(LAST_WORDS, qmp.closed()).await;
-                while let Ok(event) = events.try_recv() {
-                    vm.heard(&event.event);
-                }
-                match gone {
-                    Ok(()) => {
-                        Given::of(&vm.status(), vm.spec()).take_back().await;
-                        vm.mark_dead();
-                        vm.keep_powered_off().await;
-                    }
-                    Err(error) => warn!(vm = vm.name(), error = %causes(&error), "cannot watch QEMU"),
-                }
-                return;
-            }
-            event = events.recv() => {
-                let Some(vm) = vm.upgrade() else { return };
-                if let Ok(event) = &event {
-                    vm.heard(&event.event);
-                    if matches!(event.event, Event::Shutdown { .. } | Event::Unplugged) {
-                        // Later than a move has waited for it, perhaps.
-                        vm.complete();
-                    }
-                }
-                vm.changed();
-                if !matches!(event, Err(tokio::sync::broadcast::error::RecvError::Closed)) {
-                    continue;
-                }
-            }
+/// One task per VM, ended with it: reports its changes and its death.
+async fn watch_vm(
+    vm: Weak<Vm>,
+    process: Option<Arc<QemuProcess>>,
+    mut events: BoxStream<'static, Event>,
+) {
+    let mut is_closed = false;
+    let gone = loop {
+        let event = tokio::select! {
+            gone = gone(process.as_deref()) => break gone,
+            Some(event) = events.next() => event,
+        };
+        let Some(vm) = vm.upgrade() else { return };
+        is_closed = event == Event::Closed;
+        vm.heard(&event);
+        if matches!(event, Event::Shutdown(_) | Event::Unplugged) {
+            // Later than a move has waited for it, perhaps.
+            vm.complete();
         }
-        // The monitor is lost; a QEMU that ends closes it a little before its process is gone.
-        tokio::select! {
-            () = reconnect(&mut qmp) => {
-                let Some(vm) = vm.upgrade() else { return };
-                warn!(vm = vm.name(), "lost monitor is back");
-                events = qmp.events();
-                *locked(&vm.qmp) = qmp.clone();
-                vm.changed();
-            }
-            _ = gone(process.as_deref()) => {}
+        vm.changed();
+    };
+    let Some(vm) = vm.upgrade() else { return };
+    // What it reported before it ended may not have been read yet.
+    let last_events = async {
+        while let Some(event) = events.next().await.filter(|event| *event != Event::Closed) {
+            vm.heard(&event);
         }
+    };
+    if !is_closed {
+        let _ = timeout(LAST_WORDS, last_events).await;
     }
-}
-
-async fn reconnect(qmp: &mut Qmp) {
-    let path = qmp.path().to_owned();
-    loop {
-        sleep(RECONNECT_PAUSE).await;
-        if let Ok(again) = Qmp::connect_within(&path, RECONNECT_LIMIT).await {
-            *qmp = again.naming(qmp.files().clone());
-            return;
+    match gone {
+        Ok(()) => {
+            Given::of(&vm.status(), vm.spec()).take_back().await;
+            vm.mark_dead();
+            vm.keep_powered_off().await;
         }
+        Err(error) => warn!(vm = vm.name(), error = %causes(&error), "cannot watch QEMU"),
     }
 }
 
@@ -542,38 +500,5 @@ async fn gone(process: Option<&QemuProcess>) -> Result<(), VmError> {
     match process {
         Some(process) => process.gone().await,
         None => std::future::pending().await,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::vm::Role;
-
-    #[test]
-    fn states_are_told_by_role() {
-        use {MigrationStatus as M, Role::*, RunState as S, VmState as V};
-        let cases = [
-            (Run, S::Running, M::Active, V::Running),
-            (Run, S::FinishMigrate, M::Device, V::Running),
-            (Run, S::FinishMigrate, M::Completed, V::MovedOut),
-            (Run, S::FinishMigrate, M::Failed, V::Paused),
-            (Run, S::PostMigrate, M::Failed, V::Paused),
-            (Run, S::Suspended, M::None, V::Running),
-            (Run, S::PostMigrate, M::Completed, V::MovedOut),
-            (Run, S::Paused, M::None, V::Paused),
-            (Run, S::Paused, M::Completed, V::Paused),
-            (Run, S::Prelaunch, M::None, V::Paused),
-            (Run, S::Other("colo".into()), M::None, V::Paused),
-            (Incoming, S::InMigrate, M::None, V::Incoming),
-            (Incoming, S::InMigrate, M::Completed, V::Incoming),
-            (Incoming, S::Paused, M::Active, V::Incoming),
-            (Incoming, S::Paused, M::Completed, V::Loaded),
-            (Incoming, S::Suspended, M::Completed, V::Loaded),
-            (Incoming, S::Running, M::Completed, V::Running),
-        ];
-        for (role, state, migration, expected) in cases {
-            assert_eq!(classify(role, seen(&state, &migration)), expected, "{role:?} {state}");
-        }
     }
 }

@@ -3,6 +3,7 @@
 mod act;
 mod begin;
 mod confine;
+mod definitions;
 mod detach;
 mod devices;
 mod domain;
@@ -12,7 +13,6 @@ mod replace;
 mod resume;
 
 pub(super) use begin::arranged;
-pub(super) use domain::of_domain;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -198,10 +198,7 @@ impl VmManager {
     /// What is written down about the VM of this name, also if it is dead or its QEMU does not answer.
     #[must_use]
     pub fn standing(&self, name: &str) -> Option<Standing> {
-        let table = self.inner.table();
-        let Entry { vm, left, .. } = table.get(name)?;
-        let left = left.as_ref().map(|left| left.standing);
-        vm.as_ref().map(|vm| vm.status().standing).or(left)
+        self.inner.standing(name)
     }
 
     /// All VMs that this agent manages, in no order.
@@ -326,10 +323,10 @@ impl VmManager {
             if start(Some(&facts)) != Preparation::Replace {
                 return Err(VmError::NotDead { name });
             }
-            match taken {
-                Taken::Vm(vm) => inner.end(&vm, false).await,
-                Taken::Left(_) => inner.forget(&name).await,
+            if let Taken::Vm(vm) = &taken {
+                inner.end_process(vm, end::Ending::Killed).await?;
             }
+            inner.remove(&name).await
         })
         .await
     }
@@ -379,6 +376,13 @@ impl Inner {
 
     fn get(&self, name: &str) -> Option<Arc<Vm>> {
         self.table().get(name)?.vm.clone()
+    }
+
+    fn standing(&self, name: &str) -> Option<Standing> {
+        let table = self.table();
+        let Entry { vm, left, .. } = table.get(name)?;
+        let left = left.as_ref().map(|left| left.standing);
+        vm.as_ref().map(|vm| vm.status().standing).or(left)
     }
 
     fn managed(&self) -> Managed {

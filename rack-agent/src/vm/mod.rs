@@ -28,11 +28,12 @@ mod user;
 pub use adopt::{Adoption, DeadVm};
 pub use descriptors::{Descriptors, OpenDisk};
 pub(crate) use devices::{RELEASE_LIMIT, is_of_host};
+pub use driver::DriverError;
 pub use error::VmError;
 pub use image::Base;
 pub(crate) use image::{Chain, chain};
 pub use libvirt::{
-    CopiedDisk, Departs, Libvirt, Room, Settings as LibvirtSettings, disk_socket, in_the_way,
+    CopiedDisk, Libvirt, Room, Settings as LibvirtSettings, disk_socket, in_the_way,
     listen_for_disks,
 };
 pub use machine::{Vm, VmSummary};

@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 async fn a_qemu_that_gives_up_ends_its_move() {
     let Some((source, _target, mut from, _to)) = prepared().await else { return };
     from.hears(|up| matches!(up, Up::SwitchoverRequest(_))).await;
-    source.agent.vms().get("mover").unwrap().qmp().cancel().await.unwrap();
+    source.agent.vms().get("mover").unwrap().qmp().unwrap().cancel().await.unwrap();
     let end = ended(&mut from).await;
     assert_eq!(end.outcome(), v1::Outcome::RolledBack, "{end:?}");
     // A QEMU whose copy fails before it is marked as cancelled tells of its connection.
@@ -39,7 +39,7 @@ async fn a_vm_that_others_stop_does_not_move_and_stays_stopped() {
             _ => false,
         };
         from.hears(is_time).await;
-        let qmp = source.agent.vms().get("mover").unwrap().qmp();
+        let qmp = source.agent.vms().get("mover").unwrap().qmp().unwrap();
         qmp.stop().await.unwrap();
         let end = ended(&mut from).await;
         assert_eq!(end.outcome(), v1::Outcome::RolledBack, "{end:?}");
@@ -55,7 +55,7 @@ async fn a_qemu_that_stays_migrates_as_its_operator_has_set_it() {
         let (source, target, mut from, mut to) = hosts(&qemu).await;
         let spec = VmSpec::parse("name = 'mover'\nmemory = '64MiB'\n").unwrap();
         let vm = source.agent.vms().start(spec, 1).await.unwrap();
-        let qmp = vm.qmp();
+        let qmp = vm.qmp().unwrap();
         qmp.slow_guest_down().await.unwrap();
         let found = qmp.migration_settings().await.unwrap();
         begin(&target, vm.spec(), &from, &mut to).await;

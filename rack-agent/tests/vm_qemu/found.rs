@@ -20,7 +20,7 @@ use crate::{LIMIT, leaves};
 async fn begins_to_leave(vm: &Arc<Vm>) -> UnixStream {
     vm.write(Writing::Marked(leaves(4, 2))).await.unwrap();
     vm.keep_settings().await.unwrap();
-    let qmp = vm.qmp();
+    let qmp = vm.qmp().unwrap();
     let (valve, rest) = (Valve::DowntimeLimit, Rest::Millis(1));
     let caps = SourceCaps { valve, rest, auto_converge: true };
     qmp.prepare_source(caps).await.unwrap();
@@ -37,17 +37,21 @@ async fn the_next_agent_gives_a_qemu_its_settings_back() {
         for vm in [spec("own", ""), attached] {
             let vm = host.vms.start(vm, 1).await.unwrap();
             let name = vm.name().to_owned();
-            vm.qmp().slow_guest_down().await.unwrap();
-            let found = vm.qmp().migration_settings().await.unwrap();
+            vm.qmp().unwrap().slow_guest_down().await.unwrap();
+            let found = vm.qmp().unwrap().migration_settings().await.unwrap();
             let stream = begins_to_leave(&vm).await;
-            assert_ne!(vm.qmp().migration_settings().await.unwrap(), found);
+            assert_ne!(vm.qmp().unwrap().migration_settings().await.unwrap(), found);
             drop(vm);
             // As the agent's end closes it.
             drop(stream);
             host.close().await;
             host.reopen().await;
             let vm = host.vms.get(&name).unwrap();
-            assert_eq!(vm.qmp().migration_settings().await.unwrap(), found, "{version} {name}");
+            assert_eq!(
+                vm.qmp().unwrap().migration_settings().await.unwrap(),
+                found,
+                "{version} {name}"
+            );
             assert_eq!(state_of(&vm).await, VmState::Running);
         }
     }
@@ -81,7 +85,7 @@ async fn a_vm_whose_disk_is_refused_for_a_while_runs_on() {
             let [image, _] = Image::all(host.path(), &[]);
             let vm = host.vms.start(spec("stays", &image.spec()), 1).await.unwrap();
             let mut stream = begins_to_leave(&vm).await;
-            let qmp = vm.qmp();
+            let qmp = vm.qmp().unwrap();
             stops(&qmp, &mut stream).await;
             // Another one has the disk for a moment.
             let disk = std::fs::File::options().read(true).write(true).open(&image.path).unwrap();
@@ -99,7 +103,7 @@ async fn a_vm_whose_disk_is_refused_for_a_while_runs_on() {
             }
             let vm = host.vms.get("stays").unwrap();
             assert_eq!(state_of(&vm).await, VmState::Running, "{version}");
-            vm.qmp().check_can_migrate().await.unwrap();
+            vm.qmp().unwrap().check_can_migrate().await.unwrap();
         }
     }
 }
@@ -111,7 +115,7 @@ async fn a_vm_whose_rollback_waits_for_its_disk_is_not_listed_as_moved_out() {
         let host = Host::open(&qemu, 1 << 30).await;
         let [image, _] = Image::all(host.path(), &[]);
         let vm = host.vms.start(spec("stays", &image.spec()), 1).await.unwrap();
-        let qmp = vm.qmp();
+        let qmp = vm.qmp().unwrap();
         let mut stream = qmp.migrate_to_connection().await.unwrap();
         copy(&mut stream, &mut sink()).await.unwrap();
         qmp.wait_moved_out(LIMIT).await.unwrap();
@@ -119,7 +123,7 @@ async fn a_vm_whose_rollback_waits_for_its_disk_is_not_listed_as_moved_out() {
 
         let disk = std::fs::File::options().read(true).write(true).open(&image.path).unwrap();
         fcntl_lock(&disk, FlockOperation::NonBlockingLockExclusive).unwrap();
-        let (leaving, by_others) = (vm.leaving(), AtomicBool::new(false));
+        let (leaving, by_others) = (vm.leaving().unwrap(), AtomicBool::new(false));
         let (resumed, ()) = tokio::join!(biased; leaving.stays(&by_others), async {
             assert_eq!(state_of(&vm).await, VmState::Paused, "{version}");
             assert_eq!(qmp.run_state().await.unwrap(), RunState::PostMigrate, "{version}");

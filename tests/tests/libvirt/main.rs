@@ -17,6 +17,7 @@ use hook::Hook;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::moves::{Arrival, Departure, Disks};
 use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::wire::call;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
@@ -322,9 +323,11 @@ fn wait_for(is_so: impl Fn() -> bool) {
 async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -> [Copy; 2] {
     let (leaves, arrives) = (lab.folder().join("leaves"), to.listening("arrives").unwrap());
     let client = Client::connect(&from.socket()).await.unwrap();
-    let (mut departure, offer) = Departure::begin(client, GUEST, Disks::default()).await.unwrap();
+    let domain = client.call(call::lookup(GUEST)).await.unwrap();
+    let (mut departure, offer) =
+        Departure::begin(client, &domain, Disks::default(), false).await.unwrap();
     let client = Client::connect(&to.socket()).await.unwrap();
-    let prepared = Arrival::prepare(client, (GUEST, &offer), &arrives, &Disks::default()).await;
+    let prepared = Arrival::prepare(client, (&domain, &offer), &arrives, &Disks::default()).await;
     let (mut arrival, cookie) = prepared.unwrap();
     let mut relay = Relay::new(&leaves, arrives);
     let shut = departure.shut();
@@ -338,7 +341,7 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -
     assert_eq!(lab.heartbeats().last_beat(GUEST).unwrap().number, last.number, "nobody runs");
 
     strike.falls([Strike::SourceWhileHeld, Strike::TargetWhileHeld], [&mut *from, &mut *to]);
-    let lost = timeout(NOTICED, arrival.lost()).await.is_ok();
+    let lost = timeout(NOTICED, arrival.connection().closed()).await.is_ok();
     if lost || stream.is_finished() {
         drop(relay);
     } else {
@@ -351,8 +354,8 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -
     let source = departure.settle().await;
     let target = match &performed {
         // What the source's libvirt has said is lost with its agent: the target's does without.
-        Ok(_) if strike == Strike::SourceAtEnd => arrival.finish(&[]).await,
-        Ok(cookie) if source == Copy::Stopped => arrival.finish(cookie).await,
+        Ok(_) if strike == Strike::SourceAtEnd => arrival.finish(None).await,
+        Ok(cookie) if source == Copy::Stopped => arrival.finish(Some(cookie.clone())).await,
         _ => arrival.discard().await,
     };
     strike.falls([Strike::SourceAtEnd, Strike::TargetAtEnd], [from, to]);
@@ -361,5 +364,6 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -
         (Copy::Stopped, Copy::Gone) => departure.stays().await,
         _ => source,
     };
+    assert!(departure.unconfirmed().is_none(), "{strike:?}: {:?}", departure.unconfirmed());
     [source, target]
 }

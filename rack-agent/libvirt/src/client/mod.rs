@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::wire::{Call, Event, Fault, Header, Kind, Packet, call};
+use crate::wire::{Call, Domain, Event, Fault, Header, Kind, Packet, Standing, call};
 use connection::Waiting;
 
 pub use error::Error;
@@ -112,6 +112,17 @@ impl Client {
             return Err(Error::Refused { call: call.name, fault });
         }
         call.answer(&payload).map_err(unclear)
+    }
+
+    /// What a domain does; none if libvirt does not know it.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn state(&self, domain: &Domain) -> Result<Option<Standing>, Error> {
+        match self.call(call::state(domain)).await {
+            Err(error) if error.is_no_domain() => Ok(None),
+            standing => standing.map(Some),
+        }
     }
 
     /// What happens to domains from now on. Nothing comes before [`call::subscribe`] was called.

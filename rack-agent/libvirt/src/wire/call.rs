@@ -147,6 +147,25 @@ pub fn live_xml(domain: &Domain) -> Call<String> {
     call("DomainGetXMLDesc", 14, domain.write().u32(0), |r| r.string())
 }
 
+/// A domain's definition, passwords included, as another host can take it.
+#[must_use]
+pub fn definition(domain: &Domain) -> Call<String> {
+    const SECURE_INACTIVE_MIGRATABLE: u32 = 1 | 2 | 8;
+    call("DomainGetXMLDesc", 14, domain.write().u32(SECURE_INACTIVE_MIGRATABLE), |r| r.string())
+}
+
+/// Defines a domain, or replaces its definition.
+#[must_use]
+pub fn define(xml: &str) -> Call<Domain> {
+    call("DomainDefineXMLFlags", 350, none().string(xml).u32(0), Domain::read)
+}
+
+/// Starts a domain that is shut off.
+#[must_use]
+pub fn start(domain: &Domain) -> Call<()> {
+    call("DomainCreate", 9, domain.write(), nothing)
+}
+
 /// Gives a running domain a device; its definition stays as it is.
 #[must_use]
 pub fn attach(domain: &Domain, device: &str) -> Call<()> {
@@ -159,12 +178,23 @@ pub fn detach(domain: &Domain, device: &str) -> Call<()> {
     call("DomainDetachDeviceFlags", 161, domain.write().string(device).u32(LIVE), nothing)
 }
 
-/// Has the guest of a running domain announce its addresses on its virtio cards. libvirt has no call for that, so it marks the domain
-/// as tainted by a command for its monitor.
+/// Has the guest of a running domain announce its addresses on its virtio cards. Taints the domain.
 #[must_use]
 pub fn announce(domain: &Domain) -> Call<()> {
     let command =
         r#"{"execute":"announce-self","arguments":{"initial":50,"max":550,"rounds":5,"step":100}}"#;
+    monitor(domain, command)
+}
+
+/// Sets how much of its time a migration may take from a guest that writes too fast, and in what steps, percent. Taints the domain.
+#[must_use]
+pub fn limit_throttle(domain: &Domain, most: u8, step: u8) -> Call<()> {
+    let arguments = format!(r#"{{"max-cpu-throttle":{most},"cpu-throttle-increment":{step}}}"#);
+    monitor(domain, &format!(r#"{{"execute":"migrate-set-parameters","arguments":{arguments}}}"#))
+}
+
+/// A QMP command for which libvirt has no call. It marks the domain as tainted.
+fn monitor(domain: &Domain, command: &str) -> Call<()> {
     let arguments = domain.write().string(command).u32(0);
     let call = call("DomainMonitorCommand", 1, arguments, |r| r.string().map(drop));
     Call { program: Program::Qemu, ..call }
@@ -203,22 +233,18 @@ pub fn resume(domain: &Domain) -> Call<()> {
     call("DomainResume", 28, domain.write(), nothing)
 }
 
-/// Stops a running domain.
-#[must_use]
-pub fn suspend(domain: &Domain) -> Call<()> {
-    call("DomainSuspend", 34, domain.write(), nothing)
-}
-
 /// Kills a domain's QEMU.
 #[must_use]
 pub fn destroy(domain: &Domain) -> Call<()> {
     call("DomainDestroy", 12, domain.write(), nothing)
 }
 
-/// Removes a domain's definition; its UEFI variables (8) and TPM state (64) stay, for they may be another host's too.
+/// Removes a domain's definition. Its UEFI variables stay, for they may be another host's too. Its TPM's state goes, as after
+/// libvirt's own migration.
 #[must_use]
 pub fn undefine(domain: &Domain) -> Call<()> {
-    call("DomainUndefineFlags", 231, domain.write().u32(8 | 64), nothing)
+    const KEEP_NVRAM: u32 = 8;
+    call("DomainUndefineFlags", 231, domain.write().u32(KEEP_NVRAM), nothing)
 }
 
 /// Figures of a domain's memory, for the sake of the wait: libvirt answers when nobody else changes the domain.

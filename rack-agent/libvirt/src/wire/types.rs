@@ -15,6 +15,12 @@ pub struct Domain {
 }
 
 impl Domain {
+    /// The domain of this UUID, whether a host has it or not: libvirt finds domains by that alone.
+    #[must_use]
+    pub fn new(name: String, uuid: [u8; 16]) -> Self {
+        Self { name, uuid, id: -1 }
+    }
+
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, WireError> {
         Ok(Self { name: reader.string()?, uuid: reader.fixed()?, id: reader.i32()? })
     }
@@ -160,6 +166,8 @@ pub struct Event {
 /// What has happened to a domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lifecycle {
+    /// It was defined, or its definition was replaced.
+    Defined,
     /// It has a QEMU.
     Started,
     /// Its guest stands still.
@@ -187,6 +195,7 @@ impl Event {
         let _callback = reader.i32()?;
         let domain = Domain::read(&mut reader)?;
         let what = match (reader.i32()?, reader.i32()?) {
+            (0, _) => Lifecycle::Defined,
             (2, _) => Lifecycle::Started,
             (3, _) => Lifecycle::Suspended,
             (4, _) => Lifecycle::Resumed,

@@ -1,42 +1,56 @@
-//! Domains of this host's libvirt. Each has a monitor like any other QEMU, so that everything above can be the same; but this
-//! agent answers there, by way of libvirt ([`Monitor`]). What libvirt alone knows of a domain, its XML first of all, goes from
-//! agent to agent ([`crate::domains`]); coordinators see a spec that says what the domain has.
+//! Domains of this host's libvirt. What libvirt alone knows of a domain, its XML first of all, goes from agent to agent
+//! ([`crate::domains`]); coordinators see a spec that says what the domain has.
 
+mod arriving;
+mod definitions;
+mod driver;
+pub mod identity;
 pub mod images;
+mod leaving;
+mod link;
 pub mod local;
-mod monitor;
 pub mod note;
-mod part;
-mod ram;
+mod owners;
+pub mod sockets;
 mod spec;
+mod variables;
 
-use std::collections::HashMap;
 use std::fs;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::domain::{Description, Obstacle, labels};
 use rackferry_libvirt::functions::Pool;
-use rackferry_libvirt::wire::call;
-use rackferry_migrator::socket::StreamSocket;
+use rackferry_libvirt::moves::Offer;
+use rackferry_libvirt::wire::{Domain, call};
 use serde::{Deserialize, Deserializer, de};
-use tokio::net::UnixListener;
 
-use super::{QemuProcess, VmDir, VmSpec};
-
+pub use definitions::{Definition, Definitions};
+pub use driver::DomainDriver;
+pub use identity::uuid;
 pub use images::{CopiedDisk, Room, in_the_way, make as make_images, remove_unused, room};
-pub use monitor::Monitor;
-pub use part::Departs;
+pub use leaving::{Departs, Leaving};
+pub use sockets::{disk_socket, listen_for_disks};
 pub use spec::spec;
 
 /// Where libvirt keeps the process ids of QEMUs.
 const PIDS: &str = "/run/libvirt/qemu";
-/// Where QEMUs listen for their streams: below a folder that libvirt's rules for AppArmor and SELinux know.
-const STREAMS: &str = "/run/libvirt/qemu/rackferry";
 /// It belongs to the user that libvirt runs QEMUs as.
 const OF_QEMU: &str = "/var/lib/libvirt/qemu";
+
+/// What the source of a domain sends its target before the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Handover {
+    /// For libvirt.
+    pub offer: Offer,
+    /// The domain starts with its host.
+    pub autostart: bool,
+    /// Disks that go along.
+    pub copied: Vec<CopiedDisk>,
+    /// None of a transient domain, and from a source of an earlier version.
+    pub definition: Option<Definition>,
+}
 
 /// `[libvirt]` in the agent's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -85,8 +99,6 @@ fn folders<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D
 #[derive(Clone, Debug)]
 pub struct Libvirt {
     settings: Arc<Settings>,
-    /// By domain. Held for look-ups only.
-    monitors: Arc<Mutex<HashMap<String, Arc<Monitor>>>>,
     /// Its networks of virtual functions, as last seen. Held for a copy only.
     pools: Arc<Mutex<Vec<Pool>>>,
 }
@@ -95,7 +107,7 @@ impl Libvirt {
     /// With these settings. Nothing is done yet.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self { settings: Arc::new(settings), monitors: Arc::default(), pools: Arc::default() }
+        Self { settings: Arc::new(settings), pools: Arc::default() }
     }
 
     /// Whether Rackferry manages a domain of this name; none if its labels decide.
@@ -152,89 +164,12 @@ impl Libvirt {
     pub async fn connect(&self) -> Result<Client, Error> {
         Client::connect_here().await
     }
-
-    /// Serves a domain's monitor in the VM's folder. `xml`: of one that arrives, as it was offered: libvirt 11.0 to 11.4 does not
-    /// describe it before it has come.
-    ///
-    /// # Errors
-    /// libvirt does not know the domain, or the socket cannot be made.
-    pub async fn serve(
-        &self,
-        spec: &VmSpec,
-        dir: &VmDir,
-        xml: Option<&str>,
-    ) -> anyhow::Result<Arc<Monitor>> {
-        let monitor = Monitor::serve(self.connect().await?, spec, dir, xml).await?;
-        self.monitors().insert(spec.name().to_owned(), monitor.clone());
-        Ok(monitor)
-    }
-
-    /// A domain's monitor.
-    #[must_use]
-    pub fn monitor(&self, name: &str) -> Option<Arc<Monitor>> {
-        self.monitors().get(name).cloned()
-    }
-
-    /// A domain is not managed any more.
-    pub fn forget(&self, name: &str) {
-        self.monitors().remove(name);
-    }
-
-    fn monitors(&self) -> MutexGuard<'_, HashMap<String, Arc<Monitor>>> {
-        // Nothing panics under this lock.
-        self.monitors.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The process id of a domain's QEMU.
-pub fn pid(name: &str) -> Option<u32> {
-    let text = fs::read_to_string(Path::new(PIDS).join(format!("{name}.pid"))).ok()?;
+pub fn pid(domain: &Domain) -> Option<u32> {
+    let text = fs::read_to_string(Path::new(PIDS).join(format!("{}.pid", domain.name))).ok()?;
     text.trim().parse().ok()
-}
-
-/// Whether a domain's QEMU has ended. libvirt learns it a little later.
-fn has_died(name: &str) -> bool {
-    pid(name).is_some_and(|pid| matches!(QemuProcess::of_pid(pid), Ok(None)))
-}
-
-/// The socket that a domain's QEMU listens at when it arrives. Every domain may use one of such a name.
-pub fn arrival_socket(name: &str) -> StreamSocket {
-    StreamSocket::shared(Path::new(STREAMS).join(format!("m.tunnelmigrate.dest.{name}")))
-}
-
-/// Makes the folder of [`arrival_socket`] for the user of QEMUs, and removes what is there under that name.
-///
-/// # Errors
-/// The kernel refuses.
-pub fn make_way(name: &str) -> std::io::Result<PathBuf> {
-    make_folder()?;
-    let socket = arrival_socket(name);
-    socket.remove();
-    let _ = fs::remove_file(disk_socket(name));
-    Ok(socket.path)
-}
-
-/// The folder is that of the user of QEMUs, who is given.
-fn make_folder() -> std::io::Result<u32> {
-    let user = fs::metadata(OF_QEMU)?;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(STREAMS)?;
-    chown(STREAMS, Some(user.uid()), Some(user.gid()))?;
-    Ok(user.uid())
-}
-
-/// What the contents of a domain's disks go through: at the target its QEMU listens there, at the source the agent.
-#[must_use]
-pub fn disk_socket(name: &str) -> PathBuf {
-    Path::new(STREAMS).join(format!("d.tunnelmigrate.dest.{name}"))
-}
-
-/// Listens for the QEMU of a domain whose disks are copied.
-///
-/// # Errors
-/// The kernel refuses.
-pub fn listen_for_disks(name: &str) -> std::io::Result<UnixListener> {
-    let uid = Some(make_folder()?);
-    StreamSocket { uid, ..StreamSocket::shared(disk_socket(name)) }.listen()
 }
 
 #[cfg(test)]

@@ -1,11 +1,19 @@
-//! A note in the folder of a domain that arrives: libvirt was not told to let it run. libvirt kills such a domain when its
-//! agent ends. Without the note the next agent would take it for one that may have run, whose source must not go on.
+//! Notes in the folder of a domain, of what libvirt does not know after its agent has ended.
+//!
+//! Of one that arrives: libvirt was not told to let it run. libvirt kills such a domain when its agent ends. Without the note the
+//! next agent would take it for one that may have run, whose source must not go on.
+//!
+//! Of a paused one that leaves: its stream is sent. libvirt reports it as paused by its operator before and after.
 
 use std::{fs, io};
 
-use crate::vm::VmDir;
+use tokio::task::spawn_blocking;
+
+use crate::vm::{Standing, VmDir, write_durably};
 
 const NAME: &str = "not-let-run";
+/// Has the number of the migration.
+const SENT: &str = "sent";
 /// What the note says: it holds until the host boots again, for its removal may not have reached the disk by then.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -22,7 +30,11 @@ pub fn make(dir: &VmDir) -> io::Result<()> {
 /// # Errors
 /// The folder cannot be written.
 pub fn remove(dir: &VmDir) -> io::Result<()> {
-    match fs::remove_file(dir.path().join(NAME)) {
+    remove_file(dir, NAME)
+}
+
+fn remove_file(dir: &VmDir, name: &str) -> io::Result<()> {
+    match fs::remove_file(dir.path().join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
@@ -35,10 +47,40 @@ pub fn holds(dir: &VmDir) -> bool {
     note.is_some() && note == fs::read(BOOT).ok()
 }
 
+/// What tells this boot of the host from others.
+pub(super) fn boot() -> io::Result<String> {
+    fs::read_to_string(BOOT)
+}
+
+/// Notes that the stream of a paused domain is sent.
+pub(super) async fn send(dir: &VmDir) -> anyhow::Result<()> {
+    let dir = dir.clone();
+    let write = move || {
+        let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
+        write_durably(dir.path(), SENT, migration.as_bytes())
+    };
+    Ok(spawn_blocking(write).await??)
+}
+
+/// Its migration is taken back.
+pub(super) fn unsend(dir: &VmDir) -> io::Result<()> {
+    remove_file(dir, SENT)
+}
+
+/// Whether the stream of the migration that a paused domain takes part in is sent.
+pub(super) fn is_sent(dir: &VmDir, standing: &Standing) -> bool {
+    let noted = || fs::read_to_string(dir.path().join(SENT)).ok();
+    migration(standing).is_some_and(|migration| noted() == Some(migration))
+}
+
+fn migration(standing: &Standing) -> Option<String> {
+    standing.mark.map(|mark| mark.migration.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::{Mark, MigrationId, Side, Standing, StateDir, Status};
+    use crate::vm::{Mark, MigrationId, Side, StateDir, Status};
 
     #[test]
     fn a_domain_that_libvirt_was_not_told_to_let_run_has_not_run() {

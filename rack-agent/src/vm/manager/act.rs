@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rackferry_agent_core::{Act, Step, Writing};
+use rackferry_agent_core::{Act, Step, Writing, definition};
 use rackferry_text::causes;
 use tracing::warn;
 
+use super::end::Ending;
 use super::{Inner, Taken};
 use crate::vm::error::Named;
 use crate::vm::{Vm, VmError, VmState};
@@ -40,6 +41,7 @@ impl Inner {
                 Taken::Left(left) => self.step_of_left(left, step).await?,
             }
         }
+        self.restore_definition(&name).await;
         Ok(true)
     }
 
@@ -50,18 +52,20 @@ impl Inner {
                 // Whatever it was stopped by does not hold any more, whether QEMU answers or not.
                 vm.note(VmState::Unknown);
                 vm.ready_to_boot().await?;
-                vm.qmp().let_run().await.of_vm(vm.name())?;
+                vm.driver.resume().await.of_vm(vm.name())?;
                 vm.doubt(false);
                 vm.give_settings_back().await;
             }
-            Step::Announce => drop(vm.qmp().announce_self().await),
-            Step::Quit => {
-                if vm.spec().is_domain() && vm.is_dead() {
-                    self.undefine(vm.name()).await?;
+            Step::Announce => drop(vm.driver.announce().await),
+            Step::Quit | Step::Kill => {
+                let how = if step == Step::Quit { Ending::Moved } else { Ending::Killed };
+                self.end_process(vm, how).await?;
+                if definition::goes_with(step) {
+                    self.forget_owners(vm).await?;
+                    self.remove_definition(vm.spec(), step).await?;
                 }
-                self.end(vm, true).await?;
+                self.remove(vm.name()).await?;
             }
-            Step::Kill => self.end(vm, false).await?,
             Step::Write(writing) => match vm.write(writing).await {
                 Err(error) if writing.is_fact() => {
                     warn!(vm = vm.name(), error = %causes(&error), "cannot save the VM's new state");

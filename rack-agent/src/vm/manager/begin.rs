@@ -188,7 +188,7 @@ impl Inner {
                 drop(memory.preallocate_in_background(how));
             }
             Given::of(&status, &spec).migrating().plug(&qmp).await.of_vm(&name)?;
-            found::keep(&qmp, &name, dir).await?;
+            found::keep(&*driver::of_qemu(qmp.clone()), &name, dir).await?;
             qmp.prepare_target().await.of_vm(&name)?;
             qmp.incoming(&dir.arrival_socket(status.uid).qemu_path).await.of_vm(&name)?;
         } else {

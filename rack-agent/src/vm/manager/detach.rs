@@ -76,17 +76,15 @@ impl Inner {
         if !vm.status().attached {
             return Err(VmError::Ours { name: name.to_owned() });
         }
-        found::give_back(&vm.qmp(), name, vm.dir()).await?;
-        if vm.spec().is_domain() {
+        found::give_back(&*vm.driver, name, vm.dir()).await?;
+        self.restore_definition(name).await;
+        if vm.domain().is_some() {
             let (folder, name) = (self.left_alone(), name.to_owned());
             blocking(move || leave_alone(&folder, &name).map_err(at(&folder))).await?;
         }
         match remains(&facts, false) {
             Remains::Nothing => self.forget(name).await?,
             Remains::Word => self.leave_word(&vm).await?,
-        }
-        if let Some(libvirt) = &self.libvirt {
-            libvirt.forget(name);
         }
         info!(vm = name, "detached");
         Ok(())

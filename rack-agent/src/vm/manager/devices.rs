@@ -11,7 +11,7 @@ use crate::vm::{Libvirt, Side, VmSpec};
 /// The functions that a domain needs, and whether it is on its way here.
 fn needs(entry: &Entry) -> Option<(Devices, bool)> {
     let (kinds, mark) = match (&entry.vm, &entry.left) {
-        (Some(vm), _) if vm.spec().is_domain() => {
+        (Some(vm), _) if vm.domain().is_some() => {
             (vm.spec().device_kinds(), vm.status().standing.mark)
         }
         // Other VMs have the agent's devices from the start.

@@ -2,34 +2,26 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
+use anyhow::Context;
 use rackferry_agent_core::{Preparation, preparation};
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Arrival, Offer};
-use rackferry_libvirt::wire::Standing as Runs;
+use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, Cookie};
-use rackferry_migrator::qmp::Qmp;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::{Entry, Inner, Taken, VmManager, blocking};
 use crate::storage::{STORAGE_LIMIT, StorageError};
-use crate::vm::error::Named;
-use crate::vm::libvirt::{self, Libvirt, Monitor};
+use crate::vm::driver::Driver;
+use crate::vm::libvirt::{self, DomainDriver, Handover, Libvirt, identity};
 use crate::vm::machine::Parts;
 use crate::vm::memory::Memory;
 use crate::vm::{
     CopiedDisk, Mark, MigrationId, QemuProcess, Room, Side, Standing, Status, Vm, VmDir, VmError,
     VmSpec, VmState, VmSummary,
 };
-
-/// libvirt does some things step by step: a name that cannot be looked up costs seconds each time.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-/// libvirt knows within this that a QEMU has died.
-const NOTICED_WITHIN: Duration = Duration::from_secs(5);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 impl VmManager {
     /// This host's libvirt, if its domains are managed.
@@ -58,8 +50,8 @@ impl VmManager {
     ///
     /// # Errors
     /// libvirt does not answer, or the domain has something that no VM can have.
-    pub async fn manage(&self, name: &str) -> Result<Arc<Vm>, VmError> {
-        self.start(self.inner.describe(name).await?, 0).await
+    pub async fn manage(&self, domain: &Domain) -> Result<Arc<Vm>, VmError> {
+        self.start(self.inner.describe(domain).await?, 0).await
     }
 
     /// Describes a managed domain anew if its operator has changed it, for example by a disk that was plugged in. Not while it
@@ -71,7 +63,8 @@ impl VmManager {
     /// libvirt does not answer, or the domain has something that no VM can have.
     pub async fn describe_again(&self, name: &str) -> Result<bool, VmError> {
         let Some(vm) = self.inner.get(name).filter(|vm| may_change(vm)) else { return Ok(false) };
-        let now = self.inner.describe(name).await?;
+        let Some(driver) = vm.domain() else { return Ok(false) };
+        let now = self.inner.describe(driver.domain()).await?;
         if vm.spec().text() == now.text() {
             return Ok(false);
         }
@@ -128,37 +121,36 @@ impl VmManager {
         &self,
         name: &str,
         migration: MigrationId,
-        offer: Offer,
-        copied: Vec<CopiedDisk>,
+        handover: Handover,
     ) -> Result<(Arc<Vm>, Cookie), VmError> {
         let name = name.to_owned();
         let receive =
-            async move |inner: Arc<Inner>| inner.receive(&name, migration, offer, copied).await;
+            async move |inner: Arc<Inner>| inner.receive(&name, migration, handover).await;
         self.detached(receive).await
     }
 }
 
 impl Inner {
-    fn libvirt(&self, name: &str) -> Result<&Libvirt, VmError> {
+    pub(super) fn libvirt(&self, name: &str) -> Result<&Libvirt, VmError> {
         let why = || anyhow::anyhow!("this host's agent.toml has no [libvirt]");
         self.libvirt.as_ref().ok_or_else(|| of_domain(name)(why()))
     }
 
     /// The spec of a domain as libvirt has it now.
-    async fn describe(&self, name: &str) -> Result<VmSpec, VmError> {
+    async fn describe(&self, domain: &Domain) -> Result<VmSpec, VmError> {
+        let name = &identity::vm_name(domain);
         let libvirt = self.libvirt(name)?;
-        let described = async {
+        let spec = async {
             let client = libvirt.connect().await?;
-            let domain = client.call(call::lookup(name)).await?;
-            let xml = client.call(call::migratable_xml(&domain)).await?;
-            let (domain, pools) = (Description::read(&xml)?, libvirt.pools());
+            let xml = client.call(call::migratable_xml(domain)).await?;
+            let (domain, pools) = (described(&xml)?, libvirt.pools());
             // A network that is not seen at the moment is still what it was.
             let known = self.get(name).map(|vm| vm.spec().device_kinds()).unwrap_or_default();
             let is_pool =
                 |name: &str| known.contains_key(name) || pools.iter().any(|pool| pool.name == name);
             anyhow::Ok(libvirt::spec(&domain, is_pool)?)
         };
-        described.await.map_err(of_domain(name))
+        spec.await.map_err(of_domain(name))
     }
 
     /// Manages a domain by another spec.
@@ -172,10 +164,8 @@ impl Inner {
         let (dir, text) = (vm.dir().clone(), spec.text().to_owned());
         let written = dir.clone();
         blocking(move || written.write_spec(&text)).await?;
-        let libvirt = self.libvirt(&name)?;
-        libvirt.forget(&name);
-        libvirt.serve(&spec, &dir, None).await.map_err(of_domain(&name))?;
-        let vm = self.domain(spec, dir, status, state).await?;
+        let driver = self.domain_driver(&spec, &dir).await?;
+        let vm = self.domain((spec, dir), driver, status, state).await?;
         self.insert(&name, vm.spec().memory_bytes(), Some(vm));
         info!(vm = name, "the domain has changed");
         Ok(true)
@@ -233,8 +223,7 @@ impl Inner {
         &self,
         name: &str,
         migration: MigrationId,
-        offer: Offer,
-        copied: Vec<CopiedDisk>,
+        handover: Handover,
     ) -> Result<(Arc<Vm>, Cookie), VmError> {
         let libvirt = self.libvirt(name)?.clone();
         let failed = of_domain(name);
@@ -247,24 +236,12 @@ impl Inner {
             _ => return Err(VmError::Unknown { name: name.to_owned() }),
         };
         let dir = self.state.vm(name);
-        let spec = self.expected(name, &offer)?;
-        let prepared = async {
-            let socket = libvirt::make_way(name)?;
-            libvirt::note::make(&dir)?;
-            let disks = CopiedDisk::along(&copied, libvirt::disk_socket(name));
-            let (state, folders) = (Arc::clone(&self.state), libvirt.local_disks().to_vec());
-            let named = name.to_owned();
-            let make = move || libvirt::make_images(&state, &named, &copied, &folders);
-            spawn_blocking(make).await??;
-            let client = libvirt.connect().await?;
-            anyhow::Ok(Arrival::prepare(client, (name, &offer), &socket, &disks).await?)
-        };
-        let (arrival, cookie) = prepared.await.map_err(&failed)?;
-        let monitor = libvirt.serve(&spec, &dir, Some(&offer.xml)).await.map_err(&failed)?;
-        let vm = self.domain(spec, dir, status(standing, true), VmState::Incoming).await;
-        // Without `arrival` libvirt kills it.
-        let vm = vm.inspect_err(|_| libvirt.forget(name))?;
-        monitor.arrives(arrival, vm.let_run()).await;
+        let spec = self.expected(name, &handover.offer)?;
+        let prepared = self.prepare(&libvirt, (&spec, &dir), handover).await;
+        let (driver, cookie) = prepared.map_err(failed)?;
+        let status = status(standing, true);
+        // Without its driver libvirt kills it.
+        let vm = self.domain((spec, dir), driver, status, VmState::Incoming).await?;
         // It may have been detached here before it left by other means.
         self.attach_again(name).await?;
         self.insert(name, vm.spec().memory_bytes(), Some(vm.clone()));
@@ -272,27 +249,48 @@ impl Inner {
         Ok((vm, cookie))
     }
 
-    /// Removes the definition of a domain that has moved, and whose QEMU died here before libvirt could do that: else it could be
-    /// started a second time, by hand or with its host.
-    pub(super) async fn undefine(&self, name: &str) -> Result<(), VmError> {
-        let libvirt = self.libvirt(name)?;
-        let undefined = async {
+    /// Makes the disks of a domain that arrives, defines it, and has libvirt start its QEMU.
+    async fn prepare(
+        &self,
+        libvirt: &Libvirt,
+        (spec, dir): (&VmSpec, &VmDir),
+        Handover { mut offer, autostart, copied, definition }: Handover,
+    ) -> anyhow::Result<(Arc<DomainDriver>, Cookie)> {
+        let (name, domain) = (spec.name(), rackferry_libvirt::identity::domain(&offer.xml)?);
+        let definitions = self.definitions().context("no libvirt")?;
+        let socket = libvirt::sockets::make_way(&domain)?;
+        libvirt::note::make(dir)?;
+        identity::write(dir, &domain).await?;
+        let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain));
+        let own: Vec<_> = copied.iter().map(|disk| disk.path.clone()).collect();
+        let (state, folders) = (Arc::clone(&self.state), libvirt.local_disks().to_vec());
+        let named = name.to_owned();
+        spawn_blocking(move || libvirt::make_images(&state, &named, &copied, &folders)).await??;
+        offer.persistent &= definition.is_none();
+        definitions.accept(name, &domain, autostart, definition).await?;
+        let client = libvirt.connect().await?;
+        let (arrival, cookie) =
+            Arrival::prepare(client, (&domain, &offer), &socket, &disks).await?;
+        definitions.save_owners(name, own).await?;
+        let driver = DomainDriver::new(libvirt.connect().await?, domain, spec, dir).await?;
+        driver.arrives(arrival);
+        Ok((Arc::new(driver), cookie))
+    }
+
+    /// The driver of a domain that has a folder here.
+    pub(in crate::vm) async fn domain_driver(
+        &self,
+        spec: &VmSpec,
+        dir: &VmDir,
+    ) -> Result<Arc<DomainDriver>, VmError> {
+        let libvirt = self.libvirt(spec.name())?;
+        let driver = async {
             let client = libvirt.connect().await?;
-            let domain = match client.call(call::lookup(name)).await {
-                Err(error) if error.is_no_domain() => return Ok(()),
-                found => found?,
-            };
-            let deadline = Instant::now() + NOTICED_WITHIN;
-            while !matches!(client.call(call::state(&domain)).await?, Runs::Off(_)) {
-                if Instant::now() > deadline {
-                    // Somebody has started it: that is for the coordinator to find.
-                    return Ok(());
-                }
-                sleep(LOOK_AGAIN).await;
-            }
-            anyhow::Ok(client.call(call::undefine(&domain)).await?)
+            let domain = identity::find(&client, spec.name(), dir).await?;
+            let domain = domain.context("libvirt does not know it")?;
+            DomainDriver::new(client, domain, spec, dir).await
         };
-        undefined.await.map_err(of_domain(name))
+        driver.await.map(Arc::new).map_err(of_domain(spec.name()))
     }
 
     /// Takes over a domain that runs.
@@ -301,38 +299,33 @@ impl Inner {
         spec: VmSpec,
         status: Status,
     ) -> Result<Arc<Vm>, VmError> {
-        let (name, libvirt) = (spec.name().to_owned(), self.libvirt(spec.name())?.clone());
+        let name = spec.name().to_owned();
         let dir = self.create_dir(&spec, &status).await?;
         let taken = async {
-            libvirt.serve(&spec, &dir, None).await.map_err(of_domain(&name))?;
-            self.domain(spec, dir, status, VmState::Running).await
+            let driver = self.domain_driver(&spec, &dir).await?;
+            self.domain((spec, dir), driver, status, VmState::Running).await
         };
         let taken = taken.await;
         if taken.is_err() {
-            libvirt.forget(&name);
             self.remove_dir(&name).await?;
         }
         taken
     }
 
-    /// A domain whose monitor is served.
+    /// The VM of a domain.
     async fn domain(
         &self,
-        spec: VmSpec,
-        dir: VmDir,
+        (spec, dir): (VmSpec, VmDir),
+        driver: Arc<DomainDriver>,
         mut status: Status,
         state: VmState,
     ) -> Result<Arc<Vm>, VmError> {
-        let name = spec.name().to_owned();
-        let qmp = Qmp::connect_within(dir.qmp_socket(), ANSWER_LIMIT).await.of_vm(&name)?;
-        let qmp = qmp.within(ANSWER_LIMIT);
-        let machine = qmp.machine_type().await.of_vm(&name)?;
-        let process = libvirt::pid(&name).map(QemuProcess::of_pid).transpose()?.flatten();
+        let process = libvirt::pid(driver.domain()).map(QemuProcess::of_pid).transpose()?.flatten();
         status.process = process.as_ref().map(|process| process.id().clone());
         let memory = Memory::find(&spec, &status, process.as_ref()).await?;
-        let driver = crate::vm::driver::of_qemu(qmp);
         let (written, kept) = (dir.clone(), status.clone());
         blocking(move || written.write_status(&kept)).await?;
+        let (machine, driver) = (spec.machine().to_owned(), driver as Arc<dyn Driver>);
         let (changes, let_run) = (self.changes.clone(), state == VmState::Running);
         let parts =
             Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
@@ -340,15 +333,21 @@ impl Inner {
     }
 }
 
+/// A domain under the name of its VM.
+fn described(xml: &str) -> anyhow::Result<Description> {
+    let name = identity::vm_name(&rackferry_libvirt::identity::domain(xml)?);
+    Ok(Description { name, ..Description::read(xml)? })
+}
+
 /// A target that was told of its spec would refuse it with another one.
 fn may_change(vm: &Vm) -> bool {
-    vm.spec().is_domain() && !vm.is_dead() && vm.status().standing.mark.is_none()
+    vm.domain().is_some() && !vm.is_dead() && vm.status().standing.mark.is_none()
 }
 
 /// Makes sure that a domain has what its registered spec says, and no more: that is what this host was asked for.
 fn check(spec: &VmSpec, offer: &Offer) -> anyhow::Result<()> {
     let kinds = spec.device_kinds();
-    let offered = libvirt::spec(&Description::read(&offer.xml)?, |name| kinds.contains_key(name))?;
+    let offered = libvirt::spec(&described(&offer.xml)?, |name| kinds.contains_key(name))?;
     anyhow::ensure!(
         offered.text() == spec.text(),
         "the domain is not as its registered spec says: see `rackferry vm spec {}`",
@@ -370,16 +369,7 @@ fn status(standing: Standing, attached: bool) -> Status {
 }
 
 /// Names the domain that something has failed for.
-pub(in crate::vm) fn of_domain(name: &str) -> impl Fn(anyhow::Error) -> VmError {
+pub(super) fn of_domain(name: &str) -> impl Fn(anyhow::Error) -> VmError {
     let name = name.to_owned();
     move |error| VmError::Domain { name: name.clone(), why: format!("{error:#}") }
-}
-
-/// The monitor of a VM that is a domain.
-impl Vm {
-    /// See [`Libvirt::monitor`].
-    #[must_use]
-    pub fn domain(&self, vms: &VmManager) -> Option<Arc<Monitor>> {
-        vms.libvirt()?.monitor(self.name()).filter(|_| self.spec().is_domain())
-    }
 }

@@ -1,6 +1,6 @@
 //! VMs that an earlier agent left and this one does not manage: their QEMU does not answer, or they are dead.
 
-use rackferry_agent_core::{Facts, Step, Writing};
+use rackferry_agent_core::{Facts, Step, Writing, definition};
 
 use super::{Inner, VmState, VmSummary, blocking};
 use crate::vm::adopt::find_process;
@@ -76,9 +76,10 @@ impl Inner {
         match step {
             Step::Quit | Step::Kill => {
                 self.kill_left(left).await?;
-                let is_domain = VmSpec::parse(&left.spec_toml).is_ok_and(|spec| spec.is_domain());
-                if step == Step::Quit && is_domain {
-                    self.undefine(&left.name).await?;
+                if let Ok(spec) = VmSpec::parse(&left.spec_toml)
+                    && definition::goes_with(step)
+                {
+                    self.remove_definition(&spec, step).await?;
                 }
                 self.forget(&left.name).await
             }

@@ -13,7 +13,7 @@ pub(super) async fn resume(vm: &Arc<Vm>) -> Result<(), VmError> {
     if !wants_cont(&vm.facts().await)? {
         return Ok(());
     }
-    vm.qmp().let_run().await.of_vm(vm.name())?;
+    vm.driver.resume().await.of_vm(vm.name())?;
     info!(vm = vm.name(), "resumed by an operator");
     Ok(())
 }

@@ -1,0 +1,79 @@
+//! Which domain an XML describes, and where that keeps its UEFI variables.
+
+use std::path::PathBuf;
+
+use quick_xml::DeError;
+use serde::Deserialize;
+
+use crate::wire::Domain;
+
+#[derive(Deserialize)]
+struct Head {
+    name: String,
+    uuid: String,
+    os: Option<Os>,
+}
+
+#[derive(Deserialize)]
+struct Os {
+    nvram: Option<Nvram>,
+}
+
+/// A path as text, or in an element of its own.
+#[derive(Deserialize)]
+struct Nvram {
+    #[serde(rename = "$text")]
+    path: Option<PathBuf>,
+    source: Option<Source>,
+}
+
+#[derive(Deserialize)]
+struct Source {
+    #[serde(rename = "@file")]
+    file: Option<PathBuf>,
+}
+
+/// The domain of an XML that libvirt has written.
+///
+/// # Errors
+/// It has no name or no UUID.
+pub fn domain(xml: &str) -> Result<Domain, DeError> {
+    let Head { name, uuid, .. } = quick_xml::de::from_str(xml)?;
+    let number = u128::from_str_radix(&uuid.replace('-', ""), 16);
+    let number = number.map_err(|_| DeError::Custom(format!("{uuid:?} is no UUID")))?;
+    Ok(Domain::new(name, number.to_be_bytes()))
+}
+
+/// The file of a domain's UEFI variables, if it has one.
+#[must_use]
+pub fn nvram(xml: &str) -> Option<PathBuf> {
+    let Nvram { path, source } = quick_xml::de::from_str::<Head>(xml).ok()?.os?.nvram?;
+    path.or(source?.file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn xml(os: &str) -> String {
+        let uuid = "00000000-0000-0000-0000-0000000001ff";
+        format!("<domain><name>R&amp;D 1</name><uuid>{uuid}</uuid><os>{os}</os></domain>")
+    }
+
+    #[test]
+    fn a_domain_is_known_by_name_and_uuid() {
+        let expected = Domain::new("R&D 1".to_owned(), 0x1ff_u128.to_be_bytes());
+        assert_eq!(domain(&xml("")).unwrap(), expected);
+        assert!(domain(&xml("").replace("1ff", "xyz")).is_err());
+    }
+
+    #[test]
+    fn variables_are_found_in_both_forms() {
+        let as_text = "<nvram template='/t'>/a</nvram>";
+        for os in [as_text, "<nvram type='file'><source file='/a'/></nvram>"] {
+            assert_eq!(nvram(&xml(os)), Some("/a".into()), "{os}");
+        }
+        assert_eq!(nvram(&xml("<nvram type='network'><source name='a'/></nvram>")), None);
+        assert_eq!(nvram(&xml("")), None);
+    }
+}

@@ -1,0 +1,174 @@
+//! The target's phases: Prepare and Finish.
+
+use std::path::Path;
+
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use super::{AGAIN, Disks, Offer, PAUSED, flags, look, text, uri};
+use crate::client::{Client, Error};
+use crate::phases::{Copy, Step, Target, TargetEvent};
+use crate::wire::call::{self, Cookie};
+use crate::wire::{Call, Domain, Reason, Standing};
+
+/// A domain that comes to this host. libvirt kills it when this is dropped before it runs. Its connection to libvirt must have
+/// no other use.
+#[derive(Debug)]
+pub struct Arrival {
+    client: Client,
+    domain: Domain,
+    flags: u32,
+    rules: Target,
+    /// For Finish, if the source's last cookie does not come.
+    spare: Cookie,
+}
+
+impl Arrival {
+    /// Kills what an earlier migration has left of a domain that runs where it comes from. Gives what the domain does then; none
+    /// if this host does not know it.
+    ///
+    /// # Errors
+    /// libvirt's reason.
+    pub async fn clear(client: &Client, domain: &Domain) -> Result<Option<Standing>, Error> {
+        if client.state(domain).await? == Some(Standing::Paused(Reason::Migration)) {
+            client.call(call::destroy(domain)).await?;
+        }
+        client.state(domain).await
+    }
+
+    /// Has libvirt start a QEMU that listens for the stream at `socket`. Gives what [`super::Departure::perform`] needs. Files for
+    /// `disks` must be there.
+    ///
+    /// # Errors
+    /// libvirt's reason.
+    pub async fn prepare(
+        client: Client,
+        (domain, offer): (&Domain, &Offer),
+        socket: &Path,
+        disks: &Disks,
+    ) -> Result<(Self, Cookie), Error> {
+        let rules = Target::new(Self::clear(&client, domain).await?.is_some());
+        let flags = flags(offer.persistent) | disks.flag() | if offer.paused { PAUSED } else { 0 };
+        let mut parameters =
+            vec![text("migrate_uri", uri(socket)), text("destination_xml", offer.xml.clone())];
+        parameters.extend(disks.parameters());
+        let prepared = client.call(call::prepare(&parameters, &offer.cookie, flags)).await;
+        let spare = spare(&offer.cookie, disks.flag() != 0);
+        let mut arrival = Self { client, domain: domain.clone(), flags, rules, spare };
+        match prepared {
+            Ok((cookie, _)) => Ok((arrival, cookie)),
+            Err(error) => {
+                if matches!(error, Error::Lost { .. }) {
+                    // A copy may have been started, and nobody knows of it.
+                    arrival.discard().await;
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// What is known of the domain here.
+    #[must_use]
+    pub fn copy(&self) -> Copy {
+        self.rules.copy()
+    }
+
+    /// The connection that has prepared the copy. When it is lost, libvirt kills the copy, unless that runs.
+    #[must_use]
+    pub fn connection(&self) -> &Client {
+        &self.client
+    }
+
+    /// Lets the domain run. Only if everything is loaded, and the source's copy is stopped for good. `cookie`: what
+    /// [`super::Departure::perform`] gave, if that has come.
+    pub async fn finish(&mut self, cookie: Option<Cookie>) -> Copy {
+        let cookie = cookie.unwrap_or_else(|| self.spare.clone());
+        self.end(TargetEvent::Go, &cookie).await
+    }
+
+    /// Kills the copy. Ends when it is gone.
+    pub async fn discard(&mut self) -> Copy {
+        self.end(TargetEvent::Abort, &[]).await
+    }
+
+    async fn end(&mut self, event: TargetEvent, cookie: &[u8]) -> Copy {
+        let lost = self.client.is_closed().then_some(TargetEvent::Lost);
+        let mut step = self.rules.handle(lost.unwrap_or(event));
+        while let Some(next) = step {
+            step = match next {
+                Step::Finish => self.call_finish(cookie, false).await,
+                Step::Discard => self.call_finish(cookie, true).await,
+                Step::End => {
+                    self.tidy(call::destroy(&self.domain)).await;
+                    Some(Step::Look)
+                }
+                Step::Undefine => {
+                    self.tidy(call::undefine(&self.domain)).await;
+                    None
+                }
+                _ => {
+                    let standing = look(&mut self.client, &self.domain).await;
+                    let step = self.rules.handle(TargetEvent::Seen(standing));
+                    if step == Some(Step::Look) {
+                        sleep(AGAIN).await;
+                    }
+                    step
+                }
+            };
+        }
+        self.rules.copy()
+    }
+
+    async fn call_finish(&mut self, cookie: &[u8], cancelled: bool) -> Option<Step> {
+        let domain = &self.domain.name;
+        let name = text("destination_name", domain.clone());
+        let finished = self.client.call(call::finish(&name, cookie, self.flags, cancelled)).await;
+        match &finished {
+            Err(error) if !cancelled => warn!(domain, %error, "libvirt has not resumed the domain"),
+            _ => debug!(domain, cancelled, ?finished, "finished"),
+        }
+        self.rules.handle(match finished {
+            Ok(_) if !cancelled => TargetEvent::Finished,
+            Err(Error::Lost { .. }) => TargetEvent::Lost,
+            // Also a cancelled migration that ended in order: it always answers an error.
+            Ok(_) | Err(_) => TargetEvent::Failed,
+        })
+    }
+
+    /// Removes something that libvirt may have removed meanwhile.
+    async fn tidy(&self, call: Call<()>) {
+        let name = call.name;
+        match self.client.call(call).await {
+            Err(error) if !error.is_no_domain() => {
+                warn!(domain = self.domain.name, %error, "{name} failed for a copy that never ran");
+                sleep(AGAIN).await;
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A cookie for Finish, made of the first one: it names the domain and its source. With `<nbd/>` libvirt stops the server that
+/// has received the disks.
+fn spare(first: &[u8], has_disks: bool) -> Cookie {
+    const LAST_OF_HEAD: &str = "</hostuuid>";
+    let first = String::from_utf8_lossy(first);
+    let Some((head, _)) = first.split_once(LAST_OF_HEAD) else { return Cookie::new() };
+    let nbd = if has_disks { "<nbd/>" } else { "" };
+    format!("{head}{LAST_OF_HEAD}{nbd}</qemu-migration>\0").into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spare_cookie_asks_for_nothing_that_finish_refuses() {
+        let head = "<qemu-migration><name>a</name><hostuuid>1</hostuuid>";
+        let first = format!("{head}<feature name='memory-hotplug'/></qemu-migration>\0");
+        let made = |has_disks| String::from_utf8(spare(first.as_bytes(), has_disks)).unwrap();
+        assert_eq!(made(false), format!("{head}</qemu-migration>\0"));
+        assert_eq!(made(true), format!("{head}<nbd/></qemu-migration>\0"));
+        assert!(spare(b"", true).is_empty());
+    }
+}

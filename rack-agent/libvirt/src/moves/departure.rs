@@ -1,0 +1,252 @@
+//! The source's phases: Begin, Perform and Confirm.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use super::{
+    AGAIN, AUTO_CONVERGE, Disks, Offer, PERSIST_DEST, UNDEFINE_SOURCE, UNSAFE, flags, look, text,
+    uri,
+};
+use crate::client::{Client, Error};
+use crate::phases::{Copy, Source, SourceEvent, Step, after_confirm};
+use crate::wire::call::{self, Cookie};
+use crate::wire::{Domain, Reason, Standing, Value};
+
+/// In the cookie of a libvirt whose QEMU can wait for an acknowledgement before it stops the domain. It does if both sides can.
+const AWAITS_ACK: &[u8] = b"<cap name='switchover-ack' ";
+/// QEMU's first step of slowing a guest down, and each further one, percent. libvirt takes no less.
+const THROTTLE_LEAST: i32 = 1;
+
+/// A domain that leaves this host. Its connection to libvirt must have no other use.
+#[derive(Debug)]
+pub struct Departure {
+    client: Client,
+    domain: Domain,
+    flags: u32,
+    disks: Disks,
+    rules: Source,
+    shut: Arc<AtomicBool>,
+    /// QEMU waits for an acknowledgement if the target's libvirt does so, too.
+    awaits_ack: bool,
+    /// Why libvirt has not confirmed the migration.
+    unconfirmed: Option<Error>,
+}
+
+fn awaits_ack(cookie: &[u8]) -> bool {
+    cookie.windows(AWAITS_ACK.len()).any(|part| part == AWAITS_ACK)
+}
+
+impl Departure {
+    /// Locks a domain for its migration. Nothing happens to its guest. `converges`: QEMU may slow the guest down, by the smallest
+    /// steps.
+    ///
+    /// # Errors
+    /// libvirt says why it cannot migrate; [`Error::NotRunning`].
+    pub async fn begin(
+        client: Client,
+        domain: &Domain,
+        disks: Disks,
+        converges: bool,
+    ) -> Result<(Self, Offer), Error> {
+        let persistent = client.call(call::is_persistent(domain)).await?;
+        let named: Vec<_> = disks.named().collect();
+        let flags = flags(persistent) | disks.flag() | if converges { AUTO_CONVERGE } else { 0 };
+        let (cookie, xml) = client.call(call::begin(domain, &named, flags)).await?;
+        let paused = match client.call(call::state(domain)).await? {
+            Standing::Running => false,
+            Standing::Paused(Reason::Operator) => true,
+            _ => return Err(Error::NotRunning { name: domain.name.clone() }),
+        };
+        let departure = Self::new(client, domain, flags, Source::default());
+        let departure = Self { disks, awaits_ack: awaits_ack(&cookie), ..departure };
+        Ok((departure, Offer { xml, cookie, persistent, paused }))
+    }
+
+    /// Takes up a domain that an earlier connection has left stopped after its stream.
+    ///
+    /// # Errors
+    /// libvirt does not know it.
+    pub async fn left(client: Client, domain: &Domain) -> Result<Self, Error> {
+        let flags = flags(client.call(call::is_persistent(domain)).await?);
+        Ok(Self::new(client, domain, flags, Source::left()))
+    }
+
+    fn new(client: Client, domain: &Domain, flags: u32, rules: Source) -> Self {
+        let (disks, shut, awaits_ack, unconfirmed) = Default::default();
+        Self { client, domain: domain.clone(), flags, disks, rules, shut, awaits_ack, unconfirmed }
+    }
+
+    /// The target has defined the domain: the last cookie, which is sent while the domain is stopped, needs no definition.
+    pub fn is_defined_at_target(&mut self) {
+        self.flags &= !PERSIST_DEST;
+    }
+
+    /// The definition stays here when the copy is removed: the target may have none.
+    pub fn keeps_definition(&mut self) {
+        self.flags &= !UNDEFINE_SOURCE;
+    }
+
+    /// To be set before QEMU is told that the target has everything: from then on it does not go back by itself.
+    #[must_use]
+    pub fn shut(&self) -> Arc<AtomicBool> {
+        self.shut.clone()
+    }
+
+    /// What is known of the domain here.
+    #[must_use]
+    pub fn copy(&self) -> Copy {
+        self.rules.copy()
+    }
+
+    /// Whether QEMU will wait for an acknowledgement before it stops the domain, by the cookie of the target's libvirt.
+    #[must_use]
+    pub fn awaits_ack(&self, cookie: &[u8]) -> bool {
+        self.awaits_ack && awaits_ack(cookie)
+    }
+
+    /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files back to their owners then.
+    #[must_use]
+    pub fn unconfirmed(&self) -> Option<&Error> {
+        self.unconfirmed.as_ref()
+    }
+
+    /// Has QEMU send its stream to a socket of the agent; ends when libvirt reports that the domain is stopped, or fails. Then
+    /// the stream must be closed, and [`Departure::settle`] finds out more. `cookie`: what [`super::Arrival::prepare`] gave.
+    ///
+    /// Gives what the target needs for [`super::Arrival::finish`].
+    ///
+    /// # Errors
+    /// libvirt's reason, or the connection to it is lost.
+    pub async fn perform(&mut self, socket: &Path, cookie: &[u8]) -> Result<Cookie, Error> {
+        let mut parameters = vec![text("migrate_uri", uri(socket))];
+        parameters.extend(self.disks.parameters());
+        if self.flags & AUTO_CONVERGE != 0 {
+            let steps = ["auto_converge.initial", "auto_converge.increment"];
+            parameters.extend(steps.map(|name| (name.to_owned(), Value::Int(THROTTLE_LEAST))));
+        }
+        let call = call::perform(&self.domain, &parameters, cookie, self.flags);
+        let performed = self.client.call(call).await;
+        if self.shut.load(Ordering::SeqCst) {
+            self.rules.handle(SourceEvent::Shut);
+        }
+        self.rules.handle(match &performed {
+            Ok(_) => SourceEvent::Performed,
+            Err(Error::Lost { .. }) => SourceEvent::Lost,
+            Err(_) => SourceEvent::Failed,
+        });
+        performed
+    }
+
+    /// Unlocks a domain whose stream has not begun.
+    pub async fn give_up(&mut self) -> Copy {
+        self.rules.handle(SourceEvent::Failed);
+        self.settle().await
+    }
+
+    /// Finds out what the domain does, however long libvirt takes to answer. QEMU's stream must be closed.
+    pub async fn settle(&mut self) -> Copy {
+        self.notice_loss();
+        while self.rules.copy() == Copy::Unknown {
+            let standing = self.look().await;
+            let step = self.rules.handle(SourceEvent::Seen(standing));
+            self.carry_out(step).await;
+        }
+        self.rules.copy()
+    }
+
+    /// The target's copy runs: this one is removed. Ends when its QEMU is gone. Its definition goes with it, unless the migration
+    /// is [unconfirmed](Departure::unconfirmed).
+    pub async fn moved(&mut self) -> Copy {
+        self.told(SourceEvent::Moved).await
+    }
+
+    /// The target's copy is gone and never ran: this one runs again.
+    pub async fn stays(&mut self) -> Copy {
+        self.told(SourceEvent::Stays).await
+    }
+
+    async fn told(&mut self, event: SourceEvent) -> Copy {
+        self.notice_loss();
+        let step = self.rules.handle(event);
+        self.carry_out(step).await;
+        self.rules.copy()
+    }
+
+    fn notice_loss(&mut self) {
+        if self.rules.is_held() && self.client.is_closed() {
+            self.rules.handle(SourceEvent::Lost);
+        }
+    }
+
+    async fn carry_out(&mut self, step: Option<Step>) {
+        match step {
+            Some(Step::Back) => {
+                if self.rules.is_held() {
+                    // Refused after a failed Perform, which has unlocked the domain itself.
+                    let confirmed = self.confirm(true).await;
+                    debug!(domain = self.domain.name, cancelled = true, ?confirmed, "confirmed");
+                }
+                self.complete(true).await;
+            }
+            Some(Step::End) => {
+                let confirmed = self.end_as_migrated().await;
+                debug!(domain = self.domain.name, cancelled = false, ?confirmed, "confirmed");
+                self.unconfirmed = confirmed.err();
+                if self.unconfirmed.is_some() {
+                    self.complete(false).await;
+                }
+            }
+            Some(Step::Look) => sleep(AGAIN).await,
+            _ => {}
+        }
+    }
+
+    /// Confirm takes no cookie of this host, and needs none of the target.
+    async fn confirm(&self, cancelled: bool) -> Result<(), Error> {
+        self.client.call(call::confirm(&self.domain, &[], self.flags, cancelled)).await
+    }
+
+    /// Only Confirm leaves shared files to the target's QEMU, and only a locked domain can be confirmed. The lock ends with its
+    /// connection; a second Begin takes it again.
+    async fn end_as_migrated(&mut self) -> Result<(), Error> {
+        if self.rules.is_held() {
+            match self.confirm(false).await {
+                Err(Error::Lost { .. }) => {}
+                confirmed => return confirmed,
+            }
+        }
+        if matches!(self.look().await, None | Some(Standing::Off(_))) {
+            return Err(Error::NotRunning { name: self.domain.name.clone() });
+        }
+        let flags = self.flags & !self.disks.flag() | UNSAFE;
+        self.client.call(call::begin(&self.domain, &[], flags)).await?;
+        self.confirm(false).await
+    }
+
+    /// Does what the confirmation has not done.
+    async fn complete(&mut self, cancelled: bool) {
+        let mut is_logged = false;
+        while let Some(standing) = self.look().await {
+            let call = match after_confirm(standing, cancelled) {
+                Some(Step::Back) => call::resume(&self.domain),
+                Some(_) => call::destroy(&self.domain),
+                None => return,
+            };
+            let name = call.name;
+            if let Err(error) = self.client.call(call).await {
+                if !std::mem::replace(&mut is_logged, true) {
+                    warn!(domain = self.domain.name, %error, "{name} failed, and is repeated");
+                }
+                sleep(AGAIN).await;
+            }
+        }
+    }
+
+    async fn look(&mut self) -> Option<Standing> {
+        look(&mut self.client, &self.domain).await
+    }
+}

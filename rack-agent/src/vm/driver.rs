@@ -1,0 +1,119 @@
+//! What runs a VM's QEMU: the agent by QEMU's monitor ([`QemuDriver`]), or libvirt.
+
+mod qemu;
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use rackferry_agent_core::adopt::Seen;
+use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp, QmpError};
+use rackferry_migrator::socket::StreamSocket;
+use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
+
+pub(super) use qemu::QemuDriver;
+
+/// The result of a driver's call.
+pub(super) type Driven<'a, T> = BoxFuture<'a, Result<T, DriverError>>;
+
+/// Controls one VM. All calls are cancel safe.
+pub(super) trait Driver: Any + Debug + Send + Sync {
+    /// The version of its QEMU.
+    fn version(&self) -> QemuVersion;
+
+    /// What the VM does now. An error if that is not known within `limit`.
+    fn look(&self, limit: Duration) -> Driven<'_, Seen>;
+
+    /// What happens to the VM from now on. Never ends.
+    fn events(&self) -> BoxStream<'static, Event>;
+
+    /// Lets the guest run, also after a migration.
+    fn resume(&self) -> Driven<'_, ()>;
+
+    /// Announces the guest's addresses on its networks.
+    fn announce(&self) -> Driven<'_, ()>;
+
+    /// Ends the VM's QEMU. `has_moved`: the VM runs on another host, and nothing of it is to stay here.
+    fn quit(&self, has_moved: bool) -> Driven<'_, ()>;
+
+    /// How long QEMU may take to end after [`Driver::quit`].
+    fn quit_limit(&self) -> Duration;
+
+    /// Checks that the VM can begin a migration; what runs its CPUs.
+    fn check_source(&self) -> Driven<'_, Accelerator>;
+
+    /// The settings that a migration changes, as JSON.
+    fn settings(&self) -> Driven<'_, serde_json::Value>;
+
+    /// Restores what [`Driver::settings`] has read.
+    fn restore_settings(&self, settings: serde_json::Value) -> Driven<'_, ()>;
+
+    /// Cancels a migration whose session is gone, and waits for its end.
+    fn end_migration(&self, limit: Duration) -> Driven<'_, ()>;
+
+    /// The VM as the session drives it that sends it.
+    fn leave(&self, way: Way) -> Result<Arc<dyn LeavingVm>, DriverError>;
+
+    /// The VM as the session drives it that receives it.
+    fn arrive(&self, way: Way) -> Result<Arc<dyn ArrivingVm>, DriverError>;
+}
+
+/// What the agent knows of a VM whose session begins.
+#[derive(Debug)]
+pub(super) struct Way {
+    /// For its stream, in its folder; none if its QEMU cannot reach that.
+    pub(super) socket: Option<StreamSocket>,
+    /// QEMU's output, in its folder.
+    pub(super) log: std::path::PathBuf,
+    /// Its guest is shut down for the move.
+    pub(super) is_off: bool,
+    /// To be set before its guest is resumed.
+    pub(super) let_run: Arc<AtomicBool>,
+}
+
+/// What has happened to a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    /// Its QEMU shuts down, for a reason in QEMU's words: `guest-shutdown`.
+    Shutdown(String),
+    /// Its guest runs again, or was reset.
+    Resumed,
+    /// A device was unplugged.
+    Unplugged,
+    /// Its state may be another one.
+    Changed,
+    /// Its QEMU has reported all that it will, unless it is connected again.
+    Closed,
+}
+
+/// Why a driver has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DriverError {
+    /// QEMU's monitor.
+    #[error(transparent)]
+    Qmp(#[from] QmpError),
+    /// libvirt's daemon.
+    #[error(transparent)]
+    Libvirt(#[from] rackferry_libvirt::client::Error),
+    /// Saved settings cannot be read.
+    #[error("saved migration settings: {0}")]
+    Settings(#[from] serde_json::Error),
+    /// The VM is not in a state for it.
+    #[error("{0}")]
+    State(String),
+}
+
+impl From<&str> for DriverError {
+    fn from(why: &str) -> Self {
+        Self::State(why.to_owned())
+    }
+}
+
+/// The driver of a QEMU whose monitor is the agent's.
+pub(super) fn of_qemu(qmp: Qmp) -> Arc<dyn Driver> {
+    Arc::new(QemuDriver::new(qmp))
+}

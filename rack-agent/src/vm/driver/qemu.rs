@@ -1,0 +1,207 @@
+//! The driver of QEMUs that the agent has started or was attached to.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::stream::{BoxStream, StreamExt, unfold};
+use rackferry_agent_core::adopt::{Guest, Migration, Seen};
+use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
+use rackferry_migrator::qmp::{self, Accelerator, MigrationStatus, QemuVersion, Qmp, RunState};
+use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::{Driven, Driver, DriverError, Event, Way};
+
+/// One attempt to get a lost monitor back.
+const RECONNECT_LIMIT: Duration = Duration::from_secs(10);
+/// Pause between attempts.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+/// A QEMU that lives reads and sets its settings within this.
+const SETTINGS_LIMIT: Duration = Duration::from_secs(2);
+/// A QEMU that was asked to quit ends within this, or is killed.
+const QUIT_LIMIT: Duration = Duration::from_secs(3);
+
+/// Controls a QEMU by its monitor.
+#[derive(Clone, Debug)]
+pub(in crate::vm) struct QemuDriver {
+    /// Held for a clone only. Replaced when a lost monitor comes back.
+    qmp: Arc<Mutex<Qmp>>,
+    /// Its migration is rolled back, and it does not run again yet.
+    rolls_back: Arc<AtomicBool>,
+}
+
+impl QemuDriver {
+    pub(in crate::vm) fn new(qmp: Qmp) -> Self {
+        Self { qmp: Arc::new(Mutex::new(qmp)), rolls_back: Arc::default() }
+    }
+
+    pub(in crate::vm) fn qmp(&self) -> Qmp {
+        self.qmp.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    async fn reconnect(&self) -> Qmp {
+        let lost = self.qmp();
+        loop {
+            sleep(RECONNECT_PAUSE).await;
+            if let Ok(again) = Qmp::connect_within(lost.path(), RECONNECT_LIMIT).await {
+                warn!(qmp = %lost.path().display(), "lost monitor is back");
+                let again = again.naming(lost.files().clone());
+                *self.qmp.lock().unwrap_or_else(PoisonError::into_inner) = again.clone();
+                return again;
+            }
+        }
+    }
+}
+
+impl Driver for QemuDriver {
+    fn version(&self) -> QemuVersion {
+        self.qmp().version()
+    }
+
+    fn look(&self, limit: Duration) -> Driven<'_, Seen> {
+        Box::pin(async move {
+            let qmp = self.qmp().within(limit);
+            let rolls_back = || self.rolls_back.load(Ordering::SeqCst);
+            let rolled_back = rolls_back();
+            // In this order: a VM runs on a moment after its migration has failed.
+            let (migration, state) = tokio::try_join!(qmp.migration_status(), qmp.run_state())?;
+            let seen = seen(&state, &migration.status());
+            let is_out = state == RunState::PostMigrate || seen.migration == Migration::Completed;
+            if is_out && (rolled_back || rolls_back()) {
+                // It is about to be resumed: reported as moved out, its target would be resumed, too.
+                return Ok(Seen { migration: Migration::None, ..seen });
+            }
+            Ok(seen)
+        })
+    }
+
+    fn events(&self) -> BoxStream<'static, Event> {
+        let begin = (self.clone(), Some(self.qmp().events()));
+        let events = unfold(begin, async |(driver, events)| {
+            let Some(mut events) = events else {
+                let events = driver.reconnect().await.events();
+                return Some((Event::Changed, (driver, Some(events))));
+            };
+            let event = match events.recv().await.map(|timed| timed.event) {
+                Ok(qmp::Event::Shutdown { reason }) => Event::Shutdown(reason),
+                Ok(qmp::Event::Resume | qmp::Event::Reset) => Event::Resumed,
+                Ok(qmp::Event::Unplugged) => Event::Unplugged,
+                Ok(_) | Err(RecvError::Lagged(_)) => Event::Changed,
+                Err(RecvError::Closed) => return Some((Event::Closed, (driver, None))),
+            };
+            Some((event, (driver, Some(events))))
+        });
+        events.boxed()
+    }
+
+    fn resume(&self) -> Driven<'_, ()> {
+        Box::pin(async move { Ok(self.qmp().let_run().await?) })
+    }
+
+    fn announce(&self) -> Driven<'_, ()> {
+        Box::pin(async move { Ok(self.qmp().announce_self().await?) })
+    }
+
+    fn quit(&self, _has_moved: bool) -> Driven<'_, ()> {
+        Box::pin(async move {
+            let qmp = self.qmp();
+            qmp.within(QUIT_LIMIT).quit().await?;
+            qmp.closed().await;
+            Ok(())
+        })
+    }
+
+    fn quit_limit(&self) -> Duration {
+        QUIT_LIMIT
+    }
+
+    fn check_source(&self) -> Driven<'_, Accelerator> {
+        Box::pin(async move { Ok(self.qmp().check_can_migrate().await?.accelerator) })
+    }
+
+    fn settings(&self) -> Driven<'_, serde_json::Value> {
+        Box::pin(async move {
+            let settings = self.qmp().within(SETTINGS_LIMIT).migration_settings().await?;
+            Ok(serde_json::to_value(settings)?)
+        })
+    }
+
+    fn restore_settings(&self, settings: serde_json::Value) -> Driven<'_, ()> {
+        Box::pin(async move {
+            let settings = serde_json::from_value(settings)?;
+            Ok(self.qmp().within(SETTINGS_LIMIT).set_migration_settings(settings).await?)
+        })
+    }
+
+    fn end_migration(&self, limit: Duration) -> Driven<'_, ()> {
+        Box::pin(async move { Ok(self.qmp().end_migration(limit).await.map(drop)?) })
+    }
+
+    fn leave(&self, way: Way) -> Result<Arc<dyn LeavingVm>, DriverError> {
+        let qemu = LeavingQemu::new(self.qmp(), way.socket).switched_off(way.is_off);
+        Ok(Arc::new(qemu.reporting(self.rolls_back.clone())))
+    }
+
+    fn arrive(&self, way: Way) -> Result<Arc<dyn ArrivingVm>, DriverError> {
+        let Way { socket, log, is_off, let_run } = way;
+        let socket = socket.ok_or("its QEMU listens at no socket of the agent")?;
+        Ok(Arc::new(ArrivingQemu { qmp: self.qmp(), socket, log, let_run, is_off }))
+    }
+}
+
+/// What QEMU says, as far as the rules distinguish it.
+fn seen(state: &RunState, migration: &MigrationStatus) -> Seen {
+    let guest = match state {
+        RunState::Running => Guest::Running,
+        RunState::Suspended => Guest::Suspended,
+        RunState::FinishMigrate => Guest::FinishMigrate,
+        RunState::PostMigrate => Guest::PostMigrate,
+        RunState::InMigrate => Guest::InMigrate,
+        RunState::Prelaunch => Guest::Prelaunch,
+        _ => Guest::Stopped,
+    };
+    let migration = match migration {
+        MigrationStatus::Completed => Migration::Completed,
+        status if status.is_final() => Migration::None,
+        _ => Migration::Active,
+    };
+    Seen { guest, migration }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_agent_core::adopt::classify;
+    use rackferry_agent_core::{Role, VmState};
+
+    use super::*;
+
+    #[test]
+    fn states_are_told_by_role() {
+        use {MigrationStatus as M, Role::*, RunState as S, VmState as V};
+        let cases = [
+            (Run, S::Running, M::Active, V::Running),
+            (Run, S::FinishMigrate, M::Device, V::Running),
+            (Run, S::FinishMigrate, M::Completed, V::MovedOut),
+            (Run, S::FinishMigrate, M::Failed, V::Paused),
+            (Run, S::PostMigrate, M::Failed, V::Paused),
+            (Run, S::Suspended, M::None, V::Running),
+            (Run, S::PostMigrate, M::Completed, V::MovedOut),
+            (Run, S::Paused, M::None, V::Paused),
+            (Run, S::Paused, M::Completed, V::Paused),
+            (Run, S::Prelaunch, M::None, V::Paused),
+            (Run, S::Other("colo".into()), M::None, V::Paused),
+            (Incoming, S::InMigrate, M::None, V::Incoming),
+            (Incoming, S::InMigrate, M::Completed, V::Incoming),
+            (Incoming, S::Paused, M::Active, V::Incoming),
+            (Incoming, S::Paused, M::Completed, V::Loaded),
+            (Incoming, S::Suspended, M::Completed, V::Loaded),
+            (Incoming, S::Running, M::Completed, V::Running),
+        ];
+        for (role, state, migration, expected) in cases {
+            assert_eq!(classify(role, seen(&state, &migration)), expected, "{role:?} {state}");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! A connection to libvirt that outlasts its daemon.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::stream::{BoxStream, StreamExt, unfold};
+use rackferry_libvirt::client::{Client, Error};
+use rackferry_libvirt::wire::{Call, Domain, Lifecycle, call};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::sleep;
+
+/// Pause before a daemon that was lost is looked for.
+const AGAIN: Duration = Duration::from_millis(100);
+
+/// For everything but the phases of migrations, which have connections of their own. Clones share it.
+#[derive(Clone, Debug)]
+pub(super) struct Link(Arc<Mutex<Client>>);
+
+impl Link {
+    pub(super) async fn new(client: Client) -> Result<Self, Error> {
+        client.call(call::subscribe()).await?;
+        Ok(Self(Arc::new(Mutex::new(client))))
+    }
+
+    fn last(&self) -> Client {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The connection; a new one if it was lost.
+    pub(super) async fn client(&self) -> Result<Client, Error> {
+        let last = self.last();
+        if !last.is_closed() {
+            return Ok(last);
+        }
+        let again = last.again().await?;
+        again.call(call::subscribe()).await?;
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.is_closed() {
+            *kept = again;
+        }
+        Ok(kept.clone())
+    }
+
+    pub(super) async fn call<A>(&self, call: Call<A>) -> Result<A, Error> {
+        self.client().await?.call(call).await
+    }
+
+    /// What happens to a domain from now on; none where events may have been missed. Never ends.
+    pub(super) fn events(&self, domain: &Domain) -> BoxStream<'static, Option<Lifecycle>> {
+        let uuid = domain.uuid;
+        let events =
+            unfold((self.clone(), self.last().events()), move |(link, mut events)| async move {
+                loop {
+                    match events.recv().await {
+                        Ok(event) if event.domain.uuid == uuid => {
+                            return Some((Some(event.what), (link, events)));
+                        }
+                        Ok(_) => {}
+                        Err(RecvError::Lagged(_)) => return Some((None, (link, events))),
+                        Err(RecvError::Closed) => {
+                            sleep(AGAIN).await;
+                            if let Ok(client) = link.client().await {
+                                return Some((None, (link, client.events())));
+                            }
+                        }
+                    }
+                }
+            });
+        events.boxed()
+    }
+}

@@ -1,0 +1,115 @@
+//! The sockets by which the streams of domains pass the agent. Their folder, names and label are those that libvirt's rules for
+//! AppArmor and SELinux admit.
+
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, lchown};
+use std::path::{Path, PathBuf};
+use std::{fs, io, thread};
+
+use rackferry_libvirt::wire::Domain;
+use tokio::net::UnixListener;
+
+use super::{OF_QEMU, uuid};
+use crate::metrics;
+
+const FOLDER: &str = "/run/libvirt/qemu/rackferry";
+/// The longest name of a domain with which the kernel takes the path of a socket.
+const NAME_MAX: usize = 57;
+/// Exists while SELinux is on.
+const SELINUX: &str = "/sys/fs/selinux/enforce";
+/// The label of the sockets that a thread creates from now on.
+const NEXT_LABEL: &str = "/proc/thread-self/attr/sockcreate";
+/// Every domain may connect to sockets of this type.
+const LABEL: &str = "system_u:system_r:svirt_socket_t:s0";
+
+/// AppArmor lets a domain use the sockets that end in its name.
+fn path(kind: char, domain: &Domain) -> PathBuf {
+    let name = if domain.name.len() <= NAME_MAX { domain.name.clone() } else { uuid(domain) };
+    Path::new(FOLDER).join(format!("{kind}.tunnelmigrate.dest.{name}"))
+}
+
+/// Where the QEMU of a domain that arrives listens for its stream.
+pub(super) fn arrival(domain: &Domain) -> PathBuf {
+    path('m', domain)
+}
+
+/// Where the agent listens for the stream of a domain that leaves.
+pub(super) fn departure(domain: &Domain) -> PathBuf {
+    path('s', domain)
+}
+
+/// What the contents of a domain's disks go through: at the target its QEMU listens there, at the source the agent.
+#[must_use]
+pub fn disk_socket(domain: &Domain) -> PathBuf {
+    path('d', domain)
+}
+
+/// Clears the way for the QEMU of a domain that arrives. Gives the socket of its stream.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn make_way(domain: &Domain) -> io::Result<PathBuf> {
+    make_folder()?;
+    remove(&disk_socket(domain))?;
+    remove(&arrival(domain))?;
+    Ok(arrival(domain))
+}
+
+/// Listens for the QEMU of a domain whose disks are copied.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn listen_for_disks(domain: &Domain) -> io::Result<UnixListener> {
+    listen(domain, &disk_socket(domain))
+}
+
+pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener> {
+    let uid = make_folder()?;
+    remove(socket)?;
+    let bind = || std::os::unix::net::UnixListener::bind(socket);
+    let labelled = || {
+        if let Err(error) = fs::write(NEXT_LABEL, LABEL) {
+            metrics::fallback("socket_label", &domain.name, error);
+        }
+        bind()
+    };
+    let listener = if Path::new(SELINUX).exists() {
+        // The label ends with the thread.
+        let bound = thread::scope(|scope| scope.spawn(labelled).join());
+        bound.unwrap_or_else(|_| Err(io::Error::other("the socket's thread has panicked")))?
+    } else {
+        bind()?
+    };
+    lchown(socket, Some(uid), None)?;
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener)
+}
+
+pub(super) fn remove(socket: &Path) -> io::Result<()> {
+    match fs::remove_file(socket) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// The folder belongs to the user of QEMUs, who is given.
+fn make_folder() -> io::Result<u32> {
+    let user = fs::metadata(OF_QEMU)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(FOLDER)?;
+    chown(FOLDER, Some(user.uid()), Some(user.gid()))?;
+    Ok(user.uid())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_gives_a_path_that_the_kernel_takes() {
+        for length in [1, NAME_MAX, NAME_MAX + 1, 250] {
+            let domain = Domain::new("x".repeat(length), [7; 16]);
+            let socket = departure(&domain);
+            assert!(socket.as_os_str().len() <= 107, "{length}");
+            assert_eq!(socket.to_str().unwrap().ends_with(&domain.name), length <= NAME_MAX);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The state of a domain's firmware: UEFI variables and TPM. QEMU carries both in its stream, but they must be on the target's disk
+//! before the commit, for the target may lose power after it.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+use rackferry_libvirt::wire::Domain;
+
+use super::{OF_QEMU, uuid};
+use crate::preflight::place;
+
+/// Where libvirt keeps UEFI variables unless a domain names another place.
+const FOLDER: &str = "/var/lib/libvirt/qemu/nvram";
+/// Where it keeps the state of emulated TPMs, by UUID.
+const TPMS: &str = "/var/lib/libvirt/swtpm";
+/// Variables of x86 have a quarter of this.
+const BYTES_MAX: u64 = 2 << 20;
+
+/// The file of a domain's UEFI variables, if it is in libvirt's folder. No other file is written for a peer.
+pub(super) fn file(xml: &str) -> Option<PathBuf> {
+    let path = rackferry_libvirt::identity::nvram(xml)?;
+    (path.parent() == Some(Path::new(FOLDER)) && path.file_name().is_some()).then_some(path)
+}
+
+/// The variables; none if the domain has not made them yet, or if they are too large to be sent. Blocks.
+pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match fs::symlink_metadata(path) {
+        Ok(about) if about.is_file() && about.len() <= BYTES_MAX => fs::read(path).map(Some),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(None),
+    }
+}
+
+/// Saves the variables of a domain that arrives, unless their file is the source's. QEMU writes them again when the guest runs.
+/// Blocks.
+pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
+    if path.exists() && (place(path)?.is_shared() || read(path)?.as_deref() == Some(content)) {
+        return Ok(());
+    }
+    let user = fs::metadata(OF_QEMU)?;
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(FOLDER)?;
+    rackferry_text::file::replace(path, content, 0o600)?;
+    lchown(path, Some(user.uid()), Some(user.gid()))
+}
+
+/// The folder with the state of a domain's emulated TPM, if it has one.
+pub(super) fn tpm_folder(domain: &Domain) -> Option<PathBuf> {
+    Some(Path::new(TPMS).join(uuid(domain))).filter(|folder| folder.is_dir())
+}
+
+/// Brings a folder to its disk with all that is in it. Blocks.
+pub(super) fn sync_all(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let synced = match entry.file_type()? {
+            kind if kind.is_dir() => sync_all(&entry.path()),
+            kind if kind.is_file() => File::open(entry.path()).and_then(|file| file.sync_all()),
+            _ => Ok(()),
+        };
+        // swtpm replaces its files.
+        synced.or_else(|error| (error.kind() == ErrorKind::NotFound).then_some(()).ok_or(error))?;
+    }
+    File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_in_the_folder_of_libvirt_are_written() {
+        let of = |path: &str| {
+            file(&format!("<domain><name/><uuid/><os><nvram>{path}</nvram></os></domain>"))
+        };
+        assert!(of(&format!("{FOLDER}/web_VARS.fd")).is_some());
+        for other in ["/etc/passwd", &format!("{FOLDER}/../x"), &format!("{FOLDER}/.."), FOLDER] {
+            assert_eq!(of(other), None, "{other}");
+        }
+    }
+}
