@@ -215,21 +215,23 @@ fn secured(stream: Secured) -> Framed {
     (reader, writer.direct(version >= 3))
 }
 
-/// The caller's side of a socket: over TLS with the agent of `host` and no other peer, or plain.
+/// The caller's side of a socket: over TLS with the agent of `host` and no other peer, or plain. With the version of the protocol
+/// that TLS has agreed on.
 async fn call(
     stream: TcpStream,
     host: &str,
     role: &Role,
     tls: Option<&Tls>,
-) -> Result<Framed, ConnError> {
+) -> Result<(Framed, Option<usize>), ConnError> {
     prepare(&stream)?;
     if matches!(role, Role::Session { .. } | Role::Disk { .. }) {
         SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX)?;
     }
-    let Some(tls) = tls else { return Ok(plain(stream)) };
+    let Some(tls) = tls else { return Ok((plain(stream), None)) };
     let stream = BufReader::with_capacity(READ_AHEAD, stream);
     let (stream, peer) = tls.connect(stream, Who::Agent, Purpose::Pages).await?;
-    if peer.name == host { Ok(secured(stream)) } else { Err(ConnError::Stranger(peer)) }
+    let version = Some(rackferry_tls::links::pages_version(&stream));
+    if peer.name == host { Ok((secured(stream), version)) } else { Err(ConnError::Stranger(peer)) }
 }
 
 /// A caller of the page server.
@@ -289,20 +291,47 @@ pub async fn dial_marked(
     let greeting = async {
         let stream = TcpStream::connect(addr).await?;
         let marks = Marks::of(&stream, dscp)?;
-        let (mut reader, mut writer) = call(stream, host, &hello.role, tls).await?;
-        let mut payload = Vec::new();
-        hello.encode(&mut payload);
-        writer.send(Kind::Hello, &[&payload]).await?;
-        match reader.next(&mut payload).await? {
-            Kind::Hello if Hello::decode(&payload)?.role == Role::Accepted => {
-                Ok(((reader, writer), marks))
-            }
-            got => Err(FrameError::Unexpected { got }.into()),
+        let (framed, _) = call(stream, host, &hello.role, tls).await?;
+        Ok((greet(framed, hello).await?, marks))
+    };
+    tokio::time::timeout(GREETING_LIMIT, greeting)
+        .await
+        .unwrap_or(Err(ConnError::Greeting(GREETING_LIMIT)))
+}
+
+/// As [`dial`], with a role that agents know `since` a version of the protocol; none if the peer is older. TLS says so in its
+/// handshake, so a broken connection is an error. Without TLS an earlier agent shows only by closing the connection in order.
+pub async fn dial_if_known(
+    addr: &str,
+    host: &str,
+    hello: &Hello,
+    tls: Option<&Tls>,
+    since: usize,
+) -> Result<Option<Framed>, ConnError> {
+    let greeting = async {
+        let (framed, version) =
+            call(TcpStream::connect(addr).await?, host, &hello.role, tls).await?;
+        if version.is_some_and(|version| version < since) {
+            return Ok(None);
+        }
+        match greet(framed, hello).await {
+            Err(ConnError::Closed) if version.is_none() => Ok(None),
+            greeted => greeted.map(Some),
         }
     };
     tokio::time::timeout(GREETING_LIMIT, greeting)
         .await
         .unwrap_or(Err(ConnError::Greeting(GREETING_LIMIT)))
+}
+
+async fn greet((mut reader, mut writer): Framed, hello: &Hello) -> Result<Framed, ConnError> {
+    let mut payload = Vec::new();
+    hello.encode(&mut payload);
+    writer.send(Kind::Hello, &[&payload]).await?;
+    match reader.next(&mut payload).await? {
+        Kind::Hello if Hello::decode(&payload)?.role == Role::Accepted => Ok((reader, writer)),
+        got => Err(FrameError::Unexpected { got }.into()),
+    }
 }
 
 /// The called side: reads the greeting, and answers it with [`accept`] once the caller is known to be welcome.

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::agent::{Agent, Input};
-use crate::{console, domains};
+use crate::{console, domains, preflight};
 
 /// Pause before an address is tried again that this host does not have.
 const LISTEN_AGAIN: Duration = Duration::from_millis(500);
@@ -122,6 +122,12 @@ async fn connection(
         Role::Disk { migration_id } => match migration_id.parse() {
             Ok(id) => {
                 domains::disks::receive(&agent, id, &peer, (reader, writer), rack.own_host).await
+            }
+            Err(_) => Err(FrameError::Unexpected { got: Kind::Hello }.into()),
+        },
+        Role::Compare { migration_id } => match migration_id.parse() {
+            Ok(id) => {
+                preflight::answer_disks(&agent, id, &peer, (reader, writer), rack.own_host).await
             }
             Err(_) => Err(FrameError::Unexpected { got: Kind::Hello }.into()),
         },

@@ -2,6 +2,8 @@
 //! runs in a thread of its own: not on the runtime, which would stop every session, nor in its blocking pool, for whose end it
 //! waits. The number of such threads is limited, and those that hang are counted.
 
+mod digests;
+
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -15,6 +17,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::vm::{self, Access, Chain};
 use crate::{policy, preflight};
+use digests::Digests;
+
+pub(crate) use digests::READ_WITHIN;
 
 /// Storage answers within this, or counts as hung. Less than a preflight check may take.
 pub const STORAGE_LIMIT: Duration = Duration::from_secs(2);
@@ -38,7 +43,7 @@ pub enum StorageError {
 }
 
 /// A file as it is: another one of its name, or other content, has another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileId {
     device: u64,
     inode: u64,
@@ -61,6 +66,7 @@ pub struct Storage {
     threads: usize,
     free: Arc<Semaphore>,
     hung: Arc<Hung>,
+    digests: Arc<Digests>,
 }
 
 /// Paths of calls that have not come back in time, one entry a call. Held for look-ups only.
@@ -82,7 +88,8 @@ impl Default for Storage {
 
 impl Storage {
     pub(crate) fn new(limit: Duration, threads: usize) -> Self {
-        Self { limit, threads, free: Arc::new(Semaphore::new(threads)), hung: Arc::default() }
+        let free = Arc::new(Semaphore::new(threads));
+        Self { limit, threads, free, hung: Arc::default(), digests: Arc::default() }
     }
 
     /// Opens a file and closes it again. Takes no longer than [`STORAGE_LIMIT`]. Cancel safe.

@@ -1,12 +1,22 @@
-//! Disks that QEMU copies along with a domain, as the phases of its migration name them.
+//! The disks of a domain, and those that QEMU copies along as the phases of its migration name them.
+
+mod drives;
+mod pools;
 
 use std::path::PathBuf;
 
 use crate::moves::{text, uri};
 use crate::wire::Parameter;
 
-/// `NON_SHARED_DISK` and `NON_SHARED_SYNCHRONOUS_WRITES`: QEMU copies disks as well, and a guest cannot write faster than that.
-const WITH_DISKS: u32 = 64 | 1 << 18;
+pub use drives::{Base, Drive, Source, Volume, drives};
+pub use pools::Error as PoolError;
+
+/// `NON_SHARED_DISK`: QEMU copies all that the guest sees of the disks.
+const WHOLE: u32 = 64;
+/// `NON_SHARED_INC`: it leaves out what their bases have. A disk without a base is copied whole.
+const WITHOUT_BASES: u32 = 128;
+/// `NON_SHARED_SYNCHRONOUS_WRITES`: a guest cannot write faster than its disks are copied.
+const SYNCHRONOUS: u32 = 1 << 18;
 
 /// Disks that QEMU copies along.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,11 +25,21 @@ pub struct Disks {
     pub names: Vec<String>,
     /// What their contents go through: at the target its QEMU listens there, at the source an agent must.
     pub socket: PathBuf,
+    /// Some are based on images that the target has.
+    pub has_overlays: bool,
 }
 
 impl Disks {
+    /// As the target's libvirt is told of them. Overlays only change what the source sends; with them libvirt would refuse
+    /// volumes of pools, as it cannot tell that their files exist.
+    #[must_use]
+    pub fn arriving(self) -> Self {
+        Self { has_overlays: false, ..self }
+    }
+
     pub(crate) fn flag(&self) -> u32 {
-        if self.names.is_empty() { 0 } else { WITH_DISKS }
+        let extent = if self.has_overlays { WITHOUT_BASES } else { WHOLE };
+        if self.names.is_empty() { 0 } else { extent | SYNCHRONOUS }
     }
 
     pub(crate) fn named(&self) -> impl Iterator<Item = Parameter> {

@@ -11,7 +11,8 @@ use serde::de::IgnoredAny;
 
 use crate::functions::interfaces;
 
-/// Managers that have a database of their own: their domain would be started a second time where it came from.
+/// Managers that have a database of their own, by the namespace of their metadata: their domain would be started a second time
+/// where it came from.
 const MANAGERS: [(&str, &str); 4] = [
     ("openstack.org/xmlns/libvirt/nova", "OpenStack"),
     ("kubevirt.io", "KubeVirt"),
@@ -40,7 +41,7 @@ pub struct Description {
     pub emulator: PathBuf,
     /// The kernel that it boots without a disk, and that kernel's initrd.
     pub boot: Option<(PathBuf, Option<PathBuf>)>,
-    /// Its disks, CD-ROMs without a disk left out.
+    /// Its disks that are named by path.
     pub disks: Vec<Image>,
     /// Arguments for QEMU that libvirt does not understand.
     pub arguments: Vec<String>,
@@ -187,8 +188,6 @@ struct Backend {
 
 #[derive(Deserialize)]
 struct Disk {
-    #[serde(rename = "@type")]
-    kind: Option<String>,
     target: Option<Target>,
     driver: Option<Driver>,
     source: Option<Source>,
@@ -213,6 +212,8 @@ struct Source {
     file: Option<PathBuf>,
     #[serde(rename = "@dev")]
     dev: Option<PathBuf>,
+    #[serde(rename = "@mode")]
+    mode: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -284,7 +285,7 @@ impl Memory {
 fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
     let devices = &domain.devices;
     let has_host_tpm = devices.tpm.iter().any(|tpm| tpm.backend.kind != "emulator");
-    let has_volume = devices.disk.iter().any(|disk| disk.kind.as_deref() == Some("volume"));
+    let mut sources = devices.disk.iter().filter_map(|disk| disk.source.as_ref());
     let has_function = devices.interface.iter().any(|interface| interface.kind == "hostdev");
     let mut teams = devices.interface.iter().filter_map(|interface| interface.teaming.as_ref());
     let has = [
@@ -300,9 +301,9 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
         ),
         (has_host_tpm, "it has the TPM of its host", "shut it down and give it an emulated TPM"),
         (
-            has_volume,
-            "it has a volume of a storage pool, which may be another disk on other hosts",
-            "shut it down, and give its disk by path: virsh vol-path, virsh edit",
+            sources.any(|source| source.mode.as_deref() == Some("direct")),
+            "QEMU reaches a volume of a storage pool by iSCSI, and the pool may be another one on other hosts",
+            "shut it down, and give its disk mode='host' or type='network': virsh edit",
         ),
         (
             !devices.hostdev.is_empty(),
@@ -322,12 +323,41 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
     ];
     let has = has.into_iter().filter(|(has, ..)| *has);
     let has = has.map(|(_, cause, remedy)| Obstacle { cause: cause.to_owned(), remedy });
-    let managed = MANAGERS.iter().filter(|(mark, _)| xml.contains(mark));
+    let namespaces = namespaces_of_metadata(xml);
+    let is_of = |namespace: &String, mark: &str| {
+        let rest = namespace.split_once("://").and_then(|(_, name)| name.strip_prefix(mark));
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    let managed = MANAGERS.iter().filter(|(mark, _)| namespaces.iter().any(|one| is_of(one, mark)));
     let managed = managed.map(|(_, who)| Obstacle {
         cause: format!("it belongs to {who}, which would start it again where it came from"),
         remedy: "have its manager move it",
     });
     has.chain(managed).collect()
+}
+
+/// libvirt keeps one element in `<metadata>` for each program, by its namespace.
+fn namespaces_of_metadata(xml: &str) -> Vec<String> {
+    let mut reader = NsReader::from_str(xml);
+    let (mut depth, mut is_inside, mut found) = (0_usize, false, Vec::new());
+    loop {
+        let (namespace, tag, is_open) = match reader.read_resolved_event() {
+            Ok((namespace, Event::Start(tag))) => (namespace, tag, true),
+            Ok((namespace, Event::Empty(tag))) => (namespace, tag, false),
+            Ok((_, Event::End(_))) => {
+                depth = depth.saturating_sub(1);
+                continue;
+            }
+            Ok((_, Event::Eof)) | Err(_) => return found,
+            Ok(_) => continue,
+        };
+        match (depth, namespace) {
+            (1, _) => is_inside = tag.name().as_ref() == "metadata",
+            (2, ResolveResult::Bound(Namespace(name))) if is_inside => found.push(name.to_owned()),
+            _ => {}
+        }
+        depth += usize::from(is_open);
+    }
 }
 
 /// The socket at which the QEMU of a running domain listens for the host's end of a virtio-serial port.
@@ -424,7 +454,10 @@ mod tests {
             ("<interface type='network'><teaming type='transient'/></interface>", "after a reboot"),
             ("<filesystem type='mount'><source dir='/srv'/></filesystem>", "a folder of its host"),
             ("<tpm><backend type='passthrough'/></tpm>", "the TPM of its host"),
-            ("<disk type='volume'><source pool='default' volume='a'/></disk>", "storage pool"),
+            (
+                "<disk type='volume'><source pool='default' volume='a' mode='direct'/></disk>",
+                "by iSCSI",
+            ),
         ] {
             let xml = XML.replace("</devices>", &format!("{insert}</devices>"));
             let obstacles = Description::read(&xml).unwrap().obstacles;
@@ -433,10 +466,35 @@ mod tests {
         let tpm = "<tpm model='tpm-crb'><backend type='emulator'/></tpm></devices>";
         let read = Description::read(&XML.replace("</devices>", tpm)).unwrap();
         assert!(read.has_tpm && read.obstacles.is_empty(), "{read:?}");
-        let nova = "<metadata><nova:instance xmlns:nova='http://openstack.org/xmlns/libvirt/nova/1.1'/></metadata><os>";
-        let obstacles = Description::read(&XML.replace("<os>", nova)).unwrap().obstacles;
-        assert!(obstacles[0].cause.contains("OpenStack"), "{obstacles:?}");
         assert!(Description::read("<network/>").is_err());
+    }
+
+    #[test]
+    fn a_manager_is_known_by_the_namespace_of_its_metadata() {
+        let causes = |more: &str| {
+            let read = Description::read(&XML.replace("<os>", &format!("{more}<os>"))).unwrap();
+            read.obstacles.into_iter().map(|one| one.cause).collect::<String>()
+        };
+        for (metadata, manager) in [
+            ("<n:instance xmlns:n='http://openstack.org/xmlns/libvirt/nova/1.1'/>", "OpenStack"),
+            (
+                "<a xmlns='urn:a'><b/></a><kubevirt xmlns='http://kubevirt.io'><uid/></kubevirt>",
+                "KubeVirt",
+            ),
+            ("<o:vm xmlns:o='http://ovirt.org/vm/1.0'></o:vm>", "oVirt"),
+        ] {
+            assert!(
+                causes(&format!("<metadata>{metadata}</metadata>")).contains(manager),
+                "{manager}"
+            );
+        }
+        for harmless in [
+            "<description>see https://kubevirt.io/labs</description>",
+            "<metadata><a xmlns='urn:a' from='http://ovirt.org/vm/1.0'>http://kubevirt.io</a></metadata>",
+            "<metadata><a xmlns='http://kubevirt.io.example.org/'/></metadata>",
+        ] {
+            assert_eq!(causes(harmless), "", "{harmless}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! What a domain needs of the host that it comes to, beside what a spec has: its target looks for that before anything moves.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +10,8 @@ use quick_xml::{Error, Reader, XmlVersion};
 
 /// More CPUs than a host has: sets of them come from other hosts.
 const CPUS_MAX: u32 = 8192;
+/// Bytes of an ordinary page.
+const SMALL_PAGE: u64 = 4096;
 
 /// What a host must have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,6 +34,10 @@ pub struct Needs {
     pub nodes: BTreeSet<u32>,
     /// Its memory is in huge pages.
     pub has_huge_pages: bool,
+    /// Sizes of those pages in bytes, each with the guest's NUMA cells that it is for; without cells it is for all others.
+    pub page_sizes: Vec<(u64, BTreeSet<u32>)>,
+    /// Bytes of each NUMA cell of the guest.
+    pub cells: Vec<u64>,
     /// The CPU that QEMU must be able to make; none if any will do, or if it is the host's own.
     pub cpu: Option<Cpu>,
 }
@@ -63,6 +69,11 @@ struct Element<'a> {
 impl Element<'_> {
     fn get(&self, name: &str) -> Option<String> {
         attribute(self.tag, name)
+    }
+
+    /// libvirt writes sizes in KiB.
+    fn bytes(&self, name: &str) -> Option<u64> {
+        self.get(name)?.parse::<u64>().ok()?.checked_mul(1 << 10)
     }
 
     fn address(&self, host: &str, port: &str) -> Option<(IpAddr, u16)> {
@@ -123,6 +134,29 @@ impl Needs {
         }
     }
 
+    /// Bytes that a domain of `memory_bytes` needs in huge pages, by their size. `usual`: the host's default size.
+    #[must_use]
+    pub fn huge_pages(&self, memory_bytes: u64, usual: u64) -> BTreeMap<u64, u64> {
+        let size_for = |is_it: &dyn Fn(&BTreeSet<u32>) -> bool| {
+            self.page_sizes.iter().find(|(_, cells)| is_it(cells)).map(|(size, _)| *size)
+        };
+        let others = match self.page_sizes.is_empty() {
+            true => self.has_huge_pages.then_some(usual),
+            false => size_for(&BTreeSet::is_empty),
+        };
+        let cells = if self.cells.is_empty() { &[memory_bytes] } else { &self.cells[..] };
+        let mut needed = BTreeMap::<u64, u64>::new();
+        for (cell, bytes) in (0..).zip(cells) {
+            // A cell may ask for ordinary pages.
+            let size = size_for(&|cells| cells.contains(&cell)).or(others);
+            if let Some(size) = size.filter(|size| *size > SMALL_PAGE) {
+                let sum = needed.entry(size).or_default();
+                *sum = sum.saturating_add(*bytes);
+            }
+        }
+        needed
+    }
+
     fn see(&mut self, element: &Element<'_>) {
         let get = |name| element.get(name);
         let Some(path) = element.path.strip_prefix("/domain/") else { return };
@@ -151,6 +185,11 @@ impl Needs {
                 self.nodes.extend(get("nodeset").iter().flat_map(|set| numbers(set)));
             }
             ("memoryBacking/hugepages", _) => self.has_huge_pages = true,
+            ("memoryBacking/hugepages/page", _) => {
+                let cells = get("nodeset").map(|set| numbers(&set)).unwrap_or_default();
+                self.page_sizes.extend(element.bytes("size").map(|size| (size, cells)));
+            }
+            ("cpu/numa/cell", _) => self.cells.extend(element.bytes("memory")),
             _ => self.see_port(path, element),
         }
     }
@@ -268,7 +307,7 @@ mod tests {
             cpus: [0, 1, 3].into(),
             nodes: [1].into(),
             has_huge_pages: true,
-            cpu: None,
+            ..Needs::default()
         };
         assert_eq!(needs, expected);
         assert_eq!(Needs::read("<domain><os/></domain>").unwrap(), Needs::default());
@@ -290,6 +329,26 @@ mod tests {
         assert_eq!(read(&CPU.replace("full", "none")), None);
         assert_eq!(read("<cpu mode='host-passthrough'><topology cores='2'/></cpu>"), None);
         assert_eq!(read("<cpu mode='maximum'/>"), None);
+    }
+
+    #[test]
+    fn huge_pages_are_needed_by_size() {
+        const MIB: u64 = 1 << 20;
+        let needed = |pages: &str, cells: &str| {
+            let xml = format!(
+                "<domain><memoryBacking>{pages}</memoryBacking><cpu><numa>{cells}</numa></cpu></domain>"
+            );
+            Vec::from_iter(Needs::read(&xml).unwrap().huge_pages(3072 * MIB, 2 * MIB))
+        };
+        assert_eq!(needed("", ""), []);
+        assert_eq!(needed("<hugepages/>", ""), [(2 * MIB, 3072 * MIB)]);
+        let large = "<hugepages><page size='1048576' unit='KiB'/></hugepages>";
+        assert_eq!(needed(large, ""), [(1024 * MIB, 3072 * MIB)]);
+        let cells = "<cell id='0' memory='1048576'/><cell id='1' memory='2097152'/>";
+        let second = large.replace("unit=", "nodeset='1' unit=");
+        assert_eq!(needed(&second, cells), [(1024 * MIB, 2048 * MIB)]);
+        let both = second.replace("</huge", "<page size='2048'/></huge");
+        assert_eq!(needed(&both, cells), [(2 * MIB, 1024 * MIB), (1024 * MIB, 2048 * MIB)]);
     }
 
     #[test]

@@ -58,7 +58,13 @@ impl Judge<'_> {
         }
         match given(claims.extra_args) {
             Ok(options) => {
-                breaches.extend(options.iter().filter_map(|one| self.option(one.name, one.value)));
+                breaches.extend(options.iter().filter_map(|one| {
+                    let data = one.value.filter(|_| spec.is_domain() && one.name == "fw_cfg");
+                    match data.and_then(guest_data) {
+                        Some(file) => file.and_then(|file| self.file("extra_args", &file)),
+                        None => self.option(one.name, one.value),
+                    }
+                }));
             }
             Err(unread) => breaches.push(unread.into()),
         }
@@ -66,7 +72,15 @@ impl Judge<'_> {
     }
 
     fn binary(&self, binary: &Path, own: &Qemu) -> Option<Breach> {
-        let allowed = self.policy.binaries.iter().chain([&own.binary]).any(|one| one == binary);
+        // Such as `kvm`. Only beside the program: whoever can change a link there can replace the program as well.
+        let is_link_to = |one: &PathBuf| {
+            one.parent() == binary.parent() && {
+                let (leads, program) = ((self.real)(binary), (self.real)(one));
+                leads.is_some() && leads == program
+            }
+        };
+        let mut known = self.policy.binaries.iter().chain([&own.binary]);
+        let allowed = known.clone().any(|one| one == binary) || known.any(is_link_to);
         (!allowed).then(|| Breach::Binary { binary: binary.to_owned() })
     }
 
@@ -140,6 +154,21 @@ impl Judge<'_> {
             !protocol && paths::is_straight(path)
         };
         (!allowed).then(|| Breach::path(field, path))
+    }
+}
+
+/// Takes apart an argument of `-fw_cfg` that only hands data to the guest, as Ignition's does: its file, if it has one. Names
+/// outside of `opt/` are the firmware's.
+fn guest_data(text: &str) -> Option<Option<PathBuf>> {
+    match &split("name", text)[..] {
+        [(name, item), (key, value)] if name == "name" && item.starts_with("opt/") => {
+            match key.as_str() {
+                "file" => Some(Some(PathBuf::from(value))),
+                "string" => Some(None),
+                _ => None,
+            }
+        }
+        _ => None,
     }
 }
 

@@ -26,7 +26,7 @@ pub use breach::Breach;
 pub use kind::Kind;
 pub(crate) use paths::{folder_beneath, inside, open_beneath, real};
 
-use crate::storage::{Storage, StorageError};
+use crate::storage::{STORAGE_LIMIT, Storage, StorageError};
 use crate::vm::{Qemu, VmSpec};
 use judge::Judge;
 
@@ -155,6 +155,25 @@ impl Policy {
             let why = "it is no longer in a folder that this host's policy allows";
             io::Error::new(io::ErrorKind::PermissionDenied, why)
         })
+    }
+
+    /// What the policy, if it is enforced, has against a disk that no spec names: a volume of a pool, or the base of a copy.
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// Storage does not answer.
+    pub async fn breach_of_disk(
+        &self,
+        path: &Path,
+        storage: &Storage,
+    ) -> Result<Option<Breach>, StorageError> {
+        if !self.is_enforced {
+            return Ok(None);
+        }
+        let folders = self.paths.clone();
+        let judge = move |path: &Path| Ok(paths::inside(&folders, path, real).is_none());
+        let is_outside = storage.ask_within(STORAGE_LIMIT, path, judge).await?;
+        Ok(is_outside.then(|| Breach::path("disk.path", path)))
     }
 
     /// Everything of a spec that this host does not let it have; `own` is the agent's QEMU. Where its paths lead is looked

@@ -33,6 +33,48 @@ fn said(policy: &Policy, args: &[&str]) -> Vec<Breach> {
 }
 
 #[test]
+fn a_domain_may_hand_its_guest_a_file_from_the_allowed_folders() {
+    let policy = Policy::parse("domains = true").unwrap();
+    let allows = |kind: &str, argument: &str| {
+        let spec = spec(&format!("{kind}\nextra_args = ['-fw_cfg', '{argument}']"));
+        breaches(&policy, &spec, &Qemu::default()).is_empty()
+    };
+    for good in ["name=opt/com.coreos/config,file=/srv/a.ign", "opt/a,string=https://a/b"] {
+        assert!(allows("libvirt = true", good) && !allows("", good), "{good}");
+    }
+    for bad in [
+        "name=opt/a,file=/etc/shadow",
+        "name=opt/a,file=etc/shadow",
+        "name=opt/a,file=/srv/a,file=/etc/shadow",
+        "name=etc/boot-menu-wait,file=/srv/a",
+        "name=opt/a,gen_id=secret",
+    ] {
+        assert!(!allows("libvirt = true", bad), "{bad}");
+    }
+}
+
+#[tokio::test]
+async fn a_link_beside_an_allowed_qemu_is_that_qemu() {
+    let temp = tempfile::tempdir().unwrap();
+    let at = |name: &str| temp.path().join(name);
+    fs::create_dir(at("elsewhere")).unwrap();
+    for name in ["qemu", "other"] {
+        fs::write(at(name), "").unwrap();
+    }
+    for (link, program) in [("kvm", "qemu"), ("elsewhere/kvm", "qemu"), ("sh", "other")] {
+        symlink(at(program), at(link)).unwrap();
+    }
+    let policy = Policy { binaries: vec![at("qemu")], ..Policy::default() };
+    for (name, is_allowed) in
+        [("kvm", true), ("elsewhere/kvm", false), ("sh", false), ("no", false)]
+    {
+        let spec = spec(&format!("[qemu]\nbinary = {:?}", at(name)));
+        let found = policy.breaches(&spec, &Qemu::default(), &Storage::default()).await.unwrap();
+        assert_eq!(found.is_empty(), is_allowed, "{name}");
+    }
+}
+
+#[test]
 fn the_defaults_take_a_plain_vm_and_nothing_of_the_hosts_own() {
     let (policy, own) = (Policy::default(), Qemu::default());
     let good =

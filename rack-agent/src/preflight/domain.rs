@@ -11,11 +11,13 @@ use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::needs::{Cpu, Needs};
 use rackferry_libvirt::wire::call;
 use rackferry_proto::v1::{self, FindingCode};
+use rackferry_text::unit::show_size;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::{blocks, files, host, same, target, warns};
+use super::{blocks, files, host, target, warns};
 use crate::agent::Agent;
+use crate::domains::copied::Survey;
 use crate::vm::{Vm, VmSpec};
 
 /// A name that a host knows by itself is found within this.
@@ -26,9 +28,11 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// The kernel's folder of CPUs.
 const CPUS: &str = "/sys/devices/system/cpu";
-/// Sizes of huge pages, bytes.
-const HUGE_PAGES: [u64; 2] = [2 << 20, 1 << 30];
+/// Settings of libvirt's QEMU driver.
+const QEMU_CONF: &str = "/etc/libvirt/qemu.conf";
 const OTHER_TARGET: &str = "choose another target";
+const NO_FORCED_TLS: &str = "set migrate_tls_force = 0 in qemu.conf and restart libvirt: QEMU's stream goes to a local socket, and \
+                             the agents encrypt it";
 
 /// libvirt looks up its host's own name in each phase of a migration, also while the domain is stopped.
 pub async fn findings(spec: &VmSpec) -> Option<v1::Finding> {
@@ -56,8 +60,9 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
         let xml = client.call(call::migratable_xml(&domain)).await?;
         let checkpoints = client.call(call::checkpoints(&domain)).await.unwrap_or_default();
         // Whether those can go along is judged apart.
-        let disks = Description::read(&xml).map(|domain| domain.disks).unwrap_or_default();
-        let names = libvirt.copied(disks).into_iter().map(|disk| disk.name).collect();
+        let disks = Survey::of(agent, vm).await.ok().flatten().map(|survey| survey.disks);
+        let disks = disks.into_iter().flatten().filter(|disk| disk.is_own && !disk.is_detached);
+        let names = disks.map(|disk| disk.drive.name).collect();
         let along = Disks { names, ..Disks::default() };
         Ok::<_, Error>((may_leave(&client, vm.name(), &along).await.err(), checkpoints, xml))
     };
@@ -101,14 +106,8 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
         }
         Err(error) => findings.push(unread(&error)),
     }
-    for disk in same::unknown(agent.storage(), &vm.spec().needs().disks).await {
-        let cause = format!(
-            "nothing tells whether {} is the same disk on other hosts: it may be one of this host",
-            disk.display()
-        );
-        let fix = "use a volume that has a name of its own: LVM, SCSI, NVMe, multipath, Ceph";
-        findings.push(blocks(FindingCode::File, cause, fix));
-    }
+    // Later versions of libvirt say so only when the stream is to begin.
+    findings.extend(forced_tls().filter(|_| refused.is_none()));
     (findings, xml)
 }
 
@@ -118,6 +117,20 @@ async fn shared_tpm(agent: &Agent, has_tpm: bool) -> Option<v1::Finding> {
     let cause = format!("the state of its TPM is on shared storage, in {TPMS}");
     let fix = "give each host a folder of its own there: libvirt sends the state with the VM";
     place.is_shared().then(|| blocks(FindingCode::File, cause, fix))
+}
+
+/// libvirt's own TLS would hide the pages from the agents.
+fn forced_tls() -> Option<v1::Finding> {
+    let cause = format!(
+        "libvirt allows migrations only with its own TLS: migrate_tls_force in {QEMU_CONF}"
+    );
+    let settings = std::fs::read_to_string(QEMU_CONF).ok()?;
+    forces_tls(&settings).then(|| blocks(FindingCode::QemuBlocks, cause, NO_FORCED_TLS))
+}
+
+fn forces_tls(settings: &str) -> bool {
+    let mut pairs = settings.lines().filter_map(|line| line.split('#').next()?.split_once('='));
+    pairs.any(|(key, value)| key.trim() == "migrate_tls_force" && value.trim() == "1")
 }
 
 fn unread(error: &dyn std::error::Error) -> v1::Finding {
@@ -142,6 +155,8 @@ fn refused(error: &Error) -> v1::Finding {
             "move its disks to storage that all hosts share, with cache='none', or have them copied: libvirt.local_disks \
              in agent.toml",
         )
+    } else if has("VIR_MIGRATE_TLS") {
+        (FindingCode::QemuBlocks, NO_FORCED_TLS)
     } else if error.code().is_none() {
         (FindingCode::Silent, "look at the daemon of libvirt on this host")
     } else {
@@ -163,6 +178,7 @@ pub async fn arrives(agent: &Agent, xml: &str) -> Vec<v1::Finding> {
         Err(error) => return vec![unread(&error)],
     };
     let mut findings = own(&needs, xml);
+    findings.extend(forced_tls());
     if Description::read(xml).is_ok_and(|domain| !libvirt.manages(&domain.name, xml)) {
         let cause = "it could not leave this host again: [libvirt] in its agent.toml names neither it nor one of its labels";
         findings.push(warns(
@@ -220,14 +236,20 @@ fn bind(at: (IpAddr, u16)) -> std::io::Result<()> {
     TcpListener::bind(at).map(drop)
 }
 
-fn huge_pages(needs: &Needs, xml: &str) -> Option<v1::Finding> {
-    let need = Description::read(xml).ok().filter(|_| needs.has_huge_pages)?.memory_bytes;
-    let of_size =
-        |size| host::free_huge_pages(size).into_iter().map(move |(_, pages)| pages * size);
-    let free: u64 = HUGE_PAGES.into_iter().flat_map(of_size).sum();
-    let cause = format!("needs {} MiB in huge pages, {} MiB are free", need >> 20, free >> 20);
-    let fix = "raise vm.nr_hugepages on this host, or take another target";
-    (free < need).then(|| blocks(FindingCode::HugePages, cause, fix))
+fn huge_pages(needs: &Needs, xml: &str) -> Vec<v1::Finding> {
+    let memory = Description::read(xml).map_or(0, |domain| domain.memory_bytes);
+    let lack = |(size, need): (u64, u64)| {
+        let free: u64 = host::free_huge_pages(size).iter().map(|(_, pages)| pages * size).sum();
+        let cause = format!(
+            "needs {} MiB in huge pages of {}, {} MiB are free",
+            need >> 20,
+            show_size(size),
+            free >> 20
+        );
+        let fix = "reserve more pages of that size on this host (vm.nr_hugepages, virsh allocpages), or take another target";
+        (free < need).then(|| blocks(FindingCode::HugePages, cause, fix))
+    };
+    needs.huge_pages(memory, host::usual_huge_page()).into_iter().filter_map(lack).collect()
 }
 
 /// What libvirt does not know here.
@@ -292,4 +314,17 @@ fn inactive(is_active: Result<bool, Error>, name: &str) -> Result<Option<v1::Fin
         Err(error) => return Err(error),
     };
     Ok(Some(blocks(FindingCode::Network, cause, fix)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forced_tls_is_found_in_libvirts_settings() {
+        assert!(forces_tls("user = \"qemu\"\n migrate_tls_force=1 # policy\n"));
+        assert!(!forces_tls(
+            "#migrate_tls_force = 1\nmigrate_tls_force = 0\nmigrate_tls_x509_verify = 1"
+        ));
+    }
 }

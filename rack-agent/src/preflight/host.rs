@@ -107,6 +107,14 @@ pub fn free_huge_pages(page_bytes: u64) -> Vec<(String, u64)> {
     free_huge_pages_in(Path::new(NODES), page_bytes)
 }
 
+/// Bytes of the huge pages that this host gives unless a size is named.
+pub fn usual_huge_page() -> u64 {
+    let about = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let line = about.lines().find_map(|line| line.strip_prefix("Hugepagesize:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    kib.map_or(2 << 20, |kib| kib << 10)
+}
+
 fn free_huge_pages_in(nodes: &Path, page_bytes: u64) -> Vec<(String, u64)> {
     let Ok(entries) = fs::read_dir(nodes) else { return Vec::new() };
     let file = format!("hugepages/hugepages-{}kB/free_hugepages", page_bytes >> 10);

@@ -1,46 +1,20 @@
-//! Preflight checks for disks that are copied along with a domain.
+//! Preflight checks at the target for disks that are copied along with a domain.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
 use rackferry_proto::v1::{self, FindingCode};
 use rackferry_text::causes;
 use rackferry_text::unit::show_size;
 
-use super::{blocks, warns};
+use super::{blocks, files, same, warns};
 use crate::agent::Agent;
-use crate::domains::copied;
 use crate::storage::StorageError;
-use crate::vm::{Needs, Room, Vm, VmSpec, in_the_way};
+use crate::vm::{Needs, Room, VmSpec, in_the_way, not_own};
 
-/// Names what goes along, and how much that is.
-pub async fn leaves(agent: &Agent, vm: &Vm) -> Vec<v1::Finding> {
-    match copied::of(agent, vm).await {
-        Ok(disks) => disks
-            .iter()
-            .map(|disk| {
-                let cause = format!(
-                    "its disk {} is copied to the target: {} of {}",
-                    disk.path.display(),
-                    show_size(disk.used),
-                    show_size(disk.bytes)
-                );
-                warns(
-                    FindingCode::File,
-                    cause,
-                    "allow for the time, or leave the VM out: --exclude",
-                )
-            })
-            .collect(),
-        Err(error) => {
-            let cause = format!("a disk of this host cannot be copied: {error:#}");
-            vec![blocks(FindingCode::File, cause, "mend that, or use storage that all hosts reach")]
-        }
-    }
-}
-
-/// Takes what is copied here out of what must be here already.
+/// Takes what may be copied here out of what must be here already: the source's list says which disks are.
 pub fn take_out<'a>(agent: &Agent, spec: &VmSpec, needs: &mut Needs<'a>) -> Vec<&'a Path> {
     let Some(libvirt) = agent.vms().libvirt().filter(|_| spec.is_domain()) else {
         return Vec::new();
@@ -53,27 +27,95 @@ pub fn take_out<'a>(agent: &Agent, spec: &VmSpec, needs: &mut Needs<'a>) -> Vec<
     copied
 }
 
-/// Files where copies would be, and too little room for them. `bytes`: what they take, if that is known.
-pub async fn arrives(agent: &Agent, spec: &VmSpec, bytes: u64) -> Vec<v1::Finding> {
-    let copied = take_out(agent, spec, &mut spec.needs());
-    let found = copied.iter().map(async |path| {
-        agent.storage().identity(path).await.ok()?;
-        let fix =
-            "remove it if it is an old copy: a disk stays on the host that its domain has left";
-        Some(blocks(FindingCode::File, in_the_way(path), fix))
+/// See [`crate::vm::Libvirt::is_own`].
+pub async fn is_own(agent: &Agent, path: &Path) -> Result<bool, StorageError> {
+    match agent.vms().libvirt() {
+        Some(libvirt) => libvirt.is_own(agent.storage(), path).await,
+        None => Ok(false),
+    }
+}
+
+/// What speaks against copies of these disks at these paths.
+pub async fn arrive(agent: &Agent, copies: &[(PathBuf, &v1::DiskPlace)]) -> Vec<v1::Finding> {
+    let looks = copies.iter().map(async |(path, disk)| match is_own(agent, path).await {
+        Ok(true) => Ok((place_for(agent, path, Some(disk)).await?, disk.bytes)),
+        Ok(false) => {
+            let fix =
+                "give all hosts the same libvirt.local_disks and mounts, or choose another target";
+            Err(blocks(FindingCode::File, not_own(path), fix))
+        }
+        Err(error) => Err(files::out_of_reach(path, &error)),
     });
-    let mut findings: Vec<_> = join_all(found).await.into_iter().flatten().collect();
-    let folders: BTreeSet<_> = copied.iter().filter_map(|path| path.parent()).collect();
-    let asked = join_all(folders.iter().map(|folder| agent.vms().room_for_disks(folder))).await;
-    let mut rooms = Vec::new();
-    for (folder, room) in folders.iter().zip(asked) {
-        match room {
-            Ok(room) => rooms.push(room),
-            Err(error) => findings.push(no_folder(agent, folder, &error)),
+    let (mut findings, mut needed) = (Vec::new(), BTreeMap::new());
+    for look in join_all(looks).await {
+        match look {
+            Ok((room, bytes)) => {
+                let (_, sum) = needed.entry(room.device).or_insert((room, 0_u64));
+                *sum = sum.saturating_add(bytes);
+            }
+            Err(finding) => findings.push(finding),
         }
     }
-    findings.extend(lack(&rooms, bytes).filter(|_| rooms.len() == folders.len()));
+    findings.extend(needed.into_values().filter_map(|(room, bytes)| lack(&[room], bytes)));
+    findings.dedup();
     findings
+}
+
+/// The same without the source's list: disks that would be this host's own are taken to be copied, with so many `bytes` in all.
+pub async fn presumed(agent: &Agent, spec: &VmSpec, bytes: u64) -> Vec<v1::Finding> {
+    let copied = take_out(agent, spec, &mut spec.needs());
+    let looks = copied.iter().map(async |path| match is_own(agent, path).await {
+        Ok(true) => Some(place_for(agent, path, None).await),
+        Ok(false) => None,
+        Err(error) => Some(Err(files::out_of_reach(path, &error))),
+    });
+    let (mut findings, mut rooms) = (Vec::new(), Vec::new());
+    for look in join_all(looks).await.into_iter().flatten() {
+        match look {
+            Ok(room) => rooms.push(room),
+            Err(finding) => findings.push(finding),
+        }
+    }
+    findings.extend(lack(&rooms, bytes).filter(|_| findings.is_empty()));
+    findings.dedup();
+    findings
+}
+
+/// The room for a copy, if its name is free. `original`: where the disk is on its source.
+async fn place_for(
+    agent: &Agent,
+    path: &Path,
+    original: Option<&v1::DiskPlace>,
+) -> Result<Room, v1::Finding> {
+    match agent.storage().place(path).await {
+        Ok(place) => Err(is_taken(path, &place.of(""), original)),
+        Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {
+            let folder = path.parent().unwrap_or(path);
+            let room = agent.vms().room_for_disks(folder).await;
+            room.map_err(|error| no_folder(agent, folder, &error))
+        }
+        Err(error) => Err(files::out_of_reach(path, &error)),
+    }
+}
+
+/// The file may be the VM's only disk, or another domain's: no advice destroys it.
+fn is_taken(path: &Path, here: &v1::DiskPlace, original: Option<&v1::DiskPlace>) -> v1::Finding {
+    if original.map_or(same::is_shared(here), |there| same::is_same(here, there)) {
+        return is_shared(path);
+    }
+    let fix = "find out whose it is: a disk stays on the host that its domain has left. If it is such an old copy, and no domain \
+               uses it, rename it";
+    blocks(FindingCode::File, in_the_way(path), fix)
+}
+
+/// A disk that both hosts reach, and this one takes for its own.
+pub fn is_shared(path: &Path) -> v1::Finding {
+    let cause = format!(
+        "{} is the disk that the VM uses, on shared storage, but libvirt.local_disks calls it this host's own",
+        path.display()
+    );
+    let fix = "keep the file, and take its folder out of libvirt.local_disks in the settings of the agents";
+    blocks(FindingCode::File, cause, fix)
 }
 
 /// The site's hook may make it when the domain comes.
@@ -86,7 +128,7 @@ fn no_folder(agent: &Agent, folder: &Path, error: &StorageError) -> v1::Finding 
     }
 }
 
-/// Says so if disks do not fit in. How much goes where only their source knows.
+/// Says so if disks do not fit into these file systems together.
 fn lack(rooms: &[Room], bytes: u64) -> Option<v1::Finding> {
     let rooms: BTreeMap<_, _> = rooms.iter().map(|room| (room.device, room)).collect();
     let free: u64 = rooms.values().map(|room| room.free.saturating_sub(room.to_come)).sum();

@@ -3,6 +3,7 @@
 mod changed;
 mod cpu;
 mod devices;
+mod disks;
 mod domain;
 mod files;
 mod hook;
@@ -26,9 +27,10 @@ use tokio::time::{Instant, sleep};
 use crate::agent::Agent;
 
 pub use cpu::{Model, Models, Properties};
+pub(crate) use disks::attempt::{answer as answer_disks, compare_disks};
 pub use host::Programs;
 pub use reach::Reach;
-pub(crate) use same::{Place, compare_disks, place};
+pub(crate) use same::{Place, place};
 pub use target::{blockers, cpu_lacks, refusals};
 use told::Late;
 

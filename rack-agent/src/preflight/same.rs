@@ -6,11 +6,7 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use futures::future::join_all;
-use rackferry_proto::v1::{self, FindingCode};
-
-use super::blocks;
-use crate::storage::Storage;
+use rackferry_proto::v1::{self, DiskUsage};
 
 /// File systems that one host alone can write to, by the kernel's numbers.
 const OWN_SYSTEMS: [u32; 14] = [
@@ -31,49 +27,53 @@ const OWN_SYSTEMS: [u32; 14] = [
 ];
 /// Where a file is that other hosts may reach as well.
 const SHARED: &str = "on shared storage";
+/// Shared file systems that show the same inodes to all hosts, as `mountinfo` names them without a version.
+const WITH_INODES: [&str; 7] = ["nfs", "ceph", "gfs", "ocfs", "lustre", "gpfs", "fuse.glusterfs"];
 
-/// Makes sure that the target of an attempt has the disks that the VM writes to.
-pub async fn compare_disks(
-    _agent: &crate::agent::Agent,
-    _id: crate::vm::MigrationId,
-    _vm: &crate::vm::Vm,
-    _target: (&str, &str),
-) -> anyhow::Result<()> {
-    Ok(())
+/// How a disk of this host compares with one of the source.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Likeness {
+    /// Both are one disk.
+    Same,
+    /// Two files that are only read: their contents may be equal.
+    SameSize,
+    /// The VM must not get it.
+    Other,
 }
 
-/// Where these disks are; those of which it cannot be told are left out.
-pub async fn places(storage: &Storage, disks: &[&Path]) -> Vec<v1::DiskPlace> {
-    let places = disks.iter().map(async |path| {
-        let Place { name, inode } = storage.place(path).await.ok()?;
-        Some(v1::DiskPlace { path: path.to_str()?.to_owned(), place: name, inode })
-    });
-    let places = join_all(places).await.into_iter().flatten();
-    places.filter(|disk| !disk.place.is_empty()).collect()
+/// Compares a disk of this host with the one `there`, where the VM is.
+pub fn likeness(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Likeness {
+    // Of most shared storage only the kind is known, so an image that is only read shows more by its size.
+    let has_other_size = has_contents(there) && !here.device && here.bytes != there.bytes;
+    if is_same(here, there) && !(has_other_size && is_shared(there)) {
+        Likeness::Same
+    } else if has_contents(there) && !here.device && !has_other_size {
+        Likeness::SameSize
+    } else {
+        Likeness::Other
+    }
 }
 
-/// Those of the disks that are devices by which nothing tells them from others of their name.
-pub async fn unknown<'a>(storage: &Storage, disks: &[&'a Path]) -> Vec<&'a Path> {
-    let places = join_all(disks.iter().map(|path| storage.place(path))).await;
-    let all = disks.iter().copied().zip(places);
-    all.filter_map(|(path, place)| place.ok()?.name.is_empty().then_some(path)).collect()
+/// The VM does not write to it.
+pub fn is_read(disk: &v1::DiskPlace) -> bool {
+    matches!(disk.usage(), DiskUsage::Read | DiskUsage::BaseOfCopy)
 }
 
-/// Disks that are others here than `there`, where the VM is.
-pub fn findings(here: &[v1::DiskPlace], there: &[v1::DiskPlace]) -> Vec<v1::Finding> {
-    let differs = |own: &&v1::DiskPlace| {
-        there.iter().any(|other| other.path == own.path && !is_same(own, other))
-    };
-    let finding = |own: &v1::DiskPlace| {
-        let cause = format!("{} is a different disk than the one that the VM uses", own.path);
-        let fix = "make the VM's storage available here under that path: check mounts, links, volume groups";
-        blocks(FindingCode::File, cause, fix)
-    };
-    here.iter().filter(differs).map(finding).collect()
+/// A file with the same contents does as well.
+pub fn has_contents(disk: &v1::DiskPlace) -> bool {
+    is_read(disk) && !disk.device
+}
+
+/// Other hosts may reach it.
+pub fn is_shared(disk: &v1::DiskPlace) -> bool {
+    disk.place == SHARED
 }
 
 /// Both are one disk, as far as places tell.
-fn is_same(one: &v1::DiskPlace, other: &v1::DiskPlace) -> bool {
+pub fn is_same(one: &v1::DiskPlace, other: &v1::DiskPlace) -> bool {
+    if !one.file_system.is_empty() && one.file_system == other.file_system {
+        return one.inode == other.inode;
+    }
     // The host that exports a file system has it as its own. NFS shows its numbers of files to the others.
     let is_exported = (one.place == SHARED) != (other.place == SHARED);
     volume(&one.place) == volume(&other.place)
@@ -98,6 +98,14 @@ pub struct Place {
     pub name: String,
     /// The number of a file in its file system.
     pub inode: u64,
+    /// It is a block device.
+    pub is_device: bool,
+    /// The number of that file system on this host.
+    device: u64,
+    /// The kind of that file system, if it is one of [`WITH_INODES`].
+    system: &'static str,
+    /// The size of a file.
+    bytes: u64,
 }
 
 impl Place {
@@ -105,26 +113,54 @@ impl Place {
     pub fn is_shared(&self) -> bool {
         self.name == SHARED
     }
+
+    /// What tells a file from all others of this host.
+    pub fn file(&self) -> (u64, u64) {
+        (self.device, self.inode)
+    }
+
+    /// As other hosts are told of it.
+    pub fn of(self, path: &str) -> v1::DiskPlace {
+        v1::DiskPlace {
+            path: path.to_owned(),
+            place: self.name,
+            inode: self.inode,
+            file_system: self.system.to_owned(),
+            bytes: self.bytes,
+            device: self.is_device,
+            ..Default::default()
+        }
+    }
 }
 
 /// Where a disk is. Blocks.
 pub fn place(path: &Path) -> io::Result<Place> {
     let about = fs::metadata(path)?;
     if about.file_type().is_block_device() {
-        return Ok(match device(Path::new("/sys/dev/block"), &about) {
-            Device::Named(name) => Place { name, inode: 0 },
+        let place = match device(Path::new("/sys/dev/block"), &about) {
+            Device::Named(name) => Place { name, ..Place::default() },
             Device::File(path) => place(&path)?,
-        });
+        };
+        return Ok(Place { is_device: true, ..place });
     }
-    let system = rustix::fs::statfs(path)?.f_type as u32;
-    let name = if OWN_SYSTEMS.contains(&system) {
+    let (device, inode, bytes) = (about.dev(), about.ino(), about.len());
+    let (name, system) = if OWN_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)) {
         // Agents in containers of one machine have the same files.
         let kernel = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-        format!("{} {}:{}", kernel.trim(), about.dev(), about.ino())
+        (format!("{} {device}:{inode}", kernel.trim()), "")
     } else {
-        SHARED.to_owned()
+        let mounts = fs::read("/proc/self/mountinfo")?;
+        (SHARED.to_owned(), system(&String::from_utf8_lossy(&mounts), device).unwrap_or_default())
     };
-    Ok(Place { name, inode: about.ino() })
+    Ok(Place { name, inode, is_device: false, device, system, bytes })
+}
+
+/// Which of [`WITH_INODES`] a file system is.
+fn system(mounts: &str, device: u64) -> Option<&'static str> {
+    let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some(&number))?;
+    let kind = mount.split_once(" - ")?.1.split(' ').next()?;
+    WITH_INODES.into_iter().find(|known| *known == kind.trim_end_matches(char::is_numeric))
 }
 
 /// What a block device is.
@@ -161,24 +197,57 @@ mod tests {
     use super::*;
 
     fn disk(place: &str) -> v1::DiskPlace {
-        v1::DiskPlace { path: "/srv/a.img".to_owned(), place: place.to_owned(), inode: 0 }
+        v1::DiskPlace { place: place.to_owned(), ..Default::default() }
+    }
+
+    /// 1 if the disk here is not that one.
+    fn refused(here: &v1::DiskPlace, there: &v1::DiskPlace) -> usize {
+        usize::from(likeness(here, there) != Likeness::Same)
     }
 
     #[test]
     fn a_disk_must_be_the_same_one() {
-        let found = |here, there| findings(&[disk(here)], &[disk(there)]).len();
+        let found = |here, there| refused(&disk(here), &disk(there));
         assert_eq!(found(SHARED, SHARED), 0);
         assert_eq!(found("LVM-1", "LVM-1"), 0);
         assert_eq!(found("LVM-2", "LVM-1"), 1);
         assert_eq!(found("boot-2 1:7", SHARED), 1, "its storage is not mounted here");
-        assert_eq!(findings(&[disk(SHARED)], &[]), [], "not known");
+        assert_eq!(found("", "LVM-1"), 1, "a device without a name");
+    }
+
+    #[test]
+    fn another_export_under_the_same_path_has_other_disks() {
+        let on = |system: &str, inode| v1::DiskPlace {
+            file_system: system.to_owned(),
+            inode,
+            ..disk(SHARED)
+        };
+        assert_eq!(refused(&on("nfs", 7), &on("nfs", 7)), 0);
+        assert_eq!(refused(&on("nfs", 8), &on("nfs", 7)), 1);
+        assert_eq!(refused(&on("", 8), &on("", 7)), 0, "each host numbers the files itself");
+        let mounts =
+            "30 1 0:51 / /a rw shared:1 - nfs4 s:/a rw\n31 1 0:52 / /b rw - fuse.sshfs s: rw";
+        let of = |minor| system(mounts, rustix::fs::makedev(0, minor));
+        assert_eq!([of(51), of(52), of(53)], [Some("nfs"), None, None]);
+    }
+
+    #[test]
+    fn only_an_image_that_is_read_may_be_a_copy() {
+        let here = v1::DiskPlace { bytes: 9, ..disk("boot-2 1:7") };
+        let with = |usage: DiskUsage, bytes| {
+            likeness(&here, &v1::DiskPlace { usage: usage.into(), bytes, ..disk("boot-1 1:7") })
+        };
+        assert_eq!(with(DiskUsage::Read, 9), Likeness::SameSize);
+        assert_eq!(with(DiskUsage::BaseOfCopy, 9), Likeness::SameSize);
+        assert_eq!(with(DiskUsage::Read, 8), Likeness::Other);
+        assert_eq!(with(DiskUsage::Written, 9), Likeness::Other);
     }
 
     /// Small sites have a host that exports its own disks to the others.
     #[test]
     fn the_server_of_shared_storage_has_the_same_disk() {
         let at = |place, inode| v1::DiskPlace { inode, ..disk(place) };
-        let found = |here, there| findings(&[here], &[there]).len();
+        let found = |here, there| refused(&here, &there);
         assert_eq!(found(at(SHARED, 7), at("boot-1 1:7", 7)), 0);
         assert_eq!(found(at("boot-1 1:7", 7), at(SHARED, 7)), 0);
         assert_eq!(found(at("boot-1 1:8", 8), at(SHARED, 7)), 1, "its storage is not mounted here");
@@ -188,7 +257,7 @@ mod tests {
     /// One host reaches it by several paths, the other by one.
     #[test]
     fn a_volume_is_the_same_with_and_without_multipath() {
-        let found = |here, there| findings(&[disk(here)], &[disk(there)]).len();
+        let found = |here, there| refused(&disk(here), &disk(there));
         let (many, one) = ("mpath-360014057e0a1", "naa.60014057e0a1");
         assert_eq!((found(many, one), found(one, many), found(many, many)), (0, 0, 0));
         assert_eq!(found("mpath-eui.0025385b", "eui.0025385b"), 0);
@@ -209,8 +278,8 @@ mod tests {
         assert_eq!(device(folder.path(), &about), Device::Named("naa.6001".to_owned()));
     }
 
-    #[tokio::test]
-    async fn a_file_is_known_by_where_it_leads() {
+    #[test]
+    fn a_file_is_known_by_where_it_leads() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         fs::write(at("a"), "").unwrap();
@@ -219,8 +288,5 @@ mod tests {
         let (a, b, link) = (place(&at("a")), place(&at("b")), place(&at("link")));
         assert_eq!(a.as_ref().unwrap(), link.as_ref().unwrap());
         assert!(a.unwrap() != b.unwrap() || link.unwrap().name == SHARED);
-        let disks = [at("a"), at("absent")];
-        let disks: Vec<&Path> = disks.iter().map(|path| path.as_path()).collect();
-        assert_eq!(places(&Storage::default(), &disks).await.len(), 1);
     }
 }

@@ -5,7 +5,7 @@ use rackferry_migrator::qmp::{MIGRATES_ALREADY, QmpError};
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    blocks, changed, devices, domain, finding, hook, host, local, network, room, same, settled,
+    blocks, changed, devices, disks, domain, finding, hook, host, network, room, settled,
     unless_late, warns,
 };
 use crate::agent::Agent;
@@ -58,21 +58,20 @@ pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport
     findings.extend(room::finding(&agent.config().state_dir));
     findings.extend(hook::finding(agent));
     findings.extend(domain::findings(vm.spec()).await);
-    findings.extend(local::leaves(agent, &vm).await);
+    let (of_disks, disks) = disks::leaves(agent, &vm).await;
+    findings.extend(of_disks);
     let (obstacles, domain_xml) = domain::leaves(agent, &vm).await;
     findings.extend(obstacles);
     findings.extend(qemu(agent, &vm, state).await);
     if state == VmState::Running {
         findings.extend(running(agent, &vm, group).await);
     }
-    let mut needs = vm.spec().needs();
-    local::take_out(agent, vm.spec(), &mut needs);
+    let needs = vm.spec().needs();
     // The spec of a domain says nothing of its CPU.
     let has_host_cpu =
         needs.host_cpu || Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
     let cpu_features = if has_host_cpu { host::cpu_features() } else { Vec::new() };
     let taps = network::links(&needs.taps).await;
-    let disks = same::places(agent.storage(), &needs.disks).await;
     let known = match vm.qmp() {
         // libvirt compares the CPUs itself.
         None => Ok(Vec::new()),

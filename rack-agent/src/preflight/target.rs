@@ -8,7 +8,7 @@ use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::host::{self, Program};
 use super::{
-    blocks, devices, domain, files, hook, local, network, room, same, settled, unless_late, warns,
+    blocks, devices, disks, domain, files, hook, local, network, room, settled, unless_late, warns,
 };
 use crate::agent::Agent;
 use crate::policy::{Breach, Unseen};
@@ -47,13 +47,10 @@ pub async fn findings(agent: &Agent, order: &v1::CheckTarget) -> Vec<v1::Finding
     let runs = !missing.iter().any(is_blocker);
     findings.extend(missing);
     findings.extend(program.and_then(|here| older(&here.version, &order.qemu_version)));
-    findings.extend(local::arrives(agent, &spec, order.copied_disk_bytes).await);
-    let mut needs = spec.needs();
-    local::take_out(agent, &spec, &mut needs);
+    findings.extend(disks::judge::findings(agent, &spec, order, &findings).await);
+    let needs = spec.needs();
     findings.extend(hook::can_mend(agent, networks(agent, &needs, &order.taps).await));
     findings.extend(domain::arrives(agent, &order.domain_xml).await);
-    let disks = same::places(agent.storage(), &needs.disks).await;
-    findings.extend(same::findings(&disks, &order.disks));
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
     } else if runs {
@@ -211,7 +208,7 @@ pub async fn blockers(agent: &Agent, spec: &VmSpec) -> Vec<v1::Finding> {
         // Its hook is called later.
         blockers = hook::can_mend(agent, blockers);
     }
-    blockers.extend(local::arrives(agent, spec, 0).await);
+    blockers.extend(local::presumed(agent, spec, 0).await);
     blockers.extend(room::finding(&agent.config().state_dir));
     blockers.retain(is_blocker);
     blockers
@@ -230,13 +227,17 @@ fn is_blocker(finding: &v1::Finding) -> bool {
 async fn judged(agent: &Agent, spec: &VmSpec) -> Vec<v1::Finding> {
     let is_enforced = agent.vms().has_policy();
     let finding = |breach: Breach| match is_enforced {
-        true => blocks(FindingCode::Policy, breach.to_string(), breach.fix()),
+        true => not_allowed(&breach),
         false => warns(FindingCode::Policy, breach.without_policy(), breach.fix()),
     };
     match agent.vms().breaches(spec).await {
         Ok(breaches) => breaches.into_iter().map(finding).collect(),
         Err(Unseen { path, error }) => vec![files::out_of_reach(&path, &error)],
     }
+}
+
+pub(super) fn not_allowed(breach: &Breach) -> v1::Finding {
+    blocks(FindingCode::Policy, breach.to_string(), breach.fix())
 }
 
 /// What this host has for a QEMU of a spec.

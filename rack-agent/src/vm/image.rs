@@ -110,7 +110,7 @@ fn beside(image: &Path, name: &Path) -> PathBuf {
 }
 
 /// Opens a plain file or a block device: a FIFO would hang, and some devices act when they are opened.
-fn open(path: &Path) -> io::Result<File> {
+pub(crate) fn open(path: &Path) -> io::Result<File> {
     let found = File::from(openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
     let kind = found.metadata()?.file_type();
     if !kind.is_file() && !kind.is_block_device() {

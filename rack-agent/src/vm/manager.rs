@@ -6,6 +6,7 @@ mod confine;
 mod definitions;
 mod detach;
 mod devices;
+mod disks;
 mod domain;
 mod end;
 mod left;

@@ -362,7 +362,7 @@ impl VmSpec {
         &self.flash
     }
 
-    pub(super) fn disks(&self) -> &[Disk] {
+    pub(crate) fn disks(&self) -> &[Disk] {
         &self.fields.disks
     }
 

@@ -5,6 +5,7 @@
 #[path = "../answers/mod.rs"]
 mod answers;
 mod checks;
+mod disks;
 mod foreign;
 mod hooks;
 mod hung;

@@ -8,6 +8,7 @@ mod disks;
 mod hook;
 mod kinds;
 mod relay;
+mod same_disks;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

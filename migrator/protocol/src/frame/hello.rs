@@ -53,6 +53,11 @@ pub enum Role {
         /// The migration's name in the control plane.
         migration_id: String,
     },
+    /// The comparison of a VM's disks before it moves. Agents that know nothing of it refuse the connection.
+    Compare {
+        /// The migration's name in the control plane.
+        migration_id: String,
+    },
     /// The answer of the called side: come in.
     Accepted,
 }
@@ -104,6 +109,10 @@ impl Hello {
                 out.put_u8(13);
                 out.put_text(migration_id);
             }
+            Role::Compare { migration_id } => {
+                out.put_u8(14);
+                out.put_text(migration_id);
+            }
         }
     }
 
@@ -131,6 +140,7 @@ impl Hello {
             11 => Role::Domain { migration_id: r.text()?.to_owned() },
             12 => Role::Disk { migration_id: r.text()?.to_owned() },
             13 => Role::Lane { migration_id: r.text()?.to_owned() },
+            14 => Role::Compare { migration_id: r.text()?.to_owned() },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

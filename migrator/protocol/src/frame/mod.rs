@@ -179,6 +179,8 @@ kinds! {
     Resend = 22,
     /// Source, on a lane: that data.
     Resent = 23,
+    /// Either: the disks of a VM at its source, or what its target has against them.
+    Compare = 24,
     /// Neighbour: claim digests at this index shard.
     Claim = 32,
     /// Neighbour: answer to a claim.

@@ -1,7 +1,7 @@
 //! How much is copied with each domain.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use futures::future::join_all;
@@ -10,14 +10,31 @@ use crate::agent::Agent;
 use crate::storage::StorageError;
 use crate::vm::{VmManager, VmSpec, VmSummary};
 
-/// What each disk took on storage when that answered last, bytes. Held for look-ups only.
+/// What is known of the disks that go along. The locks are held for look-ups only.
 #[derive(Debug, Default)]
-pub struct Sizes(Mutex<HashMap<PathBuf, u64>>);
+pub struct Sizes {
+    /// What each took on storage when that answered last, bytes.
+    taken: Mutex<HashMap<PathBuf, u64>>,
+    /// Those that are volumes of pools, by VM, as its last check or attempt has found them: specs do not name them.
+    volumes: Mutex<HashMap<String, Vec<PathBuf>>>,
+}
 
 impl Sizes {
+    /// These volumes go along with a domain.
+    pub fn note_volumes(&self, vm: &str, paths: Vec<PathBuf>) {
+        self.volumes.lock().unwrap_or_else(PoisonError::into_inner).insert(vm.to_owned(), paths);
+    }
+
+    /// The volumes of these VMs; those of others are forgotten.
+    fn volumes_of(&self, vms: &[VmSummary]) -> HashMap<String, Vec<PathBuf>> {
+        let mut volumes = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
+        volumes.retain(|name, _| vms.iter().any(|vm| vm.name == *name));
+        volumes.clone()
+    }
+
     /// Takes what storage says of all disks, and gives what is known of them.
     fn renew(&self, said: Vec<(PathBuf, Result<u64, StorageError>)>) -> HashMap<PathBuf, u64> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let known = |(path, taken): (PathBuf, Result<u64, StorageError>)| {
             let bytes = match taken {
                 Ok(bytes) => bytes,
@@ -34,19 +51,33 @@ impl Sizes {
     }
 }
 
-/// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than one call into storage. Cancel
+/// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than two calls into storage. Cancel
 /// safe.
 pub async fn bytes(agent: &Agent, vms: &[VmSummary]) -> Vec<u64> {
-    let disks: Vec<_> = vms.iter().map(|vm| along(agent.vms(), &vm.spec_toml)).collect();
+    let mut volumes = agent.disk_sizes().volumes_of(vms);
+    let of_vm = |vm: &VmSummary| {
+        [along(agent.vms(), &vm.spec_toml), volumes.remove(&vm.name).unwrap_or_default()].concat()
+    };
+    let disks: Vec<_> = vms.iter().map(of_vm).collect();
     let looks = disks.iter().flatten().cloned().map(|path| async move {
-        let taken = agent.storage().taken(&path).await;
+        let taken = taken(agent, &path).await;
         (path, taken)
     });
     let known = agent.disk_sizes().renew(join_all(looks).await);
     disks.iter().map(|disks| disks.iter().filter_map(|path| known.get(path)).sum()).collect()
 }
 
-/// Disks of a spec that go along with their domain.
+/// Nothing of shared storage below a local folder.
+async fn taken(agent: &Agent, path: &Path) -> Result<u64, StorageError> {
+    match agent.vms().libvirt() {
+        Some(libvirt) if libvirt.is_own(agent.storage(), path).await? => {
+            agent.storage().taken(path).await
+        }
+        _ => Ok(0),
+    }
+}
+
+/// Disks of a spec that may go along with their domain.
 fn along(vms: &VmManager, spec: &str) -> Vec<PathBuf> {
     let local = vms.libvirt().filter(|libvirt| !libvirt.local_disks().is_empty());
     let Some((libvirt, spec)) = local.zip(VmSpec::parse(spec).ok()) else { return Vec::new() };

@@ -5,13 +5,14 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 
 use anyhow::{Context, Result, bail, ensure};
-use rackferry_libvirt::disks::Disks;
+use rackferry_libvirt::disks::{Disks, Drive};
 use rackferry_text::unit::show_size;
 use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tracing::{info, warn};
 
 use super::OF_QEMU;
@@ -28,14 +29,32 @@ const TOOL: &str = "qemu-img";
 pub struct CopiedDisk {
     /// What libvirt calls it: `vda`.
     pub name: String,
-    /// Its file, on both hosts.
+    /// Its file on the source.
     pub path: PathBuf,
     /// `raw`, `qcow2` or another of QEMU's formats.
     pub format: String,
     /// What the guest sees, bytes.
     pub bytes: u64,
-    /// What it takes on storage, bytes.
+    /// What its contents take on storage, bytes; of a compressed image, once they are expanded.
     pub used: u64,
+    /// The image that it is based on, which the target must have too, and the format of that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<(PathBuf, String)>,
+}
+
+/// A file that is to be made for a copy.
+#[derive(Clone, Debug)]
+pub struct New {
+    /// Where libvirt will look for it.
+    pub path: PathBuf,
+    /// QEMU's name of its format.
+    pub format: String,
+    /// The image that it is based on, and the format of that.
+    pub base: Option<(PathBuf, String)>,
+    /// What the guest sees, bytes.
+    pub bytes: u64,
+    /// What it will take on storage, bytes.
+    pub takes: u64,
 }
 
 /// A file that was made.
@@ -71,24 +90,49 @@ impl CopiedDisk {
     /// What libvirt is told of these disks; their contents go through `socket`.
     #[must_use]
     pub fn along(copied: &[Self], socket: PathBuf) -> Disks {
-        Disks { names: copied.iter().map(|disk| disk.name.clone()).collect(), socket }
+        let names = copied.iter().map(|disk| disk.name.clone()).collect();
+        Disks { names, socket, has_overlays: copied.iter().any(|disk| disk.base.is_some()) }
+    }
+
+    /// Bytes that a copy of this qcow2 image takes without its bases: compressed clusters arrive expanded. Cancel safe.
+    ///
+    /// # Errors
+    /// `qemu-img` fails.
+    pub async fn measure(&self) -> Result<u64> {
+        #[derive(Deserialize)]
+        struct Measured {
+            required: u64,
+        }
+        let file = json!({"driver": "file", "filename": self.path.to_string_lossy()});
+        let image = json!({"driver": "qcow2", "backing": null, "file": file});
+        let mut measure = tokio::process::Command::new(TOOL);
+        measure.args(["measure", "--force-share", "--output=json", "-O", "qcow2"]);
+        let output = measure.arg(format!("json:{image}")).kill_on_drop(true).output().await;
+        Ok(serde_json::from_slice::<Measured>(&printed(output)?)?.required)
     }
 
     /// Looks at the image of a disk that a guest may be writing to. Blocks.
     ///
     /// # Errors
     /// It cannot be copied.
-    pub fn look(name: &str, path: &Path, format: &str) -> Result<Self> {
+    pub fn look(drive: &Drive, path: &Path, base: Option<(PathBuf, String)>) -> Result<Self> {
         // Never by its content: a guest writes what it likes to a raw disk.
         let told = run(Command::new(TOOL)
-            .args(["info", "--force-share", "--output=json", "-f", format])
+            .args(["info", "--force-share", "--output=json", "-f", &drive.format])
             .arg(path))?;
         let Told { virtual_size, actual_size, backing_filename } = serde_json::from_slice(&told)?;
-        if let Some(base) = backing_filename {
+        // Without the chain that QEMU runs with, its bases cannot be compared.
+        if let Some(base) = backing_filename.filter(|_| drive.bases.is_none()) {
             bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
         }
-        let (name, path, format) = (name.to_owned(), path.to_owned(), format.to_owned());
-        Ok(Self { name, path, format, bytes: virtual_size, used: actual_size })
+        Ok(Self {
+            name: drive.name.clone(),
+            path: path.to_owned(),
+            format: drive.format.clone(),
+            bytes: virtual_size,
+            used: actual_size,
+            base,
+        })
     }
 }
 
@@ -96,22 +140,20 @@ impl CopiedDisk {
 ///
 /// # Errors
 /// A file is there already, is not to be here, or has no room.
-pub fn make(state: &StateDir, name: &str, disks: &[CopiedDisk], folders: &[PathBuf]) -> Result<()> {
+pub fn make(state: &StateDir, name: &str, disks: &[New], folders: &[PathBuf]) -> Result<()> {
     let (dir, user) = (state.vm(name), fs::metadata(OF_QEMU)?);
     let (mut made, mut used) = (Vec::new(), BTreeSet::new());
     for disk in disks {
         let shown = disk.path.display();
         let real = policy::inside(folders, &disk.path, policy::real);
-        let real = real.with_context(|| {
-            format!("no copy of {shown} is taken: its folder is not in libvirt.local_disks of the agent's settings")
-        })?;
+        let real = real.with_context(|| not_own(&disk.path))?;
         used.insert(real.parent().context("a disk without a folder")?.to_owned());
         let new = unfinished(&real);
         // An agent that was killed may have left it.
         let _ = fs::remove_file(&new);
         let file = File::options().write(true).create_new(true).mode(0o600).open(&new);
         let file = file.with_context(|| format!("cannot make {shown}"))?;
-        made.push(Made { inode: file.metadata()?.ino(), path: real.clone(), bytes: disk.used });
+        made.push(Made { inode: file.metadata()?.ino(), path: real.clone(), bytes: disk.takes });
         // Written down before it has its name: what is not would stay, and be in the way.
         let noted = write_durably(dir.path(), FILE, &serde_json::to_vec(&made)?);
         let finished = noted.map_err(Into::into).and_then(|()| finish(disk, &file, &real, &user));
@@ -139,14 +181,19 @@ fn unfinished(path: &Path) -> PathBuf {
 }
 
 /// Makes an image of a new file, and gives it its name.
-fn finish(disk: &CopiedDisk, file: &File, path: &Path, user: &Metadata) -> Result<()> {
+fn finish(disk: &New, file: &File, path: &Path, user: &Metadata) -> Result<()> {
     let new = unfinished(path);
     fchown(file, Some(user.uid()), Some(user.gid()))?;
     match disk.format.as_str() {
         "raw" => file.set_len(disk.bytes)?,
         format => {
-            let size = disk.bytes.to_string();
-            run(Command::new(TOOL).args(["create", "-q", "-f", format]).arg(&new).arg(size))?;
+            let mut create = Command::new(TOOL);
+            create.args(["create", "-q", "-f", format]);
+            if let Some((base, format)) = &disk.base {
+                // Not opened: another domain may have locked it, or it may be encrypted.
+                create.args(["-u", "-F", format, "-b"]).arg(base);
+            }
+            run(create.arg(&new).arg(disk.bytes.to_string()))?;
         }
     }
     // Unlike a new name, a link never replaces a file.
@@ -182,6 +229,23 @@ fn noted(dir: &VmDir) -> Vec<Made> {
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
+/// Whether this is a file that was made for a domain. Blocks.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn is_made(dir: &VmDir, path: &Path) -> io::Result<bool> {
+    let (real, inode) = (fs::canonicalize(path)?, fs::metadata(path)?.ino());
+    Ok(noted(dir).iter().any(|made| made.path == real && made.inode == inode))
+}
+
+/// What is said of a copy that would not be on this host's own storage.
+pub fn not_own(path: &Path) -> String {
+    format!(
+        "no copy of {} is taken: its folder is not in libvirt.local_disks of the agent's settings, or is shared storage",
+        path.display()
+    )
+}
+
 /// What is said of a file that is where a copy would be.
 pub fn in_the_way(path: &Path) -> String {
     format!("{} exists already, and is not overwritten", path.display())
@@ -210,7 +274,11 @@ pub fn remove_unused(dir: &VmDir) {
 }
 
 fn run(command: &mut Command) -> Result<Vec<u8>> {
-    let output = command.output().with_context(|| format!("cannot run {TOOL}: install it"))?;
+    printed(command.output())
+}
+
+fn printed(output: io::Result<Output>) -> Result<Vec<u8>> {
+    let output = output.with_context(|| format!("cannot run {TOOL}: install it"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}", said.trim());
     Ok(output.stdout)
@@ -261,8 +329,8 @@ mod tests {
     fn a_new_image_gets_its_name_only_if_that_is_free() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("a.img");
-        let (name, format) = ("vda".to_owned(), "raw".to_owned());
-        let disk = CopiedDisk { name, path: path.clone(), format, bytes: 1 << 20, used: 7 };
+        let format = "raw".to_owned();
+        let disk = New { path: path.clone(), format, base: None, bytes: 1 << 20, takes: 7 };
         let file = File::create(unfinished(&path)).unwrap();
         let user = file.metadata().unwrap();
         finish(&disk, &file, &path, &user).unwrap();

@@ -29,7 +29,7 @@ use serde::{Deserialize, Deserializer, de};
 pub use definitions::{Definition, Definitions};
 pub use driver::DomainDriver;
 pub use identity::uuid;
-pub use images::{CopiedDisk, Room, in_the_way, make as make_images, remove_unused, room};
+pub use images::{CopiedDisk, Room, in_the_way, remove_unused, room};
 pub use leaving::{Departs, Leaving};
 pub use sockets::{disk_socket, listen_for_disks};
 pub use spec::spec;

@@ -42,7 +42,8 @@ struct Boot<'a> {
 #[derive(Serialize)]
 struct Disk<'a> {
     path: &'a Path,
-    format: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    format: Option<&'a str>,
     readonly: bool,
 }
 
@@ -73,11 +74,20 @@ pub fn spec(domain: &Description, is_pool: impl Fn(&str) -> bool) -> Result<VmSp
         qemu: Qemu { binary: &domain.emulator },
         boot: boot.map(|(kernel, initrd)| Boot { kernel, initrd: initrd.as_deref() }),
         disk: disks
-            .map(|disk| Disk { path: &disk.path, format: &disk.format, readonly: disk.readonly })
+            .map(|disk| Disk {
+                path: &disk.path,
+                format: known(&disk.format),
+                readonly: disk.readonly,
+            })
             .collect(),
         device: functions.map(|kind| Device { kind, detach: Detach::Running }).collect(),
     };
     VmSpec::parse(&toml::to_string(&spec)?)
+}
+
+/// Specs know two formats. libvirt opens the disks of a domain, so its spec need not name any other.
+fn known(format: &str) -> Option<&str> {
+    matches!(format, "raw" | "qcow2").then_some(format)
 }
 
 #[cfg(test)]
@@ -109,6 +119,18 @@ mod tests {
             spec(&Description::read(&xml).unwrap(), |_| false).unwrap().text().to_owned()
         };
         assert_eq!(text("<cpu mode='host-passthrough'/>"), text(""));
+    }
+
+    #[test]
+    fn a_disk_may_have_any_format() {
+        let text = |format: &str| {
+            let xml = XML.replace("<source", &format!("<driver type='{format}'/><source"));
+            spec(&Description::read(&xml).unwrap(), |_| false).unwrap().text().to_owned()
+        };
+        assert!(
+            text("raw").ends_with("path = \"/srv/a.img\"\nformat = \"raw\"\nreadonly = false\n")
+        );
+        assert!(text("vmdk").ends_with("path = \"/srv/a.img\"\nreadonly = false\n"));
     }
 
     #[test]

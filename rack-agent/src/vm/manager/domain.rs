@@ -9,7 +9,6 @@ use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Arrival, Offer};
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, Cookie};
-use tokio::task::spawn_blocking;
 use tracing::info;
 
 use super::{Entry, Inner, Taken, VmManager, blocking};
@@ -261,11 +260,8 @@ impl Inner {
         let socket = libvirt::sockets::make_way(&domain)?;
         libvirt::note::make(dir)?;
         identity::write(dir, &domain).await?;
-        let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain));
-        let own: Vec<_> = copied.iter().map(|disk| disk.path.clone()).collect();
-        let (state, folders) = (Arc::clone(&self.state), libvirt.local_disks().to_vec());
-        let named = name.to_owned();
-        spawn_blocking(move || libvirt::make_images(&state, &named, &copied, &folders)).await??;
+        let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain)).arriving();
+        let own = self.make_disks(libvirt, (name, &offer.xml), copied).await?;
         offer.persistent &= definition.is_none();
         definitions.accept(name, &domain, autostart, definition).await?;
         let client = libvirt.connect().await?;

@@ -11,8 +11,35 @@ const WHOLE: [&str; 11] =
     ["cdrom", "dtb", "fda", "fdb", "hda", "hdb", "hdc", "hdd", "mtdblock", "option-rom", "sd"];
 /// Keys whose value is the name of a file that is read. A `path` may be made by QEMU.
 const KEYS: [&str; 3] = ["file", "filename", "romfile"];
+/// Options of [`WHOLE`] that give the guest a hard disk.
+const DISKS: [&str; 4] = ["hda", "hdb", "hdc", "hdd"];
 
 impl VmSpec {
+    /// Disks among the further arguments, by absolute path, that the guest writes to. Flash is sent with its memory.
+    pub(crate) fn further_disks(&self) -> Vec<PathBuf> {
+        let is_unwritten = |(key, value): &(String, String)| match key.as_str() {
+            "readonly" | "read-only" => !matches!(value.as_str(), "off" | "no" | "false"),
+            "media" => value == "cdrom",
+            "if" => value == "pflash",
+            _ => false,
+        };
+        let mut found = Vec::new();
+        for option in given(self.extra_args()).unwrap_or_default() {
+            let text = option.value.unwrap_or_default();
+            if DISKS.contains(&option.name) {
+                found.push(PathBuf::from(text));
+            } else if matches!(option.name, "drive" | "blockdev")
+                && let Some(Argument { pairs, .. }) = Argument::parse(option.name, text)
+                && !pairs.iter().any(is_unwritten)
+            {
+                let files = pairs.into_iter().filter(|(key, _)| KEYS.contains(&key.as_str()));
+                found.extend(files.map(|(_, file)| PathBuf::from(file)));
+            }
+        }
+        found.retain(|path| path.is_absolute());
+        found
+    }
+
     /// Files among the further arguments, by absolute path, that QEMU opens itself. Firmware is opened for it.
     pub(super) fn named_files(&self) -> Vec<PathBuf> {
         let firmware = self.firmware();
@@ -55,5 +82,6 @@ mod tests {
         let expected = ["/iso/a.iso", "/iso/b,c.iso", "/x.img", "/roms/e.rom"];
         assert_eq!(spec.named_files(), expected.map(Path::new));
         assert_eq!(spec.needs().named, spec.named_files());
+        assert_eq!(spec.further_disks(), [Path::new("/x.img")]);
     }
 }

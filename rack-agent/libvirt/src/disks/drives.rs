@@ -1,0 +1,227 @@
+//! The disks in a domain's XML that are files or devices of its host, with the images that they are based on.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use quick_xml::DeError;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+/// How the XML names an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// A file or a block device.
+    Path(PathBuf),
+    /// A volume of a storage pool: each host has its own path for it.
+    Volume(Volume),
+}
+
+/// A volume of a storage pool.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Volume {
+    /// The pool's name.
+    pub pool: String,
+    /// Its name in the pool.
+    pub name: String,
+}
+
+impl fmt::Display for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "volume {} of the pool {}", self.name, self.pool)
+    }
+}
+
+/// An image that another one is based on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Base {
+    /// None if QEMU reaches it by the network.
+    pub source: Option<Source>,
+    /// QEMU's name of its format.
+    pub format: String,
+}
+
+/// A disk or CD-ROM of a domain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Drive {
+    /// What libvirt calls it: `vda`.
+    pub name: String,
+    /// Its image.
+    pub source: Source,
+    /// QEMU's name of its format.
+    pub format: String,
+    /// Never written.
+    pub readonly: bool,
+    /// Several domains may write to it.
+    pub shareable: bool,
+    /// Its image opens only with a secret.
+    pub encrypted: bool,
+    /// The nearest one first. None if the XML leaves them to the image's header, as definitions do.
+    pub bases: Option<Vec<Base>>,
+}
+
+impl Drive {
+    /// Bytes that a copy takes on its target, if the guest sees `bytes` and has `used` of them. QEMU writes zeros to the rest:
+    /// qcow2 only notes them, and a raw file allocates them, even with `discard='unmap'`.
+    #[must_use]
+    pub fn copy_takes(&self, bytes: u64, used: u64) -> u64 {
+        if self.format == "qcow2" { used } else { bytes.max(used) }
+    }
+
+    /// The image that it is directly based on.
+    #[must_use]
+    pub fn base(&self) -> Option<&Base> {
+        self.bases.as_ref()?.first()
+    }
+}
+
+#[derive(Deserialize)]
+struct Domain {
+    devices: Devices,
+}
+
+#[derive(Deserialize)]
+struct Devices {
+    #[serde(default)]
+    disk: Vec<Disk>,
+}
+
+#[derive(Deserialize)]
+struct Disk {
+    target: Target,
+    #[serde(default)]
+    driver: Driver,
+    #[serde(default)]
+    source: Named,
+    #[serde(rename = "backingStore")]
+    base: Option<Backing>,
+    readonly: Option<IgnoredAny>,
+    shareable: Option<IgnoredAny>,
+    encryption: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Target {
+    #[serde(rename = "@dev")]
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+struct Driver {
+    #[serde(rename = "@type")]
+    format: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+struct Named {
+    #[serde(rename = "@file")]
+    file: Option<PathBuf>,
+    #[serde(rename = "@dev")]
+    dev: Option<PathBuf>,
+    #[serde(rename = "@pool")]
+    pool: Option<String>,
+    #[serde(rename = "@volume")]
+    volume: Option<String>,
+    encryption: Option<IgnoredAny>,
+}
+
+/// Without a format it ends the chain.
+#[derive(Deserialize)]
+struct Backing {
+    format: Option<Driver>,
+    #[serde(default)]
+    source: Named,
+    #[serde(rename = "backingStore")]
+    base: Option<Box<Backing>>,
+}
+
+impl Named {
+    fn source(self) -> Option<Source> {
+        let volume = self.pool.zip(self.volume).map(|(pool, name)| Volume { pool, name });
+        volume.map(Source::Volume).or(self.file.or(self.dev).map(Source::Path))
+    }
+}
+
+impl Backing {
+    fn chain(self) -> Vec<Base> {
+        let (mut chain, mut next) = (Vec::new(), Some(self));
+        while let Some(Self { format: Some(Driver { format: Some(format), .. }), source, base }) =
+            next
+        {
+            chain.push(Base { source: source.source(), format });
+            next = base.map(|base| *base);
+        }
+        chain
+    }
+}
+
+impl Disk {
+    fn drive(self) -> Option<Drive> {
+        Some(Drive {
+            name: self.target.name,
+            encrypted: self.encryption.is_some() || self.source.encryption.is_some(),
+            source: self.source.source()?,
+            format: self.driver.format.unwrap_or_else(|| "raw".to_owned()),
+            readonly: self.readonly.is_some(),
+            shareable: self.shareable.is_some(),
+            bases: self.base.map(Backing::chain),
+        })
+    }
+}
+
+/// Reads the XML of a domain as libvirt writes it. Empty drives and disks on the network are left out.
+///
+/// # Errors
+/// It is no domain's.
+pub fn drives(xml: &str) -> Result<Vec<Drive>, DeError> {
+    let domain: Domain = quick_xml::de::from_str(xml)?;
+    Ok(domain.devices.disk.into_iter().filter_map(Disk::drive).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(inner: &str) -> Option<Drive> {
+        let xml =
+            format!("<domain><devices><disk>{inner}<target dev='vda'/></disk></devices></domain>");
+        drives(&xml).unwrap().pop()
+    }
+
+    #[test]
+    fn images_are_named_by_path_or_by_pool() {
+        let source = |inner| read(inner).map(|drive| drive.source);
+        assert_eq!(source("<source dev='/dev/a'/>"), Some(Source::Path("/dev/a".into())));
+        let volume = Volume { pool: "vms".into(), name: "a".into() };
+        assert_eq!(source("<source pool='vms' volume='a'/>"), Some(Source::Volume(volume)));
+        assert_eq!(source("<source protocol='nbd'><host name='h'/></source>"), None);
+        assert_eq!(source(""), None);
+    }
+
+    #[test]
+    fn a_chain_is_read_to_its_end() {
+        let bases = |chain: &str| read(&format!("<source file='/a'/>{chain}")).unwrap().bases;
+        assert_eq!(bases(""), None);
+        assert_eq!(bases("<backingStore/>"), Some(Vec::new()));
+        let two = "<backingStore type='file'><format type='qcow2'/><source file='/b'/>
+            <backingStore type='network'><format type='raw'/><source protocol='nbd'/><backingStore/></backingStore></backingStore>";
+        let near = Base { source: Some(Source::Path("/b".into())), format: "qcow2".into() };
+        assert_eq!(bases(two), Some(vec![near, Base { source: None, format: "raw".into() }]));
+    }
+
+    #[test]
+    fn encryption_is_found_in_both_of_its_places() {
+        let is = |inner| read(inner).unwrap().encrypted;
+        assert!(is("<source file='/a'/><encryption format='luks'/>"));
+        assert!(is("<source file='/a'><encryption format='luks'><secret/></encryption></source>"));
+        assert!(!is("<source file='/a'/>"));
+    }
+
+    #[test]
+    fn a_copy_counts_in_full_unless_it_stays_sparse() {
+        let takes = |driver: &str| {
+            read(&format!("<driver {driver}/><source file='/a'/>")).unwrap().copy_takes(100, 1)
+        };
+        assert_eq!([takes("type='raw'"), takes("type='raw' discard='unmap'")], [100, 100]);
+        assert_eq!(takes("type='qcow2'"), 1);
+    }
+}
