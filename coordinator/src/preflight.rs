@@ -268,7 +268,9 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
     }
     if verify {
         findings.iter_mut().for_each(verified);
-        findings.extend(report.as_ref().ok().and_then(unverifiable));
+    }
+    if report.as_ref().is_ok_and(|report| report.memory_unreadable) {
+        findings.push(unreadable(verify));
     }
     add_obstacles(&candidate, &mut findings);
     let report = report.unwrap_or_default();
@@ -357,12 +359,15 @@ pub fn stranger(stranger: Stranger) -> VmCheck {
 }
 
 /// Verify mode would copy such a VM, pause it, and only then roll back.
-fn unverifiable(report: &CheckReport) -> Option<Finding> {
-    let cause = "--verify needs memory that the agent can read, which attached VMs and most domains have only after their first move";
-    let fix = "move it without --verify".to_owned();
-    report
-        .memory_unreadable
-        .then(|| finding(Severity::Blocks, FindingCode::VmState, cause.to_owned(), fix))
+fn unreadable(verify: bool) -> Finding {
+    let (severity, cause, fix) = if verify {
+        let cause = "--verify needs memory that the agent can read, and it cannot read this VM's";
+        (Severity::Blocks, cause, "see the agent's log for the reason, or move it without --verify")
+    } else {
+        let cause = "the agent cannot read its memory, so its pages serve no other VM";
+        (Severity::Warns, cause, "see the agent's log for the reason")
+    };
+    finding(severity, FindingCode::VmState, cause.to_owned(), fix.to_owned())
 }
 
 /// What verify mode finds out by itself, and takes the move back for, blocks none.

@@ -14,7 +14,7 @@ use criterion::measurement::{Measurement, ValueFormatter, WallTime};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE, Page};
 use rackferry_migrator::conn::{FrameReader, FrameWriter};
-use rackferry_migrator::memory::{GuestMemory, Preallocate};
+use rackferry_migrator::memory::{GuestMemory, MemoryFile, Preallocate};
 use rackferry_migrator::rack::{Rack, Scope};
 use rackferry_migrator::source::emit::Emitter;
 use rackferry_migrator::source::flow::Flow;
@@ -202,9 +202,9 @@ async fn frames(stream: &[u8], claiming: Option<Claiming>) -> Vec<(Kind, Vec<u8>
 
 /// A reserved memory as an arriving VM has it.
 fn new_memory() -> Arc<GuestMemory> {
-    let memory = GuestMemory::create("bench", BYTES, None).expect("a memfd");
+    let memory = MemoryFile::create("bench", BYTES, None).expect("a memfd");
     memory.preallocate(Preallocate::Reserve).expect("room for it");
-    Arc::new(memory)
+    Arc::new(memory.into())
 }
 
 /// A VM that arrives; with it goes what the store knows of its memory.
@@ -230,8 +230,8 @@ impl Drop for Arriving {
 
 fn receive(runtime: &Runtime, vm: &Arriving, frames: &[(Kind, Vec<u8>)]) {
     let Arriving { rack, memory, id } = vm;
-    let placed = Placed { block: "pc.ram".into(), memory: memory.clone(), id: *id };
-    let mut receiver = Receiver::new(SECOND.session, vec![placed], rack.clone(), Arc::default());
+    let placed = Placed { memory: memory.clone(), id: *id };
+    let mut receiver = Receiver::new(SECOND.session, Some(placed), rack.clone(), Arc::default());
     let (mut resolved, mut contents) = (0, Contents::default());
     runtime.block_on(async {
         for (kind, payload) in frames {

@@ -150,7 +150,7 @@ fn start(options: &Options, memory: &GuestMemory) -> Outcome<Child> {
     let backend = format!(
         "memory-backend-file,id={RAM_BLOCK},share=on,size={},mem-path={}",
         memory.bytes(),
-        memory.proc_path().display()
+        memory.file().ok_or("no memfd")?.proc_path().display()
     );
     let monitor = format!("unix:{},server=on,wait=off", options.folder.join("qmp").display());
     let said = format!("file:{}", options.folder.join("debugcon").display());
@@ -220,7 +220,7 @@ async fn hold(options: &Options, memory: &GuestMemory, qmp: &Qmp) -> Outcome<(Un
     let listener = UnixListener::bind(&socket)?;
     qmp.migrate(&socket).await?;
     let (stream, _) = listener.accept().await?;
-    let recorder = Arc::new(Recorder::new(PageHasher::new(&DomainKey([7; 32]))));
+    let recorder = Arc::new(Recorder::new(PageHasher::new(&DomainKey([7; 32])), memory.bytes()));
     let (stopped, reading) = (Arc::new(AtomicBool::new(false)), Arc::new(Reading::default()));
     let (from, bytes_per_second) = match options.is_held_by_limit() {
         true => (Instant::now(), MEASURED),

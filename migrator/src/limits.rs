@@ -22,6 +22,13 @@ pub const SIMILAR_PAGES: usize = 1 << 18;
 /// Words of 8 bytes that may differ in a page for it to be sent as what differs from another: half of them.
 pub const SIMILAR_WORDS: usize = 256;
 
+/// Pages that a VM with ordinary memory has sent, and that are copied for that comparison: 256 MiB.
+pub const COPIED_BASES: u32 = 1 << 16;
+
+/// Zero pages that a session sends ahead of its target: 256 MiB. They take no room on the link, but a target whose memory is
+/// preallocated has to read them, and must not be behind with that when the VM stops.
+pub const ZEROS_AHEAD: usize = 1 << 16;
+
 /// Departed VMs whose memory is kept for comparison with the next ones.
 pub const MEMORIES_LEFT: usize = 2;
 

@@ -7,14 +7,16 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
-use rackferry_migrator::memory::{GuestMemory, RAM_BLOCK};
+use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::{Rack, SCANNED};
 use rackferry_migrator::target::Placed;
+use rackferry_text::causes;
 use tokio::task::spawn_blocking;
 use tracing::{debug, info};
 
 use crate::agent::Agent;
-use crate::vm::{Role, Vm, VmState};
+use crate::metrics;
+use crate::vm::{QemuProcess, Role, Vm, VmState};
 
 /// A VM that has not come back after so long is not expected any more.
 const LEFT_LIMIT: Duration = Duration::from_secs(24 * 3600);
@@ -80,11 +82,11 @@ impl Offered {
 
 impl Agent {
     /// The memory that a session places the pages of an arriving VM in.
-    pub fn placed(&self, rack: &Rack, vm: &Vm, session: u64) -> Vec<Placed> {
-        let Some(memory) = vm.memory() else { return Vec::new() };
+    pub fn placed(&self, rack: &Rack, vm: &Vm, session: u64) -> Option<Placed> {
+        let memory = vm.memory()?;
         let id = rack.store.add_memory(memory.clone());
         self.memory_added(vm.name(), id, session);
-        vec![Placed { block: RAM_BLOCK.to_owned(), memory, id }]
+        Some(Placed { memory, id })
     }
 
     /// Notes that a VM's memory is in the content store under this number, and which session brings its contents.
@@ -136,7 +138,7 @@ impl Agent {
     }
 
     /// Puts the memories of guests that run here into the content store. All that are there to be scanned, and the names
-    /// of VMs whose memory this agent does not have. Must be called inside a tokio runtime.
+    /// of VMs whose memory this agent cannot read. Must be called inside a tokio runtime.
     pub fn offer_memories(&self, rack: &Rack) -> (Vec<Offered>, Vec<String>) {
         let (mut offered, mut hidden) = (Vec::new(), Vec::new());
         for vm in self.vms().all() {
@@ -177,11 +179,32 @@ impl Agent {
         self.memories().left.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps the memory of a VM that has moved away, if the settings allow it. Huge pages are not kept: the host has set them
-    /// aside for VMs, and counts those that are free.
+    /// The memory of a VM that is about to be released, if it is to be kept. Ordinary memory ends with its QEMU, and is copied.
+    pub async fn outliving(&self, name: &str) -> Option<Arc<GuestMemory>> {
+        let vm = self.vms().get(name).ok()?;
+        let memory = vm.memory().filter(|memory| self.may_keep(memory))?;
+        if memory.file().is_some() {
+            return Some(memory);
+        }
+        let memfd = format!("rackferry-{name}");
+        match spawn_blocking(move || memory.copy(&memfd)).await.ok()? {
+            Ok(copy) => return Some(Arc::new(copy)),
+            // libvirt ends a domain's QEMU by itself.
+            Err(_) if vm.process().is_none_or(QemuProcess::has_ended) => {}
+            Err(error) => metrics::fallback("memory_not_kept", name, causes(&error)),
+        }
+        None
+    }
+
+    /// Huge pages are not kept: the host has set them aside for VMs, and counts those that are free.
+    fn may_keep(&self, memory: &GuestMemory) -> bool {
+        memory.bytes() <= self.left_ceiling() && !memory.is_huge()
+    }
+
+    /// Keeps the memory of a VM that has moved away, if the settings allow it.
     pub fn keep_left(&self, vm: &str, memory: Arc<GuestMemory>) {
         let Some(rack) = self.rack() else { return };
-        if self.left_ceiling() < memory.bytes() || memory.is_huge() {
+        if !self.may_keep(&memory) {
             return;
         }
         // A new number: what it holds has changed since it was scanned, and is scanned next.

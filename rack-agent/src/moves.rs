@@ -129,8 +129,9 @@ pub async fn act(agent: &Agent, act: Act) -> Event {
         && let Some(name) = vms.concerned(&act)
     {
         agent.memory_gone(&name);
-        let memory = vms.get(&name).ok().and_then(|vm| vm.memory());
-        leaves = memory.filter(|_| act.what == What::Release).map(|memory| (name, memory));
+        if act.what == What::Release {
+            leaves = agent.outliving(&name).await.map(|memory| (name, memory));
+        }
     }
     let acted = vms.act(&act).await;
     // Unless the settings say otherwise, nothing keeps the bytes of a VM that is gone, except for the VMs that follow it.
@@ -211,6 +212,9 @@ pub async fn receive(
     let mut meter = Meter::new(Side::Target);
     let report = target::run(spec, parts, (reader, writer), died, about_to_run, queue).await;
     meter.read(&report.totals);
+    if let Some(why) = &report.unplaced {
+        metrics::fallback("memory_as_records", vm.name(), why);
+    }
     if matches!(report.outcome, TargetOutcome::Stuck(_)) {
         vm.doubt(true);
     }

@@ -117,7 +117,7 @@ impl Scanner {
         let (offered, hidden) = self.agent.offer_memories(rack);
         for vm in &hidden {
             if self.skipped.insert(vm.clone()) {
-                info!(vm, "not scanned for contents: its memory is not the agent's");
+                info!(vm, "not scanned for contents: the agent cannot read its memory");
             }
         }
         self.skipped.retain(|vm| hidden.contains(vm));

@@ -79,8 +79,8 @@ fn other_machines_move_there_and_back() {
         let in_node = qemus.iter().find(|qemu| qemu.vm == "above-4g").unwrap();
         let maps = format!("/proc/{}/numa_maps", in_node.pid.as_raw_nonzero());
         let maps = std::fs::read_to_string(maps).unwrap();
-        let memory = maps.lines().find(|line| line.contains("/memfd:")).unwrap();
-        assert!(memory.contains(" bind:0 "), "{memory}");
+        // Of all its mappings, only guest memory has a policy.
+        assert!(maps.lines().any(|line| line.contains(" bind:0 anon=")), "{maps}");
     }
     drop(site);
     lab.down().unwrap();

@@ -11,7 +11,7 @@ use futures::stream::{BoxStream, StreamExt, once};
 use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::conn;
 use rackferry_migrator::marks::Dscp;
-use rackferry_migrator::memory::{GuestMemory, RAM_BLOCK};
+use rackferry_migrator::memory::{GuestMemory, MemoryFile};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::precedence::Precedence;
 use rackferry_migrator::rack::Rack;
@@ -147,7 +147,8 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
             Err(_) => tokio::time::sleep(AGAIN).await,
         }
     };
-    let memory = GuestMemory::open_of_process(pid, qemu::MEMORY, load.bytes()).expect("memory");
+    let memory = MemoryFile::open_of_process(pid, qemu::MEMORY, load.bytes()).expect("memory");
+    let memory = GuestMemory::from(memory);
     let pace = Arc::new(Pace::default());
     pace.set(load.limit * 125_000);
     let spec = SourceSpec {
@@ -208,7 +209,7 @@ pub async fn target(folder: PathBuf, load: Load) -> Figures {
         session: SESSION,
         migration_id: "m-2".into(),
         verify: false,
-        placed: vec![Placed { block: RAM_BLOCK.into(), memory, id }],
+        placed: Some(Placed { memory, id }),
     };
     let vm = Arc::new(Arriving { folder });
     let parts =

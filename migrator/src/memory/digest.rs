@@ -1,15 +1,14 @@
 //! Digest of a whole guest memory, to compare source and target while the VM is paused.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use rustix::fs::{SeekFrom, seek};
-
 use super::{GuestMemory, MemoryError, PAGE_BYTES};
 
-/// Bytes hashed at a time.
-const BATCH_BYTES: u64 = 1 << 20;
+/// Pages hashed at a time.
+const BATCH_PAGES: u64 = 256;
 
 /// Keyed BLAKE3 over the digests of all 1 MiB batches. Equal for equal content, whether zeros are
 /// written or holes.
@@ -43,17 +42,38 @@ impl GuestMemory {
     /// # Errors
     /// The memory cannot be read.
     pub fn digest_all(&self, key: &[u8; 32], threads: usize) -> Result<MemoryDigest, MemoryError> {
-        let batches = self.bytes().div_ceil(BATCH_BYTES) as usize;
+        self.digest(0..self.pages(), key, threads)
+    }
+
+    /// As [`GuestMemory::digest_all`], of the pages of one RAM block.
+    pub(crate) fn digest(
+        &self,
+        pages: Range<u64>,
+        key: &[u8; 32],
+        threads: usize,
+    ) -> Result<MemoryDigest, MemoryError> {
+        let count = pages.end - pages.start;
+        let batches = count.div_ceil(BATCH_PAGES) as usize;
+        let new_buffer = || vec![0; BATCH_PAGES as usize * PAGE_BYTES];
+        let of_zeros = blake3::keyed_hash(key, &new_buffer());
         let next = AtomicUsize::new(0);
         let worker = || {
             let mut digests = Vec::new();
-            let mut buffer = vec![0; BATCH_BYTES as usize];
+            let mut buffer = new_buffer();
             loop {
                 let batch = next.fetch_add(1, Ordering::Relaxed);
                 if batch >= batches {
                     return Ok(digests);
                 }
-                digests.push((batch, self.digest_batch(batch, key, &mut buffer)?));
+                let first = pages.start + batch as u64 * BATCH_PAGES;
+                let count = BATCH_PAGES.min(pages.end - first);
+                if count == BATCH_PAGES && self.is_hole(first..first + count) {
+                    digests.push((batch, of_zeros));
+                    continue;
+                }
+                let buffer = &mut buffer[..count as usize * PAGE_BYTES];
+                self.read_pages(first, buffer)?;
+                digests.push((batch, blake3::keyed_hash(key, buffer)));
             }
         };
         let parts: Result<Vec<_>, MemoryError> = thread::scope(|scope| {
@@ -63,36 +83,10 @@ impl GuestMemory {
         let mut digests: Vec<_> = parts?.into_iter().flatten().collect();
         digests.sort_unstable_by_key(|(batch, _)| *batch);
         let mut hasher = blake3::Hasher::new_keyed(key);
-        hasher.update(&self.bytes().to_le_bytes());
+        hasher.update(&(count * PAGE_BYTES as u64).to_le_bytes());
         digests.iter().for_each(|(_, digest)| {
             hasher.update(digest.as_bytes());
         });
         Ok(MemoryDigest(*hasher.finalize().as_bytes()))
-    }
-
-    fn digest_batch(
-        &self,
-        batch: usize,
-        key: &[u8; 32],
-        buffer: &mut [u8],
-    ) -> Result<blake3::Hash, MemoryError> {
-        let offset = batch as u64 * BATCH_BYTES;
-        let bytes = BATCH_BYTES.min(self.bytes() - offset);
-        let buffer = &mut buffer[..bytes as usize];
-        if self.is_hole(offset, bytes) {
-            buffer.fill(0);
-        } else {
-            self.read_pages(offset / PAGE_BYTES as u64, buffer)?;
-        }
-        Ok(blake3::keyed_hash(key, buffer))
-    }
-
-    /// True only if nothing was ever stored there. The file's position is of no other use, so threads
-    /// may fight for it.
-    pub(crate) fn is_hole(&self, offset: u64, bytes: u64) -> bool {
-        match seek(self.file(), SeekFrom::Data(offset)) {
-            Ok(data) => data >= offset + bytes,
-            Err(error) => error == rustix::io::Errno::NXIO,
-        }
     }
 }

@@ -16,7 +16,7 @@ pub use book::LeaseId;
 use book::{Book, Place};
 
 use super::store::{ContentStore, Found, StoreReader};
-use crate::memory::{GuestMemory, MemoryError};
+use crate::memory::{MemoryError, MemoryFile};
 
 /// The arena that neighbours read among the memories that contents lie in: those of guests are numbered from 1.
 pub(super) const ARENA: u32 = 0;
@@ -36,7 +36,7 @@ pub(super) struct Arena {
 
 #[derive(Debug)]
 pub(super) struct Open {
-    memory: Arc<GuestMemory>,
+    memory: Arc<MemoryFile>,
     book: Book,
 }
 
@@ -85,7 +85,7 @@ impl Arena {
             return act(arena);
         }
         let bytes = u64::from(self.capacity) * PAGE_SIZE as u64;
-        let memory = GuestMemory::create(self.name, bytes, None)?;
+        let memory = MemoryFile::create(self.name, bytes, None)?;
         act(open.insert(Open { memory: memory.into(), book: Book::new(self.capacity) }))
     }
 
@@ -100,7 +100,7 @@ impl Arena {
 
 impl Open {
     /// The arena's memory.
-    pub(super) fn memory(&self) -> &Arc<GuestMemory> {
+    pub(super) fn memory(&self) -> &Arc<MemoryFile> {
         &self.memory
     }
 
@@ -153,7 +153,7 @@ impl ContentStore {
     ///
     /// # Errors
     /// The host is out of memory.
-    pub fn arena_memory(&self) -> Result<Arc<GuestMemory>, MemoryError> {
+    pub fn arena_memory(&self) -> Result<Arc<MemoryFile>, MemoryError> {
         self.arena.write(|arena| Ok(arena.memory.clone()))
     }
 

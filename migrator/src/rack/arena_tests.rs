@@ -4,6 +4,7 @@ use rackferry_dedup_index::DomainKey;
 
 use super::*;
 use crate::limits::KEPT_PAGES;
+use crate::memory::GuestMemory;
 
 const ID: LeaseId = LeaseId { reader: 1, request: 1 };
 /// Pages of the arena that neighbours read.

@@ -11,6 +11,7 @@ pub(crate) mod silent;
 mod store;
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
@@ -178,14 +179,18 @@ impl Rack {
         self.incoming.contains(&session)
     }
 
-    /// One digest over whole guest memories, for verify mode. Blocks; the guest must be stopped.
+    /// One digest over the pages of a guest's RAM blocks, for verify mode. Blocks; the guest must be stopped.
     ///
     /// # Errors
-    /// A memory cannot be read.
-    pub fn digest_memories(&self, memories: &[Arc<GuestMemory>]) -> Result<[u8; 32], MemoryError> {
+    /// The memory cannot be read.
+    pub fn digest_blocks(
+        &self,
+        memory: &GuestMemory,
+        blocks: &[Range<u64>],
+    ) -> Result<[u8; 32], MemoryError> {
         let mut all = blake3::Hasher::new_keyed(&self.key.0);
-        for memory in memories {
-            all.update(memory.digest_all(&self.key.0, HASH_THREADS)?.as_bytes());
+        for pages in blocks {
+            all.update(memory.digest(pages.clone(), &self.key.0, HASH_THREADS)?.as_bytes());
         }
         Ok(*all.finalize().as_bytes())
     }

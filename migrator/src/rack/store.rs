@@ -8,7 +8,7 @@ use rackferry_dedup_index::{ContentMap, Digest, Location, PAGE_SIZE, PageHasher}
 
 use super::arena::{ARENA, Arena, KEPT, Open};
 use crate::limits::KEPT_PAGES;
-use crate::memory::GuestMemory;
+use crate::memory::{GuestMemory, MemoryFile};
 
 /// The contents this host can hand out. Soft state: what it says is verified by digest before it is used.
 pub struct ContentStore {
@@ -283,8 +283,8 @@ impl ContentStore {
     fn copy(
         &self,
         reader: &mut StoreReader,
-        arena: Option<&Arc<GuestMemory>>,
-        kept: Option<&Arc<GuestMemory>>,
+        arena: Option<&Arc<MemoryFile>>,
+        kept: Option<&Arc<MemoryFile>>,
     ) {
         let StoreReader { locations, found, pages, .. } = reader;
         found.clear();
@@ -295,12 +295,12 @@ impl ContentStore {
         let mut read = |stretch: Option<Stretch>, found: &mut Vec<usize>| {
             let Some(Stretch { start, pages: count }) = stretch else { return };
             let into = &mut pages[found.len() - count..found.len()];
-            let memory = match start.memory {
-                ARENA => arena,
-                KEPT => kept,
-                guest => memories.get(&guest).map(|known| &known.memory),
+            let (first, into) = (start.page.into(), into.as_flattened_mut());
+            let done = match start.memory {
+                ARENA => arena.map(|arena| arena.read_present(first, into)),
+                KEPT => kept.map(|kept| kept.read_present(first, into)),
+                guest => memories.get(&guest).map(|known| known.memory.read_present(first, into)),
             };
-            let done = memory.map(|m| m.read_present(start.page.into(), into.as_flattened_mut()));
             if !matches!(done, Some(Ok(()))) {
                 found.truncate(found.len() - count);
             }

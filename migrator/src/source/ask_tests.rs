@@ -74,7 +74,10 @@ pub(super) async fn carry(
     let emitter = if greeting.similar {
         // What it sends lies nowhere on this host: it is no base for itself.
         let memory = Arc::new(GuestMemory::create("rackferry-sent", BYTES, None).unwrap());
-        emitter.with_similar(Similar::new(&Departing::new(source, memory, claimant), claimant.host))
+        emitter.with_similar(Similar::new(
+            &Departing::new(source, memory, claimant).unwrap(),
+            claimant.host,
+        ))
     } else {
         emitter
     };

@@ -37,6 +37,8 @@ pub struct Batch {
     kept: Vec<KeptPage>,
     /// What differs in similar pages.
     changes: Vec<[u8; PAGE_SIZE]>,
+    /// Pages of zeros.
+    zeros: usize,
     /// The head as it is sent.
     meta: Vec<u8>,
     /// The contents, compressed, if that is worth it.
@@ -54,6 +56,7 @@ impl Batch {
         self.raw_digests.clear();
         self.kept.clear();
         self.changes.clear();
+        self.zeros = 0;
         self.meta.clear();
         self.packed.clear();
         self.packing = None;
@@ -84,8 +87,14 @@ impl Batch {
         self.kept.len() - self.similar()
     }
 
+    /// Pages of zeros.
+    pub fn zeros(&self) -> usize {
+        self.zeros
+    }
+
     /// Adds a page of zeros.
     pub fn zero(&mut self, block: u16, page: u32) {
+        self.zeros += 1;
         self.head.zero(block, page);
     }
 

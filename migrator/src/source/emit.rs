@@ -199,10 +199,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let is_worth_it = !self.reading.is_straight()
             && self.compressibility.as_ref().is_some_and(Compressibility::is_likely)
             && self.is_link_short();
-        let mut bases = match (&mut similar, self.scratch.ram()) {
-            (Some(similar), Some(ram)) if is_worth_it => {
+        let mut bases = match &mut similar {
+            Some(similar) if is_worth_it => {
                 let start = CpuMoment::now();
-                let bases = similar.bases(&buf, (ram, &items), &digests, &answers);
+                let bases = similar.bases(&buf, (self.scratch.ram(), &items), &digests, &answers);
                 lap(&self.counters.similar_ns, start);
                 bases
             }
@@ -405,7 +405,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let (seq, kept) = batch.kept(&buf);
         let parts = batch.payload(&buf);
         let bytes = parts.iter().map(|part| part.len()).sum();
-        self.flow.sent(seq, bytes, batch.sent() + batch.references(), kept);
+        self.flow.sent(seq, bytes, (batch.sent() + batch.references(), batch.zeros()), kept);
         let before = self.writer.get_ref().waited();
         let sending = async {
             match &mut self.lane {

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::pump::PageBuf;
-use crate::limits::SOURCE_BUFFERS;
+use crate::limits::{SOURCE_BUFFERS, ZEROS_AHEAD};
 
 /// A reference whose content is kept: where it lies in the buffer, and what the index said.
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +52,9 @@ impl Kept {
 #[derive(Debug, Default)]
 struct State {
     window: Window,
-    unreceived: VecDeque<(u64, usize, Instant)>,
+    /// Batches, each with its bytes and its pages of zeros.
+    unreceived: VecDeque<(u64, usize, usize, Instant)>,
+    unreceived_zeros: usize,
     unresolved: BTreeMap<u64, Option<Kept>>,
     open: Open,
     target: Waiting,
@@ -64,7 +66,9 @@ struct State {
 
 impl State {
     fn has_room(&self) -> bool {
-        self.window.is_open() && self.unresolved.len() < SOURCE_BUFFERS
+        self.window.is_open()
+            && self.unresolved.len() < SOURCE_BUFFERS
+            && self.unreceived_zeros < ZEROS_AHEAD
     }
 }
 
@@ -125,12 +129,13 @@ impl Flow {
         }
     }
 
-    /// A batch of `bytes` with so many `pages` that are not zero is about to be written; `kept` if it has references.
-    pub fn sent(&self, seq: u64, bytes: usize, pages: usize, kept: Option<Kept>) {
+    /// A batch of `bytes` with so many `pages` that are not zero and `zeros` that are is about to be written; `kept` if it has references.
+    pub fn sent(&self, seq: u64, bytes: usize, (pages, zeros): (usize, usize), kept: Option<Kept>) {
         self.with(|s| {
             s.pages += pages as u64;
             s.window.sent(bytes);
-            s.unreceived.push_back((seq, bytes, Instant::now()));
+            s.unreceived.push_back((seq, bytes, zeros, Instant::now()));
+            s.unreceived_zeros += zeros;
             if kept.is_some() {
                 s.open.sent(seq);
             }
@@ -141,7 +146,10 @@ impl Flow {
     /// The target has received and resolved batches.
     pub fn acked(&self, ack: &Ack) {
         self.with(|s| {
-            while let Some((_, bytes, at)) = s.unreceived.pop_front_if(|b| b.0 < ack.received) {
+            while let Some((_, bytes, zeros, at)) =
+                s.unreceived.pop_front_if(|b| b.0 < ack.received)
+            {
+                s.unreceived_zeros -= zeros;
                 s.window.received(bytes, at.elapsed().as_micros() as u64);
             }
             for seq in &ack.resolved {
@@ -214,5 +222,21 @@ impl Flow {
     /// Bytes under way, the window's limit, and what the link carries for this session in bytes per second.
     pub fn link(&self) -> (usize, usize, f64) {
         self.with(|s| (s.window.in_flight(), s.window.limit(), s.window.rate()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zero_pages_do_not_run_far_ahead_of_the_target() {
+        let flow = Flow::default();
+        flow.sent(0, 30, (0, ZEROS_AHEAD / 2), None);
+        assert!(flow.has_room());
+        flow.sent(1, 30, (0, ZEROS_AHEAD / 2), None);
+        assert!(!flow.has_room());
+        flow.acked(&Ack { received: 1, resolved: vec![0], waited: None });
+        assert!(flow.has_room());
     }
 }

@@ -91,7 +91,7 @@ async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (S
     let source = async {
         for seq in 0..BATCHES {
             let [head, data] = batch(seq, bytes);
-            flow.sent(seq, bytes, 1, None);
+            flow.sent(seq, bytes, (1, 0), None);
             posting.send(&mut writer, &flow, seq, &[&head, &data]).await.unwrap();
         }
     };
@@ -171,7 +171,7 @@ async fn a_source_that_waits_for_a_place_hears_of_it_behind_many_missing_content
     // The window of a fast link.
     let flow = Arc::<Flow>::default();
     while flow.link().1 < 2 * LANE_PLACES * PLACE_BYTES {
-        flow.sent(0, flow.link().1, 1, None);
+        flow.sent(0, flow.link().1, (1, 0), None);
         flow.acked(&Ack { received: 1, resolved: vec![0], waited: None });
     }
     let (near, (mut reader, mut writer)) = connection().await;
@@ -224,7 +224,7 @@ async fn posted_data_stays_readable_when_the_connection_of_the_lane_is_lost() {
     let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
     let mut writer = writer.around(|inner| Paced::new(inner, Arc::default(), Arc::default()));
     let (flow, [head, data]) = (Flow::default(), batch(0, WORTH_A_READ));
-    flow.sent(0, data.len(), 1, None);
+    flow.sent(0, data.len(), (1, 0), None);
     posting.send(&mut writer, &flow, 0, &[&head, &data]).await.unwrap();
     drop(far);
     let destroyed = tokio::time::timeout(Duration::from_millis(500), destroyed).await;

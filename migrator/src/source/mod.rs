@@ -179,7 +179,9 @@ pub async fn run(
     let before_asking = CLAIMED_BATCHES - ASKED_BATCHES;
     let asks = greeting.asks;
     let (parsed, parsed_queue) = mpsc::channel(if asks { before_asking } else { CLAIMED_BATCHES });
-    let recording = spec.options.verify.then(|| Arc::new(Recorder::new(parts.rack.hasher.clone())));
+    let verified = parts.memory.as_ref().filter(|_| spec.options.verify);
+    let recording = verified
+        .map(|memory| Arc::new(Recorder::new(parts.rack.hasher.clone(), memory.guest_bytes())));
     let priority = Arc::new(Priority::new(parts.rack.clone()));
     let mut session = Session {
         machine: Source::new(spec.options.verify),
@@ -255,7 +257,7 @@ struct Greeting {
     similar: bool,
 }
 
-/// Calls the target; also says what it knows. `has_memory`: the guest's memory is the agent's, so it is at the target, too.
+/// Calls the target; also says what it knows. `has_memory`: the agent can reach the guest's memory, so the target's probably can, too.
 async fn dial(
     spec: &SourceSpec,
     rack: &Rack,
@@ -378,7 +380,9 @@ impl Session {
     /// Has this VM's pages found by later ones, and finds those of earlier ones, if the target takes what differs.
     fn similar(&mut self, is_taken: bool, claiming: Option<&Claiming>) -> Option<Similar> {
         let (memory, claiming) = (self.parts.memory.clone().filter(|_| is_taken)?, claiming?);
-        let departing = Departing::new(claiming.rack.clone(), memory, claiming.claimant);
+        let departing = Departing::new(claiming.rack.clone(), memory, claiming.claimant)
+            .inspect_err(|error| warn!(id = %self.spec.migration_id, %error, "no similar pages"))
+            .ok()?;
         Some(Similar::new(self.departing.insert(departing), claiming.claimant.host))
     }
 

@@ -1,14 +1,15 @@
-//! Records the last content of every page in QEMU's stream, for verify mode: if source and target differ, it shows whether
-//! QEMU never sent a page's last content or the content changed on its way.
+//! Records the last content of every page in QEMU's stream, for verify mode. It shows which of QEMU's mappings each RAM block is; and
+//! if source and target differ, whether QEMU never sent a page's last content or the content changed on its way.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
 use rackferry_migrator_protocol::session::source::Unsent;
 use rackferry_migrator_protocol::stream::{Item, RamHead};
 
 use super::pump::PageBuf;
-use crate::memory::{GuestMemory, MemoryError, RAM_BLOCK};
+use crate::memory::{GuestMemory, MemoryError, guest_blocks};
 
 /// Pages that are read and hashed at a time.
 const BATCH_PAGES: usize = 256;
@@ -16,45 +17,131 @@ const BATCH_PAGES: usize = 256;
 /// Pages a report names; the rest is counted.
 const NAMED_PAGES: usize = 16;
 
-/// Keeps a digest per page of [`RAM_BLOCK`]: 16 bytes, 0.4 % of the guest memory.
+/// Pages of a block by which it is told from others of its size.
+const SAMPLED_PAGES: usize = 256;
+
+/// Keeps a digest per page of main memory: 16 bytes, 0.4 % of it.
 #[derive(Debug)]
 pub struct Recorder {
     hasher: PageHasher,
     zero: Digest,
-    sent: Mutex<Sent>,
+    guest_bytes: u64,
+    sent: Mutex<Vec<Sent>>,
 }
 
-#[derive(Debug, Default)]
+/// A block of main memory.
+#[derive(Debug)]
 struct Sent {
-    /// Index of [`RAM_BLOCK`] in the stream, once it is known.
-    block: Option<u16>,
+    /// Its index in the stream.
+    block: u16,
+    name: String,
     /// By page; none was not sent yet.
     last: Vec<Option<Digest>>,
 }
 
 impl Recorder {
-    /// A recorder before the first byte of a stream.
-    pub fn new(hasher: PageHasher) -> Self {
+    /// A recorder before the first byte of the stream of a guest with so much memory.
+    pub fn new(hasher: PageHasher, guest_bytes: u64) -> Self {
         let zero = hasher.digest(&[0; PAGE_SIZE]);
-        Self { hasher, zero, sent: Mutex::default() }
+        Self { hasher, zero, guest_bytes, sent: Mutex::default() }
+    }
+
+    fn sent(&self) -> MutexGuard<'_, Vec<Sent>> {
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a piece of the stream in its order. `digests` are those of its `Page` items, or empty.
     pub fn record(&self, buf: &PageBuf, items: &[Item], digests: &[Digest]) {
-        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent = self.sent();
         let mut digests = digests.iter().copied();
         for item in items {
             match item {
-                Item::RamStart { head, .. } => sent.start(&buf.bytes()[head.clone()]),
+                Item::RamStart { head, .. } => *sent = self.blocks(&buf.bytes()[head.clone()]),
                 Item::Page { block, page, at } => {
                     let known = digests.next();
                     let digest = known.unwrap_or_else(|| self.hasher.digest(buf.page(*at)));
-                    sent.note(*block, *page, digest);
+                    note(&mut sent, *block, *page, digest);
                 }
-                Item::Zero { block, page } => sent.note(*block, *page, self.zero),
+                Item::Zero { block, page } => note(&mut sent, *block, *page, self.zero),
                 _ => {}
             }
         }
+    }
+
+    fn blocks(&self, head: &[u8]) -> Vec<Sent> {
+        // The parser has read the same head: it is well formed.
+        let Ok(head) = RamHead::parse(head) else { return Vec::new() };
+        let main = guest_blocks(&head.blocks, self.guest_bytes).into_iter();
+        main.map(|(index, block)| Sent {
+            block: index,
+            name: block.name.to_string(),
+            last: vec![None; block.pages() as usize],
+        })
+        .collect()
+    }
+
+    /// Where the blocks of main memory lie in the memory of the stopped VM, in the order of the stream. A block is the only mapping of
+    /// its size, or the one that has what the stream has carried.
+    ///
+    /// # Errors
+    /// The memory cannot be read, or that leaves a doubt.
+    pub fn main_memory(&self, memory: &GuestMemory) -> Result<Vec<Range<u64>>, MemoryError> {
+        let sent = self.sent();
+        if sent.is_empty() {
+            // The stream was passed on without a look.
+            return Ok(vec![memory.one_block()?]);
+        }
+        let mappings = |block: &Sent| memory.mappings_of((block.last.len() * PAGE_SIZE) as u64);
+        let mut found = Vec::new();
+        for block in sent.iter() {
+            let mut free = mappings(block);
+            free.retain(|pages| !found.contains(&Some(pages.clone())));
+            found.push(self.most_like(block, memory, free)?);
+        }
+        // Blocks of zeros look alike. If the mappings that are left are all theirs, it does not matter which is which.
+        let mut blocks = Vec::new();
+        for (at, block) in sent.iter().enumerate() {
+            if found[at].is_none() {
+                let mut free = mappings(block);
+                free.retain(|pages| !found.contains(&Some(pages.clone())));
+                let is_open = |(other, found): &(&Sent, &Option<_>)| {
+                    found.is_none() && other.last.len() == block.last.len()
+                };
+                let open = sent.iter().zip(&found).filter(is_open).count();
+                found[at] = (free.len() == open).then(|| free.remove(0));
+            }
+            let unknown = || MemoryError::Unidentified { block: block.name.clone() };
+            blocks.push(found[at].clone().ok_or_else(unknown)?);
+        }
+        Ok(blocks)
+    }
+
+    /// The mapping that has most of some pages that were sent and are not zero; none if none has any.
+    fn most_like(
+        &self,
+        block: &Sent,
+        memory: &GuestMemory,
+        mappings: Vec<Range<u64>>,
+    ) -> Result<Option<Range<u64>>, MemoryError> {
+        if mappings.len() < 2 {
+            return Ok(None);
+        }
+        let filled =
+            (0_u64..).zip(&block.last).filter(|(_, last)| last.is_some_and(|d| d != self.zero));
+        let step = filled.clone().count().div_ceil(SAMPLED_PAGES).max(1);
+        let sample: Vec<_> = filled.step_by(step).collect();
+        let (mut best, mut most, mut content) = (None, 0, [0; PAGE_SIZE]);
+        for pages in mappings {
+            let mut equal = 0;
+            for (page, last) in &sample {
+                memory.read_page(pages.start + page, &mut content)?;
+                equal += usize::from(**last == Some(self.hasher.digest(&content)));
+            }
+            if equal > most {
+                (best, most) = (Some(pages), equal);
+            }
+        }
+        Ok(best)
     }
 
     /// Compares what was sent last with the memory of the stopped VM. A page that was never sent counts as zeros: the
@@ -63,21 +150,25 @@ impl Recorder {
     /// # Errors
     /// The memory cannot be read.
     pub fn unsent(&self, memory: &GuestMemory) -> Result<Unsent, MemoryError> {
-        let sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut unsent = Unsent::default();
+        let blocks = self.main_memory(memory)?;
+        let (mut unsent, mut number) = (Unsent::default(), 0);
         let mut bytes = vec![0; BATCH_PAGES * PAGE_SIZE];
         let mut digests = Vec::with_capacity(BATCH_PAGES);
-        for first in (0..memory.pages()).step_by(BATCH_PAGES) {
-            let count = (memory.pages() - first).min(BATCH_PAGES as u64) as usize;
-            let bytes = &mut bytes[..count * PAGE_SIZE];
-            memory.read_pages(first, bytes)?;
-            let (pages, _) = bytes.as_chunks::<PAGE_SIZE>();
-            digests.clear();
-            self.hasher.digest_batch(&pages.iter().collect::<Vec<_>>(), &mut digests);
-            for (page, now) in (first..).zip(&digests) {
-                let last = sent.last.get(page as usize).copied().flatten();
-                if *now != last.unwrap_or(self.zero) {
-                    unsent.add(page, NAMED_PAGES);
+        let sent = self.sent();
+        let mut last = sent.iter().flat_map(|block| &block.last);
+        for block in blocks {
+            for first in block.clone().step_by(BATCH_PAGES) {
+                let count = (block.end - first).min(BATCH_PAGES as u64) as usize;
+                let bytes = &mut bytes[..count * PAGE_SIZE];
+                memory.read_pages(first, bytes)?;
+                let (pages, _) = bytes.as_chunks::<PAGE_SIZE>();
+                digests.clear();
+                self.hasher.digest_batch(&pages.iter().collect::<Vec<_>>(), &mut digests);
+                for now in &digests {
+                    if *now != last.next().copied().flatten().unwrap_or(self.zero) {
+                        unsent.add(number, NAMED_PAGES);
+                    }
+                    number += 1;
                 }
             }
         }
@@ -85,21 +176,10 @@ impl Recorder {
     }
 }
 
-impl Sent {
-    fn start(&mut self, head: &[u8]) {
-        // The parser has read the same head: it is well formed.
-        let Ok(head) = RamHead::parse(head) else { return };
-        self.block = head.blocks.find_memory(RAM_BLOCK);
-        let pages = self.block.and_then(|block| head.blocks.get(block)).map_or(0, |b| b.pages());
-        self.last = vec![None; pages as usize];
-    }
-
-    fn note(&mut self, block: u16, page: u32, digest: Digest) {
-        if Some(block) == self.block
-            && let Some(last) = self.last.get_mut(page as usize)
-        {
-            *last = Some(digest);
-        }
+fn note(sent: &mut [Sent], block: u16, page: u32, digest: Digest) {
+    let block = sent.iter_mut().find(|sent| sent.block == block);
+    if let Some(last) = block.and_then(|block| block.last.get_mut(page as usize)) {
+        *last = Some(digest);
     }
 }
 
@@ -116,11 +196,10 @@ mod tests {
 
     /// A recorder that has seen the head of a stream whose only block is the memory.
     fn recorder() -> Recorder {
-        let recorder = Recorder::new(PageHasher::new(&DomainKey([3; 32])));
-        let mut sent = recorder.sent.lock().unwrap();
-        sent.block = Some(2);
-        sent.last = vec![None; PAGES as usize];
-        drop(sent);
+        let recorder =
+            Recorder::new(PageHasher::new(&DomainKey([3; 32])), PAGES * PAGE_SIZE as u64);
+        let last = vec![None; PAGES as usize];
+        recorder.sent().push(Sent { block: 2, name: "pc.ram".to_owned(), last });
         recorder
     }
 
@@ -132,15 +211,15 @@ mod tests {
     fn the_last_content_counts_and_other_blocks_do_not() {
         let memory = GuestMemory::create("recorder-test", PAGES * PAGE_SIZE as u64, None).unwrap();
         let recorder = recorder();
-        let note = |block, number, fill| {
+        let send = |block, number, fill| {
             let digest = recorder.hasher.digest(&page(fill));
-            recorder.sent.lock().unwrap().note(block, number, digest);
+            note(&mut recorder.sent(), block, number, digest);
         };
         for (number, fill) in [(7, 1), (7, 2), (300, 5), (999, 9)] {
-            note(2, number, fill);
+            send(2, number, fill);
             memory.write_page(number.into(), &page(fill)).unwrap();
         }
-        note(1, 300, 6);
+        send(1, 300, 6);
         assert_eq!(recorder.unsent(&memory).unwrap(), Unsent::default());
 
         memory.write_page(300, &page(6)).unwrap();
@@ -152,7 +231,7 @@ mod tests {
     #[test]
     fn pages_beyond_the_block_are_left_out() {
         let recorder = recorder();
-        recorder.sent.lock().unwrap().note(2, PAGES as u32, Digest::default());
-        assert!(recorder.sent.lock().unwrap().last.iter().all(Option::is_none));
+        note(&mut recorder.sent(), 2, PAGES as u32, Digest::default());
+        assert!(recorder.sent()[0].last.iter().all(Option::is_none));
     }
 }

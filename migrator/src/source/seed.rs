@@ -39,13 +39,13 @@ impl fmt::Debug for Seed {
 }
 
 impl Session {
-    /// Seeds the target if the memory is the agent's; [`Input::Begin`] follows.
+    /// Seeds the target if it is known which memory is the guest's; [`Input::Begin`] follows.
     pub(super) fn seed(&mut self, Seed(then): Seed) {
         let (flow, counters) = (self.flow.clone(), self.counters.clone());
         let seeder = Seeder::new(flow.clone(), self.claiming(), counters.clone());
         let reports = Reports::new(counters, self.notices.clone());
-        let (parts, inputs) =
-            (self.parts.memory.clone().zip(self.parsed.clone()), self.inputs.clone());
+        let memory = self.parts.memory.clone().filter(|memory| memory.is_one_block());
+        let (parts, inputs) = (memory.zip(self.parsed.clone()), self.inputs.clone());
         self.tasks.spawn(async move {
             let seeded = async {
                 if let Some((memory, out)) = parts {

@@ -4,13 +4,14 @@
 use std::sync::Arc;
 
 use rackferry_dedup_index::{Digest, Features, PAGE_SIZE};
-use rackferry_migrator_protocol::frame::Holder;
+use rackferry_migrator_protocol::frame::{Holder, SEED_BLOCK};
 use rackferry_migrator_protocol::stream::Item;
 use tokio::time::sleep;
+use tracing::warn;
 
 use super::pump::PageBuf;
-use crate::limits::MEMORIES_LINGER;
-use crate::memory::GuestMemory;
+use crate::limits::{COPIED_BASES, MEMORIES_LINGER};
+use crate::memory::{GuestMemory, MemoryError};
 use crate::rack::{Base, Candidate, Rack};
 
 /// A VM whose pages are found by those that follow it. Dropped before it has moved, it takes them back.
@@ -18,14 +19,24 @@ pub struct Departing {
     rack: Arc<Rack>,
     /// Its number in [`Rack::bases`].
     vm: u32,
+    /// Takes copies of the pages that are sent, if the VM's memory ends with its QEMU.
+    copies: Option<Arc<GuestMemory>>,
     has_moved: bool,
 }
 
 impl Departing {
     /// The VM of this memory goes to `holder`.
-    pub fn new(rack: Arc<Rack>, memory: Arc<GuestMemory>, holder: Holder) -> Self {
-        let vm = rack.bases.begin(memory, holder);
-        Self { rack, vm, has_moved: false }
+    pub fn new(
+        rack: Arc<Rack>,
+        memory: Arc<GuestMemory>,
+        holder: Holder,
+    ) -> Result<Self, MemoryError> {
+        let bytes = u64::from(COPIED_BASES) * PAGE_SIZE as u64;
+        let copies =
+            memory.file().is_none().then(|| GuestMemory::create("rackferry.bases", bytes, None));
+        let copies = copies.transpose()?.map(Arc::new);
+        let vm = rack.bases.begin(copies.clone().unwrap_or(memory), holder);
+        Ok(Self { rack, vm, copies, has_moved: false })
     }
 
     /// It has moved. Its memory stays for a while. Must be called inside a tokio runtime.
@@ -53,6 +64,8 @@ pub struct Similar {
     vm: u32,
     /// The host that it goes to.
     host: u32,
+    /// See [`Departing::copies`]; with the number of pages that it has.
+    copies: Option<(Arc<GuestMemory>, u32)>,
     contents: Vec<[u8; PAGE_SIZE]>,
     digests: Vec<Digest>,
 }
@@ -60,16 +73,17 @@ pub struct Similar {
 impl Similar {
     /// For a VM on its way to `host`.
     pub fn new(vm: &Departing, host: u32) -> Self {
+        let copies = vm.copies.clone().map(|copies| (copies, 0));
         let (rack, vm) = (vm.rack.clone(), vm.vm);
-        Self { rack, vm, host, contents: Vec::new(), digests: Vec::new() }
+        Self { rack, vm, host, copies, contents: Vec::new(), digests: Vec::new() }
     }
 
     /// For each page of a piece, a content that the target host has and that may be similar; none for pages that are not to be
-    /// sent, by the `answers` to their claims, and outside of the guest's memory, the block `ram`. Later VMs find the others.
+    /// sent, by the `answers` to their claims, and outside of the block `ram`, if the VM has that. Later VMs find the others.
     pub fn bases(
         &mut self,
         buf: &PageBuf,
-        (ram, items): (u16, &[Item]),
+        (ram, items): (Option<u16>, &[Item]),
         digests: &[Digest],
         answers: &[Option<Holder>],
     ) -> Vec<Option<Base<'_>>> {
@@ -78,17 +92,21 @@ impl Similar {
             _ => None,
         });
         let (mut numbers, mut features, mut sent) = (Vec::new(), Vec::new(), Vec::new());
+        let is_copied = self.copies.is_some();
+        let is_ram = |block| ram.map_or(is_copied && block != SEED_BLOCK, |ram| ram == block);
         for (number, ((block, page, at), digest)) in pages.zip(digests).enumerate() {
-            if block == ram && answers.get(number).is_none_or(Option::is_none) {
+            if is_ram(block) && answers.get(number).is_none_or(Option::is_none) {
                 numbers.push(number);
                 features.push(Features::of(buf.page(at)));
-                sent.push((page, *digest));
+                sent.push((page, *digest, buf.page(at)));
             }
         }
+        self.copy(&mut sent);
         let known = &self.rack.bases;
         let found = numbers.iter().zip(known.find(self.host, &features));
         let found: Vec<(usize, Candidate)> =
             found.filter_map(|(number, found)| Some((*number, found?))).collect();
+        let sent = sent.iter().map(|(page, digest, _)| (*page, *digest));
         known.note(self.vm, features.iter().zip(sent));
 
         if self.contents.len() < found.len() {
@@ -107,5 +125,23 @@ impl Similar {
             }
         }
         bases
+    }
+
+    /// Copies pages that are sent, if the VM needs that, and gives them the numbers of their copies. Those that find no room are taken
+    /// out: they serve as no base.
+    fn copy(&mut self, sent: &mut Vec<(u32, Digest, &[u8; PAGE_SIZE])>) {
+        let Some((copies, used)) = &mut self.copies else { return };
+        sent.truncate((COPIED_BASES - *used) as usize);
+        self.contents.clear();
+        self.contents.extend(sent.iter().map(|(_, _, content)| **content));
+        if let Err(error) = copies.write_pages((*used).into(), &self.contents) {
+            warn!(%error, "no more pages of a VM are kept for comparison with the next ones");
+            *used = COPIED_BASES;
+            return sent.clear();
+        }
+        for (page, ..) in sent {
+            *page = *used;
+            *used += 1;
+        }
     }
 }

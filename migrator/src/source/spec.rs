@@ -78,7 +78,7 @@ pub struct SourceReport {
 pub struct SourceParts {
     /// The VM.
     pub vm: Arc<dyn LeavingVm>,
-    /// The guest's memory, if the agent has it mapped; needed for verify mode and seeding.
+    /// The guest's memory, if the agent can read it; needed for verify mode and seeding.
     pub memory: Option<Arc<GuestMemory>>,
     /// The rack.
     pub rack: Arc<Rack>,

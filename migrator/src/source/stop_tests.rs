@@ -84,8 +84,8 @@ impl Target {
     ) -> (Self, Arc<GuestMemory>) {
         let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
         let id = rack.store.add_memory(memory.clone());
-        let placed = Placed { block: "pc.ram".into(), memory: memory.clone(), id };
-        let receiver = Receiver::new(SESSION, vec![placed], rack.clone(), Arc::default());
+        let placed = Placed { memory: memory.clone(), id };
+        let receiver = Receiver::new(SESSION, Some(placed), rack.clone(), Arc::default());
         let fetches = Fetches::new(rack.clone(), Arc::default());
         let questions = Questions::new(rack.clone(), SESSION);
         (Self { rack: rack.clone(), receiver, fetches, questions, writer }, memory)

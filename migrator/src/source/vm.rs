@@ -1,15 +1,17 @@
 //! A source session's control of its VM: start, success and failure.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt;
 use rackferry_migrator_protocol::session::source::Event;
 use rackferry_model::Disruption;
+use rackferry_text::causes;
 use tokio::io::AsyncWriteExt;
+use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use super::pump::{Pump, PumpError};
+use super::recorder::Recorder;
 use super::{Input, Session, sampler};
 use crate::memory::{GuestMemory, MemoryError};
 use crate::vm::{LeavingVm, Perform, Performing, Stop, Stopped};
@@ -80,29 +82,30 @@ impl Session {
     /// Hashes the memory of this side.
     pub(super) fn hash_memory(&mut self) {
         let rack = self.parts.rack.clone();
-        self.look_at_memory(move |memory| Ok(Event::Hashed(rack.digest_memories(&[memory])?)));
+        self.look_at_memory(move |memory, recorder| {
+            Ok(Event::Hashed(rack.digest_blocks(memory, &recorder.main_memory(memory)?)?))
+        });
     }
 
     /// Looks for pages that QEMU never sent as they are.
     pub(super) fn find_unsent(&mut self) {
-        let recording = self.recording.clone();
-        self.look_at_memory(move |memory| {
-            let unsent = recording.map(|recorder| recorder.unsent(&memory)).transpose()?;
-            Ok(Event::Recorded(unsent.unwrap_or_default()))
-        });
+        self.look_at_memory(|memory, recorder| Ok(Event::Recorded(recorder.unsent(memory)?)));
     }
 
     fn look_at_memory(
         &mut self,
-        look: impl FnOnce(Arc<GuestMemory>) -> Result<Event, MemoryError> + Send + 'static,
+        look: impl FnOnce(&GuestMemory, &Recorder) -> Result<Event, MemoryError> + Send + 'static,
     ) {
-        let (memory, inputs) = (self.parts.memory.clone(), self.inputs.clone());
+        let parts = self.parts.memory.clone().zip(self.recording.clone());
+        let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
-            let event = match memory {
-                None => Err("verify mode needs a VM whose memory this agent has mapped".to_owned()),
-                Some(memory) => match tokio::task::spawn_blocking(move || look(memory)).await {
+            let event = match parts {
+                None => Err("verify mode needs a VM whose memory this agent can read".to_owned()),
+                Some((memory, recorder)) => match spawn_blocking(move || look(&memory, &recorder))
+                    .await
+                {
                     Ok(Ok(event)) => Ok(event),
-                    Ok(Err(error)) => Err(format!("cannot hash guest memory: {error}")),
+                    Ok(Err(error)) => Err(format!("cannot hash guest memory: {}", causes(&error))),
                     Err(error) => Err(format!("cannot hash guest memory: {error}")),
                 },
             };

@@ -42,8 +42,8 @@ async fn waiting(rack: &Arc<Rack>, pages: u32) -> Receiver {
     let bytes = u64::from(pages) * PAGE_SIZE as u64;
     let memory = Arc::new(GuestMemory::create("rackferry-test", bytes, None).unwrap());
     let id = rack.store.add_memory(memory.clone());
-    let placed = Placed { block: "pc.ram".into(), memory, id };
-    let mut receiver = Receiver::new(1, vec![placed], rack.clone(), Arc::default());
+    let placed = Placed { memory, id };
+    let mut receiver = Receiver::new(1, Some(placed), rack.clone(), Arc::default());
     let start = b"QEVM\0\0\0\x03\x07\0\0\0\x03q35".to_vec();
     take(&mut receiver, FromSource::Stream { boundary: true, bytes: start }).await;
     take(&mut receiver, FromSource::RamStart(head(bytes))).await;

@@ -15,6 +15,7 @@ mod changes;
 pub(crate) mod fetch;
 pub(crate) mod frames;
 pub mod lane;
+mod marker;
 mod place;
 pub mod receive;
 pub mod unpack;
@@ -57,8 +58,8 @@ pub struct TargetSpec {
     pub migration_id: String,
     /// Compare the whole memory before the commit.
     pub verify: bool,
-    /// Guest memories that pages are placed in.
-    pub placed: Vec<Placed>,
+    /// The memory that pages are placed in; none if the agent cannot reach it.
+    pub placed: Option<Placed>,
     /// Devices migrate with the VM: its source waits until QEMU has loaded their first data.
     pub has_devices: bool,
 }
@@ -107,6 +108,8 @@ pub struct TargetReport {
     pub totals: Totals,
     /// Digest of the memory before the resume, in verify mode.
     pub digest: Option<[u8; 32]>,
+    /// Why QEMU had to load main memory itself, although the session was given that memory.
+    pub unplaced: Option<String>,
 }
 
 /// Everything the session's task is woken by, besides frames.
@@ -313,15 +316,17 @@ impl Session {
     }
 
     fn hash_memory(&mut self) {
-        let memories: Vec<_> = self.spec.placed.iter().map(|p| p.memory.clone()).collect();
+        let main = self.receiver.placer.main_memory();
         let (rack, inputs) = (self.parts.rack.clone(), self.inputs.clone());
         self.tasks.spawn(async move {
-            let event = match tokio::task::spawn_blocking(move || rack.digest_memories(&memories))
-                .await
-            {
-                Ok(Ok(digest)) => Event::Hashed(digest),
-                Ok(Err(error)) => Event::QemuFailed(format!("cannot hash guest memory: {error}")),
-                Err(error) => Event::QemuFailed(format!("cannot hash guest memory: {error}")),
+            let hash = move || {
+                let (memory, blocks) = main?;
+                rack.digest_blocks(&memory, &blocks).map_err(|error| causes(&error))
+            };
+            let hashed = tokio::task::spawn_blocking(hash).await;
+            let event = match hashed.unwrap_or_else(|error| Err(error.to_string())) {
+                Ok(digest) => Event::Hashed(digest),
+                Err(why) => Event::QemuFailed(format!("cannot hash guest memory: {why}")),
             };
             let _ = inputs.send(Input::Event(event)).await;
         });
@@ -403,6 +408,10 @@ impl Session {
         self.tasks.abort_all();
         let outcome = self.outcome.unwrap_or(TargetOutcome::LeftLoaded);
         info!(id = %self.spec.migration_id, ?outcome, "target session over");
-        TargetReport { outcome, totals: self.counters.totals(), digest: self.machine.digest() }
+        // A QEMU that has failed loads no markers.
+        let is_discarded = matches!(outcome, TargetOutcome::Discard(_));
+        let unplaced = self.receiver.placer.unplaced().filter(|_| !is_discarded).map(str::to_owned);
+        let (totals, digest) = (self.counters.totals(), self.machine.digest());
+        TargetReport { outcome, totals, digest, unplaced }
     }
 }

@@ -1,21 +1,22 @@
-//! Places pages: directly in guest memory where the agent has it mapped, else as records of the rebuilt stream (ROMs, video
-//! memory, VMs whose memory is not the agent's).
+//! Places pages: directly in guest memory where it is proved to be the guest's, else as records of the rebuilt stream (ROMs, video
+//! memory, VMs whose memory the agent cannot reach).
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::SEED_BLOCK;
 use rackferry_migrator_protocol::session::outstanding::PageId;
 use rackferry_migrator_protocol::stream::{self, PageContent, StreamWriter, WriteError};
+use rackferry_text::causes;
 use thiserror::Error;
 
-use crate::memory::{GuestMemory, MemoryError};
+use super::marker::Marker;
+use crate::memory::{GuestMemory, MemoryError, RAM_BLOCK, guest_blocks};
 
 /// A guest memory that pages are placed in.
 #[derive(Debug, Clone)]
 pub struct Placed {
-    /// QEMU's name of the block (`pc.ram`).
-    pub block: String,
     /// The memory.
     pub memory: Arc<GuestMemory>,
     /// Its number in the content store.
@@ -44,15 +45,16 @@ pub enum PlaceError {
         ours: u64,
     },
     /// The source sent what differs in a page, and what it had is not at hand.
-    #[error(
-        "the source sent a delta of page {page} of block {block}, whose memory is not the agent's"
-    )]
+    #[error("the source sent a delta of page {page} of block {block}, which the agent cannot read")]
     NoBase {
         /// Index of the block.
         block: u16,
         /// Number of the page.
         page: u32,
     },
+    /// QEMU has got the end of memory: its guest may run.
+    #[error("the source sent a page after the end of guest memory")]
+    Ended,
     /// Writing guest memory failed.
     #[error(transparent)]
     Memory(#[from] MemoryError),
@@ -61,21 +63,56 @@ pub enum PlaceError {
     Write(#[from] WriteError),
 }
 
+/// How the pages of a block get into the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Way {
+    /// They are written into the memory, whose page of this number is the block's first.
+    Direct(u32),
+    /// QEMU loads them.
+    Records,
+    /// Not at all: they seed a memory that is not known yet.
+    Dropped,
+}
+
 /// Places pages; `out` collects bytes for QEMU.
 #[derive(Debug)]
 pub struct Placer {
     writer: StreamWriter,
-    offered: Vec<Placed>,
-    /// One a block: index into `offered` if its pages are placed, and its number of pages.
-    blocks: Vec<(Option<usize>, u32)>,
+    placed: Option<Placed>,
+    /// The way and the number of pages of each block.
+    blocks: Vec<(Way, u32)>,
+    /// The same for pages that come before QEMU's stream.
+    seeded: (Way, u32),
+    /// The blocks that are main memory.
+    main: Vec<u16>,
+    /// Sent to QEMU, and not seen in its memory yet.
+    markers: Vec<Marker>,
+    /// Why main memory travels as records.
+    unplaced: Option<String>,
+    /// QEMU loads the rest by itself: nothing is written any more.
+    has_ended: bool,
     /// Bytes for QEMU.
     pub out: Vec<u8>,
 }
 
 impl Placer {
-    /// Nothing is known of the VM's blocks yet; those named in `offered` will be placed.
-    pub fn new(offered: Vec<Placed>) -> Self {
-        Self { writer: StreamWriter::new(), offered, blocks: Vec::new(), out: Vec::new() }
+    /// Nothing is known of the VM's blocks yet.
+    pub fn new(placed: Option<Placed>) -> Self {
+        let memory = placed.as_ref().map(|placed| &*placed.memory);
+        // No marker can be sent before the stream begins, but QEMU has only one mapping that can be its guest's memory.
+        let seeded = memory.filter(|memory| memory.is_one_block() && refusal(memory).is_none());
+        let seeded = seeded.and_then(|memory| u32::try_from(memory.pages()).ok());
+        Self {
+            writer: StreamWriter::new(),
+            seeded: seeded.map_or((Way::Dropped, u32::MAX), |pages| (Way::Direct(0), pages)),
+            placed,
+            blocks: Vec::new(),
+            main: Vec::new(),
+            markers: Vec::new(),
+            unplaced: None,
+            has_ended: false,
+            out: Vec::new(),
+        }
     }
 
     /// Bytes of the source's stream outside RAM.
@@ -83,107 +120,208 @@ impl Placer {
         self.writer.forward(bytes, boundary, &mut self.out);
     }
 
-    /// ram's START section: the blocks are known from here.
+    /// ram's START section: the blocks are known from here. No page may follow while [`Placer::awaits_markers`].
     pub fn ram_start(&mut self, head: &[u8]) -> Result<(), PlaceError> {
-        let blocks = self.writer.ram_start(head, &mut self.out)?;
-        for block in blocks.iter() {
-            let found = self.offered.iter().position(|placed| block.is_named(&placed.block));
-            if let Some(i) = found {
-                let ours = self.offered[i].memory.bytes();
-                if ours != block.used_length {
-                    let (block, theirs) = (block.name.to_string(), block.used_length);
-                    return Err(PlaceError::Size { block, theirs, ours });
+        let blocks = self.writer.ram_start(head, &mut self.out)?.clone();
+        self.blocks = blocks.iter().map(|block| (Way::Records, block.pages())).collect();
+        let Some(Placed { memory, .. }) = self.placed.clone() else { return Ok(()) };
+        if let Some(file) = memory.file() {
+            // The agent has given QEMU this file as that block.
+            let ram = (0..).zip(&blocks).find(|(_, block)| block.is_named(RAM_BLOCK));
+            if let Some((index, block)) = ram {
+                let (theirs, ours) = (block.used_length, file.bytes());
+                if theirs != ours {
+                    return Err(PlaceError::Size { block: block.name.to_string(), theirs, ours });
+                }
+                self.blocks[usize::from(index)].0 = Way::Direct(0);
+                self.main.push(index);
+            }
+            return Ok(());
+        }
+        for (index, block) in guest_blocks(&blocks, memory.guest_bytes()) {
+            self.main.push(index);
+            match (refusal(&memory), Marker::new(&memory, index, block.used_length)?) {
+                (None, Some(marker)) => {
+                    self.writer.page(index, 0, marker.content(), &mut self.out)?;
+                    self.markers.push(marker);
+                }
+                (why, _) => {
+                    self.not_placed(index, why.unwrap_or("QEMU has no mapping of its size"))
                 }
             }
-            self.blocks.push((found, block.pages()));
+        }
+        if self.main.is_empty() {
+            self.unplaced =
+                Some("no RAM block of QEMU's stream is known as main memory".to_owned());
+        }
+        self.writer.flush_section(&mut self.out);
+        Ok(())
+    }
+
+    /// QEMU has markers to load.
+    pub fn awaits_markers(&self) -> bool {
+        !self.markers.is_empty()
+    }
+
+    /// Looks for the markers in QEMU's memory. The block of each that is found is placed directly from now on.
+    pub fn find_markers(&mut self) -> Result<(), PlaceError> {
+        let Some(Placed { memory, .. }) = self.placed.clone() else { return Ok(()) };
+        // QEMU loads them in order: once the last one is there, all are.
+        while let Some(marker) = self.markers.last() {
+            match marker.take(&memory) {
+                Ok(Some(first)) => {
+                    self.blocks[usize::from(marker.block())].0 = Way::Direct(first);
+                    self.markers.pop();
+                }
+                Ok(None) => break,
+                Err(error) => return self.give_up_markers(&causes(&error)),
+            }
         }
         Ok(())
     }
 
-    /// Is there such a run of pages?
-    pub fn check(&self, first: PageId, count: u32) -> Result<(), PlaceError> {
-        self.target(first, count).map(drop)
+    /// The blocks whose markers were not found travel as records, the first of which erases the marker.
+    pub fn give_up_markers(&mut self, why: &str) -> Result<(), PlaceError> {
+        for marker in std::mem::take(&mut self.markers) {
+            self.writer.zero(marker.block(), 0, &mut self.out)?;
+            self.not_placed(marker.block(), why);
+        }
+        Ok(())
     }
 
-    /// Number of the memory that pages of this block lie in afterwards, for the content store.
-    pub fn memory_of(&self, block: u16) -> Option<u32> {
-        let (placed, _) = self.block(block)?;
-        placed.map(|i| self.offered[i].id)
+    fn not_placed(&mut self, block: u16, why: &str) {
+        self.unplaced = Some(format!("RAM block {} travels as records: {why}", self.name(block)));
+    }
+
+    fn name(&self, block: u16) -> &str {
+        self.writer.blocks().get(block).map_or("", |block| &block.name)
+    }
+
+    /// Why main memory is not placed directly, although the agent can reach QEMU's memory.
+    pub fn unplaced(&self) -> Option<&str> {
+        self.unplaced.as_deref()
+    }
+
+    /// The memory, and where the blocks of main memory lie in it; else why that is not known.
+    pub fn main_memory(&self) -> Result<(Arc<GuestMemory>, Vec<Range<u64>>), String> {
+        let Placed { memory, .. } = self.placed.as_ref().ok_or("the agent cannot read it")?;
+        if let Some(why) = &self.unplaced {
+            return Err(why.clone());
+        }
+        let pages = |block: &u16| match self.block(*block) {
+            Some((Way::Direct(first), pages)) => {
+                Some(first.into()..u64::from(first) + u64::from(pages))
+            }
+            _ => None,
+        };
+        let mut blocks: Vec<_> = self.main.iter().filter_map(pages).collect();
+        if blocks.is_empty() {
+            // The stream was passed on without a look.
+            blocks.push(memory.one_block().map_err(|error| error.to_string())?);
+        }
+        Ok((memory.clone(), blocks))
+    }
+
+    /// Is there such a run of pages?
+    pub fn check(&self, first: PageId, count: u32) -> Result<(), PlaceError> {
+        self.way(first, count).map(drop)
+    }
+
+    /// Where a page lies afterwards, for the content store: the numbers of the memory and of its page.
+    pub fn location(&self, id: PageId) -> Option<(u32, u32)> {
+        match self.way(id, 1) {
+            Ok(Way::Direct(page)) => Some((self.placed.as_ref()?.id, page)),
+            _ => None,
+        }
     }
 
     /// A block of QEMU's stream; before that begins, the guest's memory, which is seeded.
-    fn block(&self, block: u16) -> Option<(Option<usize>, u32)> {
+    fn block(&self, block: u16) -> Option<(Way, u32)> {
         if block == SEED_BLOCK && self.blocks.is_empty() {
-            let pages = self.offered.first()?.memory.bytes() / PAGE_SIZE as u64;
-            return Some((Some(0), u32::try_from(pages).ok()?));
+            return Some(self.seeded);
         }
         self.blocks.get(usize::from(block)).copied()
     }
 
     /// Puts the contents of pages where they belong, from `first` on.
     pub fn pages(&mut self, first: PageId, contents: &[[u8; PAGE_SIZE]]) -> Result<(), PlaceError> {
-        let PageId { block, page } = first;
-        if let Some(i) = self.target(first, contents.len() as u32)? {
-            return Ok(self.offered[i].memory.write_pages(page.into(), contents)?);
-        }
-        for (page, content) in (page..).zip(contents) {
-            self.writer.page(block, page, content, &mut self.out)?;
+        match (self.way(first, contents.len() as u32)?, &self.placed) {
+            (Way::Direct(page), Some(placed)) => {
+                placed.memory.write_pages(page.into(), contents)?
+            }
+            (Way::Dropped, _) => {}
+            _ => {
+                for (page, content) in (first.page..).zip(contents) {
+                    self.writer.page(first.block, page, content, &mut self.out)?;
+                }
+            }
         }
         Ok(())
     }
 
     /// Reads what a page has.
     pub fn read(&self, id: PageId, into: &mut [u8; PAGE_SIZE]) -> Result<(), PlaceError> {
-        let PageId { block, page } = id;
-        let i = self.target(id, 1)?.ok_or(PlaceError::NoBase { block, page })?;
-        Ok(self.offered[i].memory.read_page(page.into(), into)?)
+        match (self.way(id, 1)?, &self.placed) {
+            (Way::Direct(page), Some(placed)) => Ok(placed.memory.read_page(page.into(), into)?),
+            _ => Err(PlaceError::NoBase { block: id.block, page: id.page }),
+        }
     }
 
     /// Makes pages zero, from `first` on.
     pub fn zeros(&mut self, first: PageId, count: u32) -> Result<(), PlaceError> {
-        let PageId { block, page } = first;
-        let placed = self.target(first, count)?;
-        for page in page..page + count {
-            match placed {
-                Some(i) => self.offered[i].memory.zero_page(page.into())?,
-                None => self.writer.zero(block, page, &mut self.out)?,
+        match (self.way(first, count)?, &self.placed) {
+            (Way::Direct(page), Some(placed)) => {
+                placed.memory.zero_pages(page.into()..u64::from(page) + u64::from(count))?;
+            }
+            (Way::Dropped, _) => {}
+            _ => {
+                for page in first.page..first.page + count {
+                    self.writer.zero(first.block, page, &mut self.out)?;
+                }
             }
         }
         Ok(())
     }
 
-    /// Index into `offered` if these pages are placed.
-    fn target(&self, first: PageId, count: u32) -> Result<Option<usize>, PlaceError> {
+    /// The way of a run of pages; a direct one names the first of them.
+    fn way(&self, first: PageId, count: u32) -> Result<Way, PlaceError> {
         let PageId { block, page } = first;
         match (self.block(block), page.checked_add(count)) {
-            (Some((placed, pages)), Some(end)) if end <= pages => Ok(placed),
+            _ if self.has_ended => Err(PlaceError::Ended),
+            (Some((way, pages)), Some(end)) if end <= pages => Ok(match way {
+                Way::Direct(start) => Way::Direct(start + page),
+                other => other,
+            }),
             _ => Err(PlaceError::NoSuchPage { block, page }),
         }
     }
 
     /// ram's END: everything is in place, QEMU may load the devices.
     pub fn ram_end(&mut self) -> Result<(), PlaceError> {
-        self.note_foreign_writes();
+        self.has_ended = true;
         Ok(self.writer.ram_end(&mut self.out)?)
     }
 
     /// From here QEMU loads the source's own records; `last` is the page the source sent last.
     pub fn fallback(&mut self, last: Option<PageId>) -> Result<(), PlaceError> {
-        self.note_foreign_writes();
         let last_id = last.map(|p| stream::PageId { block: p.block, page: p.page });
         let mut content = [0; PAGE_SIZE];
         let mut known = None;
         if let Some(id) = last
             && self.writer.fallback_needs_content(last_id)
-            && let Some(i) = self.target(id, 1)?
+            && self.location(id).is_some()
         {
-            self.offered[i].memory.read_page(id.page.into(), &mut content)?;
+            self.read(id, &mut content)?;
             known = Some(PageContent::Bytes(&content));
         }
+        self.has_ended = true;
         Ok(self.writer.fallback(last_id, known, &mut self.out)?)
     }
+}
 
-    fn note_foreign_writes(&self) {
-        self.offered.iter().for_each(|p| p.memory.mark_all());
+fn refusal(memory: &GuestMemory) -> Option<&'static str> {
+    match memory {
+        GuestMemory::File(_) => None,
+        GuestMemory::Process(process) => process.refuses_writes(),
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod tests;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE, xor};
 use rackferry_migrator_protocol::frame::{
@@ -15,6 +16,7 @@ use rackferry_migrator_protocol::session::outstanding::{Outstanding, PageId, Ref
 use rackferry_migrator_protocol::session::target::Event;
 use thiserror::Error;
 use tokio::net::unix::OwnedWriteHalf;
+use tokio::time::{Instant, sleep};
 
 use super::changes::Changes;
 use super::place::{PlaceError, Placed, Placer};
@@ -26,6 +28,11 @@ use crate::stats::{Counters, CpuMoment, add, lap};
 
 /// Bytes for QEMU that are collected before they are written.
 const WRITE_BYTES: usize = 256 << 10;
+
+/// QEMU loads markers within this, or its memory is not where it was looked for.
+const MARKERS_LIMIT: Duration = Duration::from_secs(5);
+/// Time between two looks for them.
+const MARKERS_PAUSE: Duration = Duration::from_millis(1);
 
 /// Why a move cannot go on at the target.
 #[derive(Debug, Error)]
@@ -70,7 +77,7 @@ type Reference = (PageId, ReferenceId, Digest, Holder);
 /// The receiving half of a target session.
 pub struct Receiver {
     session: u64,
-    placer: Placer,
+    pub(super) placer: Placer,
     rack: Arc<Rack>,
     counters: Arc<Counters>,
     outstanding: Outstanding,
@@ -102,7 +109,7 @@ impl Receiver {
     /// Nothing received yet.
     pub fn new(
         session: u64,
-        placed: Vec<Placed>,
+        placed: Option<Placed>,
         rack: Arc<Rack>,
         counters: Arc<Counters>,
     ) -> Self {
@@ -150,6 +157,7 @@ impl Receiver {
                     self.all_resolved()?;
                     self.is_seeded = self.next_seq > 0;
                     self.placer.ram_start(&head)?;
+                    self.prove_memory().await?;
                 }
                 FromSource::RamEnd => {
                     self.all_resolved()?;
@@ -170,6 +178,20 @@ impl Receiver {
             self.flush().await?;
         }
         Ok(None)
+    }
+
+    /// Has QEMU load the markers, and waits until they appear in its memory.
+    async fn prove_memory(&mut self) -> Result<(), ReceiveError> {
+        if !self.placer.awaits_markers() {
+            return Ok(());
+        }
+        self.flush().await?;
+        let deadline = Instant::now() + MARKERS_LIMIT;
+        while self.placer.awaits_markers() && Instant::now() < deadline {
+            sleep(MARKERS_PAUSE).await;
+            self.placer.find_markers()?;
+        }
+        Ok(self.placer.give_up_markers("its marker page did not appear in QEMU's memory")?)
     }
 
     fn all_resolved(&self) -> Result<(), ReceiveError> {
@@ -264,9 +286,9 @@ impl Receiver {
                     self.outstanding.overtake(first, run.count);
                     self.placer.pages(first, &pages[raw..raw + count])?;
                     if let Some(digests) = digests.get(raw..raw + count) {
-                        if let Some(memory) = self.placer.memory_of(run.block) {
+                        if let Some((memory, page)) = self.placer.location(first) {
                             let entries = self.entries.entry(memory).or_default();
-                            entries.extend(digests.iter().copied().zip(run.first..));
+                            entries.extend(digests.iter().copied().zip(page..));
                         } else {
                             let pages = &pages[raw..raw + count];
                             if view.raw_digests().is_some() {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use rackferry_migrator::memory::GuestMemory;
+use rackferry_migrator::memory::MemoryFile;
 use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tracing::warn;
@@ -32,8 +32,8 @@ const OPEN_LIMIT: Duration = Duration::from_secs(10);
 pub struct Descriptors {
     /// The socket of its monitor, bound; QEMU listens.
     pub qmp: RawFd,
-    /// The guest's memory.
-    pub memory: RawFd,
+    /// The guest's memory, if it is a memfd.
+    pub memory: Option<RawFd>,
     /// Its log once more, so that an argument has the log's path: by it the agent finds a QEMU that it has not written down.
     pub log: RawFd,
     /// File, or bound socket, of the serial port.
@@ -78,7 +78,7 @@ impl Opened {
     pub(super) async fn of(
         spec: &VmSpec,
         dir: &VmDir,
-        memory: &GuestMemory,
+        memory: Option<&MemoryFile>,
         log: &File,
         (storage, policy): (&Storage, &Policy),
         incoming: bool,
@@ -91,10 +91,11 @@ impl Opened {
         };
         let qmp = dir.qmp_socket();
         opened.numbers.qmp = opened.keep(bind(&qmp).map_err(own(&qmp))?);
-        // Opened anew: flags of the agent's own descriptor are not QEMU's to set.
-        let memory = memory.proc_path();
-        let again = File::options().read(true).write(true).open(&memory);
-        opened.numbers.memory = opened.keep(again.map_err(own(&memory))?);
+        if let Some(memory) = memory.map(MemoryFile::proc_path) {
+            // Opened anew: flags of the agent's own descriptor are not QEMU's to set.
+            let again = File::options().read(true).write(true).open(&memory);
+            opened.numbers.memory = Some(opened.keep(again.map_err(own(&memory))?));
+        }
         opened.numbers.log = opened.keep(log.try_clone().map_err(own(dir.path()))?);
         if let Some(serial) = opening.serial(spec.serial(), dir.path()).await? {
             opened.numbers.serial = Some(opened.keep(serial));

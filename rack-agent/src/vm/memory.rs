@@ -2,32 +2,49 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rackferry_migrator::memory::GuestMemory;
+use rackferry_migrator::memory::{GuestMemory, MemoryFile, ProcessMemory};
+use rackferry_text::causes;
+use tokio::task::spawn_blocking;
 
 use super::error::Named;
 use super::{QemuProcess, Status, VmError, VmSpec};
+use crate::metrics;
 
 /// The memory of one VM.
 #[derive(Debug, Default)]
 pub(super) struct Memory(Mutex<Option<Arc<GuestMemory>>>);
 
 impl Memory {
-    /// Memory that the agent has made.
-    pub(super) fn of(memory: Arc<GuestMemory>) -> Self {
-        Self(Mutex::new(Some(memory)))
+    /// A memfd that the agent has given to QEMU.
+    pub(super) fn of(file: Arc<MemoryFile>) -> Self {
+        Self::new(GuestMemory::File(file))
     }
 
-    /// The memory of a QEMU that this agent has not started: a domain's, or one that an earlier agent has left.
+    fn new(memory: GuestMemory) -> Self {
+        Self(Mutex::new(Some(Arc::new(memory))))
+    }
+
+    /// The memory of a QEMU that has set up its machine. A VM whose memory the agent cannot reach runs and moves all the same.
     pub(super) async fn find(
         spec: &VmSpec,
         status: &Status,
         process: Option<&QemuProcess>,
     ) -> Result<Self, VmError> {
-        let (Some(memfd), Some(process)) = (&status.memfd, process) else {
-            return Ok(Self::default());
-        };
-        let memory = GuestMemory::open_of_process(process.id().pid, memfd, spec.memory_bytes());
-        Ok(Self::of(Arc::new(memory.of_vm(spec.name())?)))
+        let Some(process) = process else { return Ok(Self::default()) };
+        let (pid, bytes) = (process.id().pid, spec.memory_bytes());
+        // Earlier agents have noted the memfds of domains, too, which QEMU may have mapped privately.
+        if let Some(memfd) = status.memfd.as_ref().filter(|_| !spec.is_domain()) {
+            let file = MemoryFile::open_of_process(pid, memfd, bytes).of_vm(spec.name())?;
+            return Ok(Self::new(file.into()));
+        }
+        let pidfd = process.pidfd()?;
+        let opened = spawn_blocking(move || ProcessMemory::open(pid, pidfd, bytes)).await;
+        match opened.map_err(|_| VmError::Ending)? {
+            Ok(memory) => return Ok(Self::new(GuestMemory::Process(memory))),
+            Err(_) if process.has_ended() => {}
+            Err(error) => metrics::fallback("memory_unreachable", spec.name(), causes(&error)),
+        }
+        Ok(Self::default())
     }
 
     pub(super) fn get(&self) -> Option<Arc<GuestMemory>> {

@@ -149,6 +149,19 @@ impl QemuProcess {
         &self.id
     }
 
+    /// Another descriptor that tells when it has ended.
+    pub(super) fn pidfd(&self) -> Result<OwnedFd, VmError> {
+        let pid = self.id.pid;
+        self.pidfd.get_ref().try_clone().map_err(|source| VmError::Process { pid, source })
+    }
+
+    /// It is dead, or has let go of its memory on its way there.
+    pub(crate) fn has_ended(&self) -> bool {
+        let pid = self.id.pid;
+        start_time(pid) != Some(self.id.start_time)
+            || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
+    }
+
     /// The uid that it runs as, if that is another one than ours.
     #[must_use]
     pub fn other_uid(&self) -> Option<u32> {

@@ -21,7 +21,7 @@ async fn a_comparison_that_breaks_or_is_refused_is_no_pass() {
     let vm = source.agent.vms().start(VmSpec::parse(&spec).unwrap(), 1).await.unwrap();
 
     let broken = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let Down::StartSource(order) = start(&target, vm.spec().text()) else { unreachable!() };
+    let Down::StartSource(order) = start(&target) else { unreachable!() };
     let attempt = |session: u64, target_page_addr| {
         let migration_id = format!("mig-{session}");
         Down::StartSource(v1::StartSource {

@@ -96,7 +96,7 @@ async fn the_program_of_a_site_is_told_of_moves_and_may_refuse_them() {
     hooks.refuse("source", "leave begin");
     to.order(prepare(vm.spec().text())).await;
     to.hears(|up| matches!(up, Up::TargetReady(_))).await;
-    from.order(start(&target, vm.spec().text())).await;
+    from.order(start(&target)).await;
     let end = ended(&mut from).await;
     assert!(end.reason.ends_with("says: no port is free"), "{end:?}");
     let mut at_source = vec!["leave begin target", "leave undo target"];

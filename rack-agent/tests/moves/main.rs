@@ -39,19 +39,17 @@ fn prepare(spec: &str) -> Down {
         generation: 2,
         spec_toml: spec.to_owned(),
         memory_bytes: 64 << 20,
-        options: Some(options(spec)),
+        options: Some(options()),
         source_host: "source".to_owned(),
         cpu_properties: Vec::new(),
     })
 }
 
-/// Memories are compared if both are the agents'.
-fn options(spec: &str) -> v1::MigrationOptions {
-    let verify = VmSpec::parse(spec).is_ok_and(|spec| spec.attach().is_none());
-    v1::MigrationOptions { verify, ..Default::default() }
+fn options() -> v1::MigrationOptions {
+    v1::MigrationOptions { verify: true, ..Default::default() }
 }
 
-fn start(target: &Host, spec: &str) -> Down {
+fn start(target: &Host) -> Down {
     Down::StartSource(v1::StartSource {
         hold: None,
         migration_id: id(),
@@ -62,7 +60,7 @@ fn start(target: &Host, spec: &str) -> Down {
         target_host_id: 2,
         target_host: "target".to_owned(),
         target_page_addr: target.page_addr.clone(),
-        options: Some(options(spec)),
+        options: Some(options()),
         bytes_per_second: 0,
     })
 }
@@ -96,9 +94,9 @@ async fn prepared() -> Option<(Host, Host, Stream, Stream)> {
 async fn begin(target: &Host, spec: &VmSpec, from: &Stream, to: &mut Stream) {
     to.order(prepare(spec.text())).await;
     to.hears(|up| matches!(up, Up::TargetReady(ready) if ready.migration_id == ID)).await;
-    from.order(start(target, spec.text())).await;
+    from.order(start(target)).await;
     // A session runs already.
-    from.order(start(target, spec.text())).await;
+    from.order(start(target)).await;
 }
 
 /// Grants what a move asks for, to its end.

@@ -7,6 +7,7 @@ mod answers;
 mod disk;
 mod found;
 mod host;
+mod memory;
 #[path = "../qemus/mod.rs"]
 mod qemus;
 mod user;
@@ -60,9 +61,7 @@ async fn a_vm_starts_is_listed_and_its_death_is_told() {
         let pid = vm.process().unwrap().id().pid;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         assert!(status.contains("Seccomp:\t2\n"), "it is confined: {status}");
-        // As a QEMU in foreign hands would, to kill its agent.
-        let shorter = rustix::fs::ftruncate(vm.memory().unwrap(), 1 << 20);
-        assert_eq!(shorter, Err(rustix::io::Errno::PERM), "its memory's size is sealed");
+        assert!(vm.memory().unwrap().file().is_none(), "its memory is QEMU's own");
         assert!(matches!(vms.start(spec("a", ""), 1).await, Err(VmError::Exists { .. })));
         let full = vms.start(spec("b", ""), 1).await;
         assert!(matches!(full, Err(VmError::NoMemory { free, .. }) if free == 36 << 20));
@@ -173,6 +172,9 @@ async fn vms_survive_the_agent_and_are_adopted() {
         let arriving =
             host.vms.prepare_incoming(spec("arriving", ""), MigrationId(1), 9).await.unwrap();
         let doomed = host.vms.start(spec("doomed", ""), 1).await.unwrap();
+        // This host reserves the memory of VMs that arrive. As a QEMU in foreign hands would, to kill its agent:
+        let shorter = rustix::fs::ftruncate(arriving.memory().unwrap().file().unwrap(), 1 << 20);
+        assert_eq!(shorter, Err(rustix::io::Errno::PERM), "its memory's size is sealed");
         running.write(Writing::Marked(leaves(2, 6))).await.unwrap();
         running.memory().unwrap().write_page(9000, &[9; 4096]).unwrap();
         let pid = running.process().unwrap().id().clone();
@@ -200,6 +202,7 @@ async fn vms_survive_the_agent_and_are_adopted() {
         let mut page = [0; 4096];
         running.memory().unwrap().read_page(9000, &mut page).unwrap();
         assert_eq!(page, [9; 4096]);
+        assert!(host.vms.get("arriving").unwrap().memory().unwrap().file().is_some());
 
         // QEMU's monitor has one client.
         drop(running);
@@ -285,7 +288,7 @@ async fn a_vm_of_somebody_else_is_attached_to() {
         );
         let vm = host.vms.start(spec("other", &text), 2).await.unwrap();
         assert_eq!(vm.process().unwrap().id().pid, other);
-        assert!(vm.memory().is_none());
+        assert!(vm.memory().unwrap().is_one_block());
         assert!(vm.spec().machine().contains(version));
         let plugged_in = vm.qmp().unwrap().plugged_in().await.unwrap();
         assert_eq!(plugged_in.iter().map(|(_, kind)| kind).collect::<Vec<_>>(), ["virtio-rng-pci"]);

@@ -1,17 +1,19 @@
 //! Fills the memory of a VM from outside.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
+
+use super::ram::Ram;
 
 const PIECE: u64 = 1 << 20;
 /// Around these offsets lies what the firmware works with: at both ends of memory, and where q35 splits it.
 const SPLIT: u64 = 2 << 30;
 const SPARED: u64 = 16 << 20;
 
-/// Fills the memory file of `bytes` that process `pid` has open, except for what its firmware works with. Below `common` bytes
+/// Fills the guest memory of `bytes` that QEMU `pid` has, except for what its firmware works with. Below `common` bytes
 /// all VMs get the same content, from there on one that is nowhere else.
 pub fn fill(pid: u32, bytes: u64, common: u64) -> Result<()> {
     let (mut everywhere, mut own) = (1, u64::from(pid) << 32);
@@ -40,7 +42,7 @@ pub fn fill_from(pid: u32, bytes: u64, image: &Path) -> Result<()> {
 
 /// Writes into the memory of a VM from outside, at an address of its guest below 2 GiB. Its QEMU does not note the write.
 pub fn write(pid: u32, bytes: u64, address: u64, data: &[u8]) -> Result<()> {
-    Ok(memory_file(pid, bytes)?.write_all_at(data, address)?)
+    Ok(Ram::of(pid, bytes)?.write(address, data)?)
 }
 
 fn fill_with(
@@ -48,27 +50,15 @@ fn fill_with(
     bytes: u64,
     mut make: impl FnMut(u64, &mut [u8]) -> Result<()>,
 ) -> Result<()> {
-    let file = memory_file(pid, bytes)?;
+    let ram = Ram::of(pid, bytes)?;
     let mut piece = vec![0u8; PIECE as usize];
     for offset in (SPARED..bytes - SPARED).step_by(PIECE as usize) {
         if offset.abs_diff(SPLIT) >= SPARED {
             make(offset, &mut piece)?;
-            file.write_all_at(&piece, offset)?;
+            ram.write(offset, &piece)?;
         }
     }
     Ok(())
-}
-
-fn memory_file(pid: u32, bytes: u64) -> Result<File> {
-    let folder = PathBuf::from(format!("/proc/{pid}/fd"));
-    for path in fs::read_dir(&folder)?.flatten().map(|entry| entry.path()) {
-        let is_memfd =
-            fs::read_link(&path).is_ok_and(|to| to.to_string_lossy().starts_with("/memfd:"));
-        if is_memfd && fs::metadata(&path).is_ok_and(|meta| meta.len() == bytes) {
-            return File::options().write(true).open(&path).context("cannot open guest memory");
-        }
-    }
-    anyhow::bail!("process {pid} has no memory file of {bytes} bytes")
 }
 
 /// Splitmix64.

@@ -10,6 +10,7 @@ pub mod machine;
 pub mod management;
 pub mod netns;
 pub mod qmp;
+pub mod ram;
 pub mod rate;
 pub mod shape;
 mod shares;

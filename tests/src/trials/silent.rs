@@ -1,15 +1,16 @@
 //! Diagnostics of a guest without heartbeat: the state of its QEMU and virtual CPUs, and all its memory.
 
 use std::fmt::Write as _;
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write as _;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::Lab;
-use crate::leak::memfds_of;
+use crate::lab::ram::Ram;
 
 /// A guest that runs beats within this.
 const BEAT: Duration = Duration::from_secs(5);
@@ -66,9 +67,10 @@ fn look(lab: &Lab, vm: &str, folder: &Path, text: &mut String) -> Result<()> {
             }
             thread::sleep(PAUSE);
         }
-        let (fd, length) = memory(pid).context("no guest memory")?;
-        writeln!(text, "memory: {length} bytes")?;
-        fs::copy(fd, folder.join(format!("{vm}.{}.memory", host.name())))?;
+        let ram = Ram::largest(pid.cast_unsigned())?;
+        writeln!(text, "memory: {} bytes", ram.bytes)?;
+        let mut copy = File::create(folder.join(format!("{vm}.{}.memory", host.name())))?;
+        ram.each_chunk(|chunk| Ok(copy.write_all(chunk)?))?;
     }
     Ok(())
 }
@@ -82,15 +84,4 @@ fn threads(pid: i32) -> String {
         format!("{} waits in {} {}", stat.trim(), wait.trim(), call.trim())
     };
     tasks.map(line).collect::<Vec<_>>().join("\n")
-}
-
-/// The largest memory file that a process has open.
-fn memory(pid: i32) -> Option<(String, u64)> {
-    let (_, name, length) = memfds_of(pid).into_iter().max_by_key(|(_, _, length)| *length)?;
-    let fds = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    let wanted = format!("/memfd:{name}");
-    let mut own = fds.map(|fd| fd.path()).filter(|path| {
-        fs::read_link(path).is_ok_and(|target| target.to_string_lossy().starts_with(&wanted))
-    });
-    Some((own.next()?.to_str()?.to_owned(), length))
 }

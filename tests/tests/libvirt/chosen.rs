@@ -48,7 +48,7 @@ fn only_labelled_domains_move_and_no_vm_of_proxmox() {
     label("front batch");
     site.wait_listed(&["web"]).unwrap();
     let verified = site.cli_outcome(&["check", "web", "--to", "b", "--verify"]).unwrap();
-    assert!(verified.to_string().contains("move it without --verify"), "{verified:#}");
+    assert_eq!(verified["vms"][0]["can_move"], true, "{verified:#}");
     label("front");
     wait_for(|| findings(&site, "vms", "web").is_some_and(|all| all.contains("labels")));
     assert_ne!(site.cli_code(&["migrate", "web", "--to", "b-1"]).unwrap(), Some(0));

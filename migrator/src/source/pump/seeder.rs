@@ -35,7 +35,7 @@ impl Seeder {
         let count =
             (memory.bytes() / PAGE_SIZE as u64 - first).min((READ_BYTES / PAGE_SIZE) as u64);
         let mut buf = intake.pool.take(&[]);
-        if !memory.is_hole(first * PAGE_SIZE as u64, count * PAGE_SIZE as u64) {
+        if !memory.is_hole(first..first + count) {
             buf.bytes.resize(count as usize * PAGE_SIZE, 0);
             memory.read_stored(first, &mut buf.bytes)?;
         }

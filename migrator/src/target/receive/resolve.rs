@@ -56,8 +56,7 @@ impl Receiver {
             let part = first..references.len().min(first + PART);
             let (mut asked, mut read) = ([false; PART], 0);
             for ((page, _, _, holder), asked) in references[part.clone()].iter().zip(&mut asked) {
-                *asked =
-                    holder.session == self.session && self.placer.memory_of(page.block).is_some();
+                *asked = holder.session == self.session && self.placer.location(*page).is_some();
                 if *asked {
                     self.placer.read(*page, &mut self.in_place[read])?;
                     read += 1;
@@ -166,8 +165,8 @@ impl Receiver {
         digest: Digest,
         content: &[u8; PAGE_SIZE],
     ) -> Result<(), ReceiveError> {
-        match self.placer.memory_of(page.block) {
-            Some(memory) => self.entries.entry(memory).or_default().push((digest, page.page)),
+        match self.placer.location(page) {
+            Some((memory, page)) => self.entries.entry(memory).or_default().push((digest, page)),
             None => self.rack.store.keep(&[digest], std::slice::from_ref(content))?,
         }
         Ok(())

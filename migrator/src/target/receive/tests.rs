@@ -38,8 +38,8 @@ async fn receiving() -> (Receiver, UnixStream) {
     let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
     let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
     let id = rack.store.add_memory(memory.clone());
-    let placed = Placed { block: "pc.ram".into(), memory, id };
-    let mut receiver = Receiver::new(1, vec![placed], rack, Arc::default());
+    let placed = Placed { memory, id };
+    let mut receiver = Receiver::new(1, Some(placed), rack, Arc::default());
     let (qemu, ours) = UnixStream::pair().unwrap();
     receiver.qemu = Some(ours.into_split().1);
     let start = b"QEVM\0\0\0\x03\x07\0\0\0\x03q35".to_vec();
@@ -74,6 +74,14 @@ async fn memory_ends_for_qemu_when_it_is_told_so() {
     assert!(has_end(&after), "{after:?}");
     take(&mut receiver, FromSource::Stream { boundary: true, bytes: vec![7; 9] }).await;
     assert_eq!(read_by(&mut qemu).await, [7; 9], "devices follow at once");
+}
+
+#[tokio::test]
+async fn nothing_is_written_after_the_end_of_memory() {
+    let (mut receiver, ..) = received().await;
+    let first = PageId { block: 0, page: 5 };
+    assert!(matches!(receiver.placer.pages(first, &[[7; PAGE_SIZE]]), Err(PlaceError::Ended)));
+    assert!(matches!(receiver.placer.zeros(first, 1), Err(PlaceError::Ended)));
 }
 
 /// Sources of earlier versions send what differs from what the target has.

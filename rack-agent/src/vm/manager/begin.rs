@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_agent_core::{Preparation, preparation, start};
-use rackferry_migrator::memory::GuestMemory;
+use rackferry_migrator::memory::MemoryFile;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_text::causes;
 use tracing::{info, warn};
@@ -130,14 +130,16 @@ impl Inner {
         mut status: Status,
         confined: bool,
     ) -> Result<Arc<Vm>, VmError> {
-        let memfd = format!("rackferry-{}", spec.name());
-        status.memfd = Some(memfd.clone());
+        // The agent reserves a memfd while QEMU starts; ordinary memory only QEMU could, and it would not answer meanwhile.
+        let reserves = status.standing.role == Role::Incoming && self.config.preallocate.is_some();
+        let has_memfd = reserves || spec.needs_memfd();
+        status.memfd = has_memfd.then(|| format!("rackferry-{}", spec.name()));
         let hold = self.hold(&spec, confined).await?;
         status.uid = hold.user.map(|user| user.uid);
         let lent = status.clone();
         let dir = self.create_dir(&spec, &status).await?;
         let mut started = None;
-        let booted = self.boot_in(&dir, spec.clone(), (status, hold), &memfd, &mut started).await;
+        let booted = self.boot_in(&dir, spec.clone(), (status, hold), &mut started).await;
         let Err(error) = booted else { return booted };
         if let Some(process) = started {
             process.kill().await?;
@@ -154,14 +156,14 @@ impl Inner {
         dir: &VmDir,
         spec: VmSpec,
         (mut status, hold): (Status, Hold),
-        memfd: &str,
         started: &mut Option<QemuProcess>,
     ) -> Result<Arc<Vm>, VmError> {
         let name = spec.name().to_owned();
         let incoming = status.standing.role == Role::Incoming;
-        let memory = GuestMemory::create(memfd, spec.memory_bytes(), spec.huge_pages());
-        let memory = Arc::new(memory.of_vm(&name)?);
-        let process = started.insert(self.spawn(dir, &spec, &memory, incoming, hold).await?);
+        let create = |memfd| MemoryFile::create(memfd, spec.memory_bytes(), spec.huge_pages());
+        let file = status.memfd.as_deref().map(create).transpose().of_vm(&name)?.map(Arc::new);
+        let process =
+            started.insert(self.spawn(dir, &spec, file.as_deref(), incoming, hold).await?);
         status.process = Some(process.id().clone());
         let (dir_, status_) = (dir.clone(), status.clone());
         blocking(move || dir_.write_status(&status_)).await?;
@@ -182,10 +184,14 @@ impl Inner {
         let spec = pinned(spec, &machine, incoming);
         let (dir_, text) = (dir.clone(), spec.text().to_owned());
         blocking(move || dir_.write_spec(&text)).await?;
+        let memory = match &file {
+            Some(file) => Memory::of(file.clone()),
+            None => Memory::find(&spec, &status, Some(process)).await?,
+        };
         if incoming {
-            if let Some(how) = self.config.preallocate {
+            if let Some((file, how)) = file.zip(self.config.preallocate) {
                 // Its failure shows again when a page is placed.
-                drop(memory.preallocate_in_background(how));
+                drop(file.preallocate_in_background(how));
             }
             Given::of(&status, &spec).migrating().plug(&qmp).await.of_vm(&name)?;
             found::keep(&*driver::of_qemu(qmp.clone()), &name, dir).await?;
@@ -196,7 +202,7 @@ impl Inner {
             qmp.cont().await.of_vm(&name)?;
         }
         let dir = dir.clone();
-        let (process, driver, memory) = (started.take(), driver::of_qemu(qmp), Memory::of(memory));
+        let (process, driver) = (started.take(), driver::of_qemu(qmp));
         let changes = self.changes.clone();
         let state = if incoming { VmState::Incoming } else { VmState::Running };
         let let_run = !incoming;
@@ -210,7 +216,7 @@ impl Inner {
         &self,
         dir: &VmDir,
         spec: &VmSpec,
-        memory: &GuestMemory,
+        memory: Option<&MemoryFile>,
         incoming: bool,
         Hold { user, sandbox }: Hold,
     ) -> Result<QemuProcess, VmError> {
@@ -244,9 +250,9 @@ impl Inner {
         let process = process_behind(&qmp)?;
         status.process = process.as_ref().map(|process| process.id().clone());
         let spec = arranged(pinned(spec, &machine, false), &qmp).await;
+        let memory = Memory::find(&spec, &status, process.as_ref()).await?;
         let dir = self.create_dir(&spec, &status).await?;
-        let changes = self.changes.clone();
-        let (driver, memory) = (driver::of_qemu(qmp), Memory::default());
+        let (driver, changes) = (driver::of_qemu(qmp), self.changes.clone());
         let (state, let_run) = (VmState::Running, true);
         let parts =
             Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };

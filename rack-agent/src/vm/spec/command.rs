@@ -55,7 +55,7 @@ impl VmSpec {
         }
         let open = launch.descriptors;
         argv.option("-add-fd", log_argument(open.log, launch.log));
-        argv.option("-object", self.memory_backend(&own_path(open.memory)));
+        argv.option("-object", self.memory_backend(open.memory));
         let fields = &self.fields;
         let (machine, accel) = (&fields.machine, &fields.accel);
         let flash = if self.flash.is_empty() { "" } else { ",pflash0=flash0,pflash1=flash1" };
@@ -99,13 +99,15 @@ impl VmSpec {
     }
 
     /// QEMU's block of this memory is named `pc.ram`, as with a plain `-m`.
-    fn memory_backend(&self, path: &Path) -> OsString {
+    fn memory_backend(&self, memfd: Option<RawFd>) -> String {
         let numa = self.fields.numa.as_ref().map_or_else(String::new, Numa::options);
-        let size = format!(",share=on,size={},prealloc=off{numa}", self.memory_bytes);
-        let start = "memory-backend-file,id=pc.ram,mem-path=".as_ref();
+        let kind = match memfd.map(own_path) {
+            Some(path) => format!("file,id=pc.ram,mem-path={},share=on", path.display()),
+            None => "ram,id=pc.ram".to_owned(),
+        };
         // Machine types up to 3.1 put a path in front of the name, but not with a plain `-m`, which such a VM was started with.
         let plain = if self.attach().is_some() { PLAIN_NAME } else { "" };
-        joined([start, &escaped(path), size.as_ref(), plain.as_ref()])
+        format!("memory-backend-{kind},size={},prealloc=off{numa}{plain}", self.memory_bytes)
     }
 
     /// Under KVM a model leaves out what the host's CPU lacks, so that a guest would lose features when it moves: QEMU has to

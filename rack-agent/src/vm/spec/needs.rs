@@ -60,6 +60,14 @@ impl VmSpec {
         }
     }
 
+    /// Ordinary memory does not do: it has huge pages, or a device whose back end is another process, which maps guest memory.
+    #[must_use]
+    pub fn needs_memfd(&self) -> bool {
+        let shared = ["vhost-user", "vfio-user", "x-pci-proxy-dev"];
+        let shares = |argument: &String| shared.iter().any(|kind| argument.contains(kind));
+        self.huge_pages.is_some() || self.extra_args().iter().any(shares)
+    }
+
     /// Kinds of the devices that its further arguments add.
     pub fn more_devices(&self) -> impl Iterator<Item = &str> {
         let pairs = self.extra_args().iter().zip(self.extra_args().iter().skip(1));
@@ -89,6 +97,16 @@ mod tests {
         let text = "name = 'a'\nmemory = '64MiB'\nextra_args = ['-no-reboot', '--device', 'e1000,id=x', '-device', 'VGA']";
         let spec = VmSpec::parse(text).unwrap();
         assert_eq!(spec.more_devices().collect::<Vec<_>>(), ["e1000", "VGA"]);
+    }
+
+    #[test]
+    fn only_huge_pages_and_other_processes_need_a_memfd() {
+        let needs = |more: &str| {
+            VmSpec::parse(&format!("name = 'a'\nmemory = '64MiB'\n{more}")).unwrap().needs_memfd()
+        };
+        assert!(needs("hugepages = '2MiB'"));
+        assert!(needs("extra_args = ['-netdev', 'type=vhost-user,id=n,chardev=c']"));
+        assert!(!needs("group_port = true\nextra_args = ['-device', 'VGA']"));
     }
 
     #[test]

@@ -47,7 +47,7 @@ fn descriptors(spec: &VmSpec) -> Descriptors {
     };
     Descriptors {
         qmp: 10,
-        memory: 11,
+        memory: spec.needs_memfd().then_some(11),
         log: 12,
         group: spec.has_group_port().then_some(18),
         serial: (*spec.serial() != Serial::None).then_some(13),
@@ -81,7 +81,7 @@ fn full_spec_becomes_a_command_line() {
     let expected = "/opt/qemu -L /opt/fw -L /usr/share/seabios -name web-1,debug-threads=on -nodefaults \
         -no-user-config -S -display none \
         -add-fd fd=12,set=0,opaque=/s,,1/qemu.log \
-        -object memory-backend-file,id=pc.ram,mem-path=/proc/self/fd/11,share=on,size=268435456,prealloc=off \
+        -object memory-backend-ram,id=pc.ram,size=268435456,prealloc=off \
         -machine pc-q35-7.2,accel=tcg,memory-backend=pc.ram -m size=262144k -smp 2 \
         -chardev socket,id=rackferry-qmp,fd=10,server=on,wait=off -mon chardev=rackferry-qmp,mode=control \
         -chardev socket,id=serial0,fd=13,server=on,wait=off -serial chardev:serial0 \
@@ -99,6 +99,14 @@ fn full_spec_becomes_a_command_line() {
     assert_eq!(command(&spec, true), format!("{expected} -incoming defer"));
     let confined = "-display none -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny -add-fd";
     assert!(command_in(&spec, true, true).contains(confined));
+}
+
+#[test]
+fn huge_pages_come_in_a_memfd_of_the_agent() {
+    let spec = VmSpec::parse("name = 'a'\nmemory = '64MiB'\nhugepages = '2MiB'").unwrap();
+    let backend =
+        " memory-backend-file,id=pc.ram,mem-path=/proc/self/fd/11,share=on,size=67108864,";
+    assert!(command(&spec, false).contains(backend), "{}", command(&spec, false));
 }
 
 #[test]

@@ -2,9 +2,6 @@
 //! every page, zstd over distinct ones.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 
@@ -12,8 +9,9 @@ use anyhow::{Context, Result};
 use rustix::process::Pid;
 use serde::Serialize;
 
+use crate::lab::ram::Ram;
+
 const PAGE: usize = 4096;
-const CHUNK: usize = 1 << 20;
 /// Distinct pages compressed together: as generous as Rackferry's own frames.
 const BATCH_PAGES: usize = 256;
 const ZSTD_LEVEL: i32 = 1;
@@ -47,7 +45,7 @@ pub(super) fn bound(qemus: &[Pid], memory: u64) -> Result<Bound> {
         let compressor = scope.spawn(move || compressed(&queue));
         let mut scan = Scan { found: Bound::default(), seen: HashSet::new(), batch: Vec::new() };
         for pid in qemus {
-            let memory = GuestMemory::open(*pid, memory)?;
+            let memory = Ram::of(pid.as_raw_nonzero().get().cast_unsigned(), memory)?;
             memory.each_chunk(|chunk| {
                 for page in chunk.chunks_exact(PAGE) {
                     if let Some(batch) = scan.page(page) {
@@ -102,62 +100,6 @@ impl Scan {
     }
 }
 
-/// Where a QEMU's guest memory can be read.
-struct GuestMemory {
-    file: File,
-    start: u64,
-    length: u64,
-}
-
-impl GuestMemory {
-    /// A memory file if there is one of the right length: unlike the mapping, reading it leaves holes
-    /// alone. Otherwise QEMU's one private mapping of that length.
-    fn open(pid: Pid, length: u64) -> Result<Self> {
-        if let Some(path) = memory_file(pid, length)? {
-            return Ok(Self { file: File::open(path)?, start: 0, length });
-        }
-        let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
-        let start = mapping(&maps, length)
-            .with_context(|| format!("QEMU {pid} has no memory of {length} bytes"))?;
-        Ok(Self { file: File::open(format!("/proc/{pid}/mem"))?, start, length })
-    }
-
-    fn each_chunk(&self, mut visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        let mut chunk = vec![0; CHUNK];
-        for at in (0..self.length).step_by(CHUNK) {
-            let size = CHUNK.min((self.length - at) as usize);
-            self.file.read_exact_at(&mut chunk[..size], self.start + at)?;
-            visit(&chunk[..size])?;
-        }
-        Ok(())
-    }
-}
-
-fn memory_file(pid: Pid, length: u64) -> Result<Option<PathBuf>> {
-    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
-        let path = entry?.path();
-        let Ok(target) = fs::read_link(&path) else { continue };
-        if target.to_string_lossy().starts_with("/memfd:") && path.metadata()?.len() == length {
-            return Ok(Some(path));
-        }
-    }
-    Ok(None)
-}
-
-/// Where the private writable mapping of this length begins; the kernel may have joined it with one that
-/// follows.
-fn mapping(maps: &str, length: u64) -> Option<u64> {
-    let ranges = maps.lines().filter_map(|line| {
-        let mut fields = line.split_whitespace();
-        let (range, mode, inode) = (fields.next()?, fields.next()?, fields.nth(2)?);
-        let (start, end) = range.split_once('-')?;
-        let start = u64::from_str_radix(start, 16).ok()?;
-        let size = u64::from_str_radix(end, 16).ok()?.checked_sub(start)?;
-        (mode == "rw-p" && inode == "0" && size >= length).then_some((size, start))
-    });
-    ranges.min().map(|(_, start)| start)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -172,16 +114,5 @@ mod tests {
         assert_eq!((found.pages, found.zero_pages), (6, 2));
         assert_eq!((found.distinct_pages, found.duplicate_pages), (2, 2));
         assert_eq!(scan.batch.len(), 2 * PAGE);
-    }
-
-    #[test]
-    fn finds_the_smallest_private_mapping_that_holds_the_memory() {
-        let maps = "\
-7f0000000000-7f0010000000 rw-s 00000000 00:01 1 /memfd:x (deleted)
-7f1000000000-7f1010001000 rw-p 00000000 00:00 0
-7f2000000000-7f2010000000 rw-p 00000000 00:00 0 \n\
-7f3000000000-7f3000001000 rw-p 00000000 00:00 0 [heap]\n";
-        assert_eq!(mapping(maps, 0x1000_0000), Some(0x7f20_0000_0000));
-        assert_eq!(mapping(maps, 0x2000_0000), None);
     }
 }

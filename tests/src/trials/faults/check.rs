@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -109,8 +110,19 @@ fn tidy(site: &Site<'_>, owners: &BTreeMap<String, Listed>) -> Result<()> {
         let foreign =
             memories.iter().find(|m| m.strip_prefix("rackferry-").is_some_and(|vm| !own(vm)));
         ensure!(foreign.is_none(), "the agent of {name} keeps memory {foreign:?}");
+        let ended = memory_of_ended(agent.id());
+        ensure!(ended.is_none(), "the agent of {name} keeps {ended:?} open");
     }
     Ok(())
+}
+
+/// The memory of a process that has ended, if this one has that open.
+fn memory_of_ended(pid: u32) -> Option<PathBuf> {
+    let open = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    let mut files = open.filter_map(|fd| fs::read_link(fd.path()).ok());
+    files.find(|file| {
+        file.starts_with("/proc") && file.to_string_lossy().contains("/mem") && !file.exists()
+    })
 }
 
 /// The memory files that a process has mapped.

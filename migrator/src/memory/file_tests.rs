@@ -1,13 +1,18 @@
 use super::*;
+use crate::memory::{GuestMemory, MemoryDigest};
 
 const PAGE: [u8; PAGE_BYTES] = [0x5a; PAGE_BYTES];
 const KEY: [u8; 32] = [7; 32];
 
-fn memory(bytes: u64) -> Arc<GuestMemory> {
-    Arc::new(GuestMemory::create("rackferry-test", bytes, None).unwrap())
+fn memory(bytes: u64) -> Arc<MemoryFile> {
+    Arc::new(MemoryFile::create("rackferry-test", bytes, None).unwrap())
 }
 
-fn allocated(memory: &GuestMemory) -> u64 {
+fn digest(memory: &Arc<MemoryFile>, key: &[u8; 32], threads: usize) -> MemoryDigest {
+    GuestMemory::File(memory.clone()).digest_all(key, threads).unwrap()
+}
+
+fn allocated(memory: &MemoryFile) -> u64 {
     fstat(memory.file()).unwrap().st_blocks as u64 * 512
 }
 
@@ -67,10 +72,10 @@ fn range_is_checked() {
 #[test]
 fn sizes_are_checked() {
     for bytes in [0, 1, 4097] {
-        let error = GuestMemory::create("rackferry-test", bytes, None).unwrap_err();
+        let error = MemoryFile::create("rackferry-test", bytes, None).unwrap_err();
         assert!(matches!(error, MemoryError::Size { .. }));
     }
-    let huge = GuestMemory::create("rackferry-test", 4096, Some(HugePages::TwoMiB));
+    let huge = MemoryFile::create("rackferry-test", 4096, Some(HugePages::TwoMiB));
     assert!(matches!(huge.unwrap_err(), MemoryError::Size { .. }));
 }
 
@@ -89,9 +94,10 @@ fn zeroing_costs_nothing_where_nothing_was_written() {
 
 #[test]
 fn zeroing_finds_what_others_wrote() {
-    let memory = memory(1 << 20);
-    memory.file().write_all_at(&PAGE, 4096).unwrap();
-    memory.mark_all();
+    let theirs = memory(1 << 20);
+    theirs.write_page(1, &PAGE).unwrap();
+    let memory =
+        MemoryFile::from_fd("again", theirs.as_fd().try_clone_to_owned().unwrap()).unwrap();
     memory.zero_page(1).unwrap();
     let mut content = PAGE;
     memory.read_page(1, &mut content).unwrap();
@@ -104,17 +110,17 @@ fn digest_sees_content_not_holes() {
     let (holes, zeros, one) = (memory(bytes), memory(bytes), memory(bytes));
     zeros.preallocate(Preallocate::Populate).unwrap();
     (0..zeros.pages()).for_each(|page| zeros.write_page(page, &[0; PAGE_BYTES]).unwrap());
-    let empty = holes.digest_all(&KEY, 2).unwrap();
-    assert_eq!(empty, zeros.digest_all(&KEY, 1).unwrap());
+    let empty = digest(&holes, &KEY, 2);
+    assert_eq!(empty, digest(&zeros, &KEY, 1));
     assert_eq!(allocated(&holes), 0);
-    assert_ne!(empty, holes.digest_all(&[8; 32], 2).unwrap());
+    assert_ne!(empty, digest(&holes, &[8; 32], 2));
     one.write_page(one.pages() - 1, &PAGE).unwrap();
-    let last = one.digest_all(&KEY, 3).unwrap();
+    let last = digest(&one, &KEY, 3);
     assert_ne!(empty, last);
     one.zero_page(one.pages() - 1).unwrap();
     one.write_page(0, &PAGE).unwrap();
-    assert_ne!(last, one.digest_all(&KEY, 3).unwrap());
-    assert_ne!(empty, memory(3 << 20).digest_all(&KEY, 2).unwrap());
+    assert_ne!(last, digest(&one, &KEY, 3));
+    assert_ne!(empty, digest(&memory(3 << 20), &KEY, 2));
 }
 
 #[test]
@@ -123,20 +129,20 @@ fn found_again_by_name() {
     // As a QEMU in foreign hands could have it: a byte for each page of it would be too many.
     let other = File::from(memfd_create(&name, MemfdFlags::CLOEXEC).unwrap());
     other.set_len(1 << 60).unwrap();
-    let memory = GuestMemory::create(&name, 1 << 20, None).unwrap();
+    let memory = MemoryFile::create(&name, 1 << 20, None).unwrap();
     memory.write_page(3, &PAGE).unwrap();
-    let again = GuestMemory::open_of_process(std::process::id(), &name, 1 << 20).unwrap();
+    let again = MemoryFile::open_of_process(std::process::id(), &name, 1 << 20).unwrap();
     let mut content = [0; PAGE_BYTES];
     again.read_page(3, &mut content).unwrap();
     assert_eq!(content, PAGE);
-    assert_eq!(memory.digest_all(&KEY, 1).unwrap(), again.digest_all(&KEY, 1).unwrap());
-    let none = GuestMemory::open_of_process(std::process::id(), "rackferry-none", 1 << 20);
+    assert_eq!(digest(&Arc::new(memory), &KEY, 1), digest(&Arc::new(again), &KEY, 1));
+    let none = MemoryFile::open_of_process(std::process::id(), "rackferry-none", 1 << 20);
     assert!(matches!(none.unwrap_err(), MemoryError::NotFound { .. }));
 }
 
 #[test]
 fn huge_pages_work_where_the_host_has_some() {
-    let Ok(memory) = GuestMemory::create("rackferry-huge", 4 << 20, Some(HugePages::TwoMiB)) else {
+    let Ok(memory) = MemoryFile::create("rackferry-huge", 4 << 20, Some(HugePages::TwoMiB)) else {
         return println!("skipped: this kernel has no 2 MiB huge pages");
     };
     match memory.write_page(600, &PAGE) {
@@ -156,7 +162,7 @@ fn huge_pages_work_where_the_host_has_some() {
 
 #[test]
 fn no_process_changes_the_size_of_guest_memory() {
-    let memory = GuestMemory::create("rackferry-sealed", 1 << 20, None).unwrap();
+    let memory = MemoryFile::create("rackferry-sealed", 1 << 20, None).unwrap();
     let other = File::options().read(true).write(true).open(memory.proc_path()).unwrap();
     for bytes in [0, 1 << 19, 1 << 21] {
         let refused = other.set_len(bytes).unwrap_err();
@@ -169,7 +175,7 @@ fn no_process_changes_the_size_of_guest_memory() {
 #[test]
 fn all_mappings_of_a_guest_share_one_descriptor() {
     let name = "rackferry-test-descriptors";
-    let memory = GuestMemory::create(name, 4 * CHUNK_BYTES, None).unwrap();
+    let memory = MemoryFile::create(name, 4 * CHUNK_BYTES, None).unwrap();
     memory.read_present(0, &mut [0; PAGE_BYTES]).unwrap();
     memory.preallocate(Preallocate::Populate).unwrap();
     let link = format!("/memfd:{name} (deleted)");
@@ -186,7 +192,7 @@ fn memory_that_can_become_shorter_is_never_mapped() {
     let file = File::from(fd.try_clone().unwrap());
     file.set_len(1 << 20).unwrap();
     file.write_all_at(&PAGE, 4096).unwrap();
-    let memory = GuestMemory::from_fd("rackferry-test", fd).unwrap();
+    let memory = MemoryFile::from_fd("rackferry-test", fd).unwrap();
     let mut content = [0; PAGE_BYTES];
     memory.read_present(1, &mut content).unwrap();
     assert_eq!(content, PAGE);
