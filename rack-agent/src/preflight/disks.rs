@@ -27,6 +27,8 @@ use crate::vm::{CopiedDisk, Vm, VmSpec};
 const LISTED_WITHIN: Duration = Duration::from_secs(12);
 /// A check waits so long for the digests of images. They are read on, for the next check or the attempt.
 const DIGESTS_WITHIN: Duration = Duration::from_secs(2);
+/// Bytes of a read-only disk that a check reads.
+const READ_AHEAD_MAX: u64 = 128 << 20;
 
 /// An image that a VM uses.
 #[derive(Clone, Debug)]
@@ -70,13 +72,18 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPl
             disk.bytes = takes;
         }
     }
-    // Targets have what is on shared storage, too.
-    let unshared =
-        disks.iter_mut().filter(|disk| same::has_contents(disk) && !same::is_shared(disk));
+    let unshared = disks.iter_mut().filter(|disk| is_read_ahead(disk));
     let digests = unshared.map(|disk| timeout(DIGESTS_WITHIN, add_digest(agent.storage(), disk)));
     let unread = join_all(digests).await.into_iter().flatten().filter_map(Result::err);
     findings.extend(unread.map(|error| refused(&error)));
     (findings, disks)
+}
+
+/// Whether a check reads an image for its digest, before any target is known to need that. Targets reach what is on shared
+/// storage, and large ISO files are seldom worth it.
+fn is_read_ahead(disk: &v1::DiskPlace) -> bool {
+    let is_worth_it = disk.usage() == DiskUsage::BaseOfCopy || disk.bytes <= READ_AHEAD_MAX;
+    same::has_contents(disk) && !same::is_shared(disk) && is_worth_it
 }
 
 fn refused(error: &Error) -> v1::Finding {
