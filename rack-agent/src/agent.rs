@@ -30,6 +30,7 @@ use crate::memories::Memories;
 use crate::preflight::{Model, Models, Programs, Properties, Reach};
 use crate::rdma::Rdma;
 use crate::storage::Storage;
+use crate::vm::libvirt::identity;
 use crate::vm::{Needs, VmManager, VmSpec, VmState, VmSummary};
 
 /// One MiB.
@@ -76,7 +77,7 @@ struct Inner {
     consoles: Awaited,
     domains: Awaited,
     lanes: Awaited,
-    /// Domains that are shut off, by name with their UUIDs.
+    /// Domains that are shut off, by the names of their VMs, with their UUIDs.
     domains_off: Mutex<BTreeMap<String, String>>,
     disks: Awaited,
     disk_sizes: disks::Sizes,
@@ -357,9 +358,9 @@ impl Agent {
     }
 
     /// These domains are shut off now.
-    pub(crate) fn see_domains_off(&self, domains: Vec<Domain>) {
-        let named = |one: Domain| (one.name, uuid::Uuid::from_bytes(one.uuid).to_string());
-        let now: BTreeMap<_, _> = domains.into_iter().map(named).collect();
+    pub(crate) fn see_domains_off(&self, domains: &[Domain]) {
+        let named = |one: &Domain| (identity::vm_name(one), identity::uuid(one));
+        let now: BTreeMap<_, _> = domains.iter().map(named).collect();
         if std::mem::replace(&mut *self.domains_off(), now.clone()) != now {
             // An evacuation may wait for it. If the queue is full, the next regular report has it.
             let _ = self.inner.inputs.try_send(Input::Event(core::Event::Changed));

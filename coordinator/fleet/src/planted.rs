@@ -79,6 +79,10 @@ pub enum PlantedBug {
     LostGoesOn,
     /// A commit is granted though its move is cancelled, or its target has no copy.
     CommitsInDoubt,
+    /// A QEMU that no agent manages counts as no copy of the VM whose name it has.
+    StrangersOverlooked,
+    /// The source of a lost domain gets it back, though its target may start it, too.
+    LostSourceKept,
 }
 
 impl Fleet {

@@ -230,3 +230,57 @@ fn a_change_without_a_new_resource_is_registered() {
     assert_eq!(registered(&desk), Some(larger.into()));
     assert_eq!(problems(&desk)[0].kind, ProblemCode::VmSpecChanged);
 }
+
+#[test]
+fn the_last_definition_is_managed_again_once_it_is_started() {
+    let (mut desk, a, b) = arrived();
+    desk.handle(Event::Disconnected(a));
+    desk.handle(Event::Disconnected(b));
+    desk.fleet.declare_dead(&"b1".into(), None, desk.now, &mut Vec::new()).expect("it is silent");
+    let a = desk.connect("a1", "a", "boot-a", marked(RunState::Dead));
+    desk.told();
+    desk.say(a, Said::Strangers(unmanaged("web", UUID)));
+    desk.report(a, marked(RunState::Dead));
+    assert!(matches!(orders(&mut desk)[..], [Order::KeepDead(M1, _)]));
+    desk.report(a, own(RunState::Running));
+    assert_eq!(desk.vm("web").owner.as_str(), "a1");
+}
+
+/// The domain was shut down on its source while its target was away.
+#[test]
+fn a_target_gives_up_its_definition_though_the_domain_is_off_record() {
+    for may_have_run in [false, true] {
+        let (mut desk, a, b) = started();
+        desk.handle(Event::Disconnected(b));
+        desk.fleet.cancel_evacuation(EvacuationId(1), desk.now, &mut Vec::new()).expect("known");
+        desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
+        desk.report(a, vec![]);
+        desk.told();
+        let left = VmReport { may_have_run, ..marked(RunState::Dead).remove(0) };
+        desk.connect("b1", "b", "boot-b2", vec![left]);
+        assert!(matches!(orders(&mut desk)[..], [Order::DiscardTarget(M1, _)]), "{may_have_run}");
+    }
+}
+
+#[test]
+fn advice_has_the_uuid_of_a_domain_whose_name_is_made_up() {
+    let mut desk = Desk::new();
+    let name = "My-Web-000000ab";
+    let a = desk.connect("a1", "a", "boot-a", vec![domain(name, "the-uuid", RunState::Running)]);
+    desk.report(a, vec![domain(name, "the-uuid", RunState::Dead)]);
+    assert!(problems(&desk)[0].fix.ends_with(": the-uuid)"), "{:?}", problems(&desk));
+}
+
+/// It was paused when its target's agent was restarted, so that agent did not take it for one that has arrived.
+#[test]
+fn a_target_that_still_counts_as_arriving_is_told_that_it_owns_the_domain() {
+    let (mut desk, a, b) = arrived();
+    desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
+    desk.report(a, vec![]);
+    desk.pass(10 * SECOND);
+    desk.told();
+    desk.report(b, marked(RunState::Paused));
+    assert_eq!(orders(&mut desk), []);
+    desk.report(b, marked(RunState::Running));
+    assert!(matches!(orders(&mut desk)[..], [Order::ResumeTarget(M1, _)]));
+}

@@ -8,20 +8,22 @@
 
 use crate::{Facts, Role, Standing, Step};
 
-/// The VM belongs to this host and takes part in no migration: its definition may start it here.
+/// The VM belongs to this host and takes part in no migration: its definition may start it here. Not so if its operator has
+/// ended it here: it may be started elsewhere next.
 #[must_use]
 pub fn is_kept(standing: &Standing) -> bool {
-    standing.role == Role::Run && standing.mark.is_none()
+    let is_settled = standing.mark.is_none() || planted!(AutostartInMoves);
+    standing.role == Role::Run && is_settled && !standing.destroyed
 }
 
 /// Whether a step of an action removes the VM's definition from this host, too.
 #[must_use]
 pub fn goes_with(step: Step) -> bool {
-    matches!(step, Step::Quit | Step::Kill)
+    step == Step::Kill || step == Step::Quit && !planted!(DefinitionStays)
 }
 
 /// Whether the definition goes when an operator ends the VM on this host: only if the source is sure to have its own.
 #[must_use]
 pub fn goes_when_destroyed(vm: &Facts) -> bool {
-    vm.standing.role == Role::Incoming && !vm.may_have_run
+    vm.standing.role == Role::Incoming && !vm.may_have_run || planted!(DestroyUndefines)
 }

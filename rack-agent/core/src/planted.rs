@@ -29,6 +29,12 @@ pub enum PlantedBug {
     AdoptsMoving,
     /// A VM that was let run where it arrived is said never to have run.
     NeverRan,
+    /// A source keeps a domain's autostart while it migrates.
+    AutostartInMoves,
+    /// A source that is released keeps the domain's definition.
+    DefinitionStays,
+    /// A definition goes whenever an operator ends its domain.
+    DestroyUndefines,
 }
 
 thread_local! {

@@ -83,7 +83,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
         agent.vms().restore_definitions().await;
         forget_ended(agent).await;
         let Ok(off) = client.call(call::list_inactive()).await else { return };
-        agent.see_domains_off(off);
+        agent.see_domains_off(&off);
         let _ = timeout(LOOK_EVERY, events.recv()).await;
     }
 }

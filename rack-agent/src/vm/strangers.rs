@@ -8,8 +8,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rackferry_libvirt::wire::Domain;
 use tokio::sync::Mutex;
+use uuid::Uuid;
 
+use super::libvirt::identity::vm_name;
 use super::process::Stat;
 use super::spec::{is_of, is_of_an_agent};
 use super::{VmDir, managers};
@@ -98,7 +101,9 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<Stranger> {
         };
         let (pid, manager) = (one.pid, managers::of_command(&command));
         let (uuid, is_contained) = (value(&arguments, "uuid"), one.network != own);
-        strange.then(|| Stranger { name: name(pid, &arguments), manager, uuid, is_contained, pid })
+        let name = name(pid, &arguments);
+        let name = as_vm(&name, uuid.as_deref().filter(|_| manager.is_none())).unwrap_or(name);
+        strange.then_some(Stranger { name, manager, uuid, is_contained, pid })
     };
     let here = qemus.iter().filter(|one| !others.contains(&one.network));
     let here = here.filter(|one| !managed.pids.contains(&one.pid));
@@ -153,6 +158,12 @@ fn value(arguments: &[&[u8]], option: &str) -> Option<String> {
     };
     let pair = arguments.windows(2).find(|pair| is_it(pair[0]))?;
     Some(String::from_utf8_lossy(pair[1]).into_owned())
+}
+
+/// The name that a domain's VM has on every host: coordinators find copies by it.
+fn as_vm(name: &str, uuid: Option<&str>) -> Option<String> {
+    let uuid = Uuid::parse_str(uuid?).ok()?;
+    Some(vm_name(&Domain::new(name.to_owned(), uuid.into_bytes())))
 }
 
 /// What a QEMU is called.
@@ -236,6 +247,14 @@ mod tests {
         let uuids: Vec<_> = all.uuids.iter().map(|(name, id)| format!("{name}={id}")).collect();
         assert_eq!(uuids, ["a,b=1", "pod=2"]);
         assert_eq!(Vec::from_iter(all.contained), ["pod"]);
+    }
+
+    #[test]
+    fn a_domain_is_named_as_its_vm_would_be() {
+        let host = host("net:[1]");
+        let uuid = "00000000-0000-0000-0000-0000000000ab";
+        with(host.path(), 1, QEMU, "net:[1]", &["qemu", "-name", "guest=My Web", "-uuid", uuid]);
+        assert_eq!(seen_by_new_agent(host.path()), ["My-Web-000000ab"]);
     }
 
     #[test]

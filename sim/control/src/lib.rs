@@ -41,6 +41,10 @@ use world::World;
 pub enum Bug {
     /// Coordinators acknowledge entries of the log before these are on their disks.
     InLog,
+    /// A domain's definition travels in libvirt's last cookie alone.
+    DefinedByCookie,
+    /// A target compares disks in the first attempt only.
+    DisksComparedOnce,
     /// One in the fleet, or in the turns of its leader.
     #[cfg(feature = "planted-bugs")]
     InFleet(rackferry_fleet::PlantedBug),
@@ -61,6 +65,7 @@ impl Bug {
     pub fn name(self) -> String {
         match self {
             Self::InLog => "AcknowledgesUnwritten".to_owned(),
+            Self::DefinedByCookie | Self::DisksComparedOnce => format!("{self:?}"),
             Self::InFleet(bug) => format!("{bug:?}"),
             Self::InAgent(bug) => format!("{bug:?}"),
             Self::InLibvirt(bug) => format!("{bug:?}"),

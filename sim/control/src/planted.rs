@@ -11,7 +11,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 45] = [
+const BUGS: [(Bug, u64); 52] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -20,8 +20,8 @@ const BUGS: [(Bug, u64); 45] = [
     (Bug::InFleet(Fleet::SlotsForAll), 0),
     (Bug::InFleet(Fleet::LeavesCopies), 67),
     (Bug::InFleet(Fleet::WholeBudgetForAll), 3),
-    (Bug::InFleet(Fleet::CordonOverlooked), 85),
-    (Bug::InFleet(Fleet::PauseOverlooked), 23),
+    (Bug::InFleet(Fleet::CordonOverlooked), 39),
+    (Bug::InFleet(Fleet::PauseOverlooked), 27),
     (Bug::InFleet(Fleet::JobOverlooked), 4),
     (Bug::InFleet(Fleet::JobForgotten), 4),
     (Bug::InFleet(Fleet::MovesBeforeClosed), 8),
@@ -36,14 +36,14 @@ const BUGS: [(Bug, u64); 45] = [
     (Bug::InFleet(Fleet::DeadIsGone), 50),
     (Bug::InFleet(Fleet::OnlyCopyStranded), 10969),
     (Bug::InFleet(Fleet::ForgetsWaiting), 6),
-    (Bug::InFleet(Fleet::PassesReportedSpec), 31),
+    (Bug::InFleet(Fleet::PassesReportedSpec), 94),
     (Bug::InFleet(Fleet::RegistersEachReport), 4),
     (Bug::InFleet(Fleet::AcceptsUnseen), 1865),
     (Bug::InFleet(Fleet::TimeByWallClock), 11),
-    (Bug::InFleet(Fleet::IdsSuffice), 31),
+    (Bug::InFleet(Fleet::IdsSuffice), 318),
     (Bug::InFleet(Fleet::TurnsOverlooked), 245),
     (Bug::InFleet(Fleet::MergedForgotten), 458),
-    (Bug::InBoth(Fleet::StraysInherit, Agent::SilentIsAsBefore), 3512),
+    (Bug::InBoth(Fleet::StraysInherit, Agent::SilentIsAsBefore), 4922),
     (Bug::InLog, 43),
     (Bug::InFleet(Fleet::EarlyListsCount), 11),
     (Bug::InAgent(Agent::LossUnnoticed), 11235),
@@ -54,9 +54,16 @@ const BUGS: [(Bug, u64); 45] = [
     (Bug::InAgent(Agent::NeverRan), 35),
     (Bug::InLibvirt(Libvirt::LostIsOver), 69),
     (Bug::InLibvirt(Libvirt::FailedIsSent), 6),
-    (Bug::InLibvirt(Libvirt::StoppedGoesOn), 199),
+    (Bug::InLibvirt(Libvirt::StoppedGoesOn), 535),
     (Bug::InLibvirt(Libvirt::PausedGoesOn), 11936),
     (Bug::InLibvirt(Libvirt::OffNeverRan), 1976),
+    (Bug::DefinedByCookie, 15),
+    (Bug::DisksComparedOnce, 855),
+    (Bug::InAgent(Agent::AutostartInMoves), 7),
+    (Bug::InAgent(Agent::DefinitionStays), 7),
+    (Bug::InAgent(Agent::DestroyUndefines), 23),
+    (Bug::InFleet(Fleet::LostSourceKept), 16),
+    (Bug::InFleet(Fleet::StrangersOverlooked), 2007),
 ];
 
 /// Bugs that are not found alone: other rules cover for the one that is broken.

@@ -43,6 +43,9 @@ impl Fleet {
             RunState::Dead if vm.destroyed && vm.migration.is_none() => {
                 self.sweep_destroyed(host, vm);
             }
+            RunState::Dead if vm.is_domain() && self.has_no_owner(host, vm) => {
+                self.sweep_ownerless(host, vm, moved_by.as_ref());
+            }
             RunState::Dead => match moved_by.filter(|_| vm.migration.is_some()) {
                 Some(migration) => self.sweep_dead(host, vm, &migration),
                 None => self.sweep_forgotten(host, vm),
@@ -106,10 +109,10 @@ impl Fleet {
         let record = self.record_of(host, vm);
         let is_source = migration.source == *host;
         let keeps = match record {
-            Some(record) => record.owner == *host,
-            // Of a domain that was lost in its move both ends may have a definition, and only one may start it.
-            None if vm.is_domain() => !is_source || !(migration.has_moved() || migration.is_lost()),
-            None => !is_source || !migration.has_moved(),
+            Some(record) => {
+                record.owner == *host || migration.is_lost() && planted!(self, LostSourceKept)
+            }
+            None => !(is_source && migration.has_moved()),
         };
         if keeps {
             if vm.may_have_run && !migration.is_active() {
@@ -120,6 +123,39 @@ impl Fleet {
             self.tell(host, Order::DiscardTarget(migration.id, "it is over".to_owned()));
         } else if is_source && self.is_superseded(migration, vm) {
             self.release(migration, host, false);
+        }
+    }
+
+    /// A domain goes off record when it is shut off where it belongs; or its owner was lost.
+    fn has_no_owner(&self, host: &HostName, vm: &VmReport) -> bool {
+        self.record_of(host, vm).is_none_or(|record| self.is_given_up_for_lost(record))
+    }
+
+    /// What a migration has left of such a domain. Both ends may have a definition, and only one may start it; so neither gets a
+    /// domain that was lost, unless an operator has started it there.
+    fn sweep_ownerless(
+        &mut self,
+        host: &HostName,
+        vm: &VmReport,
+        moved_by: Option<&MigrationRecord>,
+    ) {
+        let Some(id) = vm.migration else { return };
+        if moved_by.is_some_and(MigrationRecord::is_active) {
+            return;
+        }
+        let runs_here = self.unmanaged_of(&vm.name).any(|(at, _)| at == host);
+        let is_undone =
+            |one: &MigrationRecord| one.target == *host && !one.has_moved() && !one.is_lost();
+        if runs_here {
+            self.keep_dead(host, vm, id, self.store.last_generation());
+        } else if !vm.may_have_run || moved_by.is_some_and(is_undone) {
+            self.tell(host, Order::DiscardTarget(id, "it is over".to_owned()));
+        } else if let Some(migration) = moved_by.filter(|one| one.source == *host) {
+            if self.is_superseded(migration, vm) {
+                self.release(migration, host, false);
+            } else if !migration.has_moved() && !migration.is_lost() {
+                self.keep_dead(host, vm, id, migration.generation);
+            }
         }
     }
 
@@ -190,6 +226,9 @@ impl Fleet {
         let Some(record) = self.store.vms().get(&vm.name).cloned() else {
             return self.adopt(host, vm);
         };
+        if record.owner == *host {
+            self.unmark(host, vm, &record, moved_by.as_ref());
+        }
         // A word from before the switchover, late.
         let late = |one: &MigrationRecord| {
             vm.migration == Some(one.id) && one.target == record.owner && !is_news
@@ -209,7 +248,6 @@ impl Fleet {
             {
                 self.tell(host, Order::ResumeTarget(migration.id, record.generation));
             }
-            self.unmark(host, vm, &record, moved_by.as_ref());
             self.register_spec(vm);
             if vm.uuid.is_some() && record.uuid != vm.uuid {
                 self.store.change_vm(&vm.name, |record| record.uuid.clone_from(&vm.uuid));
@@ -225,7 +263,7 @@ impl Fleet {
         }
     }
 
-    /// A VM lives on its source and still counts as leaving, long after its migration: no session is left to change that. It was
+    /// A VM lives on its owner and still counts to a migration that is long over: no session is left to change that. It was
     /// resumed or started by hand, or has not run since its agent was restarted.
     fn unmark(
         &mut self,
@@ -235,15 +273,23 @@ impl Fleet {
         moved_by: Option<&MigrationRecord>,
     ) {
         let Some(id) = vm.migration.filter(|_| record.standing == Standing::Stable) else { return };
-        let is_over = match moved_by.map(|one| (&one.source, &one.stage)) {
-            Some((source, Stage::Ended { at, .. })) => {
-                source == host && self.now.since(*at) > UNMARKED_WITHIN_NS
+        // Of a migration that is forgotten this host may have been either end.
+        let (left, arrived) = match moved_by.map(|one| (one, &one.stage)) {
+            Some((one, Stage::Ended { at, .. })) if self.now.since(*at) > UNMARKED_WITHIN_NS => {
+                (one.source == *host, one.target == *host)
             }
-            Some(_) => false,
-            None => record.found_in != Some(id) && vm.is_domain(),
+            None if record.found_in != Some(id) && vm.is_domain() => (true, true),
+            _ => return,
         };
-        if is_over && !self.ownership.astray.contains(&vm.name) {
+        if self.ownership.astray.contains(&vm.name) {
+            return;
+        }
+        if left {
             self.tell(host, Order::KeepDead(id, record.generation));
+        }
+        // A domain gets its autostart back by this. One that is paused would be resumed.
+        if arrived && vm.is_domain() && vm.run_state == RunState::Running {
+            self.tell(host, Order::ResumeTarget(id, record.generation));
         }
     }
 

@@ -48,7 +48,7 @@ impl Astray {
 impl Fleet {
     /// A host runs a VM that another one owns, and no migration explains it.
     pub(super) fn running_elsewhere(&mut self, host: &HostName, record: &VmRecord) {
-        let given_up = self.is_declared_dead(&record.owner);
+        let given_up = self.is_given_up_for_lost(record);
         #[cfg(feature = "planted-bugs")]
         let given_up = given_up || self.inherits(record);
         let given_up = given_up && record.standing == Standing::Stable;
@@ -63,6 +63,11 @@ impl Fleet {
         });
         self.look_at_vm(&record.name);
         self.free_room(&record.owner);
+    }
+
+    /// The owner of a VM was declared dead, and no new installation there has started the VM again.
+    pub(super) fn is_given_up_for_lost(&self, record: &VmRecord) -> bool {
+        self.is_lost_with_its_host(record) && self.listed_vm(&record.owner, &record.name).is_none()
     }
 
     /// Reports the strays of a host that were not known before.

@@ -37,6 +37,10 @@ impl Fleet {
                     return self.call_off(id, "the target's copy is gone");
                 }
                 Verdict::RollBack => return self.roll_back(id),
+                // Nor is the source recorded as stopped: the next leader would resume the target.
+                Verdict::MarkStopped | Verdict::Resume if live.restarted => {
+                    return self.conflict(id);
+                }
                 Verdict::MarkStopped => self.stand_committed(id, true),
                 Verdict::Resume => return self.resume_target(id),
                 Verdict::Abort => return self.abort(id),
@@ -86,10 +90,7 @@ impl Fleet {
     }
 
     fn resume_target(&mut self, id: MigrationId) {
-        let Some((migration, live)) = self.active(id) else { return };
-        if live.restarted {
-            return self.conflict(id);
-        }
+        let Some((migration, _)) = self.active(id) else { return };
         let ends = [&migration.source, &migration.target];
         // Who claims a part in a migration of others lies, and must not keep its VM stopped.
         let counts = |copy: &VmReport| copy.migration != Some(id);

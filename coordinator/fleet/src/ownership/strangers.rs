@@ -14,9 +14,12 @@ impl Fleet {
     /// An agent reports what is on its host beside its VMs.
     pub(crate) fn see_strangers(&mut self, host: &HostName, strangers: Strangers) {
         self.forget_strangers(host);
+        let blind = planted!(self, StrangersOverlooked);
         let Some(agent) = self.ownership.agents.get_mut(host) else { return };
         let is_free = |name: &&String| {
-            !strangers.contained.contains(*name) && !strangers.managers.contains_key(*name)
+            !blind
+                && !strangers.contained.contains(*name)
+                && !strangers.managers.contains_key(*name)
         };
         for name in strangers.names.iter().filter(is_free) {
             self.ownership.unmanaged.insert(name.as_str().into(), host.clone());

@@ -28,6 +28,17 @@ fn identity(vm: &VmName, is_certain: bool) -> String {
     )
 }
 
+/// Adds how `virsh` knows a domain whose name no VM can have: its agent has made one up, which ends in eight digits.
+pub(crate) fn add_uuid(fix: &mut String, vm: &VmName, uuid: Option<&String>) {
+    let is_number = |end: &str| end.len() == 8 && end.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_made_up = vm.as_str().rsplit_once('-').is_some_and(|(_, end)| is_number(end));
+    if let Some(uuid) =
+        uuid.filter(|uuid| is_made_up && fix.contains("virsh") && !fix.contains(*uuid))
+    {
+        *fix += &format!(" (in virsh, use its UUID for {vm}: {uuid})");
+    }
+}
+
 /// Two copies that both run, of which one must go.
 pub(crate) fn two_copies(vm: &VmName, first: &HostName, second: &HostName, kind: Kind) -> String {
     match kind {
@@ -168,7 +179,7 @@ pub(crate) fn unrecorded_domain(vm: &VmName, host: &HostName) -> String {
     format!(
         "do not resume it. To remove this copy, on {host}: rackferry-agent vm destroy --force {vm}; keep its definition \
          first: virsh dumpxml --inactive --security-info {vm}. If the domain runs on no host, remove all its copies so, \
-         then start it where it ran last: virsh start {vm}"
+         then start it on one host, where it ran last: virsh start {vm}"
     )
 }
 

@@ -73,7 +73,8 @@ impl Fleet {
         });
         let of_vm = |vm: &VmReport| [self.copy_problem(host, vm), self.spec_problem(host, vm)];
         let strangers = self.stranger_problems(host, agent);
-        agent.vms.values().flat_map(of_vm).flatten().chain(strangers).chain(other_version)
+        let listed = agent.vms.values().flat_map(of_vm).flatten();
+        listed.map(|problem| self.with_uuid(problem)).chain(strangers).chain(other_version)
     }
 
     /// What is amiss with migrations, strays and hosts.
@@ -82,7 +83,16 @@ impl Fleet {
         found.extend(self.ownership.astray().iter().map(|(vm, host)| self.stray(vm, host)));
         found.extend(self.lost_with_hosts());
         found.extend(self.hosts_amiss());
-        found
+        found.into_iter().map(|problem| self.with_uuid(problem)).collect()
+    }
+
+    fn with_uuid(&self, mut problem: Problem) -> Problem {
+        if let Some(vm) = &problem.vm {
+            let listed = self.listed_vm(&problem.host, vm).and_then(|copy| copy.uuid.as_ref());
+            let recorded = || self.store.vms().get(vm)?.uuid.as_ref();
+            advice::add_uuid(&mut problem.fix, vm, listed.or_else(recorded));
+        }
+        problem
     }
 
     /// VMs that no agent lists any more because their host died, or has a new installation since.

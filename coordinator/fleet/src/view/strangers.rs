@@ -50,6 +50,13 @@ impl Fleet {
         let off = all.off.iter().map(|name| VmName::from(name.as_str()));
         let off = off.filter(|name| !self.is_accounted_for(host, agent, name));
         found.extend(off.map(|name| self.shut_off(host, &name, all.off_uuids.get(name.as_str()))));
+        for Stranger { staying: StayingVm { vm, .. }, fix, .. } in &mut found {
+            advice::add_uuid(
+                fix,
+                vm,
+                all.uuids.get(vm.as_str()).or(all.off_uuids.get(vm.as_str())),
+            );
+        }
         found
     }
 

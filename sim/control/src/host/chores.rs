@@ -1,7 +1,7 @@
 //! Delayed work of an agent.
 
 use rackferry_agent_core::{Act, Event, MigrationId, Step, TargetEnd};
-use rackferry_fleet::{PrepareTarget, VmReport};
+use rackferry_fleet::{PrepareTarget, Strangers, VmReport};
 use rackferry_libvirt::phases;
 use rackferry_migrator_protocol::session::{source, target};
 
@@ -24,7 +24,7 @@ pub enum Chore {
     /// Makes a list for this stream.
     List(ConnId),
     /// Sends it.
-    Report(ConnId, u64, Vec<VmReport>),
+    Report(ConnId, u64, Vec<VmReport>, Option<Box<Strangers>>),
     /// Prepares a VM for a migration.
     Prepare(PrepareTarget),
     /// The QEMU of an arriving VM has started.
@@ -81,7 +81,9 @@ impl World {
             Chore::Drain => self.drain(host),
             Chore::Tick(at) => self.agent_tick(host, at),
             Chore::List(stream) => self.list(host, stream),
-            Chore::Report(stream, free, vms) => self.report(host, stream, free, vms),
+            Chore::Report(stream, free, vms, strangers) => {
+                self.report(host, stream, free, vms, strangers);
+            }
             Chore::Prepare(order) => self.prepare(host, order),
             Chore::Booted(id, vm) => self.booted(host, id, vm),
             Chore::Find(act) => self.find(host, act),

@@ -1,7 +1,9 @@
 //! The agent's stream to the coordinator: reconnects forever; orders in, messages and lists out.
 
 use rackferry_agent_core::Event;
-use rackferry_fleet::{BootId, Hello, HostName, Installation, Key, Record, Said, VmReport};
+use rackferry_fleet::{
+    BootId, Hello, HostName, Installation, Key, Record, Said, Strangers, VmReport,
+};
 
 use super::{Chore, VM_BYTES};
 use crate::clock::MS;
@@ -171,10 +173,12 @@ impl World {
     }
 
     pub(super) fn list(&mut self, host: usize, stream: ConnId) {
+        self.finds_domains(host);
+        let strangers = self.plan.definitions.then(|| Box::new(self.hosts[host].strangers()));
         let (free, vms) = (self.hosts[host].free(self.plan.room), self.hosts[host].list());
         let longest = if self.dice.chance(50) { 300 * MS } else { MS };
         let pause = self.dice.below(longest);
-        self.later(host, pause, Chore::Report(stream, free, vms));
+        self.later(host, pause, Chore::Report(stream, free, vms, strangers));
     }
 
     pub(super) fn report(
@@ -183,6 +187,7 @@ impl World {
         stream: ConnId,
         memory_free_bytes: u64,
         vms: Vec<VmReport>,
+        strangers: Option<Box<Strangers>>,
     ) {
         let agent = self.hosts[host].agent.as_ref();
         if agent.is_none_or(|agent| agent.stream != Some(stream) || !agent.taken) {
@@ -191,6 +196,9 @@ impl World {
         self.trace.say(self.clock.now, || {
             format!("{} lists {}", self.hosts[host].name, crate::leader::list(&vms))
         });
+        if let Some(strangers) = strangers {
+            self.say(host, Said::Strangers(*strangers));
+        }
         self.say(host, Said::Report { memory_free_bytes, vms });
         self.agent_event(host, Event::Reported);
     }

@@ -33,7 +33,12 @@ impl Default for Daemon {
     }
 }
 
-impl Daemon {}
+impl Daemon {
+    /// The same after it was killed.
+    pub(super) const fn killed(self) -> Self {
+        Self { up: false, life: self.life + 1 }
+    }
+}
 
 /// A domain's part in a migration. Its agent holds it with a connection to the daemon.
 #[derive(Debug)]
@@ -145,10 +150,9 @@ impl World {
         let Some(daemon) = self.hosts[host].libvirt.filter(|daemon| daemon.up) else {
             return;
         };
-        let killed = Daemon { up: false, life: daemon.life + 1 };
         self.trace.say(self.clock.now, || format!("{}'s libvirt dies", self.hosts[host].name));
         (0..self.plan.vms).for_each(|vm| self.finishes_unheard(host, vm, 500));
-        self.hosts[host].libvirt = Some(killed);
+        self.hosts[host].libvirt = Some(daemon.killed());
         self.clock.after(pause, Happening::StartLibvirt(host));
         for vm in 0..self.plan.vms {
             // What it has just started it may not have written down.
@@ -184,6 +188,7 @@ impl World {
             daemon.up = true;
         }
         (0..self.plan.vms).for_each(|vm| self.notice_loss(host, vm));
+        self.autostarts(host);
         self.trace.say(self.clock.now, || format!("{}'s libvirt starts", self.hosts[host].name));
     }
 
@@ -338,6 +343,7 @@ impl World {
             (self.hosts[host].libvirt.is_some_and(|daemon| daemon.up), self.hosts[host].holds(vm));
         let event = match step {
             Step::Finish if held => {
+                self.takes_cookie(host, vm);
                 self.goes_on(host, vm);
                 let runs = self.hosts[host].copies[vm].as_ref().is_some_and(|c| c.qemu.runs());
                 if runs { TargetEvent::Finished } else { TargetEvent::Failed }

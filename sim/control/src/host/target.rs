@@ -48,10 +48,10 @@ impl World {
 
     /// It is the one that is expected: a session begins.
     pub(super) fn receive(&mut self, host: usize, conn: ConnId, id: u64, vm: usize) {
-        let copy = self.hosts[host].copies[vm].as_ref();
+        let has_copy = self.hosts[host].copies[vm].is_some();
         let unreachable =
             self.hosts[host].agent.as_ref().is_some_and(|agent| agent.unreachable.contains(&vm));
-        if copy.is_none() || unreachable {
+        if !has_copy || unreachable || !self.defines(host, vm, id) {
             self.close(conn, 1);
             return self.later(host, MS, Chore::TargetOver(id, TargetEnd::NotBegun));
         }

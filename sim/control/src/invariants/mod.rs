@@ -1,6 +1,7 @@
 //! Invariants, one per file, checked after every event.
 
 mod answers_durable;
+mod definitions_kept;
 mod force_asked;
 mod generations_rise;
 mod gone_is_gone;
@@ -55,6 +56,10 @@ pub struct Watch {
     pub kills: u32,
     /// By VM: the newest version of its memory.
     pub memories: Vec<u64>,
+    /// By VM: the host where it ran last.
+    pub ran_last: Vec<usize>,
+    /// By VM: a definition of it was lost with its host's disk.
+    pub definition_lost: Vec<bool>,
     /// The highest generation a VM was owned with.
     pub generations: BTreeMap<VmName, Generation>,
     /// Specs that were registered or accepted, each with its VM.
@@ -81,6 +86,8 @@ impl Watch {
             killed_copies: vec![0; vms],
             kills: 0,
             memories: vec![0; vms],
+            ran_last: vec![0; vms],
+            definition_lost: vec![false; vms],
             generations: BTreeMap::new(),
             specs: BTreeSet::new(),
             acknowledged: Vec::new(),
@@ -206,10 +213,12 @@ enum When {
 }
 
 /// All of them.
-const INVARIANTS: [(&str, When); 23] = [
+const INVARIANTS: [(&str, When); 26] = [
     ("one running copy", When::Always(one_running_copy::check)),
     ("gone is gone", When::Always(gone_is_gone::check)),
     ("no VM lost", When::Always(no_vm_lost::check)),
+    ("definitions kept", When::Always(definitions_kept::check)),
+    ("own disk", When::Always(definitions_kept::own_disk)),
     ("time goes on", When::Always(time_goes_on::check)),
     ("answers durable", When::Committed(answers_durable::check)),
     ("answers durable", When::Changed(answers_durable::forgotten)),
@@ -231,6 +240,7 @@ const INVARIANTS: [(&str, When); 23] = [
     ("progress goes forward", When::Shown(progress_forward::check)),
     ("intents reached", When::AtRest(intents_reached::check)),
     ("nothing left over", When::AtRest(nothing_left::check)),
+    ("definitions kept", When::AtRest(definitions_kept::at_rest)),
     ("jobs left alone", When::AtRest(jobs_left_alone::resumed)),
     ("groups kept", When::AtRest(groups_kept::resumed)),
 ];

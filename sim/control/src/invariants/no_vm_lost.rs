@@ -14,7 +14,11 @@ pub(super) fn check(world: &World) -> Option<String> {
         if !world.hosts.iter().any(can_run) {
             return Some(format!("no copy of v{vm} can run any more"));
         }
-        if !world.truth_changed {
+        // A domain that is shut off where it belongs goes off record, also if its source has a stopped copy.
+        let runs = |host: &crate::host::Host| {
+            host.copies[vm].as_ref().is_some_and(|copy| copy.qemu.may_run())
+        };
+        if !world.truth_changed || world.plan.definitions && !world.hosts.iter().any(runs) {
             return None;
         }
         let name = VmName::new(vm_name(vm));

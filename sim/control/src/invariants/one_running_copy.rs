@@ -6,7 +6,8 @@ use crate::world::World;
 pub(super) fn check(world: &World) -> Option<String> {
     (0..world.plan.vms).find_map(|vm| {
         let runs = |host: &&crate::host::Host| {
-            host.copies[vm].as_ref().is_some_and(|copy| copy.qemu.may_run())
+            host.domains[vm].unmanaged
+                || host.copies[vm].as_ref().is_some_and(|copy| copy.qemu.may_run())
         };
         if world.hosts.iter().filter(runs).count() < 2 {
             return None;

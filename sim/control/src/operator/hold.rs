@@ -29,7 +29,11 @@ impl World {
             self.call(request);
         }
         // Specs come last: one is refused while its VM's migration waits behind an uncertain one.
-        self.declare_lost_hosts() || self.give_up_loaded_copies() || self.accept_specs() || any
+        self.declare_lost_hosts()
+            || self.remove_dead_sources()
+            || self.give_up_loaded_copies()
+            || self.accept_specs()
+            || any
     }
 
     /// Where a source died and may have run on before, the copy that its target has loaded is not let run; true if there
@@ -52,11 +56,8 @@ impl World {
             })
             .collect();
         for &(host, vm) in &copies {
-            self.trace.say(self.clock.now, || format!("operator: destroys v{vm} on host {host}"));
             self.watch.killed(vm, Qemu::Loaded, false);
-            self.qemu_dies(host, vm);
-            self.hosts[host].copies[vm] = None;
-            self.agent_event(host, rackferry_agent_core::Event::Changed);
+            self.destroy_by_force(host, vm);
         }
         !copies.is_empty()
     }

@@ -5,6 +5,7 @@ mod act;
 mod balance;
 mod call;
 mod hold;
+mod virsh;
 
 use rackferry_fleet::{
     BatchId, BatchRequest, Effect, EvacuationId, EvacuationRequest, Fleet, HostName, Installation,
