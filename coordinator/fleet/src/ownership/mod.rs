@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{HostName, Installation, Moment, RackName, agents::Agents, store::Store};
+use crate::{
+    HostName, Installation, Moment, RackName, RunState, VmReport, agents::Agents, store::Store,
+};
 
 mod adopt;
 pub(crate) mod agents;
@@ -59,6 +61,11 @@ pub(crate) struct Ownership {
     refused_installations: BTreeMap<HostName, (Installation, Moment)>,
     /// Racks whose hosts must hear of each other again.
     racks_due: BTreeSet<RackName>,
+}
+
+/// Whether a listed VM can begin a migration. Agents that report the UUIDs of domains also move those that are paused.
+pub(crate) fn can_leave(vm: &VmReport) -> bool {
+    vm.run_state == RunState::Running || (vm.run_state == RunState::Paused && vm.uuid.is_some())
 }
 
 impl Ownership {

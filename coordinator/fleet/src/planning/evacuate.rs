@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::ownership::can_leave;
 use crate::{
     AskedOptions, BatchId, Difference, Effect, End, EvacuationId, EvacuationOptions,
     EvacuationRecord, Fleet, HostName, MigrationId, MigrationRecord, Moment, Plan, Record, Refusal,
@@ -473,7 +474,8 @@ impl Fleet {
         let Some(listed) = self.listed_vm(&vm.owner, name) else {
             return Ok(Some(DEAD));
         };
-        Ok(match listed.run_state {
+        let state = if can_leave(listed) { RunState::Running } else { listed.run_state };
+        Ok(match state {
             RunState::Running if listed.spec_toml.is_empty() => {
                 Some("its agent has no spec to start it elsewhere")
             }

@@ -167,8 +167,7 @@ impl Fleet {
         if !self.ownership.agents().contains_key(source) {
             return Err((Wait::host(WaitCode::SourceDisconnected, source), at_source));
         }
-        let runs = self.listed_vm(source, &migration.vm).map(|vm| vm.run_state);
-        if runs != Some(RunState::Running) {
+        if !self.listed_vm(source, &migration.vm).is_some_and(crate::ownership::can_leave) {
             return Err((Wait::host(WaitCode::VmNotRunning, source), at_source));
         }
         if self.is_full(pass) {
