@@ -31,14 +31,14 @@ use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, MAX_PAYLOAD, R
 use rackferry_model::Disruption;
 use rackferry_model::control::StartSource;
 use rackferry_text::causes;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::agent::Agent;
 use crate::hooks::Note;
-use crate::metrics;
-use crate::vm::libvirt::{Definition, Departs, Handover, Leaving};
+use crate::vm::libvirt::{Definition, Departs, Handover, Leaving, Owners};
 use crate::vm::{CopiedDisk, Vm, disk_socket};
+use crate::{metrics, preflight};
 
 pub use found::watch;
 
@@ -48,6 +48,9 @@ const PREPARED_WITHIN: Duration = Duration::from_secs(120);
 const PREPARED_PER_GIB: Duration = Duration::from_secs(2);
 /// The VM is stopped meanwhile, and libvirt can do without.
 const HEARD_WITHIN: Duration = Duration::from_millis(500);
+/// A source has ended its copy within this after its stream.
+const DESTROYED_WITHIN: Duration = Duration::from_secs(60);
+const OWNERS_EVERY: Duration = Duration::from_millis(200);
 /// A source that is silent for so long has given up: a VM may take hours to copy.
 const SILENCE: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -86,15 +89,19 @@ pub async fn offer(
     let (mut departure, offer) = begun?;
     let is_paused = offer.paused;
     let offered = async {
-        let obstacles = libvirt.obstacles(Description::read(&offer.xml)?, &offer.xml);
-        if let Some(obstacle) = obstacles.first() {
+        let described = Description::read(&offer.xml)?;
+        if let Some(shared) = preflight::shared_tpm(agent, described.has_tpm).await {
+            bail!("{}: {}", shared.cause, shared.fix);
+        }
+        if let Some(obstacle) = libvirt.obstacles(described, &offer.xml).first() {
             bail!("{obstacle}");
         }
+        ensure!(!is_paused || driver.moves_paused().await, "it is paused: virsh resume");
         definitions
             .save_owners(name, copied.iter().map(|disk| disk.path.clone()).collect())
             .await?;
         let definition = match offer.persistent {
-            true => Some(definitions.read_out(name, domain).await?),
+            true => Some(definitions.read_out(name, domain, &offer.xml).await?),
             false => None,
         };
         let handover = Handover { offer, autostart, copied, definition };
@@ -219,8 +226,8 @@ pub async fn receive(
     };
     conn::accept(&mut framed.1, own_host).await?;
     let handover = timeout(PREPARED_WITHIN, read_handover(&mut framed)).await;
-    let (handover, (mut reader, mut writer)) =
-        (handover.unwrap_or(Err(ConnError::Closed))?, framed);
+    let (handover, is_of_earlier) = handover.unwrap_or(Err(ConnError::Closed))?;
+    let (mut reader, mut writer) = framed;
     if !handover.copied.is_empty() {
         agent.disks().expect(id, &name, peer.name());
     }
@@ -239,15 +246,34 @@ pub async fn receive(
     agent.watch_memory(&vm);
     // It must not keep the VM, whose connection to libvirt keeps its QEMU.
     let vm = Arc::downgrade(&{ vm });
+    let owners = agent.vms().definitions().filter(|_| is_of_earlier).map(|all| all.owners(&name));
+    let last = timeout(SILENCE, next(&mut reader)).await;
+    if let Some(owners) = owners {
+        tokio::spawn(keep_owners(agent.clone(), name, owners));
+    }
     // A source that rolls back closes the connection.
-    let Ok(Ok(cookie)) = timeout(SILENCE, next(&mut reader)).await else { return Ok(()) };
+    let Ok(Ok(cookie)) = last else { return Ok(()) };
     if let Some(driver) = vm.upgrade().as_deref().and_then(Vm::domain) {
         driver.hear(cookie);
     }
     writer.send(Kind::Domain, &[]).await.map(drop)
 }
 
-async fn read_handover((reader, writer): &mut Framed) -> Result<Handover, ConnError> {
+/// A source of an earlier version destroys its copy, and its libvirt takes shared files from the QEMU here.
+async fn keep_owners(agent: Agent, name: String, owners: anyhow::Result<Owners>) {
+    let owners = match owners {
+        Ok(owners) => owners,
+        Err(error) => return warn!(vm = name, %error, "the owners of its files are not kept"),
+    };
+    let until = Instant::now() + DESTROYED_WITHIN;
+    while Instant::now() < until && agent.vms().get(&name).is_ok_and(|vm| !vm.is_dead()) {
+        owners.restore(&name, agent.storage()).await;
+        sleep(OWNERS_EVERY).await;
+    }
+}
+
+/// What the source sends, and whether its agent is of an earlier version.
+async fn read_handover((reader, writer): &mut Framed) -> Result<(Handover, bool), ConnError> {
     let (mut handover, definition_follows) = wire::decode(&next(reader).await?)?;
     if definition_follows {
         writer.send(Kind::Domain, &[]).await?;
@@ -255,7 +281,7 @@ async fn read_handover((reader, writer): &mut Framed) -> Result<Handover, ConnEr
         let variables = next(reader).await?;
         handover.definition = (!xml.is_empty()).then_some(Definition { xml, variables });
     }
-    Ok(handover)
+    Ok((handover, !definition_follows))
 }
 
 async fn next(reader: &mut FrameReader<PageRead>) -> Result<Vec<u8>, ConnError> {

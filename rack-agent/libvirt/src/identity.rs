@@ -48,7 +48,7 @@ pub fn domain(xml: &str) -> Result<Domain, DeError> {
 #[must_use]
 pub fn nvram(xml: &str) -> Option<PathBuf> {
     let Nvram { path, source } = quick_xml::de::from_str::<Head>(xml).ok()?.os?.nvram?;
-    path.or(source?.file)
+    path.or_else(|| source?.file)
 }
 
 #[cfg(test)]

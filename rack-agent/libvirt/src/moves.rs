@@ -50,12 +50,11 @@ pub struct Offer {
 ///
 /// # Errors
 /// libvirt's reason why not.
-pub async fn may_leave(client: &Client, name: &str, disks: &Disks) -> Result<(), Error> {
-    let domain = client.call(call::lookup(name)).await?;
-    let persistent = client.call(call::is_persistent(&domain)).await?;
+pub async fn may_leave(client: &Client, domain: &Domain, disks: &Disks) -> Result<(), Error> {
+    let persistent = client.call(call::is_persistent(domain)).await?;
     let named: Vec<_> = disks.named().collect();
     let flags = flags(persistent) & !CHANGE_PROTECTION | disks.flag();
-    client.call(call::begin(&domain, &named, flags)).await.map(drop)
+    client.call(call::begin(domain, &named, flags)).await.map(drop)
 }
 
 fn flags(persistent: bool) -> u32 {

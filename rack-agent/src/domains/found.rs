@@ -11,6 +11,7 @@ use tracing::{debug, info, warn};
 
 use crate::agent::Agent;
 use crate::vm::Libvirt;
+use crate::vm::libvirt::has_died;
 use crate::vm::libvirt::identity::vm_name;
 
 /// Also without an event domains are looked at now and then.
@@ -67,6 +68,9 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
                 Ok(Standing::Running | Standing::Paused(Reason::Operator | Reason::Other(_))) => {}
                 // It comes, or goes.
                 _ => continue,
+            }
+            if has_died(&domain) {
+                continue;
             }
             match agent.vms().manage(&domain).await {
                 Ok(_) => {

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::{blocks, files, host, target, warns};
 use crate::agent::Agent;
 use crate::domains::copied::Survey;
+use crate::vm::libvirt::qemu_conf;
 use crate::vm::{Vm, VmSpec};
 
 /// A name that a host knows by itself is found within this.
@@ -28,8 +29,6 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// The kernel's folder of CPUs.
 const CPUS: &str = "/sys/devices/system/cpu";
-/// Settings of libvirt's QEMU driver.
-const QEMU_CONF: &str = "/etc/libvirt/qemu.conf";
 const OTHER_TARGET: &str = "choose another target";
 const NO_FORCED_TLS: &str = "set migrate_tls_force = 0 in qemu.conf and restart libvirt: QEMU's stream goes to a local socket, and \
                              the agents encrypt it";
@@ -51,20 +50,20 @@ pub async fn findings(spec: &VmSpec) -> Option<v1::Finding> {
 
 /// What keeps a domain of this host from leaving, and its XML for the checks of targets. Nothing of a VM that is none.
 pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
-    let Some(libvirt) = agent.vms().libvirt().filter(|_| vm.spec().is_domain()) else {
+    let Some((libvirt, driver)) = agent.vms().libvirt().zip(vm.domain()) else {
         return (Vec::new(), String::new());
     };
+    let domain = driver.domain();
     let asked = async {
         let client = libvirt.connect().await?;
-        let domain = client.call(call::lookup(vm.name())).await?;
-        let xml = client.call(call::migratable_xml(&domain)).await?;
-        let checkpoints = client.call(call::checkpoints(&domain)).await.unwrap_or_default();
+        let xml = client.call(call::migratable_xml(domain)).await?;
+        let checkpoints = client.call(call::checkpoints(domain)).await.unwrap_or_default();
         // Whether those can go along is judged apart.
         let disks = Survey::of(agent, vm).await.ok().flatten().map(|survey| survey.disks);
         let disks = disks.into_iter().flatten().filter(|disk| disk.is_own && !disk.is_detached);
         let names = disks.map(|disk| disk.drive.name).collect();
         let along = Disks { names, ..Disks::default() };
-        Ok::<_, Error>((may_leave(&client, vm.name(), &along).await.err(), checkpoints, xml))
+        Ok::<_, Error>((may_leave(&client, domain, &along).await.err(), checkpoints, xml))
     };
     let (refused, checkpoints, xml) = match timeout(ANSWERED_WITHIN, asked).await {
         Ok(Ok(answer)) => answer,
@@ -112,7 +111,7 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
 }
 
 /// Each host's libvirt deletes the state of a TPM that has left, or that has not arrived: the other one's, too, if they share it.
-async fn shared_tpm(agent: &Agent, has_tpm: bool) -> Option<v1::Finding> {
+pub async fn shared_tpm(agent: &Agent, has_tpm: bool) -> Option<v1::Finding> {
     let place = agent.storage().place(Path::new(TPMS)).await.ok().filter(|_| has_tpm)?;
     let cause = format!("the state of its TPM is on shared storage, in {TPMS}");
     let fix = "give each host a folder of its own there: libvirt sends the state with the VM";
@@ -121,16 +120,11 @@ async fn shared_tpm(agent: &Agent, has_tpm: bool) -> Option<v1::Finding> {
 
 /// libvirt's own TLS would hide the pages from the agents.
 fn forced_tls() -> Option<v1::Finding> {
-    let cause = format!(
-        "libvirt allows migrations only with its own TLS: migrate_tls_force in {QEMU_CONF}"
-    );
-    let settings = std::fs::read_to_string(QEMU_CONF).ok()?;
-    forces_tls(&settings).then(|| blocks(FindingCode::QemuBlocks, cause, NO_FORCED_TLS))
-}
-
-fn forces_tls(settings: &str) -> bool {
-    let mut pairs = settings.lines().filter_map(|line| line.split('#').next()?.split_once('='));
-    pairs.any(|(key, value)| key.trim() == "migrate_tls_force" && value.trim() == "1")
+    let path = qemu_conf::PATH;
+    let cause =
+        format!("libvirt allows migrations only with its own TLS: migrate_tls_force in {path}");
+    let is_forced = qemu_conf::has("migrate_tls_force", "1");
+    is_forced.then(|| blocks(FindingCode::QemuBlocks, cause, NO_FORCED_TLS))
 }
 
 fn unread(error: &dyn std::error::Error) -> v1::Finding {
@@ -314,17 +308,4 @@ fn inactive(is_active: Result<bool, Error>, name: &str) -> Result<Option<v1::Fin
         Err(error) => return Err(error),
     };
     Ok(Some(blocks(FindingCode::Network, cause, fix)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn forced_tls_is_found_in_libvirts_settings() {
-        assert!(forces_tls("user = \"qemu\"\n migrate_tls_force=1 # policy\n"));
-        assert!(!forces_tls(
-            "#migrate_tls_force = 1\nmigrate_tls_force = 0\nmigrate_tls_x509_verify = 1"
-        ));
-    }
 }

@@ -28,6 +28,7 @@ use crate::agent::Agent;
 
 pub use cpu::{Model, Models, Properties};
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks};
+pub use domain::shared_tpm;
 pub use host::Programs;
 pub use reach::Reach;
 pub(crate) use same::{Place, place};

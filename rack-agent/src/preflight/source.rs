@@ -17,11 +17,11 @@ const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
 fn does_not_run(agent: &Agent, vm: &Vm, state: VmState) -> v1::Finding {
     let fix = match state {
         VmState::Unknown => {
-            let silent = if vm.spec().is_domain() { "its QEMU or libvirt" } else { "its QEMU" };
+            let silent = if vm.domain().is_some() { "its QEMU or libvirt" } else { "its QEMU" };
             let fix = "check whether that process is running, stopped, or waiting for storage";
             return blocks(FindingCode::VmState, format!("{silent} does not answer"), fix);
         }
-        VmState::Paused if vm.spec().is_domain() => "resume it: virsh resume".to_owned(),
+        VmState::Paused if vm.domain().is_some() => "resume it: virsh resume".to_owned(),
         VmState::Paused => {
             let host = &agent.config().host;
             format!("resume it, on {host}: rackferry-agent vm resume {}", vm.name())
@@ -47,7 +47,11 @@ pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport
     // A QEMU on a busy host answers late.
     let state = settled(|| vm.run_state(), |state| *state == VmState::Unknown).await;
     let mut findings = Vec::new();
-    if state != VmState::Running {
+    let moves_paused = match vm.domain() {
+        Some(driver) if state == VmState::Paused => driver.moves_paused().await,
+        _ => false,
+    };
+    if state != VmState::Running && !moves_paused {
         findings.push(does_not_run(agent, &vm, state));
     }
     if let Err(error) = vm.has_no_other_manager() {

@@ -239,12 +239,13 @@ pub fn destroy(domain: &Domain) -> Call<()> {
     call("DomainDestroy", 12, domain.write(), nothing)
 }
 
-/// Removes a domain's definition. Its UEFI variables stay, for they may be another host's too. Its TPM's state goes, as after
+/// Removes a domain's definition. Its UEFI variables stay, for they may be another host's too. Its TPM's state and checkpoints go, as after
 /// libvirt's own migration.
 #[must_use]
 pub fn undefine(domain: &Domain) -> Call<()> {
     const KEEP_NVRAM: u32 = 8;
-    call("DomainUndefineFlags", 231, domain.write().u32(KEEP_NVRAM), nothing)
+    const CHECKPOINTS_METADATA: u32 = 16;
+    call("DomainUndefineFlags", 231, domain.write().u32(KEEP_NVRAM | CHECKPOINTS_METADATA), nothing)
 }
 
 /// Figures of a domain's memory, for the sake of the wait: libvirt answers when nobody else changes the domain.

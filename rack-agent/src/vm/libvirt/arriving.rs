@@ -18,10 +18,10 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{note, pid, sockets, variables};
+use super::{has_died, note, sockets, variables};
 use crate::metrics;
+use crate::vm::VmDir;
 use crate::vm::driver::DriverError;
-use crate::vm::{QemuProcess, VmDir};
 
 /// QEMU listens before libvirt has answered Prepare, so this is for a machine under heavy load only.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -112,7 +112,7 @@ impl Arriving {
         let_run.store(!note::holds(&self.dir), Ordering::SeqCst);
         let Some(arrival) = &held.arrival else { return Ok(()) };
         // Checked before the note goes: what was never resumed has written nothing that its source lacks.
-        if pid(&self.domain).is_some_and(|pid| matches!(QemuProcess::of_pid(pid), Ok(None))) {
+        if has_died(&self.domain) {
             return Err(self.explain("the domain's QEMU has ended"));
         }
         // Else libvirt is not told to resume it, and the note stays.

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::identity::{Saved, uuid};
-use super::owners::{self, Owner};
+use super::owners::Owners;
 use super::{Libvirt, note, pid, variables};
 use crate::metrics;
 use crate::storage::Storage;
@@ -54,8 +54,7 @@ struct Held {
     boot: String,
     /// What is left of the definition when the VM is on the other host.
     leaves: Leaves,
-    /// Of the files that both hosts may share.
-    owners: Vec<Owner>,
+    owners: Owners,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,14 +118,15 @@ impl<'a> Definitions<'a> {
         self.write(name, &Held::new(domain, false, Leaves::Nothing)?).await
     }
 
-    /// The definition of a domain that leaves; a copy stays here.
+    /// The definition of a domain that leaves; a copy stays here. Where libvirt chooses the firmware, only the `live` XML names
+    /// the file of its variables.
     ///
     /// # Errors
     /// libvirt does not answer, or files cannot be read or written.
-    pub async fn read_out(&self, name: &str, domain: &Domain) -> Result<Definition> {
+    pub async fn read_out(&self, name: &str, domain: &Domain, live: &str) -> Result<Definition> {
         let xml = self.libvirt.connect().await?.call(call::definition(domain)).await?;
         self.save(format!("{name}.xml"), xml.clone().into_bytes()).await?;
-        let variables = match variables::file(&xml) {
+        let variables = match variables::file(live) {
             Some(path) => {
                 let read = self.storage.ask_within(STORAGE_LIMIT, &path, variables::read).await;
                 read.with_context(|| format!("cannot read {}", path.display()))?
@@ -140,7 +140,7 @@ impl<'a> Definitions<'a> {
     pub(in crate::vm) async fn accept(
         &self,
         name: &str,
-        domain: &Domain,
+        (domain, live): (&Domain, &str),
         autostart: bool,
         definition: Option<Definition>,
     ) -> Result<()> {
@@ -165,7 +165,7 @@ impl<'a> Definitions<'a> {
         self.write(name, &Held::new(domain, autostart, leaves)?).await?;
         client.call(call::define(&xml)).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
-        if let Some(path) = variables::file(&xml).filter(|_| !variables.is_empty()) {
+        if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
             let write = move |path: &Path| variables::write(path, &variables);
             let written = self.storage.ask_within(STORAGE_LIMIT, &path, write).await;
             written.with_context(|| format!("cannot write {}", path.display()))?;
@@ -180,25 +180,41 @@ impl<'a> Definitions<'a> {
     pub async fn save_owners(&self, name: &str, copied: Vec<PathBuf>) -> Result<()> {
         let mut held = self.read(name)?.context("its definition is not held")?;
         let pid = pid(&held.domain.domain()?).context("libvirt names no process of it")?;
-        let (folder, list) = (PathBuf::from(format!("/proc/{pid}")), owners::of_process);
-        let listed = self.storage.ask_within(STORAGE_LIMIT, &folder, move |_| list(pid, &copied));
-        held.owners = listed.await.context("cannot list the files of its QEMU")?;
+        let listed = Owners::of(pid, copied, self.storage).await;
+        held.owners = listed.context("cannot list the files of its QEMU")?;
         if held.owners.is_empty() { Ok(()) } else { self.write(name, &held).await }
+    }
+
+    /// What [`Definitions::save_owners`] has saved.
+    ///
+    /// # Errors
+    /// The state directory cannot be read.
+    pub fn owners(&self, name: &str) -> Result<Owners> {
+        Ok(self.read(name)?.map(|held| held.owners).unwrap_or_default())
+    }
+
+    /// An operator has ended a source's QEMU, or its record: the target may go on, and needs the shared files.
+    pub(in crate::vm) async fn restore_owners(&self, name: &str) -> Result<()> {
+        let Some(held) = self.read(name)?.filter(|held| !held.owners.is_empty()) else {
+            return Ok(());
+        };
+        ended(&self.libvirt.connect().await?, &held.domain.domain()?).await?;
+        held.owners.restore(name, self.storage).await;
+        Ok(())
     }
 
     /// libvirt has ended the domain's QEMU as migrated: the owners of its files are as they should be.
     pub(in crate::vm) async fn forget_owners(&self, name: &str) -> Result<()> {
         match self.read(name)? {
             Some(held) if !held.owners.is_empty() => {
-                self.write(name, &Held { owners: Vec::new(), ..held }).await
+                self.write(name, &Held { owners: Owners::default(), ..held }).await
             }
             _ => Ok(()),
         }
     }
 
-    /// The VM belongs here: gives its domain its autostart. If this host has booted without that, the domain is started now, where
-    /// it `may_start`.
-    pub(in crate::vm) async fn restore(&self, name: &str, may_start: bool) -> Result<()> {
+    /// The VM belongs here: gives its domain its autostart. If this host has booted without that, the domain is started now.
+    pub(in crate::vm) async fn restore(&self, name: &str) -> Result<()> {
         let Some(held) = self.read(name)? else { return Ok(()) };
         let domain = held.domain.domain()?;
         if held.autostart || matches!(held.leaves, Leaves::Earlier { autostart: true, .. }) {
@@ -207,8 +223,7 @@ impl<'a> Definitions<'a> {
             if standing.is_some() && client.call(call::is_persistent(&domain)).await? {
                 set_autostart(&client, &domain, true).await?;
             }
-            if may_start && matches!(standing, Some(Standing::Off(_))) && held.boot != note::boot()?
-            {
+            if matches!(standing, Some(Standing::Off(_))) && held.boot != note::boot()? {
                 // Once: it may take long, and fail as it would have at the boot.
                 self.release(name).await?;
                 tokio::spawn(start(client, domain));
@@ -228,16 +243,7 @@ impl<'a> Definitions<'a> {
             metrics::fallback("definition_stays", name, "somebody has started the domain here");
             return self.release(name).await;
         }
-        for owner in held.owners {
-            let path = owner.path.clone();
-            let restored =
-                self.storage.ask_within(STORAGE_LIMIT, &path, move |at| owner.restore(at));
-            match restored.await {
-                Ok(true) => metrics::fallback("file_owner", name, path.display()),
-                Ok(false) => {}
-                Err(error) => warn!(vm = name, path = %path.display(), %error, "owner not checked"),
-            }
-        }
+        held.owners.restore(name, self.storage).await;
         match held.leaves {
             Leaves::AsItIs => {}
             Leaves::Nothing => self.undefine(name, &client, &domain, standing.is_some()).await?,
@@ -307,7 +313,7 @@ impl<'a> Definitions<'a> {
 impl Held {
     fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
         let (domain, boot) = (Saved::of(domain), note::boot()?);
-        Ok(Self { domain, autostart, boot, leaves, owners: Vec::new() })
+        Ok(Self { domain, autostart, boot, leaves, owners: Owners::default() })
     }
 }
 

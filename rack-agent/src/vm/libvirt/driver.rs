@@ -1,5 +1,6 @@
 //! The driver of domains: libvirt runs their QEMUs.
 
+use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 use super::arriving::Arriving;
 use super::leaving::{Departs, Leaving, Stage};
 use super::link::Link;
-use super::note;
+use super::{note, pid};
 use crate::metrics;
 use crate::vm::driver::{Driven, Driver, DriverError, Event, Way};
 use crate::vm::{Role, VmDir, VmSpec};
@@ -95,6 +96,22 @@ impl DomainDriver {
         self.accelerator == Accelerator::Kvm
     }
 
+    /// Whether it is paused, and can move so: by its operator, and not by a fault.
+    pub async fn moves_paused(&self) -> bool {
+        let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
+        matches!(state, Ok(Ok(Standing::Paused(Reason::Operator)))) && !self.may_crash_paused()
+    }
+
+    /// Before 10.0 a QEMU that has arrived paused crashes at the end of its next migration: its disks are inactive already. Nothing
+    /// tells whether it has run since.
+    fn may_crash_paused(&self) -> bool {
+        let command =
+            pid(&self.domain).and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
+        let has_arrived =
+            |command: Vec<u8>| command.split(|byte| *byte == 0).any(|one| one == b"-incoming");
+        !self.version.at_least(10, 0) && command.is_none_or(has_arrived)
+    }
+
     /// Its target is prepared.
     pub fn departs(&self, departs: Departs) -> Arc<Leaving> {
         let about = (self.domain.clone(), self.dir.clone(), self.memory_bytes);
@@ -145,6 +162,10 @@ impl DomainDriver {
         part.clone()
     }
 
+    fn unsend(&self) -> Result<(), DriverError> {
+        note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))
+    }
+
     fn saved(&self) -> Result<crate::vm::Standing, DriverError> {
         let status = self.dir.read_status();
         Ok(status.map_err(|error| DriverError::State(error.to_string()))?.standing)
@@ -163,6 +184,12 @@ impl DomainDriver {
             standing = self.settled().await?;
         }
         let stage = match (stage, standing) {
+            // Its operator has resumed it after libvirt lost its lock: its next pause is not its migration's.
+            (Some(Stage::Sent), Standing::Running) => {
+                *self.part() = Part::None;
+                self.unsend()?;
+                Stage::Prepared
+            }
             (Some(stage), _) => stage,
             // An earlier agent has left it so.
             (None, Standing::Paused(Reason::Migration)) => Stage::Sent,
@@ -222,11 +249,9 @@ impl DomainDriver {
             return arriving.let_run().await.map_err(DriverError::State);
         }
         if let Some(mut departure) = self.stopped().await? {
-            note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))?;
-            // Before it runs: it must not be reported as moved out any more.
-            let part = std::mem::replace(&mut *self.part(), Part::None);
+            self.unsend()?;
+            *self.part() = Part::None;
             let copy = departure.stays().await;
-            drop(part);
             return (copy == Copy::Runs).then_some(()).ok_or_else(|| "it has ended".into());
         }
         match self.link.call(call::state(&self.domain)).await? {
@@ -273,7 +298,6 @@ fn seen(standing: Standing, stage: &Stage) -> Option<Seen> {
         Stage::Prepared | Stage::Failing(_) | Stage::Failed { .. } => Migration::None,
     };
     let guest = match (standing, stage) {
-        (Standing::Running, Stage::Sent) => return Some(RUNS),
         (Standing::Running, _) => Guest::Running,
         (Standing::Paused(_), Stage::Sent) => Guest::PostMigrate,
         (Standing::Paused(Reason::Migration), Stage::Sending) => Guest::FinishMigrate,
@@ -333,7 +357,13 @@ impl Driver for DomainDriver {
 
     fn check_source(&self) -> Driven<'_, Accelerator> {
         Box::pin(async move {
-            if matches!(self.current(), Part::None) {
+            let is_over = match self.current() {
+                Part::None => true,
+                // libvirt has taken longer for its rollback than its session has waited.
+                Part::Leaves(leaving) => matches!(leaving.stage(), Stage::Failed { .. }),
+                Part::Arrives(_) | Part::Orphaned => false,
+            };
+            if is_over {
                 return Ok(self.accelerator);
             }
             Err(QmpError::Blocked { reasons: vec![MIGRATES_ALREADY.to_owned()] }.into())

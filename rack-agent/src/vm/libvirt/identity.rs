@@ -99,8 +99,8 @@ mod tests {
 
     #[test]
     fn every_domain_has_a_name_that_vms_can_have() {
-        let name = |name: &str, last| {
-            vm_name(&Domain::new(name.to_owned(), u128::to_be_bytes(0xc0ffee << 104 | last)))
+        let name = |name: &str, last: u128| {
+            vm_name(&Domain::new(name.to_owned(), u128::to_be_bytes(0xc0ffee_u128 << 104 | last)))
         };
         assert_eq!(name("Web_1.example", 1), "Web_1.example");
         assert_eq!(name("Windows 11 (Büro)", 1), "Windows-11-B-ro-c0ffee01");

@@ -140,8 +140,16 @@ impl CopiedDisk {
 ///
 /// # Errors
 /// A file is there already, is not to be here, or has no room.
-pub fn make(state: &StateDir, name: &str, disks: &[New], folders: &[PathBuf]) -> Result<()> {
-    let (dir, user) = (state.vm(name), fs::metadata(OF_QEMU)?);
+pub fn make(
+    state: &StateDir,
+    name: &str,
+    disks: &[New],
+    folders: &[PathBuf],
+    xml: &str,
+) -> Result<()> {
+    // As libvirt makes volumes: they are root's while no domain uses them.
+    let like = if super::qemu_conf::changes_owners(xml) { "/proc/self" } else { OF_QEMU };
+    let (dir, user) = (state.vm(name), fs::metadata(like)?);
     let (mut made, mut used) = (Vec::new(), BTreeSet::new());
     for disk in disks {
         let shown = disk.path.display();

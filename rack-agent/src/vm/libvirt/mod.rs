@@ -11,6 +11,7 @@ mod link;
 pub mod local;
 pub mod note;
 mod owners;
+pub mod qemu_conf;
 pub mod sockets;
 mod spec;
 mod variables;
@@ -31,6 +32,7 @@ pub use driver::DomainDriver;
 pub use identity::uuid;
 pub use images::{CopiedDisk, Room, in_the_way, remove_unused, room};
 pub use leaving::{Departs, Leaving};
+pub use owners::Owners;
 pub use sockets::{disk_socket, listen_for_disks};
 pub use spec::spec;
 
@@ -170,6 +172,12 @@ impl Libvirt {
 pub fn pid(domain: &Domain) -> Option<u32> {
     let text = fs::read_to_string(Path::new(PIDS).join(format!("{}.pid", domain.name))).ok()?;
     text.trim().parse().ok()
+}
+
+/// Whether a domain's QEMU has ended. libvirt learns it a little later.
+#[must_use]
+pub fn has_died(domain: &Domain) -> bool {
+    pid(domain).is_some_and(|pid| matches!(super::QemuProcess::of_pid(pid), Ok(None)))
 }
 
 #[cfg(test)]

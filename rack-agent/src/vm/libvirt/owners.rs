@@ -5,23 +5,65 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, fstat, open};
 use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use crate::metrics;
+use crate::storage::{Storage, StorageError};
+
+/// Storage answers questions about files within this, or counts as hung.
+const STORAGE_LIMIT: Duration = Duration::from_secs(10);
+
+/// The owners of the files that the two hosts of a migration may share.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owners(Vec<Owner>);
+
+impl Owners {
+    /// Of the files that a QEMU has open and owns, without `copied` ones: those are not shared.
+    pub(super) async fn of(
+        pid: u32,
+        copied: Vec<PathBuf>,
+        storage: &Storage,
+    ) -> Result<Self, StorageError> {
+        let folder = PathBuf::from(format!("/proc/{pid}"));
+        storage
+            .ask_within(STORAGE_LIMIT, &folder, move |folder| of_process(folder, &copied))
+            .await
+            .map(Self)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Gives each file of a VM back to its owner, if another one has it.
+    pub async fn restore(&self, vm: &str, storage: &Storage) {
+        for owner in &self.0 {
+            let (path, kept) = (owner.path.display(), owner.clone());
+            match storage.ask_within(STORAGE_LIMIT, &owner.path, move |at| kept.restore(at)).await {
+                Ok(true) => metrics::fallback("file_owner", vm, path),
+                Ok(false) => {}
+                Err(error) => warn!(vm, %path, %error, "the owner of a file is not checked"),
+            }
+        }
+    }
+}
 
 /// A file, and who owned it while the domain ran.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Owner {
-    pub(super) path: PathBuf,
+struct Owner {
+    path: PathBuf,
     inode: u64,
     uid: u32,
     gid: u32,
 }
 
-/// The files that a QEMU has open and owns, without `copied` ones: those are not shared. Blocks.
-pub(super) fn of_process(pid: u32, copied: &[PathBuf]) -> io::Result<Vec<Owner>> {
-    let folder = PathBuf::from(format!("/proc/{pid}"));
-    let user = fs::metadata(&folder)?.uid();
+/// `folder`: that of the process in `/proc`. Blocks.
+fn of_process(folder: &Path, copied: &[PathBuf]) -> io::Result<Vec<Owner>> {
+    let user = fs::metadata(folder)?.uid();
     let copied: Vec<_> = copied.iter().map(fs::canonicalize).collect::<Result<_, _>>()?;
     let mut owners = Vec::new();
     for entry in fs::read_dir(folder.join("fd"))? {
@@ -43,7 +85,7 @@ pub(super) fn of_process(pid: u32, copied: &[PathBuf]) -> io::Result<Vec<Owner>>
 
 impl Owner {
     /// Gives the file back to its owner; true if another one had it. Blocks.
-    pub(super) fn restore(&self, path: &Path) -> io::Result<bool> {
+    fn restore(&self, path: &Path) -> io::Result<bool> {
         // QEMU's user may have put something else in its place.
         let file =
             match open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
@@ -72,7 +114,7 @@ mod tests {
         let [shared, copied, other] = ["shared", "copied", "other"]
             .map(|name| folder.path().canonicalize().unwrap().join(name));
         let _open = [&shared, &copied].map(|path| fs::File::create(path).unwrap());
-        let mut owners = of_process(std::process::id(), std::slice::from_ref(&copied)).unwrap();
+        let mut owners = of_process("/proc/self".as_ref(), std::slice::from_ref(&copied)).unwrap();
         owners.retain(|owner| owner.path.parent() == shared.parent());
         let [owner] = &owners[..] else { panic!("{owners:?}") };
         assert_eq!(owner.path, shared);

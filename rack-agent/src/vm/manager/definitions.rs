@@ -9,7 +9,7 @@ use tracing::warn;
 use super::domain::of_domain;
 use super::{Inner, VmManager};
 use crate::vm::libvirt::{Definitions, identity};
-use crate::vm::{Vm, VmError, VmSpec};
+use crate::vm::{Vm, VmError, VmSpec, VmState};
 
 /// The end of a migration waits so long for autostart. After that it is restored in the background.
 const RESTORED_WITHIN: Duration = Duration::from_secs(5);
@@ -25,11 +25,33 @@ impl VmManager {
 
     /// Restores autostart wherever that is due and not done: libvirt was down, or an agent was killed.
     pub async fn restore_definitions(&self) {
+        self.hold_adopted().await;
         let names = self.definitions().map(|all| all.held()).unwrap_or_default();
         for name in names {
             let is_kept = self.standing(&name).is_some_and(|vm| definition::is_kept(&vm));
             if is_kept && let Ok(Some(_taken)) = self.inner.take(&name).await {
                 self.inner.restore_definition(&name).await;
+            }
+        }
+    }
+
+    /// Holds the definitions of domains that an agent of an earlier version has stopped for good.
+    async fn hold_adopted(&self) {
+        let Some(definitions) = self.definitions() else { return };
+        let is_due =
+            |vm: &Vm| vm.last_facts().state == VmState::MovedOut && !definitions.is_held(vm.name());
+        for vm in self.all().into_iter().filter(|vm| is_due(vm)) {
+            let (Some(driver), name) = (vm.domain(), vm.name()) else { continue };
+            let Ok(Some(_taken)) = self.inner.take(name).await else { continue };
+            if vm.is_dead() || vm.status().standing.mark.is_none() || !is_due(&vm) {
+                continue;
+            }
+            let held = async {
+                definitions.hold(name, driver.domain()).await?;
+                definitions.save_owners(name, Vec::new()).await
+            };
+            if let Err(error) = held.await {
+                warn!(vm = name, error = format!("{error:#}"), "its definition is not held");
             }
         }
     }
@@ -44,8 +66,10 @@ impl Inner {
     /// Gives a domain its autostart back, if it belongs here and a migration has held that. Called with the name taken.
     pub(super) async fn restore_definition(&self, name: &str) {
         let Some(definitions) = self.definitions() else { return };
-        let Some(standing) = self.standing(name).filter(definition::is_kept) else { return };
-        let restored = timeout(RESTORED_WITHIN, definitions.restore(name, !standing.destroyed));
+        if !self.standing(name).as_ref().is_some_and(definition::is_kept) {
+            return;
+        }
+        let restored = timeout(RESTORED_WITHIN, definitions.restore(name));
         let restored = restored.await.unwrap_or_else(|late| Err(late.into()));
         if let Err(error) = restored {
             let error = format!("{error:#}");
@@ -83,6 +107,19 @@ impl Inner {
             held.await.map_err(of_domain(name))?;
         }
         self.withdraw_definition(name).await
+    }
+
+    /// Gives the shared files of a source that its operator has ended back to the target's QEMU. Its definition stays, without
+    /// autostart until somebody starts it. Called with the name taken.
+    pub(super) async fn restore_owners(&self, name: &str) {
+        let Some(definitions) = self.definitions() else { return };
+        if let Err(error) = definitions.restore_owners(name).await {
+            warn!(
+                vm = name,
+                error = format!("{error:#}"),
+                "the owners of its files are not checked"
+            );
+        }
     }
 
     /// Removes the definition that a migration holds under this name, if there is one. Called with the name taken.

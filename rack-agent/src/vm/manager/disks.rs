@@ -45,7 +45,8 @@ impl Inner {
         }
         let (state, folders) = (Arc::clone(&self.state), libvirt.local_disks().to_vec());
         let (name, made) = (name.to_owned(), files.iter().map(|file| file.path.clone()).collect());
-        spawn_blocking(move || images::make(&state, &name, &files, &folders)).await??;
+        let xml = xml.to_owned();
+        spawn_blocking(move || images::make(&state, &name, &files, &folders, &xml)).await??;
         // This also has pools notice the new files.
         for drive in &drives {
             let bases = drive.bases.iter().flatten().filter_map(|base| base.source.as_ref());

@@ -29,18 +29,20 @@ impl VmManager {
         self.inner.libvirt.as_ref()
     }
 
-    /// Whether a domain of this name cannot be managed: there is such a VM, or what is left of one. Of a domain that was off
-    /// when the agent started that does not count.
+    /// Whether a domain of this name cannot be managed: there is such a VM, or what is left of one. A dead domain does not count
+    /// once its migration is settled: somebody has started it again.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
-        let may_come_again = |left: &VmSummary| {
-            let Standing { mark, destroyed, .. } = left.standing;
-            let is_settled = left.run_state == VmState::Dead && mark.is_none() && !destroyed;
-            is_settled && VmSpec::parse(&left.spec_toml).is_ok_and(|spec| spec.is_domain())
-        };
-        let is_in_use = |entry: &Entry| {
-            let left = entry.left.as_ref().is_some_and(|left| !may_come_again(left));
-            left || entry.vm.is_some() || entry.reserved > 0
+        let is_settled = |Standing { mark, destroyed, .. }| mark.is_none() && !destroyed;
+        let is_in_use = |entry: &Entry| match (&entry.vm, &entry.left) {
+            (Some(vm), _) => {
+                !(vm.domain().is_some() && vm.is_dead() && is_settled(vm.status().standing))
+            }
+            (None, Some(left)) => {
+                let is_domain = VmSpec::parse(&left.spec_toml).is_ok_and(|spec| spec.is_domain());
+                !(is_domain && left.run_state == VmState::Dead && is_settled(left.standing))
+            }
+            (None, None) => entry.reserved > 0,
         };
         self.inner.table().get(name).is_some_and(is_in_use)
     }
@@ -263,7 +265,7 @@ impl Inner {
         let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain)).arriving();
         let own = self.make_disks(libvirt, (name, &offer.xml), copied).await?;
         offer.persistent &= definition.is_none();
-        definitions.accept(name, &domain, autostart, definition).await?;
+        definitions.accept(name, (&domain, &offer.xml), autostart, definition).await?;
         let client = libvirt.connect().await?;
         let (arrival, cookie) =
             Arrival::prepare(client, (&domain, &offer), &socket, &disks).await?;
@@ -317,7 +319,10 @@ impl Inner {
         state: VmState,
     ) -> Result<Arc<Vm>, VmError> {
         let process = libvirt::pid(driver.domain()).map(QemuProcess::of_pid).transpose()?.flatten();
-        status.process = process.as_ref().map(|process| process.id().clone());
+        // libvirt notices its end a little later.
+        let process = process.context("its QEMU has ended").map_err(of_domain(spec.name()))?;
+        status.process = Some(process.id().clone());
+        let process = Some(process);
         let memory = Memory::find(&spec, &status, process.as_ref()).await?;
         let (written, kept) = (dir.clone(), status.clone());
         blocking(move || written.write_status(&kept)).await?;
