@@ -37,7 +37,7 @@ impl<'a> Libvirts<'a> {
     /// Moves a domain as libvirt does it, over the network of pages. Its pause by libvirt's own word, milliseconds.
     pub fn migrate(&self, domain: &str, from: &Host, to: &Host) -> Result<u64> {
         let target = self.of(to)?;
-        let daemon = format!("qemu+unix:///system?socket={}", target.socket().display());
+        let daemon = target.uri();
         let stream = format!("tcp://{}", to.address);
         let order = ["migrate", "--live", "--persistent", "--undefinesource", domain];
         let places = ["--desturi", &daemon, "--migrateuri", &stream];

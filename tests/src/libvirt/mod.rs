@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::Pid;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::image::{self, Qemu, text};
 use crate::lab::Lab;
@@ -74,6 +74,8 @@ const PARTS: [(&str, &str); 2] =
 /// Hidden where QEMU's user cannot open it: else libvirt finds it as root, misses it as that user, and asks QEMU anew what it can do
 /// at each call.
 const KVM: (&str, &str) = ("kvm", "/dev/kvm");
+/// A host has its own once it has booted again.
+const BOOT_ID: (&str, &str) = ("boot_id", "/proc/sys/kernel/random/boot_id");
 /// Unless a test names another. Not 7.2: under emulation that one loses writes of guests whose memory is whole MiBs, and libvirt gives no other.
 pub const QEMU: Qemu = Qemu::V10_0;
 /// What domains are plugged into, on every host.
@@ -155,13 +157,12 @@ impl<'a> Libvirt<'a> {
                 "host_uuid = \"{uuid}\"\nunix_sock_rw_perms = \"0700\"\nauth_unix_rw = \"none\"\n"
             ),
         )?;
-        // QEMUs have the user that Debian's libvirt gives them, and the lab's images keep theirs. Both hosts would have the same
-        // control groups, and the machine has no log daemon.
+        // docs/libvirt.md gives the reason of each setting.
         fs::write(
             folder.join("etc/qemu.conf"),
             format!(
                 "security_driver = \"{}\"\nuser = \"libvirt-qemu\"\ngroup = \"libvirt-qemu\"\n\
-                 dynamic_ownership = 0\nnamespaces = [ ]\ncgroup_controllers = [ ]\nstdio_handler = \"file\"\n\
+                 namespaces = [ ]\ncgroup_controllers = [ ]\nstdio_handler = \"file\"\n\
                  swtpm_user = \"libvirt-qemu\"\nswtpm_group = \"libvirt-qemu\"\n",
                 security_driver()
             ),
@@ -217,6 +218,44 @@ impl<'a> Libvirt<'a> {
         }
     }
 
+    /// Kills the daemon and its domains at once, as a power cut would. The host's agent is the caller's to kill.
+    pub fn cut_power(&mut self) -> Result<()> {
+        let files = ["run/qemu", "run/qemu/swtpm"].map(|own| fs::read_dir(self.folder.join(own)));
+        let files = files.into_iter().flatten().flatten().flatten().map(|file| file.path());
+        let files = files.filter(|file| file.extension().is_some_and(|is| is == "pid"));
+        let pid = |file| Pid::from_raw(fs::read_to_string(file).ok()?.trim().parse().ok()?);
+        let open = |pid| pidfd_open(pid, PidfdFlags::empty()).ok();
+        let processes: Vec<_> = files.filter_map(pid).filter_map(open).collect();
+        // It must not see its domains end.
+        self.daemon.as_ref().map(|daemon| daemon.signal(Signal::KILL)).transpose()?;
+        for process in processes {
+            // It may have ended by itself.
+            let _ = pidfd_send_signal(process, Signal::KILL);
+        }
+        self.kill_daemon();
+        Ok(())
+    }
+
+    /// Boots a host whose power was cut, up to the autostart of its domains.
+    pub fn boot_again(&mut self) -> Result<()> {
+        fs::remove_dir_all(self.folder.join("run"))?;
+        fs::create_dir(self.folder.join("run"))?;
+        fs::write(self.folder.join(BOOT_ID.0), fs::read("/proc/sys/kernel/random/uuid")?)?;
+        self.start_daemon()?;
+        // libvirt answers when it has started them.
+        self.virsh(&["list"]).map(drop)
+    }
+
+    /// The folder with this host's own [`FOLDERS`].
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// The daemon, as `virsh` names it.
+    pub fn uri(&self) -> String {
+        format!("qemu+unix:///system?socket={}", self.socket().display())
+    }
+
     /// The daemon's socket, as it is reached from everywhere.
     pub fn socket(&self) -> PathBuf {
         self.folder.join("run/libvirt-sock")
@@ -232,8 +271,9 @@ impl<'a> Libvirt<'a> {
 
     /// Runs `virsh`; what it printed.
     pub fn virsh(&self, arguments: &[&str]) -> Result<String> {
-        let uri = format!("qemu:///system?socket={}", self.socket().display());
-        let output = Command::new("virsh").args(["--connect", &uri]).args(arguments).output()?;
+        let mut virsh = Command::new("virsh");
+        virsh.env("LC_ALL", "C.UTF-8").args(["--connect", &self.uri()]);
+        let output = virsh.args(arguments).output()?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "virsh {arguments:?} on {}: {said}", self.host.name());
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
@@ -296,7 +336,7 @@ pub(crate) fn inside(lab: &Lab, host: &Host, command: &Command) -> Command {
     let is_here = |(own, usual): &(&str, &str)| {
         Path::new(usual).exists() && folder(lab, host).join(own).exists()
     };
-    let here = [KVM, TPM].into_iter().filter(is_here);
+    let here = [KVM, TPM, BOOT_ID].into_iter().filter(is_here);
     for (own, usual) in FOLDERS.into_iter().chain(FILES).chain(here) {
         wrapped.args([own, usual]);
     }

@@ -1,235 +1,365 @@
-//! One domain of each kind is checked, moved if it can move, and compared with what it was. The manual has the resulting table.
+//! A differential test, with `virsh migrate` as the oracle: one domain of each kind moves there and back by `virsh`, then a second one
+//! by Rackferry, and all that an operator can see is compared. The manual has the resulting table.
 
 mod files;
+pub mod guest;
 mod list;
+mod seen;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::netns;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt, Release};
-use rackferry_tests::procs::MARK;
+use rackferry_tests::procs::{MARK, Process};
 use rackferry_tests::{Lab, Topology};
 use serde_json::Value;
 
-use super::wait_for;
+use super::{fallbacks, wait_for};
 use files::Files;
-use list::{KINDS, Kind, with};
+use list::{Boot, KINDS, Kind};
+use seen::Seen;
 
 /// Where the manual has the table, below this heading.
 const HEADING: &str = "| a domain with | |";
-/// A guest of 64 MiB without an operating system is ready within this, also when others start.
-const READY: Duration = Duration::from_secs(60);
 /// Domains that run at a time: each takes a part of a processor, also if its guest does nothing.
-const GROUP: usize = 12;
+const GROUP: usize = 10;
 /// Kinds that the quick test moves.
-const FEW: [&str; 7] =
-    ["plain", "transient", "Win2019-DC", "cells", "bridge", "own-disk", "snapshot"];
+const FEW: [&str; 5] = ["transient", "paused", "web server", "pending", "snapshot"];
+/// Names kinds, with commas between them: the long test moves only those.
+const ONLY: &str = "RACKFERRY_KINDS";
+/// So many kinds may stay although `virsh` moves them.
+const STAYING_MAX: usize = 3;
+const STAYS_ALONE: &str = "stays, though `virsh` moves it";
 
-/// What must be the same afterwards.
-#[derive(Debug, PartialEq, Eq)]
-struct Was {
-    definition: String,
-    state: String,
-    info: Vec<String>,
-    memory: blake3::Hash,
+#[test]
+fn common_kinds_of_domains_move_as_by_virsh() {
+    if libvirt::is_here("common_kinds_of_domains_move_as_by_virsh") {
+        let few: Vec<_> = KINDS.iter().filter(|kind| FEW.contains(&kind.name)).copied().collect();
+        compare(&few, libvirt::QEMU);
+    }
 }
 
-/// With Debian 12's own QEMU. These guests write nothing while they move, so its emulation loses nothing.
+/// These guests write nothing while they move, so its emulation loses nothing.
 #[test]
-#[ignore = "needs an idle machine: a libvirt that is busy for seconds is a reason to stay"]
-fn common_kinds_of_domains_move_as_they_are() {
-    let name = "common_kinds_of_domains_move_as_they_are";
-    if !libvirt::is_here(name) {
-        return;
-    }
-    let few = KINDS.iter().filter(|kind| FEW.contains(&kind.name));
-    let rows = move_all(few.copied().collect(), Qemu::V7_2);
-    let manual = manual();
-    for row in rows.lines() {
-        assert!(manual.lines().any(|line| line == row), "docs/libvirt.md does not have: {row}");
+#[ignore = "takes a minute"]
+fn domains_move_with_the_qemu_of_debian_12() {
+    if libvirt::is_here("domains_move_with_the_qemu_of_debian_12") {
+        let few = ["plain", "transient", "cells", "bridge", "debian", "local"];
+        let few: Vec<_> = KINDS.iter().filter(|kind| few.contains(&kind.name)).copied().collect();
+        compare(&few, Qemu::V7_2);
     }
 }
 
 #[test]
-#[ignore = "takes some minutes: moves one domain of each kind"]
-fn every_kind_of_domain_moves_or_the_manual_says_why_not() {
-    if !libvirt::is_here("every_kind_of_domain_moves_or_the_manual_says_why_not") {
+#[ignore = "takes many minutes: moves two domains of each kind there and back"]
+fn every_kind_of_domain_moves_as_by_virsh_or_the_manual_says_why_not() {
+    if !libvirt::is_here("every_kind_of_domain_moves_as_by_virsh_or_the_manual_says_why_not") {
         return;
     }
-    let rows: String =
-        KINDS.chunks(GROUP).map(|group| move_all(group.to_vec(), libvirt::QEMU)).collect();
-    let table = format!("{HEADING}\n|---|---|\n{rows}");
-    println!("{table}");
-    let manual = manual();
-    let from = manual.find(HEADING).unwrap();
-    let kept = manual[from..].split("\n\n").next().unwrap();
-    assert_eq!(kept.trim(), table.trim(), "docs/libvirt.md has another table");
+    let only = std::env::var(ONLY).ok();
+    let is_chosen =
+        |kind: &&Kind| only.as_ref().is_none_or(|all| all.split(',').any(|one| one == kind.name));
+    let kinds: Vec<_> = KINDS.iter().filter(is_chosen).copied().collect();
+    let rows = compare(&kinds, libvirt::QEMU);
+    assert!(rows.iter().filter(|row| row.contains(STAYS_ALONE)).count() <= STAYING_MAX);
+    if only.is_none() {
+        let manual = manual();
+        let table = manual[manual.find(HEADING).unwrap()..].split("\n\n").next().unwrap();
+        assert_eq!(table.lines().skip(2).collect::<Vec<_>>(), rows, "the manual has another table");
+    }
 }
 
 fn manual() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/libvirt.md")).unwrap()
 }
 
-/// Moves domains of these kinds; their rows of the manual's table.
-fn move_all(kinds: Vec<Kind>, qemu: Qemu) -> String {
-    let lab = Lab::up(&Topology::of(1)).unwrap();
-    let prefix = lab.prefix().to_string();
-    let hosts = [lab.host("a", 1), lab.host("b", 1)];
-    for host in hosts {
-        let bridge = "link add br0 type bridge\nlink set br0 up\n";
-        netns::ip(Some(&host.namespace), bridge).unwrap();
+/// Makes sure that domains of these kinds arrive as by `virsh`, and that the manual has their rows, which are given.
+fn compare(kinds: &[Kind], qemu: Qemu) -> Vec<String> {
+    let (mut rows, mut faults) = (Vec::new(), Vec::new());
+    for group in kinds.chunks(GROUP) {
+        let lab = Lab::up(&Topology::of(1)).unwrap();
+        let stage = Stage::new(&lab, qemu);
+        let xmls: Vec<_> = group.iter().zip(0..).map(|(kind, n)| stage.xml(kind, n)).collect();
+        stage.start(group, &xmls);
+        let oracle = stage.by_virsh(group);
+        stage.clear(group);
+        stage.start(group, &xmls);
+        let before = faults.len();
+        rows.extend(stage.by_rackferry(group, &oracle, &mut faults));
+        faults.extend(fallbacks(&lab));
+        faults[before..].iter().for_each(|fault| println!("FAULT {fault}"));
+        drop(stage);
+        lab.down().unwrap();
     }
-    netns::ip(Some(&hosts[0].namespace), "link add br-here type bridge\n").unwrap();
-    let files = Files::make(&lab, hosts[0]);
-    let begun = Instant::now();
-    let said = |what: &str| println!("{:.0?}: {what}", begun.elapsed());
-    let [here, there] =
-        hosts.map(|host| Libvirt::start_with(&lab, host, Release::default(), qemu).unwrap());
-    for host in [&here, &there] {
-        host.virsh(&["net-define", &files.path("lan.xml")]).unwrap();
-        host.virsh(&["net-start", "lan"]).unwrap();
-    }
-    let address = hosts[0].address.to_string();
-    let names = [("FOLDER", files.folder()), ("ADDRESS", address.as_str())];
-    for (number, kind) in kinds.iter().enumerate() {
-        fs::write(files.path("domain.xml"), kind.xml(number, qemu, (MARK, &prefix), &names))
-            .unwrap();
-        start(&here, kind, &files.path("domain.xml"));
-    }
-    said("started");
-    for kind in &kinds {
-        settle(&here, kind, &files);
-    }
-    said("ready");
-    let settings = Settings {
-        qemu: [qemu; 2],
-        libvirt: true,
-        may_have: &["virtio-rng-pci"],
-        outgoing_per_host: 4,
-        incoming_per_host: 4,
-        ..Settings::default()
-    };
-    let site = Site::up(&lab, settings).unwrap();
-    let managed: Vec<&str> =
-        kinds.iter().map(|kind| kind.name).filter(|name| !name.contains(' ')).collect();
-    site.wait_listed(&managed).unwrap();
-    for kind in kinds.iter().filter(|kind| !kind.plugged.is_empty()) {
-        plug(&site, &here, kind, &with(kind.plugged, &names), &files.path("device.xml"));
-    }
-
-    let was: BTreeMap<&str, Was> =
-        kinds.iter().map(|kind| (kind.name, Was::of(&here, kind.name))).collect();
-    said("listed");
-    let told = check(&site);
-    said("checked");
-    let order = ["evacuate", "a", "--to", "b", "--no-cordon", "--yes", "--skip-blocked"];
-    let moved = site.cli_outcome(&order).unwrap();
-    said("moved");
-    let rows = kinds.iter().map(|kind| {
-        let why = moved["vms"].as_array().unwrap().iter().find(|vm| vm["vm"] == kind.name);
-        compare(kind, [&here, &there], (&was[kind.name], &told[kind.name]), why)
-    });
-    let rows = rows.collect();
-    drop(site);
-    drop((here, there, files));
-    lab.down().unwrap();
+    assert_eq!(faults, [""; 0]);
+    let manual = manual();
+    let missing: Vec<_> =
+        rows.iter().filter(|row| !manual.lines().any(|line| line == *row)).collect();
+    assert!(missing.is_empty(), "docs/libvirt.md does not have: {missing:#?}");
     rows
 }
 
-/// Makes sure that a domain is where it should be, and as it was; its row of the table. `stays`: what to do if it does not move.
-fn compare(
-    kind: &Kind,
-    [here, there]: [&Libvirt<'_>; 2],
-    (was, stays): (&Was, &Option<String>),
-    moved: Option<&Value>,
-) -> String {
-    let name = kind.name;
-    let (at, left) = if stays.is_some() { (here, there) } else { (there, here) };
-    assert!(at.state_of(name).is_some(), "{name}: {stays:?} was said, and then: {moved:?}");
-    wait_for(|| left.state_of(name).is_none());
-    let is = Was::of(at, name);
-    if kind.persistent {
-        assert_eq!(controllers_apart(&is.definition), controllers_apart(&was.definition), "{name}");
-    } else {
-        // Until its end it has shared memory.
-        assert_eq!(without_backing(&is.definition), without_backing(&was.definition));
-    }
-    assert_eq!((&is.state, &is.info), (&was.state, &was.info), "{name}");
-    // Firmware goes on writing.
-    assert!(kind.has_firmware() || is.memory == was.memory, "{name}: its memory differs");
-    let result = match stays {
-        Some(fix) => format!("stays: {fix}"),
-        None if kind.plugged.is_empty() => "moves".to_owned(),
-        None => "moves, once `rackferry vm accept-spec` has been told of it".to_owned(),
-    };
-    println!("| {} | {result} |", kind.what);
-    format!("| {} | {result} |\n", kind.what)
+/// What was seen of each domain that has moved, there and back.
+type Trips = BTreeMap<&'static str, Vec<Seen>>;
+
+/// Two hosts with libvirt and shared storage.
+struct Stage<'a> {
+    lab: &'a Lab,
+    qemu: Qemu,
+    _listeners: [Process; 2],
+    hosts: [Libvirt<'a>; 2],
+    files: Files,
 }
 
-/// A definition without its controllers, and these: libvirt puts them into another order each time that it reads one.
-fn controllers_apart(xml: &str) -> (String, BTreeSet<&str>) {
-    let (mut rest, mut controllers) = (String::new(), BTreeSet::new());
-    let mut parts = xml.split("    <controller ");
-    rest.push_str(parts.next().unwrap_or_default());
-    for part in parts {
-        let line = part.find('\n').unwrap();
-        let end = match part[..line].ends_with("/>") {
-            true => line,
-            false => part.find("</controller>").unwrap() + "</controller>".len(),
+impl<'a> Stage<'a> {
+    fn new(lab: &'a Lab, qemu: Qemu) -> Self {
+        let hosts = [lab.host("a", 1), lab.host("b", 1)];
+        for host in hosts {
+            let bridge = "link add br0 type bridge\nlink set br0 up\n";
+            netns::ip(Some(&host.namespace), bridge).unwrap();
+        }
+        netns::ip(Some(&hosts[0].namespace), "link add br-here type bridge\n").unwrap();
+        let files = Files::make(lab);
+        let hosts =
+            hosts.map(|host| Libvirt::start_with(lab, host, Release::default(), qemu).unwrap());
+        let listeners = hosts.each_ref().map(|host| {
+            files.equip(host);
+            let mut virsh = Command::new("stdbuf");
+            virsh.env("LC_ALL", "C.UTF-8").args(["-oL", "virsh", "--connect", &host.uri()]);
+            virsh.args(["event", "--event", "lifecycle", "--loop"]);
+            lab.spawn(&host.host, &format!("events-{}", host.host.name()), &mut virsh).unwrap()
+        });
+        Self { lab, qemu, _listeners: listeners, hosts, files }
+    }
+
+    /// A text of a kind, with the names of this lab.
+    fn named(&self, text: &str, kind: &Kind) -> String {
+        let address = self.hosts[0].host.address.to_string();
+        let text =
+            text.replace("FOLDER", self.files.folder()).replace("SHARED", self.files.shared());
+        text.replace("ADDRESS", &address).replace("NAME", kind.name)
+    }
+
+    fn xml(&self, kind: &Kind, number: usize) -> String {
+        let mark = (MARK, self.lab.prefix());
+        if kind.install.is_empty() {
+            return self.named(&kind.xml(number, self.qemu, mark), kind);
+        }
+        self.files.make_disk(kind, &self.hosts[0]);
+        let options = kind.options(mark).into_iter().map(|option| self.named(&option, kind));
+        // Its modules are those of Debian's Python.
+        let mut install = Command::new("/usr/bin/python3");
+        install.args(["/usr/bin/virt-install", "--connect", &self.hosts[0].uri()]);
+        files::run(install.args(options))
+    }
+
+    /// Runs `virsh` on the first host with a file that has this text.
+    fn put(&self, before: &[&str], text: &str, behind: &[&str]) {
+        let file = self.files.path("input.xml");
+        fs::write(&file, text).unwrap();
+        self.hosts[0].virsh(&[before, &[&file], behind].concat()).unwrap();
+    }
+
+    /// Starts domains on the first host, and waits until their guests have written their memory.
+    fn start(&self, kinds: &[Kind], xmls: &[String]) {
+        let host = &self.hosts[0];
+        for (kind, xml) in kinds.iter().zip(xmls) {
+            self.files.make_disk(kind, host);
+            self.put(&[if kind.persistent { "define" } else { "create" }], xml, &[]);
+            if kind.persistent {
+                host.virsh(&["start", kind.name]).unwrap();
+                host.virsh(&["autostart", kind.name]).unwrap();
+            }
+        }
+        for kind in kinds.iter().filter(|kind| !kind.has_firmware()) {
+            wait_for(|| guest::is_written(&seen::memory(host, kind.name)));
+        }
+    }
+
+    /// Does to a domain what its operator has done.
+    fn change(&self, kind: &Kind) {
+        if !kind.then.is_empty() {
+            self.hosts[0].virsh(&[&self.named(kind.then, kind)]).unwrap();
+        }
+        if !kind.plugged.is_empty() {
+            self.put(&["attach-device", kind.name], &self.named(kind.plugged, kind), &["--live"]);
+        }
+        if kind.snapshot {
+            let domain = self.hosts[0].virsh(&["dumpxml", "--inactive", kind.name]).unwrap();
+            let snapshot = format!(
+                "<domainsnapshot><name>before</name><state>running</state><creationTime>1</creationTime>\
+                 {domain}</domainsnapshot>"
+            );
+            self.put(&["snapshot-create", kind.name], &snapshot, &["--redefine"]);
+        }
+    }
+
+    /// Removes all that the hosts have of these domains.
+    fn clear(&self, kinds: &[Kind]) {
+        for (kind, host) in
+            kinds.iter().flat_map(|kind| self.hosts.iter().map(move |host| (kind, host)))
+        {
+            // Most are on one host only, and some have no definition.
+            let _ = host.virsh(&["destroy", kind.name]);
+            let _ = host.virsh(&["undefine", kind.name, "--nvram", "--snapshots-metadata"]);
+            let _ = fs::remove_file(
+                host.folder().join(format!("lib/qemu/nvram/{}_VARS.fd", kind.name)),
+            );
+            let _ = fs::remove_file(self.files.disk(kind, host));
+        }
+    }
+
+    /// All events that the hosts have reported so far, the source's first.
+    fn events(&self, way: [&Libvirt<'_>; 2]) -> [String; 2] {
+        way.map(|host| self.lab.printed(&format!("events-{}", host.host.name())))
+    }
+
+    /// A domain that has moved this way since these events. Its old image is removed then: it is in the way of its return.
+    fn seen(&self, kind: &Kind, way: [&Libvirt<'_>; 2], before: &[String; 2]) -> Seen {
+        let begin = format!("for domain '{}': ", kind.name);
+        let since = |host: usize| -> Vec<String> {
+            let all = &self.events(way)[host][before[host].len()..];
+            all.lines().filter_map(|line| Some(line.split_once(&begin)?.1.to_owned())).collect()
         };
-        controllers.insert(&part[..end]);
-        rest.push_str(&part[end + 1..]);
+        let has = |host, words: &[&str]| {
+            since(host).iter().any(|event| words.iter().any(|word| event.starts_with(word)))
+        };
+        wait_for(|| has(0, &["Stopped"]) && has(1, &["Resumed", "Suspended"]));
+        let seen = Seen::of(kind, way, &self.files, [since(0), since(1)]);
+        if kind.boot.is_local() {
+            fs::remove_file(self.files.disk(kind, way[0])).unwrap();
+            files::refresh(way[0]);
+        }
+        seen
     }
-    (rest, controllers)
+
+    fn ways(&self) -> [[&Libvirt<'a>; 2]; 2] {
+        let [a, b] = &self.hosts;
+        [[a, b], [b, a]]
+    }
+
+    fn by_virsh(&self, kinds: &[Kind]) -> Trips {
+        let mut trips = Trips::new();
+        for kind in kinds {
+            self.change(kind);
+            for way @ [from, to] in self.ways() {
+                let (uri, stream) = (to.uri(), format!("tcp://{}", to.host.address));
+                let mut order = vec!["migrate", "--live", kind.name, &uri, "--migrateuri", &stream];
+                order.extend(
+                    kind.persistent
+                        .then_some(["--persistent", "--undefinesource"])
+                        .iter()
+                        .flatten(),
+                );
+                if kind.boot == Boot::LocalOverlay {
+                    // libvirt makes no overlays.
+                    self.files.make_disk(kind, to);
+                    order.push("--copy-storage-inc");
+                } else if kind.boot.is_local() {
+                    order.push("--copy-storage-all");
+                }
+                let before = self.events(way);
+                if let Err(refusal) = from.virsh(&order) {
+                    assert!(!trips.contains_key(kind.name), "it does not come back: {refusal}");
+                    println!("{refusal}");
+                    break;
+                }
+                trips.entry(kind.name).or_default().push(self.seen(kind, way, &before));
+            }
+        }
+        trips
+    }
+
+    /// Evacuates each host to the other. Gives the manual's rows, and adds what differs from the oracle to `faults`.
+    fn by_rackferry(
+        &self,
+        kinds: &[Kind],
+        oracle: &Trips,
+        faults: &mut Vec<String>,
+    ) -> Vec<String> {
+        let settings = Settings {
+            qemu: [self.qemu; 2],
+            libvirt: true,
+            may_have: &["virtio-rng-pci"],
+
+            ..Settings::default()
+        };
+        let site = Site::up(self.lab, settings).unwrap();
+        let listed = || site.cli_json(&["vm", "list"]).unwrap()["vms"].as_array().unwrap().len();
+        wait_for(|| listed() == kinds.len());
+        let accepted: Vec<_> = kinds.iter().map(|kind| self.change_listed(&site, kind)).collect();
+        let was: Vec<_> = kinds.iter().map(|kind| own(&self.hosts[0], kind)).collect();
+        let checked = check(&site);
+        let stays = |kind: &Kind| {
+            // A name that VMs cannot have gives its first word to a made-up one.
+            let first = kind.name.split(|c: char| !c.is_ascii_alphanumeric()).next().unwrap();
+            let made_up =
+                || checked.iter().find(|(name, _)| name.starts_with(&format!("{first}-")));
+            checked.get(kind.name).or_else(|| Some(made_up()?.1)).unwrap()
+        };
+        for (trip, way @ [from, to]) in self.ways().into_iter().enumerate() {
+            let before = self.events(way);
+            let order = ["evacuate", from.host.rack, "--to", to.host.rack];
+            let order = [&order[..], &["--no-cordon", "--yes", "--skip-blocked"]].concat();
+            let moves = || kinds.iter().zip(&was).filter(|(kind, _)| stays(kind).is_none());
+            let moved =
+                if moves().count() > 0 { site.cli_outcome(&order).unwrap() } else { Value::Null };
+            for (kind, was) in moves() {
+                assert!(to.state_of(kind.name).is_some(), "{} has not moved: {moved:#}", kind.name);
+                let seen = self.seen(kind, way, &before);
+                let mut differences = match oracle.get(kind.name) {
+                    Some(oracle) => seen.differences(&oracle[trip]),
+                    None => vec!["virsh does not move it".to_owned()],
+                };
+                let is = own(to, kind);
+                differences.extend((is != *was).then(|| format!("it was {was:?}, and is {is:?}")));
+                faults.extend(
+                    differences.iter().map(|one| format!("{}, move {trip}: {one}", kind.name)),
+                );
+            }
+        }
+        let rows = kinds.iter().zip(accepted).map(|(kind, accepted)| {
+            let result = match (stays(kind), oracle.contains_key(kind.name)) {
+                (Some(fix), true) => format!("{STAYS_ALONE}: {fix}"),
+                (Some(fix), false) => format!("stays: {fix}"),
+                (None, _) if accepted => "moves after `rackferry vm accept-spec`".to_owned(),
+                (None, _) => "moves".to_owned(),
+            };
+            format!("| {} | {result} |", kind.what)
+        });
+        rows.inspect(|row| println!("{row}")).collect()
+    }
+
+    /// Changes a domain that Rackferry knows; true if a person had to accept that.
+    fn change_listed(&self, site: &Site<'_>, kind: &Kind) -> bool {
+        self.change(kind);
+        let is_new_disk = kind.plugged.starts_with("<disk");
+        if is_new_disk {
+            wait_for(|| {
+                check(site)[kind.name].as_ref().is_some_and(|fix| fix.contains("accept-spec"))
+            });
+            let accepted = site.cli(&["vm", "accept-spec", kind.name, "--yes"]).unwrap();
+            assert!(accepted.status.success(), "{accepted:?}");
+        }
+        is_new_disk
+    }
 }
 
-fn start(host: &Libvirt<'_>, kind: &Kind, xml: &str) {
-    if !kind.persistent {
-        host.virsh(&["create", xml]).unwrap();
-        return;
-    }
-    host.virsh(&["define", xml]).unwrap();
-    host.virsh(&["start", kind.name]).unwrap();
-    host.virsh(&["autostart", kind.name]).unwrap();
+/// What a move must not change, whatever `virsh` does: definition, autostart, and what the guest has written.
+fn own(host: &Libvirt<'_>, kind: &Kind) -> (String, bool, Option<blake3::Hash>) {
+    let autostarts = host.virsh(&["list", "--autostart", "--name"]).unwrap();
+    // Firmware goes on writing.
+    let memory = (!kind.has_firmware()).then(|| blake3::hash(&seen::memory(host, kind.name)));
+    let definition = blake3::hash(seen::definition(host, kind.name).as_bytes()).to_string();
+    (definition, autostarts.lines().any(|name| name == kind.name), memory)
 }
 
-/// Waits until a guest has written its memory, and does what its operator has done to it.
-fn settle(host: &Libvirt<'_>, kind: &Kind, files: &Files) {
-    let deadline = Instant::now() + READY;
-    while !kind.has_firmware() && !files::is_written(&memory(host, kind.name)) {
-        assert!(Instant::now() < deadline, "{} does not come up", kind.name);
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    if kind.paused {
-        host.virsh(&["suspend", kind.name]).unwrap();
-    }
-    if kind.snapshot {
-        let domain = host.virsh(&["dumpxml", "--inactive", kind.name]).unwrap();
-        let snapshot = format!(
-            "<domainsnapshot><name>before</name><state>running</state><creationTime>1</creationTime>\
-             {domain}</domainsnapshot>"
-        );
-        fs::write(files.path("snapshot.xml"), snapshot).unwrap();
-        let file = files.path("snapshot.xml");
-        host.virsh(&["snapshot-create", kind.name, &file, "--redefine"]).unwrap();
-    }
-}
-
-/// Plugs something into a domain that Rackferry knows, and says to Rackferry that this is meant.
-fn plug(site: &Site<'_>, host: &Libvirt<'_>, kind: &Kind, xml: &str, file: &str) {
-    fs::write(file, xml).unwrap();
-    host.virsh(&["attach-device", kind.name, file, "--live"]).unwrap();
-    wait_for(|| check(site)[kind.name].as_ref().is_some_and(|fix| fix.contains("accept-spec")));
-    let accepted = site.cli(&["vm", "accept-spec", kind.name, "--yes"]).unwrap();
-    assert!(accepted.status.success(), "{accepted:?}");
-}
-
-/// What `rackferry check` says of each domain: none if it moves, else what helps.
+/// What `rackferry check` says of each VM: none if it moves, else what helps.
 fn check(site: &Site<'_>) -> BTreeMap<String, Option<String>> {
     let check = site.cli_outcome(&["check", "a", "--to", "b-1"]).unwrap();
     let told = |vm: &Value| {
@@ -239,43 +369,11 @@ fn check(site: &Site<'_>) -> BTreeMap<String, Option<String>> {
         let mut findings = findings.flat_map(|all| all.as_array().into_iter().flatten());
         let blocks = findings.find(|finding| finding["severity"] == "blocks");
         assert_eq!(vm["can_move"] == true, blocks.is_none(), "{vm:#}");
+        blocks.inspect(|blocks| println!("{}: {}", vm["vm"], blocks["cause"]));
         (
             vm["vm"].as_str().unwrap().to_owned(),
             blocks.map(|one| one["fix"].as_str().unwrap().to_owned()),
         )
     };
-    let unmanaged = check["unmanaged"].as_array().into_iter().flatten();
-    check["vms"].as_array().unwrap().iter().chain(unmanaged).map(told).collect()
-}
-
-impl Was {
-    fn of(host: &Libvirt<'_>, name: &str) -> Self {
-        let info = host.virsh(&["dominfo", name]).unwrap();
-        let same = |line: &&str| line.starts_with("Persistent:") || line.starts_with("Autostart:");
-        Self {
-            definition: host.virsh(&["dumpxml", "--inactive", name]).unwrap(),
-            state: host.state_of(name).unwrap(),
-            info: info.lines().filter(same).map(ToOwned::to_owned).collect(),
-            memory: blake3::hash(&memory(host, name)),
-        }
-    }
-}
-
-/// A definition without what it says of the memory's files.
-fn without_backing(xml: &str) -> String {
-    match (xml.split_once("  <memoryBacking>"), xml.split_once("</memoryBacking>\n")) {
-        (Some((before, _)), Some((_, behind))) => format!("{before}{behind}"),
-        _ => xml.to_owned(),
-    }
-}
-
-/// The part of a guest's memory that it has written, and writes no more.
-fn memory(host: &Libvirt<'_>, name: &str) -> Vec<u8> {
-    let file = host.listening("memory").unwrap();
-    // Without quotes QEMU would divide.
-    let save = format!("pmemsave {:#x} {:#x} {file:?}", files::BEGIN, files::LENGTH);
-    host.virsh(&["qemu-monitor-command", name, "--hmp", &save]).unwrap();
-    let memory = fs::read(&file).unwrap();
-    fs::remove_file(file).unwrap();
-    memory
+    check["vms"].as_array().unwrap().iter().map(told).collect()
 }

@@ -7,6 +7,7 @@ mod cpu;
 mod disks;
 mod hook;
 mod kinds;
+mod power;
 mod relay;
 mod same_disks;
 
@@ -144,8 +145,9 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
         // No definition is left either.
         wait_for(|| from.state_of(GUEST).is_none());
         assert!(to.virsh(&["list", "--autostart"]).unwrap().contains(GUEST));
-        let defined = to.virsh(&["dumpxml", "--inactive", GUEST]).unwrap();
-        assert!(!defined.contains("memfd"), "its definition is as it was: {defined}");
+        assert!(!to.virsh(&["dumpxml", GUEST]).unwrap().contains("memfd"));
+        let log = std::fs::read_to_string(from.folder().join(format!("log/qemu/{GUEST}.log")));
+        assert!(log.unwrap().trim_end().ends_with("reason=migrated"), "libvirt has confirmed it");
         lab.heartbeats().check(&[GUEST], CHECK).unwrap();
         let [from, to] = [from, to].map(|host| host.host.name());
         let arrives = ["begin", "end"].map(|step| format!("{to}: {GUEST} arrive {step} {from}"));
@@ -153,6 +155,7 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
         wait_for(|| hook.told() == BTreeSet::from_iter(arrives.iter().chain(&leaves).cloned()));
         hook.forget();
     }
+    assert_eq!(fallbacks(&lab), [""; 0]);
     is_named_though_shut_off(&site, &here);
     is_migrated_by_others(&lab, &site, [&here, &there]);
     drop(site);
@@ -296,6 +299,14 @@ fn a_domain_of_the_agents_runs_once_whatever_is_killed() {
         wait_for(|| hosts[1].state_of(GUEST).is_none());
         lab.heartbeats().check(&[GUEST], CHECK).unwrap();
     }
+}
+
+/// The fallbacks that agents have counted: each is logged, too.
+fn fallbacks(lab: &Lab) -> Vec<String> {
+    let logs = lab.hosts().iter().map(|host| lab.printed(&format!("agent-{}", host.name())));
+    let counted = |line: &&str| line.contains("rackferry_agent::metrics: fallback ");
+    logs.flat_map(|log| log.lines().filter(counted).map(str::to_owned).collect::<Vec<_>>())
+        .collect()
 }
 
 fn status(site: &Site<'_>, id: &str) -> Value {

@@ -1,93 +1,56 @@
-//! What the small domains are made of: a guest that fits into a boot sector, disks, a network.
+//! What the small domains are made of: shared storage, disks, pools, a network.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, chown};
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rackferry_tests::Lab;
-use rackferry_tests::lab::topology::Host;
-use rackferry_tests::libvirt::QEMU_USER;
+use rackferry_tests::libvirt::{self, Libvirt, QEMU_USER};
 use rackferry_tests::procs::Process;
 
-/// A part of what the guest writes, from 16 to 48 MiB a word in each page: it lies in both NUMA cells of guests that have two.
-pub const BEGIN: u32 = 28 << 20;
-pub const LENGTH: u32 = 8 << 20;
-const PAGE: usize = 4096;
-/// Addresses by which the guest finds its table of segments, and that lies behind its instructions.
-const TABLE: [u8; 22] =
-    [0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0, 0, 0, 0x92, 0xcf, 0, 15, 0, 0x51, 0x7c, 0, 0];
-/// What the guest does.
-#[rustfmt::skip]
-const CODE: [u8; 81] = [
-    0xfa,                                       // cli
-    0x31, 0xc0,                                 // xor ax, ax
-    0x8e, 0xd8,                                 // mov ds, ax
-    0x8e, 0xd0,                                 // mov ss, ax
-    0xbc, 0x00, 0x7c,                           // mov sp, 7c00h
-    0xe4, 0x92, 0x0c, 0x02, 0xe6, 0x92,         // line A20 on
-    0x0f, 0x01, 0x16, 0x61, 0x7c,               // lgdt [7c61h]
-    0x0f, 0x20, 0xc0, 0x0c, 0x01, 0x0f, 0x22, 0xc0, // protected mode on
-    0xbb, 0x08, 0x00, 0x8e, 0xc3,               // es: all memory
-    0x24, 0xfe, 0x0f, 0x22, 0xc0,               // protected mode off
-    0x0f, 0x31, 0x66, 0x89, 0xc3,               // ebx: the time, another one in each guest
-    0x66, 0xbf, 0x00, 0x00, 0x00, 0x01,         // mov edi, 16 MiB
-    0x66, 0x89, 0xf8, 0x66, 0x31, 0xd8,         // next: eax = edi ^ ebx
-    0x26, 0x67, 0x66, 0x89, 0x07,               // mov es:[edi], eax
-    0x66, 0x81, 0xc7, 0x00, 0x10, 0x00, 0x00,   // add edi, 4096
-    0x66, 0x81, 0xff, 0x00, 0x00, 0x00, 0x03,   // cmp edi, 48 MiB
-    0x72, 0xe5,                                 // jb next
-    0xfb,                                       // sti
-    0xf4, 0xeb, 0xfd,                           // hlt, for ever: the BIOS counts the time
-];
+use super::guest;
+use super::list::{Boot, Kind};
 
-/// Whether a guest has written everything.
-pub fn is_written(memory: &[u8]) -> bool {
-    let word = |page: &[u8]| u32::from_le_bytes(page[..4].try_into().unwrap());
-    let seed = word(memory) ^ BEGIN;
-    let mut pages = memory.chunks_exact(PAGE).zip((BEGIN..).step_by(PAGE));
-    seed != BEGIN && pages.all(|(page, address)| word(page) == address ^ seed)
-}
-
-/// Files in a folder of the lab, and a block device that is one of them.
+/// Files in a folder of the lab, a block device that is one of them, and shared storage.
 pub struct Files {
     folder: PathBuf,
+    /// libvirt takes it for GlusterFS. As on NFS, it cannot count the users of a file there.
+    shared: PathBuf,
     device: String,
     huge_pages: String,
-    _server: Process,
+    _servers: [Process; 2],
 }
 
 /// How many huge pages the machine sets aside.
 const HUGE_PAGES: &str = "/proc/sys/vm/nr_hugepages";
 /// For a guest of 64 MiB on both hosts.
 const HUGE_PAGES_NEEDED: u32 = 72;
+/// What guests see of their boot disks.
+const DISK_SIZE: &str = "32M";
 
 impl Files {
-    pub fn make(lab: &Lab, host: &Host) -> Self {
-        let folder = lab.folder().join("files");
-        fs::create_dir_all(&folder).unwrap();
+    /// To be made before the hosts start: they see the mounts of that moment.
+    pub fn make(lab: &Lab) -> Self {
+        let [folder, stored, shared] = ["files", "stored", "shared"].map(|name| {
+            fs::create_dir_all(lab.folder().join(name)).unwrap();
+            lab.folder().join(name)
+        });
         let at = |name: &str| folder.join(name);
-        let mut sector = [CODE.as_slice(), &TABLE].concat();
-        sector.resize(510, 0);
-        sector.extend([0x55, 0xaa]);
-        fs::write(at("boot.img"), &sector).unwrap();
+        fs::write(at("boot.img"), guest::disk()).unwrap();
+        fs::write(at("boot.ign"), r#"{"ignition":{"version":"3.3.0"}}"#).unwrap();
         for (name, bytes) in [
-            ("boot.img", 1 << 20),
             ("cd.iso", 1 << 20),
             ("floppy.img", 1_474_560),
             ("own.img", 1 << 20),
             ("device.img", 1 << 20),
         ] {
-            let file = fs::File::options().create(true).append(true).open(at(name)).unwrap();
-            file.set_len(bytes).unwrap();
-            let is_written = ["own.img", "device.img"].contains(&name);
-            chown(at(name), is_written.then_some(QEMU_USER), None).unwrap();
+            fs::File::create(at(name)).unwrap().set_len(bytes).unwrap();
         }
         let network =
             "<network><name>lan</name><forward mode='bridge'/><bridge name='br0'/></network>";
         fs::write(at("lan.xml"), network).unwrap();
-        let based = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b"];
-        run(Command::new("qemu-img").args(based).arg(at("boot.img")).arg(at("top.qcow2")));
+        overlay(&at("boot.img"), "raw", &at("top.qcow2"));
         let device = run(Command::new("losetup").args(["--find", "--show"]).arg(at("device.img")));
         // The hosts' policy has the lab's folder.
         let number = device.strip_prefix("/dev/loop").unwrap();
@@ -98,33 +61,91 @@ impl Files {
         let wanted = huge_pages.trim().parse::<u32>().unwrap() + HUGE_PAGES_NEEDED;
         fs::write(HUGE_PAGES, wanted.to_string()).unwrap();
 
-        let mut server = Command::new("qemu-nbd");
-        server.args(["--persistent", "--read-only", "--shared=0", "--format=raw", "--socket"]);
-        server.arg(at("nbd.sock")).arg(at("cd.iso"));
-        let server = lab.spawn(host, "nbd", &mut server).unwrap();
-        super::wait_for(|| at("nbd.sock").exists());
-        fs::set_permissions(at("nbd.sock"), fs::Permissions::from_mode(0o666)).unwrap();
-        Self { folder, device, huge_pages, _server: server }
+        let mut nbd = Command::new("qemu-nbd");
+        nbd.args(["--persistent", "--read-only", "--shared=0", "--format=raw", "--socket"]);
+        nbd.arg(at("nbd.sock")).arg(at("cd.iso"));
+        let mut storage = Command::new("bindfs");
+        storage.args(["-f", "--multithreaded", "--xattr-none", "-o", "subtype=glusterfs"]);
+        storage.args([&stored, &shared]);
+        let servers = [("nbd", nbd), ("storage", storage)]
+            .map(|(name, mut server)| lab.spawn(lab.host("a", 1), name, &mut server).unwrap());
+        let files = Self { folder, shared, device, huge_pages, _servers: servers };
+        let device_of = |path: &Path| fs::metadata(path).unwrap().dev();
+        let socket = files.folder.join("nbd.sock");
+        crate::wait_for(|| socket.exists() && device_of(&files.shared) != device_of(&stored));
+        fs::set_permissions(socket, fs::Permissions::from_mode(0o666)).unwrap();
+        files
     }
 
     pub fn folder(&self) -> &str {
         self.folder.to_str().unwrap()
     }
 
+    pub fn shared(&self) -> &str {
+        self.shared.to_str().unwrap()
+    }
+
     pub fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.folder())
     }
+
+    /// Gives a host its network, its pools, and the base of its local overlays.
+    pub fn equip(&self, host: &Libvirt<'_>) {
+        host.virsh(&["net-define", &self.path("lan.xml")]).unwrap();
+        host.virsh(&["net-start", "lan"]).unwrap();
+        self.image("qcow2", &host.disks().unwrap().join("box.qcow2"));
+        for (pool, folder) in [("default", libvirt::DISKS), ("vms", self.shared())] {
+            host.virsh(&["pool-create-as", pool, "dir", "--target", folder]).unwrap();
+        }
+    }
+
+    /// Where this process finds the boot disk of a domain that is on this host.
+    pub fn disk(&self, kind: &Kind, host: &Libvirt<'_>) -> PathBuf {
+        let folder = if kind.boot.is_local() { host.disks().unwrap() } else { self.shared.clone() };
+        folder.join(kind.file())
+    }
+
+    /// Makes a domain's boot disk as libvirt makes volumes: it is root's alone while no domain uses it.
+    pub fn make_disk(&self, kind: &Kind, host: &Libvirt<'_>) {
+        let disk = self.disk(kind, host);
+        match kind.boot {
+            Boot::LocalOverlay => {
+                overlay(&Path::new(libvirt::DISKS).join("box.qcow2"), "qcow2", &disk)
+            }
+            boot => self.image(boot.format(), &disk),
+        }
+        fs::set_permissions(&disk, fs::Permissions::from_mode(0o600)).unwrap();
+        refresh(host);
+    }
+
+    fn image(&self, format: &str, path: &Path) {
+        let convert = ["convert", "-f", "raw", "-O", format, &self.path("boot.img")];
+        run(Command::new("qemu-img").args(convert).arg(path));
+        run(Command::new("qemu-img").args(["resize", "-f", format]).arg(path).arg(DISK_SIZE));
+    }
+}
+
+/// Has a host's pools list the files that are there now.
+pub fn refresh(host: &Libvirt<'_>) {
+    host.virsh(&["pool-refresh default; pool-refresh vms"]).unwrap();
 }
 
 impl Drop for Files {
     fn drop(&mut self) {
-        // Devices stay when their file is gone.
+        // These stay when the lab's folder is gone.
         let _ = fs::write(HUGE_PAGES, &self.huge_pages);
         let _ = Command::new("losetup").args(["--detach", &self.device]).status();
+        let _ = Command::new("umount").arg("--lazy").arg(&self.shared).status();
     }
 }
 
-fn run(command: &mut Command) -> String {
+/// The base need not be there for this process.
+fn overlay(base: &Path, format: &str, path: &Path) {
+    let create = ["create", "-q", "-u", "-f", "qcow2", "-F", format, "-b"];
+    run(Command::new("qemu-img").args(create).args([base, path]).arg(DISK_SIZE));
+}
+
+pub fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim().to_owned()

@@ -1,14 +1,18 @@
 //! The kinds of domains that sites have: one small domain of each.
 
 use rackferry_tests::image::Qemu;
+use rackferry_tests::libvirt::DISKS;
 
-/// A domain that differs in one thing from an ordinary one. In its XML `FOLDER` stands for the folder with its files, `ADDRESS` for
-/// the address of its host.
+/// A domain that differs in one thing from an ordinary one. In its texts `FOLDER` stands for the folder with the lab's files,
+/// `SHARED` for shared storage, `ADDRESS` for the address of its host.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
     /// What it has, as the manual says.
     pub what: &'static str,
     pub name: &'static str,
+    /// `virt-install` makes its XML, with these options.
+    pub install: &'static [&'static str],
+    pub boot: Boot,
     pub machine: &'static str,
     pub memory: &'static str,
     pub os: &'static str,
@@ -17,19 +21,49 @@ pub struct Kind {
     pub devices: &'static str,
     pub more: &'static str,
     pub metadata: &'static str,
-    /// Plugged in while it runs: the coordinator asks a person whether that is meant.
+    /// Plugged in while it runs.
     pub plugged: &'static str,
     /// It has a definition, and starts with its host.
     pub persistent: bool,
-    /// Its operator has paused it.
-    pub paused: bool,
+    /// What its operator does with `virsh` while it runs.
+    pub then: &'static str,
     /// libvirt knows of a snapshot.
     pub snapshot: bool,
+}
+
+/// The disk that a domain boots from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Boot {
+    /// An image of this format on shared storage.
+    Shared(&'static str),
+    /// A volume of a pool there.
+    SharedVolume,
+    /// An image of this format on its host.
+    Local(&'static str),
+    /// A volume of a pool there.
+    LocalVolume,
+    /// An overlay there, on an image that both hosts have.
+    LocalOverlay,
+}
+
+impl Boot {
+    pub fn is_local(self) -> bool {
+        !matches!(self, Self::Shared(_) | Self::SharedVolume)
+    }
+
+    pub fn format(self) -> &'static str {
+        match self {
+            Self::Shared(format) | Self::Local(format) => format,
+            _ => "qcow2",
+        }
+    }
 }
 
 const PLAIN: Kind = Kind {
     what: "nothing special",
     name: "plain",
+    install: &[],
+    boot: Boot::Shared("raw"),
     machine: "pc-q35-7.2",
     memory: "",
     os: "<boot dev='hd'/>",
@@ -40,17 +74,67 @@ const PLAIN: Kind = Kind {
     metadata: "",
     plugged: "",
     persistent: true,
-    paused: false,
+    then: "",
     snapshot: false,
 };
 
 /// Domains of which `rackferry check` has to say that they move, or why not.
-pub const KINDS: [Kind; 34] = [
+pub const KINDS: &[Kind] = &[
     PLAIN,
     Kind { what: "no definition (`virsh create`)", name: "transient", persistent: false, ..PLAIN },
-    Kind { what: "a guest that is paused", name: "paused", paused: true, ..PLAIN },
+    Kind { what: "a guest that is paused", name: "paused", then: "suspend NAME", ..PLAIN },
     Kind { what: "a name with capitals", name: "Win2019-DC", ..PLAIN },
     Kind { what: "a name with spaces", name: "web server", ..PLAIN },
+    Kind { what: "a name that is not ASCII", name: "Büro-服务器", ..PLAIN },
+    Kind {
+        what: "a name of more than 63 characters",
+        name: "ci-runner.build-farm.eu-central.infrastructure.example.org-0000000042",
+        ..PLAIN
+    },
+    Kind {
+        what: "a change that waits for its next start (`--config`)",
+        name: "pending",
+        then: "setmaxmem NAME 128M --config; setvcpus NAME 2 --maximum --config",
+        ..PLAIN
+    },
+    Kind {
+        what: "an ISO that was ejected",
+        name: "ejected",
+        devices: "<disk type='file' device='cdrom'><source file='FOLDER/cd.iso'/><target dev='sda' bus='sata'/><readonly/></disk>",
+        then: "change-media NAME sda --eject --live",
+        ..PLAIN
+    },
+    Kind {
+        what: "shared memory (`memfd`)",
+        name: "memfd",
+        memory: "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>",
+        ..PLAIN
+    },
+    Kind {
+        what: "a private `memfd` that is allocated at once",
+        name: "private",
+        memory: "<memoryBacking><source type='memfd'/><access mode='private'/><allocation mode='immediate'/></memoryBacking>",
+        ..PLAIN
+    },
+    Kind {
+        what: "memory that KSM must not merge",
+        name: "unmerged",
+        memory: "<memoryBacking><nosharepages/></memoryBacking>",
+        ..PLAIN
+    },
+    Kind { what: "a local qcow2 image", name: "local", boot: Boot::Local("qcow2"), ..PLAIN },
+    Kind {
+        what: "a local raw image that is sparse",
+        name: "sparse",
+        boot: Boot::Local("raw"),
+        ..PLAIN
+    },
+    Kind {
+        what: "a link to a manager's site in its description",
+        name: "described",
+        metadata: "<description>Came from https://kubevirt.io, see ovirt.org/vm</description>",
+        ..PLAIN
+    },
     Kind {
         what: "several NUMA cells",
         name: "cells",
@@ -223,24 +307,169 @@ pub const KINDS: [Kind; 34] = [
         metadata: "<metadata><nova:instance xmlns:nova='http://openstack.org/xmlns/libvirt/nova/1.1'/></metadata>",
         ..PLAIN
     },
+    Kind {
+        what: "`virt-install`'s defaults for Debian",
+        name: "debian",
+        install: &["--osinfo=debian11"],
+        boot: Boot::Shared("qcow2"),
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install`'s defaults for Ubuntu, on a local disk",
+        name: "ubuntu",
+        install: &["--osinfo=ubuntu22.04"],
+        boot: Boot::Local("qcow2"),
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install`'s defaults for RHEL 9",
+        name: "rhel9",
+        install: &["--osinfo=rhel9.0"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install`'s defaults for CentOS 6",
+        name: "centos6",
+        install: &["--osinfo=centos6.10"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install`'s defaults for Windows 10",
+        name: "win10",
+        install: &["--osinfo=win10"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install`'s defaults for Windows XP",
+        name: "winxp",
+        install: &["--osinfo=winxp"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install`'s defaults for FreeBSD",
+        name: "freebsd",
+        install: &["--osinfo=freebsd13.0"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install`'s defaults for an unknown system",
+        name: "generic",
+        install: &["--osinfo=generic"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install` without graphics",
+        name: "headless",
+        install: &["--osinfo=debian11", "--graphics=none", "--console=pty,target_type=serial"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install` with a console password",
+        name: "password",
+        install: &["--osinfo=debian11", "--graphics=vnc,password=example"],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install` with SCSI, an I/O thread and a CPU topology",
+        name: "tuned",
+        install: &[
+            "--osinfo=debian11",
+            "--controller=scsi,model=virtio-scsi",
+            "--disk=FOLDER/cd.iso,device=cdrom,bus=scsi",
+            "--iothreads=1",
+            "--vcpus=2,maxvcpus=4,sockets=1,cores=4",
+        ],
+        ..PLAIN
+    },
+    Kind {
+        what: "`virt-install` with UEFI and a TPM",
+        name: "secure",
+        install: &[
+            "--osinfo=win10",
+            "--boot=loader=/usr/share/OVMF/OVMF_CODE.fd,loader.readonly=yes,loader.type=pflash,nvram.template=/usr/share/OVMF/OVMF_VARS.fd",
+            "--tpm=emulator",
+        ],
+        ..PLAIN
+    },
+    Kind {
+        what: "Cockpit's choices: a volume of the default pool, VNC, its own metadata",
+        name: "cockpit",
+        install: &[
+            "--osinfo=fedora36",
+            "--graphics=vnc,listen=127.0.0.1",
+            "--metadata=title=Made in Cockpit",
+        ],
+        boot: Boot::LocalVolume,
+        ..PLAIN
+    },
+    Kind {
+        what: "Terraform's choices: a local volume, a cloud-init CD, a guest agent",
+        name: "terraform",
+        boot: Boot::LocalVolume,
+        machine: "pc",
+        features: "<apic/><pae/>",
+        devices: "<disk type='file' device='cdrom'><source file='FOLDER/cd.iso'/><target dev='hdd' bus='ide'/><readonly/></disk><interface type='network'><source network='lan'/><mac address='52:54:00:00:01:05'/><model type='virtio'/></interface><console type='pty'/><channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel><rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>",
+        ..PLAIN
+    },
+    Kind {
+        what: "Terraform's choices with Ignition (`-fw_cfg`)",
+        name: "ignition",
+        boot: Boot::SharedVolume,
+        machine: "pc",
+        more: "<qemu:arg value='-fw_cfg'/><qemu:arg value='name=opt/com.coreos/config,file=FOLDER/boot.ign'/>",
+        ..PLAIN
+    },
+    Kind {
+        what: "Vagrant's choices: a local overlay on a box that both hosts have",
+        name: "project_default",
+        boot: Boot::LocalOverlay,
+        machine: "pc",
+        cpu: "<cpu mode='host-model'/>",
+        devices: "<serial type='pty'/><graphics type='vnc' port='-1' autoport='yes' listen='127.0.0.1' keymap='en-us'/><video><model type='cirrus' vram='16384'/></video>",
+        ..PLAIN
+    },
+    Kind {
+        what: "an Ansible role's choices: a volume of a shared pool, a serial log",
+        name: "ansible",
+        boot: Boot::SharedVolume,
+        devices: "<interface type='bridge'><source bridge='br0'/><mac address='52:54:00:00:01:06'/><model type='virtio'/></interface><serial type='file'><source path='/var/log/libvirt/ansible-console.log'/></serial>",
+        ..PLAIN
+    },
 ];
 
 impl Kind {
     /// Firmware runs in it, not the guest of the tests.
     pub fn has_firmware(&self) -> bool {
-        self.os.contains("loader")
+        self.os.contains("loader") || self.install.iter().any(|option| option.contains("loader"))
     }
 
-    /// Its XML, for a host whose things have these names. `mark`: what ends its QEMU with the lab.
-    pub fn xml(
-        &self,
-        number: usize,
-        qemu: Qemu,
-        mark: (&str, &str),
-        names: &[(&str, &str)],
-    ) -> String {
+    /// The name of its boot disk.
+    pub fn file(&self) -> String {
+        format!(
+            "{}.{}",
+            self.name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"),
+            self.boot.format()
+        )
+    }
+
+    /// The pool of its boot disk, if that is given as a volume; else its path.
+    fn place(&self) -> Result<&'static str, String> {
+        match self.boot {
+            Boot::SharedVolume => Ok("vms"),
+            Boot::LocalVolume => Ok("default"),
+            Boot::Shared(_) => Err(format!("SHARED/{}", self.file())),
+            Boot::Local(_) | Boot::LocalOverlay => Err(format!("{DISKS}/{}", self.file())),
+        }
+    }
+
+    /// Its XML. `mark`: what ends its QEMU with the lab.
+    pub fn xml(&self, number: usize, qemu: Qemu, (mark, value): (&str, &str)) -> String {
         let Self { name, machine, memory, os, features, cpu, devices, more, metadata, .. } = self;
-        let xml = format!(
+        let (kind, source) = match self.place() {
+            Ok(pool) => ("volume", format!("pool='{pool}' volume='{}'", self.file())),
+            Err(path) => ("file", format!("file='{path}'")),
+        };
+        format!(
             "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
   <name>{name}</name><uuid>c0ffee00-0000-4000-8000-{number:012x}</uuid>{metadata}
   <memory unit='MiB'>64</memory>{memory}<vcpu>1</vcpu>
@@ -248,20 +477,27 @@ impl Kind {
   <features><acpi/>{features}</features>{cpu}
   <on_poweroff>destroy</on_poweroff>
   <devices><emulator>{emulator}</emulator>
-    <disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='FOLDER/boot.img'/><target dev='vda' bus='virtio'/><readonly/></disk>
+    <disk type='{kind}' device='disk'><driver name='qemu' type='{format}' cache='none'/><source {source}/><target dev='vda' bus='virtio'/></disk>
     {devices}
   </devices>
-  <qemu:commandline>{more}<qemu:env name='{}' value='{}'/></qemu:commandline>
+  <qemu:commandline>{more}<qemu:env name='{mark}' value='{value}'/></qemu:commandline>
 </domain>",
-            mark.0,
-            mark.1,
             emulator = qemu.binary().display(),
-        );
-        with(&xml, names)
+            format = self.boot.format(),
+        )
     }
-}
 
-/// A text with the names of a host.
-pub fn with(text: &str, names: &[(&str, &str)]) -> String {
-    names.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
+    /// The options with which `virt-install` prints its XML.
+    pub fn options(&self, (mark, value): (&str, &str)) -> Vec<String> {
+        let disk =
+            self.place().map_or_else(|path| path, |pool| format!("vol={pool}/{}", self.file()));
+        let own = [
+            format!("--name={}", self.name),
+            format!("--disk={disk},format={},cache=none", self.boot.format()),
+            format!("--qemu-commandline=env={mark}={value}"),
+        ];
+        let all = ["--print-xml", "--import", "--virt-type=qemu", "--memory=64", "--vcpus=1"];
+        let more = ["--network=network=lan", "--check=all=off"].iter().chain(self.install);
+        own.into_iter().chain(all.iter().chain(more).map(|option| (*option).to_owned())).collect()
+    }
 }

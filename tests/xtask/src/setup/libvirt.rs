@@ -8,9 +8,16 @@ use super::apt;
 use super::stamp::Stamp;
 
 /// `libvirt-daemon-system` is left out: it has units, users and rules for a machine that is a host itself. Of QEMU only the tools are
-/// needed, the lab has its own. The last two are for domains with a TPM.
-const PACKAGES: [&str; 5] =
-    ["libvirt-daemon", "libvirt-clients", "qemu-utils", "swtpm", "swtpm-tools"];
+/// needed, the lab has its own. Then come those for domains with a TPM, `virt-install`, and storage that libvirt takes for shared.
+const PACKAGES: [&str; 7] = [
+    "libvirt-daemon",
+    "libvirt-clients",
+    "qemu-utils",
+    "swtpm",
+    "swtpm-tools",
+    "virtinst",
+    "bindfs",
+];
 
 /// The newer release. Its driver for networks is left out: it does not start without the programs of a firewall.
 const BACKPORTS: [&str; 4] =

@@ -1,0 +1,219 @@
+//! Hosts lose power, and agents, libvirtd and QEMU are killed, at each step of a move. The domain starts with its host, and has a
+//! change that waits for its next start.
+//!
+//! Invariant: it never runs twice; in the end it runs once, and its definition is whole, with autostart, on that host alone.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::{self, Libvirt};
+use rackferry_tests::procs::MARK;
+use rackferry_tests::{Lab, Topology};
+use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+
+use super::kinds::guest;
+use super::{CHECK, wait_for};
+
+const NAME: &str = "web";
+/// What the source's agent logs as its session comes to each phase.
+const COPYING: &str = "to=Copying";
+const COMMITTING: &str = "to=Committing";
+const STOPPING: &str = "to=Stopping";
+const HANDED: &str = "to=Handed";
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    PowerCut,
+    Agent,
+    Libvirtd,
+    Qemu,
+}
+
+/// In this phase, on this host.
+type Strike = (&'static str, usize, Fault);
+
+#[test]
+fn a_domain_with_autostart_runs_once_after_power_cuts() {
+    let strikes = [
+        (COPYING, SOURCE, Fault::PowerCut),
+        (HANDED, SOURCE, Fault::PowerCut),
+        (STOPPING, TARGET, Fault::PowerCut),
+        (STOPPING, SOURCE, Fault::Agent),
+    ];
+    run("a_domain_with_autostart_runs_once_after_power_cuts", &strikes);
+}
+
+#[test]
+#[ignore = "takes minutes: each fault on each host at each step"]
+fn a_domain_with_autostart_runs_once_after_every_fault() {
+    let mut strikes = Vec::new();
+    for phase in [COPYING, COMMITTING, STOPPING, HANDED] {
+        for fault in [Fault::PowerCut, Fault::Agent, Fault::Libvirtd, Fault::Qemu] {
+            strikes.extend([SOURCE, TARGET].map(|host| (phase, host, fault)));
+        }
+    }
+    run("a_domain_with_autostart_runs_once_after_every_fault", &strikes);
+}
+
+fn run(test: &str, strikes: &[Strike]) {
+    if !libvirt::is_here(test) {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let hosts = [lab.host("a", 1), lab.host("b", 1)];
+    let mut hosts = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
+    let settings = Settings {
+        qemu: [libvirt::QEMU; 2],
+        libvirt: true,
+        log: "info,rackferry_migrator=debug".into(),
+        ..Settings::default()
+    };
+    let mut site = Site::up(&lab, settings).unwrap();
+    hosts[TARGET].disks().unwrap();
+    fs::write(disk(&hosts[SOURCE]), guest::disk()).unwrap();
+    hosts[SOURCE].start_xml(NAME, &xml(&lab)).unwrap();
+    hosts[SOURCE].virsh(&["autostart", NAME]).unwrap();
+    for (number, strike) in strikes.iter().enumerate() {
+        wait_for(|| is_settled(&site, &hosts[SOURCE]));
+        let title = format!("change {number}");
+        hosts[SOURCE].virsh(&["desc", NAME, "--config", "--title", &title]).unwrap();
+        let definition = hosts[SOURCE].virsh(&["dumpxml", "--inactive", NAME]).unwrap();
+        hit(&mut site, &mut hosts, *strike);
+        let steps = recover(&site, &hosts, *strike);
+        if running(&hosts) == [false, true] {
+            hosts.swap(SOURCE, TARGET);
+        }
+        let [here, there] = &hosts;
+        println!("{strike:?}: runs on {}; the operator did {steps:?}", here.host.name());
+        assert_eq!(here.virsh(&["dumpxml", "--inactive", NAME]).unwrap(), definition, "{strike:?}");
+        wait_for(|| here.virsh(&["list", "--autostart", "--name"]).unwrap() == NAME);
+        assert!(!there.folder().join(format!("etc/qemu/{NAME}.xml")).exists(), "{strike:?}");
+        // An old image is in the way of the next move.
+        if disk(there).exists() {
+            fs::remove_file(disk(there)).unwrap();
+        }
+    }
+    drop(site);
+    drop(hosts);
+    lab.down().unwrap();
+}
+
+fn disk(host: &Libvirt<'_>) -> std::path::PathBuf {
+    host.disks().unwrap().join("web.img")
+}
+
+fn xml(lab: &Lab) -> String {
+    format!(
+        "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
+  <name>{NAME}</name><memory unit='MiB'>64</memory><vcpu>1</vcpu>
+  <os><type arch='x86_64' machine='pc-i440fx-7.2'>hvm</type></os><features><acpi/></features>
+  <devices><emulator>{}</emulator><controller type='usb' model='none'/>
+    <disk type='file'><driver type='raw'/><source file='{}/web.img'/><target dev='vda'/></disk>
+  </devices>
+  <qemu:commandline><qemu:env name='{MARK}' value='{}'/></qemu:commandline>
+</domain>",
+        libvirt::QEMU.binary().display(),
+        libvirt::DISKS,
+        lab.prefix()
+    )
+}
+
+/// Which hosts run the domain; never both.
+fn running(hosts: &[Libvirt<'_>; 2]) -> [bool; 2] {
+    let running = hosts.each_ref().map(|host| host.state_of(NAME).as_deref() == Some("running"));
+    assert_ne!(running, [true, true], "the domain runs twice");
+    running
+}
+
+/// Moves the domain, strikes as soon as the phase comes, and starts again what was killed.
+fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault): Strike) {
+    let (lab, log) = (site.lab(), format!("agent-{}", hosts[SOURCE].host.name()));
+    let before = lab.printed(&log).len();
+    site.cli_json(&["migrate", NAME, "--to", &hosts[TARGET].host.name(), "--detach"]).unwrap();
+    let (host, deadline) = (&mut hosts[victim], Instant::now() + CHECK);
+    let mut qemu = None;
+    while !lab.printed(&log)[before..].contains(phase) {
+        assert!(Instant::now() < deadline, "{phase} does not come");
+        let open = || pidfd_open(host.pid_of(NAME).ok()?, PidfdFlags::empty()).ok();
+        qemu = qemu.or_else(open);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let name = host.host.name();
+    match fault {
+        Fault::PowerCut => {
+            site.agent(&name).unwrap().signal(Signal::KILL).unwrap();
+            host.cut_power().unwrap();
+            site.kill_agent(&name).unwrap();
+            host.boot_again().unwrap();
+            // libvirt has done what autostart does, and no agent could prevent that.
+            running(hosts);
+            site.start_agent(&name).unwrap();
+        }
+        Fault::Agent => {
+            site.kill_agent(&name).unwrap();
+            site.start_agent(&name).unwrap();
+        }
+        Fault::Libvirtd => {
+            host.kill_daemon();
+            host.start_daemon().unwrap();
+        }
+        // It may have ended with the move.
+        Fault::Qemu => drop(pidfd_send_signal(qemu.expect("it has a QEMU"), Signal::KILL)),
+    }
+}
+
+/// Waits until the domain runs on one host, and the other has no definition. Where a person must decide or start it, does what
+/// `rackferry doctor` advises; gives those steps.
+fn recover(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], strike: Strike) -> Vec<&'static str> {
+    let (deadline, mut steps) = (Instant::now() + CHECK, Vec::new());
+    let may_crash = matches!(strike.2, Fault::Qemu | Fault::Libvirtd);
+    loop {
+        let runs = running(hosts);
+        let states = hosts.each_ref().map(|host| host.state_of(NAME));
+        let doctor = site.cli(&["doctor"]).unwrap();
+        let advice = String::from_utf8_lossy(&doctor.stdout);
+        assert!(Instant::now() < deadline, "{strike:?}: {states:?} after {steps:?}: {advice}");
+        let list = site.cli_json(&["vm", "list"]).unwrap();
+        let owner = hosts.iter().find(|host| list["vms"][0]["host"] == host.host.name());
+        let is_off = |host: &Libvirt<'_>| host.state_of(NAME).as_deref() == Some("shut off");
+        let is_moving = site.cli_json(&["migration", "list"]).unwrap()["migrations"][0].is_object();
+        let here = runs.iter().position(|runs| *runs);
+        match here {
+            Some(here) if states[1 - here].is_none() && is_settled(site, &hosts[here]) => {
+                return steps;
+            }
+            Some(here) if advice.contains("virsh undefine") && is_off(&hosts[1 - here]) => {
+                hosts[1 - here].virsh(&["undefine", NAME]).unwrap();
+                steps.push("virsh undefine");
+            }
+            None if advice.contains("owner_uncertain") && is_off(&hosts[SOURCE]) => {
+                if !steps.contains(&"vm destroy --force") {
+                    site.destroy_vm(&hosts[SOURCE].host, NAME).unwrap();
+                    steps.push("vm destroy --force");
+                }
+            }
+            // Autostart does not start a domain whose QEMU has crashed.
+            None if may_crash && !is_moving => {
+                let defined = hosts.iter().filter(|host| host.state_of(NAME).is_some());
+                let only = (defined.clone().count() == 1).then(|| defined.last()).flatten();
+                if let Some(host) = owner.or(only).filter(|host| is_off(host)) {
+                    host.virsh(&["start", NAME]).unwrap();
+                    steps.push("virsh start");
+                }
+            }
+            _ => {}
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// The coordinator knows that the domain runs there, and nothing is left to decide.
+fn is_settled(site: &Site<'_>, host: &Libvirt<'_>) -> bool {
+    let vm = &site.cli_json(&["vm", "list"]).unwrap()["vms"][0];
+    let is_there = vm["host"] == host.host.name() && vm["condition"] == "running";
+    let is_moving = site.cli_json(&["migration", "list"]).unwrap()["migrations"][0].is_object();
+    is_there && !is_moving && site.cli_code(&["doctor"]).unwrap() == Some(0)
+}
