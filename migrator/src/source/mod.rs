@@ -176,9 +176,8 @@ pub async fn run(
     };
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
     let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
-    let before_asking = CLAIMED_BATCHES - ASKED_BATCHES;
     let asks = greeting.asks;
-    let (parsed, parsed_queue) = mpsc::channel(if asks { before_asking } else { CLAIMED_BATCHES });
+    let (parsed, parsed_queue) = mpsc::channel(CLAIMED_BATCHES - usize::from(asks) * ASKED_BATCHES);
     let verified = parts.memory.as_ref().filter(|_| spec.options.verify);
     let recording = verified
         .map(|memory| Arc::new(Recorder::new(parts.rack.hasher.clone(), memory.guest_bytes())));

@@ -189,16 +189,16 @@ fn recover(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], strike: Strike) -> Vec<&'s
                 hosts[1 - here].virsh(&["undefine", NAME]).unwrap();
                 steps.push("virsh undefine");
             }
+            None if advice.contains("owner_uncertain") && steps.contains(&"vm destroy --force") => {
+            }
             None if advice.contains("owner_uncertain") && is_off(&hosts[SOURCE]) => {
-                if !steps.contains(&"vm destroy --force") {
-                    site.destroy_vm(&hosts[SOURCE].host, NAME).unwrap();
-                    steps.push("vm destroy --force");
-                }
+                site.destroy_vm(&hosts[SOURCE].host, NAME).unwrap();
+                steps.push("vm destroy --force");
             }
             // Autostart does not start a domain whose QEMU has crashed.
             None if may_crash && !is_moving => {
-                let defined = hosts.iter().filter(|host| host.state_of(NAME).is_some());
-                let only = (defined.clone().count() == 1).then(|| defined.last()).flatten();
+                let mut defined = hosts.iter().filter(|host| host.state_of(NAME).is_some());
+                let only = defined.next().filter(|_| defined.next().is_none());
                 if let Some(host) = owner.or(only).filter(|host| is_off(host)) {
                     host.virsh(&["start", NAME]).unwrap();
                     steps.push("virsh start");

@@ -136,7 +136,7 @@ impl World {
         if !self.plan.definitions || !is_quiet || !is_heard {
             return false;
         }
-        (0..self.plan.vms).fold(false, |any, vm| self.tend_domain(vm) || any)
+        (0..self.plan.vms).filter(|vm| self.tend_domain(*vm)).count() > 0
     }
 
     /// What a target has of a domain that is not on record is left to a person, if it is whole or may have run.
