@@ -3,7 +3,7 @@
 //!
 //! | from | what |
 //! |---|---|
-//! | source | the [offer](wire): the domain's XML, and the cookie of its libvirt |
+//! | source | the offer: the domain's XML, and the cookie of its libvirt |
 //! | target | nothing: it takes a definition. Agents of earlier versions leave this out, and the next two |
 //! | source | the definition; nothing of a transient domain |
 //! | source | its UEFI variables, if it has some |
