@@ -86,6 +86,8 @@ fn compare(kinds: &[Kind], qemu: Qemu) -> Vec<String> {
         let stage = Stage::new(&lab, qemu);
         let xmls: Vec<_> = group.iter().zip(0..).map(|(kind, n)| stage.xml(kind, n)).collect();
         stage.start(group, &xmls);
+        // `virsh` finds a new volume of a shared pool only after this.
+        files::refresh(&stage.hosts[1]);
         let oracle = stage.by_virsh(group);
         stage.clear(group);
         stage.start(group, &xmls);
