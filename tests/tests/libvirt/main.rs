@@ -147,7 +147,9 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
         assert!(to.virsh(&["list", "--autostart"]).unwrap().contains(GUEST));
         assert!(!to.virsh(&["dumpxml", GUEST]).unwrap().contains("memfd"));
         let log = std::fs::read_to_string(from.folder().join(format!("log/qemu/{GUEST}.log")));
-        assert!(log.unwrap().trim_end().ends_with("reason=migrated"), "libvirt has confirmed it");
+        let log = log.unwrap();
+        let end = log.lines().rfind(|line| line.contains("shutting down"));
+        assert!(end.is_some_and(|end| end.ends_with("reason=migrated")), "not confirmed: {log}");
         lab.heartbeats().check(&[GUEST], CHECK).unwrap();
         let [from, to] = [from, to].map(|host| host.host.name());
         let arrives = ["begin", "end"].map(|step| format!("{to}: {GUEST} arrive {step} {from}"));
