@@ -68,6 +68,8 @@ impl fmt::Display for Obstacle {
     }
 }
 
+impl std::error::Error for Obstacle {}
+
 /// A file or device with a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {

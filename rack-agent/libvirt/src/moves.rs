@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tracing::debug;
+use tracing::warn;
 
 use crate::client::{Client, Error};
 use crate::wire::call::{self, Cookie};
@@ -32,6 +32,8 @@ const AUTO_CONVERGE: u32 = 1 << 13;
 
 /// Pause between two checks of a domain that is about to change.
 const AGAIN: Duration = Duration::from_millis(100);
+/// No state of libvirt's: the QEMU in question is gone, and the next look tells what has come of it.
+const ENDING: Standing = Standing::Other(-1);
 
 /// What the source sends the target before the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,20 +79,40 @@ pub(crate) fn uri(socket: &Path) -> String {
     uri
 }
 
-/// What a domain does; None if there is none. Asks until libvirt answers, also a daemon that is started anew.
+/// What the QEMU does that a domain had when it was looked up. None if libvirt does not know the domain, or if that has another
+/// QEMU by now: somebody has started it, or migrates it here, and it is not ours to end. Asks until libvirt answers, also a
+/// daemon that is started anew.
 async fn look(client: &mut Client, domain: &Domain) -> Option<Standing> {
+    let mut is_logged = false;
     loop {
-        // A daemon that was started anew may still let the domain run, or kill it. This waits for that; its answer means nothing.
-        let _ = client.call(call::memory_statistics(domain)).await;
-        match client.state(domain).await {
+        match look_once(client, domain).await {
             Ok(standing) => return standing,
-            Err(error) => recover(client, &error).await,
+            Err(error) if error.is_no_domain() => return None,
+            Err(error) if !std::mem::replace(&mut is_logged, true) => {
+                warn!(domain = domain.name, %error, "libvirt does not report its state, and is asked again");
+            }
+            Err(_) => {}
         }
+        recover(client).await;
     }
 }
 
-async fn recover(client: &mut Client, error: &Error) {
-    debug!(%error, "libvirt does not report the state of a domain");
+async fn look_once(client: &Client, domain: &Domain) -> Result<Option<Standing>, Error> {
+    // A daemon that was started anew may still let the domain run, or kill it. This waits for that; its answer means nothing.
+    let _ = client.call(call::memory_statistics(domain)).await;
+    let standing = client.call(call::state(domain)).await?;
+    // In this order: a QEMU that is still there has had that state.
+    let now = client.call(call::lookup_by_uuid(domain.uuid)).await?;
+    Ok(match standing {
+        Standing::Off(_) => Some(standing),
+        _ if domain.id < 0 || now.id == domain.id => Some(standing),
+        // It has just ended, or another QEMU is being started and has no number yet.
+        _ if now.id < 0 => Some(ENDING),
+        _ => None,
+    })
+}
+
+async fn recover(client: &mut Client) {
     sleep(AGAIN).await;
     if client.is_closed()
         && let Ok(again) = client.again().await

@@ -54,9 +54,14 @@ impl Arrival {
         parameters.extend(disks.parameters());
         let prepared = client.call(call::prepare(&parameters, &offer.cookie, flags)).await;
         let spare = spare(&offer.cookie, disks.flag() != 0);
-        let mut arrival = Self { client, domain: domain.clone(), flags, rules, spare };
-        match prepared {
-            Ok((cookie, _)) => Ok((arrival, cookie)),
+        let domain = Domain::new(domain.name.clone(), domain.uuid);
+        let mut arrival = Self { client, domain, flags, rules, spare };
+        let found = async {
+            let (cookie, _) = prepared?;
+            Ok((arrival.client.call(call::lookup_by_uuid(arrival.domain.uuid)).await?, cookie))
+        };
+        match found.await {
+            Ok((domain, cookie)) => Ok((Self { domain, ..arrival }, cookie)),
             Err(error) => {
                 if matches!(error, Error::Lost { .. }) {
                     // A copy may have been started, and nobody knows of it.

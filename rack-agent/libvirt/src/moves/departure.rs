@@ -8,8 +8,8 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::{
-    AGAIN, AUTO_CONVERGE, Disks, Offer, PERSIST_DEST, UNDEFINE_SOURCE, UNSAFE, flags, look, text,
-    uri,
+    AGAIN, AUTO_CONVERGE, Disks, ENDING, Offer, PERSIST_DEST, UNDEFINE_SOURCE, UNSAFE, flags, look,
+    text, uri,
 };
 use crate::client::{Client, Error};
 use crate::phases::{Copy, Source, SourceEvent, Step, after_confirm};
@@ -61,6 +61,7 @@ impl Departure {
             Standing::Paused(Reason::Operator) => true,
             _ => return Err(Error::NotRunning { name: domain.name.clone() }),
         };
+        let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
         let departure = Self::new(client, domain, flags, Source::default());
         let departure = Self { disks, awaits_ack: awaits_ack(&cookie), ..departure };
         Ok((departure, Offer { xml, cookie, persistent, paused }))
@@ -72,12 +73,13 @@ impl Departure {
     /// libvirt does not know it.
     pub async fn left(client: Client, domain: &Domain) -> Result<Self, Error> {
         let flags = flags(client.call(call::is_persistent(domain)).await?);
+        let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
         Ok(Self::new(client, domain, flags, Source::left()))
     }
 
-    fn new(client: Client, domain: &Domain, flags: u32, rules: Source) -> Self {
+    fn new(client: Client, domain: Domain, flags: u32, rules: Source) -> Self {
         let (disks, shut, awaits_ack, unconfirmed) = Default::default();
-        Self { client, domain: domain.clone(), flags, disks, rules, shut, awaits_ack, unconfirmed }
+        Self { client, domain, flags, disks, rules, shut, awaits_ack, unconfirmed }
     }
 
     /// The target has defined the domain: the last cookie, which is sent while the domain is stopped, needs no definition.
@@ -219,7 +221,7 @@ impl Departure {
                 confirmed => return confirmed,
             }
         }
-        if matches!(self.look().await, None | Some(Standing::Off(_))) {
+        if matches!(self.look().await, None | Some(Standing::Off(_) | ENDING)) {
             return Err(Error::NotRunning { name: self.domain.name.clone() });
         }
         let flags = self.flags & !self.disks.flag() | UNSAFE;
@@ -233,6 +235,11 @@ impl Departure {
         while let Some(standing) = self.look().await {
             let call = match after_confirm(standing, cancelled) {
                 Some(Step::Back) => call::resume(&self.domain),
+                // Not known to be ours.
+                Some(_) if standing == ENDING => {
+                    sleep(AGAIN).await;
+                    continue;
+                }
                 Some(_) => call::destroy(&self.domain),
                 None => return,
             };

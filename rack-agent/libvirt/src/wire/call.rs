@@ -329,6 +329,24 @@ pub fn secret(uuid: [u8; 16]) -> Call<()> {
     call("SecretLookupByUUID", 141, none().fixed(&uuid), read)
 }
 
+/// The domain of this UUID.
+#[must_use]
+pub fn lookup_by_uuid(uuid: [u8; 16]) -> Call<Domain> {
+    call("DomainLookupByUUID", 24, none().fixed(&uuid), Domain::read)
+}
+
+/// Whether a domain that is shut off goes on from saved memory at its next start.
+#[must_use]
+pub fn has_saved_memory(domain: &Domain) -> Call<bool> {
+    call("DomainHasManagedSaveImage", 183, domain.write().u32(0), yes)
+}
+
+/// How many snapshots of a domain libvirt knows.
+#[must_use]
+pub fn snapshots(domain: &Domain) -> Call<u32> {
+    call("DomainSnapshotNum", 187, domain.write().u32(0), |r| r.u32())
+}
+
 /// How many checkpoints of a domain libvirt knows: its next backup begins with the last of them.
 #[must_use]
 pub fn checkpoints(domain: &Domain) -> Call<u32> {
