@@ -4,8 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use rackferry_fleet::{
-    Act, Connection, Done, Effect, Fleet, Hello, HostName, JobCall, JobOrder, JobState, Moment,
-    OwnedElsewhere, Published, Refusal, Refused, Said, VmName,
+    Act, Connection, DefinitionMove, DefinitionStage, Done, Effect, EvacuationId, Fleet, Hello,
+    HostName, JobCall, JobOrder, JobState, Moment, OwnedElsewhere, Published, Refusal, Refused,
+    Said, VmName,
 };
 use rackferry_proto::v1::CheckReport;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -164,6 +165,20 @@ impl Handle {
         answer: Result<JobState, String>,
     ) -> Result<(), Away> {
         self.turn(move |fleet, now, out| fleet.job_answered(&job, order, answer, now, out)).await
+    }
+
+    /// Records that the move of a definition has done the steps of a stage. Cancel safe: recorded or not.
+    ///
+    /// # Errors
+    /// [`Away`].
+    pub async fn advance_definition(
+        &self,
+        which: (EvacuationId, usize),
+        from: DefinitionStage,
+        next: DefinitionMove,
+    ) -> Result<(), Away> {
+        self.turn(move |fleet, now, out| fleet.advance_definition(which, &from, next, now, out))
+            .await
     }
 
     /// Has refusals written down; `others` are only counted. Cancel safe: written or not written.

@@ -8,6 +8,7 @@
 //! | openraft's own ([`raft`]) | the log, the state, replication | its own | the driver has ended |
 //! | [`metrics`] | the links it has shown | - | the program ends |
 //! | [`jobs`] | nothing | one call per job | the program ends |
+//! | [`definitions`] | nothing | eight domains at a time | the program ends |
 //! | ticker | nothing | - | the driver is gone |
 //! | one reader per agent ([`service`]) | the agent's stream | gRPC flow control | the stream or the link ends |
 //! | one per watching client | its last snapshot | `SNAPSHOTS` | the evacuation or the client ends |
@@ -22,6 +23,7 @@ pub(crate) const VERSION: &str = match option_env!("RACKFERRY_VERSION") {
 mod clock;
 mod config;
 mod convert;
+mod definitions;
 mod doctor;
 mod driver;
 mod expelled;
@@ -160,6 +162,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(stop_on_signal(shutdown.clone())?);
     tokio::spawn(foresight::learn(foresight, handle.clone()));
     tokio::spawn(jobs.look_after(handle.clone()));
+    tokio::spawn(definitions::look_after(handle.clone()));
     tokio::spawn(metrics::sample(handle.clone(), raft.clone(), tls, admission));
     let serving = async {
         let served = service::serve(handle, doors, listener).await;

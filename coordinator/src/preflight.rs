@@ -235,7 +235,7 @@ fn blocked(check: &VmCheck) -> Option<String> {
 }
 
 /// What speaks against one VM's move, as one text.
-fn against(check: &VmCheck) -> Option<String> {
+pub fn against(check: &VmCheck) -> Option<String> {
     let here = check.findings.iter().map(|finding| (&check.host, finding));
     let there = check.targets.iter().flat_map(|t| t.findings.iter().map(|f| (&t.host, f)));
     let against = here.chain(there).filter(|(_, finding)| finding.severity() == Severity::Blocks);
@@ -288,6 +288,7 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
             domain_xml: report.domain_xml.clone(),
             copied_disk_bytes: candidate.copied_disk_bytes,
             device_models: report.device_models.clone(),
+            paused: false,
         });
         target(handle, host, connection, question, report.page_protocol_version)
     });
@@ -427,7 +428,8 @@ pub fn clock(report: &CheckReport) -> Option<Finding> {
     })
 }
 
-fn finding(severity: Severity, code: FindingCode, cause: String, fix: String) -> Finding {
+/// A finding of the coordinator's own.
+pub fn finding(severity: Severity, code: FindingCode, cause: String, fix: String) -> Finding {
     Finding { severity: severity.into(), code: code.into(), cause, fix }
 }
 

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 
 use rackferry_fleet::Connection;
-use rackferry_proto::v1::{CheckReport, CheckSource, CheckTarget, connect_response::Message};
+use rackferry_proto::v1::{
+    CheckReport, CheckSource, CheckTarget, DefinitionOrder, connect_response::Message,
+};
 use tokio::sync::oneshot;
 
 /// A question to an agent.
@@ -13,6 +15,8 @@ pub enum Question {
     Source(CheckSource),
     /// Could this VM run there?
     Target(CheckTarget),
+    /// Has this step in the move of a definition succeeded?
+    Definition(DefinitionOrder),
 }
 
 /// The questions that are not answered yet.
@@ -40,6 +44,9 @@ impl Questions {
             }
             Question::Target(check) => {
                 Message::CheckTarget(CheckTarget { check: self.last, ..check })
+            }
+            Question::Definition(order) => {
+                Message::DefinitionOrder(DefinitionOrder { check: self.last, ..order })
             }
         }
     }

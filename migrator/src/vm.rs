@@ -83,7 +83,7 @@ pub struct Performing {
     /// Before its QEMU stops it, that waits for a word on the return path.
     pub awaits_ack: bool,
     /// It moves although its guest does not run.
-    pub is_off: bool,
+    pub is_stopped: bool,
 }
 
 /// A VM was stopped.

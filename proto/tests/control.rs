@@ -58,6 +58,7 @@ fn vm() -> VmReport {
         spec_toml: "name = 'web'".into(),
         copied_disk_bytes: 7,
         migrating_devices: 1,
+        moves_paused: true,
         may_have_run: true,
         destroyed: true,
         powered_off: true,
@@ -157,6 +158,7 @@ fn reports_come_back() {
         uuids: [("win10".to_owned(), UUID.to_owned())].into(),
         off_uuids: [("db".to_owned(), UUID.to_owned())].into(),
         contained: ["win10".to_owned()].into(),
+        moves_definitions: true,
     };
     let report = host_report(5, vec![vm()], strangers.clone(), gpus(), Vec::new());
     assert_eq!((Strangers::from(&report), devices(&report.free_devices)), (strangers, gpus()));

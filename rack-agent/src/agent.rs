@@ -353,7 +353,8 @@ impl Agent {
         // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
         let vms = self.vm_reports().await;
         let running = self.inner.vms.strangers().await;
-        let strangers = convert::strangers(&running, &self.domains_off());
+        let mut strangers = convert::strangers(&running, &self.domains_off());
+        strangers.moves_definitions = self.vms().libvirt().is_some();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 

@@ -196,6 +196,7 @@ pub fn name_of(order: &Down) -> &'static str {
         Down::Coordinators(_) => "coordinators",
         Down::CheckSource(_) => "check source",
         Down::CheckTarget(_) => "check target",
+        Down::DefinitionOrder(_) => "order for a definition",
         Down::GuestOrder(_) => "order for a guest",
         Down::GroupSuspended(_) => "group suspended",
     }

@@ -76,6 +76,7 @@ pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u6
         devices: vm.devices,
         migrating_devices: vm.migrating_devices,
         uuid: vm.uuid,
+        moves_paused: vm.moves_paused,
     }
 }
 

@@ -15,6 +15,7 @@ pub mod copied;
 pub mod disks;
 mod found;
 pub mod functions;
+pub mod off;
 mod wire;
 
 use std::sync::Arc;
@@ -112,7 +113,12 @@ pub async fn offer(
         Ok(offered) => offered,
         Err(error) => {
             // Its autostart can be restored only when it is unlocked.
-            let _ = timeout(PREPARED_WITHIN, departure.give_up()).await;
+            if timeout(PREPARED_WITHIN, departure.give_up()).await.is_err() {
+                warn!(
+                    vm = name,
+                    "libvirt has not unlocked the domain: its autostart stays off until then"
+                );
+            }
             return Err(error);
         }
     };

@@ -266,6 +266,9 @@ async fn get_ready(
     }
     let target = (order.target.page_addr.as_str(), order.target.host.as_str());
     let offered = domains::offer(agent, order, vm).await?;
+    if offered.is_none() && vm.moves_paused().await {
+        vm.note_paused().await?;
+    }
     let compared = preflight::compare_disks(agent, order.migration, vm, target);
     obeying(agent, order.migration, vm, compared, queue).await?;
     let mut ready = Ready { vm: vm.leaving()?, shut: Arc::default(), disks: None };

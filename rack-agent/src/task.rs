@@ -224,6 +224,9 @@ impl Task {
                 let agent = self.agent.clone();
                 self.answer(async move { preflight::check_target(&agent, order).await });
             }
+            Down::DefinitionOrder(order) => {
+                self.answer(crate::domains::off::obey(self.agent.clone(), order));
+            }
             order => {
                 let leaves = match &order {
                     Down::StartSource(order) => order.migration_id.parse().ok(),

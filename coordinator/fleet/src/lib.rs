@@ -48,7 +48,9 @@ use records::{event, index, name, record, store, time, tokens};
 use scheduling::{links, queue, slots};
 use view::{figures, problems, published, shown, vm};
 
+pub use planning::definitions::{DefinitionTask, Reach};
 pub use planning::placement;
+pub use records::definition::{DefinitionMove, DefinitionStage};
 pub use scheduling::{JOB_CALLS, JobCall, JobOrder, JobStage, JobState, fair, job_window, shares};
 
 pub use audit::{Done, Refused};

@@ -1,9 +1,9 @@
 //! Conversion of views for clients.
 
 use rackferry_fleet::{
-    AskedOptions, Calendar, CopyView, EvacuationId, EvacuationOptions, EvacuationRequest,
-    EvacuationView, HostView, Listed, MigrationView, Move, Phase, Plan, Problem, Published, Stage,
-    Standing, StayingVm, VmDetail, VmView, Wait,
+    AskedOptions, Calendar, CopyView, DefinitionMove, DefinitionStage, EvacuationId,
+    EvacuationOptions, EvacuationRequest, EvacuationView, HostView, Listed, MigrationView, Move,
+    Phase, Plan, Problem, Published, Stage, Standing, StayingVm, VmDetail, VmView, Wait,
 };
 use rackferry_model::ResultCode;
 use rackferry_proto::v1;
@@ -81,10 +81,17 @@ pub fn evacuation(view: &EvacuationView<'_>, calendar: &Calendar) -> v1::Evacuat
         restores: record.restores.map(|id| id.to_string()).unwrap_or_default(),
         left_out: record.left_out.iter().cloned().map(staying).collect(),
         remaining: record.remains.vms.iter().cloned().map(staying).collect(),
+        definitions: record.definitions.iter().filter_map(moved_definition).collect(),
         silent_hosts: record.remains.silent.iter().map(ToString::to_string).collect(),
         ..v1::Evacuation::default()
     }
     .with_evacuation_options(evacuation_options(&record.evacuation_options))
+}
+
+fn moved_definition(one: &DefinitionMove) -> Option<v1::MovedDefinition> {
+    let target = one.target.as_ref().filter(|_| one.stage == DefinitionStage::Moved)?;
+    let (vm, source_host) = (one.vm.to_string(), one.source.to_string());
+    Some(v1::MovedDefinition { vm, source_host, target_host: target.to_string() })
 }
 
 fn evacuation_options(options: &EvacuationOptions) -> EvacuationOptions<Vec<v1::LinkLimit>> {

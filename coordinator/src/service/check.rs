@@ -2,13 +2,13 @@
 
 use rackferry_proto::{
     Reason, refuse,
-    v1::{CheckVmsRequest, CheckVmsResponse, check_service_server::CheckService},
+    v1::{CheckVmsRequest, CheckVmsResponse, VmCheck, check_service_server::CheckService},
 };
 use tonic::{Request, Response, Status};
 
 use super::{agents_back, answer};
 use crate::{
-    convert,
+    convert, definitions,
     driver::Handle,
     jobs::Jobs,
     preflight::{self, Wish},
@@ -54,14 +54,29 @@ impl CheckService for Checks {
             }
             let all = names.iter().filter_map(|name| fleet.candidate(name));
             let wishes = all.map(|candidate| Wish { candidate, targets: targets.clone(), verify });
-            Ok(Ok((wishes.collect(), fleet.strangers_on(&places))))
+            let hosts: Vec<_> = targets.iter().map(|(host, _)| host.clone()).collect();
+            let off = fleet.definition_tasks(fleet.definitions_at(&places), &hosts);
+            Ok(Ok((wishes.collect(), off, fleet.strangers_on(&places), !hosts.is_empty())))
         });
         let wishes = answer(wishes.await?)?;
-        let (wishes, strangers) = wishes.map_err(|(vms, targets)| too_many(vms, targets))?;
+        let (wishes, off, strangers, has_targets) =
+            wishes.map_err(|(vms, targets)| too_many(vms, targets))?;
         let mut vms = preflight::all(&self.handle, wishes).await;
         let names = vms.iter().map(|check| check.vm.as_str().into()).collect();
         self.jobs.warn(&self.handle, names, 0, &mut vms).await?;
-        let unmanaged = strangers.into_iter().map(preflight::stranger).collect();
+        let mut unmanaged: Vec<_> = strangers.into_iter().map(preflight::stranger).collect();
+        for mut check in definitions::check(&self.handle, off).await {
+            let is_it = |one: &VmCheck| one.vm == check.vm && one.host == check.host;
+            let Some(at) = unmanaged.iter().position(is_it) else { continue };
+            check.can_move |= !has_targets && preflight::against(&check).is_none();
+            if check.can_move {
+                unmanaged.remove(at);
+                vms.push(check);
+            } else {
+                let why = definitions::why_not(&check);
+                unmanaged[at].findings.iter_mut().for_each(|one| one.cause += &format!("; {why}"));
+            }
+        }
         Ok(Response::new(CheckVmsResponse { vms, unmanaged }))
     }
 }

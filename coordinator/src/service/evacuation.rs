@@ -32,7 +32,7 @@ use super::{
     planned_anew, reopened_as, reopening,
     watch::{Answers, Client, Looks, known_revision, serve},
 };
-use crate::{convert, driver::Handle, foresight::Foresight, jobs::Jobs, preflight};
+use crate::{convert, definitions, driver::Handle, foresight::Foresight, jobs::Jobs, preflight};
 
 /// The service for evacuations.
 pub struct Evacuations {
@@ -132,8 +132,11 @@ impl Evacuations {
             let blocked = preflight::blocking(&self.handle, moves, &request.options).await?;
             let RestoreRequest { evacuation, options, .. } = request;
             let shown = self.handle.published().await?;
-            let evacuation =
-                Some(convert::restore_plan(&shown, evacuation, options, &restore.moves));
+            let plan = convert::restore_plan(&shown, evacuation, options, &restore.moves);
+            let off = move |fleet: &Fleet, _| fleet.definition_tasks(restore.definitions, &[]);
+            let (definitions, _) =
+                definitions::plan(&self.handle, self.handle.ask(off).await?).await;
+            let evacuation = Some(Evacuation { definitions, ..plan });
             let staying = restore.staying.into_iter().map(convert::staying).collect();
             return Ok(RestoreEvacuationResponse { evacuation, staying, blocked });
         }

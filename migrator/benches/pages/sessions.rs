@@ -63,7 +63,7 @@ impl LeavingVm for Leaving {
     fn perform(&self, _: Perform) -> BoxFuture<'_, Result<Performing, String>> {
         Box::pin(async {
             let main = connect(&self.folder.join(qemu::STREAM)).await.map_err(|e| e.to_string())?;
-            Ok(Performing { main, memory_bytes: self.bytes, awaits_ack: false, is_off: false })
+            Ok(Performing { main, memory_bytes: self.bytes, awaits_ack: false, is_stopped: false })
         })
     }
 

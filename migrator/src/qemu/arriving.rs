@@ -40,6 +40,8 @@ pub struct ArrivingQemu {
     pub let_run: Arc<AtomicBool>,
     /// Its guest is shut down for the move.
     pub is_off: bool,
+    /// It is paused at its source, and stays so.
+    pub is_paused: bool,
 }
 
 impl ArrivingVm for ArrivingQemu {
@@ -64,6 +66,9 @@ impl ArrivingVm for ArrivingQemu {
     fn finish(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             self.let_run.store(true, Ordering::SeqCst);
+            if self.is_paused {
+                return Ok(());
+            }
             let ran = self.qmp.cont().await;
             let qmp = self.qmp.clone();
             tokio::spawn(async move {
@@ -119,7 +124,7 @@ mod tests {
         let socket = StreamSocket::shared(folder.join("migrate.sock"));
         let log = folder.join("qemu.log");
         let let_run = Arc::default();
-        (ArrivingQemu { qmp, socket, log, let_run, is_off: false }, monitor)
+        (ArrivingQemu { qmp, socket, log, let_run, is_off: false, is_paused: false }, monitor)
     }
 
     #[tokio::test]

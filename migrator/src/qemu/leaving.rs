@@ -31,6 +31,7 @@ const ROLLBACK_LIMIT: Duration = Duration::from_secs(5);
 const ROLLBACK_TRIES_END: Duration = Duration::from_secs(30);
 /// A QEMU that sends answers within this, except while it stops its VM.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const RESUMED: &str = "the VM was resumed during its migration";
 
 /// A QEMU that sends its VM.
 #[derive(Debug)]
@@ -40,6 +41,8 @@ pub struct LeavingQemu {
     socket: Option<StreamSocket>,
     /// Its guest was shut down for the move.
     is_off: bool,
+    /// Its operator has paused it, and has not resumed it since.
+    is_paused: Arc<AtomicBool>,
     /// What it has said of itself and of the VM when it was to begin.
     facts: OnceLock<SourceFacts>,
     /// See [`LeavingQemu::reporting`].
@@ -50,8 +53,8 @@ impl LeavingQemu {
     /// The QEMU of this monitor. If it reaches no socket of the agent, it sends all pages in its stream.
     #[must_use]
     pub fn new(qmp: Qmp, socket: Option<StreamSocket>) -> Self {
-        let (facts, rolls_back) = Default::default();
-        Self { qmp, socket, is_off: false, facts, rolls_back }
+        let (is_paused, facts, rolls_back) = Default::default();
+        Self { qmp, socket, is_off: false, is_paused, facts, rolls_back }
     }
 
     /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next migration begins. QEMU may be in
@@ -67,11 +70,22 @@ impl LeavingQemu {
         Self { is_off, ..self }
     }
 
+    /// Its target knows that it is paused, and stays so.
+    #[must_use]
+    pub fn paused(self, is_paused: bool) -> Self {
+        Self { is_paused: Arc::new(is_paused.into()), ..self }
+    }
+
     async fn begin(&self, how: Perform) -> Result<Performing, QmpError> {
         let facts = self.qmp.check_can_migrate().await?;
         let facts = self.facts.get_or_init(|| facts);
-        let is_off = self.is_off && facts.run_state == RunState::Prelaunch;
-        if !facts.run_state.is_live() && !is_off {
+        let is_paused = self.is_paused.load(Ordering::SeqCst);
+        if is_paused && facts.run_state.is_live() {
+            return Err(QmpError::Blocked { reasons: vec![RESUMED.to_owned()] });
+        }
+        let is_stopped = self.is_off && facts.run_state == RunState::Prelaunch
+            || is_paused && facts.run_state == RunState::Paused;
+        if !facts.run_state.is_live() && !is_stopped {
             return Err(QmpError::Blocked { reasons: vec![Stopped::from(&facts.run_state).why] });
         }
         self.rolls_back.store(false, Ordering::SeqCst);
@@ -85,7 +99,7 @@ impl LeavingQemu {
             main: self.connect().await?,
             memory_bytes: facts.memory_bytes,
             awaits_ack: facts.valve == Valve::SwitchoverAck,
-            is_off,
+            is_stopped,
         })
     }
 
@@ -114,12 +128,10 @@ impl LeavingQemu {
         if !state.is_migration() {
             return Ok(());
         }
-        self.qmp.let_run().await?;
-        if stopped.load(Ordering::Relaxed) {
-            // QEMU 7.2 does not stop it again, and only a VM that runs can be stopped.
-            self.qmp.stop().await?;
+        if stopped.load(Ordering::Relaxed) || self.is_paused.load(Ordering::SeqCst) {
+            return self.qmp.stay_paused().await;
         }
-        Ok(())
+        self.qmp.let_run().await
     }
 }
 
@@ -129,16 +141,20 @@ impl LeavingVm for LeavingQemu {
     }
 
     fn stops(&self) -> BoxStream<'static, Stop> {
-        let begin = (self.qmp.events(), self.qmp.clone(), false);
-        let stops = unfold(begin, async |(mut events, qmp, was_stopped)| {
+        let begin = (self.qmp.events(), (self.qmp.clone(), self.is_paused.clone()), false);
+        let stops = unfold(begin, async |(mut events, vm, was_stopped)| {
+            let (qmp, is_paused) = &vm;
             // Asked afterwards: a QEMU that stops its VM for the last pass answers late, and nothing can wait for it.
-            if was_stopped && let Some(state) = stopped_by_others(&qmp).await {
-                return Some((Stop::ByOthers((&state).into()), (events, qmp, false)));
+            if was_stopped && let Some(state) = stopped_by_others(qmp).await {
+                return Some((Stop::ByOthers((&state).into()), (events, vm, false)));
             }
             loop {
-                match events.recv().await {
-                    Ok(event) if event.event == Event::Stop => {
-                        return Some((Stop::Seen, (events, qmp, true)));
+                match events.recv().await.map(|timed| timed.event) {
+                    Ok(Event::Stop) => return Some((Stop::Seen, (events, vm, true))),
+                    // Its target would leave it paused.
+                    Ok(Event::Resume) if is_paused.swap(false, Ordering::SeqCst) => {
+                        let stopped = Stopped { why: RESUMED.to_owned(), stays: false };
+                        return Some((Stop::ByOthers(stopped), (events, vm, false)));
                     }
                     Ok(_) | Err(RecvError::Lagged(_)) => {}
                     Err(RecvError::Closed) => return None,

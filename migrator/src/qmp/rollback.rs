@@ -57,6 +57,19 @@ impl Qmp {
         self.cont().await
     }
 
+    /// Leaves a VM paused that was so before its migration. Only `cont` leads out of the states of a migration, and only a VM
+    /// that runs can be stopped, so its guest may run for a moment.
+    ///
+    /// # Errors
+    /// As [`Qmp::let_run`].
+    pub async fn stay_paused(&self) -> Result<(), QmpError> {
+        if self.run_state().await?.is_migration() {
+            self.let_run().await?;
+            self.stop().await?;
+        }
+        Ok(())
+    }
+
     /// Has QEMU complete a migration that nobody reads.
     async fn complete_for_nobody(&self) -> Result<(), QmpError> {
         warn!(qmp = %self.path().display(), "a failed migration has left the VM stopped: QEMU is freed");

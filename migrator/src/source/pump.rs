@@ -108,7 +108,7 @@ pub struct Pump<R> {
     /// What QEMU says of the VM behind the end of memory.
     stored: Option<StoredState>,
     /// The VM's guest was shut down for the move.
-    is_off: bool,
+    is_stopped: bool,
 }
 
 /// Items, and the buffer that they lie in.
@@ -133,13 +133,13 @@ impl<R: AsyncRead + Unpin> Pump<R> {
             section_pages: 0,
             idle: false,
             stored: None,
-            is_off: false,
+            is_stopped: false,
         }
     }
 
     /// The VM does not run: its guest was shut down for the move.
-    pub fn of_vm_that_is_off(self, is_off: bool) -> Self {
-        Self { is_off, ..self }
+    pub fn of_stopped_vm(self, is_stopped: bool) -> Self {
+        Self { is_stopped, ..self }
     }
 
     /// Records what the stream carries, for verify mode.
@@ -201,7 +201,7 @@ impl<R: AsyncRead + Unpin> Pump<R> {
     /// A VM that others have stopped has nothing dirty, so QEMU ends its copy at once, whatever holds it. The target lacks the
     /// piece that says so, and cannot load the VM.
     fn see_that_it_ran(&mut self, buf: &PageBuf, items: &[Item]) -> Result<(), PumpError> {
-        if self.is_off {
+        if self.is_stopped {
             return Ok(());
         }
         for item in items {

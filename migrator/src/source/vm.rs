@@ -48,7 +48,7 @@ impl Session {
             slows_down: self.spec.options.disruption != Disruption::None,
         };
         let vm = self.parts.vm.clone();
-        let Performing { main, memory_bytes, awaits_ack, is_off } = vm.perform(how).await?;
+        let Performing { main, memory_bytes, awaits_ack, is_stopped } = vm.perform(how).await?;
         (self.memory_bytes, self.awaits_ack) = (memory_bytes, awaits_ack);
         let (read, write) = main.into_split();
         self.return_path = Some(write);
@@ -57,7 +57,7 @@ impl Session {
             (self.flow.clone(), self.counters.clone(), self.reading.clone());
         let pump = Pump::new(read, flow, self.claiming(), counters, reading)
             .recording(self.recording.clone())
-            .of_vm_that_is_off(is_off);
+            .of_stopped_vm(is_stopped);
         let (inputs, asked) = (self.inputs.clone(), vm.clone());
         let stays_stopped = self.stays_stopped.clone();
         self.pump = Some(self.tasks.spawn(async move {

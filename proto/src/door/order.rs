@@ -106,6 +106,7 @@ impl TryFrom<Message> for Order {
             Message::GroupSuspended(o) => Self::GroupSuspended(migration(&o.migration_id)?),
             Message::Expelled(_)
             | Message::Coordinators(_)
+            | Message::DefinitionOrder(_)
             | Message::CheckSource(_)
             | Message::CheckTarget(_) => {
                 return Err(Invalid("message: no order of the fleet"));

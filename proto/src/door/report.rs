@@ -77,6 +77,7 @@ impl From<VmReport> for v1::VmState {
             devices: vm.devices.into_iter().collect(),
             migrating_devices: vm.migrating_devices,
             uuid: vm.uuid.unwrap_or_default(),
+            moves_paused: vm.moves_paused,
         }
     }
 }
@@ -105,6 +106,7 @@ impl TryFrom<v1::VmState> for VmReport {
             devices: devices(&vm.devices),
             migrating_devices: vm.migrating_devices,
             uuid: uuid(&vm.uuid),
+            moves_paused: vm.moves_paused,
         })
     }
 }
@@ -176,6 +178,7 @@ pub fn host_report(
         other_qemu_uuids: strangers.uuids.into_iter().collect(),
         other_qemus_in_containers: strangers.contained.into_iter().collect(),
         domains_off: strangers.off,
+        moves_definitions: strangers.moves_definitions,
         domain_off_uuids: strangers.off_uuids.into_iter().collect(),
         free_devices: free_devices.into_iter().collect(),
         cards: cards.into_iter().map(Into::into).collect(),
@@ -199,6 +202,7 @@ impl From<&v1::HostReport> for Strangers {
             names: read(&report.other_qemu_names),
             managers: named.filter_map(manager).collect(),
             off: read(&report.domains_off),
+            moves_definitions: report.moves_definitions,
             uuids: uuids(&report.other_qemu_names, &report.other_qemu_uuids),
             off_uuids: uuids(&report.domains_off, &report.domain_off_uuids),
             contained: read(&report.other_qemus_in_containers).into_iter().collect(),

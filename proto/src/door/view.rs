@@ -117,11 +117,18 @@ impl From<v1::Evacuation> for view::Evacuation {
             left_out: all(one.left_out),
             remaining: all(one.remaining),
             silent_hosts: one.silent_hosts,
+            definitions: all(one.definitions),
             staying: Vec::new(),
             totals: one.totals.unwrap_or_default().into(),
             forecast: one.forecast.map(Into::into),
             vms: all(one.migrations),
         }
+    }
+}
+
+impl From<v1::MovedDefinition> for view::MovedDefinition {
+    fn from(v1::MovedDefinition { vm, source_host, target_host }: v1::MovedDefinition) -> Self {
+        Self { vm, source_host, target_host }
     }
 }
 

@@ -85,6 +85,22 @@ impl Survey {
         Ok(Some(Self { client, domain, disks }))
     }
 
+    /// The disks of a domain that is shut off.
+    ///
+    /// # Errors
+    /// As [`Survey::of`].
+    pub async fn of_definition(
+        agent: &Agent,
+        libvirt: &Libvirt,
+        domain: &Domain,
+        xml: &str,
+    ) -> Result<Self> {
+        let client = libvirt.connect().await?;
+        let all = drives(xml)?.into_iter().map(|one| locate(agent, (libvirt, &client), one, false));
+        let disks = join_all(all).await.into_iter().collect::<Result<_>>()?;
+        Ok(Self { client, domain: domain.clone(), disks })
+    }
+
     /// The disks that go along.
     ///
     /// # Errors

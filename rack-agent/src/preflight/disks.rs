@@ -27,6 +27,9 @@ use crate::vm::{CopiedDisk, Vm, VmSpec};
 const LISTED_WITHIN: Duration = Duration::from_secs(12);
 /// A check waits so long for the digests of images. They are read on, for the next check or the attempt.
 const DIGESTS_WITHIN: Duration = Duration::from_secs(2);
+/// The same for a domain that is shut off, whose move has no later comparison.
+pub(super) const READ_OFF: Duration = Duration::from_secs(15);
+pub(super) const READS_ON: &str = "evacuate again in some minutes: the image is read meanwhile";
 /// Bytes of a read-only disk that a check reads.
 const READ_AHEAD_MAX: u64 = 128 << 20;
 
@@ -48,10 +51,16 @@ impl Image {
     }
 }
 
-/// What speaks against the move of a VM's disks, and the list that targets compare.
-pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPlace>) {
+/// What speaks against the move of a VM's disks, and the list that targets compare. Also libvirt's names of the disks that would
+/// go along, whether they may or not.
+pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPlace>, Vec<String>) {
+    let mut along = Vec::new();
     let listed = async {
         let survey = Survey::of(agent, vm).await?;
+        let all = survey.iter().flat_map(|survey| &survey.disks);
+        along.extend(
+            all.filter(|disk| disk.is_own && !disk.is_detached).map(|disk| disk.drive.name.clone()),
+        );
         let copied = match &survey {
             Some(survey) => survey.copied(agent, vm).await?,
             None => Vec::new(),
@@ -61,7 +70,7 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPl
     let listed = timeout(LISTED_WITHIN, listed).await.context("libvirt or storage is too slow");
     let (mut disks, survey, copied) = match listed.flatten() {
         Ok(listed) => listed,
-        Err(error) => return (vec![refused(&error)], Vec::new()),
+        Err(error) => return (vec![refused(&error)], Vec::new(), along),
     };
     let mut findings = Vec::new();
     let own = survey.iter().flat_map(|survey| &survey.disks).filter(|disk| disk.is_own);
@@ -76,7 +85,29 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPl
     let digests = unshared.map(|disk| timeout(DIGESTS_WITHIN, add_digest(agent.storage(), disk)));
     let unread = join_all(digests).await.into_iter().flatten().filter_map(Result::err);
     findings.extend(unread.map(|error| refused(&error)));
-    (findings, disks)
+    (findings, disks, along)
+}
+
+/// The images of a domain that is shut off and the file of its `variables`, with the digests that its target may need.
+pub(super) async fn with_digests(
+    agent: &Agent,
+    spec: &VmSpec,
+    survey: &Survey,
+    variables: Option<PathBuf>,
+) -> Result<Vec<v1::DiskPlace>> {
+    let storage = agent.storage();
+    let mut disks = list(storage, spec, Some(survey)).await?;
+    if let Some(path) = variables {
+        let image = Image { is_detached: true, ..Image::at(path, DiskUsage::Written) };
+        disks.extend(describe(storage, &image).await?);
+    }
+    let unshared =
+        disks.iter_mut().filter(|disk| same::has_contents(disk) && !same::is_shared(disk));
+    let digests = timeout(READ_OFF, join_all(unshared.map(|disk| add_digest(storage, disk)))).await;
+    let cause = "its read-only images are not compared yet".to_owned();
+    let digests = digests.map_err(|_| Obstacle { cause, remedy: READS_ON })?;
+    digests.into_iter().collect::<Result<()>>()?;
+    Ok(disks)
 }
 
 /// Whether a check reads an image for its digest, before any target is known to need that. Targets reach what is on shared

@@ -17,16 +17,13 @@ use tokio::time::timeout;
 
 use super::{blocks, files, host, target, warns};
 use crate::agent::Agent;
-use crate::domains::copied::Survey;
-use crate::vm::libvirt::qemu_conf;
+use crate::vm::libvirt::{TPMS, qemu_conf};
 use crate::vm::{Vm, VmSpec};
 
 /// A name that a host knows by itself is found within this.
 const FOUND_WITHIN: Duration = Duration::from_millis(500);
 /// libvirt does one thing at a time with a domain, and something else may take long.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
-/// Where libvirt keeps the state of emulated TPMs.
-const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// The kernel's folder of CPUs.
 const CPUS: &str = "/sys/devices/system/cpu";
 const OTHER_TARGET: &str = "choose another target";
@@ -48,8 +45,9 @@ pub async fn findings(spec: &VmSpec) -> Option<v1::Finding> {
     Some(warns(FindingCode::Network, cause, fix))
 }
 
-/// What keeps a domain of this host from leaving, and its XML for the checks of targets. Nothing of a VM that is none.
-pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
+/// What keeps a domain of this host from leaving, and its XML for the checks of targets. Nothing of a VM that is none. `names`:
+/// disks that go along.
+pub async fn leaves(agent: &Agent, vm: &Vm, names: Vec<String>) -> (Vec<v1::Finding>, String) {
     let Some((libvirt, driver)) = agent.vms().libvirt().zip(vm.domain()) else {
         return (Vec::new(), String::new());
     };
@@ -58,10 +56,6 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
         let client = libvirt.connect().await?;
         let xml = client.call(call::migratable_xml(domain)).await?;
         let checkpoints = client.call(call::checkpoints(domain)).await.unwrap_or_default();
-        // Whether those can go along is judged apart.
-        let disks = Survey::of(agent, vm).await.ok().flatten().map(|survey| survey.disks);
-        let disks = disks.into_iter().flatten().filter(|disk| disk.is_own && !disk.is_detached);
-        let names = disks.map(|disk| disk.drive.name).collect();
         let along = Disks { names, ..Disks::default() };
         Ok::<_, Error>((may_leave(&client, domain, &along).await.err(), checkpoints, xml))
     };
@@ -91,8 +85,7 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
         ));
     }
     if checkpoints > 0 {
-        let cause = "its checkpoints stay behind: libvirt does not carry them over";
-        findings.push(warns(FindingCode::QemuBlocks, cause, "make a full backup after the move"));
+        findings.push(checkpoints_stay());
     }
     match Description::read(&xml) {
         Ok(domain) => {
@@ -108,6 +101,11 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, String) {
     // Later versions of libvirt say so only when the stream is to begin.
     findings.extend(forced_tls().filter(|_| refused.is_none()));
     (findings, xml)
+}
+
+pub(super) fn checkpoints_stay() -> v1::Finding {
+    let cause = "its checkpoints stay behind: libvirt does not carry them over";
+    warns(FindingCode::QemuBlocks, cause, "make a full backup after the move")
 }
 
 /// Each host's libvirt deletes the state of a TPM that has left, or that has not arrived: the other one's, too, if they share it.
@@ -162,17 +160,22 @@ fn refused(error: &Error) -> v1::Finding {
     blocks(code, text, fix)
 }
 
-/// What this host lacks for a domain. Nothing if none is told of.
-pub async fn arrives(agent: &Agent, xml: &str) -> Vec<v1::Finding> {
+/// What this host lacks for a domain. Nothing if none is told of. What is in use now does not matter for one that `is_off`.
+pub async fn arrives(agent: &Agent, xml: &str, is_off: bool) -> Vec<v1::Finding> {
     let Some(libvirt) = agent.vms().libvirt().filter(|_| !xml.is_empty()) else {
         return Vec::new();
     };
-    let needs = match Needs::read(xml) {
+    let mut needs = match Needs::read(xml) {
         Ok(needs) => needs,
         Err(error) => return vec![unread(&error)],
     };
-    let mut findings = own(&needs, xml);
-    findings.extend(forced_tls());
+    if is_off {
+        needs.listens = needs.listens.iter().map(|(ip, _)| (*ip, 0)).collect();
+    }
+    let mut findings = own(&needs);
+    if !is_off {
+        findings.extend(huge_pages(&needs, xml).into_iter().chain(forced_tls()));
+    }
     if Description::read(xml).is_ok_and(|domain| !libvirt.manages(&domain.name, xml)) {
         let cause = "it could not leave this host again: [libvirt] in its agent.toml names neither it nor one of its labels";
         findings.push(warns(
@@ -199,7 +202,7 @@ pub async fn arrives(agent: &Agent, xml: &str) -> Vec<v1::Finding> {
 }
 
 /// What the host itself has not.
-fn own(needs: &Needs, xml: &str) -> Vec<v1::Finding> {
+fn own(needs: &Needs) -> Vec<v1::Finding> {
     let links = needs.links.iter().filter_map(|name| Some((name, target::device(name).err()?)));
     let links = links.map(|(name, error)| {
         let cause = format!("network device {name}: {error}");
@@ -221,8 +224,7 @@ fn own(needs: &Needs, xml: &str) -> Vec<v1::Finding> {
         let cause = format!("the VM needs NUMA node {node}, which this host does not have");
         blocks(FindingCode::Memory, cause, OTHER_TARGET)
     });
-    let pages = huge_pages(needs, xml);
-    links.chain(listens).chain(cpu).chain(node).chain(pages).collect()
+    links.chain(listens).chain(cpu).chain(node).collect()
 }
 
 /// Port 0: any.

@@ -10,6 +10,7 @@ mod hook;
 mod host;
 mod local;
 mod network;
+pub(crate) mod off;
 mod reach;
 mod room;
 mod same;
@@ -78,7 +79,11 @@ fn answer(check: u64, found: v1::CheckReport) -> v1::CheckReport {
     }
 }
 
-fn blocks(code: FindingCode, cause: impl Into<String>, fix: impl Into<String>) -> v1::Finding {
+pub(crate) fn blocks(
+    code: FindingCode,
+    cause: impl Into<String>,
+    fix: impl Into<String>,
+) -> v1::Finding {
     finding(Severity::Blocks, code, cause.into(), fix.into())
 }
 

@@ -47,10 +47,7 @@ pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport
     // A QEMU on a busy host answers late.
     let state = settled(|| vm.run_state(), |state| *state == VmState::Unknown).await;
     let mut findings = Vec::new();
-    let moves_paused = match vm.domain() {
-        Some(driver) if state == VmState::Paused => driver.moves_paused().await,
-        _ => false,
-    };
+    let moves_paused = state == VmState::Paused && vm.moves_paused().await;
     if state != VmState::Running && !moves_paused {
         findings.push(does_not_run(agent, &vm, state));
     }
@@ -62,9 +59,9 @@ pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport
     findings.extend(room::finding(&agent.config().state_dir));
     findings.extend(hook::finding(agent));
     findings.extend(domain::findings(vm.spec()).await);
-    let (of_disks, disks) = disks::leaves(agent, &vm).await;
+    let (of_disks, disks, along) = disks::leaves(agent, &vm).await;
     findings.extend(of_disks);
-    let (obstacles, domain_xml) = domain::leaves(agent, &vm).await;
+    let (obstacles, domain_xml) = domain::leaves(agent, &vm, along).await;
     findings.extend(obstacles);
     findings.extend(qemu(agent, &vm, state).await);
     if state == VmState::Running {

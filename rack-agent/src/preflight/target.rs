@@ -50,7 +50,7 @@ pub async fn findings(agent: &Agent, order: &v1::CheckTarget) -> Vec<v1::Finding
     findings.extend(disks::judge::findings(agent, &spec, order, &findings).await);
     let needs = spec.needs();
     findings.extend(hook::can_mend(agent, networks(agent, &needs, &order.taps).await));
-    findings.extend(domain::arrives(agent, &order.domain_xml).await);
+    findings.extend(domain::arrives(agent, &order.domain_xml, false).await);
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
     } else if runs {
@@ -212,6 +212,15 @@ pub async fn blockers(agent: &Agent, spec: &VmSpec) -> Vec<v1::Finding> {
     blockers.extend(room::finding(&agent.config().state_dir));
     blockers.retain(is_blocker);
     blockers
+}
+
+/// What keeps a domain that is shut off from starting here later.
+pub(super) async fn lacks(agent: &Agent, spec: &VmSpec) -> Vec<v1::Finding> {
+    let mut findings = judged(agent, spec).await;
+    if !findings.iter().any(is_blocker) {
+        findings.extend(parts(agent, spec).await.missing);
+    }
+    findings
 }
 
 async fn networks(agent: &Agent, needs: &Needs<'_>, there: &[v1::TapLink]) -> Vec<v1::Finding> {

@@ -121,6 +121,7 @@ fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {
         standing,
         may_have_run: standing.may_have_run(true),
         powered_off: run_state == VmState::Dead && status.is_some_and(|status| status.powered_off),
+        moves_paused: false,
         qemu_version: String::new(),
         machine: spec.as_ref().map_or_else(String::new, |spec| spec.machine().to_owned()),
         devices: spec.as_ref().map(VmSpec::device_kinds).unwrap_or_default(),
@@ -261,7 +262,9 @@ async fn settle(
             Next::LetRun if spec.moves_off() && seen.guest == Guest::Prelaunch => {
                 return Ok(VmState::Paused);
             }
-            Next::LetRun => driver.resume().await.of_vm(name)?,
+            Next::LetRun => {
+                super::paused::go_on(driver, dir, &status.standing).await.of_vm(name)?
+            }
             Next::Write(writing) => {
                 writing.apply(&mut status.standing);
                 let (dir, status) = (dir.clone(), status.clone());

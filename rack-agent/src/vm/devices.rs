@@ -243,10 +243,12 @@ impl Vm {
             sleep(LATE_LIMIT).await;
             // A later move has its own time.
             let is_last = |vm: &Arc<Vm>| vm.shut_downs.load(Ordering::SeqCst) == number;
-            let vm = vm.upgrade().filter(|vm| vm.is_settled() && is_last(vm));
-            if let Some(qmp) = vm.and_then(|vm| vm.qmp()) {
-                // Its QEMU may have ended.
-                let _ = qmp.outlives_guest(false).await;
+            if let Some(vm) = vm.upgrade().filter(|vm| vm.is_settled() && is_last(vm))
+                && let Some(qmp) = vm.qmp()
+                && let Err(error) = qmp.outlives_guest(false).await
+                && !vm.is_dead()
+            {
+                warn!(vm = vm.name(), %error, "its QEMU will not end when its guest powers off");
             }
         });
     }

@@ -34,6 +34,9 @@ pub(super) trait Driver: Any + Debug + Send + Sync {
     /// Lets the guest run, also after a migration.
     fn resume(&self) -> Driven<'_, ()>;
 
+    /// Ends the state that a migration has left a paused VM in.
+    fn stay_paused(&self) -> Driven<'_, ()>;
+
     /// Announces the guest's addresses on its networks.
     fn announce(&self) -> Driven<'_, ()>;
 
@@ -71,6 +74,8 @@ pub(super) struct Way {
     pub(super) log: std::path::PathBuf,
     /// Its guest is shut down for the move.
     pub(super) is_off: bool,
+    /// It is paused, and stays so.
+    pub(super) is_paused: bool,
     /// To be set before its guest is resumed.
     pub(super) let_run: Arc<AtomicBool>,
 }

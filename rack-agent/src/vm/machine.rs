@@ -32,7 +32,7 @@ use super::{
 };
 
 /// How long a QEMU may take to tell its state before that is unknown: messages to the coordinator wait for lists.
-const OBSERVE_LIMIT: Duration = Duration::from_millis(300);
+pub(super) const OBSERVE_LIMIT: Duration = Duration::from_millis(300);
 /// A monitor whose QEMU has ended closes within this.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
@@ -53,6 +53,8 @@ pub struct VmSummary {
     pub may_have_run: bool,
     /// It is dead because its guest powered itself off. Not known to an agent that was not there.
     pub powered_off: bool,
+    /// It is paused, and can move so. Not reported of domains.
+    pub moves_paused: bool,
     /// Version of its QEMU.
     pub qemu_version: String,
     /// Machine type with version.
@@ -222,7 +224,8 @@ impl Vm {
     }
 
     fn way(&self, socket: Option<StreamSocket>) -> Way {
-        Way { socket, log: self.dir.log(), is_off: self.spec.moves_off(), let_run: self.let_run() }
+        let (is_off, is_paused) = (self.spec.moves_off(), self.stays_paused());
+        Way { socket, log: self.dir.log(), is_off, is_paused, let_run: self.let_run() }
     }
 
     /// Its QEMU answers within this time. Cancel safe.
@@ -404,6 +407,9 @@ impl Vm {
             standing: self.status().standing,
             may_have_run: self.may_have_run(),
             powered_off: run_state == VmState::Dead && self.powered_off(),
+            moves_paused: run_state == VmState::Paused
+                && self.domain().is_none()
+                && self.moves_paused().await,
             qemu_version: self.driver.version().to_string(),
             machine: self.machine.clone(),
             spec_toml: self.spec.text().to_owned(),
@@ -468,7 +474,7 @@ async fn watch_vm(
             Some(event) = events.next() => event,
         };
         let Some(vm) = vm.upgrade() else { return };
-        is_closed = event == Event::Closed;
+        is_closed = event == Event::Closed || is_closed && event == Event::Changed;
         vm.heard(&event);
         if matches!(event, Event::Shutdown(_) | Event::Unplugged) {
             // Later than a move has waited for it, perhaps.
@@ -483,8 +489,15 @@ async fn watch_vm(
             vm.heard(&event);
         }
     };
-    if !is_closed {
-        let _ = timeout(LAST_WORDS, last_events).await;
+    // libvirt reports the end of a copy that a migration removes only when it has cleaned up.
+    if !is_closed
+        && timeout(LAST_WORDS, last_events).await.is_err()
+        && vm.status().standing.mark.is_none()
+    {
+        warn!(
+            vm = vm.name(),
+            "the last events of its QEMU are missing: why it has ended may be unknown"
+        );
     }
     match gone {
         Ok(()) => {

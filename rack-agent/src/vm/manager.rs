@@ -212,7 +212,7 @@ impl VmManager {
     pub async fn list(&self) -> Vec<VmSummary> {
         let vms: Vec<_> = self.inner.table().values().filter_map(|e| e.vm.clone()).collect();
         let left: Vec<_> = self.inner.table().values().filter_map(|e| e.left.clone()).collect();
-        let mut list = join_all(vms.into_iter().map(async |vm| vm.summary().await)).await;
+        let mut list = join_all(vms.iter().map(|vm| vm.summary())).await;
         list.extend(left);
         list.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         list

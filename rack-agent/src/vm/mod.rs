@@ -19,6 +19,7 @@ mod machine;
 mod manager;
 mod managers;
 mod memory;
+mod paused;
 mod process;
 mod spec;
 mod state_dir;

@@ -315,7 +315,15 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-fn sync_dir(dir: &Path) -> Result<(), VmError> {
+/// Removes a file, if there is one.
+pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+pub(super) fn sync_dir(dir: &Path) -> Result<(), VmError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))
 }
 

@@ -48,6 +48,47 @@ async fn a_vm_that_others_stop_does_not_move_and_stays_stopped() {
     }
 }
 
+/// Also when its move is taken back after its last pass.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_vm_that_is_paused_moves_and_stays_paused() {
+    let both =
+        |(version, qemu): (_, super::Qemu)| [(version, qemu.clone(), false), (version, qemu, true)];
+    for (version, qemu, granted) in qemus().into_iter().flat_map(both) {
+        let (source, target, mut from, mut to) = hosts(&qemu).await;
+        let spec = VmSpec::parse("name = 'mover'\nmemory = '64MiB'\n").unwrap();
+        let vm = source.agent.vms().start(spec, 1).await.unwrap();
+        vm.qmp().unwrap().stop().await.unwrap();
+        assert!(vm.summary().await.moves_paused, "{version}");
+        begin(&target, vm.spec(), &from, &mut to).await;
+        let asked = from.hears(|up| matches!(up, Up::SwitchoverRequest(_) | Up::CommitRequest(_)));
+        if matches!(asked.await, Up::SwitchoverRequest(_)) {
+            from.order(Down::SwitchoverGrant(v1::SwitchoverGrant { migration_id: id() })).await;
+            from.hears(|up| matches!(up, Up::CommitRequest(_))).await;
+        }
+        let decision =
+            v1::CommitDecision { migration_id: id(), generation: 2, granted, ..Default::default() };
+        from.order(Down::CommitDecision(decision)).await;
+        if !granted {
+            assert_eq!(ended(&mut from).await.outcome(), v1::Outcome::RolledBack, "{version}");
+            assert!(
+                vm.moves_paused().await,
+                "{version}: {:?}",
+                vm.qmp().unwrap().run_state().await
+            );
+            continue;
+        }
+        to.hears(|up| matches!(up, Up::TargetRunning(_))).await;
+        assert_eq!(ended(&mut from).await.outcome(), v1::Outcome::Moved, "{version}");
+        let arrived = target.agent.vms().get("mover").unwrap();
+        assert_eq!(
+            arrived.qmp().unwrap().run_state().await.unwrap(),
+            RunState::Paused,
+            "{version}"
+        );
+        assert_eq!(arrived.moves_paused().await, version == "10.0", "older ones would crash");
+    }
+}
+
 /// Its operator migrates it by other means afterwards, into a file, say.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_qemu_that_stays_migrates_as_its_operator_has_set_it() {

@@ -9,7 +9,7 @@ use super::{
     dash,
     follow::goes_on,
     forecast,
-    left::{left_out, remaining, sources_stay_cordoned},
+    left::{definitions, left_out, remaining, sources_stay_cordoned},
     migration::{COLUMNS, NUMBERS, blackout, cells, stuck as stuck_one},
     table, word,
 };
@@ -134,7 +134,8 @@ pub fn detail(evacuation: &Evacuation, now_unix_ms: u64) -> String {
     let header = [&COLUMNS[..], &["round", "dirty/send", "wait or reason"]].concat();
     let numbers = [&NUMBERS[..], &["round", "dirty/send"]].concat();
     let table = table(&header, &numbers, rows);
-    format!("{}\n{table}{}{}", summary(evacuation), left_out(evacuation), remaining(evacuation))
+    let others = definitions(evacuation) + &left_out(evacuation) + &remaining(evacuation);
+    format!("{}\n{table}{others}", summary(evacuation))
 }
 
 /// Why a migration waits, or why its VM stayed.
@@ -207,7 +208,7 @@ pub fn outcome(evacuation: &Evacuation) -> String {
         totals.vms,
         millis(duration),
         transfer(&totals.counters.unwrap_or_default()),
-        left_out(evacuation),
+        definitions(evacuation) + &left_out(evacuation),
         remaining(evacuation),
         sources_stay_cordoned(evacuation),
     )

@@ -2,7 +2,15 @@
 
 use rackferry_proto::v1::{Evacuation, EvacuationState, StayingVm};
 
-use super::plan::stays;
+use super::plan::{shut_off, stays};
+
+/// Domains that are shut off, and whose definitions have moved.
+pub fn definitions(evacuation: &Evacuation) -> String {
+    match evacuation.definitions.len() {
+        0 => String::new(),
+        all => format!("\n\nMoved while shut off, {all} domains:{}", shut_off(evacuation)),
+    }
+}
 
 /// VMs that it does not move, if there are any. At its end those are left out that are named with all that remains.
 pub fn left_out(evacuation: &Evacuation) -> String {

@@ -41,6 +41,9 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[StayingVm]) -> 
     for (host, (vms, memory)) in by_target(&moves) {
         text += &format!("\n    to {host}: {}", count(vms, memory));
     }
+    if !plan.definitions.is_empty() {
+        text += &format!("\n  shut off       {} domains{}", plan.definitions.len(), shut_off(plan));
+    }
     if let Some(all) = &plan.forecast {
         text += &forecast::plan(all);
         text += &forecast::deadline(all, plan.deadline_ms);
@@ -61,6 +64,12 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[StayingVm]) -> 
         silent.for_each(|host| text += &format!("\n    {host}: its agent is not connected"));
     }
     text
+}
+
+/// The domains that move while they are shut off, one per line.
+pub fn shut_off(evacuation: &Evacuation) -> String {
+    let all = evacuation.definitions.iter();
+    all.map(|one| format!("\n    {}: {} -> {}", one.vm, one.source_host, one.target_host)).collect()
 }
 
 /// How the VMs that could move are moved without the others, if there are any.

@@ -345,6 +345,7 @@ fn report(name: VmName, memory_bytes: u64) -> VmReport {
         spec_toml: format!("name = '{name}'\nmemory_mib = 1024\nvcpus = 2\n").repeat(4).into(),
         copied_disk_bytes: 0,
         migrating_devices: 0,
+        moves_paused: false,
         may_have_run: false,
         destroyed: false,
         powered_off: false,

@@ -65,7 +65,8 @@ pub(crate) struct Ownership {
 
 /// Whether a listed VM can begin a migration. Agents that report the UUIDs of domains also move those that are paused.
 pub(crate) fn can_leave(vm: &VmReport) -> bool {
-    vm.run_state == RunState::Running || (vm.run_state == RunState::Paused && vm.uuid.is_some())
+    let moves_paused = vm.moves_paused || vm.uuid.is_some();
+    vm.run_state == RunState::Running || (vm.run_state == RunState::Paused && moves_paused)
 }
 
 impl Ownership {

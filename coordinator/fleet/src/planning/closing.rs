@@ -1,6 +1,6 @@
 //! End of evacuations: after the last migration and the final reports of the sources.
 
-use crate::{Action, EvacuationId, EvacuationRecord, Fleet, HostName};
+use crate::{Action, EvacuationId, EvacuationRecord, Fleet, HostName, StayingVm};
 
 impl Fleet {
     /// An agent of a source is away, and not for so long that it is given up, has not said everything, or is removing a
@@ -33,14 +33,28 @@ impl Fleet {
         if goes_on || record.ended.is_some() {
             return false;
         }
-        if self.awaits_lists(record) {
+        if self.awaits_lists(record) || self.awaits_definitions(record) {
             self.planning.may_close(Some(id));
             return false;
         }
-        let (remains, cancelled, now) = (self.remains_of(record), record.cancelled, self.now);
+        let late = self.definitions_since(record);
+        if !late.is_empty() {
+            self.store.change_evacuation(id, |record| record.definitions.extend(late));
+            self.planning.may_close(Some(id));
+            return false;
+        }
+        let (mut remains, cancelled, now) = (self.remains_of(record), record.cancelled, self.now);
         let sources = record.source_hosts.clone();
         self.store.change_evacuation(id, |record| {
             record.ended = Some(now);
+            for stays in record.end_definitions() {
+                let is_it = |one: &&mut StayingVm| one.vm == stays.vm && one.host == stays.host;
+                match remains.vms.iter_mut().find(is_it) {
+                    Some(one) => *one = stays,
+                    None if record.restores.is_some() => record.left_out.push(stays),
+                    None => {}
+                }
+            }
             record.remains = remains;
         });
         self.scheduling.forget_evacuation(id);

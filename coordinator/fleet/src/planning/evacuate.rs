@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ownership::can_leave;
 use crate::{
-    AskedOptions, BatchId, Difference, Effect, End, EvacuationId, EvacuationOptions,
-    EvacuationRecord, Fleet, HostName, MigrationId, MigrationRecord, Moment, Plan, Record, Refusal,
-    RunState, Stage, Standing, VmName, VmRecord, live::Live, policy::turns, scheduling::class,
+    AskedOptions, BatchId, DefinitionMove, Difference, Effect, End, EvacuationId,
+    EvacuationOptions, EvacuationRecord, Fleet, HostName, MigrationId, MigrationRecord, Moment,
+    Plan, Record, Refusal, RunState, Stage, Standing, VmName, VmRecord, live::Live, policy::turns,
+    scheduling::class,
 };
 
 /// Empty these racks or hosts.
@@ -66,6 +67,7 @@ pub(crate) struct Resolved {
     pub(crate) source_hosts: Vec<HostName>,
     pub(crate) target_hosts: Vec<HostName>,
     pub(crate) plan: Plan,
+    pub(crate) definitions: Vec<DefinitionMove>,
 }
 
 impl Fleet {
@@ -135,13 +137,14 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<EvacuationId, Refusal> {
         let (source_hosts, target_hosts) = self.compare(request, plan)?;
-        if plan.moves.is_empty() && !self.would_adopt(&source_hosts) {
+        let definitions = self.definitions_on(&source_hosts, &request.evacuation_options.exclude);
+        if plan.moves.is_empty() && definitions.is_empty() && !self.would_adopt(&source_hosts) {
             if !plan.left_out.is_empty() {
                 return Err(Refusal::NoneMovable(plan.left_out.clone()));
             }
             self.may_hold_empty(request, &source_hosts)?;
         }
-        let resolved = Resolved { source_hosts, target_hosts, plan: plan.clone() };
+        let resolved = Resolved { source_hosts, target_hosts, plan: plan.clone(), definitions };
         Ok(self.start(request, resolved, None, now, out))
     }
 
@@ -184,7 +187,7 @@ impl Fleet {
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> EvacuationId {
-        let Resolved { source_hosts, target_hosts, plan } = resolved;
+        let Resolved { source_hosts, target_hosts, plan, definitions } = resolved;
         self.begin(now);
         let id: EvacuationId = self.store.next();
         self.reopen(target_hosts.iter().chain(plan.moves.iter().map(|step| &step.target)));
@@ -209,6 +212,7 @@ impl Fleet {
             ended: None,
             vms: BTreeMap::new(),
             jobs: BTreeMap::new(),
+            definitions,
             restores,
             left_out: plan.left_out,
             remains: Default::default(),

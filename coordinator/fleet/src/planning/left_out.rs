@@ -156,7 +156,8 @@ impl Fleet {
     ) -> Result<(), Refusal> {
         let is_there = |vm: &&VmName| {
             let owner = self.store.vms().get(*vm).map(|vm| &vm.owner);
-            owner.is_some_and(|owner| source_hosts.binary_search(owner).is_ok())
+            let mut hosts = owner.into_iter().chain(self.definitions_of(vm, None));
+            hosts.any(|host| source_hosts.binary_search(host).is_ok())
         };
         let missing: Vec<VmName> = exclude.iter().filter(|vm| !is_there(vm)).cloned().collect();
         if missing.is_empty() { Ok(()) } else { Err(Refusal::NotOnSources(missing)) }

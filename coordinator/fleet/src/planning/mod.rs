@@ -4,6 +4,7 @@ pub(crate) mod anti_affinity;
 pub(crate) mod candidate;
 mod claims;
 mod closing;
+pub(crate) mod definitions;
 pub(crate) mod evacuate;
 mod gather;
 pub(crate) mod left_out;

@@ -44,11 +44,17 @@ const NAMED: usize = 64;
 impl Fleet {
     /// What hosts, and those of racks, have beside the VMs on record. A place that is a VM has nothing.
     pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {
+        self.hosts_among(places).iter().flat_map(|host| self.strangers_of(host)).collect()
+    }
+
+    /// The hosts that places name, alone or by their racks.
+    pub(crate) fn hosts_among(&self, places: &[String]) -> BTreeSet<HostName> {
         let is_vm = |place: &str| self.store.vms().contains_key(&VmName::from(place));
         let places = places.iter().filter(|place| !is_vm(place));
-        let hosts = places.filter_map(|place| self.resolve(std::slice::from_ref(place)).ok());
-        let hosts: BTreeSet<HostName> = hosts.flatten().collect();
-        hosts.iter().flat_map(|host| self.strangers_of(host)).collect()
+        places
+            .filter_map(|place| self.resolve(std::slice::from_ref(place)).ok())
+            .flatten()
+            .collect()
     }
 
     /// The same of one host, as part of its remains.

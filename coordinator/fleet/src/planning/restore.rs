@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    AskedOptions, Difference, Effect, End, EvacuationId, EvacuationOptions, EvacuationRecord,
-    EvacuationRequest, Fleet, HostName, MigrationRecord, Moment, Move, Plan, Refusal, Stage,
-    StayingVm, VmName, evacuate::Resolved,
+    AskedOptions, DefinitionMove, Difference, Effect, End, EvacuationId, EvacuationOptions,
+    EvacuationRecord, EvacuationRequest, Fleet, HostName, MigrationRecord, Moment, Move, Plan,
+    Refusal, Stage, StayingVm, VmName, evacuate::Resolved,
 };
 
 /// Bring the VMs of this evacuation back.
@@ -24,6 +24,8 @@ pub struct RestoreRequest {
 pub struct Restore {
     /// Each VM, from its host to the one it came from.
     pub moves: Vec<Move>,
+    /// The same of domains that are shut off.
+    pub definitions: Vec<DefinitionMove>,
     /// VMs that were moved and are not brought back.
     pub staying: Vec<StayingVm>,
     /// VMs that are back already.
@@ -61,7 +63,7 @@ impl Fleet {
     /// If it is not known or has not ended, if it has moved nothing, or if nothing can be brought back.
     pub fn plan_restore(&self, id: EvacuationId) -> Result<Restore, Refusal> {
         let mut plan = self.restorable(id)?;
-        if !plan.moves.is_empty() {
+        if !plan.moves.is_empty() || !plan.definitions.is_empty() {
             return Ok(plan);
         }
         plan.staying.append(&mut plan.home);
@@ -114,24 +116,24 @@ impl Fleet {
         if let Some(known) = self.restored(request)? {
             return Ok((known.id, known.left_out.clone()));
         }
-        let Restore { moves, staying, .. } = self.plan_restore(request.evacuation)?;
+        let Restore { moves, definitions, staying, .. } = self.plan_restore(request.evacuation)?;
         if moves != planned {
             return Err(Refusal::PlanChanged(changed(planned, &moves, &staying)));
         }
-        let names = |host: fn(&Move) -> &HostName| {
-            let names: BTreeSet<&HostName> = moves.iter().map(host).collect();
-            names.into_iter().map(ToString::to_string).collect()
-        };
+        let ways = moves.iter().map(|step| (&step.source, &step.target));
+        let off = definitions.iter().filter_map(|one| Some((&one.source, one.target.as_ref()?)));
+        let (sources, targets): (BTreeSet<_>, BTreeSet<_>) = ways.chain(off).unzip();
         let wanted = EvacuationRequest {
             request: request.request.clone(),
-            sources: names(|step| &step.source),
-            targets: names(|step| &step.target),
+            sources: sources.into_iter().map(ToString::to_string).collect(),
+            targets: targets.into_iter().map(ToString::to_string).collect(),
             options: request.options,
             evacuation_options: EvacuationOptions::default(),
         };
         // No host is emptied by it, and a VM has no home but its own. Who does not come back keeps it from being done.
         let plan = Plan { moves, left_out: staying.clone() };
-        let resolved = Resolved { source_hosts: Vec::new(), target_hosts: Vec::new(), plan };
+        let resolved =
+            Resolved { source_hosts: Vec::new(), target_hosts: Vec::new(), plan, definitions };
         let id = self.start(&wanted, resolved, Some(request.evacuation), now, out);
         Ok((id, staying))
     }
@@ -151,7 +153,7 @@ impl Fleet {
         if record.ended.is_none() {
             return Err(Refusal::Running(id));
         }
-        let mut plan = Restore::default();
+        let mut plan = Restore { definitions: self.definitions_back(record), ..Restore::default() };
         let (mut free, mut groups) = (BTreeMap::new(), self.groups_at_hosts());
         for attempts in record.vms.values() {
             let last = attempts.last().and_then(|id| self.store.migrations().get(id));

@@ -161,7 +161,11 @@ impl Fleet {
         sorted.refuse()?;
         let Sorted { leaving, racks, left_out, .. } = sorted;
         let left_out: Vec<StayingVm> = left_out.into_values().collect();
-        if leaving.is_empty() && !self.would_adopt(&source_hosts) {
+        let exclude = &request.evacuation_options.exclude;
+        if leaving.is_empty()
+            && !self.would_adopt(&source_hosts)
+            && self.definitions_on(&source_hosts, exclude).is_empty()
+        {
             return Err(if left_out.is_empty() {
                 self.nothing_to_move(&request.sources, &source_hosts)
             } else {

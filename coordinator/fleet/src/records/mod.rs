@@ -1,6 +1,7 @@
 //! The persistent state: records, their indexes and their names. Only the store changes a record, and each change marks
 //! it.
 
+pub(crate) mod definition;
 pub(crate) mod event;
 pub(crate) mod expelled;
 pub(crate) mod index;

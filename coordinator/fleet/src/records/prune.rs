@@ -1,6 +1,6 @@
 //! Removes ended work beyond the history limit.
 
-use crate::{End, EvacuationRecord, Fleet, Key, MigrationId, MigrationRecord, Stage, VmName};
+use crate::{End, Fleet, Key, MigrationId, MigrationRecord, Stage, VmName};
 
 impl Fleet {
     /// Forgets the oldest of what has ended, beyond the history that is kept. What ends in this turn waits for a later
@@ -12,7 +12,7 @@ impl Fleet {
         };
         for id in self.store.index().stale_evacuations(history) {
             let record = self.store.evacuations().get(&id);
-            if record.is_some_and(EvacuationRecord::holds_jobs) {
+            if record.is_some_and(|record| record.holds_jobs() || record.moves_definitions()) {
                 continue;
             }
             let vms = record.map(|record| record.vms.clone());

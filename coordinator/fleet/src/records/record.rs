@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::definition::DefinitionMove;
 use crate::{
     AskedOptions, BatchId, BatchRecord, BootId, Calendar, Counters, Crossing, End, EvacuationId,
     EvacuationOptions, EventId, EventRecord, Generation, HostId, HostName, Installation, JobStage,
@@ -436,6 +437,9 @@ pub struct EvacuationRecord {
     /// How far it is with the jobs of its VMs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub jobs: BTreeMap<String, JobStage>,
+    /// Domains of its sources that are shut off.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub definitions: Vec<DefinitionMove>,
     /// The evacuation whose VMs it brings back.
     #[serde(default)]
     pub restores: Option<EvacuationId>,

@@ -179,6 +179,11 @@ impl Published {
         self.evacuation_records().any(EvacuationRecord::holds_jobs)
     }
 
+    /// An evacuation has a definition to move, or to put back.
+    pub fn moves_definitions(&self) -> bool {
+        self.evacuation_records().any(EvacuationRecord::moves_definitions)
+    }
+
     /// A batch of moves.
     pub fn batch(&self, id: BatchId) -> Option<BatchView<'_>> {
         let record = self.batches.get(&id)?;

@@ -17,12 +17,14 @@ pub struct Stranger {
     pub fix: String,
     /// It is a problem also while its host is not to be emptied.
     problem: Option<ProblemCode>,
+    /// It is a domain that is shut off, and no other host has it.
+    is_only_definition: bool,
 }
 
 impl Stranger {
     fn new(vm: &VmName, host: &HostName, why: impl Into<String>, fix: String) -> Self {
         let staying = StayingVm { vm: vm.clone(), host: Some(host.clone()), why: why.into() };
-        Self { staying, fix, problem: None }
+        Self { staying, fix, problem: None, is_only_definition: false }
     }
 
     fn namesake(record: &VmRecord, host: &HostName) -> Self {
@@ -60,9 +62,24 @@ impl Fleet {
         found
     }
 
+    /// The domains that are shut off on a host and nowhere else, with their UUIDs. None that is on record: a migration or a
+    /// person decides about those.
+    pub(crate) fn only_definitions(&self, host: &HostName) -> Vec<(VmName, String)> {
+        let agent = self.ownership.agents().get(host);
+        let Some(all) = agent.and_then(|agent| agent.strangers.as_ref()) else { return Vec::new() };
+        let only = self.strangers_of(host).into_iter().filter(|one| one.is_only_definition);
+        let with_uuid = |Stranger { staying: StayingVm { vm, .. }, .. }| {
+            let uuid = all.off_uuids.get(vm.as_str())?;
+            let is_it =
+                |record: &VmRecord| record.is_domain() && !differ(record.uuid.as_ref(), Some(uuid));
+            (!self.store.vms().get(&vm).is_some_and(is_it)).then(|| (vm, uuid.clone()))
+        };
+        only.filter_map(with_uuid).collect()
+    }
+
     /// Those that are problems, and that no migration takes care of.
     pub(super) fn stranger_problems(&self, host: &HostName, agent: &Agent) -> Vec<Problem> {
-        let problem = |Stranger { staying: StayingVm { vm, why, .. }, fix, problem }| {
+        let problem = |Stranger { staying: StayingVm { vm, why, .. }, fix, problem, .. }| {
             let kind = problem?;
             let passes = self.takes_part(host, &vm)
                 || kind == ProblemCode::Leftover && self.is_being_removed(host, agent, &vm);
@@ -145,7 +162,8 @@ impl Fleet {
             }
             None => {
                 let why = "it is shut off, and its definition is on this host alone";
-                Stranger::new(name, host, why, advice::shut_off())
+                let stranger = Stranger::new(name, host, why, advice::shut_off());
+                Stranger { is_only_definition: true, ..stranger }
             }
         }
     }

@@ -216,6 +216,7 @@ pub fn vm(name: &str, run_state: RunState) -> VmReport {
         spec_toml: format!("name = '{name}'").into(),
         copied_disk_bytes: 0,
         migrating_devices: 0,
+        moves_paused: false,
         may_have_run: false,
         destroyed: false,
         powered_off: false,

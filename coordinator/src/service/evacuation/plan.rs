@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::Evacuations;
 use crate::{
-    convert,
+    convert, definitions,
     foresight::Outlook,
     preflight::{self, Found},
     service::{Begun, answer},
@@ -204,11 +204,23 @@ impl Evacuations {
         let window = request.evacuation_options.job_window_ms;
         self.jobs.warn(&self.handle, vms, window, &mut warned).await?;
         let (wanted, planned) = (request.clone(), plan.clone());
-        let left = self.handle.ask(move |fleet, _| fleet.left_by(&wanted, &planned)).await?;
+        let look = move |fleet: &Fleet, _| {
+            (fleet.left_by(&wanted, &planned), fleet.plan_definitions(&wanted))
+        };
+        let (mut left, off) = self.handle.ask(look).await?;
+        let (definitions, staying) = definitions::plan(&self.handle, answer(off)?).await;
+        left.vms.retain_mut(|one| {
+            let host = one.host.as_ref().map_or("", |host| host.as_str());
+            let is_it = |vm: &str, at: &str| vm == one.vm.as_str() && at == host;
+            if let Some(check) = staying.iter().find(|check| is_it(&check.vm, &check.host)) {
+                one.why += &format!("; {}", definitions::why_not(check));
+            }
+            !definitions.iter().any(|moved| is_it(&moved.vm, &moved.source_host))
+        });
         let blocks = |vm: &StayingVm| blocked.iter().any(|one| one.vm == vm.vm.as_str());
         let remains = left.vms.into_iter().filter(|vm| !blocks(vm)).map(convert::staying).collect();
         let mut evacuation = convert::plan(&*self.handle.published().await?, request, plan);
-        evacuation.remaining = remains;
+        (evacuation.remaining, evacuation.definitions) = (remains, definitions);
         evacuation.silent_hosts = left.silent.iter().map(ToString::to_string).collect();
         if let Some(outlook) = outlook {
             evacuation = convert::with_outlook(evacuation, &outlook);

@@ -64,6 +64,8 @@ pub struct VmReport {
     pub migrating_devices: u32,
     /// The UUID of a domain of libvirt. Earlier agents report none.
     pub uuid: Option<String>,
+    /// It is paused, and can move so.
+    pub moves_paused: bool,
 }
 
 impl VmReport {
@@ -128,4 +130,6 @@ pub struct Strangers {
     pub off_uuids: BTreeMap<String, String>,
     /// Those that run in containers: neither an agent nor the host's libvirt has started them.
     pub contained: BTreeSet<String>,
+    /// The agent sends and accepts definitions of domains that are shut off.
+    pub moves_definitions: bool,
 }

@@ -142,6 +142,9 @@ pub struct Evacuation {
     pub remaining: Vec<Staying>,
     /// Sources whose VMs are not known at its end.
     pub silent_hosts: Vec<String>,
+    /// Domains that are shut off, and whose definitions have moved; in a plan, can move.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub definitions: Vec<MovedDefinition>,
     /// VMs that are not brought back.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub staying: Vec<Staying>,
@@ -152,6 +155,17 @@ pub struct Evacuation {
     pub totals: Totals,
     /// The latest attempt of every VM.
     pub vms: Vec<Migration>,
+}
+
+/// The move of a domain that is shut off.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct MovedDefinition {
+    /// The domain.
+    pub vm: String,
+    /// The host that it leaves.
+    pub source_host: String,
+    /// The host that gets it.
+    pub target_host: String,
 }
 
 /// A VM that stays where it is.

@@ -17,7 +17,9 @@ pub use event::Event;
 pub use forecast::{
     ContentForecast, Estimate, EvacuationForecast, LinkForecast, MigrationForecast,
 };
-pub use migration::{AppliedPolicies, Evacuation, Migration, Staying, Totals, WaitReason};
+pub use migration::{
+    AppliedPolicies, Evacuation, Migration, MovedDefinition, Staying, Totals, WaitReason,
+};
 pub use site::{
     Card, Cluster, Host, Inventory, Lane, Limit, Link, Node, Problem, Rack, RackDetail, ServedPart,
     Summary, Vm, VmCopy, VmDetail, VmMemory, VmSpecs,

@@ -2,7 +2,7 @@
 //! been of another target, and comes before the target's hook.
 //!
 //! The source sends its list. The target answers with what it refuses, and with the images whose contents decide; the source sends
-//! those again, with their digests.
+//! those again, with their digests. The list also says whether the VM stays paused, and the target confirms that.
 
 use std::time::Duration;
 
@@ -41,7 +41,9 @@ pub async fn compare_disks(
 ) -> Result<()> {
     let survey = Survey::of(agent, vm).await?;
     let disks = list(agent.storage(), vm.spec(), survey.as_ref()).await?;
-    if disks.is_empty() {
+    let paused = vm.stays_paused();
+    let resumes = || format!("it is paused, and the agent of {host} would resume it: update that");
+    if disks.is_empty() && !paused {
         return Ok(());
     }
     let role = Role::Compare { migration_id: id.to_string() };
@@ -49,18 +51,20 @@ pub async fn compare_disks(
     let failed = || format!("its disks were not compared with those of {host}");
     let called = conn::dial_if_known(addr, host, &hello, agent.tls(), SINCE).await;
     let Some(mut framed) = called.with_context(failed)? else {
+        ensure!(!paused, resumes());
         may_go_uncompared(&disks, host)?;
         metrics::fallback("disks_not_compared", vm.name(), format!("the agent of {host} is older"));
         return Ok(());
     };
     let unproved = disks.iter().find(|disk| is_nameless(disk)).map(nameless);
-    let answer = ask(&mut framed, disks, ANSWERED_WITHIN).await.with_context(failed)?;
+    let answer = ask(&mut framed, (disks, paused), ANSWERED_WITHIN).await.with_context(failed)?;
+    ensure!(answer.paused == paused, resumes());
     let mut open = accepted(answer, host)?;
     if !open.is_empty() {
         info!(%id, images = open.len(), "the contents of images are compared");
         let digests = join_all(open.iter_mut().map(|disk| add_digest(agent.storage(), disk))).await;
         digests.into_iter().collect::<Result<()>>()?;
-        let answer = ask(&mut framed, open, READ_WITHIN + ANSWERED_WITHIN).await;
+        let answer = ask(&mut framed, (open, paused), READ_WITHIN + ANSWERED_WITHIN).await;
         let open = accepted(answer.with_context(failed)?, host)?;
         ensure!(open.is_empty(), "{}: it has not read them in time", failed());
     }
@@ -82,10 +86,10 @@ fn may_go_uncompared(disks: &[v1::DiskPlace], host: &str) -> Result<()> {
 
 async fn ask(
     (reader, writer): &mut Framed,
-    disks: Vec<v1::DiskPlace>,
+    (disks, paused): (Vec<v1::DiskPlace>, bool),
     limit: Duration,
 ) -> Result<v1::CheckReport> {
-    let question = v1::CheckTarget { disks: disks.clone(), ..Default::default() };
+    let question = v1::CheckTarget { disks: disks.clone(), paused, ..Default::default() };
     let mut answer = Vec::new();
     let asked = async {
         writer.send(Kind::Compare, &[&question.encode_to_vec()]).await?;
@@ -137,7 +141,13 @@ pub async fn answer(
             return Ok(());
         };
         let verdicts = join_all(question.disks.iter().map(|disk| verdict(agent, &vm, disk))).await;
-        let mut report = v1::CheckReport::default();
+        let mut report = v1::CheckReport { paused: question.paused, ..Default::default() };
+        if question.paused
+            && let Err(error) = vm.note_paused().await
+        {
+            writer.send(Kind::Abort, &[error.to_string().as_bytes()]).await?;
+            return Ok(());
+        }
         open.clear();
         for (disk, verdict) in question.disks.into_iter().zip(verdicts) {
             match verdict {

@@ -101,6 +101,10 @@ impl Driver for QemuDriver {
         Box::pin(async move { Ok(self.qmp().let_run().await?) })
     }
 
+    fn stay_paused(&self) -> Driven<'_, ()> {
+        Box::pin(async move { Ok(self.qmp().stay_paused().await?) })
+    }
+
     fn announce(&self) -> Driven<'_, ()> {
         Box::pin(async move { Ok(self.qmp().announce_self().await?) })
     }
@@ -142,13 +146,13 @@ impl Driver for QemuDriver {
 
     fn leave(&self, way: Way) -> Result<Arc<dyn LeavingVm>, DriverError> {
         let qemu = LeavingQemu::new(self.qmp(), way.socket).switched_off(way.is_off);
-        Ok(Arc::new(qemu.reporting(self.rolls_back.clone())))
+        Ok(Arc::new(qemu.paused(way.is_paused).reporting(self.rolls_back.clone())))
     }
 
     fn arrive(&self, way: Way) -> Result<Arc<dyn ArrivingVm>, DriverError> {
-        let Way { socket, log, is_off, let_run } = way;
+        let Way { socket, log, is_off, is_paused, let_run } = way;
         let socket = socket.ok_or("its QEMU listens at no socket of the agent")?;
-        Ok(Arc::new(ArrivingQemu { qmp: self.qmp(), socket, log, let_run, is_off }))
+        Ok(Arc::new(ArrivingQemu { qmp: self.qmp(), socket, log, let_run, is_off, is_paused }))
     }
 }
 

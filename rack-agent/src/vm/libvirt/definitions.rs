@@ -4,7 +4,7 @@
 //! done, and goes when the definition is [restored](Definitions::restore) or [removed](Definitions::remove). `NAME.xml` beside it
 //! is the last definition that has left or come; it stays.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -21,9 +21,11 @@ use tracing::{info, warn};
 
 use super::identity::{Saved, uuid};
 use super::owners::Owners;
-use super::{Libvirt, note, pid, variables};
+use super::{FILES_WITHIN, Libvirt, pid, variables};
 use crate::metrics;
 use crate::storage::Storage;
+use crate::vm::process::boot_id;
+use crate::vm::state_dir::{remove_if_there, sync_dir};
 use crate::vm::write_durably;
 
 const FOLDER: &str = "definitions";
@@ -32,8 +34,6 @@ const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
 /// libvirt knows within this that a QEMU has died.
 const NOTICED_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// Storage answers questions about files within this, or counts as hung.
-const STORAGE_LIMIT: Duration = Duration::from_secs(10);
 
 /// What a domain starts by.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,12 +85,19 @@ impl<'a> Definitions<'a> {
 
     /// The VMs whose definitions are held.
     pub(in crate::vm) fn held(&self) -> Vec<String> {
-        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let files = fs::read_dir(&self.folder).inspect_err(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                warn!(folder = %self.folder.display(), %error, "autostart of domains is not restored");
+            }
+        });
+        let files = files.into_iter().flatten().flatten();
         let names = files.filter_map(|file| file.file_name().into_string().ok());
         names.filter_map(|name| name.strip_suffix(".json").map(str::to_owned)).collect()
     }
 
-    pub(in crate::vm) fn is_held(&self, name: &str) -> bool {
+    /// Whether a migration holds the definition of this VM.
+    #[must_use]
+    pub fn is_held(&self, name: &str) -> bool {
         self.file(name).exists()
     }
 
@@ -125,10 +132,10 @@ impl<'a> Definitions<'a> {
     /// libvirt does not answer, or files cannot be read or written.
     pub async fn read_out(&self, name: &str, domain: &Domain, live: &str) -> Result<Definition> {
         let xml = self.libvirt.connect().await?.call(call::definition(domain)).await?;
-        self.save(format!("{name}.xml"), xml.clone().into_bytes()).await?;
+        self.keep_copy(name, &xml).await?;
         let variables = match variables::file(live) {
             Some(path) => {
-                let read = self.storage.ask_within(STORAGE_LIMIT, &path, variables::read).await;
+                let read = self.storage.ask_within(FILES_WITHIN, &path, variables::read).await;
                 read.with_context(|| format!("cannot read {}", path.display()))?
             }
             None => None,
@@ -161,13 +168,13 @@ impl<'a> Definitions<'a> {
                 autostart: client.call(call::autostart(domain)).await?,
             },
         };
-        self.save(format!("{name}.xml"), xml.clone().into_bytes()).await?;
+        self.keep_copy(name, &xml).await?;
         self.write(name, &Held::new(domain, autostart, leaves)?).await?;
         client.call(call::define(&xml)).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
         if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
             let write = move |path: &Path| variables::write(path, &variables);
-            let written = self.storage.ask_within(STORAGE_LIMIT, &path, write).await;
+            let written = self.storage.ask_within(FILES_WITHIN, &path, write).await;
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         Ok(())
@@ -223,7 +230,7 @@ impl<'a> Definitions<'a> {
             if standing.is_some() && client.call(call::is_persistent(&domain)).await? {
                 set_autostart(&client, &domain, true).await?;
             }
-            if matches!(standing, Some(Standing::Off(_))) && held.boot != note::boot()? {
+            if matches!(standing, Some(Standing::Off(_))) && held.boot != boot_id()? {
                 // Once: it may take long, and fail as it would have at the boot.
                 self.release(name).await?;
                 tokio::spawn(start(client, domain));
@@ -255,10 +262,22 @@ impl<'a> Definitions<'a> {
         self.release(name).await
     }
 
-    async fn undefine(&self, name: &str, client: &Client, domain: &Domain, is: bool) -> Result<()> {
+    /// Saves a copy of a definition that leaves or comes.
+    pub(crate) async fn keep_copy(&self, name: &str, xml: &str) -> Result<()> {
+        self.save(format!("{name}.xml"), xml.into()).await
+    }
+
+    /// Removes a definition for good; `is`: libvirt still knows it.
+    pub(crate) async fn undefine(
+        &self,
+        name: &str,
+        client: &Client,
+        domain: &Domain,
+        is: bool,
+    ) -> Result<()> {
         if is {
             let xml = client.call(call::definition(domain)).await?;
-            self.save(format!("{name}.xml"), xml.into_bytes()).await?;
+            self.keep_copy(name, &xml).await?;
             client.call(call::undefine(domain)).await.context("cannot undefine it")?;
         }
         // Confirm does not report that it could not delete the file, by which the domain comes back with libvirt's next start.
@@ -293,7 +312,7 @@ impl<'a> Definitions<'a> {
         let save = move || {
             if !folder.exists() {
                 DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-                sync(folder.parent().unwrap_or(&folder))?;
+                sync_dir(folder.parent().unwrap_or(&folder))?;
             }
             Ok(write_durably(&folder, &file, &content)?)
         };
@@ -302,17 +321,17 @@ impl<'a> Definitions<'a> {
 
     async fn release(&self, name: &str) -> Result<()> {
         let (file, folder) = (self.file(name), self.folder.clone());
-        let remove = move || match fs::remove_file(file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| sync(&folder)),
+        let remove = move || {
+            remove_if_there(&file)?;
+            Ok(sync_dir(&folder)?)
         };
-        Ok(spawn_blocking(remove).await??)
+        spawn_blocking(remove).await?
     }
 }
 
 impl Held {
     fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
-        let (domain, boot) = (Saved::of(domain), note::boot()?);
+        let (domain, boot) = (Saved::of(domain), boot_id()?);
         Ok(Self { domain, autostart, boot, leaves, owners: Owners::default() })
     }
 }
@@ -338,7 +357,10 @@ async fn start(client: Client, domain: Domain) {
 }
 
 /// Durable when this returns, with the domain's definition.
-async fn set_autostart(client: &Client, domain: &Domain, on: bool) -> Result<()> {
+///
+/// # Errors
+/// libvirt refuses, or its folders cannot be synced.
+pub async fn set_autostart(client: &Client, domain: &Domain, on: bool) -> Result<()> {
     client.call(call::set_autostart(domain, on)).await?;
     sync_definitions().await
 }
@@ -346,12 +368,9 @@ async fn set_autostart(client: &Client, domain: &Domain, on: bool) -> Result<()>
 /// libvirt syncs neither of its folders.
 async fn sync_definitions() -> Result<()> {
     let folders = [Path::new(OF_LIBVIRT).join("autostart"), PathBuf::from(OF_LIBVIRT)];
-    let sync_all = move || folders.iter().filter(|one| one.exists()).try_for_each(|one| sync(one));
-    spawn_blocking(sync_all).await?.with_context(|| format!("cannot sync {OF_LIBVIRT}"))
-}
-
-fn sync(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+    let sync_all =
+        move || folders.iter().filter(|one| one.exists()).try_for_each(|one| sync_dir(one));
+    spawn_blocking(sync_all).await?.context("cannot sync definitions")
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The driver of domains: libvirt runs their QEMUs.
 
-use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,7 +22,7 @@ use super::link::Link;
 use super::{note, pid};
 use crate::metrics;
 use crate::vm::driver::{Driven, Driver, DriverError, Event, Way};
-use crate::vm::{Role, VmDir, VmSpec};
+use crate::vm::{Role, VmDir, VmSpec, paused};
 
 /// libvirt ends a QEMU step by step, and only it may.
 const QUIT_LIMIT: Duration = Duration::from_secs(30);
@@ -38,6 +37,8 @@ const DOWNTIME: &str = "downtime-limit";
 #[derive(Debug)]
 pub struct DomainDriver {
     domain: Domain,
+    /// Of its QEMU.
+    pid: Option<u32>,
     dir: VmDir,
     link: Link,
     version: QemuVersion,
@@ -73,6 +74,7 @@ impl DomainDriver {
         let (major, minor, micro) = (version / 1_000_000, version / 1000 % 1000, version % 1000);
         let arrives = dir.read_status()?.standing.role == Role::Incoming;
         Ok(Self {
+            pid: pid(&domain),
             domain,
             dir: dir.clone(),
             link: Link::new(client).await?,
@@ -99,17 +101,8 @@ impl DomainDriver {
     /// Whether it is paused, and can move so: by its operator, and not by a fault.
     pub async fn moves_paused(&self) -> bool {
         let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
-        matches!(state, Ok(Ok(Standing::Paused(Reason::Operator)))) && !self.may_crash_paused()
-    }
-
-    /// Before 10.0 a QEMU that has arrived paused crashes at the end of its next migration: its disks are inactive already. Nothing
-    /// tells whether it has run since.
-    fn may_crash_paused(&self) -> bool {
-        let command =
-            pid(&self.domain).and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
-        let has_arrived =
-            |command: Vec<u8>| command.split(|byte| *byte == 0).any(|one| one == b"-incoming");
-        !self.version.at_least(10, 0) && command.is_none_or(has_arrived)
+        matches!(state, Ok(Ok(Standing::Paused(Reason::Operator))))
+            && !paused::may_crash(self.version, self.pid)
     }
 
     /// Its target is prepared.
@@ -162,6 +155,11 @@ impl DomainDriver {
         part.clone()
     }
 
+    /// Its QEMU has ended, and the domain has another one: libvirt's answers are about that, and it is not ours to end.
+    fn is_replaced(&self) -> bool {
+        pid(&self.domain).is_some_and(|now| Some(now) != self.pid)
+    }
+
     fn unsend(&self) -> Result<(), DriverError> {
         note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))
     }
@@ -182,6 +180,9 @@ impl DomainDriver {
         let mut standing = self.link.call(call::state(&self.domain)).await?;
         if stage.is_none() && standing == Standing::Paused(Reason::Migration) {
             standing = self.settled().await?;
+        }
+        if self.is_replaced() {
+            return Err("its QEMU has ended".into());
         }
         let stage = match (stage, standing) {
             // Its operator has resumed it after libvirt lost its lock: its next pause is not its migration's.
@@ -206,6 +207,7 @@ impl DomainDriver {
 
     async fn seen_orphan(&self) -> Result<Seen, DriverError> {
         match self.settled().await? {
+            _ if self.is_replaced() => {}
             Standing::Running | Standing::Paused(Reason::Operator) => {
                 *self.part() = Part::None;
                 return Ok(RUNS);
@@ -270,6 +272,7 @@ impl DomainDriver {
         }
         // What does not answer is destroyed all the same if its operator wants that.
         let stopped = match self.stopped().await {
+            _ if self.is_replaced() => return Ok(()),
             Err(_) if !has_moved => None,
             stopped => stopped?,
         };
@@ -340,6 +343,11 @@ impl Driver for DomainDriver {
 
     fn resume(&self) -> Driven<'_, ()> {
         Box::pin(within(RESUME_LIMIT, self.let_run()))
+    }
+
+    /// libvirt knows whether a domain was paused.
+    fn stay_paused(&self) -> Driven<'_, ()> {
+        self.resume()
     }
 
     /// QEMU does that itself after a migration, and libvirt has no call for it.

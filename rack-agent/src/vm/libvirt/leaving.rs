@@ -23,6 +23,7 @@ use super::link::Link;
 use super::{note, sockets};
 use crate::metrics;
 use crate::vm::VmDir;
+use crate::vm::state_dir::remove_if_there;
 
 /// QEMU's limit of the pause until the session allows the stop, milliseconds: with it QEMU goes on copying.
 const HOLDING_MS: u64 = 1;
@@ -186,7 +187,7 @@ impl Leaving {
             connected = listener.accept() => connected.map(|(stream, _)| stream).map_err(failed),
             (why, _) = self.failure() => Err(why),
         };
-        sockets::remove(&socket).map_err(failed)?;
+        remove_if_there(&socket).map_err(failed)?;
         connected
     }
 
@@ -318,7 +319,7 @@ impl LeavingVm for Leaving {
             };
             let (memory_bytes, awaits_ack) = (self.memory_bytes, self.awaits_ack);
             // libvirt decides whether it runs afterwards, by its state at the beginning.
-            Ok(Performing { main, memory_bytes, awaits_ack, is_off: true })
+            Ok(Performing { main, memory_bytes, awaits_ack, is_stopped: true })
         })
     }
 
@@ -333,8 +334,15 @@ impl LeavingVm for Leaving {
                 match (what, sent) {
                     (Some(Lifecycle::Suspended), _) => Some(Stop::Seen),
                     (Some(Lifecycle::Defined) | None, Some(sent)) => {
-                        // Without libvirt the migration fails anyway.
-                        let now = link.call(call::definition(domain)).await.ok()?;
+                        let now = match link.call(call::definition(domain)).await {
+                            // It has left.
+                            Err(error) if error.is_no_domain() => return None,
+                            Err(error) => {
+                                metrics::fallback("definition_not_compared", &domain.name, error);
+                                return None;
+                            }
+                            Ok(now) => now,
+                        };
                         let why = "its definition was changed during the migration".to_owned();
                         (now != *sent).then_some(Stop::ByOthers(Stopped { why, stays: false }))
                     }

@@ -10,6 +10,7 @@ mod leaving;
 mod link;
 pub mod local;
 pub mod note;
+pub mod off;
 mod owners;
 pub mod qemu_conf;
 pub mod sockets;
@@ -19,6 +20,7 @@ mod variables;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::domain::{Description, Obstacle, labels};
@@ -35,7 +37,10 @@ pub use leaving::{Departs, Leaving};
 pub use owners::Owners;
 pub use sockets::{disk_socket, listen_for_disks};
 pub use spec::spec;
+pub use variables::TPMS;
 
+/// A domain's files are read or written within this, or their storage counts as hung.
+const FILES_WITHIN: Duration = Duration::from_secs(10);
 /// Where libvirt keeps the process ids of QEMUs.
 const PIDS: &str = "/run/libvirt/qemu";
 /// It belongs to the user that libvirt runs QEMUs as.
@@ -103,13 +108,19 @@ pub struct Libvirt {
     settings: Arc<Settings>,
     /// Its networks of virtual functions, as last seen. Held for a copy only.
     pools: Arc<Mutex<Vec<Pool>>>,
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Libvirt {
     /// With these settings. Nothing is done yet.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self { settings: Arc::new(settings), pools: Arc::default() }
+        Self { settings: Arc::new(settings), pools: Arc::default(), turn: Arc::default() }
+    }
+
+    /// Held while a domain that is shut off is changed.
+    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.turn.lock().await
     }
 
     /// Whether Rackferry manages a domain of this name; none if its labels decide.

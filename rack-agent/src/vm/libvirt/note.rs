@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use tokio::task::spawn_blocking;
 
+use crate::vm::state_dir::remove_if_there;
 use crate::vm::{Standing, VmDir, write_durably};
 
 const NAME: &str = "not-let-run";
@@ -30,14 +31,7 @@ pub fn make(dir: &VmDir) -> io::Result<()> {
 /// # Errors
 /// The folder cannot be written.
 pub fn remove(dir: &VmDir) -> io::Result<()> {
-    remove_file(dir, NAME)
-}
-
-fn remove_file(dir: &VmDir, name: &str) -> io::Result<()> {
-    match fs::remove_file(dir.path().join(name)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    remove_if_there(&dir.path().join(NAME))
 }
 
 /// Whether the domain has a note that holds.
@@ -45,11 +39,6 @@ fn remove_file(dir: &VmDir, name: &str) -> io::Result<()> {
 pub fn holds(dir: &VmDir) -> bool {
     let note = fs::read(dir.path().join(NAME)).ok();
     note.is_some() && note == fs::read(BOOT).ok()
-}
-
-/// What tells this boot of the host from others.
-pub(super) fn boot() -> io::Result<String> {
-    fs::read_to_string(BOOT)
 }
 
 /// Notes that the stream of a paused domain is sent.
@@ -64,7 +53,7 @@ pub(super) async fn send(dir: &VmDir) -> anyhow::Result<()> {
 
 /// Its migration is taken back.
 pub(super) fn unsend(dir: &VmDir) -> io::Result<()> {
-    remove_file(dir, SENT)
+    remove_if_there(&dir.path().join(SENT))
 }
 
 /// Whether the stream of the migration that a paused domain takes part in is sent.

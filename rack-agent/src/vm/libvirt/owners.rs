@@ -5,17 +5,14 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, fstat, open};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::FILES_WITHIN;
 use crate::metrics;
 use crate::storage::{Storage, StorageError};
-
-/// Storage answers questions about files within this, or counts as hung.
-const STORAGE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The owners of the files that the two hosts of a migration may share.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +27,7 @@ impl Owners {
     ) -> Result<Self, StorageError> {
         let folder = PathBuf::from(format!("/proc/{pid}"));
         storage
-            .ask_within(STORAGE_LIMIT, &folder, move |folder| of_process(folder, &copied))
+            .ask_within(FILES_WITHIN, &folder, move |folder| of_process(folder, &copied))
             .await
             .map(Self)
     }
@@ -43,7 +40,7 @@ impl Owners {
     pub async fn restore(&self, vm: &str, storage: &Storage) {
         for owner in &self.0 {
             let (path, kept) = (owner.path.display(), owner.clone());
-            match storage.ask_within(STORAGE_LIMIT, &owner.path, move |at| kept.restore(at)).await {
+            match storage.ask_within(FILES_WITHIN, &owner.path, move |at| kept.restore(at)).await {
                 Ok(true) => metrics::fallback("file_owner", vm, path),
                 Ok(false) => {}
                 Err(error) => warn!(vm, %path, %error, "the owner of a file is not checked"),

@@ -10,6 +10,7 @@ use tokio::net::UnixListener;
 
 use super::{OF_QEMU, uuid};
 use crate::metrics;
+use crate::vm::state_dir::remove_if_there;
 
 const FOLDER: &str = "/run/libvirt/qemu/rackferry";
 /// The longest name of a domain with which the kernel takes the path of a socket.
@@ -49,8 +50,8 @@ pub fn disk_socket(domain: &Domain) -> PathBuf {
 /// The kernel refuses.
 pub fn make_way(domain: &Domain) -> io::Result<PathBuf> {
     make_folder()?;
-    remove(&disk_socket(domain))?;
-    remove(&arrival(domain))?;
+    remove_if_there(&disk_socket(domain))?;
+    remove_if_there(&arrival(domain))?;
     Ok(arrival(domain))
 }
 
@@ -64,7 +65,7 @@ pub fn listen_for_disks(domain: &Domain) -> io::Result<UnixListener> {
 
 pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener> {
     let uid = make_folder()?;
-    remove(socket)?;
+    remove_if_there(socket)?;
     let bind = || std::os::unix::net::UnixListener::bind(socket);
     let labelled = || {
         if let Err(error) = fs::write(NEXT_LABEL, LABEL) {
@@ -82,13 +83,6 @@ pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener>
     lchown(socket, Some(uid), None)?;
     listener.set_nonblocking(true)?;
     UnixListener::from_std(listener)
-}
-
-pub(super) fn remove(socket: &Path) -> io::Result<()> {
-    match fs::remove_file(socket) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
 }
 
 /// The folder belongs to the user of QEMUs, who is given.

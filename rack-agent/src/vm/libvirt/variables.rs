@@ -14,7 +14,7 @@ use crate::preflight::place;
 /// Where libvirt keeps UEFI variables unless a domain names another place.
 const FOLDER: &str = "/var/lib/libvirt/qemu/nvram";
 /// Where it keeps the state of emulated TPMs, by UUID.
-const TPMS: &str = "/var/lib/libvirt/swtpm";
+pub const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// Variables of x86 have a quarter of this.
 const BYTES_MAX: u64 = 2 << 20;
 
@@ -22,6 +22,12 @@ const BYTES_MAX: u64 = 2 << 20;
 pub(super) fn file(xml: &str) -> Option<PathBuf> {
     let path = rackferry_libvirt::identity::nvram(xml)?;
     (path.parent() == Some(Path::new(FOLDER)) && path.file_name().is_some()).then_some(path)
+}
+
+/// The file that libvirt chooses for a domain's variables.
+pub(super) fn usual_file(domain: &Domain) -> Option<PathBuf> {
+    let path = Path::new(FOLDER).join(format!("{}_VARS.fd", domain.name));
+    (path.parent() == Some(Path::new(FOLDER))).then_some(path)
 }
 
 /// The variables; none if the domain has not made them yet, or if they are too large to be sent. Blocks.

@@ -10,7 +10,7 @@ use tracing::warn;
 use super::end::Ending;
 use super::{Inner, Taken};
 use crate::vm::error::Named;
-use crate::vm::{Vm, VmError, VmState};
+use crate::vm::{Vm, VmError, VmState, paused};
 
 impl Inner {
     pub(super) fn concerned(&self, act: &Act) -> Option<String> {
@@ -52,11 +52,17 @@ impl Inner {
                 // Whatever it was stopped by does not hold any more, whether QEMU answers or not.
                 vm.note(VmState::Unknown);
                 vm.ready_to_boot().await?;
-                vm.driver.resume().await.of_vm(vm.name())?;
+                paused::go_on(&*vm.driver, vm.dir(), &vm.status().standing)
+                    .await
+                    .of_vm(vm.name())?;
                 vm.doubt(false);
                 vm.give_settings_back().await;
             }
-            Step::Announce => drop(vm.driver.announce().await),
+            Step::Announce => {
+                if let Err(error) = vm.driver.announce().await {
+                    warn!(vm = vm.name(), %error, "its addresses are not announced");
+                }
+            }
             Step::Quit | Step::Kill => {
                 let how = if step == Step::Quit { Ending::Moved } else { Ending::Killed };
                 self.end_process(vm, how).await?;

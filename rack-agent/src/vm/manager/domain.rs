@@ -202,6 +202,7 @@ impl Inner {
             standing: status.standing,
             may_have_run: false,
             powered_off: false,
+            moves_paused: false,
             qemu_version: String::new(),
             machine: spec.machine().to_owned(),
             spec_toml: spec.text().to_owned(),

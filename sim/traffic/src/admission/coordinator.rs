@@ -292,6 +292,7 @@ fn report(name: VmName, memory_bytes: u64) -> VmReport {
         spec_toml: format!("name = '{name}'").into(),
         copied_disk_bytes: 0,
         migrating_devices: 0,
+        moves_paused: false,
         may_have_run: false,
         destroyed: false,
         powered_off: false,

@@ -1,0 +1,147 @@
+//! The invariants of [`super::steps`], with every pair of faults at every pair of orders.
+
+use std::sync::Mutex;
+
+use rackferry_fleet::{Connection, DefinitionMove, DefinitionStage, DefinitionTask, Moment, Reach};
+use rackferry_proto::v1::{
+    CheckReport, Definition, DefinitionOrder, DefinitionStep, FindingCode, Severity,
+};
+
+use super::steps::{Agents, advance};
+use crate::preflight::finding;
+
+const SOURCE: usize = 0;
+const TARGET: usize = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    OrderLost,
+    AnswerLost,
+    /// The next stage does not reach the log.
+    LeaderLost,
+    /// An operator changes the source's definition.
+    Edited,
+    /// An operator sees two definitions, and removes the one of this host.
+    Undefined(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Defined {
+    version: u32,
+    autostart: bool,
+}
+
+#[derive(Debug, Default)]
+struct World {
+    hosts: [Option<Defined>; 2],
+    latest: u32,
+    orders: usize,
+    faults: Vec<(usize, Fault)>,
+    loses_stage: bool,
+}
+
+impl World {
+    fn obey(&mut self, host: usize, order: &DefinitionOrder) -> CheckReport {
+        let mut report = CheckReport::default();
+        match (order.step(), &mut self.hosts[host]) {
+            (DefinitionStep::Check, _) => {}
+            (DefinitionStep::Define, here) => {
+                let version = order.definition.as_ref().unwrap().digest.parse().unwrap();
+                *here = Some(Defined { version, autostart: false });
+            }
+            (_, None) => report.no_domain = true,
+            (DefinitionStep::Read, Some(Defined { version, autostart })) => {
+                let (digest, autostart) = (version.to_string(), *autostart);
+                report.definition = Some(Definition { digest, autostart, ..Default::default() });
+            }
+            (DefinitionStep::Autostart, Some(here)) => here.autostart = order.autostart,
+            (_, Some(here)) if !["", &here.version.to_string()].contains(&&*order.digest) => {
+                let (cause, fix) = Default::default();
+                report.findings.push(finding(Severity::Blocks, FindingCode::VmState, cause, fix));
+            }
+            (_, here) => *here = None,
+        }
+        report
+    }
+}
+
+impl Agents for Mutex<World> {
+    async fn order(&self, whom: Connection, order: DefinitionOrder) -> Option<CheckReport> {
+        let world = &mut *self.lock().unwrap();
+        world.orders += 1;
+        let now = world.faults.iter().filter(|(at, _)| *at == world.orders);
+        let faults: Vec<_> = now.map(|(_, fault)| *fault).collect();
+        for fault in &faults {
+            match (*fault, &mut world.hosts) {
+                (Fault::LeaderLost, _) => world.loses_stage = true,
+                (Fault::Edited, [Some(source), _]) => {
+                    source.version += 1;
+                    world.latest = source.version;
+                }
+                // Not in the moment between the proof that the other host has it and the removal.
+                (Fault::Undefined(host), hosts @ [Some(_), Some(_)])
+                    if order.step() != DefinitionStep::Remove =>
+                {
+                    hosts[host] = None;
+                    world.latest = hosts[1 - host].unwrap().version;
+                }
+                _ => {}
+            }
+        }
+        if faults.contains(&Fault::OrderLost) {
+            return None;
+        }
+        let report = world.obey(whom.0 as usize, &order);
+        let all = || world.hosts.iter().flatten();
+        assert!(all().any(|one| one.version == world.latest), "it is lost: {world:?}");
+        assert!(all().filter(|one| one.autostart).count() <= 1, "it starts twice: {world:?}");
+        (!faults.contains(&Fault::AnswerLost)).then_some(report)
+    }
+}
+
+/// The host that has the definition in the end, and the orders until then.
+async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
+    let hosts = [Some(Defined { version: 0, autostart: true }), None];
+    let world = Mutex::new(World { hosts, faults, ..World::default() });
+    let [source, target] = [SOURCE, TARGET].map(|host| Reach::At(Connection(host as u64)));
+    let of = DefinitionMove {
+        vm: "web".into(),
+        uuid: String::new(),
+        source: "a1".into(),
+        target: None,
+        stage: DefinitionStage::Waiting,
+        since: Moment(0),
+    };
+    let mut task = DefinitionTask { of, source, targets: vec![("b1".into(), target)] };
+    while !task.of.is_over() {
+        let next = advance(&world, &task).await;
+        let mut world = world.lock().unwrap();
+        assert!(world.orders < 50, "it does not end: {world:?}");
+        if let Some(next) = next.filter(|_| !std::mem::take(&mut world.loses_stage)) {
+            task.of = next;
+        }
+    }
+    let world = world.into_inner().unwrap();
+    let host = if task.of.stage == DefinitionStage::Moved { TARGET } else { SOURCE };
+    let whole = Defined { version: world.latest, autostart: true };
+    assert_eq!((world.hosts[host], world.hosts[1 - host]), (Some(whole), None), "{world:?}");
+    (host, world.orders)
+}
+
+#[tokio::test]
+async fn a_definition_ends_whole_on_one_host_whatever_fails() {
+    let (host, orders) = moved_with(Vec::new()).await;
+    assert_eq!(host, TARGET);
+    let lost = [Fault::OrderLost, Fault::AnswerLost, Fault::LeaderLost];
+    let kinds = [&lost[..], &[Fault::Edited, Fault::Undefined(SOURCE), Fault::Undefined(TARGET)]];
+    let kinds = kinds.concat();
+    let each = |at| kinds.iter().map(move |fault| (at, *fault));
+    let faults: Vec<_> = (1..=2 * orders).flat_map(each).collect();
+    let mut ends = [0, 0];
+    for first in &faults {
+        for second in &faults {
+            ends[moved_with(vec![*first, *second]).await.0] += 1;
+        }
+    }
+    assert!(ends[SOURCE] > 0 && ends[TARGET] > 0, "{ends:?}");
+}
