@@ -32,13 +32,6 @@ fn migrate(site: &Site<'_>, vm: &str, to: &str, more: &[&str]) -> Value {
     moved
 }
 
-fn assert_no_fallback(lab: &Lab) {
-    for host in lab.hosts() {
-        let log = lab.printed(&format!("agent-{}", host.name()));
-        assert_eq!(log.lines().find(|line| line.contains("fallback")), None);
-    }
-}
-
 fn pid_on(lab: &Lab, host: &str) -> u32 {
     let qemu = qemus(lab).unwrap().into_iter().find(|qemu| qemu.host == host).unwrap();
     qemu.pid.as_raw_nonzero().get().cast_unsigned()
@@ -67,7 +60,7 @@ fn three_moves(lab: &Lab, mib: u64, more: &[&str]) -> [(u64, u64); 3] {
         from = to;
         (resident, pause)
     });
-    assert_no_fallback(lab);
+    assert_eq!(lab.fallbacks(), [""; 0]);
     site.destroy_vm(lab.host("b", 1), "idle").unwrap();
     moves
 }
@@ -92,12 +85,56 @@ fn a_large_vm_beside_stock_qemu() {
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
     let (stock, ours) = (three_stock_moves(&lab, MIB), three_moves(&lab, MIB, &[]));
-    println!("move | resident MiB: stock, Rackferry | pause ms: stock, Rackferry");
+    compare("stock QEMU", stock, ours);
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "a measurement: run it with --release --nocapture on an idle machine"]
+fn a_large_domain_beside_virsh() {
+    const MIB: u64 = 16 << 10;
+    if !libvirt::is_here("a_large_domain_beside_virsh") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let [a, b] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let three = |name: &str, pause: &dyn Fn(&Libvirt<'_>, &Libvirt<'_>) -> u64| {
+        a.start_xml(name, &domain(&lab, (name, MIB, "", ""))).unwrap();
+        use_some(&Ram::of(pid_of(&a, name), MIB << 20).unwrap(), name);
+        let moves = [(&a, &b), (&b, &a), (&a, &b)].map(|(from, to)| {
+            let pause = pause(from, to);
+            (ram::resident(pid_of(to, name)).unwrap(), pause)
+        });
+        b.virsh(&["destroy", name]).unwrap();
+        moves
+    };
+    let stock = three("stock", &|from, to| {
+        let (uri, stream) = (to.uri(), format!("tcp://{}", to.host.address));
+        let order = ["migrate", "--live", "--persistent", "--undefinesource", "stock"];
+        from.virsh(&[&order[..], &[&uri, "--migrateuri", &stream]].concat()).unwrap();
+        // The target's figure lasts until the guest runs there.
+        let job = to.virsh(&["domjobinfo", "--completed", "stock"]).unwrap();
+        let pause = job.lines().find_map(|line| line.strip_prefix("Total downtime:")).unwrap();
+        pause.split_whitespace().next().unwrap().parse().unwrap()
+    });
+    let settings = Settings { libvirt: true, guest_memory_mib: MIB, ..Settings::default() };
+    let site = Site::up(&lab, settings).unwrap();
+    let ours = three("idle", &|_, to| {
+        site.wait_listed(&["idle"]).unwrap();
+        migrate(&site, "idle", &to.host.name(), &[])["blackout_ms"].as_u64().unwrap()
+    });
+    compare("virsh", stock, ours);
+    drop(site);
+    drop((a, b));
+    lab.down().unwrap();
+}
+
+fn compare(peer: &str, stock: [(u64, u64); 3], ours: [(u64, u64); 3]) {
+    println!("move | resident MiB: {peer}, Rackferry | pause ms: {peer}, Rackferry");
     for (n, (stock, ours)) in (1..).zip(stock.into_iter().zip(ours)) {
         println!("{n} | {}, {} | {}, {}", stock.0 >> 20, ours.0 >> 20, stock.1, ours.1);
         assert!(ours.0 <= stock.0 + stock.0 / 10, "{ours:?} beside {stock:?}");
     }
-    lab.down().unwrap();
 }
 
 /// As [`three_moves`], from QEMU to QEMU. The pause lasts from the source's STOP to the target's RESUME.
@@ -160,6 +197,21 @@ const DOMAINS: [(&str, u64, &str, &str); 3] = [
     ),
 ];
 
+fn domain(lab: &Lab, (name, mib, memory, devices): (&str, u64, &str, &str)) -> String {
+    format!(
+            "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'><name>{name}</name>
+             <memory unit='MiB'>{mib}</memory>{memory}<os><type machine='pc-q35-7.2'>hvm</type></os>
+             <features><acpi/></features><devices><emulator>{}</emulator>{devices}</devices>
+             <qemu:commandline><qemu:env name='{MARK}' value='{}'/></qemu:commandline></domain>",
+            libvirt::QEMU.binary().display(),
+            lab.prefix()
+        )
+}
+
+fn pid_of(host: &Libvirt<'_>, name: &str) -> u32 {
+    host.pid_of(name).unwrap().as_raw_nonzero().get().cast_unsigned()
+}
+
 #[test]
 fn domains_arrive_with_their_memory_however_it_is_laid_out() {
     if !libvirt::is_here("domains_arrive_with_their_memory_however_it_is_laid_out") {
@@ -168,18 +220,9 @@ fn domains_arrive_with_their_memory_however_it_is_laid_out() {
     let lab = Lab::up(&Topology::of(1)).unwrap();
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
-    for (name, mib, memory, devices) in DOMAINS {
-        let xml = format!(
-            "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'><name>{name}</name>
-             <memory unit='MiB'>{mib}</memory>{memory}<os><type machine='pc-q35-7.2'>hvm</type></os>
-             <features><acpi/></features><devices><emulator>{}</emulator>{devices}</devices>
-             <qemu:commandline><qemu:env name='{MARK}' value='{}'/></qemu:commandline></domain>",
-            libvirt::QEMU.binary().display(),
-            lab.prefix()
-        );
-        here.start_xml(name, &xml).unwrap();
-        let pid = here.pid_of(name).unwrap().as_raw_nonzero().get().cast_unsigned();
-        for (n, block) in Ram::all(pid, 64 << 20).unwrap().iter().enumerate() {
+    for kind @ (name, ..) in DOMAINS {
+        here.start_xml(name, &domain(&lab, kind)).unwrap();
+        for (n, block) in Ram::all(pid_of(&here, name), 64 << 20).unwrap().iter().enumerate() {
             use_some(block, &format!("{name}-{n}"));
         }
     }
@@ -196,7 +239,7 @@ fn domains_arrive_with_their_memory_however_it_is_laid_out() {
         migrate(&site, name, "b-1", &["--verify"]);
         assert_eq!(words(&there), before, "{name}");
     }
-    assert_no_fallback(&lab);
+    assert_eq!(lab.fallbacks(), [""; 0]);
     drop(site);
     drop((here, there));
     lab.down().unwrap();

@@ -22,6 +22,7 @@ fn an_evacuation_goes_on_while_every_daemon_is_replaced() {
         hosts: 2,
         coordinators: 3,
         vms_per_host: 2,
+        libvirt: false,
         memory_mib: 128,
         heartbeat: None,
         core: Rate::mbit(30),

@@ -23,6 +23,8 @@ use watch::Connection;
 
 /// Serial lines are abstract sockets of this name and the VM's.
 pub const SERIAL: &str = "rf-serial-";
+/// Of a guest that has fallen silent: enough for its kernel's last words.
+const SHOWN_LINES: usize = 30;
 
 /// Listens to every guest of the lab.
 #[derive(Debug)]
@@ -82,7 +84,10 @@ impl Heartbeats {
             }
             thread::sleep(Duration::from_millis(2));
         }
-        bail!("{vm} shows no heartbeat within {limit:?}")
+        let log = self.log(vm);
+        let last = &log.lines()[log.lines().len().saturating_sub(SHOWN_LINES)..];
+        let host = self.host_of(vm);
+        bail!("{vm} shows no heartbeat within {limit:?}; last on {host:?}, with {last:#?}")
     }
 
     /// Waits until the guest beats on a host, by its name.

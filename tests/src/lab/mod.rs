@@ -146,6 +146,13 @@ impl Lab {
         fs::read_to_string(self.log_path(name)).unwrap_or_default()
     }
 
+    /// What agents have logged of their fallbacks.
+    pub fn fallbacks(&self) -> Vec<String> {
+        let logs = self.hosts().iter().map(|host| self.printed(&format!("agent-{}", host.name())));
+        let is_one = |line: &&str| line.contains("fallback");
+        logs.collect::<String>().lines().filter(is_one).map(str::to_owned).collect()
+    }
+
     fn spawn_in(&self, namespace: &str, name: &str, command: &mut Command) -> Result<Process> {
         let log = File::options().create(true).append(true).open(self.log_path(name))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

@@ -19,7 +19,7 @@ use crate::lab::Lab;
 use crate::lab::netns;
 use crate::lab::topology::Host;
 use crate::lab::vm::VmDef;
-use crate::procs::Process;
+use crate::procs::{MARK, Process};
 
 pub use hosts::{Libvirts, boot};
 
@@ -31,21 +31,40 @@ pub enum Release {
     V9_0,
     /// From bookworm-backports, in the cache folder.
     V11_3,
+    /// Debian 12's as [`MODULAR`] daemons, each started by the first connection to its socket.
+    Modular,
 }
+
+/// The modular daemons that domains need; the one for QEMU first.
+pub const MODULAR: [&str; 4] = ["virtqemud", "virtnetworkd", "virtstoraged", "virtsecretd"];
 
 impl Release {
     /// Where its packages are unpacked.
     pub fn root(self) -> PathBuf {
         match self {
-            Self::V9_0 => PathBuf::from("/"),
+            Self::V9_0 | Self::Modular => PathBuf::from("/"),
             Self::V11_3 => image::cache().join("libvirt-11.3"),
         }
     }
 
     /// Its daemon.
     pub fn program(self) -> PathBuf {
-        self.root().join("usr/sbin/libvirtd")
+        match self {
+            Self::Modular => image::cache().join("libvirt-modular").join(MODULAR[0]),
+            _ => self.root().join("usr/sbin/libvirtd"),
+        }
     }
+}
+
+/// Listens for a modular daemon as systemd does, and becomes that daemon with the first connection.
+fn activator(daemon: &str) -> Command {
+    let mut command = Command::new("systemd-socket-activate");
+    command.args([
+        format!("--listen=/run/libvirt/{daemon}-sock"),
+        format!("--fdname={daemon}.socket"),
+    ]);
+    command.arg(format!("--setenv={MARK}")).arg(Release::Modular.program().with_file_name(daemon));
+    command
 }
 
 /// Where a release has its libraries.
@@ -110,6 +129,8 @@ pub struct Libvirt<'a> {
     qemu: Qemu,
     folder: PathBuf,
     daemon: Option<Process>,
+    /// The other modular daemons.
+    others: Vec<Process>,
 }
 
 impl<'a> Libvirt<'a> {
@@ -152,7 +173,9 @@ impl<'a> Libvirt<'a> {
         let [address @ .., number] = host.address.octets();
         let uuid = format!("{:08x}-1111-4222-8333-4444444444{number:02x}", u32::from(address[1]));
         fs::write(
-            folder.join("etc/libvirtd.conf"),
+            folder
+                .join("etc")
+                .join(release.program().with_extension("conf").file_name().context("no daemon")?),
             format!(
                 "host_uuid = \"{uuid}\"\nunix_sock_rw_perms = \"0700\"\nauth_unix_rw = \"none\"\n"
             ),
@@ -167,7 +190,17 @@ impl<'a> Libvirt<'a> {
                 security_driver()
             ),
         )?;
-        let mut libvirt = Self { lab, host: host.clone(), release, qemu, folder, daemon: None };
+        let (daemon, others) = (None, Vec::new());
+        let mut libvirt = Self { lab, host: host.clone(), release, qemu, folder, daemon, others };
+        for daemon in MODULAR[1..].iter().filter(|_| release == Release::Modular) {
+            let pid_file = format!("--pid-file=/run/libvirt/{daemon}.pid");
+            let mut command = inside(lab, host, activator(daemon).arg(pid_file));
+            libvirt.others.push(lab.spawn(
+                host,
+                &format!("{daemon}-{}", host.name()),
+                &mut command,
+            )?);
+        }
         libvirt.start_daemon()?;
         Ok(libvirt)
     }
@@ -184,8 +217,11 @@ impl<'a> Libvirt<'a> {
             );
         }
         let _ = fs::remove_file(self.socket());
-        let mut command = Command::new(self.release.program());
-        if self.release != Release::default() {
+        let mut command = match self.release {
+            Release::Modular => activator(MODULAR[0]),
+            release => Command::new(release.program()),
+        };
+        if self.release == Release::V11_3 {
             command.env("LD_LIBRARY_PATH", self.release.root().join(LIBRARIES));
         }
         // libvirt looks there for its default QEMU.
@@ -258,7 +294,8 @@ impl<'a> Libvirt<'a> {
 
     /// The daemon's socket, as it is reached from everywhere.
     pub fn socket(&self) -> PathBuf {
-        self.folder.join("run/libvirt-sock")
+        let name = if self.release == Release::Modular { MODULAR[0] } else { "libvirt" };
+        self.folder.join(format!("run/{name}-sock"))
     }
 
     /// Where a QEMU of this host can listen: it has a user of its own.

@@ -12,6 +12,7 @@ use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology::{RACKS, Topology};
 use crate::lab::vm::VmDef;
+use crate::libvirt::{self, Libvirts};
 use crate::procs::Process;
 use crate::trials::faults::check::{check, vm_list};
 use crate::trials::faults::view::Evacuation;
@@ -30,6 +31,8 @@ pub struct Options {
     pub coordinators: u8,
     /// VMs on each host of the first rack.
     pub vms_per_host: usize,
+    /// They are domains of libvirt.
+    pub libvirt: bool,
     /// MiB of each.
     pub memory_mib: u32,
     /// Time between two heartbeats of a guest; as in other trials, if it is not given. Copies that run together for less are
@@ -61,11 +64,15 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
     let lab =
         Lab::up(&Topology { coordinators: options.coordinators, ..Topology::of(options.hosts) })?;
     lab.core().shape(options.core)?;
-    let settings = Settings { programs: options.old.clone(), ..Settings::default() };
+    let libvirts = options.libvirt.then(|| Libvirts::start(&lab)).transpose()?;
+    let (programs, libvirt) = (options.old.clone(), options.libvirt);
+    let settings = Settings { programs, libvirt, ..Settings::default() };
     let mut site = Site::up(&lab, settings)?;
-    let vms = boot(&site, options)?;
+    let vms = boot(&site, libvirts.as_ref(), options)?;
     let start = Instant::now();
-    let mut order = vec!["evacuate", RACKS[0], "--to", RACKS[1], "--verify", "--detach"];
+    let mut order = vec!["evacuate", RACKS[0], "--to", RACKS[1], "--detach"];
+    // Released agents cannot read the memory of a domain before its first move.
+    order.extend((!libvirt).then_some("--verify"));
     // Some released programs refuse to start without it, older ones do not know it.
     if String::from_utf8_lossy(&site.cli(&["evacuate", "--help"])?.stdout).contains("--yes") {
         order.push("--yes");
@@ -103,16 +110,28 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
     let end = Evacuation::watch(&site, &id, QUIET, Evacuation::is_over)?;
     ensure!(end.state == "done", "the evacuation has not gone on: {}", end.describe());
     let whole = start.elapsed();
-    check(&site, &vms)?;
+    match &libvirts {
+        Some(all) => {
+            let names: Vec<_> = vms.iter().map(String::as_str).collect();
+            lab.heartbeats().check(&names, QUIET)?;
+            all.assert_once(&names)?;
+        }
+        None => check(&site, &vms)?,
+    }
     let stayed = vm_list(&site)?.into_values().find(|vm| !vm.host.starts_with(RACKS[1]));
     ensure!(stayed.is_none(), "not in rack {}: {stayed:?}", RACKS[1]);
     let again = end.moves.iter().filter(|m| m.attempt > 1).count();
     drop(site);
+    drop(libvirts);
     lab.down()?;
     Ok(Report { restarts, vms: vms.len(), again, whole })
 }
 
-fn boot(site: &Site<'_>, options: &Options) -> Result<BTreeSet<String>> {
+fn boot(
+    site: &Site<'_>,
+    libvirts: Option<&Libvirts<'_>>,
+    options: &Options,
+) -> Result<BTreeSet<String>> {
     let hosts = site.lab().rack(RACKS[0]).cloned();
     let places: Vec<(Host, VmDef)> = hosts
         .flat_map(|host| (1..=options.vms_per_host).map(move |n| (host.clone(), n)))
@@ -122,7 +141,7 @@ fn boot(site: &Site<'_>, options: &Options) -> Result<BTreeSet<String>> {
             (host, def.memory_mib(options.memory_mib))
         })
         .collect();
-    site.boot(&places, 4, BOOT)?;
+    libvirt::boot(libvirts, site, &places, 4, BOOT)?;
     Ok(places.into_iter().map(|(_, vm)| vm.name).collect())
 }
 

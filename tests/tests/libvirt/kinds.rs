@@ -19,7 +19,7 @@ use rackferry_tests::procs::{MARK, Process};
 use rackferry_tests::{Lab, Topology};
 use serde_json::Value;
 
-use super::{fallbacks, wait_for};
+use super::wait_for;
 use files::Files;
 use list::{Boot, KINDS, Kind};
 use seen::Seen;
@@ -39,8 +39,7 @@ const STAYS_ALONE: &str = "stays, though `virsh` moves it";
 #[test]
 fn common_kinds_of_domains_move_as_by_virsh() {
     if libvirt::is_here("common_kinds_of_domains_move_as_by_virsh") {
-        let few: Vec<_> = KINDS.iter().filter(|kind| FEW.contains(&kind.name)).copied().collect();
-        compare(&few, libvirt::QEMU);
+        compare(&named(&FEW), libvirt::QEMU, Release::default());
     }
 }
 
@@ -50,9 +49,24 @@ fn common_kinds_of_domains_move_as_by_virsh() {
 fn domains_move_with_the_qemu_of_debian_12() {
     if libvirt::is_here("domains_move_with_the_qemu_of_debian_12") {
         let few = ["plain", "transient", "cells", "bridge", "debian", "local"];
-        let few: Vec<_> = KINDS.iter().filter(|kind| few.contains(&kind.name)).copied().collect();
-        compare(&few, Qemu::V7_2);
+        compare(&named(&few), Qemu::V7_2, Release::default());
     }
+}
+
+/// Networks, volumes and secrets are those of other daemons.
+#[test]
+#[ignore = "needs `cargo xtask setup --libvirts` and a minute"]
+fn domains_move_with_modular_daemons_that_their_sockets_start() {
+    if libvirt::is_here("domains_move_with_modular_daemons_that_their_sockets_start") {
+        let few = ["plain", "network", "cockpit", "ansible", "luks"];
+        compare(&named(&few), libvirt::QEMU, Release::Modular);
+    }
+}
+
+fn named(names: &[&str]) -> Vec<Kind> {
+    let kinds: Vec<_> = KINDS.iter().filter(|kind| names.contains(&kind.name)).copied().collect();
+    assert_eq!(kinds.len(), names.len(), "{names:?}");
+    kinds
 }
 
 #[test]
@@ -65,7 +79,7 @@ fn every_kind_of_domain_moves_as_by_virsh_or_the_manual_says_why_not() {
     let is_chosen =
         |kind: &&Kind| only.as_ref().is_none_or(|all| all.split(',').any(|one| one == kind.name));
     let kinds: Vec<_> = KINDS.iter().filter(is_chosen).copied().collect();
-    let rows = compare(&kinds, libvirt::QEMU);
+    let rows = compare(&kinds, libvirt::QEMU, Release::default());
     assert!(rows.iter().filter(|row| row.contains(STAYS_ALONE)).count() <= STAYING_MAX);
     if only.is_none() {
         let manual = manual();
@@ -79,11 +93,14 @@ fn manual() -> String {
 }
 
 /// Makes sure that domains of these kinds arrive as by `virsh`, and that the manual has their rows, which are given.
-fn compare(kinds: &[Kind], qemu: Qemu) -> Vec<String> {
+fn compare(kinds: &[Kind], qemu: Qemu, release: Release) -> Vec<String> {
     let (mut rows, mut faults) = (Vec::new(), Vec::new());
     for group in kinds.chunks(GROUP) {
         let lab = Lab::up(&Topology::of(1)).unwrap();
-        let stage = Stage::new(&lab, qemu);
+        let stage = Stage::new(&lab, qemu, release);
+        if group.iter().any(|kind| kind.devices.contains("<encryption")) {
+            stage.files.encrypt(&stage.hosts);
+        }
         let xmls: Vec<_> = group.iter().zip(0..).map(|(kind, n)| stage.xml(kind, n)).collect();
         stage.start(group, &xmls);
         // `virsh` finds a new volume of a shared pool only after this.
@@ -93,7 +110,7 @@ fn compare(kinds: &[Kind], qemu: Qemu) -> Vec<String> {
         stage.start(group, &xmls);
         let before = faults.len();
         rows.extend(stage.by_rackferry(group, &oracle, &mut faults));
-        faults.extend(fallbacks(&lab));
+        faults.extend(lab.fallbacks());
         faults[before..].iter().for_each(|fault| println!("FAULT {fault}"));
         drop(stage);
         lab.down().unwrap();
@@ -119,7 +136,7 @@ struct Stage<'a> {
 }
 
 impl<'a> Stage<'a> {
-    fn new(lab: &'a Lab, qemu: Qemu) -> Self {
+    fn new(lab: &'a Lab, qemu: Qemu, release: Release) -> Self {
         let hosts = [lab.host("a", 1), lab.host("b", 1)];
         for host in hosts {
             let bridge = "link add br0 type bridge\nlink set br0 up\n";
@@ -127,8 +144,7 @@ impl<'a> Stage<'a> {
         }
         netns::ip(Some(&hosts[0].namespace), "link add br-here type bridge\n").unwrap();
         let files = Files::make(lab);
-        let hosts =
-            hosts.map(|host| Libvirt::start_with(lab, host, Release::default(), qemu).unwrap());
+        let hosts = hosts.map(|host| Libvirt::start_with(lab, host, release, qemu).unwrap());
         let listeners = hosts.each_ref().map(|host| {
             files.equip(host);
             let mut virsh = Command::new("stdbuf");

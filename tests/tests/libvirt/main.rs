@@ -7,6 +7,7 @@ mod cpu;
 mod disks;
 mod hook;
 mod kinds;
+mod off;
 mod power;
 mod relay;
 mod same_disks;
@@ -157,8 +158,7 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
         wait_for(|| hook.told() == BTreeSet::from_iter(arrives.iter().chain(&leaves).cloned()));
         hook.forget();
     }
-    assert_eq!(fallbacks(&lab), [""; 0]);
-    is_named_though_shut_off(&site, &here);
+    assert_eq!(lab.fallbacks(), [""; 0]);
     is_migrated_by_others(&lab, &site, [&here, &there]);
     drop(site);
     drop((here, there));
@@ -167,7 +167,7 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
 
 /// From an older libvirt to a newer one, between two newer ones, and back.
 #[test]
-#[ignore = "needs `cargo xtask setup --machines` and some minutes"]
+#[ignore = "needs `cargo xtask setup --libvirts` and some minutes"]
 fn a_domain_moves_between_releases_of_libvirt() {
     if !libvirt::is_here("a_domain_moves_between_releases_of_libvirt") {
         return;
@@ -201,20 +201,6 @@ fn a_domain_moves_between_releases_of_libvirt() {
     }
 }
 
-/// A host that has the only definition of a domain is not empty.
-fn is_named_though_shut_off(site: &Site<'_>, host: &Libvirt<'_>) {
-    let xml = site.lab().folder().join("off.xml");
-    let text = "<domain type='qemu'><name>off</name><memory>65536</memory><os><type>hvm</type></os></domain>";
-    std::fs::write(&xml, text).unwrap();
-    host.virsh(&["define", xml.to_str().unwrap()]).unwrap();
-    let named = || {
-        let check = site.cli_outcome(&["check", &host.host.name(), "--to", "b"]).unwrap();
-        check["unmanaged"][0]["vm"] == "off"
-    };
-    wait_for(named);
-    host.virsh(&["undefine", "off"]).unwrap();
-}
-
 /// A domain is given back after a move that was undone, and its operator moves it.
 fn is_migrated_by_others(lab: &Lab, site: &Site<'_>, [from, to]: [&Libvirt<'_>; 2]) {
     from.virsh(&["migrate-setmaxdowntime", GUEST, "450"]).unwrap();
@@ -236,7 +222,8 @@ fn is_migrated_by_others(lab: &Lab, site: &Site<'_>, [from, to]: [&Libvirt<'_>; 
     let flags = ["migrate", "--live", "--persistent", "--undefinesource", GUEST];
     let order = [&flags[..], &["--desturi", &uri, "--migrateuri", &stream]].concat();
     // Its new host may still be ending the copy of the move that was undone.
-    wait_for(|| from.virsh(&order).is_ok());
+    wait_for(|| to.state_of(GUEST).is_none());
+    from.virsh(&order).unwrap();
     lab.heartbeats().wait_beat(GUEST, BEAT).unwrap();
     lab.heartbeats().check(&[GUEST], CHECK).unwrap();
     // There it is one like any other.
@@ -301,14 +288,6 @@ fn a_domain_of_the_agents_runs_once_whatever_is_killed() {
         wait_for(|| hosts[1].state_of(GUEST).is_none());
         lab.heartbeats().check(&[GUEST], CHECK).unwrap();
     }
-}
-
-/// The fallbacks that agents have counted: each is logged, too.
-fn fallbacks(lab: &Lab) -> Vec<String> {
-    let logs = lab.hosts().iter().map(|host| lab.printed(&format!("agent-{}", host.name())));
-    let counted = |line: &&str| line.contains("rackferry_agent::metrics: fallback ");
-    logs.flat_map(|log| log.lines().filter(counted).map(str::to_owned).collect::<Vec<_>>())
-        .collect()
 }
 
 fn status(site: &Site<'_>, id: &str) -> Value {

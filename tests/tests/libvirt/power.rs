@@ -55,12 +55,15 @@ fn a_domain_with_autostart_runs_once_after_every_fault() {
             strikes.extend([SOURCE, TARGET].map(|host| (phase, host, fault)));
         }
     }
-    run("a_domain_with_autostart_runs_once_after_every_fault", &strikes);
+    let fallbacks = run("a_domain_with_autostart_runs_once_after_every_fault", &strikes);
+    // Else the tests that expect none could not fail.
+    assert!(fallbacks.is_none_or(|all| all.iter().any(|line| line.contains("last_cookie"))));
 }
 
-fn run(test: &str, strikes: &[Strike]) {
+/// Gives the fallbacks that were taken; none if the test cannot run here.
+fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
     if !libvirt::is_here(test) {
-        return;
+        return None;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
@@ -98,7 +101,9 @@ fn run(test: &str, strikes: &[Strike]) {
     }
     drop(site);
     drop(hosts);
+    let fallbacks = lab.fallbacks();
     lab.down().unwrap();
+    Some(fallbacks)
 }
 
 fn disk(host: &Libvirt<'_>) -> std::path::PathBuf {

@@ -33,6 +33,9 @@ pub struct Arguments {
     /// VMs on each host.
     #[arg(long, default_value_t = 4)]
     vms_per_host: usize,
+    /// The VMs are domains of libvirt.
+    #[arg(long)]
+    libvirt: bool,
     /// Memory of each VM, MiB.
     #[arg(long, default_value_t = 128)]
     memory: u32,
@@ -59,6 +62,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         hosts: arguments.hosts,
         coordinators: arguments.coordinators,
         vms_per_host: arguments.vms_per_host,
+        libvirt: arguments.libvirt,
         memory_mib: arguments.memory,
         heartbeat: arguments.heartbeat.map(Duration::from_millis),
         core: arguments.core,

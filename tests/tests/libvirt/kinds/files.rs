@@ -50,6 +50,10 @@ impl Files {
         let network =
             "<network><name>lan</name><forward mode='bridge'/><bridge name='br0'/></network>";
         fs::write(at("lan.xml"), network).unwrap();
+        let secret =
+            "<secret private='yes'><uuid>5ec2e700-0000-4000-8000-000000000001</uuid></secret>";
+        fs::write(at("secret.xml"), secret).unwrap();
+        fs::write(at("passphrase"), "example").unwrap();
         overlay(&at("boot.img"), "raw", &at("top.qcow2"));
         let device = run(Command::new("losetup").args(["--find", "--show"]).arg(at("device.img")));
         // The hosts' policy has the lab's folder.
@@ -87,6 +91,29 @@ impl Files {
 
     pub fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.folder())
+    }
+
+    /// Makes the LUKS disk, and gives hosts its secret. QEMU takes seconds for that.
+    pub fn encrypt(&self, hosts: &[Libvirt<'_>]) {
+        let (file, secret) = (self.path("passphrase"), self.path("secret.xml"));
+        let mut create = Command::new("qemu-img");
+        create.args([
+            "create",
+            "-q",
+            "-f",
+            "luks",
+            "--object",
+            &format!("secret,id=s,file={file}"),
+        ]);
+        run(create
+            .args(["-o", "key-secret=s,iter-time=10"])
+            .arg(self.shared.join("luks.img"))
+            .arg("1M"));
+        let uuid = "5ec2e700-0000-4000-8000-000000000001";
+        for host in hosts {
+            host.virsh(&["secret-define", &secret]).unwrap();
+            host.virsh(&["secret-set-value", uuid, "--plain", "--file", &file]).unwrap();
+        }
     }
 
     /// Gives a host its network, its pools, and the base of its local overlays.

@@ -180,6 +180,12 @@ pub const KINDS: &[Kind] = &[
         ..PLAIN
     },
     Kind {
+        what: "a LUKS disk on shared storage, its secret on both hosts",
+        name: "luks",
+        devices: "<disk type='file' device='disk'><driver name='qemu' type='raw' cache='none'/><source file='SHARED/luks.img'><encryption format='luks'><secret type='passphrase' uuid='5ec2e700-0000-4000-8000-000000000001'/></encryption></source><target dev='vdb' bus='virtio'/></disk>",
+        ..PLAIN
+    },
+    Kind {
         what: "disks that QEMU reaches by the network, such as `nbd`",
         name: "nbd",
         devices: "<disk type='network' device='disk'><driver name='qemu' type='raw' cache='none'/><source protocol='nbd' name=''><host transport='unix' socket='FOLDER/nbd.sock'/></source><target dev='vdb' bus='virtio'/><readonly/></disk>",

@@ -11,6 +11,7 @@ use crate::run::{quiet, run};
 
 const SOURCES: &str = "/etc/apt/sources.list.d";
 const BACKPORTS: &str = "deb http://deb.debian.org/debian bookworm-backports main\n";
+const SOURCE_CODE: &str = "deb-src http://deb.debian.org/debian bookworm main\n";
 
 /// Installs the packages that are missing.
 pub fn install<S: AsRef<str>>(packages: &[S]) -> Result<()> {
@@ -40,6 +41,31 @@ pub fn download(package: &str, folder: &Path) -> Result<PathBuf> {
     )?;
     let file = fs::read_dir(folder)?.next().context("apt-get downloaded nothing")??;
     Ok(file.path())
+}
+
+/// Unpacks the patched source of a package of Debian 12 below an empty folder; the source's folder.
+pub fn source(package: &str, folder: &Path) -> Result<PathBuf> {
+    println!("set-up: downloading the source of {package}");
+    install(&["dpkg-dev"])?;
+    if folder.exists() {
+        fs::remove_dir_all(folder)?;
+    }
+    // Lists of its own: the machine's stay as they are.
+    fs::create_dir_all(folder.join("lists/partial"))?;
+    fs::write(folder.join("sources.list"), SOURCE_CODE)?;
+    let shown = folder.display();
+    let options = [
+        format!("-oDir::Etc::SourceList={shown}/sources.list"),
+        format!("-oDir::Etc::SourceParts={shown}/none"),
+        format!("-oDir::State::Lists={shown}/lists"),
+        format!("-oDir::Cache={shown}/lists"),
+        "-oAPT::Sandbox::User=root".to_owned(),
+    ];
+    for order in [&["update"][..], &["source", package]] {
+        quiet(Command::new("apt-get").args(&options).args(order).current_dir(folder))?;
+    }
+    let mut all = fs::read_dir(folder)?.flatten().map(|entry| entry.path());
+    all.find(|path| path.join("debian").is_dir()).context("apt-get unpacked nothing")
 }
 
 /// Unpacks a package file below `root` without installing it.

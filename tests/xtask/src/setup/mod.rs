@@ -26,12 +26,15 @@ pub struct Arguments {
     /// Also fetch the kernel of Lab B and pack its initrd.
     #[arg(long)]
     lab_b: bool,
-    /// Build the root file system of machines that boot Debian, for `cargo xtask package --test`, and unpack a newer libvirt.
+    /// Build the root file system of machines that boot Debian, for `cargo xtask package --test`.
     #[arg(long, conflicts_with = "lab_b")]
     machines: bool,
     /// Pack the initrd of `cargo xtask group`, for the kernel of Lab B.
     #[arg(long, conflicts_with_all = ["lab_b", "machines"])]
     group: bool,
+    /// Unpack a newer libvirt, and build its modular daemons, for tests that are ignored by default.
+    #[arg(long, conflicts_with_all = ["lab_b", "machines", "group"])]
+    libvirts: bool,
 }
 
 /// Runs the steps that are asked for.
@@ -40,6 +43,7 @@ pub fn set_up(arguments: &Arguments) -> Result<()> {
         Arguments { lab_b: true, .. } => run_lab_b(),
         Arguments { machines: true, .. } => for_machines(),
         Arguments { group: true, .. } => for_groups(),
+        Arguments { libvirts: true, .. } => for_other_libvirts(),
         _ => run(),
     }
 }
@@ -88,8 +92,14 @@ pub fn for_domains() -> Result<()> {
 /// Makes what machines that boot Debian are made of, after all that guests need.
 pub fn for_machines() -> Result<()> {
     for_guests()?;
-    libvirt::unpack_newer()?;
     machines::build()
+}
+
+/// Provides a newer libvirt, and the modular daemons.
+fn for_other_libvirts() -> Result<()> {
+    run()?;
+    libvirt::unpack_newer()?;
+    libvirt::build_modular()
 }
 
 /// Makes what guests that talk by RDMA need.

@@ -1,0 +1,136 @@
+//! Domains that are shut off, and QEMUs of domains that others have started.
+
+use std::fs;
+
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::moves::{Arrival, Departure, Disks};
+use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::wire::call;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::{self, DISKS, Libvirt};
+use rackferry_tests::procs::MARK;
+use rackferry_tests::{Lab, Topology};
+use serde_json::{Value, json};
+
+use super::wait_for;
+
+const UEFI: &str = "<loader readonly='yes' type='pflash'>FOLDER/code.fd</loader>\
+                    <nvram template='FOLDER/vars.fd'>/var/lib/libvirt/qemu/nvram/whole_VARS.fd</nvram>";
+const TPM: &str = "<tpm model='tpm-crb'><backend type='emulator' version='2.0'/></tpm>\
+                   <graphics type='vnc' passwd='secret'/>";
+
+/// Defines a domain; the file with its XML.
+fn define(lab: &Lab, host: &Libvirt<'_>, name: &str, (os, devices): (&str, &str)) -> String {
+    let xml = format!(
+        "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'><name>{name}</name>
+         <memory unit='MiB'>64</memory><os><type machine='pc-q35-7.2'>hvm</type>{os}</os><features><acpi/></features>
+         <devices><emulator>{}</emulator>{devices}</devices>
+         <qemu:commandline><qemu:env name='{MARK}' value='{}'/></qemu:commandline></domain>",
+        libvirt::QEMU.binary().display(),
+        lab.prefix()
+    );
+    let file = format!("{}/{name}.xml", lab.folder().display());
+    fs::write(&file, xml.replace("FOLDER", lab.folder().to_str().unwrap())).unwrap();
+    host.virsh(&["define", &file]).unwrap();
+    file
+}
+
+fn disk(path: &str) -> String {
+    format!("<disk type='file'><source file='{path}'/><target dev='vda' bus='virtio'/></disk>")
+}
+
+/// All that a host keeps of the domain `whole`.
+fn kept(host: &Libvirt<'_>) -> (String, bool, Vec<u8>, Vec<u8>) {
+    let uuid = host.virsh(&["domuuid", "whole"]).unwrap();
+    let read = |path: &str| fs::read(host.folder().join(path)).unwrap();
+    (
+        host.virsh(&["dumpxml", "--security-info", "whole"]).unwrap(),
+        host.virsh(&["list", "--all", "--autostart", "--name"]).unwrap() == "whole",
+        read("lib/qemu/nvram/whole_VARS.fd"),
+        read(&format!("lib/swtpm/{uuid}/tpm2/tpm2-00.permall")),
+    )
+}
+
+fn names(list: &Value) -> Vec<&str> {
+    list.as_array().unwrap().iter().map(|one| one["vm"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
+    if !libvirt::is_here("a_domain_that_is_shut_off_moves_if_its_disks_can") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    for (name, fill) in [("code.fd", 0), ("vars.fd", 7), ("shared.img", 0)] {
+        fs::write(lab.folder().join(name), vec![fill; 128 << 10]).unwrap();
+    }
+    fs::write(here.disks().unwrap().join("own.img"), [0; 512]).unwrap();
+    define(&lab, &here, "whole", (UEFI, &(disk("FOLDER/shared.img") + TPM)));
+    define(&lab, &here, "local", ("", &disk(&format!("{DISKS}/own.img"))));
+    let bridge = "<interface type='bridge'><source bridge='nowhere'/></interface>";
+    define(&lab, &here, "unplugged", ("", bridge));
+    define(&lab, &here, "excluded", ("", ""));
+    here.virsh(&["start whole --paused; destroy whole; autostart whole"]).unwrap();
+    let was = kept(&here);
+    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
+    let site = Site::up(&lab, settings).unwrap();
+    let check = || site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
+    wait_for(|| !names(&check()["vms"]).is_empty());
+    assert_eq!(names(&check()["vms"]), ["excluded", "whole"]);
+    assert_eq!(names(&check()["unmanaged"]), ["local", "unplugged"]);
+
+    let order = ["evacuate", "a", "--to", "b", "--yes", "--exclude", "excluded"];
+    let ended = site.cli_outcome(&order).unwrap();
+    let moved = json!([{"vm": "whole", "source_host": "a-1", "target_host": "b-1"}]);
+    assert_eq!((&ended["definitions"], &ended["result_code"]), (&moved, &json!(4)), "{ended:#}");
+    assert_eq!(names(&ended["remaining"]), ["excluded", "local", "unplugged"]);
+    for (number, cause) in [(1, "own.img is on this host alone"), (2, "network device nowhere")] {
+        assert!(ended["remaining"][number]["reason"].to_string().contains(cause), "{ended:#}");
+    }
+    assert_eq!(there.virsh(&["list", "--all", "--name"]).unwrap(), "whole");
+    assert_eq!((here.state_of("whole"), kept(&there)), (None, was.clone()));
+
+    site.cli_json(&["restore", ended["id"].as_str().unwrap(), "--yes"]).unwrap();
+    assert_eq!((there.state_of("whole"), kept(&here)), (None, was));
+    here.virsh(&["undefine local; undefine unplugged; start whole --paused; destroy whole"])
+        .unwrap();
+    let is_off = |one: &Value| one["findings"].to_string().contains("only its definition moves");
+    wait_for(|| check()["vms"].as_array().unwrap().iter().filter(|one| is_off(one)).count() == 2);
+    assert_eq!(site.cli_code(&order[..5]).unwrap(), Some(0));
+    assert_eq!(here.virsh(&["list", "--all", "--name"]).unwrap(), "");
+    assert_eq!(lab.fallbacks(), [""; 0]);
+    drop(site);
+    drop((here, there));
+    lab.down().unwrap();
+}
+
+/// While a move is undone, its operator starts the domain on the target, or migrates it there: that QEMU may be its only one.
+#[test]
+fn a_target_discards_no_qemu_but_its_own() {
+    if !libvirt::is_here("a_target_discards_no_qemu_but_its_own") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let file = define(&lab, &here, "web", ("", ""));
+    fs::write(&file, here.virsh(&["dumpxml", "web"]).unwrap()).unwrap();
+    here.virsh(&["start", "web"]).unwrap();
+    let socket = there.listening("arrives").unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = Client::connect(&here.socket()).await.unwrap();
+        let domain = client.call(call::lookup("web")).await.unwrap();
+        let (_locked, offer) =
+            Departure::begin(client, &domain, Disks::default(), false).await.unwrap();
+        let client = Client::connect(&there.socket()).await.unwrap();
+        let prepared =
+            Arrival::prepare(client, (&domain, &offer), &socket, &Disks::default()).await;
+        let (mut arrival, _) = prepared.unwrap();
+        there.virsh(&["destroy", "web"]).unwrap();
+        there.virsh(&["create", "--paused", &file]).unwrap();
+        assert_eq!(arrival.discard().await, Copy::Gone);
+    });
+    assert_eq!(there.state_of("web").as_deref(), Some("paused"));
+    drop((here, there));
+    lab.down().unwrap();
+}
