@@ -50,7 +50,7 @@ use view::{figures, problems, published, shown, vm};
 
 pub use planning::definitions::{DefinitionTask, Reach};
 pub use planning::placement;
-pub use records::definition::{DefinitionMove, DefinitionStage};
+pub use records::definition::{DefinitionMove, DefinitionStage, Digests};
 pub use scheduling::{JOB_CALLS, JobCall, JobOrder, JobStage, JobState, fair, job_window, shares};
 
 pub use audit::{Done, Refused};

@@ -76,6 +76,18 @@ fn an_evacuation_waits_for_a_definition_that_is_being_removed() {
     assert_eq!(state(&desk), EvacuationState::Done);
 }
 
+#[test]
+fn a_libvirt_that_is_slow_to_remove_a_domain_is_waited_for() {
+    let (mut desk, a, _) = arrived();
+    for _ in 0..6 {
+        desk.report(a, marked(RunState::Dead));
+        desk.pass(8 * SECOND);
+    }
+    desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
+    desk.report(a, vec![]);
+    assert_eq!(state(&desk), EvacuationState::Done);
+}
+
 /// The session's last message comes whether the release has succeeded or not.
 #[test]
 fn a_release_that_fails_leaves_the_host_not_empty() {

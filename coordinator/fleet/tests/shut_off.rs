@@ -1,9 +1,9 @@
 //! Evacuations and domains that are shut off. The steps of their moves are the coordinator's.
 
-use crate::common::{Desk, SECOND, shut_off};
+use crate::common::{Desk, SECOND, domain, request, shut_off};
 use rackferry_fleet::{
-    Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, Reach, Said,
-    Strangers,
+    Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, Reach,
+    RunState, Said, Strangers,
 };
 
 const ID: EvacuationId = EvacuationId(1);
@@ -69,4 +69,104 @@ fn a_move_that_has_not_begun_ends_with_its_evacuation() {
     let (mut desk, _) = begun();
     desk.cancel(ID);
     assert_eq!((state(&desk), desk.fleet.definitions_due()), (EvacuationState::Cancelled, vec![]));
+}
+
+fn committed() -> DefinitionStage {
+    DefinitionStage::Committed { autostart: true, digests: Default::default() }
+}
+
+fn stream_of(desk: &Desk, host: &str) -> Connection {
+    let due = desk.fleet.definitions_due().remove(0).1;
+    match due.targets.into_iter().find(|(name, _)| name.as_str() == host) {
+        Some((_, Reach::At(connection))) => connection,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// That its source has no definition does not prove that its target has the last one.
+#[test]
+fn a_definition_that_was_left_gets_no_autostart_while_its_domain_runs_elsewhere() {
+    let undoing = DefinitionStage::Undoing {
+        autostart: true,
+        digests: Default::default(),
+        why: "no answer".to_owned(),
+    };
+    for stage in [committed(), undoing] {
+        let (mut desk, a) = begun();
+        let b = stream_of(&desk, "b1");
+        advance(&mut desk, stage);
+        desk.handle(Event::Disconnected(b));
+        desk.pass(121 * SECOND);
+        assert_eq!(state(&desk), EvacuationState::Incomplete);
+
+        // The host has to be emptied: its operator starts the domain, and it moves while it runs.
+        let running = || vec![domain("web", "1", RunState::Running)];
+        lists(&mut desk, a, Strangers::default());
+        desk.report(a, running());
+        let c = desk.connect("c1", "c", "boot-c", vec![]);
+        let id = desk.migrate("web", "c1").expect("it can move");
+        desk.complete(a, c, id.0);
+        desk.report(c, running());
+        desk.report(a, vec![]);
+        assert_eq!(desk.vm("web").owner, "c1".into());
+
+        let b = desk.connect("b1", "b", "next-boot-b", vec![]);
+        lists(&mut desk, b, shut_off("web", "1"));
+        assert_eq!(desk.fleet.definitions_due()[0].1.used_on, ["c1".into()].into());
+    }
+}
+
+#[test]
+fn an_evacuation_that_has_lost_a_definition_is_not_done() {
+    let (mut desk, a) = begun();
+    let b = stream_of(&desk, "b1");
+    advance(&mut desk, committed());
+    lists(&mut desk, a, Strangers::default());
+    desk.handle(Event::Disconnected(b));
+    advance(&mut desk, DefinitionStage::Stays { why: "neither host has it any more".to_owned() });
+    assert_ne!(state(&desk), EvacuationState::Done);
+}
+
+/// Its source has removed it, and its target is gone before it has got autostart.
+#[test]
+fn an_evacuation_whose_definition_is_on_its_way_is_not_done() {
+    let (mut desk, a) = begun();
+    let b = stream_of(&desk, "b1");
+    advance(&mut desk, committed());
+    lists(&mut desk, a, Strangers::default());
+    desk.handle(Event::Disconnected(b));
+    desk.pass(121 * SECOND);
+    assert_ne!(state(&desk), EvacuationState::Done);
+}
+
+#[test]
+fn a_host_is_not_empty_while_a_definition_comes_to_it() {
+    let (mut desk, _) = begun();
+    desk.connect("c1", "c", "boot-c", vec![]);
+    advance(&mut desk, DefinitionStage::Copying { autostart: true });
+    let refused = desk.fleet.plan_evacuation(&request("b1", "c")).expect_err("it is not empty");
+    assert!(refused.to_string().contains("its definition comes from a1"), "{refused}");
+}
+
+#[test]
+fn a_restore_names_the_definitions_that_it_does_not_bring_back() {
+    let mut desk = Desk::new();
+    let a = desk.connect("a1", "a", "boot-a", vec![]);
+    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    lists(&mut desk, a, shut_off("web", "1"));
+    lists(&mut desk, b, Strangers::default());
+    desk.evacuate("a", "b");
+    advance(&mut desk, DefinitionStage::Moved);
+    lists(&mut desk, a, shut_off("db", "2"));
+    advance(&mut desk, DefinitionStage::Moved);
+    lists(&mut desk, a, Strangers::default());
+    assert_eq!(state(&desk), EvacuationState::Done);
+
+    // One of both has been started since.
+    lists(&mut desk, b, shut_off("db", "2"));
+    desk.report(b, vec![domain("web", "1", RunState::Running)]);
+    let plan = desk.fleet.plan_restore(ID).expect("one goes back");
+    let moves = plan.moves.iter().map(|one| &one.vm);
+    let mut named = moves.chain(plan.staying.iter().map(|one| &one.vm));
+    assert!(named.any(|vm| vm.as_str() == "web"), "{plan:?}");
 }

@@ -2,7 +2,9 @@
 //!
 //! Invariants: a host removes the definition only after the other one was seen to have it, and at most one has autostart.
 
-use rackferry_fleet::{Connection, DefinitionMove, DefinitionStage, DefinitionTask, Reach};
+use rackferry_fleet::{
+    Connection, DefinitionMove, DefinitionStage, DefinitionTask, Digests, HostName, Reach,
+};
 use rackferry_proto::v1::{
     CheckReport, Definition, DefinitionOrder, DefinitionStep, Finding, FindingCode, Severity,
     TargetCheck, VmCheck,
@@ -106,14 +108,18 @@ impl<A: Agents> At<'_, A> {
         self.order(step, DefinitionOrder { definition: Some(it), ..Default::default() }).await
     }
 
-    /// Also proves that the host has the domain.
+    async fn find(&self) -> Result<(), Failure> {
+        self.order(DefinitionStep::Find, DefinitionOrder::default()).await.map(drop)
+    }
+
     async fn set_autostart(&self, autostart: bool) -> Result<(), Failure> {
         let order = DefinitionOrder { autostart, ..Default::default() };
         self.order(DefinitionStep::Autostart, order).await.map(drop)
     }
 
-    async fn remove(&self, digest: &str) -> Result<(), Failure> {
-        let order = DefinitionOrder { digest: digest.to_owned(), ..Default::default() };
+    async fn remove(&self, Digests { xml, firmware }: Digests) -> Result<(), Failure> {
+        let order =
+            DefinitionOrder { xml_digest: xml, firmware_digest: firmware, ..Default::default() };
         match self.order(DefinitionStep::Remove, order).await {
             Ok(_) | Err(Failure::Absent) => Ok(()),
             Err(failure) => Err(failure),
@@ -150,7 +156,7 @@ pub fn fit(check: &VmCheck) -> Option<String> {
 
 /// Why a domain stays.
 pub fn why_not(check: &VmCheck) -> String {
-    let none = "no target accepts definitions: each needs [libvirt] and an agent of this version";
+    let none = "no target takes it: one must be connected and not cordoned, with [libvirt] and an agent of this version";
     let mut why = against(check).unwrap_or_else(|| none.to_owned());
     why.truncate(why.floor_char_boundary(REASON_LIMIT));
     why
@@ -164,45 +170,21 @@ pub async fn advance(agents: &impl Agents, task: &DefinitionTask) -> Option<Defi
     }
     let (to, reach) = task.targets.first()?;
     let [source, target] = [task.source, *reach].map(|reach| At { agents, reach, uuid: &of.uuid });
-    let stage = match &of.stage {
-        &DefinitionStage::Copying { autostart } => {
-            let copied = async {
-                let here = |failure: Failure| failure.text(&of.source);
-                source.set_autostart(false).await.map_err(here)?;
-                let (definition, _) = source.read().await.map_err(here)?;
-                let digest = definition.digest.clone();
-                let defined = target.send(DefinitionStep::Define, definition).await;
-                defined.map(|_| digest).map_err(|failure| failure.text(to))
-            };
-            match copied.await {
-                Ok(digest) => DefinitionStage::Committed { autostart, digest },
-                Err(why) => DefinitionStage::Undoing { autostart, why },
-            }
+    let ends = Ends { task, source, target, to };
+    let stage = match of.stage.clone() {
+        DefinitionStage::Copying { autostart } => ends.copy(autostart).await,
+        DefinitionStage::Committed { autostart, digests } => {
+            ends.commit(autostart, digests).await?
         }
-        &DefinitionStage::Committed { autostart, ref digest } => {
-            let undo = |why| DefinitionStage::Undoing { autostart, why };
-            match target.set_autostart(false).await {
-                Err(Failure::Unknown(_)) => return None,
-                Err(failure) => undo(failure.text(to)),
-                Ok(()) => match source.remove(digest).await {
-                    Err(Failure::Unknown(_)) => return None,
-                    Err(failure) => undo(failure.text(&of.source)),
-                    Ok(()) => keep(&target, autostart).await?,
-                },
-            }
-        }
-        &DefinitionStage::Undoing { autostart, ref why } => {
-            match source.set_autostart(autostart).await {
+        DefinitionStage::Undoing { autostart, digests, why } => {
+            match ends.source.set_autostart(autostart && ends.may_start(&of.source)).await {
+                Ok(()) => DefinitionStage::Clearing { digests, why },
                 // The target may have the last definition.
-                Err(Failure::Absent) => keep(&target, autostart).await?,
+                Err(Failure::Absent) => ends.keep(autostart).await?,
                 Err(_) => return None,
-                Ok(()) => match target.remove("").await {
-                    Err(Failure::Unknown(_)) => return None,
-                    Err(failure) => DefinitionStage::Stays { why: failure.text(to) },
-                    Ok(()) => DefinitionStage::Stays { why: why.clone() },
-                },
             }
         }
+        DefinitionStage::Clearing { digests, why } => ends.clear(digests, why).await?,
         _ => return None,
     };
     Some(DefinitionMove { stage, ..of.clone() })
@@ -221,13 +203,74 @@ async fn begin(agents: &impl Agents, task: &DefinitionTask) -> Option<Definition
     Some(DefinitionMove { target, stage, ..task.of.clone() })
 }
 
-/// The source has no definition any more.
-async fn keep(target: &At<'_, impl Agents>, autostart: bool) -> Option<DefinitionStage> {
-    match target.set_autostart(autostart).await {
-        Ok(()) => Some(DefinitionStage::Moved),
-        Err(Failure::Absent) => {
-            Some(DefinitionStage::Stays { why: "neither host has it any more".to_owned() })
+/// Both hosts of a move.
+struct Ends<'a, A> {
+    task: &'a DefinitionTask,
+    source: At<'a, A>,
+    target: At<'a, A>,
+    to: &'a HostName,
+}
+
+impl<A: Agents> Ends<'_, A> {
+    fn may_start(&self, host: &HostName) -> bool {
+        self.task.used_on.iter().all(|other| other == host)
+    }
+
+    async fn copy(&self, autostart: bool) -> DefinitionStage {
+        let read = async {
+            self.source.set_autostart(false).await?;
+            self.source.read().await
+        };
+        let undo = |digests, why| DefinitionStage::Undoing { autostart, digests, why };
+        let definition = match read.await {
+            Ok((definition, _)) => definition,
+            Err(failure) => return undo(Digests::default(), failure.text(&self.task.of.source)),
+        };
+        let (xml, firmware) = (definition.xml_digest.clone(), definition.firmware_digest.clone());
+        let digests = Digests { xml, firmware };
+        match self.target.send(DefinitionStep::Define, definition).await {
+            Ok(_) => DefinitionStage::Committed { autostart, digests },
+            Err(failure) => undo(digests, failure.text(self.to)),
         }
-        Err(_) => None,
+    }
+
+    async fn commit(&self, autostart: bool, digests: Digests) -> Option<DefinitionStage> {
+        let why = match self.target.find().await {
+            Err(failure) => failure.text(self.to),
+            Ok(()) => match self.source.remove(digests.clone()).await {
+                Err(Failure::Unknown(_)) => return None,
+                Err(failure) => failure.text(&self.task.of.source),
+                Ok(()) => return self.keep(autostart).await,
+            },
+        };
+        Some(DefinitionStage::Undoing { autostart, digests, why })
+    }
+
+    /// The source has no definition any more.
+    async fn keep(&self, autostart: bool) -> Option<DefinitionStage> {
+        match self.target.set_autostart(autostart && self.may_start(self.to)).await {
+            Ok(()) => Some(DefinitionStage::Moved),
+            Err(Failure::Absent) => {
+                Some(DefinitionStage::Stays { why: "neither host has it any more".to_owned() })
+            }
+            Err(_) => None,
+        }
+    }
+
+    async fn clear(&self, digests: Digests, why: String) -> Option<DefinitionStage> {
+        if self.target.reach == Reach::Away {
+            return None;
+        }
+        let why = match self.source.find().await {
+            Ok(()) => match self.target.remove(Digests { xml: String::new(), ..digests }).await {
+                Ok(()) => why,
+                Err(Failure::Unknown(_)) => return None,
+                Err(failure) => failure.text(self.to),
+            },
+            // Its operator has chosen: what the target has may be the last definition.
+            Err(Failure::Absent) => why,
+            Err(_) => return None,
+        };
+        Some(DefinitionStage::Stays { why })
     }
 }

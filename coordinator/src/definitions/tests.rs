@@ -46,16 +46,18 @@ impl World {
         match (order.step(), &mut self.hosts[host]) {
             (DefinitionStep::Check, _) => {}
             (DefinitionStep::Define, here) => {
-                let version = order.definition.as_ref().unwrap().digest.parse().unwrap();
+                let version = order.definition.as_ref().unwrap().xml_digest.parse().unwrap();
                 *here = Some(Defined { version, autostart: false });
             }
             (_, None) => report.no_domain = true,
             (DefinitionStep::Read, Some(Defined { version, autostart })) => {
-                let (digest, autostart) = (version.to_string(), *autostart);
-                report.definition = Some(Definition { digest, autostart, ..Default::default() });
+                let (xml_digest, autostart) = (version.to_string(), *autostart);
+                report.definition =
+                    Some(Definition { xml_digest, autostart, ..Default::default() });
             }
+            (DefinitionStep::Find, _) => {}
             (DefinitionStep::Autostart, Some(here)) => here.autostart = order.autostart,
-            (_, Some(here)) if !["", &here.version.to_string()].contains(&&*order.digest) => {
+            (_, Some(here)) if !["", &here.version.to_string()].contains(&&*order.xml_digest) => {
                 let (cause, fix) = Default::default();
                 report.findings.push(finding(Severity::Blocks, FindingCode::VmState, cause, fix));
             }
@@ -112,7 +114,8 @@ async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
         stage: DefinitionStage::Waiting,
         since: Moment(0),
     };
-    let mut task = DefinitionTask { of, source, targets: vec![("b1".into(), target)] };
+    let (targets, used_on) = (vec![("b1".into(), target)], Default::default());
+    let mut task = DefinitionTask { of, source, targets, used_on };
     while !task.of.is_over() {
         let next = advance(&world, &task).await;
         let mut world = world.lock().unwrap();
@@ -122,8 +125,11 @@ async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
         }
     }
     let world = world.into_inner().unwrap();
-    let host = if task.of.stage == DefinitionStage::Moved { TARGET } else { SOURCE };
-    let whole = Defined { version: world.latest, autostart: true };
+    // Its operator has removed the source's when the move was undone.
+    let was_chosen = world.hosts[SOURCE].is_none() && task.of.stage != DefinitionStage::Moved;
+    assert!(!was_chosen || world.faults.iter().any(|(_, it)| *it == Fault::Undefined(SOURCE)));
+    let host = if task.of.stage == DefinitionStage::Moved || was_chosen { TARGET } else { SOURCE };
+    let whole = Defined { version: world.latest, autostart: !was_chosen };
     assert_eq!((world.hosts[host], world.hosts[1 - host]), (Some(whole), None), "{world:?}");
     (host, world.orders)
 }

@@ -17,8 +17,8 @@ use rackferry_proto::{
         CreateEvacuationResponse, Evacuation, EvacuationState, GetEvacuationRequest,
         GetEvacuationResponse, ListEvacuationsRequest, ListEvacuationsResponse,
         PauseEvacuationRequest, PauseEvacuationResponse, RestoreEvacuationRequest,
-        RestoreEvacuationResponse, ResumeEvacuationRequest, ResumeEvacuationResponse,
-        WatchEvacuationRequest, WatchEvacuationResponse,
+        RestoreEvacuationResponse, ResumeEvacuationRequest, ResumeEvacuationResponse, StayingVm,
+        VmCheck, WatchEvacuationRequest, WatchEvacuationResponse,
         evacuation_service_server::EvacuationService,
     },
 };
@@ -134,10 +134,16 @@ impl Evacuations {
             let shown = self.handle.published().await?;
             let plan = convert::restore_plan(&shown, evacuation, options, &restore.moves);
             let off = move |fleet: &Fleet, _| fleet.definition_tasks(restore.definitions, &[]);
-            let (definitions, _) =
+            let (definitions, unfit) =
                 definitions::plan(&self.handle, self.handle.ask(off).await?).await;
             let evacuation = Some(Evacuation { definitions, ..plan });
-            let staying = restore.staying.into_iter().map(convert::staying).collect();
+            let stays = |check: &VmCheck| StayingVm {
+                vm: check.vm.clone(),
+                host: check.host.clone(),
+                reason: definitions::why_not(check),
+            };
+            let staying = restore.staying.into_iter().map(convert::staying);
+            let staying = staying.chain(unfit.iter().map(stays)).collect();
             return Ok(RestoreEvacuationResponse { evacuation, staying, blocked });
         }
         let begin = || self.begin_restore(request.clone(), act.clone());

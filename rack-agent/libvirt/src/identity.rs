@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use quick_xml::DeError;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::wire::Domain;
 
@@ -16,6 +17,9 @@ struct Head {
 
 #[derive(Deserialize)]
 struct Os {
+    #[serde(rename = "@firmware")]
+    firmware: Option<String>,
+    loader: Option<IgnoredAny>,
     nvram: Option<Nvram>,
 }
 
@@ -42,6 +46,13 @@ pub fn domain(xml: &str) -> Result<Domain, DeError> {
     let number = u128::from_str_radix(&uuid.replace('-', ""), 16);
     let number = number.map_err(|_| DeError::Custom(format!("{uuid:?} is no UUID")))?;
     Ok(Domain::new(name, number.to_be_bytes()))
+}
+
+/// Whether a domain has other firmware than QEMU's own, and so may have variables.
+#[must_use]
+pub fn has_firmware(xml: &str) -> bool {
+    let os = quick_xml::de::from_str::<Head>(xml).ok().and_then(|head| head.os);
+    os.is_some_and(|os| os.firmware.is_some() || os.loader.is_some())
 }
 
 /// The file of a domain's UEFI variables, if it has one.

@@ -15,6 +15,8 @@ use crate::preflight::{self, blocks};
 use crate::vm::libvirt::identity::vm_name;
 use crate::vm::libvirt::{Definitions, off};
 
+const HELD: &str = "a migration holds its definition";
+
 /// Does one step. Once polled it is carried out, in the order of arrival.
 pub async fn obey(agent: Agent, order: v1::DefinitionOrder) -> v1::CheckReport {
     let (check, step) = (order.check, order.step());
@@ -66,13 +68,14 @@ async fn do_step(
         }
         (_, None) => report.no_domain = true,
         (DefinitionStep::Read, Some(domain)) => report = host.read(&domain).await?,
-        (DefinitionStep::Autostart, Some(domain)) => {
+        (step @ (DefinitionStep::Find | DefinitionStep::Autostart), Some(domain)) => {
             report.no_domain = !client.call(call::is_persistent(&domain)).await?;
-            if !report.no_domain {
+            if !report.no_domain && step == DefinitionStep::Autostart {
+                ensure!(!host.definitions.is_held(&vm_name(&domain)), HELD);
                 off::set_autostart(&client, &domain, order.autostart).await?;
             }
         }
-        (DefinitionStep::Remove, Some(domain)) => host.remove(&domain, &order.digest).await?,
+        (DefinitionStep::Remove, Some(domain)) => host.remove(&domain, &order).await?,
     }
     Ok(report)
 }
@@ -94,7 +97,7 @@ impl Host<'_> {
     async fn is_off(&self, domain: &Domain) -> Result<()> {
         let (cause, remedy) = match self.client.call(call::state(domain)).await? {
             Standing::Off(_) if self.definitions.is_held(&vm_name(domain)) => {
-                ("a migration holds its definition", "see rackferry doctor")
+                (HELD, "see rackferry doctor")
             }
             Standing::Off(_) => return Ok(()),
             _ => ("it has been started", "evacuate again: it moves like any domain that runs"),
@@ -136,11 +139,14 @@ impl Host<'_> {
         self.report().await
     }
 
-    async fn remove(&self, domain: &Domain, digest: &str) -> Result<()> {
+    async fn remove(&self, domain: &Domain, order: &v1::DefinitionOrder) -> Result<()> {
         self.is_off(domain).await?;
         let now = off::read(self.client, self.agent.storage(), domain).await?;
-        if !digest.is_empty() && digest != now.digest {
-            let cause = "it was changed while its definition moved".to_owned();
+        let differs = |was: &String, is: &String| !was.is_empty() && was != is;
+        if differs(&order.xml_digest, &now.xml_digest)
+            || differs(&order.firmware_digest, &now.firmware_digest)
+        {
+            let cause = "it was changed or used here while its definition moved".to_owned();
             bail!(Obstacle { cause, remedy: "evacuate again" });
         }
         let name = vm_name(domain);

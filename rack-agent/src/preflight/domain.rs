@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::{blocks, files, host, target, warns};
 use crate::agent::Agent;
-use crate::vm::libvirt::{TPMS, qemu_conf};
+use crate::vm::libvirt::{TPMS, qemu_conf, variables_in_the_way};
 use crate::vm::{Vm, VmSpec};
 
 /// A name that a host knows by itself is found within this.
@@ -189,7 +189,12 @@ pub async fn arrives(agent: &Agent, xml: &str, is_off: bool) -> Vec<v1::Finding>
             findings.push(files::out_of_reach(path, &error));
         }
     }
-    let asked = async { known(&libvirt.connect().await?, &needs).await };
+    let asked = async {
+        let client = libvirt.connect().await?;
+        let taken = variables_in_the_way(&client, xml).await?;
+        let taken = taken.map(|one| blocks(FindingCode::File, one.cause, one.remedy));
+        Ok([known(&client, &needs).await?, Vec::from_iter(taken)].concat())
+    };
     match timeout(ANSWERED_WITHIN, asked).await {
         Ok(Ok(unknown)) => findings.extend(unknown),
         Ok(Err(error)) => findings.push(refused(&error)),

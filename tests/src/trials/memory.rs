@@ -140,13 +140,6 @@ fn moves(
 ) -> Result<()> {
     let mut read = vec![0; site.lab().hosts().len()];
     let mut racks = RACKS;
-    if options.libvirt {
-        // Agents can read the memory of domains that have moved.
-        let [from, to] = racks;
-        let first = site.cli_outcome(&["evacuate", from, "--to", to, "--no-cordon", "--yes"])?;
-        ensure!(first["state"] == "done", "the first moves: {first:#}");
-        racks.reverse();
-    }
     while report.moved < options.moves {
         let [from, to] = racks;
         let mut order = vec!["evacuate", from, "--to", to, "--no-cordon", "--verify", "--yes"];

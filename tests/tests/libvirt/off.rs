@@ -6,13 +6,14 @@ use rackferry_libvirt::client::Client;
 use rackferry_libvirt::moves::{Arrival, Departure, Disks};
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call;
+use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, DISKS, Libvirt};
 use rackferry_tests::procs::MARK;
 use rackferry_tests::{Lab, Topology};
 use serde_json::{Value, json};
 
-use super::wait_for;
+use super::{has_ended, wait_for};
 
 const UEFI: &str = "<loader readonly='yes' type='pflash'>FOLDER/code.fd</loader>\
                     <nvram template='FOLDER/vars.fd'>/var/lib/libvirt/qemu/nvram/whole_VARS.fd</nvram>";
@@ -133,4 +134,68 @@ fn a_target_discards_no_qemu_but_its_own() {
     assert_eq!(there.state_of("web").as_deref(), Some("paused"));
     drop((here, there));
     lab.down().unwrap();
+}
+
+/// The target's agent is down while its move is undone, and while an operator moves the domain there and shuts it down.
+#[test]
+fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
+    if !libvirt::is_here("a_target_keeps_a_definition_that_somebody_else_has_brought") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    define(&lab, &here, "web", ("", ""));
+    here.virsh(&["start", "web"]).unwrap();
+    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
+    let mut site = Site::up(&lab, settings).unwrap();
+    site.wait_listed(&["web"]).unwrap();
+    lab.core().shape(Rate::mbit(1)).unwrap();
+    let begun = site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
+    let id = begun["id"].as_str().unwrap();
+    wait_for(|| lab.printed("agent-b-1").contains("libvirt waits for a domain"));
+    site.kill_agent("b-1").unwrap();
+    site.cli_json(&["cancel", id]).unwrap();
+    lab.core().shape(Rate::gbit(1)).unwrap();
+    wait_for(|| has_ended(&site, id) && there.state_of("web").as_deref() == Some("shut off"));
+    let stream = format!("unix://{}", there.listening("stock").unwrap().display());
+    let order = ["migrate", "--live", "--persistent", "--undefinesource", "web"];
+    here.virsh(&[&order[..], &[&there.uri(), "--migrateuri", &stream]].concat()).unwrap();
+    there.virsh(&["destroy", "web"]).unwrap();
+    site.start_agent("b-1").unwrap();
+    wait_for(|| !lab.folder().join("b-1/state/definitions/web.json").exists());
+    assert_eq!(there.state_of("web").as_deref(), Some("shut off"));
+    drop(site);
+    drop((here, there));
+    lab.down().unwrap();
+}
+
+/// `virsh domrename`, which is the advice for namesakes, leaves the file of a domain's UEFI variables as it is.
+#[test]
+fn a_definition_does_not_replace_the_variables_of_another_domain() {
+    if !libvirt::is_here("a_definition_does_not_replace_the_variables_of_another_domain") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    fs::write(lab.folder().join("code.fd"), vec![0; 128 << 10]).unwrap();
+    for (host, fill) in [(&here, 1), (&there, 2)] {
+        fs::write(lab.folder().join("vars.fd"), vec![fill; 128 << 10]).unwrap();
+        // libvirt chooses the file.
+        let os = UEFI.replace("/var/lib/libvirt/qemu/nvram/whole_VARS.fd", "");
+        define(&lab, host, "web", (&os, ""));
+        host.virsh(&["start web --paused; destroy web"]).unwrap();
+    }
+    let variables = || fs::read(there.folder().join("lib/qemu/nvram/web_VARS.fd")).unwrap()[0];
+    assert_eq!(variables(), 2);
+    here.virsh(&["domrename", "web", "other"]).unwrap();
+    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
+    let site = Site::up(&lab, settings).unwrap();
+    let check = || site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
+    wait_for(|| check().to_string().contains("\"other\""));
+    let ended = site.cli_outcome(&["evacuate", "a", "--to", "b", "--yes"]);
+    let after = variables();
+    drop(site);
+    drop((here, there));
+    lab.down().unwrap();
+    assert_eq!(after, 2, "web has the variables of another domain: {:#}", ended.unwrap());
 }

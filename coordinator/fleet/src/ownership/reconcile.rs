@@ -7,13 +7,15 @@ use crate::{
     ownership::{Passed, Source, Target, Verdict, decide},
 };
 
-/// An agent sends its last message about a migration when it has cleaned up; libvirt takes seconds for that.
+/// An agent sends its last message about a migration when it has cleaned up.
 const LAST_MESSAGE_WITHIN_NS: u64 = 10_000_000_000;
 /// Agents find a new leader within this.
 const RETURNS_WITHIN_NS: u64 = 10_000_000_000;
 
 /// Why a migration ends whose VM has nothing left to move.
 pub(crate) const POWERED_OFF: &str = "its guest powered itself off";
+/// The same of a source that removes a domain: its agent gives libvirt 90 s for that.
+const DOMAIN_REMOVED_WITHIN_NS: u64 = 100_000_000_000;
 
 impl Fleet {
     /// Does what the table says about a migration, as often as one step opens the next.
@@ -383,8 +385,11 @@ impl Fleet {
     pub(crate) fn give_up_silent(&mut self, id: MigrationId) {
         let now = self.now;
         let Some((migration, live)) = self.active(id) else { return };
-        let overdue =
-            live.awaits_last_message.is_some_and(|since| now.since(since) > LAST_MESSAGE_WITHIN_NS);
+        let (session, since) = (live.session, live.awaits_last_message);
+        let removes_domain = session != Session::Ended
+            && self.listed_vm(&migration.source, &migration.vm).is_some_and(VmReport::is_domain);
+        let limit = if removes_domain { DOMAIN_REMOVED_WITHIN_NS } else { LAST_MESSAGE_WITHIN_NS };
+        let overdue = since.is_some_and(|since| now.since(since) > limit);
         let timeout = self.limits.host_silence_timeout_ns;
         let target_silent = self.silent_for(&migration.target).is_some_and(|ns| ns > timeout);
         let source_silent = self.silent_for(&migration.source).is_some_and(|ns| ns > timeout);

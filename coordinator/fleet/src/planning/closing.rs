@@ -1,6 +1,6 @@
 //! End of evacuations: after the last migration and the final reports of the sources.
 
-use crate::{Action, EvacuationId, EvacuationRecord, Fleet, HostName, StayingVm};
+use crate::{Action, EvacuationId, EvacuationRecord, Fleet, HostName};
 
 impl Fleet {
     /// An agent of a source is away, and not for so long that it is given up, has not said everything, or is removing a
@@ -47,14 +47,7 @@ impl Fleet {
         let sources = record.source_hosts.clone();
         self.store.change_evacuation(id, |record| {
             record.ended = Some(now);
-            for stays in record.end_definitions() {
-                let is_it = |one: &&mut StayingVm| one.vm == stays.vm && one.host == stays.host;
-                match remains.vms.iter_mut().find(is_it) {
-                    Some(one) => *one = stays,
-                    None if record.restores.is_some() => record.left_out.push(stays),
-                    None => {}
-                }
-            }
+            record.end_definitions(&mut remains);
             record.remains = remains;
         });
         self.scheduling.forget_evacuation(id);

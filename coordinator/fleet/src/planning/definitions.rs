@@ -3,15 +3,18 @@
 //!
 //! [decision 63]: ../../../../docs/decisions/0063-domains-that-are-shut-off.md
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use crate::ownership::differ;
 use crate::{
     Connection, DefinitionMove, DefinitionStage, Effect, EvacuationId, EvacuationRecord,
-    EvacuationRequest, Fleet, HostName, Moment, Refusal, StayingVm, VmName,
+    EvacuationRequest, Fleet, HostName, Moment, Refusal, Remains, StayingVm, VmName,
 };
 
 /// An evacuation waits so long for a stage whose hosts do not answer. The move goes on after its end.
 const STAGE_WITHIN_NS: u64 = 120_000_000_000;
+/// A move without a target waits so long for one whose agent is not connected.
+const TARGET_BACK_WITHIN_NS: u64 = 30_000_000_000;
 /// An agent reports within this that a definition is gone.
 const REPORTED_WITHIN_NS: u64 = 10_000_000_000;
 
@@ -35,17 +38,27 @@ pub struct DefinitionTask {
     pub source: Reach,
     /// Its target; until it has one, the hosts to try, best first.
     pub targets: Vec<(HostName, Reach)>,
+    /// Hosts that run or own the domain by now, and third hosts that have a definition of it: no other host may get autostart.
+    pub used_on: BTreeSet<HostName>,
 }
 
 impl Fleet {
+    /// All that are not over.
+    pub(crate) fn definition_moves(&self) -> impl Iterator<Item = &DefinitionMove> {
+        let all = self.store.evacuations().values().flat_map(|record| &record.definitions);
+        all.filter(|one| !one.is_over())
+    }
+
     /// The domains that are shut off on these hosts, and are nowhere else as far as agents report.
     pub(crate) fn definitions_on(
         &self,
         hosts: &[HostName],
         exclude: &BTreeSet<VmName>,
     ) -> Vec<DefinitionMove> {
-        let all = self.store.evacuations().values().flat_map(|record| &record.definitions);
-        let moving: BTreeSet<_> = all.filter(|one| !one.is_over()).map(|one| &one.uuid).collect();
+        let moving = self.definition_moves();
+        let moving =
+            moving.filter(|one| one.is_on_its_way() || one.stage == DefinitionStage::Waiting);
+        let moving: BTreeSet<_> = moving.map(|one| &one.uuid).collect();
         let mut found = Vec::new();
         for host in hosts.iter().filter(|host| self.moves_definitions(host)) {
             let off = self.only_definitions(host).into_iter();
@@ -70,18 +83,33 @@ impl Fleet {
         all
     }
 
-    /// The way back of the definitions that an evacuation has moved, and that are still where it has put them.
-    pub(crate) fn definitions_back(&self, record: &EvacuationRecord) -> Vec<DefinitionMove> {
-        let moved = record.definitions.iter().filter(|one| one.stage == DefinitionStage::Moved);
-        let homes: BTreeMap<_, _> =
-            moved.filter_map(|one| Some(((one.target.clone()?, &one.uuid), &one.source))).collect();
-        let hosts: BTreeSet<_> = homes.keys().map(|(host, _)| host.clone()).collect();
+    /// The way back of the definitions that an evacuation has moved, and those that are not where it has put them.
+    pub(crate) fn definitions_back(
+        &self,
+        record: &EvacuationRecord,
+    ) -> (Vec<DefinitionMove>, Vec<StayingVm>) {
+        let moved = || record.definitions.iter().filter(|one| one.stage == DefinitionStage::Moved);
+        let hosts: BTreeSet<_> = moved().filter_map(|one| one.target.clone()).collect();
         let there = self.definitions_on(&Vec::from_iter(hosts), &BTreeSet::new());
-        let back = |one: DefinitionMove| {
-            let home = (*homes.get(&(one.source.clone(), &one.uuid))?).clone();
-            Some(DefinitionMove { target: Some(home), ..one })
-        };
-        there.into_iter().filter_map(back).collect()
+        let (mut back, mut staying) = (Vec::new(), Vec::new());
+        for one in moved() {
+            let is_it = |now: &&DefinitionMove| {
+                now.uuid == one.uuid && Some(&now.source) == one.target.as_ref()
+            };
+            let is_home = self.definitions_of(&one.vm, Some(&one.uuid)).any(|at| *at == one.source);
+            match there.iter().find(is_it) {
+                Some(now) => {
+                    back.push(DefinitionMove { target: Some(one.source.clone()), ..now.clone() })
+                }
+                None if is_home => {}
+                None => {
+                    let why = "it has been started or moved since, or its host is not connected";
+                    let (vm, host) = (one.vm.clone(), one.target.clone());
+                    staying.push(StayingVm { vm, host, why: why.to_owned() });
+                }
+            }
+        }
+        (back, staying)
     }
 
     fn moves_definitions(&self, host: &HostName) -> bool {
@@ -104,14 +132,38 @@ impl Fleet {
             None => self.rooms(hosts).into_iter().map(|room| room.host).collect(),
         };
         if of.stage == DefinitionStage::Waiting {
-            targets.retain(|host| {
-                *host != of.source && self.moves_definitions(host) && !self.is_closed(host)
-            });
+            targets.retain(|host| self.takes_definition(host, &of));
         }
         let first = turn.checked_rem(targets.len()).unwrap_or(0);
         targets.rotate_left(first);
         let targets = targets.into_iter().map(|host| (host.clone(), self.reach(&host))).collect();
-        DefinitionTask { source: self.reach(&of.source), of, targets }
+        DefinitionTask { source: self.reach(&of.source), used_on: self.used_on(&of), of, targets }
+    }
+
+    /// Whether a move that waits may choose this host. The way back leads to one that an evacuation has left cordoned.
+    fn takes_definition(&self, host: &HostName, of: &DefinitionMove) -> bool {
+        let is_shut =
+            if of.target.is_some() { self.is_closed(host) } else { self.is_cordoned(host) };
+        // An earlier move of the domain would remove it there.
+        let clears = |one: &DefinitionMove| {
+            matches!(one.stage, DefinitionStage::Clearing { .. })
+                && (&one.uuid, one.target.as_ref()) == (&of.uuid, Some(host))
+        };
+        *host != of.source
+            && self.moves_definitions(host)
+            && !is_shut
+            && !self.definition_moves().any(clears)
+    }
+
+    fn used_on(&self, of: &DefinitionMove) -> BTreeSet<HostName> {
+        let is_it = |uuid: Option<&String>| !differ(uuid, Some(&of.uuid));
+        let record = self.store.vms().get(&of.vm);
+        let owner =
+            record.filter(|vm| vm.is_domain() && is_it(vm.uuid.as_ref())).map(|vm| &vm.owner);
+        let runs = self.unmanaged_of(&of.vm).filter(|(_, uuid)| is_it(*uuid)).map(|(host, _)| host);
+        let defined = self.definitions_of(&of.vm, Some(&of.uuid));
+        let third = defined.filter(|host| **host != of.source && Some(*host) != of.target.as_ref());
+        owner.into_iter().chain(runs).chain(third).cloned().collect()
     }
 
     /// These moves, each with these hosts to try.
@@ -147,8 +199,16 @@ impl Fleet {
         for record in self.store.evacuations().values() {
             let is_held = record.paused || record.cancelled;
             for (number, one) in record.definitions.iter().enumerate() {
-                if !(one.is_over() || one.stage == DefinitionStage::Waiting && is_held) {
-                    let task = self.task(one.clone(), &record.target_hosts, number);
+                if one.is_over() || one.stage == DefinitionStage::Waiting && is_held {
+                    continue;
+                }
+                let task = self.task(one.clone(), &record.target_hosts, number);
+                // A target whose agent is restarted is back in a moment.
+                let mut hosts = one.target.iter().chain(&record.target_hosts);
+                let awaits_target = task.targets.is_empty()
+                    && self.now.since(one.since) <= TARGET_BACK_WITHIN_NS
+                    && hosts.any(|host| self.reach(host) == Reach::Away);
+                if !awaits_target {
                     due.push(((record.id, number), task));
                 }
             }
@@ -168,7 +228,10 @@ impl Fleet {
         self.begin(now);
         let record = self.store.evacuations().get(&id);
         let known = record.and_then(|record| record.definitions.get(number));
-        if known.is_none_or(|known| known.stage != *from) {
+        let Some(known) = known.filter(|known| known.stage == *from) else { return };
+        // Its target may have been cordoned since it was checked.
+        let chosen = next.target.as_ref().filter(|_| *from == DefinitionStage::Waiting);
+        if next.is_on_its_way() && chosen.is_some_and(|host| !self.takes_definition(host, known)) {
             return;
         }
         if let DefinitionStage::Undoing { why, .. } = &next.stage {
@@ -201,23 +264,30 @@ impl EvacuationRecord {
         self.definitions.iter().any(|one| !one.is_over())
     }
 
-    /// It ends: moves that have not begun never will. Gives the definitions that have not moved, with their reasons.
-    pub(crate) fn end_definitions(&mut self) -> Vec<StayingVm> {
+    /// It ends: moves that have not begun never will. Each definition that has not moved gets its reason among the `remains`.
+    pub(crate) fn end_definitions(&mut self, remains: &mut Remains) {
         let why = if self.cancelled { "cancelled" } else { "its agent is not connected" };
-        let mut staying = Vec::new();
         for one in &mut self.definitions {
             if one.stage == DefinitionStage::Waiting {
                 one.stage = DefinitionStage::Stays { why: why.to_owned() };
             }
             let why = match &one.stage {
                 DefinitionStage::Moved => continue,
-                DefinitionStage::Stays { why } | DefinitionStage::Undoing { why, .. } => {
+                DefinitionStage::Stays { why }
+                | DefinitionStage::Undoing { why, .. }
+                | DefinitionStage::Clearing { why, .. } => {
                     format!("it is shut off, and its definition was not moved: {why}")
                 }
                 _ => "it is shut off; its definition moves when both hosts answer".to_owned(),
             };
-            staying.push(StayingVm { vm: one.vm.clone(), host: Some(one.source.clone()), why });
+            let stays = StayingVm { vm: one.vm.clone(), host: Some(one.source.clone()), why };
+            match remains.vms.iter_mut().find(|it| (&it.vm, &it.host) == (&stays.vm, &stays.host)) {
+                Some(known) => *known = stays,
+                None if self.restores.is_some() => self.left_out.push(stays),
+                // Its source lists it no more, and its target has not taken it over.
+                None if one.target.is_some() => remains.vms.push(stays),
+                None => {}
+            }
         }
-        staying
     }
 }

@@ -150,6 +150,10 @@ impl Fleet {
             for (id, vm) in self.coming_to(host) {
                 here.entry(vm).or_insert_with(|| format!("{id} brings it here"));
             }
+            let coming = self.definition_moves().filter(|one| one.is_on_its_way());
+            for one in coming.filter(|one| one.target.as_ref() == Some(host)) {
+                here.insert(one.vm.clone(), format!("its definition comes from {}", one.source));
+            }
             let at = |(vm, why)| StayingVm { vm, host: Some(host.clone()), why };
             let here = here.into_iter().map(|(vm, why)| {
                 let why = whys.get(&vm).cloned().unwrap_or(why);

@@ -153,7 +153,8 @@ impl Fleet {
         if record.ended.is_none() {
             return Err(Refusal::Running(id));
         }
-        let mut plan = Restore { definitions: self.definitions_back(record), ..Restore::default() };
+        let (definitions, staying) = self.definitions_back(record);
+        let mut plan = Restore { definitions, staying, ..Restore::default() };
         let (mut free, mut groups) = (BTreeMap::new(), self.groups_at_hosts());
         for attempts in record.vms.values() {
             let last = attempts.last().and_then(|id| self.store.migrations().get(id));

@@ -37,13 +37,22 @@ pub enum DefinitionStage {
         /// It starts with its host.
         autostart: bool,
         /// Of what the target has: the source removes nothing else.
-        digest: String,
+        digests: Digests,
     },
-    /// The source gets autostart back, then the target removes its definition.
+    /// The source gets autostart back.
     Undoing {
         /// It starts with its host.
         autostart: bool,
+        /// Of what the target may have.
+        digests: Digests,
         /// What has failed.
+        why: String,
+    },
+    /// The target removes its definition, unless the domain was used there.
+    Clearing {
+        /// As before.
+        digests: Digests,
+        /// As before.
         why: String,
     },
     /// It is on its target alone.
@@ -55,7 +64,22 @@ pub enum DefinitionStage {
     },
 }
 
+/// What tells whether a domain has changed; empty where that is not known.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digests {
+    /// Of its XML, which each libvirt writes in its own way.
+    pub xml: String,
+    /// Of its UEFI variables and its TPM.
+    pub firmware: String,
+}
+
 impl DefinitionMove {
+    /// Its target may get the definition yet.
+    pub const fn is_on_its_way(&self) -> bool {
+        use DefinitionStage::{Committed, Copying, Undoing};
+        matches!(self.stage, Copying { .. } | Committed { .. } | Undoing { .. })
+    }
+
     /// No step is left.
     pub const fn is_over(&self) -> bool {
         matches!(self.stage, DefinitionStage::Moved | DefinitionStage::Stays { .. })

@@ -130,8 +130,8 @@ pub(crate) fn unmanaged_copy(
 
 /// A domain that is shut off, and is nowhere else as far as agents report.
 pub(crate) fn shut_off() -> String {
-    "start it, unless it runs on a host that is not connected; or move its definition and its disks yourself: virsh migrate \
-     --offline --persistent --undefinesource"
+    "if it is to move and runs on no other host, start it: it moves like any domain that runs. Keep it defined here until then: \
+     libvirt deletes the state of a TPM with the definition, also in virsh migrate --offline"
         .to_owned()
 }
 

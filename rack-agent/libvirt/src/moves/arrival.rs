@@ -30,7 +30,10 @@ impl Arrival {
     /// # Errors
     /// libvirt's reason.
     pub async fn clear(client: &Client, domain: &Domain) -> Result<Option<Standing>, Error> {
-        if client.state(domain).await? == Some(Standing::Paused(Reason::Migration)) {
+        // One that has a job is somebody's migration that goes on.
+        if client.state(domain).await? == Some(Standing::Paused(Reason::Migration))
+            && matches!(client.call(call::job_statistics(domain)).await, Ok((0, _)))
+        {
             client.call(call::destroy(domain)).await?;
         }
         client.state(domain).await

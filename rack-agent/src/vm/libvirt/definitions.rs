@@ -8,7 +8,7 @@ use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_libvirt::client::Client;
@@ -55,6 +55,9 @@ struct Held {
     /// What is left of the definition when the VM is on the other host.
     leaves: Leaves,
     owners: Owners,
+    /// When this host, its target, has defined it. libvirt writes the file again only for somebody else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    defined: Option<SystemTime>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,6 +157,9 @@ impl<'a> Definitions<'a> {
         let client = self.libvirt.connect().await?;
         let found = Arrival::clear(&client, domain).await?;
         ensure!(matches!(found, None | Some(Standing::Off(_))), "a domain of its UUID is active");
+        if let Some(obstacle) = variables::in_the_way(&client, live).await? {
+            bail!(obstacle);
+        }
         let Some(Definition { xml, variables }) = definition else {
             return self.write(name, &Held::new(domain, autostart, Leaves::AsItIs)?).await;
         };
@@ -169,9 +175,11 @@ impl<'a> Definitions<'a> {
             },
         };
         self.keep_copy(name, &xml).await?;
-        self.write(name, &Held::new(domain, autostart, leaves)?).await?;
+        let held = Held::new(domain, autostart, leaves)?;
+        self.write(name, &held).await?;
         client.call(call::define(&xml)).await.context("cannot define it")?;
         set_autostart(&client, domain, false).await?;
+        self.write(name, &Held { defined: defined(domain), ..held }).await?;
         if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
             let write = move |path: &Path| variables::write(path, &variables);
             let written = self.storage.ask_within(FILES_WITHIN, &path, write).await;
@@ -251,6 +259,11 @@ impl<'a> Definitions<'a> {
             return self.release(name).await;
         }
         held.owners.restore(name, self.storage).await;
+        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
+            // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
+            metrics::fallback("definition_stays", name, "somebody has defined the domain here");
+            return self.release(name).await;
+        }
         match held.leaves {
             Leaves::AsItIs => {}
             Leaves::Nothing => self.undefine(name, &client, &domain, standing.is_some()).await?,
@@ -281,7 +294,7 @@ impl<'a> Definitions<'a> {
             client.call(call::undefine(domain)).await.context("cannot undefine it")?;
         }
         // Confirm does not report that it could not delete the file, by which the domain comes back with libvirt's next start.
-        let file = Path::new(OF_LIBVIRT).join(format!("{}.xml", domain.name));
+        let file = file_of_libvirt(domain);
         match fs::read_to_string(&file) {
             Ok(xml) if xml.contains(&format!("<uuid>{}</uuid>", uuid(domain))) => {
                 bail!("libvirt could not delete its definition: remove {}", file.display())
@@ -332,8 +345,17 @@ impl<'a> Definitions<'a> {
 impl Held {
     fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
         let (domain, boot) = (Saved::of(domain), boot_id()?);
-        Ok(Self { domain, autostart, boot, leaves, owners: Owners::default() })
+        Ok(Self { domain, autostart, boot, leaves, owners: Owners::default(), defined: None })
     }
+}
+
+fn file_of_libvirt(domain: &Domain) -> PathBuf {
+    Path::new(OF_LIBVIRT).join(format!("{}.xml", domain.name))
+}
+
+/// When a domain was last defined; none if it is not.
+fn defined(domain: &Domain) -> Option<SystemTime> {
+    fs::metadata(file_of_libvirt(domain)).and_then(|about| about.modified()).ok()
 }
 
 /// What a domain does once libvirt has noticed the end of its QEMU.

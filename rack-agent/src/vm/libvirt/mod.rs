@@ -37,7 +37,7 @@ pub use leaving::{Departs, Leaving};
 pub use owners::Owners;
 pub use sockets::{disk_socket, listen_for_disks};
 pub use spec::spec;
-pub use variables::TPMS;
+pub use variables::{TPMS, in_the_way as variables_in_the_way};
 
 /// A domain's files are read or written within this, or their storage counts as hung.
 const FILES_WITHIN: Duration = Duration::from_secs(10);

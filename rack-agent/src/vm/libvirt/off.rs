@@ -19,14 +19,6 @@ use crate::storage::Storage;
 const XML_BYTES_MAX: usize = 512 << 10;
 const TPM_BYTES_MAX: u64 = 512 << 10;
 
-/// The file of a domain's UEFI variables if it goes along. Where libvirt chooses the firmware, a definition may name none.
-fn variables_of(domain: &Domain, xml: &str) -> Option<PathBuf> {
-    match rackferry_libvirt::identity::nvram(xml) {
-        Some(_) => variables::file(xml),
-        None => variables::usual_file(domain),
-    }
-}
-
 /// The file of a domain's UEFI variables if it does not go along: its target must have it.
 #[must_use]
 pub fn variables_elsewhere(xml: &str) -> Option<PathBuf> {
@@ -41,7 +33,7 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
     let xml = client.call(call::definition(domain)).await?;
     anyhow::ensure!(xml.len() <= XML_BYTES_MAX, "its XML has more than 512 KiB");
     let mut variables = Vec::new();
-    if let Some(path) = variables_of(domain, &xml) {
+    if let Some(path) = variables::file_of(domain, &xml) {
         let read = storage.ask_within(FILES_WITHIN, &path, read_variables).await;
         variables = read.with_context(|| format!("cannot read {}", path.display()))?;
     }
@@ -50,12 +42,18 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
     let tpm_files = tpm_files.with_context(|| format!("cannot read {}", folder.display()))?;
     let mut hasher = blake3::Hasher::new();
     let tpm = tpm_files.iter().flat_map(|file| [file.path.as_bytes(), &file.content]);
-    for part in [xml.as_bytes(), &variables].into_iter().chain(tpm) {
+    for part in [&variables[..]].into_iter().chain(tpm) {
         hasher.update(blake3::hash(part).as_bytes());
     }
-    let (digest, autostart) =
-        (hasher.finalize().to_string(), client.call(call::autostart(domain)).await?);
-    Ok(Definition { xml, variables, tpm_files, digest, autostart, disks: Vec::new() })
+    Ok(Definition {
+        xml_digest: blake3::hash(xml.as_bytes()).to_string(),
+        firmware_digest: hasher.finalize().to_string(),
+        autostart: client.call(call::autostart(domain)).await?,
+        xml,
+        variables,
+        tpm_files,
+        disks: Vec::new(),
+    })
 }
 
 fn read_variables(path: &Path) -> io::Result<Vec<u8>> {
@@ -116,7 +114,7 @@ pub async fn define(
     Definition { xml, variables, tpm_files, .. }: Definition,
 ) -> Result<()> {
     // The files first: a domain that is started without them makes new ones.
-    if let Some(path) = variables_of(domain, &xml).filter(|_| !variables.is_empty()) {
+    if let Some(path) = variables::file_of(domain, &xml).filter(|_| !variables.is_empty()) {
         let write = move |path: &Path| variables::write(path, &variables);
         let written = storage.ask_within(FILES_WITHIN, &path, write).await;
         written.with_context(|| format!("cannot write {}", path.display()))?;

@@ -6,7 +6,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
-use rackferry_libvirt::wire::Domain;
+use rackferry_libvirt::client::{Client, Error};
+use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::wire::{Domain, call};
 
 use super::{OF_QEMU, uuid};
 use crate::preflight::place;
@@ -24,10 +26,42 @@ pub(super) fn file(xml: &str) -> Option<PathBuf> {
     (path.parent() == Some(Path::new(FOLDER)) && path.file_name().is_some()).then_some(path)
 }
 
-/// The file that libvirt chooses for a domain's variables.
-pub(super) fn usual_file(domain: &Domain) -> Option<PathBuf> {
+/// As [`file()`]. Where libvirt chooses the firmware a definition may name no file, and has the one of its name.
+pub(super) fn file_of(domain: &Domain, xml: &str) -> Option<PathBuf> {
+    if rackferry_libvirt::identity::nvram(xml).is_some() {
+        return file(xml);
+    }
     let path = Path::new(FOLDER).join(format!("{}_VARS.fd", domain.name));
-    (path.parent() == Some(Path::new(FOLDER))).then_some(path)
+    (rackferry_libvirt::identity::has_firmware(xml) && path.parent() == Some(Path::new(FOLDER)))
+        .then_some(path)
+}
+
+/// Refuses a domain whose UEFI variables would replace those of another one here. `virsh domrename` does not rename their file.
+///
+/// # Errors
+/// libvirt does not answer.
+pub async fn in_the_way(client: &Client, xml: &str) -> Result<Option<Obstacle>, Error> {
+    let Ok(domain) = rackferry_libvirt::identity::domain(xml) else { return Ok(None) };
+    let Some(path) = file_of(&domain, xml) else { return Ok(None) };
+    let mut all = client.call(call::list_active()).await?;
+    all.extend(client.call(call::list_inactive()).await?);
+    for other in all.iter().filter(|other| other.uuid != domain.uuid) {
+        let its = match client.call(call::live_xml(other)).await {
+            Err(error) if error.is_no_domain() => continue,
+            xml => file_of(other, &xml?),
+        };
+        if its.as_ref() == Some(&path) {
+            return Ok(Some(Obstacle {
+                cause: format!(
+                    "{} has the UEFI variables of the domain {}",
+                    path.display(),
+                    other.name
+                ),
+                remedy: "shut one of both down, rename its file, and name that in its <nvram>: virsh edit",
+            }));
+        }
+    }
+    Ok(None)
 }
 
 /// The variables; none if the domain has not made them yet, or if they are too large to be sent. Blocks.
