@@ -71,6 +71,16 @@ fn a_move_that_has_not_begun_ends_with_its_evacuation() {
     assert_eq!((state(&desk), desk.fleet.definitions_due()), (EvacuationState::Cancelled, vec![]));
 }
 
+#[test]
+fn a_cancel_undoes_a_move_that_is_not_committed() {
+    let (mut desk, _) = begun();
+    advance(&mut desk, DefinitionStage::Copying { autostart: true });
+    desk.cancel(ID);
+    advance(&mut desk, committed());
+    let (_, task) = desk.fleet.definitions_due().remove(0);
+    assert!(matches!(task.of.stage, DefinitionStage::Undoing { autostart: true, .. }), "{task:?}");
+}
+
 fn committed() -> DefinitionStage {
     DefinitionStage::Committed { autostart: true, digests: Default::default() }
 }

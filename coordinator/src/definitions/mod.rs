@@ -73,4 +73,4 @@ async fn checks(handle: &Handle, tasks: Vec<DefinitionTask>, which: Targets) -> 
     stream::iter(tasks).map(check).buffered(AT_A_TIME).collect().await
 }
 
-pub use steps::why_not;
+pub use steps::{blockers, why_not};

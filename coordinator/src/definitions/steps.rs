@@ -154,6 +154,12 @@ pub fn fit(check: &VmCheck) -> Option<String> {
     check.targets.iter().find(|target| is_free(&target.findings)).map(|target| target.host.clone())
 }
 
+/// What keeps a domain on its source, and from each target.
+pub fn blockers(check: &VmCheck) -> impl Iterator<Item = &Finding> {
+    let there = check.targets.iter().flat_map(|target| &target.findings);
+    check.findings.iter().chain(there).filter(|one| one.severity() != Severity::Warns)
+}
+
 /// Why a domain stays.
 pub fn why_not(check: &VmCheck) -> String {
     let none = "no target takes it: one must be connected and not cordoned, with [libvirt] and an agent of this version";
@@ -198,6 +204,11 @@ async fn begin(agents: &impl Agents, task: &DefinitionTask) -> Option<Definition
     let target = fit(&check).map(|host| host.as_str().into());
     let stage = match target {
         Some(_) => DefinitionStage::Copying { autostart },
+        None if task.is_patient
+            && blockers(&check).any(|one| one.code() == FindingCode::Silent) =>
+        {
+            return None;
+        }
         None => DefinitionStage::Stays { why: why_not(&check) },
     };
     Some(DefinitionMove { target, stage, ..task.of.clone() })

@@ -115,7 +115,7 @@ async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
         since: Moment(0),
     };
     let (targets, used_on) = (vec![("b1".into(), target)], Default::default());
-    let mut task = DefinitionTask { of, source, targets, used_on };
+    let mut task = DefinitionTask { of, source, targets, used_on, is_patient: true };
     while !task.of.is_over() {
         let next = advance(&world, &task).await;
         let mut world = world.lock().unwrap();

@@ -73,8 +73,15 @@ impl CheckService for Checks {
                 unmanaged.remove(at);
                 vms.push(check);
             } else {
-                let why = definitions::why_not(&check);
-                unmanaged[at].findings.iter_mut().for_each(|one| one.cause += &format!("; {why}"));
+                for general in &mut unmanaged[at].findings {
+                    match definitions::blockers(&check).next() {
+                        Some(first) => {
+                            general.cause = format!("it is shut off, and stays: {}", first.cause);
+                            general.fix.clone_from(&first.fix);
+                        }
+                        None => general.cause += &format!("; {}", definitions::why_not(&check)),
+                    }
+                }
             }
         }
         Ok(Response::new(CheckVmsResponse { vms, unmanaged }))

@@ -18,7 +18,9 @@ const SMALL_PAGE: u64 = 4096;
 pub struct Needs {
     /// Networks that libvirt must know, by name.
     pub networks: BTreeSet<String>,
-    /// Secrets that libvirt must know, by UUID: for disks at Ceph and iSCSI, and encrypted ones.
+    /// Network filters that libvirt must know, by name.
+    pub filters: BTreeSet<String>,
+    /// Secrets that libvirt must know, by UUID: for disks at Ceph and iSCSI, encrypted ones, and TPMs.
     pub secrets: BTreeSet<[u8; 16]>,
     /// Bridges and other network devices, by name.
     pub links: BTreeSet<String>,
@@ -171,6 +173,10 @@ impl Needs {
             (path, _) if path.ends_with("/secret") => {
                 self.secrets.extend(get("uuid").and_then(|text| uuid(&text)));
             }
+            ("devices/tpm/backend/encryption", _) => {
+                self.secrets.extend(get("secret").and_then(|text| uuid(&text)));
+            }
+            ("devices/interface/filterref", _) => self.filters.extend(get("filter")),
             ("os/nvram", _) => self.files.extend(get("template").and_then(|file| absolute(&file))),
             ("devices/graphics", _) => {
                 let address = element.address("listen", "port");
@@ -270,6 +276,19 @@ fn numbers(set: &str) -> BTreeSet<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn filters_and_the_secret_of_a_tpm_are_needed() {
+        let needs = Needs::read(
+            "<domain><devices><interface type='bridge'><filterref filter='clean'/></interface>
+             <tpm><backend><encryption secret='00000000-0000-0000-0000-000000000007'/></backend></tpm></devices></domain>",
+        );
+        let Needs { filters, secrets, .. } = needs.unwrap();
+        assert_eq!(
+            (filters, secrets),
+            (["clean".to_owned()].into(), [7_u128.to_be_bytes()].into())
+        );
+    }
 
     const CPU: &str =
         "<cpu mode='custom' check='full'><model>EPYC</model><feature name='pku'/></cpu>";

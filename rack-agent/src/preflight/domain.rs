@@ -267,6 +267,20 @@ async fn known(client: &Client, needs: &Needs) -> Result<Vec<v1::Finding>, Error
     if let Some(cpu) = &needs.cpu {
         findings.extend(lacks_cpu(client, cpu).await?);
     }
+    for name in &needs.filters {
+        match client.call(call::filter(name)).await {
+            Ok(_) => {}
+            Err(error) if error.code().is_some() => {
+                let fix = "define it as on the VM's host: virsh nwfilter-define";
+                findings.push(blocks(
+                    FindingCode::Network,
+                    format!("its network filter: {error}"),
+                    fix,
+                ));
+            }
+            Err(error) => return Err(error),
+        }
+    }
     for uuid in &needs.secrets {
         match client.call(call::secret(*uuid)).await {
             Ok(()) => {}

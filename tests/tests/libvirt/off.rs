@@ -81,6 +81,12 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     assert_eq!(names(&check()["vms"]), ["excluded", "whole"]);
     assert_eq!(names(&check()["unmanaged"]), ["local", "unplugged"]);
 
+    let plan = site.cli_outcome(&["plan", "a", "--to", "b", "--exclude", "excluded"]).unwrap();
+    assert_eq!(
+        (names(&plan["definitions"]), names(&plan["left_out"])),
+        (vec!["whole"], vec!["excluded"])
+    );
+
     let order = ["evacuate", "a", "--to", "b", "--yes", "--exclude", "excluded"];
     let ended = site.cli_outcome(&order).unwrap();
     let moved = json!([{"vm": "whole", "source_host": "a-1", "target_host": "b-1"}]);

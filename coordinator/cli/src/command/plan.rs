@@ -36,6 +36,10 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
     let saved = || {
         match &file {
         Some(file) => format!("\nSaved {file}. Start it with: rackferry apply {file}"),
+        None if waits && !evacuation.definitions.is_empty() => {
+            "\nNo plan was saved: only domains that are shut off move. Move them with: rackferry evacuate"
+                .to_owned()
+        }
         None if waits => {
             "\nNo plan was saved: the last VMs are already leaving. Wait for them with: rackferry evacuate"
                 .to_owned()

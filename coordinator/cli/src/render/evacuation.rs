@@ -180,7 +180,9 @@ fn limits(limits: &[LinkLimit]) -> String {
 /// One evacuation at its end.
 pub fn outcome(evacuation: &Evacuation) -> String {
     if evacuation.migrations.is_empty() && evacuation.state() == EvacuationState::Done {
-        return format!("Nothing to move.{}", sources_stay_cordoned(evacuation));
+        let moved = definitions(evacuation);
+        let moved = if moved.is_empty() { "Nothing to move." } else { moved.trim_start() };
+        return format!("{moved}{}", sources_stay_cordoned(evacuation));
     }
     let rows = evacuation.migrations.iter().map(|one| {
         let moved = one.phase() == Phase::Done;

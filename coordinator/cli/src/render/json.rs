@@ -232,6 +232,8 @@ pub fn plan(
         blocked: Vec<view::VmCheck>,
         warned: Vec<view::VmCheck>,
         left_out: Vec<view::Staying>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        definitions: Vec<view::MovedDefinition>,
         #[serde(skip_serializing_if = "Option::is_none")]
         forecast: Option<view::EvacuationForecast>,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -254,6 +256,7 @@ pub fn plan(
         blocked: views(blocked),
         warned: views(warned),
         left_out: views(&plan.left_out),
+        definitions: plan.definitions.iter().cloned().map(Into::into).collect(),
         forecast: plan.forecast.clone().map(Into::into),
         simulation: simulated.map(|one| Simulation { answer: &one.answer, assumed: &one.assumed }),
     };

@@ -13,8 +13,8 @@ use crate::{
 
 /// An evacuation waits so long for a stage whose hosts do not answer. The move goes on after its end.
 const STAGE_WITHIN_NS: u64 = 120_000_000_000;
-/// A move without a target waits so long for one whose agent is not connected.
-const TARGET_BACK_WITHIN_NS: u64 = 30_000_000_000;
+/// A move that has not begun waits so long for an agent or a libvirt that does not answer.
+const BACK_WITHIN_NS: u64 = 30_000_000_000;
 /// An agent reports within this that a definition is gone.
 const REPORTED_WITHIN_NS: u64 = 10_000_000_000;
 
@@ -40,6 +40,8 @@ pub struct DefinitionTask {
     pub targets: Vec<(HostName, Reach)>,
     /// Hosts that run or own the domain by now, and third hosts that have a definition of it: no other host may get autostart.
     pub used_on: BTreeSet<HostName>,
+    /// It may still wait for an agent that does not answer: one that is restarted is back in a moment.
+    pub is_patient: bool,
 }
 
 impl Fleet {
@@ -78,7 +80,9 @@ impl Fleet {
     /// Domains that were shut down on the sources of an evacuation while it ran. Each domain is tried once.
     pub(crate) fn definitions_since(&self, record: &EvacuationRecord) -> Vec<DefinitionMove> {
         let tried: BTreeSet<_> = record.definitions.iter().map(|one| &one.uuid).collect();
-        let mut all = self.definitions_on(&record.source_hosts, &record.evacuation_options.exclude);
+        let mut exclude = record.evacuation_options.exclude.clone();
+        exclude.extend(record.left_out.iter().map(|one| one.vm.clone()));
+        let mut all = self.definitions_on(&record.source_hosts, &exclude);
         all.retain(|one| !record.cancelled && !tried.contains(&one.uuid));
         all
     }
@@ -137,7 +141,9 @@ impl Fleet {
         let first = turn.checked_rem(targets.len()).unwrap_or(0);
         targets.rotate_left(first);
         let targets = targets.into_iter().map(|host| (host.clone(), self.reach(&host))).collect();
-        DefinitionTask { source: self.reach(&of.source), used_on: self.used_on(&of), of, targets }
+        let (source, used_on) = (self.reach(&of.source), self.used_on(&of));
+        let is_patient = self.now.since(of.since) <= BACK_WITHIN_NS;
+        DefinitionTask { of, source, targets, used_on, is_patient }
     }
 
     /// Whether a move that waits may choose this host. The way back leads to one that an evacuation has left cordoned.
@@ -203,10 +209,9 @@ impl Fleet {
                     continue;
                 }
                 let task = self.task(one.clone(), &record.target_hosts, number);
-                // A target whose agent is restarted is back in a moment.
                 let mut hosts = one.target.iter().chain(&record.target_hosts);
                 let awaits_target = task.targets.is_empty()
-                    && self.now.since(one.since) <= TARGET_BACK_WITHIN_NS
+                    && task.is_patient
                     && hosts.any(|host| self.reach(host) == Reach::Away);
                 if !awaits_target {
                     due.push(((record.id, number), task));
@@ -221,18 +226,28 @@ impl Fleet {
         &mut self,
         (id, number): (EvacuationId, usize),
         from: &DefinitionStage,
-        next: DefinitionMove,
+        mut next: DefinitionMove,
         now: Moment,
         out: &mut Vec<Effect>,
     ) {
         self.begin(now);
-        let record = self.store.evacuations().get(&id);
-        let known = record.and_then(|record| record.definitions.get(number));
-        let Some(known) = known.filter(|known| known.stage == *from) else { return };
-        // Its target may have been cordoned since it was checked.
-        let chosen = next.target.as_ref().filter(|_| *from == DefinitionStage::Waiting);
-        if next.is_on_its_way() && chosen.is_some_and(|host| !self.takes_definition(host, known)) {
+        let Some(record) = self.store.evacuations().get(&id) else { return };
+        let Some(known) = record.definitions.get(number).filter(|known| known.stage == *from)
+        else {
             return;
+        };
+        // Its evacuation may have been held since it was checked, and its target cordoned.
+        let may_begin = !record.paused
+            && !record.cancelled
+            && next.target.as_ref().is_some_and(|host| self.takes_definition(host, known));
+        if *from == DefinitionStage::Waiting && next.is_on_its_way() && !may_begin {
+            return;
+        }
+        if let DefinitionStage::Committed { autostart, digests } = next.stage.clone()
+            && record.cancelled
+        {
+            next.stage =
+                DefinitionStage::Undoing { autostart, digests, why: "cancelled".to_owned() };
         }
         if let DefinitionStage::Undoing { why, .. } = &next.stage {
             self.note(false, format!("{id}: the definition of {} stays: {why}", next.vm));
@@ -284,9 +299,8 @@ impl EvacuationRecord {
             match remains.vms.iter_mut().find(|it| (&it.vm, &it.host) == (&stays.vm, &stays.host)) {
                 Some(known) => *known = stays,
                 None if self.restores.is_some() => self.left_out.push(stays),
-                // Its source lists it no more, and its target has not taken it over.
-                None if one.target.is_some() => remains.vms.push(stays),
-                None => {}
+                // A domain that is being started is on no list for a moment.
+                None => remains.vms.push(stays),
             }
         }
     }

@@ -137,7 +137,9 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<EvacuationId, Refusal> {
         let (source_hosts, target_hosts) = self.compare(request, plan)?;
-        let definitions = self.definitions_on(&source_hosts, &request.evacuation_options.exclude);
+        let mut exclude = request.evacuation_options.exclude.clone();
+        exclude.extend(plan.left_out.iter().map(|one| one.vm.clone()));
+        let definitions = self.definitions_on(&source_hosts, &exclude);
         if plan.moves.is_empty() && definitions.is_empty() && !self.would_adopt(&source_hosts) {
             if !plan.left_out.is_empty() {
                 return Err(Refusal::NoneMovable(plan.left_out.clone()));

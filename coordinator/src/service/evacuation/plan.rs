@@ -217,6 +217,15 @@ impl Evacuations {
             }
             !definitions.iter().any(|moved| is_it(&moved.vm, &moved.source_host))
         });
+        // Plan files keep what is left out, not what was asked.
+        let is_excluded = |one: &mut StayingVm| {
+            request.evacuation_options.exclude.contains(&one.vm)
+                && plan.left_out.iter().all(|known| known.vm != one.vm)
+        };
+        let excluded: Vec<_> = left.vms.extract_if(.., is_excluded).collect();
+        plan.left_out.extend(
+            excluded.into_iter().map(|one| StayingVm { why: "excluded".to_owned(), ..one }),
+        );
         let blocks = |vm: &StayingVm| blocked.iter().any(|one| one.vm == vm.vm.as_str());
         let remains = left.vms.into_iter().filter(|vm| !blocks(vm)).map(convert::staying).collect();
         let mut evacuation = convert::plan(&*self.handle.published().await?, request, plan);

@@ -329,6 +329,12 @@ pub fn secret(uuid: [u8; 16]) -> Call<()> {
     call("SecretLookupByUUID", 141, none().fixed(&uuid), read)
 }
 
+/// The network filter of this name.
+#[must_use]
+pub fn filter(name: &str) -> Call<Named> {
+    call("NWFilterLookupByName", 175, none().string(name), Named::read)
+}
+
 /// The domain of this UUID.
 #[must_use]
 pub fn lookup_by_uuid(uuid: [u8; 16]) -> Call<Domain> {
