@@ -370,7 +370,7 @@ fn bad_lines_and_a_host_that_comes_and_goes_do_no_harm() {
 #[test]
 fn the_example_with_verbs_compiles() {
     if !Path::new("/usr/include/infiniband/verbs.h").exists() {
-        eprintln!("SKIPPED: install libibverbs-dev first");
+        rackferry_test_support::skip("install libibverbs-dev first");
         return;
     }
     let folder = tempfile::tempdir().unwrap();

@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn a_stopped_vm_goes_first_and_then_as_before() {
         if !may_go_first() {
-            return eprintln!("SKIPPED: not root");
+            return rackferry_test_support::skip("not root");
         }
         let sleeper = Sleeper::start();
         let before = sleeper.nice();
@@ -227,7 +227,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_vm_that_has_moved_goes_first_for_a_moment() {
         if !may_go_first() {
-            return eprintln!("SKIPPED: not root");
+            return rackferry_test_support::skip("not root");
         }
         let sleeper = Sleeper::start();
         let before = sleeper.nice();
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn what_a_killed_agent_left_is_ended() {
         if !may_go_first() {
-            return eprintln!("SKIPPED: not root");
+            return rackferry_test_support::skip("not root");
         }
         let sleeper = Sleeper::start();
         let mut precedence = Precedence::of(Some(sleeper.0.id()));
@@ -269,7 +269,7 @@ mod tests {
             return Precedence::end_of_before(sleeper.0.id());
         }
         if !may_go_first() {
-            return eprintln!("SKIPPED: not root");
+            return rackferry_test_support::skip("not root");
         }
         let name =
             "precedence::tests::a_session_whose_leader_is_outside_of_the_container_is_left_alone";

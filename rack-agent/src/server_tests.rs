@@ -135,7 +135,7 @@ const ALONE: &str = "RACKFERRY_TEST_ALONE";
 #[tokio::test]
 async fn an_address_that_comes_up_late_is_waited_for() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root makes a network namespace");
+        rackferry_test_support::skip("only root makes a network namespace");
         return;
     }
     if std::env::var_os(ALONE).is_none() {

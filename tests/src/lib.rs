@@ -47,7 +47,7 @@ pub fn runs_here(test: &str) -> bool {
         None
     };
     if let Some(why) = missing {
-        eprintln!("{test}: SKIPPED: {why}");
+        rackferry_test_support::skip(&format!("{test}: {why}"));
     }
     missing.is_none()
 }

@@ -290,13 +290,14 @@ fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
 
 /// VFIO, with a card that is emulated: no machine that builds Rackferry has virtual functions.
 #[test]
+#[ignore = "needs `cargo xtask setup --lab-b`"]
 fn virtual_functions_are_given_to_vms_in_an_emulated_machine() {
     let test = "virtual_functions_are_given_to_vms_in_an_emulated_machine";
     if std::env::var_os(INSIDE).is_some() || !runs_here(test) {
         return;
     }
     if !lab_b::is_set_up() {
-        eprintln!("{test}: SKIPPED: run `cargo xtask setup --lab-b` first");
+        rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
         return;
     }
     let results = tempfile::tempdir().unwrap();

@@ -14,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 fn runs(test: &str) -> bool {
     if !lab_b::is_set_up() {
-        eprintln!("{test}: SKIPPED: run `cargo xtask setup --lab-b` first");
+        rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
     }
     lab_b::is_set_up() && runs_here(test)
 }
@@ -26,6 +26,7 @@ fn shell(script: &str) -> Job {
 
 /// One after the other: what one test's machine is would be left over for the next.
 #[test]
+#[ignore = "needs `cargo xtask setup --lab-b`"]
 fn a_machine_runs_a_command_and_is_ended_if_that_takes_too_long() {
     if runs("a_machine_runs_a_command_and_is_ended_if_that_takes_too_long") {
         a_command_has_kvm_and_our_files_and_its_exit_code_comes_back();

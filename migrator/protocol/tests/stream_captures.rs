@@ -86,9 +86,10 @@ fn every_stream_says_what_its_vm_did_before_the_stop() {
 }
 
 #[test]
+#[ignore = "needs another reader of the stream, named by RACKFERRY_WALK_STREAM"]
 fn an_independent_reader_finds_the_same() {
     let Some(program) = std::env::var_os("RACKFERRY_WALK_STREAM") else {
-        println!("skipped: RACKFERRY_WALK_STREAM names no program");
+        rackferry_test_support::skip("RACKFERRY_WALK_STREAM names no program");
         return;
     };
     let folder = tempfile::tempdir().expect("a folder");

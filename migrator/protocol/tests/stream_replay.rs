@@ -13,7 +13,7 @@ use support::write;
 
 fn replay(name: &str, version: Version, machine: &str) {
     if !version.is_installed() {
-        println!("skipped: {version:?} is not installed");
+        rackferry_test_support::skip(&format!("{version:?} is not installed"));
         return;
     }
     let captures = captures::all();

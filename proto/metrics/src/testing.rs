@@ -49,7 +49,7 @@ pub fn counts_from_the_start(list: &[Metric], page: &str, rules: &str) {
 /// looked at.
 pub fn promtool_accepts(page: &str) {
     let Some(promtool) = std::env::var_os("RACKFERRY_PROMTOOL") else {
-        eprintln!("skipped: RACKFERRY_PROMTOOL is not set; `cargo xtask test` sets it");
+        rackferry_test_support::skip("RACKFERRY_PROMTOOL is not set; `cargo xtask test` sets it");
         return;
     };
     let mut check =

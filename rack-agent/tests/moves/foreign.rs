@@ -45,7 +45,7 @@ fn attached(monitor: &Path) -> VmSpec {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_vm_of_another_user_moves() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root starts a QEMU as another user");
+        rackferry_test_support::skip("only root starts a QEMU as another user");
         return;
     }
     let Some((_, qemu)) = qemus().into_iter().find(|(version, _)| *version == "10.0") else {

@@ -25,7 +25,10 @@ pub fn qemus() -> Vec<(&'static str, Qemu)> {
         .filter(|(version, qemu)| {
             let there = qemu.binary.exists();
             if !there {
-                println!("skipped: no QEMU {version} at {}", qemu.binary.display());
+                rackferry_test_support::skip(&format!(
+                    "no QEMU at {} ({version})",
+                    qemu.binary.display()
+                ));
             }
             there
         })

@@ -19,10 +19,11 @@ const INSIDE: &str = "RACKFERRY_AGENT_RDMA_INSIDE";
 const LIMIT: Duration = Duration::from_secs(600);
 
 #[test]
+#[ignore = "needs `cargo xtask setup --lab-b`"]
 fn contents_are_read_in_an_emulated_machine() {
     let test = "contents_are_read_in_an_emulated_machine";
     if !lab_b::is_set_up() {
-        eprintln!("{test}: SKIPPED: run `cargo xtask setup --lab-b` first");
+        rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
         return;
     }
     if std::env::var_os(INSIDE).is_some() || !runs_here(test) {

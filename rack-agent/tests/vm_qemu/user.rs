@@ -23,7 +23,7 @@ const TRIES: &str = "RACKFERRY_TEST_TRIES_SOCKET";
 fn is_root() -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        println!("skipped: only root starts QEMUs as other users");
+        rackferry_test_support::skip("only root starts QEMUs as other users");
     }
     is_root
 }
@@ -291,7 +291,7 @@ impl Tap {
         let number = MADE.fetch_add(1, Ordering::Relaxed);
         let tap = Self(format!("rf{number}-{}", std::process::id()), kind);
         if !tap.ip("add") {
-            println!("skipped: no tap device can be made here");
+            rackferry_test_support::skip("no tap device can be made here");
             return None;
         }
         Some(tap)

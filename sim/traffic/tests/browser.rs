@@ -8,7 +8,9 @@ const BROWSER: &str = "/usr/bin/chromium";
 #[test]
 fn the_report_works_in_a_browser() {
     if !PathBuf::from(BROWSER).exists() {
-        return println!("skipped: {BROWSER} is not installed (cargo xtask setup)");
+        return rackferry_test_support::skip(&format!(
+            "{BROWSER} is not installed (cargo xtask setup)"
+        ));
     }
     let (output, folder) = crate::command::sim("10m", &["report", "s.toml"]);
     assert!(output.status.success(), "{output:?}");

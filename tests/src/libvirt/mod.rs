@@ -406,7 +406,7 @@ pub fn make_folders() -> Result<()> {
 pub fn is_here(test: &str) -> bool {
     let here = crate::runs_here(test);
     if here && !Release::default().program().exists() {
-        eprintln!("{test}: SKIPPED: run `cargo xtask setup` first");
+        rackferry_test_support::skip("run `cargo xtask setup` first");
         return false;
     }
     here

@@ -1,4 +1,4 @@
-//! Ports and scripts for tests that run in parallel threads of one process.
+//! What tests of all crates share: ports, scripts, and the rule for skipping.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -33,4 +33,12 @@ pub fn write_script(path: &Path, script: &str) {
     let mut write = Command::new("sh");
     write.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#]);
     assert!(write.arg(path).arg(script).status().unwrap().success(), "{}", path.display());
+}
+
+/// Reports that a test cannot run on this machine. With `CI=true` the test fails instead.
+#[track_caller]
+pub fn skip(why: &str) {
+    let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
+    assert!(!is_ci, "this test cannot run: {why}");
+    eprintln!("SKIPPED: {why}");
 }

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Command};
-use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::bench::evacuate::demo;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::run::{cargo, step, target};
 use crate::setup;
@@ -23,7 +23,6 @@ pub struct Arguments {
 
 /// Shows one evacuation beside what stock QEMU does. Daemons are built while packages are downloaded.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let began = Instant::now();
     let given = std::env::var_os("RACKFERRY_BIN").map(PathBuf::from);
     let building = if given.is_none() { Some(begin_build()?) } else { None };
     step("set-up", setup::for_guests)?;
@@ -34,8 +33,17 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let programs = given.unwrap_or_else(|| target().join("debug"));
     let say = |what: &str| println!("\n== {what}");
     let shown = step("the demo", || demo::run(programs, arguments.libvirt, say))?;
-    println!("{shown}\n{} s in all.", began.elapsed().as_secs());
+    println!("{shown}\n{} s in all.", seconds_since_start()?);
     Ok(())
+}
+
+/// cargo replaces itself by this program, so the age of the process includes the build.
+fn seconds_since_start() -> Result<u64> {
+    let stat = std::fs::read_to_string("/proc/self/stat")?;
+    let start = stat.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(19));
+    let ticks: u64 = start.context("no start time in /proc/self/stat")?.parse()?;
+    let now = clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs();
+    Ok(now.saturating_sub(ticks / rustix::param::clock_ticks_per_second()))
 }
 
 /// Begins to build the daemons in the profile of the tests, which has most of their dependencies already. The crate that moves

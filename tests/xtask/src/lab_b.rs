@@ -91,7 +91,8 @@ pub fn trials() -> impl Iterator<Item = Vec<&'static str>> {
     ALL.iter().map(|parts| parts.iter().flat_map(|part| part.split_whitespace()).collect())
 }
 
-fn run_all() -> Result<()> {
+/// Runs every trial that needs Lab B.
+pub fn run_all() -> Result<()> {
     for trial in trials() {
         let mut command = Command::new(std::env::current_exe()?);
         step(&trial.join(" "), || run_command(command.arg("lab-b").args(&trial)))?;

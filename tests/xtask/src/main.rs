@@ -16,6 +16,7 @@ mod group;
 mod lab_b;
 mod package;
 mod pauses;
+mod quick;
 mod released;
 mod run;
 mod setup;
@@ -40,6 +41,8 @@ struct Arguments {
 enum Command {
     /// Install packages, fetch QEMU 10.0 and a kernel, build the lab's images. Needs root and Debian 12.
     Setup(setup::Arguments),
+    /// Check format and lints, and test the crates without I/O. Needs libclang-dev and cmake, but no root.
+    Quick,
     /// Set the machine up, build the daemons and run all tests, end-to-end tests included.
     Test(test::Arguments),
     /// Evacuate a rack of real guests on this machine, and compare the traffic with stock QEMU's.
@@ -79,6 +82,7 @@ enum Command {
 fn main() -> Result<()> {
     match Arguments::parse().command {
         Command::Setup(arguments) => setup::set_up(&arguments),
+        Command::Quick => quick::run(),
         Command::Test(arguments) => test::run(&arguments),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Bench(bench) => bench::run(&bench),

@@ -4,40 +4,51 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::run::{cargo, run as run_command, step, target};
-use crate::{setup, simulate};
+use crate::{lab_b, setup, simulate};
 
 /// The daemons that labs start.
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Options of `cargo test`; default: all tests.
+    /// Also run the tests that are ignored, and the trials of Lab B. Takes hours.
+    #[arg(long, conflicts_with = "rest")]
+    long: bool,
+    /// Have labs start the daemons as they are shipped, for tests that measure.
+    #[arg(long)]
+    release: bool,
+    /// Options of `cargo nextest run`; default: all tests that are not ignored.
     #[arg(last = true)]
     rest: Vec<String>,
 }
 
 /// Sets up, runs every test of the workspace, then the simulation's many seeds; or the tests that are asked for.
-///
-/// A run of all tests builds the daemons anyhow, with assertions: the labs start those, and a second build of
-/// everything is saved. For some tests the daemons are built as they are shipped.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    step("set-up", setup::run)?;
-    let all = arguments.rest.is_empty();
-    if all {
-        step("building the tests", || {
-            run_command(&mut cargo(["test", "--workspace", "--no-run", "--quiet"]))
-        })?;
-    }
-    let mut tests = cargo(["test", "--workspace", "--no-fail-fast"]);
-    tests.args(&arguments.rest).env(setup::promtool::VARIABLE, setup::promtool::ready()?);
-    if !all {
+    step("set-up", if arguments.long { setup::for_long_tests } else { setup::run })?;
+    setup::nextest()?;
+    // This builds the daemons, too, with assertions.
+    let build = ["test", "--workspace", "--no-run", "--quiet"];
+    step("building the tests", || run_command(&mut cargo(build)))?;
+    if arguments.release {
         build_daemons()?;
-    } else if std::env::var_os("RACKFERRY_BIN").is_none() {
-        tests.env("RACKFERRY_BIN", target().join("debug"));
     }
-    step("tests", || run_command(&mut tests))?;
-    if all {
+    let built = target().join(if arguments.release { "release" } else { "debug" });
+    let mut tests = cargo(["nextest", "run", "--workspace"]);
+    tests.env("RACKFERRY_BIN", std::env::var_os("RACKFERRY_BIN").unwrap_or_else(|| built.into()));
+    tests.env(setup::promtool::VARIABLE, setup::promtool::ready()?);
+    if arguments.long {
+        tests.args(["--run-ignored", "all"]);
+    }
+    if arguments.long || !arguments.rest.is_empty() {
+        tests.env("NEXTEST_PROFILE", "long");
+    }
+    step("tests", || run_command(tests.args(&arguments.rest)))?;
+    if arguments.rest.is_empty() {
+        step("examples", || run_command(&mut cargo(["test", "--workspace", "--doc", "--quiet"])))?;
         step("simulation", simulate::prove)?;
+    }
+    if arguments.long {
+        step("Lab B", lab_b::run_all)?;
     }
     Ok(())
 }

@@ -18,14 +18,13 @@ pub struct Files {
     /// libvirt takes it for GlusterFS. As on NFS, it cannot count the users of a file there.
     shared: PathBuf,
     device: String,
-    huge_pages: String,
     _servers: [Process; 2],
 }
 
 /// How many huge pages the machine sets aside.
 const HUGE_PAGES: &str = "/proc/sys/vm/nr_hugepages";
 /// For a guest of 64 MiB on both hosts.
-const HUGE_PAGES_NEEDED: u32 = 72;
+const HUGE_PAGES_NEEDED: i32 = 72;
 /// What guests see of their boot disks.
 const DISK_SIZE: &str = "32M";
 
@@ -61,9 +60,7 @@ impl Files {
         run(Command::new("mknod").arg(at("device")).args(["b", "7", number]));
         chown(at("device"), Some(QEMU_USER), None).unwrap();
 
-        let huge_pages = fs::read_to_string(HUGE_PAGES).unwrap();
-        let wanted = huge_pages.trim().parse::<u32>().unwrap() + HUGE_PAGES_NEEDED;
-        fs::write(HUGE_PAGES, wanted.to_string()).unwrap();
+        add_huge_pages(HUGE_PAGES_NEEDED);
 
         let mut nbd = Command::new("qemu-nbd");
         nbd.args(["--persistent", "--read-only", "--shared=0", "--format=raw", "--socket"]);
@@ -73,7 +70,7 @@ impl Files {
         storage.args([&stored, &shared]);
         let servers = [("nbd", nbd), ("storage", storage)]
             .map(|(name, mut server)| lab.spawn(lab.host("a", 1), name, &mut server).unwrap());
-        let files = Self { folder, shared, device, huge_pages, _servers: servers };
+        let files = Self { folder, shared, device, _servers: servers };
         let device_of = |path: &Path| fs::metadata(path).unwrap().dev();
         let socket = files.folder.join("nbd.sock");
         crate::wait_for(|| socket.exists() && device_of(&files.shared) != device_of(&stored));
@@ -160,10 +157,16 @@ pub fn refresh(host: &Libvirt<'_>) {
 impl Drop for Files {
     fn drop(&mut self) {
         // These stay when the lab's folder is gone.
-        let _ = fs::write(HUGE_PAGES, &self.huge_pages);
+        add_huge_pages(-HUGE_PAGES_NEEDED);
         let _ = Command::new("losetup").args(["--detach", &self.device]).status();
         let _ = Command::new("umount").arg("--lazy").arg(&self.shared).status();
     }
+}
+
+/// Other labs may have added theirs.
+fn add_huge_pages(more: i32) {
+    let now: i32 = fs::read_to_string(HUGE_PAGES).unwrap().trim().parse().unwrap();
+    fs::write(HUGE_PAGES, (now + more).max(0).to_string()).unwrap();
 }
 
 /// The base need not be there for this process.

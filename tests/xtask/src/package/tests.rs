@@ -17,7 +17,9 @@ fn programs() -> Option<PathBuf> {
     let built =
         all.all(|program| folder.join(program).exists()) && folder.join(GUEST.name).exists();
     if !built {
-        eprintln!("SKIPPED: the programs are not built; cargo test --workspace builds them");
+        rackferry_test_support::skip(
+            "the programs are not built; cargo test --workspace builds them",
+        );
     }
     built.then_some(folder)
 }
@@ -47,7 +49,7 @@ fn packages_are_whole_and_a_purge_leaves_nothing() {
         assert!(depends.unwrap().contains("libc6 (>= 2."), "{}", package.name);
     }
     if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: the installation needs root");
+        rackferry_test_support::skip("the installation needs root");
         return;
     }
     let guest = make_guest(&programs.join(GUEST.name), out.path(), "1.0", "amd64").unwrap();
@@ -57,13 +59,14 @@ fn packages_are_whole_and_a_purge_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs `cargo xtask setup --machines`"]
 fn a_site_is_made_upgraded_and_removed_as_the_manual_says() {
     let Some(programs) = programs() else { return };
     if !runs_here("packages") {
         return;
     }
     if !image::machine_root().exists() {
-        eprintln!("SKIPPED: run `cargo xtask setup --machines` first");
+        rackferry_test_support::skip("run `cargo xtask setup --machines` first");
         return;
     }
     let packages = tempfile::tempdir().unwrap();

@@ -18,6 +18,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::image;
 
+use crate::run::{cargo, quiet};
 pub use guest::{HOST, static_program};
 use stamp::Stamp;
 
@@ -56,6 +57,31 @@ pub fn run() -> Result<()> {
     for_guests()?;
     libvirt::install()?;
     promtool::ready().map(drop)
+}
+
+/// Provides what the ignored tests need.
+pub fn for_long_tests() -> Result<()> {
+    for_other_libvirts()?;
+    machines::build()?;
+    lab_b::build()
+}
+
+/// Builds the test runner, unless it is installed.
+pub fn nextest() -> Result<()> {
+    if quiet(&mut cargo(["nextest", "show-config", "version"])).is_ok() {
+        return Ok(());
+    }
+    println!("set-up: building {NEXTEST}");
+    let mut install = cargo(["install", "--locked", "--debug", NEXTEST]);
+    quiet(install.env("CARGO_PROFILE_DEV_DEBUG", "false")).map(drop)
+}
+
+/// Installs the linter of shell scripts.
+pub fn shellcheck() -> Result<()> {
+    if quiet(std::process::Command::new("shellcheck").arg("--version")).is_ok() {
+        return Ok(());
+    }
+    apt::install(&["shellcheck"]).context("install shellcheck, or run as root on Debian 12")
 }
 
 /// Runs the steps that a lab with guests needs.
@@ -111,8 +137,7 @@ pub fn for_groups() -> Result<()> {
 /// Installs the linker and Rust's library for programs of arm64 guests.
 pub fn for_arm64(target: &str) -> Result<()> {
     apt::install(&["gcc-aarch64-linux-gnu", "libc6-dev-arm64-cross"])?;
-    crate::run::quiet(std::process::Command::new("rustup").args(["target", "add", target]))
-        .map(drop)
+    quiet(std::process::Command::new("rustup").args(["target", "add", target])).map(drop)
 }
 
 /// Runs the steps of Lab B that are not done yet, after all others.
@@ -140,6 +165,8 @@ const WITNESSES: [&str; 9] = [
     // Our packages are installed for a test, with their units and users.
     "systemd",
 ];
+
+const NEXTEST: &str = "cargo-nextest@0.9.143";
 
 /// What the RDMA binding is built with.
 const LIBRARIES: [&str; 2] = ["libclang-dev", "cmake"];

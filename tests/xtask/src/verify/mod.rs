@@ -13,7 +13,9 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use crate::run::{cargo, quiet, root, run as run_command, step};
-use crate::setup::{libraries, promtool};
+use crate::setup::{libraries, promtool, shellcheck};
+
+const SCRIPTS: [&str; 2] = [".ci/run", "tests/support/isolated.sh"];
 
 #[derive(Args)]
 pub struct Arguments {
@@ -34,10 +36,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.docs {
         return Ok(());
     }
-    run_command(&mut cargo(["fmt", "--all", "--check"]))?;
-    libraries()?;
-    let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--quiet"];
-    step("lints", || run_command(cargo(clippy).args(["--", "-D", "warnings"])))?;
+    shellcheck()?;
+    run_command(Command::new("shellcheck").args(SCRIPTS).current_dir(root()))?;
+    lints()?;
     let doc = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
     step("rustdoc", || run_command(cargo(doc).env("RUSTDOCFLAGS", "-D warnings")))?;
     if arguments.deny {
@@ -46,8 +47,16 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
+/// rustfmt and clippy.
+pub fn lints() -> Result<()> {
+    run_command(&mut cargo(["fmt", "--all", "--check"]))?;
+    libraries()?;
+    let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--quiet"];
+    step("lints", || run_command(cargo(clippy).args(["--", "-D", "warnings"])))
+}
+
 /// What the docs say of crates, limits and metrics, and what crates depend on.
-fn consistency() -> Result<()> {
+pub fn consistency() -> Result<()> {
     let packages = metadata::packages()?;
     let page = |name: &str| fs::read_to_string(root().join("docs").join(name));
     let mut found = diagram::differences(&page("ARCHITECTURE.md")?, &packages);
