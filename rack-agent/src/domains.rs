@@ -151,7 +151,7 @@ async fn hand_over(
         Some(Definition { xml, variables }) => (xml.as_bytes(), &variables[..]),
         None => Default::default(),
     };
-    ensure!(offer.len().max(xml.len()) <= MAX_PAYLOAD, "its XML has more than 4 MiB");
+    ensure!(offer.len().max(xml.len()) <= MAX_PAYLOAD, "its XML and the LUKS headers of its local disks take more than 4 MiB");
     let exchange = async {
         writer.send(Kind::Domain, &[&offer]).await?;
         let cookie = answer(&mut reader).await?;

@@ -164,11 +164,6 @@ fn obstacle(disk: &Located) -> Option<Obstacle> {
             "is shareable: a copy would make two disks of it",
             "move it to storage that all hosts share",
         )
-    } else if disk.drive.encrypted {
-        (
-            "is encrypted, and the target cannot create an image with its secret",
-            "move it to storage that all hosts share, or shut the domain down and copy the file",
-        )
     } else if disk.drive.base().is_some_and(|base| base.source.is_none()) {
         ("is based on an image on the network", "merge that first: virsh blockpull")
     } else {
@@ -188,7 +183,8 @@ async fn look(agent: &Agent, vm: &Vm, disk: &Located) -> Result<CopiedDisk> {
         StorageError::Failed(error) => error.into(),
         silent => Error::new(silent).context(disk.path.display().to_string()),
     })?;
-    if copy.format == "qcow2" {
+    // An encrypted one opens only with its secret, and has no compressed clusters.
+    if copy.format == "qcow2" && copy.luks.is_none() {
         let measured = timeout(MEASURED_WITHIN, copy.measure()).await;
         match measured.context("qemu-img is too slow").flatten() {
             Ok(bytes) => copy.used = copy.used.max(bytes),
@@ -225,7 +221,6 @@ mod tests {
         assert_eq!(cause("", false), "");
         assert!(cause("", true).contains("only in the domain's definition"));
         assert!(cause("<shareable/>", false).contains("two disks"));
-        assert!(cause("<encryption/>", false).contains("encrypted"));
         let remote = "<backingStore><format type='raw'/><source protocol='nbd'/></backingStore>";
         assert!(cause(remote, false).contains("on the network"));
     }

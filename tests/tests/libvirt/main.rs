@@ -7,6 +7,7 @@ mod cpu;
 mod disks;
 mod hook;
 mod kinds;
+mod luks;
 mod off;
 mod power;
 mod relay;

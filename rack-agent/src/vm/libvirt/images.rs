@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use rackferry_libvirt::disks::{Disks, Drive};
 use rackferry_text::unit::show_size;
 use rustix::fs::statvfs;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tracing::{info, warn};
 
-use super::OF_QEMU;
+use super::{OF_QEMU, luks};
 use crate::policy;
 use crate::vm::{Role, StateDir, VmDir, write_durably};
 
@@ -40,6 +40,9 @@ pub struct CopiedDisk {
     /// The image that it is based on, which the target must have too, and the format of that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base: Option<(PathBuf, String)>,
+    /// If it is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub luks: Option<luks::Header>,
 }
 
 /// A file that is to be made for a copy.
@@ -55,6 +58,8 @@ pub struct New {
     pub bytes: u64,
     /// What it will take on storage, bytes.
     pub takes: u64,
+    /// If it is encrypted.
+    pub luks: Option<luks::Header>,
 }
 
 /// A file that was made.
@@ -116,22 +121,30 @@ impl CopiedDisk {
     /// # Errors
     /// It cannot be copied.
     pub fn look(drive: &Drive, path: &Path, base: Option<(PathBuf, String)>) -> Result<Self> {
+        let luks = drive.encrypted.then(|| luks::Header::read(&File::open(path)?, &drive.format));
+        let luks = luks.transpose().map_err(|why| {
+            anyhow!("{} cannot be copied: {why:#}; move it to shared storage", path.display())
+        })?;
+        let format = if luks.is_some() && drive.format == "raw" { "luks" } else { &drive.format };
         // Never by its content: a guest writes what it likes to a raw disk.
         let told = run(Command::new(TOOL)
-            .args(["info", "--force-share", "--output=json", "-f", &drive.format])
+            .args(["info", "--force-share", "--output=json", "-f", format])
             .arg(path))?;
         let Told { virtual_size, actual_size, backing_filename } = serde_json::from_slice(&told)?;
         // Without the chain that QEMU runs with, its bases cannot be compared.
         if let Some(base) = backing_filename.filter(|_| drive.bases.is_none()) {
             bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
         }
+        // Preallocated clusters of an encrypted image are holes of its file, but noise to its guest.
+        let used = if luks.is_some() { fs::metadata(path)?.len() } else { actual_size };
         Ok(Self {
             name: drive.name.clone(),
             path: path.to_owned(),
             format: drive.format.clone(),
             bytes: virtual_size,
-            used: actual_size,
+            used,
             base,
+            luks,
         })
     }
 }
@@ -159,7 +172,7 @@ pub fn make(
         let new = unfinished(&real);
         // An agent that was killed may have left it.
         let _ = fs::remove_file(&new);
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&new);
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&new);
         let file = file.with_context(|| format!("cannot make {shown}"))?;
         made.push(Made { inode: file.metadata()?.ino(), path: real.clone(), bytes: disk.takes });
         // Written down before it has its name: what is not would stay, and be in the way.
@@ -192,16 +205,21 @@ fn unfinished(path: &Path) -> PathBuf {
 fn finish(disk: &New, file: &File, path: &Path, user: &Metadata) -> Result<()> {
     let new = unfinished(path);
     fchown(file, Some(user.uid()), Some(user.gid()))?;
-    match disk.format.as_str() {
-        "raw" => file.set_len(disk.bytes)?,
-        format => {
+    match (disk.format.as_str(), &disk.luks) {
+        ("raw", None) => file.set_len(disk.bytes)?,
+        ("raw", Some(header)) => header.write_raw(file, disk.bytes)?,
+        (format, header) => {
             let mut create = Command::new(TOOL);
             create.args(["create", "-q", "-f", format]);
             if let Some((base, format)) = &disk.base {
                 // Not opened: another domain may have locked it, or it may be encrypted.
                 create.args(["-u", "-F", format, "-b"]).arg(base);
             }
+            if header.is_some() {
+                create.args(["-o", luks::QCOW2_OPTIONS]);
+            }
             run(create.arg(&new).arg(disk.bytes.to_string()))?;
+            header.iter().try_for_each(|header| header.write_qcow2(file))?;
         }
     }
     // Unlike a new name, a link never replaces a file.
@@ -338,7 +356,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("a.img");
         let format = "raw".to_owned();
-        let disk = New { path: path.clone(), format, base: None, bytes: 1 << 20, takes: 7 };
+        let disk =
+            New { path: path.clone(), format, base: None, bytes: 1 << 20, takes: 7, luks: None };
         let file = File::create(unfinished(&path)).unwrap();
         let user = file.metadata().unwrap();
         finish(&disk, &file, &path, &user).unwrap();

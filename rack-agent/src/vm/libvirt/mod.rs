@@ -9,6 +9,7 @@ pub mod images;
 mod leaving;
 mod link;
 pub mod local;
+mod luks;
 pub mod note;
 pub mod off;
 mod owners;

@@ -74,7 +74,7 @@ impl Inner {
             self.allowed(base.clone()).await?;
         }
         let (format, takes) = (drive.format.clone(), drive.copy_takes(disk.bytes, disk.used));
-        Ok(New { path, format, base, bytes: disk.bytes, takes })
+        Ok(New { path, format, base, bytes: disk.bytes, takes, luks: disk.luks })
     }
 
     async fn allowed(&self, path: PathBuf) -> Result<PathBuf> {

@@ -93,19 +93,7 @@ impl Files {
     /// Makes the LUKS disk, and gives hosts its secret. QEMU takes seconds for that.
     pub fn encrypt(&self, hosts: &[Libvirt<'_>]) {
         let (file, secret) = (self.path("passphrase"), self.path("secret.xml"));
-        let mut create = Command::new("qemu-img");
-        create.args([
-            "create",
-            "-q",
-            "-f",
-            "luks",
-            "--object",
-            &format!("secret,id=s,file={file}"),
-        ]);
-        run(create
-            .args(["-o", "key-secret=s,iter-time=10"])
-            .arg(self.shared.join("luks.img"))
-            .arg("1M"));
+        crate::luks::create(&self.shared, "-f luks -o key-secret=s,iter-time=10 luks.img 1M");
         let uuid = "5ec2e700-0000-4000-8000-000000000001";
         for host in hosts {
             host.virsh(&["secret-define", &secret]).unwrap();
