@@ -159,6 +159,7 @@ fn reports_come_back() {
         off_uuids: [("db".to_owned(), UUID.to_owned())].into(),
         contained: ["win10".to_owned()].into(),
         moves_definitions: true,
+        domains_unknown: true,
     };
     let report = host_report(5, vec![vm()], strangers.clone(), gpus(), Vec::new());
     assert_eq!((Strangers::from(&report), devices(&report.free_devices)), (strangers, gpus()));

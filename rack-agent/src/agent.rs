@@ -77,8 +77,8 @@ struct Inner {
     consoles: Awaited,
     domains: Awaited,
     lanes: Awaited,
-    /// Domains that are shut off, by the names of their VMs, with their UUIDs.
-    domains_off: Mutex<BTreeMap<String, String>>,
+    /// Domains that are shut off, by the names of their VMs, with their UUIDs; none until libvirt has listed them.
+    domains_off: Mutex<Option<BTreeMap<String, String>>>,
     disks: Awaited,
     disk_sizes: disks::Sizes,
     hooks: Hooks,
@@ -353,8 +353,10 @@ impl Agent {
         // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
         let vms = self.vm_reports().await;
         let running = self.inner.vms.strangers().await;
-        let mut strangers = convert::strangers(&running, &self.domains_off());
+        let off = self.domains_off().clone();
+        let mut strangers = convert::strangers(&running, off.as_ref().unwrap_or(&BTreeMap::new()));
         strangers.moves_definitions = self.vms().libvirt().is_some();
+        strangers.domains_unknown = strangers.moves_definitions && off.is_none();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 
@@ -362,13 +364,13 @@ impl Agent {
     pub(crate) fn see_domains_off(&self, domains: &[Domain]) {
         let named = |one: &Domain| (identity::vm_name(one), identity::uuid(one));
         let now: BTreeMap<_, _> = domains.iter().map(named).collect();
-        if std::mem::replace(&mut *self.domains_off(), now.clone()) != now {
+        if self.domains_off().replace(now.clone()) != Some(now) {
             // An evacuation may wait for it. If the queue is full, the next regular report has it.
             let _ = self.inner.inputs.try_send(Input::Event(core::Event::Changed));
         }
     }
 
-    fn domains_off(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+    fn domains_off(&self) -> MutexGuard<'_, Option<BTreeMap<String, String>>> {
         // Nothing panics under this lock.
         self.inner.domains_off.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -37,7 +37,7 @@ use tracing::warn;
 
 use crate::agent::Agent;
 use crate::hooks::Note;
-use crate::vm::libvirt::{Definition, Departs, Handover, Leaving, Owners};
+use crate::vm::libvirt::{Definition, Departs, Handover, Leaving, Owners, make_socket_folder};
 use crate::vm::{CopiedDisk, Vm, disk_socket};
 use crate::{metrics, preflight};
 
@@ -82,6 +82,7 @@ pub async fn offer(
     let (name, domain) = (vm.name(), driver.domain());
     let copied = copied::of(agent, vm).await?;
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
+    make_socket_folder(domain, &description(agent, vm).await?)?;
     let autostart = definitions.hold(name, domain).await?;
     // Under emulation QEMU would look for dirty pages in the middle of a pass.
     let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
@@ -151,7 +152,10 @@ async fn hand_over(
         Some(Definition { xml, variables }) => (xml.as_bytes(), &variables[..]),
         None => Default::default(),
     };
-    ensure!(offer.len().max(xml.len()) <= MAX_PAYLOAD, "its XML and the LUKS headers of its local disks take more than 4 MiB");
+    ensure!(
+        offer.len().max(xml.len()) <= MAX_PAYLOAD,
+        "its XML and the LUKS headers of its local disks take more than 4 MiB"
+    );
     let exchange = async {
         writer.send(Kind::Domain, &[&offer]).await?;
         let cookie = answer(&mut reader).await?;

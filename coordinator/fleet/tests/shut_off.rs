@@ -180,3 +180,15 @@ fn a_restore_names_the_definitions_that_it_does_not_bring_back() {
     let mut named = moves.chain(plan.staying.iter().map(|one| &one.vm));
     assert!(named.any(|vm| vm.as_str() == "web"), "{plan:?}");
 }
+
+#[test]
+fn a_host_whose_libvirt_does_not_answer_is_not_empty() {
+    let (mut desk, a) = begun();
+    advance(&mut desk, DefinitionStage::Moved);
+    lists(&mut desk, a, Strangers { domains_unknown: true, ..Strangers::default() });
+    assert_eq!(state(&desk), EvacuationState::Running);
+    desk.pass(120 * SECOND);
+    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    let again = desk.fleet.plan_evacuation(&request("a", "b")).expect_err("nothing can move");
+    assert!(again.to_string().contains("libvirt does not answer"), "{again}");
+}

@@ -27,7 +27,9 @@ fn choose<'a>(
 fn is_backend(block: &Block) -> bool {
     let name = block.name.strip_prefix("/objects/").unwrap_or(&block.name);
     let of_device = ["vga.", "qxl.", "vmsvga.", "system.flash", "pc.bios", "pc.rom"];
-    !name.contains('/') && !of_device.iter().any(|start| name.starts_with(start))
+    // libvirt's names of persistent memory. Both hosts may map the same file, and a marker would appear in the running guest.
+    let persistent = ["memnvdimm", "memvirtiopmem"];
+    !name.contains('/') && !of_device.iter().chain(&persistent).any(|start| name.starts_with(start))
 }
 
 #[cfg(test)]
@@ -62,5 +64,13 @@ mod tests {
             ("memdimm0", 64),
         ];
         assert_eq!(chosen(&blocks, 192), [0, 2, 5]);
+    }
+
+    #[test]
+    fn persistent_memory_is_left_to_qemu() {
+        assert_eq!(
+            chosen(&[("ram-node0", 64), ("memnvdimm0", 16), ("memvirtiopmem1", 16)], 96),
+            [0]
+        );
     }
 }

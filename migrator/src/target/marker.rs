@@ -12,7 +12,7 @@ use crate::memory::{GuestMemory, MemoryError};
 pub(super) struct Marker {
     block: u16,
     content: Box<[u8; PAGE_SIZE]>,
-    /// The first page of each mapping in which it may appear, and what that has had before: it may be seeded.
+    /// The first page of each mapping in which it may appear, and what that has had before: it may be seeded, or of a file.
     places: Vec<(u64, Box<[u8; PAGE_SIZE]>)>,
 }
 
@@ -26,7 +26,7 @@ impl Marker {
         let mut places = Vec::new();
         for pages in memory.mappings_of(bytes) {
             let mut before = Box::new([0; PAGE_SIZE]);
-            memory.read_stored(pages.start, &mut *before)?;
+            memory.read_page(pages.start, &mut before)?;
             places.push((pages.start, before));
         }
         let mut content = Box::new([0; PAGE_SIZE]);

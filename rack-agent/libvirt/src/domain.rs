@@ -186,6 +186,7 @@ struct Tpm {
 struct Backend {
     #[serde(rename = "@type")]
     kind: String,
+    source: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -300,6 +301,12 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
             teams.any(|team| team.kind == "transient"),
             "QEMU would attach the virtual function of this host again after a reboot",
             "remove <teaming type='transient'>; the virtio interface keeps its <teaming type='persistent'/>",
+        ),
+        (
+            // libvirt would delete it with the definition, also on shared storage.
+            !has_host_tpm && devices.tpm.iter().any(|tpm| tpm.backend.source.is_some()),
+            "the state of its TPM is not in libvirt's own folder",
+            "move it with virsh migrate --live",
         ),
         (has_host_tpm, "it has the TPM of its host", "shut it down and give it an emulated TPM"),
         (

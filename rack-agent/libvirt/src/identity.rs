@@ -1,4 +1,4 @@
-//! Which domain an XML describes, and where that keeps its UEFI variables.
+//! Which domain an XML describes, as which user it runs, and where it keeps its UEFI variables.
 
 use std::path::PathBuf;
 
@@ -13,6 +13,17 @@ struct Head {
     name: String,
     uuid: String,
     os: Option<Os>,
+    #[serde(default)]
+    seclabel: Vec<Seclabel>,
+}
+
+#[derive(Deserialize)]
+struct Seclabel {
+    #[serde(rename = "@type", default)]
+    kind: String,
+    #[serde(rename = "@model", default)]
+    model: String,
+    label: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -46,6 +57,14 @@ pub fn domain(xml: &str) -> Result<Domain, DeError> {
     let number = u128::from_str_radix(&uuid.replace('-', ""), 16);
     let number = number.map_err(|_| DeError::Custom(format!("{uuid:?} is no UUID")))?;
     Ok(Domain::new(name, number.to_be_bytes()))
+}
+
+/// The user of a domain that does not run as libvirt's usual one: a name, or a number, which may follow a `+`.
+#[must_use]
+pub fn user(xml: &str) -> Option<String> {
+    let mut labels = quick_xml::de::from_str::<Head>(xml).ok()?.seclabel.into_iter();
+    let label = labels.find(|one| one.kind == "static" && one.model == "dac")?.label?;
+    Some(label.split_once(':')?.0.to_owned())
 }
 
 /// Whether a domain has other firmware than QEMU's own, and so may have variables.

@@ -26,6 +26,8 @@ pub struct Needs {
     pub links: BTreeSet<String>,
     /// Files that are read: firmware, and what its variables begin with.
     pub files: BTreeSet<PathBuf>,
+    /// Files of persistent memory: NVDIMMs and virtio-pmem. A migration sends their contents.
+    pub memory_files: BTreeSet<PathBuf>,
     /// Folders in which files or sockets are made.
     pub folders: BTreeSet<PathBuf>,
     /// Addresses at which it is served, with the port if that is fixed.
@@ -126,6 +128,9 @@ impl Needs {
                 }
                 Event::Text(text) if path == "/domain/os/loader" => {
                     needs.files.extend(absolute(&text.xml10_content()));
+                }
+                Event::Text(text) if path == "/domain/devices/memory/source/path" => {
+                    needs.memory_files.extend(absolute(&text.xml10_content()));
                 }
                 Event::Eof => {
                     needs.cpu = Some(cpu).filter(|cpu| !cpu.xml.is_empty());

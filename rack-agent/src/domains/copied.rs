@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, bail};
 use futures::future::join_all;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::disks::{Drive, Source, drives};
+use rackferry_libvirt::disks::{Drive, PoolError, Source, drives};
 use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
@@ -75,10 +75,20 @@ impl Survey {
         let next = drives(&client.call(storage::next_xml(&domain)).await?)?;
         let detached = detached(&live, next).into_iter().map(|drive| (drive, true));
         let all = live.into_iter().map(|drive| (drive, false)).chain(detached);
-        let all =
-            all.map(|(drive, is_detached)| locate(agent, (libvirt, &client), drive, is_detached));
+        let host = (libvirt, &client);
+        let all = all.map(|(drive, is_detached)| async move {
+            match locate(agent, host, drive, is_detached).await {
+                // An ISO that was ejected and deleted, say: nothing of it can stay behind.
+                Err(error)
+                    if is_detached && error.downcast_ref().is_some_and(PoolError::is_gone) =>
+                {
+                    None
+                }
+                located => Some(located),
+            }
+        });
         // All of them: what is not waited for is not known to hang.
-        let disks: Vec<_> = join_all(all).await.into_iter().collect::<Result<_>>()?;
+        let disks: Vec<_> = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
         let volumes = disks.iter().filter(|disk| matches!(disk.drive.source, Source::Volume(_)));
         let volumes = volumes.filter(|disk| disk.is_own).map(|disk| disk.path.clone());
         agent.disk_sizes().note_volumes(vm.name(), volumes.collect());

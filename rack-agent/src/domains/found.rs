@@ -48,6 +48,9 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
     if client.call(call::subscribe()).await.is_err() {
         return;
     }
+    // At once: until then the host counts as not empty, and the domains that run take a while.
+    let Ok(off) = client.call(call::list_inactive()).await else { return };
+    agent.see_domains_off(&off);
     while !client.is_closed() {
         let Ok(domains) = client.call(call::list_active()).await else { return };
         libvirt.find_pools(client).await;

@@ -97,7 +97,7 @@ impl Host<'_> {
     async fn is_off(&self, domain: &Domain) -> Result<()> {
         let (cause, remedy) = match self.client.call(call::state(domain)).await? {
             Standing::Off(_) if self.definitions.is_held(&vm_name(domain)) => {
-                (HELD, "see rackferry doctor")
+                (HELD, "if rackferry doctor and rackferry vm list show no other copy: virsh start")
             }
             Standing::Off(_) => return Ok(()),
             _ => ("it has been started", "evacuate again: it moves like any domain that runs"),
@@ -134,6 +134,8 @@ impl Host<'_> {
     async fn define(&self, domain: &Domain, definition: v1::Definition) -> Result<()> {
         let name = vm_name(domain);
         self.definitions.keep_copy(&name, &definition.xml).await?;
+        // Of a domain that its operator has ended in mid-move, and undefined since.
+        self.definitions.release(&name).await?;
         off::define(self.client, self.agent.storage(), domain, definition).await?;
         info!(vm = name, "a domain that is shut off is defined");
         self.report().await

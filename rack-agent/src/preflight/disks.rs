@@ -88,16 +88,16 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPl
     (findings, disks, along)
 }
 
-/// The images of a domain that is shut off and the file of its `variables`, with the digests that its target may need.
+/// The images of a domain that is shut off and the other files of its `state`, with the digests that its target may need.
 pub(super) async fn with_digests(
     agent: &Agent,
     spec: &VmSpec,
     survey: &Survey,
-    variables: Option<PathBuf>,
+    state: impl Iterator<Item = PathBuf>,
 ) -> Result<Vec<v1::DiskPlace>> {
     let storage = agent.storage();
     let mut disks = list(storage, spec, Some(survey)).await?;
-    if let Some(path) = variables {
+    for path in state {
         let image = Image { is_detached: true, ..Image::at(path, DiskUsage::Written) };
         disks.extend(describe(storage, &image).await?);
     }

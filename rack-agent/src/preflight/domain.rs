@@ -184,7 +184,7 @@ pub async fn arrives(agent: &Agent, xml: &str, is_off: bool) -> Vec<v1::Finding>
             "give all hosts the same libvirt.domains and libvirt.labels",
         ));
     }
-    for path in needs.files.iter().chain(&needs.folders) {
+    for path in needs.files.iter().chain(&needs.folders).chain(&needs.memory_files) {
         if let Err(error) = agent.storage().identity(path).await {
             findings.push(files::out_of_reach(path, &error));
         }
@@ -193,7 +193,8 @@ pub async fn arrives(agent: &Agent, xml: &str, is_off: bool) -> Vec<v1::Finding>
         let client = libvirt.connect().await?;
         let taken = variables_in_the_way(&client, xml).await?;
         let taken = taken.map(|one| blocks(FindingCode::File, one.cause, one.remedy));
-        Ok([known(&client, &needs).await?, Vec::from_iter(taken)].concat())
+        let taken = taken.into_iter().chain(namesake(&client, xml).await?);
+        Ok([known(&client, &needs).await?, taken.collect()].concat())
     };
     match timeout(ANSWERED_WITHIN, asked).await {
         Ok(Ok(unknown)) => findings.extend(unknown),
@@ -204,6 +205,22 @@ pub async fn arrives(agent: &Agent, xml: &str, is_off: bool) -> Vec<v1::Finding>
         }
     }
     findings
+}
+
+/// libvirt takes no domain that has the name or the UUID of another one, even if that is shut off.
+async fn namesake(client: &Client, xml: &str) -> Result<Option<v1::Finding>, Error> {
+    let Ok(domain) = rackferry_libvirt::identity::domain(xml) else { return Ok(None) };
+    let mut all = client.call(call::list_inactive()).await?;
+    all.extend(client.call(call::list_active()).await?);
+    let other = all.iter().find(|one| (one.name == domain.name) != (one.uuid == domain.uuid));
+    Ok(other.map(|other| {
+        let (same, fix) = match other.name == domain.name {
+            true => ("name", "rename that one (virsh domrename), or choose another target"),
+            false => ("UUID", "compare both definitions, or choose another target"),
+        };
+        let cause = format!("the domain {} on this host has the same {same}", other.name);
+        blocks(FindingCode::VmState, cause, fix)
+    }))
 }
 
 /// What the host itself has not.

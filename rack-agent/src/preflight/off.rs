@@ -5,6 +5,7 @@ use futures::future::join_all;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::identity;
+use rackferry_libvirt::needs::Needs;
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{self, FindingCode};
 
@@ -60,7 +61,8 @@ pub async fn leaves(
         let cause = format!("its disk {} is on this host alone", own.path.display());
         return stays(&cause, "start it, and the disk is copied along: virsh start --paused");
     }
-    let disks = disks::with_digests(agent, &spec, &survey, off::variables_elsewhere(xml)).await?;
+    let state = Needs::read(xml)?.memory_files.into_iter().chain(off::variables_elsewhere(xml));
+    let disks = disks::with_digests(agent, &spec, &survey, state).await?;
     Ok((findings, disks))
 }
 

@@ -22,10 +22,19 @@ const TPM: &str = "<tpm model='tpm-crb'><backend type='emulator' version='2.0'/>
 
 /// Defines a domain; the file with its XML.
 fn define(lab: &Lab, host: &Libvirt<'_>, name: &str, (os, devices): (&str, &str)) -> String {
+    define_with(lab, host, name, [os, devices, ""])
+}
+
+fn define_with(
+    lab: &Lab,
+    host: &Libvirt<'_>,
+    name: &str,
+    [os, devices, more]: [&str; 3],
+) -> String {
     let xml = format!(
         "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'><name>{name}</name>
          <memory unit='MiB'>64</memory><os><type machine='pc-q35-7.2'>hvm</type>{os}</os><features><acpi/></features>
-         <devices><emulator>{}</emulator>{devices}</devices>
+         <devices><emulator>{}</emulator>{devices}</devices>{more}
          <qemu:commandline><qemu:env name='{MARK}' value='{}'/></qemu:commandline></domain>",
         libvirt::QEMU.binary().display(),
         lab.prefix()
@@ -204,4 +213,38 @@ fn a_definition_does_not_replace_the_variables_of_another_domain() {
     drop((here, there));
     lab.down().unwrap();
     assert_eq!(after, 2, "web has the variables of another domain: {:#}", ended.unwrap());
+}
+
+#[test]
+fn persistent_memory_is_neither_changed_nor_left_behind() {
+    if !libvirt::is_here("persistent_memory_is_neither_changed_nor_left_behind") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let content = vec![b'D'; 16 << 20];
+    for folder in [lab.folder().to_owned(), here.disks().unwrap(), there.disks().unwrap()] {
+        fs::write(folder.join("pmem"), &content).unwrap();
+    }
+    for (name, folder) in [("shared", "FOLDER"), ("local", DISKS)] {
+        let nvdimm = format!(
+            "<memory model='nvdimm' access='shared'><source><path>{folder}/pmem</path></source>
+             <target><size unit='MiB'>16</size><node>0</node></target></memory>"
+        );
+        let slots = "<maxMemory slots='2' unit='GiB'>1</maxMemory><cpu><numa><cell cpus='0' memory='65536'/></numa></cpu>";
+        define_with(&lab, &here, name, ["", &nvdimm, slots]);
+    }
+    here.virsh(&["start", "shared"]).unwrap();
+    let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
+    site.wait_listed(&["shared"]).unwrap();
+
+    define(&lab, &there, "shared", ("", ""));
+    let checked = site.cli_outcome(&["check", "shared", "--to", "b"]).unwrap();
+    assert!(checked.to_string().contains("on this host has the same name"), "{checked:#}");
+    there.virsh(&["undefine", "shared"]).unwrap();
+
+    let ended = site.cli_outcome(&["evacuate", "a", "--to", "b", "--yes", "--verify"]).unwrap();
+    assert_eq!(names(&ended["remaining"]), ["local"], "{ended:#}");
+    assert!(fs::read(lab.folder().join("pmem")).unwrap() == content);
+    assert_eq!(lab.fallbacks(), [""; 0]);
 }

@@ -37,6 +37,12 @@ impl Agent {
         self.strangers.is_none() && now.since(self.connected) <= HEARD_WITHIN_NS
     }
 
+    /// It has connected less than `limit_ns` ago, and its libvirt has not answered yet.
+    pub(crate) fn awaits_libvirt(&self, now: Moment, limit_ns: u64) -> bool {
+        let is_unknown = self.strangers.as_ref().is_some_and(|all| all.domains_unknown);
+        is_unknown && now.since(self.connected) <= limit_ns
+    }
+
     /// A VM does what it does at least since then.
     pub(crate) fn state_since(&self, vm: &VmName) -> Moment {
         self.changed.get(vm).copied().unwrap_or(self.connected)

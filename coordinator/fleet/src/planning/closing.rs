@@ -8,7 +8,11 @@ impl Fleet {
     pub(crate) fn awaits_lists(&self, evacuation: &EvacuationRecord) -> bool {
         let timeout = self.limits.host_silence_timeout_ns;
         let away = |host: &HostName| match self.ownership.agents().get(host) {
-            Some(agent) => agent.is_heard_in_part(self.now) || self.removes_domains(host, agent),
+            Some(agent) => {
+                agent.is_heard_in_part(self.now)
+                    || agent.awaits_libvirt(self.now, timeout)
+                    || self.removes_domains(host, agent)
+            }
             None => {
                 !self.is_declared_dead(host)
                     && self.silent_for(host).is_some_and(|silent| silent <= timeout)

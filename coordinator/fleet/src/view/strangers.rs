@@ -49,6 +49,11 @@ impl Fleet {
             let more = VmName::new(format!("{more} more"));
             found.push(Stranger::new(&more, host, UNMANAGED, advice::unmanaged()));
         }
+        if all.domains_unknown {
+            let why = "libvirt does not answer, so they are not known";
+            let fix = format!("start libvirt on {host}, or remove [libvirt] from its agent.toml");
+            found.push(Stranger::new(&"its domains".into(), host, why, fix));
+        }
         let off = all.off.iter().map(|name| VmName::from(name.as_str()));
         let off = off.filter(|name| !self.is_accounted_for(host, agent, name));
         found.extend(off.map(|name| self.shut_off(host, &name, all.off_uuids.get(name.as_str()))));

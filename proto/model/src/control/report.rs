@@ -132,4 +132,6 @@ pub struct Strangers {
     pub contained: BTreeSet<String>,
     /// The agent sends and accepts definitions of domains that are shut off.
     pub moves_definitions: bool,
+    /// libvirt has not listed its domains since the agent started.
+    pub domains_unknown: bool,
 }

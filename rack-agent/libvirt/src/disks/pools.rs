@@ -37,6 +37,14 @@ struct Target {
     path: PathBuf,
 }
 
+impl Error {
+    /// The pool has no such volume.
+    #[must_use]
+    pub fn is_gone(&self) -> bool {
+        matches!(self, Self::Libvirt(_, error) if error.code() == Some(NO_VOLUME))
+    }
+}
+
 impl Source {
     /// Its path on this host.
     ///

@@ -181,7 +181,7 @@ impl<'a> Definitions<'a> {
         set_autostart(&client, domain, false).await?;
         self.write(name, &Held { defined: defined(domain), ..held }).await?;
         if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
-            let write = move |path: &Path| variables::write(path, &variables);
+            let write = move |path: &Path| variables::write_unless_shared(path, &variables);
             let written = self.storage.ask_within(FILES_WITHIN, &path, write).await;
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
@@ -332,7 +332,8 @@ impl<'a> Definitions<'a> {
         spawn_blocking(save).await?
     }
 
-    async fn release(&self, name: &str) -> Result<()> {
+    /// Forgets what a migration has done to a definition.
+    pub(crate) async fn release(&self, name: &str) -> Result<()> {
         let (file, folder) = (self.file(name), self.folder.clone());
         let remove = move || {
             remove_if_there(&file)?;

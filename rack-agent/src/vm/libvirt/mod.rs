@@ -36,7 +36,7 @@ pub use identity::uuid;
 pub use images::{CopiedDisk, Room, in_the_way, remove_unused, room};
 pub use leaving::{Departs, Leaving};
 pub use owners::Owners;
-pub use sockets::{disk_socket, listen_for_disks};
+pub use sockets::{disk_socket, listen_for_disks, make_folder as make_socket_folder};
 pub use spec::spec;
 pub use variables::{TPMS, in_the_way as variables_in_the_way};
 

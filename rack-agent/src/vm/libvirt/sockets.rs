@@ -5,6 +5,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, lchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
 
+use nix::unistd::User;
 use rackferry_libvirt::wire::Domain;
 use tokio::net::UnixListener;
 
@@ -25,7 +26,16 @@ const LABEL: &str = "system_u:system_r:svirt_socket_t:s0";
 /// AppArmor lets a domain use the sockets that end in its name.
 fn path(kind: char, domain: &Domain) -> PathBuf {
     let name = if domain.name.len() <= NAME_MAX { domain.name.clone() } else { uuid(domain) };
-    Path::new(FOLDER).join(format!("{kind}.tunnelmigrate.dest.{name}"))
+    folder(domain).join(format!("{kind}.tunnelmigrate.dest.{name}"))
+}
+
+fn folder(domain: &Domain) -> PathBuf {
+    Some(own_folder(domain)).filter(|own| own.exists()).unwrap_or_else(|| FOLDER.into())
+}
+
+/// For a domain with a user of its own. No longer than [`FOLDER`].
+fn own_folder(domain: &Domain) -> PathBuf {
+    Path::new(FOLDER).with_file_name(format!("rf{}", &blake3::hash(&domain.uuid).to_hex()[..7]))
 }
 
 /// Where the QEMU of a domain that arrives listens for its stream.
@@ -48,8 +58,8 @@ pub fn disk_socket(domain: &Domain) -> PathBuf {
 ///
 /// # Errors
 /// The kernel refuses.
-pub fn make_way(domain: &Domain) -> io::Result<PathBuf> {
-    make_folder()?;
+pub fn make_way(domain: &Domain, xml: &str) -> io::Result<PathBuf> {
+    make_folder(domain, xml)?;
     remove_if_there(&disk_socket(domain))?;
     remove_if_there(&arrival(domain))?;
     Ok(arrival(domain))
@@ -64,7 +74,7 @@ pub fn listen_for_disks(domain: &Domain) -> io::Result<UnixListener> {
 }
 
 pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener> {
-    let uid = make_folder()?;
+    let uid = fs::metadata(folder(domain))?.uid();
     remove_if_there(socket)?;
     let bind = || std::os::unix::net::UnixListener::bind(socket);
     let labelled = || {
@@ -85,12 +95,30 @@ pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener>
     UnixListener::from_std(listener)
 }
 
-/// The folder belongs to the user of QEMUs, who is given.
-fn make_folder() -> io::Result<u32> {
-    let user = fs::metadata(OF_QEMU)?;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(FOLDER)?;
-    chown(FOLDER, Some(user.uid()), Some(user.gid()))?;
-    Ok(user.uid())
+/// Makes the folder of a domain's sockets, for the user of its QEMU alone. To be done before their paths are used.
+///
+/// # Errors
+/// This host does not know that user, or the kernel refuses.
+pub fn make_folder(domain: &Domain, xml: &str) -> io::Result<()> {
+    let own = own_folder(domain);
+    let (folder, uid) = match rackferry_libvirt::identity::user(xml) {
+        Some(user) => (own, uid_of(&user)?),
+        None => {
+            if own.exists() {
+                fs::remove_dir_all(own)?;
+            }
+            (FOLDER.into(), fs::metadata(OF_QEMU)?.uid())
+        }
+    };
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+    chown(folder, Some(uid), None)
+}
+
+/// As libvirt reads it: a name first, unless it begins with `+`.
+fn uid_of(user: &str) -> io::Result<u32> {
+    let named = if user.starts_with('+') { None } else { User::from_name(user)? };
+    let uid = named.map(|user| user.uid.as_raw()).or_else(|| user.parse().ok());
+    uid.ok_or_else(|| io::Error::other(format!("this host has no user {user}: create it")))
 }
 
 #[cfg(test)]

@@ -75,9 +75,19 @@ pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 
 /// Saves the variables of a domain that arrives, unless their file is the source's. QEMU writes them again when the guest runs.
 /// Blocks.
+pub(super) fn write_unless_shared(path: &Path, content: &[u8]) -> io::Result<()> {
+    if path.exists() && place(path)?.is_shared() { Ok(()) } else { write(path, content) }
+}
+
+/// Saves variables, but replaces none on shared storage: they may be newer, or of an earlier stay. Blocks.
 pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
-    if path.exists() && (place(path)?.is_shared() || read(path)?.as_deref() == Some(content)) {
+    if read(path)?.as_deref() == Some(content) {
         return Ok(());
+    }
+    if path.exists() && place(path)?.is_shared() {
+        return Err(io::Error::other(
+            "shared storage has other variables there; rename that file if it is not the source's own",
+        ));
     }
     let user = fs::metadata(OF_QEMU)?;
     fs::DirBuilder::new().recursive(true).mode(0o755).create(FOLDER)?;

@@ -260,7 +260,7 @@ impl Inner {
     ) -> anyhow::Result<(Arc<DomainDriver>, Cookie)> {
         let (name, domain) = (spec.name(), rackferry_libvirt::identity::domain(&offer.xml)?);
         let definitions = self.definitions().context("no libvirt")?;
-        let socket = libvirt::sockets::make_way(&domain)?;
+        let socket = libvirt::sockets::make_way(&domain, &offer.xml)?;
         libvirt::note::make(dir)?;
         identity::write(dir, &domain).await?;
         let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain)).arriving();

@@ -130,6 +130,13 @@ pub const KINDS: &[Kind] = &[
         ..PLAIN
     },
     Kind {
+        what: "a user of its own (`<seclabel model='dac'>`), and a local disk",
+        name: "user",
+        boot: Boot::Local("qcow2"),
+        metadata: "<seclabel type='static' model='dac' relabel='yes'><label>nobody:+65534</label></seclabel>",
+        ..PLAIN
+    },
+    Kind {
         what: "a link to a manager's site in its description",
         name: "described",
         metadata: "<description>Came from https://kubevirt.io, see ovirt.org/vm</description>",
