@@ -63,8 +63,8 @@ impl Jobs {
     async fn call(&self, job: &str, what: &str, vms: &[VmName]) -> Result<String, String> {
         let program = self.program.as_ref().ok_or("coordinator.toml has no [jobs]")?;
         let vms: String = vms.iter().map(|vm| format!("{vm}\n")).collect();
-        let mut call = Call::start(program, &[job, what], None, vms.as_bytes())?;
-        Ok(call.end().await?.said()?.unwrap_or_default())
+        let call = Call::start(program, &[job, what], None, vms.as_bytes())?;
+        Ok(call.end_or_kill().await?.said()?.unwrap_or_default())
     }
 
     /// Adds to the checks of VMs that the evacuation will wait for their jobs.
@@ -129,7 +129,7 @@ impl Jobs {
 /// What the program's last line means.
 fn state(line: &str) -> Result<JobState, String> {
     match line.split_whitespace().next() {
-        Some("idle") => Ok(JobState::Idle),
+        Some("idle") if line == "idle" => Ok(JobState::Idle),
         Some("busy" | "busy:") => Ok(JobState::Busy(line.to_owned())),
         _ => Err(format!("the program for jobs must say idle or busy, and says: {line:?}")),
     }
@@ -145,7 +145,7 @@ mod tests {
         for busy in ["busy until 14:30", "busy: two jobs"] {
             assert_eq!(state(busy), Ok(JobState::Busy(busy.to_owned())));
         }
-        for other in ["", "idleness", "idle: unknown", "Idle", "drained"] {
+        for other in ["", "idleness", "idle nodes: 0 of 8", "idle: unknown", "Idle", "drained"] {
             assert!(state(other).is_err(), "{other}");
         }
     }

@@ -105,12 +105,30 @@ impl Call {
             Ok(Ok(status)) => Ok(Ended { name: name.clone(), status, line: last_line(&last) }),
             Ok(Err(error)) => Err(format!("the hook {name} is lost: {error}")),
             Err(_) => {
-                let pid = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-                // With what it has started.
-                let _ = pid.map(|pid| kill_process_group(pid, Signal::KILL));
+                self.kill();
                 Err(format!("the hook {name} did not end within {} s", LIMIT.as_secs()))
             }
         }
+    }
+
+    /// As [`Call::end`], but the program is killed if this is cancelled, as at the end of the daemon.
+    ///
+    /// # Errors
+    /// It did not end in time.
+    pub async fn end_or_kill(self) -> Result<Ended, String> {
+        struct Guard(Call);
+        impl Drop for Guard {
+            fn drop(&mut self) {
+                self.0.kill();
+            }
+        }
+        Guard(self).0.end().await
+    }
+
+    /// Kills it with what it has started, unless it has ended.
+    fn kill(&self) {
+        let pid = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
+        let _ = pid.map(|pid| kill_process_group(pid, Signal::KILL));
     }
 }
 
@@ -168,7 +186,8 @@ fn keep_end(last: &mut Vec<u8>, more: &[u8]) {
 
 fn last_line(said: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(said);
-    text.lines().map(str::trim).rfind(|line| !line.is_empty()).map(str::to_owned)
+    let line = text.lines().map(str::trim).rfind(|line| !line.is_empty())?;
+    Some(line.replace(char::is_control, " "))
 }
 
 #[cfg(test)]
@@ -209,5 +228,19 @@ mod tests {
     async fn a_program_that_is_not_there_is_named() {
         let why = Call::start(Path::new("/nowhere/hook"), &[], None, &[]).unwrap_err();
         assert!(why.starts_with("cannot run the hook /nowhere/hook: No such file"), "{why}");
+    }
+
+    #[test]
+    fn an_answer_has_no_control_characters() {
+        assert_eq!(last_line(b"busy\x1b[2J\x07\tnow\r\n").unwrap(), "busy [2J  now");
+    }
+
+    #[tokio::test]
+    async fn a_call_that_is_given_up_ends_with_its_children() {
+        let call = Call::start("/bin/sh".as_ref(), &["-c", "sleep 600 & wait"], None, &[]).unwrap();
+        let mut output = Receiver::from_owned_fd(call.said.try_clone().unwrap().into()).unwrap();
+        timeout(Duration::from_millis(100), call.end_or_kill()).await.unwrap_err();
+        // The pipe closes with the last of them.
+        timeout(LIMIT, output.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
     }
 }

@@ -30,9 +30,13 @@ pub enum NotText {
 /// # Errors
 /// If it cannot be read, or holds no text ([`NotText`]).
 pub fn read(path: &Path, limit: u64) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    // One byte more than may be is enough to know.
-    File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
+    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    let about = file.metadata()?;
+    if about.is_file() && about.len() > limit {
+        return Err(io::Error::new(ErrorKind::InvalidData, NotText::TooLarge(limit)));
+    }
+    // A pipe has no size: one byte more than may be is enough to know.
+    file.take(limit + 1).read_to_end(&mut bytes)?;
     let text =
         if bytes.len() as u64 > limit { Err(NotText::TooLarge(limit)) } else { decode(bytes) };
     text.map_err(|why| io::Error::new(ErrorKind::InvalidData, why))

@@ -5,9 +5,9 @@ use std::{
     io::{self, Write},
 };
 
-/// Prints a line to standard output. Returns whether somebody may read the next one.
+/// Prints a line to standard output, with control characters made visible. Returns whether somebody may read the next one.
 pub fn line(text: impl Display) -> bool {
-    part(format!("{text}\n"))
+    part(visible(&text) + "\n")
 }
 
 /// Prints text to standard output as it is. Returns whether somebody may read more.
@@ -18,5 +18,26 @@ pub fn part(text: impl AsRef<[u8]>) -> bool {
 
 /// Prints a line to standard error.
 pub fn note(text: impl Display) {
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = writeln!(io::stderr().lock(), "{}", visible(&text));
+}
+
+/// Names, labels and reasons come from others, and a terminal would obey them. The escapes are those of JSON, which stays valid.
+fn visible(text: &impl Display) -> String {
+    let mut shown = String::new();
+    for c in text.to_string().chars() {
+        if c.is_control() && !matches!(c, '\n' | '\t') {
+            shown += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn text_of_others_does_not_control_the_terminal() {
+        assert_eq!(super::visible(&"ü\x1b[2J\r\u{9b}\n\t"), "ü\\u001b[2J\\u000d\\u009b\n\t");
+    }
 }

@@ -22,7 +22,11 @@ const NAMED: usize = 5;
 pub fn read(path: &Path) -> Result<Vec<VmLoad>, Failure> {
     let text = file::read(path, SIZE_LIMIT)
         .map_err(|source| Failure::File { path: path.to_owned(), source })?;
-    parse(&text).map_err(|why| Failure::Loads { path: path.to_owned(), why })
+    let loads = parse(&text).map_err(|why| Failure::Loads { path: path.to_owned(), why })?;
+    if loads.is_empty() {
+        print::note(format!("{}: the file has no loads: the plan is by memory", path.display()));
+    }
+    Ok(loads)
 }
 
 /// Names what a file has beside the VMs of the site.
@@ -56,7 +60,7 @@ fn parse(text: &str) -> Result<Vec<VmLoad>, String> {
             .match_indices('#')
             .find(|(at, _)| line[..*at].chars().next_back().is_none_or(char::is_whitespace));
         let line = line[..comment.map_or(line.len(), |(at, _)| at)].trim();
-        if line.is_empty() || (number == 1 && line.starts_with("sep=")) {
+        if line.chars().all(separates) || (number == 1 && line.starts_with("sep=")) {
             continue;
         }
         let (vm, cpus) = load(line).map_err(|why| format!("line {number}: {why}"))?;
@@ -67,9 +71,12 @@ fn parse(text: &str) -> Result<Vec<VmLoad>, String> {
     Ok(loads.into_iter().map(|(vm, (_, cpus))| VmLoad { vm, cpus }).collect())
 }
 
+fn separates(c: char) -> bool {
+    matches!(c, ',' | ';') || c.is_whitespace()
+}
+
 /// A name and a number, with white space, a comma or a semicolon between them.
 fn load(line: &str) -> Result<(&str, f64), String> {
-    let separates = |c: char| matches!(c, ',' | ';') || c.is_whitespace();
     let end = line.find(separates).unwrap_or(line.len());
     let (vm, rest) = line.split_at(end);
     let written = rest.trim_matches(separates);
@@ -148,5 +155,10 @@ mod tests {
         assert!(compare(Path::new("l"), &loads, &of(&["a", "c"])).is_ok());
         let error = compare(Path::new("l"), &loads, &of(&["c"])).unwrap_err();
         assert_eq!(error.to_string(), "l: these VMs are not at this site: a, b");
+    }
+
+    #[test]
+    fn empty_rows_of_a_spreadsheet_are_skipped() {
+        assert_eq!(parse("web,1\n,\n ;; \n"), Ok(vec![VmLoad { vm: "web".to_owned(), cpus: 1.0 }]));
     }
 }

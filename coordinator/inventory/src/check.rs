@@ -3,6 +3,7 @@
 mod hosts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use rackferry_model::control::GROUP_VMS_MAX;
 use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_written_name};
@@ -13,7 +14,7 @@ use rackferry_text::{
 use serde_saphyr::{Location, Spanned};
 
 use crate::{
-    Inventory, Link, Policy, SUSPEND_GROUP, VmLabels,
+    Inventory, JOB, Labels, Link, Policy, SUSPEND_GROUP, VmLabels,
     file::{self, File, Text},
     mistake::Mistake,
 };
@@ -27,7 +28,8 @@ const COUNT_LIMIT: usize = 100_000;
 
 /// The file's meaning, or everything that is wrong with it.
 pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
-    let mut check = Check::default();
+    let mut check =
+        Check { default_labels: Arc::new(file.defaults.labels.clone()), ..Check::default() };
     if file.version.value != VERSION {
         let what = format!("version {} is not supported", file.version.value);
         check.found(Mistake::of(&file.version, what, format!("write version: {VERSION}")));
@@ -59,8 +61,11 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
             }
             *size += names.len();
         }
-        let labels = || vm.labels.clone();
-        inventory.vms.extend(names.into_iter().map(|name| VmLabels { name, labels: labels() }));
+        check.named_by_labels(&vm.name, &vm.labels);
+        let labels = Arc::new(vm.labels.clone());
+        inventory
+            .vms
+            .extend(names.into_iter().map(|name| VmLabels { name, labels: labels.clone() }));
         if inventory.vms.len() > COUNT_LIMIT {
             check.too_many(&vm.name, "labelled VMs");
             break;
@@ -88,6 +93,7 @@ struct Check {
     taken: BTreeMap<(Kind, String), Location>,
     /// Racks and spines: the ends of links.
     nodes: BTreeSet<String>,
+    default_labels: Arc<Labels>,
 }
 
 impl Check {
@@ -98,6 +104,19 @@ impl Check {
     fn too_many(&mut self, place: &Text, what: &str) {
         let what = format!("more than {COUNT_LIMIT} {what}");
         self.found(Mistake::of(place, what, "split the site into smaller ones"));
+    }
+
+    /// Names of jobs and groups become arguments of the site's programs.
+    fn named_by_labels(&mut self, place: &Text, labels: &Labels) {
+        for label in [JOB, SUSPEND_GROUP] {
+            let Some(name) = labels.get(label).filter(|name| !is_written_name(name)) else {
+                continue;
+            };
+            let effect =
+                if name.is_empty() { "has no effect" } else { "may be misread by programs" };
+            let advice = "use a-z A-Z 0-9 - _ . : and begin with a letter or a digit";
+            self.warnings.push(Mistake::of(place, format!("{label}: {name:?} {effect}"), advice));
+        }
     }
 
     /// Takes the name of a rack or a spine.

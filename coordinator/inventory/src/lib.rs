@@ -16,6 +16,9 @@ use rackferry_text::unit::show_size;
 
 pub use model::{Host, Inventory, Labels, Link, Policy, Rack, VmLabels};
 
+/// The label whose value is the job that runs in a VM.
+pub const JOB: &str = "job";
+
 /// The label whose value is the group that is suspended when a VM moves.
 pub const SUSPEND_GROUP: &str = "suspend_group";
 

@@ -1,6 +1,6 @@
 //! The inventory, with ranges expanded and templates applied.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use rackferry_model::Disruption;
 
@@ -56,8 +56,8 @@ pub struct Host {
     pub nic: Option<u64>,
     /// Memory that is kept free, percent.
     pub mem_headroom: Option<u8>,
-    /// Its labels.
-    pub labels: Labels,
+    /// Its labels, shared by all names of a range.
+    pub labels: Arc<Labels>,
 }
 
 /// A link, with its rate in each direction.
@@ -95,6 +95,6 @@ pub struct Policy {
 pub struct VmLabels {
     /// The VM.
     pub name: String,
-    /// Its labels.
-    pub labels: Labels,
+    /// Its labels, shared by all names of a range.
+    pub labels: Arc<Labels>,
 }

@@ -175,3 +175,22 @@ proptest! {
         prop_assert!(is_sound(&text));
     }
 }
+
+#[test]
+fn the_names_of_a_range_share_their_labels() {
+    let range = "[{name: 'x[1-2]', labels: {a: b}}]";
+    let text = format!("version: 1\nracks: [{{name: r, hosts: {range}}}]\nvms: {range}");
+    let Inventory { racks, vms, .. } = read("site.yaml", &text).expect("it is well formed");
+    assert!(std::sync::Arc::ptr_eq(&racks[0].hosts[0].labels, &racks[0].hosts[1].labels));
+    assert!(std::sync::Arc::ptr_eq(&vms[0].labels, &vms[1].labels));
+}
+
+#[test]
+fn odd_names_of_jobs_and_groups_get_a_warning() {
+    for (label, count) in
+        [("job: --help", 1), ("job: ''", 1), ("suspend_group: a b", 1), ("job: mpi", 0)]
+    {
+        let text = format!("version: 1\nvms: [{{name: web, labels: {{{label}}}}}]");
+        assert_eq!(read("site.yaml", &text).expect(label).warnings.len(), count, "{label}");
+    }
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rackferry_fleet::{
     Fleet, LaneView, Link, LinkView, Listed, MovePolicy, Record, Topology, VmName,
 };
-use rackferry_inventory::{Inventory, Policy, SUSPEND_GROUP, VmLabels};
+use rackferry_inventory::{Inventory, JOB, Policy, SUSPEND_GROUP, VmLabels};
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
 use rackferry_proto::{Reason, refuse, v1};
 use tonic::Status;
@@ -14,9 +14,6 @@ use super::{limit::limit, view::host};
 
 /// The label whose value is a group of VMs that never share a host.
 const ANTI_AFFINITY: &str = "anti_affinity";
-
-/// The label whose value is the job that runs in a VM.
-const JOB: &str = "job";
 
 /// Adds the jobs to an inventory that a version has imported which did not know them.
 pub fn add_jobs(record: &mut Record) {

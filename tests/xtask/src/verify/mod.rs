@@ -15,7 +15,7 @@ use clap::Args;
 use crate::run::{cargo, quiet, root, run as run_command, step};
 use crate::setup::{libraries, promtool, shellcheck};
 
-const SCRIPTS: [&str; 2] = [".ci/run", "tests/support/isolated.sh"];
+const SCRIPTS: [&str; 3] = [".ci/run", "docs/examples/jobs/slurm", "tests/support/isolated.sh"];
 
 #[derive(Args)]
 pub struct Arguments {
