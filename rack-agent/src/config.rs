@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use figment::Figment;
 use figment::providers::{Env, Serialized};
 use rackferry_migrator::marks::Dscp;
-use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_written_name};
+use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_received_name, is_written_name};
 use rackferry_text::{list, setting, settings};
 use rackferry_tls::{Setting, admission, grpc};
 use serde::{Deserialize, Deserializer, de};
@@ -23,7 +23,7 @@ pub struct Config {
     #[serde(deserialize_with = "name")]
     pub host: String,
     /// Name of the host's rack.
-    #[serde(deserialize_with = "name")]
+    #[serde(deserialize_with = "rack")]
     pub rack: String,
     /// The coordinators: one `host:port`, several with commas between them, or a list. Any one leads to
     /// the leader.
@@ -129,6 +129,15 @@ fn name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> 
         "{name:?} is not a valid name: use 1 to {WRITTEN_NAME_LIMIT} characters of a-z A-Z 0-9 - _ . : and begin with a \
          letter or a digit"
     )))
+}
+
+/// Sites without an inventory may have racks such as `dc1/r12`.
+fn rack<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let rack = String::deserialize(deserializer)?;
+    if is_received_name(&rack) && rack.trim() == rack {
+        return Ok(rack);
+    }
+    name(de::value::StringDeserializer::new(rack))
 }
 
 /// A text of addresses with commas between them, or a list of them.
@@ -300,5 +309,10 @@ mod tests {
             }
             Ok(())
         });
+    }
+
+    #[test]
+    fn a_rack_may_have_a_name_that_no_inventory_has() {
+        assert_eq!(rack(toml::Value::from("dc1/r12")).unwrap(), "dc1/r12");
     }
 }

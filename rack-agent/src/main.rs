@@ -70,6 +70,9 @@ fn main() -> ExitCode {
 
 async fn serve(config: Config, policy: Policy) -> anyhow::Result<()> {
     let tls = setting::open(config.tls.as_ref(), Role::Agent, "`rackferry-agent join`")?;
+    if !rackferry_model::name::is_written_name(&config.rack) {
+        tracing::warn!(config.rack, "no inventory can name this rack: use a-z A-Z 0-9 - _ . :");
+    }
     enrol::check_name(tls.as_ref(), &config.host)?;
     if let Some(warning) = config.qemu_uids.warning() {
         warn!("{warning}");

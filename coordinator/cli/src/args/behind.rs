@@ -5,16 +5,17 @@ use clap::ArgMatches;
 /// Ids of the arguments that name what is emptied or checked.
 const SOURCES: [&str; 2] = ["sources", "places"];
 
-/// Why a command is refused: it names several places, and one of them directly behind those of `--to`. A single place may stand
-/// there, as options may stand first.
+/// Why a command is refused: it names a place before `--to`, and another one directly behind the targets. All places may stand
+/// behind them, as `xargs` writes it.
 pub fn misplaced(command: &ArgMatches) -> Option<String> {
     let texts = |id: &str| -> Option<Vec<(usize, String)>> {
         let texts = command.try_get_raw(id).ok()??.map(|text| text.to_string_lossy().into_owned());
         Some(command.indices_of(id)?.zip(texts).collect())
     };
     let targets = texts("to")?;
-    let sources = SOURCES.iter().find_map(|id| texts(id)).filter(|sources| sources.len() > 1)?;
-    let behind = |at: usize| targets.iter().find(|(target, _)| target + 1 == at);
+    let sources = SOURCES.iter().find_map(|id| texts(id))?;
+    let first = sources.first()?.0;
+    let behind = |at: usize| targets.iter().find(|(target, _)| target + 1 == at && first < at);
     sources.iter().find_map(|(at, source)| {
         let (_, target) = behind(*at)?;
         Some(format!(
@@ -38,7 +39,6 @@ mod tests {
             "rackferry evacuate r12 --to r13 14 --yes",
             "rackferry plan r12 --to r13 14",
             "rackferry check r12 --to=r13 14",
-            "rackferry evacuate --to r13 14 r12",
         ] {
             let why = refused(line).expect(line);
             assert!(why.contains("14 comes directly after --to r13: for two targets"), "{why}");
@@ -50,6 +50,8 @@ mod tests {
     fn options_may_stand_first() {
         for line in [
             "rackferry evacuate --to r13 r12",
+            "rackferry evacuate --yes --to b a1 a2",
+            "rackferry check --to b vm1 vm2",
             "rackferry evacuate --to r13 --yes r11 r12",
             "rackferry evacuate r11 r12 --to r13,r14 --yes",
             "rackferry migrate --to r13-h1 web-1",
