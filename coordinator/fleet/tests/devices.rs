@@ -1,8 +1,10 @@
 //! VMs with devices of their hosts go where others of the kind are free.
 
+use crate::balance::{behind, wanted, wish};
 use crate::common::{Desk, SECOND, moving, request, vm};
 use rackferry_fleet::{
-    Connection, Devices, Limits, MigrationId, Phase, Refusal, RunState, Said, VmReport, WaitCode,
+    Checked, Connection, Devices, Difference, Limits, MigrationId, Phase, Refusal, RunState, Said,
+    Verdict, VmReport, WaitCode,
 };
 
 fn gpus(count: u32) -> Devices {
@@ -107,4 +109,53 @@ fn a_vm_can_return_to_its_device_as_soon_as_its_migration_has_ended() {
     desk.report(a1, vec![]);
     assert_eq!(desk.phase(1), Phase::Done);
     assert_eq!(desk.migrate("v1", "a1"), Ok(MigrationId(2)));
+}
+
+#[test]
+fn a_plan_file_promises_no_device_twice() {
+    let (mut desk, [b1, _]) = site([2, 0]);
+    let plan = desk.fleet.plan_evacuation(&request("a", "b")).expect("both fit");
+    desk.say(b1, Said::Devices(gpus(1)));
+    let changed = Refusal::PlanChanged(vec![Difference::NoDevice("b1".into(), "gpu".into())]);
+    assert_eq!(desk.fleet.still_planned(&request("a", "b"), &plan), Err(changed));
+}
+
+#[test]
+fn a_batch_promises_no_device_twice() {
+    let (desk, _) = site([1, 0]);
+    let batch = wanted("drs", vec![wish("v1", &["b"]), wish("v2", &["b"])]);
+    let verdicts = desk.fleet.weigh(&batch, &Checked::default()).expect("it is weighed");
+    let [Verdict::Accepted(_), Verdict::Rejected(why)] = &verdicts[..] else {
+        panic!("{verdicts:?}")
+    };
+    assert!(why.detail.contains("too few devices of the kind gpu"), "{why:?}");
+}
+
+#[test]
+fn a_restore_promises_no_device_twice() {
+    let ((mut desk, [b1, _]), a1) = (site([2, 0]), Connection(1));
+    let id = desk.evacuate("a", "b");
+    [1, 2].into_iter().for_each(|migration| desk.complete(a1, b1, migration));
+    desk.report(a1, vec![]);
+    desk.report(b1, vec![with_gpu("v1"), with_gpu("v2")]);
+    desk.say(a1, Said::Devices(gpus(1)));
+    let plan = desk.fleet.plan_restore(id).expect("one can go back");
+    assert_eq!(plan.moves.len(), 1);
+    assert_eq!(plan.staying[0].why, "a1 has too few devices of the kind gpu left");
+}
+
+#[test]
+fn a_detour_holds_its_device() {
+    let (mut desk, _) = site([1, 0]);
+    desk.connect("c1", "c", "c1", vec![with_gpu("v3")]);
+    let wishes = vec![
+        behind("v3", wish("v1", &["c1"])),
+        behind("v1", wish("v3", &["a1"])),
+        wish("v2", &["b1"]),
+    ];
+    let mut batch = wanted("drs", wishes);
+    batch.allow_detour = true;
+    let all = desk.fleet.weigh(&batch, &Checked::default()).expect("it is weighed");
+    let accepted: Vec<_> = all.iter().map(|one| matches!(one, Verdict::Accepted(_))).collect();
+    assert_eq!(accepted, [true, true, false], "{all:?}");
 }

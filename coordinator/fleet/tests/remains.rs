@@ -362,3 +362,15 @@ fn qemus_of_others_on_a_source_that_comes_back_last_are_named() {
     desk.pass(SECOND);
     assert_eq!(state(&desk), EvacuationState::Incomplete);
 }
+
+#[test]
+fn a_dead_host_that_owns_vms_is_not_empty() {
+    let mut desk = Desk::new();
+    let a1 = desk.connect("a1", "a", "boot-a1", vec![vm("one", RunState::Running)]);
+    desk.connect("b1", "b", "boot-b1", vec![]);
+    desk.handle(Event::Disconnected(a1));
+    desk.fleet.declare_dead(&"a1".into(), None, desk.now, &mut Vec::new()).expect("it is away");
+    let refused = desk.fleet.create_evacuation(&request("a", "b"), desk.now, &mut Vec::new());
+    let Err(Refusal::NotEmpty(left)) = refused else { panic!("{refused:?}") };
+    assert!(left.vms[0].why.starts_with("it is down with its host"), "{left}");
+}

@@ -189,3 +189,12 @@ fn a_way_back_that_fails_is_tried_again() {
     let again = view.migrations[0].record;
     assert_eq!((again.vm.as_str(), again.target.as_str(), again.attempt), ("one", "a1", 2));
 }
+
+#[test]
+fn a_cordon_that_a_restore_lifts_leaves_an_event() {
+    let (mut desk, _) = moved();
+    restore(&mut desk, "back").expect("both can go back");
+    let published = desk.fleet.published();
+    let lifted = published.events_before(None).find(|event| event.detail == "named as a target");
+    assert_eq!(lifted.expect("there is one").act.subject, "a1, a2");
+}

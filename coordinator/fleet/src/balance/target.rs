@@ -10,11 +10,15 @@ use super::{
     usage::Over,
     weigh::Scales,
 };
-use crate::{HostName, Moment, VmName, VmRecord};
+use crate::{
+    Devices, HostName, Moment, VmName, VmRecord,
+    placement::{Shortage, add_devices, take_devices},
+};
 
 /// A VM that shall move, with what is the same for every target.
 pub(super) struct Leaving<'a> {
     pub(super) vm: &'a VmRecord,
+    devices: Devices,
     /// What it puts on links between racks if it goes to each rack, bytes.
     pub(super) core_bytes: Vec<u64>,
     /// Its moves of the last day, as far as they hold it back.
@@ -47,7 +51,7 @@ pub(super) enum Obstacle<'a> {
     Closed(Closed),
     Left(Moment, &'a RecentMove),
     Apart(&'a VmName),
-    Full { left: u64 },
+    Full { left: u64, of: Shortage<'a> },
     Over(Over<'a>),
     Blocked(&'a str),
 }
@@ -85,6 +89,7 @@ impl<'a> Scales<'a> {
         let passed = self.checked.passed.range(from..).take_while(|(of, _)| of == name);
         Leaving {
             vm,
+            devices: fleet.devices_of(name),
             core_bytes: self.ends.racks().iter().map(|rack| bytes(*rack)).collect(),
             recent: fleet.store.recent().get(name).filter(|_| is_balance),
             group: fleet.group_of(name),
@@ -122,14 +127,29 @@ impl<'a> Scales<'a> {
         // What the batch brings there may take more than there is now: it comes when others have left.
         let room = end.free.saturating_add(freed.map_or(0, |freed| freed.bytes));
         let left = room.saturating_sub(end.coming);
-        if left < one.vm.memory_bytes {
-            return Some(Obstacle::Full { left });
+        let spare =
+            if one.devices.is_empty() { Devices::new() } else { self.spare_devices(end, freed) };
+        if let Some(of) = Shortage::of((left, &spare), (one.vm.memory_bytes, &one.devices)) {
+            return Some(Obstacle::Full { left, of });
         }
         if let Some(over) = self.over_limits(one, end) {
             return Some(Obstacle::Over(over));
         }
         let blocked = one.blocked.iter().find(|(blocked, _)| *blocked == end.name);
         blocked.map(|(_, why)| Obstacle::Blocked(why))
+    }
+
+    /// The free devices of a host when others have left it, and the batch has brought its VMs.
+    fn spare_devices(&self, end: &End<'a>, freed: Option<&Freed<'_>>) -> Devices {
+        let mut spare = self.fleet.unpromised_devices(end.name);
+        for vm in freed.iter().flat_map(|freed| &freed.vms) {
+            add_devices(&mut spare, self.fleet.devices_of(vm));
+        }
+        let waiting = self.via.iter().filter(|(_, host)| self.ends.get(**host).name == end.name);
+        for &at in end.arriving.iter().chain(waiting.map(|(at, _)| at)) {
+            take_devices(&mut spare, &self.fleet.devices_of(&self.request.wishes[at].vm));
+        }
+        spare
     }
 
     /// A VM of its group that is on a host, or comes there before it.
@@ -184,9 +204,8 @@ impl<'a> Scales<'a> {
                 let detail = format!("anti-affinity group {group}: VM {mate} is on {host}");
                 Rejected::new(Reason::KeptApart, detail).by(mate)
             }
-            Obstacle::Full { left } => {
-                let need = one.vm.memory_bytes >> 20;
-                let detail = format!("it needs {need} MiB, {host} has {} MiB left", left >> 20);
+            Obstacle::Full { left, of } => {
+                let detail = of.explain(host, one.vm.memory_bytes, *left);
                 Rejected::new(Reason::DoesNotFit, detail).by(host)
             }
             Obstacle::Over(over) => self.usage.tell(*over, &self.fleet.limits.balance),

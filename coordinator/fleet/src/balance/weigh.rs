@@ -25,7 +25,7 @@ pub(super) struct Scales<'a> {
     /// Those that come first, directly, by the place of each.
     after: Vec<BTreeSet<usize>>,
     /// Hosts by which moves go to break circles.
-    via: BTreeMap<usize, usize>,
+    pub(super) via: BTreeMap<usize, usize>,
     verdicts: Vec<Option<Verdict>>,
 }
 

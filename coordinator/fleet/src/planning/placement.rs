@@ -43,6 +43,41 @@ pub fn lacking<'a>(free: &Devices, needed: &'a Devices) -> Option<&'a String> {
     needed.iter().find(few).map(|(kind, _)| kind)
 }
 
+/// What a host has too little of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shortage<'a> {
+    Memory,
+    /// Of this kind.
+    Devices(&'a String),
+}
+
+impl<'a> Shortage<'a> {
+    /// Whether VMs fit on a host, for plans, restores, batches and dispatch alike. Both sides are bytes of memory and devices.
+    pub(crate) fn of(free: (u64, &Devices), needed: (u64, &'a Devices)) -> Option<Self> {
+        if free.0 < needed.0 {
+            return Some(Self::Memory);
+        }
+        lacking(free.1, needed.1).map(Self::Devices)
+    }
+
+    /// Why a VM of `needed` bytes does not go to a host that has `left` bytes.
+    pub(crate) fn explain(self, host: &HostName, needed: u64, left: u64) -> String {
+        match self {
+            Self::Memory => {
+                format!("it needs {} MiB, {host} has {} MiB left", mib(needed), mib(left))
+            }
+            Self::Devices(kind) => format!("{host} has too few devices of the kind {kind} left"),
+        }
+    }
+}
+
+pub(crate) fn add_devices(sum: &mut Devices, more: Devices) {
+    for (kind, count) in more {
+        let sum = sum.entry(kind).or_default();
+        *sum = sum.saturating_add(count);
+    }
+}
+
 /// Takes devices off those that are free.
 pub fn take_devices(free: &mut Devices, needed: &Devices) {
     for (kind, count) in needed {
@@ -55,10 +90,10 @@ pub fn take_devices(free: &mut Devices, needed: &Devices) {
 impl Room {
     fn takes(&self, demand: &Demand) -> bool {
         let taken = demand.group.as_ref().is_some_and(|group| self.groups.contains_key(group));
-        self.free_bytes >= demand.memory_bytes
+        let needed = (demand.memory_bytes, &demand.devices);
+        Shortage::of((self.free_bytes, &self.devices), needed).is_none()
             && !taken
             && !demand.avoid.contains(&self.host)
-            && lacking(&self.devices, &demand.devices).is_none()
     }
 
     fn take(&mut self, demand: &Demand) {

@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
 use crate::{
-    Effect, EvacuationId, EvacuationRequest, Fleet, HostName, Moment, Move, Plan, Refusal,
-    StayingVm, VmName, VmRecord, evacuate::DEAD,
+    Devices, Effect, EvacuationId, EvacuationRequest, Fleet, HostName, Moment, Move, Plan, Refusal,
+    StayingVm, VmName, VmRecord,
+    evacuate::DEAD,
+    placement::{Shortage, add_devices},
 };
 
 /// Something that is not as it was planned.
@@ -78,6 +80,9 @@ pub enum Difference {
         /// What the plan brings there, bytes.
         needed: u64,
     },
+    /// A target has too few devices of a kind.
+    #[error("{0} has fewer free devices of the kind {1} than the plan needs")]
+    NoDevice(HostName, String),
 }
 
 impl Difference {
@@ -230,19 +235,22 @@ impl Fleet {
 
     /// Targets that do not take what is planned.
     fn crowded(&self, moves: &[Move], targets: &[HostName]) -> Vec<Difference> {
-        let mut needs: BTreeMap<&HostName, u64> = BTreeMap::new();
+        let mut needs: BTreeMap<&HostName, (u64, Devices)> = BTreeMap::new();
         for step in moves {
-            let need = needs.entry(&step.target).or_default();
+            let (need, devices) = needs.entry(&step.target).or_default();
+            add_devices(devices, self.devices_of(&step.vm));
             *need = need.saturating_add(step.memory_bytes);
         }
         let rooms = self.rooms(targets);
         let rooms: BTreeMap<&HostName, _> = rooms.iter().map(|room| (&room.host, room)).collect();
-        let difference = |(host, needed): (&HostName, u64)| {
+        let difference = |(host, (needed, devices)): (&HostName, (u64, Devices))| {
             let room = rooms.get(host);
             let host = host.clone();
-            match room.map(|room| room.free_bytes) {
-                Some(free) if free >= needed => None,
-                Some(free) => Some(Difference::NoRoom { host, free, needed }),
+            match room.map(|room| (room.free_bytes, &room.devices)) {
+                Some(free) => Some(match Shortage::of(free, (needed, &devices))? {
+                    Shortage::Memory => Difference::NoRoom { host, free: free.0, needed },
+                    Shortage::Devices(kind) => Difference::NoDevice(host, kind.clone()),
+                }),
                 None if !targets.contains(&host) => Some(Difference::NoTarget(host)),
                 None if self.is_closed(&host) => Some(Difference::Cordoned(host)),
                 None => Some(Difference::Away(host)),

@@ -142,6 +142,10 @@ impl Fleet {
                 // It was no corpse: what its agent lists is not heard.
                 let dials_in = self.refused_installations().any(|(refused, _)| refused == host);
                 remains.silent.extend(dials_in.then(|| host.clone()));
+                let why =
+                    "it is down with its host: rackferry doctor says how to start it elsewhere";
+                let owned = self.store.index().vms_of_host(host);
+                here.extend(owned.map(|vm| (vm.clone(), why.to_owned())));
             } else {
                 remains.silent.push(host.clone());
                 let owned = self.store.index().vms_of_host(host);

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    AskedOptions, DefinitionMove, Difference, Effect, End, EvacuationId, EvacuationOptions,
-    EvacuationRecord, EvacuationRequest, Fleet, HostName, MigrationRecord, Moment, Move, Plan,
-    Refusal, Stage, StayingVm, VmName, evacuate::Resolved,
+    AskedOptions, DefinitionMove, Devices, Difference, Effect, End, EvacuationId,
+    EvacuationOptions, EvacuationRecord, EvacuationRequest, Fleet, HostName, MigrationRecord,
+    Moment, Move, Plan, Refusal, Stage, StayingVm, VmName,
+    evacuate::Resolved,
+    placement::{Shortage, take_devices},
 };
 
 /// Bring the VMs of this evacuation back.
@@ -175,7 +177,7 @@ impl Fleet {
     fn way_back(
         &self,
         migration: &MigrationRecord,
-        free: &mut BTreeMap<HostName, u64>,
+        free: &mut BTreeMap<HostName, (u64, Devices)>,
         groups: &mut BTreeMap<HostName, BTreeMap<String, VmName>>,
     ) -> Result<Move, Stays> {
         let (name, home) = (migration.vm.clone(), migration.source.clone());
@@ -209,12 +211,11 @@ impl Fleet {
         if !self.ownership.agents().contains_key(&home) {
             return stays(format!("the agent of {home} is not connected"));
         }
-        let room = self.room_bytes(&home, None);
-        let left = free.entry(home.clone()).or_insert(room);
-        let need = vm.memory_bytes;
-        if *left < need {
-            let (need, left) = (need >> 20, *left >> 20);
-            return stays(format!("it needs {need} MiB, {home} has {left} MiB left"));
+        let room = || (self.room_bytes(&home, None), self.free_devices(&home, None));
+        let (left, spare) = free.entry(home.clone()).or_insert_with(room);
+        let (need, devices) = (vm.memory_bytes, self.devices_of(&name));
+        if let Some(shortage) = Shortage::of((*left, spare), (need, &devices)) {
+            return stays(shortage.explain(&home, need, *left));
         }
         if let Some(group) = self.group_of(&name) {
             let there = groups.entry(home.clone()).or_default();
@@ -228,6 +229,7 @@ impl Fleet {
             };
         }
         *left -= need;
+        take_devices(spare, &devices);
         Ok(Move { vm: name, memory_bytes: need, source: vm.owner.clone(), target: home })
     }
 }

@@ -65,10 +65,21 @@ impl Fleet {
         let mut free = agent.free_devices.clone();
         if !free.is_empty() {
             let coming = self.store.index().reaching(host).filter(|&id| Some(id) != except);
+            let coming = coming.filter(|&id| !self.gives_way(id));
             let coming = coming.filter_map(|id| self.store.migrations().get(&id));
             for migration in coming.filter(|one| !agent.vms.contains_key(&one.vm)) {
                 take_devices(&mut free, &self.devices_of(&migration.vm));
             }
+        }
+        free
+    }
+
+    /// The same without those for what balancers have queued.
+    pub(crate) fn unpromised_devices(&self, host: &HostName) -> Devices {
+        let mut free = self.free_devices(host, None);
+        let queued = self.store.index().reaching(host).filter(|&id| self.gives_way(id));
+        for migration in queued.filter_map(|id| self.store.migrations().get(&id)) {
+            take_devices(&mut free, &self.devices_of(&migration.vm));
         }
         free
     }

@@ -4,7 +4,9 @@
 //! long. A cancelled evacuation lifts what it has set itself, and so does a request that names the host as a target once the
 //! evacuation is over. What an operator has cordoned, an operator lifts.
 
-use crate::{Effect, EvacuationId, Fleet, HostName, Moment, Refusal};
+use std::collections::BTreeSet;
+
+use crate::{Action, Effect, EvacuationId, Fleet, HostName, Moment, Refusal};
 
 impl Fleet {
     /// Cordons the hosts of racks and hosts, or ends that; returns them. To say it again changes nothing.
@@ -46,19 +48,26 @@ impl Fleet {
     pub(crate) fn lift_cordons_of(&mut self, id: EvacuationId) -> bool {
         let held = self.store.hosts().values().filter(|host| host.cordoned_by == Some(id));
         let held: Vec<HostName> = held.map(|host| host.name.clone()).collect();
-        let mut lifted = false;
+        let mut lifted = Vec::new();
         for host in held {
             match self.heir(id, &host) {
                 Some(heir) => {
                     self.store.change_host(&host, |record| record.cordoned_by = Some(heir));
                 }
-                None => {
-                    self.set_cordon(&host, false, None);
-                    lifted = true;
-                }
+                None => lifted.push(host),
             }
         }
-        lifted
+        self.lift(&lifted, &format!("{id} was cancelled"));
+        !lifted.is_empty()
+    }
+
+    /// Lifts cordons that evacuations have set. No caller has asked for that, so it gets an event of its own.
+    fn lift(&mut self, hosts: &[HostName], why: &str) {
+        hosts.iter().for_each(|host| self.set_cordon(host, false, None));
+        if !hosts.is_empty() {
+            let names: Vec<_> = hosts.iter().map(HostName::as_str).collect();
+            self.happened(Action::Uncordon, names.join(", "), why);
+        }
     }
 
     /// Hosts of racks and hosts that take VMs again once a request names them as its targets.
@@ -70,11 +79,9 @@ impl Fleet {
 
     /// Hosts are targets by name: cordons that evacuations have left there end.
     pub(crate) fn reopen<'a>(&mut self, targets: impl IntoIterator<Item = &'a HostName>) {
-        for host in targets {
-            if self.is_left_cordoned(host) {
-                self.set_cordon(host, false, None);
-            }
-        }
+        let left = targets.into_iter().filter(|host| self.is_left_cordoned(host));
+        let left: BTreeSet<_> = left.cloned().collect();
+        self.lift(&Vec::from_iter(left), "named as a target");
     }
 
     /// Whether an evacuation that is over has cordoned a host, and nothing else keeps VMs away.

@@ -2,7 +2,7 @@
 
 use crate::{
     End, EvacuationId, Fleet, HostName, MigrationId, MigrationRecord, Moment, RunState, Stage,
-    Wait, WaitCode, links::Loads, ownership::POWERED_OFF, placement::lacking, queue::Blocker,
+    Wait, WaitCode, links::Loads, ownership::POWERED_OFF, placement::Shortage, queue::Blocker,
 };
 
 /// Moves and targets looked at in one turn; the others come to theirs in the next.
@@ -210,15 +210,15 @@ impl Fleet {
         if let Some(wait) = self.kept_apart(migration, target) {
             return Err(wait);
         }
-        if self.room_bytes(target, Some(migration.id)) < migration.memory_bytes {
-            return Err(Wait::host(WaitCode::NoRoom, target));
-        }
-        let needed = self.devices_of(&migration.vm);
-        if !needed.is_empty()
-            && let Some(kind) = lacking(&self.free_devices(target, Some(migration.id)), &needed)
-        {
-            let (code, detail) = (WaitCode::NoDevice, format!("{kind} on {target}"));
-            return Err(Wait { code, detail, limit: 0, used: 0 });
+        let own = Some(migration.id);
+        let free = (self.room_bytes(target, own), &self.free_devices(target, own));
+        match Shortage::of(free, (migration.memory_bytes, &self.devices_of(&migration.vm))) {
+            Some(Shortage::Memory) => return Err(Wait::host(WaitCode::NoRoom, target)),
+            Some(Shortage::Devices(kind)) => {
+                let (code, detail) = (WaitCode::NoDevice, format!("{kind} on {target}"));
+                return Err(Wait { code, detail, limit: 0, used: 0 });
+            }
+            None => {}
         }
         let limit = self.limits.incoming_per_host;
         let used = self.busy_to(target);
