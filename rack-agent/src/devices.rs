@@ -105,6 +105,23 @@ fn in_kernel(device: &str) -> Option<PathBuf> {
     Some(Path::new(PCI).join(address(device)?))
 }
 
+/// The IOMMU group of a device, by its description or its [`key`]. Mediated devices are named by their folder.
+fn iommu_group(device: &str) -> Option<String> {
+    let folder = device.split(',').find_map(|word| word.strip_prefix("sysfsdev="));
+    let of_pci = || Some(Path::new(PCI).join(pci_address(&key(device))?));
+    linked(&folder.map(PathBuf::from).or_else(of_pci)?.join("iommu_group"))
+}
+
+/// Tells whether a device can be given to a VM while others have those of `used`: only one process can open an IOMMU group.
+fn free_beside(used: &BTreeSet<String>) -> impl Fn(&str) -> bool {
+    let groups: BTreeSet<_> = used.iter().filter_map(|device| iommu_group(device)).collect();
+    move |device| {
+        !used.contains(&key(device))
+            && iommu_group(device).is_none_or(|group| !groups.contains(&group))
+            && obstacle(device).is_none()
+    }
+}
+
 impl HostDevices {
     /// A device of each of these kinds that can be used, and is not. `used`: see [`key`].
     ///
@@ -115,12 +132,11 @@ impl HostDevices {
         kinds: impl IntoIterator<Item = &'a str>,
         used: &BTreeSet<String>,
     ) -> Result<Vec<String>, NoDevice> {
-        let mut used = used.clone();
+        let (is_free, mut chosen) = (free_beside(used), BTreeSet::new());
         let choose = |kind: &str| {
             let list = self.0.get(kind).filter(|list| !list.is_empty());
             let list = list.ok_or_else(|| NoDevice::Unknown(kind.to_owned()))?;
-            let mut usable = list.iter().filter(|device| obstacle(device).is_none());
-            let free = usable.find(|device| used.insert(key(device)));
+            let free = list.iter().find(|device| is_free(device) && chosen.insert(key(device)));
             free.cloned().ok_or(NoDevice::InUse { kind: kind.to_owned(), count: list.len() })
         };
         kinds.into_iter().map(choose).collect()
@@ -128,18 +144,21 @@ impl HostDevices {
 
     /// How many of each kind can be used, and are not. `used`: see [`key`].
     pub fn free(&self, used: &BTreeSet<String>) -> BTreeMap<String, u32> {
-        let is_free = |device: &&String| !used.contains(&key(device)) && obstacle(device).is_none();
-        let free = |list: &Vec<String>| list.iter().filter(is_free).count() as u32;
+        let is_free = free_beside(used);
+        let free = |list: &Vec<String>| list.iter().filter(|one| is_free(one)).count() as u32;
         self.0.iter().map(|(kind, list)| (kind.clone(), free(list))).collect()
     }
 
     /// Those of PCI. `used`: see [`key`].
     pub(crate) fn functions(&self, used: &BTreeSet<String>) -> Vec<Function> {
         let all = self.0.iter().flat_map(|(kind, list)| list.iter().map(move |one| (kind, one)));
+        let is_free = free_beside(used);
         let function = |(kind, device): (&String, &String)| {
-            let address = address(device)?;
-            let is_free = !used.contains(&address) && obstacle(device).is_none();
-            Some(Function { kind: kind.clone(), address, is_free })
+            Some(Function {
+                kind: kind.clone(),
+                address: address(device)?,
+                is_free: is_free(device),
+            })
         };
         all.filter_map(function).collect()
     }
@@ -276,5 +295,21 @@ mod tests {
         assert_eq!(listed.free(&used)["vf"], 0);
         assert!(listed.choose(["vf"], &used).is_err());
         assert!(devices("a = ['65:00.0']\nb = ['vfio-pci,host=65:00.0,rombar=0']").is_err());
+    }
+
+    #[test]
+    fn devices_of_one_iommu_group_go_to_one_vm() {
+        let root = tempfile::tempdir().unwrap();
+        let all = [("a", "../7"), ("b", "../7"), ("c", "../8")].map(|(name, group)| {
+            let folder = root.path().join(name);
+            fs::create_dir(&folder).unwrap();
+            std::os::unix::fs::symlink(group, folder.join("iommu_group")).unwrap();
+            format!("vfio-pci,sysfsdev={}", folder.display())
+        });
+        let listed = devices(&format!("gpu = {all:?}")).unwrap();
+        assert_eq!(listed.choose(["gpu"; 2], &BTreeSet::new()).unwrap(), all[..2]);
+        let used = BTreeSet::from([key(&all[0])]);
+        assert_eq!(listed.choose(["gpu"], &used).unwrap(), all[2..]);
+        assert_eq!(listed.free(&used)["gpu"], 1);
     }
 }

@@ -76,7 +76,7 @@ fn cards(pci: &Path, functions: Vec<Function>) -> Vec<Card> {
         let (function, card) = (pci.join(&address), pci.join(&address).join("physfn"));
         let Some(address) = linked(&card) else { continue };
         let card = cards.entry((kind.clone(), address.clone())).or_insert_with(|| {
-            let interface = first(&card.join("net")).unwrap_or_default();
+            let interface = uplink(&card).unwrap_or_default();
             let link_up = text(&card.join("net").join(&interface).join("operstate")) == "up";
             let driver = linked(&card.join("driver")).unwrap_or_default();
             Card {
@@ -108,7 +108,7 @@ async fn firmware_of(card: &Path) -> String {
         let of = |file: &str| text(&card.join("infiniband").join(&name).join(file));
         return format!("{} {}", of("fw_ver"), of("board_id")).trim().to_owned();
     }
-    let Some(interface) = first(&card.join("net")) else { return String::new() };
+    let Some(interface) = uplink(card) else { return String::new() };
     let mut command = Command::new("ethtool");
     command.args(["--driver", &interface]).stdin(Stdio::null()).kill_on_drop(true);
     let Ok(Ok(output)) = timeout(ASK_LIMIT, command.output()).await else { return String::new() };
@@ -119,6 +119,17 @@ async fn firmware_of(card: &Path) -> String {
 
 fn text(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_default().trim().to_owned()
+}
+
+/// The card's own network device. In switchdev mode it also has representors, whose ports are called `pf0vf3` or `3`, not `p0`.
+pub(super) fn uplink(card: &Path) -> Option<String> {
+    let devices = fs::read_dir(card.join("net")).ok()?.flatten();
+    let ranked = devices.map(|device| {
+        let port = text(&device.path().join("phys_port_name"));
+        let is_physical = port.starts_with('p') && !port.starts_with("pf");
+        (!is_physical, !port.is_empty(), device.file_name())
+    });
+    ranked.min()?.2.into_string().ok()
 }
 
 /// The first name in a folder.
@@ -174,5 +185,17 @@ mod tests {
         };
         assert_eq!(cards(pci.path(), all), [expected]);
         assert_eq!(firmware_of(&card).await, "28.39.1002 MT_0000000838");
+    }
+
+    #[test]
+    fn a_representor_is_not_taken_for_its_card() {
+        let card = tempfile::tempdir().unwrap();
+        for (name, port) in [("eth0", "pf0vf0"), ("eth1", "1"), ("eth2", "p0"), ("eth3", "pf0sf1")]
+        {
+            let device = card.path().join("net").join(name);
+            fs::create_dir_all(&device).unwrap();
+            fs::write(device.join("phys_port_name"), port).unwrap();
+        }
+        assert_eq!(uplink(card.path()).unwrap(), "eth2");
     }
 }

@@ -14,7 +14,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::in_kernel;
+use super::{cards, in_kernel, iommu_group};
 
 /// What QEMU locks beside guest memory, bytes.
 const LOCKED_BESIDE: u64 = 1 << 30;
@@ -42,8 +42,7 @@ pub struct User<'a> {
 
 /// The node by which the device's group is used.
 fn node(device: &str) -> Option<PathBuf> {
-    let group = fs::read_link(in_kernel(device)?.join("iommu_group")).ok()?;
-    Some(Path::new("/dev/vfio").join(group.file_name()?))
+    Some(Path::new("/dev/vfio").join(iommu_group(device)?))
 }
 
 /// What would keep [`lend`] from working for a guest with this much memory, and what to do.
@@ -105,12 +104,12 @@ pub async fn take_back(device: &str, had_mac: bool, had_vlan: bool) {
 fn function(device: &str) -> Option<(String, usize)> {
     let path = in_kernel(device)?;
     let card = path.join("physfn");
-    let name = fs::read_dir(card.join("net")).ok()?.next()?.ok()?.file_name();
+    let name = cards::uplink(&card)?;
     let own = fs::canonicalize(&path).ok()?;
     let is_own =
         |n: &usize| fs::canonicalize(card.join(format!("virtfn{n}"))).ok() == Some(own.clone());
     let count = fs::read_dir(&card).ok()?.count();
-    Some((name.into_string().ok()?, (0..count).find(is_own)?))
+    Some((name, (0..count).find(is_own)?))
 }
 
 /// Sets the address and the VLAN by which the network knows a virtual function, or one of them.

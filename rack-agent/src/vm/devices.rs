@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::driver::DriverError;
 use super::error::Named;
 use super::spec::Device;
 use super::{Status, Vm, VmError, VmSpec};
@@ -87,7 +88,7 @@ impl<'a> Given<'a> {
     }
 
     /// Plugs in what the VM lacks. Gives the first failure when all were tried.
-    pub(super) async fn plug(self, qmp: &Qmp) -> Result<(), QmpError> {
+    pub(super) async fn plug(self, qmp: &Qmp) -> Result<(), DriverError> {
         let present = self.present(qmp).await?;
         let mut plugged = Ok(());
         let lacking: Vec<_> = self.each().filter(|(n, _)| !present.contains(&id(*n))).collect();
@@ -100,11 +101,15 @@ impl<'a> Given<'a> {
                     mac: wanted.mac.as_ref().map(|mac| mac.get_ref().as_str()),
                     vlan: wanted.vlan.as_ref().map(|vlan| *vlan.get_ref()),
                 };
-                // If QEMU cannot use it, it says so.
-                let lent = vfio::lend(device, &user).await;
-                lent.unwrap_or_else(|error| warn!(device, %error, "a device is not ready"));
+                // QEMU would not notice a function that is outside its VLAN.
+                if let Err(error) = vfio::lend(device, &user).await {
+                    let why = format!("cannot set up {device}: {error}");
+                    plugged = plugged.and(Err(DriverError::State(why)));
+                    continue;
+                }
             }
-            plugged = plugged.and(qmp.plug(&id(n), &format!("port{n}"), device).await);
+            let added = qmp.plug(&id(n), &format!("port{n}"), device).await;
+            plugged = plugged.and(added.map_err(Into::into));
         }
         plugged
     }
@@ -291,7 +296,7 @@ impl Vm {
                 match vm.complete_now().await {
                     Ok(()) => return vm.set_device_failure(None),
                     // It ends, or its monitor comes back.
-                    Err(QmpError::Closed { .. }) => {}
+                    Err(DriverError::Qmp(QmpError::Closed { .. })) => {}
                     Err(error) => {
                         warn!(vm = vm.name(), error = %causes(&error), "the VM lacks a device");
                         vm.set_device_failure(Some(causes(&error).to_string()));
@@ -304,7 +309,7 @@ impl Vm {
         });
     }
 
-    async fn complete_now(&self) -> Result<(), QmpError> {
+    async fn complete_now(&self) -> Result<(), DriverError> {
         let (Some(qmp), status) = (self.qmp(), self.status()) else { return Ok(()) };
         let given = Given::of(&status, self.spec());
         let state = qmp.run_state().await?;
