@@ -50,10 +50,14 @@ struct Task {
     changes: watch::Receiver<u64>,
     /// Where the stream that is up takes messages.
     up: Option<Sender>,
-    /// What the stream has sent of VMs; a report that is being made has it.
+    /// What the stream has sent of VMs; a report that is being sent has it.
     lists: Lists,
     /// The report that is being made.
-    report: Option<Report>,
+    listing: Option<Pending<v1::HostReport>>,
+    /// The report that is being sent.
+    report: Option<Pending<Lists>>,
+    /// Callers that wait for either.
+    awaiting_this_report: Vec<oneshot::Sender<()>>,
     /// Callers that wait for the next report.
     awaiting_report: Vec<oneshot::Sender<()>>,
     /// Sessions by migration.
@@ -64,14 +68,14 @@ struct Task {
     began: Instant,
 }
 
-/// Makes a report and sends it.
-type Report = Pin<Box<dyn Future<Output = Lists> + Send>>;
+type Pending<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// What comes next.
 enum Next {
     Stream(Happened),
     Input(Input),
     Changed,
+    Listed(Box<v1::HostReport>),
     Reported(Lists),
     /// A word can be sent.
     Writable(bool),
@@ -94,7 +98,9 @@ pub async fn run(agent: Agent, inputs: mpsc::Receiver<Input>) -> anyhow::Result<
         changes: agent.changes(),
         up: None,
         lists: Lists::default(),
+        listing: None,
         report: None,
+        awaiting_this_report: Vec::new(),
         awaiting_report: Vec::new(),
         sources: HashMap::new(),
         targets: HashMap::new(),
@@ -117,6 +123,7 @@ impl Task {
             happened = self.control.next() => Next::Stream(happened),
             Some(input) = self.inputs.recv() => Next::Input(input),
             Ok(()) = self.changes.changed() => Next::Changed,
+            list = made(&mut self.listing) => Next::Listed(Box::new(list)),
             lists = made(&mut self.report) => Next::Reported(lists),
             open = room(writable) => Next::Writable(open),
             () = until(deadline) => Next::Tick,
@@ -158,7 +165,14 @@ impl Task {
                 self.handle(called, Some(*framed));
             }
             Next::Changed => self.handle(Event::Changed, None),
+            Next::Listed(list) => {
+                let (agent, up, lists) =
+                    (self.agent.clone(), self.up.clone(), take(&mut self.lists));
+                self.listing = None;
+                self.report = Some(Box::pin(report(agent, up, lists, *list)));
+            }
             Next::Reported(lists) => {
+                self.awaiting_this_report.clear();
                 (self.lists, self.report) = (lists, None);
                 self.handle(Event::Reported, None);
             }
@@ -175,7 +189,8 @@ impl Task {
     }
 
     fn drop_stream(&mut self) {
-        (self.up, self.report) = (None, None);
+        (self.up, self.listing, self.report) = (None, None, None);
+        self.awaiting_this_report.clear();
         self.awaiting_report.clear();
     }
 
@@ -324,11 +339,10 @@ impl Task {
                 tokio::spawn(async move { moves::forget(&agent, vm.as_str()).await });
             }
             Effect::Report => {
-                // Nothing to send it to: the stream ends.
-                let Some(up) = self.up.clone() else { return Some(Event::Reported) };
-                let (lists, awaiting) = (take(&mut self.lists), take(&mut self.awaiting_report));
-                self.report = Some(Box::pin(report(agent, up, lists, awaiting)));
+                self.awaiting_this_report.append(&mut self.awaiting_report);
+                self.listing = Some(Box::pin(async move { agent.report().await }));
             }
+            Effect::DropReport => return self.listing.take().map(|_| Event::Reported),
             Effect::RestartStream => {
                 self.control.restart("a message was lost");
                 self.drop_stream();
@@ -380,23 +394,19 @@ impl Task {
 
 const ENDED: &str = "its task in the agent ended";
 
-async fn report(
-    agent: Agent,
-    up: Sender,
-    mut lists: Lists,
-    awaiting: Vec<oneshot::Sender<()>>,
-) -> Lists {
-    let report = lists.report(agent.report().await);
+async fn report(agent: Agent, up: Option<Sender>, mut lists: Lists, list: v1::HostReport) -> Lists {
+    // Nothing to send it to: the stream ends.
+    let Some(up) = up else { return lists };
+    let report = lists.report(list);
     let contents = agent.contents().take_untold().into_iter().map(Up::VmContent);
     for message in report.into_iter().chain(contents) {
         // A stream that is gone says so itself.
         let _ = up.send(v1::ConnectRequest { message: Some(message) }).await;
     }
-    drop(awaiting);
     lists
 }
 
-async fn made(report: &mut Option<Report>) -> Lists {
+async fn made<T>(report: &mut Option<Pending<T>>) -> T {
     match report {
         Some(report) => report.await,
         None => pending().await,

@@ -75,7 +75,7 @@ impl Core {
             Event::Prepared(migration, Ok(())) => self.prepared(migration, out),
             Event::Prepared(migration, Err(why)) => self.not_prepared(migration, why, out),
             Event::Acted(act, result) => self.acted(act, result, out),
-            Event::SourceSaid(migration, word) => self.source_said(migration, word, out),
+            Event::SourceSaid(migration, word) => self.source_said(migration, word, now, out),
             Event::SourceOver(migration, end) => self.source_over(migration, end, out),
             Event::TargetOver(migration, end) => self.target_over(migration, end, out),
             Event::Undelivered(migration, TargetCommand::Resume(generation)) => {
@@ -241,11 +241,22 @@ impl Core {
         }
     }
 
-    fn source_said(&mut self, id: MigrationId, word: SourceWord, out: &mut Vec<Effect>) {
+    fn source_said(
+        &mut self,
+        id: MigrationId,
+        word: SourceWord,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(generation) = self.sources.get(id).map(|source| source.generation) else { return };
         match word {
             SourceWord::AskSlot => self.ask(id, Said::SwitchoverRequest(id), out),
-            SourceWord::AskCommit => self.ask(id, Said::CommitRequest(id, generation), out),
+            SourceWord::AskCommit => {
+                self.ask(id, Said::CommitRequest(id, generation), out);
+                if self.stream.make_way(now) {
+                    out.push(Effect::DropReport);
+                }
+            }
             SourceWord::Stopped => self.tell(Said::SourceStopped(id), out),
             SourceWord::Progress(progress) => self.tell(Said::Progress(id, progress), out),
         }

@@ -22,7 +22,7 @@ pub enum Event {
     Changed,
     /// Time has passed.
     Tick,
-    /// A report was sent.
+    /// A report was sent, or dropped.
     Reported,
     /// The source of a session calls.
     Called {
@@ -70,6 +70,8 @@ pub enum Effect {
     Forget(VmName),
     /// List every VM for the coordinator; [`Event::Reported`] follows.
     Report,
+    /// Drop the report that is being made, unless it is complete; [`Event::Reported`] follows.
+    DropReport,
     /// End the stream: the first message of the next says how everything is.
     RestartStream,
 }

@@ -3,7 +3,8 @@
 //! Words wait in a bounded outbox while there is no stream. The coordinator waits for some of them, so if one does not fit
 //! the stream starts anew: its first message says how everything is. Progress may be lost. What a session has asked stays
 //! open until it is answered, and is asked again on every new stream. A report is made now and then, and soon after a
-//! change; words wait while one is made, so that a list is never older than a word that came before it.
+//! change; words wait while one is made, so that a list is never older than a word that came before it. A report can
+//! wait long for a QEMU, so one that would hold up a paused VM is dropped, and made again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -119,6 +120,16 @@ impl Stream {
             Report::At(at) => Report::At(at.min(now.after(REPORT_PAUSE))),
             Report::UnderWay(_) => Report::UnderWay(true),
         };
+    }
+
+    /// A paused VM waits for the next word: no report begins before it. True if one is under way, which is to be dropped.
+    #[must_use]
+    pub(crate) fn make_way(&mut self, now: Moment) -> bool {
+        self.report = match self.report {
+            Report::At(at) => Report::At(at.max(now.after(REPORT_PAUSE))),
+            Report::UnderWay(_) => Report::UnderWay(true),
+        };
+        self.state == State::Up && self.report == Report::UnderWay(true)
     }
 
     /// Begins a report, if it is time.

@@ -171,3 +171,23 @@ fn a_vm_that_stays_stopped_is_left_to_the_log() {
     assert_eq!(agent.obeys(release(true)), [], "the same is not begun twice");
     assert_eq!(agent.obeys(release(false)), [Effect::Act(act(What::Release))]);
 }
+
+/// A report waits for each QEMU, and libvirt does not answer for one that it is ending.
+#[test]
+fn a_paused_vm_waits_for_no_report() {
+    let asks = || Event::SourceSaid(ID, SourceWord::AskCommit);
+    let request = [Said::CommitRequest(ID, Generation(GENERATION))];
+    let mut agent = sending();
+    agent.now = agent.core.deadline().expect("a report is planned");
+    assert_eq!(agent.takes(asks()), []);
+    assert_eq!(agent.takes(Event::Tick), [], "a report that is due gives way");
+    assert_eq!(agent.says(), request);
+
+    agent.now = agent.core.deadline().expect("it is still planned");
+    assert_eq!(agent.takes(Event::Tick), [Effect::Report]);
+    assert_eq!(agent.takes(asks()), [Effect::DropReport]);
+    agent.takes(Event::Reported);
+    assert_eq!(agent.says(), request);
+    let soon = agent.now.after(std::time::Duration::from_millis(50));
+    assert_eq!(agent.core.deadline(), Some(soon), "it is made again");
+}

@@ -8,6 +8,9 @@ use rackferry_migrator_protocol::session::{source, target};
 use crate::net::ConnId;
 use crate::world::World;
 
+/// Which report: its stream, and how many were dropped before it.
+pub type Listing = (ConnId, u32);
+
 /// Something an agent does after a while, if it lives then.
 #[derive(Clone, Debug)]
 pub enum Chore {
@@ -22,9 +25,9 @@ pub enum Chore {
     /// Tells its rules that time has passed.
     Tick(u64),
     /// Makes a list for this stream.
-    List(ConnId),
+    List(Listing),
     /// Sends it.
-    Report(ConnId, u64, Vec<VmReport>, Option<Box<Strangers>>),
+    Report(Listing, u64, Vec<VmReport>, Option<Box<Strangers>>),
     /// Prepares a VM for a migration.
     Prepare(PrepareTarget),
     /// The QEMU of an arriving VM has started.
@@ -80,9 +83,9 @@ impl World {
             Chore::Dial => self.dial_coordinator(host),
             Chore::Drain => self.drain(host),
             Chore::Tick(at) => self.agent_tick(host, at),
-            Chore::List(stream) => self.list(host, stream),
-            Chore::Report(stream, free, vms, strangers) => {
-                self.report(host, stream, free, vms, strangers);
+            Chore::List(listing) => self.list(host, listing),
+            Chore::Report(listing, free, vms, strangers) => {
+                self.report(host, listing, free, vms, strangers);
             }
             Chore::Prepare(order) => self.prepare(host, order),
             Chore::Booted(id, vm) => self.booted(host, id, vm),

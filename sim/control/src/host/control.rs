@@ -5,6 +5,7 @@ use rackferry_fleet::{
     BootId, Hello, HostName, Installation, Key, Record, Said, Strangers, VmReport,
 };
 
+use super::chores::Listing;
 use super::{Chore, VM_BYTES};
 use crate::clock::MS;
 use crate::net::{ConnId, Frame, Purpose};
@@ -165,32 +166,40 @@ impl World {
 
     /// A report is to be made: each QEMU is asked, and some take their time.
     pub(super) fn list_soon(&mut self, host: usize) {
-        let Some(stream) = self.hosts[host].agent.as_ref().and_then(|agent| agent.stream) else {
-            return;
-        };
+        let Some(listing) = self.listing(host) else { return };
         let pause = self.dice.below(MS);
-        self.later(host, pause, Chore::List(stream));
+        self.later(host, pause, Chore::List(listing));
     }
 
-    pub(super) fn list(&mut self, host: usize, stream: ConnId) {
+    fn listing(&self, host: usize) -> Option<Listing> {
+        let agent = self.hosts[host].agent.as_ref()?;
+        Some((agent.stream?, agent.dropped))
+    }
+
+    pub(super) fn drop_report(&mut self, host: usize) {
+        self.hosts[host].agent.iter_mut().for_each(|agent| agent.dropped += 1);
+        self.agent_event(host, Event::Reported);
+    }
+
+    pub(super) fn list(&mut self, host: usize, listing: Listing) {
         self.finds_domains(host);
         let strangers = self.plan.definitions.then(|| Box::new(self.hosts[host].strangers()));
         let (free, vms) = (self.hosts[host].free(self.plan.room), self.hosts[host].list());
         let longest = if self.dice.chance(50) { 300 * MS } else { MS };
         let pause = self.dice.below(longest);
-        self.later(host, pause, Chore::Report(stream, free, vms, strangers));
+        self.later(host, pause, Chore::Report(listing, free, vms, strangers));
     }
 
     pub(super) fn report(
         &mut self,
         host: usize,
-        stream: ConnId,
+        listing: Listing,
         memory_free_bytes: u64,
         vms: Vec<VmReport>,
         strangers: Option<Box<Strangers>>,
     ) {
         let agent = self.hosts[host].agent.as_ref();
-        if agent.is_none_or(|agent| agent.stream != Some(stream) || !agent.taken) {
+        if self.listing(host) != Some(listing) || agent.is_none_or(|agent| !agent.taken) {
             return;
         }
         self.trace.say(self.clock.now, || {

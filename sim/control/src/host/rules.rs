@@ -98,6 +98,7 @@ impl World {
                 }
             }
             Effect::Report => self.list_soon(host),
+            Effect::DropReport => self.drop_report(host),
             Effect::RestartStream => {
                 let stream = self.hosts[host].agent.as_ref().and_then(|agent| agent.stream);
                 if let Some(id) = stream {
