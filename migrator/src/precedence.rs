@@ -50,7 +50,7 @@ impl Precedence {
         Self { process, before: None }
     }
 
-    /// The VM has stopped. Takes two system calls a thread.
+    /// The VM has stopped, or is about to. Takes two system calls a thread.
     pub fn begin(&mut self) {
         let (Some(process), None) = (&self.process, self.before) else { return };
         match process.nice() {

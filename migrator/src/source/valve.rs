@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rackferry_migrator_protocol::session::open::{Hurry, SETTLE_LIMIT};
 use rackferry_migrator_protocol::session::source::{Event, Phase};
-use rackferry_migrator_protocol::session::stop::{Sight, Verdict};
+use rackferry_migrator_protocol::session::stop::{Share, Sight, Verdict};
 use rackferry_model::Disruption;
 use tracing::{debug, info, warn};
 
@@ -127,6 +127,8 @@ impl Session {
 
     pub(super) async fn open_valve(&mut self) -> Result<(), String> {
         self.valve_open = true;
+        // Before the stop: QEMU needs a CPU to report that.
+        self.parts.precedence.begin();
         if self.awaits_ack {
             // Before the limit: a QEMU that waits for it would look for dirty pages within the limit, again and again.
             self.write_return_path(&SWITCHOVER_ACK).await;
@@ -139,6 +141,10 @@ impl Session {
     pub(super) fn larger_share(&mut self) {
         if let (Some((_, share)), None) = (self.share.next(), self.stopped_at) {
             self.share = share;
+            if share == Share::Quarter {
+                // Its guest is busy, and may run on for long.
+                self.parts.precedence.end();
+            }
             self.expect_stop();
             self.let_qemu_know();
         }
