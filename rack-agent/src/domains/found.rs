@@ -4,20 +4,23 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::wire::{Domain, Reason, Standing, call};
+use rackferry_libvirt::wire::{Domain, Event, Lifecycle, Reason, Standing, call};
 use rackferry_text::causes;
+use tokio::sync::broadcast::Receiver;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::agent::Agent;
-use crate::vm::Libvirt;
 use crate::vm::libvirt::has_died;
 use crate::vm::libvirt::identity::vm_name;
+use crate::vm::{Libvirt, Vm};
 
 /// Also without an event domains are looked at now and then.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 /// Pause before a libvirt that does not answer is asked again.
 const AGAIN: Duration = Duration::from_secs(2);
+const PAUSED_AS_MIGRATING: &str = "a domain that is `paused (migrating)` is not managed: another host may run it. If it \
+                                   was restored from saved memory: virsh resume";
 
 /// Manages domains until the agent ends; nothing without `[libvirt]`.
 pub async fn watch(agent: Agent) {
@@ -69,6 +72,12 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
             }
             match client.call(call::state(&domain)).await {
                 Ok(Standing::Running | Standing::Paused(Reason::Operator | Reason::Other(_))) => {}
+                Ok(Standing::Paused(Reason::Migration))
+                    if refused.insert(format!("{name} paused")) =>
+                {
+                    info!(vm = name, "{PAUSED_AS_MIGRATING}");
+                    continue;
+                }
                 // It comes, or goes.
                 _ => continue,
             }
@@ -91,7 +100,24 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
         forget_ended(agent).await;
         let Ok(off) = client.call(call::list_inactive()).await else { return };
         agent.see_domains_off(&off);
-        let _ = timeout(LOOK_EVERY, events.recv()).await;
+        let _ = timeout(LOOK_EVERY, news(agent, &mut events)).await;
+    }
+}
+
+/// Waits until domains are worth a look. Not while a migration pauses one: libvirt has better things to do then.
+async fn news(agent: &Agent, events: &mut Receiver<Event>) {
+    let is_switchover = |Event { domain, what }: &Event| {
+        matches!(what, Lifecycle::Suspended | Lifecycle::Resumed)
+            && agent.vms().standing(&vm_name(domain)).is_some_and(|vm| vm.mark.is_some())
+    };
+    let mut changes = agent.changes();
+    changes.mark_unchanged();
+    loop {
+        tokio::select! {
+            event = events.recv() => if !event.as_ref().is_ok_and(is_switchover) { return },
+            // One that has ended in mid-move is let go when its migration is over.
+            Ok(()) = changes.changed() => if agent.vms().all().iter().any(|vm| has_ended(vm)) { return },
+        }
     }
 }
 
@@ -107,12 +133,16 @@ async fn is_chosen(libvirt: &Libvirt, client: &Client, domain: &Domain) -> bool 
 /// libvirt keeps what is left of a domain: it may be started again, and is found then.
 async fn forget_ended(agent: &Agent) {
     for vm in agent.vms().all() {
-        let standing = vm.status().standing;
-        // Of one in doubt the coordinator must know: its source may have the only copy.
-        let is_noted = standing.mark.is_some() || standing.destroyed || vm.is_in_doubt();
-        if vm.domain().is_some() && vm.is_dead() && !is_noted {
+        if has_ended(&vm) {
             let ended = agent.vms().destroy(vm.name(), false).await;
             info!(vm = vm.name(), ?ended, "a domain of libvirt has ended");
         }
     }
+}
+
+fn has_ended(vm: &Vm) -> bool {
+    let standing = vm.status().standing;
+    // Of one in doubt the coordinator must know: its source may have the only copy.
+    let is_noted = standing.mark.is_some() || standing.destroyed || vm.is_in_doubt();
+    vm.domain().is_some() && vm.is_dead() && !is_noted
 }
