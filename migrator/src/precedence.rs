@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::fs::{Dir, Mode, OFlags, open, openat};
@@ -32,7 +33,7 @@ struct Process {
     main: Pid,
     folder: OwnedFd,
     /// It has a session of its own. False if whoever started an attached VM is in there, too.
-    leads: bool,
+    has_session: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,11 +106,15 @@ impl Process {
         let main = main.ok_or(io::ErrorKind::InvalidInput)?;
         let folder =
             open(format!("/proc/{pid}"), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-        let mut process = Self { main, folder, leads: false };
+        let mut process = Self { main, folder, has_session: false };
         // Not getsid(2): it says 0 for a leader outside of the agent's container, and rustix 1.1 has no place for that.
         let stat = process.text("stat").unwrap_or_default();
-        let session = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(3));
-        process.leads = session == Some(main.to_string().as_str());
+        let mut ids = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(2);
+        let (group, session) = (ids.next(), ids.next().unwrap_or("0"));
+        // libvirt and `-daemonize` start QEMU from the leader of a new session, which ends at once.
+        let is_daemon =
+            session != "0" && group == Some(session) && !Path::new("/proc").join(session).exists();
+        process.has_session = session == main.to_string() || is_daemon;
         Ok(process)
     }
 
@@ -120,7 +125,12 @@ impl Process {
     /// `None` if others are in its session, too.
     fn session_nice(&self) -> Option<i32> {
         // "/autogroup-7 nice 0"
-        self.leads.then(|| self.text("autogroup"))??.split_whitespace().next_back()?.parse().ok()
+        self.has_session
+            .then(|| self.text("autogroup"))??
+            .split_whitespace()
+            .next_back()?
+            .parse()
+            .ok()
     }
 
     /// The first 512 bytes of a file that the kernel writes about the process.
@@ -292,5 +302,16 @@ mod tests {
         precedence.begin();
         precedence.end();
         Precedence::of(None).begin();
+    }
+
+    #[test]
+    fn a_daemon_has_its_session_though_it_does_not_lead_it() {
+        let daemon = ["--wait", "sh", "-c", "sleep 60 >&- 2>&- & echo $!"];
+        let started = Command::new("setsid").args(daemon).output().expect("setsid");
+        let pid = String::from_utf8_lossy(&started.stdout).trim().parse().expect("its number");
+        let daemon = Process::open(pid).expect("it lives");
+        rustix::process::kill_process(daemon.main, rustix::process::Signal::KILL)
+            .expect("it lives");
+        assert!(daemon.has_session);
     }
 }
