@@ -111,7 +111,7 @@ fn in_doubt(site: &mut Site<'_>, lab: &Lab, hosts: &mut [Libvirt<'_>; 2]) {
     assert_eq!(list["vms"][0]["name"], GUEST, "{list:#}");
     let doctor = site.cli(&["doctor", "--output", "json"]).unwrap();
     let told = String::from_utf8(doctor.stdout).unwrap();
-    assert!(told.contains("this copy is older"), "{told}");
+    assert!(told.contains("do not resume or start it"), "{told}");
 }
 
 /// Evacuates the guest's host, kills the victim as soon as the session comes to the phase, and waits for the end. How long the kill

@@ -96,6 +96,9 @@ pub fn definition(host: &Libvirt<'_>, name: &str) -> String {
 /// The part of a guest's memory that it has written, and writes no more.
 pub fn memory(host: &Libvirt<'_>, name: &str) -> Vec<u8> {
     let file = host.listening("memory").unwrap();
+    // A domain may have a user of its own.
+    fs::write(&file, "").unwrap();
+    fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
     // Without quotes QEMU would divide.
     let save = format!("pmemsave {:#x} {:#x} {file:?}", guest::BEGIN, guest::LENGTH);
     host.virsh(&["qemu-monitor-command", name, "--hmp", &save]).unwrap();
