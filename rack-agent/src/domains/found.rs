@@ -1,7 +1,7 @@
 //! Finds the domains that run on this host, and lets go of those that have ended.
 
-use std::collections::HashSet;
-use std::time::Duration;
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, SystemTime};
 
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::wire::{Domain, Event, Lifecycle, Reason, Standing, call};
@@ -11,12 +11,14 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::agent::Agent;
-use crate::vm::libvirt::has_died;
 use crate::vm::libvirt::identity::vm_name;
+use crate::vm::libvirt::{changed_at, has_died};
 use crate::vm::{Libvirt, Vm};
 
 /// Also without an event domains are looked at now and then.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// libvirt has no event for many changes of a running domain, such as an ejected ISO.
+const CHANGES_EVERY: Duration = Duration::from_millis(200);
 /// Pause before a libvirt that does not answer is asked again.
 const AGAIN: Duration = Duration::from_secs(2);
 const PAUSED_AS_MIGRATING: &str = "a domain that is `paused (migrating)` is not managed: another host may run it. If it \
@@ -54,15 +56,14 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
     // At once: until then the host counts as not empty, and the domains that run take a while.
     let Ok(off) = client.call(call::list_inactive()).await else { return };
     agent.see_domains_off(&off);
+    let mut changed = HashMap::new();
     while !client.is_closed() {
         let Ok(domains) = client.call(call::list_active()).await else { return };
         libvirt.find_pools(client).await;
         for domain in domains {
             let name = &vm_name(&domain);
             if agent.vms().has(name) {
-                if let Err(error) = agent.vms().describe_again(name).await {
-                    debug!(vm = name, error = %causes(&error), "a domain is described as before");
-                }
+                describe_again(agent, name).await;
                 continue;
             }
             // Read after that: one that is being detached is written down before it is let go.
@@ -100,7 +101,31 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
         forget_ended(agent).await;
         let Ok(off) = client.call(call::list_inactive()).await else { return };
         agent.see_domains_off(&off);
-        let _ = timeout(LOOK_EVERY, news(agent, &mut events)).await;
+        tokio::select! {
+            _ = timeout(LOOK_EVERY, news(agent, &mut events)) => {}
+            () = describe_changed(agent, &mut changed) => {}
+        }
+    }
+}
+
+async fn describe_again(agent: &Agent, name: &str) {
+    if let Err(error) = agent.vms().describe_again(name).await {
+        debug!(vm = name, error = %causes(&error), "a domain is described as before");
+    }
+}
+
+/// Describes each domain again that libvirt has changed since it was `seen`. Never ends.
+async fn describe_changed(agent: &Agent, seen: &mut HashMap<String, SystemTime>) {
+    loop {
+        sleep(CHANGES_EVERY).await;
+        let of = |vm: &Vm| Some((vm.name().to_owned(), changed_at(vm.domain()?.domain())?));
+        let now: HashMap<_, _> = agent.vms().all().iter().filter_map(|vm| of(vm)).collect();
+        for (name, at) in &now {
+            if seen.get(name) != Some(at) {
+                describe_again(agent, name).await;
+            }
+        }
+        *seen = now;
     }
 }
 

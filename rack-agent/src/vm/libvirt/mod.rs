@@ -186,6 +186,12 @@ pub fn pid(domain: &Domain) -> Option<u32> {
     text.trim().parse().ok()
 }
 
+/// When libvirt has last saved the state of a domain that runs.
+#[must_use]
+pub fn changed_at(domain: &Domain) -> Option<std::time::SystemTime> {
+    fs::metadata(Path::new(PIDS).join(format!("{}.xml", domain.name))).ok()?.modified().ok()
+}
+
 /// Whether a domain's QEMU has ended. libvirt learns it a little later.
 #[must_use]
 pub fn has_died(domain: &Domain) -> bool {
