@@ -153,6 +153,11 @@ impl Storage {
         self.ask(path, vm::chain).await
     }
 
+    /// The external data file of a qcow2 image.
+    pub(crate) async fn data_file(&self, path: &Path) -> Result<Option<PathBuf>, StorageError> {
+        self.ask(path, vm::data_file).await
+    }
+
     async fn ask<T: Send + 'static>(
         &self,
         path: &Path,

@@ -42,12 +42,14 @@ struct Image {
     is_detached: bool,
     /// Its header names its bases.
     is_chained: bool,
+    /// Its header may name a data file.
+    is_qcow2: bool,
 }
 
 impl Image {
     fn at(path: PathBuf, usage: DiskUsage) -> Self {
         let source = Source::Path(path.clone());
-        Self { source, path, usage, is_detached: false, is_chained: false }
+        Self { source, path, usage, is_detached: false, is_chained: false, is_qcow2: false }
     }
 }
 
@@ -183,7 +185,8 @@ fn of_spec(spec: &VmSpec) -> Vec<Image> {
     let is_chained = |path: &Path| spec.needs().images.contains(&path);
     let image = |disk: &crate::vm::Disk| {
         let usage = if disk.readonly { DiskUsage::Read } else { DiskUsage::Written };
-        Image { is_chained: is_chained(&disk.path), ..Image::at(disk.path.clone(), usage) }
+        let is_chained = is_chained(&disk.path);
+        Image { is_chained, is_qcow2: is_chained, ..Image::at(disk.path.clone(), usage) }
     };
     spec.disks().iter().map(image).collect()
 }
@@ -195,10 +198,17 @@ fn of_domain(disk: &Located) -> Vec<Image> {
         (false, true) => (DiskUsage::Read, DiskUsage::Read),
         (false, false) => (DiskUsage::Written, DiskUsage::Read),
     };
-    let is_chained = drive.format == "qcow2" && drive.bases.is_none();
-    let base =
-        |(source, path)| Image { source, path, usage: below, is_detached, is_chained: false };
-    let top = Image { source: drive.source, path, usage, is_detached, is_chained };
+    let is_qcow2 = drive.format == "qcow2";
+    let is_chained = is_qcow2 && drive.bases.is_none();
+    let base = |(source, path)| Image {
+        source,
+        path,
+        usage: below,
+        is_detached,
+        is_chained: false,
+        is_qcow2: false,
+    };
+    let top = Image { source: drive.source, path, usage, is_detached, is_chained, is_qcow2 };
     [top].into_iter().chain(bases.into_iter().map(base)).collect()
 }
 
@@ -206,6 +216,14 @@ fn of_domain(disk: &Located) -> Vec<Image> {
 async fn with_bases(storage: &Storage, image: &Image) -> Result<Vec<v1::DiskPlace>> {
     let Some(top) = describe(storage, image).await? else { return Ok(Vec::new()) };
     let mut disks = vec![top];
+    // A copy has the contents itself.
+    if image.is_qcow2 && image.usage != DiskUsage::Copied {
+        let data = storage.data_file(&image.path).await;
+        if let Some(path) = data.with_context(|| image.path.display().to_string())? {
+            let data = Image { is_detached: image.is_detached, ..Image::at(path, image.usage) };
+            disks.extend(describe(storage, &data).await?);
+        }
+    }
     if image.is_chained {
         let chain = storage.chain(&image.path).await;
         for path in chain.with_context(|| image.path.display().to_string())?.images {

@@ -20,6 +20,8 @@ const CHAIN_MAX: usize = 64;
 const MAGIC: &[u8] = b"QFI\xfb";
 /// Header extension that has the format of the base.
 const BACKING_FORMAT: u32 = 0xe279_2aca;
+/// The one that names the file with the contents, if they are not in the image.
+const DATA_FILE: u32 = 0x4441_5441;
 
 /// The image that another one is based on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,7 +143,7 @@ fn base_of(image: &File) -> io::Result<Option<Written>> {
 
 /// What a qcow2 header says of the base; none if there is none, or none that is a file.
 fn written(header: &[u8]) -> Option<Written> {
-    let number = |at: usize| Some(u32::from_be_bytes(header.get(at..at + 4)?.try_into().ok()?));
+    let number = |at| number(header, at);
     let place = |at: usize| usize::try_from(number(at)?).ok();
     // The name lies in the first cluster: the upper half of its place is nothing.
     if !header.starts_with(MAGIC) || number(8)? != 0 || number(12)? == 0 {
@@ -149,22 +151,37 @@ fn written(header: &[u8]) -> Option<Written> {
     }
     let (begin, length) = (place(12)?, place(16)?);
     let name = header.get(begin..begin.checked_add(length)?)?;
-    let mut at = if number(4)? < 3 { 72 } else { place(100)? };
-    let mut format = None;
-    while let (Some(kind), Some(length)) = (number(at), place(at + 4))
-        && kind != 0
-    {
-        if kind == BACKING_FORMAT {
-            let text = header.get(at + 8..at + 8 + length)?;
-            format = Some(String::from_utf8_lossy(text).into_owned());
-        }
-        at = (at + 8).checked_add(length.checked_next_multiple_of(8)?)?;
-    }
+    let format =
+        extension(header, BACKING_FORMAT).map(|text| String::from_utf8_lossy(text).into_owned());
     let name = name.strip_prefix(b"file:").unwrap_or(name);
     // `nbd://host/disk`, `json:{...}`: QEMU finds it by itself.
     let has_protocol = name.split(|byte| *byte == b'/').next()?.contains(&b':');
     let name = PathBuf::from(OsString::from_vec(name.to_vec()));
     (!has_protocol).then_some(Written { name, format })
+}
+
+/// The external data file of a qcow2 image, if it has one. Blocks.
+pub(crate) fn data_file(path: &Path) -> io::Result<Option<PathBuf>> {
+    let header = first(&open(path)?)?;
+    let name = extension(&header, DATA_FILE).filter(|_| header.starts_with(MAGIC));
+    // QEMU resolves it in its working directory, which libvirt makes the root.
+    Ok(name.map(|name| Path::new("/").join(OsString::from_vec(name.to_vec()))))
+}
+
+fn extension(header: &[u8], wanted: u32) -> Option<&[u8]> {
+    let mut at = if number(header, 4)? < 3 { 72 } else { number(header, 100)? as usize };
+    loop {
+        let kind = number(header, at).filter(|kind| *kind != 0)?;
+        let length = number(header, at + 4)? as usize;
+        if kind == wanted {
+            return header.get(at + 8..at + 8 + length);
+        }
+        at += 8 + length.next_multiple_of(8);
+    }
+}
+
+fn number(header: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_be_bytes(header.get(at..at + 4)?.try_into().ok()?))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub(crate) use devices::{RELEASE_LIMIT, is_of_host};
 pub use driver::DriverError;
 pub use error::VmError;
 pub use image::Base;
-pub(crate) use image::{Chain, chain, open as open_image};
+pub(crate) use image::{Chain, chain, data_file, open as open_image};
 pub(crate) use libvirt::images::{is_made, not_own};
 pub use libvirt::{
     CopiedDisk, Libvirt, Room, Settings as LibvirtSettings, disk_socket, in_the_way,

@@ -248,3 +248,33 @@ fn persistent_memory_is_neither_changed_nor_left_behind() {
     assert!(fs::read(lab.folder().join("pmem")).unwrap() == content);
     assert_eq!(lab.fallbacks(), [""; 0]);
 }
+
+#[test]
+fn data_files_are_compared_and_a_copy_belongs_to_the_user_of_its_domain() {
+    if !libvirt::is_here("data_files_are_compared_and_a_copy_belongs_to_the_user_of_its_domain") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let script = format!(
+        "qemu-img create -q -f qcow2 -o data_file=data $0/top 1M && cp data $1 &&
+         qemu-img amend -o data_file={DISKS}/data $0/top && truncate -s 1M own && chown 1235 own"
+    );
+    let mut make = std::process::Command::new("sh");
+    make.args(["-c", &script]).arg(lab.folder()).arg(there.disks().unwrap());
+    assert!(make.current_dir(here.disks().unwrap()).status().unwrap().success());
+    let top = disk("FOLDER/top").replace("<source", "<driver type='qcow2'/><source");
+    define(&lab, &here, "split", ("", &top));
+    let own = disk(&format!("{DISKS}/own"));
+    let own = own.replace("/><target", "><seclabel model='dac' relabel='no'/></source><target");
+    let user =
+        "<seclabel type='static' model='dac' relabel='yes'><label>+1235:+1235</label></seclabel>";
+    define_with(&lab, &here, "own", ["", &own, user]);
+    here.virsh(&["start", "own"]).unwrap();
+    let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
+    site.wait_listed(&["own"]).unwrap();
+
+    assert_eq!(site.cli_json(&["migrate", "own", "--to", "b-1"]).unwrap()["phase"], "done");
+    let checked = site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
+    assert!(checked["unmanaged"].to_string().contains(&format!("{DISKS}/data")), "{checked:#}");
+}

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{has_died, note, sockets, variables};
+use super::{has_died, images, note, sockets, variables};
 use crate::metrics;
 use crate::vm::VmDir;
 use crate::vm::driver::DriverError;
@@ -172,6 +172,11 @@ impl ArrivingVm for Arriving {
                 let synced = spawn_blocking(move || variables::sync_all(&folder)).await;
                 let synced = synced.map_err(io::Error::other).flatten();
                 synced.map_err(|error| format!("cannot save the state of its TPM: {error}"))?;
+            }
+            let dir = self.dir.clone();
+            let lost = spawn_blocking(move || images::lost(&dir)).await;
+            if let Some(path) = lost.map_err(|error| error.to_string())? {
+                return Err(format!("{} was deleted or replaced during its copy", path.display()));
             }
             if self.connection.is_closed() {
                 return Err(LOST.to_owned());

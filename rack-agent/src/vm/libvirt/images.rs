@@ -1,7 +1,7 @@
 //! Files for disks that are copied to this host. Only what was made here is ever removed, and only if the domain has not run here.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -136,7 +136,11 @@ impl CopiedDisk {
             bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
         }
         // Preallocated clusters of an encrypted image are holes of its file, but noise to its guest.
-        let used = if luks.is_some() { fs::metadata(path)?.len() } else { actual_size };
+        let used = if luks.is_some() && format == "qcow2" {
+            fs::metadata(path)?.len()
+        } else {
+            actual_size
+        };
         Ok(Self {
             name: drive.name.clone(),
             path: path.to_owned(),
@@ -160,9 +164,7 @@ pub fn make(
     folders: &[PathBuf],
     xml: &str,
 ) -> Result<()> {
-    // As libvirt makes volumes: they are root's while no domain uses them.
-    let like = if super::qemu_conf::changes_owners(xml) { "/proc/self" } else { OF_QEMU };
-    let (dir, user) = (state.vm(name), fs::metadata(like)?);
+    let (dir, user) = (state.vm(name), owner(xml)?);
     let (mut made, mut used) = (Vec::new(), BTreeSet::new());
     for disk in disks {
         let shown = disk.path.display();
@@ -177,7 +179,7 @@ pub fn make(
         made.push(Made { inode: file.metadata()?.ino(), path: real.clone(), bytes: disk.takes });
         // Written down before it has its name: what is not would stay, and be in the way.
         let noted = write_durably(dir.path(), FILE, &serde_json::to_vec(&made)?);
-        let finished = noted.map_err(Into::into).and_then(|()| finish(disk, &file, &real, &user));
+        let finished = noted.map_err(Into::into).and_then(|()| finish(disk, &file, &real, user));
         let _ = fs::remove_file(&new);
         finished?;
     }
@@ -195,6 +197,20 @@ pub fn make(
     Ok(())
 }
 
+/// The user and group of a domain's new images. As libvirt makes volumes: they are root's while no domain uses them.
+fn owner(xml: &str) -> io::Result<(u32, u32)> {
+    let is_relabelled = super::qemu_conf::changes_owners(xml);
+    let like = fs::metadata(if is_relabelled { "/proc/self" } else { OF_QEMU })?;
+    let own = rackferry_libvirt::identity::user(xml).filter(|_| !is_relabelled);
+    Ok((own.map_or(Ok(like.uid()), |user| super::sockets::uid_of(&user))?, like.gid()))
+}
+
+/// A file that was made for a domain, and that somebody has deleted or replaced since. Blocks.
+pub(super) fn lost(dir: &VmDir) -> Option<PathBuf> {
+    let is_there = |made: &Made| fs::metadata(&made.path).is_ok_and(|is| is.ino() == made.inode);
+    noted(dir).into_iter().find(|made| !is_there(made)).map(|made| made.path)
+}
+
 /// The name of a file that is being made.
 fn unfinished(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -202,9 +218,9 @@ fn unfinished(path: &Path) -> PathBuf {
 }
 
 /// Makes an image of a new file, and gives it its name.
-fn finish(disk: &New, file: &File, path: &Path, user: &Metadata) -> Result<()> {
+fn finish(disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Result<()> {
     let new = unfinished(path);
-    fchown(file, Some(user.uid()), Some(user.gid()))?;
+    fchown(file, Some(uid), Some(gid))?;
     match (disk.format.as_str(), &disk.luks) {
         ("raw", None) => file.set_len(disk.bytes)?,
         ("raw", Some(header)) => header.write_raw(file, disk.bytes)?,
@@ -343,6 +359,7 @@ mod tests {
         let replaced = Made { inode: other.inode + 1000, path: other.path.clone(), bytes: 0 };
         let text = serde_json::to_vec(&[&ours, &replaced]).unwrap();
         fs::write(dir.path().join(FILE), text).unwrap();
+        assert_eq!(lost(&dir), Some(replaced.path));
         dir.write_status(&status(Standing::owned(2))).unwrap();
         remove_unused(&dir);
         assert!(ours.path.exists(), "it runs here");
@@ -359,13 +376,13 @@ mod tests {
         let disk =
             New { path: path.clone(), format, base: None, bytes: 1 << 20, takes: 7, luks: None };
         let file = File::create(unfinished(&path)).unwrap();
-        let user = file.metadata().unwrap();
-        finish(&disk, &file, &path, &user).unwrap();
+        let user = file.metadata().map(|about| (about.uid(), about.gid())).unwrap();
+        finish(&disk, &file, &path, user).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 1 << 20);
         fs::remove_file(unfinished(&path)).unwrap();
         fs::write(&path, "mine").unwrap();
         let file = File::create(unfinished(&path)).unwrap();
-        let why = finish(&disk, &file, &path, &user).unwrap_err();
+        let why = finish(&disk, &file, &path, user).unwrap_err();
         assert!(why.to_string().contains("is not overwritten"), "{why}");
         assert_eq!(fs::read(&path).unwrap(), b"mine");
     }

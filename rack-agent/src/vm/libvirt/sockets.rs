@@ -115,7 +115,7 @@ pub fn make_folder(domain: &Domain, xml: &str) -> io::Result<()> {
 }
 
 /// As libvirt reads it: a name first, unless it begins with `+`.
-fn uid_of(user: &str) -> io::Result<u32> {
+pub(super) fn uid_of(user: &str) -> io::Result<u32> {
     let named = if user.starts_with('+') { None } else { User::from_name(user)? };
     let uid = named.map(|user| user.uid.as_raw()).or_else(|| user.parse().ok());
     uid.ok_or_else(|| io::Error::other(format!("this host has no user {user}: create it")))
