@@ -49,7 +49,8 @@ impl Site {
             timed: false,
             seed: 1,
         };
-        let problem = fleet.problem();
+        let mut problem = fleet.problem();
+        problem.vms.retain(|vm| vm.content.is_some());
         let metrics = free_port();
         let coordinator = metrics::start(dir, free_port(), metrics);
         let mut agents = Vec::new();

@@ -67,7 +67,6 @@ fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
             if phase == PHASES[2] && matches!(victim, Victim::TargetQemu | Victim::TargetLibvirt) {
                 continue;
             }
-            hosts.iter_mut().for_each(|host| host.start_daemon().unwrap());
             let witness = Witness::of(GUEST);
             let hit = strike(&mut site, &lab, &mut hosts, (phase, victim));
             lab.heartbeats().wait_beat(GUEST, CHECK).unwrap_or_else(|error| {
@@ -82,11 +81,15 @@ fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
             if runs != hosts[0].host.name() {
                 hosts.swap(0, 1);
             }
+            // libvirt 9.0 can crash when a QEMU dies in mid-move.
+            hosts.iter_mut().for_each(|host| host.start_daemon().unwrap());
             wait_for(|| hosts[0].state_of(GUEST).as_deref() == Some("running"));
             wait_for(|| hosts[1].state_of(GUEST).is_none());
             lab.heartbeats().check(&[GUEST], CHECK).unwrap();
             lab.heartbeats().wait_beat(GUEST, BEAT).unwrap();
             wait_for(|| is_settled(&site, &runs));
+            let back = ["check", GUEST, "--to", hosts[1].host.rack];
+            wait_for(|| site.cli(&back).unwrap().status.success());
         }
     }
     in_doubt(&mut site, &lab, &mut hosts);
@@ -95,7 +98,6 @@ fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
 /// libvirt's daemon dies as it lets the domain run, and may end the domain when it is back. Nobody can tell then whether that ran: the
 /// source's copy stays, and the coordinator goes on knowing the VM.
 fn in_doubt(site: &mut Site<'_>, lab: &Lab, hosts: &mut [Libvirt<'_>; 2]) {
-    hosts.iter_mut().for_each(|host| host.start_daemon().unwrap());
     let witness = Witness::of(GUEST);
     strike(site, lab, hosts, (PHASES[2], Victim::TargetLibvirt));
     // Agents have looked at their domains by then.
