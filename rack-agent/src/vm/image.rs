@@ -162,10 +162,15 @@ fn written(header: &[u8]) -> Option<Written> {
 
 /// The external data file of a qcow2 image, if it has one. Blocks.
 pub(crate) fn data_file(path: &Path) -> io::Result<Option<PathBuf>> {
-    let header = first(&open(path)?)?;
-    let name = extension(&header, DATA_FILE).filter(|_| header.starts_with(MAGIC));
+    let name = read_extension(&open(path)?, DATA_FILE)?;
     // QEMU resolves it in its working directory, which libvirt makes the root.
-    Ok(name.map(|name| Path::new("/").join(OsString::from_vec(name.to_vec()))))
+    Ok(name.map(|name| Path::new("/").join(OsString::from_vec(name))))
+}
+
+/// The contents of a header extension, if the file is a qcow2 image with one of this type. Blocks.
+pub(super) fn read_extension(image: &File, wanted: u32) -> io::Result<Option<Vec<u8>>> {
+    let header = first(image)?;
+    Ok(extension(&header, wanted).filter(|_| header.starts_with(MAGIC)).map(<[u8]>::to_vec))
 }
 
 fn extension(header: &[u8], wanted: u32) -> Option<&[u8]> {

@@ -9,6 +9,8 @@ use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 
+use crate::vm::image::read_extension;
+
 /// With the version.
 const MAGIC: &[u8] = b"LUKS\xba\xbe\0\x01";
 const SECTOR: u64 = 512;
@@ -22,9 +24,7 @@ const SLOT_IN_USE: u64 = 0x00ac_71f3;
 const HEADER_MAX: u64 = 2 << 20;
 
 /// Offsets in a qcow2 header.
-const VERSION: u64 = 4;
 const BASE_NAME: u64 = 8;
-const CLUSTER_BITS: u64 = 20;
 const ENCRYPTION: u64 = 32;
 const REFCOUNT_TABLE: u64 = 48;
 const HEADER_LENGTH: u64 = 100;
@@ -83,7 +83,7 @@ impl Header {
         // The other extensions, and the name of the base behind them, make way for this one.
         let head = [EXTENSION, 16].map(u32::to_be_bytes).concat();
         let extension = [head, [start, length].map(u64::to_be_bytes).concat()].concat();
-        let (at, shift) = (first_extension(image)?, extension.len() as u64);
+        let (at, shift) = (number(image, HEADER_LENGTH, 4)?, extension.len() as u64);
         let others = bytes(image, at, CLUSTER - at - shift)?;
         image.write_all_at(&[extension, others].concat(), at)?;
         if let name @ 1.. = number(image, BASE_NAME, 8)? {
@@ -102,20 +102,8 @@ impl Header {
 }
 
 fn start_in_qcow2(image: &File) -> Result<u64> {
-    let cluster = 1 << number(image, CLUSTER_BITS, 4)?.min(21);
-    let mut at = first_extension(image)?;
-    loop {
-        let kind = number(image, at, 4)?;
-        ensure!(kind != 0 && at < cluster, "it is not encrypted by LUKS");
-        if kind == u64::from(EXTENSION) {
-            return number(image, at + 8, 8);
-        }
-        at += 8 + number(image, at + 4, 4)?.next_multiple_of(8);
-    }
-}
-
-fn first_extension(image: &File) -> Result<u64> {
-    if number(image, VERSION, 4)? == 2 { Ok(72) } else { number(image, HEADER_LENGTH, 4) }
+    let extension = read_extension(image, EXTENSION)?.context("it is not encrypted by LUKS")?;
+    Ok(u64::from_be_bytes(*extension.first_chunk().context("its header is damaged")?))
 }
 
 /// Both formats are big-endian.
