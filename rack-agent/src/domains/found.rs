@@ -8,9 +8,10 @@ use rackferry_libvirt::wire::{Domain, Event, Lifecycle, Reason, Standing, call};
 use rackferry_text::causes;
 use tokio::sync::broadcast::Receiver;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use crate::agent::Agent;
+use crate::metrics;
 use crate::vm::libvirt::identity::vm_name;
 use crate::vm::libvirt::{changed_at, has_died};
 use crate::vm::{Libvirt, Vm};
@@ -88,6 +89,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
             match agent.vms().manage(&domain).await {
                 Ok(_) => {
                     refused.remove(name);
+                    refused.remove(&format!("{name} paused"));
                     info!(vm = name, "a domain of libvirt is managed");
                 }
                 // Tried again with each look, and told once.
@@ -110,7 +112,7 @@ async fn follow(agent: &Agent, libvirt: &Libvirt, client: &Client, refused: &mut
 
 async fn describe_again(agent: &Agent, name: &str) {
     if let Err(error) = agent.vms().describe_again(name).await {
-        debug!(vm = name, error = %causes(&error), "a domain is described as before");
+        metrics::fallback("domain_description", name, causes(&error));
     }
 }
 

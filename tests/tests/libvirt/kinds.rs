@@ -29,7 +29,7 @@ const HEADING: &str = "| a domain with | |";
 /// Domains that run at a time: each takes a part of a processor, also if its guest does nothing.
 const GROUP: usize = 10;
 /// Kinds that the quick test moves.
-const FEW: [&str; 5] = ["transient", "paused", "web server", "pending", "snapshot"];
+const FEW: [&str; 6] = ["transient", "paused", "web server", "pending", "snapshot", "plugged"];
 /// Names kinds, with commas between them: the long test moves only those.
 const ONLY: &str = "RACKFERRY_KINDS";
 /// So many kinds may stay although `virsh` moves them.

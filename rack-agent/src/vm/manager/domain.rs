@@ -65,7 +65,11 @@ impl VmManager {
     pub async fn describe_again(&self, name: &str) -> Result<bool, VmError> {
         let Some(vm) = self.inner.get(name).filter(|vm| may_change(vm)) else { return Ok(false) };
         let Some(driver) = vm.domain() else { return Ok(false) };
-        let now = self.inner.describe(driver.domain()).await?;
+        let now = match self.inner.describe(driver.domain()).await {
+            // It has ended meanwhile, or has begun to move.
+            Err(_) if !may_change(&vm) => return Ok(false),
+            now => now?,
+        };
         if vm.spec().text() == now.text() {
             return Ok(false);
         }
