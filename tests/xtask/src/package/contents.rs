@@ -66,8 +66,8 @@ pub const GUEST: Package = Package {
         ("docs/examples/systemd/rackferry-guest.service", "usr/lib/systemd/system/"),
         ("docs/examples/systemd/rackferry-guest.conf", "usr/lib/sysusers.d/"),
         ("docs/guest.md", "usr/share/doc/rackferry-guest/"),
-        ("guest/c/rackferry_group.h", "usr/include/"),
-        ("guest/c/exchange.c", "usr/share/doc/rackferry-guest/examples/"),
+        ("rack-agent/guest/c/rackferry_group.h", "usr/include/"),
+        ("rack-agent/guest/c/exchange.c", "usr/share/doc/rackferry-guest/examples/"),
     ],
     service: true,
 };

@@ -29,7 +29,7 @@ pub fn build() -> Result<()> {
     let mut archive = lab_b::archive(&lab_b::unpack()?, INIT, &MODULES)?;
     let built = tempfile::tempdir()?;
     let example = built.path().join("exchange");
-    let source = root().join("guest/c/exchange.c");
+    let source = root().join("rack-agent/guest/c/exchange.c");
     run(Command::new("cc").args(["-O2", "-o"]).args([&example, &source]).arg("-libverbs"))?;
 
     let mut files: BTreeMap<PathBuf, Vec<u8>> = BTreeMap::new();

@@ -152,7 +152,7 @@ const GUESTS: [&str; 5] = ["build-essential", "iproute2", "ipxe-qemu", "seabios"
 /// What single tests run.
 const WITNESSES: [&str; 9] = [
     "ovmf",
-    // The example for guests in guest/c.
+    // The example for guests in rack-agent/guest/c.
     "libibverbs-dev",
     // The example balancer in docs/examples.
     "python3-grpcio",

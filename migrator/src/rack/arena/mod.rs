@@ -250,5 +250,4 @@ impl ContentStore {
 }
 
 #[cfg(test)]
-#[path = "arena_tests.rs"]
 mod tests;

@@ -349,5 +349,4 @@ fn size_of(class: u8) -> u32 {
 }
 
 #[cfg(test)]
-#[path = "sketch_tests.rs"]
 mod tests;

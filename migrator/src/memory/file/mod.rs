@@ -486,5 +486,4 @@ fn check_size(bytes: u64, page_bytes: u64) -> Result<(), MemoryError> {
 }
 
 #[cfg(test)]
-#[path = "file_tests.rs"]
 mod tests;

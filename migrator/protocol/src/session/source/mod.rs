@@ -441,5 +441,4 @@ fn handed(lost: Option<String>, dead: bool, out: &mut Vec<Effect>) -> Phase {
 }
 
 #[cfg(test)]
-#[path = "source_tests.rs"]
 mod tests;

@@ -183,5 +183,4 @@ impl Divider {
 }
 
 #[cfg(test)]
-#[path = "fair_tests.rs"]
 mod tests;

@@ -375,5 +375,4 @@ impl Drop for Place {
 }
 
 #[cfg(test)]
-#[path = "admission_tests.rs"]
 mod tests;

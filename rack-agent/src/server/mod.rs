@@ -265,5 +265,4 @@ impl Neighbour {
 }
 
 #[cfg(test)]
-#[path = "server_tests.rs"]
 mod tests;

@@ -248,5 +248,4 @@ impl Target {
 }
 
 #[cfg(test)]
-#[path = "phases_tests.rs"]
 mod tests;

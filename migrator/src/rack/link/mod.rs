@@ -241,5 +241,4 @@ async fn read<R: AsyncRead + Unpin>(
 }
 
 #[cfg(test)]
-#[path = "link_tests.rs"]
 mod tests;

@@ -168,5 +168,4 @@ impl From<&Look> for Span {
 }
 
 #[cfg(test)]
-#[path = "convergence_tests.rs"]
 mod tests;

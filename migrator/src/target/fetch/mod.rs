@@ -65,5 +65,4 @@ impl Fetches {
 }
 
 #[cfg(test)]
-#[path = "fetch_tests.rs"]
 mod tests;

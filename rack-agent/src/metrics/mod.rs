@@ -241,12 +241,12 @@ mod tests {
 
     #[test]
     fn every_metric_is_in_the_manual_and_no_other() {
-        testing::is_in_the_manual(&METRICS, include_str!("../../docs/monitor.md"), "Metrics");
+        testing::is_in_the_manual(&METRICS, include_str!("../../../docs/monitor.md"), "Metrics");
     }
 
     #[test]
     fn every_stage_and_every_kind_is_in_the_manual() {
-        let manual = include_str!("../../docs/monitor.md");
+        let manual = include_str!("../../../docs/monitor.md");
         let begins = format!("| `{STAGE_SECONDS}`");
         let row = manual.lines().find(|line| line.starts_with(&begins)).unwrap();
         let totals = Totals::default();
@@ -264,9 +264,9 @@ mod tests {
             describe();
             refused(Admission::default().refusals().map(|(why, count)| (why.as_str(), count)));
         });
-        let rules = include_str!("../../docs/alerts/rackferry.rules.yaml");
+        let rules = include_str!("../../../docs/alerts/rackferry.rules.yaml");
         testing::counts_from_the_start(&METRICS, &page, rules);
-        let manual = include_str!("../../docs/monitor.md");
+        let manual = include_str!("../../../docs/monitor.md");
         for (side, ends) in ENDS {
             let side = word(side);
             let listed = ends.map(|end| format!("`{end}`")).join(" ");
