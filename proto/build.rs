@@ -22,8 +22,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let files = protox::compile(FILES, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("rackferry.bin"), files.encode_to_vec())?;
-    // Without the generated `connect` constructor, whose name AgentService.Connect needs; clients are
-    // made from a channel with `new`.
+    // Without the generated `connect` constructor, whose name AgentService.Connect needs; clients
+    // are made from a channel with `new`.
     tonic_prost_build::configure().build_transport(false).compile_fds(files)?;
     Ok(())
 }

@@ -9,7 +9,8 @@ use std::{
 use rackferry_fleet::Clocks;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Which start of the machine this is. Where the kernel does not say it, this process counts as a start of its own.
+/// Which start of the machine this is. Where the kernel does not say it, this process counts as a
+/// start of its own.
 static BOOT: LazyLock<u64> = LazyLock::new(|| {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let digits: String = id.chars().filter(char::is_ascii_hexdigit).take(16).collect();
@@ -24,7 +25,8 @@ pub fn read() -> Clocks {
     Clocks { boot: *BOOT, uptime_ns: nanoseconds(up), unix_ns: nanoseconds(unix()) }
 }
 
-/// The time since the Unix epoch, as the wall clock is set: for people, files and certificates, never for a duration.
+/// The time since the Unix epoch, as the wall clock is set: for people, files and certificates,
+/// never for a duration.
 pub fn unix() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! The site's problems: those of the fleet, clocks and devices of hosts, and this coordinator's certificate.
+//! The site's problems: those of the fleet, clocks and devices of hosts, and this coordinator's
+//! certificate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +21,8 @@ const AGENTS: usize = 64;
 /// Agents renew theirs long before; only an admin renews a coordinator's.
 const CERTIFICATE_LEFT: Duration = Duration::from_secs(20 * 24 * 3600);
 
-/// What the fleet knows to be amiss, the most urgent first, looked at in as many turns as it takes. Cancel safe.
-///
-/// # Errors
-/// If this coordinator leads no more.
+/// What the fleet knows to be amiss, the most urgent first, looked at in as many turns as it takes.
+/// Cancel safe.
 pub async fn known(handle: &Handle) -> Result<Vec<rackferry_fleet::Problem>, Away> {
     let (mut found, mut last) = (Vec::new(), None);
     loop {
@@ -40,9 +39,6 @@ pub async fn known(handle: &Handle) -> Result<Vec<rackferry_fleet::Problem>, Awa
 }
 
 /// Everything that is not as it should be, the most urgent first. Cancel safe.
-///
-/// # Errors
-/// If this coordinator leads no more.
 pub async fn problems(handle: &Handle, tls: Option<&Tls>) -> Result<Vec<Problem>, Status> {
     let found = known(handle).await?;
     let mut problems: Vec<Problem> = found.into_iter().map(convert::problem).collect();
@@ -86,7 +82,8 @@ async fn connected(handle: &Handle) -> Result<Vec<(HostName, Connection)>, Away>
     Ok(hosts.filter_map(|host| Some((host.name.clone(), host.connection?))).collect())
 }
 
-/// An agent's clock, its CAs and the devices that its VMs lack: it reports them when it is asked about no VM.
+/// An agent's clock, its CAs and the devices that its VMs lack: it reports them when it is asked
+/// about no VM.
 async fn host_problems(
     handle: &Handle,
     host: HostName,

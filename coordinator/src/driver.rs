@@ -1,4 +1,5 @@
-//! The task that takes all inputs: it handles them while this coordinator leads, and refuses them while it does not.
+//! The task that takes all inputs: it handles them while this coordinator leads, and refuses them
+//! while it does not.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,8 +30,8 @@ const INPUTS: usize = 4096;
 pub const ORDERS: usize = 1024;
 /// How often the fleet is told that time has passed.
 const TICK: Duration = Duration::from_secs(1);
-/// How long an agent may take to look at a VM: longer than it waits itself, for storage and for a QEMU that it asks for
-/// the first time.
+/// How long an agent may take to look at a VM: longer than it waits itself, for storage and for a
+/// QEMU that it asks for the first time.
 const ANSWER: Duration = Duration::from_secs(30);
 /// Pause before this coordinator leads again after it has lost the leadership.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -46,9 +47,6 @@ pub struct Handle {
 
 impl Handle {
     /// Returns when this coordinator leads. Cancel safe.
-    ///
-    /// # Errors
-    /// If this coordinator does not lead; see [`LeaderGate::admit`].
     pub async fn admit(&self) -> Result<(), Away> {
         self.gate.admit().await
     }
@@ -59,9 +57,6 @@ impl Handle {
     }
 
     /// Introduces an agent. Not cancel safe: its link would be left open until its stream ends.
-    ///
-    /// # Errors
-    /// [`Away`].
     pub async fn connect(&self, hello: Hello, orders: Orders) -> Result<Link, Away> {
         let (reply, link) = oneshot::channel();
         self.put(Input::Connected(Box::new(hello), orders, reply)).await?;
@@ -69,17 +64,11 @@ impl Handle {
     }
 
     /// Tells the driver that a link's stream is gone. Cancel safe.
-    ///
-    /// # Errors
-    /// [`Away`].
     pub async fn disconnect(&self, connection: Connection) -> Result<(), Away> {
         self.put(Input::Disconnected(connection)).await
     }
 
     /// Passes on what an agent said. Cancel safe: said or not said.
-    ///
-    /// # Errors
-    /// [`Away`].
     pub async fn said(&self, connection: Connection, said: Said) -> Result<(), Away> {
         self.put(Input::Said(connection, Box::new(said))).await
     }
@@ -92,17 +81,11 @@ impl Handle {
     }
 
     /// Passes on an agent's answer. Cancel safe: said or not said.
-    ///
-    /// # Errors
-    /// [`Away`].
     pub async fn answered(&self, from: Connection, report: CheckReport) -> Result<(), Away> {
         self.put(Input::Answer(from, report)).await
     }
 
     /// Looks at the fleet in a turn of it; what is seen is confirmed by a quorum. Cancel safe.
-    ///
-    /// # Errors
-    /// [`Away`].
     pub async fn ask<T, F>(&self, look: F) -> Result<T, Away>
     where
         T: Send + 'static,
@@ -111,8 +94,9 @@ impl Handle {
         self.turn(move |fleet, now, _| look(fleet, now)).await
     }
 
-    /// Changes the fleet for a caller, and returns once the change and the event that names the caller are committed,
-    /// in one write. There is no other way for a request to change the fleet. Cancel safe: the turn runs or it does not.
+    /// Changes the fleet for a caller, and returns once the change and the event that names the
+    /// caller are committed, in one write. There is no other way for a request to change the fleet.
+    /// Cancel safe: the turn runs or it does not.
     ///
     /// # Errors
     /// [`Away`]; the turn may have been committed all the same.
@@ -126,10 +110,8 @@ impl Handle {
         self.turn(move |fleet, now, out| fleet.act(act, now, out, turn)).await
     }
 
-    /// Lets a host start a VM, or says which one has it; or hears that the start has failed. Cancel safe.
-    ///
-    /// # Errors
-    /// [`Away`].
+    /// Lets a host start a VM, or says which one has it; or hears that the start has failed. Cancel
+    /// safe.
     pub async fn start_vm(
         &self,
         vm: VmName,
@@ -146,18 +128,13 @@ impl Handle {
         .await
     }
 
-    /// The calls of the site's program for jobs that are due. Cancel safe, but for calls that were due.
-    ///
-    /// # Errors
-    /// [`Away`].
+    /// The calls of the site's program for jobs that are due. Cancel safe, but for calls that were
+    /// due.
     pub async fn job_calls(&self) -> Result<Vec<JobCall>, Away> {
         self.turn(|fleet, now, _| fleet.job_calls(now)).await
     }
 
     /// Passes on what that program has answered. Cancel safe: said or not said.
-    ///
-    /// # Errors
-    /// [`Away`].
     pub async fn job_answered(
         &self,
         job: String,
@@ -167,10 +144,8 @@ impl Handle {
         self.turn(move |fleet, now, out| fleet.job_answered(&job, order, answer, now, out)).await
     }
 
-    /// Records that the move of a definition has done the steps of a stage. Cancel safe: recorded or not.
-    ///
-    /// # Errors
-    /// [`Away`].
+    /// Records that the move of a definition has done the steps of a stage. Cancel safe: recorded
+    /// or not.
     pub async fn advance_definition(
         &self,
         which: (EvacuationId, usize),
@@ -182,9 +157,6 @@ impl Handle {
     }
 
     /// Has refusals written down; `others` are only counted. Cancel safe: written or not written.
-    ///
-    /// # Errors
-    /// [`Away`].
     pub async fn write_refusals(&self, refused: Vec<Refused>, others: u64) -> Result<(), Away> {
         self.turn(move |fleet, now, out| fleet.refused(refused, others, now, out)).await
     }
@@ -194,8 +166,8 @@ impl Handle {
         &self.refusals
     }
 
-    /// Runs a turn on the fleet and returns its value after its effects are committed and out. Cancel
-    /// safe: the turn runs or it does not.
+    /// Runs a turn on the fleet and returns its value after its effects are committed and out.
+    /// Cancel safe: the turn runs or it does not.
     async fn turn<T, F>(&self, turn: F) -> Result<T, Away>
     where
         T: Send + 'static,
@@ -214,10 +186,8 @@ impl Handle {
         value.await.map_err(|_| self.away())
     }
 
-    /// Everything that is shown, as a quorum confirms that it is; the caller's task makes its answer of it. Cancel safe.
-    ///
-    /// # Errors
-    /// [`Away`].
+    /// Everything that is shown, as a quorum confirms that it is; the caller's task makes its
+    /// answer of it. Cancel safe.
     pub async fn published(&self) -> Result<Arc<Published>, Away> {
         self.admit().await?;
         self.reads.published().await.ok_or_else(|| self.away())
@@ -244,7 +214,6 @@ impl Handle {
 pub struct Waiting {
     /// Inputs of agents, clients and the clock.
     pub inputs: usize,
-    /// Reads.
     pub reads: usize,
 }
 

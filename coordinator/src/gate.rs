@@ -11,8 +11,9 @@ use crate::raft::Metrics;
 
 /// How long a request waits for an election to end.
 const ELECTION: Duration = Duration::from_secs(4);
-/// A leader that no quorum answered for so long leads no more: by then the others may have another. A
-/// client is better off there. What it may still say does not depend on this: see [`crate::leadership`].
+/// A leader that no quorum answered for so long leads no more: by then the others may have another.
+/// A client is better off there. What it may still say does not depend on this: see
+/// [`crate::leadership`].
 const QUORUM_SILENCE_MS: u64 = 2500;
 
 /// This coordinator cannot answer.
@@ -62,9 +63,6 @@ impl LeaderGate {
     }
 
     /// Returns when the fleet runs here; not before an election under way has ended. Cancel safe.
-    ///
-    /// # Errors
-    /// If the fleet runs elsewhere, or nowhere for too long.
     pub async fn admit(&self) -> Result<(), Away> {
         let (mut metrics, mut open) = (self.metrics.clone(), self.open.clone());
         let decided = async {

@@ -68,9 +68,6 @@ impl Jobs {
     }
 
     /// Adds to the checks of VMs that the evacuation will wait for their jobs.
-    ///
-    /// # Errors
-    /// If this coordinator leads no more.
     pub async fn warn(
         &self,
         handle: &Handle,

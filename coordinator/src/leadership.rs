@@ -1,27 +1,30 @@
-//! A term as leader: drives the turns of a fleet that is built from the log. [`rackferry_fleet::Leader`] defines a turn and
-//! what its outputs wait for; this module adds the log, the links and the clock.
+//! A term as leader: drives the turns of a fleet that is built from the log.
+//! [`rackferry_fleet::Leader`] defines a turn and what its outputs wait for; this module adds the
+//! log, the links and the clock.
 //!
 //! # Why a deposed leader does no harm
 //!
-//! There is at most one leader a term, and an entry is committed only by the leader of its term with a
-//! quorum. Three rules make the fleet's decisions those of the log:
+//! There is at most one leader a term, and an entry is committed only by the leader of its term
+//! with a quorum. Three rules make the fleet's decisions those of the log:
 //!
 //! 1. **A fleet begins with a write.** The first thing is [`Command::TakeOffice`]. When it is
-//!    applied, every entry before it is, and no leader of an earlier term can commit another. The fleet is
-//!    built from the records as they are then. A read barrier would not do: a leader restarted in its
-//!    own term does not know how far it had committed.
-//! 2. **What a turn changes is committed before anything of it leaves.** A write that does not succeed,
-//!    or of which nothing is heard before the quorum is lost, ends the leadership: the fleet is
-//!    dropped, every link and every waiting client with it. Whether that write is in the log is for the next
-//!    fleet to see. It names its term, and counts in no other: its leader did not know what came between.
-//! 3. **What leaves without a write leaves behind a barrier.** Orders and answers of a turn that changed
-//!    nothing (a commit's answer repeated, `ResumeTarget` after a list, a discard) wait until a quorum has said that
-//!    it still follows this leader ([`Raft::ensure_linearizable`](openraft::Raft::ensure_linearizable)). So when the turn was
+//!    applied, every entry before it is, and no leader of an earlier term can commit another. The
+//!    fleet is built from the records as they are then. A read barrier would not do: a leader
+//!    restarted in its own term does not know how far it had committed.
+//! 2. **What a turn changes is committed before anything of it leaves.** A write that does not
+//!    succeed, or of which nothing is heard before the quorum is lost, ends the leadership: the
+//!    fleet is dropped, every link and every waiting client with it. Whether that write is in the
+//!    log is for the next fleet to see. It names its term, and counts in no other: its leader did
+//!    not know what came between.
+//! 3. **What leaves without a write leaves behind a barrier.** Orders and answers of a turn that
+//!    changed nothing (a commit's answer repeated, `ResumeTarget` after a list, a discard) wait
+//!    until a quorum has said that it still follows this leader
+//!    ([`Raft::ensure_linearizable`](openraft::Raft::ensure_linearizable)). So when the turn was
 //!    taken no other leader had begun, and the order was true.
 //!
-//! An order may still be on its way when another leader begins. That is an order that is late, as one
-//! coordinator's orders can be: an agent's new stream makes its old one void, and the fleet of the next leader
-//! believes nothing of an agent but what comes on the new one.
+//! An order may still be on its way when another leader begins. That is an order that is late, as
+//! one coordinator's orders can be: an agent's new stream makes its old one void, and the fleet of
+//! the next leader believes nothing of an agent but what comes on the new one.
 
 use std::{collections::HashMap, net::SocketAddr, path::PathBuf, time::Instant};
 
@@ -58,7 +61,8 @@ fn is_about_expelled(change: &Change) -> bool {
     matches!(change, Change::Put(Record::Expelled(_)) | Change::Remove(Key::Expelled(..)))
 }
 
-/// Where the coordinators of the cluster listen. One alone may have no address that others can use: then none.
+/// Where the coordinators of the cluster listen. One alone may have no address that others can use:
+/// then none.
 fn addresses(metrics: &Metrics) -> Vec<String> {
     let nodes = metrics.membership_config.membership().nodes();
     let all: Vec<_> = nodes.map(|(_, node)| node.addr.clone()).collect();
@@ -116,9 +120,6 @@ pub struct Leadership<'a> {
 
 impl<'a> Leadership<'a> {
     /// Takes the lead, and the fleet from the log. Not cancel safe, except for giving up.
-    ///
-    /// # Errors
-    /// If there is another leader meanwhile, or the key cannot be had.
     pub async fn begin(seat: &'a mut Seat, term: u64) -> Result<Self, Vacated> {
         let metrics = seat.setup.node.raft.metrics();
         let node = &mut seat.setup.node;

@@ -64,7 +64,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-/// The Rackferry coordinator: plans evacuations, records which host owns each VM, and commands the agents.
+/// The Rackferry coordinator: plans evacuations, records which host owns each VM, and commands the
+/// agents.
 #[derive(Debug, Parser)]
 #[command(name = "rackferry-coordinator", version = VERSION)]
 struct Args {
@@ -85,8 +86,8 @@ enum Command {
     Manual(Manual),
 }
 
-/// What is shown. openraft tells all it does at `info`, and at every try that a peer is away; what matters of
-/// it is told here too. An operator sees the rest by naming it.
+/// What is shown. openraft tells all it does at `info`, and at every try that a peer is away; what
+/// matters of it is told here too. An operator sees the rest by naming it.
 fn log_filter(wanted: Option<String>) -> String {
     let wanted = wanted.unwrap_or_else(|| "info".to_owned());
     if wanted.contains("openraft") { wanted } else { format!("{wanted},openraft=off") }

@@ -21,20 +21,23 @@ use crate::{
 pub enum Command {
     /// Continue with this coordinator alone after the majority of the cluster is lost for good.
     ///
-    /// Stop this coordinator first. It becomes the only member of a new cluster and keeps its own log; entries that only the
-    /// lost coordinators have are lost. VMs are taken from the reports of agents; running migrations and evacuations are
-    /// forgotten.
+    /// Stop this coordinator first. It becomes the only member of a new cluster and keeps its own
+    /// log; entries that only the lost coordinators have are lost. VMs are taken from the reports
+    /// of agents; running migrations and evacuations are forgotten.
     Recover {
-        /// Required. Confirms that the other coordinators are off for good, or that their folders will be emptied first.
+        /// Required. Confirms that the other coordinators are off for good, or that their folders
+        /// will be emptied first.
         #[arg(long, required = true)]
         force_single: bool,
         /// Do not ask; needed without a terminal.
         #[arg(long, short)]
         yes: bool,
     },
-    /// Create a coordinator from a backup (`rackferry cluster backup`), as the only member of a new cluster.
+    /// Create a coordinator from a backup (`rackferry cluster backup`), as the only member of a new
+    /// cluster.
     ///
-    /// VMs are taken from the reports of agents; migrations, evacuations and tokens are not restored.
+    /// VMs are taken from the reports of agents; migrations, evacuations and tokens are not
+    /// restored.
     Restore {
         /// Backup file.
         file: PathBuf,
@@ -45,9 +48,6 @@ pub enum Command {
 }
 
 /// Runs a command to its end.
-///
-/// # Errors
-/// Why it could not be done, and what to do.
 pub fn run(command: Command, config: &Config) -> anyhow::Result<()> {
     let members = config.members().context("the settings")?;
     match command {

@@ -37,7 +37,6 @@ type Addresses = BTreeMap<HostName, String>;
 
 /// A VM, and the hosts it could move to.
 pub struct Wish {
-    /// The VM.
     pub candidate: Candidate,
     /// The hosts, and their agents.
     pub targets: Vec<(HostName, Option<Connection>)>,
@@ -60,9 +59,6 @@ pub async fn all(handle: &Handle, wishes: Vec<Wish>) -> Vec<VmCheck> {
 }
 
 /// Refuses moves that cannot be. Cancel safe.
-///
-/// # Errors
-/// With all that was found.
 pub async fn before(
     handle: &Handle,
     moves: Vec<Move>,
@@ -72,9 +68,6 @@ pub async fn before(
 }
 
 /// Refuses moves of which some cannot be.
-///
-/// # Errors
-/// With all that was found.
 pub fn refuse_if(checks: &[VmCheck]) -> Result<(), Status> {
     let blocked: Vec<String> = checks.iter().filter_map(blocked).collect();
     if blocked.is_empty() {
@@ -89,9 +82,6 @@ pub fn refuse_if(checks: &[VmCheck]) -> Result<(), Status> {
 }
 
 /// The moves that cannot be, with all that was found. Cancel safe.
-///
-/// # Errors
-/// If this coordinator leads no more.
 pub async fn blocking(
     handle: &Handle,
     moves: Vec<Move>,
@@ -109,10 +99,8 @@ pub struct Found {
     pub warned: Vec<VmCheck>,
 }
 
-/// Has agents look at moves. One that does not answer blocks its VMs: what it would have found is not known. Cancel safe.
-///
-/// # Errors
-/// If this coordinator leads no more.
+/// Has agents look at moves. One that does not answer blocks its VMs: what it would have found is
+/// not known. Cancel safe.
 pub async fn of_moves(
     handle: &Handle,
     moves: Vec<Move>,
@@ -141,9 +129,6 @@ pub async fn of_moves(
 }
 
 /// Checks these VMs against each of these hosts. Cancel safe.
-///
-/// # Errors
-/// If this coordinator leads no more.
 pub async fn everywhere(
     handle: &Handle,
     vms: BTreeSet<VmName>,
@@ -182,9 +167,6 @@ pub fn unfit_targets(blocked: &[VmCheck]) -> Vec<(VmName, HostName)> {
 }
 
 /// Has agents look at moves of a batch, and adds what they say. Cancel safe.
-///
-/// # Errors
-/// If this coordinator leads no more.
 pub async fn look(
     handle: &Handle,
     moves: Vec<Move>,
@@ -211,9 +193,6 @@ pub async fn look(
 }
 
 /// VMs that cannot leave, each with what was found where it is. Cancel safe.
-///
-/// # Errors
-/// If this coordinator leads no more.
 pub async fn stuck(handle: &Handle, vms: Vec<VmName>) -> Result<Vec<VmCheck>, Status> {
     let wishes = move |fleet: &Fleet| {
         let all = vms.iter().filter_map(|vm| fleet.candidate(vm));
@@ -339,7 +318,8 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     }));
 }
 
-/// An agent that has a VM of the name cannot know what else has it, and may advise to remove the wrong one.
+/// An agent that has a VM of the name cannot know what else has it, and may advise to remove the
+/// wrong one.
 fn correct_name_taken(candidate: &Candidate, target: &mut TargetCheck) {
     let namesake = candidate.namesakes.iter().find(|(host, _)| host.as_str() == target.host);
     let fix = namesake.map(|(_, fix)| fix.as_str()).or(candidate.has_rival.then_some(SEE_DOCTOR));

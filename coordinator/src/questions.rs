@@ -51,7 +51,8 @@ impl Questions {
         }
     }
 
-    /// Passes on an answer. One to no open question, or of another agent than was asked, is dropped.
+    /// Passes on an answer. One to no open question, or of another agent than was asked, is
+    /// dropped.
     pub fn answer(&mut self, from: Connection, report: CheckReport) {
         if self.open.get(&report.check).is_some_and(|(whom, _)| *whom == from)
             && let Some((_, reply)) = self.open.remove(&report.check)

@@ -1,9 +1,9 @@
 //! Reads: answered from the leader's published snapshot, not by the task that decides.
 //!
-//! A read that begins after a write was answered must see it. The leader publishes what a turn changed before it lets
-//! the turn's answers out, so what is published has the write; and a quorum confirms, after the read began, that it still
-//! follows the leader of that term, so no later leader has answered a write before. Reads that come meanwhile share the
-//! next confirmation.
+//! A read that begins after a write was answered must see it. The leader publishes what a turn
+//! changed before it lets the turn's answers out, so what is published has the write; and a quorum
+//! confirms, after the read began, that it still follows the leader of that term, so no later
+//! leader has answered a write before. Reads that come meanwhile share the next confirmation.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::{gate::leads, raft::Raft, term};
 /// Reads that may wait for a confirmation; more wait for room.
 const READS: usize = 4096;
 
-/// What is published, with its leader's term in the revision. None while this coordinator does not lead.
+/// What is published, with its leader's term in the revision. None while this coordinator does not
+/// lead.
 pub type Shown = Option<Arc<Published>>;
 
 type Reply = oneshot::Sender<Arc<Published>>;

@@ -1,5 +1,5 @@
-//! Buffer of refusals on their way to the log: identical ones are joined and written a few times per second.
-//! A caller that floods a coordinator with them neither waits nor makes others wait.
+//! Buffer of refusals on their way to the log: identical ones are joined and written a few times
+//! per second. A caller that floods a coordinator with them neither waits nor makes others wait.
 
 use std::{
     collections::BTreeMap,
@@ -69,8 +69,8 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// Has refusals written until the shutdown. Those that come while no coordinator leads are in this one's own log
-    /// alone. Not cancel safe.
+    /// Has refusals written until the shutdown. Those that come while no coordinator leads are in
+    /// this one's own log alone. Not cancel safe.
     pub async fn serve(mut self, handle: Handle, shutdown: CancellationToken) {
         let mut batch = Vec::with_capacity(REFUSALS);
         loop {

@@ -55,9 +55,6 @@ impl Term {
     }
 
     /// Commits and applies. Not cancel safe: it may be committed or not.
-    ///
-    /// # Errors
-    /// If the leadership is lost, or the log failed.
     pub async fn write(&mut self, command: Command) -> Result<(), Vacated> {
         let raft = self.raft.clone();
         tokio::select! {
@@ -81,9 +78,6 @@ impl Term {
     }
 
     /// Commits and applies what a turn changed. Not cancel safe: it may be committed or not.
-    ///
-    /// # Errors
-    /// If the leadership is lost, or the log failed.
     pub async fn change(&mut self, changes: Vec<Change>) -> Result<(), Vacated> {
         let writes = Command::writes(self.term, changes, self.read_by_all());
         let writes = writes.context("the records of a turn").map_err(Vacated::Failed)?;
@@ -116,9 +110,6 @@ impl Term {
     }
 
     /// Asks a quorum whether this is still its leader. Cancel safe.
-    ///
-    /// # Errors
-    /// If the leadership is lost, or the log failed.
     pub async fn confirm(&mut self) -> Result<(), Vacated> {
         let raft = self.raft.clone();
         loop {
@@ -136,9 +127,6 @@ impl Term {
     }
 
     /// Tells the others where this coordinator is reached now, if its settings have changed.
-    ///
-    /// # Errors
-    /// If the leadership is lost, or the log failed.
     pub async fn settle_address(&mut self, id: NodeId, addr: &str) -> Result<(), Vacated> {
         let known = self.metrics.borrow().membership_config.membership().get_node(&id).cloned();
         if known.is_none_or(|node| node.addr == addr) {
@@ -157,11 +145,8 @@ impl Term {
     }
 }
 
-/// Asks a quorum once whether it follows this coordinator: the term in which it does. None if too few answered in time;
-/// either they do so next time, or the quorum is lost. Cancel safe.
-///
-/// # Errors
-/// If the log failed.
+/// Asks a quorum once whether it follows this coordinator: the term in which it does. None if too
+/// few answered in time; either they do so next time, or the quorum is lost. Cancel safe.
 pub async fn ask_quorum(raft: &Raft) -> Result<Option<u64>, Fatal<NodeId>> {
     match raft.ensure_linearizable().await {
         // At least the entry with which the leader's term began: it has the leader's term.

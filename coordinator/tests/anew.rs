@@ -1,5 +1,5 @@
-//! Clusters that begin anew: from the log of one coordinator after the others are lost, and from a backup. Real processes
-//! and scripted agents.
+//! Clusters that begin anew: from the log of one coordinator after the others are lost, and from a
+//! backup. Real processes and scripted agents.
 
 use std::{
     path::Path,
@@ -145,7 +145,8 @@ async fn an_old_backup_resumes_nothing_and_takes_the_vms_from_the_agents() {
     assert!(done.status.success(), "{}", said(&done));
 
     let new = Coordinator::start(dir.path(), port).await;
-    // The backup says that it is this host's, and its copy is left: by the record alone it would be run again.
+    // The backup says that it is this host's, and its copy is left: by the record alone it would be
+    // run again.
     let left = vm("web", RunState::MovedOut, "mig-1");
     let mut source = Agent::connect(&new, "a1", "a", vec![left.clone()]).await;
     source.report(vec![left]).await;
@@ -162,7 +163,8 @@ async fn an_old_backup_resumes_nothing_and_takes_the_vms_from_the_agents() {
         ..Default::default()
     };
     create(&new, back).await;
-    // An order to run the old copy again would have come first. One to end it may, from before it was gone.
+    // An order to run the old copy again would have come first. One to end it may, from before it
+    // was gone.
     let prepare = loop {
         match source.hear().await {
             down::Message::PrepareTarget(prepare) => break prepare,

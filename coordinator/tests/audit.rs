@@ -20,7 +20,8 @@ use rackferry_proto::{
 use rackferry_tls::{Role, Token, grpc};
 use tonic::{Status, transport::Channel};
 
-/// Methods that change nothing, and those of other doors: agents' streams, the log, hosts that join.
+/// Methods that change nothing, and those of other doors: agents' streams, the log, hosts that
+/// join.
 const NO_ACTS: [&str; 5] = ["/Get", "/List", "/Watch", "/CheckVms", "/PlanRebalance"];
 const OTHER_DOORS: [&str; 3] = [".AgentService/", ".RaftService/", ".JoinService/"];
 

@@ -98,7 +98,8 @@ async fn a_certificate_of_another_site_is_refused() {
     let site = Site::new();
     let _coordinator = site.start().await;
     let foreign = Authority::create(&site.dir.path().join("foreign")).unwrap();
-    // Named like one of ours, and believing our CA too, so that nothing but the coordinator is in its way.
+    // Named like one of ours, and believing our CA too, so that nothing but the coordinator is in
+    // its way.
     for role in [Role::Agent, Coordinator, Admin] {
         let dir = site.folder("foreign");
         foreign.issue(&dir, &Identity::new(role, "h1"), LIFE).unwrap();
@@ -128,7 +129,8 @@ fn unix_seconds() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// What a call comes to that is wrong in itself, so that a caller that is let in learns that, and nothing happens.
+/// What a call comes to that is wrong in itself, so that a caller that is let in learns that, and
+/// nothing happens.
 async fn calls(channel: Channel) -> [(&'static str, Result<(), Status>); 6] {
     let mut inventory = InventoryServiceClient::new(channel.clone());
     let list = inventory.list_hosts(ListHostsRequest::default()).await;

@@ -1,5 +1,5 @@
-//! Expelled certificates: their open connections, new connections, renewals and tokens. A real process and scripted
-//! hosts.
+//! Expelled certificates: their open connections, new connections, renewals and tokens. A real
+//! process and scripted hosts.
 
 use crate::common::{
     Agent, LIMIT,

@@ -1,4 +1,5 @@
-//! A hostile agent at the coordinator's port, with a valid certificate of its own host. A real process.
+//! A hostile agent at the coordinator's port, with a valid certificate of its own host. A real
+//! process.
 
 use std::time::Duration;
 

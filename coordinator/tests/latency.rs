@@ -1,5 +1,5 @@
-//! Latency of durable answers. Not a test: `cargo test -p rackferry-coordinator --test latency -- --ignored --nocapture`.
-//! `COORDINATOR` in the environment names another binary to compare with.
+//! Latency of durable answers. Not a test: `cargo test -p rackferry-coordinator --test latency --
+//! --ignored --nocapture`. `COORDINATOR` in the environment names another binary to compare with.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Agents send specs and CPU properties once a stream: what a real coordinator makes of lists that leave them out.
+//! Agents send specs and CPU properties once a stream: what a real coordinator makes of lists that
+//! leave them out.
 
 use crate::common::{Agent, Coordinator, free_port, vm};
 use rackferry_proto::v1::{

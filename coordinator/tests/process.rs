@@ -1,4 +1,5 @@
-//! The coordinator process: streams, durability, restarts. The fleet's own tests cover its decisions.
+//! The coordinator process: streams, durability, restarts. The fleet's own tests cover its
+//! decisions.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -112,7 +113,8 @@ async fn a_coordinator_killed_after_the_commit_goes_on() {
     let (migration_id, generation) = up_to_the_commit(&mut source, &mut target).await;
     coordinator.kill();
 
-    // Committed, but no agent has said that the source stopped: the owner is known, the target waits.
+    // Committed, but no agent has said that the source stopped: the owner is known, the target
+    // waits.
     let coordinator = Coordinator::start(dir.path(), port).await;
     let loaded = vm("web", RunState::Loaded, &migration_id);
     let mut target = Agent::connect(&coordinator, "b1", "b", vec![loaded]).await;
@@ -241,7 +243,8 @@ async fn a_folder_is_one_coordinators() {
     assert!(log.contains("this log belongs to coordinator 1"), "{log}");
 }
 
-/// At its first start it makes everything it has: killed in the middle, the next start goes on from there.
+/// At its first start it makes everything it has: killed in the middle, the next start goes on from
+/// there.
 #[tokio::test]
 async fn a_coordinator_killed_at_its_first_start_starts_again() {
     for round in 0..24 {

@@ -1,7 +1,8 @@
 //! Throughput of hashing, detection of zero pages, claims and lookups.
 //!
-//! Time is the thread's CPU time, which is what "on one core" means and what other work on the machine disturbs
-//! least. The maps named `dashmap` and `hashbrown` answer the same claims without the ceiling.
+//! Time is the thread's CPU time, which is what "on one core" means and what other work on the
+//! machine disturbs least. The maps named `dashmap` and `hashbrown` answer the same claims without
+//! the ceiling.
 
 use std::hash::BuildHasher;
 use std::hint::black_box;

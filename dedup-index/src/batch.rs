@@ -1,10 +1,12 @@
 //! Digests of many pages at once: the SIMD lanes run across pages instead of inside one.
 //!
-//! BLAKE3 cuts a page into four chunks of 1 KiB and joins them by three parents. One page alone fills
-//! four lanes; sixteen pages fill sixteen, in the chunks as in the parents. The values are BLAKE3's own.
+//! BLAKE3 cuts a page into four chunks of 1 KiB and joins them by three parents. One page alone
+//! fills four lanes; sixteen pages fill sixteen, in the chunks as in the parents. The values are
+//! BLAKE3's own.
 //!
-//! Nearly all time is blake3's `hash_many`: sixteen lanes are bound by the two 512-bit ports of a core (6.5 GB/s
-//! at 3 GHz), four by the latency of one page's chain (3.6 GB/s). `benches/index.rs` measures both.
+//! Nearly all time is blake3's `hash_many`: sixteen lanes are bound by the two 512-bit ports of a
+//! core (6.5 GB/s at 3 GHz), four by the latency of one page's chain (3.6 GB/s). `benches/index.rs`
+//! measures both.
 
 use blake3::IncrementCounter;
 use blake3::platform::Platform;
@@ -66,7 +68,8 @@ impl PageHasher {
         }
     }
 
-    /// The digest of one page. Prefer [`digest_batch`](Self::digest_batch) wherever pages come in numbers.
+    /// The digest of one page. Prefer [`digest_batch`](Self::digest_batch) wherever pages come in
+    /// numbers.
     pub fn digest(&self, page: &Page) -> Digest {
         truncate(blake3::keyed_hash(&self.key, page).as_bytes())
     }
@@ -99,10 +102,12 @@ impl PageHasher {
         truncate(hasher.finalize().as_bytes())
     }
 
-    /// The names under which `digests` are claimed, in order: keyed BLAKE3 of each, filled up to a block with zeros.
+    /// The names under which `digests` are claimed, in order: keyed BLAKE3 of each, filled up to a
+    /// block with zeros.
     ///
-    /// One-way: contents are fetched by digest, so a shard of the index learns no name that it could fetch. One block
-    /// a digest, many side by side: next to hashing the page it costs little.
+    /// One-way: contents are fetched by digest, so a shard of the index learns no name that it
+    /// could fetch. One block a digest, many side by side: next to hashing the page it costs
+    /// little.
     pub fn tokens(&self, digests: &[Digest]) -> Vec<Digest> {
         let mut tokens = Vec::with_capacity(digests.len());
         for group in digests.chunks(LANES) {
@@ -131,7 +136,8 @@ impl PageHasher {
 
     /// Up to `LANES` pages: their chunks, then the parents level by level.
     fn digest_group(&self, pages: &[&Page], out: &mut Vec<Digest>) {
-        // Idle lanes are filled: a full vector takes one pass, an odd number of pages one for each of its bits.
+        // Idle lanes are filled: a full vector takes one pass, an odd number of pages one for each
+        // of its bits.
         let lanes = pages.len().next_power_of_two();
 
         let mut blocks = [[[0u8; PARENT_LEN]; 2]; LANES];
@@ -149,7 +155,8 @@ impl PageHasher {
         out.extend(roots[..pages.len()].iter().map(truncate));
     }
 
-    /// The chaining value of chunk number `chunk` of every page; the last page's fills the lanes left over.
+    /// The chaining value of chunk number `chunk` of every page; the last page's fills the lanes
+    /// left over.
     fn chunk_cvs(&self, pages: &[&Page], lanes: usize, chunk: usize) -> [[u8; CV_LEN]; LANES] {
         let inputs: [&[u8; CHUNK_LEN]; LANES] = std::array::from_fn(|lane| {
             pages[lane.min(pages.len() - 1)][chunk * CHUNK_LEN..]
@@ -170,7 +177,8 @@ impl PageHasher {
         cvs
     }
 
-    /// Chaining values of parent nodes, one after the other into `cvs`. `root` is `ROOT` at the top, else 0.
+    /// Chaining values of parent nodes, one after the other into `cvs`. `root` is `ROOT` at the
+    /// top, else 0.
     fn parent_cvs(&self, blocks: &[[u8; PARENT_LEN]], root: u8, cvs: &mut [u8]) {
         let mut inputs = [&[0; PARENT_LEN]; 2 * LANES];
         for (input, block) in inputs.iter_mut().zip(blocks) {

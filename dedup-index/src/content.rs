@@ -27,20 +27,22 @@ pub struct ContentStats {
 
 /// Digest -> one location that had this content when it was last looked at.
 ///
-/// A hint, never a proof: guests write, so a reader of a location hashes the page first. Full, the map
-/// refuses digests it does not know and goes on updating those it does: what it knows is as good as what comes.
+/// A hint, never a proof: guests write, so a reader of a location hashes the page first. Full, the
+/// map refuses digests it does not know and goes on updating those it does: what it knows is as
+/// good as what comes.
 pub struct ContentMap {
     locations: Table<Location>,
     refused: AtomicU64,
 }
 
 impl ContentMap {
-    /// Bytes per entry of a full map, all told: bucket, vacant buckets, growth room. A map of `n * ENTRY_BYTES`
-    /// bytes, `n` from 2,000 up, keeps at least `n` entries when offered more than it can keep. Parts of it fill
-    /// before others, so it refuses a few before it is full.
+    /// Bytes per entry of a full map, all told: bucket, vacant buckets, growth room. A map of
+    /// `n * ENTRY_BYTES` bytes, `n` from 2,000 up, keeps at least `n` entries when offered more
+    /// than it can keep. Parts of it fill before others, so it refuses a few before it is full.
     pub const ENTRY_BYTES: usize = table::entry_bytes::<Location>();
 
-    /// An empty map that will never hold more than `ceiling_bytes`. Below 32 KiB it has no room for entries.
+    /// An empty map that will never hold more than `ceiling_bytes`. Below 32 KiB it has no room for
+    /// entries.
     pub fn with_ceiling(ceiling_bytes: usize) -> Self {
         Self { locations: Table::with_ceiling(ceiling_bytes), refused: AtomicU64::new(0) }
     }

@@ -15,7 +15,8 @@ impl fmt::Debug for DomainKey {
 
 /// Identity of a page's content: the first 16 bytes of its keyed BLAKE3.
 ///
-/// Digests are uniformly random to a guest that lacks the domain's key, so tables use their bits as they are.
+/// Digests are uniformly random to a guest that lacks the domain's key, so tables use their bits as
+/// they are.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Digest(pub [u8; 16]);
 
@@ -43,7 +44,8 @@ impl Digest {
         Self((self.to_u128() ^ scope).to_be_bytes())
     }
 
-    /// Bits that depend on the whole digest and on `seed`, from one multiplication whose halves are folded.
+    /// Bits that depend on the whole digest and on `seed`, from one multiplication whose halves are
+    /// folded.
     pub(crate) const fn mix(self, seed: u64) -> u64 {
         let bits = self.to_u128();
         let (high, low) = ((bits >> 64) as u64, bits as u64);

@@ -6,7 +6,8 @@ use std::ops::{AddAssign, Mul};
 /// Standard deviations to each side that 95 % of all samples stay within.
 const Z_95: f64 = 1.96;
 
-/// A figure and the interval in which it is likely to be. Those of sketches hold for 95 samples of 100.
+/// A figure and the interval in which it is likely to be. Those of sketches hold for 95 samples
+/// of 100.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Estimate {
     /// The best guess.
@@ -106,8 +107,8 @@ impl FromIterator<u32> for Tally {
     }
 }
 
-/// The score interval of a binomial count (Wilson 1927), which holds for small counts too: nothing sampled does not mean
-/// that nothing is there.
+/// The score interval of a binomial count (Wilson 1927), which holds for small counts too: nothing
+/// sampled does not mean that nothing is there.
 fn estimate(count: f64, weight: f64, bits: u8) -> Estimate {
     let scale = (1u64 << bits) as f64;
     let z2 = Z_95 * Z_95 * (1.0 - scale.recip());

@@ -1,15 +1,18 @@
 //! Page digests and the content index (pure: no I/O, no clock, no threads of its own).
 //!
-//! * [`PageHasher`] gives pages their identity, many pages side by side; [`is_zero`] spots the commonest page.
+//! * [`PageHasher`] gives pages their identity, many pages side by side; [`is_zero`] spots the
+//!   commonest page.
 //! * [`Rendezvous`] says which live agent of a rack keeps the index entry of a [`Digest`].
-//! * [`IndexShard`] is that agent's part of the index: which session sends which content over a crossing.
+//! * [`IndexShard`] is that agent's part of the index: which session sends which content over a
+//!   crossing.
 //! * [`PresentIndex`] is its part of what the rack has already, whichever host has it.
 //! * [`ContentMap`] knows where content lies in this host's own memory.
 //! * [`SimilarPages`] finds pages of which a page differs little.
-//! * [`Sketch`] tells what VMs and racks have in common, from a sample of their contents; [`VmContent`] has a VM's.
+//! * [`Sketch`] tells what VMs and racks have in common, from a sample of their contents;
+//!   [`VmContent`] has a VM's.
 //!
-//! Index and map are soft state: losing an entry costs bytes on a link, never a guest. Therefore both
-//! refuse entries rather than grow past their ceiling.
+//! Index and map are soft state: losing an entry costs bytes on a link, never a guest. Therefore
+//! both refuse entries rather than grow past their ceiling.
 
 mod batch;
 mod content;

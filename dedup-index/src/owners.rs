@@ -22,8 +22,8 @@ pub(crate) struct Owners {
 }
 
 impl Owners {
-    /// Bytes that each numbered owner takes at worst: when the three collections have just doubled, beside
-    /// the halves they doubled from.
+    /// Bytes that each numbered owner takes at worst: when the three collections have just doubled,
+    /// beside the halves they doubled from.
     pub(crate) const OWNER_BYTES: usize = 320;
 
     /// No more than `max` owners at a time.

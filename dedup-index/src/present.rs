@@ -1,4 +1,5 @@
-//! This agent's shard of the contents present in its rack: those of running guests and of arriving VMs.
+//! This agent's shard of the contents present in its rack: those of running guests and of arriving
+//! VMs.
 
 use std::sync::{PoisonError, RwLock};
 
@@ -7,13 +8,16 @@ use crate::{ClaimAnswer, Digest, Holder, IndexShard};
 /// Contents are entered for one crossing only: they are in the rack whoever wants them.
 const ANYONE: u64 = 0;
 
-/// A generation is full when one in so many of its entries was refused: parts of it fill before others.
+/// A generation is full when one in so many of its entries was refused: parts of it fill before
+/// others.
 const REFUSED_PART: u64 = 16;
 
-/// Which host of the rack has a content, by the tokens that [`Rendezvous`](crate::Rendezvous) places on this agent.
+/// Which host of the rack has a content, by the tokens that [`Rendezvous`](crate::Rendezvous)
+/// places on this agent.
 ///
-/// What was entered long ago may be overwritten since, and no host says so. So entries live in two generations, each
-/// with half the room: when the young one is full the old one goes, and with it what was not entered again.
+/// What was entered long ago may be overwritten since, and no host says so. So entries live in two
+/// generations, each with half the room: when the young one is full the old one goes, and with it
+/// what was not entered again.
 #[derive(Debug)]
 pub struct PresentIndex {
     generation_bytes: usize,
@@ -33,15 +37,16 @@ impl std::fmt::Debug for Generations {
 }
 
 impl PresentIndex {
-    /// An empty index that will never hold more than `ceiling_bytes`. Below 64 KiB it has no room for entries.
+    /// An empty index that will never hold more than `ceiling_bytes`. Below 64 KiB it has no room
+    /// for entries.
     pub fn with_ceiling(ceiling_bytes: usize) -> Self {
         let generation_bytes = ceiling_bytes / 2;
         let [young, old] = [generation_bytes, 0].map(IndexShard::with_ceiling);
         Self { generation_bytes, generations: RwLock::new(Generations { young, old }) }
     }
 
-    /// Enters that `holder` has or will have contents, and appends for each which other holder was known before:
-    /// [`ClaimAnswer::Yours`] if none was.
+    /// Enters that `holder` has or will have contents, and appends for each which other holder was
+    /// known before: [`ClaimAnswer::Yours`] if none was.
     pub fn enter(&self, holder: Holder, tokens: &[Digest], out: &mut Vec<ClaimAnswer>) {
         let full = {
             let generations = self.read();

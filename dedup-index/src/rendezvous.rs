@@ -4,8 +4,9 @@ use crate::Digest;
 
 /// The live agents of a rack, as every one of them must see it: equal members give equal owners.
 ///
-/// When a member leaves, only its digests move, evenly to the others; when one joins, it takes its fair
-/// part from all. Weights are plain arithmetic, the same on every machine and in every release.
+/// When a member leaves, only its digests move, evenly to the others; when one joins, it takes its
+/// fair part from all. Weights are plain arithmetic, the same on every machine and in every
+/// release.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rendezvous {
     /// Sorted by host id, so that the order in which members were named does not matter.

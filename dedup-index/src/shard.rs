@@ -1,4 +1,5 @@
-//! This agent's shard of the rack's content index: the session that sends each content over a crossing.
+//! This agent's shard of the rack's content index: the session that sends each content over a
+//! crossing.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -7,7 +8,8 @@ use crate::Digest;
 use crate::owners::{Owner, Owners};
 use crate::table::{self, Offer, Table};
 
-/// A host of the target rack that has, or will have, a content, and the session that brings it there.
+/// A host of the target rack that has, or will have, a content, and the session that brings it
+/// there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Holder {
     /// Number of the host.
@@ -44,12 +46,13 @@ pub struct ShardStats {
 
 /// The claims of the digests that [`Rendezvous`](crate::Rendezvous) places on this agent.
 ///
-/// All calls are thread-safe and atomic per digest, not per batch. Two crossings never meet: the same digest
-/// may be claimed once for each.
+/// All calls are thread-safe and atomic per digest, not per batch. Two crossings never meet: the
+/// same digest may be claimed once for each.
 pub struct IndexShard {
     claims: Table<u32>,
-    /// Held for reading as long as a call uses an owner's number, so that the number means that owner all the
-    /// while and no entry appears for an owner already retired. Written when a session begins and ends.
+    /// Held for reading as long as a call uses an owner's number, so that the number means that
+    /// owner all the while and no entry appears for an owner already retired. Written when a
+    /// session begins and ends.
     owners: RwLock<Owners>,
     claimed: AtomicU64,
     taken: AtomicU64,
@@ -62,13 +65,15 @@ const OWNERS_MAX: usize = 65_536;
 const OWNERS_SHARE: usize = 32;
 
 impl IndexShard {
-    /// Bytes per entry of a full shard, all told: bucket, vacant buckets, growth room, owners. A shard of
-    /// `n * ENTRY_BYTES` bytes, `n` from 2,000 up, keeps at least `n` entries when offered more than it can keep.
-    /// Parts of it fill before others, so it refuses a few before it is full.
+    /// Bytes per entry of a full shard, all told: bucket, vacant buckets, growth room, owners. A
+    /// shard of `n * ENTRY_BYTES` bytes, `n` from 2,000 up, keeps at least `n` entries when offered
+    /// more than it can keep. Parts of it fill before others, so it refuses a few before it is
+    /// full.
     pub const ENTRY_BYTES: usize =
         (table::entry_bytes::<u32>() * OWNERS_SHARE).div_ceil(OWNERS_SHARE - 1);
 
-    /// An empty shard that will never hold more than `ceiling_bytes`. Below 32 KiB it has no room for entries.
+    /// An empty shard that will never hold more than `ceiling_bytes`. Below 32 KiB it has no room
+    /// for entries.
     pub fn with_ceiling(ceiling_bytes: usize) -> Self {
         let owners_max = (ceiling_bytes / OWNERS_SHARE / Owners::OWNER_BYTES).min(OWNERS_MAX);
         Self {
@@ -82,8 +87,9 @@ impl IndexShard {
 
     /// Claims `digests` for a crossing and appends the answers to `out`, in order.
     ///
-    /// The first claimer of a digest gets [`ClaimAnswer::Yours`], every later one `Taken(first)`, also within
-    /// one batch. Without room for an entry the answer is `Yours`, for others too: that costs bytes, nothing else.
+    /// The first claimer of a digest gets [`ClaimAnswer::Yours`], every later one `Taken(first)`,
+    /// also within one batch. Without room for an entry the answer is `Yours`, for others too: that
+    /// costs bytes, nothing else.
     pub fn claim(
         &self,
         crossing: u64,
@@ -156,8 +162,8 @@ impl IndexShard {
         self.retire(|owner| owner.claimant.session == session)
     }
 
-    /// Undoes all claims but those for the crossings that are still open; says how many. Reads the whole shard if
-    /// there are any to undo.
+    /// Undoes all claims but those for the crossings that are still open; says how many. Reads the
+    /// whole shard if there are any to undo.
     pub fn retain_crossings(&self, open: &[u64]) -> usize {
         self.retire(|owner| !open.contains(&owner.crossing))
     }
@@ -210,8 +216,8 @@ impl IndexShard {
 
     /// Removes the claims of the owners that `gone` selects.
     ///
-    /// Once they are retired no running batch knows their numbers, and entries that still carry one count as
-    /// absent; a number is used anew only after the last such entry is out.
+    /// Once they are retired no running batch knows their numbers, and entries that still carry one
+    /// count as absent; a number is used anew only after the last such entry is out.
     fn retire(&self, gone: impl Fn(&Owner) -> bool) -> usize {
         let retired = self.write_owners().retire(gone);
         if retired.is_empty() {
@@ -231,10 +237,12 @@ impl IndexShard {
     }
 }
 
-/// What a crossing's digests are combined with: one table holds them all, and no two crossings share a key.
+/// What a crossing's digests are combined with: one table holds them all, and no two crossings
+/// share a key.
 ///
-/// Distinct digests stay distinct within a crossing. Across crossings two keys are equal with a chance of
-/// 2^-128 per pair, as for two digests, and again the target's check of every page would find it.
+/// Distinct digests stay distinct within a crossing. Across crossings two keys are equal with a
+/// chance of 2^-128 per pair, as for two digests, and again the target's check of every page would
+/// find it.
 fn scope(crossing: u64) -> u128 {
     const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     let bits = u128::from(crossing).wrapping_add(1).wrapping_mul(ODD);

@@ -1,13 +1,15 @@
 //! Search for pages that resemble a page without being equal to it.
 //!
-//! A page is known by a few features: of its pieces of 32 bytes, in groups, the one with the smallest hash. Pages that share
-//! most pieces share most features (Broder, 1997); that one page can be sent as what differs from another was shown by
-//! Difference Engine (Gupta and others, 2008).
+//! A page is known by a few features: of its pieces of 32 bytes, in groups, the one with the
+//! smallest hash. Pages that share most pieces share most features (Broder, 1997); that one page
+//! can be sent as what differs from another was shown by Difference Engine (Gupta and others,
+//! 2008).
 
 use crate::Page;
 
 const FEATURES: usize = 4;
-/// Values of the kernel's tables and pointers that differ from guest to guest have 8 bytes: one spoils its own piece only.
+/// Values of the kernel's tables and pointers that differ from guest to guest have 8 bytes: one
+/// spoils its own piece only.
 const PIECE: usize = 32;
 
 /// What a page is found by.
@@ -62,7 +64,8 @@ pub struct Place {
     pub digest: u32,
 }
 
-/// Pages by their features. Later ones take the room of earlier ones: memory is bounded, and what is found is a hint.
+/// Pages by their features. Later ones take the room of earlier ones: memory is bounded, and what
+/// is found is a hint.
 #[derive(Debug)]
 pub struct SimilarPages {
     slots: usize,
@@ -155,7 +158,8 @@ mod tests {
                 changed[word * 8..][..8].copy_from_slice(&value.to_le_bytes());
             }
             let found = pages.find(&Features::of(&changed), |_| true);
-            // 20 of 128 pieces differ at most: that all four features are among them is one case in 1,700.
+            // 20 of 128 pieces differ at most: that all four features are among them is one case in
+            // 1,700.
             prop_assume!(found.is_some());
             prop_assert_eq!(found.map(|place| u64::from(place.page)), Some(seed));
             prop_assert_eq!(pages.find(&Features::of(&changed), |memory| memory != 1), None);

@@ -1,10 +1,11 @@
 //! The bounded table under index and content map: digest -> small value, visited in batches.
 //!
-//! Hashbrown tables behind a few mutexes rather than a `DashMap`, for the ceiling and not for speed. Measured on
-//! one core (3 GHz, 4 to 8 million entries, batches of 256, half of them hits; best of many windows of 8,192
-//! claims): dashmap 6 answers 13 to 17 million claims/s, this table with owners and ceiling 11 to 13. But a
-//! `DashMap` doubles its shards when it likes and holds old and new meanwhile, so nothing can promise that it
-//! stays below a number of bytes. Here every allocation passes [`Stripe::rebuild`].
+//! Hashbrown tables behind a few mutexes rather than a `DashMap`, for the ceiling and not for
+//! speed. Measured on one core (3 GHz, 4 to 8 million entries, batches of 256, half of them hits;
+//! best of many windows of 8,192 claims): dashmap 6 answers 13 to 17 million claims/s, this table
+//! with owners and ceiling 11 to 13. But a `DashMap` doubles its shards when it likes and holds old
+//! and new meanwhile, so nothing can promise that it stays below a number of bytes. Here every
+//! allocation passes [`Stripe::rebuild`].
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -14,8 +15,9 @@ use hashbrown::HashTable;
 
 use crate::Digest;
 
-/// Stripes, with a lock each: more of them let more threads in, fewer share locks better among a batch. Their
-/// number within these bounds makes full stripes, whose sizes are powers of two, fill the ceiling.
+/// Stripes, with a lock each: more of them let more threads in, fewer share locks better among a
+/// batch. Their number within these bounds makes full stripes, whose sizes are powers of two, fill
+/// the ceiling.
 const STRIPES_MIN: usize = 16;
 const STRIPES_MAX: usize = 2 * (STRIPES_MIN + 1);
 /// Keys sorted by stripe at a time, on the stack.
@@ -25,8 +27,9 @@ const BUCKETS_MIN: usize = 64;
 /// Bytes of a table with nothing in it, at most.
 const FIXED_BYTES: usize = 4096;
 
-/// Bytes that each entry of a full table takes, rounded up: its bucket and control byte at the greatest load
-/// of 7/8, and its share of the stripe kept free for growth and of the rest that makes no whole stripe.
+/// Bytes that each entry of a full table takes, rounded up: its bucket and control byte at the
+/// greatest load of 7/8, and its share of the stripe kept free for growth and of the rest that
+/// makes no whole stripe.
 pub(crate) const fn entry_bytes<V>() -> usize {
     let bucket = size_of::<Slot<V>>() + 1;
     (bucket * 8 * (STRIPES_MIN + 1)).div_ceil(7 * (STRIPES_MIN - 1))
@@ -40,8 +43,8 @@ pub(crate) struct Table<V> {
 
 /// What the stripes share.
 struct Room {
-    /// Buckets that one stripe may have. The ceiling has room for one stripe more than there are, and only
-    /// the holder of `rebuilding` allocates, so an old and a new table fit side by side.
+    /// Buckets that one stripe may have. The ceiling has room for one stripe more than there are,
+    /// and only the holder of `rebuilding` allocates, so an old and a new table fit side by side.
     buckets_max: usize,
     rebuilding: Mutex<()>,
     bytes: AtomicUsize,
@@ -60,8 +63,8 @@ pub(crate) enum Offer<'a, V> {
 }
 
 impl<V> Table<V> {
-    /// An empty table that will never hold more than `ceiling_bytes`, with what growth needs meanwhile.
-    /// Below [`FIXED_BYTES`] it has no room for any entry.
+    /// An empty table that will never hold more than `ceiling_bytes`, with what growth needs
+    /// meanwhile. Below [`FIXED_BYTES`] it has no room for any entry.
     pub(crate) fn with_ceiling(ceiling_bytes: usize) -> Self {
         const { assert!(STRIPES_MAX * size_of::<Mutex<Stripe<V>>>() <= FIXED_BYTES) };
         let free = ceiling_bytes.saturating_sub(FIXED_BYTES);
@@ -85,8 +88,8 @@ impl<V> Table<V> {
 
     /// Calls `each(index, key, stripe)` for every item, with the stripe of its key locked.
     ///
-    /// Items are taken stripe by stripe, so that many share a lock and their cache misses overlap; items of
-    /// equal keys keep their order.
+    /// Items are taken stripe by stripe, so that many share a lock and their cache misses overlap;
+    /// items of equal keys keep their order.
     pub(crate) fn visit<T>(
         &self,
         items: &[T],
@@ -221,7 +224,8 @@ struct Stripe<V> {
 }
 
 impl<V> Stripe<V> {
-    /// Bytes of a table of so many buckets, at most: hashbrown's layout, checked at every allocation.
+    /// Bytes of a table of so many buckets, at most: hashbrown's layout, checked at every
+    /// allocation.
     const fn bytes_of(buckets: usize) -> usize {
         const GROUP: usize = 16;
         if buckets == 0 {
@@ -241,13 +245,15 @@ impl<V> Stripe<V> {
         self.table.insert_unique(hash, slot, |_| unreachable!("a table with room does not grow"));
     }
 
-    /// Sees to it that one more entry fits without an allocation of the table's own; false if it cannot.
+    /// Sees to it that one more entry fits without an allocation of the table's own; false if it
+    /// cannot.
     fn make_room(&mut self, room: &Room) -> bool {
         let len = self.table.len();
         if len < self.table.capacity() {
             return true;
         }
-        // Removed entries may have left marks that take room as entries do: clear them when they are many.
+        // Removed entries may have left marks that take room as entries do: clear them when they
+        // are many.
         let wanted = if len < Self::capacity_of(self.buckets) / 8 * 7 {
             self.buckets
         } else {

@@ -15,7 +15,8 @@ pub struct VmContent {
     pub distinct_pages: u64,
     /// A sample of those contents.
     pub sketch: Sketch,
-    /// How much the guest writes. Two windows of different lengths tell how much of it is written again and again.
+    /// How much the guest writes. Two windows of different lengths tell how much of it is written
+    /// again and again.
     pub dirty_windows: Vec<DirtyWindow>,
 }
 

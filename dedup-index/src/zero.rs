@@ -2,8 +2,8 @@
 
 use crate::Page;
 
-/// Bytes looked at between two chances to stop: wide enough for vectors, short enough that a page of data
-/// is told apart after its first cache lines.
+/// Bytes looked at between two chances to stop: wide enough for vectors, short enough that a page
+/// of data is told apart after its first cache lines.
 const STRIDE: usize = 256;
 
 /// Whether every byte of the page is zero.

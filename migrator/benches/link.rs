@@ -1,4 +1,5 @@
-//! Throughput of a page connection between two agents on one machine, over plain TCP and TLS, with the sessions' own code.
+//! Throughput of a page connection between two agents on one machine, over plain TCP and TLS, with
+//! the sessions' own code.
 //!
 //! What is measured is the time on the clock: both ends work at the same time, as two hosts do.
 

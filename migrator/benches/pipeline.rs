@@ -1,5 +1,5 @@
-//! CPU time of pages in an agent, on one core and in memory: from QEMU's stream to the network, and from the network to guest
-//! memory. The code is the sessions' own.
+//! CPU time of pages in an agent, on one core and in memory: from QEMU's stream to the network, and
+//! from the network to guest memory. The code is the sessions' own.
 //!
 //! Time is the thread's CPU time, so that other work on the machine disturbs little.
 
@@ -142,7 +142,8 @@ impl AsyncWrite for Sink {
     }
 }
 
-/// The whole stream through a source session's pump and emitter; every batch counts as resolved at once.
+/// The whole stream through a source session's pump and emitter; every batch counts as resolved at
+/// once.
 async fn send(stream: &[u8], claiming: Option<Claiming>, writer: impl AsyncWrite + Unpin) {
     let flow = Arc::<Flow>::default();
     let (_open, mut orders) = mpsc::channel(1);

@@ -1,6 +1,6 @@
-//! Measures whether a QEMU loses writes of its guest while a migration is slowed down. One VM, no target: the first pass is
-//! read at full speed, the rest slowly, then the VM is stopped and the last content of each page in the stream is compared
-//! with its memory.
+//! Measures whether a QEMU loses writes of its guest while a migration is slowed down. One VM, no
+//! target: the first pass is read at full speed, the rest slowly, then the VM is stopped and the
+//! last content of each page in the stream is compared with its memory.
 //!
 //! `cargo xtask tracking` runs it; decision 15 has what it showed.
 #![allow(clippy::print_stdout, reason = "a program for people")]
@@ -29,13 +29,14 @@ const USAGE: &str = "usage: tracking HOLD ROUNDS SECONDS KIB_PER_SECOND MIB FOLD
     page (less than a page may be left); for QEMU before 8.1: millisecond (downtime-limit 1 ms, read as a session that \
     waits for its slot does), unbraked (the same limit, read on)";
 
-/// A QEMU that is held by its downtime limit alone is read at this rate at most, bytes per second: what it would send
-/// in 1 ms must be less than its guest writes, or it stops the VM.
+/// A QEMU that is held by its downtime limit alone is read at this rate at most, bytes per second:
+/// what it would send in 1 ms must be less than its guest writes, or it stops the VM.
 const MEASURED: u64 = 40_000_000;
-/// Pages with a content that nothing writes, from the 16th MiB: QEMU before 8.1 stops its VM if all is sent before it has
-/// measured for 100 ms.
+/// Pages with a content that nothing writes, from the 16th MiB: QEMU before 8.1 stops its VM if all
+/// is sent before it has measured for 100 ms.
 const RESTING: std::ops::Range<u64> = 4096..8192;
-/// Pages that the guest writes without end: QEMU's ack holds it however few they are, the downtime limit does not.
+/// Pages that the guest writes without end: QEMU's ack holds it however few they are, the downtime
+/// limit does not.
 const HOT: [u32; 2] = [8, 60];
 /// The guest runs by then.
 const BOOT: Duration = Duration::from_secs(20);
@@ -46,10 +47,10 @@ const FIRST: u32 = 3;
 /// A stopped VM's last pages are there by then.
 const LAST: Duration = Duration::from_secs(60);
 
-/// The guest: nothing but a firmware. It writes 84 pages once, then the last ones of them for a second or so, and so on:
-/// QEMU checks its time after 64 pages, and a sync there finds only pages that still wait to be sent. In assembler,
-/// where `HOT` is the address of the first of the last ones,
-/// (`as --32`, `ld -Ttext 0xf0000 --oformat binary`):
+/// The guest: nothing but a firmware. It writes 84 pages once, then the last ones of them for a
+/// second or so, and so on: QEMU checks its time after 64 pages, and a sync there finds only pages
+/// that still wait to be sent. In assembler, where `HOT` is the address of the first of the last
+/// ones, (`as --32`, `ld -Ttext 0xf0000 --oformat binary`):
 ///
 /// ```text
 /// .code16 cli; inb $0x92,%al; orb $2,%al; outb %al,$0x92; movw $0xf000,%ax; movw %ax,%ds

@@ -7,12 +7,13 @@ use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::MAX_BATCH_PAGES;
 use zstd::bulk;
 
-/// Level -1 was tried while the link waits for the core: it costs 7 % more bytes and gains no time that shows.
-/// A table of 2^17 places in place of the level's own saves 2 % of the bytes, and takes a quarter more time where it does not
-/// fit the core's cache.
+/// Level -1 was tried while the link waits for the core: it costs 7 % more bytes and gains no time
+/// that shows. A table of 2^17 places in place of the level's own saves 2 % of the bytes, and takes
+/// a quarter more time where it does not fit the core's cache.
 const LEVEL: i32 = 1;
 
-/// Data that shrinks by less than this is sent as it is: decompressing it would cost more than it saves.
+/// Data that shrinks by less than this is sent as it is: decompressing it would cost more than it
+/// saves.
 const WORTH_PERCENT: usize = 97;
 
 /// After so many batches in a row that did not shrink, only one of so many is tried.
@@ -26,7 +27,8 @@ pub struct Compressibility {
 }
 
 impl Compressibility {
-    /// The last pages have shrunk, or it was not tried: whether it is worth much work to make the next ones smaller.
+    /// The last pages have shrunk, or it was not tried: whether it is worth much work to make the
+    /// next ones smaller.
     pub fn is_likely(&self) -> bool {
         self.in_vain < GIVE_UP_AFTER
     }
@@ -72,9 +74,6 @@ thread_local! {
 }
 
 /// Makes `output` one zstd frame of these pages, however large it gets.
-///
-/// # Errors
-/// If there is no memory for it.
 pub fn compress<'a>(
     pages: impl Iterator<Item = &'a [u8; PAGE_SIZE]>,
     output: &mut Vec<u8>,
@@ -93,10 +92,11 @@ pub fn compress<'a>(
     })
 }
 
-/// Pages before a page that it is compressed with. More change little: what a page saves in a batch is mostly tables, which
-/// zstd writes once for 128 KiB.
+/// Pages before a page that it is compressed with. More change little: what a page saves in a batch
+/// is mostly tables, which zstd writes once for 128 KiB.
 const NEIGHBOURS: usize = 7;
-/// Of so many pages of a kind one is compressed with them, which takes fifteen times as long as alone.
+/// Of so many pages of a kind one is compressed with them, which takes fifteen times as long as
+/// alone.
 const WITH_NEIGHBOURS: u32 = 8;
 /// Kinds of pages, by their size alone: what shrinks little gains little from its neighbours.
 const KINDS: usize = 4;
@@ -128,8 +128,9 @@ impl Sizes {
         Ok(Self { zstd, input, output, kinds: Default::default() })
     }
 
-    /// Bytes that the page at a place of some adds, once compressed with those right before it; its own if it does not shrink.
-    /// Most are told by what pages before them have added for their size alone: right for many together, not for each.
+    /// Bytes that the page at a place of some adds, once compressed with those right before it; its
+    /// own if it does not shrink. Most are told by what pages before them have added for their size
+    /// alone: right for many together, not for each.
     pub fn of(&mut self, pages: &[&[u8; PAGE_SIZE]], at: usize) -> usize {
         self.take(&pages[at..=at]);
         let alone = self.compressed(PAGE_SIZE);
@@ -163,9 +164,6 @@ impl Sizes {
 }
 
 /// Makes `output` exactly `pages` pages, out of one zstd frame.
-///
-/// # Errors
-/// If the frame is damaged, or holds more or less.
 pub fn decompress(frame: &[u8], pages: usize, output: &mut Vec<u8>) -> io::Result<()> {
     DECOMPRESSOR.with_borrow_mut(|decompressor| {
         let zstd = match decompressor {
@@ -199,7 +197,8 @@ mod tests {
         assert!(decompress(&frame[..frame.len() - 1], 2, &mut back).is_err());
     }
 
-    /// Text-like pages: what they add one by one is what all take together, except for the tables of each batch.
+    /// Text-like pages: what they add one by one is what all take together, except for the tables
+    /// of each batch.
     #[test]
     fn sizes_of_pages_add_up_to_that_of_their_batch() {
         let mut state = 1u64;

@@ -1,4 +1,5 @@
-//! Framed connections: a reader that checks before it allocates, a writer that sends pages from where they lie.
+//! Framed connections: a reader that checks before it allocates, a writer that sends pages from
+//! where they lie.
 
 use std::io::IoSlice;
 use std::time::Duration;
@@ -64,24 +65,25 @@ impl ConnError {
 /// A connection on which nothing is said is probed after so long.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 
-/// A peer that has not acknowledged anything for so long is gone: longer than a link's failover takes, since a session
-/// that survives it has lost nothing.
+/// A peer that has not acknowledged anything for so long is gone: longer than a link's failover
+/// takes, since a session that survives it has lost nothing.
 const SILENCE_LIMIT: Duration = Duration::from_secs(20);
 
 /// Most parts of one vectored write; Linux takes 1024.
 const MAX_IOV: usize = 512;
 
-/// Encrypted bytes read ahead: TLS asks for 4 KiB at a time, which would be a system call for each page.
+/// Encrypted bytes read ahead: TLS asks for 4 KiB at a time, which would be a system call for each
+/// page.
 const READ_AHEAD: usize = 128 << 10;
 
-/// Bytes that the socket of a session, or of a disk, takes in beyond what it may put on the link now: what a stopped VM's last
-/// bytes would have to wait behind, times the sessions that share the link.
+/// Bytes that the socket of a session, or of a disk, takes in beyond what it may put on the link
+/// now: what a stopped VM's last bytes would have to wait behind, times the sessions that share the
+/// link.
 const UNSENT_MAX: u32 = 32 << 10;
 
 /// How long a peer may take to greet.
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
 
-/// Reads frames.
 #[derive(Debug)]
 pub struct FrameReader<R> {
     inner: R,
@@ -94,7 +96,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { inner, checksums }
     }
 
-    /// The next frame: its payload is written into `payload`, whose memory is reused. Not cancel safe.
+    /// The next frame: its payload is written into `payload`, whose memory is reused. Not cancel
+    /// safe.
     pub async fn next(&mut self, payload: &mut Vec<u8>) -> Result<Kind, ConnError> {
         let mut head = [0; HEADER_LEN];
         match self.inner.read_exact(&mut head).await {
@@ -117,7 +120,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Writes frames.
 #[derive(Debug)]
 pub struct FrameWriter<W> {
     inner: W,
@@ -147,7 +149,8 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         &mut self.inner
     }
 
-    /// The peer takes digests with the pages that they are of, and says how long it waits for frames.
+    /// The peer takes digests with the pages that they are of, and says how long it waits for
+    /// frames.
     #[must_use]
     pub fn direct(self, is_direct: bool) -> Self {
         Self { is_direct, ..self }
@@ -158,7 +161,8 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
         self.is_direct
     }
 
-    /// Sends one frame whose payload is the concatenation of `parts`; returns the bytes written. Not cancel safe.
+    /// Sends one frame whose payload is the concatenation of `parts`; returns the bytes written.
+    /// Not cancel safe.
     pub async fn send(&mut self, kind: Kind, parts: &[&[u8]]) -> Result<usize, ConnError> {
         let head = frame::header(kind, parts.iter().copied(), self.checksums);
         let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(parts.len() + 1);
@@ -188,7 +192,8 @@ pub type PageWrite = Either<OwnedWriteHalf, WriteHalf<Secured>>;
 /// Both halves of a page connection.
 pub type Framed = (FrameReader<PageRead>, FrameWriter<PageWrite>);
 
-/// Makes a connected socket one for pages; a peer that vanished without a word shows as an error after 20 s.
+/// Makes a connected socket one for pages; a peer that vanished without a word shows as an error
+/// after 20 s.
 fn prepare(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -215,8 +220,8 @@ fn secured(stream: Secured) -> Framed {
     (reader, writer.direct(version >= 3))
 }
 
-/// The caller's side of a socket: over TLS with the agent of `host` and no other peer, or plain. With the version of the protocol
-/// that TLS has agreed on.
+/// The caller's side of a socket: over TLS with the agent of `host` and no other peer, or plain.
+/// With the version of the protocol that TLS has agreed on.
 async fn call(
     stream: TcpStream,
     host: &str,
@@ -270,7 +275,8 @@ async fn answer(
     Ok((Peer::Known(peer), secured(stream)))
 }
 
-/// Connects to the page server of a host's agent and greets. Cancel safe: a dropped future leaves nothing behind.
+/// Connects to the page server of a host's agent and greets. Cancel safe: a dropped future leaves
+/// nothing behind.
 pub async fn dial(
     addr: &str,
     host: &str,
@@ -299,8 +305,9 @@ pub async fn dial_marked(
         .unwrap_or(Err(ConnError::Greeting(GREETING_LIMIT)))
 }
 
-/// As [`dial`], with a role that agents know `since` a version of the protocol; none if the peer is older. TLS says so in its
-/// handshake, so a broken connection is an error. Without TLS an earlier agent shows only by closing the connection in order.
+/// As [`dial`], with a role that agents know `since` a version of the protocol; none if the peer is
+/// older. TLS says so in its handshake, so a broken connection is an error. Without TLS an earlier
+/// agent shows only by closing the connection in order.
 pub async fn dial_if_known(
     addr: &str,
     host: &str,
@@ -334,7 +341,8 @@ async fn greet((mut reader, mut writer): Framed, hello: &Hello) -> Result<Framed
     }
 }
 
-/// The called side: reads the greeting, and answers it with [`accept`] once the caller is known to be welcome.
+/// The called side: reads the greeting, and answers it with [`accept`] once the caller is known to
+/// be welcome.
 pub async fn greeting(
     stream: TcpStream,
     tls: Option<&Tls>,

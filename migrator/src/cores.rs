@@ -1,6 +1,7 @@
 //! Work on whole batches of pages, spread over idle cores.
 //!
-//! A session's task does one thing at a time: by itself it moves a VM no faster than one core compresses.
+//! A session's task does one thing at a time: by itself it moves a VM no faster than one core
+//! compresses.
 
 use std::collections::VecDeque;
 use std::io;
@@ -34,7 +35,8 @@ impl Cores {
         self.free.available_permits()
     }
 
-    /// Begins `work` on another core; does it at once if none is free. Must be called inside a tokio runtime.
+    /// Begins `work` on another core; does it at once if none is free. Must be called inside a
+    /// tokio runtime.
     pub fn begin<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Work<T> {
         match self.free.clone().try_acquire_owned() {
             Ok(core) => Work::Begun(spawn_blocking(move || {
@@ -93,9 +95,6 @@ impl<T> InOrder<T> {
     }
 
     /// The oldest result, as soon as it is there; none if nothing is under way. Cancel safe.
-    ///
-    /// # Errors
-    /// If the work panicked.
     pub async fn next(&mut self) -> io::Result<Option<T>> {
         if let Some(Work::Begun(begun)) = self.queue.front_mut() {
             let done = begun.await;

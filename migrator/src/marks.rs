@@ -6,7 +6,8 @@ use serde::{Deserialize, Deserializer, de};
 use socket2::{SockRef, Socket};
 use tokio::net::TcpStream;
 
-/// Differentiated Services Code Points (RFC 2474) of what leaves this host with its VMs; 0 marks nothing.
+/// Differentiated Services Code Points (RFC 2474) of what leaves this host with its VMs; 0 marks
+/// nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Dscp {
@@ -37,9 +38,6 @@ pub struct Marks {
 
 impl Marks {
     /// The VM that leaves by this connection runs.
-    ///
-    /// # Errors
-    /// If the kernel refuses the mark.
     pub fn of(connection: &TcpStream, dscp: Dscp) -> io::Result<Self> {
         if dscp == Dscp::default() {
             return Ok(Self { socket: None, dscp });

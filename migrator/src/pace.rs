@@ -1,10 +1,11 @@
 //! Rate limit of a source session on the core link: a token bucket in front of its connections.
 //!
-//! The limit is one of the link, so what is counted is what the link counts: every byte of every frame, and an
-//! allowance for the headers around it, which lies between what links count: 4.6 % with segments of 1500 bytes, 0.7 %
-//! with 9000, next to nothing where a kernel counts trains of segments as one. What does not fit waits inside the write. So the batches behind it wait too,
-//! the window sees how long they took, and QEMU's stream is read no faster than that: the rate that the forecast of
-//! the stop and QEMU's own convergence work with is the true one.
+//! The limit is one of the link, so what is counted is what the link counts: every byte of every
+//! frame, and an allowance for the headers around it, which lies between what links count: 4.6 %
+//! with segments of 1500 bytes, 0.7 % with 9000, next to nothing where a kernel counts trains of
+//! segments as one. What does not fit waits inside the write. So the batches behind it wait too,
+//! the window sees how long they took, and QEMU's stream is read no faster than that: the rate that
+//! the forecast of the stop and QEMU's own convergence work with is the true one.
 
 use std::future::poll_fn;
 use std::io;
@@ -26,7 +27,8 @@ use crate::uplink::Yielding;
 /// A byte of ours is so many on the link.
 const ON_THE_LINK: f64 = 1.02;
 
-/// The bucket holds what the rate brings in this time: long beside the timer's tick, short beside a switch's buffers.
+/// The bucket holds what the rate brings in this time: long beside the timer's tick, short beside a
+/// switch's buffers.
 const BURST: Duration = Duration::from_millis(25);
 /// And at least this much, or slow sessions would send crumbs.
 const BURST_MIN: f64 = 4096.0;
@@ -72,7 +74,8 @@ impl Pace {
         self.bucket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a connection that could carry `rate` carries with the limit, in its own bytes per second.
+    /// What a connection that could carry `rate` carries with the limit, in its own bytes per
+    /// second.
     pub fn held(&self, rate: f64) -> f64 {
         self.get().map_or(rate, |limit| rate.min(limit as f64 / ON_THE_LINK))
     }
@@ -144,12 +147,14 @@ impl<W> Paced<W> {
         Self { yielding: Some((yielding, reading)), ..self }
     }
 
-    /// How long writes have waited: for the link, for the limit, and for other sessions, but not for a core.
+    /// How long writes have waited: for the link, for the limit, and for other sessions, but not
+    /// for a core.
     pub fn waited(&self) -> Duration {
         self.waited
     }
 
-    /// Waits until `bytes` that take another way over the link would have been written, and counts them.
+    /// Waits until `bytes` that take another way over the link would have been written, and counts
+    /// them.
     pub async fn admit(&mut self, mut bytes: usize) {
         while bytes > 0 {
             let allowed = poll_fn(|cx| self.poll_allow(cx, bytes)).await;
@@ -281,8 +286,8 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for Paced<W> {
     }
 }
 
-/// The first buffers that are together no longer than `allowed`; if the first that is not empty is longer by itself,
-/// its beginning.
+/// The first buffers that are together no longer than `allowed`; if the first that is not empty is
+/// longer by itself, its beginning.
 fn whole<'a, 'b>(bufs: &'a [IoSlice<'b>], allowed: usize) -> Result<&'a [IoSlice<'b>], &'a [u8]> {
     let mut total = 0;
     for (index, buf) in bufs.iter().enumerate() {
@@ -372,8 +377,8 @@ mod tests {
         assert_eq!(whole(&bufs, 2).map(<[_]>::len), Err(&b"ab"[..]));
     }
 
-    /// A write waits while another VM is stopped, as long as the session may be held back; once its own VM is stopped it
-    /// waits no more.
+    /// A write waits while another VM is stopped, as long as the session may be held back; once its
+    /// own VM is stopped it waits no more.
     #[tokio::test(start_paused = true)]
     async fn a_write_waits_for_stopped_vms_and_not_for_ever() {
         let (uplink, reading) = (Arc::new(Uplink::default()), Arc::new(Reading::default()));
@@ -425,8 +430,9 @@ mod tests {
         assert!(paced.inner[..first].ends_with(&bytes) && paced.inner.ends_with(&bytes));
     }
 
-    /// The part of its batches that a session compresses, as the emitter decides it. Each batch takes the core for a millisecond, as
-    /// reading, hashing and encryption do, and five more to compress.
+    /// The part of its batches that a session compresses, as the emitter decides it. Each batch
+    /// takes the core for a millisecond, as reading, hashing and encryption do, and five more to
+    /// compress.
     async fn compressed(link: impl AsyncWrite + Unpin) -> f64 {
         use rackferry_migrator_protocol::frame::{Checksums, Kind};
         use rackferry_migrator_protocol::session::shortage::Shortage;
@@ -472,7 +478,8 @@ mod tests {
         sum / sessions as f64
     }
 
-    /// Sessions of a host wait for its core, not for the link: that is loopback, and what comes is thrown away.
+    /// Sessions of a host wait for its core, not for the link: that is loopback, and what comes is
+    /// thrown away.
     #[tokio::test]
     async fn a_busy_core_does_not_look_like_a_short_link() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -530,7 +537,8 @@ mod tests {
         assert!(of_two < 0.1, "{of_two} of all batches; by one session alone: {alone}");
     }
 
-    /// Sessions that share a core have time to compress while they wait for the link. It carries 32 KiB a millisecond at most.
+    /// Sessions that share a core have time to compress while they wait for the link. It carries 32
+    /// KiB a millisecond at most.
     #[tokio::test]
     async fn a_short_link_is_short_for_a_busy_core_too() {
         use tokio::io::AsyncReadExt;

@@ -1,7 +1,8 @@
 //! CPU priority for QEMUs whose VM is paused for its switchover.
 //!
-//! The kernel divides processors among sessions, where it makes autogroups, and among threads. A QEMU is a session of its
-//! own, so both are told. Control groups with weights of their own stay as they are.
+//! The kernel divides processors among sessions, where it makes autogroups, and among threads. A
+//! QEMU is a session of its own, so both are told. Control groups with weights of their own stay as
+//! they are.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,16 +14,19 @@ use rustix::io::{read, write};
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 use tracing::debug;
 
-/// Nice value of a QEMU that goes first. No other value of this project, so that it is known again after a crash.
+/// Nice value of a QEMU that goes first. No other value of this project, so that it is known again
+/// after a crash.
 const FIRST: i32 = -15;
 
-/// How long a VM that has moved still goes first: its clients have waited, and no cache knows it on this host.
+/// How long a VM that has moved still goes first: its clients have waited, and no cache knows it on
+/// this host.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
 /// What a session does about the processors of its QEMU. Dropping ends it.
 #[derive(Debug, Default)]
 pub struct Precedence {
-    /// The QEMU as the kernel shows it: nothing is found there once it is gone, whoever has its pid then.
+    /// The QEMU as the kernel shows it: nothing is found there once it is gone, whoever has its pid
+    /// then.
     process: Option<Process>,
     /// Nice values while it goes first.
     before: Option<Nice>,
@@ -44,7 +48,8 @@ struct Nice {
 }
 
 impl Precedence {
-    /// Of the QEMU with this pid, which must be known to live. Without one, and without the rights, nothing is done.
+    /// Of the QEMU with this pid, which must be known to live. Without one, and without the rights,
+    /// nothing is done.
     #[must_use]
     pub fn of(pid: Option<u32>) -> Self {
         let process = pid.and_then(|pid| Process::open(pid).ok());
@@ -72,7 +77,8 @@ impl Precedence {
         }
     }
 
-    /// The VM runs, on a host that is new to it: ends half a second later. To be called within a tokio runtime.
+    /// The VM runs, on a host that is new to it: ends half a second later. To be called within a
+    /// tokio runtime.
     pub fn end_soon(&mut self) {
         let mut precedence = std::mem::take(self);
         if precedence.before.is_some() {
@@ -107,7 +113,8 @@ impl Process {
         let folder =
             open(format!("/proc/{pid}"), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let mut process = Self { main, folder, has_session: false };
-        // Not getsid(2): it says 0 for a leader outside of the agent's container, and rustix 1.1 has no place for that.
+        // Not getsid(2): it says 0 for a leader outside of the agent's container, and rustix 1.1
+        // has no place for that.
         let stat = process.text("stat").unwrap_or_default();
         let mut ids = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(2);
         let (group, session) = (ids.next(), ids.next().unwrap_or("0"));
@@ -269,7 +276,8 @@ mod tests {
         assert_eq!(sleeper.nice().threads, 5);
     }
 
-    /// Runs itself in a PID namespace that does not show the leader of its session, as a container engine's `exec` does.
+    /// Runs itself in a PID namespace that does not show the leader of its session, as a container
+    /// engine's `exec` does.
     #[test]
     fn a_session_whose_leader_is_outside_of_the_container_is_left_alone() {
         const INSIDE: &str = "RACKFERRY_TEST_INSIDE";

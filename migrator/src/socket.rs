@@ -1,5 +1,5 @@
-//! The unix socket of a QEMU's migration stream. A QEMU with its own user and folder knows the socket by another name than
-//! the agent.
+//! The unix socket of a QEMU's migration stream. A QEMU with its own user and folder knows the
+//! socket by another name than the agent.
 
 use std::fs;
 use std::io;
@@ -26,10 +26,8 @@ impl StreamSocket {
         Self { qemu_path: path.clone(), path, uid: None }
     }
 
-    /// Listens for QEMU, in a folder that QEMU cannot write to. Beside the agent only QEMU's user can connect.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Listens for QEMU, in a folder that QEMU cannot write to. Beside the agent only QEMU's user
+    /// can connect.
     pub fn listen(&self) -> io::Result<UnixListener> {
         self.remove();
         let listener = UnixListener::bind(&self.path)?;
@@ -39,11 +37,8 @@ impl StreamSocket {
         Ok(listener)
     }
 
-    /// Connects to the socket that QEMU listens on. A QEMU in foreign hands may have put a link there that leads elsewhere: then
-    /// nothing is said.
-    ///
-    /// # Errors
-    /// It does not listen, or another user does.
+    /// Connects to the socket that QEMU listens on. A QEMU in foreign hands may have put a link
+    /// there that leads elsewhere: then nothing is said.
     pub async fn connect(&self) -> io::Result<UnixStream> {
         let stream = UnixStream::connect(&self.path).await?;
         let there = stream.peer_cred()?.uid();

@@ -52,7 +52,8 @@ impl Totals {
         bytes
     }
 
-    /// Nanoseconds of CPU by stage: what is counted in nanoseconds, under its name without the unit.
+    /// Nanoseconds of CPU by stage: what is counted in nanoseconds, under its name without the
+    /// unit.
     pub fn stages(&self) -> Vec<(&'static str, u64)> {
         self.counted_in("_ns").collect()
     }
@@ -74,7 +75,8 @@ counters! {
     raw_bytes,
     /// Of them: sent as what differs from a similar content of another VM, bytes of whole pages.
     similar_bytes,
-    /// Read from guest memory and sent before QEMU's stream, bytes. Counted as raw or duplicate, too.
+    /// Read from guest memory and sent before QEMU's stream, bytes. Counted as raw or duplicate,
+    /// too.
     seeded_bytes,
     /// Everything written to the session's connection, bytes.
     wire_bytes,
@@ -88,7 +90,8 @@ counters! {
     verify_failures,
     /// Batches of pages.
     batches,
-    /// Reading QEMU's stream (source) or the source's frames with their checksums (target), nanoseconds of CPU.
+    /// Reading QEMU's stream (source) or the source's frames with their checksums (target),
+    /// nanoseconds of CPU.
     read_ns,
     /// Taking the stream apart, nanoseconds of CPU.
     parse_ns,
@@ -110,7 +113,8 @@ counters! {
     local_ns,
 }
 
-/// CPU time of a thread at some moment, nanoseconds. What other work takes from the machine does not show in it.
+/// CPU time of a thread at some moment, nanoseconds. What other work takes from the machine does
+/// not show in it.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuMoment(u64);
 
@@ -129,12 +133,14 @@ impl CpuMoment {
     }
 }
 
-/// Adds the CPU time since `start` to a counter; no await may lie between, which may change the thread.
+/// Adds the CPU time since `start` to a counter; no await may lie between, which may change the
+/// thread.
 pub fn lap(counter: &AtomicU64, start: CpuMoment) {
     counter.fetch_add(CpuMoment::now().0.saturating_sub(start.0), Relaxed);
 }
 
-/// Does `work` and adds the CPU time of it to a counter, waiting left out. As cancel safe as the work.
+/// Does `work` and adds the CPU time of it to a counter, waiting left out. As cancel safe as the
+/// work.
 pub async fn timed<T>(counter: &AtomicU64, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     poll_fn(|cx| {

@@ -1,4 +1,5 @@
-//! Waiting for a turn on a core. It looks like waiting for the network: what is ready meanwhile is noticed, or served, late.
+//! Waiting for a turn on a core. It looks like waiting for the network: what is ready meanwhile is
+//! noticed, or served, late.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ const ASKED_AFTER: Duration = Duration::from_millis(20);
 /// Part of what was known before in what is known then.
 const REMEMBERED: f64 = 0.75;
 
-/// Tells how much of what a session waits for is the network: nothing is while all threads of the runtime are busy.
+/// Tells how much of what a session waits for is the network: nothing is while all threads of the
+/// runtime are busy.
 #[derive(Debug)]
 pub struct Turns {
     asked: Instant,

@@ -1,7 +1,7 @@
 //! Priority on the uplink for sessions whose VM is paused: other sessions of the rack hold back.
 //!
-//! A stopped VM's last pages and device state are small, but they share the core link with every copy that is under
-//! way. Holding back is bounded, whatever neighbours say: see [`Yielding`].
+//! A stopped VM's last pages and device state are small, but they share the core link with every
+//! copy that is under way. Holding back is bounded, whatever neighbours say: see [`Yielding`].
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,11 +12,13 @@ use tokio::time::Instant;
 
 use crate::rack::Rack;
 
-/// A stopped VM is made room for as long as this; one that takes longer is held up by something else.
+/// A stopped VM is made room for as long as this; one that takes longer is held up by something
+/// else.
 pub const STOP_MAX: Duration = Duration::from_millis(250);
 /// A session holds back for as long as this at a stretch.
 const STRETCH: Duration = Duration::from_millis(150);
-/// For each unit of time in which it may write, a session gains so much of a unit in which it may hold back.
+/// For each unit of time in which it may write, a session gains so much of a unit in which it may
+/// hold back.
 const GAIN: f64 = 0.5;
 
 /// Stopped VMs whose sources share the way to other racks.
@@ -40,7 +42,8 @@ impl Drop for Stopped {
     }
 }
 
-/// What a session has that is to go first: others hold back from [`Priority::begin`] to [`Priority::end`].
+/// What a session has that is to go first: others hold back from [`Priority::begin`] to
+/// [`Priority::end`].
 #[derive(Debug)]
 pub struct Priority {
     rack: Arc<Rack>,
@@ -54,7 +57,8 @@ impl Priority {
         Self { rack, stopped: Mutex::default() }
     }
 
-    /// The VM will stop soon: neighbours that this host has no connection to are called now, not while the VM is stopped.
+    /// The VM will stop soon: neighbours that this host has no connection to are called now, not
+    /// while the VM is stopped.
     pub fn prepare(&self) {
         self.rack.hold_back(Duration::ZERO);
     }
@@ -119,8 +123,8 @@ impl Uplink {
     }
 }
 
-/// How one session holds back: 150 ms at most at a stretch, and a third of the time at most in the long run, so
-/// that the copies of a rack go on however many VMs stop.
+/// How one session holds back: 150 ms at most at a stretch, and a third of the time at most in the
+/// long run, so that the copies of a rack go on however many VMs stop.
 #[derive(Debug)]
 pub struct Yielding {
     uplink: Arc<Uplink>,

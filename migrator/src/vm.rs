@@ -1,5 +1,5 @@
-//! A VM on this host, as its sessions drive it. Whoever runs its QEMU implements these traits; [`crate::qemu`] does for those whose
-//! monitor is the agent's.
+//! A VM on this host, as its sessions drive it. Whoever runs its QEMU implements these traits;
+//! [`crate::qemu`] does for those whose monitor is the agent's.
 //!
 //! In both directions QEMU speaks its migration stream. What fails says why, for people.
 
@@ -13,7 +13,8 @@ use tokio::net::UnixStream;
 
 /// A VM that leaves.
 pub trait LeavingVm: Debug + Send + Sync {
-    /// Has its QEMU send it, if it can leave. It is not stopped before [`LeavingVm::allow_stop`], if its QEMU can wait.
+    /// Has its QEMU send it, if it can leave. It is not stopped before [`LeavingVm::allow_stop`],
+    /// if its QEMU can wait.
     fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>>;
 
     /// Tells whenever it is stopped, as long as its QEMU is there.
@@ -31,12 +32,12 @@ pub trait LeavingVm: Debug + Send + Sync {
     /// Its guest may be slowed down while it writes faster than is sent, if that was announced.
     fn slow_down(&self) -> BoxFuture<'_, ()>;
 
-    /// Completes when it cannot run by itself any more, or with the reason for which its migration has failed. Waits as long as
-    /// neither is known.
+    /// Completes when it cannot run by itself any more, or with the reason for which its migration
+    /// has failed. Waits as long as neither is known.
     fn moved_out(&self) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Its stream is closed and it stays: has it run again, unless others have stopped it. An error if it is left stopped
-    /// against that.
+    /// Its stream is closed and it stays: has it run again, unless others have stopped it. An error
+    /// if it is left stopped against that.
     fn stays<'a>(&'a self, stopped: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>>;
 
     /// How long it was stopped by its QEMU's reckoning, milliseconds.

@@ -9,12 +9,7 @@ pub use rackferry_model::Reason;
 pub use refusal::{grpc_code, leader_of, reason_of, refuse, refuse_not_leader};
 
 /// Generated from the .proto files.
-#[allow(
-    missing_docs,
-    clippy::all,
-    clippy::too_many_lines,
-    reason = "generated; documented in the .proto files"
-)]
+#[allow(clippy::all, clippy::too_many_lines, reason = "generated; documented in the .proto files")]
 pub mod v1 {
     tonic::include_proto!("rackferry.v1");
 }

@@ -1,4 +1,5 @@
-//! The rules that `buf lint` calls STANDARD, over the compiled descriptors: buf itself is not needed.
+//! The rules that `buf lint` calls STANDARD, over the compiled descriptors: buf itself is not
+//! needed.
 //!
 //! Not looked at: what the compiler refuses anyway (syntax, numbers used twice), and comments.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
@@ -165,7 +166,8 @@ fn our_files_keep_the_rules() {
 #[test]
 fn imports_are_used() {
     for file in files() {
-        // A type of another file is written in full, and the packages are the same: so look where it is defined.
+        // A type of another file is written in full, and the packages are the same: so look where
+        // it is defined.
         let mut types = Vec::new();
         file.message_type.iter().for_each(|message| collect(message, &mut types));
         let methods = file.service.iter().flat_map(|service| &service.method);

@@ -33,10 +33,10 @@ use crate::storage::Storage;
 use crate::vm::libvirt::identity;
 use crate::vm::{Needs, VmManager, VmSpec, VmState, VmSummary};
 
-/// One MiB.
 const MIB: usize = 1 << 20;
 
-/// Inputs that wait for the agent's task: it never waits itself, so there are never more than a handful.
+/// Inputs that wait for the agent's task: it never waits itself, so there are never more than a
+/// handful.
 const INPUTS: usize = 256;
 
 /// What wakes the agent's task.
@@ -44,13 +44,13 @@ const INPUTS: usize = 256;
 pub enum Input {
     /// An event for the agent's rules.
     Event(core::Event),
-    /// A report that the rules do not know. It is dropped if the stream has no room: it will be repeated.
+    /// A report that the rules do not know. It is dropped if the stream has no room: it will be
+    /// repeated.
     Say(Said),
     /// A report is wanted. The sender is dropped when one has been sent, or if there is no stream.
     Report(oneshot::Sender<()>),
     /// The source of a session calls.
     Called {
-        /// The migration.
         migration: core::MigrationId,
         /// The generation the target will own with.
         generation: u64,
@@ -77,7 +77,8 @@ struct Inner {
     consoles: Awaited,
     domains: Awaited,
     lanes: Awaited,
-    /// Domains that are shut off, by the names of their VMs, with their UUIDs; none until libvirt has listed them.
+    /// Domains that are shut off, by the names of their VMs, with their UUIDs; none until libvirt
+    /// has listed them.
     domains_off: Mutex<Option<BTreeMap<String, String>>>,
     disks: Awaited,
     disk_sizes: disks::Sizes,
@@ -100,9 +101,6 @@ pub struct Agent {
 
 impl Agent {
     /// Makes an agent that has not met the coordinator yet, and the queue of inputs for its task.
-    ///
-    /// # Errors
-    /// If the list of expelled certificates cannot be read.
     pub fn new(
         config: Config,
         vms: VmManager,
@@ -280,7 +278,8 @@ impl Agent {
         self.input(Input::Say(said)).await;
     }
 
-    /// Waits until a connected coordinator has been sent a report of the host as it is now. Cancel safe.
+    /// Waits until a connected coordinator has been sent a report of the host as it is now. Cancel
+    /// safe.
     pub(crate) async fn reported(&self) {
         let (sent, is_sent) = oneshot::channel();
         self.input(Input::Report(sent)).await;
@@ -313,7 +312,8 @@ impl Agent {
         hello.into()
     }
 
-    /// All VMs of this host, as the coordinator wants to see them. What their CPUs have is told as soon as it is known.
+    /// All VMs of this host, as the coordinator wants to see them. What their CPUs have is told as
+    /// soon as it is known.
     async fn vm_reports(&self) -> Vec<VmReport> {
         let list = self.inner.vms.list().await;
         let disks = disks::bytes(self, &list).await;
@@ -375,8 +375,8 @@ impl Agent {
         self.inner.domains_off.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the number of this host from the coordinator. False: nothing can be hashed with the coordinator's key. Must be
-    /// called within a runtime.
+    /// Takes the number of this host from the coordinator. False: nothing can be hashed with the
+    /// coordinator's key. Must be called within a runtime.
     pub fn welcome(&self, welcome: &v1::Welcome) -> bool {
         let Ok(key) = <[u8; 32]>::try_from(welcome.domain_key.as_slice()) else {
             warn!("the coordinator's domain key does not have 32 bytes: pages cannot be hashed");

@@ -20,7 +20,8 @@ pub enum Command {
     /// Start, list, resume, detach or destroy VMs of this host; the agent must be running.
     #[command(subcommand)]
     Vm(VmCommand),
-    /// Join the site: get this host's certificate in exchange for a token from `rackferry token create`.
+    /// Join the site: get this host's certificate in exchange for a token from
+    /// `rackferry token create`.
     Join {
         /// Token; safer in the environment, because other users can see command lines.
         #[arg(long, env = "RACKFERRY_TOKEN", hide_env_values = true)]
@@ -37,7 +38,8 @@ pub enum VmCommand {
     Start {
         /// Spec file of the VM (TOML).
         spec: PathBuf,
-        /// Start the VM even if another host may own it. Dangerous: two copies would write to the same disks.
+        /// Start the VM even if another host may own it. Dangerous: two copies would write to the
+        /// same disks.
         #[arg(long)]
         force: bool,
     },
@@ -48,7 +50,8 @@ pub enum VmCommand {
         /// Name of the VM.
         name: String,
     },
-    /// Give an attached VM or a libvirt domain back: it keeps running, and Rackferry no longer manages it.
+    /// Give an attached VM or a libvirt domain back: it keeps running, and Rackferry no longer
+    /// manages it.
     Detach {
         /// Name of the VM.
         name: String,

@@ -1,7 +1,8 @@
-//! The cluster of coordinators that this host has met last, kept in the state directory. A cluster that began anew
-//! (`recover`, `restore`) has a higher incarnation; the coordinators of the one before are refused, because two clusters
-//! that decide are two owners of one VM. The addresses of the coordinators are kept because the agent's settings may name
-//! only one, and that one may be gone.
+//! The cluster of coordinators that this host has met last, kept in the state directory. A cluster
+//! that began anew (`recover`, `restore`) has a higher incarnation; the coordinators of the one
+//! before are refused, because two clusters that decide are two owners of one VM. The addresses of
+//! the coordinators are kept because the agent's settings may name only one, and that one may be
+//! gone.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ struct Line {
     coordinators: Coordinators,
 }
 
-/// Addresses of coordinators. They count only for an agent with the same settings: others may lead to another site.
+/// Addresses of coordinators. They count only for an agent with the same settings: others may lead
+/// to another site.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Coordinators {
     /// Those in the agent's settings.
@@ -65,9 +67,6 @@ pub struct Cluster {
 
 impl Cluster {
     /// Reads it; the incarnation is 0 before any cluster began anew.
-    ///
-    /// # Errors
-    /// If the file cannot be read.
     pub fn open(state_dir: &Path) -> anyhow::Result<Self> {
         let path = state_dir.join(FILE);
         let known = match std::fs::read(&path) {
@@ -87,19 +86,13 @@ impl Cluster {
     }
 
     /// Keeps the coordinators that the leader names.
-    ///
-    /// # Errors
-    /// If the file cannot be written: they are forgotten when the agent ends.
     pub fn keep_coordinators(&mut self, set: &[String], named: Vec<String>) -> anyhow::Result<()> {
         let coordinators = Coordinators { set: set.to_owned(), named };
         self.keep(Line { coordinators, ..self.known })
     }
 
-    /// Follows a coordinator, whose incarnation is durable when this returns: it waits for the disk, once for each time
-    /// that a cluster begins anew.
-    ///
-    /// # Errors
-    /// See [`NotFollowed`].
+    /// Follows a coordinator, whose incarnation is durable when this returns: it waits for the
+    /// disk, once for each time that a cluster begins anew.
     pub fn follow(&mut self, theirs: u64) -> Result<(), NotFollowed> {
         let met = self.known.incarnation;
         if theirs < met {

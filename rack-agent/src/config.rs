@@ -1,4 +1,5 @@
-//! Settings of the agent: a TOML file, each value overridable by `RACKFERRY_AGENT__KEY` in the environment.
+//! Settings of the agent: a TOML file, each value overridable by `RACKFERRY_AGENT__KEY` in the
+//! environment.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,8 +26,8 @@ pub struct Config {
     /// Name of the host's rack.
     #[serde(deserialize_with = "rack")]
     pub rack: String,
-    /// The coordinators: one `host:port`, several with commas between them, or a list. Any one leads to
-    /// the leader.
+    /// The coordinators: one `host:port`, several with commas between them, or a list. Any one
+    /// leads to the leader.
     #[serde(deserialize_with = "one_or_more")]
     pub coordinator: Vec<String>,
     /// Where the page server listens; the port is also what others connect to.
@@ -49,10 +50,12 @@ pub struct Config {
     /// What is known of the contents of guests that run here, or have moved away.
     #[serde(default)]
     pub scan: Scan,
-    /// Reserve an arriving VM's memory before its pages come: running out shows before the copy, not in it.
+    /// Reserve an arriving VM's memory before its pages come: running out shows before the copy,
+    /// not in it.
     #[serde(default)]
     pub reserve_memory: bool,
-    /// QEMU for VMs whose spec names none: the host's own, so that VMs move to hosts with another version.
+    /// QEMU for VMs whose spec names none: the host's own, so that VMs move to hosts with another
+    /// version.
     #[serde(default)]
     pub qemu: Qemu,
     /// The users that QEMUs run as: each as another one of a range of uids, or all as root.
@@ -61,10 +64,12 @@ pub struct Config {
     /// Devices of this host that VMs can have, by kind.
     #[serde(default)]
     pub devices: HostDevices,
-    /// VMs whose QEMU loses writes of its guest during a migration may leave without verify mode: for sites of tests.
+    /// VMs whose QEMU loses writes of its guest during a migration may leave without verify mode:
+    /// for sites of tests.
     #[serde(default)]
     pub allow_lost_writes: bool,
-    /// VMs may come whose tap devices have no network here: for sites that connect them when a VM has arrived.
+    /// VMs may come whose tap devices have no network here: for sites that connect them when a VM
+    /// has arrived.
     #[serde(default)]
     pub allow_unconnected_taps: bool,
     /// Without effect: settings of earlier versions may have it.
@@ -93,13 +98,16 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Scan {
-    /// Share of one core that scans take, percent; 0: there are none, and VMs that leave ask nothing of their targets.
+    /// Share of one core that scans take, percent; 0: there are none, and VMs that leave ask
+    /// nothing of their targets.
     #[serde(deserialize_with = "percent")]
     pub cpu_percent: f64,
-    /// Ceiling of what is known of scanned contents, MiB: half for those of this host, half for its part of the rack's.
+    /// Ceiling of what is known of scanned contents, MiB: half for those of this host, half for its
+    /// part of the rack's.
     #[serde(deserialize_with = "setting::mib")]
     pub index_mib: usize,
-    /// Memory of VMs that have moved away that is kept for their way back as long as no other VM needs the room, MiB.
+    /// Memory of VMs that have moved away that is kept for their way back as long as no other VM
+    /// needs the room, MiB.
     #[serde(deserialize_with = "setting::mib")]
     pub left_mib: u64,
 }
@@ -182,9 +190,6 @@ fn with_environment(settings: Figment) -> Figment {
 
 impl Config {
     /// Reads the file and the environment.
-    ///
-    /// # Errors
-    /// What is wrong and where, by figment.
     pub fn load(path: &Path) -> Result<Self, Box<figment::Error>> {
         Self::of(with_environment(Figment::new().merge(settings::of_file(path)?)))
     }

@@ -1,5 +1,5 @@
-//! Memory statistics of guests for the coordinator's forecasts and plans: collected by scans, kept until the next scan, sent
-//! again on every new stream.
+//! Memory statistics of guests for the coordinator's forecasts and plans: collected by scans, kept
+//! until the next scan, sent again on every new stream.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,9 +29,6 @@ pub struct Collector {
 
 impl Collector {
     /// Nothing seen yet of a memory of so many pages.
-    ///
-    /// # Errors
-    /// There is no memory for a compressor.
     pub fn new(rack: &Rack, pages: u64) -> io::Result<Self> {
         Ok(Self { pages, sketch: rack.sketch(pages), sizes: Sizes::new()?, zero_pages: 0 })
     }
@@ -46,8 +43,8 @@ impl Collector {
         }
     }
 
-    /// What the pass has found; none if it has left out too much. Pages are left out because they change all the time, so
-    /// they count as changed.
+    /// What the pass has found; none if it has left out too much. Pages are left out because they
+    /// change all the time, so they count as changed.
     pub fn finish(self, pass: &Pass) -> Option<VmContent> {
         let left_out = self.pages.saturating_sub(pass.seen);
         if left_out * LEFT_OUT_PART > self.pages {

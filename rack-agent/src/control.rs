@@ -144,9 +144,6 @@ impl Control {
 }
 
 /// Connects to a coordinator.
-///
-/// # Errors
-/// It is not reached within 2 s, or TLS fails.
 pub async fn channel(agent: &Agent, coordinator: &str) -> Result<Channel, Status> {
     let endpoint = grpc::endpoint(coordinator)
         .map_err(|e| Status::invalid_argument(e.to_string()))?

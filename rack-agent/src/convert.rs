@@ -58,7 +58,8 @@ pub fn target_end(outcome: TargetOutcome) -> TargetEnd {
     }
 }
 
-/// A VM as the coordinator wants to see it; `cpu_properties` are those of its CPU, as far as they are known.
+/// A VM as the coordinator wants to see it; `cpu_properties` are those of its CPU, as far as they
+/// are known.
 pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u64) -> VmReport {
     VmReport {
         name: VmName::new(vm.name),
@@ -80,7 +81,8 @@ pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u6
     }
 }
 
-/// What is on a host beside its agent's VMs: QEMUs of others, and domains that are shut off, by name with their UUIDs.
+/// What is on a host beside its agent's VMs: QEMUs of others, and domains that are shut off, by
+/// name with their UUIDs.
 pub fn strangers(running: &[Stranger], off: &BTreeMap<String, String>) -> Strangers {
     let off_uuids: BTreeMap<_, _> = off.clone().into_iter().take(STRANGERS_NAMED).collect();
     let mut all = Strangers {
@@ -94,7 +96,8 @@ pub fn strangers(running: &[Stranger], off: &BTreeMap<String, String>) -> Strang
         let name = || one.name.clone();
         all.names.push(name());
         all.managers.extend(one.manager.map(|manager| (name(), manager.to_owned())));
-        // These rule out that a QEMU is a copy of a VM, so they must hold for every QEMU of the name.
+        // These rule out that a QEMU is a copy of a VM, so they must hold for every QEMU of the
+        // name.
         let namesakes = || running.iter().filter(|other| other.name == one.name);
         if namesakes().all(|other| other.uuid == one.uuid) {
             all.uuids.extend(one.uuid.clone().map(|uuid| (name(), uuid)));

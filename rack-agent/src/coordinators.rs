@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use rackferry_tls::grpc::authority_of;
 
-/// Pause before a coordinator is dialled again; it doubles with every round in which none was reached.
+/// Pause before a coordinator is dialled again; it doubles with every round in which none was
+/// reached.
 const REDIAL: Duration = Duration::from_millis(300);
 /// The longest pause before a coordinator is dialled again.
 const REDIAL_MAX: Duration = Duration::from_millis(2400);
-/// Hints followed one after the other without a pause: coordinators that have just elected another may point
-/// at each other.
+/// Hints followed one after the other without a pause: coordinators that have just elected another
+/// may point at each other.
 const HINTS: u32 = 2;
 
 /// The known addresses, and the one that is tried.
@@ -51,8 +52,8 @@ impl Coordinators {
         (self.hints, self.failures) = (0, 0);
     }
 
-    /// The current coordinator ended the connection, or was never reached; `leader` (`host:port`) is the one it named.
-    /// Returns how long to wait before the next one is dialled.
+    /// The current coordinator ended the connection, or was never reached; `leader` (`host:port`)
+    /// is the one it named. Returns how long to wait before the next one is dialled.
     pub fn next(&mut self, leader: Option<&str>) -> Duration {
         let current = self.current();
         if let Some(leader) = leader.map(authority_of)

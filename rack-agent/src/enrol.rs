@@ -71,9 +71,6 @@ fn check(dir: &Path, host: &str) -> anyhow::Result<()> {
 }
 
 /// The certificate of an agent must be its host's: the coordinator would not listen to it.
-///
-/// # Errors
-/// If it is another's.
 pub fn check_name(tls: Option<&Tls>, host: &str) -> anyhow::Result<()> {
     let Some(tls) = tls else {
         warn!("TLS is off: memory pages and keys cross the network unencrypted");
@@ -82,7 +79,8 @@ pub fn check_name(tls: Option<&Tls>, host: &str) -> anyhow::Result<()> {
     check(tls.dir(), host)
 }
 
-/// Renews the certificate before it expires, or when its CA is replaced, for as long as the agent lives.
+/// Renews the certificate before it expires, or when its CA is replaced, for as long as the agent
+/// lives.
 pub async fn keep_renewed(agent: Agent, tls: Tls) {
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -117,8 +115,8 @@ async fn renew(coordinators: &[String], tls: &Tls, authority: String) -> anyhow:
     Ok(request.keep(tls.dir(), &answer.certificate_pem, &tls.trusted_and(&answer.ca_pem))?)
 }
 
-/// Asks the coordinator that leads, whichever of the addresses answers. A refusal ends it: it would not be another
-/// elsewhere.
+/// Asks the coordinator that leads, whichever of the addresses answers. A refusal ends it: it would
+/// not be another elsewhere.
 async fn ask_leader<T, D, C>(
     addresses: &[String],
     dial: impl Fn(Endpoint) -> D,

@@ -1,7 +1,8 @@
-//! Passes the coordinator's orders to the guests of groups, and their answers back (docs/groups.md).
+//! Passes the coordinator's orders to the guests of groups, and their answers back
+//! (docs/groups.md).
 //!
-//! The agent keeps no state of a suspension. It is connected to a guest's port only while orders come, and trusts nothing that it
-//! reads there.
+//! The agent keeps no state of a suspension. It is connected to a guest's port only while orders
+//! come, and trusts nothing that it reads there.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -65,9 +66,6 @@ pub fn order(agent: &Agent, order: GuestOrder) {
 }
 
 /// Makes sure that the guest of a VM answers. Changes nothing.
-///
-/// # Errors
-/// Why it does not.
 pub async fn check(agent: &Agent, vm: &str) -> Result<(), String> {
     let (reply, answer) = oneshot::channel();
     let table = Default::default();

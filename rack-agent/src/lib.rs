@@ -1,12 +1,13 @@
 //! The agent daemon of one host.
 //!
-//! Its rules are `rackferry_agent_core`; the [`task`] drives them. The rest does what takes time: it keeps the host's VMs
-//! ([`vm`]) and the stream to the coordinator ([`control`]), runs the migration sessions ([`moves`]), serves the host's
-//! index shard and contents to its rack ([`server`]) and takes the operator's local orders ([`local`]). Its certificate
-//! comes through [`enrol`]. Contents of rack neighbours are read by [`rdma`] where there is RDMA. Guests that run here are
-//! scanned for contents that others have too ([`scan`]). What it counts is in
-//! [`metrics`]; [`preflight`] looks whether VMs could leave or come, and
-//! [`policy`] says what their specs may have here.
+//! Its rules are `rackferry_agent_core`; the [`task`] drives them. The rest does what takes time:
+//! it keeps the host's VMs ([`vm`]) and the stream to the coordinator ([`control`]), runs the
+//! migration sessions ([`moves`]), serves the host's index shard and contents to its rack
+//! ([`server`]) and takes the operator's local orders ([`local`]). Its certificate comes through
+//! [`enrol`]. Contents of rack neighbours are read by [`rdma`] where there is RDMA. Guests that run
+//! here are scanned for contents that others have too ([`scan`]). What it counts is in [`metrics`];
+//! [`preflight`] looks whether VMs could leave or come, and [`policy`] says what their specs may
+//! have here.
 
 /// This program's version. Packages say of which commit it is.
 pub const VERSION: &str = match option_env!("RACKFERRY_VERSION") {

@@ -1,5 +1,6 @@
-//! Lists of VMs, as one stream sends them. Specs and properties of CPUs are most of a list and hardly change: a stream sends them
-//! once, if its coordinator understands that. No message is larger than coordinators take.
+//! Lists of VMs, as one stream sends them. Specs and properties of CPUs are most of a list and
+//! hardly change: a stream sends them once, if its coordinator understands that. No message is
+//! larger than coordinators take.
 
 use std::collections::HashMap;
 use std::iter::once;
@@ -21,7 +22,8 @@ pub struct Lists {
 }
 
 impl Lists {
-    /// The lists of a stream, and its first messages. What an introduction has no room for follows it.
+    /// The lists of a stream, and its first messages. What an introduction has no room for follows
+    /// it.
     pub fn begin(mut hello: Hello) -> (Self, Vec<Up>) {
         let details = part(&mut hello.vms);
         let sent = details.iter().map(|one| (one.vm.clone(), one.clone())).collect();
@@ -38,8 +40,8 @@ impl Lists {
         self.apart = apart;
     }
 
-    /// The messages of a report. For a coordinator that knows nothing of what is left out, the last VMs of a report that is too
-    /// large have no specs: it takes them for not known.
+    /// The messages of a report. For a coordinator that knows nothing of what is left out, the last
+    /// VMs of a report that is too large have no specs: it takes them for not known.
     pub fn report(&mut self, mut report: HostReport) -> Vec<Up> {
         let details = part(&mut report.vms);
         if !self.apart {
@@ -47,7 +49,8 @@ impl Lists {
             put_back(&mut report.vms, details, size);
             return vec![Up::HostReport(report)];
         }
-        // What is not listed is forgotten at both ends: a VM that comes back under its name is another one.
+        // What is not listed is forgotten at both ends: a VM that comes back under its name is
+        // another one.
         let mut before = take(&mut self.sent);
         let mut news = Vec::new();
         for one in details {
@@ -71,7 +74,8 @@ fn part(vms: &mut [VmState]) -> Vec<VmDetails> {
     parted.collect()
 }
 
-/// Puts as many details back into their list as its message, of this size without them, has room for; returns the others.
+/// Puts as many details back into their list as its message, of this size without them, has room
+/// for; returns the others.
 fn put_back(vms: &mut [VmState], mut details: Vec<VmDetails>, size: usize) -> Vec<VmDetails> {
     let left = details.split_off(fitting(&details, MESSAGE_BYTES.saturating_sub(size)));
     for (vm, one) in vms.iter_mut().zip(details) {

@@ -1,6 +1,8 @@
-//! Local commands of operators over a unix socket in the state directory: one JSON object per line in each direction.
+//! Local commands of operators over a unix socket in the state directory: one JSON object per line
+//! in each direction.
 //!
-//! `rackferry-agent vm start|list|resume|detach|attach|destroy` is its client. Only root can reach the socket.
+//! `rackferry-agent vm start|list|resume|detach|attach|destroy` is its client. Only root can reach
+//! the socket.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -81,9 +83,6 @@ pub fn socket(state_dir: &Path) -> PathBuf {
 }
 
 /// Listens for an operator's orders.
-///
-/// # Errors
-/// The socket cannot be made.
 pub fn listen(state_dir: &Path) -> std::io::Result<UnixListener> {
     let path = socket(state_dir);
     // Left by an agent that was killed; the state directory's lock says that none runs.
@@ -106,7 +105,8 @@ pub async fn run(agent: Agent, listener: UnixListener) {
     }
 }
 
-/// The next caller. The kernel may refuse one for a while: this process, or the host, has no descriptors left.
+/// The next caller. The kernel may refuse one for a while: this process, or the host, has no
+/// descriptors left.
 async fn accept(listener: &UnixListener) -> UnixStream {
     loop {
         match listener.accept().await {
@@ -204,9 +204,6 @@ fn is_detached(agent: &Agent, name: &str) -> bool {
 }
 
 /// Gives an order to the agent of a state directory.
-///
-/// # Errors
-/// The agent cannot be reached, or its answer is not one.
 pub async fn ask(state_dir: &Path, order: &Order) -> anyhow::Result<Answer> {
     use anyhow::Context;
     let path = socket(state_dir);
@@ -225,7 +222,8 @@ pub async fn ask(state_dir: &Path, order: &Order) -> anyhow::Result<Answer> {
 mod tests {
     use super::*;
 
-    /// A socket that does not listen yet refuses every accept, as one does whose process has no descriptors left.
+    /// A socket that does not listen yet refuses every accept, as one does whose process has no
+    /// descriptors left.
     #[tokio::test]
     async fn a_caller_that_is_not_accepted_does_not_end_the_socket() {
         use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};

@@ -28,7 +28,8 @@ use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
 
-/// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be served meanwhile.
+/// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be
+/// served meanwhile.
 const WORKERS_MIN: usize = 4;
 
 fn main() -> ExitCode {

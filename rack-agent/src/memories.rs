@@ -64,11 +64,9 @@ impl Drop for Moving {
 pub struct Offered {
     /// Its number there.
     pub id: u32,
-    /// Its VM.
     pub vm: String,
     /// Itself, unless its VM has ended or moved away since: whoever scans must not keep its bytes.
     pub memory: Weak<GuestMemory>,
-    /// Its pages.
     pub pages: u64,
     /// The VM runs here; else it has moved away.
     pub runs: bool,
@@ -89,14 +87,16 @@ impl Agent {
         Some(Placed { memory, id })
     }
 
-    /// Notes that a VM's memory is in the content store under this number, and which session brings its contents.
+    /// Notes that a VM's memory is in the content store under this number, and which session brings
+    /// its contents.
     pub fn memory_added(&self, vm: &str, id: u32, session: u64) {
         if let Some(old) = self.memories().known.insert(vm.to_owned(), Known { id, session }) {
             self.drop_memory(old.id);
         }
     }
 
-    /// Drops a VM's memory from the content store: its contents are no longer on offer, and nothing keeps its bytes.
+    /// Drops a VM's memory from the content store: its contents are no longer on offer, and nothing
+    /// keeps its bytes.
     pub fn memory_gone(&self, vm: &str) {
         let Some((_, Known { id, session })) = self.memories().known.remove(vm) else { return };
         self.drop_memory(id);
@@ -137,8 +137,9 @@ impl Agent {
         self.memories().moving.load(Ordering::Relaxed) > 0
     }
 
-    /// Puts the memories of guests that run here into the content store. All that are there to be scanned, and the names
-    /// of VMs whose memory this agent cannot read. Must be called inside a tokio runtime.
+    /// Puts the memories of guests that run here into the content store. All that are there to be
+    /// scanned, and the names of VMs whose memory this agent cannot read. Must be called inside a
+    /// tokio runtime.
     pub fn offer_memories(&self, rack: &Rack) -> (Vec<Offered>, Vec<String>) {
         let (mut offered, mut hidden) = (Vec::new(), Vec::new());
         for vm in self.vms().all() {
@@ -179,7 +180,8 @@ impl Agent {
         self.memories().left.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The memory of a VM that is about to be released, if it is to be kept. Ordinary memory ends with its QEMU, and is copied.
+    /// The memory of a VM that is about to be released, if it is to be kept. Ordinary memory ends
+    /// with its QEMU, and is copied.
     pub async fn outliving(&self, name: &str) -> Option<Arc<GuestMemory>> {
         let vm = self.vms().get(name).ok()?;
         let memory = vm.memory().filter(|memory| self.may_keep(memory))?;
@@ -196,7 +198,8 @@ impl Agent {
         None
     }
 
-    /// Huge pages are not kept: the host has set them aside for VMs, and counts those that are free.
+    /// Huge pages are not kept: the host has set them aside for VMs, and counts those that are
+    /// free.
     fn may_keep(&self, memory: &GuestMemory) -> bool {
         memory.bytes() <= self.left_ceiling() && !memory.is_huge()
     }
@@ -214,7 +217,8 @@ impl Agent {
         self.make_room(0);
     }
 
-    /// Gives up what is kept of VMs that have moved away where a VM of so many bytes needs the room.
+    /// Gives up what is kept of VMs that have moved away where a VM of so many bytes needs the
+    /// room.
     pub fn make_room(&self, bytes: u64) {
         if let Some(rack) = self.rack() {
             rack.bases.let_go(true);

@@ -1,4 +1,5 @@
-//! Slow operations of migrations: preparation, both sessions, actions on VMs. Each reports its result.
+//! Slow operations of migrations: preparation, both sessions, actions on VMs. Each reports its
+//! result.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -84,7 +85,8 @@ async fn prepare_vm(agent: &Agent, order: &PrepareTarget) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Has the site make its networks and storage ready for a VM. Of a domain nothing is known yet that it could use.
+/// Has the site make its networks and storage ready for a VM. Of a domain nothing is known yet that
+/// it could use.
 async fn begins_to_arrive(
     agent: &Agent,
     order: &PrepareTarget,
@@ -134,12 +136,14 @@ pub async fn act(agent: &Agent, act: Act) -> Event {
         }
     }
     let acted = vms.act(&act).await;
-    // Unless the settings say otherwise, nothing keeps the bytes of a VM that is gone, except for the VMs that follow it.
+    // Unless the settings say otherwise, nothing keeps the bytes of a VM that is gone, except for
+    // the VMs that follow it.
     if let (Ok(true), Some((name, memory))) = (&acted, leaves) {
         agent.keep_left(&name, memory);
     }
     match &acted {
-        // Orders may come more than once, and late: what this one asks for is done, or not wanted any more.
+        // Orders may come more than once, and late: what this one asks for is done, or not wanted
+        // any more.
         Err(error @ VmError::Refused(Refusal::OtherMigration(..))) => {
             debug!(id = %act.migration, error = %causes(&error), "a late order to {}", act.what);
         }
@@ -288,8 +292,8 @@ async fn stays(vm: &Vm) {
     vm.give_settings_back().await;
 }
 
-/// Has a VM release the devices of its host: it cannot migrate with them. What it has released it gets back when its move is undone.
-/// The VM of a group first waits until that is `suspended`.
+/// Has a VM release the devices of its host: it cannot migrate with them. What it has released it
+/// gets back when its move is undone. The VM of a group first waits until that is `suspended`.
 async fn release(
     agent: Agent,
     id: MigrationId,
@@ -340,7 +344,8 @@ async fn obeying(
     }
 }
 
-/// libvirt starts the QEMU of a target only for a domain that has released its devices. A guest that is shut down needs no memory.
+/// libvirt starts the QEMU of a target only for a domain that has released its devices. A guest
+/// that is shut down needs no memory.
 fn can_seed(spec: &VmSpec) -> bool {
     !spec.is_domain() && !spec.moves_off()
 }
@@ -404,9 +409,11 @@ pub async fn send(
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
     let watched = vm.clone();
     let session = source::run(spec, parts, async move { watched.died().await }, queue, notices);
-    // In one task: a session that cannot be heard any more must not wait for answers. What it has said comes before its end.
+    // In one task: a session that cannot be heard any more must not wait for answers. What it has
+    // said comes before its end.
     let (mut report, mut meter) = tokio::join!(session, pass_notices(agent, id, &vm, notice_queue));
-    // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and libvirt for that.
+    // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and
+    // libvirt for that.
     report.totals.wire_bytes += disks.map_or(0, |disks| disks.wire_bytes());
     if report.outcome == Outcome::Moved {
         console::follow(agent, id, &vm, target).await;
@@ -425,7 +432,8 @@ fn source_over(id: MigrationId, vm: &Vm, end: SessionEnd) -> Event {
     Event::SourceOver(id, SessionEnd { powered_off: vm.is_dead() && vm.powered_off(), ..end })
 }
 
-/// The end of a source session whose task was lost: QEMU says what became of the VM, for its streams are closed.
+/// The end of a source session whose task was lost: QEMU says what became of the VM, for its
+/// streams are closed.
 pub async fn lost(agent: Agent, id: MigrationId, vm: VmName) -> Event {
     let outcome = match agent.vms().get(vm.as_str()) {
         Ok(vm) => vm.after_loss().await,
@@ -452,8 +460,8 @@ fn why_not(agent: &Agent, id: MigrationId, why: &str) -> String {
     why
 }
 
-/// The outcome as QEMU's end explains it. Its migration fails before its process is gone: a session that saw only that takes
-/// the VM for running.
+/// The outcome as QEMU's end explains it. Its migration fails before its process is gone: a session
+/// that saw only that takes the VM for running.
 async fn explained(outcome: Outcome, vm: &Vm) -> Outcome {
     let why = match outcome {
         Outcome::VmLost(why) => why,

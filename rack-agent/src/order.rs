@@ -12,9 +12,6 @@ use rackferry_text::{file, print};
 use crate::args::VmCommand;
 
 /// Gives an order to the running agent, and prints its answer.
-///
-/// # Errors
-/// The order is not confirmed, or the agent does not carry it out.
 pub async fn give(config: &Config, command: VmCommand) -> Result<()> {
     let order = match command {
         VmCommand::Start { spec, force } => Order::Start { spec: read(&spec)?, force },

@@ -1,4 +1,5 @@
-//! Asks the coordinator for a VM's owner before an operator starts it here: a second copy would write to the same disks.
+//! Asks the coordinator for a VM's owner before an operator starts it here: a second copy would
+//! write to the same disks.
 
 use std::time::Duration;
 
@@ -19,9 +20,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const REPORTED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Checks that no other host owns a VM.
-///
-/// # Errors
-/// One does, or no coordinator says so; the text says what to do.
 pub async fn check(agent: &Agent, vm: &str) -> Result<(), String> {
     let mut last = Status::deadline_exceeded("no answer");
     let asking = async {
@@ -64,7 +62,8 @@ fn owned_elsewhere(answer: Option<&GetVmOwnerResponse>) -> bool {
     answer.is_some_and(|answer| !answer.host.is_empty())
 }
 
-/// Asks the coordinator that leads until it answers; none if it is of an earlier version. `last` is the latest error.
+/// Asks the coordinator that leads until it answers; none if it is of an earlier version. `last` is
+/// the latest error.
 async fn ask(
     agent: &Agent,
     vm: &str,

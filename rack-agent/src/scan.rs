@@ -1,7 +1,9 @@
-//! Scans memories of running guests for contents that arriving VMs, or those of neighbours, can use.
+//! Scans memories of running guests for contents that arriving VMs, or those of neighbours, can
+//! use.
 //!
-//! One thread of the lowest priority reads, hashes and notes; [`rackferry_agent_core::scan`] says what and how fast. It
-//! rests while VMs move from or to this host: those need the processor, and what they bring is known anyway.
+//! One thread of the lowest priority reads, hashes and notes; [`rackferry_agent_core::scan`] says
+//! what and how fast. It rests while VMs move from or to this host: those need the processor, and
+//! what they bring is known anyway.
 
 use std::collections::{HashMap, HashSet};
 use std::thread;
@@ -33,9 +35,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const NICE: i32 = 19;
 
 /// Begins to scan, if the settings give it a share of a core.
-///
-/// # Errors
-/// The thread cannot be made.
 pub fn start(agent: &Agent) -> std::io::Result<()> {
     let Some(share) = Share::of(agent.config().scan.cpu_percent) else { return Ok(()) };
     let (agent, handle) = (agent.clone(), Handle::current());

@@ -1,5 +1,5 @@
-//! The task that owns the agent's rules. It chooses the next input; the rules decide what to do. Slow operations run in
-//! tasks of their own, which report their results.
+//! The task that owns the agent's rules. It chooses the next input; the rules decide what to do.
+//! Slow operations run in tasks of their own, which report their results.
 
 use std::collections::HashMap;
 use std::future::{pending, ready};
@@ -83,9 +83,6 @@ enum Next {
 }
 
 /// Runs until the agent ends.
-///
-/// # Errors
-/// If it cannot be read which cluster of coordinators is followed.
 pub async fn run(agent: Agent, inputs: mpsc::Receiver<Input>) -> anyhow::Result<()> {
     let cluster = Cluster::open(&agent.config().state_dir)?;
     agent.learn_coordinators(cluster.coordinators(&agent.config().coordinator).to_vec());
@@ -268,7 +265,8 @@ impl Task {
         }
     }
 
-    /// Answers a question on the stream that it came by, if that is still up when the answer is known.
+    /// Answers a question on the stream that it came by, if that is still up when the answer is
+    /// known.
     fn answer(&self, check: impl Future<Output = v1::CheckReport> + Send + 'static) {
         let Some(up) = self.up.as_ref().map(Sender::downgrade) else { return };
         tokio::spawn(async move {
@@ -352,7 +350,8 @@ impl Task {
         None
     }
 
-    /// Begins something that takes time; it is told how it went. `lost` finds that out if its task panics.
+    /// Begins something that takes time; it is told how it went. `lost` finds that out if its task
+    /// panics.
     fn begin(
         &self,
         lost: impl Future<Output = Event> + Send + 'static,

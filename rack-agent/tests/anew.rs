@@ -1,4 +1,5 @@
-//! Which cluster of coordinators an agent follows: a real process, and a coordinator played by the test.
+//! Which cluster of coordinators an agent follows: a real process, and a coordinator played by the
+//! test.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod common;

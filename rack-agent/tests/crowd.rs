@@ -1,5 +1,5 @@
-//! Callers of an agent's page port that connect and do nothing, and the neighbours, which they must not keep out: a real
-//! process.
+//! Callers of an agent's page port that connect and do nothing, and the neighbours, which they must
+//! not keep out: a real process.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod common;

@@ -1,5 +1,5 @@
-//! Which callers are let in at an agent's page port, and which are not: a real process, a coordinator played by the
-//! test, and callers of every kind.
+//! Which callers are let in at an agent's page port, and which are not: a real process, a
+//! coordinator played by the test, and callers of every kind.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod common;

@@ -1,4 +1,5 @@
-//! Neighbours that are expelled, at an agent's page port: a real process, and a coordinator played by the test.
+//! Neighbours that are expelled, at an agent's page port: a real process, and a coordinator played
+//! by the test.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod common;

@@ -1,5 +1,6 @@
-//! What a hostile agent gets at another agent's page port: it has a valid certificate of the site, of a host of its own,
-//! and wants more. A real process. Poisoned specs are in `doors.rs`, crowds of idle connections in `crowd.rs`.
+//! What a hostile agent gets at another agent's page port: it has a valid certificate of the site,
+//! of a host of its own, and wants more. A real process. Poisoned specs are in `doors.rs`, crowds
+//! of idle connections in `crowd.rs`.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod common;

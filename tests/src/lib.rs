@@ -13,9 +13,9 @@
 //! # }
 //! ```
 //!
-//! One lab lives on a machine at a time (per name prefix, `RACKFERRY_LAB_PREFIX`, `rf` by default): a second
-//! one waits. Everything a lab started ends with it, also after a panic or a signal; what a killed run left
-//! behind is removed when the next lab comes up.
+//! One lab lives on a machine at a time (per name prefix, `RACKFERRY_LAB_PREFIX`, `rf` by default):
+//! a second one waits. Everything a lab started ends with it, also after a panic or a signal; what
+//! a killed run left behind is removed when the next lab comes up.
 //!
 //! * [`lab`]: hosts, links, VMs, and daemons on them.
 //! * [`libvirt`]: libvirt's daemon on hosts of the lab.

@@ -65,7 +65,8 @@ impl Process {
         self.child.as_mut()?.stdin.take()
     }
 
-    /// Takes over a process that another process of the lab started; from now on it ends with this handle.
+    /// Takes over a process that another process of the lab started; from now on it ends with this
+    /// handle.
     pub fn adopt(name: &str, pid: Pid) -> Self {
         live().processes.push(pid);
         Self { name: name.into(), child: None, pid }
@@ -161,16 +162,13 @@ impl Process {
     }
 }
 
-/// A process that does nothing until this is dropped: its sockets stay open, its kernel goes on to answer for them. A
-/// lab that ends meanwhile kills it as it is.
+/// A process that does nothing until this is dropped: its sockets stay open, its kernel goes on to
+/// answer for them. A lab that ends meanwhile kills it as it is.
 #[derive(Debug)]
 pub struct Frozen(Pid);
 
 impl Frozen {
     /// Stops it.
-    ///
-    /// # Errors
-    /// It has ended.
     pub fn new(process: Pid) -> Result<Self> {
         kill_process(process, Signal::STOP).context("a process cannot be frozen")?;
         Ok(Self(process))
@@ -199,14 +197,15 @@ fn spawn(command: &mut Command) -> io::Result<(Child, Pid)> {
     Ok((child, pid))
 }
 
-/// Whether a process exists and has not ended: one that its parent has not waited for yet is over all the same.
+/// Whether a process exists and has not ended: one that its parent has not waited for yet is over
+/// all the same.
 fn runs(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.trim().is_empty() && !rest.starts_with(" Z"))
 }
 
-/// Waits until a process that was just started shows its environment, by which other processes find it. The kernel
-/// tells of a new program's start a moment before it has that.
+/// Waits until a process that was just started shows its environment, by which other processes find
+/// it. The kernel tells of a new program's start a moment before it has that.
 fn await_environment(pid: Pid) {
     let pid = pid.as_raw_nonzero().get().unsigned_abs();
     while runs(pid) && fs::read(format!("/proc/{pid}/environ")).is_ok_and(|text| text.is_empty()) {

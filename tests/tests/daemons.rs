@@ -169,7 +169,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The steps of "Replace the CA" in docs/security.md, one after the other. At each of them every daemon may start anew.
+/// The steps of "Replace the CA" in docs/security.md, one after the other. At each of them every
+/// daemon may start anew.
 #[test]
 fn a_ca_is_replaced_and_no_host_is_locked_out() {
     if !runs_here("a_ca_is_replaced_and_no_host_is_locked_out") {

@@ -21,8 +21,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Where the guest counts its boots, above what a move keeps of the memory.
 const BOOTS: u64 = 0x10_7d00;
 
-/// A disk whose boot sector counts, and powers off when the power button is pressed and the byte at 0x7d00 is set, which it is from
-/// the start or not.
+/// A disk whose boot sector counts, and powers off when the power button is pressed and the byte at
+/// 0x7d00 is set, which it is from the start or not.
 fn disk(obeys: bool) -> Vec<u8> {
     #[rustfmt::skip]
     let code = [
@@ -73,7 +73,8 @@ impl Guests<'_> {
         self.number(rack, name, &format!("xp /1xb {BOOTS:#x}"))
     }
 
-    /// Whether the power button of a guest of rack a was pressed since it booted: bit 8 of ACPI's status register.
+    /// Whether the power button of a guest of rack a was pressed since it booted: bit 8 of ACPI's
+    /// status register.
     fn is_pressed(&self, name: &str) -> bool {
         self.number("a", name, "i /h 0x600") & 0x100 != 0
     }
@@ -103,7 +104,8 @@ impl Guests<'_> {
         fill::write(pid, 64 << 20, 0x7d00, &[1]).unwrap();
     }
 
-    /// Waits until the coordinator knows of a free device for each VM: agents report every two seconds.
+    /// Waits until the coordinator knows of a free device for each VM: agents report every two
+    /// seconds.
     fn wait_place(&self, site: &Site<'_>, from: &str, to: &str) {
         let plan = self.lab.folder().join("plan.json");
         let plan = ["plan", from, "--to", to, "--out", plan.to_str().unwrap()];
@@ -253,7 +255,8 @@ fn a_vm_that_gets_no_device_at_its_target_is_a_problem() {
     lab.down().unwrap();
 }
 
-/// An emulated device: none with VFIO migration is at hand. QEMU would not load the VM without one at the target.
+/// An emulated device: none with VFIO migration is at hand. QEMU would not load the VM without one
+/// at the target.
 #[test]
 fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
     if !runs_here("a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target") {

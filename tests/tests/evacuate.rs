@@ -1,4 +1,5 @@
-//! Evacuations of real guests: every page arrives, no VM is lost, a cancelled migration changes nothing.
+//! Evacuations of real guests: every page arrives, no VM is lost, a cancelled migration changes
+//! nothing.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::time::{Duration, Instant};
@@ -34,8 +35,8 @@ fn assert_on(site: &Site<'_>, vms: &[&str], rack: &str) {
     }
 }
 
-/// Rack a runs QEMU 7.2, rack b 10.0: there, back, and a cancelled third move. One of the guests is busy, one was
-/// started outside of Rackferry and only attached to.
+/// Rack a runs QEMU 7.2, rack b 10.0: there, back, and a cancelled third move. One of the guests is
+/// busy, one was started outside of Rackferry and only attached to.
 #[test]
 fn guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled() {
     if !runs_here("guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled") {
@@ -59,7 +60,8 @@ fn guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled() {
     lab.heartbeats().wait_ready(&["foreign-3"], BOOT).unwrap();
     site.attach_vm(lab.host("a", 1), &defs[2], &monitor).unwrap();
 
-    // Memory of an attached VM is not the agent's, so it cannot be verified at the source: it moves without.
+    // Memory of an attached VM is not the agent's, so it cannot be verified at the source: it moves
+    // without.
     site.wait_listed(&names).unwrap();
     let moved = site.cli_json(&["migrate", "foreign-3", "--to", "b-2"]).unwrap();
     assert_eq!(moved["phase"], "done", "{moved:#}");

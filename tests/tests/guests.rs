@@ -15,8 +15,8 @@ const MEMORY: u64 = 128 << 20;
 const FLAG: u64 = 0x7d00;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A disk whose boot sector writes `value` to an I/O port once the byte at [`FLAG`] is set, which it is from the start or
-/// not.
+/// A disk whose boot sector writes `value` to an I/O port once the byte at [`FLAG`] is set, which
+/// it is from the start or not.
 fn disk(port: u16, value: u16, at_once: bool) -> Vec<u8> {
     let [port_low, port_high] = port.to_le_bytes();
     let [value_low, value_high] = value.to_le_bytes();

@@ -1,4 +1,5 @@
-//! Guest memory is of the same kind after a move, and takes no more of its host. Real QEMUs without an operating system.
+//! Guest memory is of the same kind after a move, and takes no more of its host. Real QEMUs without
+//! an operating system.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::process::Command;
@@ -37,7 +38,8 @@ fn pid_on(lab: &Lab, host: &str) -> u32 {
     qemu.pid.as_raw_nonzero().get().cast_unsigned()
 }
 
-/// Starts a VM that uses little, and moves it three times. Gives the resident bytes and the pause in milliseconds of each move.
+/// Starts a VM that uses little, and moves it three times. Gives the resident bytes and the pause
+/// in milliseconds of each move.
 fn three_moves(lab: &Lab, mib: u64, more: &[&str]) -> [(u64, u64); 3] {
     let settings = Settings { guest_memory_mib: mib, ..Settings::default() };
     let site = Site::up(lab, settings).unwrap();
@@ -137,7 +139,8 @@ fn compare(peer: &str, stock: [(u64, u64); 3], ours: [(u64, u64); 3]) {
     }
 }
 
-/// As [`three_moves`], from QEMU to QEMU. The pause lasts from the source's STOP to the target's RESUME.
+/// As [`three_moves`], from QEMU to QEMU. The pause lasts from the source's STOP to the target's
+/// RESUME.
 fn three_stock_moves(lab: &Lab, mib: u64) -> [(u64, u64); 3] {
     let mut source = stock_qemu(lab, "a", mib, 0);
     use_some(&Ram::of(source.0.id(), mib << 20).unwrap(), "idle");

@@ -1,4 +1,5 @@
-//! Plan files and restored evacuations with real guests; guests that write faster than they are copied.
+//! Plan files and restored evacuations with real guests; guests that write faster than they are
+//! copied.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::time::Duration;
@@ -33,7 +34,8 @@ fn guests_move_as_planned_and_come_back() {
     let simulated = site.cli_json(&[&plan[..], &["--simulate"]].concat()).unwrap();
     assert_eq!(simulated["simulation"]["verdict"], "yes", "{simulated:#}");
 
-    // An operator edits it; a VM comes to the rack; then it is made anew and followed to the letter.
+    // An operator edits it; a VM comes to the rack; then it is made anew and followed to the
+    // letter.
     let text = std::fs::read_to_string(file).unwrap();
     std::fs::write(file, text.replace("\"b-1\"", "\"b-2\"")).unwrap();
     assert_eq!(site.cli_code(&["apply", file]).unwrap(), Some(2), "it was edited");
@@ -70,7 +72,8 @@ fn guests_move_as_planned_and_come_back() {
     lab.down().unwrap();
 }
 
-/// A guest that rewrites 20 MiB a second, half of it with new content, over a link that is given 40 Mbit/s.
+/// A guest that rewrites 20 MiB a second, half of it with new content, over a link that is given 40
+/// Mbit/s.
 #[test]
 fn a_guest_that_writes_too_fast_stays_or_is_stopped_as_was_asked() {
     if !runs_here("a_guest_that_writes_too_fast_stays_or_is_stopped_as_was_asked") {

@@ -15,8 +15,9 @@ const SCAN: Duration = Duration::from_secs(60);
 
 /// A guest with 256 MiB of its image in the page cache.
 ///
-/// Batches that are queued or unresolved when a VM is paused cross whole, whatever the target's rack has. By chance that is
-/// between nothing and several megabytes, for any size of VM: the image must be large beside it.
+/// Batches that are queued or unresolved when a VM is paused cross whole, whatever the target's
+/// rack has. By chance that is between nothing and several megabytes, for any size of VM: the image
+/// must be large beside it.
 fn guest(name: &str) -> VmDef {
     let mut def = VmDef::named(name).memory_mib(384).profile(Profile::Template);
     def.guest.fill_mib = 256;
@@ -65,8 +66,8 @@ fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
     let places: Vec<_> = hosts.into_iter().zip(all.map(guest)).collect();
     site.boot(&places, 3, BOOT).unwrap();
     site.wait_listed(&all).unwrap();
-    // An agent that begins anew takes all that it sees for worth knowing: there is no waiting until a guest that has just
-    // booted is at rest.
+    // An agent that begins anew takes all that it sees for worth knowing: there is no waiting until
+    // a guest that has just booted is at rest.
     let before = scans(&site, "b", "there-3");
     site.restart_agent("b-2").unwrap();
     wait_until("a guest is scanned", || scans(&site, "b", "there-3") > before);

@@ -22,7 +22,8 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How often a silent coordinator is asked whether it is there.
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// How long a leader is looked for, if there are coordinators at all: longer than an election takes.
+/// How long a leader is looked for, if there are coordinators at all: longer than an election
+/// takes.
 const FIND_WITHIN: Duration = Duration::from_secs(10);
 /// The pause between two rounds.
 const RETRY: Duration = Duration::from_millis(300);
@@ -68,9 +69,6 @@ impl Client {
     }
 
     /// Connects to the leader, or to another coordinator that answers. Cancel safe.
-    ///
-    /// # Errors
-    /// If an address is none or no coordinator answers.
     pub async fn connect_any(known: &Coordinators) -> Result<Self, Failure> {
         let (leader, other) = Self::look(known).await?;
         leader.or(other).ok_or_else(|| Failure::NoLeader(known.addresses.join(", ")))

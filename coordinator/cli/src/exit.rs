@@ -39,7 +39,6 @@ pub enum Failure {
     Unreachable {
         /// Where it should be.
         address: String,
-        /// Why.
         #[source]
         source: tonic::transport::Error,
     },
@@ -60,7 +59,6 @@ pub enum Failure {
     /// A file of loads has a mistake.
     #[error("{}: {why}", path.display())]
     Loads {
-        /// The file.
         path: std::path::PathBuf,
         /// The line, and what is wrong with it.
         why: String,
@@ -85,18 +83,14 @@ pub enum Failure {
     /// A file cannot be read.
     #[error("cannot read {}", path.display())]
     File {
-        /// The file.
         path: std::path::PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
     /// A file cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file.
         path: std::path::PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },

@@ -30,9 +30,6 @@ pub fn read(path: &Path) -> Result<Vec<VmLoad>, Failure> {
 }
 
 /// Names what a file has beside the VMs of the site.
-///
-/// # Errors
-/// If it has none of them.
 pub fn compare(path: &Path, loads: &[VmLoad], site: &BTreeSet<String>) -> Result<(), Failure> {
     let foreign: Vec<&str> =
         loads.iter().map(|load| load.vm.as_str()).filter(|vm| !site.contains(*vm)).collect();
@@ -52,7 +49,8 @@ pub fn compare(path: &Path, loads: &[VmLoad], site: &BTreeSet<String>) -> Result
     Ok(())
 }
 
-/// A comment begins with `#`, at the start of a line or behind white space. Excel writes `sep=;` into the first line.
+/// A comment begins with `#`, at the start of a line or behind white space. Excel writes `sep=;`
+/// into the first line.
 fn parse(text: &str) -> Result<Vec<VmLoad>, String> {
     let mut loads = BTreeMap::new();
     for (number, line) in (1..).zip(text.lines()) {

@@ -36,7 +36,6 @@ pub enum PlanError {
     /// It moves nothing: the coordinator would take that for a wish to plan.
     #[error("it moves no VMs")]
     Empty,
-    /// It was changed.
     #[error(
         "it was changed after it was written (digest {found} instead of {told}); make a new plan"
     )]
@@ -54,29 +53,20 @@ pub enum PlanFileError {
     /// It cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// It cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// Its content is no plan.
     #[error("{} cannot be applied: {why}", path.display())]
-    NoPlan {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        why: PlanError,
-    },
+    NoPlan { path: PathBuf, why: PlanError },
 }
 
 /// A plan and the digest of its text.
@@ -143,18 +133,12 @@ impl Plan {
     }
 
     /// Writes it in place of an earlier plan; with `force` in place of anything.
-    ///
-    /// # Errors
-    /// If the file cannot be written, or holds something else.
     pub fn write(&self, path: &Path, force: bool) -> Result<(), PlanFileError> {
         save(path, &file(self), BEGINNING, force)
             .map_err(|source| PlanFileError::Write { path: path.to_owned(), source })
     }
 
     /// Reads one that was not changed.
-    ///
-    /// # Errors
-    /// If it cannot be read, or is not as it was written.
     pub fn read(path: &Path) -> Result<Self, PlanFileError> {
         let text = read(path, SIZE_LIMIT)
             .map_err(|source| PlanFileError::Read { path: path.to_owned(), source })?;

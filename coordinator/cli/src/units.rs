@@ -24,7 +24,8 @@ impl FromStr for Millis {
 /// By how much the clock of the coordinator that leads is ahead of this machine's, milliseconds.
 static AHEAD_MS: AtomicI64 = AtomicI64::new(0);
 
-/// Takes the time from the coordinator that leads; 0 if it is of an earlier version and does not say it.
+/// Takes the time from the coordinator that leads; 0 if it is of an earlier version and does not
+/// say it.
 pub fn go_by(clock_unix_ms: u64) {
     if clock_unix_ms > 0 {
         AHEAD_MS.store(clock_unix_ms.wrapping_sub(own_unix_ms()).cast_signed(), Ordering::Relaxed);

@@ -14,7 +14,8 @@ const NAMED: usize = 3;
 /// The longest time between two lines while the numbers change.
 const QUIET: Duration = Duration::from_secs(30);
 
-/// What migrations wait for, each reason once, the most frequent first; empty if all go on or wait for their turn alone.
+/// What migrations wait for, each reason once, the most frequent first; empty if all go on or wait
+/// for their turn alone.
 pub fn of(migrations: &[Migration]) -> String {
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
     let waits = migrations.iter().filter(|one| one.ended_unix_ms == 0);
@@ -43,7 +44,8 @@ fn is_turn(reason: &WaitReason) -> bool {
     )
 }
 
-/// Lines on standard error: at once when something else is waited for, and now and then how far the work is.
+/// Lines on standard error: at once when something else is waited for, and now and then how far the
+/// work is.
 #[derive(Debug, Default)]
 pub struct Lines {
     last: Option<(Instant, String, String)>,

@@ -12,8 +12,8 @@ use crate::{
 const REPEATED_MS: u64 = 600_000;
 /// Minor events that are written at once before the rest is only counted.
 const BURST: u32 = 60;
-/// Kinds of minor events that are counted while none is written, in all and of one caller; further ones are counted
-/// together.
+/// Kinds of minor events that are counted while none is written, in all and of one caller; further
+/// ones are counted together.
 const KINDS: usize = 64;
 /// See [`KINDS`].
 const KINDS_OF_ONE: usize = 8;
@@ -37,7 +37,6 @@ impl<T> Done<T> {
 /// An act that was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The act.
     pub act: Act,
     /// The reason, as programs read it.
     pub reason: String,
@@ -92,8 +91,8 @@ impl Audit {
 }
 
 impl Fleet {
-    /// Does what a caller wants, and writes down in the same turn who wanted it and what came of it. What is refused is
-    /// not written down here: see [`Fleet::refused`].
+    /// Does what a caller wants, and writes down in the same turn who wanted it and what came of
+    /// it. What is refused is not written down here: see [`Fleet::refused`].
     ///
     /// # Errors
     /// If the turn is refused; then nothing happens.
@@ -120,8 +119,8 @@ impl Fleet {
         done.map(|done| done.value)
     }
 
-    /// Writes down that acts were refused, or counts them if there are too many. `others` were refused, too, and are
-    /// only counted.
+    /// Writes down that acts were refused, or counts them if there are too many. `others` were
+    /// refused, too, and are only counted.
     pub fn refused(
         &mut self,
         refused: Vec<Refused>,
@@ -140,8 +139,9 @@ impl Fleet {
         }
     }
 
-    /// Says whether every coordinator reads records of events. Once there is one they are written whatever is said: a
-    /// coordinator that is away may not have said it, and one that does not read them cannot come back anyway.
+    /// Says whether every coordinator reads records of events. Once there is one they are written
+    /// whatever is said: a coordinator that is away may not have said it, and one that does not
+    /// read them cannot come back anyway.
     pub fn keep_events(&mut self, all_read: bool) {
         let none = self.store.events().is_empty();
         self.audit.keeps = all_read || !none;
@@ -221,7 +221,8 @@ impl Fleet {
         }
     }
 
-    /// A second has passed: one more minor event may be written, and events may have become too old.
+    /// A second has passed: one more minor event may be written, and events may have become too
+    /// old.
     pub(crate) fn audit_tick(&mut self) {
         self.forget_events();
         if std::mem::take(&mut self.audit.begins) {

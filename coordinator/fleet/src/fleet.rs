@@ -24,12 +24,13 @@ pub struct Limits {
     pub switchovers_total: u32,
     /// How often an evacuation tries to move a VM, the first time included.
     pub attempts: u32,
-    /// Nanoseconds before an evacuation tries a VM again; doubled with every attempt, up to ten minutes.
+    /// Nanoseconds before an evacuation tries a VM again; doubled with every attempt, up to ten
+    /// minutes.
     pub retry_pause_ns: u64,
     /// The same for a VM that did not converge.
     pub non_converged_retry_ns: u64,
-    /// Nanoseconds after which a move that cannot have begun looks for another target. Ownership never
-    /// depends on it.
+    /// Nanoseconds after which a move that cannot have begun looks for another target. Ownership
+    /// never depends on it.
     pub host_silence_timeout_ns: u64,
     /// Finished evacuations, and finished single moves, kept for asking.
     pub history: usize,
@@ -37,7 +38,8 @@ pub struct Limits {
     pub events: usize,
     /// Nanoseconds for which an event is kept.
     pub events_age_ns: u64,
-    /// Bytes per second that a move should have at least on a link with a limit; more moves wait. One always may.
+    /// Bytes per second that a move should have at least on a link with a limit; more moves wait.
+    /// One always may.
     pub link_share_min: u64,
     /// Devices that migrate with their VMs from or to a host at a time. One VM always may.
     pub device_migrations_per_host: u32,
@@ -194,8 +196,9 @@ impl Fleet {
         self.finish(out);
     }
 
-    /// Ends a turn, or a client's request, whose answer shows what it has started: starts what may start, then lets the
-    /// effects out, records first. Within a batch the records wait for its end.
+    /// Ends a turn, or a client's request, whose answer shows what it has started: starts what may
+    /// start, then lets the effects out, records first. Within a batch the records wait for its
+    /// end.
     pub(crate) fn finish(&mut self, out: &mut Vec<Effect>) {
         self.advance_due_groups();
         // Before anything starts: a batch may have to stop.

@@ -1,8 +1,9 @@
 //! Pure fleet state: ownership of VMs, migrations, orders to agents.
 //!
-//! Events in, effects out: no task, no clock, no socket. [`Fleet::handle`] takes what happened at an agent,
-//! the other methods take what clients ask for; consequences are pushed to a list of [`Effect`]s whose
-//! order is the promise: whatever must be durable comes before whatever depends on it.
+//! Events in, effects out: no task, no clock, no socket. [`Fleet::handle`] takes what happened at
+//! an agent, the other methods take what clients ask for; consequences are pushed to a list of
+//! [`Effect`]s whose order is the promise: whatever must be durable comes before whatever depends
+//! on it.
 //!
 //! * [`ownership`]: the table that keeps one owner per VM, with its argument.
 //! * [`Record`]s outlive the coordinator; everything else is observed again when agents reconnect.
@@ -10,7 +11,8 @@
 //! * [`Leader`]: inputs in batches, one write or barrier for each, and what leaves behind it.
 //! * [`Topology`]: what moves cross; each link's budget is divided among them.
 
-/// Is this bug planted in a fleet? One line at its place; nothing in a build without the feature `planted-bugs`.
+/// Is this bug planted in a fleet? One line at its place; nothing in a build without the feature
+/// `planted-bugs`.
 #[cfg(feature = "planted-bugs")]
 macro_rules! planted {
     ($fleet:expr, $bug:ident) => {

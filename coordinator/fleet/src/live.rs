@@ -31,13 +31,15 @@ pub(crate) struct Live {
     pub(crate) powered_off: bool,
     /// An agent did what it was not told to do.
     pub(crate) conflict: bool,
-    /// The VM was started on its source again after the commit: what its target has loaded is older than its disks.
+    /// The VM was started on its source again after the commit: what its target has loaded is older
+    /// than its disks.
     pub(crate) restarted: bool,
     /// What the source was told that it may send, as far as its present agent has heard it.
     pub(crate) told: Option<Told>,
     /// The target has reported that it runs the VM as its own.
     pub(crate) arrived: bool,
-    /// Since then the VM has moved and its old copy is gone, but the last message of an agent is missing.
+    /// Since then the VM has moved and its old copy is gone, but the last message of an agent is
+    /// missing.
     pub(crate) awaits_last_message: Option<Moment>,
 }
 
@@ -87,7 +89,8 @@ impl CallOff {
         }
     }
 
-    /// The source must cancel, for this reason unless there was one before. What to tell it, if it was not told.
+    /// The source must cancel, for this reason unless there was one before. What to tell it, if it
+    /// was not told.
     pub(crate) fn tell(&mut self, why: &str) -> Option<String> {
         let why = match std::mem::take(self) {
             Self::No => why.to_owned(),

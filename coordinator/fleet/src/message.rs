@@ -5,8 +5,8 @@ use crate::{Change, Connection, Hello, Order, Said};
 /// Something that happened at an agent.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// An agent opened a stream and introduced itself. Its list of VMs is complete: it is sent after the
-    /// agent has looked for every QEMU it may have left behind.
+    /// An agent opened a stream and introduced itself. Its list of VMs is complete: it is sent
+    /// after the agent has looked for every QEMU it may have left behind.
     Connected(Connection, Hello),
     /// A stream is gone.
     Disconnected(Connection),
@@ -34,6 +34,5 @@ pub enum Effect {
 pub struct Notice {
     /// A human must look.
     pub urgent: bool,
-    /// What.
     pub text: String,
 }

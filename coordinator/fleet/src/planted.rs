@@ -1,4 +1,5 @@
-//! Bugs made on purpose: the simulation must find each of them. Only with the feature `planted-bugs`.
+//! Bugs made on purpose: the simulation must find each of them. Only with the feature
+//! `planted-bugs`.
 
 use crate::{
     Change, Fleet, Gate, MigrationId, Order, Outputs, Record, RunState, Standing, VmRecord,
@@ -45,13 +46,15 @@ pub enum PlantedBug {
     SaysBeforeDurable,
     /// A leader does not ask whether it still leads before it gives an order without a write.
     NoBarrier,
-    /// A copy that died after it may have run is taken for one that is gone: its source goes on with old memory.
+    /// A copy that died after it may have run is taken for one that is gone: its source goes on
+    /// with old memory.
     DiedIsGone,
     /// Another installation may speak for a host.
     ClonesAdmitted,
     /// What arrived at a host that was declared dead is taken for a copy that never ran.
     DeadIsGone,
-    /// A stopped copy is left as it is if its move is no longer remembered, though there is no other.
+    /// A stopped copy is left as it is if its move is no longer remembered, though there is no
+    /// other.
     OnlyCopyStranded,
     /// The end of a move releases nothing that waited for it.
     ForgetsWaiting,

@@ -71,7 +71,6 @@ pub enum Refusal {
         "VM {vm} takes part in {migration}; wait for its end: rackferry migration show --watch {migration}"
     )]
     VmBusy {
-        /// The VM.
         vm: VmName,
         /// The other move.
         migration: MigrationId,

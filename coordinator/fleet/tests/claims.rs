@@ -3,7 +3,8 @@
 use crate::common::{Desk, MIB, request, vm};
 use rackferry_fleet::{BootId, Connection, Event, Hello, Refusal, RunState, Topology};
 
-/// Rack a with four VMs, rack b with a host, and a host of rack e that counts itself to rack b, with a PiB of memory.
+/// Rack a with four VMs, rack b with a host, and a host of rack e that counts itself to rack b,
+/// with a PiB of memory.
 fn site(memory: &[(&str, u64)]) -> Desk {
     let mut desk = Desk::new();
     let vms = ["v1", "v2", "v3", "v4"].map(|name| vm(name, RunState::Running));

@@ -62,7 +62,8 @@ fn problems(desk: &Desk) -> Vec<Problem> {
     desk.fleet.problems("0.1.0")
 }
 
-/// libvirt ends the QEMU before it removes the definition, and the agent's report of that may come last.
+/// libvirt ends the QEMU before it removes the definition, and the agent's report of that may come
+/// last.
 #[test]
 fn an_evacuation_waits_for_a_definition_that_is_being_removed() {
     let (mut desk, a, _) = arrived();
@@ -283,7 +284,8 @@ fn advice_has_the_uuid_of_a_domain_whose_name_is_made_up() {
     assert!(problems(&desk)[0].fix.ends_with(": the-uuid)"), "{:?}", problems(&desk));
 }
 
-/// It was paused when its target's agent was restarted, so that agent did not take it for one that has arrived.
+/// It was paused when its target's agent was restarted, so that agent did not take it for one that
+/// has arrived.
 #[test]
 fn a_target_that_still_counts_as_arriving_is_told_that_it_owns_the_domain() {
     let (mut desk, a, b) = arrived();

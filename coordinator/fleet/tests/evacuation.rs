@@ -430,7 +430,8 @@ fn rack_views_follow_who_is_there() {
     assert_eq!(views(&mut desk, a1), [(3, 1)]);
 }
 
-/// What the agents are told of who may fetch contents: the rack view's members, and whether VMs are on their way to them.
+/// What the agents are told of who may fetch contents: the rack view's members, and whether VMs are
+/// on their way to them.
 fn receivers(told: Vec<(Connection, Order)>, to: Connection) -> Vec<Vec<(String, bool)>> {
     let views = told.into_iter().filter_map(|(connection, order)| match order {
         Order::RackView { members, .. } if connection == to => Some(members),

@@ -18,7 +18,6 @@ struct Site {
     c: Connection,
     /// The last order of each guest, and its agent.
     orders: BTreeMap<String, (Connection, GuestOrder)>,
-    /// Other orders.
     others: Vec<Order>,
 }
 

@@ -18,7 +18,8 @@ fn core(rate: u64) -> Topology {
     Topology { racks: racks.into(), links, ..Topology::default() }
 }
 
-/// Racks a and b with two hosts each, three VMs on each host of a, and an inventory with one link of 100 MB/s.
+/// Racks a and b with two hosts each, three VMs on each host of a, and an inventory with one link
+/// of 100 MB/s.
 fn site() -> (Desk, [Connection; 2], [Connection; 2]) {
     let mut desk = Desk::new();
     let vms = |host: &str| {

@@ -125,7 +125,8 @@ fn one_vm_that_fails_by_itself_does_not_hold_the_others() {
     assert_eq!(view.totals.done, 11);
 }
 
-/// Large VMs take long: one that fails now and then says nothing of those of other hosts, which have not even begun.
+/// Large VMs take long: one that fails now and then says nothing of those of other hosts, which
+/// have not even begun.
 #[test]
 fn a_slow_evacuation_is_not_given_up_for_one_vm_that_fails() {
     let mut desk = Desk::new();

@@ -40,7 +40,8 @@ fn import(desk: &mut Desk, policies: Vec<MovePolicy>) {
     desk.take(out);
 }
 
-/// What the migration of a VM is done with: its longest pause, and what else it may be subjected to.
+/// What the migration of a VM is done with: its longest pause, and what else it may be subjected
+/// to.
 fn moved_with(desk: &Desk, name: &str) -> (u32, Disruption) {
     let all = (1..9).filter_map(|id| desk.fleet.migration(MigrationId(id)));
     let found = all.map(|view| view.record).find(|record| record.vm.as_str() == name);

@@ -260,7 +260,8 @@ fn repairing_takes_no_old_list_for_news() {
     assert_eq!(desk.vm("web").owner.as_str(), "b1");
 }
 
-/// The migration ended while its source was cut off; the source comes back and says that it runs, too.
+/// The migration ended while its source was cut off; the source comes back and says that it runs,
+/// too.
 #[test]
 fn a_source_that_runs_after_its_vm_has_settled_is_astray_until_it_does_not() {
     let (mut desk, a, b) = committed();

@@ -54,7 +54,8 @@ fn assert_stays(desk: &Desk) {
     assert_eq!(desk.phase(1), Phase::RolledBack);
 }
 
-/// Its agent was restarted between the order to let the VM run and the note of it, and could not let it leave again.
+/// Its agent was restarted between the order to let the VM run and the note of it, and could not
+/// let it leave again.
 #[test]
 fn a_host_that_takes_its_vm_for_one_that_arrives_hears_that_it_owns_it() {
     let (mut desk, a, b) = committed();

@@ -22,7 +22,8 @@ fn moved() -> (Desk, [Connection; 3]) {
     (desk, [a1, a2, b1])
 }
 
-/// A move from its order to its end; `there` are VMs the target has already. Its source keeps `left`.
+/// A move from its order to its end; `there` are VMs the target has already. Its source keeps
+/// `left`.
 fn arrive(
     desk: &mut Desk,
     from: Connection,

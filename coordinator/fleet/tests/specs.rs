@@ -129,7 +129,8 @@ fn a_dead_vms_spec_outlives_its_hosts_reboot_until_it_is_forgotten() {
     let mut desk = Desk::new();
     let a = desk.connect("a1", "a", "boot-a", vec![with_spec(GOOD)]);
     desk.handle(Event::Disconnected(a));
-    // The host has lost its power: its agent lists what is left, perhaps without what was on a disk that is gone.
+    // The host has lost its power: its agent lists what is left, perhaps without what was on a disk
+    // that is gone.
     let dead = |spec| VmReport { run_state: RunState::Dead, ..with_spec(spec) };
     desk.connect("a1", "a", "boot-a2", vec![dead("")]);
     desk.restart();

@@ -257,7 +257,8 @@ fn a_clock_that_is_set_is_reported_and_does_not_fill_the_record() {
     assert_eq!(steps.count(), 1);
 }
 
-/// What a coordinator of an earlier version left: no mark, and the moments are those of its wall clock.
+/// What a coordinator of an earlier version left: no mark, and the moments are those of its wall
+/// clock.
 fn older(site: Site) -> Desk {
     let mut desk = site.desk;
     if let Some(Record::Numbers(numbers)) = desk.log.get_mut(&Key::Numbers) {

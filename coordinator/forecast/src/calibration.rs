@@ -1,9 +1,10 @@
 //! Errors of recent forecasts, to correct later ones.
 //!
-//! For every class of migrations (a strategy, a kind of host) and every quantity the latest errors are kept, and the intervals that
-//! were given. Their median corrects the next forecast, so a few guests that were looked at while they booted do not spoil it; and how
-//! large errors are beside their intervals makes the next intervals wider or narrower. So a VM of which little is known keeps its
-//! wider interval, and 80 of 100 intervals come true.
+//! For every class of migrations (a strategy, a kind of host) and every quantity the latest errors
+//! are kept, and the intervals that were given. Their median corrects the next forecast, so a few
+//! guests that were looked at while they booted do not spoil it; and how large errors are beside
+//! their intervals makes the next intervals wider or narrower. So a VM of which little is known
+//! keeps its wider interval, and 80 of 100 intervals come true.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +14,8 @@ use crate::Forecast;
 
 /// Errors that are kept of a class.
 const MEMORY: usize = 20;
-/// Forecasts are believed as if so many migrations had taken what was forecast: one or two that are far off change nothing.
+/// Forecasts are believed as if so many migrations had taken what was forecast: one or two that are
+/// far off change nothing.
 const BELIEF: usize = 3;
 /// The part of intervals that come true.
 const HOLD: f64 = 0.8;
@@ -31,7 +33,8 @@ struct Scale {
     error_max: f64,
 }
 
-/// Bytes and times are off by a factor: at least 2 %, at most 20 to either side; an error counts as 10 at the most.
+/// Bytes and times are off by a factor: at least 2 %, at most 20 to either side; an error counts as
+/// 10 at the most.
 const FACTORS: Scale = Scale { factors: true, width_min: 0.02, width_max: 3.0, error_max: 2.303 };
 /// Stops are longer by what hosts and devices take, whatever a guest writes: milliseconds.
 const MILLISECONDS: Scale =
@@ -77,7 +80,8 @@ struct Error {
 }
 
 impl<K: Ord> Calibration<K> {
-    /// Learns from a migration that has ended; `before` is its forecast as [`forecast`](crate::forecast) made it.
+    /// Learns from a migration that has ended; `before` is its forecast as
+    /// [`forecast`](crate::forecast) made it.
     pub fn observe(&mut self, class: K, before: &Forecast, measured: &Measured) {
         let errors = self.classes.entry(class).or_default();
         let pairs = [
@@ -90,8 +94,8 @@ impl<K: Ord> Calibration<K> {
         }
     }
 
-    /// A forecast, corrected by what was learned of its class. Until that is enough, what was learned of the class `like` it
-    /// counts, if there is one.
+    /// A forecast, corrected by what was learned of its class. Until that is enough, what was
+    /// learned of the class `like` it counts, if there is one.
     pub fn correct(&self, class: &K, like: Option<&K>, forecast: Forecast) -> Forecast {
         let none = Default::default();
         let of = |class: &K| self.classes.get(class);

@@ -8,8 +8,8 @@ use crate::Writes;
 /// Bytes on the core link of a page that is named and not sent.
 pub const REFERENCE_BYTES: f64 = 20.0;
 
-/// Of the memory of a VM of which nothing is known, the part that crosses: guests of one image need a twentieth of their
-/// memory, full ones of random content all of it.
+/// Of the memory of a VM of which nothing is known, the part that crosses: guests of one image need
+/// a twentieth of their memory, full ones of random content all of it.
 const UNKNOWN_SHARE: Estimate = Estimate { expected: 0.25, low: 0.05, high: 0.9 };
 /// Of the memory of a VM of which nothing is known, the part that it writes in a second.
 const UNKNOWN_WRITES: f64 = 0.002;
@@ -21,7 +21,8 @@ const UNKNOWN_PAGE_BYTES: f64 = 1600.0;
 pub struct Guest {
     /// Pages of guest memory.
     pub pages: f64,
-    /// Pages that cross as references: not zero, and their content crosses with another page or is there already.
+    /// Pages that cross as references: not zero, and their content crosses with another page or is
+    /// there already.
     pub references: f64,
     /// Bytes of contents that cross, compressed.
     pub new_bytes: Estimate,
@@ -44,7 +45,8 @@ impl Guest {
         }
     }
 
-    /// A VM whose memory was looked at; `new_bytes` is what of its contents the target lacks, compressed.
+    /// A VM whose memory was looked at; `new_bytes` is what of its contents the target lacks,
+    /// compressed.
     ///
     /// What was not looked at of `memory_bytes` is taken to be like the rest.
     pub fn known(memory_bytes: u64, content: &VmContent, new_bytes: Estimate) -> Self {
@@ -68,8 +70,9 @@ impl Guest {
         }
     }
 
-    /// The same VM after others to which `part` of its new contents is similar: over a short link only differences cross. The fewer pages
-    /// sessions compress for a `link` of so many bytes per second, the less do they look for that.
+    /// The same VM after others to which `part` of its new contents is similar: over a short link
+    /// only differences cross. The fewer pages sessions compress for a `link` of so many bytes per
+    /// second, the less do they look for that.
     #[must_use]
     pub fn resembling(self, part: f64, link: f64) -> Self {
         let beyond_whole = shortage::room(link) * self.page_bytes / PAGE_SIZE as f64;
@@ -79,7 +82,8 @@ impl Guest {
         Self { references, new_bytes: self.new_bytes * sent, ..self }
     }
 
-    /// The same VM with so many of its pages sent as they are that it sends up to so many `times` the bytes.
+    /// The same VM with so many of its pages sent as they are that it sends up to so many `times`
+    /// the bytes.
     #[must_use]
     pub fn enlarged(self, times: f64) -> Self {
         let times = times.min(PAGE_SIZE as f64 / self.page_bytes).max(1.0);

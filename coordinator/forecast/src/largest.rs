@@ -1,4 +1,5 @@
-//! Expected maximum of many uncertain figures: of a thousand pauses of typically 50 ms, one is longer.
+//! Expected maximum of many uncertain figures: of a thousand pauses of typically 50 ms, one is
+//! longer.
 
 use rackferry_dedup_index::Estimate;
 
@@ -7,8 +8,8 @@ const ODDS: f64 = 9.0;
 /// Steps in which a figure is found; each halves the interval.
 const STEPS: usize = 30;
 
-/// The largest of figures that have nothing to do with each other. Logarithms of each are taken to be distributed
-/// logistically, as its interval says to either side. 0 if all are.
+/// The largest of figures that have nothing to do with each other. Logarithms of each are taken to
+/// be distributed logistically, as its interval says to either side. 0 if all are.
 pub fn largest(figures: impl IntoIterator<Item = Estimate>) -> Estimate {
     let figures = figures.into_iter().filter(|one| one.expected > 0.0);
     let known: Vec<(f64, f64, f64)> = figures
@@ -32,7 +33,8 @@ pub fn largest(figures: impl IntoIterator<Item = Estimate>) -> Estimate {
     let reach = known.iter().map(|(middle, _, high)| middle + high).fold(f64::MIN, f64::max);
     let widest = known.iter().map(|(_, low, high)| low.max(*high)).fold(0.0, f64::max);
     let least = known.iter().map(|(middle, ..)| *middle).fold(f64::MIN, f64::max) - 2.0 * widest;
-    // Odds of 9 to the power of the width: so much further there is less than one in a thousand million.
+    // Odds of 9 to the power of the width: so much further there is less than one in a thousand
+    // million.
     let most = reach + widest * 10.0;
     let at = |probability: f64| {
         let (mut low, mut high) = (least, most);
@@ -63,7 +65,8 @@ mod tests {
     #[test]
     fn of_many_one_is_far_above_the_middle() {
         let (ten, thousand) = (largest([STOP; 10]), largest([STOP; 1000]));
-        // 0.933 to the power of ten is a half: odds of 14 to one, 1.2 times the interval above the middle.
+        // 0.933 to the power of ten is a half: odds of 14 to one, 1.2 times the interval above the
+        // middle.
         assert!((114.0..116.0).contains(&ten.expected), "{ten:?}");
         assert!(thousand.low > ten.expected && thousand.expected > 2.0 * ten.expected);
         let with_another = largest([STOP, Estimate::exact(1000.0)]);

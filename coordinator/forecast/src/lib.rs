@@ -1,12 +1,15 @@
 //! Forecasts of migrations: bytes, duration and pauses. Pure: no clock, no I/O.
 //!
-//! * [`Writes`]: how much of its memory a guest writes in a time, from two windows in which its writes were counted.
+//! * [`Writes`]: how much of its memory a guest writes in a time, from two windows in which its
+//!   writes were counted.
 //! * [`Guest`]: what is known of a VM's memory, and what of it the target rack lacks.
-//! * [`forecast()`]: one migration, pass by pass, judged by the rule that sessions themselves go by.
+//! * [`forecast()`]: one migration, pass by pass, judged by the rule that sessions themselves go
+//!   by.
 //! * [`diverges()`]: whether a VM is not expected to converge even if it moves alone.
 //! * [`timetable()`]: many migrations that share links and hosts: when each begins and ends.
 //! * [`largest()`]: the longest of many stops.
-//! * [`Calibration`]: how far off forecasts have been lately; corrects the next ones and widens their intervals.
+//! * [`Calibration`]: how far off forecasts have been lately; corrects the next ones and widens
+//!   their intervals.
 //!
 //! Intervals ([`Estimate`]) hold for 80 migrations of 100.
 

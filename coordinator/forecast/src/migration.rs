@@ -3,8 +3,8 @@
 //! > V0 = contents the target lacks + references,  T0 = max(V0 / link, memory / host)
 //! > V(i+1) = g(T(i)) pages at their compressed size,  T(i+1) = max(V(i+1) / link, g(T(i)) / host)
 //!
-//! The rule is the session's own code ([`predict`], [`Convergence`]), so a forecast knows of raised limits and of migrations that
-//! are given up as soon as sessions do.
+//! The rule is the session's own code ([`predict`], [`Convergence`]), so a forecast knows of raised
+//! limits and of migrations that are given up as soon as sessions do.
 
 use std::time::Duration;
 
@@ -18,18 +18,21 @@ use rackferry_model::{Compress, MoveOptions};
 
 use crate::{Guest, REFERENCE_BYTES};
 
-/// What every migration takes beside its copy, seconds: its target is prepared, its VM switches over, both sides end.
+/// What every migration takes beside its copy, seconds: its target is prepared, its VM switches
+/// over, both sides end.
 pub const FIXED_SECONDS: f64 = 1.5;
 /// Looks of a session at its VM are this far apart: no pass is judged sooner.
 const PASS_SECONDS_MIN: f64 = 0.06;
 /// What a busy guest may write more, and a calm one less, than when it was counted.
 const WRITES_OFF: f64 = 1.5;
-/// What a stop may take longer or shorter than its bytes say: devices differ, and how much time hosts have for them.
+/// What a stop may take longer or shorter than its bytes say: devices differ, and how much time
+/// hosts have for them.
 const STOP_OFF: f64 = 4.0;
-/// What a session's own forecast of the stop leaves out, because waiting changes nothing of it: the commit, the source's end, the
-/// target's start. Milliseconds.
+/// What a session's own forecast of the stop leaves out, because waiting changes nothing of it: the
+/// commit, the source's end, the target's start. Milliseconds.
 const HANDOVER_MS: f64 = 12.0;
-/// No session makes more passes before it gives up or stops its VM: four limits of 5 s each, in passes of 60 ms.
+/// No session makes more passes before it gives up or stops its VM: four limits of 5 s each, in
+/// passes of 60 ms.
 const PASSES_MAX: u32 = 1000;
 /// Steps in which a sufficient rate is found; each halves the factor.
 const STEPS: usize = 24;
@@ -56,7 +59,8 @@ pub enum Ending {
     Disrupts(u32),
     /// It writes faster than is sent, and the migration is given up.
     GivesUp {
-        /// The least rate of the link at which it converges, bytes per second; none if its hosts are too slow.
+        /// The least rate of the link at which it converges, bytes per second; none if its hosts
+        /// are too slow.
         needs_rate: Option<f64>,
     },
 }

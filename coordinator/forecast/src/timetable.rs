@@ -1,7 +1,8 @@
 //! Timetable of many migrations that share links and hosts.
 //!
-//! Data flow as a fluid: whenever a migration begins or ends, those under way get fair shares of the links they cross and of
-//! the hosts they keep busy, by the coordinator's own division. Each starts in turn as soon as its hosts have a place.
+//! Data flow as a fluid: whenever a migration begins or ends, those under way get fair shares of
+//! the links they cross and of the hosts they keep busy, by the coordinator's own division. Each
+//! starts in turn as soon as its hosts have a place.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -46,11 +47,11 @@ pub struct Job {
 pub struct Span {
     /// Its first order.
     pub start: f64,
-    /// Its end.
     pub end: f64,
 }
 
-/// When each of these migrations is under way. They begin in this order as far as hosts have places for them.
+/// When each of these migrations is under way. They begin in this order as far as hosts have places
+/// for them.
 pub fn timetable(site: &Site, jobs: &[Job]) -> Vec<Span> {
     let mut spans = vec![Span::default(); jobs.len()];
     let mut waiting = Waiting::new(site, jobs);
@@ -243,7 +244,8 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// No time is below what the lane and the hosts need, nor above what they need one after the other.
+        /// No time is below what the lane and the hosts need, nor above what they need one after
+        /// the other.
         #[test]
         fn times_are_between_their_bounds(
             moves in prop::collection::vec((0usize..4, 4usize..8, 0.0f64..2e9), 1..30),

@@ -1,19 +1,21 @@
 //! Amount of memory that a guest writes over time.
 //!
-//! A guest writes a hot part of its memory again and again, and the rest now and then: after a time T it has written
+//! A guest writes a hot part of its memory again and again, and the rest now and then: after a time
+//! T it has written
 //!
 //! > g(T) = W (1 - e^(-d T / W)) + c T
 //!
-//! distinct pages. W is the hot part, d the rate at which it is written at first, c the rate at which other pages are.
-//! QEMU counts such pages (`calc-dirty-rate`) in windows; two windows of different lengths separate W from c.
+//! distinct pages. W is the hot part, d the rate at which it is written at first, c the rate at
+//! which other pages are. QEMU counts such pages (`calc-dirty-rate`) in windows; two windows of
+//! different lengths separate W from c.
 
 use rackferry_dedup_index::DirtyWindow;
 
-/// Of the growth between the windows, the part that is taken to go on for ever. Two windows cannot tell: all of it may be
-/// a hot part that is not yet complete, or none.
+/// Of the growth between the windows, the part that is taken to go on for ever. Two windows cannot
+/// tell: all of it may be a hot part that is not yet complete, or none.
 const LASTING: f64 = 0.5;
-/// A hot part that is complete within the shorter window may have been complete much sooner. It is taken to have been written
-/// this many times over.
+/// A hot part that is complete within the shorter window may have been complete much sooner. It is
+/// taken to have been written this many times over.
 const OVER_MOST: f64 = 3.0;
 /// Steps in which the hot part is found; each halves the interval.
 const STEPS: usize = 50;
@@ -30,8 +32,8 @@ pub struct Writes {
 }
 
 impl Writes {
-    /// Writes that agree with what was counted: with the shortest and the longest window. One window alone is taken for a
-    /// steady rate. None if nothing was counted.
+    /// Writes that agree with what was counted: with the shortest and the longest window. One
+    /// window alone is taken for a steady rate. None if nothing was counted.
     pub fn fit(windows: &[DirtyWindow]) -> Option<Self> {
         let known = windows.iter().filter(|window| window.milliseconds > 0);
         let point =
@@ -41,14 +43,16 @@ impl Writes {
         if long <= short {
             return Some(Self::steady(more / short));
         }
-        // Distinct pages never become fewer, nor do they grow faster than at first; noise may say so.
+        // Distinct pages never become fewer, nor do they grow faster than at first; noise may say
+        // so.
         let most = most.clamp(more, more * long / short);
         let cold_rate = LASTING * (most - more) / (long - short);
         let (hot_short, hot_long) = (more - cold_rate * short, most - cold_rate * long);
         if hot_short <= 0.0 || hot_long >= hot_short * long / short * 0.999 {
             return Some(Self::steady(most / long));
         }
-        // With x = e^(-d short / W), hot_long / hot_short = (1 - x^(long / short)) / (1 - x), which rises with x.
+        // With x = e^(-d short / W), hot_long / hot_short = (1 - x^(long / short)) / (1 - x), which
+        // rises with x.
         let (mut low, mut high) = ((-OVER_MOST).exp(), 1.0);
         for _ in 0..STEPS {
             let x: f64 = (low + high) / 2.0;

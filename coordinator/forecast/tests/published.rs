@@ -1,8 +1,9 @@
 //! Forecasts against published measurements of others.
 //!
-//! `mvm.csv` has the 2,000 live migrations of V. Kherbache, "Scheduling live-migrations of virtual machines" (2016): 50
-//! plans of 10 VMs, each carried out four times by stock QEMU between four hosts of Grid'5000 (the figures of `accuracy/` in
-//! github.com/btrplace/kherbache-thesis). Every guest wrote 96 MB within 2 s and 2 MB/s beside that.
+//! `mvm.csv` has the 2,000 live migrations of V. Kherbache, "Scheduling live-migrations of virtual
+//! machines" (2016): 50 plans of 10 VMs, each carried out four times by stock QEMU between four
+//! hosts of Grid'5000 (the figures of `accuracy/` in github.com/btrplace/kherbache-thesis). Every
+//! guest wrote 96 MB within 2 s and 2 MB/s beside that.
 
 use rackferry_dedup_index::{DirtyWindow, PAGE_SIZE};
 use rackferry_forecast::{

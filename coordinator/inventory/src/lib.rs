@@ -1,6 +1,8 @@
-//! The inventory file: YAML in, a checked [`Inventory`] out, or every mistake with its line and column.
+//! The inventory file: YAML in, a checked [`Inventory`] out, or every mistake with its line and
+//! column.
 //!
-//! Pure: text in, values out. The command line checks files with it, and the coordinator checks them again.
+//! Pure: text in, values out. The command line checks files with it, and the coordinator checks
+//! them again.
 //!
 //! * `file`: the file as it is written, unknown keys refused.
 //! * `check`: what one line says against what the others say.
@@ -28,7 +30,8 @@ pub const SIZE_LIMIT: usize = 4 << 20;
 /// Reads a file; `name` is what its mistakes are told with.
 ///
 /// # Errors
-/// Everything that is wrong with it. If it is no YAML, or has an unknown key, only the first such mistake is known.
+/// Everything that is wrong with it. If it is no YAML, or has an unknown key, only the first such
+/// mistake is known.
 pub fn read(name: &str, text: &str) -> Result<Inventory, Mistakes> {
     let found = if text.len() > SIZE_LIMIT {
         let what = format!("the file has more than {}", show_size(SIZE_LIMIT as u64));

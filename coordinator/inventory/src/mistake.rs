@@ -14,7 +14,6 @@ pub struct Mistake {
     pub line: u64,
     /// From 1, in characters.
     pub column: u64,
-    /// What is wrong.
     pub what: String,
     /// What to do.
     pub advice: String,

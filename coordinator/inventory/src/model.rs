@@ -20,25 +20,19 @@ pub struct Inventory {
     pub links: Vec<Link>,
     /// How VMs are to be moved.
     pub policies: Vec<Policy>,
-    /// Labels of VMs.
     pub vms: Vec<VmLabels>,
     /// What has no effect in it, and once had a meaning.
     pub warnings: Vec<Mistake>,
 }
 
-/// A rack.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rack {
-    /// Its name.
     pub name: String,
-    /// Its hosts.
     pub hosts: Vec<Host>,
 }
 
-/// A host.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Host {
-    /// Its name.
     pub name: String,
     /// Where it is managed.
     pub addr: Option<IpAddr>,
@@ -63,7 +57,6 @@ pub struct Host {
 /// A link, with its rate in each direction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its name.
     pub name: String,
     /// One end: a rack or a spine.
     pub a: String,
@@ -78,7 +71,6 @@ pub struct Link {
 /// How VMs are to be moved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Its name.
     pub name: String,
     /// VMs that have all these labels.
     pub matches: Labels,
@@ -93,7 +85,6 @@ pub struct Policy {
 /// Labels of a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmLabels {
-    /// The VM.
     pub name: String,
     /// Its labels, shared by all names of a range.
     pub labels: Arc<Labels>,

@@ -50,7 +50,8 @@ fn post_copy_is_accepted_with_a_warning() {
     assert!(self::site().warnings.is_empty());
 }
 
-/// The good file with one thing changed: the mistake is told with its line and column, what it is, and what to do.
+/// The good file with one thing changed: the mistake is told with its line and column, what it is,
+/// and what to do.
 #[test]
 fn mistakes_are_told_where_they_are() {
     let changed = [

@@ -1,5 +1,5 @@
-//! Independent check of solutions. It shares no code with the planner: it reads the original problem and counts sample by
-//! sample.
+//! Independent check of solutions. It shares no code with the planner: it reads the original
+//! problem and counts sample by sample.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,6 @@ pub enum Fault {
     NoTarget(VmName, HostName),
     /// A host has not the memory.
     TooFull {
-        /// The host.
         host: HostName,
         /// What it can take, bytes.
         free: u64,
@@ -53,12 +52,10 @@ pub enum Fault {
     Bytes {
         /// What it says.
         said: f64,
-        /// What was counted.
         counted: f64,
     },
     /// What VMs cost one by one is not what all cost.
     Sum {
-        /// All.
         said: f64,
         /// One by one.
         counted: f64,
@@ -67,7 +64,6 @@ pub enum Fault {
     Seconds {
         /// What it says.
         said: f64,
-        /// What was counted.
         counted: f64,
     },
     /// More crosses than with spread-by-memory, and that makes it no faster.

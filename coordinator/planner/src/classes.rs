@@ -1,7 +1,8 @@
 //! Classes of contents that are shared by the same VMs.
 //!
-//! Contents of one source rack that are held by the same VMs and can be had in the same target racks cost the same wherever
-//! these VMs go. So they are one class with the sum of their bytes; a rack of VMs of one image has few of them.
+//! Contents of one source rack that are held by the same VMs and can be had in the same target
+//! racks cost the same wherever these VMs go. So they are one class with the sum of their bytes; a
+//! rack of VMs of one image has few of them.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -10,7 +11,8 @@ use rackferry_fleet::RackName;
 
 use crate::Problem;
 
-/// Most samples of all VMs together; beyond it every second one is left out, and again. 2,000 VMs of 8 GiB have 2 million.
+/// Most samples of all VMs together; beyond it every second one is left out, and again. 2,000 VMs
+/// of 8 GiB have 2 million.
 const SAMPLES_MAX: usize = 8 << 20;
 /// Most samples times racks, for the same reason: four bytes each.
 const CELLS_MAX: usize = 256 << 20;
@@ -183,8 +185,8 @@ fn samples(problem: &Problem, epoch: u32, bits: u8) -> Vec<Sample> {
     samples
 }
 
-/// Racks that have a content of the samples, ascending. Racks may have thousands of VMs, most contents of which are not asked
-/// for.
+/// Racks that have a content of the samples, ascending. Racks may have thousands of VMs, most
+/// contents of which are not asked for.
 fn served(problem: &Problem, asked: &[Sample], epoch: u32, bits: u8) -> HashMap<u64, Vec<u32>> {
     let mut served: HashMap<u64, Vec<u32>> = HashMap::new();
     if problem.racks.iter().all(|rack| rack.served.is_empty()) {

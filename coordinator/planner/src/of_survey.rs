@@ -14,8 +14,8 @@ pub trait Memories {
 }
 
 impl Problem {
-    /// What there is to plan. Hosts go through `host_rate` bytes of guest memory per second; `diverges` says of a VM whether it
-    /// is not expected to converge.
+    /// What there is to plan. Hosts go through `host_rate` bytes of guest memory per second;
+    /// `diverges` says of a VM whether it is not expected to converge.
     pub fn new(
         survey: &Survey,
         memories: &impl Memories,

@@ -37,8 +37,8 @@ impl Brought {
     }
 }
 
-/// VMs in the order in which they move: by priority; of each, those that bring much for others first, then the largest. VMs that
-/// are not expected to converge are the last of all.
+/// VMs in the order in which they move: by priority; of each, those that bring much for others
+/// first, then the largest. VMs that are not expected to converge are the last of all.
 pub(crate) fn order(problem: &Problem, classes: &Classes, state: &State<'_>) -> Vec<usize> {
     let vms = problem.vms.len();
     let rack_of = |vm: usize| state.place(vm).map_or(0, |place| place.rack);

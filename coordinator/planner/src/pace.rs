@@ -22,7 +22,8 @@ pub struct Pace {
     pub incoming: u32,
     /// What migrations may put on each lane, bytes per second.
     pub lanes: Vec<f64>,
-    /// Numbers of the lanes from a source rack to a target rack, each with the part of the bytes that takes it.
+    /// Numbers of the lanes from a source rack to a target rack, each with the part of the bytes
+    /// that takes it.
     pub routes: BTreeMap<(RackName, RackName), Vec<(usize, f64)>>,
     /// What leaves each source host: wherever it goes, that takes its time.
     pub leaving: Vec<Load>,
@@ -31,7 +32,6 @@ pub struct Pace {
 /// VMs that leave a host or come to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// How many.
     pub vms: u32,
     /// Their memory and disks.
     pub bytes: u64,
@@ -70,8 +70,8 @@ impl Pace {
     }
 }
 
-/// Which of plans with these bytes and seconds is the best: of the fastest the one that sends least, or the other way round if
-/// bytes are preferred. There is at least one.
+/// Which of plans with these bytes and seconds is the best: of the fastest the one that sends
+/// least, or the other way round if bytes are preferred. There is at least one.
 pub fn choose(plans: &[(f64, f64)], prefer_bytes: bool) -> usize {
     let bytes = |plan: usize| plans[plan].0;
     let seconds = |plan: usize| plans[plan].1;
@@ -93,7 +93,8 @@ fn least(
     equal.min_by(|&a, &b| then(a).total_cmp(&then(b))).unwrap_or(0)
 }
 
-/// The least time in which `fits` succeeds, but for what counts as the same; `high` if it never does.
+/// The least time in which `fits` succeeds, but for what counts as the same; `high` if it never
+/// does.
 pub(crate) fn shortest(mut low: f64, mut high: f64, mut fits: impl FnMut(f64) -> bool) -> f64 {
     // From zero the geometric mean would never rise.
     low = low.max(high * f64::EPSILON);

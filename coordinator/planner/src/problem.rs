@@ -18,7 +18,6 @@ const REFERENCES: f64 = 20.0 / 4096.0;
 /// VMs that move, and racks that take them.
 #[derive(Clone, Debug, Default)]
 pub struct Problem {
-    /// The VMs.
     pub vms: Vec<Vm>,
     /// The racks, each with at least one host.
     pub racks: Vec<Rack>,
@@ -50,7 +49,6 @@ pub struct Vm {
 /// A rack that takes VMs.
 #[derive(Clone, Debug)]
 pub struct Rack {
-    /// Its name.
     pub name: RackName,
     /// Its hosts that take VMs.
     pub rooms: Vec<Room>,
@@ -64,7 +62,8 @@ impl Vm {
         self.demand.memory_bytes + self.disk_bytes
     }
 
-    /// Bytes that it sends to any other rack, beside contents that are known: disks, and references or unknown memory.
+    /// Bytes that it sends to any other rack, beside contents that are known: disks, and references
+    /// or unknown memory.
     pub(crate) fn other_bytes(&self) -> f64 {
         let part = if self.content.is_some() { REFERENCES } else { UNKNOWN };
         self.disk_bytes as f64 + self.demand.memory_bytes as f64 * part

@@ -14,7 +14,8 @@ const RACKS: usize = 4;
 /// Of many attempts to shake a solution, the last so many brought nothing: it is good.
 const CALM: usize = 200;
 
-/// Improves a solution until nothing helps, or so much `work` was done. `clusters` are VMs that are alike.
+/// Improves a solution until nothing helps, or so much `work` was done. `clusters` are VMs that are
+/// alike.
 pub(crate) fn improve(state: &mut State<'_>, clusters: &[Vec<usize>], work: u64) {
     let mut search = Search {
         // The same problem has the same solution.

@@ -1,4 +1,5 @@
-//! Expected bytes per VM when VMs with shared pages move at the same time: the first to send a page is random.
+//! Expected bytes per VM when VMs with shared pages move at the same time: the first to send a page
+//! is random.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,7 +7,8 @@ use rackferry_dedup_index::{Estimate, Tally};
 
 use crate::{Problem, classes::Classes, order::Brought, state::State};
 
-/// How many standard deviations the part that a VM sends of common contents is off from an equal one, in 80 of 100 cases.
+/// How many standard deviations the part that a VM sends of common contents is off from an equal
+/// one, in 80 of 100 cases.
 const CHANCE: f64 = 1.25;
 
 /// What a VM is likely to send of contents, compressed bytes.

@@ -14,9 +14,11 @@ use crate::{
     state::State,
 };
 
-/// In fast solutions links and hosts need at most so many times the shortest time: the more time, the fewer bytes.
+/// In fast solutions links and hosts need at most so many times the shortest time: the more time,
+/// the fewer bytes.
 const SLACKS: [f64; 2] = [1.0, 1.3];
-/// VMs of all fast solutions together, unless there are two: each is forecast, which takes seconds at a large site.
+/// VMs of all fast solutions together, unless there are two: each is forecast, which takes seconds
+/// at a large site.
 const FORECASTS: usize = 10_000;
 /// So many choices of racks are tried, or twice as many.
 const CHOICES: usize = 4;
@@ -30,7 +32,8 @@ pub struct Solution {
     pub order: Vec<usize>,
     /// What each VM costs, in the order of the problem; none if its contents are not known.
     pub costs: Vec<Option<Cost>>,
-    /// Contents that cross between racks, compressed bytes. Of VMs whose contents are known, before they write anything.
+    /// Contents that cross between racks, compressed bytes. Of VMs whose contents are known, before
+    /// they write anything.
     pub core_bytes: Estimate,
     /// What spread-by-memory would send in its place; none if it finds no place for every VM.
     pub spread_bytes: Option<f64>,
@@ -45,22 +48,22 @@ pub struct Solution {
 pub struct Cost {
     /// Contents that it is the first to bring.
     pub new_bytes: Estimate,
-    /// Contents that it is likely to send: what VMs on their way side by side have in common comes from each of them in part.
+    /// Contents that it is likely to send: what VMs on their way side by side have in common comes
+    /// from each of them in part.
     pub sent_bytes: Estimate,
-    /// How far that may be off for this VM, to the others' account: which of them is the first with a page is chance.
+    /// How far that may be off for this VM, to the others' account: which of them is the first with
+    /// a page is chance.
     pub chance_bytes: f64,
     /// Contents that VMs before it bring to the same rack.
     pub shared_bytes: f64,
     /// Contents that the rack has already.
     pub served_bytes: f64,
-    /// The next best rack, and how many bytes more would cross if the VM went there; none if there is one rack.
+    /// The next best rack, and how many bytes more would cross if the VM went there; none if there
+    /// is one rack.
     pub elsewhere: Option<(RackName, f64)>,
 }
 
 /// Plans. Takes some seconds for thousands of VMs.
-///
-/// # Errors
-/// If there is no place for every VM.
 pub fn plan(problem: &Problem) -> Result<Solution, Unplaceable> {
     let classes = Classes::new(problem);
     let (mut found, spread_bytes) = candidates(problem, &classes)?;
@@ -70,10 +73,8 @@ pub fn plan(problem: &Problem) -> Result<Solution, Unplaceable> {
     Ok(solution(problem, &classes, best, spread_bytes))
 }
 
-/// Plans that are worth a forecast: one that sends little, spread-by-memory, and some that are fast. At least one.
-///
-/// # Errors
-/// If there is no place for every VM.
+/// Plans that are worth a forecast: one that sends little, spread-by-memory, and some that are
+/// fast. At least one.
 pub fn plans(problem: &Problem) -> Result<Vec<Solution>, Unplaceable> {
     let classes = Classes::new(problem);
     let (found, spread_bytes) = candidates(problem, &classes)?;
@@ -117,8 +118,8 @@ fn candidates<'a>(
     Ok((found, spread_bytes))
 }
 
-/// Solutions in which no link or host needs much longer than it must: less than `slowest`. Some leave out slow ways, on which
-/// guests may write faster than is sent.
+/// Solutions in which no link or host needs much longer than it must: less than `slowest`. Some
+/// leave out slow ways, on which guests may write faster than is sent.
 fn fast<'a>(
     problem: &'a Problem,
     classes: &'a Classes,
@@ -146,7 +147,8 @@ fn fast<'a>(
     found
 }
 
-/// Racks to use: all, or all but the slowest, as many of them as may be tried; and if there are few, all but any one.
+/// Racks to use: all, or all but the slowest, as many of them as may be tried; and if there are
+/// few, all but any one.
 fn choices(state: &State<'_>) -> Vec<Vec<bool>> {
     let racks = state.racks();
     let mut order: Vec<usize> = (0..racks).collect();
@@ -170,9 +172,6 @@ fn least_seconds(problem: &Problem) -> f64 {
 }
 
 /// Spreads VMs by memory, whatever they hold, and says what that costs.
-///
-/// # Errors
-/// If there is no place for every VM.
 pub fn plan_by_memory(problem: &Problem) -> Result<Solution, Unplaceable> {
     let classes = Classes::new(problem);
     let mut spread = State::new(problem, &classes);
@@ -181,15 +180,17 @@ pub fn plan_by_memory(problem: &Problem) -> Result<Solution, Unplaceable> {
     Ok(solution(problem, &classes, spread, Some(spread_bytes)))
 }
 
-/// What it costs if VMs go to these hosts, one for each; none if a host is not there or does not take its VM.
+/// What it costs if VMs go to these hosts, one for each; none if a host is not there or does not
+/// take its VM.
 pub fn assess(problem: &Problem, hosts: &[HostName]) -> Option<Solution> {
     let classes = Classes::new(problem);
     let mut state = State::new(problem, &classes);
     start::given(problem, &mut state, hosts).then(|| solution(problem, &classes, state, None))
 }
 
-/// What each VM would bring to each rack if no other one went there: compressed bytes of the contents that the rack lacks, in the
-/// order of the racks. None for VMs whose contents are not known.
+/// What each VM would bring to each rack if no other one went there: compressed bytes of the
+/// contents that the rack lacks, in the order of the racks. None for VMs whose contents are not
+/// known.
 pub fn lacking(problem: &Problem) -> Vec<Option<Vec<Estimate>>> {
     let classes = Classes::new(problem);
     let of_rack = |vm: usize, rack: usize| {
@@ -291,7 +292,8 @@ fn elsewhere(problem: &Problem, state: &mut State<'_>, vm: usize) -> Option<(Rac
     Some((problem.racks[next].name.clone(), costs[next] - costs[here.rack]))
 }
 
-/// Contents that no target has cross at least once from each source rack, unless its VMs may stay in it.
+/// Contents that no target has cross at least once from each source rack, unless its VMs may stay
+/// in it.
 fn bound(problem: &Problem, classes: &Classes) -> f64 {
     let mut brought = Brought::new(classes, 1);
     let mut sum = Tally::default();

@@ -50,7 +50,8 @@ pub(crate) fn clusters(problem: &Problem, classes: &Classes) -> Vec<Vec<usize>> 
     groups
 }
 
-/// Places group after group, the largest first, where least is missing. False if a VM has found no place.
+/// Places group after group, the largest first, where least is missing. False if a VM has found no
+/// place.
 pub(crate) fn together(state: &mut State<'_>, clusters: &[Vec<usize>]) -> bool {
     let memory = |group: &[usize], state: &State<'_>| -> u64 {
         group.iter().map(|&vm| state.rooms.need(vm)).sum()
@@ -80,9 +81,6 @@ pub(crate) fn together(state: &mut State<'_>, clusters: &[Vec<usize>]) -> bool {
 }
 
 /// Spreads all VMs by memory, as if nothing was known of their contents.
-///
-/// # Errors
-/// If they do not fit.
 pub(crate) fn spread(problem: &Problem, state: &mut State<'_>) -> Result<(), Unplaceable> {
     let rooms: Vec<Room> = problem.racks.iter().flat_map(|rack| &rack.rooms).cloned().collect();
     let demands: Vec<Demand> = problem.vms.iter().map(|vm| vm.demand.clone()).collect();
@@ -107,8 +105,8 @@ pub(crate) fn given(problem: &Problem, state: &mut State<'_>, hosts: &[HostName]
         })
 }
 
-/// Spreads the VMs of each rack over its hosts anew, if that is possible: by memory, as far as that delays nothing. Swaps leave
-/// some fuller than others.
+/// Spreads the VMs of each rack over its hosts anew, if that is possible: by memory, as far as that
+/// delays nothing. Swaps leave some fuller than others.
 pub(crate) fn even_out(problem: &Problem, state: &mut State<'_>) {
     // Hosts that are busy for half the time that others need are not waited for.
     let short = state.of_lanes().max(problem.pace.leaving()) / 2.0;

@@ -7,8 +7,8 @@ use crate::{Pace, Problem, classes::Classes, rooms::Rooms};
 /// A change that saves a smaller part is none: it may be rounding.
 const LEAST_GAIN: f64 = 1e-9;
 
-/// A byte on the slowest way seems to cost this part more than one on a way that takes no time, when a VM looks for a rack. That
-/// decides where nothing else does, and is no gain by itself.
+/// A byte on the slowest way seems to cost this part more than one on a way that takes no time,
+/// when a VM looks for a rack. That decides where nothing else does, and is no gain by itself.
 pub(crate) const SLOW: f64 = 0.005;
 
 /// Where a VM goes.
@@ -139,7 +139,8 @@ impl<'a> State<'a> {
         self.members[place.rack].push(vm as u32);
     }
 
-    /// A VM goes to a rack if one of its hosts takes it, and the lanes carry what it sends, before the deadline.
+    /// A VM goes to a rack if one of its hosts takes it, and the lanes carry what it sends, before
+    /// the deadline.
     pub(crate) fn put_in_rack(&mut self, vm: usize, rack: usize) -> bool {
         let host = self.rooms.find(rack, vm).filter(|_| self.open[rack]);
         let Some(host) = host else { return false };
@@ -166,8 +167,8 @@ impl<'a> State<'a> {
         Some(place)
     }
 
-    /// Finds other hosts in their racks for VMs, each of which takes what comes to it in this time. False if there are none: then
-    /// all is as before.
+    /// Finds other hosts in their racks for VMs, each of which takes what comes to it in this time.
+    /// False if there are none: then all is as before.
     pub(crate) fn place_anew(&mut self, vms: &[usize], deadline: f64) -> bool {
         let old: Vec<Place> = vms.iter().filter_map(|&vm| self.places[vm]).collect();
         vms.iter().zip(&old).for_each(|(&vm, place)| self.rooms.give_back(place.host, vm));
@@ -199,8 +200,8 @@ impl<'a> State<'a> {
         &self.members[rack]
     }
 
-    /// Takes VMs out, lets `change` find other places for them, and keeps these if all have one and it costs less. Else
-    /// everything is as it was.
+    /// Takes VMs out, lets `change` find other places for them, and keeps these if all have one and
+    /// it costs less. Else everything is as it was.
     pub(crate) fn attempt(
         &mut self,
         vms: &[usize],

@@ -78,8 +78,8 @@ fn planted_faults_are_found() {
     planted(|_, plan| plan.bound_bytes *= 2.0, below);
 }
 
-/// VMs of one size change places until more crosses than with spread-by-memory. All figures of the plan are right, so
-/// nothing else is wrong with it.
+/// VMs of one size change places until more crosses than with spread-by-memory. All figures of the
+/// plan are right, so nothing else is wrong with it.
 #[test]
 fn a_plan_that_is_worse_than_spread_is_found() {
     let (mut problem, solution) = good();

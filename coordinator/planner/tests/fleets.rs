@@ -1,5 +1,5 @@
-//! Plans for generated fleets: never worse than spreading by memory, much better for similar VMs, near the optimum where it
-//! is known.
+//! Plans for generated fleets: never worse than spreading by memory, much better for similar VMs,
+//! near the optimum where it is known.
 
 mod support;
 

@@ -1,5 +1,5 @@
-//! Worlds that the generated fleets do not have: links of very different rates, hosts and racks of very different size, VMs
-//! that have nothing in common, VMs of which nothing is known.
+//! Worlds that the generated fleets do not have: links of very different rates, hosts and racks of
+//! very different size, VMs that have nothing in common, VMs of which nothing is known.
 
 #[allow(dead_code, reason = "fleets are for other tests")]
 mod support;
@@ -76,8 +76,8 @@ fn coming(solution: &Solution, rack: &str) -> usize {
     solution.hosts.iter().filter(|host| host.to_string().starts_with(rack)).count()
 }
 
-/// 10 Gbit/s to one rack, 100 Mbit/s to another one whose hosts have a little more memory: a VM takes longer there than all
-/// of them on a host of the first rack.
+/// 10 Gbit/s to one rack, 100 Mbit/s to another one whose hosts have a little more memory: a VM
+/// takes longer there than all of them on a host of the first rack.
 #[test]
 fn vms_that_share_nothing_take_the_fast_link_too() {
     let vms = (0..8).map(|number| vm(number, Some(content(&[(number, 20_000)])))).collect();
@@ -100,7 +100,8 @@ fn of_one_image() -> Vec<Vm> {
     (0..12).map(|number| vm(number, Some(content(&[(1, 500), (10 + number, 10)])))).collect()
 }
 
-/// A host is empty, three have room for all VMs as well. Links are free, so hosts are what is waited for.
+/// A host is empty, three have room for all VMs as well. Links are free, so hosts are what is
+/// waited for.
 #[test]
 fn an_empty_host_does_not_get_all_vms() {
     let racks = vec![rack("a", &[512, 64, 64, 64], vec![])];
@@ -137,8 +138,9 @@ fn who_prefers_bytes_gets_the_fewest_bytes() {
     assert!(sent <= least * 1.01, "{sent} bytes; possible are {least}");
 }
 
-/// The same without the preference, where the source's host is what is waited for: all plans are as fast. The hosts behind the
-/// narrow link have more memory, so placement by memory sends all VMs there.
+/// The same without the preference, where the source's host is what is waited for: all plans are as
+/// fast. The hosts behind the narrow link have more memory, so placement by memory sends all VMs
+/// there.
 #[test]
 fn no_plan_sends_more_than_placement_by_memory_over_links_of_other_rates_either() {
     let vms = || (0..4).map(|number| vm(number, Some(content(&[(1, 900), (10 + number, 100)]))));
@@ -164,7 +166,8 @@ fn vms_of_which_nothing_is_known_are_not_sent_over_a_slow_link() {
     assert_eq!(coming(&solution, "slow"), 0, "{:?}", loads(&solution));
 }
 
-/// A link of the same rate to each rack, and what VMs have alone is what takes time: half of them should take each link.
+/// A link of the same rate to each rack, and what VMs have alone is what takes time: half of them
+/// should take each link.
 #[test]
 fn links_share_the_work_though_one_rack_has_few_hosts() {
     let vms = || (0..20).map(|number| vm(number, Some(content(&[(1, 10), (10 + number, 1000)]))));
@@ -187,7 +190,8 @@ fn links_share_the_work_though_one_rack_has_few_hosts() {
     assert!(small.max(20 - small) <= 12, "{small} of 20 VMs take one link");
 }
 
-/// Disks of libvirt's domains go along: 100 GiB each. One rack has the VMs' contents, behind a link of 100 Mbit/s.
+/// Disks of libvirt's domains go along: 100 GiB each. One rack has the VMs' contents, behind a link
+/// of 100 Mbit/s.
 #[test]
 fn disks_take_the_fast_link() {
     struct Known(BTreeMap<VmName, Arc<VmContent>>);

@@ -69,7 +69,6 @@ impl Default for Server {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Storage {
-    /// The folder.
     pub dir: PathBuf,
     /// Entries of the log after which a snapshot replaces them.
     pub snapshot_entries: u64,
@@ -144,7 +143,8 @@ pub enum MembersError {
     Zero,
 }
 
-/// [`Limits`] by their names and units in the settings. Zero would mean that nothing ever moves: there is at least one of each.
+/// [`Limits`] by their names and units in the settings. Zero would mean that nothing ever moves:
+/// there is at least one of each.
 #[derive(Deserialize)]
 #[serde(remote = "Limits", default = "Limits::default", deny_unknown_fields)]
 struct LimitSettings {
@@ -229,9 +229,6 @@ impl Config {
     }
 
     /// The coordinators that take part in the log.
-    ///
-    /// # Errors
-    /// If the settings contradict each other.
     pub fn members(&self) -> Result<Members, MembersError> {
         let Cluster { id, peers, join } = &self.cluster;
         if *id == 0 || peers.iter().any(|peer| peer.id == 0) {
@@ -271,8 +268,9 @@ impl Config {
     }
 }
 
-/// Whether a variable is the coordinator's, by its name without `RACKFERRY_`. Others belong to other programs: those without a
-/// section, and `RACKFERRY_AGENT__KEY`, which an agent on the same host may have.
+/// Whether a variable is the coordinator's, by its name without `RACKFERRY_`. Others belong to
+/// other programs: those without a section, and `RACKFERRY_AGENT__KEY`, which an agent on the same
+/// host may have.
 fn is_section(key: &UncasedStr) -> bool {
     key.as_str().contains("__") && !key.starts_with("agent__")
 }

@@ -31,9 +31,6 @@ const TARGETS_LIMIT: usize = 100;
 const CPUS_MAX: f64 = 1e6;
 
 /// Checks a request for moves.
-///
-/// # Errors
-/// If something is missing or malformed.
 pub fn batch_request(message: v1::SubmitMovesRequest) -> Result<BatchRequest, BadMoves> {
     let v1::SubmitMovesRequest {
         origin,
@@ -74,7 +71,6 @@ fn chosen<T: FromNumber + Default>(number: i32, field: &'static str) -> Result<T
 /// What a plan is made for.
 #[derive(Clone, Debug)]
 pub struct Goal {
-    /// Its kind.
     pub objective: v1::RebalanceObjective,
     /// How far to go.
     pub bounds: Bounds,
@@ -85,9 +81,6 @@ pub struct Goal {
 }
 
 /// Checks a request for a plan that evens out loads: what of the site, and what for.
-///
-/// # Errors
-/// If something is missing or malformed.
 pub fn rebalance_request(
     message: v1::PlanRebalanceRequest,
 ) -> Result<(SiteRequest, Goal), Invalid> {

@@ -13,9 +13,6 @@ use crate::clock;
 const WINDOWS_LIMIT: usize = 8;
 
 /// What a VM's memory holds.
-///
-/// # Errors
-/// If something is missing or malformed, or figures contradict each other.
 pub fn vm_content(message: v1::VmContent) -> Result<(VmName, VmContent), Invalid> {
     if message.dirty_windows.len() > WINDOWS_LIMIT {
         return Err(Invalid("dirty_windows"));

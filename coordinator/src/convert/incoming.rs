@@ -53,9 +53,6 @@ pub fn check_report(mut report: v1::CheckReport) -> v1::CheckReport {
 }
 
 /// What an agent says to the fleet after its introduction.
-///
-/// # Errors
-/// If something is missing or malformed.
 pub fn said(message: Message, details: &mut Details) -> Result<Said, Invalid> {
     match message {
         Message::HostReport(report) => {

@@ -39,9 +39,6 @@ fn labels(inventory: &Inventory, label: &str) -> BTreeMap<VmName, String> {
 }
 
 /// Reads a file that is to be imported: its text, what the fleet decides by, and how much it is.
-///
-/// # Errors
-/// If it has a mistake; the message says where.
 pub fn import(
     message: v1::ImportInventoryRequest,
 ) -> Result<(String, Topology, v1::InventorySummary), Status> {
@@ -111,7 +108,8 @@ pub fn summary_of(text: &str) -> Option<v1::InventorySummary> {
     rackferry_inventory::read("inventory", text).ok().as_ref().map(summary)
 }
 
-/// The inventory as it stands, against what agents say; without its summary, for a file takes time to be read.
+/// The inventory as it stands, against what agents say; without its summary, for a file takes time
+/// to be read.
 pub fn inventory(fleet: &Fleet) -> v1::GetInventoryResponse {
     let Some(known) = fleet.inventory() else { return v1::GetInventoryResponse::default() };
     let hosts = fleet.hosts();

@@ -36,9 +36,6 @@ impl From<BadMoves> for Status {
 }
 
 /// VMs that each may be named once.
-///
-/// # Errors
-/// [`BadMoves::Twice`].
 pub fn each_once<'a>(
     vms: impl Iterator<Item = &'a VmName>,
 ) -> Result<BTreeSet<&'a VmName>, BadMoves> {
@@ -52,9 +49,6 @@ pub fn each_once<'a>(
 }
 
 /// Checks a request for an evacuation, and what was planned for it, if anything.
-///
-/// # Errors
-/// If something is missing or malformed.
 pub fn evacuation_request(
     mut message: v1::CreateEvacuationRequest,
 ) -> Result<(EvacuationRequest, Plan), BadMoves> {
@@ -126,9 +120,6 @@ pub fn planned_moves(moves: Vec<v1::PlannedMove>) -> Result<Vec<Move>, BadMoves>
 }
 
 /// Checks a request to bring VMs back, except for its id.
-///
-/// # Errors
-/// If something is malformed.
 pub fn restore_request(
     evacuation: EvacuationId,
     options: Option<v1::MigrationOptions>,
@@ -139,9 +130,6 @@ pub fn restore_request(
 }
 
 /// Checks limits of links; none of a link is off.
-///
-/// # Errors
-/// If one is malformed, or there are too many.
 pub fn link_limits(
     limits: Vec<v1::LinkLimit>,
 ) -> Result<Vec<(LinkName, Option<LinkLimit>)>, Invalid> {
@@ -163,9 +151,6 @@ pub fn link_limits(
 }
 
 /// Checks a request for a single move.
-///
-/// # Errors
-/// If something is missing or malformed.
 pub fn migration_request(message: v1::CreateMigrationRequest) -> Result<MigrationRequest, Invalid> {
     Ok(MigrationRequest {
         request: text(message.request_id, "request_id", 0)?,
@@ -176,9 +161,6 @@ pub fn migration_request(message: v1::CreateMigrationRequest) -> Result<Migratio
 }
 
 /// Checks a request to look at VMs: their places, and the targets.
-///
-/// # Errors
-/// If something is missing or malformed.
 pub fn check_request(message: v1::CheckVmsRequest) -> Result<(Vec<String>, Vec<String>), Invalid> {
     let targets = match message.targets {
         targets if targets.is_empty() => targets,
@@ -188,9 +170,6 @@ pub fn check_request(message: v1::CheckVmsRequest) -> Result<(Vec<String>, Vec<S
 }
 
 /// Checks whose VMs are to be recorded, and the targets.
-///
-/// # Errors
-/// If there is no place, or there are too many.
 pub fn trace_request(message: v1::GetTraceRequest) -> Result<(Vec<String>, Vec<String>), Invalid> {
     check_request(v1::CheckVmsRequest {
         places: message.places,
@@ -208,9 +187,6 @@ pub(super) fn text(text: String, field: &'static str, shortest: usize) -> Result
 }
 
 /// Checks names of racks and hosts.
-///
-/// # Errors
-/// If there are none, or too many.
 pub fn places(places: Vec<String>, field: &'static str) -> Result<Vec<String>, Invalid> {
     if places.is_empty() || places.len() > PLACES_LIMIT {
         return Err(Invalid(field));

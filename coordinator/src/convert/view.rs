@@ -10,7 +10,8 @@ use rackferry_proto::v1;
 
 use super::limit::limit;
 
-/// A migration as its message. All its times are by the clock of its end, so that what lies between them is right.
+/// A migration as its message. All its times are by the clock of its end, so that what lies between
+/// them is right.
 pub fn migration(view: &MigrationView<'_>, calendar: &Calendar) -> v1::Migration {
     let record = view.record;
     let (end, ended) = match record.stage {

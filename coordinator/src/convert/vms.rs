@@ -1,5 +1,5 @@
-//! VMs, as agents list them. Specs and properties of CPUs are most of a list and hardly change: an agent may send them once a
-//! stream, and leave them out of its lists.
+//! VMs, as agents list them. Specs and properties of CPUs are most of a list and hardly change: an
+//! agent may send them once a stream, and leave them out of its lists.
 
 use std::{collections::HashMap, mem::take, sync::Arc};
 
@@ -44,9 +44,6 @@ pub struct Details {
 
 impl Details {
     /// Takes what lists leave out.
-    ///
-    /// # Errors
-    /// If something is malformed, or there is too much of it.
     pub fn hear(&mut self, message: v1::HostDetails) -> Result<(), Invalid> {
         for v1::VmDetails { vm, spec_toml, cpu_properties } in message.vms {
             let detail = self.detail(&vm, spec_toml, cpu_properties)?;
@@ -60,10 +57,8 @@ impl Details {
         states.iter().any(|state| state.details_apart && !self.of.contains_key(&state.name))
     }
 
-    /// The VMs of a complete list. What was known of others is forgotten: their agent does the same.
-    ///
-    /// # Errors
-    /// If something is missing or malformed, or there is too much of it.
+    /// The VMs of a complete list. What was known of others is forgotten: their agent does the
+    /// same.
     pub fn vms(&mut self, states: Vec<VmState>) -> Result<Vec<VmReport>, Invalid> {
         if states.len() > VMS_LIMIT {
             return Err(Invalid("vms"));

@@ -1,4 +1,5 @@
-//! Moves the definitions of domains that are shut off: orders the [`steps`] that the fleet says are due.
+//! Moves the definitions of domains that are shut off: orders the [`steps`] that the fleet says are
+//! due.
 
 mod steps;
 #[cfg(test)]

@@ -1,6 +1,8 @@
-//! The steps of each stage of a definition's move. Any order and any answer may be lost, and a stage may be done again.
+//! The steps of each stage of a definition's move. Any order and any answer may be lost, and a
+//! stage may be done again.
 //!
-//! Invariants: a host removes the definition only after the other one was seen to have it, and at most one has autostart.
+//! Invariants: a host removes the definition only after the other one was seen to have it, and at
+//! most one has autostart.
 
 use rackferry_fleet::{
     Connection, DefinitionMove, DefinitionStage, DefinitionTask, Digests, HostName, Reach,
@@ -168,7 +170,8 @@ pub fn why_not(check: &VmCheck) -> String {
     why
 }
 
-/// Does the steps of a move's stage. Gives the move in its next stage; none if the steps are to be repeated.
+/// Does the steps of a move's stage. Gives the move in its next stage; none if the steps are to be
+/// repeated.
 pub async fn advance(agents: &impl Agents, task: &DefinitionTask) -> Option<DefinitionMove> {
     let of = &task.of;
     if of.stage == DefinitionStage::Waiting {

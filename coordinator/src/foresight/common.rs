@@ -24,8 +24,8 @@ pub struct Common {
     pub racks: Vec<u32>,
 }
 
-/// Everything that more than one of the VMs has, or a VM and a rack. `served` are the memories of the VMs that run in each rack.
-/// Sketches of another epoch than the latest are left out.
+/// Everything that more than one of the VMs has, or a VM and a rack. `served` are the memories of
+/// the VMs that run in each rack. Sketches of another epoch than the latest are left out.
 pub fn common(vms: &[Option<Arc<VmContent>>], served: &[Vec<Arc<VmContent>>]) -> Vec<Common> {
     let of_vms = vms.iter().zip(0..).filter_map(|(vm, n)| Some((n, &vm.as_ref()?.sketch)));
     let racks = served.iter().zip(RACKS..);

@@ -1,5 +1,5 @@
-//! Latest memory statistics of each VM, from its agent. Not persisted: they improve plans, and nothing depends on them.
-//! Agents send them again on every new stream.
+//! Latest memory statistics of each VM, from its agent. Not persisted: they improve plans, and
+//! nothing depends on them. Agents send them again on every new stream.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -9,7 +9,8 @@ use std::{
 use rackferry_dedup_index::VmContent;
 use rackferry_fleet::VmName;
 
-/// Most bytes of all VMs together: 50,000 VMs of 8 GiB take half of it. Beyond it those heard of longest ago are dropped.
+/// Most bytes of all VMs together: 50,000 VMs of 8 GiB take half of it. Beyond it those heard of
+/// longest ago are dropped.
 const BYTES_MAX: usize = 1 << 30;
 /// Bytes of a sample.
 const SAMPLE: usize = 9;
@@ -51,7 +52,8 @@ impl Contents {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Held for a few map operations, never across an await; a panic leaves at worst a VM without content.
+        // Held for a few map operations, never across an await; a panic leaves at worst a VM
+        // without content.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

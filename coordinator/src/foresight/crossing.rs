@@ -8,8 +8,8 @@ use rackferry_planner::lacking;
 
 use super::{Contents, outlook::link_rate, problem::problem};
 
-/// Bytes of each VM for each rack. VMs whose contents are not known are not in it, nor is any if contents of the rack are not
-/// looked for.
+/// Bytes of each VM for each rack. VMs whose contents are not known are not in it, nor is any if
+/// contents of the rack are not looked for.
 pub fn core_bytes(
     survey: &Survey,
     contents: &Contents,

@@ -1,5 +1,6 @@
-//! Foresight: plans by memory content, and forecasts of evacuations. It runs beside the driver on memory statistics of agents;
-//! nothing of it is persisted, and a plan that is out of date when it starts is refused there.
+//! Foresight: plans by memory content, and forecasts of evacuations. It runs beside the driver on
+//! memory statistics of agents; nothing of it is persisted, and a plan that is out of date when it
+//! starts is refused there.
 
 mod common;
 mod contents;
@@ -102,9 +103,6 @@ impl Foresight {
     }
 
     /// Plans an evacuation, on a thread for long work. Cancel safe: the plan is thrown away.
-    ///
-    /// # Errors
-    /// If there is no place for every VM.
     pub async fn plan(
         &self,
         survey: Survey,
@@ -124,7 +122,8 @@ impl Foresight {
         prefer_bytes: bool,
     ) -> Result<(Plan, Outlook), Refusal> {
         let problem = Problem { prefer_bytes, ..problem::problem(&survey, &self.contents) };
-        // Where contents are not looked for in the whole rack, it does not matter which VMs come to it.
+        // Where contents are not looked for in the whole rack, it does not matter which VMs come to
+        // it.
         let solutions = match (self.placement, dedup) {
             (Placement::Content, Dedup::Rack) => rackferry_planner::plans(&problem)?,
             _ => vec![rackferry_planner::plan_by_memory(&problem)?],
@@ -149,7 +148,8 @@ impl Foresight {
         Ok((survey.plan(&solution.hosts, solution.order), outlook))
     }
 
-    /// What moves will take that a client has planned; none if they are not possible any more. Cancel safe.
+    /// What moves will take that a client has planned; none if they are not possible any more.
+    /// Cancel safe.
     pub async fn assess(&self, mut survey: Survey, plan: Plan, dedup: Dedup) -> Option<Outlook> {
         let this = self.clone();
         let turn = self.plans.turn().await;
@@ -177,11 +177,8 @@ impl Foresight {
         }
     }
 
-    /// What VMs would put on links between racks if they went to each rack of a survey, bytes; as far as their contents are
-    /// known. Cancel safe.
-    ///
-    /// # Errors
-    /// If that cannot be computed.
+    /// What VMs would put on links between racks if they went to each rack of a survey, bytes; as
+    /// far as their contents are known. Cancel safe.
     pub async fn core_bytes(
         &self,
         survey: Survey,
@@ -206,7 +203,8 @@ impl Foresight {
         self.kept().batches.get(&id).cloned()
     }
 
-    /// How long an evacuation has been going on, milliseconds: times in which it was paused are not in it.
+    /// How long an evacuation has been going on, milliseconds: times in which it was paused are not
+    /// in it.
     pub fn elapsed_ms(&self, published: &Published, id: EvacuationId) -> u64 {
         let now = published.now();
         let created = published.evacuation_record(id).map_or(now, |record| record.created);

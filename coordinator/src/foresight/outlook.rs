@@ -17,12 +17,15 @@ use super::{Class, problem::rate};
 
 /// A copy sends its memory at the worst again and again; this many times is what is planned with.
 const SENT_MOST: f64 = 20.0;
-/// Of the contents that only one VM has, the part that does not cross if a VM before it has gone from the same host to the same
-/// host, for they are similar: what idle guests of one image save (docs/decisions/0042-similar-pages.md).
+/// Of the contents that only one VM has, the part that does not cross if a VM before it has gone
+/// from the same host to the same host, for they are similar: what idle guests of one image save
+/// (docs/decisions/0042-similar-pages.md).
 const SIMILAR: f64 = 0.4;
-/// It is no more than this part of what the VM has in common with others: what is random resembles nothing.
+/// It is no more than this part of what the VM has in common with others: what is random resembles
+/// nothing.
 const SIMILAR_MOST: f64 = 0.25;
-/// Hosts may be faster or slower than is assumed: so much a time is off by even if all bytes are known.
+/// Hosts may be faster or slower than is assumed: so much a time is off by even if all bytes are
+/// known.
 const TIME_OFF: f64 = 1.1;
 /// An estimate whose upper end is so many times what is expected is none.
 const WIDEST: f64 = 30.0;
@@ -32,13 +35,15 @@ const WIDEST: f64 = 30.0;
 pub struct Outlook {
     /// Of each VM.
     pub vms: BTreeMap<VmName, VmOutlook>,
-    /// All together: bytes between the racks, the time until the last VM has moved, the longest stop. `ending` says nothing.
+    /// All together: bytes between the racks, the time until the last VM has moved, the longest
+    /// stop. `ending` says nothing.
     pub all: Forecast,
     /// The same before it was corrected by what was learned; without the stop.
     pub before: Forecast,
     /// Bytes that no plan could save: contents that no target has.
     pub bound_bytes: f64,
-    /// What spread-by-memory would send in place of the contents in this plan; none if it finds no place for every VM.
+    /// What spread-by-memory would send in place of the contents in this plan; none if it finds no
+    /// place for every VM.
     pub instead_of: Option<(f64, f64)>,
     /// The plan that sends least, if it takes longer than this one.
     pub thriftiest: Option<Thriftiest>,
@@ -77,9 +82,7 @@ pub struct Thriftiest {
 /// A link in one direction, and what it has to carry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Busiest {
-    /// The link.
     pub link: LinkName,
-    /// Bytes.
     pub bytes: f64,
     /// How long that takes at what migrations may put on it, seconds.
     pub seconds: f64,
@@ -145,8 +148,9 @@ impl Outlook {
         }
     }
 
-    /// Seconds that are left when so many VMs have moved after so many seconds, pauses not counted: what is left goes on as
-    /// fast as what is done. None if nothing is done and it takes longer than was forecast.
+    /// Seconds that are left when so many VMs have moved after so many seconds, pauses not counted:
+    /// what is left goes on as fast as what is done. None if nothing is done and it takes longer
+    /// than was forecast.
     pub fn left(&self, moved: usize, elapsed: f64) -> Option<Estimate> {
         let left = self.estimate_left(moved, elapsed)?;
         // Minutes or hours: that says nothing.
@@ -184,7 +188,8 @@ fn follows(survey: &Survey, solution: &Solution) -> Vec<bool> {
     follows
 }
 
-/// What is known of a VM's memory, with these options and so many bytes per second of the links; and whether it follows another one.
+/// What is known of a VM's memory, with these options and so many bytes per second of the links;
+/// and whether it follows another one.
 fn guest(
     problem: &Problem,
     solution: &Solution,
@@ -275,7 +280,8 @@ impl Ways {
         Rates { link: self.links[vm], host: HOST_RATE / moves }
     }
 
-    /// All migrations together, and when each ends, ascending. Says of each how long it takes beside the others.
+    /// All migrations together, and when each ends, ascending. Says of each how long it takes
+    /// beside the others.
     fn all(&self, forecasts: &mut [Forecast], solution: &Solution) -> (Forecast, Vec<f64>) {
         let expected = self.spans(forecasts, solution, |bytes| bytes.expected);
         let low = self.spans(forecasts, solution, |bytes| bytes.low);

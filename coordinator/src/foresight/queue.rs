@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-/// Lets one plan be made at a time. A plan takes a core for seconds, and some GiB at a large site: many at a time would take both
-/// from the driver, whose answers let stopped VMs go on.
+/// Lets one plan be made at a time. A plan takes a core for seconds, and some GiB at a large site:
+/// many at a time would take both from the driver, whose answers let stopped VMs go on.
 #[derive(Clone, Debug)]
 pub struct PlanQueue(Arc<Semaphore>);
 
@@ -30,10 +30,8 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Does long work. Cancel safe: work that has begun comes to its end and is thrown away; the next turn comes after that.
-    ///
-    /// # Errors
-    /// If the work has panicked.
+    /// Does long work. Cancel safe: work that has begun comes to its end and is thrown away; the
+    /// next turn comes after that.
     pub async fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -51,8 +51,8 @@ impl Contents {
     }
 }
 
-/// Contents of any of these sketches, which are of one epoch. In pairs, so that no sample is copied more often than the
-/// logarithm of their number.
+/// Contents of any of these sketches, which are of one epoch. In pairs, so that no sample is copied
+/// more often than the logarithm of their number.
 fn union(mut all: Vec<Sketch>) -> Sketch {
     while all.len() > 1 {
         let pairs = all.chunks(2).map(|pair| match pair {

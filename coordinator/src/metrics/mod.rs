@@ -1,8 +1,10 @@
-//! Metrics of a coordinator. [`METRICS`] is the whole list; docs/monitor.md shows it to operators, and tests compare the two.
+//! Metrics of a coordinator. [`METRICS`] is the whole list; docs/monitor.md shows it to operators,
+//! and tests compare the two.
 //!
-//! Figures of the fleet are 0 where the coordinator does not lead, so that the sum over all coordinators is the site's.
-//! Each migration's end is counted by the coordinator that committed it: the counters of all coordinators add up, also
-//! across changes of the leader. Labels are words and names of links: none grows with the number of VMs or hosts.
+//! Figures of the fleet are 0 where the coordinator does not lead, so that the sum over all
+//! coordinators is the site's. Each migration's end is counted by the coordinator that committed
+//! it: the counters of all coordinators add up, also across changes of the leader. Labels are words
+//! and names of links: none grows with the number of VMs or hosts.
 
 mod sample;
 #[cfg(test)]
@@ -89,9 +91,6 @@ const BUCKETS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 
 const RATIOS: [f64; 11] = [0.25, 0.5, 0.7, 0.8, 0.9, 1.0, 1.1, 1.25, 1.5, 2.0, 4.0];
 
 /// Serves `/metrics`.
-///
-/// # Errors
-/// If the address cannot be listened on.
 pub fn serve(addr: SocketAddr) -> Result<(), BuildError> {
     builder()?.with_http_listener(addr).install()?;
     describe(&METRICS, VERSION);

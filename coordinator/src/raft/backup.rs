@@ -83,10 +83,6 @@ pub fn write(kept: Kept, cluster: &str, taken_unix_ms: u64) -> Result<Vec<u8>, B
     encoder.finish().map_err(BackupError::Damaged)
 }
 
-/// Reads a backup.
-///
-/// # Errors
-/// If it is none, damaged, or of a later format.
 pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
     let mut text = Vec::new();
     let decoder = zstd::Decoder::new(bytes).map_err(BackupError::Damaged)?;

@@ -25,28 +25,28 @@ const PACKED: u32 = 2;
 /// Changes that take no more JSON than this stay plain: packing gains nothing.
 const SMALL: usize = 4 << 10;
 
-/// A change of the replicated state. It is written with its version in front, so that an old log stays
-/// readable and a newer one is refused by name rather than misread.
+/// A change of the replicated state. It is written with its version in front, so that an old log
+/// stays readable and a newer one is refused by name rather than misread.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// A leader begins. Once this is applied it has seen everything before it, and the records are its to
-    /// build a fleet from.
+    /// A leader begins. Once this is applied it has seen everything before it, and the records are
+    /// its to build a fleet from.
     TakeOffice {
         /// The node that leads.
         node: NodeId,
         /// The key of the dedup domain, if the log has none yet.
         domain_key: Option<DomainKey>,
     },
-    /// Records, changed together, as the leader of a term decided. In the log of a later term it says nothing:
-    /// the leader that decided it did not know what came between.
+    /// Records, changed together, as the leader of a term decided. In the log of a later term it
+    /// says nothing: the leader that decided it did not know what came between.
     Write {
         /// The leader's term.
         term: u64,
         /// What the leader decided.
         changes: Vec<Change>,
     },
-    /// One of several entries whose changes count together, when the last of them is applied. If another leader
-    /// begins between them, none counts.
+    /// One of several entries whose changes count together, when the last of them is applied. If
+    /// another leader begins between them, none counts.
     Part {
         /// The leader's term.
         term: u64,
@@ -60,11 +60,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// What writes down changes that belong together, in this order. `read` is the latest version that every member
-    /// reads; before parts were known, one entry holds everything.
-    ///
-    /// # Errors
-    /// If a record cannot be written as JSON.
+    /// What writes down changes that belong together, in this order. `read` is the latest version
+    /// that every member reads; before parts were known, one entry holds everything.
     pub fn writes(term: u64, changes: Vec<Change>, read: u32) -> Result<Vec<Self>, PackError> {
         if read < PACKED {
             return Ok(vec![Self::Write { term, changes }]);

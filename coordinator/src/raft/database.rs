@@ -16,8 +16,8 @@ use super::NodeId;
 
 /// Where coordinators before Raft kept their records. It now holds [`TOMBSTONE`] alone.
 const RECORDS: TableDefinition<&str, &[u8]> = TableDefinition::new("records");
-/// A record those coordinators do not know, so that none of them starts on a log of ours and takes it for
-/// an empty one.
+/// A record those coordinators do not know, so that none of them starts on a log of ours and takes
+/// it for an empty one.
 const TOMBSTONE: (&str, &[u8]) = ("\"Raft\"", br#"{"raft.v1":{}}"#);
 /// Single values, as JSON by name.
 pub const META: TableDefinition<&str, &[u8]> = TableDefinition::new("raft_meta");
@@ -31,9 +31,7 @@ pub enum DatabaseError {
     /// A file cannot be opened.
     #[error("opening {path}")]
     File {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -42,7 +40,6 @@ pub enum DatabaseError {
     Value {
         /// The value.
         what: String,
-        /// The cause.
         #[source]
         source: serde_json::Error,
     },
@@ -72,11 +69,8 @@ impl<E: Into<redb::Error>> From<E> for DatabaseError {
 
 /// Opens or makes a database that only its owner may read: it holds the key of the dedup domain.
 ///
-/// A new one gets its name when it is whole: a coordinator that is killed while it makes one leaves nothing that
-/// the next cannot read.
-///
-/// # Errors
-/// If another process has it open, or it is damaged.
+/// A new one gets its name when it is whole: a coordinator that is killed while it makes one leaves
+/// nothing that the next cannot read.
 pub fn open(path: &Path) -> Result<Database, DatabaseError> {
     if !path.exists() {
         make(path)?;
@@ -100,9 +94,6 @@ fn make(path: &Path) -> Result<(), DatabaseError> {
 }
 
 /// The records of a coordinator before Raft, if the log is still one of its.
-///
-/// # Errors
-/// If one of them cannot be read.
 pub fn unconverted(database: &Database) -> Result<Option<Vec<Record>>, DatabaseError> {
     let read = database.begin_read()?;
     let table = match read.open_table(RECORDS) {
@@ -121,7 +112,8 @@ pub fn unconverted(database: &Database) -> Result<Option<Vec<Record>>, DatabaseE
     Ok((!records.is_empty()).then_some(records))
 }
 
-/// Notes that the records from before Raft are in the log, and keeps coordinators of that time away.
+/// Notes that the records from before Raft are in the log, and keeps coordinators of that time
+/// away.
 ///
 /// # Errors
 /// If it may not be durable.
@@ -137,9 +129,6 @@ pub fn close_records(database: &Database) -> Result<(), DatabaseError> {
 }
 
 /// Reads a value of [`META`].
-///
-/// # Errors
-/// If it cannot be read.
 pub fn meta<T: DeserializeOwned>(
     database: &Database,
     name: &str,
@@ -154,9 +143,6 @@ pub fn meta<T: DeserializeOwned>(
 }
 
 /// Writes a value of [`META`] within a transaction.
-///
-/// # Errors
-/// If it cannot be written.
 pub fn put_meta(
     write: &redb::WriteTransaction,
     name: &str,
@@ -167,18 +153,12 @@ pub fn put_meta(
 }
 
 /// Reads JSON of something that the error names.
-///
-/// # Errors
-/// If the bytes are no such JSON.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, DatabaseError> {
     serde_json::from_slice(bytes)
         .map_err(|source| DatabaseError::Value { what: what.to_owned(), source })
 }
 
 /// Writes JSON of something that the error names.
-///
-/// # Errors
-/// If the value cannot be written as JSON.
 pub fn encode(value: &impl Serialize, what: &str) -> Result<Vec<u8>, DatabaseError> {
     serde_json::to_vec(value)
         .map_err(|source| DatabaseError::Value { what: what.to_owned(), source })

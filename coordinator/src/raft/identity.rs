@@ -1,7 +1,7 @@
 //! Identity of a cluster: logs of separately formed clusters must never mix.
 //!
-//! A cluster is named by its first members, which all that form it together agree on. One that joins takes
-//! the name of the first coordinator that calls it, and keeps it.
+//! A cluster is named by its first members, which all that form it together agree on. One that
+//! joins takes the name of the first coordinator that calls it, and keeps it.
 
 use std::{
     collections::BTreeMap,
@@ -43,9 +43,6 @@ pub struct Identity {
 
 impl Identity {
     /// Reads the name that the log has.
-    ///
-    /// # Errors
-    /// If the log cannot be read.
     pub fn open(log: &LogStore) -> Result<Self, DatabaseError> {
         let name = log.cluster()?.map_or_else(OnceLock::new, OnceLock::from);
         Ok(Self { log: log.clone(), name: Arc::new(name) })
@@ -57,9 +54,6 @@ impl Identity {
     }
 
     /// Forms the cluster of these members, unless there is one. Not cancel safe.
-    ///
-    /// # Errors
-    /// If it cannot be written.
     pub async fn form(&self, members: &BTreeMap<NodeId, String>) -> Result<(), DatabaseError> {
         if self.name().is_empty() {
             let members: Vec<_> = members.iter().map(|(id, addr)| format!("{id}@{addr}")).collect();
@@ -69,9 +63,6 @@ impl Identity {
     }
 
     /// Checks the sender of a message; the first one is believed by a coordinator that joins.
-    ///
-    /// # Errors
-    /// If it belongs to another cluster.
     pub async fn check(&self, theirs: &str) -> Result<(), Foreign> {
         if theirs.is_empty() || theirs.len() > LIMIT {
             return Err(Foreign::Nameless);

@@ -1,8 +1,9 @@
 //! Log entries and votes in redb.
 //!
-//! An append is one transaction with one fsync. How far the log is committed rides along with the next
-//! append: it may be on disk late, never early, and it only spares the start some waiting. A purge rides
-//! along too. The vote and the removal of entries that a new leader overrules are durable at once.
+//! An append is one transaction with one fsync. How far the log is committed rides along with the
+//! next append: it may be on disk late, never early, and it only spares the start some waiting. A
+//! purge rides along too. The vote and the removal of entries that a new leader overrules are
+//! durable at once.
 
 use std::{
     fmt::Debug,
@@ -65,25 +66,16 @@ impl LogStore {
     }
 
     /// See [`database::unconverted`].
-    ///
-    /// # Errors
-    /// As there.
     pub fn unconverted(&self) -> Result<Option<Vec<Record>>, DatabaseError> {
         database::unconverted(&self.database)
     }
 
     /// See [`database::close_records`]. Not cancel safe.
-    ///
-    /// # Errors
-    /// As there.
     pub async fn close_records(&self) -> Result<(), DatabaseError> {
         self.blocking(database::close_records).await
     }
 
     /// The name of the cluster; see [`identity`](super::identity).
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub fn cluster(&self) -> Result<Option<String>, DatabaseError> {
         database::meta(&self.database, CLUSTER)
     }
@@ -102,9 +94,6 @@ impl LogStore {
     }
 
     /// Every entry from an index on, for a coordinator that does not run.
-    ///
-    /// # Errors
-    /// If one of them cannot be read.
     pub fn all_from(&self, index: u64) -> Result<Vec<Entry>, DatabaseError> {
         self.entries(index.., usize::MAX)
     }

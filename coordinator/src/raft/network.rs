@@ -80,7 +80,8 @@ impl Network {
         Ok(channel)
     }
 
-    /// The latest version of an entry that every one of these coordinators reads, as far as they have said.
+    /// The latest version of an entry that every one of these coordinators reads, as far as they
+    /// have said.
     pub fn read_by_all<'a>(&self, addrs: impl IntoIterator<Item = &'a str>) -> u32 {
         let all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let reads = |addr: &str| all.get(addr).map_or(0, |known| known.reads);

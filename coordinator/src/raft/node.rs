@@ -19,10 +19,11 @@ use super::{
 };
 use crate::config::Members;
 
-/// How often a leader is heard. How long one of its calls may take is [`APPEND_WITHIN`](super::runtime::APPEND_WITHIN).
+/// How often a leader is heard. How long one of its calls may take is
+/// [`APPEND_WITHIN`](super::runtime::APPEND_WITHIN).
 pub const HEARTBEAT: Duration = Duration::from_millis(250);
-/// A leader not heard of for so long may be followed by another; until then no other is voted for. Another
-/// random time between the two, and a follower stands for election.
+/// A leader not heard of for so long may be followed by another; until then no other is voted for.
+/// Another random time between the two, and a follower stands for election.
 pub const LEASE: Duration = Duration::from_millis(1500);
 /// See [`LEASE`].
 pub const ELECTION_MIN: Duration = Duration::from_millis(750);
@@ -79,11 +80,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the files in a folder and starts. A first start forms the cluster of the settings (more than
-    /// one node may do so: they say the same), or waits to be added. Other coordinators are called over `tls`.
-    ///
-    /// # Errors
-    /// See [`NodeError`].
+    /// Opens the files in a folder and starts. A first start forms the cluster of the settings
+    /// (more than one node may do so: they say the same), or waits to be added. Other coordinators
+    /// are called over `tls`.
     pub async fn start(
         dir: &Path,
         members: &Members,

@@ -1,16 +1,18 @@
-//! Changes to the files of a stopped coordinator: makes it the only member of a new cluster, from its own log or from a
-//! backup.
+//! Changes to the files of a stopped coordinator: makes it the only member of a new cluster, from
+//! its own log or from a backup.
 //!
-//! A log that misses what a lost majority has decided, or what came after a backup, must not decide who owns a VM: its
-//! records may say that a copy is the owner's that others have followed, and a copy that is resumed by them would be the
-//! second one. So a cluster that begins anew keeps what no agent knows, and takes its VMs from what agents report:
+//! A log that misses what a lost majority has decided, or what came after a backup, must not decide
+//! who owns a VM: its records may say that a copy is the owner's that others have followed, and a
+//! copy that is resumed by them would be the second one. So a cluster that begins anew keeps what
+//! no agent knows, and takes its VMs from what agents report:
 //!
 //! | kept | left behind |
 //! |---|---|
 //! | hosts (installations, cordons, declared dead), inventory, limits, expelled certificates, events, the key of the dedup domain | VMs and their owners, migrations, evacuations, tokens |
 //!
-//! Numbers that may have been handed out are jumped over, so that no generation, migration or crossing is used twice. The
-//! cluster has a higher incarnation, which agents keep: they refuse the coordinators of the one before.
+//! Numbers that may have been handed out are jumped over, so that no generation, migration or
+//! crossing is used twice. The cluster has a higher incarnation, which agents keep: they refuse the
+//! coordinators of the one before.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,9 +68,7 @@ pub enum OfflineError {
     /// A file cannot be moved or written.
     #[error("{}", path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -109,19 +109,13 @@ pub fn incarnation_after(records: &[Record], unix_seconds: u64) -> u64 {
 }
 
 /// Checks that no replacement of the files in a folder was cut short.
-///
-/// # Errors
-/// If one was.
 pub fn check_finished(dir: &Path) -> Result<(), OfflineError> {
     let path = dir.join(UNFINISHED);
     if path.exists() { Err(OfflineError::Unfinished(path)) } else { Ok(()) }
 }
 
-/// Reads a coordinator's folder: its snapshot, and all entries of its log. Those that it does not know to be committed
-/// count, as they would if it were elected.
-///
-/// # Errors
-/// See [`OfflineError`].
+/// Reads a coordinator's folder: its snapshot, and all entries of its log. Those that it does not
+/// know to be committed count, as they would if it were elected.
 pub fn examine(dir: &Path, node: NodeId) -> Result<Found, OfflineError> {
     let path = dir.join(FILES[1]);
     if !path.exists() {
@@ -172,12 +166,12 @@ fn kept(records: Vec<Record>, incarnation: u64) -> Vec<Record> {
     kept
 }
 
-/// Makes a coordinator's files those of the only member of a new cluster; files that were there before are kept in the
-/// folder that is returned.
+/// Makes a coordinator's files those of the only member of a new cluster; files that were there
+/// before are kept in the folder that is returned.
 ///
 /// # Errors
-/// See [`OfflineError`]. Cut short, it leaves the old files in use, or a coordinator that does not start until it is run
-/// again.
+/// See [`OfflineError`]. Cut short, it leaves the old files in use, or a coordinator that does not
+/// start until it is run again.
 pub fn begin_anew(
     dir: &Path,
     (node, addr): (NodeId, &str),
@@ -219,11 +213,8 @@ pub fn begin_anew(
     Ok(before)
 }
 
-/// Puts new files that are whole in the place of the old ones; done again after a crash. Nothing if there is nothing to
-/// finish.
-///
-/// # Errors
-/// If a file cannot be moved.
+/// Puts new files that are whole in the place of the old ones; done again after a crash. Nothing if
+/// there is nothing to finish.
 pub fn finish(dir: &Path) -> Result<bool, OfflineError> {
     let marker = dir.join(UNFINISHED);
     if !marker.exists() {
@@ -245,9 +236,6 @@ pub fn finish(dir: &Path) -> Result<bool, OfflineError> {
 }
 
 /// Makes a folder for a coordinator's files, or takes an empty one.
-///
-/// # Errors
-/// If something is in it.
 pub fn empty_folder(dir: &Path) -> Result<(), OfflineError> {
     fs::create_dir_all(dir).map_err(at(dir))?;
     let mut there = fs::read_dir(dir).map_err(at(dir))?;

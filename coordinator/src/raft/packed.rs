@@ -9,8 +9,8 @@ use thiserror::Error;
 
 use super::MESSAGE_LIMIT;
 
-/// JSON of one part, before it is compressed: what a follower reads, writes down and answers well within a heartbeat.
-/// A single record may be larger.
+/// JSON of one part, before it is compressed: what a follower reads, writes down and answers well
+/// within a heartbeat. A single record may be larger.
 const PART: usize = 512 << 10;
 /// zstd's default: its time is small beside an fsync.
 const LEVEL: i32 = 3;
@@ -36,9 +36,6 @@ pub struct Packed {
 
 impl Packed {
     /// Changes in their order, split; `texts` are their JSON, one each.
-    ///
-    /// # Errors
-    /// If they cannot be compressed.
     pub fn parts(changes: Vec<Change>, texts: &[String]) -> Result<Vec<Self>, PackError> {
         let (mut parts, mut changes) = (Vec::new(), changes.into_iter());
         let mut texts = texts;

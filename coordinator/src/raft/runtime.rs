@@ -1,8 +1,9 @@
 //! Tasks and clocks of openraft: tokio's, with a limit for appends.
 //!
-//! openraft 0.9 bounds an append, the confirmation of a read and a heartbeat by the heartbeat's interval. A follower
-//! whose disk or processor takes longer than that is then never heard of, and the leader loses its quorum although
-//! every follower answers. [`Runtime`] knows such a bound by its length and puts [`APPEND_WITHIN`] in its place.
+//! openraft 0.9 bounds an append, the confirmation of a read and a heartbeat by the heartbeat's
+//! interval. A follower whose disk or processor takes longer than that is then never heard of, and
+//! the leader loses its quorum although every follower answers. [`Runtime`] knows such a bound by
+//! its length and puts [`APPEND_WITHIN`] in its place.
 
 use std::{future::Future, time::Duration};
 
@@ -10,8 +11,8 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
 use super::node::{ELECTION_MIN, HEARTBEAT};
 
-/// How long an append may take, and the confirmation of a read: shorter than a leader may be without a quorum, far
-/// longer than a disk's worst fsync.
+/// How long an append may take, and the confirmation of a read: shorter than a leader may be
+/// without a quorum, far longer than a disk's worst fsync.
 pub const APPEND_WITHIN: Duration = Duration::from_secs(1);
 
 // A bound is known by its length: no other may have that of a heartbeat.

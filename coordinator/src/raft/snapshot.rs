@@ -1,4 +1,5 @@
-//! Snapshots of the records: their format, and the latest one, in a file of its own so that writing it delays no append.
+//! Snapshots of the records: their format, and the latest one, in a file of its own so that writing
+//! it delays no append.
 
 use std::{io::Cursor, path::Path};
 
@@ -19,7 +20,6 @@ const DATA: TableDefinition<(), &[u8]> = TableDefinition::new("snapshot");
 const META: &str = "snapshot";
 /// The latest version of contents that this coordinator reads.
 const LATEST: u32 = STAGED;
-/// Records.
 const RECORDS: u32 = 1;
 /// Records, and parts of a write.
 const STAGED: u32 = 2;
@@ -70,17 +70,11 @@ impl Contents {
     }
 
     /// Writes the contents as bytes.
-    ///
-    /// # Errors
-    /// If they cannot be written as JSON.
     pub fn encode(&self) -> Result<Vec<u8>, SnapshotError> {
         Ok(serde_json::to_vec(self)?)
     }
 
     /// Reads contents from bytes; the version is looked at before anything else.
-    ///
-    /// # Errors
-    /// If the version is not known or the rest is not of it.
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let Header { version } = serde_json::from_slice(bytes)?;
         if !(RECORDS..=LATEST).contains(&version) {
@@ -97,15 +91,12 @@ pub struct SnapshotStore {
 
 impl SnapshotStore {
     /// Opens or makes the file.
-    ///
-    /// # Errors
-    /// If another process has it open, or it is damaged.
     pub fn open(path: &Path) -> Result<Self, DatabaseError> {
         Ok(Self { database: database::open(path)? })
     }
 
-    /// Keeps a snapshot in place of the one before; it is durable when this returns. One that is older than
-    /// what is kept is dropped: a built one may come after an installed one.
+    /// Keeps a snapshot in place of the one before; it is durable when this returns. One that is
+    /// older than what is kept is dropped: a built one may come after an installed one.
     ///
     /// # Errors
     /// If it may not be durable.
@@ -122,9 +113,6 @@ impl SnapshotStore {
     }
 
     /// The snapshot that is kept.
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub fn kept(&self) -> Result<Option<Snapshot<Types>>, DatabaseError> {
         let Some(meta) = database::meta(&self.database, META)? else { return Ok(None) };
         let read = self.database.begin_read()?;

@@ -27,7 +27,6 @@ impl Staged {
         Some(staged)
     }
 
-    /// All of it.
     pub fn into_changes(self) -> Vec<Change> {
         self.changes
     }

@@ -1,7 +1,7 @@
 //! The replicated state: all records by key.
 //!
-//! It lives in memory. What was applied is never flushed by itself: a start rebuilds it from the snapshot
-//! and the entries after it, which are durable.
+//! It lives in memory. What was applied is never flushed by itself: a start rebuilds it from the
+//! snapshot and the entries after it, which are durable.
 
 use std::{
     collections::BTreeMap,

@@ -1,6 +1,7 @@
 //! Permissions: one table of roles per method, checked before any service is called.
 //!
-//! Methods not listed are denied to every role. Without TLS every caller may do everything: the operator wanted that.
+//! Methods not listed are denied to every role. Without TLS every caller may do everything: the
+//! operator wanted that.
 
 use std::{
     future::{Ready, ready},
@@ -66,7 +67,8 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
         )
         | ("MigrationService", "CreateMigration" | "CancelMigration" | "ForceSwitchover")
         | ("BalanceService", "SubmitMoves" | "CancelMoveBatch")
-        // It tells which VMs have the same contents: a tenant's viewer could ask whether others have what it has.
+        // It tells which VMs have the same contents: a tenant's viewer could ask whether others
+        // have what it has.
         | ("TraceService", "GetTrace") => MOVE,
         ("ClusterService", "AddNode" | "RemoveNode" | "BackupCluster")
         | ("InventoryService", "ImportInventory" | "DeclareHostDead" | "ForgetHost" | "ForgetVm")
@@ -95,7 +97,8 @@ fn check(caller: Option<&Caller>, path: &str) -> Result<(), Status> {
     Err(refuse(Reason::NotPermitted, text))
 }
 
-/// What a caller wanted that its role does not allow. A method that is none has no name of the caller's choice.
+/// What a caller wanted that its role does not allow. A method that is none has no name of the
+/// caller's choice.
 fn denied(path: &str) -> &str {
     let ours = allowed(path).and_then(|_| path.strip_prefix("/rackferry.v1."));
     ours.unwrap_or("unknown method")

@@ -114,7 +114,8 @@ impl AgentService for Agents {
     }
 }
 
-/// The next message of an agent that introduces itself; none if it hangs up, or sends what this version does not know.
+/// The next message of an agent that introduces itself; none if it hangs up, or sends what this
+/// version does not know.
 async fn introduced(stream: &mut Streaming<ConnectRequest>) -> Result<Option<Message>, Status> {
     let next = timeout(HELLO_WITHIN, stream.message()).await;
     let next = next.map_err(|_| refuse(Reason::InvalidArgument, "no hello came"))??;
@@ -144,7 +145,8 @@ struct Says<'a> {
 }
 
 impl Says<'_> {
-    /// Whether a VM is the host's own, by what is shown: of others it knows nothing, and could have them placed badly.
+    /// Whether a VM is the host's own, by what is shown: of others it knows nothing, and could have
+    /// them placed badly.
     fn owns(self, vm: &VmName) -> bool {
         let changes = self.handle.changes();
         let shown = changes.borrow();
@@ -153,9 +155,6 @@ impl Says<'_> {
     }
 
     /// Passes a word on. Cancel safe: said or not said.
-    ///
-    /// # Errors
-    /// Why the agent's stream must end.
     async fn pass_on(
         self,
         connection: Connection,

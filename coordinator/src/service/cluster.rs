@@ -64,8 +64,9 @@ impl Clusters {
         view(&self.raft.metrics().borrow(), &self.network)
     }
 
-    /// Writes down what is about to begin, and later that it is done: members are no records of the fleet, so no write has
-    /// both. The coordinator that is removed may not be there to write the second.
+    /// Writes down what is about to begin, and later that it is done: members are no records of the
+    /// fleet, so no write has both. The coordinator that is removed may not be there to write the
+    /// second.
     async fn tell(&self, act: &Act, detail: &'static str) -> Result<(), Status> {
         answer(self.handle.act(act.clone(), move |_, _, _| Ok(Done::new((), detail))).await?)
     }
@@ -124,7 +125,8 @@ impl Clusters {
     }
 }
 
-/// Refuses an address where nothing listens: the cluster would wait for it, and count it, until somebody removes it.
+/// Refuses an address where nothing listens: the cluster would wait for it, and count it, until
+/// somebody removes it.
 async fn answers(addr: &str) -> Result<(), Status> {
     let why = match timeout(ANSWER_WITHIN, TcpStream::connect(addr)).await {
         Ok(Ok(_)) => return Ok(()),
@@ -221,7 +223,8 @@ impl ClusterService for Clusters {
     ) -> Result<Response<Parts>, Status> {
         self.handle.admit().await?;
         recorded(&self.handle, request, |_, act| async move {
-            // Who took the key of the domain is written down. Whatever was answered before is in the backup.
+            // Who took the key of the domain is written down. Whatever was answered before is in
+            // the backup.
             answer(self.handle.act(act, |_, _, _| Ok(Done::new((), ""))).await?)?;
             self.backups.make().await
         })

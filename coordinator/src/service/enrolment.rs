@@ -79,7 +79,8 @@ impl Enrolments {
         })
     }
 
-    /// Refuses an agent that needs a certificate of another CA than this one. It asks every hour: that is no event.
+    /// Refuses an agent that needs a certificate of another CA than this one. It asks every hour:
+    /// that is no event.
     fn signs_as(&self, wanted: &str) -> Result<(), Status> {
         if wanted.is_empty() || fingerprint(&self.authority()?.pem) == wanted {
             return Ok(());
@@ -131,7 +132,8 @@ impl Enrolments {
             tracing::warn!(%host, "a token was refused");
             convert::refusal(&refusal)
         };
-        // For any caller that reaches the port: no key is read and nothing is signed for one without a token.
+        // For any caller that reaches the port: no key is read and nothing is signed for one
+        // without a token.
         let (of, its) = (name.clone(), digest.clone());
         let held = self.handle.ask(move |fleet, now| fleet.check_token(&of, &its, now)).await?;
         held.map_err(refused)?;

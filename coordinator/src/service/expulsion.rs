@@ -24,10 +24,8 @@ pub fn requested(name: String, serial: &str) -> Result<Expelled, Status> {
     Ok(Expelled { name, serial })
 }
 
-/// Refuses what would shut out the caller, or leave no majority of coordinators, unless it is forced.
-///
-/// # Errors
-/// The refusal says what `--force` would do.
+/// Refuses what would shut out the caller, or leave no majority of coordinators, unless it is
+/// forced.
 pub fn check(
     request: &ExpelCertificateRequest,
     expelled: &Expelled,

@@ -22,7 +22,8 @@ use crate::{
     raft::{Metrics, Raft},
 };
 
-/// Services that the leader alone answers; the others name it. The empty name stands for the whole coordinator.
+/// Services that the leader alone answers; the others name it. The empty name stands for the whole
+/// coordinator.
 const OF_THE_LEADER: [&str; 11] =
     ["", AGENT, BALANCE, CHECK, ENROLMENT, EVACUATION, EVENT, INVENTORY, JOIN, MIGRATION, TRACE];
 /// Services that every coordinator answers, also without a leader.

@@ -48,9 +48,6 @@ impl Voters {
     }
 
     /// Checks that those who answer are a majority.
-    ///
-    /// # Errors
-    /// [`Reason::NoMajority`]; `what` is what was asked for, `instead` what to do.
     pub fn check_majority(&self, what: &str, instead: &str) -> Result<(), Status> {
         let answer = self.0.values().filter(|voter| voter.answers).count();
         // The last one may not be removed; that is said elsewhere.

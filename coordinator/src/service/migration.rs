@@ -204,8 +204,8 @@ impl Watched {
             || (self.evacuation.is_some() && view.record.evacuation == self.evacuation)
     }
 
-    /// The moves of a snapshot, and what the next one must know. Of all moves those that have ended are told once, and
-    /// none that ended before: they may be very many.
+    /// The moves of a snapshot, and what the next one must know. Of all moves those that have ended
+    /// are told once, and none that ended before: they may be very many.
     fn look(&self, published: &Published, before: Option<&Told>) -> (Vec<Migration>, Told) {
         let mut told = Told::default();
         let mut shown = Vec::new();
@@ -251,7 +251,8 @@ struct Told {
     last: MigrationId,
 }
 
-/// Sends snapshots, or what has changed, as things change, until the moves are over or the client goes away.
+/// Sends snapshots, or what has changed, as things change, until the moves are over or the client
+/// goes away.
 async fn watch(
     handle: Handle,
     watched: Watched,

@@ -51,8 +51,8 @@ use crate::{
     raft::{Applied, Identity, MESSAGE_LIMIT, Metrics, Network, NodeId, Raft},
 };
 
-/// How often a silent peer is asked whether it is there, and how long it may take to answer. A peer that
-/// does not is disconnected; ownership does not depend on it.
+/// How often a silent peer is asked whether it is there, and how long it may take to answer. A peer
+/// that does not is disconnected; ownership does not depend on it.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// What goes with an inventory file in its message.
 const ROOM: usize = 4096;
@@ -87,9 +87,6 @@ pub struct Doors {
 }
 
 /// Serves every service until the shutdown. Not cancel safe.
-///
-/// # Errors
-/// If the listener fails.
 pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyhow::Result<()> {
     let Doors { id, identity, raft, network, applied, foresight, jobs, tls, admission, shutdown } =
         doors;
@@ -161,7 +158,8 @@ pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyho
     Ok(())
 }
 
-/// Returns when answers have had their time after the shutdown. Some streams (`Health/Watch`) end with their client only.
+/// Returns when answers have had their time after the shutdown. Some streams (`Health/Watch`) end
+/// with their client only.
 async fn kept_open(shutdown: CancellationToken) {
     shutdown.cancelled().await;
     tokio::time::sleep(GRACE).await;
@@ -203,15 +201,14 @@ fn answer<T>(answer: Result<T, Refusal>) -> Result<T, Status> {
     answer.map_err(|refusal| convert::refusal(&refusal))
 }
 
-/// How long after it has begun to lead a coordinator waits for agents before it plans: all of them dial again.
+/// How long after it has begun to lead a coordinator waits for agents before it plans: all of them
+/// dial again.
 const AGENTS_RETURN: Duration = Duration::from_secs(5);
 /// How often the coordinator looks whether the agents are back.
 const RETURN_LOOK: Duration = Duration::from_millis(100);
 
-/// Returns once no agent is expected back, or the wait is over: what is planned before would leave hosts out.
-///
-/// # Errors
-/// If this coordinator does not lead.
+/// Returns once no agent is expected back, or the wait is over: what is planned before would leave
+/// hosts out.
 async fn agents_back(handle: &Handle) -> Result<(), Away> {
     let within = AGENTS_RETURN.as_nanos() as u64;
     while handle.ask(move |fleet, now| fleet.awaits_agents(now, within)).await? {
@@ -241,7 +238,8 @@ async fn reopening<T>(
     Ok((started, hosts))
 }
 
-/// How often moves are planned for one request, if what they were planned by changes before they start.
+/// How often moves are planned for one request, if what they were planned by changes before they
+/// start.
 const PLANS: usize = 3;
 
 /// Why moves did not start.
@@ -273,8 +271,8 @@ impl From<Status> for Begun {
     }
 }
 
-/// Plans, checks and starts: the moves that were checked are those that start. If the site has changed in between, all of
-/// it is done again.
+/// Plans, checks and starts: the moves that were checked are those that start. If the site has
+/// changed in between, all of it is done again.
 async fn planned_anew<T, F: Future<Output = Result<T, Begun>>>(
     begin: impl Fn() -> F,
 ) -> Result<T, Status> {

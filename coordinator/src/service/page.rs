@@ -16,9 +16,6 @@ pub struct Page<K> {
 
 impl<K: Ord + Display> Page<K> {
     /// Reads what a client asks for; without a size it gets as many rows as one answer may have.
-    ///
-    /// # Errors
-    /// If the token is none.
     pub fn new(
         size: u32,
         token: &str,
@@ -34,8 +31,8 @@ impl<K: Ord + Display> Page<K> {
         Ok(Self { size, after: Some(after) })
     }
 
-    /// Rows that are asked for, of all by their keys, and the token of the next page. A row that weighs more than one
-    /// counts as so many.
+    /// Rows that are asked for, of all by their keys, and the token of the next page. A row that
+    /// weighs more than one counts as so many.
     pub fn cut<T>(
         &self,
         rows: impl IntoIterator<Item = T>,

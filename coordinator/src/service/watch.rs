@@ -1,4 +1,5 @@
-//! Common part of watches: a snapshot after changes, a few per second at most, until the client or the coordinator goes.
+//! Common part of watches: a snapshot after changes, a few per second at most, until the client or
+//! the coordinator goes.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -60,7 +61,8 @@ impl Looks {
         self.first = true;
     }
 
-    /// What is published, the first time at once, then after a change. None if the client or the coordinator is gone.
+    /// What is published, the first time at once, then after a change. None if the client or the
+    /// coordinator is gone.
     pub async fn next<T>(&mut self, client: &Client<T>) -> Option<Arc<Published>> {
         if !std::mem::take(&mut self.first) {
             tokio::time::sleep(PACE).await;
@@ -82,9 +84,6 @@ impl Looks {
 }
 
 /// The state of which a client that watches changes was told last.
-///
-/// # Errors
-/// If `since` is none, or no changes are watched.
 pub fn known_revision(changes_only: bool, since: &str) -> Result<Option<Revision>, Status> {
     if since.is_empty() {
         return Ok(None);

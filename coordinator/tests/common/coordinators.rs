@@ -143,7 +143,8 @@ impl Site {
         panic!("no coordinator goes on leading");
     }
 
-    /// Waits until the first elections are over: all see the same leader in the same term, for a while.
+    /// Waits until the first elections are over: all see the same leader in the same term, for a
+    /// while.
     pub async fn settles(&self) {
         let begin = Instant::now();
         let (mut seen, mut times) = (BTreeSet::new(), 0);

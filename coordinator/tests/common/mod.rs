@@ -73,7 +73,8 @@ impl Coordinator {
         assert!(Command::new("kill").args([&signal, &pid]).status().unwrap().success());
     }
 
-    /// SIGSTOP; it does nothing any more when this returns. On a busy machine threads go on for a while after the signal.
+    /// SIGSTOP; it does nothing any more when this returns. On a busy machine threads go on for a
+    /// while after the signal.
     pub fn freeze(&self) {
         self.signal("STOP");
         let threads = format!("/proc/{}/task", self.child.id());
@@ -107,7 +108,8 @@ impl Drop for Coordinator {
     }
 }
 
-/// Waits until a coordinator says of a service (of none: of itself) that it serves, or that it does not.
+/// Waits until a coordinator says of a service (of none: of itself) that it serves, or that it does
+/// not.
 pub async fn health_becomes(port: u16, service: &str, serves: bool) {
     let mut health = HealthClient::new(channel(port).await);
     let becomes = async {

@@ -1,7 +1,8 @@
-//! Thousands of malformed requests to every method of a real process: each gets a clear answer, the process survives, and
-//! refused requests change nothing.
+//! Thousands of malformed requests to every method of a real process: each gets a clear answer, the
+//! process survives, and refused requests change nothing.
 //!
-//! Everything comes from a seed. `GARBAGE_SEED` sets it, `GARBAGE_REQUESTS` how many requests are sent.
+//! Everything comes from a seed. `GARBAGE_SEED` sets it, `GARBAGE_REQUESTS` how many requests are
+//! sent.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 #[path = "../common/mod.rs"]

@@ -1,12 +1,14 @@
 //! Sketches: estimate the shared content of VMs or racks from one page in a thousand.
 //!
-//! All sketches of a site sample the same contents: those whose digests begin with enough zero bits. So sketches can be
-//! united and subtracted, over thousands of VMs, and what is left is still a fair sample. The error of a difference
-//! depends on the difference alone, not on the union that it is taken from; sketches with a fixed number of samples (the
-//! k smallest, HyperLogLog) lack that.
+//! All sketches of a site sample the same contents: those whose digests begin with enough zero
+//! bits. So sketches can be united and subtracted, over thousands of VMs, and what is left is still
+//! a fair sample. The error of a difference depends on the difference alone, not on the union that
+//! it is taken from; sketches with a fixed number of samples (the k smallest, HyperLogLog) lack
+//! that.
 //!
-//! Contents are fetched by digest, so a sketch has none: a [`Token`] keeps the number of its digest's leading zeros and has
-//! all other bits from a one-way function of the digest, under a key derived from the domain's.
+//! Contents are fetched by digest, so a sketch has none: a [`Token`] keeps the number of its
+//! digest's leading zeros and has all other bits from a one-way function of the digest, under a key
+//! derived from the domain's.
 
 use std::collections::BTreeMap;
 
@@ -29,13 +31,15 @@ const TOKEN_BYTES_MAX: usize = TOKEN_BITS as usize / 7;
 /// Compressed sizes are kept in steps of so many bytes.
 const SIZE_STEP: usize = PAGE_SIZE / 256;
 
-/// Distinct contents that a sketch samples at most where its VM is small: 8 GiB at [`THRESHOLD_BITS`].
+/// Distinct contents that a sketch samples at most where its VM is small: 8 GiB at
+/// [`THRESHOLD_BITS`].
 const SAMPLES_OF_SMALL: u64 = 2048;
 
 const KEY_CONTEXT: &str = "rackferry 2026 dedup-index sketch token v1";
 
-/// The threshold for a memory of so many pages: [`THRESHOLD_BITS`] from 8 GiB on, less for smaller ones, whose samples would
-/// be too few. Sketches of different thresholds are compared at the higher one.
+/// The threshold for a memory of so many pages: [`THRESHOLD_BITS`] from 8 GiB on, less for smaller
+/// ones, whose samples would be too few. Sketches of different thresholds are compared at the
+/// higher one.
 pub fn threshold_bits(pages: u64) -> u8 {
     let bits = (pages / SAMPLES_OF_SMALL).checked_ilog2().unwrap_or(0);
     bits.min(u32::from(THRESHOLD_BITS)) as u8
@@ -98,18 +102,21 @@ pub struct SketchBuilder {
 }
 
 impl SketchBuilder {
-    /// An empty sketch that samples digests with `bits` leading zeros, at most [`THRESHOLD_BITS_MAX`].
+    /// An empty sketch that samples digests with `bits` leading zeros, at most
+    /// [`THRESHOLD_BITS_MAX`].
     pub fn new(key: SketchKey, bits: u8) -> Self {
         let bits = bits.min(THRESHOLD_BITS_MAX);
         Self { key, bits, samples: BTreeMap::new(), samples_max: SAMPLES_MAX }
     }
 
-    /// Is this content sampled? Cheap: ask before a page is compressed. Zero pages are no contents; leave them out.
+    /// Is this content sampled? Cheap: ask before a page is compressed. Zero pages are no contents;
+    /// leave them out.
     pub const fn samples(&self, digest: &Digest) -> bool {
         digest.leading_zeros() >= self.bits as u32
     }
 
-    /// Adds a content and its size in bytes once compressed, if it is sampled; once, however often it comes.
+    /// Adds a content and its size in bytes once compressed, if it is sampled; once, however often
+    /// it comes.
     ///
     /// Beyond [`SAMPLES_MAX`] the threshold rises, and half of the samples go.
     pub fn insert(&mut self, digest: &Digest, compressed_bytes: usize) {
@@ -149,7 +156,8 @@ pub struct EncodedSketch {
     pub epoch: u32,
     /// Leading zero bits of sampled digests.
     pub threshold_bits: u32,
-    /// Ascending tokens: the first, then differences, each in base 128, low digits first, as protobuf's varints.
+    /// Ascending tokens: the first, then differences, each in base 128, low digits first, as
+    /// protobuf's varints.
     pub tokens: Vec<u8>,
     /// One byte a token: its compressed size in steps of 16 bytes, less one.
     pub sizes: Vec<u8>,
@@ -218,7 +226,8 @@ impl Sketch {
         self.sizes.iter().map(|&size| size_of(size)).collect()
     }
 
-    /// The same contents sampled at a higher threshold: smaller, less exact. A lower one changes nothing.
+    /// The same contents sampled at a higher threshold: smaller, less exact. A lower one changes
+    /// nothing.
     #[must_use]
     pub fn coarser(&self, bits: u8) -> Self {
         let bits = bits.clamp(self.bits, THRESHOLD_BITS_MAX.max(self.bits));
@@ -228,30 +237,22 @@ impl Sketch {
     }
 
     /// Contents of either.
-    ///
-    /// # Errors
-    /// [`OtherEpoch`].
     pub fn union(&self, other: &Self) -> Result<Self, OtherEpoch> {
         self.merge(other, |_, _| true)
     }
 
     /// Contents of both.
-    ///
-    /// # Errors
-    /// [`OtherEpoch`].
     pub fn intersection(&self, other: &Self) -> Result<Self, OtherEpoch> {
         self.merge(other, |here, there| here && there)
     }
 
     /// Contents that `other` lacks: what this would add to it.
-    ///
-    /// # Errors
-    /// [`OtherEpoch`].
     pub fn difference(&self, other: &Self) -> Result<Self, OtherEpoch> {
         self.merge(other, |_, there| !there)
     }
 
-    /// Walks both in order, at the higher threshold, and keeps what `keep` says of (is here, is there).
+    /// Walks both in order, at the higher threshold, and keeps what `keep` says of (is here, is
+    /// there).
     fn merge(&self, other: &Self, keep: fn(bool, bool) -> bool) -> Result<Self, OtherEpoch> {
         if self.epoch != other.epoch {
             return Err(OtherEpoch(self.epoch, other.epoch));
@@ -299,9 +300,6 @@ impl Sketch {
     }
 
     /// Reads a peer's sketch; nothing is allocated before the lengths are checked.
-    ///
-    /// # Errors
-    /// [`SketchError`].
     pub fn decode(encoded: EncodedSketch) -> Result<Self, SketchError> {
         let EncodedSketch { epoch, threshold_bits, tokens: bytes, sizes } = encoded;
         let bits = u8::try_from(threshold_bits).ok().filter(|&bits| bits <= THRESHOLD_BITS_MAX);

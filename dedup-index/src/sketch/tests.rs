@@ -146,7 +146,8 @@ fn sizes_are_kept_to_eight_bytes() {
     assert_eq!(size_of(size_class(PAGE_SIZE)), 4096);
 }
 
-/// An 8 GiB VM, half of its pages distinct, takes at most 16 KiB on the wire; so does one without any equal pages.
+/// An 8 GiB VM, half of its pages distinct, takes at most 16 KiB on the wire; so does one without
+/// any equal pages.
 #[test]
 fn a_vm_of_8_gib_takes_16_kib() {
     let sampled = (0..).filter(|&number| digest(number).leading_zeros() >= 3);

@@ -1,8 +1,9 @@
-//! Cost of a VM's pages in agents: whole sessions between two processes over loopback, with QEMUs of the benchmark's own making,
-//! beside a copy of the same bytes over TLS. `cargo xtask bench pages` runs it.
+//! Cost of a VM's pages in agents: whole sessions between two processes over loopback, with QEMUs
+//! of the benchmark's own making, beside a copy of the same bytes over TLS.
+//! `cargo xtask bench pages` runs it.
 //!
-//! A round measures each way once, one after the other. Ratios are taken within a round, so that a machine that gets slower
-//! in between changes little.
+//! A round measures each way once, one after the other. Ratios are taken within a round, so that a
+//! machine that gets slower in between changes little.
 
 mod copy;
 mod figures;

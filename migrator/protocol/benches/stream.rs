@@ -1,4 +1,5 @@
-//! Throughput of the stream's hot paths. Parsing must be far from the bottleneck: QEMU delivers 3 GB/s.
+//! Throughput of the stream's hot paths. Parsing must be far from the bottleneck: QEMU delivers 3
+//! GB/s.
 
 use std::hint::black_box;
 

@@ -1,6 +1,7 @@
 //! Captured streams of real QEMUs: parsed items, and the memory after rebuilding the stream.
 //!
-//! `RACKFERRY_WALK_STREAM` may name an independent reader of streams (walk_stream.py) to compare the counts with.
+//! `RACKFERRY_WALK_STREAM` may name an independent reader of streams (walk_stream.py) to compare
+//! the counts with.
 
 mod support;
 

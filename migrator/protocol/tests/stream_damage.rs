@@ -6,7 +6,8 @@ use support::captures;
 use support::fuzzing;
 
 const INPUTS: u64 = 60;
-/// Bytes of a capture that are used; the beginnings hold all kinds of things, and then pages follow pages.
+/// Bytes of a capture that are used; the beginnings hold all kinds of things, and then pages follow
+/// pages.
 const BEGINNING: usize = 150_000;
 
 /// Damages a copy: flips bits, repeats, removes and cuts off bytes.

@@ -21,7 +21,8 @@ fn replay(name: &str, version: Version, machine: &str) {
     load(capture, version, machine).expect("the stream is loaded");
 }
 
-/// Gives a rebuilt capture to a destination, with a barrier before the end of memory and one behind it.
+/// Gives a rebuilt capture to a destination, with a barrier before the end of memory and one behind
+/// it.
 fn load(capture: &Capture, version: Version, machine: &str) -> Outcome<()> {
     let folder = tempfile::tempdir()?;
     let socket = folder.path().join("in.sock");

@@ -1,7 +1,7 @@
 //! Credits for a device queue, so that it never overflows.
 
-/// Places of a queue, taken and given back. A send queue counts its work requests so, a completion queue the send
-/// queues that complete into it.
+/// Places of a queue, taken and given back. A send queue counts its work requests so, a completion
+/// queue the send queues that complete into it.
 #[derive(Debug)]
 pub(crate) struct Credits {
     free: u32,

@@ -84,7 +84,8 @@ impl Limits {
     }
 }
 
-/// An open device. Clones are the same device; it is closed with the last of them, and of what was made of it.
+/// An open device. Clones are the same device; it is closed with the last of them, and of what was
+/// made of it.
 #[derive(Clone, Debug)]
 pub struct Device {
     pub(crate) inner: Arc<Inner>,
@@ -109,12 +110,14 @@ impl Drop for Inner {
 }
 
 impl Device {
-    /// Opens a device, and begins the task that waits for its completions. Must be called within a runtime of tokio.
+    /// Opens a device, and begins the task that waits for its completions. Must be called within a
+    /// runtime of tokio.
     ///
     /// `traffic_class` is that of the IP packets: DSCP x 4.
     ///
     /// # Errors
-    /// [`RdmaError::NoDevice`] if there is none; that is no fault of the machine: pages then come by TCP.
+    /// [`RdmaError::NoDevice`] if there is none; that is no fault of the machine: pages then come
+    /// by TCP.
     pub fn open(which: &Which, traffic_class: u8) -> Result<Self, RdmaError> {
         let nothing = |why: String| RdmaError::NoDevice { wanted: which.to_string(), why };
         let names = device_names().map_err(|error| nothing(format!("{error}: {NONE}")))?;
@@ -150,7 +153,6 @@ impl Device {
         Ok(Self { inner: Arc::new(Inner { engine, limits, local, mtu, gid, room, stop }) })
     }
 
-    /// Its name.
     #[must_use]
     pub fn name(&self) -> &str {
         self.inner.engine.context().name()
@@ -174,15 +176,13 @@ impl Device {
         self.inner.engine.is_gone()
     }
 
-    /// Waits until it is. Everything of it is to be dropped then: the kernel waits for that. Cancel safe: yes.
+    /// Waits until it is. Everything of it is to be dropped then: the kernel waits for that. Cancel
+    /// safe: yes.
     pub async fn gone(&self) {
         self.inner.engine.gone().await;
     }
 
     /// A protection domain. One of each kind is needed per dedup domain.
-    ///
-    /// # Errors
-    /// The device has no more, or is gone.
     pub fn domain<K: Kind>(&self) -> Result<Domain<K>, RdmaError> {
         let pd = Arc::new(Pd::new(self.inner.engine.context())?);
         Ok(Domain { pd, device: self.clone(), kind: PhantomData })
@@ -286,7 +286,6 @@ impl<K: Kind> Domain<K> {
         &self.pd
     }
 
-    /// Its device.
     #[must_use]
     pub fn device(&self) -> &Device {
         &self.device

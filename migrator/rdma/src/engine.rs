@@ -1,6 +1,7 @@
 //! The device's task: processes completions and returns slots to waiting readers.
 //!
-//! A slot that was posted belongs to the device. When it is given back is the rule of [`table`](crate::table).
+//! A slot that was posted belongs to the device. When it is given back is the rule of
+//! [`table`](crate::table).
 
 use std::mem;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -32,7 +33,8 @@ const QUEUE_ERROR: u32 = 0;
 /// A batch is over.
 #[derive(Debug)]
 pub struct Done {
-    /// Its slots, in the order of the batch. Their contents mean something after [`Status::Success`] only.
+    /// Its slots, in the order of the batch. Their contents mean something after
+    /// [`Status::Success`] only.
     pub slots: Vec<Slot<Landing>>,
     /// How its first READ ended that did not end well.
     pub status: Status,
@@ -42,9 +44,6 @@ pub struct Done {
 
 impl Done {
     /// The slots, if all went well.
-    ///
-    /// # Errors
-    /// [`RdmaError::Completion`]; the slots are free again.
     pub fn ok(self) -> Result<Vec<Slot<Landing>>, RdmaError> {
         match self.status {
             Status::Success => Ok(self.slots),
@@ -60,7 +59,6 @@ pub(crate) struct Posted {
     pub pair: Arc<Pair>,
     /// What the device writes to.
     pub slots: Vec<Slot<Landing>>,
-    /// READs.
     pub reads: u32,
     /// Who waits, or did.
     pub done: oneshot::Sender<Done>,
@@ -135,8 +133,8 @@ impl Engine {
         }
     }
 
-    /// Ends all batches of a queue pair that is destroyed, or of one that cannot be: then the device may still write,
-    /// and their slots are never free again.
+    /// Ends all batches of a queue pair that is destroyed, or of one that cannot be: then the
+    /// device may still write, and their slots are never free again.
     pub(crate) fn abandon(&self, pair: &Pair, destroyed: bool) {
         // The statuses of those that completed; and the queue holds none of the pair any more.
         if let Err(error) = self.pump() {
@@ -208,7 +206,8 @@ pub(crate) fn begin(engine: &Arc<Engine>, stop: CancellationToken) -> Result<(),
     Ok(())
 }
 
-/// Arm, poll, wait: a completion that came before the queue was armed is polled, one that comes later wakes.
+/// Arm, poll, wait: a completion that came before the queue was armed is polled, one that comes
+/// later wakes.
 async fn wait(engine: &Engine, source: &AsyncFd<OwnedFd>) -> RdmaError {
     let read = |source| RdmaError::Call { call: "ibv_get_cq_event", source };
     loop {

@@ -32,16 +32,13 @@ pub enum RdmaError {
     /// A call of the verbs library failed.
     #[error("{call} failed")]
     Call {
-        /// Its name.
         call: &'static str,
-        /// Why.
         #[source]
         source: io::Error,
     },
     /// A READ ended otherwise than well.
     #[error("a READ ended with {status} (vendor code {vendor:#x})")]
     Completion {
-        /// How.
         status: Status,
         /// What the device says of it.
         vendor: u32,
@@ -55,7 +52,6 @@ pub enum RdmaError {
     /// A queue of the device has no room now.
     #[error("the {queue} has no room for {wanted} more: {taken} of {total} are taken")]
     Full {
-        /// Which queue.
         queue: &'static str,
         /// How many places are needed.
         wanted: u32,

@@ -27,7 +27,8 @@ pub struct ReadBatch {
 }
 
 impl ReadBatch {
-    /// Adds a page. The slot belongs to the batch, and then to the device, until [`Done`] gives it back:
+    /// Adds a page. The slot belongs to the batch, and then to the device, until [`Done`] gives it
+    /// back:
     ///
     /// ```no_run
     /// # use rackferry_rdma::{Landing, ReadBatch, RemoteSlot, Slot};
@@ -74,12 +75,12 @@ impl ReadBatch {
 pub struct NotPosted {
     /// The pages that the device did not get; their slots are the caller's again.
     pub rest: ReadBatch,
-    /// Why.
     #[source]
     pub error: RdmaError,
 }
 
-/// What becomes of a batch. Dropping it frees nothing: the slots come back when the device has let go of them.
+/// What becomes of a batch. Dropping it frees nothing: the slots come back when the device has let
+/// go of them.
 #[derive(Debug)]
 pub struct Ticket(oneshot::Receiver<Done>);
 
@@ -106,9 +107,6 @@ pub struct FetchingSetup {
 
 impl FetchingSetup {
     /// A queue pair in the domain that its READs land in. Peers can do nothing through it.
-    ///
-    /// # Errors
-    /// The device has no more, or is gone.
     pub fn new(domain: &Domain<Landing>) -> Result<Self, RdmaError> {
         let device = domain.device().clone();
         let limits = device.limits();
@@ -127,9 +125,6 @@ impl FetchingSetup {
     }
 
     /// Connects to a peer's serving queue pair.
-    ///
-    /// # Errors
-    /// The device refuses the peer's values.
     pub fn connect(self, peer: &Endpoint, arena: RemoteArena) -> Result<Fetching, RdmaError> {
         let Self { qp, pd, device, room, local } = self;
         let mtu = local.mtu().min(peer.mtu());
@@ -153,8 +148,8 @@ impl Fetching {
     /// Posts a batch.
     ///
     /// # Errors
-    /// The batch, or what the device did not get of it, is given back. After [`RdmaError::Full`] it can be posted again
-    /// when another one is done.
+    /// The batch, or what the device did not get of it, is given back. After [`RdmaError::Full`] it
+    /// can be posted again when another one is done.
     pub fn post(&self, batch: ReadBatch) -> Result<Ticket, NotPosted> {
         match self.lay_out(&batch) {
             Ok((reads, entries)) => self.hand_over(batch, reads, &entries),
@@ -168,8 +163,8 @@ impl Fetching {
         self.pair.queue().posted()
     }
 
-    /// Stops the queue pair, waits until the device has let go of all that was posted, and destroys it. All tickets
-    /// are ready then. Cancel safe: yes, the queue pair flushes all the same.
+    /// Stops the queue pair, waits until the device has let go of all that was posted, and destroys
+    /// it. All tickets are ready then. Cancel safe: yes, the queue pair flushes all the same.
     pub async fn close(self) {
         let patience = Duration::from_secs(FLUSH_SECONDS);
         if !self.pair.fail() || tokio::time::timeout(patience, self.pair.drained()).await.is_err() {
@@ -222,9 +217,9 @@ impl Fetching {
         for read in &mut reads {
             read.id = WrId { key, last: read.signalled }.to_bits();
         }
-        // SAFETY: the slots, which own the entries' memory, are in the engine's table. They leave it when the
-        // completion of the last READ was polled, or by `abandon`, which is called after `Qp::destroy` succeeded, or by
-        // `unpost`, for those that the device did not get.
+        // SAFETY: the slots, which own the entries' memory, are in the engine's table. They leave
+        // it when the completion of the last READ was polled, or by `abandon`, which is called
+        // after `Qp::destroy` succeeded, or by `unpost`, for those that the device did not get.
         let outcome = unsafe { qp.post(&reads, entries) };
         drop(queue);
         if let Err(failed) = outcome {
@@ -237,8 +232,8 @@ impl Fetching {
         Ok(Ticket(ticket))
     }
 
-    /// What the device did not get of a batch. If it got a part, nothing would tell when it has let go of that: the
-    /// queue pair is destroyed.
+    /// What the device did not get of a batch. If it got a part, nothing would tell when it has let
+    /// go of that: the queue pair is destroyed.
     fn take_back(&self, key: Key, kept: &[Read], mut remote: Vec<RemoteSlot>) -> ReadBatch {
         let engine = &self.device.inner.engine;
         let pages = kept.iter().map(|read| read.entries).sum();

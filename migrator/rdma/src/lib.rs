@@ -1,19 +1,22 @@
 //! RDMA reads of pages in other hosts' memory: devices, registered memory, queue pairs.
 //!
-//! Reliable connections, READs only. **No peer is ever given the right to write**, and what a peer may read is memory of
-//! the [`Export`] kind, in a protection domain of its own. Queue pairs are connected out of band: each side gives its
-//! [`Endpoint`] to the other over a link that is authenticated and encrypted.
+//! Reliable connections, READs only. **No peer is ever given the right to write**, and what a peer
+//! may read is memory of the [`Export`] kind, in a protection domain of its own. Queue pairs are
+//! connected out of band: each side gives its [`Endpoint`] to the other over a link that is
+//! authenticated and encrypted.
 //!
 //! | side | queue pair | memory | rights of the peer |
 //! |---|---|---|---|
 //! | holder | [`Serving`] | [`Region<Export>`](Region) | READ |
 //! | waiter | [`Fetching`] | [`Region<Landing>`](Region) | none |
 //!
-//! A buffer that was posted belongs to the device until its completion, success or flush. That is kept by ownership: a
-//! [`Slot`] is moved into a [`ReadBatch`], by [`Fetching::post`] into the device's table, and comes back in [`Done`].
-//! Patience that runs out frees nothing; [`Fetching::close`] does, by stopping the queue pair first.
+//! A buffer that was posted belongs to the device until its completion, success or flush. That is
+//! kept by ownership: a [`Slot`] is moved into a [`ReadBatch`], by [`Fetching::post`] into the
+//! device's table, and comes back in [`Done`]. Patience that runs out frees nothing;
+//! [`Fetching::close`] does, by stopping the queue pair first.
 //!
-//! A machine without devices is no error of the program: [`Device::open`] says [`RdmaError::NoDevice`].
+//! A machine without devices is no error of the program: [`Device::open`] says
+//! [`RdmaError::NoDevice`].
 
 mod credits;
 mod device;

@@ -17,9 +17,9 @@ const HUGE_BYTES: usize = 2 << 20;
 /// Memory that a [`Region`](crate::Region) can own.
 ///
 /// # Safety
-/// The `bytes` from `start` on are mapped, readable, writable and initialised from now until the value is dropped,
-/// and are reached through this value alone. They are shared memory: after a fork a private page would be copied, and the
-/// device would go on with the one that the child has.
+/// The `bytes` from `start` on are mapped, readable, writable and initialised from now until the
+/// value is dropped, and are reached through this value alone. They are shared memory: after a fork
+/// a private page would be copied, and the device would go on with the one that the child has.
 pub unsafe trait Backing: Send + Sync + 'static {
     /// First byte; a multiple of 4096.
     fn start(&self) -> NonNull<u8>;
@@ -44,7 +44,8 @@ struct Mapping {
     file: OwnedFd,
 }
 
-// SAFETY: the mapping belongs to the process, not to a thread, and this value has no interior of its own.
+// SAFETY: the mapping belongs to the process, not to a thread, and this value has no interior of
+// its own.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}
@@ -80,9 +81,6 @@ pub struct Memory(Mapping);
 
 impl Memory {
     /// Memory of at least so many slots, all zeros.
-    ///
-    /// # Errors
-    /// The system has not as much, or no huge pages.
     pub fn new(slots: u32, pages: Pages) -> Result<Self, RdmaError> {
         let (unit, flags) = match pages {
             Pages::Small => (PAGE_BYTES, MemfdFlags::CLOEXEC),
@@ -103,8 +101,8 @@ impl Memory {
     }
 }
 
-// SAFETY: the mapping is made in `new` and unmade when it is dropped; it is shared, and zero where nothing was written. The
-// file is not given away, so nothing else maps it.
+// SAFETY: the mapping is made in `new` and unmade when it is dropped; it is shared, and zero where
+// nothing was written. The file is not given away, so nothing else maps it.
 unsafe impl Backing for Memory {
     fn start(&self) -> NonNull<u8> {
         self.0.start
@@ -115,13 +113,14 @@ unsafe impl Backing for Memory {
     }
 }
 
-/// Memory that others have mapped, too, and write to. Only for regions that hand out no slots: a slot would be a
-/// reference to bytes that change.
+/// Memory that others have mapped, too, and write to. Only for regions that hand out no slots: a
+/// slot would be a reference to bytes that change.
 #[derive(Debug)]
 pub(crate) struct SharedFile(Mapping);
 
 impl SharedFile {
-    /// The whole of a memory file. It must not become shorter: devices would go on with the pages that it had.
+    /// The whole of a memory file. It must not become shorter: devices would go on with the pages
+    /// that it had.
     pub(crate) fn new(file: BorrowedFd<'_>) -> Result<Self, RdmaError> {
         let size = fstat(file).map_err(call("fstat"))?.st_size;
         let bytes = usize::try_from(size).unwrap_or(0);

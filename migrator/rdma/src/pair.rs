@@ -111,8 +111,8 @@ impl Pair {
         }
     }
 
-    /// Ends the queue pair and with it all its batches. If another thread is at it, that one ends them: until the queue pair is
-    /// destroyed the device writes to their slots.
+    /// Ends the queue pair and with it all its batches. If another thread is at it, that one ends
+    /// them: until the queue pair is destroyed the device writes to their slots.
     pub(crate) fn destroy(&self, engine: &Engine) {
         let Some(qp) = self.queue().qp.take() else { return };
         match qp.destroy() {

@@ -56,7 +56,6 @@ impl Mtu {
         (1..=5).map(Self).find(|mtu| mtu.bytes() == bytes)
     }
 
-    /// Bytes.
     #[must_use]
     pub fn bytes(self) -> u32 {
         128 << self.0
@@ -81,9 +80,6 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// A peer's end.
-    ///
-    /// # Errors
-    /// A value that no working queue pair has.
     pub fn new(gid: Gid, qpn: u32, psn: u32, mtu: u32, reads: u32) -> Result<Self, PeerError> {
         if gid.0 == [0; 16] || gid.0[0] == MULTICAST {
             return refuse("the GID", gid, "it is the address of one port");
@@ -190,9 +186,6 @@ pub struct RemoteArena(Box<[RemoteRegion]>);
 
 impl RemoteArena {
     /// The regions, in the order in which slots name them.
-    ///
-    /// # Errors
-    /// None, or more than [`REGIONS_MAX`].
     pub fn new(regions: Vec<RemoteRegion>) -> Result<Self, PeerError> {
         if !(1..=REGIONS_MAX).contains(&regions.len()) {
             return refuse("the number of regions", regions.len(), "it is 1 to 64");
@@ -201,9 +194,6 @@ impl RemoteArena {
     }
 
     /// Address and key of a slot.
-    ///
-    /// # Errors
-    /// There is no such slot.
     pub fn place(&self, slot: RemoteSlot) -> Result<(u64, u32), PeerError> {
         let found = self.0.get(slot.region as usize);
         match found.and_then(|region| Some((region.address(slot.slot)?, region.rkey))) {

@@ -51,7 +51,8 @@ mod tests {
     }
 
     proptest! {
-        /// Every slot once and in order; each READ is one run of neighbours, and no two READs could have been one.
+        /// Every slot once and in order; each READ is one run of neighbours, and no two READs could
+        /// have been one.
         #[test]
         fn a_batch_is_cut_without_loss(
             batch in prop::collection::vec((0..2_u16, 0..6_u32), 0..60),

@@ -17,10 +17,11 @@ use crate::memory::{Backing, SharedFile};
 use crate::peer::RemoteRegion;
 use crate::verbs::{Entry, Mr, Pd};
 
-/// Memory that the device knows, as slots of 4 KiB. Of an [`Export`] region peers read; into a [`Landing`] region our
-/// own READs write. No region can be written by a peer.
+/// Memory that the device knows, as slots of 4 KiB. Of an [`Export`] region peers read; into a
+/// [`Landing`] region our own READs write. No region can be written by a peer.
 ///
-/// A region owns its memory, which can be neither unmapped nor used otherwise while the device knows it:
+/// A region owns its memory, which can be neither unmapped nor used otherwise while the device
+/// knows it:
 ///
 /// ```no_run
 /// # use rackferry_rdma::{Domain, Export, Memory, Pages, Region, RdmaError};
@@ -68,7 +69,8 @@ enum Owned {
     Shared(#[expect(dead_code, reason = "kept, not used")] SharedFile),
 }
 
-// SAFETY: `start` is the address of `memory`, which may be shared between threads; slots say which thread reaches what.
+// SAFETY: `start` is the address of `memory`, which may be shared between threads; slots say which
+// thread reaches what.
 unsafe impl Send for Registered {}
 // SAFETY: as above.
 unsafe impl Sync for Registered {}
@@ -90,10 +92,6 @@ impl Drop for Registered {
 }
 
 impl<K: Kind> Region<K> {
-    /// Registers memory.
-    ///
-    /// # Errors
-    /// [`RdmaError::Memlock`] if the process may not lock so much.
     pub fn register(domain: &Domain<K>, memory: impl Backing) -> Result<Self, RdmaError> {
         let (start, bytes) = (memory.start(), memory.bytes());
         let region = Self::own(domain, Owned::Exclusive(Box::new(memory)), start, bytes)?;
@@ -114,8 +112,8 @@ impl<K: Kind> Region<K> {
                 "a region of {slots} slots: {SLOTS_MAX} is the most"
             )));
         }
-        // SAFETY: the region owns the memory, which is mapped as long as it lives, and gives it up after the
-        // registration, or never.
+        // SAFETY: the region owns the memory, which is mapped as long as it lives, and gives it up
+        // after the registration, or never.
         let mr = unsafe { Mr::register(domain.pd(), start, bytes, K::ACCESS) }
             .map_err(|error| registration(error, bytes as u64))?;
         let (lkey, rkey, pd) = (mr.lkey(), mr.rkey(), Arc::clone(mr.pd()));
@@ -147,13 +145,10 @@ impl<K: Kind> Region<K> {
 }
 
 impl Region<Export> {
-    /// Registers a whole memory file that goes on being written to by other ways: peers read what is there at that
-    /// moment. It has no free slots to take.
+    /// Registers a whole memory file that goes on being written to by other ways: peers read what
+    /// is there at that moment. It has no free slots to take.
     ///
     /// All of its pages take memory from now on. The file must be sealed against becoming shorter.
-    ///
-    /// # Errors
-    /// As [`Region::register`]; or the file is none that can be registered.
     pub fn of_file(domain: &Domain<Export>, file: BorrowedFd<'_>) -> Result<Self, RdmaError> {
         let memory = SharedFile::new(file)?;
         let (start, bytes) = (memory.start(), memory.bytes());
@@ -174,8 +169,8 @@ impl Registered {
     }
 }
 
-/// A page of a region, owned: by whoever fills or reads it, or by the device between post and completion. It is not
-/// `Clone`, and free again when it is dropped.
+/// A page of a region, owned: by whoever fills or reads it, or by the device between post and
+/// completion. It is not `Clone`, and free again when it is dropped.
 #[derive(Debug)]
 pub struct Slot<K: Kind> {
     inner: Arc<Registered>,
@@ -193,8 +188,9 @@ impl<K: Kind> Slot<K> {
     /// What is in it.
     #[must_use]
     pub fn bytes(&self) -> &[u8; PAGE_BYTES] {
-        // SAFETY: the page is mapped and initialised, and reached through this slot alone: another of the same index
-        // is handed out only after this was dropped, and a slot that the device writes to is owned by its queue pair.
+        // SAFETY: the page is mapped and initialised, and reached through this slot alone: another
+        // of the same index is handed out only after this was dropped, and a slot that the device
+        // writes to is owned by its queue pair.
         unsafe { self.start().cast::<[u8; PAGE_BYTES]>().as_ref() }
     }
 
@@ -206,9 +202,11 @@ impl<K: Kind> Slot<K> {
 }
 
 impl Slot<Export> {
-    /// Puts a page into it. A peer that reads meanwhile gets parts of both contents, and finds so by its digest.
+    /// Puts a page into it. A peer that reads meanwhile gets parts of both contents, and finds so
+    /// by its digest.
     pub fn fill(&mut self, page: &[u8; PAGE_BYTES]) {
-        // SAFETY: the page is mapped, `&mut` says that nothing of ours reads it, and `page` is no part of it.
+        // SAFETY: the page is mapped, `&mut` says that nothing of ours reads it, and `page` is no
+        // part of it.
         unsafe { self.start().copy_from_nonoverlapping(NonNull::from(page).cast(), PAGE_BYTES) };
     }
 }

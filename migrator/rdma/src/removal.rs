@@ -1,7 +1,7 @@
 //! Notification of a device's removal.
 //!
-//! The kernel removes the device's node at once, and the device itself only when every program has closed it: some
-//! drivers tell programs nothing else.
+//! The kernel removes the device's node at once, and the device itself only when every program has
+//! closed it: some drivers tell programs nothing else.
 
 use std::io;
 use std::mem::MaybeUninit;

@@ -43,9 +43,6 @@ impl ServingSetup {
     /// # Ok(())
     /// # }
     /// ```
-    ///
-    /// # Errors
-    /// The device has no more, or is gone.
     pub fn new(domain: &Domain<Export>) -> Result<Self, RdmaError> {
         let device = domain.device().clone();
         // It never posts, so it needs no room in the completion queue.
@@ -62,17 +59,11 @@ impl ServingSetup {
     }
 
     /// What the peer must know of a region to read it.
-    ///
-    /// # Errors
-    /// The region is of another domain.
     pub fn offer(&self, region: &Region<Export>) -> Result<RemoteRegion, RdmaError> {
         region.offer(&self.serving.pd).ok_or(RdmaError::OtherDomain)
     }
 
     /// Connects to a peer's fetching queue pair: from now on it is answered.
-    ///
-    /// # Errors
-    /// The device refuses the peer's values.
     pub fn connect(self, peer: &Endpoint) -> Result<Serving, RdmaError> {
         let Self { serving, local } = self;
         let mtu = local.mtu().min(peer.mtu());
@@ -90,14 +81,14 @@ pub struct Serving {
 }
 
 impl Serving {
-    /// Its device.
     #[must_use]
     pub fn device(&self) -> &Device {
         &self.device
     }
 }
 
-/// The number of a first packet. Whoever does not know it forges no packets, so it is random and travels encrypted.
+/// The number of a first packet. Whoever does not know it forges no packets, so it is random and
+/// travels encrypted.
 pub(crate) fn random_psn() -> u32 {
     rand::random::<u32>() >> 8
 }

@@ -1,7 +1,8 @@
 //! Posted work by the number that its completion carries.
 //!
-//! A completion names its work request by 64 bits that we chose. They are a place in a table and that place's
-//! generation, never an address: a completion that comes late, or twice, finds nothing.
+//! A completion names its work request by 64 bits that we chose. They are a place in a table and
+//! that place's generation, never an address: a completion that comes late, or twice, finds
+//! nothing.
 
 /// Generations have 31 bits: the last bit of a work request's number says that it ends its batch.
 const GENERATIONS: u32 = 1 << 31;
@@ -88,7 +89,6 @@ impl<T> Slab<T> {
         places.into_iter().filter_map(|index| self.vacate(index as u32)).collect()
     }
 
-    /// All values.
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
         self.places.iter().filter_map(|place| place.value.as_ref())
     }

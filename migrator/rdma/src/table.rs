@@ -1,8 +1,8 @@
 //! Batches in flight, and their completion.
 //!
-//! This is the rule of who owns a buffer: a value that was put in comes out when its batch's **last** work request has
-//! completed, well or not, or with its queue pair. That an earlier one failed is kept in mind and changes nothing: those
-//! after it are not flushed yet.
+//! This is the rule of who owns a buffer: a value that was put in comes out when its batch's
+//! **last** work request has completed, well or not, or with its queue pair. That an earlier one
+//! failed is kept in mind and changes nothing: those after it are not flushed yet.
 
 use crate::error::Status;
 use crate::slab::{Key, Slab, WrId};
@@ -42,8 +42,8 @@ impl<T> Table<T> {
         self.0.remove(key).map(|batch| batch.value)
     }
 
-    /// A work request has completed; the batch, if that was its last. One that is not in the table is of a queue pair
-    /// that was destroyed.
+    /// A work request has completed; the batch, if that was its last. One that is not in the table
+    /// is of a queue pair that was destroyed.
     pub(crate) fn complete(&mut self, id: WrId, outcome: Outcome) -> Option<(T, Outcome)> {
         let batch = self.0.get_mut(id.key)?;
         if outcome.0 != Status::Success && batch.failure.is_none() {
@@ -63,7 +63,6 @@ impl<T> Table<T> {
         left.into_iter().map(|batch| (batch.value, batch.failure.unwrap_or(abandoned))).collect()
     }
 
-    /// All values.
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
         self.0.values().map(|batch| &batch.value)
     }
@@ -109,9 +108,10 @@ mod tests {
     }
 
     proptest! {
-        /// Queue pairs with batches of some READs complete in order, one of them fails at one of them and flushes the rest,
-        /// and is perhaps destroyed on the way; its later completions come all the same. Each value comes out once, and
-        /// not while a READ of it may still be written.
+        /// Queue pairs with batches of some READs complete in order, one of them fails at one of
+        /// them and flushes the rest, and is perhaps destroyed on the way; its later completions
+        /// come all the same. Each value comes out once, and not while a READ of it may still be
+        /// written.
         #[test]
         fn a_buffer_comes_back_once_and_not_early(
             batches in prop::collection::vec((0..3_usize, 1..5_usize), 1..20),

@@ -4,8 +4,9 @@ use rackferry_migrator_protocol::stream::{Block, Blocks};
 
 use super::{BLOCK_BYTES_MIN, RAM_BLOCK};
 
-/// The blocks that make up main memory of `guest_bytes`, with their indices, in the order of the stream. Verify mode hashes these, so
-/// both ends of a migration must find the same; earlier versions hash [`RAM_BLOCK`] alone, and only where it has all those bytes.
+/// The blocks that make up main memory of `guest_bytes`, with their indices, in the order of the
+/// stream. Verify mode hashes these, so both ends of a migration must find the same; earlier
+/// versions hash [`RAM_BLOCK`] alone, and only where it has all those bytes.
 pub(crate) fn guest_blocks(blocks: &Blocks, guest_bytes: u64) -> Vec<(u16, &Block)> {
     choose((0..).zip(blocks), guest_bytes)
 }
@@ -23,11 +24,13 @@ fn choose<'a>(
     whole.map_or(backends, |whole| vec![whole])
 }
 
-/// Memory backends have the ids that their owner chose. Blocks of devices have a path, or one of a few names.
+/// Memory backends have the ids that their owner chose. Blocks of devices have a path, or one of a
+/// few names.
 fn is_backend(block: &Block) -> bool {
     let name = block.name.strip_prefix("/objects/").unwrap_or(&block.name);
     let of_device = ["vga.", "qxl.", "vmsvga.", "system.flash", "pc.bios", "pc.rom"];
-    // libvirt's names of persistent memory. Both hosts may map the same file, and a marker would appear in the running guest.
+    // libvirt's names of persistent memory. Both hosts may map the same file, and a marker would
+    // appear in the running guest.
     let persistent = ["memnvdimm", "memvirtiopmem"];
     !name.contains('/') && !of_device.iter().chain(&persistent).any(|start| name.starts_with(start))
 }

@@ -16,7 +16,6 @@ const BATCH_PAGES: u64 = 256;
 pub struct MemoryDigest([u8; 32]);
 
 impl MemoryDigest {
-    /// Its bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -36,11 +35,8 @@ impl fmt::Debug for MemoryDigest {
 }
 
 impl GuestMemory {
-    /// Hashes all memory with `threads` threads. Blocks; the guest must be stopped for a digest that
-    /// means something.
-    ///
-    /// # Errors
-    /// The memory cannot be read.
+    /// Hashes all memory with `threads` threads. Blocks; the guest must be stopped for a digest
+    /// that means something.
     pub fn digest_all(&self, key: &[u8; 32], threads: usize) -> Result<MemoryDigest, MemoryError> {
         self.digest(0..self.pages(), key, threads)
     }

@@ -51,7 +51,8 @@ impl Mapping {
     }
 }
 
-/// The RAM blocks in `smaps`. QEMU marks each as not to be inherited by children (`dc`), and puts a guard page behind it.
+/// The RAM blocks in `smaps`. QEMU marks each as not to be inherited by children (`dc`), and puts a
+/// guard page behind it.
 pub(super) fn ram_blocks(smaps: &str) -> Vec<Mapping> {
     let (mut blocks, mut last) = (Vec::<Mapping>::new(), None);
     for line in smaps.lines() {

@@ -1,8 +1,9 @@
 //! Guest memory, as the agent reads and writes it.
 //!
-//! It is the ordinary memory of a QEMU, reached from outside ([`ProcessMemory`]), or a memfd that the agent has made and QEMU maps
-//! ([`MemoryFile`]). Pages are numbered from 0 over all mappings that may be the guest's; which RAM block lies where is proved by
-//! those who need to know (decision 60).
+//! It is the ordinary memory of a QEMU, reached from outside ([`ProcessMemory`]), or a memfd that
+//! the agent has made and QEMU maps ([`MemoryFile`]). Pages are numbered from 0 over all mappings
+//! that may be the guest's; which RAM block lies where is proved by those who need to know
+//! (decision 60).
 
 mod blocks;
 mod digest;
@@ -49,7 +50,6 @@ pub enum MemoryError {
         name: String,
         /// Bytes asked for.
         bytes: u64,
-        /// Why.
         source: io::Error,
     },
     /// A running process has no such memory.
@@ -81,7 +81,6 @@ pub enum MemoryError {
     Open {
         /// File in /proc.
         path: PathBuf,
-        /// Why.
         source: io::Error,
     },
     /// The host has not enough memory (of this page size).
@@ -89,7 +88,6 @@ pub enum MemoryError {
     Reserve {
         /// Byte offset.
         offset: u64,
-        /// Why.
         source: io::Error,
     },
     /// The memory cannot be mapped.
@@ -97,7 +95,6 @@ pub enum MemoryError {
     Map {
         /// Byte offset.
         offset: u64,
-        /// Why.
         source: io::Error,
     },
     /// The memory cannot be read or written.
@@ -105,7 +102,6 @@ pub enum MemoryError {
     Access {
         /// Byte offset.
         offset: u64,
-        /// Why.
         source: io::Error,
     },
     /// A range outside of the memory.
@@ -120,8 +116,8 @@ pub enum MemoryError {
     },
 }
 
-/// Memory of one guest. All methods take `&self` and may be called from many threads; the order of writes to one page is the
-/// caller's concern. No read allocates memory.
+/// Memory of one guest. All methods take `&self` and may be called from many threads; the order of
+/// writes to one page is the caller's concern. No read allocates memory.
 #[derive(Debug)]
 pub enum GuestMemory {
     /// The agent's own.
@@ -138,9 +134,6 @@ impl From<MemoryFile> for GuestMemory {
 
 impl GuestMemory {
     /// Makes a memfd, see [`MemoryFile::create`].
-    ///
-    /// # Errors
-    /// Bad size, or the kernel refuses.
     pub fn create(name: &str, bytes: u64, huge: Option<HugePages>) -> Result<Self, MemoryError> {
         MemoryFile::create(name, bytes, huge).map(Self::from)
     }
@@ -169,7 +162,8 @@ impl GuestMemory {
         self.pages() * PAGE_BYTES as u64
     }
 
-    /// Bytes of the guest's main memory. [`GuestMemory::bytes`] is more where video memory cannot be told from it by its size.
+    /// Bytes of the guest's main memory. [`GuestMemory::bytes`] is more where video memory cannot
+    /// be told from it by its size.
     #[must_use]
     pub fn guest_bytes(&self) -> u64 {
         match self {
@@ -205,9 +199,6 @@ impl GuestMemory {
     }
 
     /// Writes a whole page.
-    ///
-    /// # Errors
-    /// As [`GuestMemory::write_pages`].
     pub fn write_page(&self, page: u64, content: &[u8; PAGE_BYTES]) -> Result<(), MemoryError> {
         self.write_pages(page, std::slice::from_ref(content))
     }
@@ -224,9 +215,6 @@ impl GuestMemory {
     }
 
     /// Makes pages zero. Only those are written that are not.
-    ///
-    /// # Errors
-    /// As [`GuestMemory::write_pages`].
     pub fn zero_pages(&self, mut pages: Range<u64>) -> Result<(), MemoryError> {
         match self {
             Self::File(file) => pages.try_for_each(|page| file.zero_page(page)),
@@ -234,10 +222,8 @@ impl GuestMemory {
         }
     }
 
-    /// Makes the memory of a VM that is to boot zero. Firmware finds itself again in the first MiB, which stays.
-    ///
-    /// # Errors
-    /// The kernel refuses, or it is not known which mapping is the guest's.
+    /// Makes the memory of a VM that is to boot zero. Firmware finds itself again in the first MiB,
+    /// which stays.
     pub fn empty(&self) -> Result<(), MemoryError> {
         const FIRMWARE: u64 = 1 << 20;
         match self {
@@ -256,17 +242,12 @@ impl GuestMemory {
     }
 
     /// Reads a whole page.
-    ///
-    /// # Errors
-    /// As [`GuestMemory::read_pages`].
     pub fn read_page(&self, page: u64, into: &mut [u8; PAGE_BYTES]) -> Result<(), MemoryError> {
         self.read_pages(page, into)
     }
 
-    /// Reads what the guest would, from the start of page `first` on; `into` may end inside of a page.
-    ///
-    /// # Errors
-    /// Outside of the memory, or its process has ended.
+    /// Reads what the guest would, from the start of page `first` on; `into` may end inside of a
+    /// page.
     pub fn read_pages(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         match self {
             Self::File(file) => file.read_pages(first, into),
@@ -274,11 +255,8 @@ impl GuestMemory {
         }
     }
 
-    /// Reads without disturbing a guest that runs: pages that are not in RAM may be read as zeros. For contents that are checked by
-    /// their digests.
-    ///
-    /// # Errors
-    /// As [`GuestMemory::read_pages`].
+    /// Reads without disturbing a guest that runs: pages that are not in RAM may be read as zeros.
+    /// For contents that are checked by their digests.
     pub fn read_stored(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         match self {
             Self::File(file) => file.read_stored(first, into),
@@ -286,10 +264,8 @@ impl GuestMemory {
         }
     }
 
-    /// As [`GuestMemory::read_stored`], for pages that have been written: those of a memfd are read faster.
-    ///
-    /// # Errors
-    /// As [`GuestMemory::read_pages`].
+    /// As [`GuestMemory::read_stored`], for pages that have been written: those of a memfd are read
+    /// faster.
     pub fn read_present(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         match self {
             Self::File(file) => file.read_present(first, into),
@@ -309,9 +285,6 @@ impl GuestMemory {
     }
 
     /// Copies what is in RAM and not zero into a memfd, which outlives the process. Blocks.
-    ///
-    /// # Errors
-    /// The host is out of memory, or the process has ended.
     pub fn copy(&self, name: &str) -> Result<Self, MemoryError> {
         const PIECE: u64 = 256;
         let copy = Self::create(name, self.bytes(), None)?;

@@ -1,7 +1,8 @@
 //! The ordinary memory of a QEMU, read and written from outside.
 //!
-//! Writes use `process_vm_writev`. Reads use `/proc/PID/mem`: `process_vm_readv` pins pages, which unshares those that KSM has
-//! merged. `/proc/PID/pagemap` is asked first, because a read of a page that is not there would allocate it or swap it in.
+//! Writes use `process_vm_writev`. Reads use `/proc/PID/mem`: `process_vm_readv` pins pages, which
+//! unshares those that KSM has merged. `/proc/PID/pagemap` is asked first, because a read of a page
+//! that is not there would allocate it or swap it in.
 
 use std::fs::{self, File};
 use std::io::{self, IoSlice};
@@ -87,7 +88,8 @@ impl Region {
 }
 
 impl ProcessMemory {
-    /// Finds the memory of a QEMU whose guest has `guest_bytes`. Blocks while the kernel walks the process's page tables.
+    /// Finds the memory of a QEMU whose guest has `guest_bytes`. Blocks while the kernel walks the
+    /// process's page tables.
     ///
     /// # Errors
     /// The kernel refuses access, the process has ended, or it has no such memory.
@@ -97,7 +99,8 @@ impl ProcessMemory {
         let (mem, pagemap) = (open("mem")?, open("pagemap")?);
         let mappings = maps::of_guest(maps::ram_blocks(&text(folder.join("smaps"))?), guest_bytes);
         let pages: u64 = mappings.iter().map(|mapping| mapping.bytes() / PAGE).sum();
-        // Content maps number pages with 32 bits, and the page map has an entry for each of the host's pages.
+        // Content maps number pages with 32 bits, and the page map has an entry for each of the
+        // host's pages.
         if pages == 0 || pages > u32::MAX.into() || rustix::param::page_size() != PAGE_BYTES {
             return Err(MemoryError::NoMapping { pid, bytes: guest_bytes });
         }
@@ -319,7 +322,8 @@ fn is_confined(folder: &Path, mappings: &[Mapping]) -> Result<bool, MemoryError>
     Ok(!mappings.iter().all(|mapping| maps::has_policy(&policies, mapping.addresses.start)))
 }
 
-/// Opens the file behind a mapping. Only root may follow the mapping's own link; others look among the process's descriptors.
+/// Opens the file behind a mapping. Only root may follow the mapping's own link; others look among
+/// the process's descriptors.
 fn open_mapped(folder: &Path, mapped: &MappedFile) -> Result<(File, u64), MemoryError> {
     let link = folder.join("map_files").join(&mapped.link);
     let is_it = |path: &PathBuf| {

@@ -20,7 +20,8 @@ use crate::vm::ArrivingVm;
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// Between two questions whether QEMU still answers.
 const ASKED_EVERY: Duration = Duration::from_secs(1);
-/// A QEMU that does not answer for so long hangs. It loads a device at a time, and answers in between.
+/// A QEMU that does not answer for so long hangs. It loads a device at a time, and answers in
+/// between.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 /// A QEMU that gives up is gone within this.
 const LAST_WORDS: Duration = Duration::from_secs(1);

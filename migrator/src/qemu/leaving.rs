@@ -50,21 +50,24 @@ pub struct LeavingQemu {
 }
 
 impl LeavingQemu {
-    /// The QEMU of this monitor. If it reaches no socket of the agent, it sends all pages in its stream.
+    /// The QEMU of this monitor. If it reaches no socket of the agent, it sends all pages in its
+    /// stream.
     #[must_use]
     pub fn new(qmp: Qmp, socket: Option<StreamSocket>) -> Self {
         let (is_paused, facts, rolls_back) = Default::default();
         Self { qmp, socket, is_off: false, is_paused, facts, rolls_back }
     }
 
-    /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next migration begins. QEMU may be in
-    /// `postmigrate` meanwhile, and the VM must not be reported as moved out: its target would be resumed, too.
+    /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next
+    /// migration begins. QEMU may be in `postmigrate` meanwhile, and the VM must not be reported as
+    /// moved out: its target would be resumed, too.
     #[must_use]
     pub fn reporting(self, rolls_back: Arc<AtomicBool>) -> Self {
         Self { rolls_back, ..self }
     }
 
-    /// Its guest was shut down for the move, or is not: a VM that does not run for another reason does not move.
+    /// Its guest was shut down for the move, or is not: a VM that does not run for another reason
+    /// does not move.
     #[must_use]
     pub fn switched_off(self, is_off: bool) -> Self {
         Self { is_off, ..self }
@@ -103,7 +106,8 @@ impl LeavingQemu {
         })
     }
 
-    /// Starts the migration; the connection that QEMU sends by. One that reaches no socket of the agent is given its end.
+    /// Starts the migration; the connection that QEMU sends by. One that reaches no socket of the
+    /// agent is given its end.
     async fn connect(&self) -> Result<UnixStream, QmpError> {
         let Some(socket) = &self.socket else { return self.qmp.migrate_to_connection().await };
         let failed = |source| QmpError::Connect { path: socket.path.clone(), source };
@@ -118,7 +122,8 @@ impl LeavingQemu {
         Ok(stream)
     }
 
-    /// Waits until the VM does again what it did before its migration. One that others have stopped stays so.
+    /// Waits until the VM does again what it did before its migration. One that others have stopped
+    /// stays so.
     async fn goes_on(&self, stopped: &AtomicBool) -> Result<(), QmpError> {
         let state = self.qmp.end_migration(ROLLBACK_LIMIT).await?;
         if self.is_off && state != RunState::FinishMigrate {
@@ -144,7 +149,8 @@ impl LeavingVm for LeavingQemu {
         let begin = (self.qmp.events(), (self.qmp.clone(), self.is_paused.clone()), false);
         let stops = unfold(begin, async |(mut events, vm, was_stopped)| {
             let (qmp, is_paused) = &vm;
-            // Asked afterwards: a QEMU that stops its VM for the last pass answers late, and nothing can wait for it.
+            // Asked afterwards: a QEMU that stops its VM for the last pass answers late, and
+            // nothing can wait for it.
             if was_stopped && let Some(state) = stopped_by_others(qmp).await {
                 return Some((Stop::ByOthers((&state).into()), (events, vm, false)));
             }
@@ -196,7 +202,8 @@ impl LeavingVm for LeavingQemu {
 
     fn slow_down(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also in the middle of a pass.
+            // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
+            // in the middle of a pass.
             if self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm) {
                 // Nothing depends on it.
                 let _ = self.qmp.slow_guest_down().await;
@@ -210,7 +217,8 @@ impl LeavingVm for LeavingQemu {
                 match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
                     Ok(()) => return Ok(()),
                     Err(error @ QmpError::Ended { .. }) => return Err(causes(&error)),
-                    // The process's end is told by its own watcher, a slow answer by the next round.
+                    // The process's end is told by its own watcher, a slow answer by the next
+                    // round.
                     Err(_) if self.qmp.is_closed() => return pending().await,
                     Err(_) => {}
                 }
@@ -275,7 +283,8 @@ async fn stopped_by_others(qmp: &Qmp) -> Option<RunState> {
     (copies && !state.is_migration()).then_some(state)
 }
 
-/// Why a migration has failed, in QEMU's words if it has any. Of one that was cancelled they tell only what followed from that.
+/// Why a migration has failed, in QEMU's words if it has any. Of one that was cancelled they tell
+/// only what followed from that.
 fn reason(status: &MigrationStatus, desc: Option<String>) -> String {
     match (status, desc) {
         (MigrationStatus::Cancelled, _) => "it was cancelled, but not by Rackferry".to_owned(),

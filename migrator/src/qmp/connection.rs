@@ -126,8 +126,8 @@ impl Connection {
 }
 
 impl Task {
-    /// Runs until the socket or all handles are gone. The reason is published before the waiting callers
-    /// are released, so that they can tell it.
+    /// Runs until the socket or all handles are gone. The reason is published before the waiting
+    /// callers are released, so that they can tell it.
     async fn run(mut self, closed: watch::Sender<Option<Arc<str>>>) {
         loop {
             let unsent = self.outbox.is_unsent();
@@ -155,7 +155,8 @@ impl Task {
         }
     }
 
-    /// A write fails as soon as QEMU has ended, while its last answers and the reason for its end may still be unread.
+    /// A write fails as soon as QEMU has ended, while its last answers and the reason for its end
+    /// may still be unread.
     async fn read_rest(&mut self) {
         let deadline = tokio::time::Instant::now() + REST_LIMIT;
         while let Ok(Some(Ok(line))) = timeout_at(deadline, self.connection.lines.next()).await {

@@ -64,10 +64,8 @@ impl Expansion {
 }
 
 impl Qmp {
-    /// Names of the features that the guest's CPU has, sorted: the same in all versions of QEMU. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
+    /// Names of the features that the guest's CPU has, sorted: the same in all versions of QEMU.
+    /// Cancel safe.
     pub async fn cpu_features(&self) -> Result<Vec<String>, QmpError> {
         let cpus = self.execute(QueryCpus {}).await?;
         let Some(Cpu { qom_path }) = cpus.into_iter().next() else { return Ok(Vec::new()) };

@@ -1,4 +1,5 @@
-//! QMP commands for devices that a VM gives up before its migration, and for the shutdown that some of them need.
+//! QMP commands for devices that a VM gives up before its migration, and for the shutdown that some
+//! of them need.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState, TimedEvent};
 
 /// Devices with an id.
 const NAMED: &str = "/machine/peripheral";
-/// QEMU maps all guest memory for a device of the host before it answers, which takes long for a large VM with small pages.
+/// QEMU maps all guest memory for a device of the host before it answers, which takes long for a
+/// large VM with small pages.
 const PLUG_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Serialize)]
@@ -28,7 +30,8 @@ struct Property {
     r#type: String,
 }
 
-/// A value of `-device` as JSON of the property's type: from 9.2 on, QEMU takes no text for numbers and switches.
+/// A value of `-device` as JSON of the property's type: from 9.2 on, QEMU takes no text for numbers
+/// and switches.
 fn typed(value: &str, kind: &str) -> Value {
     let is_number = kind == "size" || kind.starts_with("int") || kind.starts_with("uint");
     let number = || {
@@ -48,18 +51,12 @@ fn typed(value: &str, kind: &str) -> Value {
 
 impl Qmp {
     /// Ids of the VM's devices. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn devices(&self) -> Result<Vec<String>, QmpError> {
         let found = self.execute(QomList { path: NAMED }).await?;
         Ok(found.into_iter().map(|child| child.name).collect())
     }
 
     /// Gives the VM a device, described as for QEMU's option `-device`.
-    ///
-    /// # Errors
-    /// QEMU refuses it.
     pub async fn plug(&self, id: &str, bus: &str, device: &str) -> Result<(), QmpError> {
         let mut words = device.split(',');
         let driver = words.next().unwrap_or_default().to_owned();
@@ -76,8 +73,8 @@ impl Qmp {
         Ok(())
     }
 
-    /// Asks the guest to release a device. It may take its time, or never do it. A VM that is shut down loses the device with its next
-    /// reset.
+    /// Asks the guest to release a device. It may take its time, or never do it. A VM that is shut
+    /// down loses the device with its next reset.
     ///
     /// # Errors
     /// QEMU refuses: the guest is being asked already, or the device cannot be unplugged.
@@ -86,9 +83,6 @@ impl Qmp {
     }
 
     /// Waits until none of these devices is left. Cancel safe.
-    ///
-    /// # Errors
-    /// [`QmpError::Timeout`]; a lost connection.
     pub async fn wait_unplugged(&self, ids: &[String], limit: Duration) -> Result<(), QmpError> {
         self.wait_until("the release of devices", limit, |qmp| async move {
             let left = qmp.devices().await?;
@@ -97,10 +91,8 @@ impl Qmp {
         .await
     }
 
-    /// What becomes of QEMU when its guest shuts down: it ends, or stays with the VM's devices as they are.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
+    /// What becomes of QEMU when its guest shuts down: it ends, or stays with the VM's devices as
+    /// they are.
     pub async fn outlives_guest(&self, stays: bool) -> Result<(), QmpError> {
         let shutdown = Some(if stays { ShutdownAction::pause } else { ShutdownAction::poweroff });
         let (panic, reboot, watchdog) = (None, None, None);
@@ -108,17 +100,11 @@ impl Qmp {
     }
 
     /// Presses the VM's power button.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn press_power_button(&self) -> Result<(), QmpError> {
         self.execute(qmp::system_powerdown {}).await.map(drop)
     }
 
     /// Resets a stopped VM. It stays stopped, as before its first start.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn reset(&self) -> Result<(), QmpError> {
         let mut events = self.events();
         self.execute(qmp::system_reset {}).await?;

@@ -13,7 +13,6 @@ pub enum QmpError {
     Connect {
         /// Path of the socket.
         path: PathBuf,
-        /// Why.
         source: io::Error,
     },
     /// Connected, but QEMU said nothing: it is busy, or its only monitor is held by another client.
@@ -68,7 +67,6 @@ pub enum QmpError {
     Encode {
         /// Command not sent.
         command: &'static str,
-        /// Why.
         source: serde_json::Error,
     },
     /// The answer has another shape than expected.
@@ -76,7 +74,6 @@ pub enum QmpError {
     Answer {
         /// Command asked.
         command: &'static str,
-        /// Why.
         source: serde_json::Error,
     },
     /// This VM cannot be migrated; every known reason.
@@ -95,10 +92,7 @@ pub enum QmpError {
     },
     /// A path QEMU cannot take.
     #[error("socket path {path:?} is not valid UTF-8 or longer than 107 bytes")]
-    Path {
-        /// The path.
-        path: PathBuf,
-    },
+    Path { path: PathBuf },
 }
 
 impl QmpError {

@@ -11,7 +11,6 @@ pub struct TimedEvent {
     pub received_at: Instant,
     /// When QEMU sent it: microseconds since the epoch by this host's wall clock.
     pub sent_at_us: u64,
-    /// What happened.
     pub event: Event,
 }
 
@@ -30,7 +29,8 @@ pub enum Event {
     Unplugged,
     /// The VM was shut down; QEMU usually exits after it.
     Shutdown {
-        /// QEMU's word for the cause (QAPI `ShutdownCause`): `guest-shutdown` if its guest powered itself off.
+        /// QEMU's word for the cause (QAPI `ShutdownCause`): `guest-shutdown` if its guest powered
+        /// itself off.
         reason: String,
     },
 }

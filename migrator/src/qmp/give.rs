@@ -1,4 +1,5 @@
-//! Passes file descriptors to QEMU through its monitor, because QEMU's user may be unable to open the agent's files.
+//! Passes file descriptors to QEMU through its monitor, because QEMU's user may be unable to open
+//! the agent's files.
 
 use std::io::{self, Cursor, IoSlice};
 use std::mem::MaybeUninit;
@@ -49,11 +50,8 @@ fn send_with(socket: &impl AsFd, line: &[u8], fd: &OwnedFd) -> io::Result<usize>
 }
 
 impl Qmp {
-    /// Starts a migration whose stream QEMU writes to the other end of this connection: it has no name that QEMU would have to
-    /// reach. Not for several connections.
-    ///
-    /// # Errors
-    /// QEMU refuses, or this process has no descriptors left.
+    /// Starts a migration whose stream QEMU writes to the other end of this connection: it has no
+    /// name that QEMU would have to reach. Not for several connections.
     pub async fn migrate_to_connection(&self) -> Result<tokio::net::UnixStream, QmpError> {
         let failed = |source| QmpError::Connect { path: self.path().to_owned(), source };
         let (ours, qemus) = UnixStream::pair().map_err(failed)?;

@@ -1,4 +1,5 @@
-//! Hardware of a running VM, as QEMU reports it; its spec may be incomplete if others started or changed the VM.
+//! Hardware of a running VM, as QEMU reports it; its spec may be incomplete if others started or
+//! changed the VM.
 
 use std::path::PathBuf;
 
@@ -14,7 +15,6 @@ pub struct Topology {
     pub cpus: u32,
     /// CPUs that there may be.
     pub maxcpus: u32,
-    /// Sockets.
     pub sockets: u32,
     /// Dies of a socket.
     #[serde(default = "one")]
@@ -59,9 +59,6 @@ struct Node {
 
 impl Qmp {
     /// How the VM's CPUs are arranged. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn topology(&self) -> Result<Topology, QmpError> {
         let value = self.execute(QomGet { path: "/machine".into(), property: "smp" }).await?;
         serde_json::from_value(value)
@@ -69,9 +66,6 @@ impl Qmp {
     }
 
     /// Ids and types of the devices that were plugged in since the VM was started. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn plugged_in(&self) -> Result<Vec<(String, String)>, QmpError> {
         let mut found = Vec::new();
         for path in ["/machine/peripheral", "/machine/peripheral-anon"] {
@@ -90,10 +84,8 @@ impl Qmp {
         Ok(found)
     }
 
-    /// Files and devices that the VM's disks are written to, by the names that QEMU has for them. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
+    /// Files and devices that the VM's disks are written to, by the names that QEMU has for them.
+    /// Cancel safe.
     pub async fn written_files(&self) -> Result<Vec<PathBuf>, QmpError> {
         let nodes = self.execute(QueryNodes { flat: true }).await?;
         let is_file = |node: &Node| !node.ro && matches!(&*node.drv, "file" | "host_device");

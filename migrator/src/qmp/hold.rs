@@ -1,4 +1,5 @@
-//! Keeps QEMU from stopping the VM, and from searching for dirty pages in the middle of a pass; decision 15 explains the latter.
+//! Keeps QEMU from stopping the VM, and from searching for dirty pages in the middle of a pass;
+//! decision 15 explains the latter.
 
 use super::command::{QueryAccelerators, QueryKvm, SetParameters};
 use super::{QemuVersion, Qmp, QmpError};
@@ -16,14 +17,15 @@ pub enum Accelerator {
 }
 
 impl Accelerator {
-    /// Whether a QEMU of this version loses writes during a migration whatever is done: TCG before 9.0.
+    /// Whether a QEMU of this version loses writes during a migration whatever is done: TCG before
+    /// 9.0.
     pub fn loses_writes(self, version: QemuVersion) -> bool {
         self == Self::Emulation && !version.at_least(9, 0)
     }
 }
 
-/// What QEMU may have left to send when it stops the VM. With less left than that it looks for dirty pages before each
-/// part that it sends, even in the middle of a pass.
+/// What QEMU may have left to send when it stops the VM. With less left than that it looks for
+/// dirty pages before each part that it sends, even in the middle of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
     /// Bytes of dirty guest memory, whatever rate QEMU measures (QEMU 8.2 and later).
@@ -36,8 +38,8 @@ impl Rest {
     /// Less than a page: QEMU looks for dirty pages only when it has sent all that it knew.
     pub const LESS_THAN_A_PAGE: Self = Self::Bytes(1);
 
-    /// As QEMU's `downtime-limit` and `avail-switchover-bandwidth`: it multiplies the former with a thousandth of the
-    /// latter.
+    /// As QEMU's `downtime-limit` and `avail-switchover-bandwidth`: it multiplies the former with a
+    /// thousandth of the latter.
     pub(super) fn parameters(self) -> (u64, Option<u64>) {
         match self {
             Self::Bytes(bytes) => (1, Some(bytes.max(1).saturating_mul(1000))),
@@ -48,9 +50,6 @@ impl Rest {
 
 impl Qmp {
     /// Changes what QEMU may have left to send when it stops the VM; acts within about 100 ms.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn allow_rest(&self, rest: Rest) -> Result<(), QmpError> {
         let (downtime_limit, avail_switchover_bandwidth) = rest.parameters();
         let downtime_limit = Some(downtime_limit);
@@ -60,9 +59,6 @@ impl Qmp {
     }
 
     /// What runs the VM's CPUs. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn accelerator(&self) -> Result<Accelerator, QmpError> {
         let kvm = match self.execute(QueryAccelerators {}).await {
             Ok(accelerators) => accelerators.enabled == "kvm",

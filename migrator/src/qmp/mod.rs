@@ -1,12 +1,12 @@
 //! Driver for QEMU's machine protocol (QMP), from QEMU 7.2 on.
 //!
-//! One task owns the socket, [`Qmp`] is a handle to it that may be cloned and given up at any time: a
-//! caller that stops waiting (a QEMU in its completion phase holds its big lock and answers no command)
-//! leaves the connection intact, its late answer is dropped.
+//! One task owns the socket, [`Qmp`] is a handle to it that may be cloned and given up at any time:
+//! a caller that stops waiting (a QEMU in its completion phase holds its big lock and answers no
+//! command) leaves the connection intact, its late answer is dropped.
 //!
-//! Commands are those of the `qapi` crate or small types of our own implementing its `Command` trait,
-//! where QEMU versions differ from its schema. Its connection is not used: it closes on an unknown
-//! event or enum value, and a command that is given up breaks it.
+//! Commands are those of the `qapi` crate or small types of our own implementing its `Command`
+//! trait, where QEMU versions differ from its schema. Its connection is not used: it closes on an
+//! unknown event or enum value, and a command that is given up breaks it.
 
 mod command;
 mod connection;
@@ -52,7 +52,8 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two looks when events do not tell: the first after an event, and the longest.
 const FIRST_POLL: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Longest wait for one answer while polling, so that one hung query does not eat the whole deadline.
+/// Longest wait for one answer while polling, so that one hung query does not eat the whole
+/// deadline.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Handle to one QEMU's monitor. Clones share the connection, which closes with the last of them.
@@ -114,9 +115,6 @@ impl Qmp {
     /// Like [`Qmp::connect`], trying again until `timeout` is over: for a QEMU that is starting.
     ///
     /// Cancel safe.
-    ///
-    /// # Errors
-    /// The last attempt's error.
     pub async fn connect_within(
         path: impl AsRef<Path>,
         timeout: Duration,
@@ -165,13 +163,15 @@ impl Qmp {
         &self.shared.path
     }
 
-    /// Process that listens at the socket, from the kernel: QEMU itself, or the process that gave it the socket.
+    /// Process that listens at the socket, from the kernel: QEMU itself, or the process that gave
+    /// it the socket.
     #[must_use]
     pub fn peer_pid(&self) -> Option<u32> {
         self.shared.peer_pid
     }
 
-    /// Events from now on, closed with the connection. A receiver that falls behind by more than 256 is told so and must query.
+    /// Events from now on, closed with the connection. A receiver that falls behind by more than
+    /// 256 is told so and must query.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<TimedEvent> {
         self.shared.events.resubscribe()
@@ -199,9 +199,6 @@ impl Qmp {
     /// Runs one command.
     ///
     /// Cancel safe for the connection; QEMU may still carry the command out.
-    ///
-    /// # Errors
-    /// Lost connection, time limit, refusal by QEMU, an answer of unexpected shape.
     pub async fn execute<C: qapi::Command>(&self, command: C) -> Result<C::Ok, QmpError> {
         self.execute_with(command, None).await
     }
@@ -239,9 +236,9 @@ impl Qmp {
         QmpError::Closed { reason: reason.unwrap_or_else(|| "connection task ended".into()) }
     }
 
-    /// Calls `look` on every event, and after each of them again: 1 ms later at first, 50 ms in the end; not every state
-    /// has an event, and a stopped VM waits. Queries that time out are repeated, so a QEMU that hangs for a while is
-    /// waited for.
+    /// Calls `look` on every event, and after each of them again: 1 ms later at first, 50 ms in the
+    /// end; not every state has an event, and a stopped VM waits. Queries that time out are
+    /// repeated, so a QEMU that hangs for a while is waited for.
     async fn wait_until<T, F>(
         &self,
         what: &'static str,

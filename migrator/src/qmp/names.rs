@@ -5,7 +5,8 @@ use std::sync::Arc;
 /// What QEMU puts in front of the number of a set of descriptors.
 const SET: &str = "/dev/fdset/";
 
-/// Paths of files that QEMU knows by the number of a set of descriptors alone. Its errors are for people, who know the paths.
+/// Paths of files that QEMU knows by the number of a set of descriptors alone. Its errors are for
+/// people, who know the paths.
 #[derive(Clone, Debug, Default)]
 pub struct FdSets(Arc<[(usize, String)]>);
 

@@ -1,9 +1,10 @@
 //! Resumes a VM at its source after a failed migration.
 //!
-//! QEMU lets it run again by itself, except for one case: from 10.2 on it must have the VM's disks back first. If their storage
-//! refuses them at that moment, the VM stays in `finish-migrate`. There QEMU refuses `cont`, and its process ends if another
-//! migration is cancelled (seen with 11.1). Only a migration that completes leads out, to `postmigrate`: from there `cont`
-//! asks for the disks again.
+//! QEMU lets it run again by itself, except for one case: from 10.2 on it must have the VM's disks
+//! back first. If their storage refuses them at that moment, the VM stays in `finish-migrate`.
+//! There QEMU refuses `cont`, and its process ends if another migration is cancelled (seen with
+//! 11.1). Only a migration that completes leads out, to `postmigrate`: from there `cont` asks for
+//! the disks again.
 
 use std::time::Duration;
 
@@ -20,11 +21,9 @@ const LASTS_AFTER: Duration = Duration::from_secs(1);
 const AT_ONCE_MS: u64 = 2_000_000;
 
 impl Qmp {
-    /// Ends the migration, if one is under way, and waits until QEMU has done what follows from that. Gives the VM's run state:
-    /// `postmigrate` if the migration had completed before. Cancel safe; may be repeated.
-    ///
-    /// # Errors
-    /// It does not end in time, or trouble with QMP.
+    /// Ends the migration, if one is under way, and waits until QEMU has done what follows from
+    /// that. Gives the VM's run state: `postmigrate` if the migration had completed before. Cancel
+    /// safe; may be repeated.
     pub async fn end_migration(&self, limit: Duration) -> Result<RunState, QmpError> {
         if !self.migration_status().await?.status().is_final() {
             self.within(limit).cancel().await?;
@@ -57,11 +56,8 @@ impl Qmp {
         self.cont().await
     }
 
-    /// Leaves a VM paused that was so before its migration. Only `cont` leads out of the states of a migration, and only a VM
-    /// that runs can be stopped, so its guest may run for a moment.
-    ///
-    /// # Errors
-    /// As [`Qmp::let_run`].
+    /// Leaves a VM paused that was so before its migration. Only `cont` leads out of the states of
+    /// a migration, and only a VM that runs can be stopped, so its guest may run for a moment.
     pub async fn stay_paused(&self) -> Result<(), QmpError> {
         if self.run_state().await?.is_migration() {
             self.let_run().await?;

@@ -1,4 +1,5 @@
-//! Saves the operator's migration settings of a QEMU before a migration, and restores them if the VM stays.
+//! Saves the operator's migration settings of a QEMU before a migration, and restores them if the
+//! VM stays.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -17,9 +18,6 @@ pub struct MigrationSettings {
 
 impl Qmp {
     /// How QEMU would migrate now. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn migration_settings(&self) -> Result<MigrationSettings, QmpError> {
         let capabilities = self.execute(QueryCapabilities {}).await?;
         let parameters = self.execute(QueryAllParameters {}).await?;
@@ -27,9 +25,6 @@ impl Qmp {
     }
 
     /// Gives QEMU back what [`Qmp::migration_settings`] has read. Cancel safe: may be repeated.
-    ///
-    /// # Errors
-    /// A migration is under way, or trouble with QMP.
     pub async fn set_migration_settings(
         &self,
         settings: MigrationSettings,

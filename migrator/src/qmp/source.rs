@@ -34,21 +34,24 @@ pub(super) const ALWAYS_OFF: [&str; 16] = [
     "dirty-limit",
 ];
 
-/// Holds a QEMU without switchover-ack. Not 0: measured on 7.2 and 10.0, a QEMU with limit 0 stops the VM after the first
-/// pass without looking for dirty pages again, and sends all of them while it is stopped.
+/// Holds a QEMU without switchover-ack. Not 0: measured on 7.2 and 10.0, a QEMU with limit 0 stops
+/// the VM after the first pass without looking for dirty pages again, and sends all of them while
+/// it is stopped.
 const HOLDING_LIMIT_MS: u64 = 1;
 
-/// Holds a QEMU that counts bytes, under KVM: devices with data of their own (VFIO) seldom have nothing at all to send,
-/// and passes over less than this are not worth telling apart.
+/// Holds a QEMU that counts bytes, under KVM: devices with data of their own (VFIO) seldom have
+/// nothing at all to send, and passes over less than this are not worth telling apart.
 const HOLDING_BYTES: u64 = 64 << 10;
 
-/// A guest is slowed down only if it writes as much as is sent, percent: with less its passes get shorter by themselves.
+/// A guest is slowed down only if it writes as much as is sent, percent: with less its passes get
+/// shorter by themselves.
 const THROTTLE_FROM: u8 = 100;
 
 /// What QEMU takes of a guest's time before it may slow it down: nothing is not allowed.
 const THROTTLE_OFF: u8 = 1;
 
-/// The most of its time that is taken from a guest, percent, and the steps that it is taken in: three lead to it.
+/// The most of its time that is taken from a guest, percent, and the steps that it is taken in:
+/// three lead to it.
 const THROTTLE_MAX: u8 = 50;
 /// See [`THROTTLE_MAX`].
 const THROTTLE_STEP: u8 = 20;
@@ -61,16 +64,17 @@ const SOCKET_PATH_MAX: usize = 107;
 pub struct SourceCaps {
     /// What holds the switchover; [`SourceFacts::valve`] says which one this QEMU has.
     pub valve: Valve,
-    /// What may be left to send at the stop, until [`Qmp::allow_rest`]; [`SourceFacts::holding`] is a good beginning.
+    /// What may be left to send at the stop, until [`Qmp::allow_rest`]; [`SourceFacts::holding`] is
+    /// a good beginning.
     pub rest: Rest,
-    /// QEMU may come to slow down a guest that dirties faster than the link, see [`Qmp::slow_guest_down`].
+    /// QEMU may come to slow down a guest that dirties faster than the link, see
+    /// [`Qmp::slow_guest_down`].
     pub auto_converge: bool,
 }
 
 /// What was found out about a VM that can migrate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceFacts {
-    /// QEMU's version.
     pub version: QemuVersion,
     /// Machine type with version, e.g. `pc-q35-7.2`; what the target must be started with.
     pub machine: String,
@@ -103,9 +107,6 @@ impl SourceFacts {
 
 impl Qmp {
     /// Asks everything that could forbid a migration. Changes nothing. Cancel safe.
-    ///
-    /// # Errors
-    /// [`QmpError::Blocked`] with all reasons, or trouble with QMP.
     pub async fn check_can_migrate(&self) -> Result<SourceFacts, QmpError> {
         let caps = self.capabilities().await?;
         let parameters = self.execute(QueryParameters {}).await?;
@@ -144,9 +145,6 @@ impl Qmp {
     }
 
     /// Sets capabilities and parameters for an outgoing migration. Cancel safe: may be repeated.
-    ///
-    /// # Errors
-    /// QEMU refuses a capability.
     pub async fn prepare_source(&self, wanted: SourceCaps) -> Result<(), QmpError> {
         let known = self.capabilities().await?;
         let mut states: Vec<(&str, bool)> = ALWAYS_OFF.iter().map(|name| (*name, false)).collect();
@@ -174,9 +172,6 @@ impl Qmp {
     }
 
     /// Starts the migration into a unix socket that is already listened on.
-    ///
-    /// # Errors
-    /// QEMU cannot connect or refuses.
     pub async fn migrate(&self, socket: &Path) -> Result<(), QmpError> {
         self.migrate_to(unix_uri(socket)?).await
     }
@@ -187,20 +182,14 @@ impl Qmp {
         self.execute(command).await.map(drop)
     }
 
-    /// Lets QEMU take up to half of a guest's time, in steps, as long as it writes faster than is sent. Does nothing without
-    /// [`SourceCaps::auto_converge`].
-    ///
-    /// # Errors
-    /// Trouble with QMP.
+    /// Lets QEMU take up to half of a guest's time, in steps, as long as it writes faster than is
+    /// sent. Does nothing without [`SourceCaps::auto_converge`].
     pub async fn slow_guest_down(&self) -> Result<(), QmpError> {
         let max_cpu_throttle = Some(THROTTLE_MAX);
         self.execute(SetParameters { max_cpu_throttle, ..Default::default() }).await.map(drop)
     }
 
     /// State and counters of the migration. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn migration_status(&self) -> Result<MigrationInfo, QmpError> {
         let mut info = self.execute(QueryMigrate {}).await?;
         for said in info.error_desc.iter_mut().chain(&mut info.blocked_reasons) {
@@ -212,17 +201,11 @@ impl Qmp {
     /// Asks QEMU to cancel; the end shows as a state. No error if nothing is under way.
     ///
     /// In the completion phase QEMU may hang until its socket is read or closed.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn cancel(&self) -> Result<(), QmpError> {
         self.execute(qapi::qmp::migrate_cancel {}).await.map(drop)
     }
 
     /// Run state of the VM. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn run_state(&self) -> Result<RunState, QmpError> {
         Ok(self.execute(QueryStatus {}).await?.status)
     }
@@ -250,9 +233,6 @@ impl Qmp {
     }
 
     /// Waits until the VM's run state fulfils `wanted`. Cancel safe.
-    ///
-    /// # Errors
-    /// [`QmpError::Timeout`]; a lost connection.
     pub async fn wait_run_state(
         &self,
         limit: Duration,
@@ -266,11 +246,8 @@ impl Qmp {
         .await
     }
 
-    /// Waits until the source cannot run by itself any more: migration completed and `postmigrate`, also
-    /// for a VM that was paused before. Cancel safe.
-    ///
-    /// # Errors
-    /// [`QmpError::Ended`] when it failed: the VM runs here; [`QmpError::Timeout`]; a lost connection.
+    /// Waits until the source cannot run by itself any more: migration completed and `postmigrate`,
+    /// also for a VM that was paused before. Cancel safe.
     pub async fn wait_moved_out(&self, limit: Duration) -> Result<(), QmpError> {
         let started = tokio::time::Instant::now();
         self.wait_migration(limit, |status| *status == MigrationStatus::Completed).await?;
@@ -279,25 +256,16 @@ impl Qmp {
     }
 
     /// Lets the VM run.
-    ///
-    /// # Errors
-    /// QEMU refuses, e.g. before an incoming migration is loaded.
     pub async fn cont(&self) -> Result<(), QmpError> {
         self.execute(qapi::qmp::cont {}).await.map(drop)
     }
 
     /// Stops the VM.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn stop(&self) -> Result<(), QmpError> {
         self.execute(qapi::qmp::stop {}).await.map(drop)
     }
 
     /// Asks QEMU to end. A connection that closes instead of an answer counts as done.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn quit(&self) -> Result<(), QmpError> {
         match self.execute(qapi::qmp::quit {}).await {
             Ok(_) | Err(QmpError::Closed { .. }) => Ok(()),
@@ -306,9 +274,6 @@ impl Qmp {
     }
 
     /// Machine type with its version, e.g. `pc-q35-7.2`. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn machine_type(&self) -> Result<String, QmpError> {
         let value = self.execute(QomGet { path: "/machine".into(), property: "type" }).await?;
         let name = value.as_str().unwrap_or_default();
@@ -316,9 +281,6 @@ impl Qmp {
     }
 
     /// Guest memory in bytes. Cancel safe.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
     pub async fn memory_bytes(&self) -> Result<u64, QmpError> {
         let size = self.execute(QueryMemorySize {}).await?;
         Ok(size.base_memory.saturating_add(size.plugged_memory))
@@ -344,8 +306,8 @@ impl Qmp {
     }
 }
 
-/// From 11.1 on an acknowledgement that QEMU did not ask for is an error with the newest machine types. With others QEMU waits for one
-/// if libvirt has switched that on.
+/// From 11.1 on an acknowledgement that QEMU did not ask for is an error with the newest machine
+/// types. With others QEMU waits for one if libvirt has switched that on.
 fn valve_of(version: QemuVersion, machine: &str, caps: &Capabilities) -> Valve {
     match caps.get("switchover-ack") {
         Some(_) if !version.at_least(11, 1) => Valve::SwitchoverAck,

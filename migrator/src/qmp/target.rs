@@ -9,15 +9,12 @@ use super::{MigrationStatus, Qmp, QmpError, RunState};
 
 impl Qmp {
     /// Sets capabilities for an incoming migration. Cancel safe: may be repeated.
-    ///
-    /// # Errors
-    /// QEMU refuses a capability.
     pub async fn prepare_target(&self) -> Result<(), QmpError> {
         let known = self.capabilities().await?;
         let mut states = vec![("events", true), ("postcopy-ram", false), ("multifd", false)];
         if known.contains_key("switchover-ack") {
-            // A source that waits for it has its devices say when they have sent their first data, and those of a target that
-            // does not know of it refuse that.
+            // A source that waits for it has its devices say when they have sent their first data,
+            // and those of a target that does not know of it refuse that.
             states.extend([("return-path", true), ("switchover-ack", true)]);
         }
         if !self.version().at_least(10, 0) {
@@ -27,22 +24,15 @@ impl Qmp {
         self.set_capabilities(&known, &states).await
     }
 
-    /// Lets QEMU listen for the stream; it listens when this returns. From 9.1 on a failed load leaves
-    /// QEMU alive to be asked why, before that it exits.
-    ///
-    /// # Errors
-    /// QEMU was not started with `-incoming defer`, or cannot listen there.
+    /// Lets QEMU listen for the stream; it listens when this returns. From 9.1 on a failed load
+    /// leaves QEMU alive to be asked why, before that it exits.
     pub async fn incoming(&self, socket: &Path) -> Result<(), QmpError> {
         let exit_on_error = self.version().at_least(9, 1).then_some(false);
         self.execute(MigrateIncoming { uri: unix_uri(socket)?, exit_on_error }).await.map(drop)
     }
 
-    /// Waits until everything is loaded and the VM is stopped, ready for [`Qmp::cont`]. Gives the run
-    /// state: `paused` if the source was running, or was paused by command. Cancel safe.
-    ///
-    /// # Errors
-    /// [`QmpError::Ended`] when loading failed; [`QmpError::Closed`] when QEMU exited because of it;
-    /// [`QmpError::Timeout`].
+    /// Waits until everything is loaded and the VM is stopped, ready for [`Qmp::cont`]. Gives the
+    /// run state: `paused` if the source was running, or was paused by command. Cancel safe.
     pub async fn wait_loaded(&self, limit: Duration) -> Result<RunState, QmpError> {
         let started = tokio::time::Instant::now();
         self.wait_migration(limit, |status| *status == MigrationStatus::Completed).await?;
@@ -50,11 +40,8 @@ impl Qmp {
         self.wait_run_state(rest, |state| *state != RunState::InMigrate).await
     }
 
-    /// Tells the network where the VM now is; to be called after [`Qmp::cont`], since what QEMU sends
-    /// by itself goes out before the VM runs.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
+    /// Tells the network where the VM now is; to be called after [`Qmp::cont`], since what QEMU
+    /// sends by itself goes out before the VM runs.
     pub async fn announce_self(&self) -> Result<(), QmpError> {
         let parameters = qapi::qmp::AnnounceParameters {
             initial: 50,

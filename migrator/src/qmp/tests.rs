@@ -63,7 +63,8 @@ impl Monitor {
         self.say(&format!(r#"{{"return": {value}, "id": {id}}}"#)).await;
     }
 
-    /// Plays a QEMU that a failed migration has left in `finish-migrate`, up to the command `last`. Its commands, without queries.
+    /// Plays a QEMU that a failed migration has left in `finish-migrate`, up to the command `last`.
+    /// Its commands, without queries.
     pub(crate) async fn stuck_until(&mut self, last: &str) -> Vec<String> {
         let mut status = ["finish-migrate", "failed"];
         let mut said = Vec::new();
@@ -232,7 +233,8 @@ async fn what_does_not_speak_qmp_is_refused() {
     assert!(matches!(qmp.migrate(&long).await, Err(QmpError::Path { .. })));
 }
 
-/// The guest of a VM that is merely moved must not be slowed down, and no more is asked of a QEMU than is needed.
+/// The guest of a VM that is merely moved must not be slowed down, and no more is asked of a QEMU
+/// than is needed.
 #[tokio::test]
 async fn a_guest_is_slowed_down_only_when_it_is_wanted() {
     for auto_converge in [false, true] {
@@ -274,8 +276,8 @@ async fn a_rest_of_bytes_is_no_matter_of_measured_rates() {
     }
 }
 
-/// QEMU 11.1 after a migration that failed while storage refused the VM's disks: it takes no `cont`, and a migration that is
-/// cancelled ends it. One that completes leads out.
+/// QEMU 11.1 after a migration that failed while storage refused the VM's disks: it takes no
+/// `cont`, and a migration that is cancelled ends it. One that completes leads out.
 #[tokio::test(start_paused = true)]
 async fn a_vm_that_a_failed_migration_has_left_stopped_runs_on() {
     let (qmp, mut monitor) = Monitor::connected().await;

@@ -115,7 +115,6 @@ impl MigrationStatus {
 named! {
     /// Run state of a VM.
     RunState {
-        /// Runs.
         Running = "running",
         /// Stopped by command.
         Paused = "paused",
@@ -135,7 +134,6 @@ named! {
         IoError = "io-error",
         /// Stopped by an internal error.
         InternalError = "internal-error",
-        /// Guest panicked.
         GuestPanicked = "guest-panicked",
         /// Stopped by its watchdog.
         Watchdog = "watchdog",
@@ -159,11 +157,12 @@ impl RunState {
 /// Which of two ways holds the switchover until the session wants it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Valve {
-    /// Capability `switchover-ack`: QEMU waits for SWITCHOVER_ACK, which the session puts on the return
-    /// path.
+    /// Capability `switchover-ack`: QEMU waits for SWITCHOVER_ACK, which the session puts on the
+    /// return path.
     SwitchoverAck,
-    /// What may be left at the stop ([`super::Rest`]) is next to nothing, until [`super::Qmp::allow_rest`] raises it.
-    /// Not a hard hold: with nothing dirty QEMU completes by itself.
+    /// What may be left at the stop ([`super::Rest`]) is next to nothing, until
+    /// [`super::Qmp::allow_rest`] raises it. Not a hard hold: with nothing dirty QEMU completes by
+    /// itself.
     DowntimeLimit,
 }
 

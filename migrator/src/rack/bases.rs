@@ -13,16 +13,14 @@ use crate::memory::GuestMemory;
 /// A content that a target host has.
 #[derive(Debug, Clone, Copy)]
 pub struct Base<'a> {
-    /// Itself.
     pub content: &'a [u8; PAGE_SIZE],
-    /// Its digest.
     pub digest: Digest,
     /// The session that brought it there.
     pub holder: Holder,
 }
 
-/// Pages that sessions of this host have sent. Soft state: a page that has changed since, or that its new host has lost, costs
-/// bytes.
+/// Pages that sessions of this host have sent. Soft state: a page that has changed since, or that
+/// its new host has lost, costs bytes.
 #[derive(Debug)]
 pub struct Bases(Mutex<State>);
 
@@ -71,7 +69,8 @@ impl Bases {
         vm
     }
 
-    /// Its session is over. If it has moved, its memory stays for the VMs that follow it: [`Bases::let_go`] ends that.
+    /// Its session is over. If it has moved, its memory stays for the VMs that follow it:
+    /// [`Bases::let_go`] ends that.
     pub fn end(&self, vm: u32, moved: bool) {
         let mut state = self.state();
         state.quiet_since = Instant::now();
@@ -86,7 +85,8 @@ impl Bases {
         let _memory = gone.and_then(|vm| state.vms.remove(&vm));
     }
 
-    /// Lets go of the memory of VMs that have moved away: once no VM has moved for a while, or `now`.
+    /// Lets go of the memory of VMs that have moved away: once no VM has moved for a while, or
+    /// `now`.
     pub fn let_go(&self, now: bool) {
         let mut state = self.state();
         let is_quiet =
@@ -101,7 +101,8 @@ impl Bases {
         }
     }
 
-    /// Notes contents that new hosts of VMs were said to have and have not: one for each holder that is named.
+    /// Notes contents that new hosts of VMs were said to have and have not: one for each holder
+    /// that is named.
     pub fn lost(&self, holders: impl Iterator<Item = Holder>) {
         let mut state = self.state();
         for holder in holders {
@@ -148,8 +149,8 @@ impl Candidate {
         let _ = self.memory.read_present(self.place.page.into(), into);
     }
 
-    /// Whether a content with this digest is the one that was sent. One of four billion others passes: the target then lacks
-    /// it.
+    /// Whether a content with this digest is the one that was sent. One of four billion others
+    /// passes: the target then lacks it.
     pub fn is_still(&self, digest: &Digest) -> bool {
         begin(digest) == self.place.digest
     }

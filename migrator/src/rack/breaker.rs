@@ -1,11 +1,13 @@
-//! Circuit breaker for neighbours: one that let a deadline pass is not asked until it answers again.
+//! Circuit breaker for neighbours: one that let a deadline pass is not asked until it answers
+//! again.
 //!
 //! ```text
 //! closed --- a request's deadline passes, and nothing was heard since it was sent; or a dial fails ---> open
 //! open   --- a new connection is greeted (the link's task tries in the background) ------------------> closed
 //! ```
 //!
-//! A neighbour that is slow but talks keeps the breaker closed: only the requests that are late are given up.
+//! A neighbour that is slow but talks keeps the breaker closed: only the requests that are late are
+//! given up.
 
 use std::sync::{Mutex, PoisonError};
 

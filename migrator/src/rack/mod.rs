@@ -101,7 +101,8 @@ pub struct PendingClaims {
 }
 
 impl Rack {
-    /// A rack of which nothing but the own host is known yet. `index_bytes` and `content_bytes` are ceilings.
+    /// A rack of which nothing but the own host is known yet. `index_bytes` and `content_bytes` are
+    /// ceilings.
     pub fn new(
         own_host: u32,
         key: &DomainKey,
@@ -136,13 +137,14 @@ impl Rack {
         Self { store: self.store.with_arena(pages), ..self }
     }
 
-    /// From now on contents of neighbours are looked for by this way first. Only the first one counts.
+    /// From now on contents of neighbours are looked for by this way first. Only the first one
+    /// counts.
     pub fn set_reads(&self, reads: Arc<dyn Reads>) {
         let _ = self.reads.set(reads);
     }
 
-    /// Takes over the list of live agents; connections to those that stay are kept. Must be called inside a tokio
-    /// runtime.
+    /// Takes over the list of live agents; connections to those that stay are kept. Must be called
+    /// inside a tokio runtime.
     pub fn set_members(&self, members: &[Member]) {
         let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
         let mut old = std::mem::take(&mut view.members);
@@ -157,8 +159,8 @@ impl Rack {
         view.owners = Rendezvous::new(hosts);
     }
 
-    /// Is `host` a member of the rack that may fetch contents: one that VMs are on their way to? By a view that is late
-    /// it is not: then the source supplies.
+    /// Is `host` a member of the rack that may fetch contents: one that VMs are on their way to? By
+    /// a view that is late it is not: then the source supplies.
     pub fn may_fetch(&self, host: u32) -> bool {
         let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
         view.members.get(&host).is_some_and(|(member, _)| member.receives)
@@ -179,10 +181,8 @@ impl Rack {
         self.incoming.contains(&session)
     }
 
-    /// One digest over the pages of a guest's RAM blocks, for verify mode. Blocks; the guest must be stopped.
-    ///
-    /// # Errors
-    /// The memory cannot be read.
+    /// One digest over the pages of a guest's RAM blocks, for verify mode. Blocks; the guest must
+    /// be stopped.
     pub fn digest_blocks(
         &self,
         memory: &GuestMemory,
@@ -211,8 +211,8 @@ impl Rack {
         view.members.get(&host).map(|(_, link)| link.clone())
     }
 
-    /// Claims `digests` for `claimant`, at the own shard at once and at the others by requests that are under way
-    /// when this returns.
+    /// Claims `digests` for `claimant`, at the own shard at once and at the others by requests that
+    /// are under way when this returns.
     pub async fn claim(
         &self,
         scope: Scope,
@@ -225,7 +225,8 @@ impl Rack {
         let tokens = self.hasher.tokens(digests);
         let mut groups = self.by_owner(scope, &tokens);
         let own = groups.pop_if(|(host, _)| *host == self.own_host);
-        // All at the same time: the queue to one silent shard must not keep the requests to the others.
+        // All at the same time: the queue to one silent shard must not keep the requests to the
+        // others.
         let asked = groups.into_iter().filter_map(|(host, positions)| {
             let link = self.link(host)?;
             let request = self.next_request();
@@ -247,8 +248,8 @@ impl Rack {
         pending
     }
 
-    /// Positions in `tokens` by the host whose shard keeps them, the own host last: its part is done at once, while
-    /// the requests to the others are under way.
+    /// Positions in `tokens` by the host whose shard keeps them, the own host last: its part is
+    /// done at once, while the requests to the others are under way.
     fn by_owner(&self, scope: Scope, tokens: &[Digest]) -> Vec<(u32, Vec<u32>)> {
         let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
         let hosts = match scope {
@@ -276,7 +277,8 @@ impl Rack {
         groups
     }
 
-    /// Claims at this host's shard, by the [tokens](PageHasher::tokens) of contents. `None` = the claimant's to send.
+    /// Claims at this host's shard, by the [tokens](PageHasher::tokens) of contents. `None` = the
+    /// claimant's to send.
     pub fn claim_here(
         &self,
         crossing: u64,
@@ -340,8 +342,8 @@ impl Rack {
         self.present.revoke(session);
     }
 
-    /// Asks the neighbours to leave this host the way to other racks for so long, because a VM is stopped; zero: that is
-    /// over.
+    /// Asks the neighbours to leave this host the way to other racks for so long, because a VM is
+    /// stopped; zero: that is over.
     pub fn hold_back(&self, length: Duration) {
         let mut payload = Vec::new();
         HoldBack { millis: length.as_millis() as u16 }.encode(&mut payload);
@@ -355,7 +357,8 @@ impl Rack {
         }
     }
 
-    /// Gets contents of a neighbour by the way beside its link, if there is one; takes them out of `wanted`.
+    /// Gets contents of a neighbour by the way beside its link, if there is one; takes them out of
+    /// `wanted`.
     pub async fn read(&self, host: u32, wanted: &mut Vec<(Digest, u64)>) -> Fetched {
         let Some(reads) = self.reads.get() else { return Fetched::default() };
         let holder = {
@@ -373,7 +376,8 @@ impl Rack {
         self.next_request.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Asks a neighbour for contents over its link. None if it is not a live member of the rack, or does not answer in time.
+    /// Asks a neighbour for contents over its link. None if it is not a live member of the rack, or
+    /// does not answer in time.
     pub async fn fetch(&self, host: u32, wanted: Vec<(Digest, u64)>) -> Option<Answer> {
         let link = self.link(host)?;
         let request = self.next_request();
@@ -389,8 +393,8 @@ impl PendingClaims {
         Self { answers, remote: Vec::new() }
     }
 
-    /// Waits for the answers. A shard that has not answered in time, counted from the claim, grants everything: that
-    /// costs bytes only.
+    /// Waits for the answers. A shard that has not answered in time, counted from the claim, grants
+    /// everything: that costs bytes only.
     pub async fn finish(self) -> Vec<Option<Holder>> {
         let Self { mut answers, remote } = self;
         for (positions, asked) in remote {

@@ -1,12 +1,14 @@
-//! Contents that this rack already has, for arriving VMs: contents found by scans of running guests, and those of VMs that
-//! arrive. Stored like claims, by token over the rack's shards, under a crossing of its own.
+//! Contents that this rack already has, for arriving VMs: contents found by scans of running
+//! guests, and those of VMs that arrive. Stored like claims, by token over the rack's shards, under
+//! a crossing of its own.
 
 use rackferry_dedup_index::{Digest, PresentIndex, SketchBuilder, SketchKey, threshold_bits};
 use rackferry_migrator_protocol::frame::Holder;
 
 use super::{Rack, Scope};
 
-/// The crossing under which hosts claim what they have for their own rack. Coordinators count theirs from 1.
+/// The crossing under which hosts claim what they have for their own rack. Coordinators count
+/// theirs from 1.
 pub const PRESENT: u64 = u64::MAX;
 
 /// The epoch of sketches: all agents of a site have the same.
@@ -15,12 +17,13 @@ const SKETCH_EPOCH: u32 = 0;
 /// The session of contents that no session has brought.
 pub const SCANNED: u64 = 0;
 
-/// Set in numbers that stand for a scanned memory where the index has a session's. No coordinator counts so far.
+/// Set in numbers that stand for a scanned memory where the index has a session's. No coordinator
+/// counts so far.
 const MEMORY: u64 = 1 << 63;
 
 impl Rack {
-    /// With room for what scans find: `index_bytes` for this host's shard of what the rack has, `map_bytes` for where its
-    /// own contents lie.
+    /// With room for what scans find: `index_bytes` for this host's shard of what the rack has,
+    /// `map_bytes` for where its own contents lie.
     #[must_use]
     pub fn with_scans(self, index_bytes: usize, map_bytes: usize) -> Self {
         let present = PresentIndex::with_ceiling(index_bytes);
@@ -32,8 +35,8 @@ impl Rack {
         SketchBuilder::new(SketchKey::new(&self.key, SKETCH_EPOCH), threshold_bits(pages))
     }
 
-    /// Tells the rack that this host has contents, in the memory of this number. Waits for the shards, not beyond a claim's
-    /// deadline.
+    /// Tells the rack that this host has contents, in the memory of this number. Waits for the
+    /// shards, not beyond a claim's deadline.
     pub async fn announce(&self, memory: u32, digests: &[Digest]) {
         if !self.is_alone() {
             let holder = Holder { host: self.own_host, session: self.scanned(memory) };
@@ -41,7 +44,8 @@ impl Rack {
         }
     }
 
-    /// Tells the rack that a memory is gone, and with it what was announced of it. Reads this host's whole shard.
+    /// Tells the rack that a memory is gone, and with it what was announced of it. Reads this
+    /// host's whole shard.
     pub fn withdraw(&self, memory: u32) {
         self.revoke(self.scanned(memory));
     }
@@ -51,8 +55,9 @@ impl Rack {
         MEMORY | u64::from(self.own_host) << 32 | u64::from(memory)
     }
 
-    /// Which hosts of this rack have contents that `session` is about to bring to this host; none: it has to bring them,
-    /// and the rack knows from now on that it will. Waits for the shards, not beyond a claim's deadline.
+    /// Which hosts of this rack have contents that `session` is about to bring to this host; none:
+    /// it has to bring them, and the rack knows from now on that it will. Waits for the shards, not
+    /// beyond a claim's deadline.
     ///
     /// The answer is a hint: contents are verified when they are used.
     pub async fn whereabouts(&self, session: u64, digests: &[Digest]) -> Vec<Option<Holder>> {

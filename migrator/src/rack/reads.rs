@@ -33,12 +33,12 @@ impl Fetched {
     }
 }
 
-/// A way to contents of neighbours beside the neighbour link, which goes on to be there for all that this does not
-/// bring.
+/// A way to contents of neighbours beside the neighbour link, which goes on to be there for all
+/// that this does not bring.
 pub trait Reads: fmt::Debug + Send + Sync {
-    /// Gets contents that a neighbour holds, by digest and the session that brings each. What there is an answer for is
-    /// taken out of `wanted`; the caller asks for the rest over the link. Takes no longer than
-    /// [`FETCH_TIMEOUT`](crate::limits::FETCH_TIMEOUT).
+    /// Gets contents that a neighbour holds, by digest and the session that brings each. What there
+    /// is an answer for is taken out of `wanted`; the caller asks for the rest over the link. Takes
+    /// no longer than [`FETCH_TIMEOUT`](crate::limits::FETCH_TIMEOUT).
     fn read<'a>(
         &'a self,
         rack: &'a Rack,
@@ -48,8 +48,8 @@ pub trait Reads: fmt::Debug + Send + Sync {
 }
 
 impl Rack {
-    /// Gets contents of a neighbour, by digest and the session that brings each: by the way beside its link what comes
-    /// so, the rest over the link. Whatever goes wrong counts as absent.
+    /// Gets contents of a neighbour, by digest and the session that brings each: by the way beside
+    /// its link what comes so, the rest over the link. Whatever goes wrong counts as absent.
     pub async fn contents(
         &self,
         counters: &Counters,

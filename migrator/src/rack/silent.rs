@@ -1,4 +1,5 @@
-//! A test neighbour that can fall silent like a frozen process: its kernel still accepts connections and bytes.
+//! A test neighbour that can fall silent like a frozen process: its kernel still accepts
+//! connections and bytes.
 
 use std::sync::{Arc, Mutex};
 

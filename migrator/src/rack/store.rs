@@ -10,11 +10,13 @@ use super::arena::{ARENA, Arena, KEPT, Open};
 use crate::limits::KEPT_PAGES;
 use crate::memory::{GuestMemory, MemoryFile};
 
-/// The contents this host can hand out. Soft state: what it says is verified by digest before it is used.
+/// The contents this host can hand out. Soft state: what it says is verified by digest before it is
+/// used.
 pub struct ContentStore {
     /// Contents that sessions have brought.
     map: ContentMap,
-    /// Contents that scans have found: with room of their own, so that they never take that of arrivals.
+    /// Contents that scans have found: with room of their own, so that they never take that of
+    /// arrivals.
     scanned: ContentMap,
     memories: RwLock<HashMap<u32, Known>>,
     next: AtomicU32,
@@ -128,7 +130,8 @@ impl ContentStore {
         id
     }
 
-    /// The VM of a memory runs here: what it overwrites from now on says nothing of what sessions bring.
+    /// The VM of a memory runs here: what it overwrites from now on says nothing of what sessions
+    /// bring.
     pub fn runs(&self, id: u32) {
         let mut memories = self.memories.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = memories.get_mut(&id) {
@@ -144,7 +147,8 @@ impl ContentStore {
         drop(closed);
     }
 
-    /// Forgets a memory and all that lies in it. Reads all that is noted: tens of milliseconds where that is much.
+    /// Forgets a memory and all that lies in it. Reads all that is noted: tens of milliseconds
+    /// where that is much.
     pub fn remove_memory(&self, id: u32) {
         self.close_memory(id);
         self.map.remove_memory(id);
@@ -221,9 +225,10 @@ impl ContentStore {
         self.map.bytes()
     }
 
-    /// Looks for the contents of `wanted` and leaves in `reader` what it finds. If the page of an entry has been overwritten
-    /// since, the entry stays while its VM arrives, so that the next caller learns the same and does not wait for content that
-    /// has come and gone. Those of VMs that run go, for a session may bring the content yet.
+    /// Looks for the contents of `wanted` and leaves in `reader` what it finds. If the page of an
+    /// entry has been overwritten since, the entry stays while its VM arrives, so that the next
+    /// caller learns the same and does not wait for content that has come and gone. Those of VMs
+    /// that run go, for a session may bring the content yet.
     pub fn read(&self, hasher: &PageHasher, wanted: &[Digest], reader: &mut StoreReader) {
         reader.locations.clear();
         self.locate(wanted, &mut reader.locations);
@@ -270,7 +275,8 @@ impl ContentStore {
         found.truncate(good);
     }
 
-    /// A page has another content than was noted. Whether that is forgotten: not while its VM arrives.
+    /// A page has another content than was noted. Whether that is forgotten: not while its VM
+    /// arrives.
     fn forget(&self, digest: &Digest, place: Location) -> bool {
         let runs = || {
             let memories = self.memories.read().unwrap_or_else(PoisonError::into_inner);

@@ -12,7 +12,8 @@ use super::emit::Order;
 use super::flow::Flow;
 use crate::conn::{ConnError, FrameReader, PageRead};
 
-/// Reads the target's frames until the connection ends; the reason goes to the session as its last input.
+/// Reads the target's frames until the connection ends; the reason goes to the session as its last
+/// input.
 pub async fn run(
     mut reader: FrameReader<PageRead>,
     flow: Arc<Flow>,

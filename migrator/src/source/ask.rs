@@ -1,4 +1,5 @@
-//! Asks the target which contents its rack has before they are sent; runs between the pump and the emitter.
+//! Asks the target which contents its rack has before they are sent; runs between the pump and the
+//! emitter.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +16,8 @@ use crate::rack::PendingClaims;
 
 type Answer = Vec<Option<Holder>>;
 
-/// The questions of a session. Shared by the task that asks and the one that reads the target's frames.
+/// The questions of a session. Shared by the task that asks and the one that reads the target's
+/// frames.
 #[derive(Debug)]
 pub struct Questions {
     /// None once the target says nothing more.
@@ -61,7 +63,8 @@ impl Questions {
         }
     }
 
-    /// The target could not find contents that its rack was said to have, or other sessions to bring.
+    /// The target could not find contents that its rack was said to have, or other sessions to
+    /// bring.
     pub fn missed(&self, pages: usize) {
         self.with(|open| open.asking.missed(pages));
     }
@@ -71,7 +74,8 @@ impl Questions {
         self.open.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// A question about those of `digests` that no other session sends, if there is one, and what is to be waited for.
+    /// A question about those of `digests` that no other session sends, if there is one, and what
+    /// is to be waited for.
     fn ask(&self, digests: &[Digest], claims: &Answer) -> (Option<Ask>, Option<Asked>) {
         let own = |i: &usize| claims.get(*i).is_none_or(Option::is_none);
         let question = self.with(|open| {
@@ -98,8 +102,8 @@ impl Questions {
 }
 
 impl Asked {
-    /// Completes the answers to a batch's claims by what the target's rack has; the number of pages that it has. Ends
-    /// without any when the target says nothing more.
+    /// Completes the answers to a batch's claims by what the target's rack has; the number of pages
+    /// that it has. Ends without any when the target says nothing more.
     pub async fn complete(self, claims: &mut Answer) -> usize {
         let Ok(holders) = self.answer.await else { return 0 };
         let mut there = 0;
@@ -113,7 +117,8 @@ impl Asked {
     }
 }
 
-/// Carries batches from the pump to the emitter, and asks about what is this session's to send. Ends with either.
+/// Carries batches from the pump to the emitter, and asks about what is this session's to send.
+/// Ends with either.
 pub async fn run(
     questions: Arc<Questions>,
     reading: Arc<Reading>,
@@ -131,7 +136,8 @@ pub async fn run(
             if !reading.is_straight() {
                 let (ask, asked) = questions.ask(&piece.digests, &answers);
                 if let Some(ask) = ask {
-                    // Before the batch, so that the emitter sends it before it waits for the answer.
+                    // Before the batch, so that the emitter sends it before it waits for the
+                    // answer.
                     let _ = orders.send(Order::Frame(FromSource::Ask(ask))).await;
                 }
                 piece.asked = asked;

@@ -109,7 +109,8 @@ async fn what_a_guest_has_overwritten_since_is_supplied_and_forgotten() {
     assert_eq!(target.store.scanned(), known - 100);
 }
 
-/// Scans from before the agent's update are entered under session 0, later ones under the memory's number.
+/// Scans from before the agent's update are entered under session 0, later ones under the memory's
+/// number.
 #[tokio::test]
 async fn what_this_host_was_said_to_have_and_has_not_has_to_come() {
     for (content, scan) in [(1, SCANNED), (2, 1 << 63 | 1 << 32 | 5)] {

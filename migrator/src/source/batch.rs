@@ -23,7 +23,8 @@ pub enum Packing {
     Always,
 }
 
-/// Pages of a piece of QEMU's stream, and what is known of them; its memory is reused for later ones.
+/// Pages of a piece of QEMU's stream, and what is known of them; its memory is reused for later
+/// ones.
 #[derive(Default)]
 pub struct Batch {
     seq: u64,
@@ -62,7 +63,6 @@ impl Batch {
         self.packing = None;
     }
 
-    /// It has nothing.
     pub fn is_empty(&self) -> bool {
         self.head.is_empty()
     }
@@ -137,8 +137,9 @@ impl Batch {
         self.raw_digests.extend(digest);
     }
 
-    /// Makes the frame's payload; nothing can be added after it. `hasher` is none without dedup. `is_direct`: the target takes the
-    /// digests of pages that are sent as they are. Takes a core for milliseconds if there is something to compress.
+    /// Makes the frame's payload; nothing can be added after it. `hasher` is none without dedup.
+    /// `is_direct`: the target takes the digests of pages that are sent as they are. Takes a core
+    /// for milliseconds if there is something to compress.
     pub fn pack(
         &mut self,
         buf: &PageBuf,

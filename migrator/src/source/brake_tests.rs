@@ -13,7 +13,8 @@ use crate::target::receive::tests::head;
 const SOCKET: usize = 208 << 10;
 const PASSES: usize = 2000;
 
-/// How many passes of so many pages QEMU begins in a second in which the session waits for its turn.
+/// How many passes of so many pages QEMU begins in a second in which the session waits for its
+/// turn.
 async fn passes(pages: u32) -> usize {
     let (mut qemu, socket) = tokio::io::duplex(SOCKET);
     let writing = tokio::spawn(async move {
@@ -49,7 +50,8 @@ async fn small_passes_are_few_and_large_ones_are_not_held_up() {
     assert_eq!(large, PASSES, "passes of 500 pages");
 }
 
-/// How long it takes to read the end of memory after so many last pages, if this happens to the reading after 3 ms.
+/// How long it takes to read the end of memory after so many last pages, if this happens to the
+/// reading after 3 ms.
 async fn until_read(pages: u32, reading: Arc<Reading>, change: fn(&Reading)) -> Duration {
     let (mut qemu, socket) = tokio::io::duplex(1 << 20);
     let mut pump = Pump::new(socket, Arc::default(), None, Arc::default(), reading.clone());
@@ -75,7 +77,8 @@ async fn until_read(pages: u32, reading: Arc<Reading>, change: fn(&Reading)) -> 
     begin.elapsed()
 }
 
-/// The VM may be stopped as soon as the session has its turn, and its clients wait for whatever is slept then.
+/// The VM may be stopped as soon as the session has its turn, and its clients wait for whatever is
+/// slept then.
 #[tokio::test(start_paused = true)]
 async fn the_last_pages_wait_for_neither_the_brake_nor_a_fuller_batch() {
     let braked = || {

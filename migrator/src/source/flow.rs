@@ -1,4 +1,5 @@
-//! Flow control of a source session: the window on the link, and the buffers that references still need.
+//! Flow control of a source session: the window on the link, and the buffers that references still
+//! need.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,7 +22,6 @@ pub struct KeptPage {
     pub at: u32,
     /// What lies there is a similar page: the number of the change that makes the content of it.
     pub change: Option<u32>,
-    /// Its digest.
     pub digest: Digest,
     /// The holder that the reference names.
     pub holder: Holder,
@@ -91,8 +91,9 @@ impl Flow {
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Waits until another batch may be taken in. Gating happens here, before anything is claimed, and never between a
-    /// claim and its page: else two sessions could wait for each other's content for ever.
+    /// Waits until another batch may be taken in. Gating happens here, before anything is claimed,
+    /// and never between a claim and its page: else two sessions could wait for each other's
+    /// content for ever.
     pub async fn may_take(&self) {
         self.until(State::has_room).await;
     }
@@ -129,7 +130,8 @@ impl Flow {
         }
     }
 
-    /// A batch of `bytes` with so many `pages` that are not zero and `zeros` that are is about to be written; `kept` if it has references.
+    /// A batch of `bytes` with so many `pages` that are not zero and `zeros` that are is about to
+    /// be written; `kept` if it has references.
     pub fn sent(&self, seq: u64, bytes: usize, (pages, zeros): (usize, usize), kept: Option<Kept>) {
         self.with(|s| {
             s.pages += pages as u64;
@@ -219,7 +221,8 @@ impl Flow {
         self.with(|s| s.target.part())
     }
 
-    /// Bytes under way, the window's limit, and what the link carries for this session in bytes per second.
+    /// Bytes under way, the window's limit, and what the link carries for this session in bytes per
+    /// second.
     pub fn link(&self) -> (usize, usize, f64) {
         self.with(|s| (s.window.in_flight(), s.window.limit(), s.window.rate()))
     }

@@ -1,7 +1,8 @@
-//! The source's end of a lane: the data of batches lies in a ring, where the target READs it by RDMA.
+//! The source's end of a lane: the data of batches lies in a ring, where the target READs it by
+//! RDMA.
 //!
-//! Invariant: a place of the ring is not written again before the target has acknowledged its batch. Until then the data can be sent
-//! over TCP instead, also when the device is gone.
+//! Invariant: a place of the ring is not written again before the target has acknowledged its
+//! batch. Until then the data can be sent over TCP instead, also when the device is gone.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -30,9 +31,6 @@ pub struct Ring(File);
 
 impl Ring {
     /// An empty ring.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn new() -> io::Result<Self> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = File::from(memfd_create("rackferry-lane", flags)?);
@@ -48,9 +46,6 @@ impl Ring {
     }
 
     /// Appends posted data to `out`.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn read(&self, posted: &Posted, out: &mut Vec<u8>) -> io::Result<()> {
         let start = out.len();
         out.resize(start + posted.bytes(), 0);
@@ -143,7 +138,8 @@ impl Posting {
         !self.closed.is_cancelled()
     }
 
-    /// Sends batch `seq`, whose head is the first of `parts`: its data by RDMA, if that works and is worth it. Not cancel safe.
+    /// Sends batch `seq`, whose head is the first of `parts`: its data by RDMA, if that works and
+    /// is worth it. Not cancel safe.
     pub(crate) async fn send<W: AsyncWrite + Unpin>(
         &mut self,
         writer: &mut FrameWriter<Paced<W>>,
@@ -171,7 +167,8 @@ impl Posting {
         }
         self.places[self.next] = Some(seq);
         self.next = (self.next + 1) % LANE_PLACES;
-        // The card answers READs whatever the link's limit is: so the target learns of them no sooner than that allows.
+        // The card answers READs whatever the link's limit is: so the target learns of them no
+        // sooner than that allows.
         writer.get_mut().admit(posted.bytes()).await;
         let mut place = Vec::with_capacity(Posted::LEN);
         posted.encode(&mut place);

@@ -1,4 +1,5 @@
-//! Both ends of a lane over real sockets. The device is played: `rack-agent/tests/soft_roce` and `cargo xtask fabric` have a real one.
+//! Both ends of a lane over real sockets. The device is played: `rack-agent/tests/soft_roce` and
+//! `cargo xtask fabric` have a real one.
 
 use std::sync::Mutex;
 
@@ -74,7 +75,8 @@ fn batch(seq: u64, bytes: usize) -> [Vec<u8>; 2] {
     [seq.to_le_bytes().into(), data]
 }
 
-/// Sends batches with so many bytes of data each, and compares what arrives. Gives the bytes that the source has counted, too.
+/// Sends batches with so many bytes of data each, and compares what arrives. Gives the bytes that
+/// the source has counted, too.
 async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (Seen, u64) {
     let ((_, writer), (mut reader, _open)) = connection().await;
     let (near, control) = connection().await;
@@ -159,7 +161,8 @@ async fn a_source_without_a_lane_cannot_post() {
     }
 }
 
-/// A holder has died, so the target misses contents, one frame for each of its fetches, while all places are in use.
+/// A holder has died, so the target misses contents, one frame for each of its fetches, while all
+/// places are in use.
 #[tokio::test]
 async fn a_source_that_waits_for_a_place_hears_of_it_behind_many_missing_contents() {
     let (mut stream, mut qemu) = (Vec::new(), StreamWriter::new());
@@ -209,7 +212,8 @@ async fn a_source_that_waits_for_a_place_hears_of_it_behind_many_missing_content
     assert!(next.is_ok(), "all places are free, and nothing is posted");
 }
 
-/// Nothing can be sent again without the lane's connection, so READs are the only way that is left for what was posted.
+/// Nothing can be sent again without the lane's connection, so READs are the only way that is left
+/// for what was posted.
 #[tokio::test]
 async fn posted_data_stays_readable_when_the_connection_of_the_lane_is_lost() {
     let ((_, writer), _open) = connection().await;

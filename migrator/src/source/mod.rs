@@ -154,11 +154,11 @@ struct Session {
     stays_stopped: Arc<AtomicBool>,
 }
 
-/// Moves a VM away. Ends when the VM runs at the target, or goes on here, or its owner is for the log to
-/// decide. `died` completes when the source QEMU's process is known to be gone.
+/// Moves a VM away. Ends when the VM runs at the target, or goes on here, or its owner is for the
+/// log to decide. `died` completes when the source QEMU's process is known to be gone.
 ///
-/// Not cancel safe: dropping the future closes QEMU's stream, after which QEMU decides by itself what it is (see
-/// the crash points in docs/switchover.md).
+/// Not cancel safe: dropping the future closes QEMU's stream, after which QEMU decides by itself
+/// what it is (see the crash points in docs/switchover.md).
 pub async fn run(
     spec: SourceSpec,
     parts: SourceParts,
@@ -239,7 +239,8 @@ pub async fn run(
 /// Go or Abort go out before the connection is dropped, if it still carries anything.
 async fn last_words(emitter: JoinHandle<()>, flow: &Flow, lane: Option<AbortOnDropHandle<()>>) {
     let _ = tokio::time::timeout(LAST_WORDS, emitter).await;
-    // Nothing reads acknowledgements any more: an emitter that waits for one would keep its buffers for ever.
+    // Nothing reads acknowledgements any more: an emitter that waits for one would keep its buffers
+    // for ever.
     flow.break_off();
     // The target reads what was posted before an Abort.
     if let Some(lane) = lane {
@@ -256,7 +257,8 @@ struct Greeting {
     similar: bool,
 }
 
-/// Calls the target; also says what it knows. `has_memory`: the agent can reach the guest's memory, so the target's probably can, too.
+/// Calls the target; also says what it knows. `has_memory`: the agent can reach the guest's memory,
+/// so the target's probably can, too.
 async fn dial(
     spec: &SourceSpec,
     rack: &Rack,
@@ -279,7 +281,8 @@ async fn dial(
         let hello = Hello { host_id: rack.own_host, role };
         let (addr, name) = (&spec.target_addr, &spec.target_name);
         match conn::dial_marked(addr, name, &hello, tls, spec.dscp).await {
-            // An older agent hangs up on a greeting that it does not know. Similar pages are the newest.
+            // An older agent hangs up on a greeting that it does not know. Similar pages are the
+            // newest.
             Err(error) if error.is_hang_up() && greeting != Greeting::default() => {
                 greeting = Greeting { asks: asks && similar, similar: false };
             }
@@ -376,7 +379,8 @@ impl Session {
         })
     }
 
-    /// Has this VM's pages found by later ones, and finds those of earlier ones, if the target takes what differs.
+    /// Has this VM's pages found by later ones, and finds those of earlier ones, if the target
+    /// takes what differs.
     fn similar(&mut self, is_taken: bool, claiming: Option<&Claiming>) -> Option<Similar> {
         let (memory, claiming) = (self.parts.memory.clone().filter(|_| is_taken)?, claiming?);
         let departing = Departing::new(claiming.rack.clone(), memory, claiming.claimant)
@@ -399,7 +403,8 @@ impl Session {
                 return None;
             }
             Input::Progress(progress) => {
-                // With the valve open a VM that does not converge runs on for long: each reference would cross twice.
+                // With the valve open a VM that does not converge runs on for long: each reference
+                // would cross twice.
                 if !self.valve_open || self.stopped_at.is_some() {
                     self.supply_due().await;
                 }

@@ -8,7 +8,8 @@ use tokio::time::timeout;
 /// How the stream is to be read at the moment.
 #[derive(Debug, Default)]
 pub struct Reading {
-    /// How long to pause before each read between passes: holds QEMU back while the session waits for its turn.
+    /// How long to pause before each read between passes: holds QEMU back while the session waits
+    /// for its turn.
     brake: watch::Sender<Duration>,
     /// The VM is stopped.
     straight: watch::Sender<bool>,
@@ -24,7 +25,8 @@ impl Reading {
         !self.brake.borrow().is_zero()
     }
 
-    /// Waits for as long as the brake says, or until it is taken off: the VM may stop at once then. Cancel safe.
+    /// Waits for as long as the brake says, or until it is taken off: the VM may stop at once then.
+    /// Cancel safe.
     pub(super) async fn pause(&self) {
         let pause = *self.brake.borrow();
         let mut brake = self.brake.subscribe();
@@ -32,8 +34,9 @@ impl Reading {
         let _ = timeout(pause, brake.wait_for(Duration::is_zero)).await;
     }
 
-    /// From now on pages are sent as they are. The VM is stopped: its last pages are few and its own, and a claim, or
-    /// a reference to what another session is still sending, would prolong its pause.
+    /// From now on pages are sent as they are. The VM is stopped: its last pages are few and its
+    /// own, and a claim, or a reference to what another session is still sending, would prolong its
+    /// pause.
     pub fn go_straight(&self) {
         self.straight.send_replace(true);
     }

@@ -1,5 +1,6 @@
-//! Records the last content of every page in QEMU's stream, for verify mode. It shows which of QEMU's mappings each RAM block is; and
-//! if source and target differ, whether QEMU never sent a page's last content or the content changed on its way.
+//! Records the last content of every page in QEMU's stream, for verify mode. It shows which of
+//! QEMU's mappings each RAM block is; and if source and target differ, whether QEMU never sent a
+//! page's last content or the content changed on its way.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -80,11 +81,9 @@ impl Recorder {
         .collect()
     }
 
-    /// Where the blocks of main memory lie in the memory of the stopped VM, in the order of the stream. A block is the only mapping of
-    /// its size, or the one that has what the stream has carried.
-    ///
-    /// # Errors
-    /// The memory cannot be read, or that leaves a doubt.
+    /// Where the blocks of main memory lie in the memory of the stopped VM, in the order of the
+    /// stream. A block is the only mapping of its size, or the one that has what the stream has
+    /// carried.
     pub fn main_memory(&self, memory: &GuestMemory) -> Result<Vec<Range<u64>>, MemoryError> {
         let sent = self.sent();
         if sent.is_empty() {
@@ -98,7 +97,8 @@ impl Recorder {
             free.retain(|pages| !found.contains(&Some(pages.clone())));
             found.push(self.most_like(block, memory, free)?);
         }
-        // Blocks of zeros look alike. If the mappings that are left are all theirs, it does not matter which is which.
+        // Blocks of zeros look alike. If the mappings that are left are all theirs, it does not
+        // matter which is which.
         let mut blocks = Vec::new();
         for (at, block) in sent.iter().enumerate() {
             if found[at].is_none() {
@@ -116,7 +116,8 @@ impl Recorder {
         Ok(blocks)
     }
 
-    /// The mapping that has most of some pages that were sent and are not zero; none if none has any.
+    /// The mapping that has most of some pages that were sent and are not zero; none if none has
+    /// any.
     fn most_like(
         &self,
         block: &Sent,
@@ -144,11 +145,9 @@ impl Recorder {
         Ok(best)
     }
 
-    /// Compares what was sent last with the memory of the stopped VM. A page that was never sent counts as zeros: the
-    /// target's memory begins with them. Blocks for the time of reading and hashing the memory.
-    ///
-    /// # Errors
-    /// The memory cannot be read.
+    /// Compares what was sent last with the memory of the stopped VM. A page that was never sent
+    /// counts as zeros: the target's memory begins with them. Blocks for the time of reading and
+    /// hashing the memory.
     pub fn unsent(&self, memory: &GuestMemory) -> Result<Unsent, MemoryError> {
         let blocks = self.main_memory(memory)?;
         let (mut unsent, mut number) = (Unsent::default(), 0);

@@ -1,4 +1,5 @@
-//! Samples QEMU's state and the session's counters, for progress reports and the forecast of the pause.
+//! Samples QEMU's state and the session's counters, for progress reports and the forecast of the
+//! pause.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -37,8 +37,8 @@ impl Scratch {
         self.batch.zero(block, page);
     }
 
-    /// Adds a page, with its position in the buffer: by reference if another session has claimed its content, else as
-    /// content, or as what differs from a similar `base`.
+    /// Adds a page, with its position in the buffer: by reference if another session has claimed
+    /// its content, else as content, or as what differs from a similar `base`.
     pub fn page(
         &mut self,
         id: (u16, u32),

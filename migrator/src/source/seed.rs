@@ -1,7 +1,9 @@
-//! Seeding: a session sends the guest's memory before QEMU migrates, while the guest still has its devices.
+//! Seeding: a session sends the guest's memory before QEMU migrates, while the guest still has its
+//! devices.
 //!
-//! The pages go the way of all others, with claims and references, into the memory of the target's VM. QEMU's first pass then finds
-//! them there by their digests. It sends every page again, so what the guest or a device writes meanwhile does no harm.
+//! The pages go the way of all others, with claims and references, into the memory of the target's
+//! VM. QEMU's first pass then finds them there by their digests. It sends every page again, so what
+//! the guest or a device writes meanwhile does no harm.
 
 use std::fmt;
 use std::sync::Arc;
@@ -60,7 +62,8 @@ impl Session {
     }
 }
 
-/// Sends all pages that are not zero, and waits until they are in place: none may overwrite a page of QEMU's stream.
+/// Sends all pages that are not zero, and waits until they are in place: none may overwrite a page
+/// of QEMU's stream.
 async fn send(
     memory: &GuestMemory,
     seeder: &Seeder,

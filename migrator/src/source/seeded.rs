@@ -1,10 +1,12 @@
-//! What a session has seeded its target with. The rack's index and the target's map of contents are too small for large VMs.
+//! What a session has seeded its target with. The rack's index and the target's map of contents are
+//! too small for large VMs.
 
 use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::frame::{Holder, SEED_BLOCK};
 use rackferry_migrator_protocol::stream::Item;
 
-/// A part of the digest of each seeded page, 0 for the others. It is only a hint: the target compares the whole digest.
+/// A part of the digest of each seeded page, 0 for the others. It is only a hint: the target
+/// compares the whole digest.
 #[derive(Debug, Default)]
 pub(super) struct Seeded(Vec<u32>);
 
@@ -14,8 +16,9 @@ fn print(digest: &Digest) -> u32 {
 }
 
 impl Seeded {
-    /// Notes the pages of a piece that seeds. Of a piece of QEMU's stream, it names `own` as the holder of those that the target has
-    /// in their places. `ram` is the block that is the guest's memory.
+    /// Notes the pages of a piece that seeds. Of a piece of QEMU's stream, it names `own` as the
+    /// holder of those that the target has in their places. `ram` is the block that is the guest's
+    /// memory.
     pub(super) fn apply(
         &mut self,
         (ram, items): (Option<u16>, &[Item]),

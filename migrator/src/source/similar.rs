@@ -1,5 +1,5 @@
-//! Deltas for pages that resemble pages of other VMs at the target host: relocated kernels, tables and heaps of the same
-//! programs.
+//! Deltas for pages that resemble pages of other VMs at the target host: relocated kernels, tables
+//! and heaps of the same programs.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::limits::{COPIED_BASES, MEMORIES_LINGER};
 use crate::memory::{GuestMemory, MemoryError};
 use crate::rack::{Base, Candidate, Rack};
 
-/// A VM whose pages are found by those that follow it. Dropped before it has moved, it takes them back.
+/// A VM whose pages are found by those that follow it. Dropped before it has moved, it takes them
+/// back.
 pub struct Departing {
     rack: Arc<Rack>,
     /// Its number in [`Rack::bases`].
@@ -78,8 +79,9 @@ impl Similar {
         Self { rack, vm, host, copies, contents: Vec::new(), digests: Vec::new() }
     }
 
-    /// For each page of a piece, a content that the target host has and that may be similar; none for pages that are not to be
-    /// sent, by the `answers` to their claims, and outside of the block `ram`, if the VM has that. Later VMs find the others.
+    /// For each page of a piece, a content that the target host has and that may be similar; none
+    /// for pages that are not to be sent, by the `answers` to their claims, and outside of the
+    /// block `ram`, if the VM has that. Later VMs find the others.
     pub fn bases(
         &mut self,
         buf: &PageBuf,
@@ -127,8 +129,8 @@ impl Similar {
         bases
     }
 
-    /// Copies pages that are sent, if the VM needs that, and gives them the numbers of their copies. Those that find no room are taken
-    /// out: they serve as no base.
+    /// Copies pages that are sent, if the VM needs that, and gives them the numbers of their
+    /// copies. Those that find no room are taken out: they serve as no base.
     fn copy(&mut self, sent: &mut Vec<(u32, Digest, &[u8; PAGE_SIZE])>) {
         let Some((copies, used)) = &mut self.copies else { return };
         sent.truncate((COPIED_BASES - *used) as usize);

@@ -142,7 +142,8 @@ async fn memory_of_vms_that_have_moved_is_let_go_once_no_vm_moves() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Whatever both VMs have in common, also with themselves, and whatever has changed since at either host.
+    /// Whatever both VMs have in common, also with themselves, and whatever has changed since at
+    /// either host.
     #[test]
     fn memory_arrives_whole(
         pages in prop::collection::vec((0u32..40, 0usize..100), PAGES as usize),

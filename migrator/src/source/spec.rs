@@ -39,7 +39,8 @@ pub struct SourceSpec {
     pub options: MoveOptions,
     /// Marks of its packets.
     pub dscp: Dscp,
-    /// Devices migrate with the VM: it is not stopped before the target's QEMU has loaded their first data.
+    /// Devices migrate with the VM: it is not stopped before the target's QEMU has loaded their
+    /// first data.
     pub has_devices: bool,
 }
 
@@ -76,11 +77,9 @@ pub struct SourceReport {
 /// The parts a session works with.
 #[derive(Debug)]
 pub struct SourceParts {
-    /// The VM.
     pub vm: Arc<dyn LeavingVm>,
     /// The guest's memory, if the agent can read it; needed for verify mode and seeding.
     pub memory: Option<Arc<GuestMemory>>,
-    /// The rack.
     pub rack: Arc<Rack>,
     /// What it may put on the core link.
     pub pace: Arc<Pace>,

@@ -139,8 +139,8 @@ impl Target {
     }
 }
 
-/// The whole memory by references to a silent holder, then its end. How long the end took from the moment at which the
-/// VM stopped, which is never if `stops` is false.
+/// The whole memory by references to a silent holder, then its end. How long the end took from the
+/// moment at which the VM stopped, which is never if `stops` is false.
 async fn end_of_memory(stops: bool) -> Duration {
     let (source, target) = (rack(11), rack(1));
     let _holder = silent::of(&target).await;
@@ -242,7 +242,8 @@ async fn others_hold_back_until_nothing_follows_the_end_of_memory() {
     assert!(!other.holds_back(false) && !priority.is_held());
 }
 
-/// QEMU completes at once if others have stopped the VM, and only its last section tells that from the stop of a move.
+/// QEMU completes at once if others have stopped the VM, and only its last section tells that from
+/// the stop of a move.
 #[tokio::test]
 async fn what_says_that_a_vm_did_not_run_is_not_passed_on() {
     for (state, ran) in

@@ -1,4 +1,5 @@
-//! Lets QEMU stop the VM when [`Stop`](rackferry_migrator_protocol::session::stop::Stop) decides so.
+//! Lets QEMU stop the VM when [`Stop`](rackferry_migrator_protocol::session::stop::Stop) decides
+//! so.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,8 @@ use crate::vm::Left;
 
 /// SWITCHOVER_ACK: QEMU may stop the VM.
 const SWITCHOVER_ACK: [u8; 4] = [0, 7, 0, 0];
-/// Devices at the target load their first data within this after the first pass; else the VM is stopped without that.
+/// Devices at the target load their first data within this after the first pass; else the VM is
+/// stopped without that.
 const DEVICES_LIMIT: Duration = Duration::from_secs(30);
 
 impl Session {
@@ -39,8 +41,8 @@ impl Session {
         event
     }
 
-    /// The target's QEMU has not loaded the first data of the VM's devices, which would make the pause longer. Asked from
-    /// the end of the first pass on.
+    /// The target's QEMU has not loaded the first data of the VM's devices, which would make the
+    /// pause longer. Asked from the end of the first pass on.
     fn awaits_devices(&mut self) -> bool {
         let awaits = self.spec.has_devices && self.awaits_ack && !self.is_acked;
         awaits && self.devices_awaited.get_or_insert_with(Instant::now).elapsed() < DEVICES_LIMIT
@@ -72,7 +74,8 @@ impl Session {
         }
     }
 
-    /// Gives QEMU the limit as it is now, unless it is still held. After the stop it changes nothing.
+    /// Gives QEMU the limit as it is now, unless it is still held. After the stop it changes
+    /// nothing.
     pub(super) fn let_qemu_know(&mut self) {
         if self.valve_open {
             let (vm, left) = (self.parts.vm.clone(), self.last_left());
@@ -82,14 +85,15 @@ impl Session {
         }
     }
 
-    /// What QEMU may have left when it stops the VM now, by the session's own forecast where QEMU takes that.
+    /// What QEMU may have left when it stops the VM now, by the session's own forecast where QEMU
+    /// takes that.
     fn last_left(&self) -> Left {
         let bytes = self.stop.rest_bytes(self.share, self.memory_bytes);
         Left { bytes, ms: self.stop.rest_ms(self.share) }
     }
 
-    /// Lets QEMU stop the VM, once no reference has been open for long: what is, is supplied at once, and its arrival
-    /// waited for, but not for ever.
+    /// Lets QEMU stop the VM, once no reference has been open for long: what is, is supplied at
+    /// once, and its arrival waited for, but not for ever.
     pub(super) async fn prepare_stop(&mut self) -> Result<(), String> {
         self.priority.prepare();
         self.flow.hurry(Hurry::StopsSoon);
@@ -130,7 +134,8 @@ impl Session {
         // Before the stop: QEMU needs a CPU to report that.
         self.parts.precedence.begin();
         if self.awaits_ack {
-            // Before the limit: a QEMU that waits for it would look for dirty pages within the limit, again and again.
+            // Before the limit: a QEMU that waits for it would look for dirty pages within the
+            // limit, again and again.
             self.write_return_path(&SWITCHOVER_ACK).await;
         }
         self.expect_stop();

@@ -113,7 +113,8 @@ impl Session {
         });
     }
 
-    /// Waits for the word that everything is sent and the VM stopped for good, for as long as it takes.
+    /// Waits for the word that everything is sent and the VM stopped for good, for as long as it
+    /// takes.
     pub(super) fn await_postmigrate(&mut self) {
         let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
         self.tasks.spawn(async move {

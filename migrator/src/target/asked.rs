@@ -22,7 +22,8 @@ impl Questions {
         Self { rack, session, tasks: JoinSet::new() }
     }
 
-    /// Looks for the answer in the background. A question beyond [`QUESTIONS`] is answered at once: nothing is there.
+    /// Looks for the answer in the background. A question beyond [`QUESTIONS`] is answered at once:
+    /// nothing is there.
     pub fn ask(&mut self, ask: Ask) {
         let (rack, session, free) = (self.rack.clone(), self.session, self.tasks.len() < QUESTIONS);
         self.tasks.spawn(async move {
@@ -38,7 +39,8 @@ impl Questions {
     /// The next answer, whichever question it is to; none if there is no question. Cancel safe.
     pub async fn next(&mut self) -> Option<Present> {
         loop {
-            // A task that panicked, which none does, would leave its question open until the VM stops.
+            // A task that panicked, which none does, would leave its question open until the VM
+            // stops.
             match self.tasks.join_next().await? {
                 Ok(present) => return Some(present),
                 Err(error) => tracing::error!(%error, "a question about contents"),

@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use rackferry_dedup_index::{Digest, PAGE_SIZE, xor};
 use rackferry_migrator_protocol::session::outstanding::ReferenceId;
 
-/// The changes of one session, by the reference that names the other content; bounded by the source's window.
+/// The changes of one session, by the reference that names the other content; bounded by the
+/// source's window.
 #[derive(Debug, Default)]
 pub struct Changes {
     waiting: HashMap<ReferenceId, Change>,
@@ -32,7 +33,8 @@ impl Changes {
         self.waiting.insert(reference, Change { digest, at });
     }
 
-    /// Makes of a reference's content the page that it stands for; the digest that this must have. None if it is the page.
+    /// Makes of a reference's content the page that it stands for; the digest that this must have.
+    /// None if it is the page.
     pub fn take(
         &mut self,
         reference: &ReferenceId,

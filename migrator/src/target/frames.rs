@@ -1,4 +1,5 @@
-//! Reads the source's frames and passes them to the session in order; idle cores unpack batches meanwhile.
+//! Reads the source's frames and passes them to the session in order; idle cores unpack batches
+//! meanwhile.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +20,6 @@ use crate::turns::Turns;
 /// A frame, and what has been made of it.
 #[derive(Debug)]
 pub struct Frame {
-    /// Its kind.
     pub kind: Kind,
     /// All of it but the kind.
     pub payload: Vec<u8>,
@@ -61,7 +61,8 @@ impl Idle {
         }
     }
 
-    /// The wait under way included: over a slow link a frame takes longer than the source waits between two answers.
+    /// The wait under way included: over a slow link a frame takes longer than the source waits
+    /// between two answers.
     fn whole(&mut self) -> Duration {
         if self.since.is_some() {
             self.ends(Duration::ZERO);
@@ -72,7 +73,8 @@ impl Idle {
 }
 
 impl Frames {
-    /// Frames of a connection; the future reads them until it ends, or until nothing takes them any more.
+    /// Frames of a connection; the future reads them until it ends, or until nothing takes them any
+    /// more.
     pub fn of(
         reader: FrameReader<PageRead>,
         lane: Awaited,
@@ -218,8 +220,9 @@ mod tests {
         }
     }
 
-    /// How much of their time `sessions` of a host with one core wait for frames, by what they say. Their sources send batches as
-    /// fast as they are taken, over loopback: nobody waits for a link.
+    /// How much of their time `sessions` of a host with one core wait for frames, by what they say.
+    /// Their sources send batches as fast as they are taken, over loopback: nobody waits for a
+    /// link.
     async fn waiting_of(sessions: usize) -> f64 {
         use std::io::Write;
 
@@ -279,10 +282,12 @@ mod tests {
         sum / sessions as f64
     }
 
-    /// Below a tenth (`WAITS_LEAST`), sources know that it is the target that is slow, and give it nothing to decompress.
+    /// Below a tenth (`WAITS_LEAST`), sources know that it is the target that is slow, and give it
+    /// nothing to decompress.
     #[tokio::test]
     async fn sessions_that_wait_for_a_core_do_not_wait_for_frames() {
-        // The sources need cores as well, and are waited for indeed while other programs have them all.
+        // The sources need cores as well, and are waited for indeed while other programs have them
+        // all.
         let mut parts = Vec::new();
         while parts.last().is_none_or(|part| *part >= 0.1) {
             assert!(parts.len() < 4, "{parts:?} of their time");

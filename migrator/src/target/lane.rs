@@ -1,4 +1,5 @@
-//! The target's end of a lane: READs the data of batches by RDMA, and has it sent over TCP after the first error.
+//! The target's end of a lane: READs the data of batches by RDMA, and has it sent over TCP after
+//! the first error.
 
 use std::fmt;
 
@@ -10,7 +11,8 @@ use crate::conn::{ConnError, Framed};
 
 /// Reads the ring of a session's source.
 pub trait RingReader: fmt::Debug + Send {
-    /// Appends posted data to `out`, or says why not. What a device writes later must not reach `out`.
+    /// Appends posted data to `out`, or says why not. What a device writes later must not reach
+    /// `out`.
     fn read<'a>(
         &'a mut self,
         posted: &'a Posted,
@@ -30,7 +32,8 @@ pub struct Lane {
     pub control: Framed,
 }
 
-/// The lane of a session, if its source has begun one. The source may be done with the set-up a moment before the target.
+/// The lane of a session, if its source has begun one. The source may be done with the set-up a
+/// moment before the target.
 #[derive(Debug, Default)]
 pub enum Awaited {
     /// The source uses TCP only.

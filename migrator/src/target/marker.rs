@@ -1,7 +1,8 @@
 //! Markers prove where a RAM block lies in QEMU's address space.
 //!
-//! A random page goes through the stream as the block's first. A mapping that has the block's size and begins with that page is the
-//! one that QEMU loads the block into, and so the one that its guest sees.
+//! A random page goes through the stream as the block's first. A mapping that has the block's size
+//! and begins with that page is the one that QEMU loads the block into, and so the one that its
+//! guest sees.
 
 use rackferry_dedup_index::PAGE_SIZE;
 
@@ -12,7 +13,8 @@ use crate::memory::{GuestMemory, MemoryError};
 pub(super) struct Marker {
     block: u16,
     content: Box<[u8; PAGE_SIZE]>,
-    /// The first page of each mapping in which it may appear, and what that has had before: it may be seeded, or of a file.
+    /// The first page of each mapping in which it may appear, and what that has had before: it may
+    /// be seeded, or of a file.
     places: Vec<(u64, Box<[u8; PAGE_SIZE]>)>,
 }
 
@@ -42,7 +44,8 @@ impl Marker {
         &self.content
     }
 
-    /// If QEMU has loaded all of it: erases it, and gives the page of the memory at which its block begins.
+    /// If QEMU has loaded all of it: erases it, and gives the page of the memory at which its block
+    /// begins.
     pub(super) fn take(&self, memory: &GuestMemory) -> Result<Option<u32>, MemoryError> {
         let mut there = [0; PAGE_SIZE];
         for (page, before) in &self.places {

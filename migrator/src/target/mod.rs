@@ -67,9 +67,7 @@ pub struct TargetSpec {
 /// The parts a session works with.
 #[derive(Debug)]
 pub struct TargetParts {
-    /// The VM.
     pub vm: Arc<dyn ArrivingVm>,
-    /// The rack.
     pub rack: Arc<Rack>,
     /// Of QEMU, on the processors: from the last page to the VM's start.
     pub precedence: Precedence,
@@ -136,9 +134,10 @@ struct Session {
     over: bool,
 }
 
-/// Receives a VM. Ends when it runs here, must be discarded, or is left for the coordinator to decide. `died`
-/// completes when the target QEMU's process is known to be gone. `about_to_run` is polled once everything is loaded: it
-/// writes down, durably, that the guest may run here from now on.
+/// Receives a VM. Ends when it runs here, must be discarded, or is left for the coordinator to
+/// decide. `died` completes when the target QEMU's process is known to be gone. `about_to_run` is
+/// polled once everything is loaded: it writes down, durably, that the guest may run here from now
+/// on.
 ///
 /// Not cancel safe: a dropped session leaves a QEMU that waits for its stream.
 pub async fn run(
@@ -355,7 +354,8 @@ impl Session {
         });
     }
 
-    /// Looks for contents that references wait for: here, at neighbours, and in the end at the source.
+    /// Looks for contents that references wait for: here, at neighbours, and in the end at the
+    /// source.
     async fn look_for_wanted(&mut self) {
         let lost = match self.receiver.look(&mut self.fetches).await {
             Ok(lost) => lost,

@@ -1,5 +1,5 @@
-//! Places pages: directly in guest memory where it is proved to be the guest's, else as records of the rebuilt stream (ROMs, video
-//! memory, VMs whose memory the agent cannot reach).
+//! Places pages: directly in guest memory where it is proved to be the guest's, else as records of
+//! the rebuilt stream (ROMs, video memory, VMs whose memory the agent cannot reach).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use crate::memory::{GuestMemory, MemoryError, RAM_BLOCK, guest_blocks};
 /// A guest memory that pages are placed in.
 #[derive(Debug, Clone)]
 pub struct Placed {
-    /// The memory.
     pub memory: Arc<GuestMemory>,
     /// Its number in the content store.
     pub id: u32,
@@ -41,7 +40,6 @@ pub enum PlaceError {
         block: String,
         /// The source's.
         theirs: u64,
-        /// Ours.
         ours: u64,
     },
     /// The source sent what differs in a page, and what it had is not at hand.
@@ -99,7 +97,8 @@ impl Placer {
     /// Nothing is known of the VM's blocks yet.
     pub fn new(placed: Option<Placed>) -> Self {
         let memory = placed.as_ref().map(|placed| &*placed.memory);
-        // No marker can be sent before the stream begins, but QEMU has only one mapping that can be its guest's memory.
+        // No marker can be sent before the stream begins, but QEMU has only one mapping that can be
+        // its guest's memory.
         let seeded = memory.filter(|memory| memory.is_one_block() && refusal(memory).is_none());
         let seeded = seeded.and_then(|memory| u32::try_from(memory.pages()).ok());
         Self {
@@ -120,7 +119,8 @@ impl Placer {
         self.writer.forward(bytes, boundary, &mut self.out);
     }
 
-    /// ram's START section: the blocks are known from here. No page may follow while [`Placer::awaits_markers`].
+    /// ram's START section: the blocks are known from here. No page may follow while
+    /// [`Placer::awaits_markers`].
     pub fn ram_start(&mut self, head: &[u8]) -> Result<(), PlaceError> {
         let blocks = self.writer.ram_start(head, &mut self.out)?.clone();
         self.blocks = blocks.iter().map(|block| (Way::Records, block.pages())).collect();
@@ -163,7 +163,8 @@ impl Placer {
         !self.markers.is_empty()
     }
 
-    /// Looks for the markers in QEMU's memory. The block of each that is found is placed directly from now on.
+    /// Looks for the markers in QEMU's memory. The block of each that is found is placed directly
+    /// from now on.
     pub fn find_markers(&mut self) -> Result<(), PlaceError> {
         let Some(Placed { memory, .. }) = self.placed.clone() else { return Ok(()) };
         // QEMU loads them in order: once the last one is there, all are.
@@ -180,7 +181,8 @@ impl Placer {
         Ok(())
     }
 
-    /// The blocks whose markers were not found travel as records, the first of which erases the marker.
+    /// The blocks whose markers were not found travel as records, the first of which erases the
+    /// marker.
     pub fn give_up_markers(&mut self, why: &str) -> Result<(), PlaceError> {
         for marker in std::mem::take(&mut self.markers) {
             self.writer.zero(marker.block(), 0, &mut self.out)?;
@@ -227,7 +229,8 @@ impl Placer {
         self.way(first, count).map(drop)
     }
 
-    /// Where a page lies afterwards, for the content store: the numbers of the memory and of its page.
+    /// Where a page lies afterwards, for the content store: the numbers of the memory and of its
+    /// page.
     pub fn location(&self, id: PageId) -> Option<(u32, u32)> {
         match self.way(id, 1) {
             Ok(Way::Direct(page)) => Some((self.placed.as_ref()?.id, page)),

@@ -24,7 +24,8 @@ impl Contents {
         self.is_unpacked = false;
     }
 
-    /// Decompresses the batch, and hashes its pages if they are whole; does nothing if that has been done.
+    /// Decompresses the batch, and hashes its pages if they are whole; does nothing if that has
+    /// been done.
     pub fn unpack(
         &mut self,
         view: &BatchView<'_>,
@@ -71,7 +72,8 @@ impl Contents {
         self.pages.as_chunks_mut().0
     }
 
-    /// The pages that came as content, what differs in similar ones, and the digests of the former; none without dedup.
+    /// The pages that came as content, what differs in similar ones, and the digests of the former;
+    /// none without dedup.
     pub fn split<'a>(
         &'a self,
         view: &BatchView<'a>,

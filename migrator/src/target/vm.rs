@@ -29,8 +29,9 @@ pub async fn broken(error: &io::Error, vm: &dyn ArrivingVm) -> Event {
     failed(&format!("its migration socket: {error}"), vm)
 }
 
-/// Reads the return path until QEMU ends it, or hangs: at best before its VM is stopped for it. Messages for the source go on,
-/// SHUT stays here: it says that QEMU has loaded everything, and only the source may hear of that after the commit.
+/// Reads the return path until QEMU ends it, or hangs: at best before its VM is stopped for it.
+/// Messages for the source go on, SHUT stays here: it says that QEMU has loaded everything, and
+/// only the source may hear of that after the commit.
 pub async fn return_path(
     mut socket: OwnedReadHalf,
     vm: Arc<dyn ArrivingVm>,
@@ -60,7 +61,8 @@ pub async fn return_path(
         for event in events.drain(..) {
             let is_last = matches!(event, ReturnPathEvent::Shut(_));
             let input = match event {
-                // The source's session says when its VM may stop. Earlier ones would give this to their QEMU.
+                // The source's session says when its VM may stop. Earlier ones would give this to
+                // their QEMU.
                 ReturnPathEvent::Forward(Message::SwitchoverAck) if !has_devices => continue,
                 ReturnPathEvent::Forward(message) => {
                     let mut out = Vec::new();
@@ -82,9 +84,6 @@ pub async fn return_path(
 }
 
 /// Writes all of `out` to QEMU and empties it.
-///
-/// # Errors
-/// The socket fails, or QEMU does not read.
 pub async fn write(socket: &mut OwnedWriteHalf, out: &mut Vec<u8>) -> io::Result<()> {
     if !out.is_empty() {
         timeout(HANGS_AFTER, socket.write_all(out)).await.map_err(|_| ErrorKind::TimedOut)??;

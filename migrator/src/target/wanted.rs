@@ -37,7 +37,8 @@ pub enum Look {
     Here,
     /// At a neighbour.
     There(u32),
-    /// At the source: it has waited for its turn at a neighbour for as long as an answer is waited for.
+    /// At the source: it has waited for its turn at a neighbour for as long as an answer is waited
+    /// for.
     Source,
 }
 
@@ -109,8 +110,8 @@ impl Wanted {
         entry.waiters.first().map(|(_, reference)| *reference)
     }
 
-    /// Appends what is due now to `out`; it counts as asked from now on. What lies at a neighbour that has no `room` for a
-    /// request stays due.
+    /// Appends what is due now to `out`; it counts as asked from now on. What lies at a neighbour
+    /// that has no `room` for a request stays due.
     pub fn take_due(
         &mut self,
         own_host: u32,

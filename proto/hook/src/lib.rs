@@ -1,5 +1,5 @@
-//! Programs of a site, which the settings of a daemon name. The program gets its input as a file, and its last line is what
-//! people are shown.
+//! Programs of a site, which the settings of a daemon name. The program gets its input as a file,
+//! and its last line is what people are shown.
 
 use std::fs::File;
 use std::io::{self, PipeReader, Seek, Write, pipe};
@@ -28,7 +28,6 @@ const NO_INTERPRETER: &str =
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// The program.
     #[serde(deserialize_with = "absolute")]
     pub program: PathBuf,
 }
@@ -51,9 +50,6 @@ pub struct Call {
 
 impl Call {
     /// Starts a program in a process group of its own.
-    ///
-    /// # Errors
-    /// It cannot be run.
     pub fn start(
         program: &Path,
         arguments: &[&str],
@@ -95,9 +91,6 @@ impl Call {
     }
 
     /// Waits for its end. Cancel safe: the program goes on.
-    ///
-    /// # Errors
-    /// It did not end in time, and is being killed.
     pub async fn end(&mut self) -> Result<Ended, String> {
         let name = &self.name;
         let mut last = Vec::new();
@@ -111,10 +104,8 @@ impl Call {
         }
     }
 
-    /// As [`Call::end`], but the program is killed if this is cancelled, as at the end of the daemon.
-    ///
-    /// # Errors
-    /// It did not end in time.
+    /// As [`Call::end`], but the program is killed if this is cancelled, as at the end of the
+    /// daemon.
     pub async fn end_or_kill(self) -> Result<Ended, String> {
         struct Guard(Call);
         impl Drop for Guard {
@@ -142,9 +133,6 @@ pub struct Ended {
 
 impl Ended {
     /// The last line it said, if there is one.
-    ///
-    /// # Errors
-    /// It says that it has failed.
     pub fn said(self) -> Result<Option<String>, String> {
         let Self { name, status, line } = self;
         match (status.success(), line) {

@@ -1,7 +1,7 @@
 //! Metrics that coordinators and agents share, and registration of metrics.
 //!
-//! Each program has its own list of [`Metric`]s, in which those of this crate are rows. Where nothing serves `/metrics`
-//! nothing here costs anything.
+//! Each program has its own list of [`Metric`]s, in which those of this crate are rows. Where
+//! nothing serves `/metrics` nothing here costs anything.
 
 #[cfg(feature = "testing")]
 pub mod testing;

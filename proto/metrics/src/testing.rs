@@ -33,8 +33,8 @@ pub fn is_shown(list: &[Metric], page: &str) {
     }
 }
 
-/// A page of `/metrics` on which nothing was counted yet has every counter that the alert rules use: one that appears with its first
-/// step has not increased.
+/// A page of `/metrics` on which nothing was counted yet has every counter that the alert rules
+/// use: one that appears with its first step has not increased.
 pub fn counts_from_the_start(list: &[Metric], page: &str, rules: &str) {
     let used = |metric: &&Metric| metric.kind == MetricKind::Counter && rules.contains(metric.name);
     let counters: Vec<_> = list.iter().filter(used).collect();
@@ -45,8 +45,8 @@ pub fn counts_from_the_start(list: &[Metric], page: &str, rules: &str) {
     }
 }
 
-/// promtool has no objections to a page of `/metrics`. It is where `RACKFERRY_PROMTOOL` says; without that nothing is
-/// looked at.
+/// promtool has no objections to a page of `/metrics`. It is where `RACKFERRY_PROMTOOL` says;
+/// without that nothing is looked at.
 pub fn promtool_accepts(page: &str) {
     let Some(promtool) = std::env::var_os("RACKFERRY_PROMTOOL") else {
         rackferry_test_support::skip("RACKFERRY_PROMTOOL is not set; `cargo xtask test` sets it");

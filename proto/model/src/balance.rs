@@ -146,7 +146,8 @@ impl BatchState {
         matches!(self, Self::Done | Self::Incomplete | Self::Cancelled)
     }
 
-    /// The exit code of a batch in this state; of one that has ended, without what became of single VMs.
+    /// The exit code of a batch in this state; of one that has ended, without what became of single
+    /// VMs.
     pub const fn result(self) -> ResultCode {
         match self {
             Self::Running | Self::Cancelling => ResultCode::StillRunning,

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::word::{Word, words};
 
 words! {
-    /// A kind of bytes. Metrics name it as it is; fields of messages and of JSON are called by it and `_bytes`.
+    /// A kind of bytes. Metrics name it as it is; fields of messages and of JSON are called by it
+    /// and `_bytes`.
     #[serde(rename_all = "snake_case")]
     ByteKind {
         /// Pages as QEMU sent them, zero pages included.
@@ -56,9 +57,6 @@ impl Counters {
     }
 
     /// Writes `logical_bytes`, `zero_bytes` and so on into the object around.
-    ///
-    /// # Errors
-    /// Those of the serializer.
     pub fn in_bytes<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_map(ByteKind::ALL.iter().map(|&kind| (format!("{kind}_bytes"), self.of(kind))))
     }

@@ -22,14 +22,15 @@ macro_rules! numbers {
 }
 
 numbers! {
-    /// A migration: one attempt to move one VM. Its number is the session's in page frames and index entries. Never used
-    /// again.
+    /// A migration: one attempt to move one VM. Its number is the session's in page frames and
+    /// index entries. Never used again.
     MigrationId(u64) written "mig-";
     /// An evacuation. Never used again.
     EvacuationId(u64) written "evac-";
     /// A batch of moves that a load balancer submitted. Never used again.
     BatchId(u64) written "batch-";
-    /// An event: what was done, or has happened, and what became of it. A later event has a greater number.
+    /// An event: what was done, or has happened, and what became of it. A later event has a greater
+    /// number.
     EventId(u64) written "event-";
     /// Source rack to target rack within one evacuation: what claims are kept for.
     Crossing(u64) written "";

@@ -1,7 +1,7 @@
 //! The vocabulary that every program of Rackferry shares, each word once.
 //!
-//! Messages ([`rackferry-proto`](../rackferry_proto/index.html)), the log, the command line and the metrics say what is
-//! defined here; none of them has a list of its own.
+//! Messages ([`rackferry-proto`](../rackferry_proto/index.html)), the log, the command line and the
+//! metrics say what is defined here; none of them has a list of its own.
 //!
 //! * [`id`]: numbers that must not be mixed up, and how they are written.
 //! * [`name`]: names of hosts, racks, VMs and links, and their limits.

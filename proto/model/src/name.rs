@@ -16,7 +16,8 @@ pub fn is_received_name(text: &str) -> bool {
     (1..=RECEIVED_NAME_LIMIT).contains(&text.len()) && !text.chars().any(char::is_control)
 }
 
-/// Whether a name may stand in a file: 1 to 63 of `a-z A-Z 0-9 - _ . :`, the first of them a letter or a digit.
+/// Whether a name may stand in a file: 1 to 63 of `a-z A-Z 0-9 - _ . :`, the first of them a letter
+/// or a digit.
 pub fn is_written_name(text: &str) -> bool {
     let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | ':');
     (1..=WRITTEN_NAME_LIMIT).contains(&text.len())
@@ -72,7 +73,6 @@ macro_rules! names {
 names! {
     /// A host; each runs one agent.
     HostName;
-    /// A rack.
     RackName;
     /// A VM, unique in the fleet.
     VmName;

@@ -76,8 +76,8 @@ impl Default for MoveOptions {
     }
 }
 
-/// How VMs are moved, as far as a user has said it. What is left open is as the policies of each VM say
-/// ([`AskedOptions::or`]), or the default.
+/// How VMs are moved, as far as a user has said it. What is left open is as the policies of each VM
+/// say ([`AskedOptions::or`]), or the default.
 ///
 /// Older logs and plan files have the defaults in place of what was left open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,8 @@ pub struct AskedOptions {
 }
 
 impl AskedOptions {
-    /// What a VM is moved with whose policies say this: what was asked for, else what they say, else the default.
+    /// What a VM is moved with whose policies say this: what was asked for, else what they say,
+    /// else the default.
     pub fn or(self, max_downtime_ms: Option<u32>, disruption: Option<Disruption>) -> MoveOptions {
         let Self { dedup, compress, verify, .. } = self;
         let max_downtime_ms = self.max_downtime_ms.or(max_downtime_ms);
@@ -110,7 +111,8 @@ impl AskedOptions {
         }
     }
 
-    /// Whether a request repeats another one. The default counts as left open: older versions do not tell them apart.
+    /// Whether a request repeats another one. The default counts as left open: older versions do
+    /// not tell them apart.
     pub fn repeats(self, other: Self) -> bool {
         self.or(None, None) == other.or(None, None)
     }
@@ -166,13 +168,15 @@ impl LinkLimit {
     }
 }
 
-/// How racks or hosts are emptied: everything the user of an evacuation may choose beside [`MoveOptions`].
+/// How racks or hosts are emptied: everything the user of an evacuation may choose beside
+/// [`MoveOptions`].
 ///
-/// The command line, plan files, messages, the log and clients' views carry the struct whole, so an option is added here,
-/// to the two messages in `evacuation.proto`, to their door and to the command line. Each option needs a serde default:
-/// older logs and plan files lack it.
+/// The command line, plan files, messages, the log and clients' views carry the struct whole, so an
+/// option is added here, to the two messages in `evacuation.proto`, to their door and to the
+/// command line. Each option needs a serde default: older logs and plan files lack it.
 ///
-/// `L` holds the limits of links: a map in the coordinator and its log, a list in messages and in what people read.
+/// `L` holds the limits of links: a map in the coordinator and its log, a list in messages and in
+/// what people read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvacuationOptions<L = BTreeMap<LinkName, LinkLimit>> {
     /// How much the evacuation's migrations together may put on links.
@@ -190,7 +194,8 @@ pub struct EvacuationOptions<L = BTreeMap<LinkName, LinkLimit>> {
     /// The evacuation does not cordon its sources.
     #[serde(default)]
     pub no_cordon: bool,
-    /// Of the possible plans, take the one that sends least over links between racks, though it takes longer.
+    /// Of the possible plans, take the one that sends least over links between racks, though it
+    /// takes longer.
     #[serde(default, skip_serializing_if = "is_default")]
     pub prefer_bytes: bool,
     /// Milliseconds for which VMs wait until their job is idle; 0 = the default, 24 h.
@@ -264,7 +269,8 @@ mod tests {
         assert!(!asked.may_be(open.or(policy.0, policy.1)));
     }
 
-    /// A coordinator that knows no policies reads the defaults; what it has written repeats what is asked now.
+    /// A coordinator that knows no policies reads the defaults; what it has written repeats what is
+    /// asked now.
     #[test]
     fn what_is_left_open_is_the_default_for_older_versions() {
         let open = AskedOptions::default();

@@ -64,7 +64,8 @@ reasons! {
     SameHost = "SAME_HOST", Usage;
     /// The VM takes part in another migration.
     VmBusy = "VM_BUSY", NotFeasible;
-    /// The VM cannot be moved: it does not run, or its agent does not say how to start it elsewhere.
+    /// The VM cannot be moved: it does not run, or its agent does not say how to start it
+    /// elsewhere.
     VmNotMovable = "VM_NOT_MOVABLE", NotFeasible;
     /// The agent of a host that is needed is not connected.
     HostDisconnected = "HOST_DISCONNECTED", NotFeasible;

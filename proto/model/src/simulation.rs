@@ -1,4 +1,5 @@
-//! A coordinator's plan and the traffic simulator's answer: what `rackferry-sim plan` reads and prints, as JSON.
+//! A coordinator's plan and the traffic simulator's answer: what `rackferry-sim plan` reads and
+//! prints, as JSON.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +34,6 @@ pub struct SimulatedPlan {
 /// A move of a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SimulatedMove {
-    /// The VM.
     pub vm: String,
     /// The host that it leaves, and its rack.
     pub source: (String, String),

@@ -201,8 +201,8 @@ impl Phase {
         matches!(self, Self::Done | Self::RolledBack | Self::Failed)
     }
 
-    /// Whether the migration waits for a silent agent, with its VM stopped or its owner uncertain: an operator may have to
-    /// bring that agent back.
+    /// Whether the migration waits for a silent agent, with its VM stopped or its owner uncertain:
+    /// an operator may have to bring that agent back.
     pub const fn is_stuck(self) -> bool {
         matches!(self, Self::PausedRecoverable | Self::OwnerUnknown)
     }
@@ -227,7 +227,8 @@ impl EvacuationState {
         matches!(self, Self::Done | Self::Incomplete | Self::Cancelled)
     }
 
-    /// The exit code of an evacuation in this state; of one that has ended, without what became of single VMs.
+    /// The exit code of an evacuation in this state; of one that has ended, without what became of
+    /// single VMs.
     pub const fn result(self) -> ResultCode {
         match self {
             Self::Running | Self::Paused | Self::Cancelling => ResultCode::StillRunning,

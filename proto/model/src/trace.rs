@@ -1,5 +1,5 @@
-//! Traces: how much VMs have in memory, and which of them have it in common. There is no content in them, and nothing by which
-//! one could be found.
+//! Traces: how much VMs have in memory, and which of them have it in common. There is no content in
+//! them, and nothing by which one could be found.
 //!
 //! The serde forms are those of trace files (`rackferry trace record`).
 
@@ -20,11 +20,9 @@ pub struct Trace {
     pub shared: Vec<SharedContents>,
 }
 
-/// A VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TracedVm {
-    /// Its name.
     pub name: String,
     /// The host that it was on.
     pub host: String,
@@ -48,7 +46,8 @@ pub struct TracedContent {
     pub distinct_bytes: u64,
     /// Those, compressed by zstd.
     pub compressed_bytes: u64,
-    /// How much the guest wrote: the length of each window in milliseconds, and the pages written in it, each once.
+    /// How much the guest wrote: the length of each window in milliseconds, and the pages written
+    /// in it, each once.
     pub written: Vec<(u32, u64)>,
 }
 

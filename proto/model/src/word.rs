@@ -14,9 +14,6 @@ pub trait Word: Copy + Eq + fmt::Debug + 'static {
     fn about(self) -> &'static str;
 
     /// The value of a word.
-    ///
-    /// # Errors
-    /// If it is none of the words.
     fn from_word(text: &str) -> Result<Self, UnknownWord> {
         let mut all = Self::ALL.iter().copied();
         all.find(|value| value.as_str() == text).ok_or(UnknownWord)
@@ -35,7 +32,8 @@ impl fmt::Display for UnknownWord {
 
 impl Error for UnknownWord {}
 
-/// Defines enums of words. The first line of a value's documentation is what the value means for users.
+/// Defines enums of words. The first line of a value's documentation is what the value means for
+/// users.
 macro_rules! words {
     ($(
         $(#[$of_enum:meta])*

@@ -1,8 +1,9 @@
-//! The only place that converts between messages and the model: words, options, counters, orders, reports
-//! and views.
+//! The only place that converts between messages and the model: words, options, counters, orders,
+//! reports and views.
 //!
-//! From the model to messages everything has a value. From messages, a value that this version does not know is refused
-//! ([`Invalid`]) or none, as the type says: programs of the next version may send it.
+//! From the model to messages everything has a value. From messages, a value that this version does
+//! not know is refused ([`Invalid`]) or none, as the type says: programs of the next version may
+//! send it.
 
 mod balance;
 mod forecast;
@@ -18,7 +19,8 @@ use thiserror::Error;
 
 pub use report::{STRANGERS_NAMED, cards, devices, host_report, message};
 
-/// A message is malformed: the field, and behind a colon what is wrong with it, if that is more than its form.
+/// A message is malformed: the field, and behind a colon what is wrong with it, if that is more
+/// than its form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("{}", sentence(.0))]
 pub struct Invalid(pub &'static str);
@@ -51,17 +53,11 @@ pub fn readable(text: String, limit: usize) -> String {
 }
 
 /// A name as it was received.
-///
-/// # Errors
-/// It cannot be one; `field` is told.
 pub fn name(text: String, field: &'static str) -> Result<String, Invalid> {
     if is_received_name(&text) { Ok(text) } else { Err(Invalid(field)) }
 }
 
 /// The id of a migration.
-///
-/// # Errors
-/// It is none.
 pub fn migration(text: &str) -> Result<MigrationId, Invalid> {
     text.parse().map_err(|_| Invalid("migration_id"))
 }

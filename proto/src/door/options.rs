@@ -75,8 +75,8 @@ fn chosen<T: FromNumber + Default>(number: i32, field: &'static str) -> Result<T
     }
 }
 
-/// Both messages have the options as fields of their own, under the names of [`EvacuationOptions`]: that is what programs of
-/// every version read.
+/// Both messages have the options as fields of their own, under the names of [`EvacuationOptions`]:
+/// that is what programs of every version read.
 macro_rules! evacuation_options {
     ($($message:ident)*) => {$(
         impl v1::$message {

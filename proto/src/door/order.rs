@@ -208,7 +208,8 @@ impl From<v1::RackMember> for Member {
             id: HostId(member.host_id),
             host: HostName::new(member.host),
             page_addr: member.page_addr,
-            // An earlier coordinator does not say which of them VMs are on their way to: then each may fetch contents.
+            // An earlier coordinator does not say which of them VMs are on their way to: then each
+            // may fetch contents.
             receives: member.receives != Some(false),
         }
     }

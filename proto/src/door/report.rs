@@ -1,4 +1,5 @@
-//! Conversion of agents' reports. What people read of them is bounded, and has no control characters.
+//! Conversion of agents' reports. What people read of them is bounded, and has no control
+//! characters.
 
 use std::collections::HashMap;
 
@@ -14,7 +15,8 @@ use rackferry_model::{
 use super::{Invalid, group, migration, name, readable, word};
 use crate::v1::{self, connect_request::Message};
 
-/// The longest reason for the end of a session: records keep it, and 2 KiB of it may be a QEMU's log.
+/// The longest reason for the end of a session: records keep it, and 2 KiB of it may be a QEMU's
+/// log.
 const REASON_LIMIT: usize = 4000;
 /// The longest version, machine type or digest.
 const WORD_LIMIT: usize = 128;
@@ -89,7 +91,8 @@ impl TryFrom<v1::VmState> for VmReport {
         Ok(Self {
             name: VmName::new(name(vm.name, "vm name")?),
             memory_bytes: vm.memory_bytes,
-            // Unspecified, or a state of a later version: there may be a process, and this version cannot tell what it does.
+            // Unspecified, or a state of a later version: there may be a process, and this version
+            // cannot tell what it does.
             run_state: word(vm.run_state).unwrap_or(RunState::Unknown),
             migration: match vm.migration_id.as_str() {
                 "" => None,
@@ -161,7 +164,8 @@ impl From<Card> for v1::Card {
     }
 }
 
-/// Everything on a host: [`Said::Report`], [`Said::Strangers`], [`Said::Devices`] and [`Said::Cards`] in one message.
+/// Everything on a host: [`Said::Report`], [`Said::Strangers`], [`Said::Devices`] and
+/// [`Said::Cards`] in one message.
 pub fn host_report(
     free: u64,
     vms: Vec<VmReport>,

@@ -1,4 +1,5 @@
-//! Conversion of messages to the model's views. Numbers and texts that stand for "none" become `None` here.
+//! Conversion of messages to the model's views. Numbers and texts that stand for "none" become
+//! `None` here.
 
 use std::mem;
 

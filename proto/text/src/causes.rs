@@ -2,7 +2,8 @@
 
 use std::error::Error;
 
-/// An error, and each cause that its text does not name already: `cannot use /srv/x: No space left on device`.
+/// An error, and each cause that its text does not name already:
+/// `cannot use /srv/x: No space left on device`.
 pub fn causes(error: &dyn Error) -> String {
     let mut all = error.to_string();
     let mut cause = error.source();

@@ -26,9 +26,6 @@ pub enum NotText {
 }
 
 /// Reads a text file of at most `limit` bytes; see [`decode`].
-///
-/// # Errors
-/// If it cannot be read, or holds no text ([`NotText`]).
 pub fn read(path: &Path, limit: u64) -> io::Result<String> {
     let (file, mut bytes) = (File::open(path)?, Vec::new());
     let about = file.metadata()?;
@@ -42,10 +39,8 @@ pub fn read(path: &Path, limit: u64) -> io::Result<String> {
     text.map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
 }
 
-/// The text of a file: UTF-8 or UTF-16, with or without a byte-order mark, lines ending as on any system.
-///
-/// # Errors
-/// [`NotText`] if it has another encoding.
+/// The text of a file: UTF-8 or UTF-16, with or without a byte-order mark, lines ending as on any
+/// system.
 pub fn decode(bytes: Vec<u8>) -> Result<String, NotText> {
     let text = match utf16(&bytes) {
         Some(text) => text?,
@@ -72,11 +67,9 @@ fn utf16(bytes: &[u8]) -> Option<Result<String, NotText>> {
     Some(text.ok_or(NotText::Utf16))
 }
 
-/// Writes a file. One that is there is replaced if it is of the same kind: it begins with `kind`, whatever its white space.
-/// Devices, pipes and empty files take anything, and with `force` every file does.
-///
-/// # Errors
-/// If it holds something else, or cannot be written.
+/// Writes a file. One that is there is replaced if it is of the same kind: it begins with `kind`,
+/// whatever its white space. Devices, pipes and empty files take anything, and with `force` every
+/// file does.
 pub fn save(path: &Path, text: &str, kind: &str, force: bool) -> io::Result<()> {
     if !force && fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) {
         let mut there = Vec::new();
@@ -92,11 +85,8 @@ pub fn save(path: &Path, text: &str, kind: &str, force: bool) -> io::Result<()> 
     fs::write(path, text)
 }
 
-/// Replaces a file as a whole, with this mode from its first byte on: whatever happens, it is the old or the new one, and when
-/// this returns the new one is on the disk.
-///
-/// # Errors
-/// If it cannot be written.
+/// Replaces a file as a whole, with this mode from its first byte on: whatever happens, it is the
+/// old or the new one, and when this returns the new one is on the disk.
 pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");

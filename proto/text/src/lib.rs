@@ -1,7 +1,9 @@
 //! Text between people and programs.
 //!
-//! * [`mod@file`]: text files as editors save them, and files that must not be overwritten by mistake.
-//! * [`mod@unit`]: durations, sizes, rates, percentages and ratios; [`setting`]: the same in settings with a fixed unit.
+//! * [`mod@file`]: text files as editors save them, and files that must not be overwritten by
+//!   mistake.
+//! * [`mod@unit`]: durations, sizes, rates, percentages and ratios; [`setting`]: the same in
+//!   settings with a fixed unit.
 //! * `settings`: the settings of a daemon, with the feature of that name.
 //! * [`list`]: lists of names, and ranges in names.
 //! * `manual`: completions and man pages of a program, with the feature of that name.

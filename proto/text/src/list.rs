@@ -1,4 +1,5 @@
-//! Lists of names with commas or spaces between them, and ranges in names: `r12-h[02-04,07]` is four hosts.
+//! Lists of names with commas or spaces between them, and ranges in names: `r12-h[02-04,07]` is
+//! four hosts.
 
 use std::str::FromStr;
 
@@ -39,7 +40,8 @@ impl Names {
     }
 }
 
-/// The items of a list, without ranges expanded: what stands between commas, semicolons and white space that are not in `[ ]`.
+/// The items of a list, without ranges expanded: what stands between commas, semicolons and white
+/// space that are not in `[ ]`.
 pub fn items(text: &str) -> impl Iterator<Item = &str> {
     let mut inside = false;
     let parts = text.split(move |c: char| {
@@ -50,9 +52,6 @@ pub fn items(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Every name that a text stands for: itself, if there is no range in it.
-///
-/// # Errors
-/// What is wrong with the range.
 pub fn expand(text: &str) -> Result<Vec<String>, String> {
     let Some((before, rest)) = text.split_once('[') else {
         return if text.contains(']') {

@@ -40,9 +40,6 @@ pub struct Unwritten {
 
 impl Manual {
     /// Prints or writes what is asked for of a program; each page ends with `appendix`, in roff.
-    ///
-    /// # Errors
-    /// If a page cannot be written.
     pub fn show(&self, mut program: Command, appendix: &str) -> Result<(), Unwritten> {
         match self {
             Self::Completions { shell } => {

@@ -5,7 +5,8 @@ use std::{
     io::{self, Write},
 };
 
-/// Prints a line to standard output, with control characters made visible. Returns whether somebody may read the next one.
+/// Prints a line to standard output, with control characters made visible. Returns whether somebody
+/// may read the next one.
 pub fn line(text: impl Display) -> bool {
     part(visible(&text) + "\n")
 }
@@ -21,7 +22,8 @@ pub fn note(text: impl Display) {
     let _ = writeln!(io::stderr().lock(), "{}", visible(&text));
 }
 
-/// Names, labels and reasons come from others, and a terminal would obey them. The escapes are those of JSON, which stays valid.
+/// Names, labels and reasons come from others, and a terminal would obey them. The escapes are
+/// those of JSON, which stays valid.
 fn visible(text: &impl Display) -> String {
     let mut shown = String::new();
     for c in text.to_string().chars() {

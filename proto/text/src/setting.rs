@@ -1,4 +1,5 @@
-//! Settings whose names have a unit (`guest_memory_mib`): a number of it, or a value with a unit of its own (`"480GiB"`).
+//! Settings whose names have a unit (`guest_memory_mib`): a number of it, or a value with a unit of
+//! its own (`"480GiB"`).
 //!
 //! Each function is for `#[serde(deserialize_with = ...)]`.
 
@@ -17,7 +18,6 @@ use crate::unit::{self, NotA};
 
 /// A unit that settings count in.
 struct Unit {
-    /// Its name.
     name: &'static str,
     /// What one of it is in the unit of `read`.
     scale: u64,
@@ -94,17 +94,11 @@ impl<T: TryFrom<u64>> Visitor<'_> for Number<T> {
 }
 
 /// Reads an IP address with its port.
-///
-/// # Errors
-/// If it is none; the error says what to write.
 pub fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
     parse_address(&String::deserialize(deserializer)?)
 }
 
 /// Reads an IP address with its port, or nothing.
-///
-/// # Errors
-/// As [`address`].
 pub fn some_address<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<SocketAddr>, D::Error> {
@@ -129,9 +123,6 @@ fn parse_address<E: Error>(text: &str) -> Result<SocketAddr, E> {
 }
 
 /// Reads `4` or `"4:1"` as its two numbers.
-///
-/// # Errors
-/// If it is no ratio.
 pub fn ratio<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(u32, u32), D::Error> {
     struct Ratio;
 

@@ -16,9 +16,6 @@ use crate::file;
 const SIZE_LIMIT: u64 = 1 << 20;
 
 /// What a settings file says.
-///
-/// # Errors
-/// If it cannot be read.
 pub fn of_file(path: &Path) -> Result<impl Provider, Box<Error>> {
     match file::read(path, SIZE_LIMIT) {
         Ok(text) => Ok(Toml::string(&text)),
@@ -27,9 +24,6 @@ pub fn of_file(path: &Path) -> Result<impl Provider, Box<Error>> {
 }
 
 /// The settings, typed.
-///
-/// # Errors
-/// What is wrong, and where: see [`explain`].
 pub fn extract<T: DeserializeOwned>(settings: &Figment) -> Result<T, Box<Error>> {
     if let Some((key, value)) = in_home(&settings.extract()?) {
         let what = format!(

@@ -1,7 +1,7 @@
 //! Explains TOML errors in terms of what to write.
 
-/// What is wrong, and what to write in place of `line`, if that is clear. `tables` are keys that are written as `[[key]]`, each
-/// with the first key below it.
+/// What is wrong, and what to write in place of `line`, if that is clear. `tables` are keys that
+/// are written as `[[key]]`, each with the first key below it.
 pub fn explain(message: &str, line: &str, tables: &[(&str, &str)]) -> (String, Option<String>) {
     let what = message.lines().next().unwrap_or("this is not valid TOML");
     let what = [("unknown field", "unknown key"), ("missing field", "missing key")]

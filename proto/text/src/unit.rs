@@ -22,7 +22,8 @@ const MEMORY: Config = Config::new().with_binary().with_byte_suffix(ByteSuffix::
 /// Prefixes of rates, behind which their unit was cut off.
 const PREFIXED: Config = Config::new().with_decimal().with_byte_suffix(ByteSuffix::Deny);
 
-/// The number that a text begins with, and what stands behind it. A comma could stand for a point or for nothing: there is none.
+/// The number that a text begins with, and what stands behind it. A comma could stand for a point
+/// or for nothing: there is none.
 fn split(text: &str) -> Option<(&str, &str)> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
@@ -32,9 +33,6 @@ fn split(text: &str) -> Option<(&str, &str)> {
 }
 
 /// A duration of at least a millisecond, in whole ones: `300ms`, `30 min`, `1h30m`, `2 days`.
-///
-/// # Errors
-/// If it is none.
 pub fn duration(text: &str) -> Result<Duration, NotA> {
     // Where capitals count, 30M would be months.
     let text = text.trim().to_ascii_lowercase();
@@ -52,17 +50,11 @@ pub fn duration(text: &str) -> Result<Duration, NotA> {
 }
 
 /// A [`duration`] in milliseconds.
-///
-/// # Errors
-/// If it is none, or longer than 49 days.
 pub fn duration_ms(text: &str) -> Result<u32, NotA> {
     u32::try_from(duration(text)?.as_millis()).map_err(|_| DURATION)
 }
 
 /// Bytes of memory: `512GiB`, `1.5 TiB`; `512GB` and `512G` are the same as `512GiB`.
-///
-/// # Errors
-/// If it is no size, or none at all.
 pub fn size(text: &str) -> Result<u64, NotA> {
     let (number, unit) = split(text).ok_or(SIZE)?;
     match MEMORY.parse_size(format!("{number}{unit}")) {
@@ -71,7 +63,8 @@ pub fn size(text: &str) -> Result<u64, NotA> {
     }
 }
 
-/// Bytes per second: `200Mbit` and `200 Mbps` are 25,000,000, `100MB` and `100 MB/s` are 100,000,000.
+/// Bytes per second: `200Mbit` and `200 Mbps` are 25,000,000, `100MB` and `100 MB/s` are
+/// 100,000,000.
 ///
 /// # Errors
 /// If it is no rate, or none at all. `100mb` may be bits or bytes: it is none.
@@ -79,10 +72,8 @@ pub fn rate(text: &str) -> Result<u64, NotA> {
     read_rate(text, false)
 }
 
-/// The rate of a link, or a limit of one, in bytes per second: as [`rate`], and `25G` is `25Gbit`, as links are sold.
-///
-/// # Errors
-/// As [`rate`].
+/// The rate of a link, or a limit of one, in bytes per second: as [`rate`], and `25G` is `25Gbit`,
+/// as links are sold.
 pub fn link_rate(text: &str) -> Result<u64, NotA> {
     read_rate(text, true)
 }
@@ -117,9 +108,6 @@ fn read_rate(text: &str, of_link: bool) -> Result<u64, NotA> {
 }
 
 /// `40%`.
-///
-/// # Errors
-/// If it is no percentage, or not between 1 and 100.
 pub fn percent(text: &str) -> Result<u8, NotA> {
     let (number, unit) = split(text).ok_or(PERCENT)?;
     match number.parse() {
@@ -129,9 +117,6 @@ pub fn percent(text: &str) -> Result<u8, NotA> {
 }
 
 /// `4:1` or `4`, as its two numbers.
-///
-/// # Errors
-/// If it is no ratio, or one of them is zero.
 pub fn ratio(text: &str) -> Result<(u32, u32), NotA> {
     let (a, b) = text.split_once(':').unwrap_or((text, "1"));
     match (a.trim().parse(), b.trim().parse()) {

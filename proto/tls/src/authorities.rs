@@ -17,7 +17,8 @@ use crate::{
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// CAs, by what `openssl x509 -fingerprint -sha256` shows of them, in lower case and without colons.
+/// CAs, by what `openssl x509 -fingerprint -sha256` shows of them, in lower case and without
+/// colons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authorities {
     /// Those that the program trusts; the one that lasts longest first.
@@ -125,7 +126,8 @@ mod tests {
         let seen = tls.authorities();
         assert_eq!((seen.wanted(), &seen.own), (Some(&*name), &fingerprint(&old.pem)));
 
-        // The old one still signs, with the new one beside it: each finds its own certificate by its key.
+        // The old one still signs, with the new one beside it: each finds its own certificate by
+        // its key.
         std::fs::copy(next.join("ca.pem"), site.join("ca.pem")).unwrap();
         assert_eq!(fingerprint(&Authority::load(&site).unwrap().pem), fingerprint(&old.pem));
         let new = Authority::load(&next).unwrap();

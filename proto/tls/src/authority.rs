@@ -51,16 +51,14 @@ pub enum AuthorityError {
 
 /// The CA of a site. The holder of its key decides which programs and people belong to the site.
 pub struct Authority {
-    /// Its certificate, and behind it those of other CAs that the site trusts while one is replaced.
+    /// Its certificate, and behind it those of other CAs that the site trusts while one is
+    /// replaced.
     pub pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
     /// Makes a CA, and leaves its files in a folder.
-    ///
-    /// # Errors
-    /// If the folder has a CA, or cannot be written.
     pub fn create(dir: &Path) -> Result<Self, AuthorityError> {
         if dir.join(CA).exists() || dir.join(CA_KEY).exists() {
             return Err(AuthorityError::Exists(dir.display().to_string()));
@@ -79,10 +77,8 @@ impl Authority {
         Ok(Self { issuer: Issuer::from_ca_cert_pem(&pem, key)?, pem })
     }
 
-    /// Makes a CA that replaces the one of another folder: programs that get certificates of it trust both.
-    ///
-    /// # Errors
-    /// As [`Self::create`], and if the other CA cannot be read.
+    /// Makes a CA that replaces the one of another folder: programs that get certificates of it
+    /// trust both.
     pub fn replace(dir: &Path, old: &Path) -> Result<Self, AuthorityError> {
         let old = files::read_text(&old.join(CA))?;
         let new = Self::create(dir)?;
@@ -106,10 +102,8 @@ impl Authority {
         Ok(Self { issuer: Issuer::from_ca_cert_pem(own, key)?, pem: united(own, &pem) })
     }
 
-    /// Signs a certificate for `holder`. Of the request only the key is used; nothing else in it is believed.
-    ///
-    /// # Errors
-    /// If the request is none, or the name cannot stand in a certificate.
+    /// Signs a certificate for `holder`. Of the request only the key is used; nothing else in it is
+    /// believed.
     pub fn sign(
         &self,
         request: &str,
@@ -138,9 +132,6 @@ impl Authority {
     }
 
     /// Leaves the CA in another folder, whose program shall be able to sign.
-    ///
-    /// # Errors
-    /// If the folder cannot be written.
     pub fn lend(&self, dir: &Path) -> Result<(), FileError> {
         let key = self.issuer.key().serialize_pem();
         files::write_secret(&dir.join(CA_KEY), key.as_bytes())
@@ -183,9 +174,6 @@ pub struct Request {
 
 impl Request {
     /// Makes a key, and a request that proves it.
-    ///
-    /// # Errors
-    /// If there is no randomness.
     pub fn new() -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let pem = CertificateParams::default().serialize_request(&key)?.pem()?;
@@ -197,11 +185,8 @@ impl Request {
         &self.pem
     }
 
-    /// Leaves the files of a program in a folder: first the key, last the certificate. A program that runs there
-    /// takes them up when they fit.
-    ///
-    /// # Errors
-    /// If the folder cannot be written.
+    /// Leaves the files of a program in a folder: first the key, last the certificate. A program
+    /// that runs there takes them up when they fit.
     pub fn keep(&self, dir: &Path, certificate: &str, ca: &str) -> Result<(), FileError> {
         files::make_folder(dir)?;
         files::write_secret(&dir.join(KEY), self.key.serialize_pem().as_bytes())?;
@@ -210,7 +195,8 @@ impl Request {
     }
 }
 
-/// Whether an admin may give this role to a person by name alone; hosts and coordinators have folders of their own.
+/// Whether an admin may give this role to a person by name alone; hosts and coordinators have
+/// folders of their own.
 pub const fn is_person(role: Role) -> bool {
     matches!(role, Role::Viewer | Role::Operator | Role::Admin)
 }

@@ -220,7 +220,8 @@ fn mismatch(error: &rustls::Error, dir: &Path) -> FileError {
     }
 }
 
-/// When the first of some certificates expires, in seconds of Unix; those that were verified can be read.
+/// When the first of some certificates expires, in seconds of Unix; those that were verified can be
+/// read.
 pub(crate) fn expires(certificates: &[CertificateDer<'_>]) -> i64 {
     let read = certificates.iter().filter_map(|one| X509Certificate::from_der(one).ok());
     read.map(|(_, one)| one.validity().not_after.timestamp()).min().unwrap_or_default()

@@ -31,33 +31,23 @@ pub enum FileError {
     #[error("cannot read {}; `rackferry init`, `rackferry issue` and `rackferry-agent join` make these files, and \
          this program's user must be able to read them", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The file cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The file of a key can be read by others than its owner.
     #[error("other users can read {} (mode {mode:o}): use chmod 600", path.display())]
-    Open {
-        /// The file.
-        path: PathBuf,
-        /// Its mode.
-        mode: u32,
-    },
+    Open { path: PathBuf, mode: u32 },
     /// The file does not hold what it should.
     #[error("{} does not hold {what}", path.display())]
     Malformed {
-        /// The file.
         path: PathBuf,
         /// What the file should hold.
         what: &'static str,
@@ -65,16 +55,13 @@ pub enum FileError {
     /// The certificate states no identity.
     #[error("{} is not a certificate of a site", path.display())]
     Identity {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: IdentityError,
     },
     /// The certificate is of a role that this program does not have.
     #[error("{} is the certificate of {holder}, but this program does not have the role {}", path.display(), holder.role)]
     Role {
-        /// The file.
         path: PathBuf,
         /// The identity that the certificate states.
         holder: Identity,

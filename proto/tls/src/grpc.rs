@@ -35,14 +35,14 @@ const WAITING: usize = 64;
 pub enum Caller {
     /// The caller has shown a certificate of the site.
     Known(Arc<Shown>),
-    /// The caller has shown no certificate: the operator has switched TLS off, or the caller wants its first one.
+    /// The caller has shown no certificate: the operator has switched TLS off, or the caller wants
+    /// its first one.
     Anonymous,
 }
 
 /// The peer of a connection, in the extensions of each of its requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The caller.
     pub caller: Caller,
     /// The address the connection came from.
     pub from: Option<IpAddr>,
@@ -115,8 +115,9 @@ impl AsyncWrite for Connection {
 /// The connections that a listener has accepted, for tonic.
 pub type Incoming = mpsc::Receiver<io::Result<Connection>>;
 
-/// Accepts connections until the first receiver is dropped. The first receiver gets those of callers of the site, the
-/// second those of callers that want to join it. Without TLS all go to the first.
+/// Accepts connections until the first receiver is dropped. The first receiver gets those of
+/// callers of the site, the second those of callers that want to join it. Without TLS all go to the
+/// first.
 pub fn incoming(
     listener: TcpListener,
     tls: Option<Tls>,
@@ -198,9 +199,6 @@ fn port_of(authority: &str) -> Option<&str> {
 }
 
 /// Makes an endpoint of `host:port`, or of a URL.
-///
-/// # Errors
-/// If it is no address.
 pub fn endpoint(address: &str) -> Result<Endpoint, Error> {
     let authority = authority_of(address);
     let is_port = |port: &str| port.parse::<u16>().is_ok();
@@ -211,9 +209,6 @@ pub fn endpoint(address: &str) -> Result<Endpoint, Error> {
 }
 
 /// Calls a coordinator; without TLS if there is none.
-///
-/// # Errors
-/// If it cannot be reached, or one side does not believe the other.
 pub async fn connect(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Channel, Error> {
     match tls {
         None => endpoint.connect().await,
@@ -225,7 +220,8 @@ pub async fn connect(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Channel, 
     }
 }
 
-/// Calls a coordinator as [`connect`] does, when the channel is first used, and again when it broke.
+/// Calls a coordinator as [`connect`] does, when the channel is first used, and again when it
+/// broke.
 pub fn connect_lazy(endpoint: &Endpoint, tls: Option<&Tls>) -> Channel {
     match tls {
         None => endpoint.connect_lazy(),
@@ -238,9 +234,6 @@ pub fn connect_lazy(endpoint: &Endpoint, tls: Option<&Tls>) -> Channel {
 }
 
 /// Calls a coordinator as a newcomer.
-///
-/// # Errors
-/// If it cannot be reached, or is none of the token's site.
 pub async fn join(endpoint: &Endpoint, token: &Token) -> Result<Channel, Error> {
     let authority = token.authority();
     let dial = move |uri: Uri| async move {
@@ -269,8 +262,8 @@ async fn tcp(uri: &Uri) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Waits for the first word, which a coordinator says unasked: a caller it refuses learns why, instead of
-/// finding the connection closed at its first request.
+/// Waits for the first word, which a coordinator says unasked: a caller it refuses learns why,
+/// instead of finding the connection closed at its first request.
 async fn greeted(mut stream: Stream<TcpStream>) -> Result<TokioIo<Stream<TcpStream>>, LinkError> {
     let word = timeout(HANDSHAKE_WITHIN, stream.fill_buf())
         .await

@@ -1,4 +1,5 @@
-//! A held connection occupies its place at a port until it closes; it is closed when its peer is expelled.
+//! A held connection occupies its place at a port until it closes; it is closed when its peer is
+//! expelled.
 
 use std::{
     io::{self, IoSlice},
@@ -62,7 +63,8 @@ impl<IO> Held<IO> {
         }
     }
 
-    /// What came of reading or writing, unless the connection is to end. What waits is woken when it is.
+    /// What came of reading or writing, unless the connection is to end. What waits is woken when
+    /// it is.
     fn unless_over<T>(
         &mut self,
         half: Half,

@@ -1,8 +1,10 @@
-//! An identity names a program or a person of the site: a role and a name, as a certificate states them.
+//! An identity names a program or a person of the site: a role and a name, as a certificate states
+//! them.
 //!
-//! The subject of a certificate has the role as its organisation and the name as its common name. The certificates of
-//! agents and coordinators, which others call, have the role as a DNS name too, so that a caller checks it like a web
-//! server's: they are reached by addresses that may change, and the address is not what matters.
+//! The subject of a certificate has the role as its organisation and the name as its common name.
+//! The certificates of agents and coordinators, which others call, have the role as a DNS name too,
+//! so that a caller checks it like a web server's: they are reached by addresses that may change,
+//! and the address is not what matters.
 
 use std::{fmt, str::FromStr};
 
@@ -18,7 +20,6 @@ pub const NAME_LIMIT: usize = 64;
 pub enum Role {
     /// The agent of the host it is named after.
     Agent,
-    /// A coordinator.
     Coordinator,
     /// A person or a program that may look.
     Viewer,
@@ -111,10 +112,8 @@ impl Identity {
         Self { role, name: name.into() }
     }
 
-    /// Reads the identity that a certificate states. Whether it is to be believed is for TLS to check.
-    ///
-    /// # Errors
-    /// If it is no certificate, or states no role or no name.
+    /// Reads the identity that a certificate states. Whether it is to be believed is for TLS to
+    /// check.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Malformed)?;

@@ -1,8 +1,8 @@
 //! Certificates of a site, and TLS between its programs.
 //!
-//! A site has one CA. Every program shows a certificate of it, on every link. The certificate states the
-//! program's [`Identity`], and nothing else is believed. TLS 1.3 only; sessions are never resumed, so that each
-//! connection looks at the certificates anew.
+//! A site has one CA. Every program shows a certificate of it, on every link. The certificate
+//! states the program's [`Identity`], and nothing else is believed. TLS 1.3 only; sessions are
+//! never resumed, so that each connection looks at the certificates anew.
 //!
 //! * [`admission`]: how many callers a port takes, and of whom.
 //! * [`identity`]: roles and names, and how a certificate says them.

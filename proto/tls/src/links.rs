@@ -33,7 +33,8 @@ const WARN_EVERY: Duration = Duration::from_secs(86_400);
 /// The protocol (ALPN) that a caller without a certificate asks for.
 pub(crate) const JOINING: &[u8] = b"rackferry-join/1";
 
-/// Protocols of pages, the newest first. The oldest has checksums in its frames; TLS finds what was damaged without them.
+/// Protocols of pages, the newest first. The oldest has checksums in its frames; TLS finds what was
+/// damaged without them.
 const PAGES: [&[u8]; 4] =
     [b"rackferry-pages/4", b"rackferry-pages/3", b"rackferry-pages/2", b"rackferry-pages/1"];
 
@@ -122,7 +123,8 @@ pub enum Accepted<IO> {
     Joining(Box<Stream<IO>>),
 }
 
-/// Makes connections with the certificates of a folder, whichever are there at the time. Clones share it.
+/// Makes connections with the certificates of a folder, whichever are there at the time. Clones
+/// share it.
 #[derive(Clone)]
 pub struct Tls {
     inner: Arc<Inner>,
@@ -154,7 +156,8 @@ impl Tls {
         Ok(Self { inner: Arc::new(Inner { dir, roles, trust, loaded }) })
     }
 
-    /// Expels exactly these from now on: ends their connections, and makes none with them. Returns how many it ends.
+    /// Expels exactly these from now on: ends their connections, and makes none with them. Returns
+    /// how many it ends.
     pub fn expel(&self, all: impl IntoIterator<Item = Expelled>) -> usize {
         self.inner.trust.expel(all.into_iter().collect())
     }
@@ -239,7 +242,8 @@ impl Tls {
         Ok(true)
     }
 
-    /// Looks after the files for ever: takes new ones up, and says when a certificate is about to expire.
+    /// Looks after the files for ever: takes new ones up, and says when a certificate is about to
+    /// expire.
     pub async fn keep_current(self) {
         let mut complaint = String::new();
         let mut warned: Option<tokio::time::Instant> = None;
@@ -266,8 +270,8 @@ impl Tls {
         }
     }
 
-    /// Connects to a peer of this role. In TLS 1.3 the caller learns only by reading whether the peer takes its
-    /// certificate. Cancel safe.
+    /// Connects to a peer of this role. In TLS 1.3 the caller learns only by reading whether the
+    /// peer takes its certificate. Cancel safe.
     ///
     /// # Errors
     /// If there is no TLS, or the peer's certificate is not one of the site and of that role.
@@ -309,10 +313,8 @@ impl Tls {
         Ok((stream, identity))
     }
 
-    /// Accepts a connection as a coordinator, which callers that want to join the site call, too. Cancel safe.
-    ///
-    /// # Errors
-    /// As [`Self::accept`].
+    /// Accepts a connection as a coordinator, which callers that want to join the site call, too.
+    /// Cancel safe.
     pub async fn accept_any<IO>(&self, io: IO) -> Result<Accepted<IO>, LinkError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
@@ -332,9 +334,6 @@ impl Tls {
 }
 
 /// Connects to a coordinator as a caller that has nothing but a digest of the CA. Cancel safe.
-///
-/// # Errors
-/// If there is no TLS, or no coordinator of that CA.
 pub async fn join<IO>(io: IO, authority: [u8; 32]) -> Result<Stream<IO>, LinkError>
 where
     IO: AsyncRead + AsyncWrite + Unpin,

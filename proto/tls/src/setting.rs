@@ -50,7 +50,6 @@ impl<'de> Visitor<'de> for Words {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Files {
-    /// The folder.
     pub dir: PathBuf,
 }
 
@@ -77,9 +76,6 @@ pub enum SettingError {
 }
 
 /// Opens what a setting names. `made_by` says where such a folder comes from. None if TLS is off.
-///
-/// # Errors
-/// If there is no setting, or the files are no good.
 pub fn open(
     setting: Option<&Setting>,
     role: Role,

@@ -1,7 +1,8 @@
 //! Join tokens. An admin creates one for a host, and it works once.
 //!
-//! A token has a secret, by which the coordinator knows that an admin lets the newcomer in, and the digest of the CA,
-//! by which the newcomer knows the coordinator. The coordinator keeps a digest of the secret, never the secret.
+//! A token has a secret, by which the coordinator knows that an admin lets the newcomer in, and the
+//! digest of the CA, by which the newcomer knows the coordinator. The coordinator keeps a digest of
+//! the secret, never the secret.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
@@ -58,9 +59,6 @@ pub enum TokenError {
 
 impl Token {
     /// Makes a token for the site of a CA (PEM).
-    ///
-    /// # Errors
-    /// See [`TokenError`].
     pub fn new(authority: &str) -> Result<Self, TokenError> {
         let mut secret = [0; SECRET];
         SystemRandom::new().fill(&mut secret).map_err(|_| TokenError::Random)?;
@@ -131,7 +129,8 @@ fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// A verifier that believes the CA of one digest, and the coordinators that have a certificate of it.
+/// A verifier that believes the CA of one digest, and the coordinators that have a certificate of
+/// it.
 #[derive(Debug)]
 pub struct Pinned {
     authority: [u8; DIGEST],

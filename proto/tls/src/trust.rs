@@ -1,5 +1,5 @@
-//! Trust beyond the CA: the list of expelled certificates, and open connections. An expelled certificate's connections are
-//! closed at once, and new ones are refused.
+//! Trust beyond the CA: the list of expelled certificates, and open connections. An expelled
+//! certificate's connections are closed at once, and new ones are refused.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -22,7 +22,8 @@ use crate::{Identity, identity::IdentityError};
 pub struct Expelled {
     /// The name of the holder, of whichever role.
     pub name: String,
-    /// The serial number of the certificate as [`serial`] writes it; none: every certificate of the name.
+    /// The serial number of the certificate as [`serial`] writes it; none: every certificate of the
+    /// name.
     pub serial: Option<String>,
 }
 
@@ -44,8 +45,8 @@ impl Shown {
     }
 }
 
-/// A serial number the way it is compared: hexadecimal, lower case, without colons and leading zeros. None if the text is
-/// no serial number.
+/// A serial number the way it is compared: hexadecimal, lower case, without colons and leading
+/// zeros. None if the text is no serial number.
 pub fn serial(text: &str) -> Option<String> {
     let digits: String = text.chars().filter(|&c| c != ':').collect();
     // 20 bytes at most in X.509, with a leading zero.

@@ -177,7 +177,8 @@ async fn new_files_are_taken_up_and_bad_ones_are_not() {
     assert_eq!(called.unwrap(), renamed);
 }
 
-/// A certificate that expires while its program runs opens no more connections, also not as part of an old session.
+/// A certificate that expires while its program runs opens no more connections, also not as part of
+/// an old session.
 #[tokio::test]
 async fn one_that_expires_later_is_refused_later() {
     let site = Site::new();

@@ -7,9 +7,7 @@ use crate::{Facts, Mark, MigrationId, Role, Side, Standing, VmState};
 /// Something to do to the VM of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Act {
-    /// The migration.
     pub migration: MigrationId,
-    /// What.
     pub what: What,
 }
 
@@ -18,7 +16,6 @@ pub struct Act {
 pub enum What {
     /// The VM of this name begins to leave.
     Leave {
-        /// The VM.
         vm: String,
         /// The generation the target will own with.
         generation: u64,
@@ -29,7 +26,8 @@ pub enum What {
     Own(u64),
     /// The log says that the loaded VM runs here, with this generation.
     Resume(u64),
-    /// It belongs here with this generation, and its migration is over: it died here, or was resumed by hand.
+    /// It belongs here with this generation, and its migration is over: it died here, or was
+    /// resumed by hand.
     KeepDead(u64),
     /// What was to arrive is removed.
     Discard,
@@ -61,7 +59,8 @@ pub enum Writing {
     Marked(Mark),
     /// Its migration is undone: it takes part in none any more.
     Unmarked,
-    /// It arrived and is about to be let run: if it dies from now on, what it wrote may be newer than what its source has.
+    /// It arrived and is about to be let run: if it dies from now on, what it wrote may be newer
+    /// than what its source has.
     AboutToRun,
     /// It belongs here with this generation and takes part in no migration.
     Owned(u64),
@@ -70,8 +69,8 @@ pub enum Writing {
 }
 
 impl Writing {
-    /// It is so, whether the disk takes it or not. Else a list would name a session that is over, and the coordinator
-    /// would wait for its end.
+    /// It is so, whether the disk takes it or not. Else a list would name a session that is over,
+    /// and the coordinator would wait for its end.
     pub fn is_fact(self) -> bool {
         !matches!(self, Self::Marked(_) | Self::AboutToRun)
     }
@@ -80,7 +79,8 @@ impl Writing {
     pub fn apply(self, standing: &mut Standing) {
         match self {
             Self::Marked(mark) => standing.mark = Some(mark),
-            // The coordinator may have committed the migration: until it hears otherwise, it counts on the target's older copy.
+            // The coordinator may have committed the migration: until it hears otherwise, it counts
+            // on the target's older copy.
             Self::Unmarked => {
                 (standing.mark, standing.generation) = (None, standing.generation.max(1));
             }
@@ -106,7 +106,6 @@ pub enum Refusal {
     /// Not in this state.
     #[error("VM {vm} is {state}: cannot {what}")]
     WrongState {
-        /// The VM.
         vm: String,
         /// What it does.
         state: VmState,
@@ -150,10 +149,8 @@ impl Act {
         !matches!(self.what, What::Stay | What::Own(_))
     }
 
-    /// What is to be done to this VM as it is now. Asked when it is certain that nothing else happens to it meanwhile.
-    ///
-    /// # Errors
-    /// It must not be done.
+    /// What is to be done to this VM as it is now. Asked when it is certain that nothing else
+    /// happens to it meanwhile.
     pub fn verdict(&self, vm: &Facts) -> Result<Vec<Step>, Refusal> {
         if !self.concerns(&vm.name, &vm.standing) {
             return Err(Refusal::OtherMigration(vm.name.clone(), self.migration));
@@ -227,7 +224,8 @@ pub enum Preparation {
     Ready,
     /// A QEMU is made.
     Boot,
-    /// What is left of a VM that died here does not keep it from coming: it is removed, and a QEMU is made.
+    /// What is left of a VM that died here does not keep it from coming: it is removed, and a QEMU
+    /// is made.
     Replace,
     /// The name is in use.
     Taken,
@@ -243,7 +241,8 @@ pub fn preparation(found: Option<&Facts>, migration: MigrationId) -> Preparation
             Preparation::Taken
         }
         (VmState::Dead, _) => Preparation::Replace,
-        // Also one that does not answer: to say that it was not made would be to say that it is not there.
+        // Also one that does not answer: to say that it was not made would be to say that it is not
+        // there.
         (_, Role::Incoming) if ours => Preparation::Ready,
         _ => Preparation::Taken,
     }
@@ -254,12 +253,13 @@ pub fn preparation(found: Option<&Facts>, migration: MigrationId) -> Preparation
 pub enum Remains {
     /// Nothing: no copy that another host has can be older.
     Nothing,
-    /// The word that it was here, until the coordinator has heard it: it may have run here since it came or since its
-    /// migration was undone, and the other host's copy must not go on.
+    /// The word that it was here, until the coordinator has heard it: it may have run here since it
+    /// came or since its migration was undone, and the other host's copy must not go on.
     Word,
 }
 
-/// What stays of a VM that the operator of its host ends. By force not even the word that stayed before.
+/// What stays of a VM that the operator of its host ends. By force not even the word that stayed
+/// before.
 pub fn remains(vm: &Facts, force: bool) -> Remains {
     let Standing { generation, mark, destroyed, .. } = vm.standing;
     let has_migrated = generation > 0 || mark.is_some();
@@ -274,8 +274,8 @@ pub fn remains(vm: &Facts, force: bool) -> Remains {
     }
 }
 
-/// What starting a VM at its operator's wish takes, given what this host has of that name: what is left of one that died
-/// here is replaced, unless a migration has not ended for it.
+/// What starting a VM at its operator's wish takes, given what this host has of that name: what is
+/// left of one that died here is replaced, unless a migration has not ended for it.
 pub fn start(found: Option<&Facts>) -> Preparation {
     match found {
         None => Preparation::Boot,

@@ -16,7 +16,6 @@ use crate::{Role, Standing, VmState, Writing};
 /// What QEMU says of its guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guest {
-    /// It runs.
     Running,
     /// It has suspended itself.
     Suspended,
@@ -46,16 +45,15 @@ pub enum Migration {
 /// What QEMU says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Of its guest.
     pub guest: Guest,
-    /// Of its migration.
     pub migration: Migration,
 }
 
 /// What a VM does, by its role and by what its QEMU says.
 pub fn classify(role: Role, seen: Seen) -> VmState {
     match (seen.guest, role) {
-        // Its migration has failed, and QEMU has left it stopped: it was paused before, or its disks were out of reach.
+        // Its migration has failed, and QEMU has left it stopped: it was paused before, or its
+        // disks were out of reach.
         (Guest::PostMigrate | Guest::FinishMigrate, Role::Run)
             if seen.migration == Migration::None =>
         {
@@ -81,7 +79,6 @@ pub fn classify(role: Role, seen: Seen) -> VmState {
 pub enum Adoption {
     /// Cancel its migration and wait until it is over.
     Cancel,
-    /// Let it run.
     LetRun,
     /// Write this down.
     Write(Writing),

@@ -28,7 +28,8 @@ pub struct Core {
 }
 
 impl Core {
-    /// An agent that has not met the coordinator yet; so many words wait for a stream, usually [`crate::OUTBOX`].
+    /// An agent that has not met the coordinator yet; so many words wait for a stream, usually
+    /// [`crate::OUTBOX`].
     pub fn new(outbox_bound: usize) -> Self {
         Self {
             welcomed: false,
@@ -200,8 +201,8 @@ impl Core {
         self.end(migration, Outcome::RolledBack, why, out);
     }
 
-    /// Removes what is to arrive, as soon as it is there if it is being prepared, and says so also if there is nothing: that
-    /// is what is asked.
+    /// Removes what is to arrive, as soon as it is there if it is being prepared, and says so also
+    /// if there is nothing: that is what is asked.
     fn discard(&mut self, migration: MigrationId, out: &mut Vec<Effect>) {
         self.targets.forget(migration);
         if planted!(DiscardedInPrepare) || !self.targets.unwanted(migration) {
@@ -318,7 +319,8 @@ impl Core {
                 self.tell(Said::TargetRunning(migration), out);
             }
             (What::Discard, result) => {
-                // A repeated order to prepare may have come in between: what that makes goes, too, before it is said.
+                // A repeated order to prepare may have come in between: what that makes goes, too,
+                // before it is said.
                 if self.targets.unwanted(migration) && !planted!(DiscardedInPrepare) {
                     return;
                 }

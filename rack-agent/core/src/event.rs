@@ -12,7 +12,8 @@ pub enum Event {
     Ordered(Order),
     /// A VM was to leave in a way that this agent does not know.
     NotSupported(MigrationId, String),
-    /// A stream to a coordinator is being opened: what is told from now on is not in its first message.
+    /// A stream to a coordinator is being opened: what is told from now on is not in its first
+    /// message.
     Dialling,
     /// The coordinator takes the stream.
     Connected,
@@ -26,7 +27,6 @@ pub enum Event {
     Reported,
     /// The source of a session calls.
     Called {
-        /// The migration.
         migration: MigrationId,
         /// The generation the target will own with.
         generation: u64,
@@ -50,13 +50,15 @@ pub enum Event {
 /// What the shell must do, in this order. Each may take its time unless it says otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Make memory and a QEMU for a VM that arrives, as [`crate::preparation`] says; [`Event::Prepared`] follows.
+    /// Make memory and a QEMU for a VM that arrives, as [`crate::preparation`] says;
+    /// [`Event::Prepared`] follows.
     Prepare(PrepareTarget),
     /// Do this to a VM; [`Event::Acted`] follows.
     Act(Act),
     /// Run a source session. It takes commands at once; [`Event::SourceOver`] follows.
     Send(StartSource),
-    /// Run a target session with the caller. It takes commands at once; [`Event::TargetOver`] follows.
+    /// Run a target session with the caller. It takes commands at once; [`Event::TargetOver`]
+    /// follows.
     Receive(PrepareTarget),
     /// The caller is not the one that is expected: hang up.
     Refuse(MigrationId),

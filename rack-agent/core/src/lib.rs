@@ -1,18 +1,21 @@
 //! The rules of an agent: events and time in, effects out. No task, no clock, no socket.
 //!
-//! * [`Core`] keeps which moves run on this host and in which role, which sources are expected, what was asked and not
-//!   answered, and what waits to be said. Its shell hands in [`Event`]s, carries out [`Effect`]s, and sends what
-//!   [`Core::next_word`] gives.
-//! * [`Act`] is something that is done to one VM. The shell finds the VM with [`Act::concerns`], takes it so that nothing
-//!   else happens to it, looks what it does, and does the [`Step`]s that [`Act::verdict`] names.
+//! * [`Core`] keeps which moves run on this host and in which role, which sources are expected,
+//!   what was asked and not answered, and what waits to be said. Its shell hands in [`Event`]s,
+//!   carries out [`Effect`]s, and sends what [`Core::next_word`] gives.
+//! * [`Act`] is something that is done to one VM. The shell finds the VM with [`Act::concerns`],
+//!   takes it so that nothing else happens to it, looks what it does, and does the [`Step`]s that
+//!   [`Act::verdict`] names.
 //! * [`scan`] says which guest memory is scanned next for contents, and how fast.
 //! * [`adopt`] says what a QEMU does, and what is done about one that an earlier agent has left.
 //! * [`definition`] says which host may have a domain's definition, and start the domain by it.
 //! * [`silent`] says what is known of one that does not answer, or whose session was lost.
 //!
-//! Two shells drive it: the daemon (`rack-agent`) with QEMU, files and streams, and the simulation (`sim/control`).
+//! Two shells drive it: the daemon (`rack-agent`) with QEMU, files and streams, and the simulation
+//! (`sim/control`).
 
-/// Is this bug planted? One line at its place; nothing in a build without the feature `planted-bugs`.
+/// Is this bug planted? One line at its place; nothing in a build without the feature
+/// `planted-bugs`.
 #[cfg(feature = "planted-bugs")]
 macro_rules! planted {
     ($bug:ident) => {

@@ -1,4 +1,5 @@
-//! Bugs made on purpose: the simulation must find each of them. Only with the feature `planted-bugs`.
+//! Bugs made on purpose: the simulation must find each of them. Only with the feature
+//! `planted-bugs`.
 
 use std::cell::Cell;
 
@@ -23,7 +24,8 @@ pub enum PlantedBug {
     ReleasesAnything,
     /// A VM that an earlier move has stopped begins to leave once more.
     StoppedLeaves,
-    /// A VM that died where it arrived makes room for itself, and with it goes the word that it may have run.
+    /// A VM that died where it arrived makes room for itself, and with it goes the word that it may
+    /// have run.
     EvidenceReplaced,
     /// An agent adopts a VM whose migration goes on without a session.
     AdoptsMoving,

@@ -1,8 +1,9 @@
 //! Choice of guest memory to scan, selection of contents to keep, and the scan rate.
 //!
-//! Memories are scanned one after the other, piece by piece; one that was never scanned comes first. What is remembered of
-//! a page is one byte, so that a change shows. As with KSM's advisor, a page that changes from pass to pass is not worth
-//! knowing, and a piece that mostly changes is left out for more and more passes.
+//! Memories are scanned one after the other, piece by piece; one that was never scanned comes
+//! first. What is remembered of a page is one byte, so that a change shows. As with KSM's advisor,
+//! a page that changes from pass to pass is not worth knowing, and a piece that mostly changes is
+//! left out for more and more passes.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use crate::Moment;
 /// Pages scanned at a time: 2 MiB, less than a millisecond's work.
 pub const PIECE_PAGES: u32 = 512;
 
-/// The second pass over a memory begins at the earliest so long after its first one: a guest that has just started fills its
-/// memory. The pause doubles with every pass.
+/// The second pass over a memory begins at the earliest so long after its first one: a guest that
+/// has just started fills its memory. The pause doubles with every pass.
 pub const PASS_SOON: Duration = Duration::from_secs(10);
 
 /// The longest pause from the begin of a pass to the next.
@@ -133,8 +134,9 @@ impl Rota {
         }
     }
 
-    /// What a piece was seen to hold: a byte of each page's digest that is never [`ZERO`], or [`ZERO`]. Leaves in `worth`
-    /// which pages are worth knowing: those with content that has not changed since the last look, or was never looked at.
+    /// What a piece was seen to hold: a byte of each page's digest that is never [`ZERO`], or
+    /// [`ZERO`]. Leaves in `worth` which pages are worth knowing: those with content that has not
+    /// changed since the last look, or was never looked at.
     pub fn scanned(&mut self, piece: &Piece, prints: &[u8], worth: &mut Vec<bool>) {
         worth.clear();
         let Some(memory) = self.memories.iter_mut().find(|memory| memory.id == piece.memory) else {
@@ -219,8 +221,8 @@ mod tests {
 
     const SECOND: u64 = 1_000_000_000;
 
-    /// Scans what is due, each page as `print` says by pass and page; the passes that ended, and what was worth knowing
-    /// in the last of them.
+    /// Scans what is due, each page as `print` says by pass and page; the passes that ended, and
+    /// what was worth knowing in the last of them.
     fn passes(rota: &mut Rota, now: u64, print: impl Fn(u32) -> u8) -> (Vec<Pass>, Vec<u32>) {
         let (mut over, mut known, mut worth) = (Vec::new(), Vec::new(), Vec::new());
         loop {
@@ -285,8 +287,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever changes and whichever memories come and go: every page is looked at in one of 16 passes, no
-        /// pass begins too early, and the share is kept.
+        /// Whatever changes and whichever memories come and go: every page is looked at in one of
+        /// 16 passes, no pass begins too early, and the share is kept.
         #[test]
         fn every_page_has_its_turn_and_the_share_is_kept(
             sizes in proptest::collection::vec(1u32..3000, 1..5),

@@ -43,7 +43,8 @@ impl Known {
         Asked(self.noted)
     }
 
-    /// What it does, by its answer; none if none came. An answer that it was asked for before a note is older than that.
+    /// What it does, by its answer; none if none came. An answer that it was asked for before a
+    /// note is older than that.
     pub fn answered(&mut self, asked: Asked, answer: Option<VmState>) -> VmState {
         match answer {
             Some(state) if self.noted == asked.0 => self.state = state,
@@ -54,8 +55,9 @@ impl Known {
     }
 }
 
-/// What is known of a QEMU that does not answer, by what it was last known to do. One that a migration has stopped for good
-/// runs again only if its agent lets it; everything else may be over by now.
+/// What is known of a QEMU that does not answer, by what it was last known to do. One that a
+/// migration has stopped for good runs again only if its agent lets it; everything else may be over
+/// by now.
 fn unanswered(last: VmState) -> VmState {
     match last {
         VmState::MovedOut | VmState::Dead => last,
@@ -64,8 +66,8 @@ fn unanswered(last: VmState) -> VmState {
     }
 }
 
-/// What became of a VM whose source session was lost: what its QEMU makes of that, once its streams are closed. `seen` is
-/// none if its process is gone. None as long as its migration is not over.
+/// What became of a VM whose source session was lost: what its QEMU makes of that, once its streams
+/// are closed. `seen` is none if its process is gone. None as long as its migration is not over.
 pub fn after_loss(seen: Option<Seen>) -> Option<Outcome> {
     let why = "its session in the agent ended unexpectedly".to_owned();
     if planted!(LostIsStopped) {

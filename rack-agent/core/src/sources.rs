@@ -90,7 +90,8 @@ impl Sources {
         Command::Kept
     }
 
-    /// It is written down that the VM leaves: the session begins, and gets what was ordered meanwhile.
+    /// It is written down that the VM leaves: the session begins, and gets what was ordered
+    /// meanwhile.
     pub(crate) fn begin(
         &mut self,
         migration: MigrationId,

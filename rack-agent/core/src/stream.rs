@@ -1,9 +1,10 @@
 //! Messages to the coordinator, and their timing.
 //!
-//! Words wait in a bounded outbox while there is no stream. The coordinator waits for some of them, so if one does not fit
-//! the stream starts anew: its first message says how everything is. Progress may be lost. What a session has asked stays
-//! open until it is answered, and is asked again on every new stream. A report is made now and then, and soon after a
-//! change; words wait while one is made, so that a list is never older than a word that came before it. A report can
+//! Words wait in a bounded outbox while there is no stream. The coordinator waits for some of them,
+//! so if one does not fit the stream starts anew: its first message says how everything is.
+//! Progress may be lost. What a session has asked stays open until it is answered, and is asked
+//! again on every new stream. A report is made now and then, and soon after a change; words wait
+//! while one is made, so that a list is never older than a word that came before it. A report can
 //! wait long for a QEMU, so one that would hold up a paused VM is dropped, and made again.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -100,7 +101,8 @@ impl Stream {
         self.state = State::Dialling(false);
     }
 
-    /// The stream is up. False: a word was lost since its first message was made, so it must start anew.
+    /// The stream is up. False: a word was lost since its first message was made, so it must start
+    /// anew.
     #[must_use]
     pub(crate) fn connected(&mut self, now: Moment) -> bool {
         let lost = self.state == State::Dialling(true);
@@ -122,7 +124,8 @@ impl Stream {
         };
     }
 
-    /// A paused VM waits for the next word: no report begins before it. True if one is under way, which is to be dropped.
+    /// A paused VM waits for the next word: no report begins before it. True if one is under way,
+    /// which is to be dropped.
     #[must_use]
     pub(crate) fn make_way(&mut self, now: Moment) -> bool {
         self.report = match self.report {

@@ -6,7 +6,8 @@ use rackferry_model::control::PrepareTarget;
 
 use crate::{HostName, MigrationId};
 
-/// So many migrations whose sources have called are remembered. A late order is seconds late, not a thousand migrations.
+/// So many migrations whose sources have called are remembered. A late order is seconds late, not a
+/// thousand migrations.
 const CALLED_MAX: usize = 1024;
 
 /// A VM whose QEMU is being made.
@@ -47,8 +48,9 @@ pub(crate) struct Targets {
     expected: BTreeMap<MigrationId, PrepareTarget>,
     /// Generations of those that are received.
     sessions: BTreeMap<MigrationId, u64>,
-    /// Those whose sources have called since the stream to the coordinator was dialled. A slow stream may still deliver a repeated
-    /// order to prepare them. It would expect a source for ever, or find the name taken and report a VM that runs here as gone.
+    /// Those whose sources have called since the stream to the coordinator was dialled. A slow
+    /// stream may still deliver a repeated order to prepare them. It would expect a source for
+    /// ever, or find the name taken and report a VM that runs here as gone.
     called: BTreeSet<MigrationId>,
 }
 
@@ -58,12 +60,14 @@ impl Targets {
         Self { preparing, expected, sessions, called }
     }
 
-    /// A new stream has no late orders, and a cluster that has begun anew uses the same numbers again.
+    /// A new stream has no late orders, and a cluster that has begun anew uses the same numbers
+    /// again.
     pub(crate) fn dialling(&mut self) {
         self.called.clear();
     }
 
-    /// A VM is to be prepared. False if its source has called, or if it is being prepared already: one result answers both orders.
+    /// A VM is to be prepared. False if its source has called, or if it is being prepared already:
+    /// one result answers both orders.
     pub(crate) fn prepare(&mut self, order: &PrepareTarget) -> bool {
         let id = order.migration;
         let is_late = self.receives(id) || self.called.contains(&id);
@@ -75,7 +79,8 @@ impl Targets {
         fresh
     }
 
-    /// The VM is ready. Its source is expected, unless it has called already: it will not call again.
+    /// The VM is ready. Its source is expected, unless it has called already: it will not call
+    /// again.
     pub(crate) fn prepared(&mut self, migration: MigrationId) -> Option<Prepared> {
         let preparing = self.preparing.remove(&migration)?;
         let end = preparing.end();
@@ -96,8 +101,9 @@ impl Targets {
         preparing.map(|preparing| preparing.unwanted = true).is_some()
     }
 
-    /// A source calls: a session begins if it is the one that is expected. Each is answered once. A certificate of
-    /// another host is a stranger's, whatever it knows of the migration: it could bring a state of its own.
+    /// A source calls: a session begins if it is the one that is expected. Each is answered once. A
+    /// certificate of another host is a stranger's, whatever it knows of the migration: it could
+    /// bring a state of its own.
     pub(crate) fn called(
         &mut self,
         migration: MigrationId,

@@ -17,7 +17,6 @@ pub enum Role {
 /// The migration a VM takes part in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// The migration.
     #[serde(rename = "id", with = "as_text")]
     pub migration: MigrationId,
     /// Generation of the ownership if it is committed.
@@ -31,7 +30,8 @@ pub struct Mark {
 pub struct Standing {
     /// Whether the VM belongs here.
     pub role: Role,
-    /// A lower bound of the generation with which this host owns it; 0: no other host has ever had a copy.
+    /// A lower bound of the generation with which this host owns it; 0: no other host has ever had
+    /// a copy.
     pub generation: u64,
     /// Migration under way.
     #[serde(rename = "migration")]
@@ -39,7 +39,8 @@ pub struct Standing {
     /// It arrived, and was about to be let run: written down before it is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub about_to_run: bool,
-    /// The operator of this host has ended it. The coordinator must hear of that: a copy elsewhere is older.
+    /// The operator of this host has ended it. The coordinator must hear of that: a copy elsewhere
+    /// is older.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub destroyed: bool,
 }
@@ -59,8 +60,8 @@ impl Standing {
         Self { role: Role::Incoming, generation: 0, mark: Some(mark), about_to_run, destroyed }
     }
 
-    /// Its guest may have run on this host: whatever another host has of it may be older. `let_run`: this agent has let it
-    /// run, or cannot know, because an earlier one prepared it.
+    /// Its guest may have run on this host: whatever another host has of it may be older.
+    /// `let_run`: this agent has let it run, or cannot know, because an earlier one prepared it.
     #[must_use]
     pub fn may_have_run(&self, let_run: bool) -> bool {
         self.role == Role::Run || (self.about_to_run && let_run && !planted!(NeverRan))
@@ -70,7 +71,6 @@ impl Standing {
 /// A VM at the moment something is to be done to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Facts {
-    /// Its name.
     pub name: String,
     /// What is written down.
     pub standing: Standing,

@@ -1,5 +1,5 @@
-//! A guest has one address, and may have several participants. Its address is theirs by their names, as JSON; each participant gets
-//! the addresses of its own name back.
+//! A guest has one address, and may have several participants. Its address is theirs by their
+//! names, as JSON; each participant gets the addresses of its own name back.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

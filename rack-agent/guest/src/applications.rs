@@ -1,5 +1,5 @@
-//! Participants that are connected to the socket. Each has a posture of its own: it may join in the middle of a suspension, or miss
-//! steps while the daemon starts again.
+//! Participants that are connected to the socket. Each has a posture of its own: it may join in the
+//! middle of a suspension, or miss steps while the daemon starts again.
 
 use std::fmt;
 use std::fs::{self, Permissions};

@@ -84,7 +84,8 @@ impl Caller {
         }
     }
 
-    /// Hooks set up what applications use, so they are last on the way down and first on the way up. A failure stops nobody else.
+    /// Hooks set up what applications use, so they are last on the way down and first on the way
+    /// up. A failure stops nobody else.
     fn ask_all(
         &self,
         call: &GuestOrder,

@@ -1,4 +1,5 @@
-//! Processes that have an RDMA device open: the kernel does not release such a device, or takes it away under them.
+//! Processes that have an RDMA device open: the kernel does not release such a device, or takes it
+//! away under them.
 
 use std::fs;
 use std::path::Path;

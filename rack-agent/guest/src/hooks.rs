@@ -24,7 +24,8 @@ const READ_MAX: u64 = 1 << 20;
 const NO_INTERPRETER: &str =
     "; check the interpreter in its first line, and that its lines do not end in CRLF";
 
-/// The names of the hooks, in order. As with `run-parts`, copies that editors and dpkg leave are none.
+/// The names of the hooks, in order. As with `run-parts`, copies that editors and dpkg leave are
+/// none.
 pub fn list(folder: &Path) -> Result<Vec<String>, String> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

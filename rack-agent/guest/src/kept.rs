@@ -55,7 +55,8 @@ impl Store {
         Ok((Self { path, written: kept.clone(), _lock: file }, kept))
     }
 
-    /// Writes what has changed. A failure is only logged: applications must be resumed also while `/run` is full.
+    /// Writes what has changed. A failure is only logged: applications must be resumed also while
+    /// `/run` is full.
     pub fn write(&mut self, kept: &Kept) {
         if *kept == self.written {
             return;

@@ -1,7 +1,9 @@
-//! `rackferry-guest`: passes the steps of a suspension from a guest's port to its hooks and applications. See docs/guest.md.
+//! `rackferry-guest`: passes the steps of a suspension from a guest's port to its hooks and
+//! applications. See docs/guest.md.
 //!
-//! The main thread owns the rules and waits for nothing but events. The port, the socket and calls have threads of their own, so
-//! neither a host that is away nor a participant that hangs holds it up.
+//! The main thread owns the rules and waits for nothing but events. The port, the socket and calls
+//! have threads of their own, so neither a host that is away nor a participant that hangs holds it
+//! up.
 
 mod addresses;
 mod applications;
@@ -39,7 +41,8 @@ struct Arguments {
     /// Time that a hook or application has for a step, if that is less than the step's own limit
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u32).range(1..))]
     limit: Option<u32>,
-    /// Device or unix socket that leads to the host [default: the virtio-serial port org.rackferry.group.0]
+    /// Device or unix socket that leads to the host [default: the virtio-serial port
+    /// org.rackferry.group.0]
     #[arg(long, value_name = "PATH")]
     port: Option<PathBuf>,
 }

@@ -125,7 +125,8 @@ fn find() -> io::Result<PathBuf> {
     })
 }
 
-/// Reads until the host goes. A line that is cut short or not understood is dropped: orders are repeated.
+/// Reads until the host goes. A line that is cut short or not understood is dropped: orders are
+/// repeated.
 fn read_orders(port: impl Read, events: &SyncSender<Event>, heard: &mut Instant) -> io::Result<()> {
     let mut port = BufReader::new(port);
     loop {

@@ -1,4 +1,5 @@
-//! Moves a domain between two libvirt daemons of this machine, and writes down what was said to both: the captures of the tests.
+//! Moves a domain between two libvirt daemons of this machine, and writes down what was said to
+//! both: the captures of the tests.
 //!
 //! `cargo run --example move_domain -- SOURCE_SOCKET TARGET_SOCKET DOMAIN FOLDER`
 #![allow(clippy::unwrap_used, reason = "it is run by hand")]

@@ -11,8 +11,8 @@ use serde::de::IgnoredAny;
 
 use crate::functions::interfaces;
 
-/// Managers that have a database of their own, by the namespace of their metadata: their domain would be started a second time
-/// where it came from.
+/// Managers that have a database of their own, by the namespace of their metadata: their domain
+/// would be started a second time where it came from.
 const MANAGERS: [(&str, &str); 4] = [
     ("openstack.org/xmlns/libvirt/nova", "OpenStack"),
     ("kubevirt.io", "KubeVirt"),
@@ -25,11 +25,9 @@ const LABELS: &str = "urn:rackferry:labels";
 /// What is read from a domain's XML.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// Its name.
     pub name: String,
     /// Bytes of guest memory.
     pub memory_bytes: u64,
-    /// CPUs.
     pub cpus: u32,
     /// Machine type with version.
     pub machine: String,
@@ -47,7 +45,8 @@ pub struct Description {
     pub arguments: Vec<String>,
     /// It has a TPM, whose state is a file on its host.
     pub has_tpm: bool,
-    /// The network of each interface that is on one of libvirt, also while it is detached for a move.
+    /// The network of each interface that is on one of libvirt, also while it is detached for a
+    /// move.
     pub networks: Vec<String>,
     /// Why it cannot move, although libvirt may allow it.
     pub obstacles: Vec<Obstacle>,
@@ -56,7 +55,6 @@ pub struct Description {
 /// Why a domain cannot move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Obstacle {
-    /// What it has.
     pub cause: String,
     /// What its operator can do.
     pub remedy: &'static str,
@@ -75,7 +73,6 @@ impl std::error::Error for Obstacle {}
 pub struct Image {
     /// What libvirt calls the disk: `vda`.
     pub name: String,
-    /// Where it is.
     pub path: PathBuf,
     /// `raw`, `qcow2` or another of QEMU's formats.
     pub format: String,
@@ -233,9 +230,6 @@ struct Argument {
 
 impl Description {
     /// Reads the XML of a domain as libvirt writes it.
-    ///
-    /// # Errors
-    /// It is no domain's.
     pub fn read(xml: &str) -> Result<Self, DeError> {
         let domain: Domain = quick_xml::de::from_str(xml)?;
         let arguments = domain.commandline.iter().flat_map(|line| &line.arg);
@@ -369,7 +363,8 @@ fn namespaces_of_metadata(xml: &str) -> Vec<String> {
     }
 }
 
-/// The socket at which the QEMU of a running domain listens for the host's end of a virtio-serial port.
+/// The socket at which the QEMU of a running domain listens for the host's end of a virtio-serial
+/// port.
 #[must_use]
 pub fn port_socket(xml: &str, port: &str) -> Option<PathBuf> {
     let channels = quick_xml::de::from_str::<Domain>(xml).ok()?.devices.channel;

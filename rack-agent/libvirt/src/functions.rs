@@ -1,7 +1,9 @@
-//! Virtual functions of domains: interfaces on networks that are pools of functions (`<forward mode='hostdev'>`).
+//! Virtual functions of domains: interfaces on networks that are pools of functions
+//! (`<forward mode='hostdev'>`).
 //!
-//! They are detached before a domain moves. A note in the running domain's metadata says which: it moves with the domain, and outlives
-//! agents, so whoever runs the domain afterwards knows what to attach.
+//! They are detached before a domain moves. A note in the running domain's metadata says which: it
+//! moves with the domain, and outlives agents, so whoever runs the domain afterwards knows what to
+//! attach.
 
 use quick_xml::escape::escape;
 use quick_xml::events::Event;
@@ -18,7 +20,6 @@ pub const NOTE_PREFIX: &str = "rackferry-detached";
 pub struct Interface {
     /// Its hardware address, which tells it from others.
     pub mac: String,
-    /// The network.
     pub network: String,
     /// Its element.
     pub xml: String,
@@ -78,7 +79,8 @@ fn interface(xml: &str, is_attached: bool) -> Option<Interface> {
     })
 }
 
-/// The interfaces on networks that a domain has or should have, by hardware address. `xml`: as other hosts can take it.
+/// The interfaces on networks that a domain has or should have, by hardware address. `xml`: as
+/// other hosts can take it.
 #[must_use]
 pub fn interfaces(xml: &str) -> Vec<Interface> {
     let attached = elements(xml, &["devices", "interface"]).into_iter();
@@ -107,7 +109,6 @@ pub fn note<'a>(interfaces: impl IntoIterator<Item = &'a Interface>) -> Option<S
 /// A network that hands out virtual functions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
-    /// Its name.
     pub name: String,
     /// The PCI addresses of its functions.
     pub functions: Vec<String>,
@@ -145,9 +146,6 @@ struct Address {
 
 impl Pool {
     /// Reads the XML of an active network as libvirt writes it; none if that is no pool.
-    ///
-    /// # Errors
-    /// It is no network's.
     pub fn read(xml: &str) -> Result<Option<Self>, DeError> {
         let Network { name, connections, forward } = quick_xml::de::from_str(xml)?;
         let address = |Address { domain, bus, slot, function }| {

@@ -49,9 +49,6 @@ struct Source {
 }
 
 /// The domain of an XML that libvirt has written.
-///
-/// # Errors
-/// It has no name or no UUID.
 pub fn domain(xml: &str) -> Result<Domain, DeError> {
     let Head { name, uuid, .. } = quick_xml::de::from_str(xml)?;
     let number = u128::from_str_radix(&uuid.replace('-', ""), 16);
@@ -59,7 +56,8 @@ pub fn domain(xml: &str) -> Result<Domain, DeError> {
     Ok(Domain::new(name, number.to_be_bytes()))
 }
 
-/// The user of a domain that does not run as libvirt's usual one: a name, or a number, which may follow a `+`.
+/// The user of a domain that does not run as libvirt's usual one: a name, or a number, which may
+/// follow a `+`.
 #[must_use]
 pub fn user(xml: &str) -> Option<String> {
     let mut labels = quick_xml::de::from_str::<Head>(xml).ok()?.seclabel.into_iter();

@@ -1,5 +1,5 @@
-//! A client of libvirt's daemon, without its C library: that hides the phases of a migration, and an agent linked with it
-//! would not start on hosts without libvirt.
+//! A client of libvirt's daemon, without its C library: that hides the phases of a migration, and
+//! an agent linked with it would not start on hosts without libvirt.
 //!
 //! * [`wire`]: packets, values and procedures of the RPC protocol. No I/O.
 //! * [`client`]: a connection to the daemon of this host.
@@ -9,7 +9,8 @@
 //! * [`identity`]: which domain an XML describes. No I/O.
 //! * [`needs`]: what a domain needs of the host that it comes to. No I/O.
 
-/// Is this bug planted? One line at its place; nothing in a build without the feature `planted-bugs`.
+/// Is this bug planted? One line at its place; nothing in a build without the feature
+/// `planted-bugs`.
 #[cfg(feature = "planted-bugs")]
 macro_rules! planted {
     ($bug:ident) => {

@@ -1,4 +1,5 @@
-//! What a domain needs of the host that it comes to, beside what a spec has: its target looks for that before anything moves.
+//! What a domain needs of the host that it comes to, beside what a spec has: its target looks for
+//! that before anything moves.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,8 @@ pub struct Needs {
     pub networks: BTreeSet<String>,
     /// Network filters that libvirt must know, by name.
     pub filters: BTreeSet<String>,
-    /// Secrets that libvirt must know, by UUID: for disks at Ceph and iSCSI, encrypted ones, and TPMs.
+    /// Secrets that libvirt must know, by UUID: for disks at Ceph and iSCSI, encrypted ones, and
+    /// TPMs.
     pub secrets: BTreeSet<[u8; 16]>,
     /// Bridges and other network devices, by name.
     pub links: BTreeSet<String>,
@@ -38,7 +40,8 @@ pub struct Needs {
     pub nodes: BTreeSet<u32>,
     /// Its memory is in huge pages.
     pub has_huge_pages: bool,
-    /// Sizes of those pages in bytes, each with the guest's NUMA cells that it is for; without cells it is for all others.
+    /// Sizes of those pages in bytes, each with the guest's NUMA cells that it is for; without
+    /// cells it is for all others.
     pub page_sizes: Vec<(u64, BTreeSet<u32>)>,
     /// Bytes of each NUMA cell of the guest.
     pub cells: Vec<u64>,
@@ -88,9 +91,6 @@ impl Element<'_> {
 
 impl Needs {
     /// Reads the XML of a domain as libvirt writes it.
-    ///
-    /// # Errors
-    /// It is no XML.
     pub fn read(xml: &str) -> Result<Self, Error> {
         let (mut needs, mut reader) = (Self::default(), Reader::from_str(xml));
         let (mut path, mut device) = (String::new(), String::new());
@@ -141,7 +141,8 @@ impl Needs {
         }
     }
 
-    /// Bytes that a domain of `memory_bytes` needs in huge pages, by their size. `usual`: the host's default size.
+    /// Bytes that a domain of `memory_bytes` needs in huge pages, by their size. `usual`: the
+    /// host's default size.
     #[must_use]
     pub fn huge_pages(&self, memory_bytes: u64, usual: u64) -> BTreeMap<u64, u64> {
         let size_for = |is_it: &dyn Fn(&BTreeSet<u32>) -> bool| {

@@ -1,4 +1,5 @@
-//! Bugs made on purpose: the simulation must find each of them. Only with the feature `planted-bugs`.
+//! Bugs made on purpose: the simulation must find each of them. Only with the feature
+//! `planted-bugs`.
 
 use std::cell::Cell;
 
@@ -9,7 +10,8 @@ pub enum PlantedBug {
     LostIsOver,
     /// A source whose stream has failed counts as stopped.
     FailedIsSent,
-    /// A source that is stopped goes on when its connection is lost, as libvirt's own migration has it.
+    /// A source that is stopped goes on when its connection is lost, as libvirt's own migration has
+    /// it.
     StoppedGoesOn,
     /// A source that its migration has paused goes on, though the target may have everything.
     PausedGoesOn,

@@ -1,4 +1,5 @@
-//! The codec against what a real libvirt 9.0 has said (`examples/move_domain.rs`), and against everything else.
+//! The codec against what a real libvirt 9.0 has said (`examples/move_domain.rs`), and against
+//! everything else.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use proptest::prelude::*;

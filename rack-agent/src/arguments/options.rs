@@ -38,7 +38,8 @@ const FLAGS: &[&str] = &[
     "xen-domid-restrict",
 ];
 
-/// Options that the agent sets, that read further options from elsewhere, or that run programs: no policy allows them.
+/// Options that the agent sets, that read further options from elsewhere, or that run programs: no
+/// policy allows them.
 const NEVER: &[&str] = &[
     "D",
     "L",
@@ -84,16 +85,10 @@ const NEVER: &[&str] = &[
 pub enum Unread {
     /// A word that QEMU would take for a disk.
     #[error("{word:?} in extra_args is not an option: QEMU would treat it as a disk")]
-    Word {
-        /// The word.
-        word: String,
-    },
+    Word { word: String },
     /// An option at the end, without its argument.
     #[error("{option} in extra_args has no argument")]
-    NoArgument {
-        /// The option.
-        option: String,
-    },
+    NoArgument { option: String },
 }
 
 /// One option of a command line.
@@ -115,16 +110,14 @@ pub fn is_never(name: &str) -> bool {
     NEVER.contains(&name)
 }
 
-/// Name of an option as QEMU looks it up: behind one dash or two. `None`: QEMU takes the word for a disk.
+/// Name of an option as QEMU looks it up: behind one dash or two. `None`: QEMU takes the word for a
+/// disk.
 pub fn name(word: &str) -> Option<&str> {
     let rest = word.strip_prefix('-')?;
     Some(rest.strip_prefix('-').unwrap_or(rest))
 }
 
 /// The options of a command line.
-///
-/// # Errors
-/// A word that is no option, or an option without its argument.
 pub fn given(words: &[String]) -> Result<Vec<Given<'_>>, Unread> {
     let mut found = Vec::new();
     let mut words = words.iter();

@@ -27,7 +27,8 @@ fn kind_key(option: &str) -> &'static str {
 /// An argument, taken apart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Argument {
-    /// What it says of its kind; more than one word if it says so more than once, and QEMU takes the last.
+    /// What it says of its kind; more than one word if it says so more than once, and QEMU takes
+    /// the last.
     pub kinds: Vec<String>,
     /// All it has, with the last part of each key: `filename` of `file.filename`.
     pub pairs: Vec<(String, String)>,
@@ -53,7 +54,8 @@ impl Argument {
     }
 }
 
-/// Keys and values as QEMU reads them. A first word without a key has the implied one; others count as switched on.
+/// Keys and values as QEMU reads them. A first word without a key has the implied one; others count
+/// as switched on.
 pub fn split(implied: &str, text: &str) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     let mut rest = text;

@@ -1,5 +1,6 @@
-//! The history of a VM that has moved, on its way to the target. It waits in a file of its own: the VM's folder goes at once, and
-//! the move ends without this copy. If the agent ends before it is sent, the next one sends it.
+//! The history of a VM that has moved, on its way to the target. It waits in a file of its own: the
+//! VM's folder goes at once, and the move ends without this copy. If the agent ends before it is
+//! sent, the next one sends it.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -26,7 +27,8 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// How often an agent that has just begun looks whether a coordinator has welcomed it.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Has the history of a VM that has moved follow it to the page server of this host. Returns when the VM's folder may go.
+/// Has the history of a VM that has moved follow it to the page server of this host. Returns when
+/// the VM's folder may go.
 pub async fn follow(agent: &Agent, id: MigrationId, vm: &Vm, (addr, host): (&str, &str)) {
     let Some(log) = vm.spec().serial_log(vm.dir().path()) else { return };
     let waiting = agent.config().state_dir.join(FOLDER).join(id.to_string());

@@ -1,6 +1,6 @@
-//! Transfer of a VM's serial log, so that the console has a history at the target. The source sends the end of its log after
-//! its QEMU has written the last byte ([`leaving`]); the target keeps it as `serial.log.1`, where a log that has grown too long
-//! goes as well.
+//! Transfer of a VM's serial log, so that the console has a history at the target. The source sends
+//! the end of its log after its QEMU has written the last byte ([`leaving`]); the target keeps it
+//! as `serial.log.1`, where a log that has grown too long goes as well.
 
 mod leaving;
 
@@ -74,9 +74,6 @@ impl Awaited {
 }
 
 /// Takes the history of a VM that has come.
-///
-/// # Errors
-/// The connection's; [`ConnError::Stranger`] if no VM has come from this host.
 pub async fn receive(
     agent: &Agent,
     migration: MigrationId,

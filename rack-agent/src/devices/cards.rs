@@ -21,9 +21,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(2);
 /// A PCI device that VMs can have.
 #[derive(Clone, Debug)]
 pub struct Function {
-    /// Its kind.
     pub kind: String,
-    /// Its address.
     pub address: String,
     /// A VM could get it now.
     pub is_free: bool,
@@ -34,7 +32,8 @@ pub struct Function {
 pub struct Cards(Arc<Mutex<HashMap<String, (String, Instant)>>>);
 
 impl Cards {
-    /// The cards of these devices. A report must not wait for a driver: firmware is known a moment after the first call.
+    /// The cards of these devices. A report must not wait for a driver: firmware is known a moment
+    /// after the first call.
     pub fn list(&self, functions: Vec<Function>) -> Vec<Card> {
         let mut cards = cards(Path::new(PCI), functions);
         for card in &mut cards {
@@ -102,7 +101,8 @@ fn model(device: &Path) -> String {
     format!("{}:{}", text(&device.join("vendor")), text(&device.join("device"))).replace("0x", "")
 }
 
-/// The version of a card's firmware, with the id of its board where it has one; empty if nothing tells it.
+/// The version of a card's firmware, with the id of its board where it has one; empty if nothing
+/// tells it.
 async fn firmware_of(card: &Path) -> String {
     if let Some(name) = first(&card.join("infiniband")) {
         let of = |file: &str| text(&card.join("infiniband").join(&name).join(file));
@@ -121,7 +121,8 @@ fn text(file: &Path) -> String {
     fs::read_to_string(file).unwrap_or_default().trim().to_owned()
 }
 
-/// The card's own network device. In switchdev mode it also has representors, whose ports are called `pf0vf3` or `3`, not `p0`.
+/// The card's own network device. In switchdev mode it also has representors, whose ports are
+/// called `pf0vf3` or `3`, not `p0`.
 pub(super) fn uplink(card: &Path) -> Option<String> {
     let devices = fs::read_dir(card.join("net")).ok()?.flatten();
     let ranked = devices.map(|device| {

@@ -30,7 +30,6 @@ pub enum NoDevice {
     /// Other VMs have them, or there are fewer than it needs.
     #[error("too few devices of the kind {kind} are free on this host, which has {count}")]
     InUse {
-        /// The kind.
         kind: String,
         /// How many there are.
         count: usize,
@@ -105,14 +104,16 @@ fn in_kernel(device: &str) -> Option<PathBuf> {
     Some(Path::new(PCI).join(address(device)?))
 }
 
-/// The IOMMU group of a device, by its description or its [`key`]. Mediated devices are named by their folder.
+/// The IOMMU group of a device, by its description or its [`key`]. Mediated devices are named by
+/// their folder.
 fn iommu_group(device: &str) -> Option<String> {
     let folder = device.split(',').find_map(|word| word.strip_prefix("sysfsdev="));
     let of_pci = || Some(Path::new(PCI).join(pci_address(&key(device))?));
     linked(&folder.map(PathBuf::from).or_else(of_pci)?.join("iommu_group"))
 }
 
-/// Tells whether a device can be given to a VM while others have those of `used`: only one process can open an IOMMU group.
+/// Tells whether a device can be given to a VM while others have those of `used`: only one process
+/// can open an IOMMU group.
 fn free_beside(used: &BTreeSet<String>) -> impl Fn(&str) -> bool {
     let groups: BTreeSet<_> = used.iter().filter_map(|device| iommu_group(device)).collect();
     move |device| {
@@ -124,9 +125,6 @@ fn free_beside(used: &BTreeSet<String>) -> impl Fn(&str) -> bool {
 
 impl HostDevices {
     /// A device of each of these kinds that can be used, and is not. `used`: see [`key`].
-    ///
-    /// # Errors
-    /// There are not enough.
     pub fn choose<'a>(
         &self,
         kinds: impl IntoIterator<Item = &'a str>,

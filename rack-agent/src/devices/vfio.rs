@@ -1,5 +1,5 @@
-//! PCI devices of the host in VMs: access of a QEMU to the node of the device's group, memory that cannot be swapped out, and what a
-//! network knows a virtual function by.
+//! PCI devices of the host in VMs: access of a QEMU to the node of the device's group, memory that
+//! cannot be swapped out, and what a network knows a virtual function by.
 
 use std::fs;
 use std::io;
@@ -71,9 +71,6 @@ pub fn lacks_rights(device: &str, memory_bytes: u64, has_uid: bool) -> Option<(S
 }
 
 /// Lets a QEMU use a device. Does nothing for devices other than those of PCI.
-///
-/// # Errors
-/// The kernel refuses.
 pub async fn lend(device: &str, user: &User<'_>) -> io::Result<()> {
     let Some(node) = node(device) else { return Ok(()) };
     if let Some(uid) = user.uid {
@@ -88,8 +85,8 @@ pub async fn lend(device: &str, user: &User<'_>) -> io::Result<()> {
     known_by(device, user.mac, user.vlan).await
 }
 
-/// Takes a device back from a QEMU that uses it no more: its uid may become another one's. An address and a VLAN that it had for its
-/// guest are elsewhere now. Others are the site's.
+/// Takes a device back from a QEMU that uses it no more: its uid may become another one's. An
+/// address and a VLAN that it had for its guest are elsewhere now. Others are the site's.
 pub async fn take_back(device: &str, had_mac: bool, had_vlan: bool) {
     if let Some(node) = node(device) {
         let taken = chown(&node, Some(0), None);

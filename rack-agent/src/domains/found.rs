@@ -131,7 +131,8 @@ async fn describe_changed(agent: &Agent, seen: &mut HashMap<String, SystemTime>)
     }
 }
 
-/// Waits until domains are worth a look. Not while a migration pauses one: libvirt has better things to do then.
+/// Waits until domains are worth a look. Not while a migration pauses one: libvirt has better
+/// things to do then.
 async fn news(agent: &Agent, events: &mut Receiver<Event>) {
     let is_switchover = |Event { domain, what }: &Event| {
         matches!(what, Lifecycle::Suspended | Lifecycle::Resumed)

@@ -1,7 +1,9 @@
-//! Virtual functions of domains: detached before a move, and attached again where the domain runs afterwards.
+//! Virtual functions of domains: detached before a move, and attached again where the domain runs
+//! afterwards.
 //!
-//! Invariant: a domain that belongs here and takes part in no migration has every function that its note names. The note is written
-//! before a function is detached, and a function leaves it only when it was attached again: a guest may release one much later.
+//! Invariant: a domain that belongs here and takes part in no migration has every function that its
+//! note names. The note is written before a function is detached, and a function leaves it only
+//! when it was attached again: a guest may release one much later.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -65,10 +67,8 @@ impl<'a> Running<'a> {
     }
 }
 
-/// Has a domain release its functions. Cancel safe: what is released comes back when the domain stays.
-///
-/// # Errors
-/// The guest does not do it in time, or libvirt refuses.
+/// Has a domain release its functions. Cancel safe: what is released comes back when the domain
+/// stays.
 pub async fn release(agent: &Agent, vm: &Vm) -> anyhow::Result<()> {
     if vm.spec().devices().is_empty() {
         return Ok(());
@@ -87,7 +87,8 @@ pub async fn release(agent: &Agent, vm: &Vm) -> anyhow::Result<()> {
         let kept = running.functions().await?.into_iter().filter(|function| function.is_attached);
         let kinds = kept.map(|function| function.network).collect::<Vec<_>>().join(", ");
         if kinds.is_empty() {
-            // Bridges and switches have learned its address at the card of the function: they drop what comes for its standby card.
+            // Bridges and switches have learned its address at the card of the function: they drop
+            // what comes for its standby card.
             if let Err(error) = running.announce().await {
                 warn!(vm = vm.name(), %error, "the domain's addresses are not announced");
             }
@@ -127,7 +128,8 @@ async fn complete(agent: Agent, client: Client, vm: Arc<Vm>) {
     if functions.iter().all(|function| function.is_attached) {
         return vm.set_device_failure(None);
     }
-    // An earlier agent has left it stopped after its stream. Its addresses may be in use at its target.
+    // An earlier agent has left it stopped after its stream. Its addresses may be in use at its
+    // target.
     if vm.run_state().await == VmState::MovedOut {
         return;
     }

@@ -1,5 +1,6 @@
-//! What libvirt has to say of a domain that moves, from its source's agent to its target's and back. The source calls before the
-//! session does; the connection stays until the domain is stopped.
+//! What libvirt has to say of a domain that moves, from its source's agent to its target's and
+//! back. The source calls before the session does; the connection stays until the domain is
+//! stopped.
 //!
 //! | from | what |
 //! |---|---|
@@ -43,7 +44,8 @@ use crate::{metrics, preflight};
 
 pub use found::watch;
 
-/// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's hook may take 30 s.
+/// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's
+/// hook may take 30 s.
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
 /// And so much longer for each GiB: QEMU may allocate and lock all memory before it answers.
 const PREPARED_PER_GIB: Duration = Duration::from_secs(2);
@@ -56,9 +58,6 @@ const OWNERS_EVERY: Duration = Duration::from_millis(200);
 const SILENCE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What a VM is, for programs of its site: the XML of a domain, the spec of any other.
-///
-/// # Errors
-/// libvirt does not answer.
 pub async fn description(agent: &Agent, vm: &Vm) -> anyhow::Result<String> {
     let Some((libvirt, driver)) = agent.vms().libvirt().zip(vm.domain()) else {
         return Ok(vm.spec().text().to_owned());
@@ -66,8 +65,8 @@ pub async fn description(agent: &Agent, vm: &Vm) -> anyhow::Result<String> {
     Ok(libvirt.connect().await?.call(call::migratable_xml(driver.domain())).await?)
 }
 
-/// Offers a domain to its target; nothing is done about other VMs. Gives the domain that leaves, and the bytes of disks that have to
-/// be copied first, if there are some ([`disks::copy`]).
+/// Offers a domain to its target; nothing is done about other VMs. Gives the domain that leaves,
+/// and the bytes of disks that have to be copied first, if there are some ([`disks::copy`]).
 ///
 /// # Errors
 /// Why the domain stays.
@@ -132,8 +131,8 @@ pub async fn offer(
     Ok(Some((driver.departs(departs), bytes)))
 }
 
-/// Has the target prepare a domain. Gives the connection, the cookie of the target's libvirt, and whether the target has taken the
-/// definition.
+/// Has the target prepare a domain. Gives the connection, the cookie of the target's libvirt, and
+/// whether the target has taken the definition.
 async fn hand_over(
     agent: &Agent,
     order: &StartSource,
@@ -221,9 +220,6 @@ pub async fn stays(vm: &Vm) {
 }
 
 /// Takes a domain that is expected.
-///
-/// # Errors
-/// The connection's; [`ConnError::Frame`] if none is expected from this host.
 pub async fn receive(
     agent: &Agent,
     id: MigrationId,
@@ -269,7 +265,8 @@ pub async fn receive(
     writer.send(Kind::Domain, &[]).await.map(drop)
 }
 
-/// A source of an earlier version destroys its copy, and its libvirt takes shared files from the QEMU here.
+/// A source of an earlier version destroys its copy, and its libvirt takes shared files from the
+/// QEMU here.
 async fn keep_owners(agent: Agent, name: String, owners: anyhow::Result<Owners>) {
     let owners = match owners {
         Ok(owners) => owners,

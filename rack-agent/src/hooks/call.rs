@@ -37,7 +37,8 @@ pub(super) async fn call(
     ended.said().map(drop)
 }
 
-/// Ends the program, with what it has started, if an earlier agent has called it, or a caller that has given up.
+/// Ends the program, with what it has started, if an earlier agent has called it, or a caller that
+/// has given up.
 async fn end_earlier(running: &Path) -> Result<(), VmError> {
     let Ok(text) = fs::read(running) else { return Ok(()) };
     if let Ok(id) = serde_json::from_slice::<ProcessId>(&text)

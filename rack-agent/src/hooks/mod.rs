@@ -1,7 +1,9 @@
-//! A program of the site that is called before and after a VM moves, on both hosts: `[hooks]` in the agent's settings.
+//! A program of the site that is called before and after a VM moves, on both hosts: `[hooks]` in
+//! the agent's settings.
 //!
-//! A note of each move is written down before the first call and removed after the last one. Which call is due follows from the
-//! note and the host's VMs alone (`due`): so it is made whatever ends a move, and by the next agent if this one is killed.
+//! A note of each move is written down before the first call and removed after the last one. Which
+//! call is due follows from the note and the host's VMs alone (`due`): so it is made whatever ends
+//! a move, and by the next agent if this one is killed.
 
 mod call;
 
@@ -56,7 +58,6 @@ impl When {
 /// A move, as it is written down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
-    /// The VM.
     pub vm: String,
     /// The migration, and what this host is in it.
     pub migration: Mark,
@@ -66,7 +67,8 @@ pub struct Note {
     pub description: String,
 }
 
-/// Keeps a move from being taken for undone, while nothing else on this host says that it has begun.
+/// Keeps a move from being taken for undone, while nothing else on this host says that it has
+/// begun.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct Begun(Arc<()>);
@@ -99,16 +101,12 @@ impl Hooks {
         Self { program, folder, open: Mutex::new(open) }
     }
 
-    /// The program.
     pub fn program(&self) -> Option<&Path> {
         self.program.as_deref()
     }
 
-    /// Calls the program before a move; nothing without one. The move is undone unless the VM takes part in it when what this
-    /// gives is dropped.
-    ///
-    /// # Errors
-    /// Why the VM must not move, for its operator.
+    /// Calls the program before a move; nothing without one. The move is undone unless the VM takes
+    /// part in it when what this gives is dropped.
     pub async fn begin(&self, vms: &VmManager, note: Note) -> Result<Begun, String> {
         let begun = Begun::default();
         let Some(program) = &self.program else { return Ok(begun) };
@@ -129,7 +127,8 @@ impl Hooks {
         while self.tell_next(vms, &mut *self.open.lock().await, Some(vm)).await {}
     }
 
-    /// Tells the program the end of one move, if one is known: of this VM, or of any. What it makes of it changes nothing.
+    /// Tells the program the end of one move, if one is known: of this VM, or of any. What it makes
+    /// of it changes nothing.
     async fn tell_next(&self, vms: &VmManager, open: &mut Open, vm: Option<&str>) -> bool {
         let Some(program) = &self.program else { return false };
         let next = open.values().find_map(|(note, begun)| {
@@ -152,7 +151,8 @@ impl Hooks {
     }
 }
 
-/// What the program is to be told of a move, given what this host has of the VM; nothing while it is under way.
+/// What the program is to be told of a move, given what this host has of the VM; nothing while it
+/// is under way.
 fn due(note: &Note, here: Option<Standing>) -> Option<When> {
     let Mark { migration, generation, side } = note.migration;
     let moves = |mark: Mark| mark.migration == migration;

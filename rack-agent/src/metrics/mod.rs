@@ -1,7 +1,8 @@
-//! Metrics of the agent. [`METRICS`] is the whole list; docs/monitor.md shows it to operators, and a test compares the two.
+//! Metrics of the agent. [`METRICS`] is the whole list; docs/monitor.md shows it to operators, and
+//! a test compares the two.
 //!
-//! Sessions are metered while they last, so that a rate is true at any moment. Where no `metrics_listen` is set
-//! nothing here costs anything.
+//! Sessions are metered while they last, so that a rate is true at any moment. Where no
+//! `metrics_listen` is set nothing here costs anything.
 
 mod rdma;
 
@@ -89,7 +90,8 @@ const ENDS: [(Side, [&str; 5]); 2] = [
     (Side::Target, ["running", "discarded", "left_loaded", "stuck", "not_begun"]),
 ];
 
-/// Tells the recorder what the metrics mean, and shows what sessions count: a rate needs a value from before the first step.
+/// Tells the recorder what the metrics mean, and shows what sessions count: a rate needs a value
+/// from before the first step.
 pub fn describe() {
     rackferry_metrics::describe(&METRICS, crate::VERSION);
     for (side, ends) in ENDS {
@@ -172,7 +174,8 @@ fn word(side: Side) -> &'static str {
     }
 }
 
-/// CPU time of all sessions, in nanoseconds, by side and stage: what is less than a second is kept for later.
+/// CPU time of all sessions, in nanoseconds, by side and stage: what is less than a second is kept
+/// for later.
 static STAGES: LazyLock<[Vec<AtomicU64>; 2]> = LazyLock::new(|| {
     [(); 2].map(|()| Totals::default().stages().iter().map(|_| AtomicU64::new(0)).collect())
 });

@@ -17,15 +17,11 @@ pub enum Breach {
     Path {
         /// The field of the spec.
         what: &'static str,
-        /// The path.
         path: PathBuf,
     },
     /// A tap device that is not on the list: it may lead into another network.
     #[error("this host's policy does not allow the tap device {tap}")]
-    Tap {
-        /// Its name.
-        tap: String,
-    },
+    Tap { tap: String },
     /// A domain of libvirt.
     #[error(
         "this host's policy does not allow domains of libvirt: it cannot judge all devices that their XML may have"
@@ -41,24 +37,13 @@ pub enum Breach {
     #[error(
         "-{option} in extra_args is refused: the agent sets it itself, or it would bypass the host's policy"
     )]
-    Never {
-        /// The option.
-        option: String,
-    },
+    Never { option: String },
     /// A value that QEMU would run as a program.
     #[error("{key} of -{option} in extra_args is refused: QEMU would execute it")]
-    Program {
-        /// The option.
-        option: String,
-        /// The key.
-        key: String,
-    },
+    Program { option: String, key: String },
     /// An argument that is neither keys with values nor JSON.
     #[error("the argument of -{option} in extra_args cannot be read")]
-    Unread {
-        /// The option.
-        option: String,
-    },
+    Unread { option: String },
     /// A command line that cannot be read.
     #[error(transparent)]
     Line(#[from] arguments::Unread),
@@ -74,7 +59,8 @@ impl Breach {
         Self::Kind { kind }
     }
 
-    /// Whether QEMU itself reaches for it: disks, files to boot from, the serial port and taps are opened by the agent.
+    /// Whether QEMU itself reaches for it: disks, files to boot from, the serial port and taps are
+    /// opened by the agent.
     #[must_use]
     pub fn is_reached_by_qemu(&self) -> bool {
         const OPENED: [&str; 6] =

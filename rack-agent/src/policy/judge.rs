@@ -72,7 +72,8 @@ impl Judge<'_> {
     }
 
     fn binary(&self, binary: &Path, own: &Qemu) -> Option<Breach> {
-        // Such as `kvm`. Only beside the program: whoever can change a link there can replace the program as well.
+        // Such as `kvm`. Only beside the program: whoever can change a link there can replace the
+        // program as well.
         let is_link_to = |one: &PathBuf| {
             one.parent() == binary.parent() && {
                 let (leads, program) = ((self.real)(binary), (self.real)(one));
@@ -141,7 +142,8 @@ impl Judge<'_> {
         self.inside(&[PathBuf::from(FIRMWARE)], path)
     }
 
-    /// A value may be the name of a file. QEMU runs in a folder of the VM's, where relative names lead.
+    /// A value may be the name of a file. QEMU runs in a folder of the VM's, where relative names
+    /// lead.
     fn value(&self, field: &'static str, value: &str) -> Option<Breach> {
         let path = Path::new(value);
         let allowed = if path.is_absolute() {
@@ -157,8 +159,8 @@ impl Judge<'_> {
     }
 }
 
-/// Takes apart an argument of `-fw_cfg` that only hands data to the guest, as Ignition's does: its file, if it has one. Names
-/// outside of `opt/` are the firmware's.
+/// Takes apart an argument of `-fw_cfg` that only hands data to the guest, as Ignition's does: its
+/// file, if it has one. Names outside of `opt/` are the firmware's.
 fn guest_data(text: &str) -> Option<Option<PathBuf>> {
     match &split("name", text)[..] {
         [(name, item), (key, value)] if name == "name" && item.starts_with("opt/") => {

@@ -1,9 +1,9 @@
 //! The host's policy for VM specs: `policy.toml`, beside the agent's settings.
 //!
-//! A spec comes with its VM from another host, and QEMU does what it says. The policy is this host's own word on it: which
-//! programs run, which folders are reached, and which kinds of further arguments are taken. It is asked for every VM that
-//! would start here, whoever sent the spec. On a host without that file its defaults are advice: a spec that goes beyond them
-//! gets a warning.
+//! A spec comes with its VM from another host, and QEMU does what it says. The policy is this
+//! host's own word on it: which programs run, which folders are reached, and which kinds of further
+//! arguments are taken. It is asked for every VM that would start here, whoever sent the spec. On a
+//! host without that file its defaults are advice: a spec that goes beyond them gets a warning.
 
 mod breach;
 mod judge;
@@ -57,8 +57,8 @@ pub struct Policy {
 }
 
 impl Default for Policy {
-    /// Programs of the distribution, folders in which VMs usually lie and nothing of the host does, any tap device, no further
-    /// arguments.
+    /// Programs of the distribution, folders in which VMs usually lie and nothing of the host does,
+    /// any tap device, no further arguments.
     fn default() -> Self {
         Self {
             binaries: vec!["/usr/bin/qemu-system-x86_64".into()],
@@ -73,10 +73,8 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Reads the file beside the agent's settings; if there is none, the defaults, which nothing enforces.
-    ///
-    /// # Errors
-    /// It cannot be read, or a value cannot be.
+    /// Reads the file beside the agent's settings; if there is none, the defaults, which nothing
+    /// enforces.
     pub fn beside(settings: &Path) -> anyhow::Result<Self> {
         let path = settings.with_file_name(FILE);
         let policy = || format!("policy in {}", path.display());
@@ -90,9 +88,6 @@ impl Policy {
     }
 
     /// Reads the text of a policy file.
-    ///
-    /// # Errors
-    /// What is wrong, and where.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         let policy: Self = toml::from_str(text)?;
         for path in policy.paths.iter().chain(&policy.binaries) {
@@ -128,20 +123,14 @@ impl Policy {
         policy
     }
 
-    /// Opens a file that a spec names, as the policy sees it now: a link that was made since the policy was asked leads
-    /// nowhere. `mode` is that of a file that is made. Blocks.
-    ///
-    /// # Errors
-    /// The policy does not allow it any more, or the kernel refuses.
+    /// Opens a file that a spec names, as the policy sees it now: a link that was made since the
+    /// policy was asked leads nowhere. `mode` is that of a file that is made. Blocks.
     pub fn open(&self, path: &Path, flags: OFlags, mode: Mode) -> io::Result<File> {
         paths::open_straight(&self.leads_to(path)?, flags, mode)
     }
 
-    /// Opens the folder of a file that a spec names, and says by which name the file lies there, or will: sockets are made by
-    /// name. As [`Policy::open`].
-    ///
-    /// # Errors
-    /// As [`Policy::open`].
+    /// Opens the folder of a file that a spec names, and says by which name the file lies there, or
+    /// will: sockets are made by name. As [`Policy::open`].
     pub fn open_folder(&self, path: &Path) -> io::Result<(File, OsString)> {
         let real = self.leads_to(path)?;
         let (folder, name) = paths::parted(&real)?;
@@ -157,11 +146,8 @@ impl Policy {
         })
     }
 
-    /// What the policy, if it is enforced, has against a disk that no spec names: a volume of a pool, or the base of a copy.
-    /// Cancel safe.
-    ///
-    /// # Errors
-    /// Storage does not answer.
+    /// What the policy, if it is enforced, has against a disk that no spec names: a volume of a
+    /// pool, or the base of a copy. Cancel safe.
     pub async fn breach_of_disk(
         &self,
         path: &Path,
@@ -176,11 +162,8 @@ impl Policy {
         Ok(is_outside.then(|| Breach::path("disk.path", path)))
     }
 
-    /// Everything of a spec that this host does not let it have; `own` is the agent's QEMU. Where its paths lead is looked
-    /// up first, in storage that may not answer. Cancel safe.
-    ///
-    /// # Errors
-    /// A path cannot be looked at.
+    /// Everything of a spec that this host does not let it have; `own` is the agent's QEMU. Where
+    /// its paths lead is looked up first, in storage that may not answer. Cancel safe.
     pub async fn breaches(
         &self,
         spec: &VmSpec,
@@ -204,9 +187,7 @@ impl Policy {
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {error}", path.display())]
 pub struct Unseen {
-    /// The path.
     pub path: PathBuf,
-    /// Why.
     #[source]
     pub error: StorageError,
 }

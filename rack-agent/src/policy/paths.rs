@@ -10,8 +10,8 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 /// Where udev makes links to device nodes: they are the host's own.
 const DEV: &str = "/dev";
 
-/// Where a path leads that lies in one of the folders, or is one of them. Links that can be followed are: what they lead to,
-/// by `real`, has to lie there, too.
+/// Where a path leads that lies in one of the folders, or is one of them. Links that can be
+/// followed are: what they lead to, by `real`, has to lie there, too.
 pub fn inside(
     folders: &[PathBuf],
     path: &Path,
@@ -36,7 +36,8 @@ pub fn is_straight(path: &Path) -> bool {
     !path.components().any(|part| part == Component::ParentDir)
 }
 
-/// Where a path leads. What is not there yet lies where its folder is; `None`: it cannot be told. Blocks.
+/// Where a path leads. What is not there yet lies where its folder is; `None`: it cannot be told.
+/// Blocks.
 pub fn real(path: &Path) -> Option<PathBuf> {
     match fs::canonicalize(path) {
         Ok(real) => Some(real),

@@ -397,7 +397,8 @@ fn word() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// Whatever words an attacker puts together: what passes is, to QEMU, nothing but listed options.
+    /// Whatever words an attacker puts together: what passes is, to QEMU, nothing but listed
+    /// options.
     #[test]
     fn what_passes_is_listed_as_qemu_reads_it(words in prop::collection::vec(word(), 0..6)) {
         let policy = policy(&["-device virtio-rng-pci", "-no-reboot"]);

@@ -14,9 +14,6 @@ use crate::vm::{Needs, Vm, is_of_host};
 const GIVEN: [&str; 2] = ["/dev/fdset", "/proc"];
 
 /// Devices and disks that came to it since it was started, or that its spec leaves out.
-///
-/// # Errors
-/// Trouble with QMP.
 pub async fn findings(storage: &Storage, vm: &Vm) -> Result<Vec<v1::Finding>, QmpError> {
     // A domain is described by its XML.
     let Some(qmp) = vm.qmp() else { return Ok(Vec::new()) };

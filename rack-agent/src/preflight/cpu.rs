@@ -1,5 +1,6 @@
-//! Properties of CPU models on this host, as QEMU reports them: they depend on its version, the machine type, and under KVM
-//! on the host's CPU, microcode and kernel. Asked of a QEMU without a guest, once for each model.
+//! Properties of CPU models on this host, as QEMU reports them: they depend on its version, the
+//! machine type, and under KVM on the host's CPU, microcode and kernel. Asked of a QEMU without a
+//! guest, once for each model.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ impl Model {
 /// What a QEMU makes of a model on this host. Both lists are sorted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Properties {
-    /// Names of the features that the guest has: QEMU's static expansion, which is the same in all of its versions.
+    /// Names of the features that the guest has: QEMU's static expansion, which is the same in all
+    /// of its versions.
     pub features: Vec<String>,
     /// These, and switches of this version of QEMU: earlier agents report them too.
     pub all: Vec<String>,
@@ -117,8 +119,8 @@ async fn ask(model: Model, user: Option<User>) -> Result<Properties> {
     properties(name, &said).with_context(|| format!("{program}: {}", complaints.trim()))
 }
 
-/// The name of a model, and the model as QEMU is asked about it: it starts also where the host lacks features of it, and says
-/// which.
+/// The name of a model, and the model as QEMU is asked about it: it starts also where the host
+/// lacks features of it, and says which.
 fn asked(cpu: &str) -> (&str, String) {
     let says_what_a_lack_does = |option: &&str| {
         let key = option.split('=').next().unwrap_or_default();
@@ -172,7 +174,8 @@ fn properties(model: &str, said: &[u8]) -> Result<Properties> {
     Ok(Properties { features, all })
 }
 
-/// Properties of these names say how QEMU goes about it, which the machine type pins. No agent reports them.
+/// Properties of these names say how QEMU goes about it, which the machine type pins. No agent
+/// reports them.
 fn is_reported(name: &str) -> bool {
     !["x-", "legacy-"].iter().any(|prefix| name.starts_with(prefix)) && name != "realized"
 }

@@ -30,7 +30,8 @@ const OTHER_TARGET: &str = "choose another target";
 const NO_FORCED_TLS: &str = "set migrate_tls_force = 0 in qemu.conf and restart libvirt: QEMU's stream goes to a local socket, and \
                              the agents encrypt it";
 
-/// libvirt looks up its host's own name in each phase of a migration, also while the domain is stopped.
+/// libvirt looks up its host's own name in each phase of a migration, also while the domain is
+/// stopped.
 pub async fn findings(spec: &VmSpec) -> Option<v1::Finding> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
     let name = name.trim();
@@ -45,8 +46,8 @@ pub async fn findings(spec: &VmSpec) -> Option<v1::Finding> {
     Some(warns(FindingCode::Network, cause, fix))
 }
 
-/// What keeps a domain of this host from leaving, and its XML for the checks of targets. Nothing of a VM that is none. `names`:
-/// disks that go along.
+/// What keeps a domain of this host from leaving, and its XML for the checks of targets. Nothing of
+/// a VM that is none. `names`: disks that go along.
 pub async fn leaves(agent: &Agent, vm: &Vm, names: Vec<String>) -> (Vec<v1::Finding>, String) {
     let Some((libvirt, driver)) = agent.vms().libvirt().zip(vm.domain()) else {
         return (Vec::new(), String::new());
@@ -108,7 +109,8 @@ pub(super) fn checkpoints_stay() -> v1::Finding {
     warns(FindingCode::QemuBlocks, cause, "make a full backup after the move")
 }
 
-/// Each host's libvirt deletes the state of a TPM that has left, or that has not arrived: the other one's, too, if they share it.
+/// Each host's libvirt deletes the state of a TPM that has left, or that has not arrived: the other
+/// one's, too, if they share it.
 pub async fn shared_tpm(agent: &Agent, has_tpm: bool) -> Option<v1::Finding> {
     let place = agent.storage().place(Path::new(TPMS)).await.ok().filter(|_| has_tpm)?;
     let cause = format!("the state of its TPM is on shared storage, in {TPMS}");
@@ -160,7 +162,8 @@ fn refused(error: &Error) -> v1::Finding {
     blocks(code, text, fix)
 }
 
-/// What this host lacks for a domain. Nothing if none is told of. What is in use now does not matter for one that `is_off`.
+/// What this host lacks for a domain. Nothing if none is told of. What is in use now does not
+/// matter for one that `is_off`.
 pub async fn arrives(agent: &Agent, xml: &str, is_off: bool) -> Vec<v1::Finding> {
     let Some(libvirt) = agent.vms().libvirt().filter(|_| !xml.is_empty()) else {
         return Vec::new();

@@ -16,7 +16,8 @@ pub fn finding(agent: &Agent) -> Option<v1::Finding> {
     Some(blocks(FindingCode::File, cause, fix))
 }
 
-/// Findings about files and networks of this host that the program can still make ready, as warnings.
+/// Findings about files and networks of this host that the program can still make ready, as
+/// warnings.
 pub fn can_mend(agent: &Agent, mut findings: Vec<v1::Finding>) -> Vec<v1::Finding> {
     let of_site = |finding: &&mut v1::Finding| {
         let is_made = matches!(finding.code(), FindingCode::File | FindingCode::Network);

@@ -41,9 +41,6 @@ impl Programs {
     }
 
     /// What a program says of itself. Cancel safe.
-    ///
-    /// # Errors
-    /// It does not start, does not answer, or says something else.
     pub async fn get(&self, storage: &Storage, binary: &Path) -> Result<Arc<Program>> {
         let question = binary.to_owned();
         let ask = Program::ask(question.clone(), self.user);

@@ -14,7 +14,8 @@ use crate::agent::Agent;
 use crate::storage::StorageError;
 use crate::vm::{Needs, Room, VmSpec, in_the_way, not_own};
 
-/// Takes what may be copied here out of what must be here already: the source's list says which disks are.
+/// Takes what may be copied here out of what must be here already: the source's list says which
+/// disks are.
 pub fn take_out<'a>(agent: &Agent, spec: &VmSpec, needs: &mut Needs<'a>) -> Vec<&'a Path> {
     let Some(libvirt) = agent.vms().libvirt().filter(|_| spec.is_domain()) else {
         return Vec::new();
@@ -61,7 +62,8 @@ pub async fn arrive(agent: &Agent, copies: &[(PathBuf, &v1::DiskPlace)]) -> Vec<
     findings
 }
 
-/// The same without the source's list: disks that would be this host's own are taken to be copied, with so many `bytes` in all.
+/// The same without the source's list: disks that would be this host's own are taken to be copied,
+/// with so many `bytes` in all.
 pub async fn presumed(agent: &Agent, spec: &VmSpec, bytes: u64) -> Vec<v1::Finding> {
     let copied = take_out(agent, spec, &mut spec.needs());
     let looks = copied.iter().map(async |path| match is_own(agent, path).await {

@@ -29,7 +29,8 @@ pub async fn links(taps: &[&str]) -> Vec<v1::TapLink> {
     join_all(taps.iter().map(|tap| link(tap))).await.into_iter().flatten().collect()
 }
 
-/// What speaks against devices that are here. `there`: how they are connected where the VM is, as far as that is known.
+/// What speaks against devices that are here. `there`: how they are connected where the VM is, as
+/// far as that is known.
 pub fn findings(here: &[v1::TapLink], there: &[v1::TapLink], allowed: bool) -> Vec<v1::Finding> {
     let severity = if allowed { Severity::Warns } else { Severity::Blocks };
     let one = |link: &v1::TapLink| {
@@ -70,7 +71,8 @@ fn unconnected(
     None
 }
 
-/// What is not as it is where the VM is. Names of bridges and numbers of VLANs may differ between racks and mean one network.
+/// What is not as it is where the VM is. Names of bridges and numbers of VLANs may differ between
+/// racks and mean one network.
 fn differences(here: &v1::TapLink, there: &v1::TapLink) -> Vec<v1::Finding> {
     let tap = &here.tap;
     let differs = |what: String, fix: &str| Some(warns(FindingCode::Network, what, fix));
@@ -132,7 +134,8 @@ enum Switch {
     OpenVswitch,
 }
 
-/// What the kernel shows in its folder. None: the device is not here, or the folder is that of another network namespace.
+/// What the kernel shows in its folder. None: the device is not here, or the folder is that of
+/// another network namespace.
 fn link_in(devices: &Path, tap: &str) -> Option<(v1::TapLink, Switch)> {
     let read = |name: &str, file: &str| fs::read_to_string(devices.join(name).join(file)).ok();
     let is_up = |name: &str| {
@@ -199,7 +202,8 @@ fn bridge_vlans(said: &str) -> Option<String> {
     Some(if all.is_empty() { NO_VLAN.to_owned() } else { all.join(", ") })
 }
 
-/// Bridge and VLANs of a port of Open vSwitch, from `ovs-vsctl`: the bridge's name, the tag, the trunks.
+/// Bridge and VLANs of a port of Open vSwitch, from `ovs-vsctl`: the bridge's name, the tag, the
+/// trunks.
 fn ovs(said: &str) -> Option<(String, String)> {
     let mut lines = said.lines().map(str::trim);
     let bridge = lines.next().filter(|name| !name.is_empty())?.to_owned();

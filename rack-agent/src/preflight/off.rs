@@ -1,4 +1,5 @@
-//! Preflight checks for domains that are shut off. Their disks are not copied, and no hook is called for them.
+//! Preflight checks for domains that are shut off. Their disks are not copied, and no hook is
+//! called for them.
 
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
@@ -25,9 +26,6 @@ fn spec_of(xml: &str) -> Result<(Description, VmSpec)> {
 }
 
 /// Warnings about a domain that can leave, and the list of its disks.
-///
-/// # Errors
-/// An [`Obstacle`] if it cannot leave; libvirt or storage does not answer.
 pub async fn leaves(
     agent: &Agent,
     client: &Client,
@@ -67,9 +65,6 @@ pub async fn leaves(
 }
 
 /// What this host lacks for a domain.
-///
-/// # Errors
-/// Its XML is not understood.
 pub async fn arrives(agent: &Agent, definition: &v1::Definition) -> Result<Vec<v1::Finding>> {
     let (described, spec) = spec_of(&definition.xml)?;
     let mut findings = target::lacks(agent, &spec).await;

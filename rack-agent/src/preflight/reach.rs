@@ -1,5 +1,6 @@
-//! Checks that this host's agent reaches those of targets, with packets as long as those of pages. Firewalls, and paths with
-//! a smaller MTU than the hosts', would otherwise show only when a VM moves.
+//! Checks that this host's agent reaches those of targets, with packets as long as those of pages.
+//! Firewalls, and paths with a smaller MTU than the hosts', would otherwise show only when a VM
+//! moves.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

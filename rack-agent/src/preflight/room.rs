@@ -11,7 +11,8 @@ use super::blocks;
 /// Bytes for the spec of a VM, its status, and the first lines of its logs.
 const NEEDED: u64 = 1 << 20;
 
-/// Says so if it has not. One that cannot be looked at is no finding: what is written there says it.
+/// Says so if it has not. One that cannot be looked at is no finding: what is written there says
+/// it.
 pub fn finding(state_dir: &Path) -> Option<v1::Finding> {
     let lacks = lack(&statvfs(state_dir).ok()?, rustix::process::geteuid().is_root())?;
     let cause = format!("the file system of the agent's folder {} {lacks}", state_dir.display());

@@ -1,5 +1,5 @@
-//! Checks that a disk at the target is the one that the VM writes to. A name alone does not prove it: storage may not be
-//! mounted, or a link may lead to a disk of this host.
+//! Checks that a disk at the target is the one that the VM writes to. A name alone does not prove
+//! it: storage may not be mounted, or a link may lead to a disk of this host.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -27,7 +27,8 @@ const OWN_SYSTEMS: [u32; 14] = [
 ];
 /// Where a file is that other hosts may reach as well.
 const SHARED: &str = "on shared storage";
-/// Shared file systems that show the same inodes to all hosts, as `mountinfo` names them without a version.
+/// Shared file systems that show the same inodes to all hosts, as `mountinfo` names them without a
+/// version.
 const WITH_INODES: [&str; 7] = ["nfs", "ceph", "gfs", "ocfs", "lustre", "gpfs", "fuse.glusterfs"];
 
 /// How a disk of this host compares with one of the source.
@@ -43,7 +44,8 @@ pub enum Likeness {
 
 /// Compares a disk of this host with the one `there`, where the VM is.
 pub fn likeness(here: &v1::DiskPlace, there: &v1::DiskPlace) -> Likeness {
-    // Of most shared storage only the kind is known, so an image that is only read shows more by its size.
+    // Of most shared storage only the kind is known, so an image that is only read shows more by
+    // its size.
     let has_other_size = has_contents(there) && !here.device && here.bytes != there.bytes;
     if is_same(here, there) && !(has_other_size && is_shared(there)) {
         Likeness::Same
@@ -74,14 +76,15 @@ pub fn is_same(one: &v1::DiskPlace, other: &v1::DiskPlace) -> bool {
     if !one.file_system.is_empty() && one.file_system == other.file_system {
         return one.inode == other.inode;
     }
-    // The host that exports a file system has it as its own. NFS shows its numbers of files to the others.
+    // The host that exports a file system has it as its own. NFS shows its numbers of files to the
+    // others.
     let is_exported = (one.place == SHARED) != (other.place == SHARED);
     volume(&one.place) == volume(&other.place)
         || is_exported && one.inode != 0 && one.inode == other.inode
 }
 
-/// The name of a volume, whether multipath has put it together of several paths or it has a single one: multipath writes a digit
-/// for the kind of a name.
+/// The name of a volume, whether multipath has put it together of several paths or it has a single
+/// one: multipath writes a digit for the kind of a name.
 fn volume(place: &str) -> String {
     let Some(name) = place.strip_prefix("mpath-") else { return place.to_owned() };
     match (name.get(..1), name.get(1..)) {
@@ -168,7 +171,6 @@ fn system(mounts: &str, device: u64) -> Option<&'static str> {
 enum Device {
     /// By the name that the volume or disk has by itself; empty if nothing tells.
     Named(String),
-    /// A file.
     File(PathBuf),
 }
 

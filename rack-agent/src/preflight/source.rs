@@ -11,7 +11,8 @@ use super::{
 use crate::agent::Agent;
 use crate::vm::{DriverError, Vm, VmState};
 
-/// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the first two take the VM along.
+/// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the
+/// first two take the VM along.
 const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
 
 fn does_not_run(agent: &Agent, vm: &Vm, state: VmState) -> v1::Finding {
@@ -36,7 +37,8 @@ fn does_not_run(agent: &Agent, vm: &Vm, state: VmState) -> v1::Finding {
     blocks(FindingCode::VmState, format!("it is {state}"), fix)
 }
 
-/// What speaks against the move of a VM of this host, and what targets compare. `group`: the one that is suspended for it, if any.
+/// What speaks against the move of a VM of this host, and what targets compare. `group`: the one
+/// that is suspended for it, if any.
 pub async fn findings(agent: &Agent, name: &str, group: &str) -> v1::CheckReport {
     let Ok(vm) = agent.vms().get(name) else {
         let cause = format!("there is no VM {name} on {}", agent.config().host);

@@ -253,7 +253,8 @@ pub(super) fn not_allowed(breach: &Breach) -> v1::Finding {
 struct Parts {
     /// What it would not find.
     missing: Vec<v1::Finding>,
-    /// Its program, if that has said what it is. It is asked once: one that is late is waited for once.
+    /// Its program, if that has said what it is. It is asked once: one that is late is waited for
+    /// once.
     program: Option<Arc<Program>>,
 }
 
@@ -343,7 +344,8 @@ async fn program(agent: &Agent, needs: &Needs<'_>) -> anyhow::Result<Arc<Program
     agent.programs().get(agent.storage(), &needs.qemu.unwrap_or(own).binary).await
 }
 
-/// A QEMU may be able to take a VM of a newer one, if both have the machine type; its developers do not promise it.
+/// A QEMU may be able to take a VM of a newer one, if both have the machine type; its developers do
+/// not promise it.
 fn older(here: &str, than: &str) -> Option<v1::Finding> {
     if numbers(here) >= numbers(than) {
         return None;

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use crate::storage::{FileId, Storage};
 
-/// A check waits this long for a QEMU's answer. Two of them, the storage's limit twice and `PASSES_WITHIN` are less than a
-/// coordinator waits.
+/// A check waits this long for a QEMU's answer. Two of them, the storage's limit twice and
+/// `PASSES_WITHIN` are less than a coordinator waits.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A QEMU is killed that says nothing for so long. A cold host takes seconds to load one.
 const ANSWER: Duration = Duration::from_secs(60);
@@ -44,7 +44,8 @@ impl<V> Default for Question<V> {
     }
 }
 
-/// Answers by question. Questions do not wait for each other: a QEMU that hangs is late for itself alone.
+/// Answers by question. Questions do not wait for each other: a QEMU that hangs is late for itself
+/// alone.
 #[derive(Debug)]
 pub struct Told<K, V> {
     known: Arc<Mutex<HashMap<K, Question<V>>>>,
@@ -62,10 +63,8 @@ where
     K: Clone + Eq + Hash + Send + Sync + 'static,
     V: Send + Sync + 'static,
 {
-    /// What a program says to a question; `ask` asks it. Cancel safe: the program is asked on, and the answer kept.
-    ///
-    /// # Errors
-    /// It is not there, it is [`Late`], or what `ask` fails with.
+    /// What a program says to a question; `ask` asks it. Cancel safe: the program is asked on, and
+    /// the answer kept.
     pub async fn get(
         &self,
         storage: &Storage,

@@ -58,7 +58,8 @@ impl<'a> Holder<'a> {
         Self { rack, host_id, number, opened, serving: None, count, store_reader }
     }
 
-    /// Answers until the connection ends. Not cancel safe for the connection, which is not used after it.
+    /// Answers until the connection ends. Not cancel safe for the connection, which is not used
+    /// after it.
     pub(super) async fn run(
         mut self,
         mut reader: FrameReader<PageRead>,

@@ -1,6 +1,8 @@
-//! Sets up the lane of a session: a queue pair by which its target READs pages over the core link, and a connection beside it.
+//! Sets up the lane of a session: a queue pair by which its target READs pages over the core link,
+//! and a connection beside it.
 //!
-//! Each lane has a ring and a protection domain of its own at the source, so a target can read the pages of its own VM only.
+//! Each lane has a ring and a protection domain of its own at the source, so a target can read the
+//! pages of its own VM only.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
@@ -29,7 +31,8 @@ use crate::metrics;
 
 /// A source that has no lane by then uses TCP.
 const SET_UP: Duration = Duration::from_secs(5);
-/// How long a target keeps a lane for a session that has not begun: longer than a source waits for both.
+/// How long a target keeps a lane for a session that has not begun: longer than a source waits for
+/// both.
 const UNUSED: Duration = Duration::from_secs(30);
 
 /// Lanes whose sessions have not begun. Held for look-ups only.

@@ -1,5 +1,5 @@
-//! RDMA between rack neighbours: each host keeps requested contents in its arena, and neighbours READ them there. Over the core link,
-//! a target READs the batches of its session.
+//! RDMA between rack neighbours: each host keeps requested contents in its arena, and neighbours
+//! READ them there. Over the core link, a target READs the batches of its session.
 //!
 //! | file | what |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! | `retry.rs` | when a neighbour that cannot be read is tried again |
 //! | `without.rs` | what there is in a build without the feature `rdma` |
 //!
-//! Whatever goes wrong costs time only: what is not read is fetched over the neighbour link, and in the end the source
-//! supplies it.
+//! Whatever goes wrong costs time only: what is not read is fetched over the neighbour link, and in
+//! the end the source supplies it.
 
 mod settings;
 

@@ -1,5 +1,5 @@
-//! An open device with everything registered on it, kept in one place so that it can be released: the kernel delays a removal
-//! until the last handle is closed.
+//! An open device with everything registered on it, kept in one place so that it can be released:
+//! the kernel delays a removal until the last handle is closed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -37,7 +37,8 @@ pub(super) enum OpenError {
 }
 
 impl Opened {
-    /// Opens the device and registers all memory: blocks for about a second per GiB. Must be called within a runtime.
+    /// Opens the device and registers all memory: blocks for about a second per GiB. Must be called
+    /// within a runtime.
     pub(super) fn open(
         settings: &Settings,
         address: IpAddr,

@@ -109,8 +109,8 @@ impl Reader {
         lock(&self.fetching).is_some()
     }
 
-    /// Reads contents, and takes those that there is an answer for out of `wanted`. Cancel safe: pages that are under way
-    /// land where nothing else is until they have.
+    /// Reads contents, and takes those that there is an answer for out of `wanted`. Cancel safe:
+    /// pages that are under way land where nothing else is until they have.
     pub(super) async fn read(
         &self,
         opened: &Opened,
@@ -194,7 +194,8 @@ impl Reader {
                 Ok(Leased { request: lease.request, answers: reply.answers })
             }
             Some(reply) if reply.answers.is_empty() => {
-                // The link has broken since, and the holder's queue pair with it: the next one connects anew.
+                // The link has broken since, and the holder's queue pair with it: the next one
+                // connects anew.
                 self.forget(fetching);
                 Err(Fallback::Connecting)
             }
@@ -243,7 +244,8 @@ impl Reader {
         }
     }
 
-    /// The queue pair has failed: it ends when its last user drops it, and the next one is made after a pause.
+    /// The queue pair has failed: it ends when its last user drops it, and the next one is made
+    /// after a pause.
     fn failed(&self, fetching: &Arc<Fetching>) {
         if self.forget(fetching) {
             lock(&self.retry).failed(Instant::now());
@@ -268,8 +270,8 @@ impl Reader {
     }
 }
 
-/// Verifies what was read, and takes out of `wanted` what there is an answer for. Contents that do not match stay there, and
-/// are returned for the holder.
+/// Verifies what was read, and takes out of `wanted` what there is an answer for. Contents that do
+/// not match stay there, and are returned for the holder.
 fn take(
     rack: &Rack,
     wanted: &mut Vec<(Digest, u64)>,

@@ -7,8 +7,9 @@ const FIRST: Duration = Duration::from_millis(100);
 /// Longest pause.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// Failures in a row, each followed by a pause four times as long as the one before. A READ that fails holds its pages up
-/// for a third of a second, so a fabric that is broken costs no more than six of those, and then one a minute.
+/// Failures in a row, each followed by a pause four times as long as the one before. A READ that
+/// fails holds its pages up for a third of a second, so a fabric that is broken costs no more than
+/// six of those, and then one a minute.
 #[derive(Debug, Default)]
 pub(super) struct Retry {
     pause: Duration,

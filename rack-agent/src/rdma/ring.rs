@@ -27,14 +27,16 @@ const READ: Duration = Duration::from_secs(2);
 pub(super) struct SourceRing {
     id: MigrationId,
     connected: Weak<Connected>,
-    /// Releases the device when that is removed: the kernel waits for it, also while the session reads nothing.
+    /// Releases the device when that is removed: the kernel waits for it, also while the session
+    /// reads nothing.
     _owner: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
 struct Connected {
     fetching: Fetching,
-    /// READs land here, never in guest memory: one that ends late writes to memory that nothing reads any more.
+    /// READs land here, never in guest memory: one that ends late writes to memory that nothing
+    /// reads any more.
     landing: Region<Landing>,
 }
 

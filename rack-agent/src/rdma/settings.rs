@@ -27,8 +27,8 @@ pub struct Settings {
     pub fabric: Fabric,
     /// The same for the way from a VM's source to its target, which crosses core links.
     pub core: Fabric,
-    /// Name of the device (`rdma link` lists them). If none is given: the one that has the page server's address, else the
-    /// first whose port is up.
+    /// Name of the device (`rdma link` lists them). If none is given: the one that has the page
+    /// server's address, else the first whose port is up.
     pub device: Option<String>,
     /// Memory for contents that neighbours read, MiB; locked all the time.
     #[serde(deserialize_with = "setting::mib")]

@@ -43,8 +43,8 @@ pub struct Rdma {
 }
 
 impl Rdma {
-    /// Begins to use RDMA for the contents of this rack, unless it is off. `address` is the page server's. Must be called
-    /// within a runtime.
+    /// Begins to use RDMA for the contents of this rack, unless it is off. `address` is the page
+    /// server's. Must be called within a runtime.
     pub fn begin(settings: &Settings, address: IpAddr, rack: &Arc<Rack>) -> Option<Arc<Self>> {
         if settings.fabric == Fabric::Off {
             super::say_what_is_unused();
@@ -72,11 +72,8 @@ impl Rdma {
         let _ = self.device.subscribe().wait_for(Option::is_some).await;
     }
 
-    /// Serves a neighbour that reads, until its connection ends, the device is another, or VMs are no longer on their way
-    /// to it.
-    ///
-    /// # Errors
-    /// The connection's.
+    /// Serves a neighbour that reads, until its connection ends, the device is another, or VMs are
+    /// no longer on their way to it.
     pub async fn serve(
         &self,
         rack: Arc<Rack>,
@@ -94,7 +91,8 @@ impl Rdma {
         }
     }
 
-    /// A lane for a session to `target`, its address and name; none if the session has to use TCP. Cancel safe.
+    /// A lane for a session to `target`, its address and name; none if the session has to use TCP.
+    /// Cancel safe.
     pub async fn open_lane(
         &self,
         rack: &Rack,
@@ -105,7 +103,8 @@ impl Rdma {
         lane::open(self.opened(), rack, id, target).await
     }
 
-    /// Sets up the lane that the source of a migration has called for. Without RDMA over the core link it closes the connection.
+    /// Sets up the lane that the source of a migration has called for. Without RDMA over the core
+    /// link it closes the connection.
     pub async fn accept_lane(&self, rack: &Rack, id: MigrationId, control: Framed) {
         if let (Some(lanes), Some(opened)) = (&self.lanes, self.opened()) {
             lanes.accept(opened, (id, rack.own_host), control).await;

@@ -27,9 +27,6 @@ impl Rdma {
     }
 
     /// Cannot be called.
-    ///
-    /// # Errors
-    /// None.
     pub async fn serve(&self, _: Arc<Rack>, _: u32, _: Framed) -> Result<(), ConnError> {
         match *self {}
     }

@@ -26,15 +26,14 @@ use crate::{console, domains, preflight};
 
 /// Pause before an address is tried again that this host does not have.
 const LISTEN_AGAIN: Duration = Duration::from_millis(500);
-/// How often, and how many times, the list of the rack's members is looked at for a caller that is not in it.
+/// How often, and how many times, the list of the rack's members is looked at for a caller that is
+/// not in it.
 const MEMBER_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// See [`MEMBER_LOOK_EVERY`]: within the time that a caller waits for its greeting.
 const MEMBER_LOOKS: u32 = 20;
 
-/// Listens for callers. An address that this host does not have yet is waited for: networks may come up after the agent.
-///
-/// # Errors
-/// The address is in use, or not allowed.
+/// Listens for callers. An address that this host does not have yet is waited for: networks may
+/// come up after the agent.
 pub async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     let mut reported = false;
     loop {
@@ -100,7 +99,8 @@ async fn connection(
         Role::Neighbour => {
             welcome_member(&rack, hello.host_id, &peer, &mut writer).await?;
             let serving = neighbour(rack, hello.host_id, (reader, writer));
-            // It calls again, and shows its certificate anew. Sessions go on for as long as their VM takes.
+            // It calls again, and shows its certificate anew. Sessions go on for as long as their
+            // VM takes.
             timeout(age_limit, serving).await.unwrap_or(Ok(()))
         }
         Role::Reader => {
@@ -159,8 +159,8 @@ async fn welcome_member(
     conn::accept(writer, rack.own_host).await
 }
 
-/// Whether a caller is the member of the rack that it says it is. One that this host has not heard of yet may have got
-/// the new list of members earlier.
+/// Whether a caller is the member of the rack that it says it is. One that this host has not heard
+/// of yet may have got the new list of members earlier.
 async fn is_member(rack: &Rack, host_id: u32, peer: &Identity) -> bool {
     for _ in 0..MEMBER_LOOKS {
         if let Some(name) = rack.name_of(host_id) {
@@ -172,9 +172,6 @@ async fn is_member(rack: &Rack, host_id: u32, peer: &Identity) -> bool {
 }
 
 /// Answers a rack neighbour that was let in, until its connection ends.
-///
-/// # Errors
-/// The connection's.
 pub async fn neighbour(rack: Arc<Rack>, host_id: u32, framed: Framed) -> Result<(), ConnError> {
     Neighbour::new(rack, host_id, framed).run().await
 }
@@ -228,8 +225,8 @@ impl Neighbour {
         Ok(())
     }
 
-    /// Sends the contents that are here, to a host that VMs are on their way to; says of the others whether a session
-    /// still brings them.
+    /// Sends the contents that are here, to a host that VMs are on their way to; says of the others
+    /// whether a session still brings them.
     async fn fetch(&mut self, request: &FetchRequest) -> Result<(), ConnError> {
         if !self.rack.may_fetch(self.host_id) {
             let states = vec![FETCH_ABSENT; request.wanted.len()];

@@ -63,7 +63,8 @@ impl Caller {
     }
 }
 
-/// From the session whose VM stops, over the link between the hosts, to a session of the neighbour. Time is virtual.
+/// From the session whose VM stops, over the link between the hosts, to a session of the neighbour.
+/// Time is virtual.
 #[tokio::test(start_paused = true)]
 async fn a_neighbours_sessions_hold_back_while_a_vm_is_stopped() {
     let rack = |host| Arc::new(Rack::new(host, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
@@ -84,7 +85,8 @@ async fn a_neighbours_sessions_hold_back_while_a_vm_is_stopped() {
     }
 }
 
-/// Else VMs that come to a rack that was emptied are told that all is there already, and each page costs a round trip.
+/// Else VMs that come to a rack that was emptied are told that all is there already, and each page
+/// costs a round trip.
 #[tokio::test]
 async fn the_rack_forgets_what_a_memory_had_that_is_gone() {
     let rack = |host| {

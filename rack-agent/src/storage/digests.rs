@@ -48,11 +48,8 @@ impl Digests {
 }
 
 impl Storage {
-    /// The digest of a plain file. Takes as long as reading it does, unless that was done before. Cancel safe: the file is read
-    /// on, and its digest kept.
-    ///
-    /// # Errors
-    /// As [`Storage::open`]; the file has changed while it was read.
+    /// The digest of a plain file. Takes as long as reading it does, unless that was done before.
+    /// Cancel safe: the file is read on, and its digest kept.
     pub(crate) async fn digest(&self, path: &Path) -> Result<Digest, StorageError> {
         let file = self.identity(path).await?;
         let (known, storage, path) = (self.digests.of(file), self.clone(), path.to_owned());

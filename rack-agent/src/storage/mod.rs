@@ -1,6 +1,7 @@
-//! Access to shared storage. A call into storage that does not answer (NFS without its server) cannot be interrupted, so each
-//! runs in a thread of its own: not on the runtime, which would stop every session, nor in its blocking pool, for whose end it
-//! waits. The number of such threads is limited, and those that hang are counted.
+//! Access to shared storage. A call into storage that does not answer (NFS without its server)
+//! cannot be interrupted, so each runs in a thread of its own: not on the runtime, which would stop
+//! every session, nor in its blocking pool, for whose end it waits. The number of such threads is
+//! limited, and those that hang are counted.
 
 mod digests;
 
@@ -93,42 +94,27 @@ impl Storage {
     }
 
     /// Opens a file and closes it again. Takes no longer than [`STORAGE_LIMIT`]. Cancel safe.
-    ///
-    /// # Errors
-    /// As the kernel says, or [`StorageError::Hangs`], [`StorageError::Full`].
     pub async fn open(&self, path: &Path, writable: bool) -> Result<(), StorageError> {
         let open = move |path: &Path| OpenOptions::new().read(true).write(writable).open(path);
         self.ask(path, open).await.map(|_: File| ())
     }
 
     /// What tells a file from the one that replaces it. As [`Storage::open`].
-    ///
-    /// # Errors
-    /// As [`Storage::open`].
     pub async fn identity(&self, path: &Path) -> Result<FileId, StorageError> {
         self.ask(path, |path| fs::metadata(path).map(|about| FileId::of(&about))).await
     }
 
     /// Bytes that a file takes. As [`Storage::open`].
-    ///
-    /// # Errors
-    /// As [`Storage::open`].
     pub async fn taken(&self, path: &Path) -> Result<u64, StorageError> {
         self.ask(path, |path| fs::metadata(path).map(|about| about.blocks() * 512)).await
     }
 
     /// Where a path leads, as a policy asks. As [`Storage::open`].
-    ///
-    /// # Errors
-    /// As [`Storage::open`].
     pub async fn real(&self, path: &Path) -> Result<Option<PathBuf>, StorageError> {
         self.ask(path, |path| Ok(policy::real(path))).await
     }
 
     /// What keeps a user without rights of its own from a file or a folder. As [`Storage::open`].
-    ///
-    /// # Errors
-    /// As [`Storage::open`].
     pub(crate) async fn barred(
         &self,
         path: &Path,
@@ -138,17 +124,11 @@ impl Storage {
     }
 
     /// What tells a disk from others of its name. As [`Storage::open`].
-    ///
-    /// # Errors
-    /// As [`Storage::open`].
     pub(crate) async fn place(&self, path: &Path) -> Result<preflight::Place, StorageError> {
         self.ask(path, preflight::place).await
     }
 
     /// The images behind a qcow2 image. As [`Storage::open`].
-    ///
-    /// # Errors
-    /// As [`Storage::open`].
     pub(crate) async fn chain(&self, path: &Path) -> Result<Chain, StorageError> {
         self.ask(path, vm::chain).await
     }
@@ -167,9 +147,6 @@ impl Storage {
     }
 
     /// Makes a call into storage. Cancel safe: what it gives is then dropped by its own thread.
-    ///
-    /// # Errors
-    /// As [`Storage::open`].
     pub(crate) async fn ask_within<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -193,7 +170,8 @@ impl Storage {
         let (own, hung) = (path.to_owned(), self.hung.clone());
         let work = move || {
             let found = call(&own);
-            // In this order under the lock: a caller that gives up sees the answer, or is seen to have given up.
+            // In this order under the lock: a caller that gives up sees the answer, or is seen to
+            // have given up.
             let mut hung = hung.paths();
             let _ = answer.send(found);
             if let Some(at) = hung.iter().position(|known| *known == own) {

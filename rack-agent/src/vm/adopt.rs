@@ -27,8 +27,8 @@ use super::{
 };
 use crate::devices;
 
-/// How long a QEMU may take to answer: the one left in the completion of a migration is busy until it
-/// notices that its stream is closed. After that it is listed as unknown, and asked again.
+/// How long a QEMU may take to answer: the one left in the completion of a migration is busy until
+/// it notices that its stream is closed. After that it is listed as unknown, and asked again.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// Pause before a VM that could not be looked at is looked at again.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -40,18 +40,17 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 pub struct Adoption {
     /// VMs that are managed again, by name.
     pub adopted: Vec<String>,
-    /// VMs whose QEMU is gone. They are listed as dead until their operator starts or removes them, or the coordinator
-    /// says that they belong elsewhere.
+    /// VMs whose QEMU is gone. They are listed as dead until their operator starts or removes them,
+    /// or the coordinator says that they belong elsewhere.
     pub dead: Vec<DeadVm>,
-    /// VMs that could not be looked at yet. Each is listed as unknown and looked at again until it answers
-    /// or is gone: as long as its QEMU may run, it must not be taken for gone.
+    /// VMs that could not be looked at yet. Each is listed as unknown and looked at again until it
+    /// answers or is gone: as long as its QEMU may run, it must not be taken for gone.
     pub unreachable: Vec<(String, VmError)>,
 }
 
 /// A VM that died while no agent watched.
 #[derive(Debug)]
 pub struct DeadVm {
-    /// Its name.
     pub name: String,
     /// What was written down about it.
     pub status: Status,
@@ -173,7 +172,8 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     if let Some(id) = &id {
         Precedence::end_of_before(id.pid);
     }
-    // Its own word: an agent of an earlier version has not written it down. Of a VM of others nothing follows from it.
+    // Its own word: an agent of an earlier version has not written it down. Of a VM of others
+    // nothing follows from it.
     let uid = process.as_ref().filter(|_| !status.attached).and_then(QemuProcess::other_uid);
     if (&id, uid) != (&status.process, status.uid) {
         status.process = id;
@@ -281,7 +281,8 @@ async fn settle(
     }
 }
 
-/// What QEMU makes of a migration whose source session was lost with its task; waits as long as it does not answer.
+/// What QEMU makes of a migration whose source session was lost with its task; waits as long as it
+/// does not answer.
 pub(super) async fn after_loss(vm: &Vm) -> Outcome {
     loop {
         let seen = tokio::select! {

@@ -1,5 +1,6 @@
-//! File descriptors for QEMU: its user has no access to the host's files, so the agent opens them after checking the host's
-//! policy. QEMU finds each under the number that it has here; the numbers go into its arguments.
+//! File descriptors for QEMU: its user has no access to the host's files, so the agent opens them
+//! after checking the host's policy. QEMU finds each under the number that it has here; the numbers
+//! go into its arguments.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -24,7 +25,8 @@ use crate::storage::Storage;
 
 /// Longest kernel or initrd that is copied.
 const COPY_BYTES_MAX: u64 = 1 << 30;
-/// Opening, and copying, may take longer than a look at storage: the policy has looked at the same files before.
+/// Opening, and copying, may take longer than a look at storage: the policy has looked at the same
+/// files before.
 const OPEN_LIMIT: Duration = Duration::from_secs(10);
 
 /// The numbers of what a QEMU has open.
@@ -34,7 +36,8 @@ pub struct Descriptors {
     pub qmp: RawFd,
     /// The guest's memory, if it is a memfd.
     pub memory: Option<RawFd>,
-    /// Its log once more, so that an argument has the log's path: by it the agent finds a QEMU that it has not written down.
+    /// Its log once more, so that an argument has the log's path: by it the agent finds a QEMU that
+    /// it has not written down.
     pub log: RawFd,
     /// File, or bound socket, of the serial port.
     pub serial: Option<RawFd>,
@@ -73,8 +76,9 @@ pub(super) struct Opened {
 }
 
 impl Opened {
-    /// Opens everything that a QEMU of this spec needs. Storage may not answer: within its limits. Tap devices that are not there
-    /// are made for a VM that starts: one that arrives would lose its network. Cancel safe.
+    /// Opens everything that a QEMU of this spec needs. Storage may not answer: within its limits.
+    /// Tap devices that are not there are made for a VM that starts: one that arrives would lose
+    /// its network. Cancel safe.
     pub(super) async fn of(
         spec: &VmSpec,
         dir: &VmDir,
@@ -149,8 +153,8 @@ impl Opened {
     }
 }
 
-/// Files that a spec names are opened by the host's policy. Folders of firmware, and files of most further arguments, are not:
-/// QEMU opens them, as a user without rights.
+/// Files that a spec names are opened by the host's policy. Folders of firmware, and files of most
+/// further arguments, are not: QEMU opens them, as a user without rights.
 struct Opening<'a> {
     vm: &'a str,
     storage: &'a Storage,
@@ -229,7 +233,8 @@ impl Opening<'_> {
         Ok(Some(self.ask(&whole, open).await?.into()))
     }
 
-    /// Flash is opened again, by the number of its descriptor: whether QEMU's user may write to it, the kernel says.
+    /// Flash is opened again, by the number of its descriptor: whether QEMU's user may write to it,
+    /// the kernel says.
     async fn firmware(&self, firmware: &Firmware<'_>) -> Result<File, VmError> {
         let policy = self.policy.for_firmware();
         if !firmware.is_flash {
@@ -239,7 +244,8 @@ impl Opening<'_> {
         self.ask(&firmware.path, open).await
     }
 
-    /// A file that QEMU opens again, by the number of its descriptor: the kernel then asks whether QEMU's user may read it.
+    /// A file that QEMU opens again, by the number of its descriptor: the kernel then asks whether
+    /// QEMU's user may read it.
     async fn readable(&self, path: &Path) -> Result<File, VmError> {
         let policy = self.policy.clone();
         self.ask(path, move |path| {
@@ -278,7 +284,8 @@ fn copied(file: File) -> io::Result<File> {
     Ok(copy)
 }
 
-/// A socket with this name on which QEMU will listen. One that an earlier QEMU has left is replaced.
+/// A socket with this name on which QEMU will listen. One that an earlier QEMU has left is
+/// replaced.
 fn bind(path: &Path) -> io::Result<OwnedFd> {
     if fs::symlink_metadata(path).is_ok_and(|about| about.file_type().is_socket()) {
         fs::remove_file(path)?;
@@ -289,8 +296,9 @@ fn bind(path: &Path) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Opens a tap device as QEMU itself would: with headers that tell of offloads, which a VM that arrives may want. Its owner and
-/// the device's state stay as they are. One that the kernel makes ends with the VM.
+/// Opens a tap device as QEMU itself would: with headers that tell of offloads, which a VM that
+/// arrives may want. Its owner and the device's state stay as they are. One that the kernel makes
+/// ends with the VM.
 fn open_tap(name: &str, queues: u16, make: bool) -> io::Result<Vec<OwnedFd>> {
     use rustix::net::{netdevice, socket};
     let any = socket(AddressFamily::INET, SocketType::DGRAM, None)?;
@@ -329,7 +337,8 @@ pub(super) fn own_path(number: RawFd) -> PathBuf {
     format!("/proc/self/fd/{number}").into()
 }
 
-/// A value of QEMU's option that adds a descriptor to a set. `what` is for people, in `ps` and `query-fdsets`.
+/// A value of QEMU's option that adds a descriptor to a set. `what` is for people, in `ps` and
+/// `query-fdsets`.
 pub(super) fn added(number: RawFd, set: usize, what: &OsString) -> OsString {
     let mut value = OsString::from(format!("fd={number},set={set},opaque="));
     value.push(what);

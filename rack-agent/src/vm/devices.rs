@@ -1,7 +1,9 @@
-//! Devices of the host in a VM. A VM releases those that do not migrate before it moves, and gets others of their kinds at its target.
+//! Devices of the host in a VM. A VM releases those that do not migrate before it moves, and gets
+//! others of their kinds at its target.
 //!
-//! Invariant: a VM that belongs here and takes part in no migration has all its devices, and does not stay shut down for want of them.
-//! What a VM has is only known to its QEMU; so whoever is killed, the next look there tells what is left to do.
+//! Invariant: a VM that belongs here and takes part in no migration has all its devices, and does
+//! not stay shut down for want of them. What a VM has is only known to its QEMU; so whoever is
+//! killed, the next look there tells what is left to do.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +26,8 @@ use crate::devices::vfio;
 pub const RELEASE_LIMIT: Duration = Duration::from_secs(30);
 /// A guest shuts down within this.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(300);
-/// Some guests take only a second press of the power button: the first one wakes them, or comes too early.
+/// Some guests take only a second press of the power button: the first one wakes them, or comes too
+/// early.
 const PRESS_EVERY: Duration = Duration::from_secs(30);
 /// A guest that shuts down so long after its move began does so by itself.
 const LATE_LIMIT: Duration = Duration::from_secs(900);
@@ -44,8 +47,8 @@ fn id(n: usize) -> String {
     format!("device{n}")
 }
 
-/// Whether a VM that does not run was shut down for its move, or before its first start. One in another state has a guest that would
-/// lose what it has not written: it is never reset.
+/// Whether a VM that does not run was shut down for its move, or before its first start. One in
+/// another state has a guest that would lose what it has not written: it is never reset.
 fn is_off(spec: &VmSpec, state: &RunState) -> bool {
     let off = matches!(state, RunState::Prelaunch | RunState::Shutdown | RunState::PostMigrate);
     spec.moves_off() && off
@@ -121,8 +124,8 @@ impl<'a> Given<'a> {
         }
     }
 
-    /// Makes a VM that was shut down for its move ready to boot. It boots without a device that cannot be plugged in: people can reach
-    /// it then.
+    /// Makes a VM that was shut down for its move ready to boot. It boots without a device that
+    /// cannot be plugged in: people can reach it then.
     pub(super) async fn ready_to_boot(self, qmp: &Qmp, vm: &str) -> Result<(), QmpError> {
         if let Err(error) = self.plug(qmp).await {
             warn!(vm, error = %causes(&error), "the VM boots without a device");
@@ -145,11 +148,8 @@ impl Vm {
         alone
     }
 
-    /// Has the VM release its devices: its guest does while it runs, or shuts down before. Cancel safe: what is released comes
-    /// back when the VM stays.
-    ///
-    /// # Errors
-    /// The guest does not do it in time, or QEMU refuses.
+    /// Has the VM release its devices: its guest does while it runs, or shuts down before. Cancel
+    /// safe: what is released comes back when the VM stays.
     pub async fn release_devices(self: &Arc<Self>) -> Result<(), VmError> {
         if self.spec().devices().iter().all(|device| device.migrates) {
             return Ok(());
@@ -177,7 +177,8 @@ impl Vm {
             given.take_back().await;
             self.empty_memory().await;
             if !self.spec().moves_off() {
-                // Bridges have learned its address at the card of the function: they drop what comes for its virtio card.
+                // Bridges have learned its address at the card of the function: they drop what
+                // comes for its virtio card.
                 let _ = qmp.announce_self().await;
             }
         }
@@ -191,7 +192,8 @@ impl Vm {
         })
     }
 
-    /// Nothing reads the memory of a VM that is off again, and it would cross the core link. No device may use it any more.
+    /// Nothing reads the memory of a VM that is off again, and it would cross the core link. No
+    /// device may use it any more.
     async fn empty_memory(&self) {
         // Huge pages that are given back may not be there for the VM if it stays.
         let memory = self.memory().filter(|memory| self.spec().moves_off() && !memory.is_huge());
@@ -237,7 +239,8 @@ impl Vm {
         Err(VmError::NotShutDown { name: self.name().to_owned(), limit: SHUTDOWN_LIMIT })
     }
 
-    /// A guest that shuts down late, when its move was given up, boots again. From some time on it stays off.
+    /// A guest that shuts down late, when its move was given up, boots again. From some time on it
+    /// stays off.
     pub(super) fn ends_with_guest_later(self: &Arc<Self>) {
         if !self.spec().moves_off() {
             return;
@@ -258,11 +261,8 @@ impl Vm {
         });
     }
 
-    /// Plugs in the devices of a VM that was shut down for its move and is about to boot. One that runs on gets them
-    /// afterwards.
-    ///
-    /// # Errors
-    /// Trouble with QMP.
+    /// Plugs in the devices of a VM that was shut down for its move and is about to boot. One that
+    /// runs on gets them afterwards.
     pub async fn ready_to_boot(&self) -> Result<(), VmError> {
         let Some(qmp) = self.qmp().filter(|_| self.spec().moves_off()) else { return Ok(()) };
         if !is_off(self.spec(), &qmp.run_state().await.of_vm(self.name())?) {
@@ -280,8 +280,9 @@ impl Vm {
         self.complete();
     }
 
-    /// Gives the VM the devices that it lacks, if it belongs here and takes part in no migration; one that was shut down for them
-    /// boots. Tries until that is done. For domains [`crate::domains::functions`] does.
+    /// Gives the VM the devices that it lacks, if it belongs here and takes part in no migration;
+    /// one that was shut down for them boots. Tries until that is done. For domains
+    /// [`crate::domains::functions`] does.
     pub(super) fn complete(self: &Arc<Self>) {
         if self.spec().devices().is_empty() || self.qmp().is_none() {
             return;

@@ -73,7 +73,6 @@ pub enum VmError {
     Unseen {
         /// Name of the VM.
         name: String,
-        /// The path.
         unseen: Unseen,
     },
     /// The VM does not fit into the memory for guests.
@@ -94,7 +93,6 @@ pub enum VmError {
     InMigration {
         /// Name of the VM.
         name: String,
-        /// The migration.
         migration: MigrationId,
     },
     /// The agent's rules do not allow what was asked of the VM.
@@ -115,9 +113,7 @@ pub enum VmError {
     Open {
         /// Name of the VM.
         name: String,
-        /// The file.
         path: PathBuf,
-        /// Why.
         source: StorageError,
     },
     /// A tap device cannot be opened for QEMU.
@@ -129,7 +125,6 @@ pub enum VmError {
         name: String,
         /// Name of the device.
         tap: String,
-        /// Why.
         source: io::Error,
     },
     /// Each uid for QEMUs belongs to another VM.
@@ -145,7 +140,6 @@ pub enum VmError {
     Device {
         /// Name of the VM.
         name: String,
-        /// Why.
         source: NoDevice,
     },
     /// The guest keeps its devices.
@@ -186,7 +180,6 @@ pub enum VmError {
     Spawn {
         /// Path of the program.
         program: PathBuf,
-        /// Why.
         source: io::Error,
     },
     /// A process did not end although it was killed (stuck in the kernel).
@@ -237,7 +230,6 @@ pub enum VmError {
     NotThere {
         /// Name of the VM.
         name: String,
-        /// Why.
         source: QmpError,
     },
     /// The QEMU that a spec wants to attach to has a manager with a database of its own.
@@ -261,7 +253,6 @@ pub enum VmError {
     Domain {
         /// Name of the domain.
         name: String,
-        /// What is wrong.
         why: String,
     },
     /// Its driver has failed.
@@ -269,7 +260,6 @@ pub enum VmError {
     Driver {
         /// Name of the VM.
         name: String,
-        /// Why.
         source: DriverError,
     },
     /// Another agent uses the state directory.
@@ -286,18 +276,12 @@ pub enum VmError {
     },
     /// A file of the state directory cannot be read or written.
     #[error("cannot use {}", path.display())]
-    State {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    State { path: PathBuf, source: io::Error },
     /// A process cannot be watched or killed.
     #[error("cannot control process {pid}")]
     Process {
         /// The process.
         pid: u32,
-        /// Why.
         source: io::Error,
     },
     /// Trouble with its monitor.
@@ -305,7 +289,6 @@ pub enum VmError {
     Qmp {
         /// Name of the VM.
         name: String,
-        /// Why.
         source: QmpError,
     },
     /// QEMU failed while it was being started, and has said something.
@@ -323,7 +306,6 @@ pub enum VmError {
     Memory {
         /// Name of the VM.
         name: String,
-        /// Why.
         source: MemoryError,
     },
     /// The task that worked on the VM was ended with the agent.

@@ -1,5 +1,5 @@
-//! The operator's migration settings of a QEMU: saved before a migration changes them, restored if the VM stays. If an agent
-//! is killed in between, the next one restores them.
+//! The operator's migration settings of a QEMU: saved before a migration changes them, restored if
+//! the VM stays. If an agent is killed in between, the next one restores them.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,7 +12,8 @@ use super::{VmDir, VmError};
 
 const FILE: &str = "migration-settings.json";
 
-/// Writes down how a QEMU migrates. What is written down already stays: a move before this one has not given it back.
+/// Writes down how a QEMU migrates. What is written down already stays: a move before this one has
+/// not given it back.
 pub(super) async fn keep(driver: &dyn Driver, name: &str, dir: &VmDir) -> Result<(), VmError> {
     if dir.path().join(FILE).exists() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Backing files of qcow2 images, found as QEMU finds them. Their names are in headers, which may come from anywhere: only
-//! plain files and block devices are opened.
+//! Backing files of qcow2 images, found as QEMU finds them. Their names are in headers, which may
+//! come from anywhere: only plain files and block devices are opened.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -26,7 +26,6 @@ const DATA_FILE: u32 = 0x4441_5441;
 /// The image that another one is based on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
-    /// Where it is.
     pub path: PathBuf,
     /// QEMU's name of its format.
     pub format: String,
@@ -50,8 +49,8 @@ struct Written {
     format: Option<String>,
 }
 
-/// The base of an open qcow2 image, if its header has a relative name: QEMU, which is given the image by a number, could not
-/// tell where that leads. Blocks.
+/// The base of an open qcow2 image, if its header has a relative name: QEMU, which is given the
+/// image by a number, could not tell where that leads. Blocks.
 pub(super) fn relative_base(image: &File, path: &Path) -> io::Result<Option<Base>> {
     let Some(Written { name, format }) = base_of(image)? else { return Ok(None) };
     if name.is_absolute() {
@@ -79,9 +78,6 @@ pub(super) fn is_qcow2(file: &File) -> io::Result<bool> {
 }
 
 /// All images behind a qcow2 image. Blocks.
-///
-/// # Errors
-/// The image itself cannot be read.
 pub(crate) fn chain(path: &Path) -> io::Result<Chain> {
     let mut chain = Chain::default();
     let mut base = base_of(&open(path)?)?.map(|base| (beside(path, &base.name), base.format));
@@ -111,7 +107,8 @@ fn beside(image: &Path, name: &Path) -> PathBuf {
     image.parent().unwrap_or(Path::new("/")).join(name)
 }
 
-/// Opens a plain file or a block device: a FIFO would hang, and some devices act when they are opened.
+/// Opens a plain file or a block device: a FIFO would hang, and some devices act when they are
+/// opened.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
     let found = File::from(openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
     let kind = found.metadata()?.file_type();

@@ -1,5 +1,6 @@
-//! Identity of an agent's installation: `installation.json`, created with the state directory. A cloned image has the name,
-//! the certificate and this file of another host; only the machine distinguishes it.
+//! Identity of an agent's installation: `installation.json`, created with the state directory. A
+//! cloned image has the name, the certificate and this file of another host; only the machine
+//! distinguishes it.
 
 use std::fs;
 use std::io;
@@ -23,9 +24,6 @@ pub(super) struct Installation {
 
 impl Installation {
     /// Reads it, or makes it, durably.
-    ///
-    /// # Errors
-    /// It was made on another machine, or cannot be read or written.
     pub(super) fn open(state_dir: &Path) -> Result<Self, VmError> {
         let machine = fs::read_to_string(MACHINE).unwrap_or_default().trim().to_owned();
         Self::open_on(state_dir, machine)

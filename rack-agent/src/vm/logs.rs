@@ -1,7 +1,8 @@
-//! The logs of VMs: what guests write to their serial ports, and what QEMU itself says. QEMU appends to plain files, so it
-//! neither waits for an agent nor loses a word when there is none; the agent keeps the files small. A file that has grown
-//! past its limit is copied to `NAME.1`, in place of the one before, and cut to nothing: what a dying guest said last is on
-//! the disk. What is written in the moment between copy and cut is lost.
+//! The logs of VMs: what guests write to their serial ports, and what QEMU itself says. QEMU
+//! appends to plain files, so it neither waits for an agent nor loses a word when there is none;
+//! the agent keeps the files small. A file that has grown past its limit is copied to `NAME.1`, in
+//! place of the one before, and cut to nothing: what a dying guest said last is on the disk. What
+//! is written in the moment between copy and cut is lost.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -68,9 +69,6 @@ fn cut(log: &Path, limit: u64) -> io::Result<bool> {
 }
 
 /// The last `limit` bytes of a log, and of what was in it before it was cut.
-///
-/// # Errors
-/// It cannot be read.
 pub fn end_of(log: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let mut end = Vec::new();
     for log in [log, &named(log, ".1")] {
@@ -91,15 +89,13 @@ pub fn end_of(log: &Path, limit: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Puts this in the place of what was in a log before it was cut. What is there already stays.
-///
-/// # Errors
-/// There is something, or it cannot be written.
 pub fn precede(log: &Path, words: &[u8]) -> io::Result<()> {
     let old = named(log, ".1");
     File::options().write(true).create_new(true).mode(0o600).open(old)?.write_all(words)
 }
 
-/// Opens a log that is a plain file of its own name alone: QEMU's user may write to the folder, and the agent is root.
+/// Opens a log that is a plain file of its own name alone: QEMU's user may write to the folder, and
+/// the agent is root.
 fn careful(log: &Path, options: &mut OpenOptions) -> io::Result<File> {
     // A pipe in its place must not hang, nor a link lead elsewhere.
     let careful = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();

@@ -31,7 +31,8 @@ use super::{
     QemuProcess, Role, Standing, Status, VmDir, VmError, VmSpec, VmState, Writing, found, managers,
 };
 
-/// How long a QEMU may take to tell its state before that is unknown: messages to the coordinator wait for lists.
+/// How long a QEMU may take to tell its state before that is unknown: messages to the coordinator
+/// wait for lists.
 pub(super) const OBSERVE_LIMIT: Duration = Duration::from_millis(300);
 /// A monitor whose QEMU has ended closes within this.
 const LAST_WORDS: Duration = Duration::from_secs(1);
@@ -39,7 +40,6 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 /// What a host tells about a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmSummary {
-    /// Its name.
     pub name: String,
     /// Of a domain: what tells it from others of its name.
     pub uuid: Option<String>,
@@ -84,7 +84,8 @@ pub struct Vm {
     known: Mutex<Known>,
     /// This agent has let it run, or an earlier one may have.
     let_run: Arc<AtomicBool>,
-    /// QEMU's word for its shutdown, after which it lives on with `-no-shutdown`. Held for a copy only.
+    /// QEMU's word for its shutdown, after which it lives on with `-no-shutdown`. Held for a copy
+    /// only.
     shutdown: Mutex<Option<String>>,
     /// It was to run here, and nobody can tell whether it did.
     in_doubt: AtomicBool,
@@ -147,7 +148,6 @@ impl Vm {
         vm
     }
 
-    /// Its name.
     #[must_use]
     pub fn name(&self) -> &str {
         self.spec.name()
@@ -159,22 +159,22 @@ impl Vm {
         &self.spec
     }
 
-    /// The VM's QEMU; `None` if it was started outside of Rackferry and cannot be told from its socket.
+    /// The VM's QEMU; `None` if it was started outside of Rackferry and cannot be told from its
+    /// socket.
     #[must_use]
     pub fn process(&self) -> Option<&QemuProcess> {
         self.process.as_deref()
     }
 
-    /// Refuses an attached VM that belongs to a manager with a database of its own: earlier agents have attached those.
-    ///
-    /// # Errors
-    /// It does.
+    /// Refuses an attached VM that belongs to a manager with a database of its own: earlier agents
+    /// have attached those.
     pub fn has_no_other_manager(&self) -> Result<(), VmError> {
         let process = self.process().filter(|_| self.status().attached);
         managers::refuse(self.name(), process.map(|process| process.id().pid))
     }
 
-    /// Its QEMU's monitor, unless libvirt has that. Not to be kept for long: a lost connection is replaced by a new one here.
+    /// Its QEMU's monitor, unless libvirt has that. Not to be kept for long: a lost connection is
+    /// replaced by a new one here.
     #[must_use]
     pub fn qmp(&self) -> Option<Qmp> {
         (&*self.driver as &dyn Any).downcast_ref().map(QemuDriver::qmp)
@@ -187,9 +187,6 @@ impl Vm {
     }
 
     /// Checks that it can begin a migration; its QEMU's version, and what runs its CPUs.
-    ///
-    /// # Errors
-    /// It cannot, or its QEMU does not answer.
     pub async fn check_source(&self) -> Result<(QemuVersion, Accelerator), DriverError> {
         Ok((self.driver.version(), self.driver.check_source().await?))
     }
@@ -207,18 +204,12 @@ impl Vm {
     }
 
     /// The VM as the session drives it that sends it.
-    ///
-    /// # Errors
-    /// It is a domain that was not offered to a target.
     pub fn leaving(&self) -> Result<Arc<dyn LeavingVm>, VmError> {
         let socket = self.reaches_agent().then(|| self.departure_socket());
         self.driver.leave(self.way(socket)).of_vm(self.name())
     }
 
     /// The VM as the session drives it that receives it.
-    ///
-    /// # Errors
-    /// It is a domain that libvirt does not wait for.
     pub fn arriving(&self) -> Result<Arc<dyn ArrivingVm>, VmError> {
         self.driver.arrive(self.way(Some(self.arrival_socket()))).of_vm(self.name())
     }
@@ -233,22 +224,21 @@ impl Vm {
         self.driver.look(limit).await.is_ok()
     }
 
-    /// Its QEMU can connect to sockets of this agent. One that others have started as another user passes no folder of it.
+    /// Its QEMU can connect to sockets of this agent. One that others have started as another user
+    /// passes no folder of it.
     fn reaches_agent(&self) -> bool {
         let same_user = |process: &QemuProcess| process.other_uid().is_none();
         !self.status().attached || self.process().is_some_and(same_user)
     }
 
-    /// Writes down how its QEMU migrates as its operator has set it, before a move sets other things.
-    ///
-    /// # Errors
-    /// QEMU does not answer, or the state directory cannot be written.
+    /// Writes down how its QEMU migrates as its operator has set it, before a move sets other
+    /// things.
     pub async fn keep_settings(&self) -> Result<(), VmError> {
         found::keep(&*self.driver, self.name(), &self.dir).await
     }
 
-    /// Gives its QEMU back what [`Vm::keep_settings`] has written down. If that fails it is tried again after the next move, and by
-    /// the next agent.
+    /// Gives its QEMU back what [`Vm::keep_settings`] has written down. If that fails it is tried
+    /// again after the next move, and by the next agent.
     pub async fn give_settings_back(&self) {
         if let Err(error) = found::give_back(&*self.driver, self.name(), &self.dir).await {
             warn!(vm = self.name(), %error, "cannot restore QEMU's own migration settings");
@@ -296,7 +286,8 @@ impl Vm {
         self.shutdown_reason().as_deref() == Some("guest-shutdown")
     }
 
-    /// Why its QEMU ended or is about to, in QEMU's own word, e.g. `guest-panic`. None if it was not told: QEMU was killed.
+    /// Why its QEMU ended or is about to, in QEMU's own word, e.g. `guest-panic`. None if it was
+    /// not told: QEMU was killed.
     #[must_use]
     pub fn shutdown_reason(&self) -> Option<String> {
         locked(&self.shutdown).clone()
@@ -340,7 +331,8 @@ impl Vm {
     /// Cancel safe: once polled it is carried out.
     ///
     /// # Errors
-    /// The state directory cannot be written; what is a fact holds all the same, as long as this agent lives.
+    /// The state directory cannot be written; what is a fact holds all the same, as long as this
+    /// agent lives.
     pub async fn write(self: &Arc<Self>, writing: Writing) -> Result<(), VmError> {
         let vm = Arc::clone(self);
         let update = move || {
@@ -376,7 +368,8 @@ impl Vm {
         locked(&self.known).note(state);
     }
 
-    /// What it does now; unknown if QEMU does not answer within 300 ms, unless it has stopped for good. Cancel safe.
+    /// What it does now; unknown if QEMU does not answer within 300 ms, unless it has stopped for
+    /// good. Cancel safe.
     pub async fn run_state(&self) -> VmState {
         if self.is_dead() {
             return VmState::Dead;
@@ -391,7 +384,8 @@ impl Vm {
         locked(&self.known).answered(asked, answer)
     }
 
-    /// What became of it after its source session was lost with its task, as its QEMU says; waits until it does. Cancel safe.
+    /// What became of it after its source session was lost with its task, as its QEMU says; waits
+    /// until it does. Cancel safe.
     pub async fn after_loss(&self) -> Outcome {
         super::adopt::after_loss(self).await
     }

@@ -1,5 +1,5 @@
-//! Managers that start QEMUs without this host's libvirt. Each has a database of its own, and would start a second copy of a VM
-//! that has moved without it.
+//! Managers that start QEMUs without this host's libvirt. Each has a database of its own, and would
+//! start a second copy of a VM that has moved without it.
 
 use std::fs;
 

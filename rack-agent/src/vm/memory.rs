@@ -24,7 +24,8 @@ impl Memory {
         Self(Mutex::new(Some(Arc::new(memory))))
     }
 
-    /// The memory of a QEMU that has set up its machine. A VM whose memory the agent cannot reach runs and moves all the same.
+    /// The memory of a QEMU that has set up its machine. A VM whose memory the agent cannot reach
+    /// runs and moves all the same.
     pub(super) async fn find(
         spec: &VmSpec,
         status: &Status,
@@ -32,7 +33,8 @@ impl Memory {
     ) -> Result<Self, VmError> {
         let Some(process) = process else { return Ok(Self::default()) };
         let (pid, bytes) = (process.id().pid, spec.memory_bytes());
-        // Earlier agents have noted the memfds of domains, too, which QEMU may have mapped privately.
+        // Earlier agents have noted the memfds of domains, too, which QEMU may have mapped
+        // privately.
         if let Some(memfd) = status.memfd.as_ref().filter(|_| !spec.is_domain()) {
             let file = MemoryFile::open_of_process(pid, memfd, bytes).of_vm(spec.name())?;
             return Ok(Self::new(file.into()));

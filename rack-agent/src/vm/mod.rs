@@ -1,9 +1,10 @@
 //! The VMs of this host: specs, QEMU processes, and files that outlive the agent.
 //!
-//! A VM is described by a [`VmSpec`]. The agent makes its memory as a memfd, opens its files, and starts QEMU with them, as a
-//! user and in a session of its own, so that it goes on when the agent ends; everything needed to find it again lies in the
-//! state directory. [`VmManager`] is the door: it starts, prepares, adopts, lists and ends VMs. What may be done to one, and
-//! when, are the rules of `rackferry_agent_core`.
+//! A VM is described by a [`VmSpec`]. The agent makes its memory as a memfd, opens its files, and
+//! starts QEMU with them, as a user and in a session of its own, so that it goes on when the agent
+//! ends; everything needed to find it again lies in the state directory. [`VmManager`] is the door:
+//! it starts, prepares, adopts, lists and ends VMs. What may be done to one, and when, are the
+//! rules of `rackferry_agent_core`.
 
 mod adopt;
 mod descriptors;

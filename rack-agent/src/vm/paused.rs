@@ -1,5 +1,5 @@
-//! VMs that are paused when they move, and stay so. QEMU calls every VM paused that it has loaded, so both agents note it.
-//! libvirt does that itself for domains.
+//! VMs that are paused when they move, and stay so. QEMU calls every VM paused that it has loaded,
+//! so both agents note it. libvirt does that itself for domains.
 
 use std::fs;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use super::{Standing, Vm, VmDir, VmError, write_durably};
 /// In the folder of the VM; has the number of the migration.
 const NOTE: &str = "paused";
 
-/// Before 10.0 a QEMU that has arrived paused crashes at the end of its next migration: its disks are inactive already. Nothing
-/// tells whether it has run since.
+/// Before 10.0 a QEMU that has arrived paused crashes at the end of its next migration: its disks
+/// are inactive already. Nothing tells whether it has run since.
 pub(super) fn may_crash(version: QemuVersion, pid: Option<u32>) -> bool {
     let command = pid.and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
     let has_arrived =
@@ -39,7 +39,8 @@ pub(super) async fn go_on(
 }
 
 impl Vm {
-    /// Whether it is paused, and can move so: by its operator, not by a fault. A paused guest releases no device.
+    /// Whether it is paused, and can move so: by its operator, not by a fault. A paused guest
+    /// releases no device.
     pub async fn moves_paused(&self) -> bool {
         let Some(qmp) = self.qmp() else {
             let Some(driver) = self.domain() else { return false };
@@ -52,9 +53,6 @@ impl Vm {
     }
 
     /// Notes that it stays paused in the migration that it takes part in.
-    ///
-    /// # Errors
-    /// The state directory cannot be written.
     pub async fn note_paused(self: &Arc<Self>) -> Result<(), VmError> {
         let migration = self.status().standing.mark.map(|mark| mark.migration.to_string());
         let (vm, text) = (self.clone(), migration.unwrap_or_default());

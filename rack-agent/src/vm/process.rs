@@ -1,5 +1,5 @@
-//! QEMU processes that outlive the agent. A process is identified by pid, start time and boot, and held by a pidfd: another
-//! process with a reused pid is never killed.
+//! QEMU processes that outlive the agent. A process is identified by pid, start time and boot, and
+//! held by a pidfd: another process with a reused pid is never killed.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -61,9 +61,6 @@ pub struct QemuProcess {
 
 impl QemuProcess {
     /// Starts a program in a session of its own.
-    ///
-    /// # Errors
-    /// The program cannot be run.
     pub fn spawn(start: Start) -> Result<Self, VmError> {
         let Start { argv, log, folder, descriptors, user } = start;
         let program = Path::new(argv.first().map_or("".as_ref(), OsString::as_os_str));
@@ -97,9 +94,6 @@ impl QemuProcess {
     }
 
     /// The process with this pid now, `None` if there is none (or a dead one that was not reaped).
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn of_pid(pid: u32) -> Result<Option<Self>, VmError> {
         let failed = |source| VmError::Process { pid, source };
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
@@ -119,17 +113,12 @@ impl QemuProcess {
     }
 
     /// The process `id` if it still lives.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn find(id: &ProcessId) -> Result<Option<Self>, VmError> {
         Ok(Self::of_pid(id.pid)?.filter(|process| process.id == *id))
     }
 
-    /// The process whose command line has such an argument: finds a QEMU that was started but not written down.
-    ///
-    /// # Errors
-    /// /proc cannot be read.
+    /// The process whose command line has such an argument: finds a QEMU that was started but not
+    /// written down.
     pub fn with_argument(wanted: impl Fn(&[u8]) -> bool) -> Result<Option<Self>, VmError> {
         let entries = fs::read_dir("/proc");
         let entries = entries.map_err(|source| VmError::Process { pid: 0, source })?;
@@ -178,9 +167,6 @@ impl QemuProcess {
     }
 
     /// Waits until it is dead, and reaps it if it is our child. Cancel safe.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub async fn gone(&self) -> Result<(), VmError> {
         let failed = |source| VmError::Process { pid: self.id.pid, source };
         // Never cleared: a pidfd that is readable stays so.
@@ -194,9 +180,6 @@ impl QemuProcess {
     /// Kills it and waits until it is dead.
     ///
     /// Cancel safe: the signal stays sent.
-    ///
-    /// # Errors
-    /// It does not end within 30 s.
     pub async fn kill(&self) -> Result<(), VmError> {
         let pid = self.id.pid;
         match pidfd_send_signal(self.pidfd.get_ref(), Signal::KILL) {
@@ -226,7 +209,8 @@ pub(super) struct Stat {
 }
 
 impl Stat {
-    /// Reads it in a folder like `/proc`: fields 4 and 22, counted behind the name, which may hold anything.
+    /// Reads it in a folder like `/proc`: fields 4 and 22, counted behind the name, which may hold
+    /// anything.
     pub(super) fn read(proc: &Path, pid: u32) -> Option<Self> {
         let stat = fs::read_to_string(proc.join(pid.to_string()).join("stat")).ok()?;
         let mut fields = stat.get(stat.rfind(')')? + 1..)?.split_ascii_whitespace();

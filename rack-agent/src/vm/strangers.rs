@@ -1,5 +1,5 @@
-//! QEMUs on this host that its agent does not manage: a host that has one is not empty. Others have started them, or an
-//! earlier installation of the agent.
+//! QEMUs on this host that its agent does not manage: a host that has one is not empty. Others have
+//! started them, or an earlier installation of the agent.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -17,7 +17,8 @@ use super::process::Stat;
 use super::spec::{is_of, is_of_an_agent};
 use super::{VmDir, managers};
 
-/// How long what was seen holds: a look goes through all processes of the host, and takes some 4 µs for each.
+/// How long what was seen holds: a look goes through all processes of the host, and takes some 4 µs
+/// for each.
 const HOLDS: Duration = Duration::from_secs(1);
 /// Clock ticks in a second, as /proc counts them on every machine.
 const TICKS: u64 = 100;
@@ -58,7 +59,8 @@ impl Strangers {
     pub async fn look(&self, managed: Managed) -> Vec<Stranger> {
         let mut last = self.0.lock().await;
         if let Some((_, seen)) = last.as_ref().filter(|(at, _)| at.elapsed() < HOLDS) {
-            // One that has ended since is none any more, nor is a domain that the agent has begun to manage.
+            // One that has ended since is none any more, nor is a domain that the agent has begun
+            // to manage.
             let lives = |one: &&Stranger| process(Path::new("/proc"), one.pid).is_some();
             let unmanaged = seen.iter().filter(|one| !managed.pids.contains(&one.pid));
             return unmanaged.filter(lives).cloned().collect();

@@ -1,5 +1,6 @@
-//! Users of QEMUs: each QEMU has a uid of its own without rights beyond its own files, so that a compromised one reaches
-//! neither the host nor its neighbours. The uids in use are read from the running processes.
+//! Users of QEMUs: each QEMU has a uid of its own without rights beyond its own files, so that a
+//! compromised one reaches neither the host nor its neighbours. The uids in use are read from the
+//! running processes.
 
 use std::collections::HashSet;
 use std::fs;
@@ -9,7 +10,8 @@ use std::path::Path;
 
 use serde::Deserialize;
 
-/// Between the uids of containers (systemd: up to 1879048191) and those of foreign images (from 2147352576).
+/// Between the uids of containers (systemd: up to 1879048191) and those of foreign images (from
+/// 2147352576).
 const FIRST: u32 = 1_900_000_000;
 /// More than a host has VMs, so that a uid is seldom given twice.
 const COUNT: u32 = 65_536;
@@ -40,7 +42,6 @@ pub struct UidRange {
 /// The user and the group of one QEMU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct User {
-    /// Its uid.
     pub uid: u32,
     /// Its gid: that of `/dev/kvm` where it needs that, else the uid.
     pub gid: u32,
@@ -91,7 +92,8 @@ impl Default for QemuUids {
 }
 
 impl QemuUids {
-    /// The uids that QEMUs get; none if they run as the agent itself: it is not root, or its operator wants it so.
+    /// The uids that QEMUs get; none if they run as the agent itself: it is not root, or its
+    /// operator wants it so.
     #[must_use]
     pub fn in_force(self) -> Option<UidRange> {
         match self {
@@ -116,7 +118,8 @@ impl QemuUids {
 }
 
 impl UidRange {
-    /// A uid that is not taken, for a VM. Where the search begins depends on `seed`, so that a uid is seldom given to another VM.
+    /// A uid that is not taken, for a VM. Where the search begins depends on `seed`, so that a uid
+    /// is seldom given to another VM.
     #[must_use]
     pub fn pick(self, seed: &impl Hash, taken: impl Fn(u32) -> bool) -> Option<u32> {
         let mut hasher = DefaultHasher::new();
@@ -162,7 +165,8 @@ pub fn uid_of(pid: u32) -> Option<u32> {
     uids_of(pid).get(1).copied()
 }
 
-/// Real, effective, saved and file system uid. Not from the owner of its folder: a process can hide that.
+/// Real, effective, saved and file system uid. Not from the owner of its folder: a process can hide
+/// that.
 fn uids_of(pid: u32) -> Vec<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("Uid:"));
@@ -180,7 +184,8 @@ impl Mode {
     }
 }
 
-/// The group by which a device is reached that others may not use. Not root's: it owns too much else.
+/// The group by which a device is reached that others may not use. Not root's: it owns too much
+/// else.
 fn group_of(device: &Mode) -> Option<u32> {
     let others_may = device.bits & 0o006 == 0o006;
     let group_may = device.bits & 0o060 == 0o060 && device.gid != 0;
@@ -202,12 +207,11 @@ pub fn kvm_barrier() -> Option<String> {
 pub enum Access {
     /// It is its program.
     Execute,
-    /// It reads it.
     Read,
 }
 
-/// The first part of a path that a user without rights of its own cannot pass or read, or whose file it cannot use so. None
-/// also if the path is not there.
+/// The first part of a path that a user without rights of its own cannot pass or read, or whose
+/// file it cannot use so. None also if the path is not there.
 #[must_use]
 pub fn barred(path: &Path, access: Access) -> Option<String> {
     let real = path.canonicalize().ok()?;

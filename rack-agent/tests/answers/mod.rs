@@ -1,4 +1,5 @@
-//! States of VMs on a busy machine, where a QEMU can miss the time limit of one question and count as unknown.
+//! States of VMs on a busy machine, where a QEMU can miss the time limit of one question and count
+//! as unknown.
 
 use std::time::{Duration, Instant};
 

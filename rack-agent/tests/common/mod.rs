@@ -57,7 +57,8 @@ impl Site {
         Self::start_all(LIFE, None, settings).await
     }
 
-    /// A site whose agent has these settings, and whose coordinator orders this as soon as the agent is welcome.
+    /// A site whose agent has these settings, and whose coordinator orders this as soon as the
+    /// agent is welcome.
     pub async fn start_ordered(prepare: PrepareTarget, settings: &str) -> Self {
         Self::start_all(LIFE, Some(prepare), settings).await
     }

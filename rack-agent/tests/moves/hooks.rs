@@ -13,7 +13,8 @@ use super::played::Host;
 use super::qemus::qemus;
 use super::{begin, complete, ended, id, listed, prepare, start};
 
-/// Writes down what it is told, and the first line of the spec; refuses what a file beside it names.
+/// Writes down what it is told, and the first line of the spec; refuses what a file beside it
+/// names.
 const SCRIPT: &str = r#"read -r spec
 echo "$* ($spec)" >> $0.log
 if grep -qsx "$2 $3" $0.refused; then echo "no port is free" >&2; exit 1; fi

@@ -1,4 +1,5 @@
-//! Storage that does not answer: a disk that is a FIFO without a writer, which no open comes back from.
+//! Storage that does not answer: a disk that is a FIFO without a writer, which no open comes back
+//! from.
 
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;

@@ -9,7 +9,8 @@ use rackferry_proto::v1::connect_request::Message as Up;
 use super::played::{Host, Stream};
 use super::qemus::qemus;
 
-/// Runs a command, and returns the states of the VMs in the last report that was sent before its answer.
+/// Runs a command, and returns the states of the VMs in the last report that was sent before its
+/// answer.
 async fn reported_with(order: Order, host: &Host, stream: &mut Stream) -> Option<Vec<RunState>> {
     let answer = local::ask(&host.agent.config().state_dir, &order).await.unwrap();
     assert!(matches!(answer, Answer::Done), "{answer:?}");

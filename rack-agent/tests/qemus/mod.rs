@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use rackferry_agent::vm::Qemu;
 
-/// QEMU 7.2 and 10.0, as far as `cargo xtask setup` has fetched them, and the one of `$RACKFERRY_QEMU`, e.g. `11.1=/opt/qemu/qemu-system-x86_64`.
+/// QEMU 7.2 and 10.0, as far as `cargo xtask setup` has fetched them, and the one of
+/// `$RACKFERRY_QEMU`, e.g. `11.1=/opt/qemu/qemu-system-x86_64`.
 pub fn qemus() -> Vec<(&'static str, Qemu)> {
     let cache = std::env::var("RACKFERRY_CACHE").unwrap_or("/var/cache/rackferry".to_owned());
     let unpacked = |version: &'static str| {

@@ -1,4 +1,5 @@
-//! The tests that run in the emulated machine. The number in a name is its place: what breaks the device comes last.
+//! The tests that run in the emulated machine. The number in a name is its place: what breaks the
+//! device comes last.
 
 use std::ops::Range;
 use std::process::{Child, Command};

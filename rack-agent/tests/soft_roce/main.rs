@@ -1,5 +1,5 @@
-//! Contents of a rack neighbour by RDMA, with a real device: Soft-RoCE in an emulated machine (Lab B), as no kernel of a
-//! build machine has RDMA.
+//! Contents of a rack neighbour by RDMA, with a real device: Soft-RoCE in an emulated machine (Lab
+//! B), as no kernel of a build machine has RDMA.
 //!
 //! The tests of `inside` run there, one after the other; outside they pass without doing anything.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]

@@ -1,4 +1,5 @@
-//! Hosts of one rack as their agents make them, without coordinator and VMs: page server, contents, RDMA.
+//! Hosts of one rack as their agents make them, without coordinator and VMs: page server, contents,
+//! RDMA.
 
 use std::fs;
 use std::ops::Range;
@@ -60,7 +61,8 @@ impl Drop for Host {
 }
 
 impl Host {
-    /// A host with a device that is open. `knows_readers`: whether its agent lets neighbours in that read.
+    /// A host with a device that is open. `knows_readers`: whether its agent lets neighbours in
+    /// that read.
     pub async fn start(number: u32, knows_readers: bool) -> Self {
         let settings = Settings {
             fabric: Fabric::Trusted,

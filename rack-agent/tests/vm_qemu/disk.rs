@@ -9,7 +9,8 @@ const SECTOR: usize = 512;
 const CLUSTER: usize = 1 << 16;
 const BYTES: u64 = 1 << 20;
 
-/// A boot sector that writes itself to the sector behind it, by the BIOS, and then switches the machine off as ACPI's `_S5` says.
+/// A boot sector that writes itself to the sector behind it, by the BIOS, and then switches the
+/// machine off as ACPI's `_S5` says.
 const WRITES_AND_POWERS_OFF: [u8; 31] = [
     0x31, 0xdb, 0x8e, 0xc3, 0xbb, 0x00, 0x7c, 0xb8, 0x01, 0x03, 0xb9, 0x02, 0x00, 0xba, 0x80, 0x00,
     0xcd, 0x13, 0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, 0xf4, 0xeb, 0xfd, 0x90, 0x90, 0x90,
@@ -72,7 +73,8 @@ impl Image {
     }
 }
 
-/// A qcow2 image with this base, if it has a name, whose first cluster is there: header, table of reference counts, reference counts, L1, L2, data.
+/// A qcow2 image with this base, if it has a name, whose first cluster is there: header, table of
+/// reference counts, reference counts, L1, L2, data.
 fn qcow2(first_sector: &[u8], base: &str) -> (Vec<u8>, usize) {
     let mut image = vec![0; 6 * CLUSTER];
     let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);

@@ -1,4 +1,5 @@
-//! What a QEMU has after a move that did not come to its end, with agents that are killed and storage that refuses.
+//! What a QEMU has after a move that did not come to its end, with agents that are killed and
+//! storage that refuses.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -86,7 +86,8 @@ async fn a_vm_starts_is_listed_and_its_death_is_told() {
     }
 }
 
-/// Writes to the power management of q35 as ACPI's `_S5` says: a boot sector that switches the machine off.
+/// Writes to the power management of q35 as ACPI's `_S5` says: a boot sector that switches the
+/// machine off.
 const POWERS_OFF: [u8; 10] = [0xba, 0x04, 0x06, 0xb8, 0x00, 0x20, 0xef, 0xf4, 0xeb, 0xfd];
 
 #[tokio::test]
@@ -128,7 +129,8 @@ async fn a_qemu_that_does_not_start_leaves_nothing() {
     }
 }
 
-/// After its host lost its power: what never ran may go on at its source, what may have run must not.
+/// After its host lost its power: what never ran may go on at its source, what may have run must
+/// not.
 #[tokio::test]
 async fn what_died_says_whether_it_may_have_run() {
     for (_, qemu) in qemus() {
@@ -172,7 +174,8 @@ async fn vms_survive_the_agent_and_are_adopted() {
         let arriving =
             host.vms.prepare_incoming(spec("arriving", ""), MigrationId(1), 9).await.unwrap();
         let doomed = host.vms.start(spec("doomed", ""), 1).await.unwrap();
-        // This host reserves the memory of VMs that arrive. As a QEMU in foreign hands would, to kill its agent:
+        // This host reserves the memory of VMs that arrive. As a QEMU in foreign hands would, to
+        // kill its agent:
         let shorter = rustix::fs::ftruncate(arriving.memory().unwrap().file().unwrap(), 1 << 20);
         assert_eq!(shorter, Err(rustix::io::Errno::PERM), "its memory's size is sealed");
         running.write(Writing::Marked(leaves(2, 6))).await.unwrap();
@@ -232,7 +235,8 @@ async fn vms_survive_the_agent_and_are_adopted() {
         assert!(matches!(refused, Err(VmError::InMigration { .. })), "{refused:?}");
         assert!(host.vms.act(&discard(1)).await.unwrap());
         assert!(!host.vms.act(&discard(1)).await.unwrap());
-        // Its migration may have been committed: the target's copy is older, and the coordinator must hear of that.
+        // Its migration may have been committed: the target's copy is older, and the coordinator
+        // must hear of that.
         host.vms.destroy("running", false).await.unwrap();
         assert!(host.vms.list().await[0].standing.destroyed);
         host.vms.forget("running").await.unwrap();
@@ -414,7 +418,8 @@ async fn migrate(source: &Host, target: &mut Host) {
     assert_eq!((listed.run_state, listed.standing), (VmState::Running, standing));
 }
 
-/// Carries what the target says to its source, except for its word that the VM may stop: QEMU 7.2 does not know it.
+/// Carries what the target says to its source, except for its word that the VM may stop: QEMU 7.2
+/// does not know it.
 async fn answer(says: &mut ReadHalf<'_>, answers: &mut WriteHalf<'_>) -> std::io::Result<()> {
     let (mut path, mut bytes, mut messages) = (ReturnPathParser::new(), vec![0; 4096], Vec::new());
     while let n @ 1.. = says.read(&mut bytes).await? {
@@ -429,7 +434,8 @@ async fn answer(says: &mut ReadHalf<'_>, answers: &mut WriteHalf<'_>) -> std::io
     Ok(())
 }
 
-/// A QEMU that does not answer a new agent does not count as gone. If it may run the VM, no order removes it.
+/// A QEMU that does not answer a new agent does not count as gone. If it may run the VM, no order
+/// removes it.
 #[tokio::test]
 async fn a_vm_that_does_not_answer_is_unknown_until_it_does() {
     for (_, qemu) in qemus().into_iter().take(1) {
@@ -457,7 +463,8 @@ async fn a_vm_that_does_not_answer_is_unknown_until_it_does() {
     }
 }
 
-/// A copy that was never let run is of no use to anybody once its QEMU hangs, before a new agent and after.
+/// A copy that was never let run is of no use to anybody once its QEMU hangs, before a new agent
+/// and after.
 #[tokio::test]
 async fn a_silent_copy_that_never_ran_is_removed() {
     for (_, qemu) in qemus().into_iter().take(1) {
@@ -480,7 +487,8 @@ async fn a_silent_copy_that_never_ran_is_removed() {
     }
 }
 
-/// The session that read the stream is gone: the VM must run on at its source, also for a new agent.
+/// The session that read the stream is gone: the VM must run on at its source, also for a new
+/// agent.
 #[tokio::test]
 async fn a_cut_migration_leaves_the_vm_running() {
     for (_, qemu) in qemus() {

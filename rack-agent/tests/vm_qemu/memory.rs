@@ -99,7 +99,8 @@ async fn what_the_file_behind_memory_holds_is_read_and_zeroed() {
     }
 }
 
-/// The stream goes elsewhere than to the process whose memory the session has: its mapping has the right size, and is not the guest's.
+/// The stream goes elsewhere than to the process whose memory the session has: its mapping has the
+/// right size, and is not the guest's.
 #[tokio::test]
 async fn nothing_is_placed_where_the_marker_does_not_appear() {
     let Some((_, qemu)) = qemus().pop() else { return };

@@ -7,7 +7,6 @@ use std::collections::BinaryHeap;
 pub const MICROSECOND: u64 = 1_000;
 /// A millisecond.
 pub const MS: u64 = 1_000_000;
-/// A second.
 pub const SECOND: u64 = 1_000_000_000;
 
 #[derive(Debug)]

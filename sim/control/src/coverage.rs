@@ -8,9 +8,7 @@ use crate::faults::Kind;
 /// Counts of one run, or of many.
 #[derive(Clone, Debug, Default)]
 pub struct Coverage {
-    /// Worlds.
     pub worlds: u64,
-    /// Events.
     pub events: u64,
     /// Virtual time, nanoseconds.
     pub virtual_ns: u64,

@@ -1,4 +1,5 @@
-//! A group that is suspended when its VMs move: the guests' production rules, and applications that fail, hang and lose their daemons.
+//! A group that is suspended when its VMs move: the guests' production rules, and applications that
+//! fail, hang and lose their daemons.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,6 @@ use crate::invariants::waits_for_a_person;
 use crate::operator::{Request, vm_name, vm_number};
 use crate::world::{Happening, World};
 
-/// Its name.
 const GROUP: &str = "mpi";
 /// It has so many VMs, if there are as many.
 const VMS: usize = 4;

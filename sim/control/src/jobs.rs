@@ -7,14 +7,12 @@ use crate::leader::Input;
 use crate::operator::{Request, vm_name};
 use crate::world::{Happening, World};
 
-/// Its name.
 const JOB: &str = "hpc";
 /// It runs in so many VMs, if there are as many.
 const VMS: usize = 3;
 /// The coordinator ends each call by then.
 const LONGEST_CALL: u64 = 30 * SECOND;
 
-/// The job.
 #[derive(Debug, Default)]
 pub struct Job {
     /// It takes no new work.

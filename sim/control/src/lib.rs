@@ -1,13 +1,17 @@
 //! Simulation of the control plane with faults.
 //!
-//! Coordinators, agents and QEMUs live in one deterministic world: virtual time, everything by chance from one seed.
-//! The coordinators run the production [`rackferry_fleet::Fleet`] over a small replicated log, the agents run the
-//! production [`rackferry_agent_core::Core`] and the session machines of `rackferry_migrator_protocol`; what is modelled is
-//! what lies around them: streams, disks, processes, QEMU. Things break at every step, and after every event all [invariants] are looked at.
+//! Coordinators, agents and QEMUs live in one deterministic world: virtual time, everything by
+//! chance from one seed. The coordinators run the production [`rackferry_fleet::Fleet`] over a
+//! small replicated log, the agents run the production [`rackferry_agent_core::Core`] and the
+//! session machines of `rackferry_migrator_protocol`; what is modelled is what lies around them:
+//! streams, disks, processes, QEMU. Things break at every step, and after every event all
+//! [invariants] are looked at.
 //!
 //! * [`world`]: what there is and what happens next; [`plan`]: what a seed makes of it.
-//! * [`raft`], [`leader`], [`machine`], [`truth`]: the coordinators; [`host`]: agents and their QEMUs; [`net`]: what connects them.
-//! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what runs in the VMs.
+//! * [`raft`], [`leader`], [`machine`], [`truth`]: the coordinators; [`host`]: agents and their
+//!   QEMUs; [`net`]: what connects them.
+//! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what
+//!   runs in the VMs.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
@@ -99,7 +103,6 @@ impl Bug {
 /// What became of a world.
 #[derive(Debug)]
 pub struct Report {
-    /// Its seed.
     pub seed: u64,
     /// What did not hold.
     pub violation: Option<Violation>,

@@ -1,4 +1,5 @@
-//! Machines of coordinators, each with clocks of its own, which are sometimes set to arbitrary times.
+//! Machines of coordinators, each with clocks of its own, which are sometimes set to arbitrary
+//! times.
 
 use rackferry_fleet::{Change, Clocks, Mark, Moment, Record};
 
@@ -69,8 +70,8 @@ impl World {
         Clocks { boot, uptime_ns: now - since, unix_ns: now + ahead }
     }
 
-    /// The same for the fleet of a leader, which writes some of it down. Worlds in which no clock is set stay as they were,
-    /// and with them the seeds that find the rarest bugs.
+    /// The same for the fleet of a leader, which writes some of it down. Worlds in which no clock
+    /// is set stay as they were, and with them the seeds that find the rarest bugs.
     pub fn seen_clocks(&self, node: usize) -> Option<Clocks> {
         self.sets_clocks().then(|| self.clocks(node))
     }

@@ -33,7 +33,8 @@ struct Arguments {
     /// Plant this bug.
     #[arg(long, value_parser = planted::bug)]
     bug: Option<Bug>,
-    /// Plant every bug in turn, and look for a seed that finds it; the one that found it last is tried first.
+    /// Plant every bug in turn, and look for a seed that finds it; the one that found it last is
+    /// tried first.
     #[arg(long)]
     planted: bool,
     /// With --planted: look for the first seed that finds each.

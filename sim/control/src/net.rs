@@ -1,7 +1,8 @@
 //! The network: ordered connections, and links that fail.
 //!
-//! A connection has two ends, each in a process. What is under way when one end closes still arrives, then the
-//! other end learns that it is over. Across a cut link nothing arrives until it heals, or until an end gives up.
+//! A connection has two ends, each in a process. What is under way when one end closes still
+//! arrives, then the other end learns that it is over. Across a cut link nothing arrives until it
+//! heals, or until an end gives up.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -76,7 +77,6 @@ pub struct Conn {
     lines: [Line; 2],
 }
 
-/// All of it.
 #[derive(Debug, Default)]
 pub struct Net {
     /// Connections with an open end.
@@ -203,7 +203,8 @@ impl World {
         }
     }
 
-    /// Everything that travels on a connection after a random point is lost, and both ends learn of it.
+    /// Everything that travels on a connection after a random point is lost, and both ends learn of
+    /// it.
     pub fn cut_conn(&mut self, id: ConnId) {
         for to in 0..2 {
             let Some(conn) = self.net.conns.get(&id) else { return };

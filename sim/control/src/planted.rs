@@ -1,4 +1,5 @@
-//! The test of the simulation: every bug that is planted is found. Only with the feature `planted-bugs`.
+//! The test of the simulation: every bug that is planted is found. Only with the feature
+//! `planted-bugs`.
 
 use rackferry_agent_core::PlantedBug as Agent;
 use rackferry_fleet::PlantedBug as Fleet;
@@ -7,7 +8,8 @@ use rackferry_libvirt::PlantedBug as Libvirt;
 use crate::sweep::sweep;
 use crate::{Bug, play};
 
-/// Seeds within which each must be found. Every change of the world shuffles them: the rarest bugs need tens of thousands.
+/// Seeds within which each must be found. Every change of the world shuffles them: the rarest bugs
+/// need tens of thousands.
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
@@ -92,7 +94,8 @@ pub fn bug(name: &str) -> Result<Bug, String> {
     found.ok_or_else(|| format!("no bug is called {name}"))
 }
 
-/// Plants one bug after the other. What becomes of each, and whether it was found; `anew`: by the first seed that does.
+/// Plants one bug after the other. What becomes of each, and whether it was found; `anew`: by the
+/// first seed that does.
 pub fn find_all(threads: usize, anew: bool) -> impl Iterator<Item = (String, bool)> {
     BUGS.into_iter().map(move |(bug, last)| {
         let known = if anew { None } else { finds(last, bug).map(|invariant| (last, invariant)) };

@@ -23,7 +23,6 @@ impl Trace {
         }
     }
 
-    /// All lines.
     pub fn into_lines(self) -> Vec<String> {
         self.lines.unwrap_or_default()
     }

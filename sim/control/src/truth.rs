@@ -12,7 +12,6 @@ use crate::world::World;
 pub struct Truth {
     /// The terms of its entries.
     pub terms: Vec<u64>,
-    /// Its records.
     pub records: BTreeMap<Key, Record>,
     /// When the first leader began, and what time it was then at the site.
     pub time_began: Option<(u64, Moment)>,

@@ -1,8 +1,9 @@
 //! Memory contents of VMs in classes, with exact bytes, and the part that crosses links.
 //!
-//! A class ([`Pool`](Pools)) is content that VMs of one image have in common. Its pages are exchangeable, and each costs the core once per
-//! scope of claims; so a class needs one number: how much of it is not claimed yet. Which VM pays when is an
-//! expected value, for VMs meet the same pages in different orders; the sum does not depend on it.
+//! A class ([`Pool`](Pools)) is content that VMs of one image have in common. Its pages are
+//! exchangeable, and each costs the core once per scope of claims; so a class needs one number: how
+//! much of it is not claimed yet. Which VM pays when is an expected value, for VMs meet the same
+//! pages in different orders; the sum does not depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,8 @@ use rackferry_model::Dedup;
 
 /// Bytes of a page.
 pub const PAGE: u64 = 4096;
-/// A first pass is looked at in so many steps: claims of VMs that move side by side are divided by them.
+/// A first pass is looked at in so many steps: claims of VMs that move side by side are divided by
+/// them.
 pub const STEPS: u64 = 8;
 
 /// A class of contents.
@@ -106,7 +108,6 @@ impl Way {
 /// A part of a first pass by what becomes of its pages, bytes of guest memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Part {
-    /// Zeros.
     pub zero: u64,
     /// Sent as content.
     pub content: u64,
@@ -137,7 +138,8 @@ pub struct Claims {
     arrived: BTreeMap<(u32, PoolId), u64>,
 }
 
-/// The part of an amount that belongs to one of [`STEPS`] steps; all steps together are the amount, in whole pages.
+/// The part of an amount that belongs to one of [`STEPS`] steps; all steps together are the amount,
+/// in whole pages.
 fn slice(bytes: u64, step: u64) -> u64 {
     let upto = |step: u64| bytes / PAGE * step / STEPS * PAGE;
     upto(step + 1) - upto(step)
@@ -149,7 +151,8 @@ impl Claims {
         Self { served, ..Self::default() }
     }
 
-    /// Takes a VM through one step of its first pass, `step` below [`STEPS`]. Adds to what it has claimed.
+    /// Takes a VM through one step of its first pass, `step` below [`STEPS`]. Adds to what it has
+    /// claimed.
     pub fn scan(
         &mut self,
         pools: &Pools,
@@ -204,8 +207,8 @@ impl Claims {
     }
 }
 
-/// What a VM claims of a class in one step. Unclaimed pages of the class lie in the part that this VM has not scanned: it
-/// comes upon them in proportion.
+/// What a VM claims of a class in one step. Unclaimed pages of the class lie in the part that this
+/// VM has not scanned: it comes upon them in proportion.
 fn claim(left: u64, size: u64, held: u64, step: u64) -> u64 {
     let (left, size, held) = (u128::from(left), u128::from(size), u128::from(held));
     let unscanned = size * u128::from(STEPS) - held * u128::from(step);

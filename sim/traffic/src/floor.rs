@@ -14,7 +14,8 @@ use crate::{
 /// The least of everything.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Floor {
-    /// Distinct contents, compressed, once for each pair of racks; nothing that guests write meanwhile.
+    /// Distinct contents, compressed, once for each pair of racks; nothing that guests write
+    /// meanwhile.
     pub bytes: u64,
     /// Those bytes over the link that is short, or all memory through the host that is.
     pub seconds: f64,

@@ -20,13 +20,7 @@ const SIZE_LIMIT: u64 = 1 << 30;
 pub enum Unreadable {
     /// There is no such file.
     #[error("cannot read {}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// It has mistakes.
+    File { path: PathBuf, source: std::io::Error },
     #[error("{0}")]
     Mistakes(#[from] Mistakes),
 }

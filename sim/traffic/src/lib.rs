@@ -1,14 +1,17 @@
 //! Simulator of the traffic that evacuations put on the links between racks.
 //!
-//! Pure: a scenario and a seed in, figures out; virtual time, no clock, no socket, no file. VMs are flows that share links
-//! fairly; when they begin and stop is decided by the production coordinator's fleet and sessions.
+//! Pure: a scenario and a seed in, figures out; virtual time, no clock, no socket, no file. VMs are
+//! flows that share links fairly; when they begin and stop is decided by the production
+//! coordinator's fleet and sessions.
 //!
 //! * [`scenario`]: the question, from a file.
 //! * [`run`]: one evacuation with one [`strategy`].
 //! * [`fair`]: how flows share what they cross; [`network`]: what a move crosses.
-//! * [`content`]: what crosses at all, in classes; [`pages`]: page by page; [`mix`]: what VMs have in memory.
+//! * [`content`]: what crosses at all, in classes; [`pages`]: page by page; [`mix`]: what VMs have
+//!   in memory.
 //! * [`recorded`]: what real VMs have in memory.
-//! * [`admission`]: when moves begin, and where they go; [`sketches`]: what the planner is told of memories.
+//! * [`admission`]: when moves begin, and where they go; [`sketches`]: what the planner is told of
+//!   memories.
 //! * [`study`]: many runs that answer one question; [`report`]: the answer for people and programs.
 
 pub mod admission;

@@ -25,7 +25,8 @@ use rackferry_traffic::{
 
 use input::{Input, Unreadable};
 
-/// Simulates evacuations: how long they take, and how they affect other traffic. Needs no coordinator.
+/// Simulates evacuations: how long they take, and how they affect other traffic. Needs no
+/// coordinator.
 #[derive(Parser)]
 #[command(name = "rackferry-sim", version, after_help = "Scenario files: docs/simulator.md")]
 struct Arguments {
@@ -37,9 +38,11 @@ struct Arguments {
 enum Command {
     /// Simulate the scenario's first strategy (exit code 3: impossible, or not in time)
     Run(Question),
-    /// Compare all strategies of the scenario, such as Rackferry, stock QEMU and the defaults of other tools
+    /// Compare all strategies of the scenario, such as Rackferry, stock QEMU and the defaults of
+    /// other tools
     Compare(Question),
-    /// Vary the rates of links, their limits and the memory contents, and take down each uplink in turn
+    /// Vary the rates of links, their limits and the memory contents, and take down each uplink in
+    /// turn
     Sweep(Question),
     /// Write all results to one HTML page
     Report {
@@ -57,7 +60,8 @@ enum Command {
     /// Simulate a coordinator's plan, JSON on standard input: `rackferry plan --simulate` runs this
     #[command(hide = true)]
     Plan,
-    /// Compare the simulator with formulas, SimGrid, published results and measurements (exit code 4: an error is too large)
+    /// Compare the simulator with formulas, SimGrid, published results and measurements (exit code
+    /// 4: an error is too large)
     Validate,
     /// Completions and man pages
     #[command(flatten)]

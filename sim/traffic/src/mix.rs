@@ -1,4 +1,5 @@
-//! Memory contents by kind of VM: presets from published measurements, with an adjustable shared part.
+//! Memory contents by kind of VM: presets from published measurements, with an adjustable shared
+//! part.
 
 use rand::Rng;
 
@@ -32,12 +33,11 @@ pub struct Preset {
     pub name: &'static str,
     /// For people.
     pub about: &'static str,
-    /// MB per GB of guest memory: unique, repeated within the VM, held of an image's pool, that pool, held in common by
-    /// all images.
+    /// MB per GB of guest memory: unique, repeated within the VM, held of an image's pool, that
+    /// pool, held in common by all images.
     parts: [u64; 5],
 }
 
-/// All presets.
 pub const PRESETS: [Preset; 6] = [
     Preset {
         name: "gmgd-idle",
@@ -90,8 +90,8 @@ impl Mix {
         Self { unique: filled - common, repeated: 0, shared }
     }
 
-    /// The memory of one VM; `spread`: contents of its own are up to so many percent more or less. `pool` gives the
-    /// number of a class, which is made if it is new.
+    /// The memory of one VM; `spread`: contents of its own are up to so many percent more or less.
+    /// `pool` gives the number of a class, which is made if it is new.
     pub fn memory(
         &self,
         bytes: u64,

@@ -43,7 +43,8 @@ pub enum Part {
 }
 
 impl Network {
-    /// A site's; `limit` says what all moves together may put on a link, `per_host` is what hosts get through, bytes per second.
+    /// A site's; `limit` says what all moves together may put on a link, `per_host` is what hosts
+    /// get through, bytes per second.
     pub fn new(site: &Inventory, limit: impl Fn(&str) -> Option<LinkLimit>, per_host: u64) -> Self {
         let link = |link: &rackferry_inventory::Link| Link {
             name: link.name.as_str().into(),
@@ -108,7 +109,8 @@ impl Network {
         if lane.is_multiple_of(2) { (&link.a, &link.b) } else { (&link.b, &link.a) }
     }
 
-    /// The rack that a lane leaves or, of one that comes from a spine, reaches; and whether it leaves it.
+    /// The rack that a lane leaves or, of one that comes from a spine, reaches; and whether it
+    /// leaves it.
     pub fn rack_end(&self, lane: u32) -> (&str, bool) {
         let (from, to) = self.ends(lane);
         let leaves = self.racks.iter().any(|rack| rack.as_str() == from);
@@ -139,7 +141,8 @@ impl Network {
         self.routes.clear();
     }
 
-    /// What moves between two racks cross in equal parts; nothing within a rack, none if no links are up that join them.
+    /// What moves between two racks cross in equal parts; nothing within a rack, none if no links
+    /// are up that join them.
     pub fn route(&mut self, from: u32, to: u32) -> Option<Path> {
         if from == to {
             return Some(Path::new());
@@ -173,8 +176,8 @@ impl Network {
         Some(path)
     }
 
-    /// What one unit of a move uses: `wire` bytes over the path, `received` bytes at the target, one of processing at
-    /// both ends. Fills `uses`.
+    /// What one unit of a move uses: `wire` bytes over the path, `received` bytes at the target,
+    /// one of processing at both ends. Fills `uses`.
     pub fn uses(
         &self,
         path: &Path,

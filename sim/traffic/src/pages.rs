@@ -1,4 +1,5 @@
-//! Page-by-page variant of [`content`](crate::content) with the production index, for small sites and to check the classes.
+//! Page-by-page variant of [`content`](crate::content) with the production index, for small sites
+//! and to check the classes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

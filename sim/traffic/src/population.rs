@@ -14,10 +14,8 @@ use crate::{
     scenario::Scenario,
 };
 
-/// A host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// Its name.
     pub name: String,
     /// The number of its rack.
     pub rack: u32,
@@ -34,7 +32,6 @@ pub struct Host {
 /// A VM that leaves.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Vm {
-    /// Its name.
     pub name: String,
     /// The number of its host.
     pub host: u32,
@@ -122,7 +119,8 @@ impl Population {
         }
     }
 
-    /// VMs of a trace: those that were recorded on the host, or as many as every host has, drawn by chance.
+    /// VMs of a trace: those that were recorded on the host, or as many as every host has, drawn by
+    /// chance.
     fn settle_recorded(
         &mut self,
         scenario: &Scenario,

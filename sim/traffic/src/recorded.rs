@@ -26,10 +26,6 @@ pub enum NoTrace {
     Empty,
 }
 
-/// Reads a trace.
-///
-/// # Errors
-/// [`NoTrace`].
 pub fn read(text: &str) -> Result<Trace, NoTrace> {
     let trace: Trace = serde_json::from_str(text)?;
     if trace.version != VERSION {
@@ -48,7 +44,8 @@ pub fn read(text: &str) -> Result<Trace, NoTrace> {
     }
 }
 
-/// The same trace with the VMs that a plan moves, in its order, each with its target. VMs that are not in the trace are left out.
+/// The same trace with the VMs that a plan moves, in its order, each with its target. VMs that are
+/// not in the trace are left out.
 pub fn planned<'a>(trace: &Trace, moves: impl IntoIterator<Item = (&'a str, &'a str)>) -> Trace {
     let places: BTreeMap<&str, usize> =
         trace.vms.iter().enumerate().map(|(n, vm)| (vm.name.as_str(), n)).collect();
@@ -103,7 +100,8 @@ impl Recorded {
         all.iter().map(|vm| vm.memory_bytes).sum::<u64>() / all.len().max(1) as u64
     }
 
-    /// The memory of a VM; none if it was not looked at. `pool` gives the number of a class of contents that others have too.
+    /// The memory of a VM; none if it was not looked at. `pool` gives the number of a class of
+    /// contents that others have too.
     pub fn memory(&self, vm: usize, mut pool: impl FnMut(u32, u64) -> PoolId) -> Option<Memory> {
         let (whole, pages) = (&self.trace.vms[vm], |bytes: u64| bytes / PAGE * PAGE);
         let content = whole.content.as_ref()?;

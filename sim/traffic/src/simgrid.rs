@@ -1,5 +1,6 @@
-//! Comparison of link shares with SimGrid, an independent simulator, on random flows. SimGrid must be installed (Debian:
-//! `libsimgrid-dev`, `g++`); a small program for it is built where it is needed.
+//! Comparison of link shares with SimGrid, an independent simulator, on random flows. SimGrid must
+//! be installed (Debian: `libsimgrid-dev`, `g++`); a small program for it is built where it is
+//! needed.
 
 use std::{
     fmt::Write as _,
@@ -23,9 +24,6 @@ struct Case {
 }
 
 /// The largest part by which an end differs, and how many ends were compared.
-///
-/// # Errors
-/// Why SimGrid cannot be asked.
 pub fn compare() -> Result<(f64, usize), String> {
     if !Path::new(HEADER).exists() {
         return Err("SimGrid is not installed (Debian: libsimgrid-dev)".to_owned());

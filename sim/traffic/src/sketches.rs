@@ -16,7 +16,8 @@ use crate::{
     population::{Population, Vm},
 };
 
-/// Samples of all VMs together. The planner would take a few more, and no better plans come of them.
+/// Samples of all VMs together. The planner would take a few more, and no better plans come of
+/// them.
 const SAMPLES: u64 = 4 << 20;
 /// Windows in which agents count what guests write, milliseconds.
 const WINDOWS: [u32; 2] = [1_000, 10_000];
@@ -58,7 +59,8 @@ impl Memories for Sketches {
     }
 }
 
-/// The highest threshold of any VM, as the planner compares them; higher if that would be too many samples.
+/// The highest threshold of any VM, as the planner compares them; higher if that would be too many
+/// samples.
 fn threshold(population: &Population) -> u8 {
     let memories = || population.vms.iter().map(|vm| &vm.memory);
     let own = memories().map(|memory| threshold_bits(memory.total() / PAGE)).max();

@@ -1,6 +1,8 @@
-//! Groups of runs that answer one question: other seeds, strategies, failed links, rates and memory contents.
+//! Groups of runs that answer one question: other seeds, strategies, failed links, rates and memory
+//! contents.
 //!
-//! A [`Study`] is made of [`Job`]s that do not depend on each other; whoever has threads runs them side by side.
+//! A [`Study`] is made of [`Job`]s that do not depend on each other; whoever has threads runs them
+//! side by side.
 
 use rackferry_fleet::LinkLimit;
 use serde::Serialize;
@@ -54,7 +56,8 @@ pub struct Job {
 /// Network cards of a rack over its uplinks, and limits of links in percent, that are tried.
 const OVERSUBSCRIPTIONS: [u32; 5] = [1, 2, 4, 8, 16];
 const LIMITS: [u8; 6] = [10, 20, 30, 50, 75, 100];
-/// Parts of the memory in use that VMs of an image share, percent: none, two published testbeds, a template.
+/// Parts of the memory in use that VMs of an image share, percent: none, two published testbeds, a
+/// template.
 const SHARED: [u64; 6] = [0, 15, 30, 47, 67, 92];
 /// Uplinks that are taken away at most, one at a time.
 const FAILURES: usize = 16;
@@ -106,10 +109,6 @@ impl Job {
         jobs
     }
 
-    /// Runs it.
-    ///
-    /// # Errors
-    /// If there is no place for the VMs.
     pub fn run(&self) -> Result<Outcome, Impossible> {
         run(&self.scenario, &self.strategy, self.seed, &mut |_, _| {})
     }
@@ -214,9 +213,6 @@ pub struct Answer {
 
 impl Study {
     /// Puts the results of all jobs together; they are in the order of [`Job::all`].
-    ///
-    /// # Errors
-    /// The first reason why there is no place for the VMs.
     pub fn of(
         scenario: &Scenario,
         jobs: Vec<Job>,

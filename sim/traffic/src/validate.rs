@@ -57,7 +57,8 @@ fn simulate(scenario: &Scenario, strategy: &str) -> Outcome {
     })
 }
 
-/// Two racks of so many hosts, whose VMs are all alike; `core` is the rate of the one way between them, bytes per second.
+/// Two racks of so many hosts, whose VMs are all alike; `core` is the rate of the one way between
+/// them, bytes per second.
 fn two_racks(hosts: u32, per_host: u32, memory_mib: u64, core: u64) -> Scenario {
     let text = format!(
         "version = 1\nempty = ['r01']\nseeds = 1\nvariety = '0%'\n\
@@ -70,8 +71,9 @@ fn two_racks(hosts: u32, per_host: u32, memory_mib: u64, core: u64) -> Scenario 
     scenario
 }
 
-/// SimGrid's model of pre-copy: all memory, then what was written meanwhile, until the rest is sent in 30 ms. Times are those that
-/// SimGrid 3.32 gives (its plugin for live migration, network model without corrections).
+/// SimGrid's model of pre-copy: all memory, then what was written meanwhile, until the rest is sent
+/// in 30 ms. Times are those that SimGrid 3.32 gives (its plugin for live migration, network model
+/// without corrections).
 fn precopy() -> Vec<Check> {
     const UNIT: u64 = 1 << 30;
     // VMs, memory, network card and core link in units, what is written in a second; seconds.
@@ -145,10 +147,12 @@ fn published() -> Vec<Check> {
     ]
 }
 
-/// The lab's evacuation of 24 idle VMs of 256 MiB over 1 Gbit/s (docs/performance.md). Contents were fitted to three of its five
-/// sums of bytes, and rates are those of its single moves; the rest is foretold.
+/// The lab's evacuation of 24 idle VMs of 256 MiB over 1 Gbit/s (docs/performance.md). Contents
+/// were fitted to three of its five sums of bytes, and rates are those of its single moves; the
+/// rest is foretold.
 fn lab() -> Vec<Check> {
-    /// What single moves of the lab get through, bytes of guest memory per second on its two processors: with four at a time.
+    /// What single moves of the lab get through, bytes of guest memory per second on its two
+    /// processors: with four at a time.
     const RACKFERRY: u64 = 612_000_000 / 4;
     const STOCK: u64 = 311_000_000 / 4;
     let mut scenario = two_racks(6, 4, 256, 125_000_000);

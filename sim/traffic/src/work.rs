@@ -18,9 +18,6 @@ use rackferry_traffic::{
 };
 
 /// Runs everything that a study needs. A progress bar shows how far it is, if there is a terminal.
-///
-/// # Errors
-/// If there is no place for the VMs.
 pub fn study(scenario: &Scenario, questions: Questions) -> Result<Study, Impossible> {
     let jobs = Job::all(scenario, questions);
     let results: Vec<OnceLock<Result<Outcome, Impossible>>> =

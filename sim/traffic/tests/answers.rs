@@ -51,7 +51,8 @@ fn the_same_seed_gives_the_same_result() {
     }
 }
 
-/// Bytes are counted where they are sent, and again on the links: each crosses an uplink and a downlink.
+/// Bytes are counted where they are sent, and again on the links: each crosses an uplink and a
+/// downlink.
 #[test]
 fn what_is_sent_is_what_links_carry() {
     for ecmp in ["even", "hashed"] {

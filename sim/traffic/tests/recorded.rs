@@ -12,7 +12,8 @@ use rackferry_traffic::{
 
 const MIB: u64 = 1 << 20;
 
-/// Four VMs of two hosts, of 256 MiB each: 60 MiB of their own, 100 MiB that all have, and 40 MiB that all and rack b have.
+/// Four VMs of two hosts, of 256 MiB each: 60 MiB of their own, 100 MiB that all have, and 40 MiB
+/// that all and rack b have.
 fn trace() -> Trace {
     let content = TracedContent {
         zero_bytes: 56 * MIB,

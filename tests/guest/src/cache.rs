@@ -24,8 +24,8 @@ struct Piece {
 }
 
 impl Cache {
-    /// Reads files under `root`, in the order of their names, until `mib` MiB of page cache are full or
-    /// the files are at an end.
+    /// Reads files under `root`, in the order of their names, until `mib` MiB of page cache are
+    /// full or the files are at an end.
     pub fn fill(root: &Path, mib: usize) -> io::Result<Self> {
         let mut cache = Self::default();
         let mut buffer = vec![0; PIECE_BYTES];

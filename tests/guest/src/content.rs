@@ -41,7 +41,6 @@ pub struct Wrong {
     pub word: usize,
     /// What it should be.
     pub want: u64,
-    /// What it is.
     pub got: u64,
 }
 

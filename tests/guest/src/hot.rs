@@ -1,6 +1,6 @@
-//! Workload `hot`: rewrites and checks its working set with very short sleeps, so that the same few pages (its stack, the
-//! kernel's stack below it with the sleep's timer) are written hundreds of times per second through long-lived TLB
-//! entries.
+//! Workload `hot`: rewrites and checks its working set with very short sleeps, so that the same few
+//! pages (its stack, the kernel's stack below it with the sleep's timer) are written hundreds of
+//! times per second through long-lived TLB entries.
 
 use std::sync::Arc;
 use std::thread;
@@ -13,15 +13,15 @@ use crate::serial::Serial;
 
 const TICK: Duration = Duration::from_millis(2);
 
-/// Pages that are rewritten at each tick, before the writing moves on: a write that is missed among many is noticed only
-/// if it is a page's last for a while.
+/// Pages that are rewritten at each tick, before the writing moves on: a write that is missed among
+/// many is noticed only if it is a page's last for a while.
 const WINDOW_PAGES: usize = 4;
 
 /// A page is checked every so many ticks: an emulated CPU has better things to do than to compare.
 const CHECK_EVERY: usize = 4;
 
-/// Starts rewriting the region through a window of a few pages that moves on by `kib_per_second`, and reading all of it
-/// again and again.
+/// Starts rewriting the region through a window of a few pages that moves on by `kib_per_second`,
+/// and reading all of it again and again.
 pub fn start(region: Arc<Region>, kib_per_second: usize, serial: Serial) {
     if region.pages() == 0 {
         return;

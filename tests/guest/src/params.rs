@@ -18,8 +18,8 @@ pub enum Profile {
     Unique,
     /// Memory that was touched and holds zeros.
     Zero,
-    /// A working set rewritten and checked by PID 1 alone, which sleeps 2 ms at a time: few TLB flushes, timers on
-    /// kernel stacks. Made to notice writes that dirty tracking misses.
+    /// A working set rewritten and checked by PID 1 alone, which sleeps 2 ms at a time: few TLB
+    /// flushes, timers on kernel stacks. Made to notice writes that dirty tracking misses.
     Hot,
 }
 

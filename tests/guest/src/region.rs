@@ -4,7 +4,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use crate::content::{Content, PAGE_WORDS, Page, PageState, Wrong};
 
-/// Pages under one lock: a writer and the checker meet rarely, and a lock costs little beside 256 KiB.
+/// Pages under one lock: a writer and the checker meet rarely, and a lock costs little beside 256
+/// KiB.
 const CHUNK_PAGES: usize = 64;
 const PAGES_PER_MIB: usize = 256;
 

@@ -1,7 +1,7 @@
 //! A process of the guest with a private heap that it checks.
 //!
-//! PID 1 talks to it over its standard input and output: one line in is one full check, answered by the
-//! number of wrong pages. The first line out says that the heap is filled.
+//! PID 1 talks to it over its standard input and output: one line in is one full check, answered by
+//! the number of wrong pages. The first line out says that the heap is filled.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};

@@ -9,8 +9,8 @@ use crate::content::PAGE_BYTES;
 use crate::region::Region;
 use crate::serial::Serial;
 
-/// The checker works this often; in between it costs nothing. Every turn of another process costs an
-/// emulated CPU its whole TLB.
+/// The checker works this often; in between it costs nothing. Every turn of another process costs
+/// an emulated CPU its whole TLB.
 const TICK: Duration = Duration::from_secs(2);
 
 /// Everything that is checked.

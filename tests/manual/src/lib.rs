@@ -1,8 +1,9 @@
 //! Command lines of the manual, checked by tests against a program's own arguments.
 //!
-//! The manual is README.md and every page below docs. In its code blocks and its inline code, words in capitals stand
-//! for values, `[ ]` for what may be left out, `|` for a choice and `...` for more of the same. Inline code may leave
-//! out required arguments; a line of a block may not, unless a variable before the program gives them.
+//! The manual is README.md and every page below docs. In its code blocks and its inline code, words
+//! in capitals stand for values, `[ ]` for what may be left out, `|` for a choice and `...` for
+//! more of the same. Inline code may leave out required arguments; a line of a block may not,
+//! unless a variable before the program gives them.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::{
@@ -15,7 +16,8 @@ use clap::{Parser, error::ErrorKind};
 /// Words that end a command of a shell.
 const ENDS: [&str; 6] = ["|", "||", "&&", ";", ">", "<"];
 
-/// Asserts that the program reads every command line of the manual that begins with one of its names.
+/// Asserts that the program reads every command line of the manual that begins with one of its
+/// names.
 pub fn is_read_by<P: Parser>(names: &[&str]) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
     let mut pages = vec![root.join("README.md")];

@@ -60,7 +60,6 @@ impl Options {
 /// How one VM's move went.
 #[derive(Clone, Debug, Serialize)]
 pub struct VmMove {
-    /// Which VM.
     pub vm: String,
     /// QEMU's word for the outcome: `completed`, if all went well.
     pub status: String,
@@ -103,7 +102,8 @@ impl Outcome {
     }
 }
 
-/// Moves VMs to the hosts named beside them. The VMs returned run at their targets, in the same order.
+/// Moves VMs to the hosts named beside them. The VMs returned run at their targets, in the same
+/// order.
 pub fn evacuate(lab: &Lab, vms: Vec<(Vm, Host)>, options: Options) -> Result<(Vec<Vm>, Outcome)> {
     let count = vms.len();
     let moves = vms.into_iter().enumerate().map(|(number, (source, to))| {

@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use crate::lab::netns;
 
-/// Bytes on the core link, Ethernet headers included. The kernel counts a train of segments handed over
-/// as one with one set of headers.
+/// Bytes on the core link, Ethernet headers included. The kernel counts a train of segments handed
+/// over as one with one set of headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct CoreBytes {
     /// From rack `a` to rack `b`: the way of the pages.

@@ -1,5 +1,5 @@
-//! Benchmarks: evacuations compared with stock QEMU, forecasts, placement by content, one large VM, link limits, and traces
-//! for the traffic simulator. docs/performance.md has the results.
+//! Benchmarks: evacuations compared with stock QEMU, forecasts, placement by content, one large VM,
+//! link limits, and traces for the traffic simulator. docs/performance.md has the results.
 
 pub mod baseline;
 pub mod counters;

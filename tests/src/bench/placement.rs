@@ -1,7 +1,8 @@
-//! Savings of placement by content: VMs of two images leave a rack for two others, one of which already runs VMs of the second
-//! image.
+//! Savings of placement by content: VMs of two images leave a rack for two others, one of which
+//! already runs VMs of the second image.
 //!
-//! Each way of placing has a lab of its own: agents remember contents, so a second evacuation would send less.
+//! Each way of placing has a lab of its own: agents remember contents, so a second evacuation would
+//! send less.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -116,7 +117,8 @@ fn once(options: Options, by: By, progress: &impl Fn(&str)) -> Result<Figures> {
     Ok(Figures { by, core_bytes: core.total(), seconds, racks })
 }
 
-/// The VMs that leave, images in turn so that each host has both, and those that are at home in the third rack.
+/// The VMs that leave, images in turn so that each host has both, and those that are at home in the
+/// third rack.
 fn places(lab: &Lab, options: Options) -> Vec<(Host, VmDef)> {
     let place = |rack: &str, image: usize, number: usize| {
         let mut def = VmDef::named(&format!("{}-{rack}-{number}", IMAGES[image]));

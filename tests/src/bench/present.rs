@@ -1,4 +1,5 @@
-//! Traffic to a rack that already runs VMs of the same image, compared with traffic to an empty rack.
+//! Traffic to a rack that already runs VMs of the same image, compared with traffic to an empty
+//! rack.
 
 use std::fmt;
 use std::time::{Duration, Instant};

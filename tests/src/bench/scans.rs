@@ -9,16 +9,13 @@ use serde_json::Value;
 
 use crate::lab::site::Site;
 
-/// A memory is scanned a second time 10 s after its first time: only then it is known what its guest writes, and what others
-/// can have of it.
+/// A memory is scanned a second time 10 s after its first time: only then it is known what its
+/// guest writes, and what others can have of it.
 const PASSES: usize = 2;
 const SCAN_WAIT: Duration = Duration::from_secs(180);
 const LOOK: Duration = Duration::from_millis(500);
 
 /// What each VM's memory holds, once all have been scanned twice since now.
-///
-/// # Errors
-/// If they are not within three minutes.
 pub fn wait(site: &Site<'_>, vms: &[&str]) -> Result<Vec<Value>> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64;
     let deadline = Instant::now() + SCAN_WAIT;

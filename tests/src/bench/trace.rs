@@ -18,7 +18,8 @@ const PREPARE_SECONDS: f64 = 1.0;
 /// The simulator's figures beside the lab's.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Figures {
-    /// Guest memory that a host went through in a second for a VM that moved alone, MB: the simulator is told.
+    /// Guest memory that a host went through in a second for a VM that moved alone, MB: the
+    /// simulator is told.
     pub host_speed: f64,
     /// Bytes on the core link in the way of the VMs: simulated, and by the link's counters.
     pub core_bytes: [f64; 2],

@@ -1,4 +1,5 @@
-//! Certificates of a lab's site, made as an operator makes them: a CA, a token for each host, and `join`.
+//! Certificates of a lab's site, made as an operator makes them: a CA, a token for each host, and
+//! `join`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -36,8 +37,8 @@ pub fn init(settings: &Settings, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Has a QEMU encrypt its next migration, or not; `endpoint` is `server` or `client`. Whose certificate the other one shows is
-/// not looked at, as all of them are the lab's.
+/// Has a QEMU encrypt its next migration, or not; `endpoint` is `server` or `client`. Whose
+/// certificate the other one shows is not looked at, as all of them are the lab's.
 pub fn encrypt(qmp: &mut Qmp, lab: &Lab, endpoint: &str, is_on: bool) -> Result<()> {
     let mut parameters = json!({ "tls-creds": "" });
     if is_on {

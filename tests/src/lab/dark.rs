@@ -5,11 +5,12 @@ use anyhow::Result;
 use crate::lab::netns::ip;
 use crate::lab::topology::Host;
 
-/// An address that no machine of the lab has: switches pass its frames on to every port, and no port takes them.
+/// An address that no machine of the lab has: switches pass its frames on to every port, and no
+/// port takes them.
 const ABSENT: &str = "02:00:00:00:0d:ed";
 
-/// Pairs of hosts that do not hear each other; they do again once this is dropped. Other hosts, and the management
-/// network, are as they were.
+/// Pairs of hosts that do not hear each other; they do again once this is dropped. Other hosts, and
+/// the management network, are as they were.
 #[derive(Debug)]
 pub struct BlackHole {
     pairs: Vec<(Host, Host)>,

@@ -9,12 +9,13 @@ use anyhow::{Context, Result};
 use super::ram::Ram;
 
 const PIECE: u64 = 1 << 20;
-/// Around these offsets lies what the firmware works with: at both ends of memory, and where q35 splits it.
+/// Around these offsets lies what the firmware works with: at both ends of memory, and where q35
+/// splits it.
 const SPLIT: u64 = 2 << 30;
 const SPARED: u64 = 16 << 20;
 
-/// Fills the guest memory of `bytes` that QEMU `pid` has, except for what its firmware works with. Below `common` bytes
-/// all VMs get the same content, from there on one that is nowhere else.
+/// Fills the guest memory of `bytes` that QEMU `pid` has, except for what its firmware works with.
+/// Below `common` bytes all VMs get the same content, from there on one that is nowhere else.
 pub fn fill(pid: u32, bytes: u64, common: u64) -> Result<()> {
     let (mut everywhere, mut own) = (1, u64::from(pid) << 32);
     fill_with(pid, bytes, |offset, piece| {
@@ -40,7 +41,8 @@ pub fn fill_from(pid: u32, bytes: u64, image: &Path) -> Result<()> {
     })
 }
 
-/// Writes into the memory of a VM from outside, at an address of its guest below 2 GiB. Its QEMU does not note the write.
+/// Writes into the memory of a VM from outside, at an address of its guest below 2 GiB. Its QEMU
+/// does not note the write.
 pub fn write(pid: u32, bytes: u64, address: u64, data: &[u8]) -> Result<()> {
     Ok(Ram::of(pid, bytes)?.write(address, data)?)
 }

@@ -1,7 +1,8 @@
-//! Places of the lab as machines of their own: each boots Debian with systemd, in a container in its place's network.
+//! Places of the lab as machines of their own: each boots Debian with systemd, in a container in
+//! its place's network.
 //!
-//! What is tested there is what an administrator does: packages, services, reboots. `cargo xtask setup --machines` makes
-//! the root file system that all of them read.
+//! What is tested there is what an administrator does: packages, services, reboots.
+//! `cargo xtask setup --machines` makes the root file system that all of them read.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -75,12 +76,14 @@ impl<'a> Machine<'a> {
         // By this a later lab finds it if we are killed.
         command.arg(format!("--setenv={MARK}={prefix}"));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // `systemd-nspawn` runs there, too: by its own option, /sys would show the devices of this machine.
+        // `systemd-nspawn` runs there, too: by its own option, /sys would show the devices of this
+        // machine.
         let nspawn = Process::start(prefix, &self.namespace, &self.name, &mut command)?;
         let init = self.await_init(&nspawn)?;
         self.processes = Some((init, nspawn));
         self.await_boot()?;
-        // Hosts on one kernel may have the same files, and agents ask it for this name. `systemd-nspawn` makes one up.
+        // Hosts on one kernel may have the same files, and agents ask it for this name.
+        // `systemd-nspawn` makes one up.
         self.run("umount /proc/sys/kernel/random/boot_id").map(drop)
     }
 
@@ -189,7 +192,8 @@ impl Drop for Machine<'_> {
                 eprintln!("{}: {error}", self.name);
             }
         }
-        // A machine with one hierarchy of control groups has the first of them, others have the rest.
+        // A machine with one hierarchy of control groups has the first of them, others have the
+        // rest.
         for tree in
             ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified", PROPAGATED]
         {

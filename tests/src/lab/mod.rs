@@ -183,8 +183,8 @@ impl Lab {
         Ok(Vm { def: def.clone(), host: host.clone(), process, qmp })
     }
 
-    /// Takes over a VM that an agent started on a host: its monitor and its QEMU are ours from now on, and
-    /// QEMU ends with the handle. The monitor serves one at a time.
+    /// Takes over a VM that an agent started on a host: its monitor and its QEMU are ours from now
+    /// on, and QEMU ends with the handle. The monitor serves one at a time.
     pub fn attach(&self, host: &Host, def: &VmDef) -> Result<Vm> {
         let (pid, qmp) = self.monitor(host, &def.name)?;
         let process = Process::adopt(&format!("{}-{}", host.name(), def.name), pid);

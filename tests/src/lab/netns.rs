@@ -14,8 +14,8 @@ use crate::lab::topology::{Host, MANAGEMENT, RACKS, Seat, THIRD, management, swi
 
 const FOLDER: &str = "/run/netns";
 
-/// Runs `work` on a thread of its own inside a namespace. Sockets it opens and processes it starts belong
-/// to the namespace.
+/// Runs `work` on a thread of its own inside a namespace. Sockets it opens and processes it starts
+/// belong to the namespace.
 pub fn inside<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> Result<T> {
     let handle = path(namespace);
     thread::scope(|scope| {

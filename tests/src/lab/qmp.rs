@@ -66,7 +66,8 @@ impl Qmp {
         Ok(answer.as_str().unwrap_or_default().to_string())
     }
 
-    /// The first event for which `wanted` holds, among those kept or to come within `limit`. It stays kept.
+    /// The first event for which `wanted` holds, among those kept or to come within `limit`. It
+    /// stays kept.
     pub fn event(&mut self, limit: Duration, wanted: impl Fn(&Value) -> bool) -> Result<Value> {
         let deadline = Instant::now() + limit;
         let mut seen = 0;

@@ -21,7 +21,8 @@ pub struct Mapping {
     start: u64,
     /// Its size.
     pub bytes: u64,
-    /// As the kernel names them: `mg` for KSM, `hg` for transparent huge pages, `sh` for shared memory.
+    /// As the kernel names them: `mg` for KSM, `hg` for transparent huge pages, `sh` for shared
+    /// memory.
     pub flags: Vec<String>,
 }
 

@@ -4,10 +4,11 @@ use std::fs;
 
 const AUTOGROUP: &str = "/proc/self/autogroup";
 
-/// The kernel divides processors among sessions first. Every QEMU has one of its own; all agents and coordinators are
-/// in the session of the program that starts them, and so had one share together: with 24 VMs a coordinator heard its
-/// followers too late and led no more. This gives them about 15 shares until it is dropped; then the session, which may
-/// be a user's shell, has what it had. Without autogroups there is nothing to do.
+/// The kernel divides processors among sessions first. Every QEMU has one of its own; all agents
+/// and coordinators are in the session of the program that starts them, and so had one share
+/// together: with 24 VMs a coordinator heard its followers too late and led no more. This gives
+/// them about 15 shares until it is dropped; then the session, which may be a user's shell, has
+/// what it had. Without autogroups there is nothing to do.
 #[derive(Debug)]
 pub(super) struct Shares {
     /// The session's nice value.

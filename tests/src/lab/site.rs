@@ -47,9 +47,11 @@ pub struct Settings {
     pub qemu: [Qemu; 2],
     /// What `[scan]` has in the settings of the agents of rack `a` and of rack `b`; empty: nothing.
     pub scan: [&'static str; 2],
-    /// What the settings of the agents of rack `a` and of rack `b` have beside what the lab needs, whole lines; empty: nothing.
+    /// What the settings of the agents of rack `a` and of rack `b` have beside what the lab needs,
+    /// whole lines; empty: nothing.
     pub agent: [&'static str; 2],
-    /// What the settings of the coordinators have beside what the lab needs, whole sections; empty: nothing.
+    /// What the settings of the coordinators have beside what the lab needs, whole sections; empty:
+    /// nothing.
     pub coordinator: &'static str,
     /// The hosts have libvirt daemons ([`crate::libvirt`]), and their agents manage the domains.
     pub libvirt: bool,
@@ -218,7 +220,8 @@ impl<'a> Site<'a> {
             String::new()
         };
         let own = self.certificates(&host.name());
-        // TCG of that age loses writes of its guests now and then; what tests look for is something else.
+        // TCG of that age loses writes of its guests now and then; what tests look for is something
+        // else.
         let lossy = if qemu == Qemu::V7_2 { "allow_lost_writes = true\n" } else { "" };
         let rdma = self.settings.rdma.as_ref().map_or_else(String::new, |device| {
             let core = if self.settings.rdma_core { "core = \"trusted\"\n" } else { "" };
@@ -255,7 +258,8 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// What the lab's VMs may have on every host: images and firmware, and a serial line and a monitor for the lab.
+    /// What the lab's VMs may have on every host: images and firmware, and a serial line and a
+    /// monitor for the lab.
     fn policy(&self) -> String {
         let mut extra_args = ["-chardev socket", "-device isa-serial", "-mon labmon", "-bios *"]
             .map(str::to_owned)
@@ -312,9 +316,6 @@ impl<'a> Site<'a> {
     }
 
     /// The agent of a host.
-    ///
-    /// # Errors
-    /// It does not run.
     pub fn agent(&self, host: &str) -> Result<&Process> {
         let found = self.agents().find(|(other, _)| other.name() == host);
         found.map(|(_, process)| process).with_context(|| format!("no agent runs on {host}"))
@@ -366,7 +367,8 @@ impl<'a> Site<'a> {
         self.order_agent(host, &["start", &text(&path)])
     }
 
-    /// Ends a VM for good through its agent, or removes what is left of a dead one: also of one that died in a migration.
+    /// Ends a VM for good through its agent, or removes what is left of a dead one: also of one
+    /// that died in a migration.
     pub fn destroy_vm(&self, host: &Host, name: &str) -> Result<()> {
         self.order_agent(host, &["destroy", name, "--yes", "--force"])
     }
@@ -450,7 +452,8 @@ impl<'a> Site<'a> {
         Ok(netns::inside(&namespace, || command.status())??)
     }
 
-    /// Runs the command line for its JSON, whatever the exit code: of an evacuation that left VMs behind too.
+    /// Runs the command line for its JSON, whatever the exit code: of an evacuation that left VMs
+    /// behind too.
     pub fn cli_outcome(&self, arguments: &[&str]) -> Result<Value> {
         let output = self.cli(&[arguments, &["--output", "json"]].concat())?;
         let said = String::from_utf8_lossy(&output.stdout);
@@ -473,7 +476,8 @@ impl<'a> Site<'a> {
         command
     }
 
-    /// Runs the command line for its JSON; an exit code other than 0 is an error that shows what it said.
+    /// Runs the command line for its JSON; an exit code other than 0 is an error that shows what it
+    /// said.
     pub fn cli_json(&self, arguments: &[&str]) -> Result<Value> {
         let output = self.cli(&[arguments, &["--output", "json"]].concat())?;
         let said = String::from_utf8_lossy(&output.stdout);

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 /// The two racks: guests leave `a` for `b`.
 pub const RACKS: [&str; 2] = ["a", "b"];
-/// The third rack, if there is one. It is reached through the switch of `b`, so the core link carries what leaves `a` for
-/// either.
+/// The third rack, if there is one. It is reached through the switch of `b`, so the core link
+/// carries what leaves `a` for either.
 pub const THIRD: &str = "c";
 
 /// How large the lab is.

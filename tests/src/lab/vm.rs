@@ -16,8 +16,9 @@ use crate::procs::Process;
 
 /// The oldest machine type that both QEMUs of the lab have: guests may move between them.
 pub const MACHINE: &str = "pc-q35-7.2";
-/// A pause is the gap between two beats less this, and guest time stands still in it: a slower heartbeat
-/// measures as well, and 24 idle guests leave the machine to the processes that are measured.
+/// A pause is the gap between two beats less this, and guest time stands still in it: a slower
+/// heartbeat measures as well, and 24 idle guests leave the machine to the processes that are
+/// measured.
 const HEARTBEAT: Duration = Duration::from_millis(50);
 
 /// The lab's own monitor of a VM that an agent runs: an abstract socket of this name and the VM's.
@@ -38,7 +39,8 @@ pub enum Profile {
     Unique,
     /// Touched, and zero.
     Zero,
-    /// A working set rewritten and checked in sleeps of 2 ms by PID 1 alone: notices writes that QEMU does not track.
+    /// A working set rewritten and checked in sleeps of 2 ms by PID 1 alone: notices writes that
+    /// QEMU does not track.
     Hot,
 }
 
@@ -179,9 +181,10 @@ impl VmDef {
         self
     }
 
-    /// With two pages more, for QEMU 7.2: under TCG it loses dirty pages of blocks whose length is a multiple of 256 KiB
-    /// (256 of 256 rewritten pages were stale at a stock target; mended in 9.0). QEMU 10.0 can lose writes on the same
-    /// path, decision 0015: a VM of an even size is the harder trial.
+    /// With two pages more, for QEMU 7.2: under TCG it loses dirty pages of blocks whose length is
+    /// a multiple of 256 KiB (256 of 256 rewritten pages were stale at a stock target; mended in
+    /// 9.0). QEMU 10.0 can lose writes on the same path, decision 0015: a VM of an even size is the
+    /// harder trial.
     pub fn uneven(mut self) -> Self {
         self.uneven = true;
         self
@@ -192,7 +195,8 @@ impl VmDef {
         self.memory_mib * 1024 + if self.uneven { 8 } else { 0 }
     }
 
-    /// The text of its spec file, for an agent. Which QEMU runs it is the host's matter ([`crate::lab::site::Settings`]).
+    /// The text of its spec file, for an agent. Which QEMU runs it is the host's matter
+    /// ([`crate::lab::site::Settings`]).
     pub fn spec(&self) -> Result<String> {
         let spec = Spec {
             name: self.name.clone(),
@@ -212,8 +216,8 @@ impl VmDef {
         Ok(toml::to_string(&spec)?)
     }
 
-    /// QEMU's arguments for everything but the monitor and incoming migration: the same devices as an agent
-    /// gives it by the spec file, and memory as plain `-m` makes it.
+    /// QEMU's arguments for everything but the monitor and incoming migration: the same devices as
+    /// an agent gives it by the spec file, and memory as plain `-m` makes it.
     pub fn arguments(&self) -> Vec<String> {
         let firmware = self.qemu.firmware();
         let mut arguments: Vec<String> =
@@ -234,24 +238,24 @@ impl VmDef {
         arguments
     }
 
-    /// The serial line is an abstract socket: each network namespace has names of its own, so the arguments
-    /// are the same on every host.
+    /// The serial line is an abstract socket: each network namespace has names of its own, so the
+    /// arguments are the same on every host.
     pub(crate) fn serial_arguments(&self) -> [String; 4] {
         let name = format!("{SERIAL}{}", self.name);
         let socket = format!("socket,id=lab,path={name},abstract=on,server=on,wait=off");
         ["-chardev".into(), socket, "-device".into(), "isa-serial,chardev=lab".into()]
     }
 
-    /// A monitor beside the agent's. Abstract for the same reason, and because the QEMU a VM leaves and the
-    /// one it arrives in live at the same time.
+    /// A monitor beside the agent's. Abstract for the same reason, and because the QEMU a VM leaves
+    /// and the one it arrives in live at the same time.
     pub(crate) fn monitor_arguments(&self) -> [String; 4] {
         let name = format!("{MONITOR}{}", self.name);
         let socket = format!("socket,id=labmon,path={name},abstract=on,server=on,wait=off");
         ["-chardev".into(), socket, "-mon".into(), "chardev=labmon,mode=control".into()]
     }
 
-    /// `no_timer_check`: on a busy host the kernel's check of its timer panics. `mitigations=off`: under
-    /// emulation they cost much and guard nothing.
+    /// `no_timer_check`: on a busy host the kernel's check of its timer panics. `mitigations=off`:
+    /// under emulation they cost much and guard nothing.
     pub(crate) fn kernel_arguments(&self) -> String {
         let Guest { profile, fill_mib, wss_mib, rate_kib, seed, heartbeat } = &self.guest;
         format!(
@@ -265,7 +269,6 @@ impl VmDef {
 /// A VM that the lab itself runs; killed when dropped.
 #[derive(Debug)]
 pub struct Vm {
-    /// What it is.
     pub def: VmDef,
     /// Where it runs.
     pub host: Host,

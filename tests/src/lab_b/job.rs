@@ -6,7 +6,8 @@ use std::path::PathBuf;
 
 use crate::procs::MARK;
 
-/// Variables of ours that a job gets. Not all: the script is a file, and a variable may be a secret.
+/// Variables of ours that a job gets. Not all: the script is a file, and a variable may be a
+/// secret.
 const KNOWN: [&str; 7] =
     ["PATH", "HOME", "LANG", "CARGO_HOME", "CARGO_TARGET_DIR", "RUSTUP_HOME", "RUST_BACKTRACE"];
 /// So is everything of this name, but the mark of a lab: the one inside would end what carries it.
@@ -25,9 +26,6 @@ pub struct Job {
 
 impl Job {
     /// A command in this folder, with those of our variables that matter to it.
-    ///
-    /// # Errors
-    /// There is no current folder.
     pub fn here(command: &[OsString]) -> std::io::Result<Self> {
         let variables = std::env::vars_os().filter(|(name, _)| is_known(name)).collect();
         Ok(Self { command: command.to_vec(), variables, folder: std::env::current_dir()? })

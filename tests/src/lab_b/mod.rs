@@ -1,8 +1,10 @@
-//! Lab B: an outer machine, emulated in software, in which KVM works, and RDMA if asked for. It has this machine's own root file system, so a
-//! program that was built here runs there at the same path; Lab A runs inside with guests under KVM.
+//! Lab B: an outer machine, emulated in software, in which KVM works, and RDMA if asked for. It has
+//! this machine's own root file system, so a program that was built here runs there at the same
+//! path; Lab A runs inside with guests under KVM.
 //!
-//! The root is read-only below a tmpfs: what a job writes ends with the machine, except in the results folder, which
-//! is the same folder inside and outside. One lab, A or B, runs on a machine at a time (per name prefix).
+//! The root is read-only below a tmpfs: what a job writes ends with the machine, except in the
+//! results folder, which is the same folder inside and outside. One lab, A or B, runs on a machine
+//! at a time (per name prefix).
 
 mod job;
 mod outer;
@@ -33,12 +35,14 @@ const SOFT_ROCE: &str = include_str!("soft_roce.sh");
 const APPARMOR: &str = include_str!("apparmor.sh");
 /// Makes what [`Options::vfs`] has.
 const VFS: &str = include_str!("vfs.sh");
-/// What it needs, in this order: clients of a device are removed last-loaded first, and programs must hear of it by
-/// `rdma_ucm` before `ib_uverbs` waits for them. Without a CRC no link can be added.
+/// What it needs, in this order: clients of a device are removed last-loaded first, and programs
+/// must hear of it by `rdma_ucm` before `ib_uverbs` waits for them. Without a CRC no link can be
+/// added.
 const SOFT_ROCE_MODULES: [&str; 4] = ["crc32_generic", "ib_uverbs", "rdma_ucm", "rdma_rxe"];
 /// The folder, in the results folder, by which the two machines talk.
 const SHARED: &str = ".lab-b";
-/// Modules that a job has from the start. Those of links, bridges and qdiscs the kernel loads when it needs them.
+/// Modules that a job has from the start. Those of links, bridges and qdiscs the kernel loads when
+/// it needs them.
 const MODULES: [&str; 1] = ["kvm_amd"];
 /// Lines of a log that an error shows.
 const SHOWN_LINES: usize = 30;
@@ -88,15 +92,17 @@ pub fn is_set_up() -> bool {
         .all(|path| path.exists())
 }
 
-/// Boots an outer machine, runs a job in it, powers it off. What the job prints goes where our output goes; its exit
-/// code is returned. An error if there is none: then the logs lie in the results folder.
+/// Boots an outer machine, runs a job in it, powers it off. What the job prints goes where our
+/// output goes; its exit code is returned. An error if there is none: then the logs lie in the
+/// results folder.
 pub fn run(options: &Options, job: &Job) -> Result<i32> {
     ensure!(rustix::process::geteuid().is_root(), "Lab B needs root");
     ensure!(is_set_up(), "run `cargo xtask setup --lab-b` first");
     fs::create_dir_all(&options.results)?;
     let results = options.results.canonicalize()?;
     let options = Options { results, ..options.clone() };
-    // Not beside Lab A: its agents would report the outer machine as a QEMU that stays on their hosts.
+    // Not beside Lab A: its agents would report the outer machine as a QEMU that stays on their
+    // hosts.
     let lock = lab::lock(&lab::prefix()?)?;
     let prefix = format!("{}.b", lab::prefix()?);
     procs::guard(&prefix)?;

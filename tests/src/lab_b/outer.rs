@@ -11,8 +11,8 @@ use crate::image::{self, Qemu, text};
 /// The port that the job's output comes by; `machine.sh` looks for it.
 const OUTPUT: &str = "output";
 
-/// Two network cards with virtual functions, an IOMMU for them, and another card at the end of their wires. Below 4 GiB QEMU 10.0.2
-/// finds the registers of functions.
+/// Two network cards with virtual functions, an IOMMU for them, and another card at the end of
+/// their wires. Below 4 GiB QEMU 10.0.2 finds the registers of functions.
 const VFS: [&str; 10] = [
     "intel-iommu,intremap=off,caching-mode=on",
     "hubport,id=card0,hubid=0",
@@ -64,9 +64,10 @@ pub(super) fn arguments(options: &Options, console: &Path) -> Result<Vec<OsStrin
     Ok(arguments)
 }
 
-/// `no_timer_check`: on a busy machine the kernel's check of its timer panics. `tsc=reliable`: reading any other clock
-/// is a device access, which stops the other virtual CPU. `isolcpus`: the other emulated CPUs overwrite flags of the first
-/// one, which crashes the kernel if a guest runs there (decision 16). A panic ends QEMU, which does not reboot.
+/// `no_timer_check`: on a busy machine the kernel's check of its timer panics. `tsc=reliable`:
+/// reading any other clock is a device access, which stops the other virtual CPU. `isolcpus`: the
+/// other emulated CPUs overwrite flags of the first one, which crashes the kernel if a guest runs
+/// there (decision 16). A panic ends QEMU, which does not reboot.
 fn kernel_arguments(results: &str) -> String {
     format!(
         "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable isolcpus=0 panic=-1 lab_b.results={results}"

@@ -4,8 +4,8 @@ use crate::image::{self, text};
 use crate::lab::vm::{MACHINE, VmDef};
 use crate::procs::MARK;
 
-/// An ordinary domain: nothing in it was made for Rackferry. The lab's serial line and monitor are beside what libvirt knows of,
-/// and the mark of the lab's processes in its environment.
+/// An ordinary domain: nothing in it was made for Rackferry. The lab's serial line and monitor are
+/// beside what libvirt knows of, and the mark of the lab's processes in its environment.
 pub(super) fn xml(def: &VmDef, prefix: &str) -> String {
     let uuid = def.name.bytes().fold(7_u64, |sum, byte| sum.wrapping_mul(31) + u64::from(byte));
     let arguments: String = [def.serial_arguments(), def.monitor_arguments()]

@@ -34,7 +34,8 @@ impl<'a> Libvirts<'a> {
         self.0.iter().map(list).collect()
     }
 
-    /// Moves a domain as libvirt does it, over the network of pages. Its pause by libvirt's own word, milliseconds.
+    /// Moves a domain as libvirt does it, over the network of pages. Its pause by libvirt's own
+    /// word, milliseconds.
     pub fn migrate(&self, domain: &str, from: &Host, to: &Host) -> Result<u64> {
         let target = self.of(to)?;
         let daemon = target.uri();
@@ -57,11 +58,8 @@ impl<'a> Libvirts<'a> {
     }
 }
 
-/// Boots VMs, `at_once` at a time, until all are ready and the coordinator knows them: domains if there is libvirt, else VMs of
-/// agents.
-///
-/// # Errors
-/// One does not start, or is not ready in time.
+/// Boots VMs, `at_once` at a time, until all are ready and the coordinator knows them: domains if
+/// there is libvirt, else VMs of agents.
 pub fn boot(
     libvirt: Option<&Libvirts>,
     site: &Site,

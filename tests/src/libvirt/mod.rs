@@ -1,4 +1,5 @@
-//! libvirt on hosts of the lab: each has a daemon with folders of its own, as on a machine of its own.
+//! libvirt on hosts of the lab: each has a daemon with folders of its own, as on a machine of its
+//! own.
 
 mod domain;
 mod hosts;
@@ -87,15 +88,17 @@ const FILES: [(&str, &str); 3] =
     [("passwd", "/etc/passwd"), ("group", "/etc/group"), ("hosts", "/etc/hosts")];
 /// Where emulated TPMs get their certificates, as the user of QEMUs.
 const TPM: (&str, &str) = ("tpm", "/var/lib/swtpm-localca");
-/// Parts of the lab's QEMU that its program finds where Debian installs them: libvirt starts it without options that name others.
+/// Parts of the lab's QEMU that its program finds where Debian installs them: libvirt starts it
+/// without options that name others.
 const PARTS: [(&str, &str); 2] =
     [("firmware", "usr/share/qemu"), ("modules", "usr/lib/x86_64-linux-gnu/qemu")];
-/// Hidden where QEMU's user cannot open it: else libvirt finds it as root, misses it as that user, and asks QEMU anew what it can do
-/// at each call.
+/// Hidden where QEMU's user cannot open it: else libvirt finds it as root, misses it as that user,
+/// and asks QEMU anew what it can do at each call.
 const KVM: (&str, &str) = ("kvm", "/dev/kvm");
 /// A host has its own once it has booted again.
 const BOOT_ID: (&str, &str) = ("boot_id", "/proc/sys/kernel/random/boot_id");
-/// Unless a test names another. Not 7.2: under emulation that one loses writes of guests whose memory is whole MiBs, and libvirt gives no other.
+/// Unless a test names another. Not 7.2: under emulation that one loses writes of guests whose
+/// memory is whole MiBs, and libvirt gives no other.
 pub const QEMU: Qemu = Qemu::V10_0;
 /// What domains are plugged into, on every host.
 const BRIDGE: &str = "link add guests type bridge mcast_snooping 0\nlink set guests up\n";
@@ -105,7 +108,8 @@ pub const QEMU_USER: u32 = 64055;
 const LAST_LINES: usize = 5;
 /// A daemon on a busy machine listens within this.
 const START_WAIT: Duration = Duration::from_secs(30);
-/// Puts a host's folders and files in the place of the machine's, for one program: each start makes the same mounts again.
+/// Puts a host's folders and files in the place of the machine's, for one program: each start makes
+/// the same mounts again.
 const ENTER: &str = r#"set -e
 folder=$1 host=$2; shift 2
 [ ! -e "$folder/cards" ] || { mount -t sysfs sysfs /sys; mount -t cgroup2 cgroup2 /sys/fs/cgroup; }
@@ -123,7 +127,6 @@ fn security_driver() -> &'static str {
 #[derive(Debug)]
 pub struct Libvirt<'a> {
     lab: &'a Lab,
-    /// Where it is.
     pub host: Host,
     release: Release,
     qemu: Qemu,
@@ -254,7 +257,8 @@ impl<'a> Libvirt<'a> {
         }
     }
 
-    /// Kills the daemon and its domains at once, as a power cut would. The host's agent is the caller's to kill.
+    /// Kills the daemon and its domains at once, as a power cut would. The host's agent is the
+    /// caller's to kill.
     pub fn cut_power(&mut self) -> Result<()> {
         let files = ["run/qemu", "run/qemu/swtpm"].map(|own| fs::read_dir(self.folder.join(own)));
         let files = files.into_iter().flatten().flatten().flatten().map(|file| file.path());
@@ -358,8 +362,8 @@ fn folder(lab: &Lab, host: &Host) -> PathBuf {
     lab.folder().join(host.name()).join("libvirt")
 }
 
-/// Lets the programs of a host see the cards of its network namespace: the kernel lists them by who has mounted `/sys`. To be done
-/// before they start.
+/// Lets the programs of a host see the cards of its network namespace: the kernel lists them by who
+/// has mounted `/sys`. To be done before they start.
 pub fn show_cards(lab: &Lab, host: &Host) -> Result<()> {
     fs::create_dir_all(folder(lab, host))?;
     Ok(fs::write(folder(lab, host).join("cards"), "")?)
@@ -390,9 +394,6 @@ pub(crate) fn inside(lab: &Lab, host: &Host, command: &Command) -> Command {
 }
 
 /// Makes the folders that hosts put theirs in the place of.
-///
-/// # Errors
-/// This is not the machine's root.
 pub fn make_folders() -> Result<()> {
     let usual = FOLDERS.iter().map(|(_, usual)| PathBuf::from(usual));
     let parts = PARTS.iter().map(|(_, usual)| Path::new("/").join(usual));

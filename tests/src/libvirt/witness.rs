@@ -1,4 +1,5 @@
-//! Who runs a guest: told by the CPU time of its virtual processors, which no program can put right afterwards.
+//! Who runs a guest: told by the CPU time of its virtual processors, which no program can put right
+//! afterwards.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +12,8 @@ use anyhow::{Result, ensure};
 
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A guest that runs takes more than this between two looks, nanoseconds. One that stands takes nothing.
+/// A guest that runs takes more than this between two looks, nanoseconds. One that stands takes
+/// nothing.
 const RUNS: u64 = 300_000;
 
 /// Watches all copies of a guest on this machine.
@@ -57,7 +59,8 @@ impl Witness {
     /// Ends the watch.
     ///
     /// # Errors
-    /// Two copies ran at the same time. A guest that changes hosts between two looks has run in both since the first: once.
+    /// Two copies ran at the same time. A guest that changes hosts between two looks has run in
+    /// both since the first: once.
     pub fn end(self) -> Result<Seen> {
         self.stop.store(true, Ordering::Relaxed);
         let seen = self.looks.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));

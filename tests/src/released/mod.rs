@@ -1,8 +1,9 @@
 //! Compatibility with released commits: their stored files and their commands.
 //!
-//! `tests/released/COMMIT` has a site as that commit's daemons left it when the power failed (`site`), what its programs then
-//! answered to the command lines in `site/offered.txt` (`answers.json`), and what its clients said on the way (`requests.json`).
-//! [`play`] does the same with other programs and compares.
+//! `tests/released/COMMIT` has a site as that commit's daemons left it when the power failed
+//! (`site`), what its programs then answered to the command lines in `site/offered.txt`
+//! (`answers.json`), and what its clients said on the way (`requests.json`). [`play`] does the same
+//! with other programs and compares.
 
 mod requests;
 mod site;
@@ -59,7 +60,8 @@ pub fn record(commit: &str, programs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Starts from what a commit stored, says what it could be told, and returns everything that is not as it was.
+/// Starts from what a commit stored, says what it could be told, and returns everything that is not
+/// as it was.
 pub fn play(recording: &Path, programs: &Path) -> Result<Vec<String>> {
     let read = |name: &str| fs::read(recording.join(name)).with_context(|| name.to_owned());
     let known: Vec<Answer> = serde_json::from_slice(&read("answers.json")?)?;

@@ -17,7 +17,8 @@ use tokio::runtime::Runtime;
 const KEPT: usize = 3;
 /// A watch that has not ended by then was understood.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-/// Statuses of requests that were not understood: unknown, invalid argument, unimplemented, internal, data loss.
+/// Statuses of requests that were not understood: unknown, invalid argument, unimplemented,
+/// internal, data loss.
 const NOT_UNDERSTOOD: [&str; 5] = ["2", "3", "12", "13", "15"];
 
 /// A request, and how it was answered.

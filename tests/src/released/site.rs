@@ -1,4 +1,5 @@
-//! A site on loopback: a coordinator and an agent for each `agent-*.toml`, in one folder, with real QEMUs.
+//! A site on loopback: a coordinator and an agent for each `agent-*.toml`, in one folder, with real
+//! QEMUs.
 
 use std::cell::RefCell;
 use std::fs;
@@ -87,7 +88,8 @@ impl Site {
     fn start(&mut self, program: &str, settings: &Path) -> Result<()> {
         let name = settings.file_stem().context("no name")?.to_string_lossy();
         let log = fs::File::create(self.folder.join(format!("{name}.log")))?;
-        // In one process namespace, each agent would report the QEMUs of the others as left on its host.
+        // In one process namespace, each agent would report the QEMUs of the others as left on its
+        // host.
         let mut command = Command::new("unshare");
         command.args(["--pid", "--kill-child", "--mount-proc"]).arg(self.programs.join(program));
         command.arg("--config").arg(settings).current_dir(&self.folder);
@@ -125,8 +127,8 @@ impl Site {
         Ok((output.status.code().unwrap_or(-1), json.unwrap_or_default()))
     }
 
-    /// The answers to everything in `offered.txt`: lines for `rackferry`, or for an agent (`@HOST vm ...`); `LAST` is the last
-    /// evacuation.
+    /// The answers to everything in `offered.txt`: lines for `rackferry`, or for an agent
+    /// (`@HOST vm ...`); `LAST` is the last evacuation.
     pub(super) fn answers(&self) -> Result<Vec<Answer>> {
         let text = fs::read_to_string(self.folder.join("offered.txt"))?;
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));

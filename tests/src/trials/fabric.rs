@@ -1,6 +1,7 @@
-//! Evacuation of a rack to hosts that read each other's memory by RDMA: real coordinator, agents and QEMUs. The guests have
-//! no operating system, which would take minutes to boot in an emulated machine: their memory is filled from outside, mostly
-//! with the same content, and one of them writes continuously.
+//! Evacuation of a rack to hosts that read each other's memory by RDMA: real coordinator, agents
+//! and QEMUs. The guests have no operating system, which would take minutes to boot in an emulated
+//! machine: their memory is filled from outside, mostly with the same content, and one of them
+//! writes continuously.
 
 use std::fs;
 use std::path::Path;

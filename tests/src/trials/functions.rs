@@ -1,4 +1,5 @@
-//! Migrations of a VM that has a virtual function of a network card, while it is pinged: in Lab B, whose kernel has VFIO.
+//! Migrations of a VM that has a virtual function of a network card, while it is pinged: in Lab B,
+//! whose kernel has VFIO.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -52,7 +53,8 @@ pub struct Report {
     pub gap: Duration,
 }
 
-/// Moves a VM to and fro, and reports the pings so far after each move: the emulated machine may not last.
+/// Moves a VM to and fro, and reports the pings so far after each move: the emulated machine may
+/// not last.
 ///
 /// # Errors
 /// It does not move, does not answer, or a host does not get its function back.
@@ -179,7 +181,8 @@ fn spec(standby: bool) -> String {
     )
 }
 
-/// Our programs, with an agent that sees the cards of its network namespace: the kernel lists them by who has mounted the folder.
+/// Our programs, with an agent that sees the cards of its network namespace: the kernel lists them
+/// by who has mounted the folder.
 fn programs(lab: &Lab) -> Result<PathBuf> {
     let (folder, own) = (lab.folder().join("programs"), Settings::default().programs);
     fs::create_dir(&folder)?;

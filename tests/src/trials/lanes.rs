@@ -1,5 +1,6 @@
-//! RDMA over the core link with real agents and QEMUs: its cost beside TCP, and faults in the middle of a copy. All hosts share one
-//! device, whose packets bypass the lab's core link: so the counters of both show which way the pages took.
+//! RDMA over the core link with real agents and QEMUs: its cost beside TCP, and faults in the
+//! middle of a copy. All hosts share one device, whose packets bypass the lab's core link: so the
+//! counters of both show which way the pages took.
 
 use std::fmt;
 use std::path::Path;
@@ -47,7 +48,8 @@ pub struct Figures {
     what: String,
     /// VMs that moved.
     vms: usize,
-    /// Attempts that were rolled back, but for those whose target was too slow: an emulated one often is.
+    /// Attempts that were rolled back, but for those whose target was too slow: an emulated one
+    /// often is.
     failed: usize,
     /// Packets that the RDMA device received.
     packets: u64,
@@ -79,7 +81,8 @@ impl fmt::Display for Figures {
     }
 }
 
-/// Moves the same amount of noise by TLS, by plain TCP and by RDMA, with one stream and with several.
+/// Moves the same amount of noise by TLS, by plain TCP and by RDMA, with one stream and with
+/// several.
 ///
 /// # Errors
 /// A VM stays, or its pages take another way.
@@ -148,7 +151,8 @@ pub fn faults(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
 }
 
 fn settings(options: &Options, rdma: bool) -> Settings {
-    // Scans would be counted as work for pages, and pages that a rack has seen would not cross again.
+    // Scans would be counted as work for pages, and pages that a rack has seen would not cross
+    // again.
     let scan = ["cpu_percent = 0"; 2];
     Settings {
         rdma: rdma.then(|| options.device.clone()),

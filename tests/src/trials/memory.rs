@@ -1,5 +1,5 @@
-//! Memory verification: write-heavy guests move back and forth in verify mode, and every difference between the memories of
-//! source and target is counted, with its cause.
+//! Memory verification: write-heavy guests move back and forth in verify mode, and every difference
+//! between the memories of source and target is counted, with its cause.
 
 use std::collections::BTreeSet;
 use std::fs;

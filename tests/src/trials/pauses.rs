@@ -1,8 +1,8 @@
-//! Pauses next to frozen neighbours: an agent of each rack is frozen repeatedly while the VMs of other hosts move, and each
-//! pause is compared with the VM's limit.
+//! Pauses next to frozen neighbours: an agent of each rack is frozen repeatedly while the VMs of
+//! other hosts move, and each pause is compared with the VM's limit.
 //!
-//! The frozen agents have shards of the index and hold contents that others refer to. Their own VMs move too, when
-//! they can, and do not count.
+//! The frozen agents have shards of the index and hold contents that others refer to. Their own VMs
+//! move too, when they can, and do not count.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -48,7 +48,8 @@ pub struct Options {
 /// What it came to.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Stops of VMs that have nothing to do with the frozen hosts, milliseconds, and whose they are.
+    /// Stops of VMs that have nothing to do with the frozen hosts, milliseconds, and whose they
+    /// are.
     pub stops_ms: Vec<(u64, String)>,
     /// Times that the agents stood still.
     pub freezes: usize,

@@ -1,4 +1,5 @@
-//! Diagnostics of a guest without heartbeat: the state of its QEMU and virtual CPUs, and all its memory.
+//! Diagnostics of a guest without heartbeat: the state of its QEMU and virtual CPUs, and all its
+//! memory.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -22,10 +23,8 @@ const QUESTIONS: [&str; 6] =
 /// Lines of the guest that are kept.
 const LINES: usize = 40;
 
-/// Writes `VM.txt` and `VM.memory` into a folder for each of the guests that is silent; their names.
-///
-/// # Errors
-/// The folder cannot be written.
+/// Writes `VM.txt` and `VM.memory` into a folder for each of the guests that is silent; their
+/// names.
 pub fn keep<'a>(
     lab: &Lab,
     vms: impl Iterator<Item = &'a String>,

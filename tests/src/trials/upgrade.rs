@@ -1,5 +1,5 @@
-//! Rolling upgrade while real guests move: every daemon is stopped in order and started again from another folder of
-//! programs, one after the other, as in docs/upgrading.md.
+//! Rolling upgrade while real guests move: every daemon is stopped in order and started again from
+//! another folder of programs, one after the other, as in docs/upgrading.md.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +27,6 @@ const QUIET: Duration = Duration::from_secs(300);
 pub struct Options {
     /// Hosts in each rack.
     pub hosts: u8,
-    /// Coordinators.
     pub coordinators: u8,
     /// VMs on each host of the first rack.
     pub vms_per_host: usize,
@@ -35,10 +34,11 @@ pub struct Options {
     pub libvirt: bool,
     /// MiB of each.
     pub memory_mib: u32,
-    /// Time between two heartbeats of a guest; as in other trials, if it is not given. Copies that run together for less are
-    /// not heard.
+    /// Time between two heartbeats of a guest; as in other trials, if it is not given. Copies that
+    /// run together for less are not heard.
     pub heartbeat: Option<Duration>,
-    /// The link between the racks: slow enough that VMs still move when the last daemon's turn comes.
+    /// The link between the racks: slow enough that VMs still move when the last daemon's turn
+    /// comes.
     pub core: Rate,
     /// The folder of the programs to begin with.
     pub old: PathBuf,

@@ -12,7 +12,8 @@ const PORTS: u32 = 12_000;
 /// Processes with neighbouring IDs begin so many ports apart.
 const PORTS_APART: u32 = 499;
 
-/// A loopback port that is free, and that no other test of this process gets, even while its daemon is down.
+/// A loopback port that is free, and that no other test of this process gets, even while its daemon
+/// is down.
 pub fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     let start = process::id() % PORTS * PORTS_APART;
@@ -28,7 +29,8 @@ pub fn free_addr() -> String {
 
 /// Writes a shell script that every user may run.
 ///
-/// A shell writes it: if this process had the file open while another test forks, running it would fail with `ETXTBSY`.
+/// A shell writes it: if this process had the file open while another test forks, running it would
+/// fail with `ETXTBSY`.
 pub fn write_script(path: &Path, script: &str) {
     let mut write = Command::new("sh");
     write.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#]);

@@ -1,4 +1,5 @@
-//! Agents, QEMUs and libvirt are killed between the end of a domain's stream and the confirmation of its move.
+//! Agents, QEMUs and libvirt are killed between the end of a domain's stream and the confirmation
+//! of its move.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +13,9 @@ use serde_json::Value;
 
 use super::{BEAT, BOOT, CHECK, GUEST, wait_for};
 
-/// What the source's agent logs when its session comes to each of these phases: everything is loaded and the commit is asked for;
-/// QEMU is told that it is stopped for good; the target may run.
+/// What the source's agent logs when its session comes to each of these phases: everything is
+/// loaded and the commit is asked for; QEMU is told that it is stopped for good; the target may
+/// run.
 const PHASES: [&str; 3] = ["to=Committing", "to=Stopping", "to=Handed"];
 
 /// What is killed; agents and daemons are started again.
@@ -38,7 +40,8 @@ impl Victim {
     ];
 }
 
-/// A daemon of libvirt is started again after this: meanwhile its agent is told to let the domain run.
+/// A daemon of libvirt is started again after this: meanwhile its agent is told to let the domain
+/// run.
 const DOWN: Duration = Duration::from_millis(300);
 
 #[test]
@@ -95,8 +98,9 @@ fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
     in_doubt(&mut site, &lab, &mut hosts);
 }
 
-/// libvirt's daemon dies as it lets the domain run, and may end the domain when it is back. Nobody can tell then whether that ran: the
-/// source's copy stays, and the coordinator goes on knowing the VM.
+/// libvirt's daemon dies as it lets the domain run, and may end the domain when it is back. Nobody
+/// can tell then whether that ran: the source's copy stays, and the coordinator goes on knowing the
+/// VM.
 fn in_doubt(site: &mut Site<'_>, lab: &Lab, hosts: &mut [Libvirt<'_>; 2]) {
     let witness = Witness::of(GUEST);
     strike(site, lab, hosts, (PHASES[2], Victim::TargetLibvirt));
@@ -116,8 +120,8 @@ fn in_doubt(site: &mut Site<'_>, lab: &Lab, hosts: &mut [Libvirt<'_>; 2]) {
     assert!(told.contains("do not resume or start it"), "{told}");
 }
 
-/// Evacuates the guest's host, kills the victim as soon as the session comes to the phase, and waits for the end. How long the kill
-/// took.
+/// Evacuates the guest's host, kills the victim as soon as the session comes to the phase, and
+/// waits for the end. How long the kill took.
 fn strike(
     site: &mut Site<'_>,
     lab: &Lab,
@@ -132,7 +136,8 @@ fn strike(
         ["evacuate", from.host.rack, "--to", to.host.rack, "--no-cordon", "--yes", "--detach"];
     let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
     let deadline = Instant::now() + CHECK;
-    // Known before the phase comes: it lasts for some milliseconds, and then this would be the only copy.
+    // Known before the phase comes: it lasts for some milliseconds, and then this would be the only
+    // copy.
     let target = (victim == Victim::TargetQemu).then(|| {
         wait_for(|| to.pid_of(GUEST).is_ok());
         pidfd_open(to.pid_of(GUEST).unwrap(), PidfdFlags::empty()).unwrap()

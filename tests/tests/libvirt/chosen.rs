@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use super::wait_for;
 
-/// The findings of `rackferry check` for a VM or another QEMU, as text; none if it is not on that list.
+/// The findings of `rackferry check` for a VM or another QEMU, as text; none if it is not on that
+/// list.
 fn findings(site: &Site<'_>, list: &str, name: &str) -> Option<String> {
     let check = site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
     let is_it = |vm: &&Value| vm["vm"] == name;

@@ -26,7 +26,8 @@ fn open(folder: &Path, (name, format): (&str, &str), command: &str) {
     assert!(output.status.success(), "{command} {name}: {output:?}");
 }
 
-/// QEMU measures the CPU for a new key, and gives up if the kernel has not counted that short time yet.
+/// QEMU measures the CPU for a new key, and gives up if the kernel has not counted that short time
+/// yet.
 pub fn create(folder: &Path, options: &str) {
     crate::wait_for(|| {
         let output = tool(folder, &format!("qemu-img create {OBJECT} {options}"));

@@ -1,4 +1,5 @@
-//! Domains of real libvirt daemons move in phases that are driven by hand, while the daemons are killed.
+//! Domains of real libvirt daemons move in phases that are driven by hand, while the daemons are
+//! killed.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod after_copy;
@@ -313,7 +314,8 @@ fn wait_for(is_so: impl Fn() -> bool) {
     }
 }
 
-/// Moves the guest, or tries to; what becomes of both copies. In the place of the coordinator's log: the order of these lines.
+/// Moves the guest, or tries to; what becomes of both copies. In the place of the coordinator's
+/// log: the order of these lines.
 async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -> [Copy; 2] {
     let (leaves, arrives) = (lab.folder().join("leaves"), to.listening("arrives").unwrap());
     let client = Client::connect(&from.socket()).await.unwrap();

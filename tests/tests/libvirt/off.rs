@@ -121,7 +121,8 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     lab.down().unwrap();
 }
 
-/// While a move is undone, its operator starts the domain on the target, or migrates it there: that QEMU may be its only one.
+/// While a move is undone, its operator starts the domain on the target, or migrates it there: that
+/// QEMU may be its only one.
 #[test]
 fn a_target_discards_no_qemu_but_its_own() {
     if !libvirt::is_here("a_target_discards_no_qemu_but_its_own") {
@@ -151,7 +152,8 @@ fn a_target_discards_no_qemu_but_its_own() {
     lab.down().unwrap();
 }
 
-/// The target's agent is down while its move is undone, and while an operator moves the domain there and shuts it down.
+/// The target's agent is down while its move is undone, and while an operator moves the domain
+/// there and shuts it down.
 #[test]
 fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
     if !libvirt::is_here("a_target_keeps_a_definition_that_somebody_else_has_brought") {
@@ -184,7 +186,8 @@ fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
     lab.down().unwrap();
 }
 
-/// `virsh domrename`, which is the advice for namesakes, leaves the file of a domain's UEFI variables as it is.
+/// `virsh domrename`, which is the advice for namesakes, leaves the file of a domain's UEFI
+/// variables as it is.
 #[test]
 fn a_definition_does_not_replace_the_variables_of_another_domain() {
     if !libvirt::is_here("a_definition_does_not_replace_the_variables_of_another_domain") {

@@ -1,7 +1,8 @@
-//! Hosts lose power, and agents, libvirtd and QEMU are killed, at each step of a move. The domain starts with its host, and has a
-//! change that waits for its next start.
+//! Hosts lose power, and agents, libvirtd and QEMU are killed, at each step of a move. The domain
+//! starts with its host, and has a change that waits for its next start.
 //!
-//! Invariant: it never runs twice; in the end it runs once, and its definition is whole, with autostart, on that host alone.
+//! Invariant: it never runs twice; in the end it runs once, and its definition is whole, with
+//! autostart, on that host alone.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -170,8 +171,8 @@ fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault)
     }
 }
 
-/// Waits until the domain runs on one host, and the other has no definition. Where a person must decide or start it, does what
-/// `rackferry doctor` advises; gives those steps.
+/// Waits until the domain runs on one host, and the other has no definition. Where a person must
+/// decide or start it, does what `rackferry doctor` advises; gives those steps.
 fn recover(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], strike: Strike) -> Vec<&'static str> {
     let (deadline, mut steps) = (Instant::now() + CHECK, Vec::new());
     let may_crash = matches!(strike.2, Fault::Qemu | Fault::Libvirtd);

@@ -1,4 +1,5 @@
-//! Carries a QEMU's stream from one socket to another, and keeps the target's last word until it is asked for.
+//! Carries a QEMU's stream from one socket to another, and keeps the target's last word until it is
+//! asked for.
 
 use std::io;
 use std::path::{Path, PathBuf};

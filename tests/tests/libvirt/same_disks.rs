@@ -1,4 +1,5 @@
-//! A VM arrives with the disks that it had, or stays: overlays, volumes of pools, and disks that must not be copied.
+//! A VM arrives with the disks that it had, or stays: overlays, volumes of pools, and disks that
+//! must not be copied.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -42,7 +43,8 @@ fn disk(name: &str, driver: &str, source: &str, more: &str) -> String {
     )
 }
 
-/// Makes an overlay on a base, a sparse volume, and one that both hosts reach; what a domain's XML has of them.
+/// Makes an overlay on a base, a sparse volume, and one that both hosts reach; what a domain's XML
+/// has of them.
 fn make_disks(own: &Path, common: &Path) -> String {
     fs::write(own.join("base"), vec![1; 8 * MIB]).unwrap();
     run("qemu-img", &["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "base"], &own.join("top"));
@@ -153,7 +155,8 @@ fn a_vm_gets_the_disks_that_it_had_or_stays() {
     run("qemu-img", &["compare", "-U", from.join("top").to_str().unwrap()], &to.join("top"));
 }
 
-/// A copy would split a disk that another domain has, and would leave one behind that only the definition has.
+/// A copy would split a disk that another domain has, and would leave one behind that only the
+/// definition has.
 fn copies_are_refused(site: &Site<'_>, here: &Libvirt<'_>) {
     let other = site.lab().folder().join("other.xml");
     let by_path = disk("vda", "type='raw'", &format!("file='{DISKS}/thin'"), "");

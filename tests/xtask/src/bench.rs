@@ -26,13 +26,15 @@ pub enum Bench {
     Forecast(crate::bench_forecast::Arguments),
     /// Compare evacuations of domains by Rackferry and by `virsh migrate --live`.
     Libvirt(crate::bench_libvirt::Arguments),
-    /// Change the limit of the core link during an evacuation, and measure how closely traffic follows.
+    /// Change the limit of the core link during an evacuation, and measure how closely traffic
+    /// follows.
     Limit(crate::bench_limit::Arguments),
     /// Compare placement by memory content with placement by free memory.
     Placement(crate::bench_placement::Arguments),
     /// Compare moves to an empty rack with moves to a rack that runs VMs of the same image.
     Present(crate::bench_present::Arguments),
-    /// Record a trace for the traffic simulator, and compare the simulation with the real evacuation.
+    /// Record a trace for the traffic simulator, and compare the simulation with the real
+    /// evacuation.
     Trace(crate::bench_trace::Arguments),
     /// Measure the coordinator's decisions and memory at 1,000, 10,000 and 50,000 VMs.
     Fleet(Fleet),
@@ -121,7 +123,8 @@ pub struct Evacuate {
     /// QEMU version: 7.2 or 10.0.
     #[arg(long, default_value = "10.0")]
     qemu: Qemu,
-    /// Run only these methods: rack, host, off (Rackferry by dedup mode), oc, multifd (stock QEMU), oc-tls, multifd-tls (the same over TLS).
+    /// Run only these methods: rack, host, off (Rackferry by dedup mode), oc, multifd (stock QEMU),
+    /// oc-tls, multifd-tls (the same over TLS).
     #[arg(long, value_delimiter = ',')]
     only: Vec<Method>,
     /// Write the figures as JSON.

@@ -16,7 +16,8 @@ pub struct Arguments {
     /// QEMU version: 7.2 or 10.0.
     #[arg(long, default_value = "10.0")]
     qemu: Qemu,
-    /// Memory content of the guest: noise, which does not compress, or files of an operating system.
+    /// Memory content of the guest: noise, which does not compress, or files of an operating
+    /// system.
     #[arg(long, default_value = "noise")]
     content: Content,
     #[command(flatten)]

@@ -21,7 +21,8 @@ pub struct Arguments {
     libvirt: bool,
 }
 
-/// Shows one evacuation beside what stock QEMU does. Daemons are built while packages are downloaded.
+/// Shows one evacuation beside what stock QEMU does. Daemons are built while packages are
+/// downloaded.
 pub fn run(arguments: &Arguments) -> Result<()> {
     let given = std::env::var_os("RACKFERRY_BIN").map(PathBuf::from);
     let building = if given.is_none() { Some(begin_build()?) } else { None };
@@ -46,8 +47,8 @@ fn seconds_since_start() -> Result<u64> {
     Ok(now.saturating_sub(ticks / rustix::param::clock_ticks_per_second()))
 }
 
-/// Begins to build the daemons in the profile of the tests, which has most of their dependencies already. The crate that moves
-/// pages is optimized, RDMA and what it is built with are left out.
+/// Begins to build the daemons in the profile of the tests, which has most of their dependencies
+/// already. The crate that moves pages is optimized, RDMA and what it is built with are left out.
 fn begin_build() -> Result<Child> {
     let mut build: Command = cargo(["build", "--quiet", "--no-default-features"]);
     build.args(["--config", "profile.dev.package.rackferry-migrator.opt-level=2"]);

@@ -36,7 +36,8 @@ enum Core {
     Faults,
 }
 
-/// Evacuates a rack to hosts with RDMA; an error if a VM's memory is not whole there, or little was read by RDMA.
+/// Evacuates a rack to hosts with RDMA; an error if a VM's memory is not whole there, or little was
+/// read by RDMA.
 pub fn run(arguments: Arguments) -> Result<()> {
     ensure!(runs_here("fabric"), "this machine cannot run the lab");
     if std::env::var_os("RACKFERRY_BIN").is_none() {

@@ -36,7 +36,8 @@ pub struct Arguments {
     /// Time limit, seconds.
     #[arg(long, default_value_t = 1800, value_name = "SECONDS")]
     limit: u64,
-    /// Folder shared with the machine, for results and its logs if it fails; default: `target/lab-b`.
+    /// Folder shared with the machine, for results and its logs if it fails; default:
+    /// `target/lab-b`.
     #[arg(long, value_name = "DIR")]
     results: Option<PathBuf>,
     /// Kernel module to load, in addition to KVM's; repeatable.
@@ -48,7 +49,8 @@ pub struct Arguments {
     /// Have AppArmor confine domains of libvirt.
     #[arg(long)]
     apparmor: bool,
-    /// Add two network cards with a virtual function for VMs each, `pf0` and `pf1`, and the end of their wires, `wire0`.
+    /// Add two network cards with a virtual function for VMs each, `pf0` and `pf1`, and the end of
+    /// their wires, `wire0`.
     #[arg(long)]
     vfs: bool,
     /// Run every trial that needs this machine, one after the other.
@@ -100,7 +102,8 @@ pub fn run_all() -> Result<()> {
     Ok(())
 }
 
-/// The command with our own programs in its path, and nothing to build: the compiler would be emulated.
+/// The command with our own programs in its path, and nothing to build: the compiler would be
+/// emulated.
 fn job(command: &[OsString]) -> Result<Job> {
     let own = std::env::current_exe()?;
     let mut path = own.parent().context("xtask lies in no folder")?.as_os_str().to_owned();

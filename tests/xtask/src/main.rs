@@ -39,9 +39,11 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Install packages, fetch QEMU 10.0 and a kernel, build the lab's images. Needs root and Debian 12.
+    /// Install packages, fetch QEMU 10.0 and a kernel, build the lab's images. Needs root and
+    /// Debian 12.
     Setup(setup::Arguments),
-    /// Check format and lints, and test the crates without I/O. Needs libclang-dev and cmake, but no root.
+    /// Check format and lints, and test the crates without I/O. Needs libclang-dev and cmake, but
+    /// no root.
     Quick,
     /// Set the machine up, build the daemons and run all tests, end-to-end tests included.
     Test(test::Arguments),
@@ -50,19 +52,26 @@ enum Command {
     /// Run a benchmark.
     #[command(subcommand)]
     Bench(bench::Bench),
-    /// Inject faults while real guests move, and check that no VM is lost or runs twice. Needs root.
+    /// Inject faults while real guests move, and check that no VM is lost or runs twice. Needs
+    /// root.
     Faults(faults::Arguments),
-    /// Evacuate a rack to hosts with RDMA, and check how much they read by it; in Lab B. Needs root.
+    /// Evacuate a rack to hosts with RDMA, and check how much they read by it; in Lab B. Needs
+    /// root.
     Fabric(fabric::Arguments),
-    /// Move a VM with a virtual function of a network card while it is pinged; in Lab B with `--vfs`. Needs root.
+    /// Move a VM with a virtual function of a network card while it is pinged; in Lab B with
+    /// `--vfs`. Needs root.
     Functions(functions::Arguments),
-    /// Move a group of guests whose applications talk by RDMA, and count their messages. Needs root.
+    /// Move a group of guests whose applications talk by RDMA, and count their messages. Needs
+    /// root.
     Group(group::Arguments),
-    /// Run a command in Lab B, an emulated machine with KVM: `lab-b -- COMMAND ARGS...`. Needs root.
+    /// Run a command in Lab B, an emulated machine with KVM: `lab-b -- COMMAND ARGS...`. Needs
+    /// root.
     LabB(lab_b::Arguments),
-    /// Build Debian packages of the agent, the coordinator, the command line and the daemon for guests.
+    /// Build Debian packages of the agent, the coordinator, the command line and the daemon for
+    /// guests.
     Package(package::Arguments),
-    /// Freeze an agent of each rack repeatedly while VMs of other hosts move, and print their longest pause. Needs root.
+    /// Freeze an agent of each rack repeatedly while VMs of other hosts move, and print their
+    /// longest pause. Needs root.
     Pauses(pauses::Arguments),
     /// Move guests back and forth with `--verify`, and count differences in memory. Needs root.
     Trial(trial::Arguments),

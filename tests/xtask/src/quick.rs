@@ -10,7 +10,8 @@ use crate::{setup, verify};
 /// Tests of pure crates that start QEMU, a browser or a C++ compiler.
 const IMPURE: &str = "binary(stream_replay) | test(/browser::|simgrid/)";
 
-/// Docs against code, format, lints, and the tests of pure crates: those of the simulation play a few hundred seeds.
+/// Docs against code, format, lints, and the tests of pure crates: those of the simulation play a
+/// few hundred seeds.
 pub fn run() -> Result<()> {
     verify::consistency()?;
     verify::lints()?;

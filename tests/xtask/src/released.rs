@@ -10,7 +10,8 @@ use crate::upgrade;
 
 #[derive(Subcommand)]
 pub enum Released {
-    /// Record a commit's files and commands in tests/released/COMMIT; the test `released` then checks that they keep working.
+    /// Record a commit's files and commands in tests/released/COMMIT; the test `released` then
+    /// checks that they keep working.
     Record(Record),
 }
 

@@ -37,8 +37,9 @@ pub fn quiet(command: &mut Command) -> Result<String> {
 pub fn cargo<S: AsRef<OsStr>>(arguments: impl IntoIterator<Item = S>) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(arguments).current_dir(root());
-    // What cargo says to us of this package: build scripts that look at it (ring's) would run again, and all that needs them
-    // be built anew, each time that cargo is called by hand in between.
+    // What cargo says to us of this package: build scripts that look at it (ring's) would run
+    // again, and all that needs them be built anew, each time that cargo is called by hand in
+    // between.
     let ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(ours) {

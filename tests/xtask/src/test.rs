@@ -22,7 +22,8 @@ pub struct Arguments {
     rest: Vec<String>,
 }
 
-/// Sets up, runs every test of the workspace, then the simulation's many seeds; or the tests that are asked for.
+/// Sets up, runs every test of the workspace, then the simulation's many seeds; or the tests that
+/// are asked for.
 pub fn run(arguments: &Arguments) -> Result<()> {
     step("set-up", if arguments.long { setup::for_long_tests } else { setup::run })?;
     setup::nextest()?;
@@ -53,7 +54,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// What a bench needs: the machine set up, and the daemons built. Nothing is done if they are to be taken as they are.
+/// What a bench needs: the machine set up, and the daemons built. Nothing is done if they are to be
+/// taken as they are.
 pub fn prepare(as_is: bool) -> Result<()> {
     if !as_is {
         setup::run()?;

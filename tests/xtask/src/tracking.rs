@@ -16,7 +16,8 @@ const EXAMPLE: &str = "examples/tracking";
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Ways to slow the migration down: estimate, converge, page; for QEMU 7.2 also millisecond, unbraked (see migrator/examples).
+    /// Ways to slow the migration down: estimate, converge, page; for QEMU 7.2 also millisecond,
+    /// unbraked (see migrator/examples).
     #[arg(long, value_delimiter = ',', default_value = "estimate,converge,page")]
     hold: Vec<String>,
     /// Migrations per way.

@@ -47,7 +47,8 @@ pub struct Arguments {
     core: Rate,
 }
 
-/// Builds both, boots guests under the old daemons, and replaces one daemon after the other while the guests move.
+/// Builds both, boots guests under the old daemons, and replaces one daemon after the other while
+/// the guests move.
 pub fn run(arguments: &Arguments) -> Result<()> {
     ensure!(runs_here("upgrade"), "this machine cannot run the lab");
     let old = match (&arguments.programs, &arguments.from) {

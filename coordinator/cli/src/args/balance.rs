@@ -16,10 +16,12 @@ pub struct Rebalance {
     /// Most migrations to start.
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub max_moves: u32,
-    /// CPU load of VMs, in CPUs: one line per VM, such as `web-1 1.5`; default: balance by memory alone.
+    /// CPU load of VMs, in CPUs: one line per VM, such as `web-1 1.5`; default: balance by memory
+    /// alone.
     #[arg(long, value_name = "FILE")]
     pub loads: Option<PathBuf>,
-    /// Move a VM only if its new host is then less loaded than its old host was, by this many percent of a host.
+    /// Move a VM only if its new host is then less loaded than its old host was, by this many
+    /// percent of a host.
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub min_gain: u8,
     /// Empty up to this many hosts instead, filling others to 80 % at most.

@@ -1,12 +1,13 @@
-//! Detects a space typed for a comma behind `--to`: `evacuate r12 --to r13 r14` would empty rack r14.
+//! Detects a space typed for a comma behind `--to`: `evacuate r12 --to r13 r14` would empty rack
+//! r14.
 
 use clap::ArgMatches;
 
 /// Ids of the arguments that name what is emptied or checked.
 const SOURCES: [&str; 2] = ["sources", "places"];
 
-/// Why a command is refused: it names a place before `--to`, and another one directly behind the targets. All places may stand
-/// behind them, as `xargs` writes it.
+/// Why a command is refused: it names a place before `--to`, and another one directly behind the
+/// targets. All places may stand behind them, as `xargs` writes it.
 pub fn misplaced(command: &ArgMatches) -> Option<String> {
     let texts = |id: &str| -> Option<Vec<(usize, String)>> {
         let texts = command.try_get_raw(id).ok()??.map(|text| text.to_string_lossy().into_owned());

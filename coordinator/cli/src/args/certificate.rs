@@ -10,7 +10,8 @@ use rackferry_text::unit;
 pub struct Init {
     /// New or empty folder for the CA. It will hold the CA's key: keep it readable by admins only.
     pub dir: PathBuf,
-    /// Folder of the CA that the new one replaces: certificates of both are good until the old one is taken out of every `ca.pem`.
+    /// Folder of the CA that the new one replaces: certificates of both are good until the old one
+    /// is taken out of every `ca.pem`.
     #[arg(long, value_name = "DIR")]
     pub replaces: Option<PathBuf>,
 }
@@ -50,13 +51,16 @@ pub enum IssuedRole {
 /// Expelled certificates.
 #[derive(Debug, Subcommand)]
 pub enum Certificate {
-    /// Expel all certificates of a name, or one certificate, before they expire; their connections are closed.
+    /// Expel all certificates of a name, or one certificate, before they expire; their connections
+    /// are closed.
     ///
-    /// The name is that of a host, a coordinator or a person. The VMs of an expelled host keep running, but cannot move.
+    /// The name is that of a host, a coordinator or a person. The VMs of an expelled host keep
+    /// running, but cannot move.
     Expel {
         /// Name in the certificate.
         name: String,
-        /// Serial number of one certificate, from `openssl x509 -noout -serial`; default: all certificates of the name.
+        /// Serial number of one certificate, from `openssl x509 -noout -serial`; default: all
+        /// certificates of the name.
         #[arg(long)]
         serial: Option<String>,
         /// Expel even your own name, or a coordinator without which no majority is left.

@@ -17,7 +17,8 @@ pub enum Cluster {
         #[arg(value_name = "HOST:PORT")]
         addr: String,
     },
-    /// Write a backup of the running cluster, for `rackferry-coordinator restore`. It contains a secret key: keep it safe.
+    /// Write a backup of the running cluster, for `rackferry-coordinator restore`. It contains a
+    /// secret key: keep it safe.
     Backup {
         /// New file to write; only its owner can read it.
         file: PathBuf,

@@ -43,7 +43,8 @@ pub struct Plan {
     /// Run the plan in the traffic simulator: duration, load of links, pauses of VMs.
     #[arg(long)]
     pub simulate: bool,
-    /// Copy rate of your hosts: memory of a VM divided by the seconds that its migration took alone, such as 300MB.
+    /// Copy rate of your hosts: memory of a VM divided by the seconds that its migration took
+    /// alone, such as 300MB.
     #[arg(long, value_name = "RATE", requires = "simulate", value_parser = unit::rate)]
     pub host_speed: Option<u64>,
 }
@@ -94,11 +95,13 @@ pub struct What {
     /// Racks or hosts to move to.
     #[arg(long, required = true, value_name = "RACK|HOST,...")]
     pub to: Vec<Names>,
-    /// Bandwidth limits for this evacuation, in addition to those of the links: core0=10Gbit or core0=40%.
+    /// Bandwidth limits for this evacuation, in addition to those of the links: core0=10Gbit or
+    /// core0=40%.
     #[arg(long, value_delimiter = ',', value_name = "LINK=RATE|PERCENT,...")]
     pub link_limit: Vec<LinkLimit>,
-    /// Time by which the evacuation should end, such as 2h. After it the work continues, but the command stops waiting
-    /// (exit code 6); with --disruption allow, VMs still copying are then paused until they have moved.
+    /// Time by which the evacuation should end, such as 2h. After it the work continues, but the
+    /// command stops waiting (exit code 6); with --disruption allow, VMs still copying are then
+    /// paused until they have moved.
     #[arg(long, value_name = "DURATION", value_parser = unit::duration)]
     pub deadline: Option<Duration>,
     /// Leave this VM in place; repeatable (exit code 4).
@@ -113,7 +116,8 @@ pub struct What {
     /// Choose the fastest plan, or the one that sends least over links between racks.
     #[arg(long, value_enum, default_value_t)]
     pub prefer: Prefer,
-    /// How long VMs wait until their job is idle, such as 2h; then they stay (exit code 4). Default: 24h.
+    /// How long VMs wait until their job is idle, such as 2h; then they stay (exit code 4).
+    /// Default: 24h.
     #[arg(long, value_name = "DURATION", value_parser = unit::duration)]
     pub job_window: Option<Duration>,
     /// How to move.

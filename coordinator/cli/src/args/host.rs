@@ -14,8 +14,8 @@ pub enum Host {
     },
     /// Declare a host dead for good, so that its VMs can be started elsewhere.
     ///
-    /// Power the host off first: a VM that still runs there would run twice. The dead host's agent can never reconnect; a
-    /// new installation may use its name.
+    /// Power the host off first: a VM that still runs there would run twice. The dead host's agent
+    /// can never reconnect; a new installation may use its name.
     DeclareDead {
         /// The host.
         host: String,

@@ -17,13 +17,15 @@ pub struct How {
     /// Compression of pages.
     #[arg(long, value_parser = word::<Compress>(), default_value_t)]
     pub compress: Compress,
-    /// Compare the whole memory of each VM on both hosts before it runs on its target; lengthens the pause.
+    /// Compare the whole memory of each VM on both hosts before it runs on its target; lengthens
+    /// the pause.
     #[arg(long)]
     pub verify: bool,
     /// Longest pause of a VM; default: from the policies in the inventory, else 300ms.
     #[arg(long, value_name = "DURATION")]
     pub max_downtime: Option<Millis>,
-    /// What to do with a VM that writes faster than it is copied; default: from the policies in the inventory, else brief.
+    /// What to do with a VM that writes faster than it is copied; default: from the policies in the
+    /// inventory, else brief.
     #[arg(long, value_parser = word::<Disruption>())]
     pub disruption: Option<Disruption>,
 }

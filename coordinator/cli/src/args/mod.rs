@@ -66,9 +66,6 @@ pub struct Args {
 
 impl Args {
     /// Reads a command line.
-    ///
-    /// # Errors
-    /// If the line is invalid or ambiguous.
     pub fn read(
         line: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
@@ -99,7 +96,8 @@ pub enum Command {
     /// Move every VM off racks or hosts.
     #[command(visible_alias = "drain")]
     Evacuate(Evacuate),
-    /// Plan an evacuation, and write a plan file for apply (exit code 3: a VM cannot move; 4: VMs are left out).
+    /// Plan an evacuation, and write a plan file for apply (exit code 3: a VM cannot move; 4: VMs
+    /// are left out).
     Plan(Plan),
     /// Start the migrations of a plan file, unless the site has changed since.
     Apply(Apply),
@@ -121,11 +119,13 @@ pub enum Command {
     /// List or show migrations.
     #[command(subcommand)]
     Migration(Migration),
-    /// Cancel an evacuation, a migration or a batch of moves; VMs that have not switched over stay on their hosts.
+    /// Cancel an evacuation, a migration or a batch of moves; VMs that have not switched over stay
+    /// on their hosts.
     Cancel(Cancel),
     /// Complete a migration however long the VM must pause for it.
     ///
-    /// The VM is paused as soon as all its memory has been copied once; what has changed since follows in the pause.
+    /// The VM is paused as soon as all its memory has been copied once; what has changed since
+    /// follows in the pause.
     ForceSwitchover(ForceSwitchover),
     /// Pause an evacuation: running migrations finish, no new ones start.
     Pause(Evacuation),

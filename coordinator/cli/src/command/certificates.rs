@@ -23,9 +23,6 @@ const ADMIN: &str = "admin";
 const PEOPLE: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
 
 /// The certificate to show: of the folder that is named, or of the usual one. None if TLS is off.
-///
-/// # Errors
-/// If there is none, or it is no good.
 pub fn own(tls: Option<&str>) -> Result<Option<Tls>, Failure> {
     let dir = match tls {
         Some("off") => return Ok(None),

@@ -7,11 +7,8 @@ use crate::{
     exit::Failure,
 };
 
-/// Checks, before a coordinator is called, that a command which must ask can ask. Scripts start evacuations without a
-/// terminal, and without `--yes`.
-///
-/// # Errors
-/// [`Failure::NotConfirmed`] if it cannot, and was not told to start without asking.
+/// Checks, before a coordinator is called, that a command which must ask can ask. Scripts start
+/// evacuations without a terminal, and without `--yes`.
 pub fn check(command: &Command, output: Output) -> Result<(), Failure> {
     let (name, yes) = match command {
         Command::Rebalance(args) => ("rebalance", args.yes || args.dry_run),
@@ -29,25 +26,16 @@ pub fn can_ask(output: Output) -> bool {
 }
 
 /// Asks for a name, for what cannot be taken back.
-///
-/// # Errors
-/// [`Failure::Declined`] if another one is typed.
 pub fn type_name(name: &str) -> Result<(), Failure> {
     answered(&format!("Type {name} to continue: "), |answer| answer == name)
 }
 
 /// Asks whether to start.
-///
-/// # Errors
-/// [`Failure::Declined`] if not.
 pub fn agree() -> Result<(), Failure> {
     answered("Start? [y/N] ", |answer| matches!(answer, "y" | "Y" | "yes"))
 }
 
 /// Asks whether what was shown is right.
-///
-/// # Errors
-/// [`Failure::Declined`] if not.
 pub fn accept() -> Result<(), Failure> {
     answered("Accept? [y/N] ", |answer| matches!(answer, "y" | "Y" | "yes"))
 }

@@ -39,7 +39,8 @@ fn print_each(context: &Context, events: &[Event]) -> bool {
         .all(|event| context.print(|| render::event::line(event), || render::json::event(event)))
 }
 
-/// The latest events that are asked for, the oldest of them first, and the id of the latest there is.
+/// The latest events that are asked for, the oldest of them first, and the id of the latest there
+/// is.
 async fn latest(
     context: &Context,
     since: Option<Since>,

@@ -79,7 +79,8 @@ impl Work for EvacuationWork<'_> {
     }
 }
 
-/// An evacuation after changes: each migration that has changed is in place of the one of the same VM.
+/// An evacuation after changes: each migration that has changed is in place of the one of the same
+/// VM.
 fn merged(latest: Evacuation, changes: Evacuation) -> Evacuation {
     let mut changed: BTreeMap<String, Migration> =
         changes.migrations.into_iter().map(|one| (one.vm.clone(), one)).collect();
@@ -140,7 +141,8 @@ impl Work for BatchWork<'_> {
     }
 }
 
-/// How long work that is stuck is followed: time for an agent or a coordinator that is restarted to come back.
+/// How long work that is stuck is followed: time for an agent or a coordinator that is restarted to
+/// come back.
 const STUCK: Duration = Duration::from_secs(15);
 
 /// What follows after a snapshot.
@@ -154,8 +156,8 @@ pub enum Next {
     Ends,
 }
 
-/// Follows work until a snapshot is the last, it has been stuck for 15 s, the time is over or the user interrupts; gives
-/// the latest snapshot.
+/// Follows work until a snapshot is the last, it has been stuck for 15 s, the time is over or the
+/// user interrupts; gives the latest snapshot.
 ///
 /// # Errors
 /// If the work is not known, or the coordinator is away for too long.

@@ -23,9 +23,6 @@ pub async fn run(context: &Context, args: Inventory) -> Result<Code, Failure> {
 }
 
 /// Looks for mistakes in a file.
-///
-/// # Errors
-/// If it cannot be read, or has any.
 pub fn check(path: &Path, output: Output) -> Result<Code, Failure> {
     let (name, _, summary) = load(path)?;
     let table = || render::site::checked(&name, &summary);

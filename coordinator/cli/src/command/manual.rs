@@ -10,10 +10,8 @@ use crate::{
     exit::{Code, Failure},
 };
 
-/// Prints completions or man pages, or writes the pages into a folder; each ends with the exit codes.
-///
-/// # Errors
-/// If a page cannot be written.
+/// Prints completions or man pages, or writes the pages into a folder; each ends with the exit
+/// codes.
 pub fn show(manual: &Manual) -> Result<Code, Failure> {
     let shown = manual.show(Args::command(), &exit_codes());
     shown.map_err(|Unwritten { path, source }| Failure::Write { path, source })?;

@@ -51,16 +51,12 @@ use crate::{
 pub struct Context {
     /// The coordinator.
     pub client: Client,
-    /// Where coordinators are.
     pub coordinators: Coordinators,
     /// How to print.
     pub output: Output,
 }
 
 /// Runs a command to its end. Not cancel safe: it owns the terminal.
-///
-/// # Errors
-/// Why it could not be done.
 pub async fn run(args: Args) -> Result<Code, Failure> {
     let Args { coordinator, tls, output, command } = args;
     // These need no coordinator; certificates are made before there is one.
@@ -132,8 +128,8 @@ pub async fn run(args: Args) -> Result<Code, Failure> {
 const LEADERS: u32 = 3;
 
 impl Context {
-    /// Calls the leader; if it leads no more, the next one. What is called says the same when it is called
-    /// again.
+    /// Calls the leader; if it leads no more, the next one. What is called says the same when it is
+    /// called again.
     pub async fn call<T>(
         &self,
         call: impl AsyncFn(Client) -> Result<T, Status>,
@@ -149,11 +145,8 @@ impl Context {
         Ok(call(client).await?)
     }
 
-    /// Every row of a list that comes in pages: `call` asks for the page behind a token, and gives its rows and the next
-    /// token, empty after the last.
-    ///
-    /// # Errors
-    /// As [`Context::call`].
+    /// Every row of a list that comes in pages: `call` asks for the page behind a token, and gives
+    /// its rows and the next token, empty after the last.
     pub async fn pages<T>(
         &self,
         call: impl AsyncFn(Client, String) -> Result<(Vec<T>, String), Status>,
@@ -185,7 +178,8 @@ impl Context {
         print(self.output, table, json)
     }
 
-    /// Prints one of several snapshots, if each shall be printed. The command ends when nobody reads them; the work goes on.
+    /// Prints one of several snapshots, if each shall be printed. The command ends when nobody
+    /// reads them; the work goes on.
     pub fn print_snapshot(&self, json: impl FnOnce() -> String) {
         if self.output == Output::Ndjson && !print::line(render::json::line(&json())) {
             std::process::exit(Code::StillRunning as i32);

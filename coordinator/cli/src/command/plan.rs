@@ -20,7 +20,8 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
     let Some(answer) = evacuate::create(context, ask).await? else { return Ok(Code::Done) };
     let evacuation = answer.evacuation.ok_or(Failure::Answer("evacuation"))?;
     let (blocked, warned) = (answer.blocked, answer.warned);
-    // Without migrations of its own the evacuation only waits for those of balancers that are under way.
+    // Without migrations of its own the evacuation only waits for those of balancers that are under
+    // way.
     let waits = blocked.is_empty() && evacuation.migrations.is_empty();
     let simulated = if args.simulate && blocked.is_empty() && !waits {
         Some(simulate::run(context, &request, options, &evacuation, args.host_speed).await?)

@@ -18,11 +18,8 @@ use crate::{client::Client, exit::Failure, render::trace::Simulated};
 /// The simulator.
 const PROGRAM: &str = "rackferry-sim";
 
-/// Runs a plan in the simulator, with what the coordinator knows of the site and of the VMs' memories. `host_speed` is the guest
-/// memory that a host copies for one VM, bytes per second.
-///
-/// # Errors
-/// If the coordinator does not answer, or the plan cannot be simulated.
+/// Runs a plan in the simulator, with what the coordinator knows of the site and of the VMs'
+/// memories. `host_speed` is the guest memory that a host copies for one VM, bytes per second.
 pub async fn run(
     context: &Context,
     request: &CreateEvacuationRequest,

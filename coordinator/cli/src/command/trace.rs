@@ -33,7 +33,8 @@ pub async fn record(
     Ok(Code::Done)
 }
 
-/// What the VMs of some places have in memory, what of it the targets have, and how many may move at a time.
+/// What the VMs of some places have in memory, what of it the targets have, and how many may move
+/// at a time.
 pub async fn get(
     context: &Context,
     places: Vec<String>,

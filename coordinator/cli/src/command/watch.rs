@@ -16,9 +16,6 @@ use crate::{
 };
 
 /// Shows an evacuation until it has ended, then what became of it. `staying` were left out of it.
-///
-/// # Errors
-/// If it is not known, or the coordinator is away for too long.
 pub async fn to_the_end(
     context: &Context,
     id: &str,
@@ -29,9 +26,6 @@ pub async fn to_the_end(
 }
 
 /// The same, and no longer than to its deadline.
-///
-/// # Errors
-/// As [`to_the_end`].
 pub async fn to_the_deadline(
     context: &Context,
     id: &str,

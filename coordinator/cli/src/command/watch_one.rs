@@ -15,10 +15,8 @@ use crate::{
     render,
 };
 
-/// Shows a migration until it has ended, then what became of it. `migration` is how it stood at first.
-///
-/// # Errors
-/// If it is not known, or the coordinator is away for too long.
+/// Shows a migration until it has ended, then what became of it. `migration` is how it stood at
+/// first.
 pub async fn to_the_end(
     context: &Context,
     migration: Migration,

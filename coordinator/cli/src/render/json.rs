@@ -58,7 +58,6 @@ fn evacuation_view(one: &v1::Evacuation, staying: &[v1::StayingVm]) -> view::Eva
     view::Evacuation { staying: views(staying), result_code: None, ..one.clone().into() }
 }
 
-/// All evacuations.
 pub fn evacuations(all: &[v1::Evacuation]) -> String {
     resulting(Code::Done, list::<_, view::Evacuation>("evacuations", all))
 }
@@ -68,7 +67,6 @@ pub fn migration(one: &v1::Migration, code: Code) -> String {
     resulting(code, view::Migration::from(one.clone()))
 }
 
-/// Migrations.
 pub fn migrations(all: &[v1::Migration]) -> String {
     resulting(Code::Done, list::<_, view::Migration>("migrations", all))
 }
@@ -99,7 +97,6 @@ pub fn batch(one: &v1::MoveBatch, code: Code) -> String {
     resulting(code, view::Batch { result_code: None, ..one.clone().into() })
 }
 
-/// Batches of moves.
 pub fn batches(all: &[v1::MoveBatch]) -> String {
     resulting(Code::Done, list::<_, view::Batch>("batches", all))
 }
@@ -109,7 +106,6 @@ pub fn rebalance(plan: &v1::PlanRebalanceResponse) -> String {
     resulting(Code::Done, view::Rebalance::from(plan.clone()))
 }
 
-/// Events.
 pub fn events(all: &[v1::Event]) -> String {
     resulting(Code::Done, list::<_, view::Event>("events", all))
 }
@@ -124,7 +120,6 @@ pub fn cluster(cluster: &v1::Cluster) -> String {
     resulting(Code::Done, view::Cluster::from(cluster.clone()))
 }
 
-/// VMs.
 pub fn vms(all: &[v1::Vm]) -> String {
     resulting(Code::Done, list::<_, view::Vm>("vms", all))
 }
@@ -139,7 +134,6 @@ pub fn rack(detail: &v1::GetRackResponse) -> String {
     resulting(Code::Done, view::RackDetail::from(detail.clone()))
 }
 
-/// Hosts.
 pub fn hosts(all: &[v1::Host]) -> String {
     resulting(Code::Done, list::<_, view::Host>("hosts", all))
 }

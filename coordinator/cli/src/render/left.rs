@@ -12,7 +12,8 @@ pub fn definitions(evacuation: &Evacuation) -> String {
     }
 }
 
-/// VMs that it does not move, if there are any. At its end those are left out that are named with all that remains.
+/// VMs that it does not move, if there are any. At its end those are left out that are named with
+/// all that remains.
 pub fn left_out(evacuation: &Evacuation) -> String {
     let remains = |one: &&StayingVm| evacuation.remaining.iter().any(|other| other.vm == one.vm);
     let vms: Vec<_> = evacuation.left_out.iter().filter(|one| !remains(one)).collect();
@@ -20,7 +21,8 @@ pub fn left_out(evacuation: &Evacuation) -> String {
     if vms.is_empty() { each } else { format!("\n\nLeft out, {} VMs:{each}", vms.len()) }
 }
 
-/// What is on the sources at its end, if anything is, and hosts that do not say. Of a cancelled one that is no news.
+/// What is on the sources at its end, if anything is, and hosts that do not say. Of a cancelled one
+/// that is no news.
 pub fn remaining(evacuation: &Evacuation) -> String {
     let Evacuation { remaining, silent_hosts, .. } = evacuation;
     let none = remaining.is_empty() && silent_hosts.is_empty();

@@ -190,7 +190,8 @@ pub fn cancelled(one: &Migration) -> String {
     }
 }
 
-/// How long a VM stood still. No move takes less than a millisecond: 0 is not known, its source's agent has ended meanwhile.
+/// How long a VM stood still. No move takes less than a millisecond: 0 is not known, its source's
+/// agent has ended meanwhile.
 pub fn blackout(ms: u32) -> String {
     if ms == 0 { "not known".to_owned() } else { format!("{ms} ms") }
 }

@@ -41,7 +41,6 @@ fn shown(of: &LinkLimit, link: &LinkStatus) -> String {
     }
 }
 
-/// A limit.
 pub fn limit(limit: &LinkLimit) -> String {
     match limit.limit {
         None => "off".to_owned(),

@@ -14,8 +14,8 @@ fn registered(specs: &VmSpecs) -> Option<String> {
     (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
-/// What the agent reports against what is registered, if it reports another spec. The order of lines counts: below which
-/// table a key stands is part of what it says.
+/// What the agent reports against what is registered, if it reports another spec. The order of
+/// lines counts: below which table a key stands is part of what it says.
 pub fn difference(detail: &GetVmResponse) -> Option<String> {
     let VmSpecs { registered_toml, reported_toml } = specs(detail);
     if !view::VmSpecs::from(specs(detail)).differ {
@@ -44,7 +44,8 @@ pub fn file(detail: &GetVmResponse) -> String {
     text
 }
 
-/// The registered spec and a difference, as a part of what is shown of a VM; empty if there is neither.
+/// The registered spec and a difference, as a part of what is shown of a VM; empty if there is
+/// neither.
 pub fn part(detail: &GetVmResponse) -> String {
     let registered = registered(&specs(detail));
     let registered = registered.map(|text| format!("registered spec:\n{text}"));

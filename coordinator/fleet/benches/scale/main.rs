@@ -1,4 +1,5 @@
-//! Benchmark of the fleet at several sizes: duration of turns, readmission after a failover, memory.
+//! Benchmark of the fleet at several sizes: duration of turns, readmission after a failover,
+//! memory.
 //!
 //! `cargo bench -p rackferry-fleet --bench scale`, or `cargo xtask bench fleet`.
 
@@ -75,7 +76,8 @@ fn balance(site: &Site) {
     println!("  loads of {vms} VMs for a balancer's plan: {:.1} ms", ms(cpu_time() - begin));
 }
 
-/// Another leader begins with the records, and every agent introduces itself with its complete list.
+/// Another leader begins with the records, and every agent introduces itself with its complete
+/// list.
 fn readmit(site: &Site, time: Duration) {
     let begin = cpu_time();
     let mut next = site.failover();

@@ -15,7 +15,6 @@ pub fn cpu_time() -> Duration {
 pub struct Samples(BTreeMap<&'static str, Vec<Duration>>);
 
 impl Samples {
-    /// Measures one turn.
     pub fn measure<T>(&mut self, kind: &'static str, turn: impl FnOnce() -> T) -> T {
         let begin = cpu_time();
         let value = turn();

@@ -105,7 +105,8 @@ impl Site {
         self.orders.clear();
     }
 
-    /// Agents introduce themselves until all have, or until a moment; how many have, and of how many.
+    /// Agents introduce themselves until all have, or until a moment; how many have, and of how
+    /// many.
     pub fn connect_until(&mut self, end: Instant) -> (usize, usize) {
         let mut admitted = 0;
         for host in 0..self.size.hosts {
@@ -200,7 +201,8 @@ impl Site {
         !self.sessions.is_empty()
     }
 
-    /// A second of a site's life: everything that happens in one, a few times; ends early at a moment.
+    /// A second of a site's life: everything that happens in one, a few times; ends early at a
+    /// moment.
     pub fn round(&mut self, samples: &mut Samples, end: Instant) {
         self.now += SECOND;
         samples.measure("tick", || self.turn(Event::Tick));

@@ -6,10 +6,8 @@ use super::BatchRequest;
 use crate::{Fleet, HostName, Refusal, Revision, VmName};
 
 impl Fleet {
-    /// Whether the VMs of a batch, and those on hosts that it names as targets, are as the balancer has read them.
-    ///
-    /// # Errors
-    /// [`Refusal::BasisChanged`] with every difference.
+    /// Whether the VMs of a batch, and those on hosts that it names as targets, are as the balancer
+    /// has read them.
     pub(crate) fn check_basis(&self, request: &BatchRequest) -> Result<(), Refusal> {
         let Some(basis) = request.basis else { return Ok(()) };
         let published = self.view.published();

@@ -12,7 +12,8 @@ use crate::{
 const TIDY_NS: u64 = 10_000_000_000;
 
 impl Fleet {
-    /// A migration has ended: its batch may go on, and so may batches that count on it because it was merged with theirs.
+    /// A migration has ended: its batch may go on, and so may batches that count on it because it
+    /// was merged with theirs.
     pub(crate) fn close_batches_of(&mut self, migration: &MigrationRecord) {
         let counts_on =
             |one: &BatchMove| matches!(&one.verdict, Verdict::Merged(id, _) if *id == migration.id);
@@ -84,7 +85,8 @@ impl Fleet {
         more
     }
 
-    /// Moves whose predecessor did not arrive never come to their turn. The way back waits for none.
+    /// Moves whose predecessor did not arrive never come to their turn. The way back waits for
+    /// none.
     fn skip_what_cannot_come(&mut self, batch: &BatchRecord) {
         for (wish, one) in batch.request.wishes.iter().zip(&batch.moves) {
             let Some(&queued) = one.migrations.last().filter(|_| one.aside.is_none()) else {
@@ -100,8 +102,8 @@ impl Fleet {
         }
     }
 
-    /// A queued migration does not start because another move has failed. A VM that waits on a host on its way goes home, if
-    /// that takes it: nobody wanted it there.
+    /// A queued migration does not start because another move has failed. A VM that waits on a host
+    /// on its way goes home, if that takes it: nobody wanted it there.
     fn skip(&mut self, batch: &BatchRecord, queued: MigrationId, why: String) {
         self.put_aside(queued, Aside::Skipped(why));
         let on_its_way =
@@ -144,8 +146,8 @@ impl Fleet {
         }
     }
 
-    /// VMs that have moved go back, the last one first, each as soon as its host takes it; if that fails, again after a pause.
-    /// True if any does.
+    /// VMs that have moved go back, the last one first, each as soon as its host takes it; if that
+    /// fails, again after a pause. True if any does.
     fn take_back(&mut self, batch: &BatchRecord) -> bool {
         let mut more = false;
         for at in (0..batch.moves.len()).rev() {
@@ -182,8 +184,8 @@ impl Fleet {
         (is_there && attempt <= self.limits.attempts).then_some((step, attempt))
     }
 
-    /// Whether the VM of a move that others wait for is where it was to go; none if that is still open. One that goes by a
-    /// detour has left its host, which is what they wait for.
+    /// Whether the VM of a move that others wait for is where it was to go; none if that is still
+    /// open. One that goes by a detour has left its host, which is what they wait for.
     fn has_come(&self, batch: &BatchRecord, vm: &crate::VmName) -> Option<bool> {
         let one = &batch.moves[batch.position(vm)?];
         let first = match &one.verdict {
@@ -212,7 +214,8 @@ impl Fleet {
         let batch = self.store.batches().get(&migration.batch?)?;
         let at = batch.position(&migration.vm)?;
         let one = &batch.moves[at];
-        // A detour's first part frees the room that the others wait for; the way back waits for nothing.
+        // A detour's first part frees the room that the others wait for; the way back waits for
+        // nothing.
         if one.is_half_way() || one.aside.is_some() || planted!(self, TurnsOverlooked) {
             return None;
         }

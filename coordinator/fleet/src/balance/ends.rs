@@ -1,5 +1,5 @@
-//! Cache of a batch's view of hosts: each host is examined once, because a batch that names racks has a million pairs
-//! of VMs and hosts.
+//! Cache of a batch's view of hosts: each host is examined once, because a batch that names racks
+//! has a million pairs of VMs and hosts.
 
 use std::{collections::BTreeMap, rc::Rc};
 

@@ -1,9 +1,10 @@
-//! Selection of VMs to move so that loads even out or hosts become empty: a greedy search, with a price for links between
-//! racks and a threshold against moves for small differences.
+//! Selection of VMs to move so that loads even out or hosts become empty: a greedy search, with a
+//! price for links between racks and a threshold against moves for small differences.
 //!
-//! A host has two loads, memory and processors, each as a part of what it has. A move gains what the VM finds: by how much
-//! less its new host is loaded, with the VM on it, than its present host is. That depends neither on the size of the VM nor
-//! on that of the site, so one threshold fits all. Greedy steps by the sum of squares are those of Ganeti's `hbal`.
+//! A host has two loads, memory and processors, each as a part of what it has. A move gains what
+//! the VM finds: by how much less its new host is loaded, with the VM on it, than its present host
+//! is. That depends neither on the size of the VM nor on that of the site, so one threshold fits
+//! all. Greedy steps by the sum of squares are those of Ganeti's `hbal`.
 
 use crate::{HostName, RackName, VmName};
 
@@ -20,9 +21,7 @@ const LOOKED_AT: usize = 6;
 /// A host, and how much it has.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoadedHost {
-    /// Its name.
     pub name: HostName,
-    /// Its rack.
     pub rack: RackName,
     /// What it has: bytes, processors.
     pub has: Load,
@@ -35,7 +34,6 @@ pub struct LoadedHost {
 /// A VM that may move.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoadedVm {
-    /// Its name.
     pub name: VmName,
     /// The place of its host among the hosts.
     pub host: usize,
@@ -68,9 +66,7 @@ pub struct Bounds {
 /// A move that makes the load more even.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
-    /// The VM.
     pub vm: VmName,
-    /// Where to.
     pub target: HostName,
     /// How much less loaded its new host is.
     pub gain: f64,
@@ -102,7 +98,8 @@ impl LoadedSite {
         })
     }
 
-    /// Moves that even out the load, the most useful first, each VM once. The site is as it would be then.
+    /// Moves that even out the load, the most useful first, each VM once. The site is as it would
+    /// be then.
     pub fn even_out(&mut self, bounds: &Bounds) -> Vec<Step> {
         let (mut steps, mut left) = (Vec::new(), bounds.core_bytes);
         let mut moved = vec![false; self.vms.len()];
@@ -198,8 +195,8 @@ impl LoadedSite {
         Step { vm, target, gain: found.gain }
     }
 
-    /// Moves that leave hosts without any VM, those that use least first. `others` have VMs that may not move: these are
-    /// not emptied, and take some. At most so many hosts are emptied.
+    /// Moves that leave hosts without any VM, those that use least first. `others` have VMs that
+    /// may not move: these are not emptied, and take some. At most so many hosts are emptied.
     pub fn empty(&mut self, hosts: usize, others: &[HostName], bounds: &Bounds) -> Vec<Step> {
         let (mut steps, mut left) = (Vec::new(), bounds.core_bytes);
         let mut order: Vec<usize> = (0..self.hosts.len()).collect();
@@ -226,7 +223,8 @@ impl LoadedSite {
         steps
     }
 
-    /// Moves every VM off a host to hosts that are in use, the fullest that takes it first. None if one has no place.
+    /// Moves every VM off a host to hosts that are in use, the fullest that takes it first. None if
+    /// one has no place.
     fn clear(&mut self, source: usize, closed: &[usize]) -> Option<(Vec<Step>, u64)> {
         let mut vms: Vec<usize> =
             (0..self.vms.len()).filter(|&at| self.vms[at].host == source).collect();
@@ -269,7 +267,8 @@ mod tests {
 
     const BOUNDS: Bounds = Bounds { moves: 100, core_bytes: u64::MAX, min_gain: 0.1 };
 
-    /// Hosts with 100 bytes and 10 processors, two a rack, and VMs on them: host, bytes, processors.
+    /// Hosts with 100 bytes and 10 processors, two a rack, and VMs on them: host, bytes,
+    /// processors.
     fn site(hosts: usize, vms: &[(usize, u64, f64)]) -> LoadedSite {
         let used = |at: usize| {
             let here = vms.iter().filter(|vm| vm.0 == at);

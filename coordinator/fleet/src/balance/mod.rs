@@ -1,12 +1,14 @@
 //! Batches of moves from load balancers.
 //!
-//! A batch is weighed as a whole: each move is accepted, or told why not. Accepted moves are migrations like any other and
-//! wait in the same queue, behind all other work. What is here decides which of them begin at all, and what follows when
-//! they have ended:
+//! A batch is weighed as a whole: each move is accepted, or told why not. Accepted moves are
+//! migrations like any other and wait in the same queue, behind all other work. What is here
+//! decides which of them begin at all, and what follows when they have ended:
 //!
-//! * [`weigh`], [`target`] and [`ends`]: verdicts; [`usage`]: what balancers have used; [`basis`]: what they had read.
+//! * [`weigh`], [`target`] and [`ends`]: verdicts; [`usage`]: what balancers have used; [`basis`]:
+//!   what they had read.
 //! * [`recent`]: cool-downs. They are records, and outlive a coordinator.
-//! * [`submit`]: batches start and are cancelled; [`course`]: what follows when a migration has ended.
+//! * [`submit`]: batches start and are cancelled; [`course`]: what follows when a migration has
+//!   ended.
 //! * [`yielding`]: evacuations take over.
 //! * [`site`] and [`even`]: moves that would even out loads, for those that have no balancer.
 
@@ -77,8 +79,8 @@ impl Balance {
 }
 
 impl crate::Fleet {
-    /// Says whether every coordinator reads records of batches; none starts before. Once there is one, a coordinator that
-    /// does not read it cannot come back anyway.
+    /// Says whether every coordinator reads records of batches; none starts before. Once there is
+    /// one, a coordinator that does not read it cannot come back anyway.
     pub fn keep_batches(&mut self, all_read: bool) {
         self.balance.keeps = all_read || !self.store.batches().is_empty();
     }

@@ -41,7 +41,8 @@ pub(crate) fn links(after: &[BTreeSet<usize>]) -> (Vec<usize>, Vec<Vec<usize>>) 
     (after.iter().map(BTreeSet::len).collect(), followers)
 }
 
-/// Of moves that never come to their turn, those that another one of them waits for: the others are only behind a circle.
+/// Of moves that never come to their turn, those that another one of them waits for: the others are
+/// only behind a circle.
 fn without_ends(
     mut left: BTreeSet<usize>,
     after: &[BTreeSet<usize>],

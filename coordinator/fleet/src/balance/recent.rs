@@ -20,8 +20,8 @@ pub struct BalanceLimits {
     pub moves_per_host_hour: u32,
     /// Bytes that moves may put on links between racks within an hour; 0: any number.
     pub core_bytes_per_hour: u64,
-    /// Nanoseconds after a VM's move in which it is not moved again; longer if the move took longer. Doubled with every
-    /// further move within a day.
+    /// Nanoseconds after a VM's move in which it is not moved again; longer if the move took
+    /// longer. Doubled with every further move within a day.
     pub cool_down_ns: u64,
     /// The longest that doubling comes to.
     pub cool_down_max_ns: u64,
@@ -47,7 +47,6 @@ impl Default for BalanceLimits {
 pub struct RecentMove {
     /// The balancer.
     pub origin: String,
-    /// The batch.
     pub batch: BatchId,
     /// The host it left, or stayed on.
     pub source: HostName,
@@ -66,7 +65,6 @@ pub struct RecentMove {
 /// The moves of a VM within a day.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecentRecord {
-    /// The VM.
     pub vm: VmName,
     /// The oldest first.
     pub moves: Vec<RecentMove>,

@@ -33,7 +33,6 @@ pub struct BatchRequest {
 /// One VM, and where it may go.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wish {
-    /// The VM.
     pub vm: VmName,
     /// Hosts or racks.
     pub targets: Vec<String>,
@@ -47,7 +46,6 @@ pub struct Wish {
 pub enum Verdict {
     /// It moves.
     Accepted(Way),
-    /// It is there.
     AlreadyThere(HostName),
     /// Another migration brings it to this host.
     Merged(MigrationId, HostName),
@@ -58,16 +56,15 @@ pub enum Verdict {
 /// The way of an accepted move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Way {
-    /// Source host.
     pub source: HostName,
-    /// Target host.
     pub target: HostName,
     /// A host on the way, to break a circle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<HostName>,
     /// Guest memory.
     pub memory_bytes: u64,
-    /// What it puts on links between racks as far as is known: as was forecast, or at most its memory.
+    /// What it puts on links between racks as far as is known: as was forecast, or at most its
+    /// memory.
     #[serde(default)]
     pub core_bytes: u64,
 }
@@ -110,7 +107,6 @@ impl Rejected {
 /// A batch of moves that has started.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BatchRecord {
-    /// Its number.
     pub id: BatchId,
     /// As asked.
     pub request: BatchRequest,
@@ -129,9 +125,9 @@ pub struct BatchRecord {
 /// What became of a wish.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchMove {
-    /// The answer.
     pub verdict: Verdict,
-    /// Its own migrations, the latest last: one; two by way of a detour; one more if the VM went back.
+    /// Its own migrations, the latest last: one; two by way of a detour; one more if the VM went
+    /// back.
     pub migrations: Vec<MigrationId>,
     /// Why it was ended from outside.
     pub aside: Option<Aside>,

@@ -5,7 +5,6 @@ use rackferry_model::{BatchState, MoveOutcome};
 use super::{Aside, BatchMove, BatchRecord, Verdict};
 use crate::{End, Fleet, MigrationId, MigrationView, Stage};
 
-/// A batch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BatchView<'a> {
     /// What is durable of it.

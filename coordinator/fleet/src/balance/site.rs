@@ -23,9 +23,6 @@ const ASSUMED: f64 = 2.0;
 
 impl Fleet {
     /// Looks for VMs that a client wants to stay: one that was misspelt would move.
-    ///
-    /// # Errors
-    /// [`Refusal::UnknownVm`].
     pub fn know_vms(&self, vms: &BTreeSet<VmName>) -> Result<(), Refusal> {
         let unknown = vms.iter().find(|vm| !self.store.vms().contains_key(vm));
         unknown.map_or(Ok(()), |vm| Err(Refusal::UnknownVm(vm.clone())))
@@ -37,10 +34,8 @@ impl Fleet {
         self.limits.balance.moves_per_origin.saturating_sub(usage.under_way(origin)) as usize
     }
 
-    /// Hosts that take VMs with their loads, the VMs that a balancer may move now, and hosts that have others.
-    ///
-    /// # Errors
-    /// If a place is not known.
+    /// Hosts that take VMs with their loads, the VMs that a balancer may move now, and hosts that
+    /// have others.
     pub fn loaded_site(
         &self,
         request: &SiteRequest,

@@ -12,9 +12,6 @@ use crate::{
 
 impl Fleet {
     /// The batch that a request has started already.
-    ///
-    /// # Errors
-    /// [`Refusal::RequestReused`] if it was another one.
     pub fn known_batch(&self, request: &BatchRequest) -> Result<Option<BatchId>, Refusal> {
         let known = self.store.index().batch_of_request(&request.origin, &request.request);
         let Some(known) = known.and_then(|id| self.store.batches().get(&id)) else {
@@ -25,12 +22,12 @@ impl Fleet {
         if same { Ok(Some(known.id)) } else { Err(Refusal::RequestReused(request.request.clone())) }
     }
 
-    /// Starts the accepted moves of a batch, or finds the batch that this request has started already. `checked` has what
-    /// agents said of every move that is accepted now.
+    /// Starts the accepted moves of a batch, or finds the batch that this request has started
+    /// already. `checked` has what agents said of every move that is accepted now.
     ///
     /// # Errors
-    /// [`Refusal::PlanChanged`] if moves are accepted that were not checked, or none is; others as [`Fleet::weigh`]. Then
-    /// nothing happens.
+    /// [`Refusal::PlanChanged`] if moves are accepted that were not checked, or none is; others as
+    /// [`Fleet::weigh`]. Then nothing happens.
     pub fn submit_moves(
         &mut self,
         request: &BatchRequest,
@@ -103,10 +100,8 @@ impl Fleet {
         migration
     }
 
-    /// Stops a batch, or some of its VMs: what is not committed stays at its source. Saying it again changes nothing.
-    ///
-    /// # Errors
-    /// [`Refusal::UnknownBatch`]; [`Refusal::UnknownVm`] if a VM is none of the batch.
+    /// Stops a batch, or some of its VMs: what is not committed stays at its source. Saying it
+    /// again changes nothing.
     pub fn cancel_batch(
         &mut self,
         id: BatchId,

@@ -34,9 +34,9 @@ pub(super) struct Leaving<'a> {
     passed: Vec<&'a HostName>,
 }
 
-/// What a way costs, the cheapest first. A host that was looked at stays the cheapest while it takes the VM: free memory
-/// changes all the time, and the batch would never start if its targets did, too. Then come bytes between racks, then hosts with
-/// little memory left.
+/// What a way costs, the cheapest first. A host that was looked at stays the cheapest while it
+/// takes the VM: free memory changes all the time, and the batch would never start if its targets
+/// did, too. Then come bytes between racks, then hosts with little memory left.
 pub(super) type Price = (bool, u64, Reverse<u64>);
 
 /// What has left a host when a move comes to its turn.
@@ -57,7 +57,8 @@ pub(super) enum Obstacle<'a> {
 }
 
 impl Obstacle<'_> {
-    /// How far it came: of several hosts, the one that is nearest to taking the VM has the last step.
+    /// How far it came: of several hosts, the one that is nearest to taking the VM has the last
+    /// step.
     pub(super) fn step(&self) -> u8 {
         match self {
             Self::Closed(_) => 0,
@@ -124,7 +125,8 @@ impl<'a> Scales<'a> {
         if let Some(mate) = self.mate_at(one, end, freed) {
             return Some(Obstacle::Apart(mate));
         }
-        // What the batch brings there may take more than there is now: it comes when others have left.
+        // What the batch brings there may take more than there is now: it comes when others have
+        // left.
         let room = end.free.saturating_add(freed.map_or(0, |freed| freed.bytes));
         let left = room.saturating_sub(end.coming);
         let spare =

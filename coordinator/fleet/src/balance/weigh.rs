@@ -30,10 +30,8 @@ pub(super) struct Scales<'a> {
 }
 
 impl Fleet {
-    /// Says of each move of a batch whether it would start now, in the order of the wishes. Changes nothing.
-    ///
-    /// # Errors
-    /// [`Refusal::BasisChanged`]: what the balancer decided by is not as it was.
+    /// Says of each move of a batch whether it would start now, in the order of the wishes. Changes
+    /// nothing.
     pub fn weigh(
         &self,
         request: &BatchRequest,
@@ -73,8 +71,8 @@ impl<'a> Scales<'a> {
         self.request.priority == BatchPriority::Balance
     }
 
-    /// The order of the moves. If that is allowed, circles are broken: their smallest VM that has a place elsewhere leaves
-    /// first, and arrives last.
+    /// The order of the moves. If that is allowed, circles are broken: their smallest VM that has a
+    /// place elsewhere leaves first, and arrives last.
     fn in_order(&mut self) -> Order {
         let mut links = self.after.clone();
         let mut placeless = BTreeSet::new();
@@ -206,7 +204,8 @@ impl<'a> Scales<'a> {
         Some(Rejected::new(reason, detail).by(last.batch).until(until))
     }
 
-    /// The way to the cheapest host that takes a VM; if none does, what keeps it from the one that nearly would.
+    /// The way to the cheapest host that takes a VM; if none does, what keeps it from the one that
+    /// nearly would.
     fn choose(&self, at: usize, vm: &'a VmRecord, hosts: &[usize]) -> Result<Way, Rejected> {
         let (one, freed) = (self.leaving(vm), self.freed(at));
         let (mut best, mut closed) = (None, 0);
@@ -297,7 +296,8 @@ impl<'a> Scales<'a> {
         Some(&self.request.wishes[*first].vm)
     }
 
-    /// Every verdict: circles are told, what is behind a rejected move is rejected, and so is all if all must start.
+    /// Every verdict: circles are told, what is behind a rejected move is rejected, and so is all
+    /// if all must start.
     fn settle(mut self, order: &Order) -> Vec<Verdict> {
         let circles = order.circles.iter().map(|&one| &self.request.wishes[one].vm);
         let detail =

@@ -4,7 +4,8 @@
 //!
 //! * queued, to or from its sources, end: the evacuation plans their VMs itself;
 //! * under way from its sources become its own: they are waited for, and tried again if they fail;
-//! * under way to its sources become its own and are called off. A VM that arrives all the same is moved on.
+//! * under way to its sources become its own and are called off. A VM that arrives all the same is
+//!   moved on.
 
 use super::Aside;
 use crate::{
@@ -22,7 +23,8 @@ impl Fleet {
         hosts.collect()
     }
 
-    /// A migration of a batch that is under way: an evacuation of its source need not wait for its end to begin.
+    /// A migration of a batch that is under way: an evacuation of its source need not wait for its
+    /// end to begin.
     pub(crate) fn can_be_adopted(&self, id: MigrationId) -> bool {
         let migration = self.store.migrations().get(&id);
         migration.is_some_and(|one| {
@@ -48,7 +50,8 @@ impl Fleet {
         }
     }
 
-    /// An evacuation has begun: moves of batches to its sources end, and those from there are its own.
+    /// An evacuation has begun: moves of batches to its sources end, and those from there are its
+    /// own.
     pub(crate) fn make_way(&mut self, evacuation: EvacuationId) {
         let Some(record) = self.store.evacuations().get(&evacuation) else { return };
         let (hosts, exclude) =
@@ -79,8 +82,9 @@ impl Fleet {
         migration.is_some_and(|one| one.batch.is_some() && one.stage == Stage::Queued)
     }
 
-    /// A migration of a batch counts among those of an evacuation from here on. If a client has just cancelled it, its VM
-    /// leaves all the same: the cancelled migration has failed for the evacuation.
+    /// A migration of a batch counts among those of an evacuation from here on. If a client has
+    /// just cancelled it, its VM leaves all the same: the cancelled migration has failed for the
+    /// evacuation.
     fn take_over(&mut self, id: MigrationId, evacuation: EvacuationId) {
         let Some(migration) = self.store.migrations().get(&id).cloned() else { return };
         let vm = migration.vm.clone();

@@ -1,8 +1,9 @@
 //! Groups of VMs whose applications are suspended while members move (docs/groups.md).
 //!
-//! Invariants: no VM of a group loses its devices while a member is connected to it; and every suspension ends. Each stage is durable
-//! before its orders leave, has a time limit, and its orders are repeated until it ends, so any leader can continue. Who owns a VM is
-//! decided by its own migration, as for any other.
+//! Invariants: no VM of a group loses its devices while a member is connected to it; and every
+//! suspension ends. Each stage is durable before its orders leave, has a time limit, and its orders
+//! are repeated until it ends, so any leader can continue. Who owns a VM is decided by its own
+//! migration, as for any other.
 
 mod guests;
 mod moves;
@@ -19,7 +20,8 @@ pub use suspension::{SuspensionRecord, SuspensionStage};
 
 /// A guest that takes longer to rejoin its group is named as a problem.
 const SLOW_NS: u64 = 10_000_000_000;
-/// A cluster that begins anew knows a VM only when its agent has connected. So long a new leader remembers unknown ones as apart.
+/// A cluster that begins anew knows a VM only when its agent has connected. So long a new leader
+/// remembers unknown ones as apart.
 const UNKNOWN_NS: u64 = 600_000_000_000;
 
 /// `[groups]` in the coordinator's settings.
@@ -75,17 +77,16 @@ impl Fleet {
         self.groups.are_known = all_do;
     }
 
-    /// Refuses the first inventory with groups while a coordinator could not read what follows from it.
-    ///
-    /// # Errors
-    /// [`Refusal::OlderCoordinator`].
+    /// Refuses the first inventory with groups while a coordinator could not read what follows from
+    /// it.
     pub fn may_import(&self, topology: &Topology) -> Result<(), Refusal> {
         let has_groups = |topology: &Topology| !topology.suspend_groups.is_empty();
         let is_first = has_groups(topology) && !self.topology().is_some_and(has_groups);
         if is_first && !self.groups.are_known { Err(Refusal::OlderCoordinator) } else { Ok(()) }
     }
 
-    /// VMs that have not rejoined their groups, or keep them waiting for that; each with its host, and the reason.
+    /// VMs that have not rejoined their groups, or keep them waiting for that; each with its host,
+    /// and the reason.
     pub fn vms_apart(&self) -> Vec<(VmName, HostName, String)> {
         let mut all = Vec::new();
         for record in self.store.suspensions().values() {

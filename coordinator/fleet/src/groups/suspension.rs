@@ -1,4 +1,5 @@
-//! The suspension of one group: its record, and the next stage by what is known of its guests and moves.
+//! The suspension of one group: its record, and the next stage by what is known of its guests and
+//! moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::{MigrationId, Moment, VmName, time::span};
 
 const SECOND: u64 = 1_000_000_000;
-/// A guest that has been left out and gives no sign is waited for this long before the others are suspended without it.
+/// A guest that has been left out and gives no sign is waited for this long before the others are
+/// suspended without it.
 const SPARE_NS: u64 = 3 * SECOND;
 /// Pause before a guest that is apart is asked again: at first, and at most.
 const ASK_NS: (u64, u64) = (2 * SECOND, 256 * SECOND);
@@ -22,7 +24,8 @@ pub enum SuspensionStage {
     /// There is none.
     #[default]
     Over,
-    /// Guests are ordered to do this step. During the first one the applications run, and targets are seeded.
+    /// Guests are ordered to do this step. During the first one the applications run, and targets
+    /// are seeded.
     At(Step),
     /// All guests have closed their devices, and VMs move.
     Moving,
@@ -31,7 +34,6 @@ pub enum SuspensionStage {
 /// The suspension of a group; or its last one, while a guest is apart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SuspensionRecord {
-    /// The group.
     pub group: String,
     /// Above that of every earlier suspension.
     pub number: u64,
@@ -49,7 +51,8 @@ pub struct SuspensionRecord {
     pub failure: Option<String>,
     /// The addresses that they resume with.
     pub table: Arc<Table>,
-    /// Guests that have not confirmed that they work again, and why. Another suspension fetches them back.
+    /// Guests that have not confirmed that they work again, and why. Another suspension fetches
+    /// them back.
     pub apart: BTreeMap<VmName, String>,
     /// Those of them that were not in the last table: the others are not connected to them.
     pub left_out: BTreeSet<VmName>,
@@ -82,7 +85,8 @@ pub(super) enum Answer {
 pub(super) struct Sight {
     /// Of those who are ordered.
     pub(super) answers: BTreeMap<VmName, Answer>,
-    /// Migrations of the group that can still move their VMs; of each whether it is ready for the suspension.
+    /// Migrations of the group that can still move their VMs; of each whether it is ready for the
+    /// suspension.
     pub(super) moves: BTreeMap<MigrationId, (VmName, bool)>,
     /// Nanoseconds for which this leader has waited in this stage.
     pub(super) waited: u64,

@@ -1,8 +1,9 @@
 //! A leader's turn: a batch of inputs, one write or one barrier, then the outputs.
 //!
-//! The order is the promise. A turn that changed records waits until they are committed. One that gives orders or
-//! answers without a change waits until a quorum has confirmed, after the turn, that it still follows this leader: so
-//! when the turn was taken no other leader had begun. Nothing else is decided meanwhile.
+//! The order is the promise. A turn that changed records waits until they are committed. One that
+//! gives orders or answers without a change waits until a quorum has confirmed, after the turn,
+//! that it still follows this leader: so when the turn was taken no other leader had begun. Nothing
+//! else is decided meanwhile.
 //!
 //! There is no task, clock or socket here: the caller writes, asks the quorum, and sends.
 
@@ -53,10 +54,9 @@ pub struct Decision<A> {
 /// An agent was let in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Admission {
-    /// Its connection.
     pub connection: Connection,
-    /// The one before of the same host, void from now on. Its agent must learn that: it may be alive, if the Hello
-    /// was late, of an agent that is gone.
+    /// The one before of the same host, void from now on. Its agent must learn that: it may be
+    /// alive, if the Hello was late, of an agent that is gone.
     pub void: Option<Connection>,
 }
 
@@ -102,9 +102,6 @@ impl<A> Leader<A> {
     }
 
     /// An agent introduces itself.
-    ///
-    /// # Errors
-    /// It may not speak for its host.
     pub fn connect(&mut self, hello: Hello, now: Moment) -> Result<Admission, crate::Refusal> {
         self.fleet.admit(&hello, now)?;
         self.last.0 += 1;

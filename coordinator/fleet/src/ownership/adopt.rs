@@ -100,8 +100,8 @@ impl Fleet {
         }
     }
 
-    /// What is left of a copy that died in a move, or after it. As long as it is there its name is taken, so the VM
-    /// could not come to this host.
+    /// What is left of a copy that died in a move, or after it. As long as it is there its name is
+    /// taken, so the VM could not come to this host.
     fn sweep_dead(&mut self, host: &HostName, vm: &VmReport, migration: &MigrationRecord) {
         if migration.is_ordered() {
             return;
@@ -131,8 +131,9 @@ impl Fleet {
         self.record_of(host, vm).is_none_or(|record| self.is_given_up_for_lost(record))
     }
 
-    /// What a migration has left of such a domain. Both ends may have a definition, and only one may start it; so neither gets a
-    /// domain that was lost, unless an operator has started it there.
+    /// What a migration has left of such a domain. Both ends may have a definition, and only one
+    /// may start it; so neither gets a domain that was lost, unless an operator has started it
+    /// there.
     fn sweep_ownerless(
         &mut self,
         host: &HostName,
@@ -159,7 +160,8 @@ impl Fleet {
         }
     }
 
-    /// Gives a dead copy to its host. That may start a domain, so not beside another copy: the next list asks again.
+    /// Gives a dead copy to its host. That may start a domain, so not beside another copy: the next
+    /// list asks again.
     pub(super) fn keep_dead(
         &mut self,
         host: &HostName,
@@ -172,8 +174,9 @@ impl Fleet {
         }
     }
 
-    /// The host's operator has ended it, or has taken it away from Rackferry. A migration of it is settled by that first; then neither its record nor the
-    /// host's word that it was there is needed any more.
+    /// The host's operator has ended it, or has taken it away from Rackferry. A migration of it is
+    /// settled by that first; then neither its record nor the host's word that it was there is
+    /// needed any more.
     fn sweep_destroyed(&mut self, host: &HostName, vm: &VmReport) {
         if self.expected(host, &vm.name) || self.leaves(host, &vm.name) {
             return;
@@ -237,9 +240,11 @@ impl Fleet {
             return;
         }
         if record.owner == *host {
-            // Its agent was restarted just as it was let run, and still takes it for one that arrives.
+            // Its agent was restarted just as it was let run, and still takes it for one that
+            // arrives.
             let arrived = |one: &&MigrationRecord| {
-                // A new stream may have lost the last message, for which a settling migration waits.
+                // A new stream may have lost the last message, for which a settling migration
+                // waits.
                 let is_due = !one.is_active() || (is_news && !one.is_ordered());
                 vm.migration == Some(one.id) && one.target == *host && is_due
             };
@@ -263,8 +268,9 @@ impl Fleet {
         }
     }
 
-    /// A VM lives on its owner and still counts to a migration that is long over: no session is left to change that. It was
-    /// resumed or started by hand, or has not run since its agent was restarted.
+    /// A VM lives on its owner and still counts to a migration that is long over: no session is
+    /// left to change that. It was resumed or started by hand, or has not run since its agent was
+    /// restarted.
     fn unmark(
         &mut self,
         host: &HostName,
@@ -300,7 +306,8 @@ impl Fleet {
         vm: &VmReport,
         moved_by: Option<&MigrationRecord>,
     ) {
-        // A log that began anew without its VM knows nothing of it, and its source must not go on for ever.
+        // A log that began anew without its VM knows nothing of it, and its source must not go on
+        // for ever.
         if let Some(id) = vm.migration
             && moved_by.is_none()
             && !self.store.vms().contains_key(&vm.name)

@@ -100,7 +100,8 @@ impl Agents {
         self.by_host.get_mut(host)
     }
 
-    /// The guest of a VM has powered itself off at this host; the host's list says so with its next report only.
+    /// The guest of a VM has powered itself off at this host; the host's list says so with its next
+    /// report only.
     pub(crate) fn powered_off(&mut self, host: &HostName, vm: &VmName, now: Moment) {
         let Some(agent) = self.by_host.get_mut(host) else { return };
         if let Some(copy) = Arc::make_mut(&mut agent.vms).get_mut(vm) {
@@ -110,7 +111,8 @@ impl Agents {
         }
     }
 
-    /// The copy that a migration brought to a host runs; the host's list says so with its next report only.
+    /// The copy that a migration brought to a host runs; the host's list says so with its next
+    /// report only.
     pub(crate) fn copy_runs(
         &mut self,
         host: &HostName,
@@ -295,8 +297,8 @@ impl Fleet {
         self.scheduling.review();
     }
 
-    /// A target that lists its copy and has not said that it is ready: its word may be lost, for a full outbox drops
-    /// words. It says it again when it is asked again.
+    /// A target that lists its copy and has not said that it is ready: its word may be lost, for a
+    /// full outbox drops words. It says it again when it is asked again.
     fn miss_ready(&mut self, id: MigrationId) {
         let live = self.live.get(&id);
         if live.is_some_and(|live| live.target == Target::Paused && !live.ready) {
@@ -324,7 +326,8 @@ impl Fleet {
                 self.scheduling.look_again(id);
             }
         }
-        // Moves of a source that was silent count again, and slots are given to those that are heard.
+        // Moves of a source that was silent count again, and slots are given to those that are
+        // heard.
         if hello {
             self.scheduling.review();
         }

@@ -1,5 +1,5 @@
-//! VMs that run on hosts that do not own them. Listing a VM does not make a host its owner: only a person can decide
-//! which copy is right, by ending the other one or by declaring its host dead.
+//! VMs that run on hosts that do not own them. Listing a VM does not make a host its owner: only a
+//! person can decide which copy is right, by ending the other one or by declaring its host dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +82,8 @@ impl Fleet {
         self.outbox.notices.extend(notices);
     }
 
-    /// A host, other than these, that has a copy of a VM which runs or may run, managed or not: no other copy is resumed beside it.
+    /// A host, other than these, that has a copy of a VM which runs or may run, managed or not: no
+    /// other copy is resumed beside it.
     pub(crate) fn alive_beside<'a>(
         &'a self,
         vm: &'a VmName,

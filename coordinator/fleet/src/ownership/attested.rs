@@ -53,13 +53,13 @@ impl Fleet {
             if alive || (hello && session.is_some()) {
                 live.session.hear();
             }
-            // A list from before the order to start must not look like the end of the session. An agent
-            // that was restarted since never had the order.
+            // A list from before the order to start must not look like the end of the session. An
+            // agent that was restarted since never had the order.
             let conclusive =
                 live.session.is_heard() || session != Some(&agent.boot) || early_counts;
             match source_word(listed, alive, conclusive) {
-                // The session's last message follows on this stream, and its cause decides about the retry. If it does
-                // not come, the next list ends the migration.
+                // The session's last message follows on this stream, and its cause decides about
+                // the retry. If it does not come, the next list ends the migration.
                 Some(Source::Runs)
                     if is_uncommitted && live.source == Source::Moving && !live.end_is_due =>
                 {
@@ -86,15 +86,15 @@ impl Fleet {
                     if died_is_gone && word == Target::Died { Target::Gone } else { word };
             }
         }
-        // The order to prepare may have been lost with the stream before, or could not be given again
-        // without the source; to repeat it does no harm.
+        // The order to prepare may have been lost with the stream before, or could not be given
+        // again without the source; to repeat it does no harm.
         if hello && matches!(live.target, Target::Unknown | Target::Paused) {
             self.repeat_prepare(id);
         }
     }
 
-    /// Notes that a source's list shows the VM running after the commit, by an order that was not Rackferry's. That stays true
-    /// when this copy has ended again.
+    /// Notes that a source's list shows the VM running after the commit, by an order that was not
+    /// Rackferry's. That stays true when this copy has ended again.
     pub(super) fn notice_restart(&mut self, id: MigrationId, host: &HostName) {
         let Some(migration) = self.store.migrations().get(&id) else { return };
         let passed = self.passed(id).filter(|_| migration.source == *host);
@@ -103,7 +103,8 @@ impl Fleet {
         let restarted = match passed {
             Some(Passed::Committed) => unmanaged(),
             Some(Passed::Stopped) => {
-                // A list that still counts the domain to a session may be older than the message that it has stopped.
+                // A list that still counts the domain to a session may be older than the message
+                // that it has stopped.
                 let is_news = self.live.get(&id).is_some_and(|live| live.source == Source::Runs);
                 unmanaged() || is_news && self.listed_vm(host, &migration.vm).is_some_and(runs)
             }

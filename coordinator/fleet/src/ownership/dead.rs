@@ -7,9 +7,10 @@ use crate::{
 };
 
 impl Fleet {
-    /// Declares a host dead for good, with everything that ran there. Of its migrations, a VM that leaves it is lost unless
-    /// it has been committed; one that may have run there after it arrived is lost, for no older copy may go on. To say it
-    /// again changes nothing, also once another installation than the one that is meant has taken its place.
+    /// Declares a host dead for good, with everything that ran there. Of its migrations, a VM that
+    /// leaves it is lost unless it has been committed; one that may have run there after it arrived
+    /// is lost, for no older copy may go on. To say it again changes nothing, also once another
+    /// installation than the one that is meant has taken its place.
     ///
     /// # Errors
     /// If the host is not known, or its agent is connected; then nothing happens.
@@ -53,8 +54,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// What hosts that were declared dead would attest; the word of one comes with every tick, for a new leader did not hear
-    /// it.
+    /// What hosts that were declared dead would attest; the word of one comes with every tick, for
+    /// a new leader did not hear it.
     pub(crate) fn attest_for_dead_hosts(&mut self) {
         let dead = self.store.hosts().values().filter(|record| record.declared_dead);
         let dead: Vec<HostName> = dead.map(|record| record.name.clone()).collect();
@@ -83,7 +84,8 @@ impl Fleet {
     /// Forgets a host that was declared dead.
     ///
     /// # Errors
-    /// If it is not known, was not declared dead, owns VMs, or takes part in a migration; then nothing happens.
+    /// If it is not known, was not declared dead, owns VMs, or takes part in a migration; then
+    /// nothing happens.
     pub fn forget_host(
         &mut self,
         host: &HostName,

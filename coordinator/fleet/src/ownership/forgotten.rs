@@ -1,4 +1,5 @@
-//! Copies of VMs whose migration is not on record: forgotten, or known only to the log of an earlier cluster.
+//! Copies of VMs whose migration is not on record: forgotten, or known only to the log of an
+//! earlier cluster.
 
 use crate::{Fleet, HostName, MigrationId, Order, RunState, Standing, VmRecord, VmReport};
 
@@ -18,7 +19,8 @@ impl Fleet {
         }
         let (owns, generation) = (record.owner == *host, record.generation);
         let stable = record.standing == Standing::Stable;
-        // It never ran, or died, and the VM is another host's. On which side of its move it was is not known any more.
+        // It never ran, or died, and the VM is another host's. On which side of its move it was is
+        // not known any more.
         let useless =
             matches!(vm.run_state, RunState::Incoming | RunState::Loaded | RunState::Dead);
         if !owns && useless {
@@ -49,8 +51,9 @@ impl Fleet {
         }
     }
 
-    /// Another log has decided which copy goes on after this move, and perhaps its target runs already, at a host that is not
-    /// heard yet. Whole copies wait for a person, unless their VM has run at its owner for longer than a switchover takes.
+    /// Another log has decided which copy goes on after this move, and perhaps its target runs
+    /// already, at a host that is not heard yet. Whole copies wait for a person, unless their VM
+    /// has run at its owner for longer than a switchover takes.
     fn is_undecided(&self, record: &VmRecord, id: MigrationId, state: RunState) -> bool {
         let whole = matches!(state, RunState::Loaded | RunState::MovedOut);
         whole && record.found_in == Some(id) && !self.has_run_on(record)

@@ -1,19 +1,19 @@
 //! Installations of agents: only one may speak for a host.
 //!
-//! What an agent does not list proves that it is gone only if the agent would know of it. One that was cloned with the name
-//! and the certificate of another host does not, nor does one with a new state directory. So a host's first installation is
-//! written down, and another one is refused until the host is declared dead, or is silent and has nothing to lose.
+//! What an agent does not list proves that it is gone only if the agent would know of it. One that
+//! was cloned with the name and the certificate of another host does not, nor does one with a new
+//! state directory. So a host's first installation is written down, and another one is refused
+//! until the host is declared dead, or is silent and has nothing to lose.
 
 use crate::{Fleet, Hello, HostName, Installation, MigrationRecord, Moment, Refusal};
 
-/// How long an installation that is not heard counts as there, in nanoseconds: it dials again within seconds.
+/// How long an installation that is not heard counts as there, in nanoseconds: it dials again
+/// within seconds.
 const THERE_NS: u64 = 60_000_000_000;
 
 impl Fleet {
-    /// Lets an agent speak for its host, or says why not; then what is known of the host stays as it is.
-    ///
-    /// # Errors
-    /// [`Refusal::Installation`], [`Refusal::DeclaredDead`].
+    /// Lets an agent speak for its host, or says why not; then what is known of the host stays as
+    /// it is.
     pub fn admit(&mut self, hello: &Hello, now: Moment) -> Result<(), Refusal> {
         let Some(record) = self.store.hosts().get(&hello.host) else { return Ok(()) };
         let known = record.installation.as_ref().zip(hello.installation.as_ref());
@@ -37,8 +37,8 @@ impl Fleet {
         Err(refusal)
     }
 
-    /// Whether a host was installed anew, for all that is known: its agent is silent, and had neither VMs nor a copy of one that
-    /// another installation would have to know of.
+    /// Whether a host was installed anew, for all that is known: its agent is silent, and had
+    /// neither VMs nor a copy of one that another installation would have to know of.
     fn is_vacant(&self, host: &HostName, now: Moment) -> bool {
         let silent = self.ownership.silent_since.get(host);
         let index = self.store.index();

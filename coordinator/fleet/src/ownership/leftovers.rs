@@ -1,4 +1,5 @@
-//! When the source of a migration may remove its copy. A domain's definition goes with it, and must not be the last one.
+//! When the source of a migration may remove its copy. A domain's definition goes with it, and must
+//! not be the last one.
 
 use crate::{End, Fleet, HostName, MigrationRecord, Stage, VmName, VmReport, agents::Agent};
 
@@ -32,7 +33,8 @@ impl Fleet {
         record.is_some_and(runs_elsewhere) || migration.has_moved() && !definition_lost
     }
 
-    /// A migration has just ended that leaves nothing of its VM on a host: what the agent still reports of it is about to go.
+    /// A migration has just ended that leaves nothing of its VM on a host: what the agent still
+    /// reports of it is about to go.
     pub(crate) fn is_being_removed(&self, host: &HostName, agent: &Agent, vm: &VmName) -> bool {
         let attempts = self.store.index().attempts_of_vm(vm).rev();
         let mut attempts = attempts.filter_map(|id| self.store.migrations().get(&id));

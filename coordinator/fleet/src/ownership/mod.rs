@@ -63,7 +63,8 @@ pub(crate) struct Ownership {
     racks_due: BTreeSet<RackName>,
 }
 
-/// Whether a listed VM can begin a migration. Agents that report the UUIDs of domains also move those that are paused.
+/// Whether a listed VM can begin a migration. Agents that report the UUIDs of domains also move
+/// those that are paused.
 pub(crate) fn can_leave(vm: &VmReport) -> bool {
     let moves_paused = vm.moves_paused || vm.uuid.is_some();
     vm.run_state == RunState::Running || (vm.run_state == RunState::Paused && moves_paused)

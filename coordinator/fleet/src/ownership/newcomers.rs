@@ -1,9 +1,10 @@
-//! Admission of VMs that a host lists for the first time. Each is a record in the log, so only a limited number is admitted
-//! per report; the others follow with later reports.
+//! Admission of VMs that a host lists for the first time. Each is a record in the log, so only a
+//! limited number is admitted per report; the others follow with later reports.
 
 use crate::{Fleet, HostName, Moment, Record, Standing, VmRecord, VmReport};
 
-/// New VMs of a host that are taken up at once: more than a host has, also when a cluster begins anew.
+/// New VMs of a host that are taken up at once: more than a host has, also when a cluster begins
+/// anew.
 const AT_ONCE: u32 = 2000;
 /// After that, one in so many nanoseconds.
 const ONE_IN_NS: u64 = 100_000_000;

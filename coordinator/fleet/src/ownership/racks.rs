@@ -26,8 +26,8 @@ impl Fleet {
         });
     }
 
-    /// Tells every agent of a rack which neighbours it has, which of them VMs are on their way to, and what they still
-    /// claim for.
+    /// Tells every agent of a rack which neighbours it has, which of them VMs are on their way to,
+    /// and what they still claim for.
     fn show_rack(&mut self, rack: &RackName) {
         let hosts = self.store.index().hosts_of_rack(rack);
         let members: Arc<[Member]> = hosts.filter_map(|host| self.member(host)).collect();

@@ -103,7 +103,8 @@ impl Fleet {
         }
     }
 
-    /// The source of a domain has just connected, and its first report is yet to say whether libvirt has started the domain.
+    /// The source of a domain has just connected, and its first report is yet to say whether
+    /// libvirt has started the domain.
     fn may_have_restarted(&self, migration: &MigrationRecord) -> bool {
         let is_domain = self.store.vms().get(&migration.vm).is_some_and(VmRecord::is_domain);
         let source = self.ownership.agents.get(&migration.source);
@@ -119,8 +120,9 @@ impl Fleet {
         }
     }
 
-    /// A move that is being cancelled must not be forgotten, whichever process was restarted meanwhile. If the
-    /// source stays silent it ends here: the source owns its VM, and a commit will be refused.
+    /// A move that is being cancelled must not be forgotten, whichever process was restarted
+    /// meanwhile. If the source stays silent it ends here: the source owns its VM, and a commit
+    /// will be refused.
     fn go_on_cancelling(&mut self, id: MigrationId, passed: Passed) {
         let Some((migration, live)) = self.active(id) else { return };
         if passed != Passed::Copying || !(migration.cancelled || live.call_off.why().is_some()) {
@@ -179,7 +181,8 @@ impl Fleet {
         self.reconcile_settling(id);
     }
 
-    /// The VM runs at the target. The migration ends when both agents have finished: only then can the VM migrate again.
+    /// The VM runs at the target. The migration ends when both agents have finished: only then can
+    /// the VM migrate again.
     fn reconcile_settling(&mut self, id: MigrationId) {
         let Some((migration, live)) = self.active(id) else { return };
         let source = live.source;
@@ -210,7 +213,8 @@ impl Fleet {
         }
     }
 
-    /// The source is connected, and has not yet sent the figures of its session, or reported that its copy is gone.
+    /// The source is connected, and has not yet sent the figures of its session, or reported that
+    /// its copy is gone.
     fn awaits_source(&self, migration: &MigrationRecord) -> bool {
         let Some(live) = self.live.get(&migration.id) else { return false };
         let listed = self.listed_vm(&migration.source, &migration.vm);
@@ -301,22 +305,23 @@ impl Fleet {
         });
     }
 
-    /// A host owns a VM, and no commit says that it leaves. It may be moving once more: a copy that an
-    /// earlier move stopped goes on all the same.
+    /// A host owns a VM, and no commit says that it leaves. It may be moving once more: a copy that
+    /// an earlier move stopped goes on all the same.
     fn stays_with(&self, host: &HostName, vm: &VmName) -> bool {
         self.store.vms().get(vm).is_some_and(|vm| {
             vm.owner == *host && !matches!(vm.standing, Standing::Committed { .. })
         })
     }
 
-    /// Whether the copy that a migration has stopped goes on. Once the VM may have run at the target that copy is old, whoever
-    /// owns the VM by now.
+    /// Whether the copy that a migration has stopped goes on. Once the VM may have run at the
+    /// target that copy is old, whoever owns the VM by now.
     pub(super) fn source_goes_on(&self, migration: &MigrationRecord) -> bool {
         let is_old = migration.has_moved() || migration.is_lost() && !planted!(self, LostGoesOn);
         !is_old && self.stays_with(&migration.source, &migration.vm)
     }
 
-    /// Tells a host what to do with a copy that moved out. It is not run beside another one: the next list asks again.
+    /// Tells a host what to do with a copy that moved out. It is not run beside another one: the
+    /// next list asks again.
     pub(crate) fn release(&mut self, migration: &MigrationRecord, host: &HostName, resume: bool) {
         if resume && self.alive_beside(&migration.vm, &[host]).is_some() {
             return;
@@ -380,8 +385,8 @@ impl Fleet {
         }
     }
 
-    /// Gives up a move whose target is silent for too long and cannot have begun. The VM is not touched:
-    /// its source was never told.
+    /// Gives up a move whose target is silent for too long and cannot have begun. The VM is not
+    /// touched: its source was never told.
     pub(crate) fn give_up_silent(&mut self, id: MigrationId) {
         let now = self.now;
         let Some((migration, live)) = self.active(id) else { return };
@@ -432,8 +437,8 @@ impl Fleet {
         }
     }
 
-    /// A move before its commit whose source has been silent for so long that it is given up: the source owns the VM, and
-    /// its commit will be refused.
+    /// A move before its commit whose source has been silent for so long that it is given up: the
+    /// source owns the VM, and its commit will be refused.
     fn is_left(&self, id: MigrationId) -> bool {
         let unheard = self.live.get(&id).is_some_and(|live| live.source == Source::Unknown);
         let source = self.store.migrations().get(&id).map(|one| &one.source);
@@ -453,8 +458,9 @@ impl Fleet {
             && self.ownership.silent_since.get(host) == Some(&began)
     }
 
-    /// This leader began less than so many nanoseconds ago, and a host whose agent may be dialling it is not heard yet.
-    /// An agent that goes later is not waited for: it would hold up requests that have nothing to do with it.
+    /// This leader began less than so many nanoseconds ago, and a host whose agent may be dialling
+    /// it is not heard yet. An agent that goes later is not waited for: it would hold up requests
+    /// that have nothing to do with it.
     pub fn awaits_agents(&self, now: Moment, within_ns: u64) -> bool {
         let began = self.ownership.began;
         now.since(began) < within_ns
@@ -462,7 +468,8 @@ impl Fleet {
     }
 }
 
-/// Only a report of its host says when such a copy has freed its devices, or whether libvirt has removed its definition.
+/// Only a report of its host says when such a copy has freed its devices, or whether libvirt has
+/// removed its definition.
 pub(super) fn ends_by_report(copy: &VmReport) -> bool {
     let holds_devices = !copy.devices.is_empty() && copy.run_state != RunState::Dead;
     holds_devices || copy.is_domain()
@@ -477,7 +484,8 @@ fn failure(migration: &MigrationRecord, live: &Live) -> String {
     if migration.cancelled {
         return "cancelled".to_owned();
     }
-    // What a session says is nearer to the cause: its other end may have told of the consequence before.
+    // What a session says is nearer to the cause: its other end may have told of the consequence
+    // before.
     if let Some(reason) = live.reason.as_deref().or(live.call_off.why()) {
         return reason.to_owned();
     }

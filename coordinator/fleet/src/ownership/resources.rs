@@ -1,12 +1,12 @@
-//! Changes of a domain's spec that give it no new resource of a host. They need no approval: the policy of a target and its free
-//! memory still apply.
+//! Changes of a domain's spec that give it no new resource of a host. They need no approval: the
+//! policy of a target and its free memory still apply.
 
 use toml::{Table, Value};
 
 use crate::SpecText;
 
-/// Whether a domain with the reported spec can reach nothing on a host that it could not with the registered one. Keys that this
-/// version does not know must be equal.
+/// Whether a domain with the reported spec can reach nothing on a host that it could not with the
+/// registered one. Keys that this version does not know must be equal.
 pub(super) fn are_no_more(registered: &SpecText, reported: &SpecText) -> bool {
     let read = |spec: &SpecText| spec.is_domain().then(|| spec.as_str().parse::<Table>().ok())?;
     let (Some(then), Some(now)) = (read(registered), read(reported)) else { return false };

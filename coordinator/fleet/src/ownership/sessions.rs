@@ -66,13 +66,15 @@ impl Fleet {
             self.scheduling.review_rates();
         }
         if progress.activity == Activity::Switching && !self.scheduling.holds_slot(id) {
-            // Its request, or the slot it got, was lost with a coordinator that has been restarted since.
+            // Its request, or the slot it got, was lost with a coordinator that has been restarted
+            // since.
             self.scheduling.ask_slot(id);
         }
         self.touch(id);
     }
 
-    /// The point of no return, as far as the log goes: from here on the source may let its QEMU finish.
+    /// The point of no return, as far as the log goes: from here on the source may let its QEMU
+    /// finish.
     fn commit_requested(&mut self, host: &HostName, id: MigrationId, generation: Generation) {
         let refusal = self.refuse_commit(host, id, generation);
         if refusal.is_none() {
@@ -260,7 +262,8 @@ impl Fleet {
         };
         let copy = self.listed_vm(&migration.source, &migration.vm);
         if outcome == Outcome::Moved && !copy.is_some_and(ends_by_report) {
-            // It is released before the source says so: its memory takes the next VM, or the same one back.
+            // It is released before the source says so: its memory takes the next VM, or the same
+            // one back.
             self.ownership.agents.forget_copy(&migration.source, &migration.vm);
             self.free_room(&migration.source);
         }

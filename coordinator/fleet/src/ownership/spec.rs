@@ -1,8 +1,9 @@
-//! Registered specs: stored once; later reports of agents are compared with them and never passed on.
+//! Registered specs: stored once; later reports of agents are compared with them and never passed
+//! on.
 //!
-//! A host's word on its own VM is all there is when the VM is new. After that another word may be an attacker's: the
-//! VM's next host would run it. So targets get the registered text, and a difference waits for a person, unless it
-//! gives a domain nothing new ([`super::resources`]).
+//! A host's word on its own VM is all there is when the VM is new. After that another word may be
+//! an attacker's: the VM's next host would run it. So targets get the registered text, and a
+//! difference waits for a person, unless it gives a domain nothing new ([`super::resources`]).
 
 use super::resources::are_no_more;
 use crate::{
@@ -22,10 +23,6 @@ pub struct VmSpecs {
 }
 
 impl Fleet {
-    /// A VM's spec.
-    ///
-    /// # Errors
-    /// The VM is not known.
     pub fn vm_specs(&self, name: &VmName) -> Result<VmSpecs, Refusal> {
         let record = self.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
         let reported = self.listed_vm(&record.owner, name).map(|vm| vm.spec_toml.clone().into());
@@ -36,10 +33,12 @@ impl Fleet {
         })
     }
 
-    /// Registers what the owner's agent reports, if that is still the text that a person has seen; says whose agent that is.
+    /// Registers what the owner's agent reports, if that is still the text that a person has seen;
+    /// says whose agent that is.
     ///
     /// # Errors
-    /// The VM is not known, or moves; its agent is not connected, or reports another text, or none. Then nothing happens.
+    /// The VM is not known, or moves; its agent is not connected, or reports another text, or none.
+    /// Then nothing happens.
     pub fn accept_spec(
         &mut self,
         name: &VmName,
@@ -73,8 +72,8 @@ impl Fleet {
         Ok(specs.host)
     }
 
-    /// Registers what the owner reports, if nothing is registered, as in records of earlier versions, or if it gives a domain no new
-    /// resource of a host.
+    /// Registers what the owner reports, if nothing is registered, as in records of earlier
+    /// versions, or if it gives a domain no new resource of a host.
     pub(crate) fn register_spec(&mut self, listed: &VmReport) {
         let Some(record) = self.store.vms().get(&listed.name) else { return };
         let reported = &listed.spec_toml;
@@ -131,8 +130,8 @@ impl Fleet {
     }
 }
 
-/// The lines with the machine type, if nothing else differs: an agent pins the type that its QEMU makes, and a newer QEMU
-/// makes a newer one of `q35`.
+/// The lines with the machine type, if nothing else differs: an agent pins the type that its QEMU
+/// makes, and a newer QEMU makes a newer one of `q35`.
 fn other_machine<'a>(registered: &'a str, reported: &'a str) -> Option<(&'a str, &'a str)> {
     if registered.lines().count() != reported.lines().count() {
         return None;

@@ -1,5 +1,5 @@
-//! May an operator start a VM on a host? A second copy would write to the same disks. What has been started is on record once its
-//! host lists it; until then the host that has asked keeps the name.
+//! May an operator start a VM on a host? A second copy would write to the same disks. What has been
+//! started is on record once its host lists it; until then the host that has asked keeps the name.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! What else has a VM's name: a copy that no agent manages, or another domain.
 //!
-//! Records are kept by name, so one domain of a name is on record. Two with different UUIDs are namesakes. Whatever cannot be
-//! told apart from the VM counts as its copy.
+//! Records are kept by name, so one domain of a name is on record. Two with different UUIDs are
+//! namesakes. Whatever cannot be told apart from the VM counts as its copy.
 
 use crate::{Fleet, HostName, RunState, Strangers, VmName, VmRecord, VmReport};
 
@@ -55,7 +55,8 @@ impl Fleet {
     ) -> impl Iterator<Item = (&'a HostName, Option<&'a String>)> {
         self.ownership.unmanaged.hosts_of(vm).filter_map(move |host| {
             let agent = self.ownership.agents.get(host)?;
-            // An agent does not know the process of a domain that arrives, or whose libvirt does not answer.
+            // An agent does not know the process of a domain that arrives, or whose libvirt does
+            // not answer.
             let is_listed = agent.vms.get(vm).is_some_and(|vm| vm.run_state != RunState::Dead);
             let uuid = agent.strangers.as_ref()?.uuids.get(vm.as_str());
             (!is_listed).then_some((host, uuid))

@@ -11,17 +11,17 @@
 //! | `Committed`, source not stopped | the source until it lets its QEMU finish; then the target |
 //! | `Committed`, source stopped | its owner, the target |
 //!
-//! The target runs its copy on one of two words: Go of the source's session, which the source says only
-//! after a granted commit and after its QEMU reached postmigrate, or `ResumeTarget` of the coordinator,
-//! which is sent only in the last row. So before the commit no process can tell the target to run, and after it
-//! the source never runs again unless it attests that it never stopped (then it never said Go) or
-//! the target attests that its copy is gone and never ran.
+//! The target runs its copy on one of two words: Go of the source's session, which the source says
+//! only after a granted commit and after its QEMU reached postmigrate, or `ResumeTarget` of the
+//! coordinator, which is sent only in the last row. So before the commit no process can tell the
+//! target to run, and after it the source never runs again unless it attests that it never stopped
+//! (then it never said Go) or the target attests that its copy is gone and never ran.
 //!
 //! # The table
 //!
-//! What both sides attest is reduced to one of a few words ([`Source`], [`Target`]); [`decide`] is a
-//! function of the standing and the two words. Nothing here is a time-out: a side that is silent is
-//! `Unknown`, and `Unknown` alone never moves ownership.
+//! What both sides attest is reduced to one of a few words ([`Source`], [`Target`]); [`decide`] is
+//! a function of the standing and the two words. Nothing here is a time-out: a side that is silent
+//! is `Unknown`, and `Unknown` alone never moves ownership.
 //!
 //! Not committed, source told to start (`Copying`):
 //!
@@ -34,9 +34,9 @@
 //! | Gone    | lost | lost | lost | conflict | lost | lost |
 //! | Died    | lost | lost | lost | conflict | lost | lost |
 //!
-//! Not committed, source not told (`Preparing`): as above, but `Runs` is what the source should do, and it
-//! need not be heard, because it was never told: the move is given up only for an `Orphaned`, `Gone` or `Died` target,
-//! and then at once.
+//! Not committed, source not told (`Preparing`): as above, but `Runs` is what the source should do,
+//! and it need not be heard, because it was never told: the move is given up only for an
+//! `Orphaned`, `Gone` or `Died` target, and then at once.
 //!
 //! Committed, source not known to be stopped:
 //!
@@ -63,29 +63,33 @@
 //! * **roll back**: the VM stays with its source (`Stable`); the target's copy is discarded.
 //! * **call off**: the source is told to cancel; its answer rolls back.
 //! * **stopped**: the source's attestation becomes durable, then the target is told to run.
-//! * **abort**: the commit is undone: the source owns it again with a new generation, which makes every word
-//!   of the old one void; if it had stopped it is told to run.
+//! * **abort**: the commit is undone: the source owns it again with a new generation, which makes
+//!   every word of the old one void; if it had stopped it is told to run.
 //! * **settle**: the VM is `Stable` at the target; the source's copy is removed.
-//! * **lost**: the VM's QEMU died, here or there; there is nothing left that may run. A stopped source keeps its memory:
-//!   only a person can know that it is not older than what the target's disks have.
+//! * **lost**: the VM's QEMU died, here or there; there is nothing left that may run. A stopped
+//!   source keeps its memory: only a person can know that it is not older than what the target's
+//!   disks have.
 //! * **conflict**: a copy runs that no order allows to run. Nothing is ordered; a human must look.
 //!
 //! # Lost, late and repeated messages
 //!
-//! One stream keeps its order and a new stream of a host makes the old one void, so a list of VMs that came
-//! after a word of a session is newer than that word. The first list of a stream (Hello) holds whatever
-//! was lost with the one before. A session is alive only while its agent has the boot id that
-//! was told to start it, so a restarted agent cannot be taken for one that still copies.
+//! One stream keeps its order and a new stream of a host makes the old one void, so a list of VMs
+//! that came after a word of a session is newer than that word. The first list of a stream (Hello)
+//! holds whatever was lost with the one before. A session is alive only while its agent has the
+//! boot id that was told to start it, so a restarted agent cannot be taken for one that still
+//! copies.
 //!
 //! # What this asks of agents
 //!
-//! A list is complete: a VM that is not in it has no process on the host. A QEMU the agent cannot reach is
-//! listed as unknown, and unknown attests nothing. Before an agent lets a copy run it writes down that it is about to, and
-//! it lists what died since, also after the host lost its power: a copy that is gone never ran, one that
-//! [died](Target::Died) may have. The source of the former goes on from the moment it stopped at; that of the latter never
-//! does, for its memory is older than what the target has written to disks and told the world. The same holds the other way
-//! round: a source whose agent was not there when its QEMU died may have run on, because its stream broke before it read
-//! `SHUT`; what its target has loaded waits for a person, who removes what is left of the source to let it run.
+//! A list is complete: a VM that is not in it has no process on the host. A QEMU the agent cannot
+//! reach is listed as unknown, and unknown attests nothing. Before an agent lets a copy run it
+//! writes down that it is about to, and it lists what died since, also after the host lost its
+//! power: a copy that is gone never ran, one that [died](Target::Died) may have. The source of the
+//! former goes on from the moment it stopped at; that of the latter never does, for its memory is
+//! older than what the target has written to disks and told the world. The same holds the other way
+//! round: a source whose agent was not there when its QEMU died may have run on, because its stream
+//! broke before it read `SHUT`; what its target has loaded waits for a person, who removes what is
+//! left of the source to let it run.
 
 /// What the source attests about a migration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -101,7 +105,8 @@ pub enum Source {
     Stopped,
     /// Its QEMU is gone, and did not run after it was stopped.
     Gone,
-    /// Its QEMU is gone, and may have run on after it was stopped: its stream may have broken before `SHUT` was read.
+    /// Its QEMU is gone, and may have run on after it was stopped: its stream may have broken
+    /// before `SHUT` was read.
     Died,
 }
 

@@ -1,5 +1,6 @@
-//! VMs whose QEMU does not answer its agent. A migration that waits for one ends with that reason while the source
-//! certainly owns the VM; after the commit, only an answer or the end of the QEMU settles which copy runs.
+//! VMs whose QEMU does not answer its agent. A migration that waits for one ends with that reason
+//! while the source certainly owns the VM; after the commit, only an answer or the end of the QEMU
+//! settles which copy runs.
 
 use crate::{
     Fleet, HostName, MigrationId, MigrationRecord, RunState, VmName,
@@ -15,8 +16,8 @@ impl Fleet {
         unknown && self.now.since(since) > self.limits.host_silence_timeout_ns
     }
 
-    /// A host that does not own a VM has a copy of it which has not answered for as long, and may run: no commit of the VM is
-    /// granted meanwhile.
+    /// A host that does not own a VM has a copy of it which has not answered for as long, and may
+    /// run: no commit of the VM is granted meanwhile.
     pub(crate) fn has_unclear_copy(&self, vm: &VmName) -> bool {
         self.ownership.unclear.hosts_of(vm).any(|host| self.is_unanswered(host, vm))
     }

@@ -24,7 +24,8 @@ impl Fleet {
         self.store.inventory().map(|inventory| &inventory.topology)
     }
 
-    /// Memory a host can still take without its headroom. Moves on their way to it are off, `except` one.
+    /// Memory a host can still take without its headroom. Moves on their way to it are off,
+    /// `except` one.
     pub(crate) fn room_bytes(&self, host: &HostName, except: Option<MigrationId>) -> u64 {
         let percent = self.topology().and_then(|topology| topology.headroom.get(host)).copied();
         let whole = self.store.hosts().get(host).map_or(0, |record| record.memory_bytes);

@@ -9,7 +9,6 @@ use crate::{
 /// A VM that a client asks about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its name.
     pub vm: VmName,
     /// Its owner.
     pub host: HostName,
@@ -17,9 +16,7 @@ pub struct Candidate {
     pub connection: Option<Connection>,
     /// Why it cannot move now, whatever its agent says.
     pub obstacle: Option<String>,
-    /// Its QEMU.
     pub qemu_version: String,
-    /// Its machine type.
     pub machine_type: String,
     /// How to start it elsewhere.
     pub spec_toml: String,
@@ -37,9 +34,6 @@ pub struct Candidate {
 
 impl Fleet {
     /// Names of VMs, and of those of hosts and racks, each once, in order.
-    ///
-    /// # Errors
-    /// A name that is none.
     pub fn candidate_names(&self, places: &[String]) -> Result<Vec<VmName>, Refusal> {
         let mut names = Vec::new();
         for place in places {
@@ -87,9 +81,6 @@ impl Fleet {
     }
 
     /// Hosts, and those of racks, with the connections of their agents.
-    ///
-    /// # Errors
-    /// A name that is none.
     pub fn places(&self, names: &[String]) -> Result<Vec<(HostName, Option<Connection>)>, Refusal> {
         let hosts = self.resolve(names)?.into_iter();
         Ok(hosts.map(|host| (host.clone(), self.connection_of(&host))).collect())
@@ -106,9 +97,6 @@ impl Fleet {
     }
 
     /// What an evacuation would begin; no moves if this request has begun them before.
-    ///
-    /// # Errors
-    /// As [`Fleet::create_evacuation`].
     pub fn new_plan(&self, request: &EvacuationRequest) -> Result<Plan, Refusal> {
         match self.evacuation_by_request(&request.request) {
             Some(_) => Ok(Plan::default()),
@@ -117,9 +105,6 @@ impl Fleet {
     }
 
     /// The move that a request would begin; none if it has begun it before.
-    ///
-    /// # Errors
-    /// As [`Fleet::create_migration`].
     pub fn new_move(&self, request: &MigrationRequest) -> Result<Vec<Move>, Refusal> {
         match self.migration_by_request(&request.request) {
             Some(_) => Ok(Vec::new()),

@@ -1,11 +1,11 @@
-//! Verification of agents' claims against the inventory: a certificate lets an agent speak for its host, not attract the
-//! VMs of others.
+//! Verification of agents' claims against the inventory: a certificate lets an agent speak for its
+//! host, not attract the VMs of others.
 
 use crate::{Fleet, HostName, Refusal, RunState};
 
 impl Fleet {
-    /// The hosts that VMs may go to, of racks and hosts. One that claims another rack than the inventory has it in is no part of
-    /// a rack; a person can still name it.
+    /// The hosts that VMs may go to, of racks and hosts. One that claims another rack than the
+    /// inventory has it in is no part of a rack; a person can still name it.
     pub(crate) fn resolve_targets(&self, places: &[String]) -> Result<Vec<HostName>, Refusal> {
         let mut hosts = self.resolve(places)?;
         let named = |host: &HostName| places.iter().any(|place| place == host.as_str());

@@ -3,8 +3,8 @@
 use crate::{Action, EvacuationId, EvacuationRecord, Fleet, HostName};
 
 impl Fleet {
-    /// An agent of a source is away, and not for so long that it is given up, has not said everything, or is removing a
-    /// definition: its list may come.
+    /// An agent of a source is away, and not for so long that it is given up, has not said
+    /// everything, or is removing a definition: its list may come.
     pub(crate) fn awaits_lists(&self, evacuation: &EvacuationRecord) -> bool {
         let timeout = self.limits.host_silence_timeout_ns;
         let away = |host: &HostName| match self.ownership.agents().get(host) {
@@ -21,8 +21,8 @@ impl Fleet {
         !evacuation.cancelled && evacuation.source_hosts.iter().any(away)
     }
 
-    /// Ends evacuations whose last migration has ended, with what is on their sources then. True if moves must be looked at
-    /// again: a cordon was lifted, or is there to stay.
+    /// Ends evacuations whose last migration has ended, with what is on their sources then. True if
+    /// moves must be looked at again: a cordon was lifted, or is there to stay.
     pub(crate) fn close_evacuations(&mut self) -> bool {
         let mut more = false;
         for id in self.planning.take_closing() {

@@ -1,5 +1,6 @@
-//! Moves of domains that are shut off ([decision 63]). Nothing runs, so they need no session and no owner: the log has the stage
-//! of each, and the leader orders the steps of that stage until they are done.
+//! Moves of domains that are shut off ([decision 63]). Nothing runs, so they need no session and no
+//! owner: the log has the stage of each, and the leader orders the steps of that stage until they
+//! are done.
 //!
 //! [decision 63]: ../../../../docs/decisions/0063-domains-that-are-shut-off.md
 
@@ -11,7 +12,8 @@ use crate::{
     EvacuationRequest, Fleet, HostName, Moment, Refusal, Remains, StayingVm, VmName,
 };
 
-/// An evacuation waits so long for a stage whose hosts do not answer. The move goes on after its end.
+/// An evacuation waits so long for a stage whose hosts do not answer. The move goes on after its
+/// end.
 const STAGE_WITHIN_NS: u64 = 120_000_000_000;
 /// A move that has not begun waits so long for an agent or a libvirt that does not answer.
 const BACK_WITHIN_NS: u64 = 30_000_000_000;
@@ -32,15 +34,15 @@ pub enum Reach {
 /// A move with the agents that its next steps need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DefinitionTask {
-    /// The move.
     pub of: DefinitionMove,
-    /// Its source.
     pub source: Reach,
     /// Its target; until it has one, the hosts to try, best first.
     pub targets: Vec<(HostName, Reach)>,
-    /// Hosts that run or own the domain by now, and third hosts that have a definition of it: no other host may get autostart.
+    /// Hosts that run or own the domain by now, and third hosts that have a definition of it: no
+    /// other host may get autostart.
     pub used_on: BTreeSet<HostName>,
-    /// It may still wait for an agent that does not answer: one that is restarted is back in a moment.
+    /// It may still wait for an agent that does not answer: one that is restarted is back in a
+    /// moment.
     pub is_patient: bool,
 }
 
@@ -77,7 +79,8 @@ impl Fleet {
         found
     }
 
-    /// Domains that were shut down on the sources of an evacuation while it ran. Each domain is tried once.
+    /// Domains that were shut down on the sources of an evacuation while it ran. Each domain is
+    /// tried once.
     pub(crate) fn definitions_since(&self, record: &EvacuationRecord) -> Vec<DefinitionMove> {
         let tried: BTreeSet<_> = record.definitions.iter().map(|one| &one.uuid).collect();
         let mut exclude = record.evacuation_options.exclude.clone();
@@ -87,7 +90,8 @@ impl Fleet {
         all
     }
 
-    /// The way back of the definitions that an evacuation has moved, and those that are not where it has put them.
+    /// The way back of the definitions that an evacuation has moved, and those that are not where
+    /// it has put them.
     pub(crate) fn definitions_back(
         &self,
         record: &EvacuationRecord,
@@ -146,7 +150,8 @@ impl Fleet {
         DefinitionTask { of, source, targets, used_on, is_patient }
     }
 
-    /// Whether a move that waits may choose this host. The way back leads to one that an evacuation has left cordoned.
+    /// Whether a move that waits may choose this host. The way back leads to one that an evacuation
+    /// has left cordoned.
     fn takes_definition(&self, host: &HostName, of: &DefinitionMove) -> bool {
         let is_shut =
             if of.target.is_some() { self.is_closed(host) } else { self.is_cordoned(host) };
@@ -182,9 +187,6 @@ impl Fleet {
     }
 
     /// The moves of definitions that an evacuation would have.
-    ///
-    /// # Errors
-    /// A place is not known.
     pub fn plan_definitions(
         &self,
         request: &EvacuationRequest,
@@ -221,7 +223,8 @@ impl Fleet {
         due
     }
 
-    /// A move has done the steps of the stage `from`. Nothing changes if it is in another stage by now.
+    /// A move has done the steps of the stage `from`. Nothing changes if it is in another stage by
+    /// now.
     pub fn advance_definition(
         &mut self,
         (id, number): (EvacuationId, usize),
@@ -257,7 +260,8 @@ impl Fleet {
         self.finish(out);
     }
 
-    /// An evacuation cannot end yet: a definition is on its way, or its source has yet to report that it is gone.
+    /// An evacuation cannot end yet: a definition is on its way, or its source has yet to report
+    /// that it is gone.
     pub(crate) fn awaits_definitions(&self, record: &EvacuationRecord) -> bool {
         record.definitions.iter().any(|one| match one.stage {
             DefinitionStage::Waiting => {
@@ -279,7 +283,8 @@ impl EvacuationRecord {
         self.definitions.iter().any(|one| !one.is_over())
     }
 
-    /// It ends: moves that have not begun never will. Each definition that has not moved gets its reason among the `remains`.
+    /// It ends: moves that have not begun never will. Each definition that has not moved gets its
+    /// reason among the `remains`.
     pub(crate) fn end_definitions(&mut self, remains: &mut Remains) {
         let why = if self.cancelled { "cancelled" } else { "its agent is not connected" };
         for one in &mut self.definitions {

@@ -30,9 +30,7 @@ pub struct EvacuationRequest {
 pub struct MigrationRequest {
     /// The client's id: the same id gives the same migration.
     pub request: String,
-    /// The VM.
     pub vm: VmName,
-    /// Where to.
     pub target: HostName,
     /// How to move.
     pub options: AskedOptions,
@@ -41,13 +39,10 @@ pub struct MigrationRequest {
 /// One move of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// The VM.
     pub vm: VmName,
     /// Guest memory.
     pub memory_bytes: u64,
-    /// Source host.
     pub source: HostName,
-    /// Target host.
     pub target: HostName,
 }
 
@@ -72,9 +67,6 @@ pub(crate) struct Resolved {
 
 impl Fleet {
     /// What an evacuation would do now.
-    ///
-    /// # Errors
-    /// As [`Fleet::create_evacuation`].
     pub fn plan_evacuation(&self, request: &EvacuationRequest) -> Result<Plan, Refusal> {
         let survey = self.survey(request)?;
         let demands: Vec<_> = survey.leaving.iter().map(|one| one.demand.clone()).collect();
@@ -109,8 +101,8 @@ impl Fleet {
         self.start_evacuation(request, &plan, now, out)
     }
 
-    /// Starts exactly this plan, which [`Fleet::new_plan`] has made for it, or finds the evacuation that this request has
-    /// started already.
+    /// Starts exactly this plan, which [`Fleet::new_plan`] has made for it, or finds the evacuation
+    /// that this request has started already.
     ///
     /// # Errors
     /// [`Refusal::PlanChanged`] if something is not as it was when it was made; others as
@@ -164,9 +156,6 @@ impl Fleet {
     }
 
     /// The evacuation that a request has started already.
-    ///
-    /// # Errors
-    /// [`Refusal::RequestReused`] if it was another one.
     pub fn begun(&self, request: &EvacuationRequest) -> Result<Option<&EvacuationRecord>, Refusal> {
         let Some(known) = self.evacuation_by_request(&request.request) else { return Ok(None) };
         let same = known.sources == request.sources
@@ -249,11 +238,12 @@ impl Fleet {
         self.start_migration(request, step.as_ref(), now, out)
     }
 
-    /// Starts exactly this move, which [`Fleet::new_move`] has planned, or finds the one this request has started already.
+    /// Starts exactly this move, which [`Fleet::new_move`] has planned, or finds the one this
+    /// request has started already.
     ///
     /// # Errors
-    /// [`Refusal::PlanChanged`] if the VM is not as it was when it was planned; others as [`Fleet::create_migration`].
-    /// Then nothing happens.
+    /// [`Refusal::PlanChanged`] if the VM is not as it was when it was planned; others as
+    /// [`Fleet::create_migration`]. Then nothing happens.
     pub fn start_migration(
         &mut self,
         request: &MigrationRequest,
@@ -288,10 +278,8 @@ impl Fleet {
         Ok(id)
     }
 
-    /// Stops an evacuation: what is not committed stays at its source. Saying it again changes nothing.
-    ///
-    /// # Errors
-    /// [`Refusal::UnknownEvacuation`].
+    /// Stops an evacuation: what is not committed stays at its source. Saying it again changes
+    /// nothing.
     pub fn cancel_evacuation(
         &mut self,
         id: EvacuationId,
@@ -313,9 +301,6 @@ impl Fleet {
     }
 
     /// Stops one migration, unless it is committed: then it goes on to its end.
-    ///
-    /// # Errors
-    /// [`Refusal::UnknownMigration`].
     pub fn cancel_migration(
         &mut self,
         id: MigrationId,
@@ -489,7 +474,8 @@ impl Fleet {
             RunState::Running => None,
             RunState::Paused => Some("it is paused"),
             RunState::Dead => Some(DEAD),
-            // Hosts that are overloaded answer late, and are the ones to be emptied: the move waits for the answer.
+            // Hosts that are overloaded answer late, and are the ones to be emptied: the move waits
+            // for the answer.
             RunState::Unknown if !self.is_unanswered(&vm.owner, name) => None,
             RunState::Unknown => Some("its QEMU does not answer"),
             RunState::Incoming | RunState::Loaded | RunState::MovedOut => {

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use crate::{HostName, RackName, Survey};
 
 impl Survey {
-    /// Lets VMs that leave the same host go to the same host: there each finds what the others have brought, and of pages that
-    /// resemble theirs only what differs crosses. `hosts` has one for each VM that moves. VMs swap hosts only with those of
-    /// equal memory on their way to the same rack, and those of anti-affinity groups, with devices, or that some host cannot run, not
-    /// at all.
+    /// Lets VMs that leave the same host go to the same host: there each finds what the others have
+    /// brought, and of pages that resemble theirs only what differs crosses. `hosts` has one for
+    /// each VM that moves. VMs swap hosts only with those of equal memory on their way to the same
+    /// rack, and those of anti-affinity groups, with devices, or that some host cannot run, not at
+    /// all.
     pub fn gather(&self, hosts: &mut [HostName]) {
         let racks: BTreeMap<&HostName, &RackName> =
             self.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();

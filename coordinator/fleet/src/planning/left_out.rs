@@ -24,7 +24,6 @@ pub struct Plan {
 /// A VM that is left in place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StayingVm {
-    /// Its name.
     pub vm: VmName,
     /// Where it is, if anywhere.
     pub host: Option<HostName>,
@@ -73,7 +72,8 @@ pub(crate) struct Sorted {
 }
 
 impl Sorted {
-    /// Refuses VMs that cannot move and are not left out: by what one cause says, if it keeps all of them.
+    /// Refuses VMs that cannot move and are not left out: by what one cause says, if it keeps all
+    /// of them.
     pub(crate) fn refuse(&self) -> Result<(), Refusal> {
         let mut causes = self.blocked.values();
         let Some(first) = causes.next() else { return Ok(()) };

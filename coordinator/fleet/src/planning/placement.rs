@@ -12,7 +12,6 @@ use crate::{Devices, HostName, VmName};
 /// A VM that needs a place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Demand {
-    /// The VM.
     pub vm: VmName,
     /// Guest memory.
     pub memory_bytes: u64,
@@ -27,7 +26,6 @@ pub struct Demand {
 /// A host that takes VMs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// The host.
     pub host: HostName,
     /// What it can still take: reservations of moves in flight and its headroom are off already.
     pub free_bytes: u64,
@@ -52,7 +50,8 @@ pub(crate) enum Shortage<'a> {
 }
 
 impl<'a> Shortage<'a> {
-    /// Whether VMs fit on a host, for plans, restores, batches and dispatch alike. Both sides are bytes of memory and devices.
+    /// Whether VMs fit on a host, for plans, restores, batches and dispatch alike. Both sides are
+    /// bytes of memory and devices.
     pub(crate) fn of(free: (u64, &Devices), needed: (u64, &'a Devices)) -> Option<Self> {
         if free.0 < needed.0 {
             return Some(Self::Memory);
@@ -127,7 +126,6 @@ pub enum Unplaceable {
 pub struct NoDevice {
     /// The first VM without a place.
     pub vm: VmName,
-    /// The kind.
     pub kind: String,
 }
 
@@ -139,7 +137,6 @@ pub struct NoDevice {
     where_they_are(others)
 )]
 pub struct KeptApart {
-    /// The group.
     pub group: String,
     /// The first VM without a place.
     pub vm: VmName,
@@ -150,9 +147,7 @@ pub struct KeptApart {
 /// Another VM of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mate {
-    /// The VM.
     pub vm: VmName,
-    /// Its host.
     pub host: HostName,
     /// It is not there yet: the same plan sends it there.
     pub comes: bool,
@@ -197,14 +192,11 @@ fn mib(bytes: u64) -> u64 {
 /// Chooses hosts for VMs.
 pub trait Placer: Send {
     /// A host for every demand, in the order of `demands`.
-    ///
-    /// # Errors
-    /// [`Unplaceable`] if no host is left for one of them.
     fn place(&self, demands: &[Demand], rooms: &[Room]) -> Result<Vec<HostName>, Unplaceable>;
 }
 
-/// The largest VM first, each to the host with the most memory left. If that leaves no place for one of a group, those of
-/// groups first: others can share what is left.
+/// The largest VM first, each to the host with the most memory left. If that leaves no place for
+/// one of a group, those of groups first: others can share what is left.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Spread;
 

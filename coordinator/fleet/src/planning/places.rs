@@ -23,7 +23,8 @@ impl Fleet {
         Ok(hosts)
     }
 
-    /// The name of a place as the site has it: where no rack and no host has this one, capitals do not count.
+    /// The name of a place as the site has it: where no rack and no host has this one, capitals do
+    /// not count.
     pub(crate) fn spelled<'a>(&'a self, place: &'a str) -> &'a str {
         let hosts = self.store.hosts();
         let is_rack = || self.store.index().hosts_of_rack(&place.into()).next().is_some();

@@ -23,7 +23,6 @@ pub enum Difference {
     /// Another host owns the VM.
     #[error("VM {vm} is on {now}, not on {planned}")]
     Elsewhere {
-        /// The VM.
         vm: VmName,
         /// Its owner in the plan.
         planned: HostName,
@@ -36,7 +35,6 @@ pub enum Difference {
     /// The VM has another size.
     #[error("VM {vm} has {} MiB, not {} MiB", now >> 20, planned >> 20)]
     Resized {
-        /// The VM.
         vm: VmName,
         /// Its guest memory in the plan, bytes.
         planned: u64,
@@ -61,13 +59,11 @@ pub enum Difference {
     /// It would come to a host that has one of its anti-affinity group.
     #[error("VM {vm} would share {host} with {other} of its anti-affinity group {group}")]
     Together {
-        /// The VM.
         vm: VmName,
         /// The target.
         host: HostName,
         /// The one that is there, or shall come there too.
         other: VmName,
-        /// The group.
         group: String,
     },
     /// A target has not the memory.
@@ -99,9 +95,6 @@ impl Difference {
 
 impl Fleet {
     /// What of a plan an evacuation would begin; no moves if this request has begun them before.
-    ///
-    /// # Errors
-    /// As [`Fleet::apply_evacuation`].
     pub fn still_planned(&self, request: &EvacuationRequest, plan: &Plan) -> Result<Plan, Refusal> {
         if self.applied(request, plan)?.is_some() {
             return Ok(Plan::default());
@@ -110,12 +103,12 @@ impl Fleet {
         Ok(plan.clone())
     }
 
-    /// Starts an evacuation as it was planned, or finds the one this request has started already. A move that fails is
-    /// tried again like any other.
+    /// Starts an evacuation as it was planned, or finds the one this request has started already. A
+    /// move that fails is tried again like any other.
     ///
     /// # Errors
-    /// [`Refusal::PlanChanged`] with everything that is not as it was planned; then nothing happens. Others as
-    /// [`Fleet::create_evacuation`].
+    /// [`Refusal::PlanChanged`] with everything that is not as it was planned; then nothing
+    /// happens. Others as [`Fleet::create_evacuation`].
     pub fn apply_evacuation(
         &mut self,
         request: &EvacuationRequest,
@@ -129,8 +122,9 @@ impl Fleet {
         self.start_exactly(request, plan, now, out)
     }
 
-    /// A plan without the VMs that have changed since it was made: those that have ended are no part of it any more, the others
-    /// stay and are named. What has changed at its targets still refuses it.
+    /// A plan without the VMs that have changed since it was made: those that have ended are no
+    /// part of it any more, the others stay and are named. What has changed at its targets still
+    /// refuses it.
     pub fn without_changed(&self, request: &EvacuationRequest, mut plan: Plan) -> Plan {
         let Ok((sources, _)) = self.plan_hosts(request) else { return plan };
         let late = self.unplanned(&plan, &sources).map(|vm| StayingVm {
@@ -217,8 +211,8 @@ impl Fleet {
         }
     }
 
-    /// VMs that would be left behind and that the plan does not leave out. Nothing is left of one whose QEMU died; a plan
-    /// does not name it either.
+    /// VMs that would be left behind and that the plan does not leave out. Nothing is left of one
+    /// whose QEMU died; a plan does not name it either.
     fn unplanned<'a>(
         &'a self,
         plan: &'a Plan,

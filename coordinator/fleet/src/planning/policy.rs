@@ -13,9 +13,7 @@ pub const USUAL_PRIORITY: u8 = 50;
 /// A policy of the inventory, and the VMs that it is for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePolicy {
-    /// Its name.
     pub name: String,
-    /// The VMs.
     pub vms: BTreeSet<VmName>,
     /// The lowest goes first, 0 to 100.
     pub priority: Option<u8>,
@@ -44,7 +42,8 @@ pub(crate) fn turns(leaving: &[Leaving]) -> Vec<usize> {
 }
 
 impl Fleet {
-    /// How a VM is moved if this was asked for. Of several policies the first that says something counts.
+    /// How a VM is moved if this was asked for. Of several policies the first that says something
+    /// counts.
     pub(crate) fn manner(&self, vm: &VmName, asked: AskedOptions) -> Manner {
         let known = self.store.inventory().into_iter().flat_map(|known| &known.topology.policies);
         let policies: Vec<&MovePolicy> = known.filter(|policy| policy.vms.contains(vm)).collect();

@@ -16,7 +16,8 @@ use crate::{
 /// What is on hosts that should be empty, as far as is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remains {
-    /// VMs that run, are paused, unknown or shut off, or shall come there; QEMUs that no agent has started.
+    /// VMs that run, are paused, unknown or shut off, or shall come there; QEMUs that no agent has
+    /// started.
     pub vms: Vec<StayingVm>,
     /// Hosts whose list is not known: their agents are not connected.
     pub silent: Vec<HostName>,
@@ -42,7 +43,8 @@ impl fmt::Display for Remains {
 const NAMED: usize = 64;
 
 impl Fleet {
-    /// What hosts, and those of racks, have beside the VMs on record. A place that is a VM has nothing.
+    /// What hosts, and those of racks, have beside the VMs on record. A place that is a VM has
+    /// nothing.
     pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {
         self.hosts_among(places).iter().flat_map(|host| self.strangers_of(host)).collect()
     }
@@ -107,7 +109,8 @@ impl Fleet {
         remains
     }
 
-    /// The hosts of places: former ones, present ones, and those of the inventory, whatever their agents say.
+    /// The hosts of places: former ones, present ones, and those of the inventory, whatever their
+    /// agents say.
     pub(crate) fn hosts_to_empty(
         &self,
         places: &[String],
@@ -169,7 +172,8 @@ impl Fleet {
         remains
     }
 
-    /// Migrations that bring VMs to a host, also those that wait, unless it takes none or they would end for an evacuation.
+    /// Migrations that bring VMs to a host, also those that wait, unless it takes none or they
+    /// would end for an evacuation.
     fn coming_to(&self, host: &HostName) -> impl Iterator<Item = (MigrationId, VmName)> {
         let open = !self.is_cordoned(host);
         let coming = self.store.index().reaching(host);
@@ -190,7 +194,8 @@ impl Fleet {
         }
     }
 
-    /// Why a VM that a host lists is still there; none if nothing of it is left there that is of use.
+    /// Why a VM that a host lists is still there; none if nothing of it is left there that is of
+    /// use.
     fn is_on(&self, host: &HostName, vm: &VmReport) -> Option<String> {
         if self.ownership.namesakes().is_at(&vm.name, host) {
             // It is among the strangers.

@@ -62,7 +62,8 @@ impl Fleet {
     /// What bringing back the VMs of an evacuation would do now.
     ///
     /// # Errors
-    /// If it is not known or has not ended, if it has moved nothing, or if nothing can be brought back.
+    /// If it is not known or has not ended, if it has moved nothing, or if nothing can be brought
+    /// back.
     pub fn plan_restore(&self, id: EvacuationId) -> Result<Restore, Refusal> {
         let mut plan = self.restorable(id)?;
         if !plan.moves.is_empty() || !plan.definitions.is_empty() {
@@ -77,9 +78,6 @@ impl Fleet {
     }
 
     /// What a request would begin; without moves if it has begun them before.
-    ///
-    /// # Errors
-    /// As [`Fleet::restore_evacuation`].
     pub fn new_restore(&self, request: &RestoreRequest) -> Result<Restore, Refusal> {
         match self.restored(request)? {
             Some(_) => Ok(Restore::default()),
@@ -87,8 +85,8 @@ impl Fleet {
         }
     }
 
-    /// Brings the VMs of an ended evacuation back, as an evacuation of its own, or finds the one this request has
-    /// started already. Each VM goes to the host it came from and to no other.
+    /// Brings the VMs of an ended evacuation back, as an evacuation of its own, or finds the one
+    /// this request has started already. Each VM goes to the host it came from and to no other.
     ///
     /// # Errors
     /// As [`Fleet::plan_restore`]; [`Refusal::RequestReused`]. Then nothing happens.
@@ -102,8 +100,8 @@ impl Fleet {
         self.start_restore(request, &moves, now, out)
     }
 
-    /// Brings exactly these moves about, which [`Fleet::new_restore`] has planned, or finds the evacuation this request
-    /// has started already.
+    /// Brings exactly these moves about, which [`Fleet::new_restore`] has planned, or finds the
+    /// evacuation this request has started already.
     ///
     /// # Errors
     /// [`Refusal::PlanChanged`] if other VMs can go back than when it was planned; others as
@@ -132,7 +130,8 @@ impl Fleet {
             options: request.options,
             evacuation_options: EvacuationOptions::default(),
         };
-        // No host is emptied by it, and a VM has no home but its own. Who does not come back keeps it from being done.
+        // No host is emptied by it, and a VM has no home but its own. Who does not come back keeps
+        // it from being done.
         let plan = Plan { moves, left_out: staying.clone() };
         let resolved =
             Resolved { source_hosts: Vec::new(), target_hosts: Vec::new(), plan, definitions };
@@ -173,7 +172,8 @@ impl Fleet {
         Ok(plan)
     }
 
-    /// One VM's way back; `free` is what homes can still take, `groups` the anti-affinity groups that have a VM there.
+    /// One VM's way back; `free` is what homes can still take, `groups` the anti-affinity groups
+    /// that have a VM there.
     fn way_back(
         &self,
         migration: &MigrationRecord,

@@ -1,5 +1,6 @@
-//! Snapshot of the fleet for planners, so that plans that take seconds are computed by another task than the one that
-//! decides. Changes made meanwhile are found when the plan starts ([`Difference`](crate::Difference)).
+//! Snapshot of the fleet for planners, so that plans that take seconds are computed by another task
+//! than the one that decides. Changes made meanwhile are found when the plan starts
+//! ([`Difference`](crate::Difference)).
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -27,7 +28,8 @@ pub struct Survey {
     pub residents: BTreeMap<RackName, Vec<VmName>>,
     /// VMs of the sources that stay.
     pub left_out: Vec<StayingVm>,
-    /// What moves cross from each source rack to each target rack; nothing where no links are known.
+    /// What moves cross from each source rack to each target rack; nothing where no links are
+    /// known.
     pub routes: BTreeMap<(RackName, RackName), Route>,
     /// What the moves may put on each of these lanes, bytes per second.
     pub lanes: BTreeMap<Lane, u64>,
@@ -42,7 +44,6 @@ pub struct Leaving {
     pub demand: Demand,
     /// Bytes of disks that go along.
     pub disk_bytes: u64,
-    /// Its host.
     pub source: HostName,
     /// The rack of that.
     pub rack: RackName,
@@ -61,8 +62,8 @@ impl Survey {
         most.min(self.limits.moves_total as usize).max(1)
     }
 
-    /// The plan in which VMs go to these hosts: one for each VM that moves, in the same order. They move in the order of
-    /// `turns`, which has the number of each once.
+    /// The plan in which VMs go to these hosts: one for each VM that moves, in the same order. They
+    /// move in the order of `turns`, which has the number of each once.
     pub fn plan(self, hosts: &[HostName], turns: impl IntoIterator<Item = usize>) -> Plan {
         let moves = turns.into_iter().map(|number| {
             let Leaving { demand, source, .. } = &self.leaving[number];
@@ -107,11 +108,9 @@ impl Surveying {
         }
     }
 
-    /// Looks at the next sources, with about so many VMs: one with all of a large site would keep others waiting for hundreds of
-    /// milliseconds. What changes between two turns is found when the plan starts.
-    ///
-    /// # Errors
-    /// As [`Fleet::create_evacuation`], except for VMs that find no place.
+    /// Looks at the next sources, with about so many VMs: one with all of a large site would keep
+    /// others waiting for hundreds of milliseconds. What changes between two turns is found when
+    /// the plan starts.
     pub fn go_on(
         mut self,
         fleet: &Fleet,
@@ -133,17 +132,11 @@ impl Surveying {
 
 impl Fleet {
     /// What an evacuation has to plan; none if this request has begun it before.
-    ///
-    /// # Errors
-    /// As [`Fleet::create_evacuation`], except for VMs that find no place.
     pub fn new_survey(&self, request: &EvacuationRequest) -> Result<Option<Survey>, Refusal> {
         self.begin_survey(request)?.map(|surveying| surveying.finish(self)).transpose()
     }
 
     /// The same, to be done in several turns.
-    ///
-    /// # Errors
-    /// As [`Fleet::create_evacuation`], as far as it depends on hosts.
     pub fn begin_survey(&self, request: &EvacuationRequest) -> Result<Option<Surveying>, Refusal> {
         match self.evacuation_by_request(&request.request) {
             Some(_) => Ok(None),
@@ -192,8 +185,8 @@ impl Fleet {
         self.listed_vm(&vm.owner, &vm.name).map_or(0, |listed| listed.copied_disk_bytes)
     }
 
-    /// What a batch of moves has to forecast: its VMs, and every host that it names. Each host has room for all: which VM goes
-    /// where is for verdicts to say.
+    /// What a batch of moves has to forecast: its VMs, and every host that it names. Each host has
+    /// room for all: which VM goes where is for verdicts to say.
     pub fn survey_batch(&self, request: &BatchRequest) -> Survey {
         let places: BTreeSet<&String> =
             request.wishes.iter().flat_map(|one| &one.targets).collect();

@@ -39,7 +39,6 @@ pub struct Topology {
 /// A link between racks, spines, or a rack and a spine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// Its name.
     pub name: LinkName,
     /// One end: a rack or a spine.
     pub a: String,
@@ -54,14 +53,13 @@ pub struct Link {
 /// A link in one direction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lane {
-    /// The link.
     pub link: LinkName,
     /// From its end a to its end b.
     pub forward: bool,
 }
 
-/// The lanes that moves between two racks cross, each with the part of their bytes that takes it: routes of equal
-/// cost share them equally at every fork, as switches do with many connections.
+/// The lanes that moves between two racks cross, each with the part of their bytes that takes it:
+/// routes of equal cost share them equally at every fork, as switches do with many connections.
 pub type Route = BTreeMap<Lane, f64>;
 
 /// A lane, and where it leads from a node.

@@ -21,7 +21,8 @@ pub struct DefinitionMove {
     pub since: Moment,
 }
 
-/// How far a definition is. Each stage is durable before its steps are ordered. `autostart` is what the domain had.
+/// How far a definition is. Each stage is durable before its steps are ordered. `autostart` is what
+/// the domain had.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DefinitionStage {

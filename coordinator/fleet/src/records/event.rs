@@ -1,4 +1,5 @@
-//! Events: requests with their callers and outcomes, and incidents. Written together with the change itself.
+//! Events: requests with their callers and outcomes, and incidents. Written together with the
+//! change itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ pub const DETAIL_LIMIT: usize = 512;
 pub struct Caller {
     /// The name in the certificate; empty at a site without TLS.
     pub name: String,
-    /// The role in the certificate: `admin` and so on; `none` at a site without TLS, `token` of a host that joins by one.
+    /// The role in the certificate: `admin` and so on; `none` at a site without TLS, `token` of a
+    /// host that joins by one.
     pub role: String,
     /// The address the request came from; empty if it is not known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -81,7 +83,8 @@ pub struct EventRecord {
 }
 
 impl EventRecord {
-    /// It may be refused or repeated at will by callers that may change nothing: it has a part of the history of its own.
+    /// It may be refused or repeated at will by callers that may change nothing: it has a part of
+    /// the history of its own.
     pub(crate) fn is_minor(&self) -> bool {
         self.outcome == EventOutcome::Refused || !self.act.by.is_trusted()
     }
@@ -159,8 +162,8 @@ impl History {
         EventId(self.events.last_key_value().map_or(0, |(id, _)| id.0) + 1)
     }
 
-    /// The event that another one like this is a repetition of: a minor one wherever it is, any other only if nothing has
-    /// happened since.
+    /// The event that another one like this is a repetition of: a minor one wherever it is, any
+    /// other only if nothing has happened since.
     pub(crate) fn repeated(&self, same: &Same) -> Option<&EventRecord> {
         let last = self.events.last_key_value().map(|(_, event)| event);
         let last = last.filter(|event| event.same() == *same);

@@ -2,14 +2,12 @@
 
 use crate::{Effect, ExpelledRecord, Fleet, Moment, Record, Refusal};
 
-/// Certificates that may be expelled: every agent keeps the list, and gets it whole with each change.
+/// Certificates that may be expelled: every agent keeps the list, and gets it whole with each
+/// change.
 pub const EXPELLED: usize = 4096;
 
 impl Fleet {
     /// Expels a name, or one certificate of it. Said again, the record of the first time stays.
-    ///
-    /// # Errors
-    /// If too many are expelled.
     pub fn expel(
         &mut self,
         record: ExpelledRecord,
@@ -37,9 +35,6 @@ impl Fleet {
     }
 
     /// Takes a name, or one certificate of it, off the list.
-    ///
-    /// # Errors
-    /// If it is not on the list.
     pub fn readmit(
         &mut self,
         name: &str,
@@ -62,9 +57,6 @@ impl Fleet {
     }
 
     /// Checks that a name may have a certificate.
-    ///
-    /// # Errors
-    /// If all its certificates are expelled.
     pub fn check_not_expelled(&self, name: &str) -> Result<(), Refusal> {
         let is = self.store.expelled().contains_key(&(name.to_owned(), None));
         if is { Err(Refusal::Expelled(name.to_owned())) } else { Ok(()) }

@@ -1,5 +1,5 @@
-//! Secondary indexes of the records. The store updates them with every change, so that a turn costs only as much as it
-//! changes.
+//! Secondary indexes of the records. The store updates them with every change, so that a turn costs
+//! only as much as it changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The persistent state: records, their indexes and their names. Only the store changes a record, and each change marks
-//! it.
+//! The persistent state: records, their indexes and their names. Only the store changes a record,
+//! and each change marks it.
 
 pub(crate) mod definition;
 pub(crate) mod event;

@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds of the site's own time, handed in: the fleet has no clock. They count from the Unix epoch, as the first
-/// leader's clock had it; what a wall clock shows is for people alone, see [`Calendar`](crate::Calendar).
+/// Nanoseconds of the site's own time, handed in: the fleet has no clock. They count from the Unix
+/// epoch, as the first leader's clock had it; what a wall clock shows is for people alone, see
+/// [`Calendar`](crate::Calendar).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -3,8 +3,9 @@
 use crate::{End, Fleet, Key, MigrationId, MigrationRecord, Stage, VmName};
 
 impl Fleet {
-    /// Forgets the oldest of what has ended, beyond the history that is kept. What ends in this turn waits for a later
-    /// one: its end comes on record first. A move that lost its VM stays as long as the VM does.
+    /// Forgets the oldest of what has ended, beyond the history that is kept. What ends in this
+    /// turn waits for a later one: its end comes on record first. A move that lost its VM stays as
+    /// long as the VM does.
     pub(crate) fn prune(&mut self) {
         let history = self.limits.history;
         let over = |fleet: &Self, ids: &[MigrationId]| {
@@ -37,7 +38,8 @@ impl Fleet {
         }
     }
 
-    /// No evacuation lists a migration, and forgets it: a batch's own one, or one that an evacuation has turned back.
+    /// No evacuation lists a migration, and forgets it: a batch's own one, or one that an
+    /// evacuation has turned back.
     fn is_of_no_evacuation(&self, id: MigrationId) -> bool {
         let migration = self.store.migrations().get(&id);
         migration.is_some_and(|one| {
@@ -47,7 +49,8 @@ impl Fleet {
         })
     }
 
-    /// A move that lost its VM, which is still as that move left it: started again, it needs no trace of the move.
+    /// A move that lost its VM, which is still as that move left it: started again, it needs no
+    /// trace of the move.
     pub(crate) fn is_loss(&self, id: MigrationId) -> bool {
         let Some(migration) = self.store.migrations().get(&id) else { return false };
         let lost = matches!(migration.stage, Stage::Ended { end: End::Lost, .. });

@@ -1,7 +1,7 @@
 //! Persistent records, replaced by key.
 //!
-//! A record is written before anything that depends on it leaves the fleet. A replicated log carries the
-//! same [`Change`]s.
+//! A record is written before anything that depends on it leaves the fleet. A replicated log
+//! carries the same [`Change`]s.
 
 use std::collections::BTreeMap;
 
@@ -30,16 +30,13 @@ pub enum Record {
     /// The numbers handed out so far.
     #[serde(rename = "numbers.v1")]
     Numbers(Numbers),
-    /// A host.
     #[serde(rename = "host.v1")]
     Host(HostRecord),
     /// A VM and its owner.
     #[serde(rename = "vm.v1")]
     Vm(VmRecord),
-    /// A migration.
     #[serde(rename = "migration.v1")]
     Migration(Box<MigrationRecord>),
-    /// An evacuation.
     #[serde(rename = "evacuation.v1")]
     Evacuation(Box<EvacuationRecord>),
     /// Moves that a balancer asked for.
@@ -73,13 +70,9 @@ pub enum Record {
 pub enum Key {
     /// The one [`Record::Numbers`].
     Numbers,
-    /// A host.
     Host(HostName),
-    /// A VM.
     Vm(VmName),
-    /// A migration.
     Migration(MigrationId),
-    /// An evacuation.
     Evacuation(EvacuationId),
     /// A batch of moves.
     Batch(BatchId),
@@ -91,7 +84,6 @@ pub enum Key {
     Limit(LinkName),
     /// The token of a host.
     Token(HostName),
-    /// An event.
     Event(EventId),
     /// A name that is expelled, or one certificate of it, by its serial number.
     Expelled(String, Option<String>),
@@ -123,27 +115,23 @@ impl Record {
 /// The last number handed out of each kind, none of which is ever used twice, and the site's time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbers {
-    /// Of hosts.
     pub host: HostId,
-    /// Of migrations.
     pub migration: MigrationId,
-    /// Of evacuations.
     pub evacuation: EvacuationId,
     /// Of batches of moves.
     #[serde(default)]
     pub batch: BatchId,
-    /// Of crossings.
     pub crossing: Crossing,
-    /// Of generations: one counter for all VMs, so that a VM known again after it was forgotten gets a
-    /// higher one.
+    /// Of generations: one counter for all VMs, so that a VM known again after it was forgotten
+    /// gets a higher one.
     pub generation: Generation,
     /// Of rack views.
     pub epoch: u64,
     /// Of suspensions of groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspension: Option<u64>,
-    /// Of the cluster of coordinators: it rises when one begins anew from a log that may miss something. Agents refuse
-    /// coordinators of a lower one.
+    /// Of the cluster of coordinators: it rises when one begins anew from a log that may miss
+    /// something. Agents refuse coordinators of a lower one.
     #[serde(default)]
     pub incarnation: u64,
     /// How far the site's time was; none in logs of earlier versions.
@@ -217,7 +205,6 @@ numbered! {
 /// A host that has been connected at least once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRecord {
-    /// Its name.
     pub name: HostName,
     /// Its number in page frames.
     pub id: HostId,
@@ -237,8 +224,8 @@ pub struct HostRecord {
     /// An operator has declared it dead for good.
     #[serde(default)]
     pub declared_dead: bool,
-    /// What it owned with generations up to this one may have run on an installation that is dead: that a later one does
-    /// not list it proves nothing.
+    /// What it owned with generations up to this one may have run on an installation that is dead:
+    /// that a later one does not list it proves nothing.
     #[serde(default)]
     pub lost_up_to: Generation,
 }
@@ -263,7 +250,6 @@ impl HostRecord {
 /// A VM and its ownership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmRecord {
-    /// Its name.
     pub name: VmName,
     /// Guest memory.
     pub memory_bytes: u64,
@@ -276,7 +262,8 @@ pub struct VmRecord {
     /// How to start it, as registered; none in records of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<SpecText>,
-    /// The migration that it was in when it was taken from its host's list, if this log does not know that one.
+    /// The migration that it was in when it was taken from its host's list, if this log does not
+    /// know that one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found_in: Option<MigrationId>,
     /// The UUID of a domain, as its owner reports it.
@@ -300,7 +287,6 @@ pub enum Standing {
     Moving(MigrationId),
     /// The owner is the target of this migration. It may run once the source is attested stopped.
     Committed {
-        /// The migration.
         migration: MigrationId,
         /// The source attested that it cannot run the VM any more.
         source_stopped: bool,
@@ -312,13 +298,10 @@ pub enum Standing {
 pub struct MigrationRecord {
     /// Its number, also the session's in page frames.
     pub id: MigrationId,
-    /// The VM.
     pub vm: VmName,
     /// Guest memory.
     pub memory_bytes: u64,
-    /// Source host.
     pub source: HostName,
-    /// Target host.
     pub target: HostName,
     /// The evacuation it belongs to, if any.
     pub evacuation: Option<EvacuationId>,
@@ -337,7 +320,6 @@ pub struct MigrationRecord {
     pub not_before: Option<Moment>,
     /// What claims are kept for.
     pub crossing: Crossing,
-    /// How to move.
     pub options: MoveOptions,
     /// The generation the target owns the VM with, if it commits; 0 while queued.
     pub generation: Generation,
@@ -377,7 +359,6 @@ pub enum Stage {
     Settling,
     /// It is over.
     Ended {
-        /// How.
         end: End,
         /// Why, for people; empty when moved.
         reason: String,
@@ -403,7 +384,6 @@ pub struct MigrationResult {
 /// Racks or hosts being emptied.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EvacuationRecord {
-    /// Its number.
     pub id: EvacuationId,
     /// The client's id of the request.
     pub request: String,
@@ -454,7 +434,6 @@ pub struct EvacuationRecord {
 /// The inventory as it was imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InventoryRecord {
-    /// The file.
     pub text: String,
     /// What the fleet decides by.
     pub topology: Topology,
@@ -465,7 +444,6 @@ pub struct InventoryRecord {
 /// What moves may put on a link, in each direction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitRecord {
-    /// The link.
     pub link: LinkName,
     /// How much.
     pub limit: LinkLimit,
@@ -474,7 +452,6 @@ pub struct LimitRecord {
 /// What lets a host in, once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
-    /// The host.
     pub host: HostName,
     /// A digest of the token's secret.
     pub digest: String,

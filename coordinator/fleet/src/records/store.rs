@@ -297,7 +297,8 @@ impl Store {
         &self.index
     }
 
-    /// Hosts to which the first VM has begun to move, or the last one moves no more, since this was asked last.
+    /// Hosts to which the first VM has begun to move, or the last one moves no more, since this was
+    /// asked last.
     pub(crate) fn take_receivers_changed(&mut self) -> BTreeSet<HostName> {
         self.index.take_receivers_changed()
     }

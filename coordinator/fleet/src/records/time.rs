@@ -1,9 +1,10 @@
 //! The site's own time, and its relation to wall clocks.
 //!
-//! Clocks on the wall are set: after a power failure, by NTP, and the next leader has another one. Whatever the fleet
-//! decides by is a time of its own, [`Moment`]: it goes on by clocks that nobody sets, and each leader takes it up where
-//! it has heard it last. Time in which no coordinator ran does not count if its machine was started again meanwhile: only
-//! the wall clock could tell how long that was. What people read is translated by the [`Calendar`].
+//! Clocks on the wall are set: after a power failure, by NTP, and the next leader has another one.
+//! Whatever the fleet decides by is a time of its own, [`Moment`]: it goes on by clocks that nobody
+//! sets, and each leader takes it up where it has heard it last. Time in which no coordinator ran
+//! does not count if its machine was started again meanwhile: only the wall clock could tell how
+//! long that was. What people read is translated by the [`Calendar`].
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,6 @@ pub struct Clocks {
 /// A moment, and the uptime of a machine at it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// The moment.
     pub at: Moment,
     /// Which start of the machine it is.
     pub boot: u64,
@@ -49,8 +49,9 @@ impl Mark {
         if self.boot == clocks.boot { self } else { Self::new(self.at, clocks) }
     }
 
-    /// Where a leader takes up the time: `heard` is the latest mark in the log, as its machine heard of it. Logs of earlier
-    /// versions have none, and their moments are those of a wall clock.
+    /// Where a leader takes up the time: `heard` is the latest mark in the log, as its machine
+    /// heard of it. Logs of earlier versions have none, and their moments are those of a wall
+    /// clock.
     pub fn take_up(heard: Option<Self>, records: &[Record], clocks: &Clocks) -> Self {
         let latest = records.iter().map(latest).max().unwrap_or_default();
         let now = heard.map_or(Moment(clocks.unix_ns), |mark| mark.heard(clocks).now(clocks));
@@ -115,8 +116,8 @@ impl Calendar {
         self.at(Moment(u64::MAX))
     }
 
-    /// By how much the wall clock has been set since it was noted last, nanoseconds. A clock that is set all the time is
-    /// followed once a minute.
+    /// By how much the wall clock has been set since it was noted last, nanoseconds. A clock that
+    /// is set all the time is followed once a minute.
     fn step(&self, now: Moment, clocks: &Clocks) -> Option<i64> {
         let step = ahead(now, clocks).saturating_sub(self.present().0);
         (step.unsigned_abs() >= SECOND_NS && self.age(now) >= MINUTE_NS).then_some(step)
@@ -168,8 +169,9 @@ impl Fleet {
         self.store.calendar()
     }
 
-    /// Takes what the clocks of the leader's machine show at a moment: when it begins, and each second. A wall clock that
-    /// was set changes nothing but how moments are shown, and is reported.
+    /// Takes what the clocks of the leader's machine show at a moment: when it begins, and each
+    /// second. A wall clock that was set changes nothing but how moments are shown, and is
+    /// reported.
     pub fn see_clocks(&mut self, now: Moment, clocks: &Clocks) {
         let calendar = self.store.calendar();
         let (step, age) = (calendar.step(now, clocks), calendar.age(now));

@@ -7,9 +7,6 @@ pub const TOKENS: usize = 4096;
 
 impl Fleet {
     /// Keeps a token for a host, in place of an older one of that host.
-    ///
-    /// # Errors
-    /// If too many wait to be used, or the host is expelled.
     pub fn create_token(
         &mut self,
         token: TokenRecord,
@@ -32,9 +29,6 @@ impl Fleet {
     }
 
     /// Whether this is the token of a host; it is not used up.
-    ///
-    /// # Errors
-    /// If it is not, or not any more, or the host is expelled.
     pub fn check_token(&self, host: &HostName, digest: &str, now: Moment) -> Result<(), Refusal> {
         self.check_not_expelled(host.as_str())?;
         let token = self.store.tokens().get(host);
@@ -43,9 +37,6 @@ impl Fleet {
     }
 
     /// Uses the token of a host up, if this is it.
-    ///
-    /// # Errors
-    /// As [`Fleet::check_token`].
     pub fn use_token(
         &mut self,
         host: &HostName,

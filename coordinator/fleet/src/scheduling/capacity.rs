@@ -6,7 +6,8 @@ use crate::{
 };
 
 impl Fleet {
-    /// Moves under way. One whose source is silent does not count here and below: it must not hold up the others.
+    /// Moves under way. One whose source is silent does not count here and below: it must not hold
+    /// up the others.
     pub(crate) fn under_way(&self) -> u32 {
         self.store.index().begun().filter(|&id| self.counts(id)).count() as u32
     }
@@ -41,7 +42,8 @@ impl Fleet {
         });
         let free = self.believable_bytes(host, free);
         let coming = self.store.index().reaching(host).filter(|&id| Some(id) != except);
-        // What the host lists, it has already taken off by itself. What only a balancer wants keeps no others away.
+        // What the host lists, it has already taken off by itself. What only a balancer wants keeps
+        // no others away.
         let reserved: u64 = coming
             .filter(|&id| !self.gives_way(id))
             .filter_map(|id| self.store.migrations().get(&id))
@@ -51,7 +53,8 @@ impl Fleet {
         free.saturating_sub(reserved)
     }
 
-    /// Memory a host can still take without its headroom, and without what balancers have queued for it.
+    /// Memory a host can still take without its headroom, and without what balancers have queued
+    /// for it.
     pub(crate) fn unpromised_bytes(&self, host: &HostName) -> u64 {
         let queued = self.store.index().reaching(host).filter(|&id| self.gives_way(id));
         let queued = queued.filter_map(|id| self.store.migrations().get(&id));
@@ -59,7 +62,8 @@ impl Fleet {
         self.room_bytes(host, None).saturating_sub(promised)
     }
 
-    /// Devices that a host can still hand out. Those for moves on their way to it are off, `except` one.
+    /// Devices that a host can still hand out. Those for moves on their way to it are off, `except`
+    /// one.
     pub(crate) fn free_devices(&self, host: &HostName, except: Option<MigrationId>) -> Devices {
         let Some(agent) = self.ownership.agents().get(host) else { return Devices::new() };
         let mut free = agent.free_devices.clone();
@@ -91,7 +95,8 @@ impl Fleet {
         listed.map(|listed| listed.devices.clone()).unwrap_or_default()
     }
 
-    /// Those of the hosts that a request names as its targets which are connected and take VMs, with what they can take.
+    /// Those of the hosts that a request names as its targets which are connected and take VMs,
+    /// with what they can take.
     pub(crate) fn rooms(&self, hosts: &[HostName]) -> Vec<Room> {
         let connected = hosts.iter().filter(|host| self.ownership.agents().contains_key(host));
         let connected = connected.filter(|host| !self.is_closed(host));

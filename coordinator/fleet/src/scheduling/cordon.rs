@@ -1,15 +1,17 @@
 //! Cordoned hosts: running migrations arrive, queued ones are sent elsewhere.
 //!
-//! An evacuation cordons its sources, and they stay cordoned after it: an empty host that takes VMs again is not empty for
-//! long. A cancelled evacuation lifts what it has set itself, and so does a request that names the host as a target once the
-//! evacuation is over. What an operator has cordoned, an operator lifts.
+//! An evacuation cordons its sources, and they stay cordoned after it: an empty host that takes VMs
+//! again is not empty for long. A cancelled evacuation lifts what it has set itself, and so does a
+//! request that names the host as a target once the evacuation is over. What an operator has
+//! cordoned, an operator lifts.
 
 use std::collections::BTreeSet;
 
 use crate::{Action, Effect, EvacuationId, Fleet, HostName, Moment, Refusal};
 
 impl Fleet {
-    /// Cordons the hosts of racks and hosts, or ends that; returns them. To say it again changes nothing.
+    /// Cordons the hosts of racks and hosts, or ends that; returns them. To say it again changes
+    /// nothing.
     ///
     /// # Errors
     /// If a place is not known; then nothing happens.
@@ -34,7 +36,8 @@ impl Fleet {
         Ok(hosts)
     }
 
-    /// An evacuation begins: its sources take no more VMs. A host that is cordoned already stays as it is.
+    /// An evacuation begins: its sources take no more VMs. A host that is cordoned already stays as
+    /// it is.
     pub(crate) fn cordon_sources(&mut self, id: EvacuationId, hosts: &[HostName]) {
         for host in hosts {
             if !self.is_cordoned(host) {
@@ -43,8 +46,8 @@ impl Fleet {
         }
     }
 
-    /// An evacuation was cancelled: it lifts what it has set itself, unless a later evacuation empties the host, too. True
-    /// if there was anything.
+    /// An evacuation was cancelled: it lifts what it has set itself, unless a later evacuation
+    /// empties the host, too. True if there was anything.
     pub(crate) fn lift_cordons_of(&mut self, id: EvacuationId) -> bool {
         let held = self.store.hosts().values().filter(|host| host.cordoned_by == Some(id));
         let held: Vec<HostName> = held.map(|host| host.name.clone()).collect();
@@ -61,7 +64,8 @@ impl Fleet {
         !lifted.is_empty()
     }
 
-    /// Lifts cordons that evacuations have set. No caller has asked for that, so it gets an event of its own.
+    /// Lifts cordons that evacuations have set. No caller has asked for that, so it gets an event
+    /// of its own.
     fn lift(&mut self, hosts: &[HostName], why: &str) {
         hosts.iter().for_each(|host| self.set_cordon(host, false, None));
         if !hosts.is_empty() {
@@ -88,7 +92,8 @@ impl Fleet {
     fn is_left_cordoned(&self, host: &HostName) -> bool {
         let Some(record) = self.store.hosts().get(host) else { return false };
         let is_left = record.cordoned_by.is_some() && !record.declared_dead;
-        // The one that runs may be another than the one that has cordoned it: a rack is emptied again if something was left.
+        // The one that runs may be another than the one that has cordoned it: a rack is emptied
+        // again if something was left.
         let mut running =
             self.store.index().running().filter_map(|id| self.store.evacuations().get(&id));
         is_left

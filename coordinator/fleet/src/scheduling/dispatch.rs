@@ -1,4 +1,5 @@
-//! Starts queued migrations within limits and memory; examines only those whose blocker has cleared.
+//! Starts queued migrations within limits and memory; examines only those whose blocker has
+//! cleared.
 
 use crate::{
     End, EvacuationId, Fleet, HostName, MigrationId, MigrationRecord, Moment, RunState, Stage,
@@ -233,7 +234,8 @@ impl Fleet {
         self.link_room(migration.evacuation, &from, &to, loads)
     }
 
-    /// Why a VM whose devices migrate must wait at one of its hosts: cards migrate few functions at a time.
+    /// Why a VM whose devices migrate must wait at one of its hosts: cards migrate few functions at
+    /// a time.
     fn cards_busy(&self, migration: &MigrationRecord, host: &HostName) -> Option<Wait> {
         let devices = |one: &MigrationRecord| {
             let mut copies = [&one.source, &one.target].into_iter();
@@ -254,8 +256,8 @@ impl Fleet {
         Blocker::Until(Moment(self.now.0.saturating_add(1_000_000_000)))
     }
 
-    /// Another target for a VM of an evacuation whose target is gone, full or cordoned; else the reason stays, and what
-    /// it is waited for.
+    /// Another target for a VM of an evacuation whose target is gone, full or cordoned; else the
+    /// reason stays, and what it is waited for.
     fn another_target(
         &mut self,
         migration: &MigrationRecord,
@@ -355,7 +357,8 @@ impl Fleet {
         self.scheduling.queue.free_host(host);
     }
 
-    /// A host takes less than before: a move that waits for its turn there may have to go elsewhere.
+    /// A host takes less than before: a move that waits for its turn there may have to go
+    /// elsewhere.
     pub(crate) fn tighten(&mut self, host: &HostName) {
         for id in self.store.index().reaching(host).collect::<Vec<_>>() {
             let blocker = self.scheduling.queue.blocker(id);
@@ -372,7 +375,8 @@ impl Fleet {
         }
     }
 
-    /// Queued moves that might go to a host are looked at again: it takes none any more, and it may have been the last.
+    /// Queued moves that might go to a host are looked at again: it takes none any more, and it may
+    /// have been the last.
     pub(crate) fn look_at_bound_for(&mut self, host: &HostName) {
         self.look_at_reaching(host);
         let open = self.store.evacuations().values().filter(|one| one.ended.is_none());
@@ -420,8 +424,8 @@ impl Fleet {
         self.scheduling.queue.rotate(ROTATED);
     }
 
-    /// Queued moves that could start now and do not: a blocker was released and nothing was looked at. Those without a
-    /// target are left out: they are looked at in turn. For tests.
+    /// Queued moves that could start now and do not: a blocker was released and nothing was looked
+    /// at. Those without a target are left out: they are looked at in turn. For tests.
     pub fn overlooked(&mut self) -> Vec<MigrationId> {
         if self.scheduling.more {
             return Vec::new();

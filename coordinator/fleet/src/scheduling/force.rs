@@ -8,11 +8,9 @@ use crate::{
 };
 
 impl Fleet {
-    /// Lets the VM of a migration be stopped as soon as its first pass is over and it has a slot, for as long as it takes;
-    /// later attempts too. To say it again, or of a migration that is over, changes nothing.
-    ///
-    /// # Errors
-    /// [`Refusal::UnknownMigration`].
+    /// Lets the VM of a migration be stopped as soon as its first pass is over and it has a slot,
+    /// for as long as it takes; later attempts too. To say it again, or of a migration that is
+    /// over, changes nothing.
     pub fn force_switchover(
         &mut self,
         id: MigrationId,

@@ -1,5 +1,6 @@
-//! Jobs that run in several VMs. An evacuation moves them while the job is idle: the site's program is asked to drain it, again
-//! until it is idle, and to resume it once no evacuation needs it, whatever became of the moves.
+//! Jobs that run in several VMs. An evacuation moves them while the job is idle: the site's program
+//! is asked to drain it, again until it is idle, and to resume it once no evacuation needs it,
+//! whatever became of the moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +19,9 @@ pub const JOB_CALLS: usize = 16;
 const BUSY_NS: u64 = 15_000_000_000;
 /// Pause after a call that has failed.
 const FAILED_NS: u64 = 30_000_000_000;
-/// A call that an earlier leader has made has ended by then: what it says to the job must not come after a later word. No window
-/// closes before as much time has passed again, so that each leader has asked.
+/// A call that an earlier leader has made has ended by then: what it says to the job must not come
+/// after a later word. No window closes before as much time has passed again, so that each leader
+/// has asked.
 const HANDOVER_NS: u64 = 35_000_000_000;
 
 /// How far an evacuation is with a job.
@@ -45,7 +47,6 @@ pub enum JobOrder {
 /// A call of the site's program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobCall {
-    /// The job.
     pub job: String,
     /// What to do.
     pub order: JobOrder,
@@ -199,8 +200,8 @@ impl Fleet {
         }
     }
 
-    /// The calls of the site's program that are due. Each must be answered by [`Fleet::job_answered`]; of one job there is
-    /// never more than one under way.
+    /// The calls of the site's program that are due. Each must be answered by
+    /// [`Fleet::job_answered`]; of one job there is never more than one under way.
     pub fn job_calls(&mut self, now: Moment) -> Vec<JobCall> {
         self.begin(now);
         if self.now < self.scheduling.jobs.not_before {
@@ -234,7 +235,8 @@ impl Fleet {
         due.into_iter().map(call).collect()
     }
 
-    /// The order for a job that evacuations hold; none while its VMs move, or are suspended with their group.
+    /// The order for a job that evacuations hold; none while its VMs move, or are suspended with
+    /// their group.
     fn order_for(&self, job: &str) -> Option<JobOrder> {
         let moves = self.store.index().moves_of_job(job);
         let moves = moves.filter_map(|id| self.store.migrations().get(&id)?.evacuation);
@@ -250,8 +252,8 @@ impl Fleet {
         (!is_needed && !planted!(self, JobForgotten)).then_some(JobOrder::Resume)
     }
 
-    /// Adds the VMs of [`JobCall`]. One that moves no more must not keep others waiting. All jobs at once: an evacuation may have
-    /// thousands of VMs.
+    /// Adds the VMs of [`JobCall`]. One that moves no more must not keep others waiting. All jobs
+    /// at once: an evacuation may have thousands of VMs.
     fn name_vms<'a>(&'a self, due: &mut BTreeMap<String, (JobOrder, BTreeSet<&'a VmName>)>) {
         if due.is_empty() {
             return;

@@ -9,8 +9,8 @@ use crate::{
     scheduling::shares::{Pipe, divide},
 };
 
-/// A source that uses less than this part of its rate (in percent) has not enough to send, and others get what it
-/// leaves.
+/// A source that uses less than this part of its rate (in percent) has not enough to send, and
+/// others get what it leaves.
 const THRIFTY_PERCENT: u64 = 75;
 /// It keeps as much more than it uses, in percent, so that it can show that it wants more.
 const HEADROOM_PERCENT: u64 = 150;
@@ -32,13 +32,13 @@ pub(crate) struct Told {
 /// The owner of a budget: an evacuation, or none if all moves share it.
 type Owner = Option<EvacuationId>;
 
-/// Moves on lanes that have a budget, by whose budget it is: how many, and the parts of their bytes in all.
+/// Moves on lanes that have a budget, by whose budget it is: how many, and the parts of their bytes
+/// in all.
 pub(crate) type Loads = BTreeMap<(Owner, Lane), (u32, f64)>;
 
 /// A link, for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkView {
-    /// Its name.
     pub name: LinkName,
     /// The link; none if the inventory has none of this name.
     pub link: Option<Link>,
@@ -53,7 +53,8 @@ pub struct LinkView {
 pub struct LaneView {
     /// Moves under way that cross it.
     pub moves: u32,
-    /// What their sources were told that they may send over it, bytes per second; those without a limit are not in it.
+    /// What their sources were told that they may send over it, bytes per second; those without a
+    /// limit are not in it.
     pub allotted: u64,
     /// What their sources last said that they send over it, bytes per second.
     pub sent: u64,
@@ -248,7 +249,8 @@ impl Fleet {
         Some(limit.of(self.store.inventory()?.topology.link(link)?.rate))
     }
 
-    /// Moves under way. One whose source is silent may still send, but does not keep others away for ever.
+    /// Moves under way. One whose source is silent may still send, but does not keep others away
+    /// for ever.
     fn crossing_links(&self) -> Vec<MigrationId> {
         let crosses = |id: &MigrationId| {
             self.store.migrations().get(id).is_some_and(|migration| {
@@ -339,8 +341,9 @@ impl Fleet {
         pipes.into_values().collect()
     }
 
-    /// The most a source has a use for, if it is known to need less than its share. Not while it switches or wants
-    /// to: its VM would be stopped for longer than was forecast. Nor while its group is suspended.
+    /// The most a source has a use for, if it is known to need less than its share. Not while it
+    /// switches or wants to: its VM would be stopped for longer than was forecast. Nor while its
+    /// group is suspended.
     fn use_of(&self, id: MigrationId, fair: u64) -> Option<u64> {
         let live = self.live.get(&id)?;
         let told = live.told?;

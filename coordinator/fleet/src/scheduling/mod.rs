@@ -1,4 +1,5 @@
-//! Scheduling of migrations: the queue, capacity of hosts and links, switchover slots, retries and pauses.
+//! Scheduling of migrations: the queue, capacity of hosts and links, switchover slots, retries and
+//! pauses.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,6 @@
-//! Outages: if every migration of an evacuation fails, a link or the targets are to blame. The evacuation then tries one
-//! migration at a time instead of using up the attempts of all VMs. The first success ends that; a new leader forgets it.
+//! Outages: if every migration of an evacuation fails, a link or the targets are to blame. The
+//! evacuation then tries one migration at a time instead of using up the attempts of all VMs. The
+//! first success ends that; a new leader forgets it.
 
 use std::collections::BTreeMap;
 
@@ -100,8 +101,8 @@ impl Fleet {
         Some((wait, outage.until))
     }
 
-    /// No move of an evacuation has succeeded for so long that its other VMs are not tried any more. Large VMs take hours: as
-    /// long as one is under way, not every move has failed.
+    /// No move of an evacuation has succeeded for so long that its other VMs are not tried any
+    /// more. Large VMs take hours: as long as one is under way, not every move has failed.
     pub(crate) fn is_hopeless(&self, id: EvacuationId) -> Option<String> {
         let outage = self.scheduling.outages.get(&id).filter(|outage| outage.holds > 0)?;
         let is_of_it = |one: &MigrationId| {

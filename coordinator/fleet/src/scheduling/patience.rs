@@ -1,5 +1,6 @@
-//! Time limits for queued migrations that wait for something outside Rackferry: a disconnected agent, a paused VM, a full
-//! host. They end with that reason: at once if it cannot change, else after an hour.
+//! Time limits for queued migrations that wait for something outside Rackferry: a disconnected
+//! agent, a paused VM, a full host. They end with that reason: at once if it cannot change, else
+//! after an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,7 +84,8 @@ impl Fleet {
         }
     }
 
-    /// Why a queued move is not tried any more, as things stand. Who has paused an evacuation wants it to wait.
+    /// Why a queued move is not tried any more, as things stand. Who has paused an evacuation wants
+    /// it to wait.
     pub(crate) fn in_vain(&self, migration: &MigrationRecord) -> Option<(End, String)> {
         if let Some(why) = self.job_window_closed(migration) {
             return Some((End::RolledBack, why));
@@ -118,7 +120,8 @@ impl Fleet {
         (!goes_on).then(|| format!("{by} has emptied {host}"))
     }
 
-    /// The source of a move under way has been silent for so long that its VM stays there, as far as anybody knows.
+    /// The source of a move under way has been silent for so long that its VM stays there, as far
+    /// as anybody knows.
     pub(crate) fn is_given_up(&self, host: &HostName) -> bool {
         self.silent_for(host).is_some_and(|silent| silent > PATIENCE_NS)
     }

@@ -3,8 +3,8 @@
 use crate::{Effect, EvacuationId, Fleet, Moment, Refusal};
 
 impl Fleet {
-    /// Pauses an evacuation, or lets it go on: while it is paused no move of it starts, those under way finish. To say
-    /// it again changes nothing.
+    /// Pauses an evacuation, or lets it go on: while it is paused no move of it starts, those under
+    /// way finish. To say it again changes nothing.
     ///
     /// # Errors
     /// [`Refusal::UnknownEvacuation`]; [`Refusal::Ended`] if there is nothing left to pause.

@@ -1,5 +1,5 @@
-//! Queue of migrations by blocker. A migration is examined again only when its blocker clears; the first class comes first,
-//! and within a class the oldest.
+//! Queue of migrations by blocker. A migration is examined again only when its blocker clears; the
+//! first class comes first, and within a class the oldest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -224,7 +224,8 @@ impl Queue {
         hosts.collect()
     }
 
-    /// A few of those without target are looked at in turn: what may have changed for them is not known by host.
+    /// A few of those without target are looked at in turn: what may have changed for them is not
+    /// known by host.
     pub(crate) fn rotate(&mut self, count: usize) {
         let all: BTreeSet<MigrationId> = self
             .lists

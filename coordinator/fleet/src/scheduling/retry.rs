@@ -10,7 +10,8 @@ use crate::{
 pub(super) const PAUSE_MAX_NS: u64 = 600_000_000_000;
 
 impl Fleet {
-    /// Queues another attempt: on another host, or on the same if there is no other, or if the VM itself was the cause.
+    /// Queues another attempt: on another host, or on the same if there is no other, or if the VM
+    /// itself was the cause.
     pub(crate) fn retry(
         &mut self,
         failed: &MigrationRecord,
@@ -18,7 +19,8 @@ impl Fleet {
         not_converged: bool,
     ) {
         let Some(record) = self.store.evacuations().get(&evacuation) else { return };
-        // One that never began has waited in vain: the next would, too. But a QEMU may answer again.
+        // One that never began has waited in vain: the next would, too. But a QEMU may answer
+        // again.
         let hangs = self.unanswered(failed).is_some();
         let in_vain = failed.started.is_none() && !hangs || self.is_given_up(&failed.source);
         if record.cancelled || failed.attempt >= self.limits.attempts || in_vain {

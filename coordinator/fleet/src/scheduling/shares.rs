@@ -18,8 +18,8 @@ impl Pipe {
     }
 }
 
-/// Fair rates for `count` members, in bytes per second: all rise together, and a member that meets a
-/// full pipe stays where it is (max-min fairness). None for members that are in no pipe.
+/// Fair rates for `count` members, in bytes per second: all rise together, and a member that meets
+/// a full pipe stays where it is (max-min fairness). None for members that are in no pipe.
 pub fn divide(count: usize, pipes: &[Pipe]) -> Vec<Option<u64>> {
     let free = Flow { uses: Vec::new(), weight: 1.0, cap: f64::INFINITY, priority: 0 };
     let mut members = vec![free; count];

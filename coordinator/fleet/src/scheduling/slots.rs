@@ -77,7 +77,8 @@ impl<H: Ord + Clone> Usage<H> {
         }
     }
 
-    /// Whether one more may start between two hosts; if not, the limit and, if it is a host's, which.
+    /// Whether one more may start between two hosts; if not, the limit and, if it is a host's,
+    /// which.
     pub(crate) fn room(&self, source: &H, target: &H) -> Result<(), (Full, Option<H>)> {
         if self.total.used >= self.total.limit {
             return Err((self.total, None));

@@ -1,7 +1,8 @@
 //! Advice on problems: existing commands with their arguments and hosts.
 //!
-//! Followed as it stands, no advice ends the only copy, removes the last definition or a disk, or starts a second copy. Where that
-//! depends on something that only a person can see, the advice says so first.
+//! Followed as it stands, no advice ends the only copy, removes the last definition or a disk, or
+//! starts a second copy. Where that depends on something that only a person can see, the advice
+//! says so first.
 
 use crate::{HostName, VmName};
 
@@ -28,7 +29,8 @@ fn identity(vm: &VmName, is_certain: bool) -> String {
     )
 }
 
-/// Adds how `virsh` knows a domain whose name no VM can have: its agent has made one up, which ends in eight digits.
+/// Adds how `virsh` knows a domain whose name no VM can have: its agent has made one up, which ends
+/// in eight digits.
 pub(crate) fn add_uuid(fix: &mut String, vm: &VmName, uuid: Option<&String>) {
     let is_number = |end: &str| end.len() == 8 && end.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_made_up = vm.as_str().rsplit_once('-').is_some_and(|(_, end)| is_number(end));

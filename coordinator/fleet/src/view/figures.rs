@@ -65,7 +65,8 @@ impl Fleet {
         *self.view.ended.entry(end).or_default() += 1;
     }
 
-    /// How many migrations have ended since this was asked last, by how. Ask once their turn is committed.
+    /// How many migrations have ended since this was asked last, by how. Ask once their turn is
+    /// committed.
     pub fn take_ended(&mut self) -> BTreeMap<End, u64> {
         std::mem::take(&mut self.view.ended)
     }

@@ -10,7 +10,6 @@ use crate::{
 /// Something that is not as it should be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Of which kind.
     pub kind: ProblemCode,
     /// The host it is about.
     pub host: HostName,
@@ -32,16 +31,17 @@ impl Problem {
 }
 
 impl Fleet {
-    /// Everything that is not as it should be, the most urgent first. `version` is the coordinator's.
+    /// Everything that is not as it should be, the most urgent first. `version` is the
+    /// coordinator's.
     pub fn problems(&self, version: &str) -> Vec<Problem> {
         let (mut found, _) = self.problems_behind(None, usize::MAX, version);
         Problem::sort(&mut found);
         found
     }
 
-    /// The same in parts, in no order: a look at all VMs of a large site would keep the others waiting. Each part is about the
-    /// hosts behind one, with about so many VMs, and names the last of them; none if there are no more. The first part also has
-    /// what is no agent's.
+    /// The same in parts, in no order: a look at all VMs of a large site would keep the others
+    /// waiting. Each part is about the hosts behind one, with about so many VMs, and names the last
+    /// of them; none if there are no more. The first part also has what is no agent's.
     pub fn problems_behind(
         &self,
         last: Option<&HostName>,
@@ -115,8 +115,9 @@ impl Fleet {
         })
     }
 
-    /// Removes leftovers of VMs that run elsewhere for certain; returns what was ordered to be removed. Everything else
-    /// that reconciliation does waits for the next list of an agent: an old list must not be taken for news.
+    /// Removes leftovers of VMs that run elsewhere for certain; returns what was ordered to be
+    /// removed. Everything else that reconciliation does waits for the next list of an agent: an
+    /// old list must not be taken for news.
     pub fn repair(&mut self, now: Moment, out: &mut Vec<Effect>) -> Vec<Problem> {
         self.begin(now);
         let mut repaired = Vec::new();
@@ -272,7 +273,8 @@ impl Fleet {
         Problem { vm: Some(vm.clone()), ..about(ProblemCode::Astray, host, cause, fix) }
     }
 
-    /// Both names were used by one installation of the agent: the host was renamed, or one is a clone of the other.
+    /// Both names were used by one installation of the agent: the host was renamed, or one is a
+    /// clone of the other.
     fn is_same_installation(&self, one: &HostName, other: &HostName) -> bool {
         let of =
             |host| self.store.hosts().get(host).and_then(|record| record.installation.as_ref());
@@ -391,8 +393,8 @@ impl Fleet {
         listed.is_some_and(|vm| vm.run_state == RunState::Dead && vm.may_have_run)
     }
 
-    /// How a leftover is removed; not at all if it could be the only copy. The owner's own word is needed that it has
-    /// the VM, not only the log's.
+    /// How a leftover is removed; not at all if it could be the only copy. The owner's own word is
+    /// needed that it has the VM, not only the log's.
     fn removal(&self, host: &HostName, vm: &VmReport) -> Option<Order> {
         let record = self.record_of(host, vm)?;
         let owner_has_it = self

@@ -1,5 +1,5 @@
-//! Published snapshot of hosts, VMs and migrations after each turn. Lists, status and watches are made from it by the task
-//! of the request, not by the task that decides.
+//! Published snapshot of hosts, VMs and migrations after each turn. Lists, status and watches are
+//! made from it by the task of the request, not by the task that decides.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -125,7 +125,6 @@ impl Published {
         self.hosts.sorted().into_iter().map(|(_, host)| host).collect()
     }
 
-    /// A VM.
     pub fn vm(&self, name: &VmName) -> Option<&VmView> {
         self.vms.get(name)
     }
@@ -140,7 +139,6 @@ impl Published {
         self.vms.sorted().into_iter().map(|(_, vm)| vm).collect()
     }
 
-    /// A migration.
     pub fn migration(&self, id: MigrationId) -> Option<MigrationView<'_>> {
         self.migrations.get(&id).map(MigrationRow::view)
     }
@@ -158,7 +156,6 @@ impl Published {
         changed
     }
 
-    /// An evacuation.
     pub fn evacuation(&self, id: EvacuationId) -> Option<EvacuationView<'_>> {
         let record = self.evacuations.get(&id)?;
         Some(shown::evacuation(record, self.now, |id| self.migration(id)))
@@ -230,7 +227,8 @@ impl Published {
     }
 }
 
-/// What has changed since it was published last, more rather than less: rows that say the same are found out.
+/// What has changed since it was published last, more rather than less: rows that say the same are
+/// found out.
 #[derive(Debug, Default)]
 pub(crate) struct Unpublished {
     hosts: BTreeSet<HostName>,

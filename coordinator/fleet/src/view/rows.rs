@@ -1,4 +1,5 @@
-//! Shared rows, stored in parts: a reader gets all of them by counting references, and a change copies only one part.
+//! Shared rows, stored in parts: a reader gets all of them by counting references, and a change
+//! copies only one part.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 

@@ -33,7 +33,6 @@ impl Wait {
     }
 }
 
-/// A migration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MigrationView<'a> {
     /// What is durable of it.
@@ -46,13 +45,11 @@ pub struct MigrationView<'a> {
     pub phase: Phase,
     /// What its source said last.
     pub progress: Progress,
-    /// Why it waits.
     pub wait: Option<Wait>,
     /// Why it did not move its VM; empty if it did.
     pub reason: &'a str,
 }
 
-/// An evacuation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EvacuationView<'a> {
     /// What is durable of it.
@@ -67,14 +64,10 @@ pub struct EvacuationView<'a> {
     pub totals: Totals,
 }
 
-/// A host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostView {
-    /// Its name.
     pub name: HostName,
-    /// Its rack.
     pub rack: RackName,
-    /// Its number.
     pub id: HostId,
     /// Where its pages are served; empty without agent.
     pub page_addr: String,
@@ -119,10 +112,8 @@ pub enum Listed {
     Elsewhere(RackName),
 }
 
-/// A VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmView {
-    /// Its name.
     pub name: VmName,
     /// The host that owns it.
     pub owner: HostName,
@@ -138,14 +129,11 @@ pub struct VmView {
     pub condition: Condition,
     /// The migration it takes part in.
     pub migration: Option<MigrationId>,
-    /// Its QEMU.
     pub qemu_version: String,
-    /// Its machine type.
     pub machine_type: String,
 }
 
 impl Fleet {
-    /// An evacuation.
     pub fn evacuation(&self, id: EvacuationId) -> Option<EvacuationView<'_>> {
         self.store.evacuations().get(&id).map(|record| self.view_evacuation(record))
     }
@@ -155,7 +143,6 @@ impl Fleet {
         self.store.evacuations().values().map(|record| self.view_evacuation(record))
     }
 
-    /// A migration.
     pub fn migration(&self, id: MigrationId) -> Option<MigrationView<'_>> {
         self.store.migrations().get(&id).map(|record| self.view_migration(record))
     }
@@ -175,7 +162,6 @@ impl Fleet {
         self.store.hosts().values().map(|record| self.view_host(record)).collect()
     }
 
-    /// A host.
     pub fn host(&self, name: &HostName) -> Option<HostView> {
         self.store.hosts().get(name).map(|record| self.view_host(record))
     }
@@ -310,7 +296,6 @@ impl Fleet {
         }
     }
 
-    /// A VM.
     pub fn vm(&self, name: &VmName) -> Option<VmView> {
         let record = self.store.vms().get(name)?;
         let listed = self.listed_vm(&record.owner, name);

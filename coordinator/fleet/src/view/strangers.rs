@@ -1,4 +1,5 @@
-//! What a host has beside the VMs that it owns or moves: QEMUs of others, domains that are shut off, and namesakes.
+//! What a host has beside the VMs that it owns or moves: QEMUs of others, domains that are shut
+//! off, and namesakes.
 
 use super::{advice, problems::about};
 use crate::{
@@ -67,8 +68,8 @@ impl Fleet {
         found
     }
 
-    /// The domains that are shut off on a host and nowhere else, with their UUIDs. None that is on record: a migration or a
-    /// person decides about those.
+    /// The domains that are shut off on a host and nowhere else, with their UUIDs. None that is on
+    /// record: a migration or a person decides about those.
     pub(crate) fn only_definitions(&self, host: &HostName) -> Vec<(VmName, String)> {
         let agent = self.ownership.agents().get(host);
         let Some(all) = agent.and_then(|agent| agent.strangers.as_ref()) else { return Vec::new() };
@@ -109,7 +110,8 @@ impl Fleet {
         attempts.any(|one| one.is_active() && (one.source == *host || one.target == *host))
     }
 
-    /// The list of VMs has a domain that is shut off, and what is reported of that covers its definition.
+    /// The list of VMs has a domain that is shut off, and what is reported of that covers its
+    /// definition.
     fn is_accounted_for(&self, host: &HostName, agent: &Agent, name: &VmName) -> bool {
         agent.vms.get(name).is_some_and(|vm| {
             let is_own = self.record_of(host, vm).is_none_or(|record| record.owner == *host);
@@ -155,7 +157,8 @@ impl Fleet {
         }
         let record = self.store.vms().get(name).filter(|record| record.owner != *host);
         let record = record.filter(|vm| vm.is_domain() && !differ(vm.uuid.as_ref(), uuid));
-        // With a host that is lost this may be the last definition: the problem of its VM says what to do.
+        // With a host that is lost this may be the last definition: the problem of its VM says what
+        // to do.
         if let Some(record) = record.filter(|record| !self.is_lost_with_its_host(record)) {
             let why = format!("its definition is left here, and it belongs to {}", record.owner);
             return leftover(why, advice::spare_definition(name, &record.owner, host));

@@ -25,7 +25,6 @@ pub struct VmDetail<'a> {
 /// A copy of a VM, or the place where one should be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyView {
-    /// Its host.
     pub host: HostName,
     /// The rack of that.
     pub rack: RackName,

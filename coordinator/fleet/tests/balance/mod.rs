@@ -14,7 +14,8 @@ use rackferry_fleet::{
 
 use crate::common::{Desk, ended, moving, vm};
 
-/// Two racks of two hosts with 1000 MiB each. VMs have 100 MiB: one, two and three on a1, four on b1.
+/// Two racks of two hosts with 1000 MiB each. VMs have 100 MiB: one, two and three on a1, four on
+/// b1.
 pub struct Site {
     pub desk: Desk,
     pub a1: Connection,

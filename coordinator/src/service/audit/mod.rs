@@ -1,7 +1,8 @@
 //! Records the caller and the outcome of each request in the event log.
 //!
-//! A request that changes the fleet does so by [`Handle::act`], which wants an [`Act`] and writes it down in the same
-//! write. [`recorded`] makes it of a request, and has the request's refusal written down, whatever refused it.
+//! A request that changes the fleet does so by [`Handle::act`], which wants an [`Act`] and writes
+//! it down in the same write. [`recorded`] makes it of a request, and has the request's refusal
+//! written down, whatever refused it.
 
 mod subject;
 
@@ -16,7 +17,8 @@ pub trait Mutation {
     /// What it does.
     const ACTION: Action;
 
-    /// What it does that to. It may come from any caller that the roles admit: no secret, and of any length.
+    /// What it does that to. It may come from any caller that the roles admit: no secret, and of
+    /// any length.
     fn subject(&self) -> String;
 
     /// It only asks what would be.

@@ -58,7 +58,8 @@ mutations! {
         |request| certificate(&request.name, &request.serial);
     ReadmitCertificateRequest = CertificateReadmit,
         |request| certificate(&request.name, &request.serial);
-    // From any caller that reaches the port: what it says it is would make each attempt another event.
+    // From any caller that reaches the port: what it says it is would make each attempt another
+    // event.
     JoinRequest = Join, |_| String::new();
 }
 

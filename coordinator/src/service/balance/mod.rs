@@ -32,7 +32,8 @@ use crate::{
     metrics, preflight,
 };
 
-/// How often agents are asked about the moves of one batch: each time about targets that were not looked at yet.
+/// How often agents are asked about the moves of one batch: each time about targets that were not
+/// looked at yet.
 const LOOKS: usize = 8;
 
 /// The service for load balancers.
@@ -115,7 +116,8 @@ fn with_forecasts(foresight: &Foresight, id: BatchId, batch: MoveBatch) -> MoveB
 }
 
 impl Batches {
-    /// Weighs a batch until agents have looked at every move that would start; with what these moves will take.
+    /// Weighs a batch until agents have looked at every move that would start; with what these
+    /// moves will take.
     async fn weigh(&self, request: &BatchRequest) -> Result<Ready, Begun> {
         let wanted = request.clone();
         let survey = self.handle.ask(move |fleet, _| fleet.survey_batch(&wanted)).await?;

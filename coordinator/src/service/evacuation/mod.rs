@@ -271,7 +271,8 @@ fn with_rest(
     }
 }
 
-/// An evacuation, of its moves only those that have changed if a state is known that this one follows.
+/// An evacuation, of its moves only those that have changed if a state is known that this one
+/// follows.
 fn shown(
     published: &Published,
     id: EvacuationId,
@@ -286,7 +287,8 @@ fn shown(
     Ok(convert::evacuation(&view, published.calendar()))
 }
 
-/// Sends snapshots, or what has changed, as things change, until the evacuation is over or the client goes away.
+/// Sends snapshots, or what has changed, as things change, until the evacuation is over or the
+/// client goes away.
 async fn watch(
     handle: Handle,
     id: EvacuationId,

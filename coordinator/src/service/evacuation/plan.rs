@@ -43,7 +43,8 @@ struct Checked {
 type Planned = Result<(Plan, Option<Outlook>), Refusal>;
 
 impl Evacuations {
-    /// What a request would begin: as planned before, or by the planner now; no moves if it has begun them before.
+    /// What a request would begin: as planned before, or by the planner now; no moves if it has
+    /// begun them before.
     async fn new_plan(
         &self,
         request: &EvacuationRequest,
@@ -75,7 +76,8 @@ impl Evacuations {
         })
     }
 
-    /// What there is to plan, looked at in as many turns as it takes; none if the request has begun before.
+    /// What there is to plan, looked at in as many turns as it takes; none if the request has begun
+    /// before.
     async fn survey(
         &self,
         request: EvacuationRequest,
@@ -95,7 +97,8 @@ impl Evacuations {
         }
     }
 
-    /// Has agents check a plan. A VM that the chosen target cannot run gets another target if there is one.
+    /// Has agents check a plan. A VM that the chosen target cannot run gets another target if there
+    /// is one.
     async fn check(
         &self,
         request: &EvacuationRequest,
@@ -113,7 +116,8 @@ impl Evacuations {
                 break;
             }
             let Ok(Some(mut survey)) = self.survey(request.clone()).await? else { break };
-            // What one target lacks others may lack, too: all are asked at once, unless that is too much.
+            // What one target lacks others may lack, too: all are asked at once, unless that is too
+            // much.
             let vms: BTreeSet<VmName> = unfit.iter().map(|(vm, _)| vm.clone()).collect();
             if vms.len() * survey.rooms.len() <= QUESTIONS {
                 let hosts = survey.rooms.iter().map(|(_, room)| room.host.clone()).collect();
@@ -160,8 +164,8 @@ impl Evacuations {
         })
     }
 
-    /// An evacuation that has begun; what was forecast for it is kept. Its answer is made here, not in the driver's turn, which
-    /// thousands of moves would make longer.
+    /// An evacuation that has begun; what was forecast for it is kept. Its answer is made here, not
+    /// in the driver's turn, which thousands of moves would make longer.
     async fn begun(
         &self,
         id: EvacuationId,
@@ -238,8 +242,8 @@ impl Evacuations {
         Ok(CreateEvacuationResponse { evacuation, blocked, warned, ..Default::default() })
     }
 
-    /// What would be done without the VMs that keep a request from being planned, and why these cannot move: so a caller sees
-    /// what leaving them out comes to.
+    /// What would be done without the VMs that keep a request from being planned, and why these
+    /// cannot move: so a caller sees what leaving them out comes to.
     async fn plan_others(
         &self,
         request: &EvacuationRequest,
@@ -269,8 +273,8 @@ impl Evacuations {
         Ok(checked)
     }
 
-    /// Plans, looks at what was planned, and starts that and nothing else. VMs that change meanwhile stay if this is the `last`
-    /// time that it is planned.
+    /// Plans, looks at what was planned, and starts that and nothing else. VMs that change
+    /// meanwhile stay if this is the `last` time that it is planned.
     pub(super) async fn begin(
         &self,
         request: EvacuationRequest,
@@ -298,8 +302,8 @@ impl Evacuations {
         Ok(self.begun(id, outlook).await?)
     }
 
-    /// Looks at moves that a client has planned, and starts those and nothing else. With `skip_blocked` VMs stay that cannot move
-    /// any more, or have come since.
+    /// Looks at moves that a client has planned, and starts those and nothing else. With
+    /// `skip_blocked` VMs stay that cannot move any more, or have come since.
     pub(super) async fn apply(
         &self,
         request: EvacuationRequest,

@@ -21,7 +21,8 @@
 
 use super::{Digest, FrameError, Holder, Put, Reader};
 
-/// Most pages with content (raw or by reference) in one batch: 1 MiB, what one read of QEMU's stream yields.
+/// Most pages with content (raw or by reference) in one batch: 1 MiB, what one read of QEMU's
+/// stream yields.
 pub const MAX_BATCH_PAGES: usize = 256;
 
 /// Most runs of a batch: see [`super::MAX_PAYLOAD`].
@@ -43,11 +44,12 @@ pub enum RunKind {
     Raw = 1,
     /// Contents are named by digest.
     Reference = 2,
-    /// What differs is in the batch's data: each byte of the content XOR that of the content that the page has at the
-    /// target. Counts as a raw page; the batch has a root and is compressed.
+    /// What differs is in the batch's data: each byte of the content XOR that of the content that
+    /// the page has at the target. Counts as a raw page; the batch has a root and is compressed.
     Delta = 3,
-    /// Another content with changes. That one is named by digest, and counts as a reference; what differs is in the batch's
-    /// data, behind the raw pages: each byte XOR that of the other. The batch is compressed.
+    /// Another content with changes. That one is named by digest, and counts as a reference; what
+    /// differs is in the batch's data, behind the raw pages: each byte XOR that of the other. The
+    /// batch is compressed.
     Similar = 4,
 }
 
@@ -123,15 +125,16 @@ impl BatchHead {
         self.push(block, page, RunKind::Raw);
     }
 
-    /// Adds a page as sources of earlier versions do: of it the caller appends to the data what differs from the content that the
-    /// target has. That must have come as content, in an earlier batch.
+    /// Adds a page as sources of earlier versions do: of it the caller appends to the data what
+    /// differs from the content that the target has. That must have come as content, in an earlier
+    /// batch.
     pub fn delta(&mut self, block: u16, page: u32) {
         self.raw += 1;
         self.push(block, page, RunKind::Delta);
     }
 
-    /// Adds a page by reference. False (and nothing added) if the batch names too many holders already:
-    /// send the page raw.
+    /// Adds a page by reference. False (and nothing added) if the batch names too many holders
+    /// already: send the page raw.
     #[must_use]
     pub fn reference(&mut self, block: u16, page: u32, digest: Digest, holder: Holder) -> bool {
         let added = self.refer(digest, holder);
@@ -141,8 +144,8 @@ impl BatchHead {
         added
     }
 
-    /// Adds a page by what differs from the content `base`, which the caller appends behind all raw pages. False as for
-    /// [`BatchHead::reference`].
+    /// Adds a page by what differs from the content `base`, which the caller appends behind all raw
+    /// pages. False as for [`BatchHead::reference`].
     #[must_use]
     pub fn similar(
         &mut self,
@@ -236,11 +239,9 @@ pub struct BatchView<'a> {
     pub zstd: bool,
     /// Digest of the raw pages' digests.
     pub root: Option<Digest>,
-    /// Raw pages.
     pub raw_pages: usize,
     /// Those of them that came as deltas: they are whole once the target's own pages are added.
     pub deltas: usize,
-    /// Similar pages.
     pub similar_pages: usize,
     /// The raw pages, and what differs in the similar ones; compressed or not.
     pub data: &'a [u8],
@@ -253,8 +254,8 @@ pub struct BatchView<'a> {
 }
 
 impl<'a> BatchView<'a> {
-    /// Checks every count, kind and index of the payload. Pages are *not* checked against the length of
-    /// their block: the payload does not have it.
+    /// Checks every count, kind and index of the payload. Pages are *not* checked against the
+    /// length of their block: the payload does not have it.
     pub fn decode(payload: &'a [u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
         let seq = r.u64()?;

@@ -16,44 +16,48 @@ pub enum Role {
         generation: u64,
         /// The migration's name in the control plane.
         migration_id: String,
-        /// The source will ask which contents are there ([`Ask`](super::Ask)). Older agents refuse such a greeting.
+        /// The source will ask which contents are there ([`Ask`](super::Ask)). Older agents refuse
+        /// such a greeting.
         asks: bool,
-        /// The source will send what differs in pages ([`RunKind::Delta`](super::RunKind)). Older agents refuse such a
-        /// greeting.
+        /// The source will send what differs in pages ([`RunKind::Delta`](super::RunKind)). Older
+        /// agents refuse such a greeting.
         deltas: bool,
-        /// It will also send what differs from contents that other VMs have brought ([`RunKind::Similar`](super::RunKind));
-        /// only with deltas. Older agents refuse such a greeting.
+        /// It will also send what differs from contents that other VMs have brought
+        /// ([`RunKind::Similar`](super::RunKind)); only with deltas. Older agents refuse such a
+        /// greeting.
         similar: bool,
     },
     /// Claims, fetches and the like between two agents.
     Neighbour,
-    /// Leases for READs out of the called host's arena. Agents that know nothing of it refuse the connection, and lose
-    /// nothing by it.
+    /// Leases for READs out of the called host's arena. Agents that know nothing of it refuse the
+    /// connection, and lose nothing by it.
     Reader,
-    /// What the guest of a VM that has moved wrote to its serial port before. Agents that know nothing of it refuse the connection,
-    /// and lose nothing but that.
+    /// What the guest of a VM that has moved wrote to its serial port before. Agents that know
+    /// nothing of it refuse the connection, and lose nothing but that.
     Console {
         /// The migration's name in the control plane.
         migration_id: String,
     },
-    /// What libvirt has to say of a domain that moves, from host to host. Agents that know nothing of it refuse the connection:
-    /// then the domain stays.
+    /// What libvirt has to say of a domain that moves, from host to host. Agents that know nothing
+    /// of it refuse the connection: then the domain stays.
     Domain {
         /// The migration's name in the control plane.
         migration_id: String,
     },
-    /// The contents of a disk that moves with its domain. Agents that know nothing of it take no such domain.
+    /// The contents of a disk that moves with its domain. Agents that know nothing of it take no
+    /// such domain.
     Disk {
         /// The migration's name in the control plane.
         migration_id: String,
     },
-    /// Set-up of RDMA for the session that follows, and its fallback. Agents without RDMA over the core link refuse the connection:
-    /// then the session uses TCP.
+    /// Set-up of RDMA for the session that follows, and its fallback. Agents without RDMA over the
+    /// core link refuse the connection: then the session uses TCP.
     Lane {
         /// The migration's name in the control plane.
         migration_id: String,
     },
-    /// The comparison of a VM's disks before it moves. Agents that know nothing of it refuse the connection.
+    /// The comparison of a VM's disks before it moves. Agents that know nothing of it refuse the
+    /// connection.
     Compare {
         /// The migration's name in the control plane.
         migration_id: String,
@@ -67,7 +71,6 @@ pub enum Role {
 pub struct Hello {
     /// Stable number of the sender's host.
     pub host_id: u32,
-    /// What for.
     pub role: Role,
 }
 

@@ -61,7 +61,8 @@ impl Posted {
         out.put_u64(self.checksum);
     }
 
-    /// Decodes the first [`Posted::LEN`] bytes of a payload, and checks that the data lies in the ring.
+    /// Decodes the first [`Posted::LEN`] bytes of a payload, and checks that the data lies in the
+    /// ring.
     pub fn decode(payload: &[u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
         let posted = Self { place: r.u8()?, bytes: r.u32()?, checksum: r.u64()? };

@@ -9,9 +9,10 @@
 //! | 12 | 4 | zero |
 //! | 16 | 8 | XXH3-64 of the payload |
 //!
-//! The first frame of every connection is a [`Hello`], which carries the protocol version; frames of an
-//! unknown kind are refused. Lengths are checked here, before anything is allocated for them. The checksum
-//! catches what TCP's 16 bits let through; it is no protection against a forger, which is TLS's matter.
+//! The first frame of every connection is a [`Hello`], which carries the protocol version; frames
+//! of an unknown kind are refused. Lengths are checked here, before anything is allocated for them.
+//! The checksum catches what TCP's 16 bits let through; it is no protection against a forger, which
+//! is TLS's matter.
 
 mod ask;
 mod batch;
@@ -43,14 +44,15 @@ pub use rackferry_dedup_index::{Digest, Holder};
 use thiserror::Error;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-/// The number of the guest's memory in batches that seed a target, before QEMU has named its blocks.
+/// The number of the guest's memory in batches that seed a target, before QEMU has named its
+/// blocks.
 pub const SEED_BLOCK: u16 = u16::MAX;
 
 /// Bytes of a frame header.
 pub const HEADER_LEN: usize = 24;
 
-/// Largest payload that is accepted: a batch of 256 raw pages (1 MiB) and the run table that 1 MiB of
-/// QEMU's 9-byte zero records can need in the worst case (116,508 runs of 12 bytes), rounded up.
+/// Largest payload that is accepted: a batch of 256 raw pages (1 MiB) and the run table that 1 MiB
+/// of QEMU's 9-byte zero records can need in the worst case (116,508 runs of 12 bytes), rounded up.
 pub const MAX_PAYLOAD: usize = 4 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RFRY");
@@ -262,8 +264,8 @@ impl Header {
     }
 }
 
-/// The header of a frame whose payload is the concatenation of `parts` (so that pages can go to the socket
-/// from where they lie).
+/// The header of a frame whose payload is the concatenation of `parts` (so that pages can go to the
+/// socket from where they lie).
 ///
 /// # Panics
 /// If the parts are together longer than [`MAX_PAYLOAD`]: our own senders keep below it.

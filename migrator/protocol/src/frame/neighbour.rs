@@ -17,8 +17,9 @@ pub const FETCH_PENDING: u8 = 1;
 /// State of a fetched digest: not here, and no session brings it.
 pub const FETCH_ABSENT: u8 = 2;
 
-/// Claim contents of a crossing for a session, by tokens: one-way functions of their digests, which no content can be
-/// fetched by ([`PageHasher::tokens`](rackferry_dedup_index::PageHasher::tokens)).
+/// Claim contents of a crossing for a session, by tokens: one-way functions of their digests, which
+/// no content can be fetched by
+/// ([`PageHasher::tokens`](rackferry_dedup_index::PageHasher::tokens)).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClaimRequest {
     /// The caller's number.
@@ -81,11 +82,11 @@ pub struct Forget {
 /// Undo all claims of a session that failed or was cancelled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Revoke {
-    /// The session.
     pub session: u64,
 }
 
-/// A VM of the sender's host is stopped: sessions of the receiver leave its source the way to other racks.
+/// A VM of the sender's host is stopped: sessions of the receiver leave its source the way to other
+/// racks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldBack {
     /// For how long at most, milliseconds; 0: it is over. Receivers have limits of their own.
@@ -230,7 +231,6 @@ impl Revoke {
         out.put_u64(self.session);
     }
 
-    /// Decodes.
     pub fn decode(payload: &[u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
         let session = r.u64()?;
@@ -245,7 +245,6 @@ impl HoldBack {
         out.put_u16(self.millis);
     }
 
-    /// Decodes.
     pub fn decode(payload: &[u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
         let millis = r.u16()?;

@@ -1,5 +1,5 @@
-//! Frames for reading pages from another agent's memory by RDMA. They have a connection of their own, which the reader
-//! opens ([`Role::Reader`](super::Role::Reader)); pages do not travel on it.
+//! Frames for reading pages from another agent's memory by RDMA. They have a connection of their
+//! own, which the reader opens ([`Role::Reader`](super::Role::Reader)); pages do not travel on it.
 //!
 //! ```text
 //! RdmaOffer  ->            the queue pair that READs come from
@@ -9,7 +9,8 @@
 //! LeaseEnd   ->            the READs are done
 //! ```
 //!
-//! What the values of an end mean to a device, and which of them can be, is the verbs' matter; here only lengths count.
+//! What the values of an end mean to a device, and which of them can be, is the verbs' matter; here
+//! only lengths count.
 
 use super::neighbour::count;
 use super::{Digest, FrameError, MAX_FETCH_DIGESTS, Put, Reader};
@@ -75,7 +76,8 @@ pub enum LeaseAnswer {
     Pending,
     /// It is not here, and no session brings it.
     Absent,
-    /// Fetch it over the neighbour link: the arena has no room for it now, or the connection no queue pair.
+    /// Fetch it over the neighbour link: the arena has no room for it now, or the connection no
+    /// queue pair.
     Fetch,
 }
 
@@ -114,7 +116,6 @@ impl RdmaOffer {
         put_end(&self.end, out);
     }
 
-    /// Decodes.
     pub fn decode(payload: &[u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
         let offer = Self { request: r.u64()?, end: end(&mut r)? };

@@ -21,13 +21,15 @@ pub enum FromSource {
     RamStart(Vec<u8>),
     /// Nothing after this concerns RAM.
     RamEnd,
-    /// Everything after this is QEMU's stream as it is, RAM records included. `last` is the block and number of the
-    /// page that QEMU sent last (its records may continue in that block), none if it sent none.
+    /// Everything after this is QEMU's stream as it is, RAM records included. `last` is the block
+    /// and number of the page that QEMU sent last (its records may continue in that block), none if
+    /// it sent none.
     Fallback {
         /// Block and page.
         last: Option<(u16, u32)>,
     },
-    /// A question about contents that are to be sent; only if the greeting has said that there will be some.
+    /// A question about contents that are to be sent; only if the greeting has said that there will
+    /// be some.
     Ask(Ask),
     /// The VM may run at the target.
     Go,
@@ -61,7 +63,8 @@ pub struct Ack {
     pub received: u64,
     /// Batches whose pages are all in place.
     pub resolved: Vec<u64>,
-    /// How long the target has waited for frames since the session began. Only between agents that have agreed upon it.
+    /// How long the target has waited for frames since the session began. Only between agents that
+    /// have agreed upon it.
     pub waited: Option<Duration>,
 }
 

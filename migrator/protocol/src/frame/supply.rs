@@ -12,8 +12,8 @@ pub struct SupplyView<'a> {
     pub data: &'a [u8],
 }
 
-/// Appends everything but the data of a supply to `out`: flags `u8`, three zero bytes, entries `u32`, bytes of
-/// data `u32`, then batch `u64` and reference index `u32` of each entry.
+/// Appends everything but the data of a supply to `out`: flags `u8`, three zero bytes, entries
+/// `u32`, bytes of data `u32`, then batch `u64` and reference index `u32` of each entry.
 pub fn encode_supply(lost: &[Lost], zstd: bool, data_len: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(&[zstd.into(), 0, 0, 0]);
     out.put_u32(lost.len() as u32);

@@ -48,12 +48,10 @@ impl<'a> Reader<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// A digest.
     pub fn digest(&mut self) -> Result<Digest, FrameError> {
         self.array().map(Digest)
     }
 
-    /// A holder.
     pub fn holder(&mut self) -> Result<Holder, FrameError> {
         Ok(Holder { host: self.u32()?, session: self.u64()? })
     }
@@ -101,7 +99,6 @@ pub trait Put {
     fn put_u32(&mut self, v: u32);
     /// Eight bytes, little endian.
     fn put_u64(&mut self, v: u64);
-    /// A holder.
     fn put_holder(&mut self, holder: Holder);
     /// A `u16` length and the bytes of `text`, cut at a character boundary if longer than 65,535.
     fn put_text(&mut self, text: &str);

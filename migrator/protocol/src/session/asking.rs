@@ -1,8 +1,9 @@
 //! Selection of the contents to ask the target about.
 //!
-//! A question costs 16 bytes a page and a wait of a round trip behind what is under way; a content that the target rack
-//! has saves some hundred times the bytes. So a session asks about every page as long as that pays, and about one page in
-//! [`SAMPLE`] otherwise: then nothing waits for the answers, which only say whether to ask about every page again.
+//! A question costs 16 bytes a page and a wait of a round trip behind what is under way; a content
+//! that the target rack has saves some hundred times the bytes. So a session asks about every page
+//! as long as that pays, and about one page in [`SAMPLE`] otherwise: then nothing waits for the
+//! answers, which only say whether to ask about every page again.
 
 /// One page in so many is asked about while asking does not pay.
 pub const SAMPLE: usize = 16;
@@ -13,11 +14,12 @@ const START: i64 = 1024;
 /// Questions that one content which is there pays for.
 const WORTH: i64 = 64;
 
-/// Pages asked about for nothing, at most, after any number of contents were there: 16 MiB of memory of its own between
-/// pages of a known image.
+/// Pages asked about for nothing, at most, after any number of contents were there: 16 MiB of
+/// memory of its own between pages of a known image.
 const CREDIT_MAX: i64 = 4096;
 
-/// Whether asking pays. The bytes of questions beyond samples stay below 16 KiB and 1 KiB for each content that was there.
+/// Whether asking pays. The bytes of questions beyond samples stay below 16 KiB and 1 KiB for each
+/// content that was there.
 #[derive(Debug)]
 pub struct Asking {
     credit: i64,

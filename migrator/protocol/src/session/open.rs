@@ -1,21 +1,23 @@
-//! Unresolved references at the target, as known to the source, and the decision to send their contents without being asked.
+//! Unresolved references at the target, as known to the source, and the decision to send their
+//! contents without being asked.
 //!
-//! A running VM's references may wait for a holder: that costs nothing but a buffer. A VM that is about to stop, or has
-//! stopped, must not wait for a neighbour of its target. So from its switchover slot on, until QEMU may stop it, a batch
-//! that stays open is supplied after [`OPEN_LIMIT`]; once the VM is stopped, as soon as it is known to be open.
+//! A running VM's references may wait for a holder: that costs nothing but a buffer. A VM that is
+//! about to stop, or has stopped, must not wait for a neighbour of its target. So from its
+//! switchover slot on, until QEMU may stop it, a batch that stays open is supplied after
+//! [`OPEN_LIMIT`]; once the VM is stopped, as soon as it is known to be open.
 //!
-//! A batch is open from the ack that says it was received and does not say it is resolved: what the target host has
-//! itself is resolved by then. Times are those since the session began.
+//! A batch is open from the ack that says it was received and does not say it is resolved: what the
+//! target host has itself is resolved by then. Times are those since the session began.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A VM is not stopped while references are open for longer, and then their contents are supplied: several round trips
-/// in a rack, and a small part of any stop.
+/// A VM is not stopped while references are open for longer, and then their contents are supplied:
+/// several round trips in a rack, and a small part of any stop.
 pub const OPEN_LIMIT: Duration = Duration::from_millis(5);
 
-/// So long the stop is put off for what was supplied to arrive. What is open then is waited for at the end of memory, as
-/// every reference is.
+/// So long the stop is put off for what was supplied to arrive. What is open then is waited for at
+/// the end of memory, as every reference is.
 pub const SETTLE_LIMIT: Duration = Duration::from_millis(500);
 
 /// How near the VM's stop is.
@@ -26,7 +28,6 @@ pub enum Hurry {
     None,
     /// It holds its switchover slot.
     StopsSoon,
-    /// It is stopped.
     Stopped,
 }
 
@@ -38,7 +39,8 @@ struct Batch {
     supplied: bool,
 }
 
-/// The batches of one source session that have references and are not resolved; bounded by the session's buffers.
+/// The batches of one source session that have references and are not resolved; bounded by the
+/// session's buffers.
 #[derive(Debug, Default)]
 pub struct Open {
     batches: BTreeMap<u64, Batch>,
@@ -139,8 +141,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the order of acks: no batch is supplied before it was received or after it was resolved, none twice,
-        /// none while the VM is only copied; and of a stopped VM, none that is open is left.
+        /// Whatever the order of acks: no batch is supplied before it was received or after it was
+        /// resolved, none twice, none while the VM is only copied; and of a stopped VM, none that
+        /// is open is left.
         #[test]
         fn what_is_open_at_the_stop_is_supplied_once(steps in prop::collection::vec(step(), 1..80)) {
             let mut open = Open::default();

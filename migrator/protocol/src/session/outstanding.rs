@@ -1,9 +1,9 @@
 //! References whose content has not arrived yet, and those overtaken by newer records.
 //!
-//! Records of one page must take effect in the order QEMU sent them. A reference is resolved later than it was
-//! received, so a newer record of the same page may arrive first: then the reference's content must not be
-//! placed any more. This table knows the newest record of every page that has a reference outstanding; it is
-//! bounded by the source's window.
+//! Records of one page must take effect in the order QEMU sent them. A reference is resolved later
+//! than it was received, so a newer record of the same page may arrive first: then the reference's
+//! content must not be placed any more. This table knows the newest record of every page that has a
+//! reference outstanding; it is bounded by the source's window.
 
 use hashbrown::HashMap;
 
@@ -34,7 +34,8 @@ pub struct Outstanding {
 }
 
 impl Outstanding {
-    /// A batch arrived, `references` of which cannot be placed at once. A batch without any is not entered.
+    /// A batch arrived, `references` of which cannot be placed at once. A batch without any is not
+    /// entered.
     pub fn open_batch(&mut self, seq: u64, references: u32) {
         if references > 0 {
             self.left.insert(seq, references);
@@ -47,8 +48,8 @@ impl Outstanding {
         self.newest.insert(page, reference);
     }
 
-    /// Records with content arrived for `count` pages from `first` on: whatever is outstanding for them is overtaken.
-    /// Cheap when nothing is outstanding at all.
+    /// Records with content arrived for `count` pages from `first` on: whatever is outstanding for
+    /// them is overtaken. Cheap when nothing is outstanding at all.
     pub fn overtake(&mut self, first: PageId, count: u32) {
         if !self.newest.is_empty() {
             let PageId { block, page } = first;
@@ -58,8 +59,8 @@ impl Outstanding {
         }
     }
 
-    /// The content of a reference is here. True if it must be placed, false if a newer record has overtaken it.
-    /// It still counts as outstanding until [`Self::settle`].
+    /// The content of a reference is here. True if it must be placed, false if a newer record has
+    /// overtaken it. It still counts as outstanding until [`Self::settle`].
     pub fn is_newest(&self, page: PageId, reference: ReferenceId) -> bool {
         self.newest.get(&page) == Some(&reference)
     }
@@ -110,7 +111,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the order of arrival and resolution, memory ends as if every record had been applied in order.
+        /// Whatever the order of arrival and resolution, memory ends as if every record had been
+        /// applied in order.
         #[test]
         fn the_last_record_of_a_page_wins(
             records in prop::collection::vec((0u32..4, any::<bool>(), any::<u16>()), 1..60),

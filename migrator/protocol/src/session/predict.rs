@@ -1,9 +1,10 @@
 //! Forecast of the last pass, for the decision to stop the VM.
 //!
-//! QEMU forecasts from the bytes it hands to our socket, which knows nothing of references, of compression or of
-//! other VMs on the link. The session sees all of it: the forecast is what is still queued, plus the dirty memory at
-//! the share of it that had to cross as content lately, over what the link carries for this session, plus the
-//! device state and the messages of the switchover.
+//! QEMU forecasts from the bytes it hands to our socket, which knows nothing of references, of
+//! compression or of other VMs on the link. The session sees all of it: the forecast is what is
+//! still queued, plus the dirty memory at the share of it that had to cross as content lately, over
+//! what the link carries for this session, plus the device state and the messages of the
+//! switchover.
 
 /// Everything the forecast needs, from QEMU and from the session's counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -23,8 +24,8 @@ pub struct Sample {
 /// Device state, loading it, and the messages of the switchover.
 const FIXED_MS: f64 = 8.0;
 
-/// A forecast must not be better than this share of the last pass crossing as content: the dirty pages of a last pass
-/// are mostly new content, whatever the passes before were.
+/// A forecast must not be better than this share of the last pass crossing as content: the dirty
+/// pages of a last pass are mostly new content, whatever the passes before were.
 const WIRE_RATIO_FLOOR: f64 = 0.3;
 
 /// What is assumed of a host that was not measured, guest bytes per second.
@@ -41,8 +42,9 @@ pub fn stop_ms(s: &Sample) -> u32 {
     (FIXED_MS + link_ms.max(local_ms)).min(f64::from(u32::MAX)) as u32
 }
 
-/// Guest bytes per second at which a last pass goes at least; 0 if nothing is known of the link. No share of content
-/// that crossed lately counts here: the pages of a stopped VM are sent as they are, without claims.
+/// Guest bytes per second at which a last pass goes at least; 0 if nothing is known of the link. No
+/// share of content that crossed lately counts here: the pages of a stopped VM are sent as they
+/// are, without claims.
 pub fn last_pass_rate(s: &Sample) -> u64 {
     s.link_rate.max(0.0).min(s.local_rate.max(LOCAL_RATE_LEAST)) as u64
 }
@@ -53,8 +55,8 @@ impl Sample {
     }
 }
 
-/// Does a forecast fit into a limit? Half of that is kept for what no forecast knows. `u32::MAX` is no limit, and a
-/// forecast of `u32::MAX` is none.
+/// Does a forecast fit into a limit? Half of that is kept for what no forecast knows. `u32::MAX` is
+/// no limit, and a forecast of `u32::MAX` is none.
 pub fn fits(stop_ms: u32, limit_ms: u32) -> bool {
     stop_ms != u32::MAX && (limit_ms == u32::MAX || stop_ms <= limit_ms / 2)
 }

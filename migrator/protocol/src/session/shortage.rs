@@ -1,7 +1,9 @@
-//! Whether the link is what a session waits for. Only then is it worth the cores' time to make pages smaller.
+//! Whether the link is what a session waits for. Only then is it worth the cores' time to make
+//! pages smaller.
 //!
-//! Asked for each batch: it is compressed if the link would take longer for its pages than the free cores take to compress them. A
-//! link that others fill as well takes longer, so their shares are left to them; so does a session's limit.
+//! Asked for each batch: it is compressed if the link would take longer for its pages than the free
+//! cores take to compress them. A link that others fill as well takes longer, so their shares are
+//! left to them; so does a session's limit.
 
 use std::time::Duration;
 
@@ -9,13 +11,16 @@ use std::time::Duration;
 const PACKING: f64 = 20e-6;
 /// Part of the latest measurement in what is expected of the next one.
 const SMOOTHING: f64 = 0.1;
-/// The same if the link was waited for less than before. Compressed batches may not fill it; whole pages still would.
+/// The same if the link was waited for less than before. Compressed batches may not fill it; whole
+/// pages still would.
 const CALMING: f64 = 0.003;
 /// So many measurements of the link count alike at first: a first long wait is soon forgotten, too.
 const FIRST: u32 = 10;
-/// A measurement counts as so many times what was expected at most: one that was long for another reason is soon forgotten.
+/// A measurement counts as so many times what was expected at most: one that was long for another
+/// reason is soon forgotten.
 const MOST: f64 = 4.0;
-/// Part of [`PACKING`] in what is expected while nothing is compressed, for each measurement of the link.
+/// Part of [`PACKING`] in what is expected while nothing is compressed, for each measurement of the
+/// link.
 const FORGETTING: f64 = 0.02;
 /// Bytes for which the link is measured at a time: fewer fit into the socket.
 const MEASURED: usize = 256 << 10;
@@ -73,8 +78,8 @@ impl Shortage {
         (self.sent, self.waited) = (0, Duration::ZERO);
     }
 
-    /// The link is short beside so many free cores. So is one of which nothing is known. `target_waits`: part of its time that the
-    /// target waits for frames; none if it does not say.
+    /// The link is short beside so many free cores. So is one of which nothing is known.
+    /// `target_waits`: part of its time that the target waits for frames; none if it does not say.
     pub fn is_short(&self, cores: usize, target_waits: Option<f64>) -> bool {
         let is_link = target_waits.is_none_or(|part| part >= WAITS_LEAST);
         let packing = self.packing / cores.max(1) as f64;
@@ -82,8 +87,9 @@ impl Shortage {
     }
 }
 
-/// How many times the bytes of compressed pages a link of so many bytes per second has room for, by what is expected of hosts. 1 if
-/// it is short; on faster ones sessions compress fewer pages, but send none more slowly for that.
+/// How many times the bytes of compressed pages a link of so many bytes per second has room for, by
+/// what is expected of hosts. 1 if it is short; on faster ones sessions compress fewer pages, but
+/// send none more slowly for that.
 pub fn room(rate: f64) -> f64 {
     (rate * PACKING / PAGE).max(1.0)
 }
@@ -120,9 +126,10 @@ mod tests {
     /// Pages of a batch.
     const BATCH: usize = 256;
 
-    /// The part of 3000 batches that is compressed, to a third, on the way over a link of `rate` bytes per second. A core makes them
-    /// one after the other, and the link is waited for if it takes longer than that. Each batch has `pages`, and another core may
-    /// hold one of a hundred up.
+    /// The part of 3000 batches that is compressed, to a third, on the way over a link of `rate`
+    /// bytes per second. A core makes them one after the other, and the link is waited for if it
+    /// takes longer than that. Each batch has `pages`, and another core may hold one of a hundred
+    /// up.
     fn compressed(rate: f64, pages: usize, target_waits: Option<f64>) -> f64 {
         let (mut shortage, mut packed) = (Shortage::default(), 0);
         for number in 0..3000 {
@@ -180,7 +187,8 @@ mod tests {
         assert!((waiting.part().unwrap() - 0.1).abs() < 1e-9);
     }
 
-    /// The link is free. The first write was held back for 150 ms, as other VMs were stopped, or the link had to be found out.
+    /// The link is free. The first write was held back for 150 ms, as other VMs were stopped, or
+    /// the link had to be found out.
     #[test]
     fn a_first_long_wait_does_not_decide_for_hundreds_of_batches() {
         let (mut shortage, mut packed) = (Shortage::default(), 0);

@@ -1,40 +1,47 @@
 //! Conditions for stopping the VM, and the time-out of its switchover.
 //!
-//! One look at QEMU and the link follows another. Each is a forecast of the stop, which [`Convergence`] judges; the
-//! verdict is an event for the [`Source`](super::source::Source) machine, and what QEMU is to be told.
+//! One look at QEMU and the link follows another. Each is a forecast of the stop, which
+//! [`Convergence`] judges; the verdict is an event for the [`Source`](super::source::Source)
+//! machine, and what QEMU is to be told.
 
 use std::time::Duration;
 
 use super::convergence::{Advice, Convergence, Disruption, Look, UNBOUNDED_MS};
 use super::source::{Event, Phase};
 
-/// The source waits this long for the coordinator's decision, with the VM stopped, before it takes the move back.
+/// The source waits this long for the coordinator's decision, with the VM stopped, before it takes
+/// the move back.
 pub const DECISION_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// A stopped VM that the target has not loaded by then goes on at the source: ten times what the worst of its last passes
-/// may take, and short enough for its clients' connections to survive a cut link.
+/// A stopped VM that the target has not loaded by then goes on at the source: ten times what the
+/// worst of its last passes may take, and short enough for its clients' connections to survive a
+/// cut link.
 pub const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same in verify mode at most: there the target hashes the whole memory before it says that it has loaded.
+/// The same in verify mode at most: there the target hashes the whole memory before it says that it
+/// has loaded.
 pub const LOAD_TIMEOUT_VERIFY: Duration = Duration::from_secs(60);
 
 /// Memory that a target hashes in a second at least, on a host that is busy with much else, bytes.
 const HASHED_LEAST: u64 = 32 << 20;
 
-/// A VM whose stop has no limit is waited for this many times its forecast, which may be off by as much when the link is shared.
+/// A VM whose stop has no limit is waited for this many times its forecast, which may be off by as
+/// much when the link is shared.
 pub const LOAD_FORECASTS: u32 = 4;
 
-/// But never longer than this: after two minutes no client's connection to the VM is left to be saved.
+/// But never longer than this: after two minutes no client's connection to the VM is left to be
+/// saved.
 pub const LOAD_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// A rest that is never worth another pass, bytes.
 pub const REST_LEAST: u64 = 64 << 10;
 
-/// The part of the VM's limit that its last pages may take. Never all of it: commit, load and start need theirs. A limit
-/// that was raised is given to the pages alone.
+/// The part of the VM's limit that its last pages may take. Never all of it: commit, load and start
+/// need theirs. A limit that was raised is given to the pages alone.
 ///
-/// It begins small and grows while the VM runs on: one more pass leaves an idle guest next to nothing to send while it is stopped,
-/// and a busy one is not stopped later for it than its clients would notice.
+/// It begins small and grows while the VM runs on: one more pass leaves an idle guest next to
+/// nothing to send while it is stopped, and a busy one is not stopped later for it than its clients
+/// would notice.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Share {
     /// A 64th.
@@ -44,12 +51,12 @@ pub enum Share {
     Little,
     /// A quarter: device state and messages usually take more.
     Quarter,
-    /// Half.
     Half,
 }
 
 impl Share {
-    /// The next larger one, and after how long a VM that still runs gets it. QEMU takes up a change within 100 ms.
+    /// The next larger one, and after how long a VM that still runs gets it. QEMU takes up a change
+    /// within 100 ms.
     pub const fn next(self) -> Option<(Duration, Self)> {
         match self {
             Self::Least => Some((Duration::from_millis(150), Self::Little)),
@@ -170,7 +177,8 @@ impl Stop {
         if self.limit_ms() > self.wanted_ms { limit } else { share.of(limit).max(1) }
     }
 
-    /// What may be left to send when the VM is stopped, bytes of its memory, by the rate of the latest look.
+    /// What may be left to send when the VM is stopped, bytes of its memory, by the rate of the
+    /// latest look.
     pub fn rest_bytes(&self, share: Share, memory_bytes: u64) -> u64 {
         if self.limit_ms() == UNBOUNDED_MS {
             return memory_bytes;
@@ -179,14 +187,16 @@ impl Stop {
         bytes.clamp(REST_LEAST, memory_bytes.max(REST_LEAST))
     }
 
-    /// How long a VM that is stopped now may take to be loaded, if the target hashes so many bytes first.
+    /// How long a VM that is stopped now may take to be loaded, if the target hashes so many bytes
+    /// first.
     pub fn load_timeout(&self, hashed_bytes: u64) -> Duration {
         let hashed = Duration::from_secs(hashed_bytes.div_ceil(HASHED_LEAST));
         let least = (LOAD_TIMEOUT + hashed).min(LOAD_TIMEOUT_VERIFY);
         if self.limit_ms() != UNBOUNDED_MS {
             return least;
         }
-        // Not the latest forecast: near the end of a pass it knows nothing of what was written since the pass began.
+        // Not the latest forecast: near the end of a pass it knows nothing of what was written
+        // since the pass began.
         let forecast = Duration::from_millis(self.longest_ms.into());
         least.max((forecast * LOAD_FORECASTS).min(LOAD_TIMEOUT_MAX))
     }

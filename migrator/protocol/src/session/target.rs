@@ -1,20 +1,23 @@
 //! State machine of the target: receive, load, wait for ownership, run.
 //!
-//! While it receives, the source can run by itself, so a lost source means: kill the incoming QEMU. Once it has
-//! loaded, a lost source means nothing is known, so the VM stays paused until the coordinator says what its log
-//! says. It runs only on [`Event::Go`], which the source or the coordinator sends after the commit.
+//! While it receives, the source can run by itself, so a lost source means: kill the incoming QEMU.
+//! Once it has loaded, a lost source means nothing is known, so the VM stays paused until the
+//! coordinator says what its log says. It runs only on [`Event::Go`], which the source or the
+//! coordinator sends after the commit.
 //!
-//! Before it lets the guest run it writes that down, durably: a copy that is found dead later either never ran, and its
-//! source may go on, or may have run, and its source's memory is old. The write begins as soon as everything is loaded, so
-//! that it is usually done when Go comes.
+//! Before it lets the guest run it writes that down, durably: a copy that is found dead later
+//! either never ran, and its source may go on, or may have run, and its source's memory is old. The
+//! write begins as soon as everything is loaded, so that it is usually done when Go comes.
 //!
-//! Verify mode hashes guest memory before QEMU gets the state of devices: loading that writes to guest memory (KVM puts
-//! the wall clock there when its register is set), and the two sides would differ although every page came whole.
+//! Verify mode hashes guest memory before QEMU gets the state of devices: loading that writes to
+//! guest memory (KVM puts the wall clock there when its register is set), and the two sides would
+//! differ although every page came whole.
 
 /// What the session is told.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// All guest memory is in place, and the state of devices is held back from QEMU until [`Effect::PassOn`].
+    /// All guest memory is in place, and the state of devices is held back from QEMU until
+    /// [`Effect::PassOn`].
     Placed,
     /// The target QEMU sent SHUT(0) and is paused.
     QemuLoaded,
@@ -68,7 +71,8 @@ pub enum Phase {
     Receiving,
     /// Verify mode: the own digest is awaited, and QEMU has not got the state of devices.
     Hashing,
-    /// Verify mode: the own digest is awaited, and QEMU has loaded everything: it read the pages itself.
+    /// Verify mode: the own digest is awaited, and QEMU has loaded everything: it read the pages
+    /// itself.
     HashingLoaded,
     /// Paused with everything loaded; ownership is elsewhere.
     Loaded,
@@ -162,14 +166,16 @@ impl Target {
                 let why = format!("connection to the source lost: {why}");
                 out.extend([Effect::Discard(why), Effect::Finish]);
             }
-            // Loaded, and the session does not know which host owns the VM: leave it paused, the coordinator asks.
+            // Loaded, and the session does not know which host owns the VM: leave it paused, the
+            // coordinator asks.
             Event::PeerLost(_) if phase == Phase::Loaded => out.push(Effect::Finish),
             // It was never let run: the source may go on.
             Event::QemuFailed(why) if phase != Phase::Resuming => {
                 let why = format!("the target QEMU failed in phase {phase:?}: {why}");
                 discard(why, out);
             }
-            // It may be the VM's only copy by now: the coordinator says what becomes of it, and has it tried again.
+            // It may be the VM's only copy by now: the coordinator says what becomes of it, and has
+            // it tried again.
             Event::NotWritten(why) if matches!(phase, Phase::Loaded | Phase::Going) => {
                 let why = format!("cannot write down that the VM may run here: {why}");
                 out.extend([Effect::SendAbort(why), Effect::Finish]);
@@ -222,7 +228,8 @@ mod tests {
         assert_eq!(out[2..], [Effect::Resume]);
     }
 
-    /// It has not run. One that died lets its source go on; one that lives may be the only copy by now.
+    /// It has not run. One that died lets its source go on; one that lives may be the only copy by
+    /// now.
     #[test]
     fn a_copy_that_was_not_written_down_is_left_and_one_that_died_is_discarded() {
         for before in [&[Event::QemuLoaded][..], &[Event::QemuLoaded, Event::Go]] {

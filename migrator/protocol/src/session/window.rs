@@ -1,9 +1,9 @@
 //! Flow control: the bytes of one session that may be in flight on the core link.
 //!
-//! QEMU judges whether a VM can be stopped by the rate at which it gets rid of bytes; a long queue behind it
-//! makes that a lie (a bottomless one turned a 300 ms limit into 5.4 s). So the queue is kept at about
-//! [`DELAY_GOAL_US`] of what the link really carries for this session: the window grows while batches arrive sooner
-//! than that and shrinks when they arrive later.
+//! QEMU judges whether a VM can be stopped by the rate at which it gets rid of bytes; a long queue
+//! behind it makes that a lie (a bottomless one turned a 300 ms limit into 5.4 s). So the queue is
+//! kept at about [`DELAY_GOAL_US`] of what the link really carries for this session: the window
+//! grows while batches arrive sooner than that and shrinks when they arrive later.
 
 /// Smallest window: two small batches, so that the pipeline never runs dry.
 pub const MIN_BYTES: usize = 128 << 10;

@@ -30,7 +30,8 @@ impl Block {
         (self.used_length / PAGE_SIZE as u64) as u32
     }
 
-    /// Whether this is the memory with this name: machine types up to 3.1 name memory by the path of its object.
+    /// Whether this is the memory with this name: machine types up to 3.1 name memory by the path
+    /// of its object.
     pub fn is_named(&self, name: &str) -> bool {
         self.name.strip_prefix("/objects/").unwrap_or(&self.name) == name
     }
@@ -132,15 +133,11 @@ impl<'a> SectionHead<'a> {
 pub struct RamHead {
     /// The sender's number for the section, which all later parts of it repeat.
     pub section_id: u32,
-    /// The blocks.
     pub blocks: Blocks,
 }
 
 impl RamHead {
     /// Reads a complete head.
-    ///
-    /// # Errors
-    /// If it is not exactly one well-formed head within the limits.
     pub fn parse(head: &[u8]) -> Result<Self, StreamError> {
         let too_long = Malformed::Length { what: "memory section head", len: head.len() as u64 };
         let mut cursor = Cursor::new(head, 0);
@@ -214,9 +211,9 @@ pub(crate) fn read_name(cursor: &mut Cursor<'_>) -> Step<Box<str>> {
     }
 }
 
-/// A block's entry may end with its page size, and nothing says whether it does. It can be told all the
-/// same: names are never empty, so a first byte of zero cannot begin the next entry, and behind the
-/// last entry comes a record word, whose flags are never all clear.
+/// A block's entry may end with its page size, and nothing says whether it does. It can be told all
+/// the same: names are never empty, so a first byte of zero cannot begin the next entry, and behind
+/// the last entry comes a record word, whose flags are never all clear.
 fn read_page_size(cursor: &mut Cursor<'_>, last: bool, rest: Rest) -> Step<Option<u64>> {
     let present = match (last, rest) {
         (false, _) => cursor.peek_u8()? == 0,

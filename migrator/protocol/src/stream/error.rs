@@ -97,7 +97,6 @@ pub enum Refusal {
     TooMany {
         /// Of what there are too many.
         what: &'static str,
-        /// The limit.
         limit: usize,
     },
 }

@@ -7,10 +7,9 @@ use std::ops::Range;
 pub enum Item {
     /// Bytes to forward unchanged.
     Bytes {
-        /// Where they are.
         range: Range<usize>,
-        /// Whether a section (or command) is known to end with the last of them, so that something may be put
-        /// into the stream here. Never set once the stream is opaque.
+        /// Whether a section (or command) is known to end with the last of them, so that something
+        /// may be put into the stream here. Never set once the stream is opaque.
         boundary: bool,
     },
     /// The memory section starts; its blocks are known from now on.
@@ -40,8 +39,8 @@ pub enum Item {
     SectionEnd,
     /// Guest memory is complete. All that follows is [`Item::Bytes`].
     RamEnd,
-    /// Something unknown came up. All that follows is [`Item::Bytes`], to be forwarded unchanged, memory records
-    /// included. What was placed in memory so far must be in place before they are.
+    /// Something unknown came up. All that follows is [`Item::Bytes`], to be forwarded unchanged,
+    /// memory records included. What was placed in memory so far must be in place before they are.
     Fallback {
         /// What came up.
         reason: FallbackReason,

@@ -1,11 +1,12 @@
 //! Transcoder of QEMU's migration stream.
 //!
-//! [`StreamParser`] takes the stream of a source QEMU apart into pages and into bytes to pass on; [`StreamWriter`] makes
-//! a stream for a destination QEMU of them again, in which pages may be reordered or left out.
-//! [`return_path`] is the way back.
+//! [`StreamParser`] takes the stream of a source QEMU apart into pages and into bytes to pass on;
+//! [`StreamWriter`] makes a stream for a destination QEMU of them again, in which pages may be
+//! reordered or left out. [`return_path`] is the way back.
 //!
-//! Up to the end of guest memory every section has a known form or ends the parsing ([`Item::Fallback`]), and behind it
-//! everything is opaque. Of the device sections only one is read: [`StoredState`].
+//! Up to the end of guest memory every section has a known form or ends the parsing
+//! ([`Item::Fallback`]), and behind it everything is opaque. Of the device sections only one is
+//! read: [`StoredState`].
 
 mod blocks;
 mod error;

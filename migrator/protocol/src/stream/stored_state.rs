@@ -10,10 +10,12 @@ const SIZE: usize = 4;
 const TEXT: usize = 100;
 const SECTION: usize = HEAD.len() + SIZE + TEXT;
 
-/// Finds the run state that a source QEMU stores in its stream, behind the end of guest memory. It is stored before QEMU
-/// stops the VM, so it tells a VM that ran until then from one that others had stopped.
+/// Finds the run state that a source QEMU stores in its stream, behind the end of guest memory. It
+/// is stored before QEMU stops the VM, so it tells a VM that ran until then from one that others
+/// had stopped.
 ///
-/// A guest may have the same bytes in the state of a device. What it gains is that it does not move.
+/// A guest may have the same bytes in the state of a device. What it gains is that it does not
+/// move.
 #[derive(Clone, Debug, Default)]
 pub struct StoredState {
     /// The last bytes, in which a section may have begun.
@@ -21,7 +23,8 @@ pub struct StoredState {
 }
 
 impl StoredState {
-    /// Takes the next bytes. Gives the run states whose sections end in them, by QEMU's names: one in a whole stream.
+    /// Takes the next bytes. Gives the run states whose sections end in them, by QEMU's names: one
+    /// in a whole stream.
     pub fn push(&mut self, bytes: &[u8]) -> Vec<String> {
         let mut seam = std::mem::take(&mut self.tail);
         seam.extend_from_slice(&bytes[..bytes.len().min(SECTION - 1)]);
@@ -34,7 +37,8 @@ impl StoredState {
 
 /// All complete sections in `bytes`.
 fn sections(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    // Devices may have much to say, and the VM is stopped: one byte in as many as the name has is looked at first.
+    // Devices may have much to say, and the VM is stopped: one byte in as many as the name has is
+    // looked at first.
     let looked_at = (NAME - 1..bytes.len()).step_by(NAME);
     let near = looked_at.filter(|at| HEAD[..NAME].contains(&bytes[*at]));
     let begins = near.flat_map(|at| at + 1 - NAME..=at);

@@ -8,7 +8,8 @@ use super::wire::{
     SECTION_COMMAND, SECTION_END, SECTION_FOOTER, SECTION_PART,
 };
 
-/// Pages that are kept until the source's section ends: more than the window of a session has references.
+/// Pages that are kept until the source's section ends: more than the window of a session has
+/// references.
 pub const LATE_PAGES_MAX: usize = 8192;
 
 /// Makes a stream for a destination QEMU. Every call appends to `out`.
@@ -27,7 +28,8 @@ pub struct StreamWriter {
     open: bool,
     /// Whether what was written ends between sections.
     boundary: bool,
-    /// Pages that came in the midst of a section of the source's, in their order; written when it ends.
+    /// Pages that came in the midst of a section of the source's, in their order; written when it
+    /// ends.
     late: Vec<(PageId, Box<[u8; PAGE_SIZE]>)>,
 }
 
@@ -82,8 +84,8 @@ impl StreamWriter {
         &self.blocks
     }
 
-    /// Forwards bytes of the source. `boundary` tells that the source's section ends with them, as in
-    /// [`Item::Bytes`](super::Item::Bytes).
+    /// Forwards bytes of the source. `boundary` tells that the source's section ends with them, as
+    /// in [`Item::Bytes`](super::Item::Bytes).
     pub fn forward(&mut self, bytes: &[u8], boundary: bool, out: &mut Vec<u8>) {
         self.flush_section(out);
         out.extend_from_slice(bytes);
@@ -99,9 +101,6 @@ impl StreamWriter {
     }
 
     /// Starts the memory section with the source's head of it; returns the blocks it lists.
-    ///
-    /// # Errors
-    /// If the head is malformed or not the first.
     pub fn ram_start(&mut self, head: &[u8], out: &mut Vec<u8>) -> Result<&Blocks, WriteError> {
         if self.phase != Phase::Setup {
             return Err(WriteError::SecondStart);
@@ -115,11 +114,12 @@ impl StreamWriter {
         Ok(&self.blocks)
     }
 
-    /// Writes a page; in the midst of a section of the source's (of VFIO, of a dirty bitmap) it is kept until that ends: a
-    /// reference may be resolved at any time.
+    /// Writes a page; in the midst of a section of the source's (of VFIO, of a dirty bitmap) it is
+    /// kept until that ends: a reference may be resolved at any time.
     ///
     /// # Errors
-    /// If there is no such page, the stream is not in its memory phase, or [`LATE_PAGES_MAX`] are kept already.
+    /// If there is no such page, the stream is not in its memory phase, or [`LATE_PAGES_MAX`] are
+    /// kept already.
     pub fn page(
         &mut self,
         block: u16,
@@ -142,7 +142,8 @@ impl StreamWriter {
     /// Writes a page of zeros.
     ///
     /// # Errors
-    /// If there is no such page, or the stream is not in its memory phase between the source's sections.
+    /// If there is no such page, or the stream is not in its memory phase between the source's
+    /// sections.
     pub fn zero(&mut self, block: u16, page: u32, out: &mut Vec<u8>) -> Result<(), WriteError> {
         self.record(PageId { block, page }, RAM_ZERO, out)?;
         out.push(0);
@@ -157,9 +158,6 @@ impl StreamWriter {
     }
 
     /// Ends the memory section. Only the source's bytes may follow.
-    ///
-    /// # Errors
-    /// If the stream is not in its memory phase between the source's sections.
     pub fn ram_end(&mut self, out: &mut Vec<u8>) -> Result<(), WriteError> {
         self.need_memory()?;
         self.flush_section(out);
@@ -170,18 +168,13 @@ impl StreamWriter {
     }
 
     /// Makes the destination open its return path, if the source does not do so itself.
-    ///
-    /// # Errors
-    /// If the stream is not between sections.
     pub fn inject_open_return_path(&mut self, out: &mut Vec<u8>) -> Result<(), WriteError> {
         self.command(COMMAND_OPEN_RETURN_PATH, &[], out)
     }
 
-    /// Makes the destination answer with a PONG of this value when it has loaded all that was written before.
-    /// The return path must be open. [`Barriers`](super::return_path::Barriers) has values for it.
-    ///
-    /// # Errors
-    /// If the stream is not between sections.
+    /// Makes the destination answer with a PONG of this value when it has loaded all that was
+    /// written before. The return path must be open. [`Barriers`](super::return_path::Barriers) has
+    /// values for it.
     pub fn inject_ping(&mut self, value: u32, out: &mut Vec<u8>) -> Result<(), WriteError> {
         self.command(COMMAND_PING, &value.to_be_bytes(), out)
     }
@@ -191,9 +184,10 @@ impl StreamWriter {
         last.is_some_and(|last| Some(last.block) != self.last)
     }
 
-    /// Prepares for the source's own records: they may continue in the block of the source's last page, so the
-    /// destination must have seen that block last. If it has not, that page is written once more, with `content`, which must be
-    /// its latest. Everything placed in memory must be in place before the bytes forwarded next.
+    /// Prepares for the source's own records: they may continue in the block of the source's last
+    /// page, so the destination must have seen that block last. If it has not, that page is written
+    /// once more, with `content`, which must be its latest. Everything placed in memory must be in
+    /// place before the bytes forwarded next.
     ///
     /// # Errors
     /// If the content is needed and missing, or the stream is not between sections.

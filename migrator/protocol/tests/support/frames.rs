@@ -1,5 +1,5 @@
-//! Properties of the frame decoder for any input, and valid frames to damage. Shared by the fuzz target and the tests over
-//! damaged frames.
+//! Properties of the frame decoder for any input, and valid frames to damage. Shared by the fuzz
+//! target and the tests over damaged frames.
 
 use rackferry_migrator_protocol::frame::{
     Ack, ArenaRegion, Ask, BatchHead, BatchView, Checksums, ClaimReply, ClaimRequest, Digest,
@@ -25,8 +25,8 @@ macro_rules! same_again {
     };
 }
 
-/// A whole frame: its header decides how the payload is read. No input may panic, and none may make a decoder believe in
-/// more than its bytes hold.
+/// A whole frame: its header decides how the payload is read. No input may panic, and none may make
+/// a decoder believe in more than its bytes hold.
 pub fn frame(data: &[u8]) {
     let Some((head, payload)) = data.split_first_chunk::<HEADER_LEN>() else { return };
     let Ok(header) = Header::decode(head) else { return };

@@ -1,4 +1,5 @@
-//! Properties of the stream parsers for any input. Shared by the fuzz targets and the tests over damaged captures.
+//! Properties of the stream parsers for any input. Shared by the fuzz targets and the tests over
+//! damaged captures.
 
 use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPath, ReturnPathParser};
 use rackferry_migrator_protocol::stream::{Item, StreamError, StreamParser};

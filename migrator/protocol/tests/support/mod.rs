@@ -103,8 +103,8 @@ impl Raw {
     }
 }
 
-/// What a destination has after loading a stream: latest content of each page by block name, and all
-/// bytes that are not memory.
+/// What a destination has after loading a stream: latest content of each page by block name, and
+/// all bytes that are not memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loaded {
     pub pages: BTreeMap<(String, u32), Box<[u8]>>,

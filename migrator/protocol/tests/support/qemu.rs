@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 
 pub type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Bytes of the guest's memory. No multiple of 256 KiB: QEMU 7.2 under TCG loses track of dirty pages in blocks that are
-/// (mended in 9.0 by "physmem: Fix migration dirty bitmap coherency with TCG memory access").
+/// Bytes of the guest's memory. No multiple of 256 KiB: QEMU 7.2 under TCG loses track of dirty
+/// pages in blocks that are (mended in 9.0 by "physmem: Fix migration dirty bitmap coherency with
+/// TCG memory access").
 pub const MEMORY: usize = (16 << 20) + (8 << 10);
 /// Where the guest's firmware covers its memory.
 pub const SHADOWED: std::ops::Range<usize> = 0xa_0000..0x10_0000;

@@ -80,7 +80,8 @@ impl Completions {
         unsafe { BorrowedFd::borrow_raw((*self.channel.0.as_ptr()).fd) }
     }
 
-    /// Asks for one notice when the next completion comes. One that came before is not noticed: poll after it.
+    /// Asks for one notice when the next completion comes. One that came before is not noticed:
+    /// poll after it.
     pub(crate) fn arm(&self) -> Result<(), RdmaError> {
         // SAFETY: the queue lives.
         match unsafe { ibv_req_notify_cq(self.raw(), 0) } {
@@ -100,7 +101,8 @@ impl Completions {
                 let error = io::Error::last_os_error();
                 return if error.kind() == io::ErrorKind::WouldBlock { Ok(()) } else { Err(error) };
             }
-            // SAFETY: the notice is of our queue, the only one of the channel; destroying the queue waits for this.
+            // SAFETY: the notice is of our queue, the only one of the channel; destroying the queue
+            // waits for this.
             unsafe { ibv_ack_cq_events(self.raw(), 1) };
         }
     }
@@ -113,8 +115,8 @@ impl Completions {
         let count = usize::try_from(count).map_err(|_| RdmaError::last("ibv_poll_cq"))?;
         completions.extend(taken.iter().take(count).map(|entry| {
             let entry = entry.as_ptr();
-            // SAFETY: the library filled the first `count` entries; of one that did not end well only number,
-            // status, vendor's code and queue pair, so no others are read.
+            // SAFETY: the library filled the first `count` entries; of one that did not end well
+            // only number, status, vendor's code and queue pair, so no others are read.
             unsafe {
                 Completion {
                     id: (*entry).wr_id,
@@ -129,8 +131,8 @@ impl Completions {
 
 impl Drop for Completions {
     fn drop(&mut self) {
-        // SAFETY: every queue pair that completes into the queue holds an `Arc` of it, so none is left; all notices
-        // were acknowledged where they were taken.
+        // SAFETY: every queue pair that completes into the queue holds an `Arc` of it, so none is
+        // left; all notices were acknowledged where they were taken.
         if unsafe { ibv_destroy_cq(self.raw()) } != 0 {
             tracing::warn!(device = self.context.name(), "ibv_destroy_cq failed");
         }

@@ -70,8 +70,8 @@ pub(crate) struct Context {
     name: String,
 }
 
-// SAFETY: the library lets every call be made from any thread, several at a time (libibverbs, "Thread safety"); the
-// struct behind the pointer is written by the library alone.
+// SAFETY: the library lets every call be made from any thread, several at a time (libibverbs,
+// "Thread safety"); the struct behind the pointer is written by the library alone.
 unsafe impl Send for Context {}
 // SAFETY: as above.
 unsafe impl Sync for Context {}
@@ -96,7 +96,8 @@ impl Context {
 
     /// Name of its node in `/dev/infiniband`.
     pub(crate) fn node(&self) -> String {
-        // SAFETY: an open context names its device, which lives as long; the name is a C string in it.
+        // SAFETY: an open context names its device, which lives as long; the name is a C string in
+        // it.
         let name = unsafe { CStr::from_ptr((*(*self.raw()).device).dev_name.as_ptr()) };
         name.to_string_lossy().into_owned()
     }
@@ -135,7 +136,8 @@ impl Context {
         unsafe { BorrowedFd::borrow_raw((*self.raw()).async_fd) }
     }
 
-    /// The next event of the device, by its number; none if the descriptor, which must not block, has none now.
+    /// The next event of the device, by its number; none if the descriptor, which must not block,
+    /// has none now.
     ///
     /// It is acknowledged at once: destroying a queue pair waits for that.
     pub(crate) fn next_event(&self) -> io::Result<Option<u32>> {
@@ -146,8 +148,8 @@ impl Context {
             let none = error.kind() == io::ErrorKind::WouldBlock;
             return if none { Ok(None) } else { Err(error) };
         }
-        // SAFETY: the call filled the field. It is read as a number, as the binding's type is a Rust enum, and a
-        // kernel newer than it may have numbers that it has not.
+        // SAFETY: the call filled the field. It is read as a number, as the binding's type is a
+        // Rust enum, and a kernel newer than it may have numbers that it has not.
         let number = unsafe { addr_of!((*event.as_ptr()).event_type).cast::<u32>().read() };
         // SAFETY: the event is what the library filled, and is acknowledged once.
         unsafe { ibv_ack_async_event(event.as_mut_ptr()) };

@@ -108,7 +108,8 @@ impl Mr {
 
     /// Makes the device forget the memory. If it does not, the memory must stay mapped for ever.
     pub(crate) fn release(self) -> Result<(), RdmaError> {
-        // SAFETY: the registration was not released before, as this takes it; domain and context live.
+        // SAFETY: the registration was not released before, as this takes it; domain and context
+        // live.
         match unsafe { ibv_dereg_mr(self.raw.as_ptr()) } {
             0 => Ok(()),
             errno => Err(RdmaError::number("ibv_dereg_mr", errno)),

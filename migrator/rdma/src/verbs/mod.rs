@@ -1,8 +1,8 @@
-//! Safe types over the verbs library. Callers must keep one promise, that of [`Qp::post`] and [`Mr::register`]: memory
-//! outlives the device's use of it.
+//! Safe types over the verbs library. Callers must keep one promise, that of [`Qp::post`] and
+//! [`Mr::register`]: memory outlives the device's use of it.
 //!
-//! Ownership is the library's own order, by `Arc`: context, then domain and completion queue, then registration and
-//! queue pair. So none can be destroyed before what lives in it.
+//! Ownership is the library's own order, by `Arc`: context, then domain and completion queue, then
+//! registration and queue pair. So none can be destroyed before what lives in it.
 #![allow(unsafe_code, reason = "the library is C")]
 
 mod completions;

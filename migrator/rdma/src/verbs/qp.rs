@@ -36,7 +36,6 @@ pub(crate) struct Local {
 /// A piece of our memory for a READ to land in.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
-    /// Where.
     pub start: NonNull<u8>,
     /// How long.
     pub bytes: u32,
@@ -44,7 +43,6 @@ pub(crate) struct Entry {
     pub lkey: u32,
 }
 
-/// One READ.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Read {
     /// What its completion is to carry.
@@ -64,7 +62,6 @@ pub(crate) struct Read {
 pub(crate) struct NotPosted {
     /// How many READs the device may have got all the same: from the first on.
     pub posted: usize,
-    /// Why.
     pub error: RdmaError,
 }
 
@@ -107,7 +104,6 @@ impl Qp {
         Ok(Self { raw, destroyed: false, _pd: Arc::clone(pd), completions })
     }
 
-    /// Its number.
     pub(crate) fn number(&self) -> u32 {
         // SAFETY: the queue pair lives, and its number does not change.
         unsafe { (*self.raw.as_ptr()).qp_num }
@@ -204,8 +200,8 @@ impl Qp {
     /// Posts READs in order. `entries` are those of all READs, one after the other.
     ///
     /// # Safety
-    /// Memory of the entries stays mapped, and is neither read nor written, until the device has let go of it: the
-    /// last READ's completion was polled, or this queue pair is destroyed.
+    /// Memory of the entries stays mapped, and is neither read nor written, until the device has
+    /// let go of it: the last READ's completion was polled, or this queue pair is destroyed.
     pub(crate) unsafe fn post(&self, reads: &[Read], entries: &[Entry]) -> Result<(), NotPosted> {
         debug_assert_eq!(reads.iter().map(|read| read.entries).sum::<usize>(), entries.len());
         let mut entries: Vec<ibv_sge> = entries
@@ -225,8 +221,8 @@ impl Qp {
             unsafe { (*first.add(at - 1)).next = first.add(at) };
         }
         let mut refused: *mut ibv_send_wr = none();
-        // SAFETY: the queue pair lives; requests and entries are read before the call returns; the memory that they
-        // name is the caller's promise.
+        // SAFETY: the queue pair lives; requests and entries are read before the call returns; the
+        // memory that they name is the caller's promise.
         let errno = unsafe { ibv_post_send(self.raw.as_ptr(), first, &raw mut refused) };
         if errno == 0 {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Tests with an RDMA device: Soft-RoCE in an emulated machine (Lab B), as kernels of build machines lack RDMA.
+//! Tests with an RDMA device: Soft-RoCE in an emulated machine (Lab B), as kernels of build
+//! machines lack RDMA.
 //!
 //! The tests of `inside` run there, one after the other; outside they pass without doing anything.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]

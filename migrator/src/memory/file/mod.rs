@@ -1,10 +1,11 @@
-//! Memory that the agent owns: a memfd. Guests that need shared memory or huge pages get one as a descriptor.
+//! Memory that the agent owns: a memfd. Guests that need shared memory or huge pages get one as a
+//! descriptor.
 //!
 //! Pages are reached in two ways, both safe to mix because they meet in the page cache: chunks that
 //! were populated are mapped (fastest); all others are read and written by `pread`/`pwrite`, which
-//! neither allocates a page for reading nor clears one that is about to be overwritten. Huge pages know
-//! no `pwrite` and are mapped when first written. Pages that are known to be there are read through a
-//! view of their chunk, which costs less than `pread` ([`MemoryFile::read_present`]).
+//! neither allocates a page for reading nor clears one that is about to be overwritten. Huge pages
+//! know no `pwrite` and are mapped when first written. Pages that are known to be there are read
+//! through a view of their chunk, which costs less than `pread` ([`MemoryFile::read_present`]).
 
 use std::fs::{self, File};
 use std::io;
@@ -28,7 +29,8 @@ use super::{MemoryError, PAGE_BYTES};
 
 /// Bytes mapped or reserved at a time; small enough that a thread holds up no other.
 const CHUNK_BYTES: u64 = 32 << 20;
-/// Memory of so many bytes is freed by a thread of its own: the kernel takes some 0.2 s for each GiB of small pages.
+/// Memory of so many bytes is freed by a thread of its own: the kernel takes some 0.2 s for each
+/// GiB of small pages.
 const FREED_ASIDE: u64 = 32 << 20;
 /// Statfs type of hugetlbfs.
 const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
@@ -43,7 +45,6 @@ pub enum HugePages {
 }
 
 impl HugePages {
-    /// Bytes of one.
     #[must_use]
     pub fn bytes(self) -> u64 {
         match self {
@@ -56,7 +57,8 @@ impl HugePages {
 /// How much is done ahead of the pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preallocate {
-    /// Memory is set aside, so that running out shows now: 0.13 s/GiB, placing then costs 0.25 s/GiB.
+    /// Memory is set aside, so that running out shows now: 0.13 s/GiB, placing then costs 0.25
+    /// s/GiB.
     Reserve,
     /// Memory is cleared and mapped as well: 0.7 s/GiB, placing then costs 0.13 s/GiB.
     Populate,
@@ -82,10 +84,8 @@ pub struct MemoryFile {
 }
 
 impl MemoryFile {
-    /// Makes zeroed memory whose size no process can change. Its `name` shows in `/proc/PID/fd` of every process that has it open.
-    ///
-    /// # Errors
-    /// Bad size, or the kernel refuses.
+    /// Makes zeroed memory whose size no process can change. Its `name` shows in `/proc/PID/fd` of
+    /// every process that has it open.
     pub fn create(name: &str, bytes: u64, huge: Option<HugePages>) -> Result<Self, MemoryError> {
         check_size(bytes, huge.map_or(PAGE_BYTES as u64, HugePages::bytes))?;
         let size = match huge {
@@ -99,22 +99,21 @@ impl MemoryFile {
         let fd = memfd_create(name, flags).map_err(|e| failed(e.into()))?;
         let file = File::from(fd);
         file.set_len(bytes).map_err(failed)?;
-        // A QEMU in foreign hands could shorten it, and kill with that every process that has it mapped.
+        // A QEMU in foreign hands could shorten it, and kill with that every process that has it
+        // mapped.
         let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL;
         fcntl_add_seals(&file, seals).map_err(|e| failed(e.into()))?;
         Self::new(file, name, false)
     }
 
     /// Takes memory that exists; what it holds is unknown.
-    ///
-    /// # Errors
-    /// It is not a file of whole pages.
     pub fn from_fd(name: &str, fd: OwnedFd) -> Result<Self, MemoryError> {
         Self::new(File::from(fd), name, true)
     }
 
-    /// Opens the memfd `name` of a running process: how an agent finds a VM's memory again. The process may be in foreign
-    /// hands, so memory of another size than `bytes` is not taken: what is kept of a memory grows with it.
+    /// Opens the memfd `name` of a running process: how an agent finds a VM's memory again. The
+    /// process may be in foreign hands, so memory of another size than `bytes` is not taken: what
+    /// is kept of a memory grows with it.
     ///
     /// # Errors
     /// There is none of that name and size, or it may not be opened.
@@ -197,9 +196,6 @@ impl MemoryFile {
     }
 
     /// Writes a whole page.
-    ///
-    /// # Errors
-    /// Outside of the memory, or the host is out of it.
     pub fn write_page(&self, page: u64, content: &[u8; PAGE_BYTES]) -> Result<(), MemoryError> {
         let offset = self.check(page, PAGE_BYTES)?;
         self.mark(page);
@@ -207,9 +203,6 @@ impl MemoryFile {
     }
 
     /// Writes whole pages from page `first` on.
-    ///
-    /// # Errors
-    /// As [`MemoryFile::write_page`].
     pub fn write_pages(&self, first: u64, content: &[[u8; PAGE_BYTES]]) -> Result<(), MemoryError> {
         let bytes = content.as_flattened();
         let offset = self.check(first, bytes.len())?;
@@ -218,9 +211,6 @@ impl MemoryFile {
     }
 
     /// Makes a page zero; free of cost if it is known to be.
-    ///
-    /// # Errors
-    /// As [`MemoryFile::write_page`].
     pub fn zero_page(&self, page: u64) -> Result<(), MemoryError> {
         const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
         let offset = self.check(page, PAGE_BYTES)?;
@@ -238,9 +228,6 @@ impl MemoryFile {
     }
 
     /// Gives the memory from byte `offset` on back to the host: it is zero afterwards.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn discard_from(&self, offset: u64) -> Result<(), MemoryError> {
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let rest = self.bytes.saturating_sub(offset);
@@ -251,37 +238,25 @@ impl MemoryFile {
     }
 
     /// Reads a whole page. Costs no memory, also where the guest never wrote.
-    ///
-    /// # Errors
-    /// Outside of the memory.
     pub fn read_page(&self, page: u64, into: &mut [u8; PAGE_BYTES]) -> Result<(), MemoryError> {
         self.read_pages(page, into)
     }
 
     /// Reads bytes from the start of page `first` on; `into` may end inside of a page.
-    ///
-    /// # Errors
-    /// Outside of the memory.
     pub fn read_pages(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         let offset = self.check(first, into.len())?;
         self.in_chunks(offset, into.len(), |at, range| self.read_at(at, &mut into[range]))
     }
 
-    /// As [`MemoryFile::read_pages`], and never through a mapping: what the guest has given back to the host (balloon, free
-    /// pages) stays there, and costs no huge page.
-    ///
-    /// # Errors
-    /// Outside of the memory.
+    /// As [`MemoryFile::read_pages`], and never through a mapping: what the guest has given back to
+    /// the host (balloon, free pages) stays there, and costs no huge page.
     pub fn read_stored(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         let offset = self.check(first, into.len())?;
         self.read_file(offset, into)
     }
 
-    /// As [`MemoryFile::read_pages`], faster, for pages that have been written: one that has not would take memory
-    /// from then on.
-    ///
-    /// # Errors
-    /// Outside of the memory.
+    /// As [`MemoryFile::read_pages`], faster, for pages that have been written: one that has not
+    /// would take memory from then on.
     pub fn read_present(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         let offset = self.check(first, into.len())?;
         self.in_chunks(offset, into.len(), |at, range| {
@@ -301,7 +276,8 @@ impl MemoryFile {
         })
     }
 
-    /// Calls `each` with every part of the range that lies in one chunk: its offset, and where it is in the range.
+    /// Calls `each` with every part of the range that lies in one chunk: its offset, and where it
+    /// is in the range.
     fn in_chunks(
         &self,
         offset: u64,
@@ -319,16 +295,14 @@ impl MemoryFile {
         Ok(())
     }
 
-    /// Sets memory aside for the whole guest. Blocks; see [`MemoryFile::preallocate_in_background`].
-    /// Pages keep their content.
-    ///
-    /// # Errors
-    /// The host is out of memory of this kind.
+    /// Sets memory aside for the whole guest. Blocks; see
+    /// [`MemoryFile::preallocate_in_background`]. Pages keep their content.
     pub fn preallocate(&self, how: Preallocate) -> Result<(), MemoryError> {
         (0..self.chunks.len()).try_for_each(|chunk| self.preallocate_chunk(chunk, how))
     }
 
-    /// [`MemoryFile::preallocate`] in a thread of its own, which ends early when the memory is dropped.
+    /// [`MemoryFile::preallocate`] in a thread of its own, which ends early when the memory is
+    /// dropped.
     pub fn preallocate_in_background(
         self: &Arc<Self>,
         how: Preallocate,
@@ -441,8 +415,8 @@ impl MemoryFile {
 }
 
 impl Drop for MemoryFile {
-    /// Whoever drops it last does not wait until it is free: that thread may have other VMs to serve. Huge pages are free at
-    /// once, and may be wanted at once.
+    /// Whoever drops it last does not wait until it is free: that thread may have other VMs to
+    /// serve. Huge pages are free at once, and may be wanted at once.
     fn drop(&mut self) {
         let parts = (mem::take(&mut self.chunks), mem::take(&mut self.views), self.file.take());
         if self.bytes >= FREED_ASIDE && !self.huge {
@@ -462,7 +436,8 @@ impl AsFd for MemoryFile {
     }
 }
 
-/// True only if nothing is stored there. The file's position is of no other use, so threads may fight for it.
+/// True only if nothing is stored there. The file's position is of no other use, so threads may
+/// fight for it.
 pub(super) fn is_hole(file: &File, offset: u64, bytes: u64) -> bool {
     match seek(file, SeekFrom::Data(offset)) {
         Ok(data) => data >= offset + bytes,

@@ -184,8 +184,8 @@ fn all_mappings_of_a_guest_share_one_descriptor() {
     assert_eq!(open.count(), 1);
 }
 
-/// A QEMU in foreign hands has memory of the name that an agent looks for, and shortens it: pages of a mapping beyond its
-/// end would kill the agent.
+/// A QEMU in foreign hands has memory of the name that an agent looks for, and shortens it: pages
+/// of a mapping beyond its end would kill the agent.
 #[test]
 fn memory_that_can_become_shorter_is_never_mapped() {
     let fd = memfd_create("rackferry-test", MemfdFlags::CLOEXEC).unwrap();

@@ -1,9 +1,11 @@
-//! Arena: verified copies of contents in memory of their own, so that reading them again needs no hash.
+//! Arena: verified copies of contents in memory of their own, so that reading them again needs no
+//! hash.
 //!
-//! There are two of them. One has contents that were written into a QEMU's stream and lie in no guest memory this host has
-//! mapped (ROMs, video memory, VMs whose memory belongs to QEMU): others refer to them all the same. The other one has
-//! contents that rack neighbours have leased, to read them by RDMA: the device that serves them hashes nothing, and guests
-//! write. So guest memory itself is never on offer to devices, and nothing else that no host has asked for by its digest.
+//! There are two of them. One has contents that were written into a QEMU's stream and lie in no
+//! guest memory this host has mapped (ROMs, video memory, VMs whose memory belongs to QEMU): others
+//! refer to them all the same. The other one has contents that rack neighbours have leased, to read
+//! them by RDMA: the device that serves them hashes nothing, and guests write. So guest memory
+//! itself is never on offer to devices, and nothing else that no host has asked for by its digest.
 
 mod book;
 
@@ -18,7 +20,8 @@ use book::{Book, Place};
 use super::store::{ContentStore, Found, StoreReader};
 use crate::memory::{MemoryError, MemoryFile};
 
-/// The arena that neighbours read among the memories that contents lie in: those of guests are numbered from 1.
+/// The arena that neighbours read among the memories that contents lie in: those of guests are
+/// numbered from 1.
 pub(super) const ARENA: u32 = 0;
 /// The one of contents that lie nowhere else.
 pub(super) const KEPT: u32 = u32::MAX;
@@ -65,7 +68,8 @@ pub struct ArenaUse {
 }
 
 impl Arena {
-    /// An arena of so many slots. Takes host memory only as it fills, unless a device has it registered.
+    /// An arena of so many slots. Takes host memory only as it fills, unless a device has it
+    /// registered.
     pub(super) fn new(name: &'static str, capacity: u32) -> Self {
         Self { name, capacity, open: RwLock::default() }
     }
@@ -113,7 +117,8 @@ impl Open {
         }
     }
 
-    /// The slot of a verified content, which is written there if it is not yet; none if all slots are leased.
+    /// The slot of a verified content, which is written there if it is not yet; none if all slots
+    /// are leased.
     fn put(
         &mut self,
         digest: Digest,
@@ -133,9 +138,6 @@ impl Open {
 
 impl ContentStore {
     /// Keeps copies of verified contents that lie in none of the memories, for a while.
-    ///
-    /// # Errors
-    /// The host is out of memory.
     pub fn keep(
         &self,
         digests: &[Digest],
@@ -150,9 +152,6 @@ impl ContentStore {
     }
 
     /// The arena's memory, for a device that serves reads of it.
-    ///
-    /// # Errors
-    /// The host is out of memory.
     pub fn arena_memory(&self) -> Result<Arc<MemoryFile>, MemoryError> {
         self.arena.write(|arena| Ok(arena.memory.clone()))
     }
@@ -168,8 +167,9 @@ impl ContentStore {
         }
     }
 
-    /// Keeps contents in slots of the arena until the lease ends, or [`LEASE`](crate::limits::LEASE) is over; appends what
-    /// becomes of each. A content that is not in the arena yet is copied there, and verified.
+    /// Keeps contents in slots of the arena until the lease ends, or
+    /// [`LEASE`](crate::limits::LEASE) is over; appends what becomes of each. A content that is not
+    /// in the arena yet is copied there, and verified.
     ///
     /// # Errors
     /// The host is out of memory: nothing is leased.
@@ -219,8 +219,8 @@ impl ContentStore {
         })
     }
 
-    /// A reader is done with a lease. `mismatches` are contents that it did not find in their slots: what is damaged is
-    /// not handed out again. Returns how many are.
+    /// A reader is done with a lease. `mismatches` are contents that it did not find in their
+    /// slots: what is damaged is not handed out again. Returns how many are.
     pub fn lease_ended(&self, hasher: &PageHasher, id: LeaseId, mismatches: &[Digest]) -> usize {
         let damaged = self.damaged(hasher, mismatches);
         self.arena.book(|book| {

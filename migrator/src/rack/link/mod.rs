@@ -1,8 +1,9 @@
 //! Connection to a rack neighbour: numbered requests, answers in any order, a deadline for each.
 //!
-//! One task owns the connection. It dials when it is first needed; requests wait meanwhile, but none longer than its
-//! deadline, which counts from the moment it was asked. Once the [`Breaker`] is open the connection is dropped, all
-//! requests are answered at once with nothing, and the task dials again in the background until it is greeted.
+//! One task owns the connection. It dials when it is first needed; requests wait meanwhile, but
+//! none longer than its deadline, which counts from the moment it was asked. Once the [`Breaker`]
+//! is open the connection is dropped, all requests are answered at once with nothing, and the task
+//! dials again in the background until it is greeted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +46,8 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// The answer; none as soon as it is known that there will be none, and at the deadline at the latest.
+    /// The answer; none as soon as it is known that there will be none, and at the deadline at the
+    /// latest.
     pub async fn answer(self) -> Option<Answer> {
         match timeout_at(self.deadline, self.answer).await {
             Ok(answer) => answer.ok(),
@@ -57,7 +59,8 @@ impl Pending {
     }
 }
 
-/// Handle of one neighbour; the connection is made when it is first needed and made again after it broke.
+/// Handle of one neighbour; the connection is made when it is first needed and made again after it
+/// broke.
 #[derive(Debug, Clone)]
 pub struct Link {
     requests: mpsc::Sender<Request>,
@@ -65,14 +68,15 @@ pub struct Link {
 }
 
 impl Link {
-    /// Starts the task that owns the connection to a neighbour. It ends when the last handle is dropped.
+    /// Starts the task that owns the connection to a neighbour. It ends when the last handle is
+    /// dropped.
     pub fn start(own_host: u32, neighbour: Member, tls: Option<Tls>) -> Self {
         let hello = Hello { host_id: own_host, role: Role::Neighbour };
         Self::with(hello, neighbour, tls, NEIGHBOUR_BACKOFF)
     }
 
-    /// The same for a connection that carries leases for READs. An agent that knows nothing of them refuses it, and is
-    /// not asked again soon.
+    /// The same for a connection that carries leases for READs. An agent that knows nothing of them
+    /// refuses it, and is not asked again soon.
     pub fn for_reads(own_host: u32, neighbour: Member, tls: Option<Tls>) -> Self {
         let hello = Hello { host_id: own_host, role: Role::Reader };
         Self::with(hello, neighbour, tls, READER_BACKOFF)
@@ -87,8 +91,9 @@ impl Link {
         Self { requests, breaker }
     }
 
-    /// Sends a request that is to be answered within `limit` from now on. Waits only while the queue to the neighbour
-    /// is full, and not beyond the limit; not at all for a neighbour that is known to be silent.
+    /// Sends a request that is to be answered within `limit` from now on. Waits only while the
+    /// queue to the neighbour is full, and not beyond the limit; not at all for a neighbour that is
+    /// known to be silent.
     pub async fn ask(&self, kind: Kind, number: u64, payload: Vec<u8>, limit: Duration) -> Pending {
         let (answer, receiver) = oneshot::channel();
         let sent = Instant::now();
@@ -160,8 +165,8 @@ impl Task {
         }
     }
 
-    /// Waits for `future`. What waits for a neighbour that turns out to be silent, and what is asked of it meanwhile,
-    /// is dropped at once, which tells its caller.
+    /// Waits for `future`. What waits for a neighbour that turns out to be silent, and what is
+    /// asked of it meanwhile, is dropped at once, which tells its caller.
     async fn meanwhile<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Unused> {
         tokio::pin!(future);
         tokio::select! {
@@ -176,8 +181,9 @@ impl Task {
         }
     }
 
-    /// Carries requests and answers until the connection breaks, the neighbour is silent, or all handles are gone.
-    /// Requests without an answer are dropped at the end, which tells every caller that waits.
+    /// Carries requests and answers until the connection breaks, the neighbour is silent, or all
+    /// handles are gone. Requests without an answer are dropped at the end, which tells every
+    /// caller that waits.
     async fn serve(&mut self, (reader, writer): Framed) {
         let (waiting, breaker) = (Waiting::default(), self.breaker.clone());
         tokio::select! {

@@ -111,8 +111,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         }
     }
 
-    /// From the moment at which the stream is read straight, claims are not waited for either; until then the session
-    /// holds back while other VMs are stopped.
+    /// From the moment at which the stream is read straight, claims are not waited for either;
+    /// until then the session holds back while other VMs are stopped.
     pub fn reading(self, reading: Arc<Reading>, priority: Arc<Priority>) -> Self {
         let yielding = priority.yielding();
         let writer = self.writer.around(|paced| paced.yielding(yielding, reading.clone()));
@@ -130,7 +130,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         Self { cores, ..self }
     }
 
-    /// Of pages that are similar to what other VMs have sent to the target it sends what differs. The target must know that.
+    /// Of pages that are similar to what other VMs have sent to the target it sends what differs.
+    /// The target must know that.
     pub fn with_similar(self, similar: Similar) -> Self {
         Self { similar: Some(similar), ..self }
     }
@@ -171,13 +172,15 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         Ok(())
     }
 
-    /// Another piece may be taken before all batches of earlier ones are sent: the cores are what they wait for, not the link.
+    /// Another piece may be taken before all batches of earlier ones are sent: the cores are what
+    /// they wait for, not the link.
     fn takes_more(&self) -> bool {
         self.packed.is_empty() || (self.packed.len() < PACKED_BATCHES && self.flow.has_room())
     }
 
-    /// Sends one piece of the stream, as soon as its claims are answered. `orders` are obeyed while it waits for that, and
-    /// while the end of memory waits for what is unresolved. Not cancel safe.
+    /// Sends one piece of the stream, as soon as its claims are answered. `orders` are obeyed while
+    /// it waits for that, and while the end of memory waits for what is unresolved. Not cancel
+    /// safe.
     pub async fn emit(
         &mut self,
         parsed: Parsed,
@@ -296,7 +299,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             }
             Item::RamStart { head, .. } => self.write(Kind::RamStart, &[&buf.bytes()[head]]).await,
             Item::RamEnd => {
-                // Device state goes out only when every page is in place at the target. Supplies are still due.
+                // Device state goes out only when every page is in place at the target. Supplies
+                // are still due.
                 self.drain(orders).await?;
                 self.flow.memory_ends();
                 self.memory_ended = true;
@@ -330,7 +334,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         }
     }
 
-    /// Has the batch at hand packed, on another core if there is enough to do; it is sent in its turn.
+    /// Has the batch at hand packed, on another core if there is enough to do; it is sent in its
+    /// turn.
     async fn flush(&mut self, buf: &Arc<PageBuf>) -> Result<(), ConnError> {
         if self.scratch.batch.is_empty() {
             return Ok(());

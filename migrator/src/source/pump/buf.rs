@@ -48,7 +48,6 @@ impl PageBuf {
         self.bytes[at..at + PAGE_SIZE].try_into().expect("PAGE_SIZE bytes were sliced")
     }
 
-    /// All bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }

@@ -48,8 +48,9 @@ impl Intake {
         Ok(bytes.len() > before)
     }
 
-    /// While pages stream in, waits a moment for a batch to fill: what is done once a batch (claims at every shard,
-    /// frames, wake-ups) costs the same for 20 pages as for 255. Not once the VM is stopped.
+    /// While pages stream in, waits a moment for a batch to fill: what is done once a batch (claims
+    /// at every shard, frames, wake-ups) costs the same for 20 pages as for 255. Not once the VM is
+    /// stopped.
     async fn gather<R: AsyncRead + Unpin>(
         &self,
         socket: &mut R,
@@ -128,8 +129,9 @@ impl Intake {
         parsed
     }
 
-    /// Claims the digests of a piece, unless its pages are to be sent as they are. Pieces must be handed on in the order of
-    /// their claims: the target treats content of this session as lost if its reference comes first.
+    /// Claims the digests of a piece, unless its pages are to be sent as they are. Pieces must be
+    /// handed on in the order of their claims: the target treats content of this session as lost if
+    /// its reference comes first.
     pub(super) async fn claim(&self, parsed: &mut Parsed) {
         let Some(Claiming { rack, scope, crossing, claimant }) = &self.claiming else { return };
         if !parsed.digests.is_empty() && !self.reading.is_straight() {

@@ -84,14 +84,16 @@ pub struct Claiming {
     pub claimant: Holder,
 }
 
-/// One read while the brake is on and the last pass was small: four empty sections, each of a pass in which QEMU found
-/// nothing, or the begin of a page. QEMU is blocked until there is room for more. A pass that is not small is read at
-/// full speed, for one that is held up in the middle only grows.
+/// One read while the brake is on and the last pass was small: four empty sections, each of a pass
+/// in which QEMU found nothing, or the begin of a page. QEMU is blocked until there is room for
+/// more. A pass that is not small is read at full speed, for one that is held up in the middle only
+/// grows.
 const BRAKED_READ: usize = 72;
-/// Pages of a section that ends a small pass. QEMU ends a section every 50 ms in the middle of a pass, too; by then it
-/// has sent more.
+/// Pages of a section that ends a small pass. QEMU ends a section every 50 ms in the middle of a
+/// pass, too; by then it has sent more.
 const SMALL_PASS: usize = 64;
-/// One read while the brake is on and a pass may turn out to be small: what follows it waits for the next pause.
+/// One read while the brake is on and a pass may turn out to be small: what follows it waits for
+/// the next pause.
 const SMALL_READ: usize = 16 << 10;
 
 /// Reads QEMU's stream, takes it apart and claims what is in it.
@@ -115,8 +117,8 @@ pub struct Pump<R> {
 type Piece = (Arc<PageBuf>, Vec<Item>);
 
 impl<R: AsyncRead + Unpin> Pump<R> {
-    /// A pump at the first byte of the stream. `flow` says when batches may be taken in, `claiming` is none without
-    /// dedup.
+    /// A pump at the first byte of the stream. `flow` says when batches may be taken in, `claiming`
+    /// is none without dedup.
     pub fn new(
         socket: R,
         flow: Arc<Flow>,
@@ -198,8 +200,8 @@ impl<R: AsyncRead + Unpin> Pump<R> {
         }
     }
 
-    /// A VM that others have stopped has nothing dirty, so QEMU ends its copy at once, whatever holds it. The target lacks the
-    /// piece that says so, and cannot load the VM.
+    /// A VM that others have stopped has nothing dirty, so QEMU ends its copy at once, whatever
+    /// holds it. The target lacks the piece that says so, and cannot load the VM.
     fn see_that_it_ran(&mut self, buf: &PageBuf, items: &[Item]) -> Result<(), PumpError> {
         if self.is_stopped {
             return Ok(());

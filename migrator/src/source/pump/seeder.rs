@@ -24,10 +24,8 @@ impl Seeder {
         Self(Intake { flow, claiming, counters, reading, recording, pool })
     }
 
-    /// The piece from page `next` on, its digests claimed. It leaves out zeros: the target has them.
-    ///
-    /// # Errors
-    /// The memory cannot be read.
+    /// The piece from page `next` on, its digests claimed. It leaves out zeros: the target has
+    /// them.
     pub async fn piece(&self, memory: &GuestMemory, next: &mut u64) -> Result<Parsed, MemoryError> {
         let Self(intake) = self;
         intake.flow.may_take().await;

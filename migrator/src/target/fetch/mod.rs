@@ -9,8 +9,8 @@ use tokio::task::JoinSet;
 use crate::rack::{Fetched, Rack};
 use crate::stats::Counters;
 
-/// Requests to neighbours of one session at a time. Half of them are enough to hide a round trip behind 1 MiB of pages, and
-/// a holder gets no more: see [`Fetches::has_room`].
+/// Requests to neighbours of one session at a time. Half of them are enough to hide a round trip
+/// behind 1 MiB of pages, and a holder gets no more: see [`Fetches::has_room`].
 const FETCHES: usize = 16;
 
 /// The requests of one session that are under way.
@@ -29,8 +29,9 @@ impl Fetches {
         Self { rack, counters, tasks: JoinSet::new(), under_way: HashMap::new() }
     }
 
-    /// Whether a holder may be asked. It has no more requests under way than are left for others, so that holders that are
-    /// slow leave room for the rest (the dynamic thresholds of Choudhury and Hahne, 1998).
+    /// Whether a holder may be asked. It has no more requests under way than are left for others,
+    /// so that holders that are slow leave room for the rest (the dynamic thresholds of Choudhury
+    /// and Hahne, 1998).
     pub fn has_room(&self, host: u32) -> bool {
         let left = FETCHES.saturating_sub(self.under_way.values().sum());
         self.under_way.get(&host).copied().unwrap_or_default() < left
@@ -50,7 +51,8 @@ impl Fetches {
     /// The next answer, whichever request it is of; none if no request is under way. Cancel safe.
     pub async fn next(&mut self) -> Option<Fetched> {
         loop {
-            // A request that panicked, which none does, leaves its contents to the source's time-out.
+            // A request that panicked, which none does, leaves its contents to the source's
+            // time-out.
             match self.tasks.join_next().await? {
                 Ok((host, fetched)) => {
                     if let Some(under_way) = self.under_way.get_mut(&host) {

@@ -105,7 +105,8 @@ async fn references_to_a_silent_holder_take_one_deadline_however_many_they_are()
     );
 }
 
-/// So does a neighbour whose rack view is late: it has not heard yet that VMs are on their way to this host.
+/// So does a neighbour whose rack view is late: it has not heard yet that VMs are on their way to
+/// this host.
 #[tokio::test(start_paused = true)]
 async fn references_that_a_neighbour_refuses_are_supplied_by_the_source() {
     let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));

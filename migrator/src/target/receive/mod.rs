@@ -138,7 +138,8 @@ impl Receiver {
         }
     }
 
-    /// Handles one frame; some are for the state machine. `contents` may have those of a batch already.
+    /// Handles one frame; some are for the state machine. `contents` may have those of a batch
+    /// already.
     pub async fn frame(
         &mut self,
         kind: Kind,
@@ -202,9 +203,6 @@ impl Receiver {
     }
 
     /// Gives QEMU what is collected for it.
-    ///
-    /// # Errors
-    /// If QEMU's socket fails.
     pub async fn flush(&mut self) -> Result<(), ReceiveError> {
         if let Some(qemu) = &mut self.qemu {
             vm::write(qemu, &mut self.placer.out).await.map_err(ReceiveError::Qemu)?;
@@ -235,7 +233,8 @@ impl Receiver {
         self.resolve_here(view.seq)
     }
 
-    /// Makes whole pages of deltas, which sources of earlier versions send. Their pages are as an earlier batch has left them.
+    /// Makes whole pages of deltas, which sources of earlier versions send. Their pages are as an
+    /// earlier batch has left them.
     fn complete_deltas(
         &self,
         view: &BatchView<'_>,
@@ -323,7 +322,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// Hashes contents whose digests were sent. What lies in no guest's memory is not hashed again when it is used.
+    /// Hashes contents whose digests were sent. What lies in no guest's memory is not hashed again
+    /// when it is used.
     fn verify(
         &self,
         seq: u64,

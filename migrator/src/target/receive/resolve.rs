@@ -15,7 +15,8 @@ use crate::stats::{CpuMoment, add, lap};
 use crate::target::fetch::Fetches;
 use crate::target::wanted::Look;
 
-/// References resolved at a time: few enough that their contents stay in the core's cache from reading to placing.
+/// References resolved at a time: few enough that their contents stay in the core's cache from
+/// reading to placing.
 const PART: usize = 64;
 
 impl Receiver {
@@ -48,7 +49,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// Settles, and takes out, the references to this session whose pages have their contents since the seeding.
+    /// Settles, and takes out, the references to this session whose pages have their contents since
+    /// the seeding.
     fn keep_seeded(&mut self, references: &mut Vec<Reference>) -> Result<(), ReceiveError> {
         self.in_place.resize(PART, [0; PAGE_SIZE]);
         let mut kept = 0;
@@ -100,8 +102,8 @@ impl Receiver {
             let waited_for = self.wanted.holder(digest).is_some();
             self.wanted.add(*digest, *holder, *page, *reference);
             self.open.insert(*reference, *digest);
-            // What this session brought itself has come before its references, as content or as a reference that waits
-            // still: else it is gone.
+            // What this session brought itself has come before its references, as content or as a
+            // reference that waits still: else it is gone.
             let gone = *state == Found::Gone && holder.host == self.rack.own_host;
             let is_own = holder.session == self.session && !waited_for;
             if gone || (is_own && !self.changes.will_make(digest)) {
@@ -172,8 +174,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// Places the contents of those `references` whose positions are `found`, pages next to each other at once; a
-    /// newer record of a page goes before.
+    /// Places the contents of those `references` whose positions are `found`, pages next to each
+    /// other at once; a newer record of a page goes before.
     fn place_found(
         &mut self,
         references: &[Reference],
@@ -292,8 +294,8 @@ impl Receiver {
         }
     }
 
-    /// Looks for due contents in this host's memories and asks neighbours for the rest; returns what must be asked of the
-    /// source.
+    /// Looks for due contents in this host's memories and asks neighbours for the rest; returns
+    /// what must be asked of the source.
     pub async fn look(&mut self, fetches: &mut Fetches) -> Result<Vec<Lost>, ReceiveError> {
         if !self.wanted.is_idle() {
             let mut due = Vec::new();

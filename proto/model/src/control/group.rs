@@ -1,5 +1,5 @@
-//! What a coordinator and the guests of a group tell each other while the group is suspended. Agents pass it on; on a guest's port
-//! each message is its serde form, one line of JSON.
+//! What a coordinator and the guests of a group tell each other while the group is suspended.
+//! Agents pass it on; on a guest's port each message is its serde form, one line of JSON.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ pub const GROUP_VMS_MAX: usize = 256;
 pub const GUEST_TEXT_MAX: usize = 4096;
 
 words! {
-    /// The steps of a suspension, in their order. No guest gets a step before all have done the one before.
+    /// The steps of a suspension, in their order. No guest gets a step before all have done the one
+    /// before.
     #[serde(rename_all = "snake_case")]
     Step {
         /// Report whether the application could be suspended.
@@ -38,21 +39,22 @@ words! {
 /// The new addresses of a group's guests.
 pub type Table = BTreeMap<VmName, String>;
 
-/// What a guest is to do. It is repeated each second, which renews the guest's lease. An order for suspension 0 only asks for a report.
+/// What a guest is to do. It is repeated each second, which renews the guest's lease. An order for
+/// suspension 0 only asks for a report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestOrder {
     /// The guest's own VM.
     pub vm: VmName,
     /// The number of the suspension. Those of a group rise.
     pub suspension: u64,
-    /// The step.
     pub step: Step,
     /// With [`Step::Resume`]: the guests that have opened their devices again.
     #[serde(default)]
     pub table: Arc<Table>,
 }
 
-/// How far a guest is with the newest order. It answers each order with this, and sends it with each change.
+/// How far a guest is with the newest order. It answers each order with this, and sends it with
+/// each change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestReport {
     /// Of that order; 0: there was none.
@@ -70,7 +72,6 @@ pub struct GuestReport {
 pub enum StepState {
     /// It is under way.
     Busy,
-    /// It is done.
     Done {
         /// With [`Step::Reopen`]: how the others reach the guest, in its application's own words.
         #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -1,5 +1,5 @@
-//! What coordinators and agents tell each other. Their rules and the simulation speak these types; messages carry them
-//! ([`rackferry-proto`](../../rackferry_proto/index.html)).
+//! What coordinators and agents tell each other. Their rules and the simulation speak these types;
+//! messages carry them ([`rackferry-proto`](../../rackferry_proto/index.html)).
 
 mod group;
 mod order;

@@ -33,7 +33,6 @@ pub enum Order {
     ForceSwitchover(MigrationId),
     /// The answer to a commit request.
     CommitDecision {
-        /// The migration.
         migration: MigrationId,
         /// As asked.
         generation: Generation,
@@ -66,9 +65,7 @@ pub enum Order {
 /// How a VM arrives.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PrepareTarget {
-    /// The migration.
     pub migration: MigrationId,
-    /// The VM.
     pub vm: VmName,
     /// The generation it will own with.
     pub generation: Generation,
@@ -80,24 +77,19 @@ pub struct PrepareTarget {
     pub cpu_properties: Vec<String>,
     /// Guest memory.
     pub memory_bytes: u64,
-    /// How it moves.
     pub options: MoveOptions,
 }
 
 /// How a VM leaves.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StartSource {
-    /// The migration.
     pub migration: MigrationId,
-    /// The VM.
     pub vm: VmName,
     /// The generation the target will own with.
     pub generation: Generation,
     /// What claims are kept for.
     pub crossing: Crossing,
-    /// Where to.
     pub target: Member,
-    /// How it moves.
     pub options: MoveOptions,
     /// What it may send, bytes per second; none: as fast as it can.
     pub rate: Option<u64>,

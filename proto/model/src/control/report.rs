@@ -10,7 +10,6 @@ use crate::{BootId, Generation, HostName, Installation, MigrationId, RackName, R
 /// An agent introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Its host.
     pub host: HostName,
     /// The rack of its host.
     pub rack: RackName,
@@ -34,7 +33,6 @@ pub type Devices = BTreeMap<String, u32>;
 /// A VM as an agent sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmReport {
-    /// Its name.
     pub name: VmName,
     /// Guest memory.
     pub memory_bytes: u64,
@@ -42,21 +40,23 @@ pub struct VmReport {
     pub run_state: RunState,
     /// The migration it takes part in, or took part in last.
     pub migration: Option<MigrationId>,
-    /// Its QEMU.
     pub qemu_version: String,
-    /// Its machine type.
     pub machine_type: String,
     /// How to start it elsewhere; empty if the agent does not know.
     pub spec_toml: SpecText,
-    /// What its disks take that its host does not share: they go along when it moves. Agents before this was known say 0.
+    /// What its disks take that its host does not share: they go along when it moves. Agents before
+    /// this was known say 0.
     pub copied_disk_bytes: u64,
-    /// Its guest may have run on this host, so that other copies may be older. Agents before this was known say false.
+    /// Its guest may have run on this host, so that other copies may be older. Agents before this
+    /// was known say false.
     pub may_have_run: bool,
-    /// The operator of its host has ended it. It is dead, and listed until the host is told to forget it.
+    /// The operator of its host has ended it. It is dead, and listed until the host is told to
+    /// forget it.
     pub destroyed: bool,
     /// It is dead because its guest powered itself off.
     pub powered_off: bool,
-    /// Properties that its CPU has where it is, sorted; empty: not known. A target that lacks one must not take it.
+    /// Properties that its CPU has where it is, sorted; empty: not known. A target that lacks one
+    /// must not take it.
     pub cpu_properties: Arc<[String]>,
     /// Devices of its host that it needs.
     pub devices: Devices,
@@ -69,7 +69,8 @@ pub struct VmReport {
 }
 
 impl VmReport {
-    /// Whether it is a domain of libvirt: its host can start it by its definition, without an order.
+    /// Whether it is a domain of libvirt: its host can start it by its definition, without an
+    /// order.
     pub fn is_domain(&self) -> bool {
         self.uuid.is_some() || self.spec_toml.is_domain()
     }

@@ -90,8 +90,8 @@ impl SessionEnd {
     }
 }
 
-/// Figures of a source session that migrations keep, beside its counters. The serde form is the log's, and that of the command
-/// line; logs of earlier versions lack later figures.
+/// Figures of a source session that migrations keep, beside its counters. The serde form is the
+/// log's, and that of the command line; logs of earlier versions lack later figures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SessionFigures {

@@ -28,13 +28,10 @@ pub struct Batch {
 /// One move of a batch.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct BatchMove {
-    /// The VM.
     pub vm: String,
-    /// The answer.
     pub verdict: Received<MoveVerdict>,
     /// Why it does not start.
     pub rejection: Option<MoveRejection>,
-    /// Its host.
     pub source_host: Option<String>,
     /// Where it goes.
     pub target_host: Option<String>,
@@ -55,7 +52,6 @@ pub struct BatchMove {
 /// Why a move does not start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MoveRejection {
-    /// The kind.
     pub reason: Received<RejectionReason>,
     /// For people.
     pub detail: String,
@@ -81,7 +77,6 @@ pub struct Rebalance {
 /// What is used of a host, 0 to 1.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct HostLoad {
-    /// The host.
     pub host: String,
     /// Of its memory, now.
     pub memory_before: f64,
@@ -96,7 +91,6 @@ pub struct HostLoad {
 /// Standard deviation of the loads of hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct LoadSpread {
-    /// Of memory.
     pub memory: f64,
     /// Of processors; none: not known.
     pub cpus: Option<f64>,

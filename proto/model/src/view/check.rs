@@ -10,7 +10,6 @@ use crate::{FindingCode, Severity};
 pub struct Finding {
     /// How serious it is.
     pub severity: Received<Severity>,
-    /// Its kind.
     pub code: Received<FindingCode>,
     /// The cause, with names and numbers.
     pub cause: String,
@@ -30,7 +29,6 @@ pub struct TargetCheck {
 /// What was found about a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VmCheck {
-    /// The VM.
     pub vm: String,
     /// Its owner.
     pub host: String,
@@ -46,11 +44,8 @@ pub struct VmCheck {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlannedMove {
-    /// The VM.
     pub vm: String,
-    /// Its source.
     pub source_host: String,
-    /// Its target.
     pub target_host: String,
     /// Guest memory.
     pub memory_bytes: u64,

@@ -8,7 +8,6 @@ use crate::EventOutcome;
 /// An event: what was done or has happened, and what became of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Event {
-    /// Its id.
     pub id: String,
     /// When it was first.
     pub first_unix_ms: u64,

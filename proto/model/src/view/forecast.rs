@@ -18,7 +18,8 @@ pub struct Estimate {
 pub struct EvacuationForecast {
     /// Between racks.
     pub core_bytes: Estimate,
-    /// From its start to its end, or from now on while it runs; none if it takes longer than was forecast.
+    /// From its start to its end, or from now on while it runs; none if it takes longer than was
+    /// forecast.
     pub seconds: Option<Estimate>,
     /// Of any of its VMs.
     pub longest_stop_ms: Estimate,
@@ -37,7 +38,6 @@ pub struct EvacuationForecast {
 /// What a link has to carry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct LinkForecast {
-    /// Its name.
     pub link: String,
     /// In its busier direction.
     pub bytes: u64,

@@ -8,22 +8,18 @@ use crate::{
     control::SessionFigures,
 };
 
-/// A migration.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Migration {
     /// `mig-N`.
     pub id: String,
-    /// The VM.
     pub vm: String,
     /// The evacuation it belongs to.
     pub evacuation_id: Option<String>,
     /// The batch of moves it belongs to.
     pub batch_id: Option<String>,
-    /// Its source.
     pub source_host: String,
     /// The rack of that.
     pub source_rack: String,
-    /// Its target.
     pub target_host: String,
     /// The rack of that.
     pub target_rack: String,
@@ -45,9 +41,9 @@ pub struct Migration {
     pub dirty_bytes_per_second: u64,
     /// How fast pages leave.
     pub send_bytes_per_second: u64,
-    /// How long the rest of this pass takes at that rate; none if it is not known, or the migration is over.
+    /// How long the rest of this pass takes at that rate; none if it is not known, or the migration
+    /// is over.
     pub eta_ms: Option<u64>,
-    /// Why it waits.
     pub wait_reason: Option<WaitReason>,
     /// Why it did not move its VM, for people.
     pub reason: String,
@@ -72,7 +68,6 @@ pub struct Migration {
     pub not_before_unix_ms: Option<u64>,
     /// Its switchover was forced.
     pub forced: bool,
-    /// How it ended.
     #[serde(serialize_with = "super::word_or_none")]
     pub end: Option<End>,
     /// What it will take, in a plan.
@@ -86,7 +81,6 @@ pub struct Migration {
 /// Policies of the inventory that are for a VM, and how it is moved because of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct AppliedPolicies {
-    /// Their names.
     pub names: Vec<String>,
     /// 0 to 100, the lowest goes first.
     pub priority: u32,
@@ -99,7 +93,6 @@ pub struct AppliedPolicies {
 /// Why something waits, with the numbers that decide it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct WaitReason {
-    /// The kind.
     pub code: Received<WaitCode>,
     /// The host, the link, the evacuation.
     pub detail: String,
@@ -109,7 +102,6 @@ pub struct WaitReason {
     pub used: u32,
 }
 
-/// An evacuation.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Evacuation {
     /// `evac-N`.
@@ -172,9 +164,7 @@ pub struct MovedDefinition {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Staying {
-    /// The VM.
     pub vm: String,
-    /// Where it is.
     pub host: Option<String>,
     /// Why it stays.
     pub reason: String,
@@ -183,7 +173,6 @@ pub struct Staying {
 /// VMs of an evacuation by what became of them, and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Totals {
-    /// All.
     pub vms: u32,
     /// Not begun.
     pub queued: u32,

@@ -5,10 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::{Migration, Received};
 use crate::{Condition, CopyRole, Listed, NodeRole, Ownership, ProblemCode, RunState};
 
-/// A VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Vm {
-    /// Its name.
     pub name: String,
     /// Its owner.
     pub host: String,
@@ -24,16 +22,13 @@ pub struct Vm {
     pub condition: Received<Condition>,
     /// While it moves.
     pub migration_id: Option<String>,
-    /// Its QEMU.
     pub qemu_version: String,
-    /// Its machine type.
     pub machine_type: String,
 }
 
 /// A copy of a VM, or the place where one should be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VmCopy {
-    /// Its host.
     pub host: String,
     /// The rack of that.
     pub rack: String,
@@ -51,9 +46,7 @@ pub struct VmCopy {
     pub migration_id: Option<String>,
     /// Guest memory.
     pub memory_bytes: u64,
-    /// Its QEMU.
     pub qemu_version: String,
-    /// Its machine type.
     pub machine_type: String,
     /// Its guest may have run on this host.
     pub may_have_run: bool,
@@ -69,7 +62,6 @@ pub struct VmDetail {
     pub copies: Vec<VmCopy>,
     /// The migration under way.
     pub migration: Option<Migration>,
-    /// Its problems.
     pub problems: Vec<Problem>,
     /// How to start it.
     pub specs: VmSpecs,
@@ -109,9 +101,7 @@ pub struct VmMemory {
 /// What the VMs of a rack have in common, compressed bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RackDetail {
-    /// Its name.
     pub rack: String,
-    /// Its hosts.
     pub hosts: u32,
     /// VMs that are there.
     pub vms: u32,
@@ -130,7 +120,6 @@ pub struct RackDetail {
 /// What a rack has of the contents of another one's VMs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ServedPart {
-    /// Its name.
     pub rack: String,
     /// Compressed.
     pub bytes: u64,
@@ -147,12 +136,9 @@ pub struct VmSpecs {
     pub differ: bool,
 }
 
-/// A host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Host {
-    /// Its name.
     pub name: String,
-    /// Its rack.
     pub rack: String,
     /// Its number in page frames.
     pub host_id: u32,
@@ -164,7 +150,6 @@ pub struct Host {
     pub memory_free_bytes: u64,
     /// Its agent is connected.
     pub connected: bool,
-    /// Its agent's version.
     pub agent_version: String,
     /// VMs it owns.
     pub vms: u32,
@@ -185,7 +170,8 @@ pub struct Host {
     pub cards: Vec<Card>,
 }
 
-/// A physical function, with those of its virtual functions that are of one kind. Texts are empty where the kernel gives none.
+/// A physical function, with those of its virtual functions that are of one kind. Texts are empty
+/// where the kernel gives none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Card {
     /// The kind, which names their network.
@@ -196,7 +182,6 @@ pub struct Card {
     pub interface: String,
     /// Vendor and device, as `lspci -n` shows them.
     pub model: String,
-    /// Its driver.
     pub driver: String,
     /// The version of its firmware.
     pub firmware: String,
@@ -206,7 +191,6 @@ pub struct Card {
     pub functions: u32,
     /// Those that a VM could get now.
     pub free: u32,
-    /// Their IOMMU groups.
     pub iommu_groups: Vec<u32>,
 }
 
@@ -214,7 +198,6 @@ pub struct Card {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limit {
-    /// The link.
     pub link: String,
     /// In each direction.
     pub bytes_per_second: Option<u64>,
@@ -231,10 +214,8 @@ pub struct Lane {
     pub allotted_bytes_per_second: u64,
 }
 
-/// A link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Link {
-    /// Its name.
     pub name: String,
     /// A rack or a spine.
     pub a: String,
@@ -246,7 +227,6 @@ pub struct Link {
     pub bytes_per_second: u64,
     /// What a route over it costs.
     pub cost: u32,
-    /// Its limit.
     pub limit: Option<Limit>,
     /// From a to b.
     pub forth: Lane,
@@ -257,15 +237,10 @@ pub struct Link {
 /// How much is in an inventory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Summary {
-    /// Racks.
     pub racks: u32,
-    /// Hosts.
     pub hosts: u32,
-    /// Spines.
     pub spines: u32,
-    /// Links.
     pub links: u32,
-    /// Policies.
     pub policies: u32,
     /// VMs with labels.
     pub vms: u32,
@@ -274,9 +249,7 @@ pub struct Summary {
 /// A rack of the inventory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Rack {
-    /// Its name.
     pub name: String,
-    /// Its hosts.
     pub hosts: Vec<String>,
     /// Of them, those without an agent.
     pub away: Vec<String>,
@@ -289,20 +262,16 @@ pub struct Inventory {
     pub imported_unix_ms: Option<u64>,
     /// How much is in it.
     pub summary: Option<Summary>,
-    /// Its racks.
     pub racks: Vec<Rack>,
-    /// Its links.
     pub links: Vec<Link>,
     /// Hosts that are not in it, or in another rack.
     pub strangers: Vec<Host>,
-    /// The file.
     pub text: String,
 }
 
 /// A coordinator of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Node {
-    /// Its number.
     pub id: u64,
     /// Its address.
     pub addr: String,
@@ -319,11 +288,9 @@ pub struct Node {
 pub struct Cluster {
     /// The coordinator that answers.
     pub node_id: u64,
-    /// The leader.
     pub leader_id: Option<u64>,
     /// Its address.
     pub leader_addr: String,
-    /// The term.
     pub term: u64,
     /// Of the coordinator that answers.
     pub last_log_index: u64,
@@ -340,13 +307,11 @@ pub struct Cluster {
 /// A problem of the site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// Its kind.
     pub code: Received<ProblemCode>,
     /// The host it is about.
     pub host: Option<String>,
     /// The VM it is about.
     pub vm: Option<String>,
-    /// The cause.
     pub cause: String,
     /// The remedy.
     pub fix: String,

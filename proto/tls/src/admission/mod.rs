@@ -1,8 +1,8 @@
-//! Admission limits the callers of a port: few handshakes at a time and few of one address, before a caller is known;
-//! then a place among all connections, and no more than its share of them.
+//! Admission limits the callers of a port: few handshakes at a time and few of one address, before
+//! a caller is known; then a place among all connections, and no more than its share of them.
 //!
-//! The first limits cost a caller its address, the second its certificate: callers that do nothing take places from
-//! callers like them, and from no others.
+//! The first limits cost a caller its address, the second its certificate: callers that do nothing
+//! take places from callers like them, and from no others.
 
 use std::{
     collections::HashMap,
@@ -49,11 +49,13 @@ pub struct Limits {
     pub connections: usize,
     /// Connections at a time of one certificate's holder.
     pub connections_per_identity: usize,
-    /// Seconds after which a connection is closed, so that its caller shows its certificate again; up to a tenth less, so
-    /// that not all end together. Connections that bring a VM are not closed.
+    /// Seconds after which a connection is closed, so that its caller shows its certificate again;
+    /// up to a tenth less, so that not all end together. Connections that bring a VM are not
+    /// closed.
     #[serde(deserialize_with = "setting::seconds")]
     pub max_age_seconds: u64,
-    /// Connections at a time of callers that want to join, in all; one address has a quarter of them at most.
+    /// Connections at a time of callers that want to join, in all; one address has a quarter of
+    /// them at most.
     pub newcomers: usize,
 }
 
@@ -318,26 +320,17 @@ impl Ticket {
     }
 
     /// Exchanges the ticket for a place of the holder of a certificate.
-    ///
-    /// # Errors
-    /// If the holder or the port has too many connections.
     pub fn known(self, identity: &Identity) -> Result<Place, Refused> {
         self.exchange(Holder::Known(identity.clone()))
     }
 
     /// Exchanges the ticket for a place of a caller that wants to join.
-    ///
-    /// # Errors
-    /// If there are too many of them, or too many of this address.
     pub fn newcomer(self) -> Result<Place, Refused> {
         let address = self.address;
         self.exchange(Holder::Newcomer(address))
     }
 
     /// Exchanges the ticket for a place of a caller without a name: TLS is off.
-    ///
-    /// # Errors
-    /// If the port has too many connections.
     pub fn unnamed(self) -> Result<Place, Refused> {
         self.exchange(Holder::Unnamed)
     }

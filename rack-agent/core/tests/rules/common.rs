@@ -71,7 +71,6 @@ impl Agent {
         self.takes(Event::Ordered(order))
     }
 
-    /// What it says.
     pub fn says(&mut self) -> Vec<Said> {
         std::iter::from_fn(|| self.core.next_word()).collect()
     }

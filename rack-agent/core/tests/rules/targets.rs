@@ -92,8 +92,8 @@ fn without_tls_or_with_an_older_coordinator_any_caller_may_be_the_source() {
     assert_eq!(agent.takes(called_by(Some("b"))), [Effect::Receive(order)]);
 }
 
-/// A slow stream delivers the order again at any time. The preparation would expect a source for ever, or find the name
-/// taken; the coordinator would take that for the end of a copy that runs.
+/// A slow stream delivers the order again at any time. The preparation would expect a source for
+/// ever, or find the name taken; the coordinator would take that for the end of a copy that runs.
 #[test]
 fn an_order_to_prepare_has_no_effect_once_the_source_has_called() {
     let life = [
@@ -238,7 +238,8 @@ fn what_is_being_prepared_is_removed_when_it_is_there() {
     }
 }
 
-/// The order to prepare came again, and its work goes on while the session's copy is discarded: it makes another.
+/// The order to prepare came again, and its work goes on while the session's copy is discarded: it
+/// makes another.
 #[test]
 fn nothing_is_called_gone_while_a_repeated_order_is_at_work() {
     let removed = || Event::Acted(act(What::Discard), Ok(true));

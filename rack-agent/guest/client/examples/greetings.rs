@@ -1,4 +1,5 @@
-//! The smallest application with an address: it closes its UDP socket for a suspension, opens another one, and greets its peers.
+//! The smallest application with an address: it closes its UDP socket for a suspension, opens
+//! another one, and greets its peers.
 //!
 //! `greetings IP`, with the address that the other guests reach this one at.
 

@@ -1,5 +1,5 @@
-//! Lets an application in a guest take part in suspensions of its group, through the socket of `rackferry-guest`. The steps and what
-//! they ask for are in docs/guest.md.
+//! Lets an application in a guest take part in suspensions of its group, through the socket of
+//! `rackferry-guest`. The steps and what they ask for are in docs/guest.md.
 //!
 //! ```no_run
 //! use rackferry_group::{Group, Step};
@@ -61,11 +61,13 @@ pub struct Call {
     pub suspension: u64,
     /// The name of this VM, or `-` if the daemon does not know it.
     pub vm: String,
-    /// With [`Step::Resume`]: VM and address of each participant of the same name, this one too. Peers may be missing, or all.
+    /// With [`Step::Resume`]: VM and address of each participant of the same name, this one too.
+    /// Peers may be missing, or all.
     pub table: Vec<(String, String)>,
 }
 
-/// An application's connection to the daemon. It is made when the daemon is there, and again when that has restarted.
+/// An application's connection to the daemon. It is made when the daemon is there, and again when
+/// that has restarted.
 #[derive(Debug)]
 pub struct Group {
     name: String,
@@ -81,15 +83,13 @@ impl Group {
     /// Joins under a name that is the same in all guests.
     ///
     /// # Errors
-    /// The name is not 1 to 63 of `a-z A-Z 0-9 - _ . :` with a letter or digit first, or this user may not use the socket.
+    /// The name is not 1 to 63 of `a-z A-Z 0-9 - _ . :` with a letter or digit first, or this user
+    /// may not use the socket.
     pub fn new(name: &str) -> io::Result<Self> {
         Self::at(std::env::var_os("RACKFERRY_GUEST_SOCKET").unwrap_or_else(|| SOCKET.into()), name)
     }
 
     /// The same with another socket.
-    ///
-    /// # Errors
-    /// As [`Group::new`].
     pub fn at(socket: impl Into<PathBuf>, name: &str) -> io::Result<Self> {
         let is_inner = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         if name.len() > 63
@@ -114,8 +114,9 @@ impl Group {
         }
     }
 
-    /// What to poll for reading once [`Group::next_call`] has nothing. Ask before each poll: it changes, and there is none while a
-    /// call is unanswered or the daemon is away. So call [`Group::next_call`] at least once a second.
+    /// What to poll for reading once [`Group::next_call`] has nothing. Ask before each poll: it
+    /// changes, and there is none while a call is unanswered or the daemon is away. So call
+    /// [`Group::next_call`] at least once a second.
     pub fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.stream.as_ref().filter(|_| !self.owes_answer).map(AsFd::as_fd)
     }
@@ -198,7 +199,8 @@ impl Group {
     }
 }
 
-/// The length of the first call, if it is whole; and the call with the word of its step, if it is understood.
+/// The length of the first call, if it is whole; and the call with the word of its step, if it is
+/// understood.
 fn parse(received: &[u8]) -> Option<(usize, Option<(Call, &'static str)>)> {
     let mut length = 0;
     let mut lines = received.split_inclusive(|byte| *byte == b'\n').map_while(|line| {

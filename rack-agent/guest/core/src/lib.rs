@@ -1,8 +1,8 @@
 //! The rules of a guest whose group is suspended: orders in, calls of its application out.
 //!
-//! Invariant: whatever orders arrive, and however many are lost, the application is called in this order, one call at a time:
-//! (`prepare` | `suspend`+ (`cancel` | (`close`+ `reopen`)+ `resume`))*. It works again at most one lease after the last order, plus
-//! the time of its own calls.
+//! Invariant: whatever orders arrive, and however many are lost, the application is called in this
+//! order, one call at a time: (`prepare` | `suspend`+ (`cancel` | (`close`+ `reopen`)+ `resume`))*.
+//! It works again at most one lease after the last order, plus the time of its own calls.
 
 #[cfg(test)]
 mod tests;
@@ -40,8 +40,9 @@ impl Posture {
     }
 }
 
-/// What has become of the newest order. A daemon that starts again must give the same answer: to carry the order out again would
-/// change an address that the others may have got, or report success after a failure.
+/// What has become of the newest order. A daemon that starts again must give the same answer: to
+/// carry the order out again would change an address that the others may have got, or report
+/// success after a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     order: Option<GuestOrder>,
@@ -68,8 +69,8 @@ pub struct Member {
 }
 
 impl Member {
-    /// A guest whose application is that far: a daemon that starts again knows it, and the outcome, from the one before. Its lease
-    /// begins now.
+    /// A guest whose application is that far: a daemon that starts again knows it, and the outcome,
+    /// from the one before. Its lease begins now.
     pub fn new(lease: Duration, posture: Posture, before: Option<Outcome>, now: Duration) -> Self {
         let (order, state, alone) = match before {
             Some(Outcome { order, state, alone }) => (order, state, alone),
@@ -91,8 +92,9 @@ impl Member {
         self.posture
     }
 
-    /// How far the next daemon takes the application to be. If this one dies in a call, the next must not stop short of working:
-    /// steps away from it count from their beginning, steps towards it from their end.
+    /// How far the next daemon takes the application to be. If this one dies in a call, the next
+    /// must not stop short of working: steps away from it count from their beginning, steps towards
+    /// it from their end.
     pub const fn lasting_posture(&self) -> Posture {
         self.lasting
     }
@@ -107,7 +109,8 @@ impl Member {
         self.order.as_ref().map_or((0, Step::Prepare), |order| (order.suspension, order.step))
     }
 
-    /// Takes an order. One that is older than the newest changes nothing, unless it begins a suspension of a guest that works.
+    /// Takes an order. One that is older than the newest changes nothing, unless it begins a
+    /// suspension of a guest that works.
     pub fn ordered(&mut self, order: GuestOrder, now: Duration) {
         let (new, old) = ((order.suspension, order.step), self.place());
         // Another coordinator may count from elsewhere, and a guest that works has nothing to lose.
@@ -115,8 +118,9 @@ impl Member {
         if order.suspension == 0 || (new < old && !begins) {
             return;
         }
-        // Peers cannot know what it has done by itself, so each step fails: only another suspension helps.
-        // A daemon that has restarted during a call does not know which suspension it has ended: any that is past its beginning.
+        // Peers cannot know what it has done by itself, so each step fails: only another suspension
+        // helps. A daemon that has restarted during a call does not know which suspension it has
+        // ended: any that is past its beginning.
         let is_ended = new.0 == old.0 || (self.order.is_none() && new.1 > Step::Suspend);
         if self.alone && is_ended {
             self.order = Some(order);
@@ -137,8 +141,8 @@ impl Member {
         (self.posture != Posture::Working && !self.alone).then(|| self.heard + self.lease)
     }
 
-    /// The next call of the application, if one is due. It must be answered by [`Member::called`]. A `resume` whose table is empty
-    /// means that the guest is on its own.
+    /// The next call of the application, if one is due. It must be answered by [`Member::called`].
+    /// A `resume` whose table is empty means that the guest is on its own.
     pub fn next_call(&mut self, now: Duration) -> Option<GuestOrder> {
         if self.calling.is_some() {
             return None;

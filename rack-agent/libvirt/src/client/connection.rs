@@ -1,5 +1,5 @@
-//! The tasks of a connection: one reads, one writes. libvirt may stop reading until it has written, so neither may wait for
-//! the other.
+//! The tasks of a connection: one reads, one writes. libvirt may stop reading until it has written,
+//! so neither may wait for the other.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,7 +25,8 @@ const EVENTS: usize = 256;
 const READ: usize = 64 << 10;
 /// A daemon that has said nothing for so long is asked whether it lives.
 const QUIET: Duration = Duration::from_secs(5);
-/// A daemon that leaves so many questions unanswered hangs. What hangs cannot be told from what is dead.
+/// A daemon that leaves so many questions unanswered hangs. What hangs cannot be told from what is
+/// dead.
 const QUESTIONS: u32 = 5;
 
 /// Calls that have no answer yet.

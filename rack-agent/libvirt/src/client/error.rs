@@ -33,10 +33,7 @@ pub enum Error {
     },
     /// The domain's guest does not run: its operator, a fault or another migration has stopped it.
     #[error("domain {name} does not run")]
-    NotRunning {
-        /// Its name.
-        name: String,
-    },
+    NotRunning { name: String },
     /// The connection has ended before the answer. The call may have been carried out.
     #[error("the connection to libvirt was lost before it answered {call}: {why}")]
     Lost {

@@ -21,7 +21,8 @@ pub const SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt/lib
 /// The driver of system-wide QEMU domains.
 const URI: &str = "qemu:///system";
 
-/// A connection. Clones share it; it closes with the last of them, and libvirt ends what depends on it.
+/// A connection. Clones share it; it closes with the last of them, and libvirt ends what depends on
+/// it.
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -40,9 +41,6 @@ struct Shared {
 
 impl Client {
     /// Connects to the first daemon of [`SOCKETS`] that there is.
-    ///
-    /// # Errors
-    /// As [`Client::connect`], by the last of them.
     pub async fn connect_here() -> Result<Self, Error> {
         let [modular, monolithic] = SOCKETS.map(Path::new);
         match Self::connect(modular).await {
@@ -52,9 +50,6 @@ impl Client {
     }
 
     /// Connects to the daemon behind a socket.
-    ///
-    /// # Errors
-    /// It does not listen, wants a password, or has no QEMU driver.
     pub async fn connect(path: &Path) -> Result<Self, Error> {
         let no_daemon =
             |source| Error::NoDaemon { path: path.to_owned(), source: Arc::new(source) };
@@ -83,19 +78,14 @@ impl Client {
     }
 
     /// Connects again to the same daemon, which may have been started anew.
-    ///
-    /// # Errors
-    /// As [`Client::connect`].
     pub async fn again(&self) -> Result<Self, Error> {
         Self::connect(&self.shared.path).await
     }
 
-    /// Has libvirt do something. Many calls may be under way at once; libvirt takes up to five of one connection.
+    /// Has libvirt do something. Many calls may be under way at once; libvirt takes up to five of
+    /// one connection.
     ///
     /// Cancel safe for the connection; libvirt may still carry the call out.
-    ///
-    /// # Errors
-    /// [`Error::Refused`]; [`Error::Lost`]; [`Error::Answer`].
     pub async fn call<A>(&self, call: Call<A>) -> Result<A, Error> {
         let shared = &self.shared;
         let serial = shared.serial.fetch_add(1, Ordering::Relaxed);
@@ -115,9 +105,6 @@ impl Client {
     }
 
     /// What a domain does; none if libvirt does not know it.
-    ///
-    /// # Errors
-    /// As [`Client::call`].
     pub async fn state(&self, domain: &Domain) -> Result<Option<Standing>, Error> {
         match self.call(call::state(domain)).await {
             Err(error) if error.is_no_domain() => Ok(None),

@@ -1,4 +1,5 @@
-//! The disks in a domain's XML that are files or devices of its host, with the images that they are based on.
+//! The disks in a domain's XML that are files or devices of its host, with the images that they are
+//! based on.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -60,8 +61,9 @@ pub struct Drive {
 }
 
 impl Drive {
-    /// Bytes that a copy takes on its target, if the guest sees `bytes` and has `used` of them. QEMU writes zeros to the rest:
-    /// qcow2 only notes them, and a raw file allocates them, even with `discard='unmap'`.
+    /// Bytes that a copy takes on its target, if the guest sees `bytes` and has `used` of them.
+    /// QEMU writes zeros to the rest: qcow2 only notes them, and a raw file allocates them, even
+    /// with `discard='unmap'`.
     #[must_use]
     pub fn copy_takes(&self, bytes: u64, used: u64) -> u64 {
         if self.format == "qcow2" { used } else { bytes.max(used) }
@@ -168,10 +170,8 @@ impl Disk {
     }
 }
 
-/// Reads the XML of a domain as libvirt writes it. Empty drives and disks on the network are left out.
-///
-/// # Errors
-/// It is no domain's.
+/// Reads the XML of a domain as libvirt writes it. Empty drives and disks on the network are left
+/// out.
 pub fn drives(xml: &str) -> Result<Vec<Drive>, DeError> {
     let domain: Domain = quick_xml::de::from_str(xml)?;
     Ok(domain.devices.disk.into_iter().filter_map(Disk::drive).collect())

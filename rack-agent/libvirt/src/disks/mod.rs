@@ -1,4 +1,5 @@
-//! The disks of a domain, and those that QEMU copies along as the phases of its migration name them.
+//! The disks of a domain, and those that QEMU copies along as the phases of its migration name
+//! them.
 
 mod drives;
 mod pools;
@@ -23,15 +24,16 @@ const SYNCHRONOUS: u32 = 1 << 18;
 pub struct Disks {
     /// What libvirt calls them: `vda`.
     pub names: Vec<String>,
-    /// What their contents go through: at the target its QEMU listens there, at the source an agent must.
+    /// What their contents go through: at the target its QEMU listens there, at the source an agent
+    /// must.
     pub socket: PathBuf,
     /// Some are based on images that the target has.
     pub has_overlays: bool,
 }
 
 impl Disks {
-    /// As the target's libvirt is told of them. Overlays only change what the source sends; with them libvirt would refuse
-    /// volumes of pools, as it cannot tell that their files exist.
+    /// As the target's libvirt is told of them. Overlays only change what the source sends; with
+    /// them libvirt would refuse volumes of pools, as it cannot tell that their files exist.
     #[must_use]
     pub fn arriving(self) -> Self {
         Self { has_overlays: false, ..self }

@@ -47,9 +47,6 @@ impl Error {
 
 impl Source {
     /// Its path on this host.
-    ///
-    /// # Errors
-    /// As [`Volume::path`].
     pub async fn path(&self, client: &Client) -> Result<PathBuf, Error> {
         match self {
             Self::Path(path) => Ok(path.clone()),
@@ -59,7 +56,8 @@ impl Source {
 }
 
 impl Volume {
-    /// Its path on this host. A pool that lacks it is refreshed: libvirt does not notice files that others have made.
+    /// Its path on this host. A pool that lacks it is refreshed: libvirt does not notice files that
+    /// others have made.
     ///
     /// # Errors
     /// There is no such pool or volume, the pool is not active, or it is on the network.

@@ -11,8 +11,8 @@ use crate::phases::{Copy, Step, Target, TargetEvent};
 use crate::wire::call::{self, Cookie};
 use crate::wire::{Call, Domain, Reason, Standing};
 
-/// A domain that comes to this host. libvirt kills it when this is dropped before it runs. Its connection to libvirt must have
-/// no other use.
+/// A domain that comes to this host. libvirt kills it when this is dropped before it runs. Its
+/// connection to libvirt must have no other use.
 #[derive(Debug)]
 pub struct Arrival {
     client: Client,
@@ -24,11 +24,8 @@ pub struct Arrival {
 }
 
 impl Arrival {
-    /// Kills what an earlier migration has left of a domain that runs where it comes from. Gives what the domain does then; none
-    /// if this host does not know it.
-    ///
-    /// # Errors
-    /// libvirt's reason.
+    /// Kills what an earlier migration has left of a domain that runs where it comes from. Gives
+    /// what the domain does then; none if this host does not know it.
     pub async fn clear(client: &Client, domain: &Domain) -> Result<Option<Standing>, Error> {
         // One that has a job is somebody's migration that goes on.
         if client.state(domain).await? == Some(Standing::Paused(Reason::Migration))
@@ -39,11 +36,8 @@ impl Arrival {
         client.state(domain).await
     }
 
-    /// Has libvirt start a QEMU that listens for the stream at `socket`. Gives what [`super::Departure::perform`] needs. Files for
-    /// `disks` must be there.
-    ///
-    /// # Errors
-    /// libvirt's reason.
+    /// Has libvirt start a QEMU that listens for the stream at `socket`. Gives what
+    /// [`super::Departure::perform`] needs. Files for `disks` must be there.
     pub async fn prepare(
         client: Client,
         (domain, offer): (&Domain, &Offer),
@@ -81,14 +75,15 @@ impl Arrival {
         self.rules.copy()
     }
 
-    /// The connection that has prepared the copy. When it is lost, libvirt kills the copy, unless that runs.
+    /// The connection that has prepared the copy. When it is lost, libvirt kills the copy, unless
+    /// that runs.
     #[must_use]
     pub fn connection(&self) -> &Client {
         &self.client
     }
 
-    /// Lets the domain run. Only if everything is loaded, and the source's copy is stopped for good. `cookie`: what
-    /// [`super::Departure::perform`] gave, if that has come.
+    /// Lets the domain run. Only if everything is loaded, and the source's copy is stopped for
+    /// good. `cookie`: what [`super::Departure::perform`] gave, if that has come.
     pub async fn finish(&mut self, cookie: Option<Cookie>) -> Copy {
         let cookie = cookie.unwrap_or_else(|| self.spare.clone());
         self.end(TargetEvent::Go, &cookie).await
@@ -156,8 +151,8 @@ impl Arrival {
     }
 }
 
-/// A cookie for Finish, made of the first one: it names the domain and its source. With `<nbd/>` libvirt stops the server that
-/// has received the disks.
+/// A cookie for Finish, made of the first one: it names the domain and its source. With `<nbd/>`
+/// libvirt stops the server that has received the disks.
 fn spare(first: &[u8], has_disks: bool) -> Cookie {
     const LAST_OF_HEAD: &str = "</hostuuid>";
     let first = String::from_utf8_lossy(first);

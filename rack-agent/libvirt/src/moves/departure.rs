@@ -16,7 +16,8 @@ use crate::phases::{Copy, Source, SourceEvent, Step, after_confirm};
 use crate::wire::call::{self, Cookie};
 use crate::wire::{Domain, Reason, Standing, Value};
 
-/// In the cookie of a libvirt whose QEMU can wait for an acknowledgement before it stops the domain. It does if both sides can.
+/// In the cookie of a libvirt whose QEMU can wait for an acknowledgement before it stops the
+/// domain. It does if both sides can.
 const AWAITS_ACK: &[u8] = b"<cap name='switchover-ack' ";
 /// QEMU's first step of slowing a guest down, and each further one, percent. libvirt takes no less.
 const THROTTLE_LEAST: i32 = 1;
@@ -41,11 +42,8 @@ fn awaits_ack(cookie: &[u8]) -> bool {
 }
 
 impl Departure {
-    /// Locks a domain for its migration. Nothing happens to its guest. `converges`: QEMU may slow the guest down, by the smallest
-    /// steps.
-    ///
-    /// # Errors
-    /// libvirt says why it cannot migrate; [`Error::NotRunning`].
+    /// Locks a domain for its migration. Nothing happens to its guest. `converges`: QEMU may slow
+    /// the guest down, by the smallest steps.
     pub async fn begin(
         client: Client,
         domain: &Domain,
@@ -68,9 +66,6 @@ impl Departure {
     }
 
     /// Takes up a domain that an earlier connection has left stopped after its stream.
-    ///
-    /// # Errors
-    /// libvirt does not know it.
     pub async fn left(client: Client, domain: &Domain) -> Result<Self, Error> {
         let flags = flags(client.call(call::is_persistent(domain)).await?);
         let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
@@ -82,7 +77,8 @@ impl Departure {
         Self { client, domain, flags, disks, rules, shut, awaits_ack, unconfirmed }
     }
 
-    /// The target has defined the domain: the last cookie, which is sent while the domain is stopped, needs no definition.
+    /// The target has defined the domain: the last cookie, which is sent while the domain is
+    /// stopped, needs no definition.
     pub fn is_defined_at_target(&mut self) {
         self.flags &= !PERSIST_DEST;
     }
@@ -92,7 +88,8 @@ impl Departure {
         self.flags &= !UNDEFINE_SOURCE;
     }
 
-    /// To be set before QEMU is told that the target has everything: from then on it does not go back by itself.
+    /// To be set before QEMU is told that the target has everything: from then on it does not go
+    /// back by itself.
     #[must_use]
     pub fn shut(&self) -> Arc<AtomicBool> {
         self.shut.clone()
@@ -104,25 +101,25 @@ impl Departure {
         self.rules.copy()
     }
 
-    /// Whether QEMU will wait for an acknowledgement before it stops the domain, by the cookie of the target's libvirt.
+    /// Whether QEMU will wait for an acknowledgement before it stops the domain, by the cookie of
+    /// the target's libvirt.
     #[must_use]
     pub fn awaits_ack(&self, cookie: &[u8]) -> bool {
         self.awaits_ack && awaits_ack(cookie)
     }
 
-    /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files back to their owners then.
+    /// Why the copy was destroyed, and not ended as migrated. libvirt has given the domain's files
+    /// back to their owners then.
     #[must_use]
     pub fn unconfirmed(&self) -> Option<&Error> {
         self.unconfirmed.as_ref()
     }
 
-    /// Has QEMU send its stream to a socket of the agent; ends when libvirt reports that the domain is stopped, or fails. Then
-    /// the stream must be closed, and [`Departure::settle`] finds out more. `cookie`: what [`super::Arrival::prepare`] gave.
+    /// Has QEMU send its stream to a socket of the agent; ends when libvirt reports that the domain
+    /// is stopped, or fails. Then the stream must be closed, and [`Departure::settle`] finds out
+    /// more. `cookie`: what [`super::Arrival::prepare`] gave.
     ///
     /// Gives what the target needs for [`super::Arrival::finish`].
-    ///
-    /// # Errors
-    /// libvirt's reason, or the connection to it is lost.
     pub async fn perform(&mut self, socket: &Path, cookie: &[u8]) -> Result<Cookie, Error> {
         let mut parameters = vec![text("migrate_uri", uri(socket))];
         parameters.extend(self.disks.parameters());
@@ -149,7 +146,8 @@ impl Departure {
         self.settle().await
     }
 
-    /// Finds out what the domain does, however long libvirt takes to answer. QEMU's stream must be closed.
+    /// Finds out what the domain does, however long libvirt takes to answer. QEMU's stream must be
+    /// closed.
     pub async fn settle(&mut self) -> Copy {
         self.notice_loss();
         while self.rules.copy() == Copy::Unknown {
@@ -160,8 +158,8 @@ impl Departure {
         self.rules.copy()
     }
 
-    /// The target's copy runs: this one is removed. Ends when its QEMU is gone. Its definition goes with it, unless the migration
-    /// is [unconfirmed](Departure::unconfirmed).
+    /// The target's copy runs: this one is removed. Ends when its QEMU is gone. Its definition goes
+    /// with it, unless the migration is [unconfirmed](Departure::unconfirmed).
     pub async fn moved(&mut self) -> Copy {
         self.told(SourceEvent::Moved).await
     }
@@ -212,8 +210,8 @@ impl Departure {
         self.client.call(call::confirm(&self.domain, &[], self.flags, cancelled)).await
     }
 
-    /// Only Confirm leaves shared files to the target's QEMU, and only a locked domain can be confirmed. The lock ends with its
-    /// connection; a second Begin takes it again.
+    /// Only Confirm leaves shared files to the target's QEMU, and only a locked domain can be
+    /// confirmed. The lock ends with its connection; a second Begin takes it again.
     async fn end_as_migrated(&mut self) -> Result<(), Error> {
         if self.rules.is_held() {
             match self.confirm(false).await {

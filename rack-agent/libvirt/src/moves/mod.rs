@@ -1,5 +1,5 @@
-//! Both ends of a migration, each with the libvirt of its own host. What one phase hands to the next one at the other host is
-//! libvirt's own affair, and carried as it is.
+//! Both ends of a migration, each with the libvirt of its own host. What one phase hands to the
+//! next one at the other host is libvirt's own affair, and carried as it is.
 
 mod arrival;
 mod departure;
@@ -32,7 +32,8 @@ const AUTO_CONVERGE: u32 = 1 << 13;
 
 /// Pause between two checks of a domain that is about to change.
 const AGAIN: Duration = Duration::from_millis(100);
-/// No state of libvirt's: the QEMU in question is gone, and the next look tells what has come of it.
+/// No state of libvirt's: the QEMU in question is gone, and the next look tells what has come of
+/// it.
 const ENDING: Standing = Standing::Other(-1);
 
 /// What the source sends the target before the stream.
@@ -48,10 +49,8 @@ pub struct Offer {
     pub paused: bool,
 }
 
-/// Asks libvirt whether a domain could leave with these disks. Nothing is done, and nothing stays locked.
-///
-/// # Errors
-/// libvirt's reason why not.
+/// Asks libvirt whether a domain could leave with these disks. Nothing is done, and nothing stays
+/// locked.
 pub async fn may_leave(client: &Client, domain: &Domain, disks: &Disks) -> Result<(), Error> {
     let persistent = client.call(call::is_persistent(domain)).await?;
     let named: Vec<_> = disks.named().collect();
@@ -79,9 +78,9 @@ pub(crate) fn uri(socket: &Path) -> String {
     uri
 }
 
-/// What the QEMU does that a domain had when it was looked up. None if libvirt does not know the domain, or if that has another
-/// QEMU by now: somebody has started it, or migrates it here, and it is not ours to end. Asks until libvirt answers, also a
-/// daemon that is started anew.
+/// What the QEMU does that a domain had when it was looked up. None if libvirt does not know the
+/// domain, or if that has another QEMU by now: somebody has started it, or migrates it here, and it
+/// is not ours to end. Asks until libvirt answers, also a daemon that is started anew.
 async fn look(client: &mut Client, domain: &Domain) -> Option<Standing> {
     let mut is_logged = false;
     loop {
@@ -98,7 +97,8 @@ async fn look(client: &mut Client, domain: &Domain) -> Option<Standing> {
 }
 
 async fn look_once(client: &Client, domain: &Domain) -> Result<Option<Standing>, Error> {
-    // A daemon that was started anew may still let the domain run, or kill it. This waits for that; its answer means nothing.
+    // A daemon that was started anew may still let the domain run, or kill it. This waits for that;
+    // its answer means nothing.
     let _ = client.call(call::memory_statistics(domain)).await;
     let standing = client.call(call::state(domain)).await?;
     // In this order: a QEMU that is still there has had that state.

@@ -1,21 +1,24 @@
-//! Who may run a domain, after each phase of its migration and after each failure: one machine for each of both hosts.
+//! Who may run a domain, after each phase of its migration and after each failure: one machine for
+//! each of both hosts.
 //!
 //! # Why no two copies run
-//! * The source's copy runs again by QEMU itself as long as QEMU was not told `SHUT`, and then only by [`Step::Back`]. That
-//!   needs [`SourceEvent::Stays`]: the target's copy is gone and never ran.
-//! * The target's copy runs only by [`Step::Finish`]. That needs [`TargetEvent::Go`]: the source's copy is [`Copy::Stopped`]
-//!   or [`Copy::Gone`].
+//! * The source's copy runs again by QEMU itself as long as QEMU was not told `SHUT`, and then only
+//!   by [`Step::Back`]. That needs [`SourceEvent::Stays`]: the target's copy is gone and never ran.
+//! * The target's copy runs only by [`Step::Finish`]. That needs [`TargetEvent::Go`]: the source's
+//!   copy is [`Copy::Stopped`] or [`Copy::Gone`].
 //!
 //! # Why one of them runs in the end
-//! libvirt kills an unfinished copy at the target when the connection that prepared it closes, and leaves the source's copy
-//! stopped when that connection closes after the stream. So each failure ends in a state that a look tells apart.
+//! libvirt kills an unfinished copy at the target when the connection that prepared it closes, and
+//! leaves the source's copy stopped when that connection closes after the stream. So each failure
+//! ends in a state that a look tells apart.
 
 use crate::wire::{Reason, Standing};
 
 /// What a host knows of its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Copy {
-    /// Its guest runs, or runs again by itself. One that its operator has paused stands, and runs when he says so.
+    /// Its guest runs, or runs again by itself. One that its operator has paused stands, and runs
+    /// when he says so.
     Runs,
     /// It stands still until its host lets it run.
     Stopped,
@@ -34,10 +37,11 @@ pub enum Step {
     CloseStream,
     /// Ask libvirt for the domain's state, once it has done what it does after its own restart.
     Look,
-    /// Confirm the migration as cancelled, or resume the domain if the connection is another one: it runs again.
+    /// Confirm the migration as cancelled, or resume the domain if the connection is another one:
+    /// it runs again.
     Back,
-    /// Confirm the migration, or end the domain if the connection is another one: it is removed. At the target: kill what is
-    /// left of a copy that was never let run; then [`Step::Look`].
+    /// Confirm the migration, or end the domain if the connection is another one: it is removed. At
+    /// the target: kill what is left of a copy that was never let run; then [`Step::Look`].
     End,
     /// Finish the migration: the guest runs.
     Finish,
@@ -148,7 +152,8 @@ impl Source {
     }
 }
 
-/// What is left to do at the source after the migration was confirmed, or cancelled, if libvirt has left its copy like this.
+/// What is left to do at the source after the migration was confirmed, or cancelled, if libvirt has
+/// left its copy like this.
 #[must_use]
 pub fn after_confirm(standing: Standing, cancelled: bool) -> Option<Step> {
     match standing {

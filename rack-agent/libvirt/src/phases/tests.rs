@@ -1,4 +1,5 @@
-//! Both machines against a model of libvirt: every order of steps, with every failure between any two of them.
+//! Both machines against a model of libvirt: every order of steps, with every failure between any
+//! two of them.
 
 use std::collections::HashSet;
 
@@ -268,7 +269,8 @@ fn a_source_that_was_not_told_of_the_commit_runs_again() {
     assert_eq!(source.copy(), Copy::Runs);
 }
 
-/// It is defined before it arrives, so libvirt lists it as shut off for whatever reason its QEMU has ended.
+/// It is defined before it arrives, so libvirt lists it as shut off for whatever reason its QEMU
+/// has ended.
 #[test]
 fn a_copy_that_was_never_resumed_is_gone_however_it_ended() {
     let crashed = TargetEvent::Seen(Some(Standing::Off(Reason::Other(3))));

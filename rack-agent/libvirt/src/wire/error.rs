@@ -16,7 +16,6 @@ pub enum WireError {
     /// A length that no packet or value has.
     #[error("a {what} of {length} bytes is longer than libvirt allows")]
     TooLong {
-        /// Of what.
         what: &'static str,
         /// As it was said.
         length: u64,
@@ -48,9 +47,6 @@ impl Fault {
     pub const NO_DOMAIN: i32 = 42;
 
     /// Reads the beginning of an error; what follows repeats it in parts.
-    ///
-    /// # Errors
-    /// It is too short.
     pub fn read(payload: &[u8]) -> Result<Self, WireError> {
         let mut reader = Reader::new(payload);
         let (code, _origin) = (reader.i32()?, reader.i32()?);

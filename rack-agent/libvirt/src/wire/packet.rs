@@ -39,7 +39,6 @@ pub struct Header {
     pub program: Program,
     /// The procedure's number.
     pub procedure: i32,
-    /// What it is.
     pub kind: Kind,
     /// The call's number; its answer has the same.
     pub serial: u32,
@@ -50,7 +49,6 @@ pub struct Header {
 /// A whole packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// What it is.
     pub header: Header,
     /// Its values.
     pub payload: Vec<u8>,

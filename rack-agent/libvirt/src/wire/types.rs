@@ -131,7 +131,6 @@ pub enum Reason {
     Operator,
     /// It was killed, or never came to run.
     NeverRan,
-    /// Anything else.
     Other(i32),
 }
 
@@ -157,9 +156,7 @@ impl Standing {
 /// What libvirt tells of a domain unasked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Which one.
     pub domain: Domain,
-    /// What has happened.
     pub what: Lifecycle,
 }
 
@@ -187,9 +184,6 @@ impl Event {
     pub const LIFECYCLE: i32 = 318;
 
     /// Reads a lifecycle event.
-    ///
-    /// # Errors
-    /// It is none.
     pub fn read(payload: &[u8]) -> Result<Self, WireError> {
         let mut reader = Reader::new(payload);
         let _callback = reader.i32()?;

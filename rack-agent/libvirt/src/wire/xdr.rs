@@ -16,7 +16,6 @@ impl Writer {
         self.0
     }
 
-    /// A number.
     #[must_use]
     pub fn u32(self, value: u32) -> Self {
         self.fixed(&value.to_be_bytes())
@@ -49,7 +48,6 @@ impl Writer {
         out
     }
 
-    /// A text.
     #[must_use]
     pub fn string(self, text: &str) -> Self {
         self.bytes(text.as_bytes())
@@ -77,17 +75,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Makes sure that everything was read.
-    ///
-    /// # Errors
-    /// [`WireError::Rest`].
     pub fn end(&self) -> Result<(), WireError> {
         if self.0.is_empty() { Ok(()) } else { Err(WireError::Rest(self.0.len())) }
     }
 
     /// Bytes of a known length.
-    ///
-    /// # Errors
-    /// There are fewer.
     pub fn fixed<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let (first, rest) = self.0.split_first_chunk().ok_or(WireError::Short)?;
         self.0 = rest;
@@ -95,33 +87,21 @@ impl<'a> Reader<'a> {
     }
 
     /// A number.
-    ///
-    /// # Errors
-    /// The packet ends.
     pub fn u32(&mut self) -> Result<u32, WireError> {
         self.fixed().map(u32::from_be_bytes)
     }
 
     /// A signed number.
-    ///
-    /// # Errors
-    /// The packet ends.
     pub fn i32(&mut self) -> Result<i32, WireError> {
         self.fixed().map(i32::from_be_bytes)
     }
 
     /// A long number.
-    ///
-    /// # Errors
-    /// The packet ends.
     pub fn u64(&mut self) -> Result<u64, WireError> {
         self.fixed().map(u64::from_be_bytes)
     }
 
     /// Bytes with their length.
-    ///
-    /// # Errors
-    /// The packet ends, or the length is more than libvirt allows.
     pub fn bytes(&mut self) -> Result<&'a [u8], WireError> {
         let length = self.u32()? as usize;
         if length > VALUE_MAX {
@@ -134,18 +114,12 @@ impl<'a> Reader<'a> {
     }
 
     /// A text.
-    ///
-    /// # Errors
-    /// As [`Reader::bytes`], or it is not UTF-8.
     pub fn string(&mut self) -> Result<String, WireError> {
         let bytes = self.bytes()?;
         str::from_utf8(bytes).map(str::to_owned).map_err(|_| WireError::Text)
     }
 
     /// A value that may be absent.
-    ///
-    /// # Errors
-    /// Those of `read`, or the packet ends.
     pub fn option<T>(
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, WireError>,
@@ -158,9 +132,6 @@ impl<'a> Reader<'a> {
     }
 
     /// Values with their number, at most `most`.
-    ///
-    /// # Errors
-    /// Those of `read`, or there are more.
     pub fn list<T>(
         &mut self,
         most: usize,

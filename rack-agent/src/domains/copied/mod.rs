@@ -50,9 +50,6 @@ pub struct Survey {
 }
 
 /// The disks of a domain that its host does not share: they have to go along.
-///
-/// # Errors
-/// As [`Survey::of`] and [`Survey::copied`].
 pub async fn of(agent: &Agent, vm: &Vm) -> Result<Vec<CopiedDisk>> {
     match Survey::of(agent, vm).await? {
         Some(survey) => survey.copied(agent, vm).await,
@@ -62,9 +59,6 @@ pub async fn of(agent: &Agent, vm: &Vm) -> Result<Vec<CopiedDisk>> {
 
 impl Survey {
     /// None of a VM that is no domain.
-    ///
-    /// # Errors
-    /// libvirt or storage does not answer, or a volume has no path.
     pub async fn of(agent: &Agent, vm: &Vm) -> Result<Option<Self>> {
         let Some((libvirt, driver)) = agent.vms().libvirt().zip(vm.domain()) else {
             return Ok(None);
@@ -96,9 +90,6 @@ impl Survey {
     }
 
     /// The disks of a domain that is shut off.
-    ///
-    /// # Errors
-    /// As [`Survey::of`].
     pub async fn of_definition(
         agent: &Agent,
         libvirt: &Libvirt,

@@ -16,7 +16,8 @@ use crate::vm::{CopiedDisk, Vm};
 /// Images that are looked up at a time.
 const AT_A_TIME: usize = 4;
 
-/// One of these disks that another VM has too, under whichever name, and that VM. Domains that are shut off count.
+/// One of these disks that another VM has too, under whichever name, and that VM. Domains that are
+/// shut off count.
 pub async fn other(
     agent: &Agent,
     survey: &Survey,

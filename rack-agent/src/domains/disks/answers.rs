@@ -32,8 +32,8 @@ impl Answers {
         self.heard.store(self.sent.load(Ordering::SeqCst), Ordering::SeqCst);
     }
 
-    /// Completes when the other host has been silent for longer than `limit` since it was sent something. While a frame is being
-    /// sent nothing is expected.
+    /// Completes when the other host has been silent for longer than `limit` since it was sent
+    /// something. While a frame is being sent nothing is expected.
     pub async fn are_late(&self, limit: impl Fn() -> Duration) {
         let (mut waited, mut before) = (Duration::ZERO, self.look());
         while waited < limit() {

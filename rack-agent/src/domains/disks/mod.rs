@@ -1,6 +1,7 @@
-//! Disks that are copied along with a domain. libvirt has the source's QEMU write them to a server in the target's QEMU; the agents
-//! carry that from one unix socket to the other, by a connection for each disk. QEMU sends memory when the disks are equal, and
-//! keeps them so until the domain is stopped: what the guest writes is written at both ends.
+//! Disks that are copied along with a domain. libvirt has the source's QEMU write them to a server
+//! in the target's QEMU; the agents carry that from one unix socket to the other, by a connection
+//! for each disk. QEMU sends memory when the disks are equal, and keeps them so until the domain is
+//! stopped: what the guest writes is written at both ends.
 
 mod answers;
 mod sizes;
@@ -43,7 +44,8 @@ pub use sizes::{Sizes, bytes};
 const PART: usize = 256 << 10;
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A target writes within this, once disks are equal: its guest waits for that, and so does a QEMU that is to stop it.
+/// A target writes within this, once disks are equal: its guest waits for that, and so does a QEMU
+/// that is to stop it.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(5);
 /// Before that, the target may have to bring everything to its storage that it has taken so far.
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
@@ -62,8 +64,8 @@ impl Kept {
     }
 }
 
-/// Copies the disks of a domain that was offered to its target, so many `bytes`. They are kept equal until what this gives is
-/// dropped.
+/// Copies the disks of a domain that was offered to its target, so many `bytes`. They are kept
+/// equal until what this gives is dropped.
 ///
 /// # Errors
 /// Why the domain stays.
@@ -206,9 +208,6 @@ impl Way {
 }
 
 /// Takes the contents of a disk for a domain that arrives.
-///
-/// # Errors
-/// The connection's; [`ConnError::Frame`] if no such domain comes from this host.
 pub async fn receive(
     agent: &Agent,
     id: MigrationId,

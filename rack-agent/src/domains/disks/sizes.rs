@@ -15,7 +15,8 @@ use crate::vm::{VmManager, VmSpec, VmSummary};
 pub struct Sizes {
     /// What each took on storage when that answered last, bytes.
     taken: Mutex<HashMap<PathBuf, u64>>,
-    /// Those that are volumes of pools, by VM, as its last check or attempt has found them: specs do not name them.
+    /// Those that are volumes of pools, by VM, as its last check or attempt has found them: specs
+    /// do not name them.
     volumes: Mutex<HashMap<String, Vec<PathBuf>>>,
 }
 
@@ -51,8 +52,8 @@ impl Sizes {
     }
 }
 
-/// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than two calls into storage. Cancel
-/// safe.
+/// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than two
+/// calls into storage. Cancel safe.
 pub async fn bytes(agent: &Agent, vms: &[VmSummary]) -> Vec<u64> {
     let mut volumes = agent.disk_sizes().volumes_of(vms);
     let of_vm = |vm: &VmSummary| {

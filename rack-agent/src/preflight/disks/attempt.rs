@@ -1,8 +1,9 @@
-//! The comparison of disks in every attempt, from the source's agent to the target's. A check is older than the attempt, may have
-//! been of another target, and comes before the target's hook.
+//! The comparison of disks in every attempt, from the source's agent to the target's. A check is
+//! older than the attempt, may have been of another target, and comes before the target's hook.
 //!
-//! The source sends its list. The target answers with what it refuses, and with the images whose contents decide; the source sends
-//! those again, with their digests. The list also says whether the VM stays paused, and the target confirms that.
+//! The source sends its list. The target answers with what it refuses, and with the images whose
+//! contents decide; the source sends those again, with their digests. The list also says whether
+//! the VM stays paused, and the target confirms that.
 
 use std::time::Duration;
 
@@ -30,9 +31,6 @@ const SINCE: usize = 4;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Makes sure that the target of an attempt has the VM's disks. Cancel safe.
-///
-/// # Errors
-/// It has not, or that is not known.
 pub async fn compare_disks(
     agent: &Agent,
     id: MigrationId,
@@ -114,9 +112,6 @@ fn accepted(answer: v1::CheckReport, host: &str) -> Result<Vec<v1::DiskPlace>> {
 }
 
 /// Answers the source of a VM that is expected.
-///
-/// # Errors
-/// The connection's.
 pub async fn answer(
     agent: &Agent,
     id: MigrationId,
@@ -124,11 +119,13 @@ pub async fn answer(
     (mut reader, mut writer): Framed,
     own_host: u32,
 ) -> Result<(), ConnError> {
-    // Also a caller that is not expected is greeted: without TLS it would take a hang-up for an earlier agent's.
+    // Also a caller that is not expected is greeted: without TLS it would take a hang-up for an
+    // earlier agent's.
     conn::accept(&mut writer, own_host).await?;
     let (mut payload, mut open) = (Vec::new(), Vec::<std::path::PathBuf>::new());
     for limit in [ANSWERED_WITHIN, READ_WITHIN + ANSWERED_WITHIN] {
-        // Both hosts read their images at the same time. What fails here fails again in the verdict.
+        // Both hosts read their images at the same time. What fails here fails again in the
+        // verdict.
         let read = join_all(open.iter().map(|path| agent.storage().digest(path)));
         let (got, _) = tokio::join!(timeout(limit, reader.next(&mut payload)), read);
         let got = got.unwrap_or(Err(ConnError::Closed))?;

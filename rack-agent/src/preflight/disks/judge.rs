@@ -90,7 +90,8 @@ fn finding(
     }
 }
 
-/// Compares a disk that is not copied. `patience`: how long this host's image may be read, if the source has sent a digest.
+/// Compares a disk that is not copied. `patience`: how long this host's image may be read, if the
+/// source has sent a digest.
 pub async fn verdict(agent: &Agent, there: &v1::DiskPlace, patience: Duration) -> Verdict {
     let path = match locate(agent, there).await {
         Ok(path) => path,

@@ -1,4 +1,5 @@
-//! The disks of a VM as its source lists them for targets, in checks and in every attempt ([decision 62]).
+//! The disks of a VM as its source lists them for targets, in checks and in every attempt
+//! ([decision 62]).
 //!
 //! [decision 62]: ../../../docs/decisions/0062-disks-are-compared-in-every-attempt.md
 
@@ -25,7 +26,8 @@ use crate::vm::{CopiedDisk, Vm, VmSpec};
 
 /// A check waits so long for libvirt and storage to say what disks a VM has.
 const LISTED_WITHIN: Duration = Duration::from_secs(12);
-/// A check waits so long for the digests of images. They are read on, for the next check or the attempt.
+/// A check waits so long for the digests of images. They are read on, for the next check or the
+/// attempt.
 const DIGESTS_WITHIN: Duration = Duration::from_secs(2);
 /// The same for a domain that is shut off, whose move has no later comparison.
 pub(super) const READ_OFF: Duration = Duration::from_secs(15);
@@ -53,8 +55,8 @@ impl Image {
     }
 }
 
-/// What speaks against the move of a VM's disks, and the list that targets compare. Also libvirt's names of the disks that would
-/// go along, whether they may or not.
+/// What speaks against the move of a VM's disks, and the list that targets compare. Also libvirt's
+/// names of the disks that would go along, whether they may or not.
 pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPlace>, Vec<String>) {
     let mut along = Vec::new();
     let listed = async {
@@ -90,7 +92,8 @@ pub async fn leaves(agent: &Agent, vm: &Vm) -> (Vec<v1::Finding>, Vec<v1::DiskPl
     (findings, disks, along)
 }
 
-/// The images of a domain that is shut off and the other files of its `state`, with the digests that its target may need.
+/// The images of a domain that is shut off and the other files of its `state`, with the digests
+/// that its target may need.
 pub(super) async fn with_digests(
     agent: &Agent,
     spec: &VmSpec,
@@ -112,8 +115,8 @@ pub(super) async fn with_digests(
     Ok(disks)
 }
 
-/// Whether a check reads an image for its digest, before any target is known to need that. Targets reach what is on shared
-/// storage, and large ISO files are seldom worth it.
+/// Whether a check reads an image for its digest, before any target is known to need that. Targets
+/// reach what is on shared storage, and large ISO files are seldom worth it.
 fn is_read_ahead(disk: &v1::DiskPlace) -> bool {
     let is_worth_it = disk.usage() == DiskUsage::BaseOfCopy || disk.bytes <= READ_AHEAD_MAX;
     same::has_contents(disk) && !same::is_shared(disk) && is_worth_it
@@ -234,7 +237,8 @@ async fn with_bases(storage: &Storage, image: &Image) -> Result<Vec<v1::DiskPlac
     Ok(disks)
 }
 
-/// None of an image that is gone and holds nothing that a move could lose, such as a deleted ISO file.
+/// None of an image that is gone and holds nothing that a move could lose, such as a deleted ISO
+/// file.
 async fn describe(storage: &Storage, image: &Image) -> Result<Option<v1::DiskPlace>> {
     let may_be_gone = image.is_detached || image.usage == DiskUsage::Read;
     let shown = || image.path.display().to_string();

@@ -40,7 +40,8 @@ pub(super) trait Driver: Any + Debug + Send + Sync {
     /// Announces the guest's addresses on its networks.
     fn announce(&self) -> Driven<'_, ()>;
 
-    /// Ends the VM's QEMU. `has_moved`: the VM runs on another host, and nothing of it is to stay here.
+    /// Ends the VM's QEMU. `has_moved`: the VM runs on another host, and nothing of it is to stay
+    /// here.
     fn quit(&self, has_moved: bool) -> Driven<'_, ()>;
 
     /// How long QEMU may take to end after [`Driver::quit`].

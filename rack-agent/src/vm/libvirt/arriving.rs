@@ -23,7 +23,8 @@ use crate::metrics;
 use crate::vm::VmDir;
 use crate::vm::driver::DriverError;
 
-/// QEMU listens before libvirt has answered Prepare, so this is for a machine under heavy load only.
+/// QEMU listens before libvirt has answered Prepare, so this is for a machine under heavy load
+/// only.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 const LOST: &str = "the connection to libvirt was lost";
 
@@ -111,7 +112,8 @@ impl Arriving {
         // Before libvirt is told it has not run, whatever its caller assumes.
         let_run.store(!note::holds(&self.dir), Ordering::SeqCst);
         let Some(arrival) = &held.arrival else { return Ok(()) };
-        // Checked before the note goes: what was never resumed has written nothing that its source lacks.
+        // Checked before the note goes: what was never resumed has written nothing that its source
+        // lacks.
         if has_died(&self.domain) {
             return Err(self.explain("the domain's QEMU has ended"));
         }

@@ -1,8 +1,9 @@
 //! Definitions that migrations hold, by the rules of [`rackferry_agent_core::definition`].
 //!
-//! `definitions/NAME.json` in the state directory says what was done to a domain's definition here. It is durable before that is
-//! done, and goes when the definition is [restored](Definitions::restore) or [removed](Definitions::remove). `NAME.xml` beside it
-//! is the last definition that has left or come; it stays.
+//! `definitions/NAME.json` in the state directory says what was done to a domain's definition here.
+//! It is durable before that is done, and goes when the definition is
+//! [restored](Definitions::restore) or [removed](Definitions::remove). `NAME.xml` beside it is the
+//! last definition that has left or come; it stays.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -55,7 +56,8 @@ struct Held {
     /// What is left of the definition when the VM is on the other host.
     leaves: Leaves,
     owners: Owners,
-    /// When this host, its target, has defined it. libvirt writes the file again only for somebody else.
+    /// When this host, its target, has defined it. libvirt writes the file again only for somebody
+    /// else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     defined: Option<SystemTime>,
 }
@@ -104,10 +106,8 @@ impl<'a> Definitions<'a> {
         self.file(name).exists()
     }
 
-    /// Keeps a domain that is to leave from starting with this host. Gives whether it did. To be done before its migration locks it.
-    ///
-    /// # Errors
-    /// libvirt refuses, or the state directory cannot be written.
+    /// Keeps a domain that is to leave from starting with this host. Gives whether it did. To be
+    /// done before its migration locks it.
     pub async fn hold(&self, name: &str, domain: &Domain) -> Result<bool> {
         let client = self.libvirt.connect().await?;
         let is_defined = client.call(call::is_persistent(domain)).await?;
@@ -128,11 +128,8 @@ impl<'a> Definitions<'a> {
         self.write(name, &Held::new(domain, false, Leaves::Nothing)?).await
     }
 
-    /// The definition of a domain that leaves; a copy stays here. Where libvirt chooses the firmware, only the `live` XML names
-    /// the file of its variables.
-    ///
-    /// # Errors
-    /// libvirt does not answer, or files cannot be read or written.
+    /// The definition of a domain that leaves; a copy stays here. Where libvirt chooses the
+    /// firmware, only the `live` XML names the file of its variables.
     pub async fn read_out(&self, name: &str, domain: &Domain, live: &str) -> Result<Definition> {
         let xml = self.libvirt.connect().await?.call(call::definition(domain)).await?;
         self.keep_copy(name, &xml).await?;
@@ -188,10 +185,8 @@ impl<'a> Definitions<'a> {
         Ok(())
     }
 
-    /// Saves who owns the files of a held domain that has a QEMU here, except for those that are `copied`.
-    ///
-    /// # Errors
-    /// Storage does not answer, or the state directory cannot be written.
+    /// Saves who owns the files of a held domain that has a QEMU here, except for those that are
+    /// `copied`.
     pub async fn save_owners(&self, name: &str, copied: Vec<PathBuf>) -> Result<()> {
         let mut held = self.read(name)?.context("its definition is not held")?;
         let pid = pid(&held.domain.domain()?).context("libvirt names no process of it")?;
@@ -201,14 +196,12 @@ impl<'a> Definitions<'a> {
     }
 
     /// What [`Definitions::save_owners`] has saved.
-    ///
-    /// # Errors
-    /// The state directory cannot be read.
     pub fn owners(&self, name: &str) -> Result<Owners> {
         Ok(self.read(name)?.map(|held| held.owners).unwrap_or_default())
     }
 
-    /// An operator has ended a source's QEMU, or its record: the target may go on, and needs the shared files.
+    /// An operator has ended a source's QEMU, or its record: the target may go on, and needs the
+    /// shared files.
     pub(in crate::vm) async fn restore_owners(&self, name: &str) -> Result<()> {
         let Some(held) = self.read(name)?.filter(|held| !held.owners.is_empty()) else {
             return Ok(());
@@ -218,7 +211,8 @@ impl<'a> Definitions<'a> {
         Ok(())
     }
 
-    /// libvirt has ended the domain's QEMU as migrated: the owners of its files are as they should be.
+    /// libvirt has ended the domain's QEMU as migrated: the owners of its files are as they should
+    /// be.
     pub(in crate::vm) async fn forget_owners(&self, name: &str) -> Result<()> {
         match self.read(name)? {
             Some(held) if !held.owners.is_empty() => {
@@ -228,7 +222,8 @@ impl<'a> Definitions<'a> {
         }
     }
 
-    /// The VM belongs here: gives its domain its autostart. If this host has booted without that, the domain is started now.
+    /// The VM belongs here: gives its domain its autostart. If this host has booted without that,
+    /// the domain is started now.
     pub(in crate::vm) async fn restore(&self, name: &str) -> Result<()> {
         let Some(held) = self.read(name)? else { return Ok(()) };
         let domain = held.domain.domain()?;
@@ -247,8 +242,8 @@ impl<'a> Definitions<'a> {
         self.release(name).await
     }
 
-    /// The VM is on the other host, and its QEMU here has ended: removes its definition, and gives its files back to the other
-    /// host's QEMU.
+    /// The VM is on the other host, and its QEMU here has ended: removes its definition, and gives
+    /// its files back to the other host's QEMU.
     pub(in crate::vm) async fn remove(&self, name: &str) -> Result<()> {
         let Some(held) = self.read(name)? else { return Ok(()) };
         let (domain, client) = (held.domain.domain()?, self.libvirt.connect().await?);
@@ -293,7 +288,8 @@ impl<'a> Definitions<'a> {
             self.keep_copy(name, &xml).await?;
             client.call(call::undefine(domain)).await.context("cannot undefine it")?;
         }
-        // Confirm does not report that it could not delete the file, by which the domain comes back with libvirt's next start.
+        // Confirm does not report that it could not delete the file, by which the domain comes back
+        // with libvirt's next start.
         let file = file_of_libvirt(domain);
         match fs::read_to_string(&file) {
             Ok(xml) if xml.contains(&format!("<uuid>{}</uuid>", uuid(domain))) => {
@@ -380,9 +376,6 @@ async fn start(client: Client, domain: Domain) {
 }
 
 /// Durable when this returns, with the domain's definition.
-///
-/// # Errors
-/// libvirt refuses, or its folders cannot be synced.
 pub async fn set_autostart(client: &Client, domain: &Domain, on: bool) -> Result<()> {
     client.call(call::set_autostart(domain, on)).await?;
     sync_definitions().await

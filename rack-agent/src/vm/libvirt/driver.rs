@@ -57,7 +57,8 @@ enum Part {
     None,
     Leaves(Arc<Leaving>),
     Arrives(Arc<Arriving>),
-    /// It was to arrive at an earlier agent: libvirt lets it run if that agent has said so, and kills it else.
+    /// It was to arrive at an earlier agent: libvirt lets it run if that agent has said so, and
+    /// kills it else.
     Orphaned,
 }
 
@@ -127,9 +128,6 @@ impl DomainDriver {
     }
 
     /// It does not leave after all: its migration is ended, if its session has not done that.
-    ///
-    /// # Errors
-    /// libvirt has not ended it in time.
     pub async fn stays(&self) -> Result<(), DriverError> {
         let Part::Leaves(leaving) = self.current() else { return Ok(()) };
         leaving.go_back().await.map_err(DriverError::State)?;
@@ -155,7 +153,8 @@ impl DomainDriver {
         part.clone()
     }
 
-    /// Its QEMU has ended, and the domain has another one: libvirt's answers are about that, and it is not ours to end.
+    /// Its QEMU has ended, and the domain has another one: libvirt's answers are about that, and it
+    /// is not ours to end.
     fn is_replaced(&self) -> bool {
         pid(&self.domain).is_some_and(|now| Some(now) != self.pid)
     }
@@ -185,7 +184,8 @@ impl DomainDriver {
             return Err("its QEMU has ended".into());
         }
         let stage = match (stage, standing) {
-            // Its operator has resumed it after libvirt lost its lock: its next pause is not its migration's.
+            // Its operator has resumed it after libvirt lost its lock: its next pause is not its
+            // migration's.
             (Some(Stage::Sent), Standing::Running) => {
                 *self.part() = Part::None;
                 self.unsend()?;
@@ -221,8 +221,8 @@ impl DomainDriver {
         Err("libvirt has not let the domain run yet".into())
     }
 
-    /// What the domain does after a migration that this agent does not know. As long as that is not over, libvirt may still
-    /// let the domain run.
+    /// What the domain does after a migration that this agent does not know. As long as that is not
+    /// over, libvirt may still let the domain run.
     async fn settled(&self) -> Result<Standing, DriverError> {
         // Waits for a daemon that was started anew; its answer means nothing.
         let _ = self.link.call(call::memory_statistics(&self.domain)).await;
@@ -293,7 +293,8 @@ impl DomainDriver {
 
 const RUNS: Seen = Seen { guest: Guest::Running, migration: Migration::None };
 
-/// What a domain of this host does, by libvirt's state and the stage of its migration; none while its QEMU ends.
+/// What a domain of this host does, by libvirt's state and the stage of its migration; none while
+/// its QEMU ends.
 fn seen(standing: Standing, stage: &Stage) -> Option<Seen> {
     let migration = match stage {
         Stage::Sending => Migration::Active,

@@ -40,7 +40,8 @@ pub fn uuid(domain: &Domain) -> String {
     Uuid::from_bytes(domain.uuid).to_string()
 }
 
-/// The name of a domain's VM: its own, if VMs can have that. Else its letters and digits, and eight digits made of its UUID.
+/// The name of a domain's VM: its own, if VMs can have that. Else its letters and digits, and eight
+/// digits made of its UUID.
 #[must_use]
 pub fn vm_name(domain: &Domain) -> String {
     if is_written_name(&domain.name) {
@@ -57,9 +58,6 @@ pub fn vm_name(domain: &Domain) -> String {
 }
 
 /// The domain that is saved in a VM's folder. Agents of earlier versions have saved none.
-///
-/// # Errors
-/// The file cannot be read.
 pub fn read(dir: &VmDir) -> Result<Option<Domain>> {
     match fs::read(dir.path().join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -68,18 +66,12 @@ pub fn read(dir: &VmDir) -> Result<Option<Domain>> {
 }
 
 /// Saves which domain a VM is.
-///
-/// # Errors
-/// The folder cannot be written.
 pub async fn write(dir: &VmDir, domain: &Domain) -> Result<()> {
     let (dir, text) = (dir.clone(), serde_json::to_vec(&Saved::of(domain))?);
     Ok(spawn_blocking(move || write_durably(dir.path(), FILE, &text)).await??)
 }
 
 /// The domain of a VM: the saved one, else the one that has its name, which is saved then.
-///
-/// # Errors
-/// libvirt does not answer, or the folder cannot be used.
 pub async fn find(client: &Client, name: &str, dir: &VmDir) -> Result<Option<Domain>> {
     if let Some(domain) = read(dir)? {
         return Ok(Some(domain));

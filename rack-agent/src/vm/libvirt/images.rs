@@ -1,4 +1,5 @@
-//! Files for disks that are copied to this host. Only what was made here is ever removed, and only if the domain has not run here.
+//! Files for disks that are copied to this host. Only what was made here is ever removed, and only
+//! if the domain has not run here.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -99,10 +100,8 @@ impl CopiedDisk {
         Disks { names, socket, has_overlays: copied.iter().any(|disk| disk.base.is_some()) }
     }
 
-    /// Bytes that a copy of this qcow2 image takes without its bases: compressed clusters arrive expanded. Cancel safe.
-    ///
-    /// # Errors
-    /// `qemu-img` fails.
+    /// Bytes that a copy of this qcow2 image takes without its bases: compressed clusters arrive
+    /// expanded. Cancel safe.
     pub async fn measure(&self) -> Result<u64> {
         #[derive(Deserialize)]
         struct Measured {
@@ -117,9 +116,6 @@ impl CopiedDisk {
     }
 
     /// Looks at the image of a disk that a guest may be writing to. Blocks.
-    ///
-    /// # Errors
-    /// It cannot be copied.
     pub fn look(drive: &Drive, path: &Path, base: Option<(PathBuf, String)>) -> Result<Self> {
         let luks = drive.encrypted.then(|| luks::Header::read(&File::open(path)?, &drive.format));
         let luks = luks.transpose().map_err(|why| {
@@ -135,7 +131,8 @@ impl CopiedDisk {
         if let Some(base) = backing_filename.filter(|_| drive.bases.is_none()) {
             bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
         }
-        // Preallocated clusters of an encrypted image are holes of its file, but noise to its guest.
+        // Preallocated clusters of an encrypted image are holes of its file, but noise to its
+        // guest.
         let used = if luks.is_some() && format == "qcow2" {
             fs::metadata(path)?.len()
         } else {
@@ -153,7 +150,8 @@ impl CopiedDisk {
     }
 }
 
-/// Makes a file for each disk of a domain that arrives. `folders`: where disks are this host's own. Blocks.
+/// Makes a file for each disk of a domain that arrives. `folders`: where disks are this host's own.
+/// Blocks.
 ///
 /// # Errors
 /// A file is there already, is not to be here, or has no room.
@@ -183,7 +181,8 @@ pub fn make(
         let _ = fs::remove_file(&new);
         finished?;
     }
-    // Looked at when all are written down: of two domains that arrive at once, one at least sees the other.
+    // Looked at when all are written down: of two domains that arrive at once, one at least sees
+    // the other.
     for folder in used {
         let shown = folder.display();
         let room = room(state, &folder).with_context(|| format!("cannot use {shown}"))?;
@@ -197,7 +196,8 @@ pub fn make(
     Ok(())
 }
 
-/// The user and group of a domain's new images. As libvirt makes volumes: they are root's while no domain uses them.
+/// The user and group of a domain's new images. As libvirt makes volumes: they are root's while no
+/// domain uses them.
 fn owner(xml: &str) -> io::Result<(u32, u32)> {
     let is_relabelled = super::qemu_conf::changes_owners(xml);
     let like = fs::metadata(if is_relabelled { "/proc/self" } else { OF_QEMU })?;
@@ -246,9 +246,6 @@ fn finish(disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Resul
 }
 
 /// Looks at the file system of a folder. Blocks.
-///
-/// # Errors
-/// The kernel refuses.
 pub fn room(state: &StateDir, folder: &Path) -> io::Result<Room> {
     let (device, about) = (fs::metadata(folder)?.dev(), statvfs(folder)?);
     let mut to_come = 0;
@@ -272,9 +269,6 @@ fn noted(dir: &VmDir) -> Vec<Made> {
 }
 
 /// Whether this is a file that was made for a domain. Blocks.
-///
-/// # Errors
-/// The kernel refuses.
 pub fn is_made(dir: &VmDir, path: &Path) -> io::Result<bool> {
     let (real, inode) = (fs::canonicalize(path)?, fs::metadata(path)?.ino());
     Ok(noted(dir).iter().any(|made| made.path == real && made.inode == inode))
@@ -293,7 +287,8 @@ pub fn in_the_way(path: &Path) -> String {
     format!("{} exists already, and is not overwritten", path.display())
 }
 
-/// Removes the files that were made for a domain that has not run here. Its QEMU must be gone. Blocks.
+/// Removes the files that were made for a domain that has not run here. Its QEMU must be gone.
+/// Blocks.
 pub fn remove_unused(dir: &VmDir) {
     let made = noted(dir);
     if made.is_empty() || !dir.read_status().is_ok_and(|status| !status.standing.may_have_run(true))

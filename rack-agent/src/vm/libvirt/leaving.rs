@@ -25,11 +25,13 @@ use crate::metrics;
 use crate::vm::VmDir;
 use crate::vm::state_dir::remove_if_there;
 
-/// QEMU's limit of the pause until the session allows the stop, milliseconds: with it QEMU goes on copying.
+/// QEMU's limit of the pause until the session allows the stop, milliseconds: with it QEMU goes on
+/// copying.
 const HOLDING_MS: u64 = 1;
 /// The most that QEMU takes as that limit.
 const DOWNTIME_MAX_MS: u64 = 2_000_000;
-/// The most of its time that is taken from a guest that writes too fast, and the steps to that, percent.
+/// The most of its time that is taken from a guest that writes too fast, and the steps to that,
+/// percent.
 const THROTTLE: (u8, u8) = (50, 20);
 /// QEMU's own values.
 const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
@@ -154,9 +156,6 @@ impl Leaving {
     }
 
     /// Has libvirt copy the disks; ends when they are equal. `disks`: the task that carries them.
-    ///
-    /// # Errors
-    /// Why they cannot be copied.
     pub async fn copy_disks(&self, disks: AbortHandle) -> Result<(), String> {
         lock(&self.held).disks = Some(disks);
         let stream = self.connect().await?;
@@ -245,7 +244,8 @@ impl Leaving {
         }
     }
 
-    /// Ends the migration, and has the domain do what it did before. Gives whether its QEMU has ended.
+    /// Ends the migration, and has the domain do what it did before. Gives whether its QEMU has
+    /// ended.
     pub(super) async fn go_back(&self) -> Result<bool, String> {
         let back = async {
             if let Stage::Failed { has_ended, .. } = self.abort().await {
@@ -375,7 +375,8 @@ impl LeavingVm for Leaving {
     /// In milliseconds: QEMU makes bytes of them by the rate that it has measured.
     fn allow_stop(&self, left: Left) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait for the session.
+            // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
+            // for the session.
             let (link, name) = (self.link.clone(), self.domain.name.clone());
             let (limit, stage) = (self.pause_limit(left.ms), self.stage.subscribe());
             tokio::spawn(async move {
@@ -410,7 +411,8 @@ impl LeavingVm for Leaving {
         })
     }
 
-    /// libvirt resumes a domain that ran when its migration began, even if others have stopped it since.
+    /// libvirt resumes a domain that ran when its migration began, even if others have stopped it
+    /// since.
     fn stays<'a>(&'a self, _: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             if self.go_back().await? {

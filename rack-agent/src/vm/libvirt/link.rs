@@ -12,7 +12,8 @@ use tokio::time::sleep;
 /// Pause before a daemon that was lost is looked for.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// For everything but the phases of migrations, which have connections of their own. Clones share it.
+/// For everything but the phases of migrations, which have connections of their own. Clones share
+/// it.
 #[derive(Clone, Debug)]
 pub(super) struct Link(Arc<Mutex<Client>>);
 

@@ -16,11 +16,9 @@ impl Libvirt {
         self.folder_of(path).is_some()
     }
 
-    /// Whether a disk is this host's own, or would be if it were made. Shared storage that is mounted or linked below a folder of
-    /// [`Libvirt::local_disks`] is not, nor is a block device. Cancel safe.
-    ///
-    /// # Errors
-    /// Storage does not answer.
+    /// Whether a disk is this host's own, or would be if it were made. Shared storage that is
+    /// mounted or linked below a folder of [`Libvirt::local_disks`] is not, nor is a block device.
+    /// Cancel safe.
     pub async fn is_own(&self, storage: &Storage, path: &Path) -> Result<bool, StorageError> {
         let Some(folder) = self.folder_of(path).cloned() else { return Ok(false) };
         storage.ask_within(STORAGE_LIMIT, path, move |path| is_own(&folder, path)).await

@@ -1,5 +1,6 @@
-//! Empty encrypted images that open with the secrets of another image. They get its LUKS header, so no agent needs a secret:
-//! libvirt does not reveal private ones. QEMU knows only LUKS 1, as a whole file or within qcow2.
+//! Empty encrypted images that open with the secrets of another image. They get its LUKS header, so
+//! no agent needs a secret: libvirt does not reveal private ones. QEMU knows only LUKS 1, as a
+//! whole file or within qcow2.
 
 use std::fmt;
 use std::fs::File;
@@ -68,8 +69,8 @@ impl Header {
         Ok(image.set_len(self.write(image, 0)?.saturating_add(size))?)
     }
 
-    /// Encrypts a qcow2 image that was just created with [`QCOW2_OPTIONS`]. `qemu-img` would need a secret for that, and
-    /// seconds of CPU time.
+    /// Encrypts a qcow2 image that was just created with [`QCOW2_OPTIONS`]. `qemu-img` would need a
+    /// secret for that, and seconds of CPU time.
     pub(super) fn write_qcow2(&self, image: &File) -> Result<()> {
         let start = image.metadata()?.len().next_multiple_of(CLUSTER);
         let length = self.write(image, start)?;

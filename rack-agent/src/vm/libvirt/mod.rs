@@ -1,5 +1,5 @@
-//! Domains of this host's libvirt. What libvirt alone knows of a domain, its XML first of all, goes from agent to agent
-//! ([`crate::domains`]); coordinators see a spec that says what the domain has.
+//! Domains of this host's libvirt. What libvirt alone knows of a domain, its XML first of all, goes
+//! from agent to agent ([`crate::domains`]); coordinators see a spec that says what the domain has.
 
 mod arriving;
 mod definitions;
@@ -64,7 +64,8 @@ pub struct Handover {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// The domains that Rackferry manages, by name; `*` at the end stands for any rest. Default: all, unless there are labels.
+    /// The domains that Rackferry manages, by name; `*` at the end stands for any rest. Default:
+    /// all, unless there are labels.
     #[serde(default, deserialize_with = "patterns")]
     domains: Option<Vec<String>>,
     /// It also manages those that have one of these labels in their metadata.
@@ -144,7 +145,8 @@ impl Libvirt {
         self.manages_by_name(name).unwrap_or_else(is_labelled)
     }
 
-    /// Why a domain on the list of VMs cannot leave. It stays on that list when the settings no longer name it.
+    /// Why a domain on the list of VMs cannot leave. It stays on that list when the settings no
+    /// longer name it.
     #[must_use]
     pub fn obstacles(&self, domain: Description, xml: &str) -> Vec<Obstacle> {
         let excluded = (!self.manages(&domain.name, xml)).then(|| Obstacle {
@@ -160,7 +162,8 @@ impl Libvirt {
         self.pools.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Asks for them again. If libvirt does not answer, they stay: the specs of domains depend on them.
+    /// Asks for them again. If libvirt does not answer, they stay: the specs of domains depend on
+    /// them.
     pub async fn find_pools(&self, client: &Client) {
         let Ok(networks) = client.call(call::active_networks()).await else { return };
         let mut pools = Vec::new();
@@ -172,9 +175,6 @@ impl Libvirt {
     }
 
     /// A new connection.
-    ///
-    /// # Errors
-    /// No daemon runs, or it does not let us in.
     pub async fn connect(&self) -> Result<Client, Error> {
         Client::connect_here().await
     }

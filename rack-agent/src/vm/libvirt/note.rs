@@ -1,9 +1,11 @@
 //! Notes in the folder of a domain, of what libvirt does not know after its agent has ended.
 //!
-//! Of one that arrives: libvirt was not told to let it run. libvirt kills such a domain when its agent ends. Without the note the
-//! next agent would take it for one that may have run, whose source must not go on.
+//! Of one that arrives: libvirt was not told to let it run. libvirt kills such a domain when its
+//! agent ends. Without the note the next agent would take it for one that may have run, whose
+//! source must not go on.
 //!
-//! Of a paused one that leaves: its stream is sent. libvirt reports it as paused by its operator before and after.
+//! Of a paused one that leaves: its stream is sent. libvirt reports it as paused by its operator
+//! before and after.
 
 use std::{fs, io};
 
@@ -15,21 +17,16 @@ use crate::vm::{Standing, VmDir, write_durably};
 const NAME: &str = "not-let-run";
 /// Has the number of the migration.
 const SENT: &str = "sent";
-/// What the note says: it holds until the host boots again, for its removal may not have reached the disk by then.
+/// What the note says: it holds until the host boots again, for its removal may not have reached
+/// the disk by then.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Makes the note.
-///
-/// # Errors
-/// The folder cannot be written.
 pub fn make(dir: &VmDir) -> io::Result<()> {
     fs::write(dir.path().join(NAME), fs::read(BOOT)?)
 }
 
 /// Removes the note. To be done before libvirt is told to let the domain run.
-///
-/// # Errors
-/// The folder cannot be written.
 pub fn remove(dir: &VmDir) -> io::Result<()> {
     remove_if_there(&dir.path().join(NAME))
 }

@@ -1,4 +1,5 @@
-//! All that libvirt keeps of a domain that is shut off: XML, UEFI variables and the state of its TPM.
+//! All that libvirt keeps of a domain that is shut off: XML, UEFI variables and the state of its
+//! TPM.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
@@ -15,7 +16,8 @@ use super::variables::{self, TPMS};
 use super::{FILES_WITHIN, uuid};
 use crate::storage::Storage;
 
-/// A definition travels in one message of at most 4 MiB. A TPM's state has a few KiB, as has most XML.
+/// A definition travels in one message of at most 4 MiB. A TPM's state has a few KiB, as has most
+/// XML.
 const XML_BYTES_MAX: usize = 512 << 10;
 const TPM_BYTES_MAX: u64 = 512 << 10;
 
@@ -104,9 +106,6 @@ fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
 }
 
 /// Defines a domain without autostart. Durable when this returns.
-///
-/// # Errors
-/// libvirt refuses, or a file cannot be written.
 pub async fn define(
     client: &Client,
     storage: &Storage,

@@ -1,5 +1,6 @@
-//! Owners of a domain's files. libvirt gives them to QEMU's user while the domain runs, and takes them back when a QEMU ends in any
-//! other way than by a migration: also from the other host's QEMU, if the files are shared.
+//! Owners of a domain's files. libvirt gives them to QEMU's user while the domain runs, and takes
+//! them back when a QEMU ends in any other way than by a migration: also from the other host's
+//! QEMU, if the files are shared.
 
 use std::fs;
 use std::io::{self, ErrorKind};

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-/// Its file.
 pub const PATH: &str = "/etc/libvirt/qemu.conf";
 
 /// Whether a setting has this value. Not if the file cannot be read: then libvirt has its defaults.

@@ -1,5 +1,5 @@
-//! The sockets by which the streams of domains pass the agent. Their folder, names and label are those that libvirt's rules for
-//! AppArmor and SELinux admit.
+//! The sockets by which the streams of domains pass the agent. Their folder, names and label are
+//! those that libvirt's rules for AppArmor and SELinux admit.
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, lchown};
 use std::path::{Path, PathBuf};
@@ -48,16 +48,14 @@ pub(super) fn departure(domain: &Domain) -> PathBuf {
     path('s', domain)
 }
 
-/// What the contents of a domain's disks go through: at the target its QEMU listens there, at the source the agent.
+/// What the contents of a domain's disks go through: at the target its QEMU listens there, at the
+/// source the agent.
 #[must_use]
 pub fn disk_socket(domain: &Domain) -> PathBuf {
     path('d', domain)
 }
 
 /// Clears the way for the QEMU of a domain that arrives. Gives the socket of its stream.
-///
-/// # Errors
-/// The kernel refuses.
 pub fn make_way(domain: &Domain, xml: &str) -> io::Result<PathBuf> {
     make_folder(domain, xml)?;
     remove_if_there(&disk_socket(domain))?;
@@ -66,9 +64,6 @@ pub fn make_way(domain: &Domain, xml: &str) -> io::Result<PathBuf> {
 }
 
 /// Listens for the QEMU of a domain whose disks are copied.
-///
-/// # Errors
-/// The kernel refuses.
 pub fn listen_for_disks(domain: &Domain) -> io::Result<UnixListener> {
     listen(domain, &disk_socket(domain))
 }
@@ -95,10 +90,8 @@ pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener>
     UnixListener::from_std(listener)
 }
 
-/// Makes the folder of a domain's sockets, for the user of its QEMU alone. To be done before their paths are used.
-///
-/// # Errors
-/// This host does not know that user, or the kernel refuses.
+/// Makes the folder of a domain's sockets, for the user of its QEMU alone. To be done before their
+/// paths are used.
 pub fn make_folder(domain: &Domain, xml: &str) -> io::Result<()> {
     let own = own_folder(domain);
     let (folder, uid) = match rackferry_libvirt::identity::user(xml) {

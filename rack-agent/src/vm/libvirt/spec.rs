@@ -53,8 +53,8 @@ struct Device<'a> {
     detach: Detach,
 }
 
-/// A domain as coordinators and the checks of hosts see it: the same text on each host that it comes to. `is_pool` says
-/// which networks hand out virtual functions.
+/// A domain as coordinators and the checks of hosts see it: the same text on each host that it
+/// comes to. `is_pool` says which networks hand out virtual functions.
 ///
 /// # Errors
 /// It has something that no spec can have, such as capital letters in its name.
@@ -85,7 +85,8 @@ pub fn spec(domain: &Description, is_pool: impl Fn(&str) -> bool) -> Result<VmSp
     VmSpec::parse(&toml::to_string(&spec)?)
 }
 
-/// Specs know two formats. libvirt opens the disks of a domain, so its spec need not name any other.
+/// Specs know two formats. libvirt opens the disks of a domain, so its spec need not name any
+/// other.
 fn known(format: &str) -> Option<&str> {
     matches!(format, "raw" | "qcow2").then_some(format)
 }

@@ -1,5 +1,5 @@
-//! The state of a domain's firmware: UEFI variables and TPM. QEMU carries both in its stream, but they must be on the target's disk
-//! before the commit, for the target may lose power after it.
+//! The state of a domain's firmware: UEFI variables and TPM. QEMU carries both in its stream, but
+//! they must be on the target's disk before the commit, for the target may lose power after it.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -20,13 +20,15 @@ pub const TPMS: &str = "/var/lib/libvirt/swtpm";
 /// Variables of x86 have a quarter of this.
 const BYTES_MAX: u64 = 2 << 20;
 
-/// The file of a domain's UEFI variables, if it is in libvirt's folder. No other file is written for a peer.
+/// The file of a domain's UEFI variables, if it is in libvirt's folder. No other file is written
+/// for a peer.
 pub(super) fn file(xml: &str) -> Option<PathBuf> {
     let path = rackferry_libvirt::identity::nvram(xml)?;
     (path.parent() == Some(Path::new(FOLDER)) && path.file_name().is_some()).then_some(path)
 }
 
-/// As [`file()`]. Where libvirt chooses the firmware a definition may name no file, and has the one of its name.
+/// As [`file()`]. Where libvirt chooses the firmware a definition may name no file, and has the one
+/// of its name.
 pub(super) fn file_of(domain: &Domain, xml: &str) -> Option<PathBuf> {
     if rackferry_libvirt::identity::nvram(xml).is_some() {
         return file(xml);
@@ -36,10 +38,8 @@ pub(super) fn file_of(domain: &Domain, xml: &str) -> Option<PathBuf> {
         .then_some(path)
 }
 
-/// Refuses a domain whose UEFI variables would replace those of another one here. `virsh domrename` does not rename their file.
-///
-/// # Errors
-/// libvirt does not answer.
+/// Refuses a domain whose UEFI variables would replace those of another one here. `virsh domrename`
+/// does not rename their file.
 pub async fn in_the_way(client: &Client, xml: &str) -> Result<Option<Obstacle>, Error> {
     let Ok(domain) = rackferry_libvirt::identity::domain(xml) else { return Ok(None) };
     let Some(path) = file_of(&domain, xml) else { return Ok(None) };
@@ -64,7 +64,8 @@ pub async fn in_the_way(client: &Client, xml: &str) -> Result<Option<Obstacle>, 
     Ok(None)
 }
 
-/// The variables; none if the domain has not made them yet, or if they are too large to be sent. Blocks.
+/// The variables; none if the domain has not made them yet, or if they are too large to be sent.
+/// Blocks.
 pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::symlink_metadata(path) {
         Ok(about) if about.is_file() && about.len() <= BYTES_MAX => fs::read(path).map(Some),
@@ -73,13 +74,14 @@ pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Saves the variables of a domain that arrives, unless their file is the source's. QEMU writes them again when the guest runs.
-/// Blocks.
+/// Saves the variables of a domain that arrives, unless their file is the source's. QEMU writes
+/// them again when the guest runs. Blocks.
 pub(super) fn write_unless_shared(path: &Path, content: &[u8]) -> io::Result<()> {
     if path.exists() && place(path)?.is_shared() { Ok(()) } else { write(path, content) }
 }
 
-/// Saves variables, but replaces none on shared storage: they may be newer, or of an earlier stay. Blocks.
+/// Saves variables, but replaces none on shared storage: they may be newer, or of an earlier stay.
+/// Blocks.
 pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     if read(path)?.as_deref() == Some(content) {
         return Ok(());

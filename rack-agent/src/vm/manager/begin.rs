@@ -27,8 +27,9 @@ use crate::vm::{
 const START_LIMIT: Duration = Duration::from_secs(30);
 
 impl Inner {
-    /// Takes memory and devices for a VM whose name nothing has but what is left of a dead one. Gives the devices. A VM that `runs`
-    /// here already has its memory, also on a host that overcommits.
+    /// Takes memory and devices for a VM whose name nothing has but what is left of a dead one.
+    /// Gives the devices. A VM that `runs` here already has its memory, also on a host that
+    /// overcommits.
     pub(super) fn reserve(&self, spec: &VmSpec, runs: bool) -> Result<Vec<String>, VmError> {
         // Under one lock: two VMs that come together must not both take what is free for one.
         let mut table = self.table();
@@ -53,8 +54,8 @@ impl Inner {
         Ok(entry.devices.clone())
     }
 
-    /// A VM comes to this host, in place of what is left of one of its name that may be replaced. If it does not come, that is
-    /// left as it was.
+    /// A VM comes to this host, in place of what is left of one of its name that may be replaced.
+    /// If it does not come, that is left as it was.
     pub(super) async fn add(&self, spec: VmSpec, status: Status) -> Result<Arc<Vm>, VmError> {
         let name = spec.name().to_owned();
         let busy = self.busy(&name).await;
@@ -130,7 +131,8 @@ impl Inner {
         mut status: Status,
         confined: bool,
     ) -> Result<Arc<Vm>, VmError> {
-        // The agent reserves a memfd while QEMU starts; ordinary memory only QEMU could, and it would not answer meanwhile.
+        // The agent reserves a memfd while QEMU starts; ordinary memory only QEMU could, and it
+        // would not answer meanwhile.
         let reserves = status.standing.role == Role::Incoming && self.config.preallocate.is_some();
         let has_memfd = reserves || spec.needs_memfd();
         status.memfd = has_memfd.then(|| format!("rackferry-{}", spec.name()));
@@ -282,8 +284,9 @@ fn hint(log: &str, user: Option<User>) -> String {
     }
 }
 
-/// The spec with the machine type QEMU really made; as it was if that cannot be written. One that has come with a move and
-/// names that type already stays to the byte, whichever version wrote it: the coordinator compares it with the registered one.
+/// The spec with the machine type QEMU really made; as it was if that cannot be written. One that
+/// has come with a move and names that type already stays to the byte, whichever version wrote it:
+/// the coordinator compares it with the registered one.
 fn pinned(spec: VmSpec, machine: &str, arrives: bool) -> VmSpec {
     if arrives && spec.needs().machine == machine {
         return spec;
@@ -294,7 +297,8 @@ fn pinned(spec: VmSpec, machine: &str, arrives: bool) -> VmSpec {
     })
 }
 
-/// The spec of a VM that others have started, with its CPUs as they are: its guest must find the same at a target.
+/// The spec of a VM that others have started, with its CPUs as they are: its guest must find the
+/// same at a target.
 pub(in crate::vm) async fn arranged(spec: VmSpec, qmp: &Qmp) -> VmSpec {
     let topology = qmp.topology().await.map_err(|error| error.to_string());
     let arranged = topology

@@ -18,9 +18,9 @@ pub(super) struct Hold {
 }
 
 impl Inner {
-    /// Asks the host's policy; true if the VM's QEMU is to be confined. Where the host has no policy, a spec may have what it
-    /// names: it gets a warning, and a QEMU that has to reach for it by itself runs with the agent's rights, as it did before
-    /// there were policies.
+    /// Asks the host's policy; true if the VM's QEMU is to be confined. Where the host has no
+    /// policy, a spec may have what it names: it gets a warning, and a QEMU that has to reach for
+    /// it by itself runs with the agent's rights, as it did before there were policies.
     pub(super) async fn is_confined(&self, spec: &VmSpec) -> Result<bool, VmError> {
         let name = || spec.name().to_owned();
         let breaches = self.breaches(spec).await;

@@ -23,7 +23,8 @@ impl VmManager {
         self.inner.definitions()
     }
 
-    /// Restores autostart wherever that is due and not done: libvirt was down, or an agent was killed.
+    /// Restores autostart wherever that is due and not done: libvirt was down, or an agent was
+    /// killed.
     pub async fn restore_definitions(&self) {
         self.hold_adopted().await;
         let names = self.definitions().map(|all| all.held()).unwrap_or_default();
@@ -63,7 +64,8 @@ impl Inner {
         Some(Definitions::new(libvirt, &self.config.state_dir, &self.storage))
     }
 
-    /// Gives a domain its autostart back, if it belongs here and a migration has held that. Called with the name taken.
+    /// Gives a domain its autostart back, if it belongs here and a migration has held that. Called
+    /// with the name taken.
     pub(super) async fn restore_definition(&self, name: &str) {
         let Some(definitions) = self.definitions() else { return };
         if !self.standing(name).as_ref().is_some_and(definition::is_kept) {
@@ -77,7 +79,8 @@ impl Inner {
         }
     }
 
-    /// The files of a domain that libvirt has ended as migrated keep the owners that libvirt has given them.
+    /// The files of a domain that libvirt has ended as migrated keep the owners that libvirt has
+    /// given them.
     pub(super) async fn forget_owners(&self, vm: &Vm) -> Result<(), VmError> {
         match self.definitions().zip(vm.domain()) {
             Some((definitions, driver)) if driver.is_confirmed() => {
@@ -87,7 +90,8 @@ impl Inner {
         }
     }
 
-    /// Removes the definition of a domain whose QEMU this step has ended. Called with the name taken.
+    /// Removes the definition of a domain whose QEMU this step has ended. Called with the name
+    /// taken.
     pub(super) async fn remove_definition(&self, spec: &VmSpec, step: Step) -> Result<(), VmError> {
         let name = spec.name();
         if !spec.is_domain() {
@@ -109,8 +113,9 @@ impl Inner {
         self.withdraw_definition(name).await
     }
 
-    /// Gives the shared files of a source that its operator has ended back to the target's QEMU. Its definition stays, without
-    /// autostart until somebody starts it. Called with the name taken.
+    /// Gives the shared files of a source that its operator has ended back to the target's QEMU.
+    /// Its definition stays, without autostart until somebody starts it. Called with the name
+    /// taken.
     pub(super) async fn restore_owners(&self, name: &str) {
         let Some(definitions) = self.definitions() else { return };
         if let Err(error) = definitions.restore_owners(name).await {
@@ -122,7 +127,8 @@ impl Inner {
         }
     }
 
-    /// Removes the definition that a migration holds under this name, if there is one. Called with the name taken.
+    /// Removes the definition that a migration holds under this name, if there is one. Called with
+    /// the name taken.
     pub(super) async fn withdraw_definition(&self, name: &str) -> Result<(), VmError> {
         let Some(definitions) = self.definitions() else { return Ok(()) };
         let removed = timeout(REMOVED_WITHIN, definitions.remove(name)).await;

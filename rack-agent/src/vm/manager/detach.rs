@@ -18,21 +18,20 @@ use crate::vm::{ProcessId, Status, Vm, VmError, VmState, VmSummary, found};
 const FOLDER: &str = "detached";
 
 impl VmManager {
-    /// Forgets a VM that others have started, at its operator's wish. A domain is left alone until [`VmManager::attach`].
+    /// Forgets a VM that others have started, at its operator's wish. A domain is left alone until
+    /// [`VmManager::attach`].
     ///
     /// Cancel safe: once polled it is carried out.
     ///
     /// # Errors
-    /// The VM takes part in a migration, the agent has started its QEMU, or QEMU does not take its settings back.
+    /// The VM takes part in a migration, the agent has started its QEMU, or QEMU does not take its
+    /// settings back.
     pub async fn detach(&self, name: &str) -> Result<(), VmError> {
         let name = name.to_owned();
         self.detached(async move |inner| inner.detach(&name).await).await
     }
 
     /// Has a domain that was detached managed again as soon as it is seen to run.
-    ///
-    /// # Errors
-    /// It was not detached.
     pub async fn attach(&self, name: &str) -> Result<(), VmError> {
         match self.inner.attach_again(name).await? {
             true => Ok(()),
@@ -90,8 +89,8 @@ impl Inner {
         Ok(())
     }
 
-    /// The coordinator must hear that the VM was here, or a source that it came from goes on: to it the VM is one that its
-    /// operator has ended.
+    /// The coordinator must hear that the VM was here, or a source that it came from goes on: to it
+    /// the VM is one that its operator has ended.
     async fn leave_word(&self, vm: &Arc<Vm>) -> Result<(), VmError> {
         let summary = vm.summary().await;
         // The next agent must not take its QEMU for one that it manages.

@@ -1,4 +1,5 @@
-//! Which devices of this host are free: those of the agent's settings, and the functions of libvirt's networks.
+//! Which devices of this host are free: those of the agent's settings, and the functions of
+//! libvirt's networks.
 
 use rackferry_libvirt::functions::Pool;
 use rackferry_model::control::Devices;
@@ -32,8 +33,8 @@ impl VmManager {
         free
     }
 
-    /// libvirt's pools, and how many functions of each are free. libvirt counts neither those that are detached for a move nor
-    /// those of domains that arrive.
+    /// libvirt's pools, and how many functions of each are free. libvirt counts neither those that
+    /// are detached for a move nor those of domains that arrive.
     fn pools(&self) -> Vec<(Pool, u32)> {
         let pools = self.libvirt().map(Libvirt::pools).unwrap_or_default();
         if pools.is_empty() {
@@ -54,7 +55,8 @@ impl VmManager {
         pools.into_iter().map(with_free).collect()
     }
 
-    /// Every PCI device that VMs can have. Of a pool only the number of free ones is known: its last ones stand for them.
+    /// Every PCI device that VMs can have. Of a pool only the number of free ones is known: its
+    /// last ones stand for them.
     #[must_use]
     pub(crate) fn functions(&self) -> Vec<Function> {
         let mut all = self.devices().functions(&self.inner.used_devices());
@@ -70,9 +72,6 @@ impl VmManager {
     }
 
     /// Why a VM could not have its devices now.
-    ///
-    /// # Errors
-    /// [`NoDevice`].
     pub fn lacks_devices(&self, spec: &VmSpec) -> Result<(), NoDevice> {
         if !spec.is_domain() {
             let kinds = spec.devices().iter().map(|device| device.kind.get_ref().as_str());

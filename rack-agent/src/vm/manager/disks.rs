@@ -16,17 +16,14 @@ use crate::vm::{CopiedDisk, Libvirt};
 
 impl VmManager {
     /// What an enforced policy has against the path of a disk. Cancel safe.
-    ///
-    /// # Errors
-    /// Storage does not answer.
     pub async fn breach_of_disk(&self, path: &Path) -> Result<Option<Breach>, StorageError> {
         self.inner.config.policy.breach_of_disk(path, &self.inner.storage).await
     }
 }
 
 impl Inner {
-    /// Makes the disks of an offered domain ready for libvirt to open. The policy judges those that its spec does not name. Gives
-    /// the files that were made.
+    /// Makes the disks of an offered domain ready for libvirt to open. The policy judges those that
+    /// its spec does not name. Gives the files that were made.
     pub(super) async fn make_disks(
         &self,
         libvirt: &Libvirt,

@@ -29,8 +29,8 @@ impl VmManager {
         self.inner.libvirt.as_ref()
     }
 
-    /// Whether a domain of this name cannot be managed: there is such a VM, or what is left of one. A dead domain does not count
-    /// once its migration is settled: somebody has started it again.
+    /// Whether a domain of this name cannot be managed: there is such a VM, or what is left of one.
+    /// A dead domain does not count once its migration is settled: somebody has started it again.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         let is_settled = |Standing { mark, destroyed, .. }| mark.is_none() && !destroyed;
@@ -55,8 +55,8 @@ impl VmManager {
         self.start(self.inner.describe(domain).await?, 0).await
     }
 
-    /// Describes a managed domain anew if its operator has changed it, for example by a disk that was plugged in. Not while it
-    /// takes part in a migration. True if it has changed.
+    /// Describes a managed domain anew if its operator has changed it, for example by a disk that
+    /// was plugged in. Not while it takes part in a migration. True if it has changed.
     ///
     /// Cancel safe: once polled it is carried out.
     ///
@@ -76,12 +76,14 @@ impl VmManager {
         self.detached(async move |inner| inner.renew(now).await).await
     }
 
-    /// Keeps a place for a domain that is to arrive: its XML comes from its source, with [`VmManager::receive`].
+    /// Keeps a place for a domain that is to arrive: its XML comes from its source, with
+    /// [`VmManager::receive`].
     ///
     /// Cancel safe: once polled it is carried out.
     ///
     /// # Errors
-    /// The name is taken, it does not fit, the host's policy does not allow it, or domains are not managed here.
+    /// The name is taken, it does not fit, the host's policy does not allow it, or domains are not
+    /// managed here.
     pub async fn expect(
         &self,
         spec: VmSpec,
@@ -98,9 +100,6 @@ impl VmManager {
     }
 
     /// What the file system of a folder has for disks that are copied along. Cancel safe.
-    ///
-    /// # Errors
-    /// The kernel refuses, or storage does not answer.
     pub async fn room_for_disks(&self, folder: &Path) -> Result<Room, StorageError> {
         let state = Arc::clone(&self.inner.state);
         let look = move |folder: &Path| libvirt::room(&state, folder);
@@ -108,15 +107,12 @@ impl VmManager {
     }
 
     /// Makes sure that an offered domain is the one whose place is kept.
-    ///
-    /// # Errors
-    /// It is not what was said of it.
     pub fn check_offer(&self, name: &str, offer: &Offer) -> Result<(), VmError> {
         self.inner.expected(name, offer).map(drop)
     }
 
-    /// Has libvirt prepare a domain whose place is kept, with files for the disks that are copied. Gives what the source's libvirt
-    /// needs.
+    /// Has libvirt prepare a domain whose place is kept, with files for the disks that are copied.
+    /// Gives what the source's libvirt needs.
     ///
     /// Cancel safe: once polled it is carried out.
     ///
@@ -350,7 +346,8 @@ fn may_change(vm: &Vm) -> bool {
     vm.domain().is_some() && !vm.is_dead() && vm.status().standing.mark.is_none()
 }
 
-/// Makes sure that a domain has what its registered spec says, and no more: that is what this host was asked for.
+/// Makes sure that a domain has what its registered spec says, and no more: that is what this host
+/// was asked for.
 fn check(spec: &VmSpec, offer: &Offer) -> anyhow::Result<()> {
     let kinds = spec.device_kinds();
     let offered = libvirt::spec(&described(&offer.xml)?, |name| kinds.contains_key(name))?;

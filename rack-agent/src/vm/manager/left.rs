@@ -1,4 +1,5 @@
-//! VMs that an earlier agent left and this one does not manage: their QEMU does not answer, or they are dead.
+//! VMs that an earlier agent left and this one does not manage: their QEMU does not answer, or they
+//! are dead.
 
 use rackferry_agent_core::{Facts, Step, Writing, definition};
 

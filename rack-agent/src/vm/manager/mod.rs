@@ -81,8 +81,8 @@ struct Entry {
     /// Held by the task that starts or ends a VM of this name.
     busy: Arc<tokio::sync::Mutex<()>>,
     vm: Option<Arc<Vm>>,
-    /// Left by an earlier agent. Its QEMU does not answer: it may run, so it must not be taken for gone. Or it is dead,
-    /// and only its folder is there.
+    /// Left by an earlier agent. Its QEMU does not answer: it may run, so it must not be taken for
+    /// gone. Or it is dead, and only its folder is there.
     left: Option<VmSummary>,
     /// Bytes promised to the VM, from before it is started.
     reserved: u64,
@@ -112,17 +112,11 @@ impl Entry {
 
 impl VmManager {
     /// Takes the state directory and adopts the VMs that run since an earlier agent.
-    ///
-    /// # Errors
-    /// Another agent uses the state directory, or it cannot be used.
     pub async fn open(config: ManagerConfig) -> Result<(Self, Adoption), VmError> {
         Self::open_with(config, None).await
     }
 
     /// The same, on a host whose libvirt has domains to manage.
-    ///
-    /// # Errors
-    /// As [`VmManager::open`].
     pub async fn open_with(
         config: ManagerConfig,
         libvirt: Option<Libvirt>,
@@ -166,9 +160,6 @@ impl VmManager {
     /// [`Vm::arrival_socket`]. If this migration's VM is there already, that is it.
     ///
     /// Cancel safe: once polled it is carried out.
-    ///
-    /// # Errors
-    /// As [`VmManager::start`].
     pub async fn prepare_incoming(
         &self,
         spec: VmSpec,
@@ -189,14 +180,12 @@ impl VmManager {
     }
 
     /// The VM of this name.
-    ///
-    /// # Errors
-    /// [`VmError::Unknown`].
     pub fn get(&self, name: &str) -> Result<Arc<Vm>, VmError> {
         self.inner.get(name).ok_or_else(|| VmError::Unknown { name: name.to_owned() })
     }
 
-    /// What is written down about the VM of this name, also if it is dead or its QEMU does not answer.
+    /// What is written down about the VM of this name, also if it is dead or its QEMU does not
+    /// answer.
     #[must_use]
     pub fn standing(&self, name: &str) -> Option<Standing> {
         self.inner.standing(name)
@@ -224,9 +213,6 @@ impl VmManager {
     }
 
     /// Everything of a spec that the host's policy does not let it have. Cancel safe.
-    ///
-    /// # Errors
-    /// Storage does not answer.
     pub async fn breaches(&self, spec: &VmSpec) -> Result<Vec<Breach>, Unseen> {
         self.inner.breaches(spec).await
     }
@@ -249,13 +235,10 @@ impl VmManager {
         self.inner.changes.subscribe()
     }
 
-    /// Does something to the VM of a migration, if the rules allow it as the VM is now. Gives false if there is none, so
-    /// may be repeated.
+    /// Does something to the VM of a migration, if the rules allow it as the VM is now. Gives false
+    /// if there is none, so may be repeated.
     ///
     /// Cancel safe: once polled it is carried out.
-    ///
-    /// # Errors
-    /// [`VmError::Refused`]; [`VmError::Unreachable`]; or a step fails.
     pub async fn act(&self, act: &Act) -> Result<bool, VmError> {
         let act = act.clone();
         self.detached(async move |inner| inner.act(&act).await).await
@@ -267,13 +250,10 @@ impl VmManager {
         self.inner.concerned(act)
     }
 
-    /// Ends a VM: the wish of its operator, never part of a migration. No error if there is none. `force` ends it even if
-    /// it takes part in a migration.
+    /// Ends a VM: the wish of its operator, never part of a migration. No error if there is none.
+    /// `force` ends it even if it takes part in a migration.
     ///
     /// Cancel safe: once polled it is carried out.
-    ///
-    /// # Errors
-    /// [`VmError::InMigration`], or it does not end.
     pub async fn destroy(&self, name: &str, force: bool) -> Result<(), VmError> {
         let name = name.to_owned();
         self.detached(async move |inner| {
@@ -286,12 +266,10 @@ impl VmManager {
         .await
     }
 
-    /// Lets a VM run on that is paused: the wish of its operator, never part of a migration. One that runs is left so.
+    /// Lets a VM run on that is paused: the wish of its operator, never part of a migration. One
+    /// that runs is left so.
     ///
     /// Cancel safe: once polled it is carried out.
-    ///
-    /// # Errors
-    /// [`VmError::InMigration`], [`VmError::NotPaused`], [`VmError::Unknown`], or QEMU refuses.
     pub async fn resume(&self, name: &str) -> Result<(), VmError> {
         let name = name.to_owned();
         self.detached(async move |inner| {
@@ -307,12 +285,10 @@ impl VmManager {
         .await
     }
 
-    /// Removes what is left of a VM that is dead and takes part in no migration. No error if there is none.
+    /// Removes what is left of a VM that is dead and takes part in no migration. No error if there
+    /// is none.
     ///
     /// Cancel safe: once polled it is carried out.
-    ///
-    /// # Errors
-    /// It is not dead, or takes part in a migration.
     pub async fn forget(&self, name: &str) -> Result<(), VmError> {
         let name = name.to_owned();
         self.detached(async move |inner| {
@@ -452,7 +428,8 @@ impl Inner {
         }
     }
 
-    /// Gives back what was reserved for a VM that has not come. What is left of a dead one of its name stays.
+    /// Gives back what was reserved for a VM that has not come. What is left of a dead one of its
+    /// name stays.
     fn vacate(&self, name: &str) {
         if let Some(entry) = self.table().get_mut(name) {
             (entry.reserved, entry.uid, entry.devices) = (0, None, Vec::new());

@@ -1,5 +1,5 @@
-//! How a VM comes in place of one of its name that died here: what is left of that one has the only spec of the VM, and is gone
-//! only when the VM is there.
+//! How a VM comes in place of one of its name that died here: what is left of that one has the only
+//! spec of the VM, and is gone only when the VM is there.
 
 use std::sync::Arc;
 
@@ -28,8 +28,9 @@ impl Inner {
         come
     }
 
-    /// Whether a dead VM was this agent's own QEMU although its spec has an `[attach]`: others had started the VM where it came
-    /// from, and their monitor is not here. Never so with a domain: libvirt starts its QEMU.
+    /// Whether a dead VM was this agent's own QEMU although its spec has an `[attach]`: others had
+    /// started the VM where it came from, and their monitor is not here. Never so with a domain:
+    /// libvirt starts its QEMU.
     pub(super) async fn came_from_attached(&self, spec: &VmSpec) -> bool {
         if spec.is_domain() {
             return false;

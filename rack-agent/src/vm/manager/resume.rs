@@ -18,8 +18,8 @@ pub(super) async fn resume(vm: &Arc<Vm>) -> Result<(), VmError> {
     Ok(())
 }
 
-/// Whether QEMU is to be told to let the guest run; not if it runs. In a migration the log alone says whether a copy may
-/// run.
+/// Whether QEMU is to be told to let the guest run; not if it runs. In a migration the log alone
+/// says whether a copy may run.
 fn wants_cont(vm: &Facts) -> Result<bool, VmError> {
     let name = vm.name.clone();
     match (vm.standing.mark, vm.standing.role, vm.state) {

@@ -38,8 +38,9 @@ const PLAIN_NAME: &str = ",x-use-canonical-path-for-ramblock-id=off";
 const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 
 impl VmSpec {
-    /// The program and its arguments. QEMU is started stopped (`-S`), also for a first boot, so that it
-    /// never runs before it is written down. Devices are the same with and without `incoming`.
+    /// The program and its arguments. QEMU is started stopped (`-S`), also for a first boot, so
+    /// that it never runs before it is written down. Devices are the same with and without
+    /// `incoming`.
     #[must_use]
     pub fn to_command(&self, launch: &Launch<'_>) -> Vec<OsString> {
         let qemu = self.fields.qemu.as_ref().unwrap_or(launch.qemu);
@@ -60,7 +61,8 @@ impl VmSpec {
         let (machine, accel) = (&fields.machine, &fields.accel);
         let flash = if self.flash.is_empty() { "" } else { ",pflash0=flash0,pflash1=flash1" };
         if let Some(entries) = &fields.dirty_ring {
-            // An accelerator's own options do not go into -machine, and QEMU takes only one of the two forms.
+            // An accelerator's own options do not go into -machine, and QEMU takes only one of the
+            // two forms.
             argv.option("-machine", format!("{machine},memory-backend=pc.ram{flash}"));
             let entries = entries.get_ref();
             argv.option("-accel", format!("{accel},dirty-ring-size={entries}"));
@@ -105,14 +107,15 @@ impl VmSpec {
             Some(path) => format!("file,id=pc.ram,mem-path={},share=on", path.display()),
             None => "ram,id=pc.ram".to_owned(),
         };
-        // Machine types up to 3.1 put a path in front of the name, but not with a plain `-m`, which such a VM was started with.
+        // Machine types up to 3.1 put a path in front of the name, but not with a plain `-m`, which
+        // such a VM was started with.
         let plain = if self.attach().is_some() { PLAIN_NAME } else { "" };
         format!("memory-backend-{kind},size={},prealloc=off{numa}{plain}", self.memory_bytes)
     }
 
-    /// Under KVM a model leaves out what the host's CPU lacks, so that a guest would lose features when it moves: QEMU has to
-    /// refuse to start it instead, unless the spec says otherwise. A VM that arrives runs with the features that it has: agents
-    /// compare those.
+    /// Under KVM a model leaves out what the host's CPU lacks, so that a guest would lose features
+    /// when it moves: QEMU has to refuse to start it instead, unless the spec says otherwise. A VM
+    /// that arrives runs with the features that it has: agents compare those.
     fn cpu_model(&self, cpu: &str, incoming: bool) -> String {
         let named = !matches!(cpu.split(',').next(), Some("host" | "max"));
         let silent = !cpu.split(',').any(|option| option.starts_with("enforce"));
@@ -193,8 +196,8 @@ fn log_argument(fd: RawFd, log: &Path) -> OsString {
     added(fd, LOG_SET, &escaped(log))
 }
 
-/// Whether an argument tells the QEMU with this log and this monitor from all others. Those of earlier agents have the monitor
-/// in theirs.
+/// Whether an argument tells the QEMU with this log and this monitor from all others. Those of
+/// earlier agents have the monitor in theirs.
 pub(in crate::vm) fn is_of(argument: &[u8], log: &Path, monitor: &Path) -> bool {
     let log = joined([",opaque=".as_ref(), &escaped(log)]);
     let earlier = joined(["unix:".as_ref(), &escaped(monitor), ON.as_ref()]);

@@ -10,7 +10,8 @@ const DEVICES_MAX: usize = 16;
 /// The first number of their slots, away from those that further arguments may use.
 const CHASSIS: usize = 200;
 
-/// A device of the host, such as a GPU or a function of a network card. At its target the VM gets another one of its kind.
+/// A device of the host, such as a GPU or a function of a network card. At its target the VM gets
+/// another one of its kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Device {
@@ -80,7 +81,8 @@ pub(super) fn check(at: &Place<'_>, fields: &Fields) -> Result<(), SpecError> {
     }
 }
 
-/// Whether a machine type, such as `q35` or `pc-q35-10.0`, removes devices that were unplugged with its next reset.
+/// Whether a machine type, such as `q35` or `pc-q35-10.0`, removes devices that were unplugged with
+/// its next reset.
 fn unplugs(machine: &str) -> bool {
     let name = machine.split(',').next().unwrap_or_default();
     let Some(version) = name.strip_prefix("pc-q35-") else { return name == "q35" };

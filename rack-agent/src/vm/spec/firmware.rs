@@ -1,5 +1,5 @@
-//! Firmware in a spec's `extra_args`: `-bios FILE`, and flash by `-drive if=pflash,file=FILE`. The agent opens it for QEMU;
-//! a path could lead to another file by then.
+//! Firmware in a spec's `extra_args`: `-bios FILE`, and flash by `-drive if=pflash,file=FILE`. The
+//! agent opens it for QEMU; a path could lead to another file by then.
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -30,7 +30,8 @@ impl Firmware<'_> {
 }
 
 impl VmSpec {
-    /// Firmware that further arguments name by an absolute path. Other names are looked up in the folders of firmware.
+    /// Firmware that further arguments name by an absolute path. Other names are looked up in the
+    /// folders of firmware.
     pub(in crate::vm) fn firmware(&self) -> Vec<Firmware<'_>> {
         let mut found = Vec::new();
         let mut words = self.extra_args().iter().enumerate();

@@ -56,7 +56,6 @@ pub enum SpecError {
     Syntax {
         /// Line of the mistake, from 1.
         line: usize,
-        /// What is wrong.
         what: String,
         /// What to write instead, if that is clear.
         advice: Option<String>,
@@ -68,7 +67,6 @@ pub enum SpecError {
         line: usize,
         /// Name of the field.
         field: &'static str,
-        /// The value.
         value: String,
         /// What to write instead.
         advice: String,
@@ -255,9 +253,6 @@ fn default_cpus() -> Spanned<u32> {
 
 impl VmSpec {
     /// Reads and checks a spec.
-    ///
-    /// # Errors
-    /// What is wrong, where, and what to write instead.
     pub fn parse(text: &str) -> Result<Self, SpecError> {
         if text.len() > SPEC_BYTES_MAX {
             return Err(SpecError::TooLong);
@@ -303,11 +298,8 @@ impl VmSpec {
         })
     }
 
-    /// The same spec with the machine type QEMU really made, e.g. `pc-q35-7.2` for `q35`, and its options: another
-    /// version of QEMU would take the short name for another machine.
-    ///
-    /// # Errors
-    /// It cannot be written as TOML.
+    /// The same spec with the machine type QEMU really made, e.g. `pc-q35-7.2` for `q35`, and its
+    /// options: another version of QEMU would take the short name for another machine.
     pub fn with_machine(&self, machine: &str) -> Result<Self, SpecError> {
         let machine = match self.fields.machine.split_once(',') {
             Some((_, options)) => format!("{machine},{options}"),
@@ -370,7 +362,8 @@ impl VmSpec {
         &self.fields.nics
     }
 
-    /// The file in the VM's folder that its serial port writes to; none if that is elsewhere, and its operator's to keep.
+    /// The file in the VM's folder that its serial port writes to; none if that is elsewhere, and
+    /// its operator's to keep.
     pub(crate) fn serial_log(&self, dir: &Path) -> Option<PathBuf> {
         match &self.serial {
             Serial::File(path) if Some(path.as_os_str()) == path.file_name() => {

@@ -1,5 +1,5 @@
-//! Files in a spec's `extra_args` that must exist when QEMU starts: images, ISO images, ROMs, tables. QEMU opens them
-//! itself, as its own user.
+//! Files in a spec's `extra_args` that must exist when QEMU starts: images, ISO images, ROMs,
+//! tables. QEMU opens them itself, as its own user.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,8 @@ const KEYS: [&str; 3] = ["file", "filename", "romfile"];
 const DISKS: [&str; 4] = ["hda", "hdb", "hdc", "hdd"];
 
 impl VmSpec {
-    /// Disks among the further arguments, by absolute path, that the guest writes to. Flash is sent with its memory.
+    /// Disks among the further arguments, by absolute path, that the guest writes to. Flash is sent
+    /// with its memory.
     pub(crate) fn further_disks(&self) -> Vec<PathBuf> {
         let is_unwritten = |(key, value): &(String, String)| match key.as_str() {
             "readonly" | "read-only" => !matches!(value.as_str(), "off" | "no" | "false"),
@@ -40,7 +41,8 @@ impl VmSpec {
         found
     }
 
-    /// Files among the further arguments, by absolute path, that QEMU opens itself. Firmware is opened for it.
+    /// Files among the further arguments, by absolute path, that QEMU opens itself. Firmware is
+    /// opened for it.
     pub(super) fn named_files(&self) -> Vec<PathBuf> {
         let firmware = self.firmware();
         let mut found = Vec::new();

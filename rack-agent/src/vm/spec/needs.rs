@@ -31,7 +31,8 @@ pub struct Needs<'a> {
 }
 
 impl VmSpec {
-    /// What a host must have for it. Of a VM that was started outside of Rackferry only the spec is known.
+    /// What a host must have for it. Of a VM that was started outside of Rackferry only the spec is
+    /// known.
     #[must_use]
     pub fn needs(&self) -> Needs<'_> {
         let fields = &self.fields;
@@ -60,7 +61,8 @@ impl VmSpec {
         }
     }
 
-    /// Ordinary memory does not do: it has huge pages, or a device whose back end is another process, which maps guest memory.
+    /// Ordinary memory does not do: it has huge pages, or a device whose back end is another
+    /// process, which maps guest memory.
     #[must_use]
     pub fn needs_memfd(&self) -> bool {
         let shared = ["vhost-user", "vfio-user", "x-pci-proxy-dev"];

@@ -39,8 +39,8 @@ impl Numa {
         Err(at.refuse("numa.nodes", &self.nodes, advice))
     }
 
-    /// Further options of QEMU's memory backend. QEMU sets the policy for the mapping, so that it holds for pages that the agent
-    /// writes, too.
+    /// Further options of QEMU's memory backend. QEMU sets the policy for the mapping, so that it
+    /// holds for pages that the agent writes, too.
     pub(super) fn options(&self) -> String {
         let policy = match self.policy {
             Policy::Bind => "bind",

@@ -1,5 +1,6 @@
-//! Topology of a VM's CPUs. A spec has only their number; for a VM that others started, the topology is stored among the
-//! options of its machine type, where every version of the agent passes it on.
+//! Topology of a VM's CPUs. A spec has only their number; for a VM that others started, the
+//! topology is stored among the options of its machine type, where every version of the agent
+//! passes it on.
 
 use rackferry_migrator::qmp::Topology;
 use toml::Spanned;
@@ -11,9 +12,6 @@ const OPTION: &str = "smp.";
 
 impl VmSpec {
     /// The same spec for CPUs that are arranged so.
-    ///
-    /// # Errors
-    /// It cannot be written as TOML.
     pub(in crate::vm) fn with_topology(&self, topology: &Topology) -> Result<Self, SpecError> {
         let written = &self.fields.machine;
         let others = written.split(',').filter(|option| !option.starts_with(OPTION));
@@ -30,7 +28,8 @@ impl VmSpec {
     }
 }
 
-/// Whether QEMU arranges so many CPUs so without being told: in one socket, with machine types before 6.2 each in its own.
+/// Whether QEMU arranges so many CPUs so without being told: in one socket, with machine types
+/// before 6.2 each in its own.
 fn is_usual(machine: &str, topology: &Topology) -> bool {
     let Topology { cpus, maxcpus, sockets, dies, modules, cores, threads } = *topology;
     let version = machine.rsplit('-').next().and_then(|version| version.split_once('.'));

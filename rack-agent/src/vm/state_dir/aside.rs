@@ -1,5 +1,5 @@
-//! The folder of a dead VM while another one comes in its place. It has the VM's only spec: if that one does not come, or the
-//! agent is killed meanwhile, it is there again.
+//! The folder of a dead VM while another one comes in its place. It has the VM's only spec: if that
+//! one does not come, or the agent is killed meanwhile, it is there again.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,27 +13,18 @@ const ASIDE: &str = ".was-";
 
 impl StateDir {
     /// Makes the name of a dead VM free for another one.
-    ///
-    /// # Errors
-    /// The state directory cannot be written.
     pub fn set_aside(&self, name: &str) -> Result<(), VmError> {
         self.drop_aside(name)?;
         self.rename(&self.vms.join(name), &self.aside(name))
     }
 
     /// Gives a dead VM its name back, in place of whatever has it now.
-    ///
-    /// # Errors
-    /// The state directory cannot be written.
     pub fn put_back(&self, name: &str) -> Result<(), VmError> {
         self.remove(name)?;
         self.rename(&self.aside(name), &self.vms.join(name))
     }
 
     /// Removes what was set aside, if there is something: another VM is there in its place.
-    ///
-    /// # Errors
-    /// It cannot be removed.
     pub fn drop_aside(&self, name: &str) -> Result<(), VmError> {
         let path = self.aside(name);
         match fs::remove_dir_all(&path) {
@@ -49,7 +40,8 @@ impl StateDir {
         aside.filter(|name| !self.has_come(name)).try_for_each(|name| self.put_back(name))
     }
 
-    /// Whether there is a VM in place of the one that was set aside. Its folder is made before its QEMU is started.
+    /// Whether there is a VM in place of the one that was set aside. Its folder is made before its
+    /// QEMU is started.
     fn has_come(&self, name: &str) -> bool {
         let dir = self.vm(name);
         let was_started = |status: Status| {

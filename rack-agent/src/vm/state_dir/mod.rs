@@ -1,6 +1,6 @@
-//! Files that outlive the agent: one folder per VM, `vms/NAME/` with `spec.toml`, `status.json`, sockets and log. A folder
-//! appears and disappears as a whole, and `status.json` is always complete, so the agent may be killed between any two
-//! instructions.
+//! Files that outlive the agent: one folder per VM, `vms/NAME/` with `spec.toml`, `status.json`,
+//! sockets and log. A folder appears and disappears as a whole, and `status.json` is always
+//! complete, so the agent may be killed between any two instructions.
 
 mod aside;
 
@@ -31,14 +31,16 @@ pub struct Status {
     /// Whether the VM belongs here, and the migration it takes part in.
     #[serde(flatten)]
     pub standing: Standing,
-    /// The VM's QEMU; `None` while it is being started, and if it was started outside of Rackferry and cannot be told.
+    /// The VM's QEMU; `None` while it is being started, and if it was started outside of Rackferry
+    /// and cannot be told.
     pub process: Option<ProcessId>,
     /// Name of its memory; `None` if the agent does not own it.
     pub memfd: Option<String>,
     /// Whether the VM was started outside of Rackferry.
     #[serde(default)]
     pub attached: bool,
-    /// The uid of its QEMU, if that has one of its own. An earlier agent drops it: a running QEMU's own word counts.
+    /// The uid of its QEMU, if that has one of its own. An earlier agent drops it: a running QEMU's
+    /// own word counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<u32>,
     /// Its guest has powered itself off: that it does not run is no fault.
@@ -66,9 +68,6 @@ pub struct VmDir {
 
 impl StateDir {
     /// Opens or makes the state directory and removes what was left unfinished.
-    ///
-    /// # Errors
-    /// Another agent uses it, or it cannot be written.
     pub fn open(path: &Path) -> Result<Self, VmError> {
         let vms = path.join("vms");
         fs::create_dir_all(&vms).map_err(at(&vms))?;
@@ -100,9 +99,6 @@ impl StateDir {
     }
 
     /// Folders of all VMs.
-    ///
-    /// # Errors
-    /// The state directory cannot be read.
     pub fn all(&self) -> Result<Vec<(String, VmDir)>, VmError> {
         let names = self.entries()?.into_iter().filter(|name| !name.starts_with(UNFINISHED));
         Ok(names.map(|name| (name.clone(), self.vm(&name))).collect())
@@ -142,8 +138,8 @@ impl StateDir {
             }
             _ => {}
         }
-        // A QEMU with a uid of its own may pass, to the one file that is made for it; all others are the agent's. No other
-        // user comes even here.
+        // A QEMU with a uid of its own may pass, to the one file that is made for it; all others
+        // are the agent's. No other user comes even here.
         let mode = if status.uid.is_some() { 0o711 } else { 0o700 };
         make_dir(&new.path, mode).map_err(at(&new.path))?;
         if status.uid.is_some() {
@@ -160,9 +156,6 @@ impl StateDir {
     }
 
     /// Removes the folder of a VM; it vanishes at once, even if this is cut short.
-    ///
-    /// # Errors
-    /// It cannot be removed.
     pub fn remove(&self, name: &str) -> Result<(), VmError> {
         let path = self.vms.join(name);
         let gone = self.vms.join(format!("{UNFINISHED}gone-{name}"));
@@ -221,8 +214,9 @@ impl VmDir {
         }
     }
 
-    /// Socket of the migration stream that QEMU listens on, when the VM arrives. Its path is no longer than that of the other
-    /// one, which is the longest that a state directory must have room for.
+    /// Socket of the migration stream that QEMU listens on, when the VM arrives. Its path is no
+    /// longer than that of the other one, which is the longest that a state directory must have
+    /// room for.
     #[must_use]
     pub fn arrival_socket(&self, uid: Option<u32>) -> StreamSocket {
         match uid {
@@ -240,9 +234,6 @@ impl VmDir {
     }
 
     /// Opens QEMU's output.
-    ///
-    /// # Errors
-    /// It cannot be written.
     pub fn open_log(&self) -> Result<File, VmError> {
         let log = self.log();
         File::options().create(true).append(true).mode(0o600).open(&log).map_err(at(&log))
@@ -257,26 +248,16 @@ impl VmDir {
     }
 
     /// Reads the spec's text.
-    ///
-    /// # Errors
-    /// It cannot be read.
     pub fn read_spec(&self) -> Result<String, VmError> {
         let path = self.path.join("spec.toml");
         fs::read_to_string(&path).map_err(at(&path))
     }
 
     /// Replaces the spec's text, durably.
-    ///
-    /// # Errors
-    /// It cannot be written.
     pub fn write_spec(&self, spec: &str) -> Result<(), VmError> {
         write_durably(&self.path, "spec.toml", spec.as_bytes())
     }
 
-    /// Reads the status.
-    ///
-    /// # Errors
-    /// It cannot be read, or is of another version.
     pub fn read_status(&self) -> Result<Status, VmError> {
         let path = self.path.join("status.json");
         let text = fs::read(&path).map_err(at(&path))?;
@@ -289,9 +270,6 @@ impl VmDir {
     }
 
     /// Replaces the status, durably.
-    ///
-    /// # Errors
-    /// It cannot be written.
     pub fn write_status(&self, status: &Status) -> Result<(), VmError> {
         let text = serde_json::to_vec_pretty(status).map_err(|e| at(&self.path)(e.into()))?;
         write_durably(&self.path, "status.json", &text)

@@ -34,7 +34,6 @@ pub enum Chore {
     Booted(MigrationId, usize),
     /// Looks for a VM that something is to be done to.
     Find(Act),
-    /// Takes it.
     Take(Act, usize, u64),
     /// Does what is left to do to it.
     Steps(Act, usize, u64, Vec<Step>),
@@ -48,7 +47,6 @@ pub enum Chore {
     WriteAboutToRun(u64, usize, u64),
     /// Its call was not answered.
     CallFailed(u64),
-    /// A session's event.
     Session(SessionEvent),
     /// A source session reports that it waits for the suspension of its group.
     AwaitGroup(u64),
@@ -65,9 +63,7 @@ pub enum Chore {
 /// An event of one of an agent's sessions.
 #[derive(Clone, Debug)]
 pub enum SessionEvent {
-    /// Of a source.
     Source(u64, source::Event),
-    /// Of a target.
     Target(u64, target::Event),
 }
 

@@ -1,5 +1,6 @@
-//! Definitions of domains, their autostart and their disks: a model of what agents and libvirt do with them, driven by the
-//! production rules of `rackferry_agent_core::definition`. Only in worlds whose plan has definitions.
+//! Definitions of domains, their autostart and their disks: a model of what agents and libvirt do
+//! with them, driven by the production rules of `rackferry_agent_core::definition`. Only in worlds
+//! whose plan has definitions.
 
 use rackferry_agent_core::definition::is_kept;
 use rackferry_agent_core::{Event, MigrationId, Preparation, start};
@@ -31,7 +32,8 @@ pub struct Definition {
     pub whole: bool,
     /// libvirt starts the domain when the host boots.
     pub autostart: bool,
-    /// An operator has removed the agent's copy by force: the definition is that operator's to see to.
+    /// An operator has removed the agent's copy by force: the definition is that operator's to see
+    /// to.
     pub by_hand: bool,
 }
 
@@ -96,7 +98,8 @@ impl World {
         true
     }
 
-    /// libvirt finishes a migration. It has the source's last cookie if that agent still has its session.
+    /// libvirt finishes a migration. It has the source's last cookie if that agent still has its
+    /// session.
     pub(super) fn takes_cookie(&mut self, host: usize, vm: usize) {
         let mut agents = self.hosts.iter().filter_map(|host| host.agent.as_ref());
         let has_come = agents.any(|agent| agent.sources.values().any(|one| one.vm == vm));
@@ -119,7 +122,8 @@ impl World {
         true
     }
 
-    /// A host that keeps a VM turns its autostart on again, and starts it if it has booted meanwhile.
+    /// A host that keeps a VM turns its autostart on again, and starts it if it has booted
+    /// meanwhile.
     pub(super) fn restores_autostart(&mut self, host: usize, vm: usize) {
         let state = &mut self.hosts[host];
         let kept = state.copies[vm].as_ref().is_some_and(|copy| is_kept(&copy.standing));
@@ -137,7 +141,8 @@ impl World {
         }
     }
 
-    /// An agent looks at its host's domains: it manages those that run, and lets go of those that have ended.
+    /// An agent looks at its host's domains: it manages those that run, and lets go of those that
+    /// have ended.
     pub(super) fn finds_domains(&mut self, host: usize) {
         if !self.plan.definitions || !self.hosts[host].libvirt_is_up() {
             return;

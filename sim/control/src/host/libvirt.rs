@@ -1,7 +1,9 @@
-//! libvirt on a host: a model of its daemon, and a driver of the production rules for who may run a domain.
+//! libvirt on a host: a model of its daemon, and a driver of the production rules for who may run a
+//! domain.
 //!
-//! The daemon kills an unfinished copy when the connection that prepared it closes. It lets a source run when that connection
-//! closes before the end of its stream, and leaves it paused afterwards. A daemon that starts again does the same at once.
+//! The daemon kills an unfinished copy when the connection that prepared it closes. It lets a
+//! source run when that connection closes before the end of its stream, and leaves it paused
+//! afterwards. A daemon that starts again does the same at once.
 
 use rackferry_agent_core::Event as Happened;
 use rackferry_libvirt::phases::{Copy as Known, Source, SourceEvent, Step, Target, TargetEvent};
@@ -21,7 +23,6 @@ const AGAIN: u64 = 100 * MS;
 /// libvirt's daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Daemon {
-    /// It answers.
     pub up: bool,
     /// Its starts.
     life: u64,
@@ -87,7 +88,8 @@ impl Host {
         matches!(rules, Some(Rules::Arrives(rules)) if rules.copy() == Known::Unknown)
     }
 
-    /// A domain begins to take part in a migration; false if libvirt does not answer. Of other VMs nothing is known here.
+    /// A domain begins to take part in a migration; false if libvirt does not answer. Of other VMs
+    /// nothing is known here.
     fn takes_part(&mut self, vm: usize, rules: Rules) -> bool {
         let Some(daemon) = self.libvirt else { return true };
         if let Some(agent) = self.agent.as_mut().filter(|_| daemon.up) {
@@ -145,7 +147,8 @@ fn standing(copy: &Copy) -> Standing {
 }
 
 impl World {
-    /// The daemon of a host is killed, and started again after a while. What it was told a moment before it may have done.
+    /// The daemon of a host is killed, and started again after a while. What it was told a moment
+    /// before it may have done.
     pub fn kill_libvirt(&mut self, host: usize, pause: u64) {
         let Some(daemon) = self.hosts[host].libvirt.filter(|daemon| daemon.up) else {
             return;
@@ -202,7 +205,8 @@ impl World {
         }
     }
 
-    /// The agent of a host dies, and with it its connections: libvirt kills what was to arrive, unless it was told to let it run.
+    /// The agent of a host dies, and with it its connections: libvirt kills what was to arrive,
+    /// unless it was told to let it run.
     pub(super) fn connections_close(&mut self, host: usize) {
         if self.hosts[host].libvirt.is_none() {
             return;
@@ -219,7 +223,8 @@ impl World {
         }
     }
 
-    /// libvirt was told to let a domain run, and does so in so many of a thousand cases though nobody hears of it.
+    /// libvirt was told to let a domain run, and does so in so many of a thousand cases though
+    /// nobody hears of it.
     fn finishes_unheard(&mut self, host: usize, vm: usize, often: u64) {
         let told = self.hosts[host].is_being_let_run(vm) && self.hosts[host].holds(vm);
         if told && self.dice.chance(often) {
@@ -407,8 +412,8 @@ impl World {
         }
     }
 
-    /// An operator sees that a VM is paused on its host and is nowhere else, and resumes it by `virsh`. libvirt lets nobody do
-    /// that as long as it holds the domain for its migration.
+    /// An operator sees that a VM is paused on its host and is nowhere else, and resumes it by
+    /// `virsh`. libvirt lets nobody do that as long as it holds the domain for its migration.
     pub fn resume_by_hand(&mut self) {
         for vm in 0..self.plan.vms {
             let alive = |host: &usize| {

@@ -23,7 +23,6 @@ enum Ending {
 pub struct TargetSession {
     /// The state machine.
     pub machine: Target,
-    /// The VM.
     pub vm: usize,
     /// Its session with the source.
     pub conn: ConnId,

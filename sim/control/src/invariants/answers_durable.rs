@@ -22,7 +22,8 @@ pub enum Acknowledged {
 }
 
 impl Acknowledged {
-    /// The record that keeps it, if it is one that may be forgotten once what it is about has ended.
+    /// The record that keeps it, if it is one that may be forgotten once what it is about has
+    /// ended.
     pub(super) fn kept_by(&self) -> Option<Key> {
         match self {
             Self::Evacuation(id, ..) | Self::Cancelled(id) => Some(Key::Evacuation(*id)),

@@ -1,5 +1,5 @@
-//! A domain always has a definition, and at most one that would start it. At rest a domain that runs is defined on its host alone:
-//! whole, and with its autostart. It runs on its own disk only.
+//! A domain always has a definition, and at most one that would start it. At rest a domain that
+//! runs is defined on its host alone: whole, and with its autostart. It runs on its own disk only.
 
 use crate::host::Host;
 use crate::host::qemu::Qemu;

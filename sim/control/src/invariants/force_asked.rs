@@ -1,4 +1,5 @@
-//! VMs are paused without a limit only on request: by `force-switchover`, or after a deadline that allows it.
+//! VMs are paused without a limit only on request: by `force-switchover`, or after a deadline that
+//! allows it.
 
 use rackferry_fleet::{Disruption, Order};
 

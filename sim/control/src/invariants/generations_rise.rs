@@ -1,5 +1,5 @@
-//! The generation of a VM never falls, and rises with every change of its owner, also for a VM that was forgotten and is
-//! known again.
+//! The generation of a VM never falls, and rises with every change of its owner, also for a VM that
+//! was forgotten and is known again.
 
 use rackferry_fleet::{Change, Key, Record};
 

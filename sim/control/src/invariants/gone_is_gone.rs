@@ -1,4 +1,5 @@
-//! A host that reported a migration as cleaned up has nothing left of it, and gets nothing of it later.
+//! A host that reported a migration as cleaned up has nothing left of it, and gets nothing of it
+//! later.
 
 use rackferry_agent_core::{Act, Event, MigrationId, Side, What};
 use rackferry_fleet::{Order, PrepareTarget};
@@ -41,7 +42,8 @@ impl Watch {
         }
     }
 
-    /// An agent says it. An order to prepare may have come since it was true; what was never true is found out by the copy.
+    /// An agent says it. An order to prepare may have come since it was true; what was never true
+    /// is found out by the copy.
     pub fn said_gone(&mut self, host: usize, migration: MigrationId) {
         if !self.to_say.remove(&(host, migration)) {
             self.attested.insert((host, migration));

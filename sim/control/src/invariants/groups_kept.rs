@@ -1,5 +1,5 @@
-//! No VM of a group loses its devices while it is connected to a guest that belongs to the group; and every suspension ends, with all
-//! guests connected to each other.
+//! No VM of a group loses its devices while it is connected to a guest that belongs to the group;
+//! and every suspension ends, with all guests connected to each other.
 
 use rackferry_fleet::{SuspensionStage, VmName};
 use rackferry_guest_core::Posture;

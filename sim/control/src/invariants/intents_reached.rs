@@ -1,5 +1,5 @@
-//! Once faults heal: one leader serves every agent, every move and every evacuation has ended, and every VM that was
-//! not killed runs where the record says.
+//! Once faults heal: one leader serves every agent, every move and every evacuation has ended, and
+//! every VM that was not killed runs where the record says.
 
 use rackferry_fleet::{Key, Record, Standing, VmName};
 

@@ -1,5 +1,5 @@
-//! Concurrent migrations and switchovers stay within their limits. As in the fleet, a migration whose source is silent does
-//! not count: it must not hold up the others.
+//! Concurrent migrations and switchovers stay within their limits. As in the fleet, a migration
+//! whose source is silent does not count: it must not hold up the others.
 
 use std::collections::BTreeSet;
 

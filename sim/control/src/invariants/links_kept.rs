@@ -1,5 +1,5 @@
-//! The rates given to sources never add up to more than a link's limit, in either direction, and every migration over a
-//! limited link has a rate.
+//! The rates given to sources never add up to more than a link's limit, in either direction, and
+//! every migration over a limited link has a rate.
 
 use rackferry_fleet::{Fleet, MigrationId, Order, StartSource};
 

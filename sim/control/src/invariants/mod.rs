@@ -152,7 +152,8 @@ impl World {
         });
     }
 
-    /// An order that bears on ownership leaves; entries committed, and known to its leader, when decided.
+    /// An order that bears on ownership leaves; entries committed, and known to its leader, when
+    /// decided.
     pub fn watch_order_leaving(&mut self, node: usize, knew: (usize, usize), order: &Order) {
         self.look(|world, when| match when {
             When::Leaving(check) => check(world, node, knew, order),
@@ -245,7 +246,8 @@ const INVARIANTS: [(&str, When); 26] = [
     ("groups kept", When::AtRest(groups_kept::resumed)),
 ];
 
-/// The move that an order begins, and the fleet that says so; none if it begins none: an order that is repeated does not.
+/// The move that an order begins, and the fleet that says so; none if it begins none: an order that
+/// is repeated does not.
 fn begins<'a>(world: &'a World, node: usize, order: &Order) -> Option<(&'a Fleet, MigrationId)> {
     let Order::PrepareTarget(PrepareTarget { migration: id, .. }) = order else { return None };
     let leader = world.nodes[node].leader()?;
@@ -259,8 +261,9 @@ fn begins<'a>(world: &'a World, node: usize, order: &Order) -> Option<(&'a Fleet
     Some((leader.fleet()?, *id))
 }
 
-/// A VM died where it moved to, and may have run there, or was forgotten after that: the copy that its move stopped
-/// waits for a person. So does a copy that has arrived whole, if neither its VM nor its move is on record any more.
+/// A VM died where it moved to, and may have run there, or was forgotten after that: the copy that
+/// its move stopped waits for a person. So does a copy that has arrived whole, if neither its VM
+/// nor its move is on record any more.
 pub(crate) fn waits_for_a_person(world: &World, vm: usize, copy: &Copy) -> bool {
     let Some(mark) = copy.standing.mark else { return false };
     let record = world.truth.records.get(&Key::Vm(VmName::new(vm_name(vm))));

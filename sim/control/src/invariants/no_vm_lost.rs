@@ -1,5 +1,5 @@
-//! A VM that was not killed has a copy that runs or may be resumed by one order; once the VM was known, its owner stays on
-//! record.
+//! A VM that was not killed has a copy that runs or may be resumed by one order; once the VM was
+//! known, its owner stays on record.
 
 use rackferry_fleet::{Key, VmName};
 
@@ -14,7 +14,8 @@ pub(super) fn check(world: &World) -> Option<String> {
         if !world.hosts.iter().any(can_run) {
             return Some(format!("no copy of v{vm} can run any more"));
         }
-        // A domain that is shut off where it belongs goes off record, also if its source has a stopped copy.
+        // A domain that is shut off where it belongs goes off record, also if its source has a
+        // stopped copy.
         let runs = |host: &crate::host::Host| {
             host.copies[vm].as_ref().is_some_and(|copy| copy.qemu.may_run())
         };

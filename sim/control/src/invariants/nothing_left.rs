@@ -1,5 +1,5 @@
-//! After faults have healed and all work has ended, nothing of a migration is left: no QEMU, session, expectation or question
-//! at any host, no connection between hosts.
+//! After faults have healed and all work has ended, nothing of a migration is left: no QEMU,
+//! session, expectation or question at any host, no connection between hosts.
 
 use rackferry_agent_core::{MigrationId, Side};
 use rackferry_fleet::{End, Key, Record, Stage, VmName};

@@ -1,5 +1,5 @@
-//! At most one copy of a VM runs, or would run without a further order. A stopped source counts until its QEMU is in
-//! postmigrate: it resumes by itself when its stream closes.
+//! At most one copy of a VM runs, or would run without a further order. A stopped source counts
+//! until its QEMU is in postmigrate: it resumes by itself when its stream closes.
 
 use crate::world::World;
 

@@ -1,5 +1,5 @@
-//! Targets start VMs only with registered or accepted specs, and a registered spec changes only to a text that the operator
-//! accepted.
+//! Targets start VMs only with registered or accepted specs, and a registered spec changes only to
+//! a text that the operator accepted.
 
 use rackferry_fleet::{Change, Key, Record, VmName};
 

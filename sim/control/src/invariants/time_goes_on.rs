@@ -1,4 +1,5 @@
-//! The site's time never runs ahead of elapsed time, whatever the wall clocks show and whoever leads.
+//! The site's time never runs ahead of elapsed time, whatever the wall clocks show and whoever
+//! leads.
 
 use crate::world::World;
 

@@ -1,5 +1,5 @@
-//! Orders that affect ownership agree with the log: with the fleet's records when they are decided, and with the committed
-//! entries when they are sent. A deposed leader sends none.
+//! Orders that affect ownership agree with the log: with the fleet's records when they are decided,
+//! and with the committed entries when they are sent. A deposed leader sends none.
 
 use rackferry_fleet::{
     Change, End, Key, MigrationId, MigrationRecord, Order, Record, Stage, Standing, StartSource,
@@ -82,7 +82,8 @@ pub(super) fn leaves(
     let commit = |stopped: bool| {
         standing == Some(Standing::Committed { migration: id, source_stopped: stopped })
     };
-    // What was decided later may be on record already, never what was decided before may be missing.
+    // What was decided later may be on record already, never what was decided before may be
+    // missing.
     let over = matches!(record.stage, Stage::Settling | Stage::Ended { .. });
     let fits = match order {
         Order::CommitDecision { refusal: None, .. } => commit(false) || commit(true) || over,

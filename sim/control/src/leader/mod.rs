@@ -1,5 +1,5 @@
-//! A leading node: the production [`Turns`] over the simulated log. The model covers the arrival of inputs, their grouping
-//! into turns, and the delay of the log.
+//! A leading node: the production [`Turns`] over the simulated log. The model covers the arrival of
+//! inputs, their grouping into turns, and the delay of the log.
 
 mod out;
 
@@ -38,7 +38,6 @@ pub enum Input {
 /// What leaves with a turn, beside orders.
 #[derive(Debug)]
 pub enum Answer {
-    /// For a client.
     Client(CallId, Reply),
     /// For the site's program.
     Program(Vec<JobCall>),
@@ -58,7 +57,6 @@ pub struct Leader {
     pub begun: Option<Mark>,
     /// What it granted and showed.
     pub limits: LimitsKept,
-    /// What it showed.
     pub shown: ProgressForward,
     inbox: VecDeque<Input>,
     links: BTreeMap<Connection, ConnId>,

@@ -113,8 +113,8 @@ impl World {
         self.clock.after(pause, Happening::Act);
     }
 
-    /// An id of its own for each request; the same when its call is made again. One of several operators may take an id that
-    /// another has used.
+    /// An id of its own for each request; the same when its call is made again. One of several
+    /// operators may take an id that another has used.
     pub(super) fn request_id(&mut self) -> String {
         let calls = self.operator.calls.len();
         let shared = self.plan.operators > 1 && !self.healing && self.dice.chance(100);

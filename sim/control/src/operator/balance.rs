@@ -1,4 +1,5 @@
-//! Load balancers: each wants moves in batches, numbers its requests itself, and cancels some batches.
+//! Load balancers: each wants moves in batches, numbers its requests itself, and cancels some
+//! batches.
 
 use std::collections::BTreeSet;
 

@@ -92,8 +92,8 @@ impl World {
         self.operator.calls[id].reply = Some(reply);
     }
 
-    /// Nothing has to be as it was answered: what was begun has ended and is forgotten, so that a repeated call begins it
-    /// anew.
+    /// Nothing has to be as it was answered: what was begun has ended and is forgotten, so that a
+    /// repeated call begins it anew.
     fn is_forgotten(&self, reply: &Reply) -> bool {
         let key = match reply {
             Reply::Evacuation(id) => Key::Evacuation(*id),

@@ -8,8 +8,8 @@ use crate::host::qemu::{Copy, Qemu};
 use crate::world::World;
 
 impl World {
-    /// Ends what holds back, at the end of trouble: a world that is paused, or has nowhere to go, does not come to rest.
-    /// True if there was anything.
+    /// Ends what holds back, at the end of trouble: a world that is paused, or has nowhere to go,
+    /// does not come to rest. True if there was anything.
     pub fn lift_holds(&mut self) -> bool {
         let fleet = self.nodes.iter().find_map(|node| node.leader()?.fleet());
         let Some(fleet) = fleet else { return false };
@@ -36,8 +36,8 @@ impl World {
             || any
     }
 
-    /// Where a source died and may have run on before, the copy that its target has loaded is not let run; true if there
-    /// was one.
+    /// Where a source died and may have run on before, the copy that its target has loaded is not
+    /// let run; true if there was one.
     fn give_up_loaded_copies(&mut self) -> bool {
         let fleet = self.nodes.iter().find_map(|node| node.leader()?.fleet());
         let Some(fleet) = fleet else { return false };
@@ -62,7 +62,8 @@ impl World {
         !copies.is_empty()
     }
 
-    /// Accepts whatever owners report in place of registered specs, mistaken or not; true if there was any.
+    /// Accepts whatever owners report in place of registered specs, mistaken or not; true if there
+    /// was any.
     pub fn accept_specs(&mut self) -> bool {
         let fleet = self.nodes.iter().find_map(|node| node.leader()?.fleet());
         let Some(fleet) = fleet else { return false };

@@ -1,5 +1,5 @@
-//! The simulated operator: uses every command of the site at random, and repeats requests that get no answer. Load balancers
-//! ask beside it.
+//! The simulated operator: uses every command of the site at random, and repeats requests that get
+//! no answer. Load balancers ask beside it.
 
 mod act;
 mod balance;
@@ -36,7 +36,8 @@ pub enum Request {
     Cancel(EvacuationId),
     /// Stop one move.
     CancelMigration(MigrationId),
-    /// Import an inventory with one link between the racks; with it, that the first two VMs are kept apart or not, and that there is a group or not.
+    /// Import an inventory with one link between the racks; with it, that the first two VMs are
+    /// kept apart or not, and that there is a group or not.
     Import(bool, bool),
     /// Set the limit of that link, or remove it.
     Limit(Option<LinkLimit>),

@@ -1,7 +1,9 @@
-//! An operator who types `virsh`: in the middle of migrations, and to bring domains back at the end.
+//! An operator who types `virsh`: in the middle of migrations, and to bring domains back at the
+//! end.
 //!
-//! Nothing can keep two copies apart that a person starts by hand while an order to resume one is on its way. So this operator
-//! starts a domain only where it ran last, and only if no such order can be under way.
+//! Nothing can keep two copies apart that a person starts by hand while an order to resume one is
+//! on its way. So this operator starts a domain only where it ran last, and only if no such order
+//! can be under way.
 
 use rackferry_agent_core::definition::{goes_when_destroyed, is_kept};
 use rackferry_agent_core::{Event, Role, Side, VmState};
@@ -61,7 +63,8 @@ impl World {
         })
     }
 
-    /// The source has booted after the commit, and the coordinator leaves what its target has loaded to a person.
+    /// The source has booted after the commit, and the coordinator leaves what its target has
+    /// loaded to a person.
     fn waits_for_operator(&self, source: usize, vm: usize, loaded: &Copy) -> bool {
         let state = &self.hosts[source];
         let record = self.truth.records.get(&Key::Vm(VmName::new(vm_name(vm))));
@@ -97,8 +100,9 @@ impl World {
         self.agent_event(host, Event::Changed);
     }
 
-    /// One operator starts a domain on its source, which has booted after the commit. Another, who does not know that, removes the
-    /// dead copy there so that the target goes on. True while they are at it.
+    /// One operator starts a domain on its source, which has booted after the commit. Another, who
+    /// does not know that, removes the dead copy there so that the target goes on. True while they
+    /// are at it.
     pub(super) fn remove_dead_sources(&mut self) -> bool {
         if !self.plan.kinds.contains(&Kind::Virsh) {
             return false;
@@ -127,8 +131,8 @@ impl World {
         any
     }
 
-    /// When nothing else happens any more: starts domains that are down, and sees to definitions that were left to an operator.
-    /// True if there was anything to do.
+    /// When nothing else happens any more: starts domains that are down, and sees to definitions
+    /// that were left to an operator. True if there was anything to do.
     pub fn tend_domains(&mut self) -> bool {
         let is_quiet =
             self.fleet().is_some_and(|it| !it.migrations().any(|m| m.record.is_active()));
@@ -139,7 +143,8 @@ impl World {
         (0..self.plan.vms).filter(|vm| self.tend_domain(*vm)).count() > 0
     }
 
-    /// What a target has of a domain that is not on record is left to a person, if it is whole or may have run.
+    /// What a target has of a domain that is not on record is left to a person, if it is whole or
+    /// may have run.
     fn remove_unrecorded(&mut self, vm: usize) {
         if self.truth.records.contains_key(&Key::Vm(VmName::new(vm_name(vm)))) {
             return;

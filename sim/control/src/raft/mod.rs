@@ -1,8 +1,9 @@
 //! Model of the replicated log: terms, votes, entries, majorities, each node with its own disk.
 //!
-//! As much of Raft as the fleet depends on: at most one leader a term, an entry is committed once a majority has it
-//! on disk, a new leader has every committed entry, and a node that was deposed finds out by a message of a
-//! later term, or because no majority acknowledges its writes. No snapshots, no change of members.
+//! As much of Raft as the fleet depends on: at most one leader a term, an entry is committed once a
+//! majority has it on disk, a new leader has every committed entry, and a node that was deposed
+//! finds out by a message of a later term, or because no majority acknowledges its writes. No
+//! snapshots, no change of members.
 
 mod disk;
 mod elect;
@@ -55,7 +56,6 @@ pub struct Node {
     pub stored: usize,
     /// Entries known to be committed.
     pub commit: usize,
-    /// What it is.
     pub role: Role,
     /// When it last heard of a leader.
     pub heard_at: u64,

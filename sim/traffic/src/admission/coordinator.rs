@@ -21,8 +21,8 @@ struct Session {
     target: HostNumber,
 }
 
-/// The fleet, and the agents around it. As in the daemon, everything that happens at once is one turn: looking at what may
-/// start costs more than any event.
+/// The fleet, and the agents around it. As in the daemon, everything that happens at once is one
+/// turn: looking at what may start costs more than any event.
 pub(super) struct Coordinator {
     leader: Leader<Result<EvacuationId, Refusal>>,
     /// The hosts' lists of VMs, as their agents report them.
@@ -152,7 +152,8 @@ impl Coordinator {
         self.leader.hear(Connection(u64::from(host) + 1), said, self.now);
     }
 
-    /// Ends turns until they come to no more orders. Agents do what they are told; what takes time is an order of ours.
+    /// Ends turns until they come to no more orders. Agents do what they are told; what takes time
+    /// is an order of ours.
     fn obey(&mut self, out: &mut Vec<Order>) {
         self.decide();
         while let Some((host, order)) = self.orders.pop_front() {

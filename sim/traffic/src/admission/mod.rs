@@ -66,9 +66,6 @@ pub trait Admission {
 pub struct Impossible(pub String);
 
 /// What a strategy has decide.
-///
-/// # Errors
-/// If there is no place for the VMs.
 pub fn of(
     scenario: &Scenario,
     population: &Population,

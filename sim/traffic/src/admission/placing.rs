@@ -13,7 +13,8 @@ use crate::{
     sketches::Sketches,
 };
 
-/// Plans what a fleet has surveyed, unless the scenario has a plan. The fleet may not have been told of links: `topology` has them.
+/// Plans what a fleet has surveyed, unless the scenario has a plan. The fleet may not have been
+/// told of links: `topology` has them.
 pub(super) fn plan(
     scenario: &Scenario,
     population: &Population,

@@ -197,7 +197,8 @@ impl Run<'_> {
                 self.tell(Said::WantsStop(vm));
             }
             Verdict::Fits if waited < REST => self.rest(vm, REST - waited),
-            // A pass over nothing takes no time: the next one would follow at the same moment, for ever.
+            // A pass over nothing takes no time: the next one would follow at the same moment, for
+            // ever.
             Verdict::Again if sample.remaining_bytes == 0 => self.rest(vm, REST),
             Verdict::Fits | Verdict::Again => {
                 self.again(vm, Phase::Again, sample.remaining_bytes);

@@ -1,7 +1,7 @@
 //! Simulation of one evacuation: VMs are flows, with constant rates between events.
 //!
-//! Time is counted in whole nanoseconds, what crosses in whole bytes. The same scenario, strategy and seed give the same
-//! result.
+//! Time is counted in whole nanoseconds, what crosses in whole bytes. The same scenario, strategy
+//! and seed give the same result.
 
 mod legs;
 mod measure;
@@ -29,7 +29,8 @@ use measure::Measures;
 use session::{Phase, Session};
 
 const SECOND: u64 = 1_000_000_000;
-/// A run ends when nothing has happened for so long, nanoseconds: longer than any pause between two attempts.
+/// A run ends when nothing has happened for so long, nanoseconds: longer than any pause between two
+/// attempts.
 const STILL: u64 = 1200 * SECOND;
 
 /// Something that happens at a moment.
@@ -75,9 +76,6 @@ struct Run<'a> {
 }
 
 /// Runs a scenario once with a strategy. `progress` hears how many VMs are done, and of how many.
-///
-/// # Errors
-/// If there is no place for the VMs.
 pub fn run(
     scenario: &Scenario,
     strategy: &Strategy,

@@ -1,5 +1,5 @@
-//! Simulation of one migration: its next transfer, and the decision to pause the VM, by the rules of Rackferry's sessions
-//! (`rackferry-migrator-protocol`); stock QEMU has its own.
+//! Simulation of one migration: its next transfer, and the decision to pause the VM, by the rules
+//! of Rackferry's sessions (`rackferry-migrator-protocol`); stock QEMU has its own.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ pub enum Phase {
     Left,
 }
 
-/// How much a guest is slowed down at most while it does not converge, and by how much at a time: QEMU's auto-converge.
+/// How much a guest is slowed down at most while it does not converge, and by how much at a time:
+/// QEMU's auto-converge.
 const SLOWER: f64 = 0.1;
 const SLOWEST: f64 = 0.1;
 /// Something that is sent without a break.

@@ -1,4 +1,5 @@
-//! Other traffic: a fixed part of each link's capacity; if a link fails, the other links of its rack get its traffic.
+//! Other traffic: a fixed part of each link's capacity; if a link fails, the other links of its
+//! rack get its traffic.
 
 use std::collections::BTreeMap;
 

@@ -42,7 +42,6 @@ pub struct Scenario {
     pub variety: u64,
     /// How exactly contents are looked at.
     pub fidelity: Fidelity,
-    /// VMs.
     pub vms: Vec<Kind>,
     /// Other traffic.
     pub tenants: Tenants,
@@ -75,7 +74,8 @@ pub enum Fidelity {
 pub struct Overhead {
     /// Headers of TCP, IP and Ethernet, thousandths of what they carry.
     pub headers: u64,
-    /// A reference instead of a page: digest, holder, its part of a run (docs/page-protocol.md); bytes.
+    /// A reference instead of a page: digest, holder, its part of a run (docs/page-protocol.md);
+    /// bytes.
     pub reference: u64,
     /// What QEMU's own stream spends on each page, bytes.
     pub record: u64,
@@ -121,7 +121,8 @@ impl Moves {
     }
 }
 
-/// What the coordinator places VMs by (its setting `placement.by`). Stock tools place them by memory.
+/// What the coordinator places VMs by (its setting `placement.by`). Stock tools place them by
+/// memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
     /// By what their memories have in common, so that little crosses the links between racks.
@@ -160,7 +161,6 @@ impl Default for Processing {
 /// VMs of a kind.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Kind {
-    /// Its name.
     pub name: String,
     /// VMs on each host; 0 of a trace: each is on the host on which it was recorded.
     pub per_host: u32,
@@ -237,7 +237,6 @@ pub enum Priority {
 /// A link that fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The link.
     pub link: String,
     /// When, nanoseconds from the beginning.
     pub at_ns: u64,
@@ -246,10 +245,12 @@ pub struct Failure {
 }
 
 impl Scenario {
-    /// Reads a scenario file; `name` is what its mistakes are told with, `open` gives the text of the inventory that it names.
+    /// Reads a scenario file; `name` is what its mistakes are told with, `open` gives the text of
+    /// the inventory that it names.
     ///
     /// # Errors
-    /// Everything that is wrong with it. If it is no TOML, or has an unknown key, only the first such mistake is known.
+    /// Everything that is wrong with it. If it is no TOML, or has an unknown key, only the first
+    /// such mistake is known.
     pub fn read(
         name: &str,
         text: &str,
@@ -288,7 +289,8 @@ impl Scenario {
         hosts.filter(emptied).count()
     }
 
-    /// The network cards of a rack's hosts over its uplinks: of the first rack that is emptied. None without links.
+    /// The network cards of a rack's hosts over its uplinks: of the first rack that is emptied.
+    /// None without links.
     pub fn oversubscription(&self) -> Option<f64> {
         let name = self.racks_emptied().next()?;
         let rack = self.site.racks.iter().find(|rack| rack.name == name)?;

@@ -33,7 +33,8 @@ fn plan(beside: Method) -> Plan {
     }
 }
 
-/// Runs it with the daemons of this folder; the text to end with. `domains`: the VMs are domains of libvirt. `say` gets each step.
+/// Runs it with the daemons of this folder; the text to end with. `domains`: the VMs are domains of
+/// libvirt. `say` gets each step.
 pub fn run(programs: PathBuf, domains: bool, say: impl Fn(&str)) -> Result<String> {
     let beside = if domains { Method::Virsh } else { Method::Oc };
     let plan = plan(beside);

@@ -53,7 +53,8 @@ impl Report {
         Some(1.0 - method.core_bytes() as f64 / baseline as f64)
     }
 
-    /// CPU seconds of agents, coordinator and QEMUs, without the guests' own, per GiB of guest memory.
+    /// CPU seconds of agents, coordinator and QEMUs, without the guests' own, per GiB of guest
+    /// memory.
     pub fn cpu_s_per_gib(&self, method: &Figures) -> f64 {
         method.cpu.total_s() / (self.memory_bytes as f64 / GIB)
     }
@@ -62,7 +63,6 @@ impl Report {
 /// One method.
 #[derive(Clone, Debug, Serialize)]
 pub struct Figures {
-    /// Which.
     pub method: Method,
     /// The rack it emptied.
     pub from: String,
@@ -70,10 +70,11 @@ pub struct Figures {
     pub core_forward_bytes: u64,
     /// Bytes on the core link the other way.
     pub core_backward_bytes: u64,
-    /// The call to move everything until its end. Stock QEMU's targets wait ready before it; Rackferry
-    /// starts its own within it.
+    /// The call to move everything until its end. Stock QEMU's targets wait ready before it;
+    /// Rackferry starts its own within it.
     pub seconds: f64,
-    /// From the moment the first target QEMU was ordered until the last VM's end, by Rackferry's own clock.
+    /// From the moment the first target QEMU was ordered until the last VM's end, by Rackferry's
+    /// own clock.
     pub seconds_by_coordinator: Option<f64>,
     /// Each VM.
     pub vms: Vec<VmFigures>,
@@ -111,12 +112,12 @@ impl Figures {
 /// How one VM moved.
 #[derive(Clone, Debug, Serialize)]
 pub struct VmFigures {
-    /// Which.
     pub vm: String,
-    /// Its move: with Rackferry from the order to prepare its target, with stock QEMU as QEMU tells.
+    /// Its move: with Rackferry from the order to prepare its target, with stock QEMU as QEMU
+    /// tells.
     pub seconds: f64,
-    /// Its pause as seen from outside: the gap between its heartbeats at the handover, less the time that
-    /// lies between any two. Rounded up by late beats, never down.
+    /// Its pause as seen from outside: the gap between its heartbeats at the handover, less the
+    /// time that lies between any two. Rounded up by late beats, never down.
     pub blackout_ms: Option<f64>,
     /// Its pause by QEMU's own word.
     pub qemu_downtime_ms: f64,

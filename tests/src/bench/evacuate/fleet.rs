@@ -47,7 +47,6 @@ pub struct Fleet<'a> {
 /// How Rackferry is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// For its JSON.
     Json,
     /// For the terminal, with progress; the JSON is asked for afterwards.
     Shown,
@@ -233,7 +232,8 @@ impl<'a> Fleet<'a> {
         moved.map(|((), figures)| figures)
     }
 
-    /// Measures an evacuation without Rackferry: what it gives, and bytes on the core link, seconds and the moves.
+    /// Measures an evacuation without Rackferry: what it gives, and bytes on the core link, seconds
+    /// and the moves.
     fn plain<T>(
         &self,
         method: Method,
@@ -324,8 +324,8 @@ impl<'a> Fleet<'a> {
         self.names().iter().map(figures).collect()
     }
 
-    /// The longest pause at a handover since a moment. Beats of the old QEMU that were heard late are no
-    /// handover.
+    /// The longest pause at a handover since a moment. Beats of the old QEMU that were heard late
+    /// are no handover.
     fn blackout_ms(&self, vm: &str, since: Instant) -> Option<f64> {
         let (_, def) = self.places.iter().find(|(_, def)| def.name == vm)?;
         let handovers = self.lab.heartbeats().log(vm).handovers();

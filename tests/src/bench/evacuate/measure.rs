@@ -22,9 +22,7 @@ const PROBE_BYTES: usize = 128 << 10;
 /// CPU seconds, those of the guests' virtual CPUs left out, and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Cpu {
-    /// Agents.
     pub agents_s: f64,
-    /// The coordinator.
     pub coordinator_s: f64,
     /// Both QEMUs of every VM, start of the target QEMU included.
     pub qemu_s: f64,
@@ -32,8 +30,8 @@ pub struct Cpu {
     pub agent_memory_peak: u64,
     /// The most anonymous memory all agents had together, bytes.
     pub agents_memory_peak: u64,
-    /// MB that a processor hashed in a second of its time meanwhile: the speed of virtual machines varies from minute to
-    /// minute, and CPU seconds with it.
+    /// MB that a processor hashed in a second of its time meanwhile: the speed of virtual machines
+    /// varies from minute to minute, and CPU seconds with it.
     pub hashed_mb_per_s: f64,
 }
 
@@ -174,7 +172,8 @@ impl Watched {
 impl One {
     /// Takes what can still be read: a process may have ended.
     fn sample(&mut self, pid: i32) {
-        // A QEMU bears its agent's name until it has replaced the agent's program in the new process.
+        // A QEMU bears its agent's name until it has replaced the agent's program in the new
+        // process.
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         if self.kind == Kind::Agent && kind(name.trim()) == Kind::Qemu {
             *self = Self { kind: Kind::Qemu, now: Duration::ZERO, ..std::mem::take(self) };

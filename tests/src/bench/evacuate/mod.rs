@@ -1,12 +1,13 @@
 //! Benchmark of evacuations: the same VMs moved by several methods over the same links.
 //!
-//! All VMs boot once, through agents, and move to and fro before anything is measured: the first move of an emulated
-//! VM after its boot costs its QEMU several times the CPU of any later one (it goes through a translation buffer that
-//! grew at boot for every piece of dirty memory), the second is still slower, and whatever came first would pay for
-//! that. Rackferry moves them with different dedup modes; then the coordinator and the agents end, their QEMUs live on, and stock QEMU
-//! moves the very same VMs, or libvirt does, if they are its domains. Before each
-//! method all VMs are paused for a moment and an oracle of the bench's own reads their memory: it says what had
-//! to cross the core link at least.
+//! All VMs boot once, through agents, and move to and fro before anything is measured: the first
+//! move of an emulated VM after its boot costs its QEMU several times the CPU of any later one (it
+//! goes through a translation buffer that grew at boot for every piece of dirty memory), the second
+//! is still slower, and whatever came first would pay for that. Rackferry moves them with different
+//! dedup modes; then the coordinator and the agents end, their QEMUs live on, and stock QEMU moves
+//! the very same VMs, or libvirt does, if they are its domains. Before each method all VMs are
+//! paused for a moment and an oracle of the bench's own reads their memory: it says what had to
+//! cross the core link at least.
 
 mod chart;
 pub mod demo;
@@ -33,8 +34,8 @@ use crate::lab::site::Site;
 use crate::lab::topology::Topology;
 use crate::libvirt::Libvirts;
 
-/// Carries a plan out. `progress` is told what happens, `report` gets the figures of the methods so far
-/// after each one: a run that fails in the middle has not been in vain.
+/// Carries a plan out. `progress` is told what happens, `report` gets the figures of the methods so
+/// far after each one: a run that fails in the middle has not been in vain.
 pub fn run(
     plan: &Plan,
     progress: impl Fn(&str),

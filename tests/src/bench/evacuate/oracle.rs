@@ -1,5 +1,5 @@
-//! Lower bound of bytes on the core link, computed from the memory of paused VMs without code of the product: plain BLAKE3 of
-//! every page, zstd over distinct ones.
+//! Lower bound of bytes on the core link, computed from the memory of paused VMs without code of
+//! the product: plain BLAKE3 of every page, zstd over distinct ones.
 
 use std::collections::HashSet;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -23,7 +23,6 @@ const QUEUE: usize = 4;
 /// What the memory of some VMs comes down to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Bound {
-    /// All pages.
     pub pages: u64,
     /// Of these, pages of zeros.
     pub zero_pages: u64,
@@ -33,8 +32,8 @@ pub struct Bound {
     pub duplicate_pages: u64,
     /// The distinct contents, compressed.
     pub compressed_bytes: u64,
-    /// The bound: compressed distinct contents and a reference for each duplicate. Pages that are sent
-    /// again because the guest wrote to them come on top, so no real run reaches it.
+    /// The bound: compressed distinct contents and a reference for each duplicate. Pages that are
+    /// sent again because the guest wrote to them come on top, so no real run reaches it.
     pub bytes: u64,
 }
 

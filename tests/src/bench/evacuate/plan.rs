@@ -11,19 +11,20 @@ use crate::lab::rate::Rate;
 use crate::lab::site::Settings;
 use crate::lab::vm::{Profile, VmDef};
 
-/// More connections than this gain nothing on a link that one connection fills, and the two cores they
-/// would compress on are shared by all VMs.
+/// More connections than this gain nothing on a link that one connection fills, and the two cores
+/// they would compress on are shared by all VMs.
 const MULTIFD_CHANNELS: u8 = 2;
 /// Guest memory a host may hand out: a host of the lab is never the limit.
 const HOST_MEMORY_MIB: u64 = 1 << 20;
 
-/// Moves at a time, of every method, unless asked for otherwise: all hosts of the lab share two cores, and more of them
-/// only wait for each other, VMs paused.
+/// Moves at a time, of every method, unless asked for otherwise: all hosts of the lab share two
+/// cores, and more of them only wait for each other, VMs paused.
 pub const MOVES: u32 = 4;
-/// VMs stopped at a time by Rackferry, unless asked for otherwise: each has a CPU of the machine's two for its last pages, its commit and its start.
+/// VMs stopped at a time by Rackferry, unless asked for otherwise: each has a CPU of the machine's
+/// two for its last pages, its commit and its start.
 pub const SWITCHOVERS: u32 = 2;
-/// What a `busy` guest rewrites, KiB/s, unless asked for otherwise: as much as 24 emulated ones can while two cores move
-/// them.
+/// What a `busy` guest rewrites, KiB/s, unless asked for otherwise: as much as 24 emulated ones can
+/// while two cores move them.
 pub const BUSY_KIB: u32 = 1024;
 
 /// A way of moving VMs.

@@ -11,7 +11,6 @@ const STOP: &str = " stop=";
 /// One part of the stops, ms.
 #[derive(Clone, Debug, Serialize, PartialEq)]
 pub struct StopPart {
-    /// Its name.
     pub part: String,
     /// Over all VMs that moved.
     pub ms: Spread,

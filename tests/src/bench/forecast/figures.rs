@@ -25,7 +25,6 @@ pub struct Run {
 /// An estimate from a sketch, and the exact count.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Sketched {
-    /// Of what.
     pub what: String,
     /// By the sketch.
     pub estimated: f64,
@@ -55,7 +54,6 @@ pub struct Beside {
     pub low: f64,
     /// The upper end.
     pub high: f64,
-    /// What it was.
     pub measured: f64,
 }
 
@@ -66,9 +64,6 @@ impl Sketched {
     }
 
     /// What `rackferry vm show` says of a VM's memory, beside what was counted.
-    ///
-    /// # Errors
-    /// If a figure is missing.
     pub fn of_vm(vm: &str, memory: &Value, exact: &Bound) -> Result<[Self; 3]> {
         let told = |name: &str| memory[name].as_f64().with_context(|| format!("{vm}: no {name}"));
         let one = |what: &str, name: &str, exact: f64| {
@@ -111,9 +106,6 @@ impl Beside {
 
 impl Round {
     /// A plan's forecasts beside what became of them.
-    ///
-    /// # Errors
-    /// If a figure is missing.
     pub fn of(plan: &Value, took: &Figures) -> Result<Self> {
         let all = &plan["forecast"];
         let moves = plan["moves"].as_array().context("a plan has moves")?;

@@ -1,8 +1,8 @@
 //! Accuracy of forecasts and sketches.
 //!
-//! The same VMs are evacuated to and fro. Before each time all memories are scanned, a plan is asked for, and its figures
-//! are put beside those of the evacuation that follows. The coordinator corrects its forecasts meanwhile, so the first
-//! one of a profile is what a new site gets.
+//! The same VMs are evacuated to and fro. Before each time all memories are scanned, a plan is
+//! asked for, and its figures are put beside those of the evacuation that follows. The coordinator
+//! corrects its forecasts meanwhile, so the first one of a profile is what a new site gets.
 
 mod figures;
 
@@ -56,8 +56,8 @@ impl Options {
     }
 }
 
-/// Measures one profile after the other, each with VMs and a coordinator of its own. `report` gets each as soon as it is
-/// there.
+/// Measures one profile after the other, each with VMs and a coordinator of its own. `report` gets
+/// each as soon as it is there.
 pub fn run(
     options: &Options,
     progress: impl Fn(&str),

@@ -27,7 +27,8 @@ pub struct Sample {
 pub struct Step {
     /// The limit, Mbit/s.
     pub limit_mbit: f64,
-    /// From the order until every second that followed was within 5 % of it; none if the last one was not.
+    /// From the order until every second that followed was within 5 % of it; none if the last one
+    /// was not.
     pub followed_s: Option<f64>,
     /// Mean from 2 s after the order on, Mbit/s.
     pub mean_mbit: f64,

@@ -1,4 +1,5 @@
-//! Accuracy of the core link's limit during an evacuation: set, changed and removed, while the link's counters are read.
+//! Accuracy of the core link's limit during an evacuation: set, changed and removed, while the
+//! link's counters are read.
 
 mod figures;
 

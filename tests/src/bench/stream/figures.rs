@@ -4,7 +4,8 @@ use anyhow::{Context, Result};
 
 const MARK: &str = "figures=[";
 
-/// CPU seconds of each stage, of the last session in an agent's log; `side` goes before their names.
+/// CPU seconds of each stage, of the last session in an agent's log; `side` goes before their
+/// names.
 pub fn stages(log: &str, side: &str) -> Result<Vec<(String, f64)>> {
     let line =
         log.lines().rev().find(|line| line.contains(MARK)).context("no session in the log")?;

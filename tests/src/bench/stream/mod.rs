@@ -1,7 +1,8 @@
-//! Throughput and cost of one VM of unique content over a link without limit: stock QEMU and Rackferry.
+//! Throughput and cost of one VM of unique content over a link without limit: stock QEMU and
+//! Rackferry.
 //!
-//! The guest has no system: its firmware waits for a disk for ever, and its memory is filled from outside. So all CPU
-//! time that is measured is the move's.
+//! The guest has no system: its firmware waits for a disk for ever, and its memory is filled from
+//! outside. So all CPU time that is measured is the move's.
 
 mod figures;
 mod watch;
@@ -38,7 +39,6 @@ const CHANNELS: u8 = 2;
 pub struct Options {
     /// MiB of guest memory.
     pub memory_mib: u32,
-    /// Which QEMU.
     pub qemu: Qemu,
     /// What the guest has in memory.
     pub content: Content,
@@ -87,7 +87,8 @@ pub struct Run {
     pub gib_per_s: f64,
     /// CPU seconds per GiB of each process.
     pub cpu_s_per_gib: Vec<(String, f64)>,
-    /// The same of the busiest thread of each process: on many cores, a VM leaves no faster than that.
+    /// The same of the busiest thread of each process: on many cores, a VM leaves no faster than
+    /// that.
     pub busiest_thread_s_per_gib: Vec<(String, f64)>,
     /// CPU seconds per GiB of each stage, as the agents count them; empty for stock QEMU.
     pub stages: Vec<(String, f64)>,
@@ -100,7 +101,8 @@ impl Run {
     }
 }
 
-/// Moves the VM by stock QEMU and by Rackferry in each of its ways, over TLS and without; plain precopy is the first.
+/// Moves the VM by stock QEMU and by Rackferry in each of its ways, over TLS and without; plain
+/// precopy is the first.
 pub fn run(options: Options) -> Result<Vec<Run>> {
     let lab = Lab::up(&Topology::of(1))?;
     lab.core().unshape()?;
@@ -111,7 +113,8 @@ pub fn run(options: Options) -> Result<Vec<Run>> {
     Ok(runs)
 }
 
-/// Two pages more than whole MiB, as all VMs of the lab have ([`crate::lab::vm::VmDef::spec`] says why).
+/// Two pages more than whole MiB, as all VMs of the lab have ([`crate::lab::vm::VmDef::spec`] says
+/// why).
 fn bytes(options: Options) -> u64 {
     (u64::from(options.memory_mib) << 20) + 8192
 }

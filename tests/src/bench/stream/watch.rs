@@ -50,7 +50,8 @@ pub fn qemus(lab: &Lab) -> Result<Vec<(u32, String)>> {
 }
 
 impl Watch {
-    /// Watches these processes, and QEMUs beside them: what runs now is a source, what comes is a target.
+    /// Watches these processes, and QEMUs beside them: what runs now is a source, what comes is a
+    /// target.
     pub fn start(lab: &Lab, processes: &[(&str, u32)]) -> Result<Self> {
         let named: BTreeMap<u32, String> =
             processes.iter().map(|(name, pid)| (*pid, (*name).to_owned())).collect();
@@ -77,7 +78,6 @@ impl Watch {
         Ok(Self { over, thread })
     }
 
-    /// Ends the watch.
     pub fn end(self) -> Result<Watched> {
         self.over.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow!("the watch panicked"))?

@@ -30,7 +30,8 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// The pause as seen from outside: the gap between the beats less the time that lies between any two.
+    /// The pause as seen from outside: the gap between the beats less the time that lies between
+    /// any two.
     pub fn blackout(&self, interval: Duration) -> Duration {
         let beats = self.first.number.saturating_sub(self.last.number).max(1);
         let beats = u32::try_from(beats).unwrap_or(u32::MAX);
@@ -74,7 +75,8 @@ impl VmLog {
     fn number_of(&self, low: u8) -> u64 {
         let Some(last) = self.beats.last().map(|beat| beat.number) else { return low.into() };
         let ahead = last + u64::from(low).wrapping_sub(last) % u64::from(BEAT);
-        // A copy that runs on behind its successor repeats numbers: half a circle on is a step back.
+        // A copy that runs on behind its successor repeats numbers: half a circle on is a step
+        // back.
         let back = ahead - last > u64::from(BEAT / 2) && ahead >= u64::from(BEAT);
         if back { ahead - u64::from(BEAT) } else { ahead }
     }
@@ -158,8 +160,8 @@ impl VmLog {
         gaps.max().unwrap_or_default()
     }
 
-    /// Every change from one QEMU to another. On a busy machine the last beats of the old one may be heard
-    /// after the first of the new one; they still are the old one's last.
+    /// Every change from one QEMU to another. On a busy machine the last beats of the old one may
+    /// be heard after the first of the new one; they still are the old one's last.
     pub fn handovers(&self) -> Vec<Handover> {
         let mut sources: Vec<usize> = self.beats.iter().map(|beat| beat.source).collect();
         sources.sort_unstable();
@@ -172,8 +174,9 @@ impl VmLog {
         sources.windows(2).filter_map(change).collect()
     }
 
-    /// A beat of a copy that had been replaced, and the beat that replaced it: two copies ran. Beats of the
-    /// old copy that were heard late have smaller numbers than the first of the new one.
+    /// A beat of a copy that had been replaced, and the beat that replaced it: two copies ran.
+    /// Beats of the old copy that were heard late have smaller numbers than the first of the new
+    /// one.
     pub fn two_copies(&self) -> Option<(Beat, Beat)> {
         let mut first = *self.beats.first()?;
         for &beat in &self.beats {

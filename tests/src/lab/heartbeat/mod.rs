@@ -1,8 +1,8 @@
 //! Output of the guests' serial lines with its time of arrival: heartbeats, readiness, complaints.
 //!
-//! Every guest's serial line is an abstract socket in the network namespace of the host that runs it. One
-//! watcher per host connects to each that appears, so a guest that moves is heard at its new host without
-//! the watcher being told where that is.
+//! Every guest's serial line is an abstract socket in the network namespace of the host that runs
+//! it. One watcher per host connects to each that appears, so a guest that moves is heard at its
+//! new host without the watcher being told where that is.
 
 mod log;
 mod watch;
@@ -100,8 +100,9 @@ impl Heartbeats {
         Ok(())
     }
 
-    /// Lets guests check their whole memory now; fails if a page is wrong anywhere. As many at a time as there are
-    /// processors, each such group within `limit`: an emulated guest has one to itself while it checks.
+    /// Lets guests check their whole memory now; fails if a page is wrong anywhere. As many at a
+    /// time as there are processors, each such group within `limit`: an emulated guest has one to
+    /// itself while it checks.
     pub fn check(&self, vms: &[&str], limit: Duration) -> Result<()> {
         let processors = thread::available_parallelism().map_or(1, usize::from);
         vms.chunks(processors).try_for_each(|group| self.check_group(group, limit))?;

@@ -62,7 +62,8 @@ fn connect(host: &Host, vm: &str, shared: &Arc<Shared>) -> Result<()> {
 
 /// Reads until the QEMU ends.
 fn read(mut stream: UnixStream, source: usize, vm: &str, shared: &Shared) {
-    // The time is taken when we get to read: the guests must not delay it. Without root it is as it is.
+    // The time is taken when we get to read: the guests must not delay it. Without root it is as it
+    // is.
     rustix::process::setpriority_process(None, -20).ok();
     let mut buffer = [0; 1024];
     while let Ok(length @ 1..) = stream.read(&mut buffer) {

@@ -49,7 +49,8 @@ pub fn vm_list(site: &Site<'_>) -> Result<BTreeMap<String, Listed>> {
     Ok(listed)
 }
 
-/// Waits until each VM stands with one owner, and is not about to change; then returns where each is.
+/// Waits until each VM stands with one owner, and is not about to change; then returns where each
+/// is.
 pub fn settled(site: &Site<'_>, limit: Duration) -> Result<BTreeMap<String, Listed>> {
     let start = Instant::now();
     loop {

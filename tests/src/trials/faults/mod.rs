@@ -1,8 +1,10 @@
-//! Faults while real guests move: every run injects one fault at one moment, then checks all promises.
+//! Faults while real guests move: every run injects one fault at one moment, then checks all
+//! promises.
 //!
 //! A run evacuates one rack into the other, breaks something, waits until nothing happens any more,
-//! evacuates again what was left behind, and looks at everything: which VM runs where, how often, with which
-//! memory, and what is lying about. The next run goes in the opposite direction with the same guests.
+//! evacuates again what was left behind, and looks at everything: which VM runs where, how often,
+//! with which memory, and what is lying about. The next run goes in the opposite direction with the
+//! same guests.
 
 pub(crate) mod check;
 mod plan;
@@ -56,7 +58,6 @@ pub struct Options {
     pub matrix: bool,
     /// Hosts in each rack.
     pub hosts: u8,
-    /// Coordinators.
     pub coordinators: u8,
     /// VMs on each host of the first rack.
     pub vms_per_host: usize,
@@ -89,9 +90,6 @@ struct Outcome {
 }
 
 /// Runs all of it. `say` gets a line for each run.
-///
-/// # Errors
-/// The lab cannot be brought up. Failed runs are in the summary.
 pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Summary> {
     let mut summary = Summary::default();
     let mut seeds = Dice::new(options.seed);

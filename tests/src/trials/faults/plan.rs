@@ -15,7 +15,8 @@ pub enum Kind {
     TargetAgent,
     /// The agent that has received most: others refer to its contents.
     HolderAgent,
-    /// An agent of the source rack that moves nothing itself, if there is one: a shard of the index.
+    /// An agent of the source rack that moves nothing itself, if there is one: a shard of the
+    /// index.
     IndexAgent,
     /// The coordinator; of several, the one that leads.
     Coordinator,
@@ -31,8 +32,8 @@ pub enum Kind {
     FrozenSource,
     /// The agent of a host where VMs are arriving stands still.
     FrozenTarget,
-    /// An agent stands still that the VM which came to the step has nothing to do with: a shard of the index, or a
-    /// holder of contents.
+    /// An agent stands still that the VM which came to the step has nothing to do with: a shard of
+    /// the index, or a holder of contents.
     FrozenNeighbour,
     /// The coordinator stands still; of several, the one that leads.
     FrozenCoordinator,
@@ -164,7 +165,6 @@ pub enum Moment {
     After(Duration),
     /// When `before` other VMs and one more have come to a step, and a little later.
     Step {
-        /// The step.
         step: Step,
         /// How many VMs come to it before.
         before: usize,
@@ -247,7 +247,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed, among some kinds, for an evacuation of `vms` VMs; breaking at a step if one is given.
+    /// The plan of a seed, among some kinds, for an evacuation of `vms` VMs; breaking at a step if
+    /// one is given.
     pub fn new(seed: u64, kinds: &[Kind], at: Option<Step>, vms: usize) -> Self {
         let mut dice = Dice::new(seed);
         let kind = dice.pick(kinds).unwrap_or(Kind::SourceAgent);

@@ -36,7 +36,6 @@ pub struct Struck {
 pub struct QemuOf {
     /// Its process.
     pub pid: Pid,
-    /// Its VM.
     pub vm: String,
     /// The host whose agent started it.
     pub host: String,
@@ -66,8 +65,8 @@ pub fn qemus(lab: &Lab) -> Result<Vec<QemuOf>> {
     Ok(found)
 }
 
-/// Breaks what the plan says, and repairs it as an operator's machine would. `hit` is the VM that came to the
-/// plan's step.
+/// Breaks what the plan says, and repairs it as an operator's machine would. `hit` is the VM that
+/// came to the plan's step.
 pub fn strike(
     site: &mut Site<'_>,
     plan: &mut Plan,

@@ -31,7 +31,6 @@ pub struct Summary {
 /// How to play a failed run again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Failed {
-    /// Its seed.
     pub seed: u64,
     /// The cell of the matrix it was in, if it was in one.
     pub cell: Option<(Kind, Step)>,

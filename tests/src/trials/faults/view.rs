@@ -15,7 +15,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// The latest attempt to move a VM.
 #[derive(Clone, Debug)]
 pub struct Move {
-    /// The VM.
     pub vm: String,
     /// Where it leaves.
     pub source: String,
@@ -68,7 +67,6 @@ impl Evacuation {
         !matches!(self.state.as_str(), "running" | "cancelling")
     }
 
-    /// Asks for it.
     pub fn ask(site: &Site<'_>, id: &str) -> Result<Self> {
         // Its own result is in the exit code; here only its words count.
         let output = site.cli(&["status", id, "--output", "json"])?;
@@ -105,7 +103,8 @@ impl Evacuation {
         format!("{}: {}", self.state, moves.collect::<Vec<_>>().join("; "))
     }
 
-    /// Looks again and again until `wanted` says yes. A coordinator that does not answer is asked again.
+    /// Looks again and again until `wanted` says yes. A coordinator that does not answer is asked
+    /// again.
     pub fn watch(
         site: &Site<'_>,
         id: &str,

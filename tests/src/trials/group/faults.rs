@@ -1,4 +1,5 @@
-//! Each party is killed at each step. The suspension must end, and the applications that live must talk again without loss.
+//! Each party is killed at each step. The suspension must end, and the applications that live must
+//! talk again without loss.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

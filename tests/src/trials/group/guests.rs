@@ -151,7 +151,8 @@ impl<'a> Guests<'a> {
         self.talk(&RANKS).map(drop)
     }
 
-    /// Waits until each of these guests has new messages of each other one; their counts together. None may be lost or doubled.
+    /// Waits until each of these guests has new messages of each other one; their counts together.
+    /// None may be lost or doubled.
     pub fn talk(self, ranks: &[usize]) -> Result<Counts> {
         let last = |rank: &usize| {
             self.lines(*rank, "exchange: counts").iter().rev().find_map(|line| Counts::read(line))

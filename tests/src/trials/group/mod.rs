@@ -1,5 +1,5 @@
-//! Four guests exchange numbered messages over reliable queue pairs while they move. Soft-RoCE on an emulated card plays a virtual
-//! function: its RDMA device goes with the card.
+//! Four guests exchange numbered messages over reliable queue pairs while they move. Soft-RoCE on
+//! an emulated card plays a virtual function: its RDMA device goes with the card.
 
 pub mod faults;
 mod guests;
@@ -20,7 +20,6 @@ use switch::Switch;
 
 /// PID 1 of the guests.
 pub const INIT: &str = include_str!("init.sh");
-/// Their hooks.
 pub const HOOKS: [(&str, &str); 2] =
     [("rail", include_str!("rail.sh")), ("trap", include_str!("trap.sh"))];
 

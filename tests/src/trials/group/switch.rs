@@ -1,5 +1,6 @@
-//! The network of the guests' cards. QEMU sends each frame as a datagram, and the switch passes it to the port of its receiver on
-//! every host, so it need not know where a guest is. It does not cross the core link.
+//! The network of the guests' cards. QEMU sends each frame as a datagram, and the switch passes it
+//! to the port of its receiver on every host, so it need not know where a guest is. It does not
+//! cross the core link.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The packages on machines that boot Debian: a site is made by the commands of docs/install.md, evacuates, upgrades while
-//! VMs move, reboots, and is removed.
+//! The packages on machines that boot Debian: a site is made by the commands of docs/install.md,
+//! evacuates, upgrades while VMs move, reboots, and is removed.
 
 mod page;
 
@@ -47,9 +47,6 @@ struct Site<'a> {
 }
 
 /// Goes through the life of a site, from packages to nothing.
-///
-/// # Errors
-/// If a step of the page fails, or anything is left behind.
 pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<()> {
     let lab = Lab::up(&Topology::of(1))?;
     let storage = Machine::storage(&lab);
@@ -74,10 +71,8 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<()> {
     site.page.check_used()
 }
 
-/// Boots the machines with packages in their storage, says how to enter them, and leaves them to the reader.
-///
-/// # Errors
-/// If a machine does not boot. A signal ends all of them.
+/// Boots the machines with packages in their storage, says how to enter them, and leaves them to
+/// the reader.
 pub fn by_hand(packages: &Path, say: &mut dyn FnMut(&str)) -> Result<()> {
     let lab = Lab::up(&Topology::of(1))?;
     copy_packages(packages, &Machine::storage(&lab))?;

@@ -1,4 +1,5 @@
-//! docs/install.md as its readers use it: the blocks of code below the bold words that say what they are for.
+//! docs/install.md as its readers use it: the blocks of code below the bold words that say what
+//! they are for.
 
 use std::cell::Cell;
 
@@ -38,9 +39,6 @@ impl Page {
     }
 
     /// The block of a language below bold words.
-    ///
-    /// # Errors
-    /// If the page has none, or several.
     pub fn block(&self, title: &str, language: &str) -> Result<&str> {
         let mut found = self.0.iter().filter(|b| b.title == title && b.language == language);
         let block = found.next();
@@ -52,9 +50,6 @@ impl Page {
     }
 
     /// Checks that every block has been used.
-    ///
-    /// # Errors
-    /// Names the others.
     pub fn check_used(&self) -> Result<()> {
         let left = self.0.iter().filter(|block| !block.used.get());
         let left: Vec<&str> = left.map(|block| block.title).collect();

@@ -117,7 +117,8 @@ impl Files {
         folder.join(kind.file())
     }
 
-    /// Makes a domain's boot disk as libvirt makes volumes: it is root's alone while no domain uses it.
+    /// Makes a domain's boot disk as libvirt makes volumes: it is root's alone while no domain uses
+    /// it.
     pub fn make_disk(&self, kind: &Kind, host: &Libvirt<'_>) {
         let disk = self.disk(kind, host);
         match kind.boot {

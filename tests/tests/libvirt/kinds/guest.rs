@@ -1,6 +1,7 @@
 //! A guest that fits into a boot sector.
 
-/// A part of what the guest writes, from 16 to 48 MiB a word in each page: it lies in both NUMA cells of guests that have two.
+/// A part of what the guest writes, from 16 to 48 MiB a word in each page: it lies in both NUMA
+/// cells of guests that have two.
 pub const BEGIN: u32 = 28 << 20;
 pub const LENGTH: u32 = 8 << 20;
 const PAGE: usize = 4096;

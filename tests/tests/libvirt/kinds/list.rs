@@ -3,8 +3,8 @@
 use rackferry_tests::image::Qemu;
 use rackferry_tests::libvirt::DISKS;
 
-/// A domain that differs in one thing from an ordinary one. In its texts `FOLDER` stands for the folder with the lab's files,
-/// `SHARED` for shared storage, `ADDRESS` for the address of its host.
+/// A domain that differs in one thing from an ordinary one. In its texts `FOLDER` stands for the
+/// folder with the lab's files, `SHARED` for shared storage, `ADDRESS` for the address of its host.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
     /// What it has, as the manual says.

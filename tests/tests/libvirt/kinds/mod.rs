@@ -1,5 +1,6 @@
-//! A differential test, with `virsh migrate` as the oracle: one domain of each kind moves there and back by `virsh`, then a second one
-//! by Rackferry, and all that an operator can see is compared. The manual has the resulting table.
+//! A differential test, with `virsh migrate` as the oracle: one domain of each kind moves there and
+//! back by `virsh`, then a second one by Rackferry, and all that an operator can see is compared.
+//! The manual has the resulting table.
 
 mod files;
 pub mod guest;
@@ -92,7 +93,8 @@ fn manual() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/libvirt.md")).unwrap()
 }
 
-/// Makes sure that domains of these kinds arrive as by `virsh`, and that the manual has their rows, which are given.
+/// Makes sure that domains of these kinds arrive as by `virsh`, and that the manual has their rows,
+/// which are given.
 fn compare(kinds: &[Kind], qemu: Qemu, release: Release) -> Vec<String> {
     let (mut rows, mut faults) = (Vec::new(), Vec::new());
     for group in kinds.chunks(GROUP) {
@@ -237,7 +239,8 @@ impl<'a> Stage<'a> {
         way.map(|host| self.lab.printed(&format!("events-{}", host.host.name())))
     }
 
-    /// A domain that has moved this way since these events. Its old image is removed then: it is in the way of its return.
+    /// A domain that has moved this way since these events. Its old image is removed then: it is in
+    /// the way of its return.
     fn seen(&self, kind: &Kind, way: [&Libvirt<'_>; 2], before: &[String; 2]) -> Seen {
         let begin = format!("for domain '{}': ", kind.name);
         let since = |host: usize| -> Vec<String> {
@@ -293,7 +296,8 @@ impl<'a> Stage<'a> {
         trips
     }
 
-    /// Evacuates each host to the other. Gives the manual's rows, and adds what differs from the oracle to `faults`.
+    /// Evacuates each host to the other. Gives the manual's rows, and adds what differs from the
+    /// oracle to `faults`.
     fn by_rackferry(
         &self,
         kinds: &[Kind],
@@ -368,7 +372,8 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// What a move must not change, whatever `virsh` does: definition, autostart, and what the guest has written.
+/// What a move must not change, whatever `virsh` does: definition, autostart, and what the guest
+/// has written.
 fn own(host: &Libvirt<'_>, kind: &Kind) -> (String, bool, Option<blake3::Hash>) {
     let autostarts = host.virsh(&["list", "--autostart", "--name"]).unwrap();
     // Firmware goes on writing.

@@ -123,7 +123,8 @@ fn unnumbered(xml: &str) -> String {
     without(rest, "portid='", |c| c != '\'') + &Vec::from_iter(controllers).join("\n")
 }
 
-/// A definition without its controllers, and these: libvirt puts them into another order each time that it reads one.
+/// A definition without its controllers, and these: libvirt puts them into another order each time
+/// that it reads one.
 fn controllers_apart(xml: &str) -> (String, BTreeSet<&str>) {
     let (mut rest, mut controllers) = (String::new(), BTreeSet::new());
     let mut parts = xml.split("    <controller ");
@@ -145,7 +146,8 @@ fn owner(path: &Path) -> String {
     format!("{}:{} {:o}", about.uid(), about.gid(), about.mode() & 0o777)
 }
 
-/// What a host has of a domain on its own disks: definition, UEFI variables, TPM, images; each with its owner.
+/// What a host has of a domain on its own disks: definition, UEFI variables, TPM, images; each with
+/// its owner.
 fn own_files(host: &Libvirt<'_>, kind: &Kind, uuid: &str) -> String {
     let paths = [
         format!("etc/qemu/{}.xml", kind.name),

@@ -6,7 +6,8 @@ pub struct Package {
     pub name: &'static str,
     /// Its programs, with their man pages and completions.
     pub programs: &'static [&'static str],
-    /// Files and folders of the repository, and where they go; a place that ends with `/` is a folder.
+    /// Files and folders of the repository, and where they go; a place that ends with `/` is a
+    /// folder.
     pub files: &'static [(&'static str, &'static str)],
     /// Whether it has a service of its name.
     pub service: bool,
@@ -58,7 +59,8 @@ pub const PACKAGES: [Package; 3] = [
     },
 ];
 
-/// The package for guests. Its program is static, and may be for another architecture: nothing runs or strips it here.
+/// The package for guests. Its program is static, and may be for another architecture: nothing runs
+/// or strips it here.
 pub const GUEST: Package = Package {
     name: "rackferry-guest",
     programs: &[],

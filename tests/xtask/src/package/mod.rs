@@ -30,13 +30,16 @@ pub struct Arguments {
     /// Folder that the packages are written to; `target/package` by default.
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
-    /// Build only the packages for guests, amd64 and arm64. `--programs`, `--test` and `--machines` leave them out.
+    /// Build only the packages for guests, amd64 and arm64. `--programs`, `--test` and `--machines`
+    /// leave them out.
     #[arg(long, conflicts_with_all = ["programs", "test", "machines"])]
     guest: bool,
-    /// Then try them on three machines that boot Debian: a site is made, evacuates, upgrades and is removed. Needs root.
+    /// Then try them on three machines that boot Debian: a site is made, evacuates, upgrades and is
+    /// removed. Needs root.
     #[arg(long)]
     test: bool,
-    /// Then boot the same machines with the packages in `/srv`, to be tried by hand until Ctrl-C. Needs root.
+    /// Then boot the same machines with the packages in `/srv`, to be tried by hand until Ctrl-C.
+    /// Needs root.
     #[arg(long, conflicts_with = "test")]
     machines: bool,
     /// QEMU accelerator of the machines' guests: tcg or kvm.
@@ -68,7 +71,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// The same programs with an earlier version are what is upgraded: `cargo xtask upgrade` has older ones.
+/// The same programs with an earlier version are what is upgraded: `cargo xtask upgrade` has older
+/// ones.
 fn try_out(programs: &Path, new: &Path, accel: Accel) -> Result<()> {
     let old = tempfile::tempdir()?;
     make(programs, old.path(), "0.0.1")?;

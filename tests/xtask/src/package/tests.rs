@@ -1,4 +1,5 @@
-//! Packages of the programs that the tests were built with: their files, an installation, a purge, the life of a site.
+//! Packages of the programs that the tests were built with: their files, an installation, a purge,
+//! the life of a site.
 
 use std::ffi::OsString;
 
@@ -6,7 +7,8 @@ use rackferry_tests::{image, runs_here};
 
 use super::*;
 
-/// Installs into a copy of this machine's root, checks, and purges. Nothing of it reaches the machine.
+/// Installs into a copy of this machine's root, checks, and purges. Nothing of it reaches the
+/// machine.
 const TRIAL: &str = include_str!("trial.sh");
 
 /// The folder of today's programs, if all were built.

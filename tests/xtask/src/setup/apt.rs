@@ -28,7 +28,8 @@ pub fn install<S: AsRef<str>>(packages: &[S]) -> Result<()> {
     quiet(&mut install).map(drop)
 }
 
-/// Downloads a package (`name`, `name/release` or `name=version`) into an empty folder; the file's path.
+/// Downloads a package (`name`, `name/release` or `name=version`) into an empty folder; the file's
+/// path.
 pub fn download(package: &str, folder: &Path) -> Result<PathBuf> {
     println!("set-up: downloading {package}");
     if folder.exists() {
@@ -118,7 +119,8 @@ fn is_installed(package: &str) -> bool {
     quiet(Command::new("dpkg-query").args(status)).is_ok_and(|status| status == "installed")
 }
 
-/// The first dependency of a package that begins with `prefix`: what a meta package stands for today.
+/// The first dependency of a package that begins with `prefix`: what a meta package stands for
+/// today.
 pub fn real_package(meta: &str, prefix: &str) -> Result<String> {
     let depends = quiet(Command::new("apt-cache").args(["depends", "--important", meta]))?;
     for word in depends.split_whitespace() {

@@ -1,4 +1,5 @@
-//! The guests' disks: real files of this machine's Debian packages in four sets that overlap in part.
+//! The guests' disks: real files of this machine's Debian packages in four sets that overlap in
+//! part.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The initrd of guests that talk by RDMA: Soft-RoCE for Lab B's kernel, `rackferry-guest` and its example.
+//! The initrd of guests that talk by RDMA: Soft-RoCE for Lab B's kernel, `rackferry-guest` and its
+//! example.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

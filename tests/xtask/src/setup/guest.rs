@@ -16,7 +16,8 @@ pub const HOST: &str = "x86_64-unknown-linux-gnu";
 
 /// Builds the init statically and packs the initrd.
 ///
-/// The stamp names the program, not its sources: other checkouts share the cache, and may pack another one.
+/// The stamp names the program, not its sources: other checkouts share the cache, and may pack
+/// another one.
 pub fn build(stamp: &Stamp) -> Result<()> {
     let init = fs::read(static_program("rackferry-lab-init", HOST, None)?)?;
     stamp.step(&format!("3 {:x}", fingerprint(&init)), &[image::initrd()], || {

@@ -1,4 +1,5 @@
-//! Lab B's outer machine: Debian's stock kernel, unpacked but not installed, and an initrd around busybox.
+//! Lab B's outer machine: Debian's stock kernel, unpacked but not installed, and an initrd around
+//! busybox.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -13,15 +14,17 @@ use super::initrd::Archive;
 use super::stamp::{Stamp, fingerprint};
 use crate::run::quiet;
 
-/// What the initrd loads before it can mount the root file system, and the port of the job's output. Everything else is
-/// loaded from there.
+/// What the initrd loads before it can mount the root file system, and the port of the job's
+/// output. Everything else is loaded from there.
 const MODULES: [&str; 5] = ["virtio_pci", "9pnet_virtio", "9p", "overlay", "virtio_console"];
-/// What a guest with a network card needs, in this order: the card with hardware of its own comes last.
+/// What a guest with a network card needs, in this order: the card with hardware of its own comes
+/// last.
 const GUEST_MODULES: [&str; 3] = ["virtio_pci", "virtio_net", "igbvf"];
 /// What `initrd.sh` calls.
 const APPLETS: [&str; 7] = ["sh", "mkdir", "mount", "insmod", "cat", "sleep", "switch_root"];
 
-/// What is run to set it up, and in it: the drivers of RDMA devices, and the programs that show and measure them.
+/// What is run to set it up, and in it: the drivers of RDMA devices, and the programs that show and
+/// measure them.
 const PACKAGES: [&str; 5] =
     ["kmod", "ibverbs-providers", "ibverbs-utils", "rdmacm-utils", "perftest"];
 

@@ -11,8 +11,9 @@ use super::apt;
 use super::stamp::Stamp;
 use crate::run::quiet;
 
-/// `libvirt-daemon-system` is left out: it has units, users and rules for a machine that is a host itself. Of QEMU only the tools are
-/// needed, the lab has its own. Then come those for domains with a TPM, `virt-install`, and storage that libvirt takes for shared.
+/// `libvirt-daemon-system` is left out: it has units, users and rules for a machine that is a host
+/// itself. Of QEMU only the tools are needed, the lab has its own. Then come those for domains with
+/// a TPM, `virt-install`, and storage that libvirt takes for shared.
 const PACKAGES: [&str; 7] = [
     "libvirt-daemon",
     "libvirt-clients",
@@ -23,7 +24,8 @@ const PACKAGES: [&str; 7] = [
     "bindfs",
 ];
 
-/// The newer release. Its driver for networks is left out: it does not start without the programs of a firewall.
+/// The newer release. Its driver for networks is left out: it does not start without the programs
+/// of a firewall.
 const BACKPORTS: [&str; 4] =
     ["libvirt-daemon", "libvirt-daemon-driver-qemu", "libvirt-common", "libvirt0"];
 
@@ -57,7 +59,8 @@ pub fn unpack_newer() -> Result<()> {
     Stamp::new("libvirt-11.3").step("1", &[newer.program()], || unpack(newer))
 }
 
-/// Builds the modular daemons, which Debian does not package. They run with its libraries and drivers.
+/// Builds the modular daemons, which Debian does not package. They run with its libraries and
+/// drivers.
 pub fn build_modular() -> Result<()> {
     Stamp::new("libvirt-modular").step("1", &[Release::Modular.program()], || {
         apt::install(&BUILD)?;

@@ -1,4 +1,5 @@
-//! Machines that boot Debian: a fresh root file system, and the program that boots it in a container.
+//! Machines that boot Debian: a fresh root file system, and the program that boots it in a
+//! container.
 
 use std::fs;
 use std::path::Path;
@@ -11,8 +12,8 @@ use super::apt;
 use super::stamp::Stamp;
 use crate::run::quiet;
 
-/// What a host has before Rackferry is installed: also what our packages depend on and docs/install.md installs, since
-/// machines of the lab reach no mirror.
+/// What a host has before Rackferry is installed: also what our packages depend on and
+/// docs/install.md installs, since machines of the lab reach no mirror.
 const PACKAGES: &str = "systemd,systemd-sysv,udev,dbus,iproute2,qemu-system-x86,molly-guard";
 const MIRROR: &str = "http://deb.debian.org/debian";
 

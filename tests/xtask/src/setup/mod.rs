@@ -1,5 +1,5 @@
-//! `cargo xtask setup`: makes a Debian 12 machine able to run the lab. Every step says what it does, does
-//! it once, and is skipped while its stamp in the cache folder is still true.
+//! `cargo xtask setup`: makes a Debian 12 machine able to run the lab. Every step says what it
+//! does, does it once, and is skipped while its stamp in the cache folder is still true.
 
 mod apt;
 mod base;
@@ -33,7 +33,8 @@ pub struct Arguments {
     /// Pack the initrd of `cargo xtask group`, for the kernel of Lab B.
     #[arg(long, conflicts_with_all = ["lab_b", "machines"])]
     group: bool,
-    /// Unpack a newer libvirt, and build its modular daemons, for tests that are ignored by default.
+    /// Unpack a newer libvirt, and build its modular daemons, for tests that are ignored by
+    /// default.
     #[arg(long, conflicts_with_all = ["lab_b", "machines", "group"])]
     libvirts: bool,
 }
@@ -103,7 +104,8 @@ fn for_hosts() -> Result<()> {
     qemu::fetch()
 }
 
-/// Installs what crates of the workspace are built with, beside a C compiler. This program itself needs none of it.
+/// Installs what crates of the workspace are built with, beside a C compiler. This program itself
+/// needs none of it.
 pub fn libraries() -> Result<()> {
     apt::install(&LIBRARIES).context(
         "libclang and cmake cannot be installed: run as root on Debian 12, or install both yourself",
@@ -159,7 +161,8 @@ const WITNESSES: [&str; 9] = [
     "python3-protobuf",
     "protobuf-compiler",
     "protobuf-compiler-grpc",
-    // The traffic simulator's reports are shown by a browser, and its arithmetic is compared with SimGrid's.
+    // The traffic simulator's reports are shown by a browser, and its arithmetic is compared with
+    // SimGrid's.
     "chromium",
     "libsimgrid-dev",
     // Our packages are installed for a test, with their units and users.

@@ -1,4 +1,5 @@
-//! The lab's QEMUs, 7.2 and 10.0: unpacked, not installed, since Debian's packages of the two exclude each other.
+//! The lab's QEMUs, 7.2 and 10.0: unpacked, not installed, since Debian's packages of the two
+//! exclude each other.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -33,7 +34,8 @@ fn unpack(qemu: Qemu, release: &str) -> Result<()> {
         }
         apt::unpack(&file, &qemu.root())?;
     }
-    // 7.2 looks for them beside its program, and libvirt starts it without options that name others.
+    // 7.2 looks for them beside its program, and libvirt starts it without options that name
+    // others.
     for folder in ["usr/share/seabios", "usr/lib/ipxe"] {
         let link = qemu.root().join(folder);
         if !link.is_symlink() {

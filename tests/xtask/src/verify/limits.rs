@@ -1,7 +1,7 @@
 //! Compares the table of limits in docs/settings.md with the constants that it names.
 //!
-//! The last column of a row names a file and constants of it: each constant's value must stand in the row, written as
-//! people write it. `same` is the file of the row before.
+//! The last column of a row names a file and constants of it: each constant's value must stand in
+//! the row, written as people write it. `same` is the file of the row before.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -22,7 +22,6 @@ pub enum Kind {
 /// A crate of the workspace.
 #[derive(Debug)]
 pub struct Package {
-    /// Its folder.
     pub folder: PathBuf,
     /// The root files of its targets.
     pub targets: Vec<PathBuf>,

@@ -44,7 +44,8 @@ impl Sources {
                 sources.crates += &read(target)?;
             }
         }
-        // Modules lie below the folders of targets; other crates of the workspace may lie below that of the crate.
+        // Modules lie below the folders of targets; other crates of the workspace may lie below
+        // that of the crate.
         for folder in ["src", "tests", "benches", "examples"] {
             add(&package.folder.join(folder), &mut sources.crates)?;
         }

@@ -1,5 +1,5 @@
-//! Compares the dashboard and the alert rules in docs with the tables of metrics and alerts in docs/monitor.md, which the
-//! programs' tests compare with their metrics.
+//! Compares the dashboard and the alert rules in docs with the tables of metrics and alerts in
+//! docs/monitor.md, which the programs' tests compare with their metrics.
 
 use std::collections::BTreeSet;
 

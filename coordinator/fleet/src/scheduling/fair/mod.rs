@@ -1,8 +1,9 @@
 //! Weighted max-min fair shares of links; pure arithmetic.
 //!
-//! All flows of a priority rise together, each in proportion to its weight, until one of the resources that it uses is full or its own
-//! cap is reached. What is left goes to the next priority. That is what TCP connections that never lack data come to in
-//! the long run (Bertsekas and Gallager, Data Networks, 6.5.2).
+//! All flows of a priority rise together, each in proportion to its weight, until one of the
+//! resources that it uses is full or its own cap is reached. What is left goes to the next
+//! priority. That is what TCP connections that never lack data come to in the long run (Bertsekas
+//! and Gallager, Data Networks, 6.5.2).
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -86,8 +87,8 @@ impl Filling {
 }
 
 impl Divider {
-    /// Sets the rate of each flow, in its units per second; `capacities` are those of the resources by their numbers.
-    /// A flow that uses nothing and has no cap gets an infinite rate.
+    /// Sets the rate of each flow, in its units per second; `capacities` are those of the resources
+    /// by their numbers. A flow that uses nothing and has no cap gets an infinite rate.
     pub fn divide(&mut self, capacities: &[f64], flows: &[&Flow], rates: &mut Vec<f64>) {
         rates.clear();
         rates.resize(flows.len(), f64::INFINITY);

@@ -100,8 +100,9 @@ proptest! {
         }
     }
 
-    /// Each flow has its cap, or a bottleneck: a full resource on which no flow of its priority has risen further. That is
-    /// equivalent to max-min fairness, and implies that no rate can rise without another one's falling.
+    /// Each flow has its cap, or a bottleneck: a full resource on which no flow of its priority has
+    /// risen further. That is equivalent to max-min fairness, and implies that no rate can rise
+    /// without another one's falling.
     #[test]
     fn every_flow_has_a_bottleneck((capacities, flows) in cases()) {
         let rates = divide(&capacities, &flows);

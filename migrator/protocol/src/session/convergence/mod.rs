@@ -1,8 +1,9 @@
 //! Detection of copies that make no progress, and the measures against it.
 //!
-//! A pass is judged by the stop that was forecast at its worst, which is at its beginning: there QEMU has just counted
-//! what the guest wrote during the pass before. A copy makes progress as long as passes get better than the best one
-//! so far by a share of it. There is no time-out: a slow link makes passes long, and a VM is judged by passes.
+//! A pass is judged by the stop that was forecast at its worst, which is at its beginning: there
+//! QEMU has just counted what the guest wrote during the pass before. A copy makes progress as long
+//! as passes get better than the best one so far by a share of it. There is no time-out: a slow
+//! link makes passes long, and a VM is judged by passes.
 //!
 //! What follows when it makes none is the operator's choice, [`Disruption`].
 
@@ -15,24 +16,26 @@ pub use rackferry_model::Disruption;
 /// A limit that every stop fits into.
 pub const UNBOUNDED_MS: u32 = u32::MAX;
 
-/// The limits a VM that does not converge is given, one after the other, milliseconds. A second is what clients of a
-/// service take for a hiccup.
+/// The limits a VM that does not converge is given, one after the other, milliseconds. A second is
+/// what clients of a service take for a hiccup.
 const STEPS_MS: [u32; 3] = [300, 500, 1000];
 
-/// A pass must be better than the best one by this share to count as progress. Over [`PASSES`] passes that is little more
-/// than one percent a pass: slower than that nothing converges in useful time.
+/// A pass must be better than the best one by this share to count as progress. Over [`PASSES`]
+/// passes that is little more than one percent a pass: slower than that nothing converges in useful
+/// time.
 const BETTER: f64 = 0.1;
 
-/// So many full passes without progress are needed: a forecast swings by a factor of two with the link's rate, and a guest that is
-/// busy for a moment is busy for a few passes only.
+/// So many full passes without progress are needed: a forecast swings by a factor of two with the
+/// link's rate, and a guest that is busy for a moment is busy for a few passes only.
 const PASSES: u32 = 8;
 
-/// And so much time, for a small VM makes eight passes in 50 ms. It is more than the 3 s after which QEMU may use the whole limit,
-/// and several of the periods, of a second each, after which QEMU slows a guest down a little more.
+/// And so much time, for a small VM makes eight passes in 50 ms. It is more than the 3 s after
+/// which QEMU may use the whole limit, and several of the periods, of a second each, after which
+/// QEMU slows a guest down a little more.
 const LEAST: Duration = Duration::from_secs(5);
 
-/// Passes shorter than that are judged together: it is four looks, and one look at a short pass may be at its end, where
-/// everything looks good.
+/// Passes shorter than that are judged together: it is four looks, and one look at a short pass may
+/// be at its end, where everything looks good.
 const SPAN: Duration = Duration::from_millis(240);
 
 /// One look at a copy.
@@ -49,7 +52,6 @@ pub struct Look {
 /// What to do after a look.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Advice {
-    /// Go on.
     GoOn,
     /// The limit has been raised: let QEMU know, and slow the guest down.
     Raised,
@@ -85,22 +87,26 @@ impl Convergence {
         Self { disruption, limit_ms, span: None, best_ms: None, passes: 0, since }
     }
 
-    /// How long the VM may be stopped now, milliseconds; [`UNBOUNDED_MS`]: as long as it takes. It only rises.
+    /// How long the VM may be stopped now, milliseconds; [`UNBOUNDED_MS`]: as long as it takes. It
+    /// only rises.
     pub fn limit_ms(&self) -> u32 {
         self.limit_ms
     }
 
-    /// Does a stop fit? `first_pass_done`: before that no stop is short, and a long one would save nothing.
+    /// Does a stop fit? `first_pass_done`: before that no stop is short, and a long one would save
+    /// nothing.
     pub fn fits(&self, stop_ms: u32, first_pass_done: bool) -> bool {
         first_pass_done && predict::fits(stop_ms, self.limit_ms)
     }
 
-    /// Takes the limit off the stop: the migration shall end now, however long the VM is stopped. True if that is new.
+    /// Takes the limit off the stop: the migration shall end now, however long the VM is stopped.
+    /// True if that is new.
     pub fn force_switchover(&mut self) -> bool {
         std::mem::replace(&mut self.limit_ms, UNBOUNDED_MS) != UNBOUNDED_MS
     }
 
-    /// The copy waits for something that is not its own fault (its first pass, a slot): counting begins anew.
+    /// The copy waits for something that is not its own fault (its first pass, a slot): counting
+    /// begins anew.
     pub fn rest(&mut self, at: Duration) {
         self.span = None;
         self.begin_anew(at);

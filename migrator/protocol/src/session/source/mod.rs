@@ -1,17 +1,17 @@
 //! State machine of the source: up to the point of no return, and the cleanup after it.
 //!
 //! # The point of no return
-//! It is [`Effect::ForwardShut`]. Until the source QEMU is told `SHUT(0)` it runs again by itself as soon as its
-//! migration socket closes, so before that every failure rolls back; after that it never runs again by itself,
-//! so from there on the state only moves forward and the coordinator's log decides (qemu-stream 6.3), unless QEMU
-//! reports that it did not complete.
+//! It is [`Effect::ForwardShut`]. Until the source QEMU is told `SHUT(0)` it runs again by itself
+//! as soon as its migration socket closes, so before that every failure rolls back; after that it
+//! never runs again by itself, so from there on the state only moves forward and the coordinator's
+//! log decides (qemu-stream 6.3), unless QEMU reports that it did not complete.
 //!
 //! # Why no two copies run
 //! The target runs only on [`Effect::SendGo`] or on the coordinator's order; both need
-//! [`Effect::AttestStopped`], which is emitted only in answer to [`Event::Postmigrate`] or [`Event::QemuDied`]
-//! after a granted commit. The source resumes only by [`Effect::CloseStream`]. After `ForwardShut` that needs
-//! [`Event::QemuFailed`], and no session emits both it and `AttestStopped`. The four ways to lose a message or a
-//! process between the two are tests below.
+//! [`Effect::AttestStopped`], which is emitted only in answer to [`Event::Postmigrate`] or
+//! [`Event::QemuDied`] after a granted commit. The source resumes only by [`Effect::CloseStream`].
+//! After `ForwardShut` that needs [`Event::QemuFailed`], and no session emits both it and
+//! `AttestStopped`. The four ways to lose a message or a process between the two are tests below.
 
 use rackferry_model as model;
 use rackferry_model::control::SessionEnd;
@@ -35,7 +35,8 @@ pub enum Event {
         /// Digest of the target's memory, in verify mode.
         digest: Option<[u8; 32]>,
     },
-    /// What QEMU's stream did not carry of the memory as it is now, in answer to [`Effect::FindUnsent`].
+    /// What QEMU's stream did not carry of the memory as it is now, in answer to
+    /// [`Effect::FindUnsent`].
     Recorded(Unsent),
     /// Digest of this side's memory, in answer to [`Effect::HashMemory`].
     Hashed([u8; 32]),
@@ -89,7 +90,6 @@ pub enum Command {
 /// Pages of the stopped VM's memory whose last content was never in QEMU's stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unsent {
-    /// How many.
     pub pages: u64,
     /// The first of them by number, in ascending order.
     pub first: Vec<u64>,
@@ -198,10 +198,7 @@ pub enum Phase {
         dead: bool,
     },
     /// The stream was closed; waiting until the VM is seen running.
-    RollingBack {
-        /// Why.
-        reason: String,
-    },
+    RollingBack { reason: String },
     /// Over.
     Ended,
 }
@@ -214,7 +211,8 @@ pub struct Source {
 }
 
 impl Source {
-    /// A session that has not connected yet. With `verify` the whole memory is compared before the commit.
+    /// A session that has not connected yet. With `verify` the whole memory is compared before the
+    /// commit.
     pub fn new(verify: bool) -> Self {
         Self { phase: Phase::Connecting, verify }
     }
@@ -234,8 +232,8 @@ impl Source {
         matches!(self.phase, Phase::Stopping { .. } | Phase::Handed { .. })
     }
 
-    /// Advances the session; the consequences are appended to `out`, nothing happens here. An event that has
-    /// no meaning in the present phase (late, repeated) changes nothing.
+    /// Advances the session; the consequences are appended to `out`, nothing happens here. An event
+    /// that has no meaning in the present phase (late, repeated) changes nothing.
     pub fn handle(&mut self, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::QemuDied => self.qemu_died(out),
@@ -270,7 +268,8 @@ impl Source {
                 out.push(Effect::AskSlot { predicted_ms });
                 Phase::AwaitingSlot
             }
-            // The coordinator that was asked may have been restarted; it takes a second question for the first.
+            // The coordinator that was asked may have been restarted; it takes a second question
+            // for the first.
             (Phase::AwaitingSlot, Event::Ready { predicted_ms }) => {
                 out.push(Effect::AskSlot { predicted_ms });
                 Phase::AwaitingSlot
@@ -383,7 +382,8 @@ impl Source {
     fn qemu_failed(&mut self, why: String, out: &mut Vec<Effect>) {
         let reason = format!("QEMU's migration failed: {why}");
         match self.phase {
-            // SHUT(0) and a failure crossed: QEMU says itself that it did not complete. The VM may still be paused.
+            // SHUT(0) and a failure crossed: QEMU says itself that it did not complete. The VM may
+            // still be paused.
             Phase::Stopping { .. } => self.phase = rolling_back(reason, out),
             Phase::Handed { .. } => {}
             _ => self.failed(reason, out),
@@ -422,7 +422,8 @@ fn difference(unsent: &Unsent) -> String {
     format!("guest memory differs between source and target: {whose}")
 }
 
-/// The session lasts until the VM runs again, or that is given up: an agent that starts before must find the migration unfinished.
+/// The session lasts until the VM runs again, or that is given up: an agent that starts before must
+/// find the migration unfinished.
 fn rolling_back(reason: String, out: &mut Vec<Effect>) -> Phase {
     out.extend([Effect::CloseStream, Effect::SendAbort(reason.clone())]);
     Phase::RollingBack { reason }

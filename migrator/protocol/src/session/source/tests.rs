@@ -174,9 +174,9 @@ fn any_event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    /// The heart of P1, for any order of events: Go only after a granted commit and a source that is stopped
-    /// for good or dead; nothing that makes the source run again after SHUT, unless QEMU has failed and Go never follows;
-    /// one end.
+    /// The heart of P1, for any order of events: Go only after a granted commit and a source that
+    /// is stopped for good or dead; nothing that makes the source run again after SHUT, unless QEMU
+    /// has failed and Go never follows; one end.
     #[test]
     fn no_order_of_events_lets_two_copies_run(
         events in prop::collection::vec(any_event(), 0..40),

@@ -16,16 +16,16 @@ use ram::RamReader;
 
 /// Most bytes of a page record: word, name, content.
 pub const MAX_RECORD: usize = 8 + 1 + 255 + PAGE_SIZE;
-/// Fewer bytes than this are left unconsumed by a call of [`StreamParser::parse`]. Only the head of the memory
-/// section can leave so many; in all other places it is fewer than [`MAX_RECORD`].
+/// Fewer bytes than this are left unconsumed by a call of [`StreamParser::parse`]. Only the head of
+/// the memory section can leave so many; in all other places it is fewer than [`MAX_RECORD`].
 pub const MAX_LOOKAHEAD: usize = MAX_HEAD;
 /// Most iterable sections.
 const MAX_SECTIONS: usize = 256;
 
 /// Takes the main channel of a source QEMU apart, as its bytes arrive.
 ///
-/// Written for QEMU 7.2 to 10.0 with 4 KiB target pages. It never copies page content, allocates nothing per
-/// page and keeps no bytes: what a call does not consume the caller gives again.
+/// Written for QEMU 7.2 to 10.0 with 4 KiB target pages. It never copies page content, allocates
+/// nothing per page and keeps no bytes: what a call does not consume the caller gives again.
 #[derive(Clone, Debug, Default)]
 pub struct StreamParser {
     /// Bytes consumed by earlier calls.
@@ -77,11 +77,8 @@ impl StreamParser {
     }
 
     /// Reads as much of `buf` as is complete and appends what it finds to `items`. Returns how many
-    /// bytes that were: the rest (less than [`MAX_LOOKAHEAD`]) must be given again, with more bytes behind it, at
-    /// the start of the next buffer.
-    ///
-    /// # Errors
-    /// If the stream cannot be carried. Every later call returns the same error.
+    /// bytes that were: the rest (less than [`MAX_LOOKAHEAD`]) must be given again, with more bytes
+    /// behind it, at the start of the next buffer.
     pub fn parse(&mut self, buf: &[u8], items: &mut Vec<Item>) -> Result<usize, StreamError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -100,9 +97,6 @@ impl StreamParser {
     }
 
     /// To be called at the end of the source's connection.
-    ///
-    /// # Errors
-    /// If guest memory was not complete.
     pub fn finish(&self) -> Result<(), StreamError> {
         match (&self.failed, self.state) {
             (Some(error), _) => Err(error.clone()),
@@ -121,8 +115,8 @@ impl StreamParser {
         self.machine.as_deref()
     }
 
-    /// Whether the source announced that it may go over to postcopy. The destination QEMU then discards all
-    /// memory when it reads that, so nothing may be placed in it before.
+    /// Whether the source announced that it may go over to postcopy. The destination QEMU then
+    /// discards all memory when it reads that, so nothing may be placed in it before.
     pub fn postcopy_advised(&self) -> bool {
         self.postcopy_advised
     }

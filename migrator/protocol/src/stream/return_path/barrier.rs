@@ -1,4 +1,5 @@
-//! Barriers: the session's own PINGs, answered when the destination has loaded everything before them.
+//! Barriers: the session's own PINGs, answered when the destination has loaded everything before
+//! them.
 
 /// First PING value of our own. QEMU uses 1 to 4 and 0x42.
 const FIRST: u32 = 0x7a00_0000;
@@ -37,9 +38,6 @@ impl Barriers {
     }
 
     /// Starts a barrier; returns its number and the value of its PING.
-    ///
-    /// # Errors
-    /// If too many are under way.
     pub fn start(&mut self) -> Result<(BarrierId, u32), BarrierError> {
         if self.under_way() >= u64::from(COUNT) {
             return Err(BarrierError::TooMany);
@@ -50,9 +48,6 @@ impl Barriers {
     }
 
     /// Takes the answer to a barrier.
-    ///
-    /// # Errors
-    /// If it does not answer the oldest under way.
     pub fn pong(&mut self, found: u32) -> Result<BarrierId, BarrierError> {
         let next = BarrierId(self.passed);
         if self.under_way() == 0 || value(next) != found {

@@ -40,7 +40,8 @@ pub enum Message {
 }
 
 impl Message {
-    /// Appends the message as it goes over the wire. Names are cut to the 255 bytes that a name can have.
+    /// Appends the message as it goes over the wire. Names are cut to the 255 bytes that a name can
+    /// have.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Shut(code) => put(SHUT, &[&code.to_be_bytes()], out),

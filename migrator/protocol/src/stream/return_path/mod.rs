@@ -1,7 +1,8 @@
 //! The return path: messages from the destination QEMU to the source QEMU, on the main channel.
 //!
-//! A session ends it on both sides: [`ReturnPath`] reads what the destination says, keeps the answers to the session's
-//! own PINGs, and hands out SHUT, the destination's last word, apart from the messages to pass on.
+//! A session ends it on both sides: [`ReturnPath`] reads what the destination says, keeps the
+//! answers to the session's own PINGs, and hands out SHUT, the destination's last word, apart from
+//! the messages to pass on.
 
 mod barrier;
 mod message;
@@ -18,8 +19,8 @@ pub enum ReturnPathEvent {
     Forward(Message),
     /// The destination has loaded everything written before this barrier (and all earlier ones).
     Passed(BarrierId),
-    /// The destination is done: 0 if it has loaded everything, else it failed. Passing this on to the source gives the
-    /// VM away, so it must be held until that is decided.
+    /// The destination is done: 0 if it has loaded everything, else it failed. Passing this on to
+    /// the source gives the VM away, so it must be held until that is decided.
     Shut(u32),
 }
 
@@ -37,10 +38,8 @@ impl ReturnPath {
         Self::default()
     }
 
-    /// Starts a barrier: the value is to be given to [`StreamWriter::inject_ping`](super::StreamWriter::inject_ping).
-    ///
-    /// # Errors
-    /// If too many barriers are under way.
+    /// Starts a barrier: the value is to be given to
+    /// [`StreamWriter::inject_ping`](super::StreamWriter::inject_ping).
     pub fn start_barrier(&mut self) -> Result<(BarrierId, u32), BarrierError> {
         self.barriers.start()
     }
@@ -53,7 +52,8 @@ impl ReturnPath {
     /// Reads bytes of the destination, all of them.
     ///
     /// # Errors
-    /// If they are no return path messages, or answer a barrier that was not started. What was found before is in `events`.
+    /// If they are no return path messages, or answer a barrier that was not started. What was
+    /// found before is in `events`.
     pub fn push(
         &mut self,
         bytes: &[u8],

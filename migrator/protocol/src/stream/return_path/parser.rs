@@ -41,8 +41,8 @@ pub enum ReturnPathError {
     Barrier(#[from] BarrierError),
 }
 
-/// Reads return path messages as their bytes arrive. Keeps the bytes of a message that is not complete,
-/// [`MAX_BITMAP`] and a little at most.
+/// Reads return path messages as their bytes arrive. Keeps the bytes of a message that is not
+/// complete, [`MAX_BITMAP`] and a little at most.
 #[derive(Debug, Default)]
 pub struct ReturnPathParser {
     pending: Vec<u8>,
@@ -58,9 +58,6 @@ impl ReturnPathParser {
     }
 
     /// Reads `bytes`, all of them, and appends the messages that are complete.
-    ///
-    /// # Errors
-    /// If they are no messages. Every later call returns the same error.
     pub fn push(
         &mut self,
         mut bytes: &[u8],

@@ -41,7 +41,8 @@ fn a_device_works_without_us() {
 /// Pages in an order that has runs and single ones: each once.
 fn order(pages: u32) -> Vec<u32> {
     let (first, second) = (0..pages / 2, pages / 2..pages);
-    // The first half by runs of 7, backwards; the second half every 3rd, then every 3rd of the rest.
+    // The first half by runs of 7, backwards; the second half every 3rd, then every 3rd of the
+    // rest.
     let runs: Vec<u32> = first.collect();
     let mut order: Vec<u32> = runs.chunks(7).rev().flatten().copied().collect();
     for rest in 0..3 {

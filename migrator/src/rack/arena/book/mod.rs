@@ -1,14 +1,16 @@
 //! Allocation of the arena's slots: their contents, leases and reuse. Pure: time is an argument.
 //!
-//! Slots are taken by CLOCK, the second-chance algorithm (F. J. Corbató, *A paging experiment with the Multics system*,
-//! 1968): a hand goes round, spares what was used since it came by last, and takes the first slot that was not. A leased slot
-//! is never taken. What was taken last from each slot is remembered as gone: whoever expects it need not wait for it.
+//! Slots are taken by CLOCK, the second-chance algorithm (F. J. Corbató, *A paging experiment with
+//! the Multics system*, 1968): a hand goes round, spares what was used since it came by last, and
+//! takes the first slot that was not. A leased slot is never taken. What was taken last from each
+//! slot is remembered as gone: whoever expects it need not wait for it.
 //!
 //! Invariants, tried by the tests below:
 //!
 //! * a content that is found in a slot is the last that was put there;
 //! * a slot keeps its content as long as a lease of it lasts;
-//! * a lease ends once: by its reader's word, with its reader's connection, or by this host's clock.
+//! * a lease ends once: by its reader's word, with its reader's connection, or by this host's
+//!   clock.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -63,7 +65,8 @@ pub(super) struct Book {
     places: HashMap<Digest, u32, DigestBuildHasher>,
     hand: u32,
     leases: HashMap<LeaseId, Lease>,
-    /// In the order in which they end, as all last equally long. Those that ended earlier are still named.
+    /// In the order in which they end, as all last equally long. Those that ended earlier are still
+    /// named.
     ends: VecDeque<(Instant, LeaseId)>,
     leased: u32,
 }
@@ -103,7 +106,8 @@ impl Book {
         Place::Slot(at)
     }
 
-    /// The slot that a content is to be written to, which has it from now on; none if all are leased.
+    /// The slot that a content is to be written to, which has it from now on; none if all are
+    /// leased.
     pub(super) fn put(&mut self, digest: Digest) -> Option<u32> {
         let at = if self.filled() < self.capacity {
             self.slots.push(Slot::default());
@@ -150,7 +154,8 @@ impl Book {
         }
     }
 
-    /// Begins a lease of no slots yet. A reader that uses a number twice has ended the first lease by it.
+    /// Begins a lease of no slots yet. A reader that uses a number twice has ended the first lease
+    /// by it.
     pub(super) fn lease(&mut self, id: LeaseId, now: Instant) {
         self.end(id);
         let ends = now + LEASE;

@@ -11,7 +11,8 @@ use super::xdr::{Reader, Writer};
 use crate::functions::{NOTE, NOTE_PREFIX};
 use crate::needs::Cpu;
 
-/// What one phase of a migration hands to the next one, which may be at the other host. libvirt's own affair.
+/// What one phase of a migration hands to the next one, which may be at the other host. libvirt's
+/// own affair.
 pub type Cookie = Vec<u8>;
 
 /// More domains than a host has.
@@ -26,9 +27,7 @@ pub struct Call<A> {
     pub name: &'static str,
     /// Whom it is for.
     pub program: Program,
-    /// Its number.
     pub procedure: i32,
-    /// Its arguments.
     pub arguments: Vec<u8>,
     read: fn(&mut Reader<'_>) -> Result<A, WireError>,
 }
@@ -41,9 +40,6 @@ impl<A> fmt::Debug for Call<A> {
 
 impl<A> Call<A> {
     /// Reads the answer.
-    ///
-    /// # Errors
-    /// It is not what this procedure answers.
     pub fn answer(&self, payload: &[u8]) -> Result<A, WireError> {
         let mut reader = Reader::new(payload);
         let answer = (self.read)(&mut reader)?;
@@ -95,7 +91,8 @@ pub fn supports_keep_alive() -> Call<bool> {
     call("ConnectSupportsFeature", 60, none().i32(10), yes)
 }
 
-/// The version of the QEMU that domains get: a million for the first number, a thousand for the second.
+/// The version of the QEMU that domains get: a million for the first number, a thousand for the
+/// second.
 #[must_use]
 pub fn qemu_version() -> Call<u64> {
     call("ConnectGetVersion", 4, none(), |r| r.u64())
@@ -172,7 +169,8 @@ pub fn attach(domain: &Domain, device: &str) -> Call<()> {
     call("DomainAttachDeviceFlags", 160, domain.write().string(device).u32(LIVE), nothing)
 }
 
-/// Asks the guest of a running domain to release a device. The answer comes after at most 5 s, whether or not it has.
+/// Asks the guest of a running domain to release a device. The answer comes after at most 5 s,
+/// whether or not it has.
 #[must_use]
 pub fn detach(domain: &Domain, device: &str) -> Call<()> {
     call("DomainDetachDeviceFlags", 161, domain.write().string(device).u32(LIVE), nothing)
@@ -186,7 +184,8 @@ pub fn announce(domain: &Domain) -> Call<()> {
     monitor(domain, command)
 }
 
-/// Sets how much of its time a migration may take from a guest that writes too fast, and in what steps, percent. Taints the domain.
+/// Sets how much of its time a migration may take from a guest that writes too fast, and in what
+/// steps, percent. Taints the domain.
 #[must_use]
 pub fn limit_throttle(domain: &Domain, most: u8, step: u8) -> Call<()> {
     let arguments = format!(r#"{{"max-cpu-throttle":{most},"cpu-throttle-increment":{step}}}"#);
@@ -239,8 +238,8 @@ pub fn destroy(domain: &Domain) -> Call<()> {
     call("DomainDestroy", 12, domain.write(), nothing)
 }
 
-/// Removes a domain's definition. Its UEFI variables stay, for they may be another host's too. Its TPM's state and checkpoints go, as after
-/// libvirt's own migration.
+/// Removes a domain's definition. Its UEFI variables stay, for they may be another host's too. Its
+/// TPM's state and checkpoints go, as after libvirt's own migration.
 #[must_use]
 pub fn undefine(domain: &Domain) -> Call<()> {
     const KEEP_NVRAM: u32 = 8;
@@ -248,7 +247,8 @@ pub fn undefine(domain: &Domain) -> Call<()> {
     call("DomainUndefineFlags", 231, domain.write().u32(KEEP_NVRAM | CHECKPOINTS_METADATA), nothing)
 }
 
-/// Figures of a domain's memory, for the sake of the wait: libvirt answers when nobody else changes the domain.
+/// Figures of a domain's memory, for the sake of the wait: libvirt answers when nobody else changes
+/// the domain.
 #[must_use]
 pub fn memory_statistics(domain: &Domain) -> Call<()> {
     let read = |r: &mut Reader<'_>| r.list(1024, |r| Ok((r.i32()?, r.u64()?))).map(drop);
@@ -280,7 +280,8 @@ pub fn abort_job(domain: &Domain) -> Call<()> {
     call("DomainAbortJob", 164, domain.write(), nothing)
 }
 
-/// Whether the host's QEMU can make a CPU: 0 if it cannot. `explains`: that is an error then, which names what is missing.
+/// Whether the host's QEMU can make a CPU: 0 if it cannot. `explains`: that is an error then, which
+/// names what is missing.
 #[must_use]
 pub fn compare_cpu(cpu: &Cpu, explains: bool) -> Call<i32> {
     let what = [&cpu.emulator, &cpu.arch, &cpu.machine, &cpu.kind];
@@ -307,7 +308,6 @@ pub fn active_networks() -> Call<Vec<Named>> {
     })
 }
 
-/// A network's XML.
 #[must_use]
 pub fn network_xml(network: &Named) -> Call<String> {
     call("NetworkGetXMLDesc", 43, network.write().u32(0), |r| r.string())

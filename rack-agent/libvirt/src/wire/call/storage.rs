@@ -17,7 +17,6 @@ pub fn pool(name: &str) -> Call<Named> {
     call("StoragePoolLookupByName", 84, none().string(name), Named::read)
 }
 
-/// A pool's XML.
 #[must_use]
 pub fn pool_xml(pool: &Named) -> Call<String> {
     call("StoragePoolGetXMLDesc", 88, pool.write().u32(0), |r| r.string())

@@ -9,7 +9,6 @@ pub fn escape(text: &str) -> String {
 
 /// A line of a chart.
 pub struct Line {
-    /// What it is.
     pub name: String,
     /// A variable of the page: `--s0`.
     pub colour: String,

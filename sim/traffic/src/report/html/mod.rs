@@ -40,7 +40,6 @@ pub const BEGINNING: &str = concat!(
 /// Links that are drawn by themselves at most.
 const LINKS: usize = 9;
 
-/// The page.
 pub fn page(scenario: &Scenario, study: &Study, origin: &Origin<'_>) -> String {
     let words = words::of(scenario, study);
     let name = escape(&study.name);
