@@ -8,12 +8,15 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use rackferry_fleet::{Fleet, JOB_CALLS, JobCall, JobOrder, JobState, VmName, job_window};
 use rackferry_hook::{Call, Settings};
-use rackferry_proto::v1::{Finding, FindingCode, Severity, VmCheck};
+use rackferry_proto::v1::{Finding, FindingCode, Problem, ProblemCode, Severity, VmCheck};
+use tokio::time::timeout;
 
 use crate::{driver::Handle, gate::Away};
 
 /// How often it is looked whether a call is due.
 const EVERY: Duration = Duration::from_secs(1);
+/// An operator waits for `plan` and `check`, where the answer decides only a warning.
+const STATE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The program, if the site has one.
 #[derive(Clone, Debug)]
@@ -67,17 +70,14 @@ impl Jobs {
         Ok(call.end_or_kill().await?.said()?.unwrap_or_default())
     }
 
-    /// Adds to the checks of VMs that the evacuation will wait for their jobs.
+    /// Adds to the checks of VMs that the evacuation will wait for their jobs. Returns how many jobs it will wait for.
     pub async fn warn(
         &self,
         handle: &Handle,
         vms: BTreeSet<VmName>,
         window_ms: u64,
         checks: &mut Vec<VmCheck>,
-    ) -> Result<(), Away> {
-        if self.program.is_none() {
-            return Ok(());
-        }
+    ) -> Result<u32, Away> {
         let jobs = move |fleet: &Fleet, _| {
             let mut jobs: BTreeMap<String, Vec<VmName>> = BTreeMap::new();
             for vm in vms {
@@ -88,12 +88,19 @@ impl Jobs {
             jobs
         };
         let jobs = handle.ask(jobs).await?;
-        let asked: Vec<_> = jobs.iter().map(|(job, vms)| self.ask(job, "state", vms)).collect();
+        let asked: Vec<_> = jobs.iter().map(|(job, vms)| self.state(job, vms)).collect();
         let states: Vec<_> = stream::iter(asked).buffered(JOB_CALLS).collect().await;
         let window = job_window(window_ms);
+        let busy = states.iter().filter(|state| **state != Ok(JobState::Idle)).count();
         let mut found = BTreeMap::new();
         for ((job, vms), state) in jobs.into_iter().zip(states) {
             let (cause, fix) = match state {
+                _ if self.program.is_none() => (
+                    format!(
+                        "the VM has the label job: {job}, but migrates without waiting for that job"
+                    ),
+                    "set the program of [jobs] in coordinator.toml, or remove the label".to_owned(),
+                ),
                 Ok(JobState::Idle) => continue,
                 Ok(JobState::Busy(said)) => (
                     format!("job {job} is not idle: {said}"),
@@ -119,7 +126,22 @@ impl Jobs {
             can_move: true,
             ..VmCheck::default()
         }));
-        Ok(())
+        Ok(if self.program.is_some() { busy as u32 } else { 0 })
+    }
+
+    async fn state(&self, job: &str, vms: &[VmName]) -> Result<JobState, String> {
+        let silent = |_| format!("the program did not answer within {} s", STATE_WITHIN.as_secs());
+        timeout(STATE_WITHIN, self.ask(job, "state", vms)).await.map_err(silent)?
+    }
+
+    /// For `doctor`: a program that cannot be run would hold an evacuation for its whole window.
+    pub fn problem(&self) -> Option<Problem> {
+        Some(Problem {
+            code: ProblemCode::JobProgram.into(),
+            cause: rackferry_hook::check(self.program.as_ref()?).err()?,
+            fix: "correct the program of [jobs] in coordinator.toml, and let the coordinator's user run it".to_owned(),
+            ..Problem::default()
+        })
     }
 }
 
@@ -152,5 +174,14 @@ mod tests {
         let vms = vec!["mpi-1".into()];
         let call = JobCall { job: "mpi".to_owned(), order: JobOrder::Resume, vms };
         assert!(Jobs::new(None).obey(&call).await.is_err());
+    }
+
+    #[test]
+    fn a_program_that_cannot_be_run_is_a_problem() {
+        let problem = |path: &str| Jobs::new(Some(&Settings { program: path.into() })).problem();
+        for bad in ["/no/such/program", "/etc/passwd", "/etc"] {
+            assert!(problem(bad).unwrap().cause.contains(bad));
+        }
+        assert_eq!((problem("/bin/sh"), Jobs::new(None).problem()), (None, None));
     }
 }

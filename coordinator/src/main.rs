@@ -27,7 +27,7 @@ mod definitions;
 mod doctor;
 mod driver;
 mod expelled;
-mod foresight;
+mod forecaster;
 mod gate;
 mod inputs;
 mod jobs;
@@ -50,7 +50,7 @@ use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
 use config::Config;
 use driver::Driver;
-use foresight::Foresight;
+use forecaster::Forecaster;
 use jobs::Jobs;
 use leadership::Setup;
 use rackferry_text::{manual::Manual, settings};
@@ -138,7 +138,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
         metrics::serve(addr).with_context(|| format!("metrics on {addr}"))?;
     }
     let shutdown = CancellationToken::new();
-    let foresight = Foresight::new(config.placement.by);
+    let forecaster = Forecaster::new(config.placement.by);
     let jobs = Jobs::new(config.jobs.as_ref());
     let doors = service::Doors {
         id: node.id,
@@ -146,7 +146,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
         raft: node.raft.clone(),
         network: node.network.clone(),
         applied: node.applied.clone(),
-        foresight: foresight.clone(),
+        forecaster: forecaster.clone(),
         jobs: jobs.clone(),
         tls: tls.clone(),
         admission: Admission::new(config.admission),
@@ -161,7 +161,8 @@ async fn run(config: Config) -> anyhow::Result<()> {
     let (handle, driver) =
         Driver::start(Setup { limits: config.fleet_limits(), node, key_path }, &shutdown);
     tokio::spawn(stop_on_signal(shutdown.clone())?);
-    tokio::spawn(foresight::learn(foresight, handle.clone()));
+    tokio::spawn(forecaster::count_down(forecaster.clone(), handle.clone()));
+    tokio::spawn(forecaster::learn(forecaster, handle.clone()));
     tokio::spawn(jobs.look_after(handle.clone()));
     tokio::spawn(definitions::look_after(handle.clone()));
     tokio::spawn(metrics::sample(handle.clone(), raft.clone(), tls, admission));

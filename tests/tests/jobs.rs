@@ -80,6 +80,7 @@ fn a_rack_waits_for_a_busy_job_while_another_empties() {
     let plan = ["plan", "a", "--to", "c", "--out", file.to_str().unwrap()];
     let plan = site.cli_json(&plan).unwrap();
     assert!(plan.to_string().contains("job mpi is not idle: busy until 14:30"), "{plan:#}");
+    assert_eq!(plan["forecast"]["busy_jobs"], 1, "{plan:#}");
     assert_eq!(scheduler.last_call(), "mpi state mpi-1,mpi-2");
     let start = ["evacuate", "a", "--to", "c", "--yes", "--detach"];
     let id = site.cli_json(&start).unwrap()["id"].as_str().unwrap().to_owned();

@@ -158,10 +158,13 @@ impl Plan {
             return Err(PlanError::Version(version));
         }
         let found = digest(plan.get());
-        if found != told {
+        let plan = serde_json::from_str::<Self>(plan.get());
+        // Tools for JSON reorder keys.
+        let rewritten = || Some(digest(&serde_json::to_string(plan.as_ref().ok()?).ok()?));
+        if found != told && rewritten().as_ref() != Some(&told) {
             return Err(PlanError::Digest { found, told });
         }
-        let plan: Self = serde_json::from_str(plan.get())?;
+        let plan = plan?;
         if plan.moves.is_empty() { Err(PlanError::Empty) } else { Ok(plan) }
     }
 }
@@ -324,5 +327,14 @@ mod tests {
         assert!(matches!(why, PlanError::Format(_)), "an option that is not known counts: {why}");
         let nothing = file(&Plan::new(request(), options(), &v1::Evacuation::default()));
         assert!(matches!(Plan::parse(nothing.as_bytes()), Err(PlanError::Empty)));
+    }
+
+    #[test]
+    fn the_order_of_keys_is_no_change() {
+        let mut sorted: serde_json::Value = serde_json::from_str(&written()).unwrap();
+        sorted.sort_all_objects();
+        assert_eq!(Plan::parse(sorted.to_string().as_bytes()).unwrap(), plan());
+        sorted["plan"]["moves"][0]["target_host"] = "other".into();
+        assert!(Plan::parse(sorted.to_string().as_bytes()).is_err());
     }
 }

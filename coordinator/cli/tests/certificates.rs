@@ -224,3 +224,15 @@ async fn whoever_is_not_let_in_learns_why_and_ends_with_7() {
     let plain = call(&coordinator, Path::new("off"), &list).await;
     expect(&plain, 7, "does not answer without TLS");
 }
+
+#[test]
+fn init_and_issue_print_json_when_asked() {
+    let folder = tempfile::tempdir().unwrap();
+    let json = |line: &str| -> serde_json::Value {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_rackferry"));
+        let output = command.current_dir(&folder).args(line.split(' ')).output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap()
+    };
+    assert_eq!(json("init site -o json")["admin"], "site/admin");
+    assert_eq!(json("issue viewer watcher --ca site -o json")["dir"], "site/watcher");
+}

@@ -37,7 +37,13 @@ pub fn read(name: &str, text: &str) -> Result<Inventory, Mistakes> {
         let what = format!("the file has more than {}", show_size(SIZE_LIMIT as u64));
         Err(vec![Mistake::new(1, 1, what, "split the site into smaller ones")])
     } else {
-        file::parse(text).map_err(|mistake| vec![mistake]).and_then(check::check)
+        let explain = |mut mistake: Mistake| {
+            let line = text.lines().nth((mistake.line as usize).saturating_sub(1));
+            mistake.advice =
+                line.and_then(rackferry_text::file::invisible).unwrap_or(mistake.advice);
+            vec![mistake]
+        };
+        file::parse(text).map_err(explain).and_then(check::check)
     };
     found.map_err(|mistakes| Mistakes::new(name, mistakes))
 }

@@ -195,3 +195,15 @@ fn odd_names_of_jobs_and_groups_get_a_warning() {
         assert_eq!(read("site.yaml", &text).expect(label).warnings.len(), count, "{label}");
     }
 }
+
+#[test]
+fn a_no_break_space_is_named() {
+    let rack = "racks:\n  - name: a\n    hosts: [{name: a1}]\n";
+    for text in [
+        format!("version:\u{a0}1\n{rack}"),
+        format!("version: 1\n{}", rack.replace("    ", "\u{a0}\u{a0}\u{a0}\u{a0}")),
+    ] {
+        let error = rackferry_inventory::read("site.yaml", &text).unwrap_err().to_string();
+        assert!(error.contains("a no-break space (U+00A0)"), "{error}");
+    }
+}

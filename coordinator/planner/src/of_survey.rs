@@ -13,6 +13,12 @@ pub trait Memories {
     fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>>;
 }
 
+impl Memories for BTreeMap<VmName, Arc<VmContent>> {
+    fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
+        self.get(vm).cloned()
+    }
+}
+
 impl Problem {
     /// What there is to plan. Hosts go through `host_rate` bytes of guest memory per second;
     /// `diverges` says of a VM whether it is not expected to converge.

@@ -16,7 +16,7 @@ use rackferry_tls::admission;
 use serde::Deserialize;
 use thiserror::Error;
 
-use crate::{foresight::Placement, raft::NodeId};
+use crate::{forecaster::Placement, raft::NodeId};
 
 /// Every setting of a coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

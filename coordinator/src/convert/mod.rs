@@ -5,11 +5,11 @@ mod balance;
 mod content;
 mod event;
 mod expelled;
+mod forecast;
 mod incoming;
 mod inventory;
 mod limit;
 mod outgoing;
-mod outlook;
 mod request;
 mod view;
 mod vms;
@@ -18,10 +18,10 @@ pub use balance::{Goal, batch, batch_request, rebalance_request, weighed};
 pub use content::vm_content;
 pub use event::event;
 pub use expelled::{denial, expelled};
+pub use forecast::{memory, rack_sharing, with_forecast, with_forecasts, with_rest};
 pub use incoming::{check_report, said};
 pub use inventory::{add_jobs, import, inventory, links, summary_of};
 pub use outgoing::order;
-pub use outlook::{memory, rack_sharing, with_forecasts, with_outlook, with_rest};
 pub use request::{
     REASON_LIMIT, check_request, evacuation_request, link_limits, migration_request, places,
     refusal, restore_request, trace_request,

@@ -22,7 +22,7 @@ use super::audit;
 use crate::{
     convert::{self, Details},
     driver::{Handle, ORDERS},
-    foresight::Contents,
+    forecaster::Contents,
     inputs::Link,
 };
 

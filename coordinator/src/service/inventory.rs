@@ -1,6 +1,7 @@
 //! The gRPC service for hosts, VMs and links.
 
 use rackferry_fleet::{Act, Done, Fleet, HostName, Installation, RackName, Refusal, VmName};
+use rackferry_forecast::{RackSharing, Sharing};
 use rackferry_proto::v1::{
     AcceptVmSpecRequest, AcceptVmSpecResponse, CordonHostsRequest, CordonHostsResponse,
     DeclareHostDeadRequest, DeclareHostDeadResponse, ForgetHostRequest, ForgetHostResponse,
@@ -19,7 +20,8 @@ use super::{answer, audit::recorded, majority::Voters, page::Page};
 use crate::{
     convert, doctor,
     driver::Handle,
-    foresight::Contents,
+    forecaster::Contents,
+    jobs::Jobs,
     raft::{Metrics, Network},
 };
 
@@ -27,6 +29,7 @@ use crate::{
 pub struct Inventory {
     handle: Handle,
     contents: Contents,
+    jobs: Jobs,
     tls: Option<Tls>,
     cluster: (watch::Receiver<Metrics>, Network),
 }
@@ -35,10 +38,11 @@ impl Inventory {
     pub fn new(
         handle: Handle,
         contents: Contents,
+        jobs: Jobs,
         tls: Option<Tls>,
         cluster: (watch::Receiver<Metrics>, Network),
     ) -> Self {
-        Self { handle, contents, tls, cluster }
+        Self { handle, contents, jobs, tls, cluster }
     }
 
     async fn cordon(
@@ -99,7 +103,7 @@ impl InventoryService for Inventory {
     ) -> Result<Response<GetVmResponse>, Status> {
         let name = VmName::new(request.into_inner().vm);
         let published = self.handle.published().await?;
-        let sharing = self.contents.sharing(&name, &published);
+        let sharing = Sharing::of(&name, &self.contents, &published);
         drop(published);
         let look = move |fleet: &Fleet, _| {
             let detail = fleet.vm_detail(&name, crate::VERSION);
@@ -128,7 +132,7 @@ impl InventoryService for Inventory {
         }
         let contents = self.contents.clone();
         let look = tokio::task::spawn_blocking(move || {
-            let sharing = contents.rack(&rack, &published);
+            let sharing = RackSharing::of(&rack, &contents, &published);
             let vms = published.vms().into_iter().filter(|vm| vm.rack == rack);
             GetRackResponse {
                 rack: rack.to_string(),
@@ -285,6 +289,7 @@ impl InventoryService for Inventory {
         _: Request<ListProblemsRequest>,
     ) -> Result<Response<ListProblemsResponse>, Status> {
         let mut problems = doctor::problems(&self.handle, self.tls.as_ref()).await?;
+        problems.extend(self.jobs.problem());
         let voters = Voters::of(&self.cluster.0.borrow(), &self.cluster.1);
         problems.extend(voters.silent().map(doctor::coordinator_away));
         Ok(Response::new(ListProblemsResponse { problems }))

@@ -45,7 +45,7 @@ use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
 use crate::{
     convert,
     driver::Handle,
-    foresight::{Contents, Foresight},
+    forecaster::{Contents, Forecaster},
     gate::Away,
     jobs::Jobs,
     raft::{Applied, Identity, MESSAGE_LIMIT, Metrics, Network, NodeId, Raft},
@@ -75,7 +75,7 @@ pub struct Doors {
     /// What the log has come to.
     pub applied: Applied,
     /// Plans and forecasts.
-    pub foresight: Foresight,
+    pub forecaster: Forecaster,
     /// The site's program for jobs.
     pub jobs: Jobs,
     /// The certificates, unless TLS is off.
@@ -88,26 +88,26 @@ pub struct Doors {
 
 /// Serves every service until the shutdown. Not cancel safe.
 pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyhow::Result<()> {
-    let Doors { id, identity, raft, network, applied, foresight, jobs, tls, admission, shutdown } =
+    let Doors { id, identity, raft, network, applied, forecaster, jobs, tls, admission, shutdown } =
         doors;
     let (reporter, health_service) = tonic_health::server::health_reporter();
     let health = health::Health::of(&raft, reporter).await;
     tokio::spawn(health.keep(shutdown.clone()));
     let refusals = handle.refusals().clone();
-    let contents = foresight.contents().clone();
+    let contents = forecaster.contents().clone();
     let agents = agent::Agents::new(handle.clone(), contents.clone(), shutdown.clone());
     let agents = AgentServiceServer::new(agents);
-    let batches = balance::Batches::new(handle.clone(), foresight.beside(), shutdown.clone());
+    let batches = balance::Batches::new(handle.clone(), forecaster.beside(), shutdown.clone());
     let batches = BalanceServiceServer::new(batches);
     let evacuations =
-        evacuation::Evacuations::new(handle.clone(), foresight, jobs.clone(), shutdown.clone());
+        evacuation::Evacuations::new(handle.clone(), forecaster, jobs.clone(), shutdown.clone());
     let evacuations = EvacuationServiceServer::new(evacuations);
     let migrations =
         MigrationServiceServer::new(migration::Migrations::new(handle.clone(), shutdown.clone()));
-    let checks = CheckServiceServer::new(check::Checks::new(handle.clone(), jobs));
+    let checks = CheckServiceServer::new(check::Checks::new(handle.clone(), jobs.clone()));
     let traces = TraceServiceServer::new(trace::Traces::new(handle.clone(), contents.clone()));
     let inventory =
-        inventories(handle.clone(), contents, tls.clone(), (raft.metrics(), network.clone()));
+        inventories(handle.clone(), contents, jobs, tls.clone(), (raft.metrics(), network.clone()));
     let enrolment =
         enrolment::Enrolments::new(handle.clone(), tls.clone(), raft.metrics(), network.clone());
     let enrolments = EnrolmentServiceServer::new(enrolment.clone());
@@ -168,10 +168,11 @@ async fn kept_open(shutdown: CancellationToken) {
 fn inventories(
     handle: Handle,
     contents: Contents,
+    jobs: Jobs,
     tls: Option<Tls>,
     cluster: (tokio::sync::watch::Receiver<Metrics>, Network),
 ) -> InventoryServiceServer<inventory::Inventory> {
-    InventoryServiceServer::new(inventory::Inventory::new(handle, contents, tls, cluster))
+    InventoryServiceServer::new(inventory::Inventory::new(handle, contents, jobs, tls, cluster))
         .max_decoding_message_size(rackferry_inventory::SIZE_LIMIT + ROOM)
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_dedup_index::{PAGE_SIZE, VmContent};
 use rackferry_fleet::{Limits, Refusal, VmView};
+use rackferry_forecast::common;
 use rackferry_proto::v1::{
     DirtyWindow, GetTraceRequest, GetTraceResponse, MoveLimits, SharedContents, TracedVm,
     trace_service_server::TraceService,
@@ -11,11 +12,7 @@ use rackferry_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use super::answer;
-use crate::{
-    convert,
-    driver::Handle,
-    foresight::{Contents, common},
-};
+use crate::{convert, driver::Handle, forecaster::Contents};
 
 /// The door for simulations.
 pub struct Traces {

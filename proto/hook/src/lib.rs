@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{Access, MemfdFlags, access, memfd_create};
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
@@ -38,6 +39,13 @@ fn absolute<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Er
         return Ok(path);
     }
     Err(D::Error::custom(format!("{} is not an absolute path", path.display())))
+}
+
+/// Checks that this process may run a program, without running it.
+pub fn check(program: &Path) -> Result<(), String> {
+    let allowed =
+        if program.is_dir() { Err(Errno::ISDIR) } else { access(program, Access::EXEC_OK) };
+    allowed.map_err(|error| format!("cannot run the hook {}: {error}", program.display()))
 }
 
 /// A call that is under way.

@@ -99,6 +99,8 @@ words! {
         DeviceMissing = "device_missing",
         /// Two domains with different UUIDs have one name.
         NameShared = "name_shared",
+        /// The program for jobs cannot be run.
+        JobProgram = "job_program",
     }
 }
 

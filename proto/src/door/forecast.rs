@@ -24,6 +24,7 @@ impl From<v1::EvacuationForecast> for view::EvacuationForecast {
                 bytes: link.bytes,
                 seconds: link.seconds,
             }),
+            busy_jobs: one.busy_jobs,
             vms_unknown: one.vms_unknown,
             vms_diverging: one.vms_diverging,
         }

@@ -36,16 +36,20 @@ pub(super) fn all<T, U: From<T>>(messages: Vec<T>) -> Vec<U> {
     messages.into_iter().map(U::from).collect()
 }
 
-/// Time for these bytes at a rate, in milliseconds; none if either is zero.
-fn eta_ms(bytes: u64, bytes_per_second: u64) -> Option<u64> {
-    let ms = (u128::from(bytes) * 1000).checked_div(bytes_per_second.into())?;
-    (bytes > 0).then(|| u64::try_from(ms).unwrap_or(u64::MAX))
+/// The coordinator's forecast. Without one, the time for the rest of the pass: in the first, as if
+/// it had as many zeros and duplicates as the pages so far.
+fn eta_ms(one: &v1::Migration) -> Option<u64> {
+    let sent = one.counters.unwrap_or_default();
+    let pages = if one.round > 1 { sent.raw_bytes } else { sent.logical_bytes };
+    let part = if pages > 0 { (sent.wire_bytes as f64 / pages as f64).min(1.0) } else { 1.0 };
+    let ms = one.remaining_bytes as f64 * part * 1e3 / one.send_bytes_per_second as f64;
+    one.eta_ms.or(ms.is_normal().then_some(ms as u64))
 }
 
 impl From<v1::Migration> for view::Migration {
     fn from(one: v1::Migration) -> Self {
         let goes_on = one.ended_unix_ms == 0;
-        let eta_ms = eta_ms(one.remaining_bytes, one.send_bytes_per_second);
+        let eta_ms = eta_ms(&one);
         let figures = one.session_figures();
         Self {
             id: one.id,

@@ -69,7 +69,7 @@ words! {
     model::ProblemCode = v1::ProblemCode {
         OwnerUncertain Astray Halted QemuSilent Leftover AgentAway AgentVersion HostMissing HostUnlisted HostElsewhere
         Clock Certificate HostDuplicate VmSpecChanged VmDown CoordinatorAway JobDrained GroupApart
-        DeviceMissing NameShared
+        DeviceMissing NameShared JobProgram
     }
     model::control::Step = v1::SuspensionStep { Prepare Suspend Close Reopen Resume Cancel }
 }

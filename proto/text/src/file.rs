@@ -54,6 +54,24 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, NotText> {
     Ok(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text })
 }
 
+/// Advice for a line that cannot be parsed, if it has a character that only looks like a space or
+/// like nothing. Text that is copied from a web page often has one.
+pub fn invisible(line: &str) -> Option<String> {
+    let (c, name, column) =
+        line.chars().take_while(|c| *c != '#').zip(1..).find_map(|(c, column)| {
+            let name = match c {
+                '\u{a0}' | '\u{2007}' | '\u{202f}' => "a no-break space",
+                '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' | '\u{ad}' => {
+                    "an invisible character"
+                }
+                _ if c.is_whitespace() && !c.is_ascii() => "an unusual space",
+                _ => return None,
+            };
+            Some((u32::from(c), name, column))
+        })?;
+    Some(format!("column {column} has {name} (U+{c:04X}): remove it or type a plain space"))
+}
+
 /// The text, if it is UTF-16: by its mark, or by the NUL that is half of its first letter.
 fn utf16(bytes: &[u8]) -> Option<Result<String, NotText>> {
     let unit = match bytes {

@@ -17,7 +17,7 @@ pub fn explain(message: &str, line: &str, tables: &[(&str, &str)]) -> (String, O
             tables.iter().find(known).map(|(key, _)| format!("write [[{key}]]"))
         }
     };
-    (what, advice)
+    (what, crate::file::invisible(line).or(advice))
 }
 
 fn advice(what: &str, key: &str, value: &str, tables: &[(&str, &str)]) -> Option<String> {
@@ -83,5 +83,11 @@ mod tests {
         }
         let (what, advice) = explain("unknown field `x`, expected `y`\nmore", "x = 1", &[]);
         assert_eq!((what.as_str(), advice), ("unknown key `x`, expected `y`", None));
+    }
+
+    #[test]
+    fn a_no_break_space_is_named() {
+        let advice = explain("invalid key", "host\u{a0}= 'a1'", &[]).1.unwrap();
+        assert!(advice.starts_with("column 5 has a no-break space (U+00A0)"), "{advice}");
     }
 }

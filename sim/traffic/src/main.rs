@@ -184,7 +184,7 @@ fn find_out(question: &Question, questions: Questions) -> Result<(Input, Study),
 
 fn trace(question: &Question) -> Result<ResultCode, Failure> {
     let Input { scenario, .. } = Input::read(&question.scenario).map_err(Failure::Unreadable)?;
-    let outcome = run(&scenario, &scenario.strategies[0], 0, &mut |_, _| {});
+    let outcome = run(&scenario, &scenario.strategies[0], 0);
     part(csv::trace(&outcome.map_err(Failure::Impossible)?));
     Ok(ResultCode::Done)
 }

@@ -110,7 +110,7 @@ impl Job {
     }
 
     pub fn run(&self) -> Result<Outcome, Impossible> {
-        run(&self.scenario, &self.strategy, self.seed, &mut |_, _| {})
+        run(&self.scenario, &self.strategy, self.seed)
     }
 }
 

@@ -51,7 +51,7 @@ fn simulate(scenario: &Scenario, strategy: &str) -> Outcome {
     let strategies = Strategy::all();
     let strategy = strategies.iter().find(|one| one.name == strategy);
     let strategy = strategy.unwrap_or(&strategies[0]);
-    run(scenario, strategy, 0, &mut |_, _| {}).unwrap_or_else(|why| {
+    run(scenario, strategy, 0).unwrap_or_else(|why| {
         // The scenarios of this file have room for their VMs; their tests see to it.
         unreachable!("{why}")
     })

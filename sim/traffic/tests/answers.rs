@@ -37,7 +37,7 @@ fn scenario(more: &str) -> Scenario {
 fn outcome(scenario: &Scenario, strategy: &str, seed: u64) -> Outcome {
     let strategies = Strategy::all();
     let strategy = strategies.iter().find(|one| one.name == strategy).unwrap();
-    run(scenario, strategy, seed, &mut |_, _| {}).unwrap()
+    run(scenario, strategy, seed).unwrap()
 }
 
 #[test]
@@ -154,4 +154,10 @@ fn vms_that_are_alike_go_to_one_rack() {
     let (content, memory) = (by(Placement::Content), by(Placement::Memory));
     // Two images: one to each of the two racks, or both to both.
     assert!(content < memory * 0.8, "{content} {memory}");
+}
+
+#[test]
+fn weeks_on_a_slow_link_take_few_events() {
+    let slow = outcome(&scenario("[moves]\nlink_limit = '1kbit'"), "rackferry", 0);
+    assert!(slow.seconds > 1e6 && slow.events < 100_000, "{} s, {} events", slow.seconds, slow.events);
 }

@@ -63,7 +63,7 @@ fn planned() -> SimulatedPlan {
 }
 
 fn simulate(scenario: &Scenario) -> Outcome {
-    run(scenario, &scenario.strategies[0], 0, &mut |_, _| {}).unwrap()
+    run(scenario, &scenario.strategies[0], 0).unwrap()
 }
 
 #[test]

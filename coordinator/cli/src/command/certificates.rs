@@ -2,16 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use rackferry_text::print;
 use rackferry_tls::{
     Authority, Identity, Role, Tls,
     authority::{AuthorityError, LIFE},
 };
 use time::Duration;
 
+use super::print;
 use crate::{
-    args::{Init, Issue, IssuedRole},
+    args::{Init, Issue, IssuedRole, Output},
     exit::{Code, Failure},
+    render::json,
 };
 
 /// Whom the first coordinator's certificate names, and its folder.
@@ -39,7 +40,7 @@ pub fn own(tls: Option<&str>) -> Result<Option<Tls>, Failure> {
 }
 
 /// Makes a site.
-pub fn init(args: &Init) -> Result<Code, Failure> {
+pub fn init(args: &Init, output: Output) -> Result<Code, Failure> {
     let Init { dir, replaces } = args;
     let authority = match replaces {
         Some(old) => Authority::replace(dir, old)?,
@@ -48,42 +49,40 @@ pub fn init(args: &Init) -> Result<Code, Failure> {
     let (coordinator, admin) = (dir.join(COORDINATOR), dir.join(ADMIN));
     issue_coordinator(&authority, &coordinator, COORDINATOR, LIFE)?;
     authority.issue(&admin, &Identity::new(Role::Admin, ADMIN), LIFE)?;
-    print::line(format_args!(
+    let mut text = format!(
         "{0}: the CA of the site. Whoever has ca.key can admit programs and people to the site.\n\
          {1}: for the coordinator: copy it, give the copy to the coordinator's user, and set `dir` in its [tls] to it.\n\
          {2}: for you: copy it to ~/.config/rackferry, or use --tls.",
         dir.display(),
         coordinator.display(),
-        admin.display(),
-    ));
+        admin.display()
+    );
     if replaces.is_some() {
-        print::line(format_args!(
-            "First copy {} over ca.pem of every host, coordinator and person; use no new certificate before `rackferry doctor` \
+        text += &format!(
+            "\nFirst copy {} over ca.pem of every host, coordinator and person; use no new certificate before `rackferry doctor` \
              says that all hosts trust the new CA.",
-            dir.join("ca.pem").display(),
-        ));
+            dir.join("ca.pem").display()
+        );
     }
+    let folders = [("ca", dir), ("coordinator", &coordinator), ("admin", &admin)];
+    print(output, || text, || json::folders(&folders));
     Ok(Code::Done)
 }
 
 /// Makes a certificate.
-pub fn issue(args: &Issue) -> Result<Code, Failure> {
+pub fn issue(args: &Issue, output: Output) -> Result<Code, Failure> {
     let Issue { role, name, ca, out, days } = args;
     let authority = Authority::load(ca)?;
     let dir = out.clone().unwrap_or_else(|| ca.join(name));
     let life = Duration::days((*days).into());
-    let person = match role {
-        IssuedRole::Coordinator => {
-            issue_coordinator(&authority, &dir, name, life)?;
-            print::line(dir.display());
-            return Ok(Code::Done);
-        }
-        IssuedRole::Viewer => Role::Viewer,
-        IssuedRole::Operator => Role::Operator,
-        IssuedRole::Admin => Role::Admin,
-    };
-    authority.issue(&dir, &Identity::new(person, name), life)?;
-    print::line(dir.display());
+    let person = |role| authority.issue(&dir, &Identity::new(role, name), life).map(drop);
+    match role {
+        IssuedRole::Coordinator => issue_coordinator(&authority, &dir, name, life)?,
+        IssuedRole::Viewer => person(Role::Viewer)?,
+        IssuedRole::Operator => person(Role::Operator)?,
+        IssuedRole::Admin => person(Role::Admin)?,
+    }
+    print(output, || dir.display().to_string(), || json::folders(&[("dir", &dir)]));
     Ok(Code::Done)
 }
 

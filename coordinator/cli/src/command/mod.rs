@@ -62,8 +62,8 @@ pub async fn run(args: Args) -> Result<Code, Failure> {
     // These need no coordinator; certificates are made before there is one.
     match &command {
         Command::Inventory(Inventory::Check { file }) => return inventory::check(file, output),
-        Command::Init(init) => return certificates::init(init),
-        Command::Issue(issue) => return certificates::issue(issue),
+        Command::Init(init) => return certificates::init(init, output),
+        Command::Issue(issue) => return certificates::issue(issue, output),
         Command::Manual(command) => return manual::show(command),
         _ => {}
     }

@@ -18,7 +18,8 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         core += &format!("; {} more if VMs were placed by free memory", bytes(saved));
     }
     line("core links", core);
-    line("time", with_interval(forecast.seconds, time));
+    let wait = jobs(forecast).map(|jobs| format!(", plus the wait for {jobs}"));
+    line("time", with_interval(forecast.seconds, time) + &wait.unwrap_or_default());
     if let Some(FewerBytes { saved_bytes, more_seconds }) = forecast.fewer_bytes {
         let (saved, more) = (bytes(saved_bytes), time(more_seconds));
         line("fewer bytes", format!("{saved} less in about {more} more: --prefer bytes"));
@@ -59,13 +60,20 @@ pub fn deadline(forecast: &EvacuationForecast, deadline_ms: u64) -> String {
 /// The line of an evacuation that goes on; empty if nothing is forecast.
 pub fn rest(evacuation: &Evacuation) -> String {
     let Some(forecast) = &evacuation.forecast else { return String::new() };
-    let totals = evacuation.totals.unwrap_or_default();
-    let left = match forecast.seconds {
-        _ if totals.copying + totals.switching == 0 => "not known, no VM is on its way".to_owned(),
-        Some(left) => with_interval(Some(left), time),
-        None => "unknown: it takes longer than forecast".to_owned(),
+    let left = match (forecast.seconds, jobs(forecast)) {
+        (_, Some(jobs)) => format!("unknown: waiting for {jobs}"),
+        (None, None) => "unknown: migrations are blocked or make no progress".to_owned(),
+        (left, None) => with_interval(left, time),
     };
     format!("  left    {left}\n")
+}
+
+fn jobs(forecast: &EvacuationForecast) -> Option<String> {
+    match forecast.busy_jobs {
+        0 => None,
+        1 => Some("1 job".to_owned()),
+        jobs => Some(format!("{jobs} jobs")),
+    }
 }
 
 /// What the planner has weighed, and why every VM goes where it goes.

@@ -281,6 +281,12 @@ pub fn token(created: &v1::CreateTokenResponse) -> String {
     resulting(Code::Done, Token { token, expires_unix_ms: *expires_unix_ms })
 }
 
+/// Folders that certificates were written to, each under its key.
+pub fn folders(all: &[(&str, impl AsRef<Path>)]) -> String {
+    let all = all.iter().map(|(key, dir)| (key, dir.as_ref().display().to_string()));
+    resulting(Code::Done, all.collect::<std::collections::BTreeMap<_, _>>())
+}
+
 /// A backup that was written.
 pub fn backup(file: &Path, bytes: usize) -> String {
     #[derive(Serialize)]

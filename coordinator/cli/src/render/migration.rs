@@ -104,7 +104,7 @@ fn age(one: &Migration, now_unix_ms: u64) -> String {
     millis(end.saturating_sub(one.created_unix_ms))
 }
 
-/// How long the pass still takes; blank if it is not known.
+/// Blank if it is not known.
 fn eta(one: &Migration) -> String {
     view::Migration::from(one.clone()).eta_ms.map(millis).unwrap_or_default()
 }

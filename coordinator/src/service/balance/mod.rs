@@ -6,6 +6,7 @@ use rackferry_fleet::{
     Act, BatchId, BatchRequest, BatchView, Checked, Done, Fleet, Move, Plan, Refusal, Revision,
     Verdict, unchecked,
 };
+use rackferry_forecast::PlanForecast;
 use rackferry_proto::{
     Reason, refuse,
     v1::{
@@ -25,12 +26,7 @@ use super::{
     planned_anew,
     watch::{Answers, Client, Looks, known_revision, serve},
 };
-use crate::{
-    convert,
-    driver::Handle,
-    foresight::{Foresight, Outlook},
-    metrics, preflight,
-};
+use crate::{convert, driver::Handle, forecaster::Forecaster, metrics, preflight};
 
 /// How often agents are asked about the moves of one batch: each time about targets that were not
 /// looked at yet.
@@ -40,13 +36,13 @@ const LOOKS: usize = 8;
 pub struct Batches {
     handle: Handle,
     /// Beside that of evacuations: whoever may look may ask for verdicts and plans.
-    foresight: Foresight,
+    forecaster: Forecaster,
     shutdown: CancellationToken,
 }
 
 impl Batches {
-    pub fn new(handle: Handle, foresight: Foresight, shutdown: CancellationToken) -> Self {
-        Self { handle, foresight, shutdown }
+    pub fn new(handle: Handle, forecaster: Forecaster, shutdown: CancellationToken) -> Self {
+        Self { handle, forecaster, shutdown }
     }
 }
 
@@ -77,7 +73,7 @@ struct Ready {
     /// What agents have said.
     checked: Checked,
     /// What its accepted moves will take.
-    outlook: Option<Outlook>,
+    forecast: Option<PlanForecast>,
     /// Some are accepted.
     starts: bool,
 }
@@ -108,9 +104,9 @@ fn accepted<'a>(
 }
 
 /// Adds what a batch was forecast to take, if that is known.
-fn with_forecasts(foresight: &Foresight, id: BatchId, batch: MoveBatch) -> MoveBatch {
-    match foresight.batch_outlook(id) {
-        Some(outlook) => convert::with_forecasts(batch, &outlook),
+fn with_forecasts(forecaster: &Forecaster, id: BatchId, batch: MoveBatch) -> MoveBatch {
+    match forecaster.batch_forecast(id) {
+        Some(forecast) => convert::with_forecasts(batch, &forecast),
         None => batch,
     }
 }
@@ -121,19 +117,19 @@ impl Batches {
     async fn weigh(&self, request: &BatchRequest) -> Result<Ready, Begun> {
         let wanted = request.clone();
         let survey = self.handle.ask(move |fleet, _| fleet.survey_batch(&wanted)).await?;
-        let core_bytes = self.foresight.core_bytes(survey.clone(), request.options.dedup).await?;
+        let core_bytes = self.forecaster.core_bytes(survey.clone(), request.options.dedup).await?;
         let checked = Checked { core_bytes, ..Checked::default() };
         let (Weighed { batch, moves, .. }, checked) = self.look(request, checked).await?;
         if moves.is_empty() {
-            return Ok(Ready { batch, checked, outlook: None, starts: false });
+            return Ok(Ready { batch, checked, forecast: None, starts: false });
         }
         let plan = Plan { moves, left_out: Vec::new() };
-        let outlook = self.foresight.assess(survey, plan, request.options.dedup).await;
-        let batch = match &outlook {
-            Some(outlook) => convert::with_forecasts(batch, outlook),
+        let forecast = self.forecaster.assess(survey, plan, request.options.dedup).await;
+        let batch = match &forecast {
+            Some(forecast) => convert::with_forecasts(batch, forecast),
             None => batch,
         };
-        Ok(Ready { batch, checked, outlook, starts: true })
+        Ok(Ready { batch, checked, forecast, starts: true })
     }
 
     /// Weighs a batch until agents have looked at every move that would start.
@@ -170,9 +166,9 @@ impl Batches {
             known.map(|id| view(fleet, id).map(|batch| (id, batch))).transpose()
         };
         if let Some((id, known)) = self.handle.ask(known).await?? {
-            return Ok(with_forecasts(&self.foresight, id, known));
+            return Ok(with_forecasts(&self.forecaster, id, known));
         }
-        let Ready { batch, checked, outlook, starts } = self.weigh(&request).await?;
+        let Ready { batch, checked, forecast, starts } = self.weigh(&request).await?;
         if !starts {
             metrics::answered(&batch);
             return Ok(batch);
@@ -183,10 +179,10 @@ impl Batches {
         };
         let (id, batch) = self.handle.act(act, start).await??;
         metrics::answered(&batch);
-        if let Some(outlook) = outlook {
-            self.foresight.keep_batch(id, outlook);
+        if let Some(forecast) = forecast {
+            self.forecaster.keep_batch(id, forecast);
         }
-        Ok(with_forecasts(&self.foresight, id, batch))
+        Ok(with_forecasts(&self.forecaster, id, batch))
     }
 
     async fn submit(&self, message: SubmitMovesRequest, act: Act) -> Result<MoveBatch, Status> {
@@ -232,7 +228,7 @@ impl BalanceService for Batches {
         let published = self.handle.published().await?;
         let view = answer(published.batch(id).ok_or(Refusal::UnknownBatch(id)))?;
         let batch = convert::batch(&view, published.calendar());
-        let batch = Some(with_forecasts(&self.foresight, id, batch));
+        let batch = Some(with_forecasts(&self.forecaster, id, batch));
         Ok(Response::new(GetMoveBatchResponse { batch }))
     }
 
@@ -251,7 +247,7 @@ impl BalanceService for Batches {
         let views = records.iter().filter_map(|record| published.batch(record.id));
         let shown = |view: BatchView<'_>| {
             let batch = convert::batch(&view, published.calendar());
-            with_forecasts(&self.foresight, view.record.id, batch)
+            with_forecasts(&self.forecaster, view.record.id, batch)
         };
         let batches = views.map(shown).collect();
         Ok(Response::new(ListMoveBatchesResponse { batches, next_page_token }))
@@ -268,8 +264,8 @@ impl BalanceService for Batches {
         let published = self.handle.published().await?;
         answer(published.batch(id).map(|_| ()).ok_or(Refusal::UnknownBatch(id)))?;
         drop(published);
-        let (handle, foresight) = (self.handle.clone(), self.foresight.clone());
-        let forecast = move |batch| with_forecasts(&foresight, id, batch);
+        let (handle, forecaster) = (self.handle.clone(), self.forecaster.clone());
+        let forecast = move |batch| with_forecasts(&forecaster, id, batch);
         let watch = async move |client| watch(handle, id, known, forecast, &client).await;
         Ok(Response::new(serve(self.shutdown.clone(), watch)))
     }
@@ -286,7 +282,7 @@ impl BalanceService for Batches {
                 Ok(Done::new(view(fleet, id)?, ""))
             };
             let batch = answer(self.handle.act(act, turn).await?)?;
-            let batch = Some(with_forecasts(&self.foresight, id, batch));
+            let batch = Some(with_forecasts(&self.forecaster, id, batch));
             Ok(CancelMoveBatchResponse { batch })
         })
         .await

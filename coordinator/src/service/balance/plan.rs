@@ -87,7 +87,7 @@ impl Batches {
 
     /// Plans by a look at the site, beside the driver.
     async fn plan(&self, request: &SiteRequest, goal: &Goal) -> Result<Planned, Status> {
-        let turn = self.foresight.turn().await;
+        let turn = self.forecaster.turn().await;
         let (wanted, origin) = (request.clone(), goal.batch.origin.clone());
         let look =
             move |fleet: &Fleet, _| Ok((fleet.loaded_site(&wanted)?, fleet.moves_left(&origin)));

@@ -8,8 +8,9 @@ use std::{
 };
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, Fleet, Published, Refusal, RestoreRequest, Revision,
+    Act, Done, EvacuationId, Fleet, Published, Refusal, RestoreRequest, Revision, WaitCode,
 };
+use rackferry_forecast::Transfer;
 use rackferry_proto::{
     Reason, refuse,
     v1::{
@@ -32,12 +33,12 @@ use super::{
     planned_anew, reopened_as, reopening,
     watch::{Answers, Client, Looks, known_revision, serve},
 };
-use crate::{convert, definitions, driver::Handle, foresight::Foresight, jobs::Jobs, preflight};
+use crate::{convert, definitions, driver::Handle, forecaster::Forecaster, jobs::Jobs, preflight};
 
 /// The service for evacuations.
 pub struct Evacuations {
     handle: Handle,
-    foresight: Foresight,
+    forecaster: Forecaster,
     jobs: Jobs,
     shutdown: CancellationToken,
 }
@@ -45,11 +46,11 @@ pub struct Evacuations {
 impl Evacuations {
     pub fn new(
         handle: Handle,
-        foresight: Foresight,
+        forecaster: Forecaster,
         jobs: Jobs,
         shutdown: CancellationToken,
     ) -> Self {
-        Self { handle, foresight, jobs, shutdown }
+        Self { handle, forecaster, jobs, shutdown }
     }
 }
 
@@ -82,7 +83,7 @@ impl Evacuations {
     async fn get(&self, id: EvacuationId) -> Result<Evacuation, Status> {
         let published = self.handle.published().await?;
         let evacuation = answer(shown(&published, id, None))?;
-        Ok(with_rest(&self.foresight, &published, id, evacuation))
+        Ok(with_rest(&self.forecaster, &published, id, evacuation))
     }
 
     async fn create(
@@ -210,9 +211,9 @@ impl EvacuationService for Evacuations {
         let record = published.evacuation_record(id).ok_or(Refusal::UnknownEvacuation(id));
         answer(record.map(|_| ()))?;
         drop(published);
-        let (handle, foresight) = (self.handle.clone(), self.foresight.clone());
+        let (handle, forecaster) = (self.handle.clone(), self.forecaster.clone());
         let rest =
-            move |published: &_, evacuation| with_rest(&foresight, published, id, evacuation);
+            move |published: &_, evacuation| with_rest(&forecaster, published, id, evacuation);
         let watch = async move |client| watch(handle, id, changes_only, known, rest, &client).await;
         Ok(Response::new(serve(self.shutdown.clone(), watch)))
     }
@@ -258,17 +259,21 @@ impl EvacuationService for Evacuations {
 
 /// Adds what is left of it to an evacuation that goes on, if that was forecast.
 fn with_rest(
-    foresight: &Foresight,
+    forecaster: &Forecaster,
     published: &Published,
     id: EvacuationId,
     evacuation: Evacuation,
 ) -> Evacuation {
-    match foresight.outlook(id) {
-        Some(outlook) => {
-            convert::with_rest(evacuation, &outlook, foresight.elapsed_ms(published, id))
-        }
-        None => evacuation,
-    }
+    let (Some(forecast), Some(view)) = (forecaster.forecast(id), published.evacuation(id)) else {
+        return evacuation;
+    };
+    // The countdown learns of a wait only with its next sample.
+    let blocked = view.migrations.iter().filter(|one| Transfer::from(*one) == Transfer::Blocked);
+    let left = forecaster.time_left(id).filter(|_| blocked.clone().next().is_none());
+    let busy =
+        blocked.filter(|one| one.wait.as_ref().is_some_and(|wait| wait.code == WaitCode::JobBusy));
+    let jobs: BTreeSet<_> = busy.map(|one| &one.record.job).collect();
+    convert::with_rest(evacuation, &forecast, left, jobs.len() as u32)
 }
 
 /// An evacuation, of its moves only those that have changed if a state is known that this one

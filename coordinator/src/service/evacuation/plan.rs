@@ -9,13 +9,13 @@ use rackferry_fleet::{
     Act, Done, EvacuationId, EvacuationRequest, Fleet, HostName, Plan, Refusal, RestoreRequest,
     StayingVm, Survey, VmName,
 };
+use rackferry_forecast::PlanForecast;
 use rackferry_proto::v1::{CreateEvacuationResponse, Evacuation, VmCheck};
 use tonic::Status;
 
 use super::Evacuations;
 use crate::{
     convert, definitions,
-    foresight::Outlook,
     preflight::{self, Found},
     service::{Begun, answer},
 };
@@ -32,7 +32,7 @@ const QUESTIONS: usize = 4096;
 /// A plan that agents have checked.
 struct Checked {
     plan: Plan,
-    outlook: Option<Outlook>,
+    forecast: Option<PlanForecast>,
     /// VMs of it that cannot move.
     blocked: Vec<VmCheck>,
     /// VMs of it that can, with warnings.
@@ -40,7 +40,7 @@ struct Checked {
 }
 
 /// A plan and what it will take, or why there is none.
-type Planned = Result<(Plan, Option<Outlook>), Refusal>;
+type Planned = Result<(Plan, Option<PlanForecast>), Refusal>;
 
 impl Evacuations {
     /// What a request would begin: as planned before, or by the planner now; no moves if it has
@@ -57,19 +57,19 @@ impl Evacuations {
                 self.handle.ask(move |fleet, _| fleet.still_planned(&wanted, &given)).await?;
             return Ok(match plan {
                 Ok(plan) => {
-                    let outlook = self.assess(request, &plan).await?;
-                    Ok((plan, outlook))
+                    let forecast = self.assess(request, &plan).await?;
+                    Ok((plan, forecast))
                 }
                 Err(refusal) => Err(refusal),
             });
         }
         Ok(match self.survey(wanted).await? {
             Ok(Some(survey)) => {
-                let (plan, outlook) = self
-                    .foresight
+                let (plan, forecast) = self
+                    .forecaster
                     .plan(survey, request.options.dedup, request.evacuation_options.prefer_bytes)
                     .await?;
-                Ok((plan, Some(outlook)))
+                Ok((plan, Some(forecast)))
             }
             Ok(None) => Ok((Plan::default(), None)),
             Err(refusal) => Err(refusal),
@@ -103,12 +103,12 @@ impl Evacuations {
         &self,
         request: &EvacuationRequest,
         plan: Plan,
-        outlook: Option<Outlook>,
+        forecast: Option<PlanForecast>,
     ) -> Result<Checked, Status> {
         let options = &request.options;
         let Found { blocked, warned } =
             preflight::of_moves(&self.handle, plan.moves.clone(), options).await?;
-        let mut best = Checked { plan, outlook, blocked, warned };
+        let mut best = Checked { plan, forecast, blocked, warned };
         let mut avoid: BTreeMap<VmName, BTreeSet<HostName>> = BTreeMap::new();
         for _ in 0..REPLANS {
             let mut unfit = preflight::unfit_targets(&best.blocked);
@@ -131,8 +131,8 @@ impl Evacuations {
                 one.demand.avoid = avoid.get(&one.demand.vm).cloned().unwrap_or_default();
             }
             // No other target has room, or can run it.
-            let Ok((plan, outlook)) = self
-                .foresight
+            let Ok((plan, forecast)) = self
+                .forecaster
                 .plan(survey, options.dedup, request.evacuation_options.prefer_bytes)
                 .await
             else {
@@ -143,7 +143,7 @@ impl Evacuations {
             if blocked.len() > best.blocked.len() {
                 break;
             }
-            best = Checked { plan, outlook: Some(outlook), blocked, warned };
+            best = Checked { plan, forecast: Some(forecast), blocked, warned };
         }
         Ok(best)
     }
@@ -153,12 +153,12 @@ impl Evacuations {
         &self,
         request: &EvacuationRequest,
         plan: &Plan,
-    ) -> Result<Option<Outlook>, Status> {
+    ) -> Result<Option<PlanForecast>, Status> {
         let mut movable = request.clone();
         movable.evacuation_options.skip_blocked = true;
         Ok(match self.survey(movable).await? {
             Ok(Some(survey)) => {
-                self.foresight.assess(survey, plan.clone(), request.options.dedup).await
+                self.forecaster.assess(survey, plan.clone(), request.options.dedup).await
             }
             _ => None,
         })
@@ -169,10 +169,10 @@ impl Evacuations {
     async fn begun(
         &self,
         id: EvacuationId,
-        outlook: Option<Outlook>,
+        forecast: Option<PlanForecast>,
     ) -> Result<Evacuation, Status> {
-        if let Some(outlook) = outlook {
-            self.foresight.keep(id, outlook);
+        if let Some(forecast) = forecast {
+            self.forecaster.keep(id, forecast);
         }
         self.get(id).await
     }
@@ -184,29 +184,29 @@ impl Evacuations {
         planned: Plan,
     ) -> Result<CreateEvacuationResponse, Status> {
         let checked = match self.new_plan(&request, &planned).await? {
-            Ok((plan, outlook)) if planned.moves.is_empty() => {
-                self.check(&request, plan, outlook).await?
+            Ok((plan, forecast)) if planned.moves.is_empty() => {
+                self.check(&request, plan, forecast).await?
             }
             // A client's plan keeps its targets.
-            Ok((plan, outlook)) => {
+            Ok((plan, forecast)) => {
                 let moves = plan.moves.clone();
                 let Found { blocked, warned } =
                     preflight::of_moves(&self.handle, moves, &request.options).await?;
-                Checked { plan, outlook, blocked, warned }
+                Checked { plan, forecast, blocked, warned }
             }
             Err(refusal) => self.plan_others(&request, &refusal).await?,
         };
-        let Checked { mut plan, mut outlook, mut blocked, mut warned } = checked;
+        let Checked { mut plan, mut forecast, mut blocked, mut warned } = checked;
         if !blocked.is_empty() {
             let movable = preflight::without(plan.clone(), &blocked);
-            outlook = self.assess(&request, &movable).await?;
+            forecast = self.assess(&request, &movable).await?;
             if request.evacuation_options.skip_blocked {
                 (plan, blocked) = (answer(some_move(movable))?, Vec::new());
             }
         }
         let vms = plan.moves.iter().map(|step| step.vm.clone()).collect();
         let window = request.evacuation_options.job_window_ms;
-        self.jobs.warn(&self.handle, vms, window, &mut warned).await?;
+        let busy_jobs = self.jobs.warn(&self.handle, vms, window, &mut warned).await?;
         let (wanted, planned) = (request.clone(), plan.clone());
         let look = move |fleet: &Fleet, _| {
             (fleet.left_by(&wanted, &planned), fleet.plan_definitions(&wanted))
@@ -235,8 +235,11 @@ impl Evacuations {
         let mut evacuation = convert::plan(&*self.handle.published().await?, request, plan);
         (evacuation.remaining, evacuation.definitions) = (remains, definitions);
         evacuation.silent_hosts = left.silent.iter().map(ToString::to_string).collect();
-        if let Some(outlook) = outlook {
-            evacuation = convert::with_outlook(evacuation, &outlook);
+        if let Some(forecast) = forecast {
+            evacuation = convert::with_forecast(evacuation, &forecast);
+        }
+        if let Some(forecast) = &mut evacuation.forecast {
+            forecast.busy_jobs = busy_jobs;
         }
         let evacuation = Some(evacuation);
         Ok(CreateEvacuationResponse { evacuation, blocked, warned, ..Default::default() })
@@ -258,8 +261,8 @@ impl Evacuations {
         }
         let mut others = request.clone();
         others.evacuation_options.skip_blocked = true;
-        let (plan, outlook) = match self.new_plan(&others, &Plan::default()).await? {
-            Ok((plan, outlook)) => (plan, outlook),
+        let (plan, forecast) = match self.new_plan(&others, &Plan::default()).await? {
+            Ok((plan, forecast)) => (plan, forecast),
             Err(Refusal::NoneMovable(left_out)) => (Plan { moves: Vec::new(), left_out }, None),
             Err(_) => return Err(convert::refusal(refusal)),
         };
@@ -267,7 +270,7 @@ impl Evacuations {
         let stuck = plan.left_out.iter().map(|one| one.vm.clone());
         let stuck = stuck.filter(|vm| !exclude.contains(vm)).collect();
         let stuck = preflight::stuck(&self.handle, stuck).await?;
-        let mut checked = self.check(&others, plan, outlook).await?;
+        let mut checked = self.check(&others, plan, forecast).await?;
         checked.plan.left_out.retain(|one| exclude.contains(&one.vm));
         checked.blocked.splice(..0, stuck);
         Ok(checked)
@@ -281,13 +284,13 @@ impl Evacuations {
         act: Act,
         last: bool,
     ) -> Result<Evacuation, Begun> {
-        let (plan, outlook) = match self.new_plan(&request, &Plan::default()).await? {
+        let (plan, forecast) = match self.new_plan(&request, &Plan::default()).await? {
             // Hosts without VMs are cordoned.
             Err(Refusal::NothingToMove) => (Plan::default(), None),
             planned => planned?,
         };
-        let Checked { mut plan, outlook, blocked, .. } =
-            self.check(&request, plan, outlook).await?;
+        let Checked { mut plan, forecast, blocked, .. } =
+            self.check(&request, plan, forecast).await?;
         if request.evacuation_options.skip_blocked {
             plan = some_move(preflight::without(plan, &blocked))?;
         } else {
@@ -299,7 +302,7 @@ impl Evacuations {
             Ok(Done::new(id, format!("as {id}")))
         };
         let id = self.handle.act(act, start).await??;
-        Ok(self.begun(id, outlook).await?)
+        Ok(self.begun(id, forecast).await?)
     }
 
     /// Looks at moves that a client has planned, and starts those and nothing else. With
@@ -324,7 +327,7 @@ impl Evacuations {
                 return Err(convert::refusal(&Refusal::NoneMovable(planned.left_out)));
             }
         }
-        let (plan, outlook) = answer(self.new_plan(&request, &planned).await?)?;
+        let (plan, forecast) = answer(self.new_plan(&request, &planned).await?)?;
         if skips && !plan.moves.is_empty() {
             let moves = planned.moves.clone();
             let blocked = preflight::blocking(&self.handle, moves, &request.options).await?;
@@ -337,7 +340,7 @@ impl Evacuations {
             Ok(Done::new(id, format!("as {id}")))
         };
         let id = answer(self.handle.act(act, start).await?)?;
-        self.begun(id, outlook).await
+        self.begun(id, forecast).await
     }
 
     /// Plans which VMs go back, looks at them, and starts that and nothing else.

@@ -18,8 +18,7 @@ pub struct Estimate {
 pub struct EvacuationForecast {
     /// Between racks.
     pub core_bytes: Estimate,
-    /// From its start to its end, or from now on while it runs; none if it takes longer than was
-    /// forecast.
+    /// From its start to its end, or from now on while it runs; none if migrations are blocked or make no progress.
     pub seconds: Option<Estimate>,
     /// Of any of its VMs.
     pub longest_stop_ms: Estimate,
@@ -33,6 +32,8 @@ pub struct EvacuationForecast {
     pub vms_unknown: u32,
     /// VMs that are not expected to converge.
     pub vms_diverging: u32,
+    /// Jobs that it must wait for; `seconds` does not include that wait.
+    pub busy_jobs: u32,
 }
 
 /// What a link has to carry.

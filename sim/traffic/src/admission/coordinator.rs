@@ -51,9 +51,19 @@ impl Coordinator {
         population: &Population,
         strategy: &Strategy,
     ) -> Result<Self, Impossible> {
-        let limits = Limits { history: population.vms.len() + 1, ..scenario.moves.limits };
         let topology = topology(scenario, population);
-        let records = records(scenario, population, &topology);
+        let mut new = Self::connected(scenario, population, &topology)?;
+        new.evacuate(scenario, population, strategy, &topology)?;
+        Ok(new)
+    }
+
+    fn connected(
+        scenario: &Scenario,
+        population: &Population,
+        topology: &Topology,
+    ) -> Result<Self, Impossible> {
+        let limits = Limits { history: population.vms.len() + 1, ..scenario.moves.limits };
+        let records = records(scenario, population, topology);
         let mut lists = vec![BTreeMap::new(); population.hosts.len()];
         for vm in &population.vms {
             let report = report(vm.name.as_str().into(), vm.memory.total());
@@ -83,7 +93,6 @@ impl Coordinator {
             now: Moment(BEGIN),
         };
         new.connect(population)?;
-        new.evacuate(scenario, population, strategy, &topology)?;
         Ok(new)
     }
 
@@ -114,20 +123,7 @@ impl Coordinator {
         strategy: &Strategy,
         topology: &Topology,
     ) -> Result<(), Impossible> {
-        let moves = &scenario.moves;
-        let request = EvacuationRequest {
-            request: "simulation".to_owned(),
-            sources: scenario.empty.clone(),
-            targets: scenario.into.clone(),
-            options: AskedOptions {
-                dedup: strategy.dedup,
-                compress: if strategy.zstd { Compress::Zstd } else { Compress::Off },
-                max_downtime_ms: Some(moves.accepted.max_downtime_ms),
-                disruption: Some(moves.accepted.disruption),
-                ..AskedOptions::default()
-            },
-            evacuation_options: Default::default(),
-        };
+        let request = request(scenario, strategy);
         let survey = self.leader.fleet().new_survey(&request).map_err(impossible)?;
         let Some(survey) = survey else { return Ok(()) };
         let plan = placing::plan(scenario, population, survey, topology, strategy.dedup)?;
@@ -278,6 +274,39 @@ impl Admission for Coordinator {
     fn ticks(&self) -> bool {
         true
     }
+}
+
+fn request(scenario: &Scenario, strategy: &Strategy) -> EvacuationRequest {
+    let moves = &scenario.moves;
+    EvacuationRequest {
+        request: "simulation".to_owned(),
+        sources: scenario.empty.clone(),
+        targets: scenario.into.clone(),
+        options: AskedOptions {
+            dedup: strategy.dedup,
+            compress: if strategy.zstd { Compress::Zstd } else { Compress::Off },
+            max_downtime_ms: Some(moves.accepted.max_downtime_ms),
+            disruption: Some(moves.accepted.disruption),
+            ..AskedOptions::default()
+        },
+        evacuation_options: Default::default(),
+    }
+}
+
+/// The daemon's forecast of the plan that [`Coordinator::new`] starts.
+#[cfg(test)]
+pub fn forecast(
+    scenario: &Scenario,
+    population: &Population,
+    strategy: &Strategy,
+) -> rackferry_forecast::PlanForecast {
+    let (topology, dedup) = (topology(scenario, population), strategy.dedup);
+    let site = Coordinator::connected(scenario, population, &topology).unwrap();
+    let survey = site.leader.fleet().new_survey(&request(scenario, strategy)).unwrap().unwrap();
+    let plan = placing::plan(scenario, population, survey.clone(), &topology, dedup).unwrap();
+    let (memories, calibration) = (&crate::sketches::Sketches::new(population), Default::default());
+    let planning = rackferry_forecast::Planning { memories, by_content: true, dedup, calibration };
+    planning.assess(survey, &plan).unwrap()
 }
 
 fn impossible(refusal: Refusal) -> Impossible {

@@ -13,6 +13,9 @@ use crate::{
     strategy::{Control, Strategy},
 };
 
+#[cfg(test)]
+pub use coordinator::forecast;
+
 /// A VM by its number in the [`Population`].
 pub type VmNumber = u32;
 /// A host, likewise.

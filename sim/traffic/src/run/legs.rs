@@ -258,7 +258,7 @@ impl Run<'_> {
             match timer {
                 Timer::Vm(vm) => self.waited(vm),
                 Timer::Tick => {
-                    self.timers.insert((at + super::SECOND, Timer::Tick));
+                    self.timers.insert((at + self.tick_ns(), Timer::Tick));
                     self.tick();
                 }
                 Timer::Link(number, up) => {

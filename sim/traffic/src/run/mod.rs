@@ -7,6 +7,8 @@ mod legs;
 mod measure;
 mod session;
 mod tenants;
+#[cfg(test)]
+mod time_left;
 mod trace;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -32,6 +34,10 @@ const SECOND: u64 = 1_000_000_000;
 /// A run ends when nothing has happened for so long, nanoseconds: longer than any pause between two
 /// attempts.
 const STILL: u64 = 1200 * SECOND;
+/// Ticks are a second apart, or one part in so many of the time so far: a run of simulated years ends as soon as one of days.
+const TICKS: u64 = 3600;
+/// A run ends after centuries, before its clock overflows.
+const LONGEST: u64 = u64::MAX / 2;
 
 /// Something that happens at a moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,17 +81,12 @@ struct Run<'a> {
     measures: Measures,
 }
 
-/// Runs a scenario once with a strategy. `progress` hears how many VMs are done, and of how many.
-pub fn run(
-    scenario: &Scenario,
-    strategy: &Strategy,
-    seed: u64,
-    progress: &mut dyn FnMut(usize, usize),
-) -> Result<Outcome, Impossible> {
+/// Runs a scenario once with a strategy.
+pub fn run(scenario: &Scenario, strategy: &Strategy, seed: u64) -> Result<Outcome, Impossible> {
     let population = Population::new(scenario, seed);
     let admission = admission::of(scenario, &population, strategy)?;
     let mut run = Run::new(scenario, strategy, &population, admission, seed);
-    run.go(progress);
+    run.go(&mut |_, _| {});
     Ok(run.outcome(seed))
 }
 
@@ -140,7 +141,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn go(&mut self, progress: &mut dyn FnMut(usize, usize)) {
+    /// `observe` gets each stretch of time with constant rates, by its end, before it passes.
+    fn go(&mut self, observe: &mut dyn FnMut(&Self, u64)) {
         let mut out = Vec::new();
         self.admission.begin(&mut out);
         self.orders.extend(out);
@@ -153,18 +155,20 @@ impl<'a> Run<'a> {
             let timer = self.timers.first().map(|(at, _)| *at);
             let Some(next) = leg.into_iter().chain(timer).min() else { break };
             let flows = leg.is_some_and(|end| end < u64::MAX);
-            if next == u64::MAX || (!flows && next > self.moved_on.saturating_add(STILL)) {
+            let still = STILL.max(4 * self.tick_ns());
+            if next > LONGEST || (!flows && next > self.moved_on + still) {
                 break;
             }
-            let before = self.settled;
+            observe(self, next);
             self.events += 1;
             self.advance(next);
             self.legs_end();
             self.timers_end();
-            if self.settled > before {
-                progress(self.settled, self.sessions.len());
-            }
         }
+    }
+
+    fn tick_ns(&self) -> u64 {
+        (self.now / SECOND / TICKS).max(1) * SECOND
     }
 
     /// Tells the admission, and does what it orders.

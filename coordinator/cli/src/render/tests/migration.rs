@@ -45,6 +45,13 @@ fn what_is_detached_says_how_to_follow_it() {
 fn there_is_no_eta_without_a_rate_or_at_the_end() {
     let eta = |one: v1::Migration| rackferry_model::view::Migration::from(one).eta_ms;
     assert_eq!(eta(copying()), Some(2560));
+    let mostly_zeros =
+        v1::TransferCounters { logical_bytes: 800, wire_bytes: 100, ..Default::default() };
+    assert_eq!(
+        eta(v1::Migration { round: 1, counters: Some(mostly_zeros), ..copying() }),
+        Some(320)
+    );
+    assert_eq!(eta(v1::Migration { eta_ms: Some(7), ..copying() }), Some(7));
     assert_eq!(eta(v1::Migration { send_bytes_per_second: 0, ..copying() }), None);
     assert_eq!(eta(v1::Migration { remaining_bytes: 0, ..copying() }), None);
     assert_eq!(eta(v1::Migration { ended_unix_ms: 1, ..copying() }), None);

@@ -119,6 +119,7 @@ fn forecast() -> v1::Evacuation {
                 bytes: 1_200_000_000,
                 seconds: 80.0,
             }),
+            busy_jobs: 0,
             vms_unknown: 1,
             vms_diverging: 1,
             fewer_bytes: Some(v1::FewerBytes { saved_bytes: 300_000_000, more_seconds: 40.0 }),
@@ -142,7 +143,15 @@ fn forecasts() {
     let forecast = v1::EvacuationForecast { seconds: None, ..plan.forecast.clone().unwrap() };
     let late = v1::Evacuation { forecast: Some(forecast), ..plan };
     let late = crate::render::evacuation::summary(&late);
-    assert!(late.contains("left    unknown: it takes longer than forecast"), "{late}");
+    assert!(late.contains("left    unknown: migrations are blocked"), "{late}");
+}
+
+#[test]
+fn the_wait_for_jobs_is_not_hidden_in_a_time() {
+    let mut plan = forecast();
+    plan.forecast.as_mut().unwrap().busy_jobs = 4;
+    assert!(plan::screen(&plan, &[], &[]).contains("1:57), plus the wait for 4 jobs"));
+    assert!(crate::render::evacuation::summary(&plan).contains("unknown: waiting for 4 jobs"));
 }
 
 #[test]

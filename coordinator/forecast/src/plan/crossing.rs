@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use rackferry_fleet::{Dedup, RackName, Survey, VmName};
-use rackferry_forecast::{Guest, HOST_RATE, Rates, forecast};
-use rackferry_planner::lacking;
+use rackferry_planner::{Memories, lacking};
 
-use super::{Contents, outlook::link_rate, problem::problem};
+use super::{choose::problem, link_rate};
+use crate::{Guest, HOST_RATE, Rates, forecast};
 
 /// Bytes of each VM for each rack. VMs whose contents are not known are not in it, nor is any if
 /// contents of the rack are not looked for.
 pub fn core_bytes(
     survey: &Survey,
-    contents: &Contents,
+    contents: &impl Memories,
     dedup: Dedup,
 ) -> BTreeMap<VmName, BTreeMap<RackName, u64>> {
     if dedup != Dedup::Rack {
@@ -94,9 +94,7 @@ mod tests {
     }
 
     fn bytes(survey: &Survey, dedup: Dedup) -> Option<[u64; 2]> {
-        let contents = Contents::default();
-        contents.put_vm("web".into(), content());
-        contents.put_vm("there".into(), content());
+        let contents = BTreeMap::from(["web", "there"].map(|vm| (vm.into(), content().into())));
         let bytes = core_bytes(survey, &contents, dedup);
         let web = bytes.get(&VmName::from("web"))?;
         Some(["b", "c"].map(|rack| web[&RackName::from(rack)]))

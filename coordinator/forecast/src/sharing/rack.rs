@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_dedup_index::Sketch;
 use rackferry_fleet::{Published, RackName, VmName};
-
-use super::Contents;
+use rackferry_planner::Memories;
 
 /// What a rack's VMs hold, compressed bytes.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -20,11 +19,11 @@ pub struct RackSharing {
     pub elsewhere: Vec<(RackName, f64)>,
 }
 
-impl Contents {
+impl RackSharing {
     /// What a rack's VMs share. Takes up to some seconds where there are thousands.
-    pub fn rack(&self, rack: &RackName, published: &Published) -> RackSharing {
+    pub fn of(rack: &RackName, memories: &impl Memories, published: &Published) -> Self {
         let vms = published.vms().into_iter().filter(|view| view.rack == *rack);
-        let mut known: Vec<_> = vms.filter_map(|view| self.vm(&view.name)).collect();
+        let mut known: Vec<_> = vms.filter_map(|view| memories.vm(&view.name)).collect();
         let epoch = known.iter().map(|one| one.sketch.epoch()).max().unwrap_or(0);
         known.retain(|one| one.sketch.epoch() == epoch);
         let together = union(known.iter().map(|one| one.sketch.clone()).collect());
@@ -33,7 +32,7 @@ impl Contents {
             others.entry(view.rack.clone()).or_default().push(view.name.clone());
         }
         let common = |vms: Vec<VmName>| {
-            let held = vms.iter().filter_map(|vm| self.vm(vm));
+            let held = vms.iter().filter_map(|vm| memories.vm(vm));
             let held = held.filter(|one| one.sketch.epoch() == epoch);
             let all = union(held.map(|one| one.sketch.clone()).collect());
             together.intersection(&all).map_or(0.0, |common| common.bytes().expected)
@@ -42,7 +41,7 @@ impl Contents {
             others.into_iter().map(|(name, vms)| (name, common(vms))).collect();
         elsewhere.retain(|(_, bytes)| *bytes > 0.0);
         elsewhere.sort_by(|a, b| b.1.total_cmp(&a.1));
-        RackSharing {
+        Self {
             known: known.len(),
             alone_bytes: known.iter().map(|one| one.sketch.bytes().expected).sum(),
             together_bytes: together.bytes().expected,

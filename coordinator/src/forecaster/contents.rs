@@ -40,6 +40,12 @@ fn bytes_of(content: &VmContent) -> usize {
     ENTRY + content.sketch.len() * SAMPLE
 }
 
+impl rackferry_planner::Memories for Contents {
+    fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
+        Self::vm(self, vm)
+    }
+}
+
 impl Contents {
     /// Notes what a VM's memory holds.
     pub fn put_vm(&self, vm: VmName, content: VmContent) {

@@ -2,22 +2,22 @@
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE};
 use rackferry_fleet::{Manner, RackName, VmName};
-use rackferry_forecast::{Ending, Writes};
+use rackferry_forecast::{
+    Ending, PlanForecast, RackSharing, Sharing, TimeLeft, VmForecast, Writes,
+};
 use rackferry_proto::v1;
 
-use crate::foresight::{Outlook, RackSharing, Sharing, VmOutlook};
-
 /// Adds what was forecast to a plan, and what policies make of its migrations.
-pub fn with_outlook(mut plan: v1::Evacuation, outlook: &Outlook) -> v1::Evacuation {
-    if outlook.vms.is_empty() {
+pub fn with_forecast(mut plan: v1::Evacuation, forecast: &PlanForecast) -> v1::Evacuation {
+    if forecast.vms.is_empty() {
         return plan;
     }
     for one in &mut plan.migrations {
-        let vm = outlook.vms.get(&VmName::from(one.vm.as_str()));
+        let vm = forecast.vms.get(&VmName::from(one.vm.as_str()));
         one.forecast = vm.map(migration);
         one.policies = vm.and_then(|vm| policies(&vm.manner));
     }
-    plan.forecast = Some(evacuation(outlook, Some(outlook.all.seconds)));
+    plan.forecast = Some(evacuation(forecast, Some(forecast.all.seconds)));
     plan
 }
 
@@ -32,20 +32,30 @@ fn policies(manner: &Manner) -> Option<v1::AppliedPolicies> {
     })
 }
 
-/// Adds what is left to an evacuation that has been going on for so long, pauses not counted.
-pub fn with_rest(mut shown: v1::Evacuation, outlook: &Outlook, elapsed_ms: u64) -> v1::Evacuation {
+/// Adds the time left to a running evacuation that waits for so many jobs.
+pub fn with_rest(
+    mut shown: v1::Evacuation,
+    forecast: &PlanForecast,
+    left: Option<TimeLeft>,
+    busy_jobs: u32,
+) -> v1::Evacuation {
     // Without moves of its own it waits for those that it has taken over.
-    if shown.ended_unix_ms == 0 && !outlook.vms.is_empty() {
-        let moved = shown.totals.map_or(0, |totals| totals.done) as usize;
-        shown.forecast = Some(evacuation(outlook, outlook.left(moved, elapsed_ms as f64 / 1e3)));
+    if shown.ended_unix_ms != 0 || forecast.vms.is_empty() {
+        return shown;
+    }
+    let seconds = left.as_ref().map(|left| left.all);
+    shown.forecast = Some(v1::EvacuationForecast { busy_jobs, ..evacuation(forecast, seconds) });
+    for one in &mut shown.migrations {
+        let left = left.as_ref().and_then(|left| left.vms.get(&VmName::from(one.vm.as_str())));
+        one.eta_ms = left.map(|seconds| (seconds * 1e3) as u64);
     }
     shown
 }
 
 /// Adds to a batch of moves what its accepted ones were forecast to take.
-pub fn with_forecasts(mut batch: v1::MoveBatch, outlook: &Outlook) -> v1::MoveBatch {
+pub fn with_forecasts(mut batch: v1::MoveBatch, forecast: &PlanForecast) -> v1::MoveBatch {
     for one in batch.moves.iter_mut().filter(|one| one.verdict() == v1::MoveVerdict::Accepted) {
-        one.forecast = outlook.vms.get(&VmName::from(one.vm.as_str())).map(migration);
+        one.forecast = forecast.vms.get(&VmName::from(one.vm.as_str())).map(migration);
     }
     batch
 }
@@ -86,28 +96,29 @@ fn estimate(one: Estimate) -> Option<v1::Estimate> {
     Some(v1::Estimate { expected, low, high })
 }
 
-fn evacuation(outlook: &Outlook, seconds: Option<Estimate>) -> v1::EvacuationForecast {
+fn evacuation(forecast: &PlanForecast, seconds: Option<Estimate>) -> v1::EvacuationForecast {
     v1::EvacuationForecast {
-        core_bytes: estimate(outlook.all.core_bytes),
+        core_bytes: estimate(forecast.all.core_bytes),
         seconds: seconds.and_then(estimate),
-        longest_stop_ms: estimate(outlook.all.stop_ms),
-        bound_bytes: outlook.bound_bytes as u64,
-        saved_bytes: outlook.instead_of.map(|(spread, this)| (spread - this).max(0.0) as u64),
-        busiest_link: outlook.busiest.as_ref().map(|busiest| v1::LinkForecast {
+        longest_stop_ms: estimate(forecast.all.stop_ms),
+        bound_bytes: forecast.bound_bytes as u64,
+        saved_bytes: forecast.instead_of.map(|(spread, this)| (spread - this).max(0.0) as u64),
+        busiest_link: forecast.busiest.as_ref().map(|busiest| v1::LinkForecast {
             link: busiest.link.to_string(),
             bytes: busiest.bytes as u64,
             seconds: busiest.seconds,
         }),
-        vms_unknown: outlook.unknown,
-        vms_diverging: outlook.diverging,
-        fewer_bytes: outlook.thriftiest.map(|one| v1::FewerBytes {
+        busy_jobs: 0,
+        vms_unknown: forecast.unknown,
+        vms_diverging: forecast.diverging,
+        fewer_bytes: forecast.thriftiest.map(|one| v1::FewerBytes {
             saved_bytes: one.saved_bytes as u64,
             more_seconds: one.more_seconds,
         }),
     }
 }
 
-fn migration(one: &VmOutlook) -> v1::MigrationForecast {
+fn migration(one: &VmForecast) -> v1::MigrationForecast {
     let forecast = v1::MigrationForecast {
         core_bytes: estimate(one.forecast.core_bytes),
         seconds: estimate(one.forecast.seconds),

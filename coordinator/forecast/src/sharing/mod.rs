@@ -1,11 +1,16 @@
 //! Content that a VM shares with others of its rack.
 
+mod common;
+mod rack;
+
 use std::sync::Arc;
 
 use rackferry_dedup_index::{Sketch, VmContent};
 use rackferry_fleet::{Published, VmName};
+use rackferry_planner::Memories;
 
-use super::Contents;
+pub use common::{Common, common};
+pub use rack::RackSharing;
 
 /// What a VM's memory holds, and how much of it its neighbours have.
 #[derive(Clone, Debug, PartialEq)]
@@ -16,16 +21,16 @@ pub struct Sharing {
     pub shared_ratio: f64,
 }
 
-impl Contents {
+impl Sharing {
     /// What a VM shares; none if its contents are not known.
-    pub fn sharing(&self, vm: &VmName, published: &Published) -> Option<Sharing> {
-        let content = self.vm(vm)?;
+    pub fn of(vm: &VmName, memories: &impl Memories, published: &Published) -> Option<Self> {
+        let content = memories.vm(vm)?;
         let all = published.vms();
         let rack = all.iter().find(|view| view.name == *vm).map(|view| &view.rack);
         let neighbours = all.iter().filter(|view| Some(&view.rack) == rack && view.name != *vm);
         // What is left of it when every neighbour has taken away its part.
         let alone = neighbours
-            .filter_map(|view| self.vm(&view.name))
+            .filter_map(|view| memories.vm(&view.name))
             .try_fold(content.sketch.clone(), |alone: Sketch, other| {
                 alone.difference(&other.sketch)
             });
@@ -33,6 +38,6 @@ impl Contents {
             let all = content.sketch.coarser(alone.threshold_bits()).bytes().expected;
             if all > 0.0 { alone.bytes().expected / all } else { 1.0 }
         });
-        Some(Sharing { content, shared_ratio: 1.0 - left })
+        Some(Self { content, shared_ratio: 1.0 - left })
     }
 }

@@ -1,4 +1,9 @@
-//! Forecast of an evacuation, and of its remainder while it runs.
+//! Forecast of an evacuation.
+
+mod choose;
+mod crossing;
+#[cfg(test)]
+mod worlds;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,13 +12,15 @@ use rackferry_fleet::{
     Compress, Dedup, HostName, Lane, Leaving, LinkName, Manner, MoveOptions, RackName, Survey,
     VmName,
 };
-use rackferry_forecast::{
+use rackferry_planner::{Cost, Problem, Solution};
+
+use crate::{
     Calibration, Ending, FIXED_SECONDS, Forecast, Guest, HOST_RATE, Job, LINK_RATE, Rates, Site,
     Span, forecast, largest, timetable,
 };
-use rackferry_planner::{Cost, Problem, Solution};
-
-use super::{Class, problem::rate};
+pub use choose::Planning;
+use choose::rate;
+pub use crossing::core_bytes;
 
 /// A copy sends its memory at the worst again and again; this many times is what is planned with.
 const SENT_MOST: f64 = 20.0;
@@ -27,14 +34,21 @@ const SIMILAR_MOST: f64 = 0.25;
 /// Hosts may be faster or slower than is assumed: so much a time is off by even if all bytes are
 /// known.
 const TIME_OFF: f64 = 1.1;
-/// An estimate whose upper end is so many times what is expected is none.
-const WIDEST: f64 = 30.0;
+
+/// What is learned about separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Class {
+    /// Single migrations.
+    Migration(Dedup),
+    /// Whole evacuations.
+    Evacuation(Dedup),
+}
 
 /// What an evacuation will take.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Outlook {
+pub struct PlanForecast {
     /// Of each VM.
-    pub vms: BTreeMap<VmName, VmOutlook>,
+    pub vms: BTreeMap<VmName, VmForecast>,
     /// All together: bytes between the racks, the time until the last VM has moved, the longest
     /// stop. `ending` says nothing.
     pub all: Forecast,
@@ -53,13 +67,16 @@ pub struct Outlook {
     pub unknown: u32,
     /// VMs that are not expected to converge.
     pub diverging: u32,
-    /// When VMs are expected to have moved, seconds from the beginning, ascending.
-    ends: Vec<f64>,
+    pub(crate) site: Site,
+    /// The link of each lane of `site`.
+    pub(crate) links: Vec<LinkName>,
+    /// In the order in which they start.
+    pub(crate) order: Vec<VmName>,
 }
 
 /// What a VM will take.
 #[derive(Clone, Debug, PartialEq)]
-pub struct VmOutlook {
+pub struct VmForecast {
     /// Corrected by what was learned.
     pub forecast: Forecast,
     /// As it was computed.
@@ -68,6 +85,10 @@ pub struct VmOutlook {
     pub cost: Option<Cost>,
     /// How it is moved.
     pub manner: Manner,
+    pub(crate) job: Job,
+    pub(crate) disk_bytes: f64,
+    /// Memory that is not zero; all of it if its contents are not known.
+    pub(crate) filled_bytes: f64,
 }
 
 /// A plan that was not taken, beside the one that was.
@@ -88,7 +109,7 @@ pub struct Busiest {
     pub seconds: f64,
 }
 
-impl Outlook {
+impl PlanForecast {
     /// Forecasts what a solution takes.
     pub fn new(
         survey: &Survey,
@@ -112,18 +133,28 @@ impl Outlook {
             Forecast { core_bytes: [one.core_bytes, disks].into_iter().sum(), ..one }
         };
         let mut forecasts: Vec<Forecast> = manners.clone().enumerate().map(forecast).collect();
-        let (before, ends) = ways.all(&mut forecasts, solution);
+        let before = ways.all(&mut forecasts, solution);
         for (one, cost) in forecasts.iter_mut().zip(&solution.costs) {
             let chance = cost.as_ref().map_or(0.0, |cost| cost.chance_bytes);
             let chance = Estimate { expected: 0.0, low: -chance, high: chance };
             one.core_bytes = [one.core_bytes, chance].into_iter().sum();
         }
         let vms = problem.vms.iter().zip(&forecasts).zip(&solution.costs).zip(manners);
-        let vms: BTreeMap<VmName, VmOutlook> = vms
-            .map(|(((vm, &before), cost), manner)| {
+        let vms: BTreeMap<VmName, VmForecast> = vms
+            .zip(ways.jobs.clone())
+            .map(|((((vm, &before), cost), manner), job)| {
                 let forecast = calibration.correct(&Class::Migration(dedup), None, before);
                 let (cost, manner) = (cost.clone(), manner.clone());
-                (vm.demand.vm.clone(), VmOutlook { forecast, before, cost, manner })
+                let zero = vm
+                    .content
+                    .as_ref()
+                    .map_or(0.0, |content| content.zero_pages as f64 / content.pages.max(1) as f64);
+                let filled_bytes = vm.demand.memory_bytes as f64 * (1.0 - zero.min(1.0));
+                let disk_bytes = vm.disk_bytes as f64;
+                (
+                    vm.demand.vm.clone(),
+                    VmForecast { forecast, before, cost, manner, job, disk_bytes, filled_bytes },
+                )
             })
             .collect();
         let diverges = |one: &&Forecast| one.ending != Ending::Converges;
@@ -144,36 +175,9 @@ impl Outlook {
             unknown: solution.costs.iter().filter(|cost| cost.is_none()).count() as u32,
             diverging: forecasts.iter().filter(diverges).count() as u32,
             vms,
-            ends,
-        }
-    }
-
-    /// Seconds that are left when so many VMs have moved after so many seconds, pauses not counted:
-    /// what is left goes on as fast as what is done. None if nothing is done and it takes longer
-    /// than was forecast.
-    pub fn left(&self, moved: usize, elapsed: f64) -> Option<Estimate> {
-        let left = self.estimate_left(moved, elapsed)?;
-        // Minutes or hours: that says nothing.
-        (left.high <= WIDEST * left.expected.max(1.0)).then_some(left)
-    }
-
-    fn estimate_left(&self, moved: usize, elapsed: f64) -> Option<Estimate> {
-        let all = self.all.seconds;
-        let planned = self.ends.last().copied().unwrap_or(0.0);
-        let done = moved.checked_sub(1).and_then(|last| self.ends.get(last)).copied();
-        match done.filter(|done| *done > 0.0 && planned > 0.0) {
-            Some(done) => {
-                let left = (planned - done) / done * elapsed;
-                Some(all * (left / all.expected.max(f64::MIN_POSITIVE)))
-            }
-            None if elapsed >= all.high => None,
-            None => {
-                let high = all.high - elapsed;
-                // Beyond the best guess any moment of the rest is as likely.
-                let expected =
-                    if elapsed < all.expected { all.expected - elapsed } else { high / 2.0 };
-                Some(Estimate { expected, low: (all.low - elapsed).max(0.0), high })
-            }
+            order: solution.order.iter().map(|&vm| problem.vms[vm].demand.vm.clone()).collect(),
+            links: ways.lanes.into_iter().map(|lane| lane.link).collect(),
+            site: ways.site,
         }
     }
 }
@@ -221,7 +225,7 @@ fn guest(
 }
 
 /// What the links from one rack to another carry for each of so many migrations, bytes per second.
-pub fn link_rate(survey: &Survey, (from, to): (&RackName, &RackName), together: f64) -> f64 {
+fn link_rate(survey: &Survey, (from, to): (&RackName, &RackName), together: f64) -> f64 {
     let route = survey.routes.get(&(from.clone(), to.clone())).into_iter().flatten();
     let known = route.filter(|(lane, _)| survey.lanes.contains_key(lane));
     known.map(|(lane, part)| rate(survey, lane) / part / together).fold(LINK_RATE, f64::min)
@@ -280,9 +284,8 @@ impl Ways {
         Rates { link: self.links[vm], host: HOST_RATE / moves }
     }
 
-    /// All migrations together, and when each ends, ascending. Says of each how long it takes
-    /// beside the others.
-    fn all(&self, forecasts: &mut [Forecast], solution: &Solution) -> (Forecast, Vec<f64>) {
+    /// All migrations together. Sets how long each takes beside the others.
+    fn all(&self, forecasts: &mut [Forecast], solution: &Solution) -> Forecast {
         let expected = self.spans(forecasts, solution, |bytes| bytes.expected);
         let low = self.spans(forecasts, solution, |bytes| bytes.low);
         let high = self.spans(forecasts, solution, |bytes| bytes.high);
@@ -301,9 +304,7 @@ impl Ways {
         let core_bytes = forecasts.iter().map(|one| one.core_bytes).sum();
         // The longest stop follows from those of the VMs once they are corrected.
         let stop_ms = Estimate::default();
-        let mut ends: Vec<f64> = expected.iter().map(|span| span.end).collect();
-        ends.sort_by(f64::total_cmp);
-        (Forecast { core_bytes, seconds, stop_ms, ending: Ending::Converges }, ends)
+        Forecast { core_bytes, seconds, stop_ms, ending: Ending::Converges }
     }
 
     /// When each VM moves if they send so many bytes.
@@ -338,57 +339,5 @@ impl Ways {
         let busiest = (0..bytes.len()).max_by(|&a, &b| seconds(a).total_cmp(&seconds(b)))?;
         let link = self.lanes[busiest].link.clone();
         Some(Busiest { link, bytes: bytes[busiest], seconds: seconds(busiest) })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Ten minutes for as many VMs as `ends` has.
-    fn outlook(ends: &[f64]) -> Outlook {
-        let seconds = Estimate { expected: 600.0, low: 400.0, high: 900.0 };
-        let all = Forecast {
-            core_bytes: Estimate::default(),
-            seconds,
-            stop_ms: Estimate::default(),
-            ending: Ending::Converges,
-        };
-        Outlook {
-            vms: BTreeMap::new(),
-            all,
-            before: all,
-            bound_bytes: 0.0,
-            instead_of: None,
-            thriftiest: None,
-            busiest: None,
-            unknown: 0,
-            diverging: 0,
-            ends: ends.to_vec(),
-        }
-    }
-
-    fn left(ends: &[f64], moved: usize, elapsed: f64) -> Option<[f64; 3]> {
-        let left = outlook(ends).left(moved, elapsed);
-        left.map(|Estimate { expected, low, high }| [low, expected, high])
-    }
-
-    #[test]
-    fn what_is_left_follows_what_is_done() {
-        let ends = [300.0, 600.0];
-        assert_eq!(left(&ends, 0, 100.0), Some([300.0, 500.0, 800.0]));
-        assert_eq!(
-            left(&ends, 1, 450.0),
-            Some([300.0, 450.0, 675.0]),
-            "half took half as long again"
-        );
-        assert_eq!(left(&ends, 2, 700.0), Some([0.0; 3]));
-    }
-
-    /// A single VM has not moved before the end.
-    #[test]
-    fn one_that_takes_longer_than_was_forecast_is_not_about_to_end() {
-        assert_eq!(left(&[600.0], 0, 700.0), Some([0.0, 100.0, 200.0]));
-        assert_eq!(left(&[600.0], 0, 900.0), None);
     }
 }

@@ -1,14 +1,17 @@
 //! Plans for generated worlds, measured by their forecasts.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_dedup_index::{Digest, DirtyWindow, DomainKey, SketchBuilder, SketchKey, VmContent};
 use rackferry_fleet::{
     Compress, Dedup, Lane, Leaving, Limits, Manner, MoveOptions, RackName, Survey, USUAL_PRIORITY,
+    VmName,
     placement::{Demand, Room},
 };
 
-use super::{Foresight, Outlook, Placement};
+use super::{PlanForecast, Planning};
+
+type Contents = BTreeMap<VmName, Arc<VmContent>>;
 
 const MIB: u64 = 1 << 20;
 /// One content in 256 is sampled.
@@ -41,16 +44,16 @@ fn content(image: u64, number: u64, pages: u64, own: u64) -> VmContent {
 }
 
 /// A rack to empty and three to take its VMs, each of which has room for all.
-fn world(seed: u64) -> (Foresight, Survey) {
+fn world(seed: u64) -> (Contents, Survey) {
     let mut random = Random(seed);
-    let foresight = Foresight::new(Placement::Content);
+    let mut contents = Contents::new();
     let (vms, hosts, size) = (1 + random.below(14), 1 + random.below(4), 128 << random.below(6));
     let own = random.below(8);
     let leaving = (0..vms).map(|number| {
         let vm = format!("vm{number}").as_str().into();
         let memory_bytes = (size << random.below(2)) * MIB;
         let known = content(random.below(2), number, memory_bytes >> 12, own);
-        foresight.contents.put_vm(format!("vm{number}").as_str().into(), known);
+        contents.insert(format!("vm{number}").as_str().into(), known.into());
         let demand = Demand {
             vm,
             memory_bytes,
@@ -88,7 +91,7 @@ fn world(seed: u64) -> (Foresight, Survey) {
         }
     }
     if random.below(2) == 0 {
-        foresight.contents.put_vm("there".into(), content(0, 99, size << 8, 0));
+        contents.insert("there".into(), content(0, 99, size << 8, 0).into());
     }
     let survey = Survey {
         leaving,
@@ -101,39 +104,43 @@ fn world(seed: u64) -> (Foresight, Survey) {
         lanes: racks.map(|rack| (lane(rack), 12_500_000 << random.below(7))).into(),
         limits: Limits::default(),
     };
-    (foresight, survey)
+    (contents, survey)
 }
 
-fn plan(foresight: &Foresight, survey: &Survey, prefer_bytes: bool) -> Outlook {
-    foresight.plan_now(survey.clone(), Dedup::Rack, prefer_bytes).unwrap().1
+fn plan(contents: &Contents, survey: &Survey, prefer_bytes: bool) -> PlanForecast {
+    planning(contents, true).plan(survey.clone(), prefer_bytes).unwrap().1
 }
 
-fn takes(outlook: &Outlook) -> (f64, f64) {
-    (outlook.all.core_bytes.expected, outlook.all.seconds.expected)
+fn planning(memories: &Contents, by_content: bool) -> Planning<'_, Contents> {
+    Planning { memories, by_content, dedup: Dedup::Rack, calibration: Default::default() }
+}
+
+fn takes(forecast: &PlanForecast) -> (f64, f64) {
+    (forecast.all.core_bytes.expected, forecast.all.seconds.expected)
 }
 
 /// Twenty worlds; `RACKFERRY_FLEETS=1000` looks at as many.
-fn worlds() -> impl Iterator<Item = (u64, Foresight, Survey)> {
+fn worlds() -> impl Iterator<Item = (u64, Contents, Survey)> {
     let count = std::env::var("RACKFERRY_FLEETS").ok().and_then(|text| text.parse().ok());
     (0..count.unwrap_or(20)).map(|seed| {
-        let (foresight, survey) = world(seed);
-        (seed, foresight, survey)
+        let (contents, survey) = world(seed);
+        (seed, contents, survey)
     })
 }
 
 #[test]
 fn plans_are_no_worse_than_placement_by_memory() {
-    for (seed, foresight, survey) in worlds() {
-        let best = plan(&foresight, &survey, false);
+    for (seed, contents, survey) in worlds() {
+        let best = plan(&contents, &survey, false);
         let (bytes, seconds) = takes(&best);
-        let by_memory = Foresight { placement: Placement::Memory, ..foresight.clone() };
-        let (most_bytes, longest) = takes(&plan(&by_memory, &survey, false));
+        let (_, by_memory) = planning(&contents, false).plan(survey.clone(), false).unwrap();
+        let (most_bytes, longest) = takes(&by_memory);
         assert!(seconds <= longest * 1.021, "world {seed}: {seconds} s, by memory {longest} s");
         assert!(
             bytes <= most_bytes * 1.001 || seconds < longest,
             "world {seed}: {bytes} bytes, by memory {most_bytes}, and no faster"
         );
-        let (fewest, longer) = takes(&plan(&foresight, &survey, true));
+        let (fewest, longer) = takes(&plan(&contents, &survey, true));
         assert!(fewest <= bytes.min(most_bytes) * 1.001, "world {seed}: {fewest} bytes, {bytes}");
         if let Some(said) = best.thriftiest {
             assert_eq!((said.saved_bytes, said.more_seconds), (bytes - fewest, longer - seconds));
@@ -143,8 +150,8 @@ fn plans_are_no_worse_than_placement_by_memory() {
 
 #[test]
 fn more_racks_and_faster_links_make_no_plan_slower() {
-    for (seed, foresight, survey) in worlds() {
-        let seconds = |survey: &Survey| takes(&plan(&foresight, survey, false)).1;
+    for (seed, contents, survey) in worlds() {
+        let seconds = |survey: &Survey| takes(&plan(&contents, survey, false)).1;
         let mut few = survey.clone();
         few.rooms.retain(|(rack, _)| *rack != RackName::from("c"));
         let mut wide = survey.clone();

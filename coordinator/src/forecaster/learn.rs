@@ -3,38 +3,29 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use rackferry_fleet::{End, EvacuationId, MigrationView, Published, Revision, Stage};
-use rackferry_forecast::{Forecast, Measured};
+use rackferry_forecast::{Class, Forecast, Measured};
 
-use super::{Class, Foresight, Kept};
+use super::Forecaster;
 use crate::{driver::Handle, metrics};
 
 /// How often ends are looked for.
 const EVERY: Duration = Duration::from_secs(2);
 
 /// Learns for as long as the program runs. Cancel safe.
-pub async fn learn(foresight: Foresight, handle: Handle) {
+pub async fn learn(forecaster: Forecaster, handle: Handle) {
     let mut shown = handle.changes();
     let mut known = None;
     let mut learned = BTreeSet::new();
     while shown.changed().await.is_ok() {
         let published = shown.borrow_and_update().clone();
         if let Some(published) = published {
-            foresight.see_pauses(&published);
-            known = foresight.learn_from(&published, known, &mut learned);
+            known = forecaster.learn_from(&published, known, &mut learned);
         }
         tokio::time::sleep(EVERY).await;
     }
 }
 
-impl Foresight {
-    fn see_pauses(&self, published: &Published) {
-        let Kept { outlooks, pauses, .. } = &mut *self.kept();
-        pauses.retain(|id| outlooks.contains_key(&id));
-        for record in published.evacuation_records().filter(|one| outlooks.contains_key(&one.id)) {
-            pauses.see(record.id, record.paused, published.now());
-        }
-    }
-
+impl Forecaster {
     /// Learns from what has ended since a state; returns the state that it has seen.
     fn learn_from(
         &self,
@@ -50,10 +41,10 @@ impl Foresight {
         for view in published.migrations_since(known) {
             self.learn_migration(&view);
         }
-        learned.retain(|id| self.outlook(*id).is_some());
+        learned.retain(|id| self.forecast(*id).is_some());
         let ended = published.evacuation_records().filter(|record| record.ended.is_some());
         for record in ended.filter(|record| !record.cancelled) {
-            let Some(outlook) = self.outlook(record.id).filter(|_| learned.insert(record.id))
+            let Some(forecast) = self.forecast(record.id).filter(|_| learned.insert(record.id))
             else {
                 continue;
             };
@@ -67,8 +58,8 @@ impl Foresight {
             };
             self.note(
                 Class::Evacuation(record.options.dedup),
-                &outlook.before,
-                &outlook.all,
+                &forecast.before,
+                &forecast.all,
                 &measured,
             );
         }
@@ -78,12 +69,12 @@ impl Foresight {
     fn learn_migration(&self, view: &MigrationView<'_>) {
         let record = view.record;
         let Stage::Ended { end: End::Moved, at, .. } = &record.stage else { return };
-        let outlook = match (record.evacuation, record.batch) {
-            (Some(id), _) => self.outlook(id),
-            (None, Some(id)) => self.batch_outlook(id),
+        let forecast = match (record.evacuation, record.batch) {
+            (Some(id), _) => self.forecast(id),
+            (None, Some(id)) => self.batch_forecast(id),
             (None, None) => None,
         };
-        let Some(vm) = outlook.as_ref().and_then(|outlook| outlook.vms.get(&record.vm)) else {
+        let Some(vm) = forecast.as_ref().and_then(|forecast| forecast.vms.get(&record.vm)) else {
             return;
         };
         let measured = Measured {

@@ -1,0 +1,186 @@
+//! The time left of a running evacuation: the timetable of the bytes that remain, at measured
+//! speeds (docs/decisions/0066-time-left.md).
+
+mod rest;
+mod speed;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use rackferry_dedup_index::Estimate;
+use rackferry_fleet::{LinkName, VmName};
+
+use crate::{FIXED_SECONDS, HOST_RATE, Job, PlanForecast, Site, timetable};
+use rest::Rest;
+pub use rest::Transfer;
+use speed::{Meter, Speed};
+
+/// A lane that carries this part of its limit is the bottleneck.
+const FULL: f64 = 0.7;
+/// The forecast of bytes weighs as much as if this part of them had been sent as forecast.
+const BELIEF: f64 = 0.1;
+/// Measured speeds vary by this factor.
+const SPEED_OFF: f64 = 1.2;
+/// Hosts whose speed is not measured may be so many times slower or faster than typical ones.
+const HOSTS_OFF: f64 = 4.0;
+/// Reports of progress are up to so many seconds old.
+const LAG: f64 = 1.0;
+/// The last VM may need so many seconds to converge and switch over.
+const TAIL: f64 = 3.0;
+/// Bytes per second that limit nothing.
+const UNLIMITED: f64 = 1e15;
+
+/// Seconds from now.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TimeLeft {
+    /// Until the last VM has moved.
+    pub all: Estimate,
+    /// Until each VM that is sending has moved.
+    pub vms: BTreeMap<VmName, f64>,
+}
+
+impl TimeLeft {
+    /// The same estimate, so many seconds later.
+    #[must_use]
+    pub fn after(&self, seconds: f64) -> Self {
+        let less = |left: f64| (left - seconds).max(0.0);
+        let Estimate { expected, low, high } = self.all;
+        Self {
+            all: Estimate { expected: less(expected), low: less(low), high },
+            vms: self.vms.iter().map(|(vm, left)| (vm.clone(), less(*left))).collect(),
+        }
+    }
+}
+
+/// Follows one evacuation.
+#[derive(Debug)]
+pub struct Countdown {
+    plan: Arc<PlanForecast>,
+    /// The present limit of each lane, in bytes per second.
+    lanes: Vec<f64>,
+    meter: Meter,
+}
+
+/// One assumption about the rest of the evacuation. Rates are in bytes per second.
+#[derive(Clone, Copy)]
+struct Case {
+    bytes: fn(&Estimate) -> f64,
+    fixed_seconds: f64,
+    core: f64,
+    host: f64,
+}
+
+impl Countdown {
+    pub fn new(plan: Arc<PlanForecast>) -> Self {
+        Self { lanes: plan.site.lanes.clone(), plan, meter: Meter::default() }
+    }
+
+    /// Takes the present limits of links. Speeds that were measured under others no longer count.
+    pub fn set_rates(&mut self, rate: impl Fn(&LinkName) -> Option<u64>) {
+        let rate = |link| rate(link).map_or(UNLIMITED, |rate| rate.max(1) as f64);
+        let lanes: Vec<f64> = self.plan.links.iter().map(rate).collect();
+        if lanes != self.lanes {
+            (self.lanes, self.meter) = (lanes, Meter::default());
+        }
+    }
+
+    /// Takes the state of all migrations at `now` seconds. The time left is unknown if one is
+    /// blocked or was not planned, or if none makes progress.
+    pub fn observe(&mut self, now: f64, all: &BTreeMap<&VmName, Transfer>) -> Option<TimeLeft> {
+        let plan = &self.plan;
+        let rest = |vm| Rest::new(&plan.vms[vm], all.get(vm).unwrap_or(&Transfer::Over(0)));
+        let rests: Vec<Rest<'_>> = plan.order.iter().map(rest).collect();
+        self.meter.sample(now, &rests, self.lanes.len());
+        let speed = self.meter.speed();
+        let is_forecast = |(vm, transfer): (&&VmName, &Transfer)| match transfer {
+            Transfer::Blocked => false,
+            Transfer::Over(_) => true,
+            Transfer::Queued | Transfer::Sending(_) => plan.vms.contains_key(*vm),
+        };
+        if !all.iter().all(is_forecast) || speed.as_ref().is_some_and(|speed| speed.host < 1.0) {
+            return None;
+        }
+        let believed = (plan.before.core_bytes.expected * BELIEF).max(1.0);
+        let begun = rests.iter().filter(|rest| rest.sent > 0.0);
+        let (sent, due) = begun
+            .fold((believed, believed), |(sent, due), rest| (sent + rest.sent, due + rest.due()));
+        let mut open: Vec<_> =
+            plan.order.iter().zip(&rests).filter(|(_, rest)| !rest.is_over()).collect();
+        open.sort_by_key(|(_, rest)| !rest.is_sending());
+        let (names, open): (Vec<_>, Vec<_>) = open.into_iter().unzip();
+        let (all, ends) = self.estimate(&open, sent / due, speed);
+        let sending = open.iter().filter(|rest| rest.is_sending()).count();
+        Some(TimeLeft { all, vms: names.into_iter().cloned().zip(ends).take(sending).collect() })
+    }
+
+    /// The time until all have ended, and the expected end of each.
+    fn estimate(
+        &self,
+        open: &[&Rest<'_>],
+        bias: f64,
+        speed: Option<Speed>,
+    ) -> (Estimate, Vec<f64>) {
+        let ends = |case| self.ends(open, bias, case);
+        let last = |ends: &[f64]| ends.iter().copied().fold(0.0, f64::max);
+        let host = speed.as_ref().map_or(0.0, |speed| speed.host);
+        let usual = Case {
+            bytes: |bytes| bytes.expected,
+            fixed_seconds: FIXED_SECONDS,
+            core: UNLIMITED,
+            host: host.max(HOST_RATE),
+        };
+        let quick = Case {
+            bytes: |bytes| bytes.low,
+            fixed_seconds: 0.0,
+            host: usual.host * HOSTS_OFF,
+            ..usual
+        };
+        let slow = Case {
+            bytes: |bytes| bytes.high,
+            fixed_seconds: 2.0 * FIXED_SECONDS,
+            host: host.max(HOST_RATE / HOSTS_OFF),
+            ..usual
+        };
+        let is_full = |speed: &Speed| {
+            speed.lanes.iter().zip(&self.lanes).any(|(used, rate)| *used >= rate * FULL)
+        };
+        let (low, expected, high) = match speed {
+            None => (last(&ends(quick)), ends(usual), last(&ends(slow))),
+            Some(speed) if is_full(&speed) => {
+                (last(&ends(quick)), ends(usual), last(&ends(Case { core: speed.core, ..slow })))
+            }
+            // Either the hosts are the bottleneck, or a network that is slower than its inventory.
+            Some(Speed { core, migration, .. }) => {
+                let either = |case| [Case { core, ..case }, Case { host, ..case }].map(ends);
+                let ([core_low, host_low], [by_core, by_host]) = (either(quick), either(usual));
+                let alone = open.iter().map(|rest| rest.work / migration).fold(0.0, f64::max);
+                (
+                    last(&core_low).min(last(&host_low)),
+                    by_core.iter().zip(by_host).map(|(core, host)| (core * host).sqrt()).collect(),
+                    last(&ends(Case { core, host, ..slow })).max(alone),
+                )
+            }
+        };
+        let middle = last(&expected);
+        let low = (low.min(middle) / SPEED_OFF - LAG).max(0.0);
+        (Estimate { expected: middle, low, high: high.max(middle) * SPEED_OFF + TAIL }, expected)
+    }
+
+    fn ends(&self, open: &[&Rest<'_>], bias: f64, case: Case) -> Vec<f64> {
+        // One more lane stands for the core as a whole.
+        let core = (self.lanes.len(), 1.0);
+        let lanes = self.lanes.iter().copied().chain([case.core.max(1.0)]).collect();
+        let site = Site { lanes, host_rate: case.host, limits: self.plan.site.limits };
+        let job = |rest: &&Rest<'_>| {
+            let (job, core_bytes) = (&rest.planned.job, (case.bytes)(&rest.wire(bias)));
+            Job {
+                lanes: job.lanes.iter().copied().chain([core]).collect(),
+                core_bytes,
+                guest_bytes: rest.work.max(core_bytes),
+                fixed_seconds: if rest.is_sending() { 0.0 } else { case.fixed_seconds },
+                ..*job
+            }
+        };
+        let jobs: Vec<Job> = open.iter().map(job).collect();
+        timetable(&site, &jobs).iter().map(|span| span.end).collect()
+    }
+}

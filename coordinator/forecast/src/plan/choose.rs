@@ -1,0 +1,80 @@
+//! Chooses among plans by their forecasts.
+
+use std::collections::BTreeMap;
+
+use rackferry_fleet::{Dedup, Lane, Plan, Refusal, Survey};
+use rackferry_planner::{Memories, Problem, choose};
+
+use super::{Class, PlanForecast, Thriftiest};
+use crate::{Calibration, FIXED_SECONDS, HOST_RATE, LINK_RATE, diverges};
+
+/// The inputs of a plan beside the fleet's survey.
+pub struct Planning<'a, M> {
+    pub memories: &'a M,
+    /// Otherwise VMs are placed by free memory alone.
+    pub by_content: bool,
+    pub dedup: Dedup,
+    pub calibration: Calibration<Class>,
+}
+
+impl<M: Memories> Planning<'_, M> {
+    /// The best of the planner's plans.
+    pub fn plan(
+        &self,
+        survey: Survey,
+        prefer_bytes: bool,
+    ) -> Result<(Plan, PlanForecast), Refusal> {
+        let problem = Problem { prefer_bytes, ..problem(&survey, self.memories) };
+        // Where contents are not looked for in the whole rack, it does not matter which VMs come to
+        // it.
+        let solutions = match (self.by_content, self.dedup) {
+            (true, Dedup::Rack) => rackferry_planner::plans(&problem)?,
+            _ => vec![rackferry_planner::plan_by_memory(&problem)?],
+        };
+        let mut plans = Vec::new();
+        for mut solution in solutions {
+            survey.gather(&mut solution.hosts);
+            let forecast =
+                PlanForecast::new(&survey, &problem, &solution, self.dedup, &self.calibration);
+            plans.push((solution, forecast));
+        }
+        let takes = |(_, PlanForecast { all, .. }): &(_, PlanForecast)| {
+            (all.core_bytes.expected, all.seconds.expected)
+        };
+        let all: Vec<(f64, f64)> = plans.iter().map(takes).collect();
+        let best = choose(&all, prefer_bytes);
+        let ((bytes, seconds), (least, longer)) = (all[best], all[choose(&all, true)]);
+        let thriftiest = Thriftiest { saved_bytes: bytes - least, more_seconds: longer - seconds };
+        let (solution, mut forecast) = plans.swap_remove(best);
+        forecast.thriftiest =
+            Some(thriftiest).filter(|other| other.saved_bytes > 0.0 && other.more_seconds > 0.0);
+        Ok((survey.plan(&solution.hosts, solution.order), forecast))
+    }
+
+    /// The forecast of a given plan; none if it is no longer possible.
+    pub fn assess(&self, mut survey: Survey, plan: &Plan) -> Option<PlanForecast> {
+        let moves = plan.moves.iter().map(|step| (&step.vm, &step.target));
+        let targets: BTreeMap<_, _> = moves.collect();
+        // The plan may leave VMs out that could move by now.
+        survey.leaving.retain(|one| targets.contains_key(&one.demand.vm));
+        let hosts = survey.leaving.iter().map(|one| targets.get(&one.demand.vm).copied());
+        let hosts: Vec<_> = hosts.map(|host| host.cloned()).collect::<Option<_>>()?;
+        let problem = problem(&survey, self.memories);
+        let solution = rackferry_planner::assess(&problem, &hosts)?;
+        Some(PlanForecast::new(&survey, &problem, &solution, self.dedup, &self.calibration))
+    }
+}
+
+/// What there is to plan.
+pub fn problem(survey: &Survey, contents: &impl Memories) -> Problem {
+    let mut problem = Problem::new(survey, contents, HOST_RATE, |one, content| {
+        diverges(one.demand.memory_bytes, content, &one.manner.options)
+    });
+    problem.pace.fixed_seconds = FIXED_SECONDS;
+    problem
+}
+
+/// What moves may put on a lane, bytes per second.
+pub fn rate(survey: &Survey, lane: &Lane) -> f64 {
+    survey.lanes.get(lane).map_or(LINK_RATE, |rate| (*rate).max(1) as f64)
+}

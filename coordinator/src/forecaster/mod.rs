@@ -1,0 +1,162 @@
+//! Runs plans and forecasts beside the driver, on the memory statistics of agents. Nothing here is
+//! persisted; the driver refuses a plan that is out of date when it starts.
+
+mod contents;
+mod learn;
+mod queue;
+mod time_left;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Instant,
+};
+
+use rackferry_fleet::{BatchId, Dedup, EvacuationId, Plan, RackName, Survey, VmName};
+use rackferry_forecast::{Calibration, Class, PlanForecast, Planning, TimeLeft, core_bytes};
+use serde::Deserialize;
+use tonic::Status;
+
+use crate::convert;
+
+pub use contents::Contents;
+pub use learn::learn;
+use queue::{PlanQueue, Turn};
+pub use time_left::count_down;
+
+/// Evacuations whose forecasts are kept.
+const FORECASTS: usize = 64;
+/// Batches of moves whose forecasts are kept.
+const BATCH_FORECASTS: usize = 256;
+
+/// What VMs are placed by.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Placement {
+    /// By what their memories have in common, so that little crosses the core.
+    #[default]
+    Content,
+    /// By free memory alone.
+    Memory,
+}
+
+/// Plans, forecasts, and learns from what became of them.
+#[derive(Clone, Debug, Default)]
+pub struct Forecaster {
+    placement: Placement,
+    contents: Contents,
+    kept: Arc<Mutex<Kept>>,
+    plans: PlanQueue,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    forecasts: BTreeMap<EvacuationId, Arc<PlanForecast>>,
+    batches: BTreeMap<BatchId, Arc<PlanForecast>>,
+    /// Of running evacuations whose time left is known, with the time of the estimate.
+    left: BTreeMap<EvacuationId, (Instant, Arc<TimeLeft>)>,
+    calibration: Calibration<Class>,
+}
+
+impl Forecaster {
+    /// Places VMs by this.
+    pub fn new(placement: Placement) -> Self {
+        Self { placement, ..Self::default() }
+    }
+
+    /// The same, for work that must not hold up evacuations: it waits for its turn among itself.
+    pub fn beside(&self) -> Self {
+        Self { plans: PlanQueue::default(), ..self.clone() }
+    }
+
+    /// Waits for the turn to plan something else. Cancel safe.
+    pub async fn turn(&self) -> Turn {
+        self.plans.turn().await
+    }
+
+    /// What VMs and hosts hold.
+    pub fn contents(&self) -> &Contents {
+        &self.contents
+    }
+
+    /// Plans an evacuation, on a thread for long work. Cancel safe: the plan is thrown away.
+    pub async fn plan(
+        &self,
+        survey: Survey,
+        dedup: Dedup,
+        prefer_bytes: bool,
+    ) -> Result<(Plan, PlanForecast), Status> {
+        let this = self.clone();
+        let turn = self.plans.turn().await;
+        let planned = turn.run(move || this.planning(dedup).plan(survey, prefer_bytes)).await?;
+        planned.map_err(|refusal| convert::refusal(&refusal))
+    }
+
+    fn planning(&self, dedup: Dedup) -> Planning<'_, Contents> {
+        let by_content = self.placement == Placement::Content;
+        let calibration = self.kept().calibration.clone();
+        Planning { memories: &self.contents, by_content, dedup, calibration }
+    }
+
+    /// What moves will take that a client has planned; none if they are not possible any more.
+    /// Cancel safe.
+    pub async fn assess(&self, survey: Survey, plan: Plan, dedup: Dedup) -> Option<PlanForecast> {
+        let this = self.clone();
+        let turn = self.plans.turn().await;
+        let assess = turn.run(move || this.planning(dedup).assess(survey, &plan));
+        assess.await.ok()?
+    }
+
+    /// Keeps what was forecast for an evacuation that begins.
+    pub fn keep(&self, id: EvacuationId, forecast: PlanForecast) {
+        let mut kept = self.kept();
+        let left = TimeLeft { all: forecast.all.seconds, vms: BTreeMap::new() };
+        kept.left.insert(id, (Instant::now(), Arc::new(left)));
+        kept.forecasts.insert(id, Arc::new(forecast));
+        while kept.forecasts.len() > FORECASTS {
+            kept.forecasts.pop_first();
+        }
+    }
+
+    /// What VMs would put on links between racks if they went to each rack of a survey, bytes; as
+    /// far as their contents are known. Cancel safe.
+    pub async fn core_bytes(
+        &self,
+        survey: Survey,
+        dedup: Dedup,
+    ) -> Result<BTreeMap<VmName, BTreeMap<RackName, u64>>, Status> {
+        let this = self.clone();
+        let turn = self.plans.turn().await;
+        turn.run(move || core_bytes(&survey, &this.contents, dedup)).await
+    }
+
+    /// Keeps what was forecast for a batch of moves that begins.
+    pub fn keep_batch(&self, id: BatchId, forecast: PlanForecast) {
+        let mut kept = self.kept();
+        kept.batches.insert(id, Arc::new(forecast));
+        while kept.batches.len() > BATCH_FORECASTS {
+            kept.batches.pop_first();
+        }
+    }
+
+    /// What was forecast for a batch of moves, if that is known.
+    pub fn batch_forecast(&self, id: BatchId) -> Option<Arc<PlanForecast>> {
+        self.kept().batches.get(&id).cloned()
+    }
+
+    /// The time left of an evacuation, from now on.
+    pub fn time_left(&self, id: EvacuationId) -> Option<TimeLeft> {
+        let (estimated, left) = self.kept().left.get(&id).cloned()?;
+        Some(left.after(estimated.elapsed().as_secs_f64()))
+    }
+
+    /// What was forecast for an evacuation, if that is known.
+    pub fn forecast(&self, id: EvacuationId) -> Option<Arc<PlanForecast>> {
+        self.kept().forecasts.get(&id).cloned()
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        // Held for a few map operations, never across an await.
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,78 @@
+//! Samples the progress of running evacuations for their countdowns.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use rackferry_fleet::{EvacuationId, LinkName, LinkView, Published};
+use rackferry_forecast::{Countdown, Transfer};
+
+use super::Forecaster;
+use crate::{driver::Handle, gate::Away};
+
+const EVERY: Duration = Duration::from_millis(500);
+/// Timetables of thousands of VMs take long: they get at most one part in so many of a core.
+const REST: u32 = 10;
+
+type Countdowns = BTreeMap<EvacuationId, Countdown>;
+
+/// Keeps the time left up to date for as long as the program runs. Cancel safe.
+pub async fn count_down(forecaster: Forecaster, handle: Handle) {
+    let (began, mut countdowns, mut took) = (Instant::now(), Countdowns::new(), Duration::ZERO);
+    loop {
+        tokio::time::sleep(EVERY.max(took * REST)).await;
+        if countdowns.is_empty() && forecaster.kept().left.is_empty() {
+            continue;
+        }
+        let Ok((published, links)) = snapshot(&handle).await else {
+            forecaster.kept().left.clear();
+            continue;
+        };
+        let now = Instant::now();
+        tokio::task::block_in_place(|| {
+            forecaster.estimate(&mut countdowns, &published, &links, began);
+        });
+        took = now.elapsed();
+    }
+}
+
+async fn snapshot(handle: &Handle) -> Result<(Arc<Published>, Vec<LinkView>), Away> {
+    let links = handle.ask(|fleet, _| fleet.links()).await?;
+    Ok((handle.published().await?, links))
+}
+
+impl Forecaster {
+    fn estimate(
+        &self,
+        countdowns: &mut Countdowns,
+        published: &Published,
+        links: &[LinkView],
+        began: Instant,
+    ) {
+        let now = Instant::now();
+        let begun: Vec<_> = self.kept().left.keys().copied().collect();
+        for (id, forecast) in begun.into_iter().filter_map(|id| Some((id, self.forecast(id)?))) {
+            countdowns.entry(id).or_insert_with(|| Countdown::new(forecast));
+        }
+        let links: BTreeMap<_, _> = links.iter().map(|one| (&one.name, one)).collect();
+        countdowns.retain(|&id, countdown| {
+            // It may have begun after the snapshot.
+            let Some(view) = published.evacuation(id) else { return false };
+            countdown.set_rates(|name: &LinkName| {
+                let LinkView { link, limit, .. } = links.get(name)?;
+                let rate = link.as_ref()?.rate;
+                let limits = limit.iter().chain(view.record.evacuation_options.link_limits.get(name));
+                Some(limits.map(|limit| limit.of(rate)).fold(rate, u64::min))
+            });
+            let vms = view.migrations.iter().map(|one| (&one.record.vm, Transfer::from(one)));
+            let runs = view.record.ended.is_none();
+            match countdown.observe((now - began).as_secs_f64(), &vms.collect()).filter(|_| runs) {
+                Some(left) => self.kept().left.insert(id, (now, Arc::new(left))),
+                None => self.kept().left.remove(&id),
+            };
+            runs
+        });
+    }
+}
