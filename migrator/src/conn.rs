@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_util::either::Either;
 
-use crate::marks::{Dscp, Marks};
+use crate::dscp::{Dscp, Marks};
 
 /// Why a connection ended.
 #[derive(Debug, Error)]

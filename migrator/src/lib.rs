@@ -7,8 +7,9 @@
 pub mod compress;
 pub mod conn;
 pub mod cores;
+mod cpu_wait;
+pub mod dscp;
 pub mod limits;
-pub mod marks;
 pub mod memory;
 pub mod pace;
 pub mod precedence;
@@ -19,6 +20,5 @@ pub mod socket;
 pub mod source;
 pub mod stats;
 pub mod target;
-mod turns;
 pub mod uplink;
 pub mod vm;

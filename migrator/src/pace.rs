@@ -19,9 +19,9 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::cpu_wait::Turns;
 use crate::source::reading::Reading;
 use crate::stats::{Counters, add};
-use crate::turns::Turns;
 use crate::uplink::Yielding;
 
 /// A byte of ours is so many on the link.

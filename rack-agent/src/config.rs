@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use figment::Figment;
 use figment::providers::{Env, Serialized};
-use rackferry_migrator::marks::Dscp;
+use rackferry_migrator::dscp::Dscp;
 use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_received_name, is_written_name};
 use rackferry_text::{list, setting, settings};
 use rackferry_tls::{Setting, admission, grpc};

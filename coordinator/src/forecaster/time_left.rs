@@ -63,7 +63,8 @@ impl Forecaster {
             countdown.set_rates(|name: &LinkName| {
                 let LinkView { link, limit, .. } = links.get(name)?;
                 let rate = link.as_ref()?.rate;
-                let limits = limit.iter().chain(view.record.evacuation_options.link_limits.get(name));
+                let limits =
+                    limit.iter().chain(view.record.evacuation_options.link_limits.get(name));
                 Some(limits.map(|limit| limit.of(rate)).fold(rate, u64::min))
             });
             let vms = view.migrations.iter().map(|one| (&one.record.vm, Transfer::from(one)));

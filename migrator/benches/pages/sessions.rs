@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, once};
 use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::conn;
-use rackferry_migrator::marks::Dscp;
+use rackferry_migrator::dscp::Dscp;
 use rackferry_migrator::memory::{GuestMemory, MemoryFile};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::precedence::Precedence;

@@ -10,7 +10,7 @@ use super::pump::Pump;
 use super::stop_tests::{BYTES, CROSSING, PAGES, SESSION, Target, connection, page, rack, stream};
 use super::*;
 use crate::cores::Cores;
-use crate::marks::Dscp;
+use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
 use crate::rack::{PRESENT, SCANNED};
 use crate::stats::Totals;

@@ -18,19 +18,19 @@ pub mod ask;
 #[cfg(test)]
 mod ask_tests;
 mod batch;
+mod batch_builder;
 #[cfg(test)]
 mod brake_tests;
+mod downtime_parts;
 pub mod emit;
 pub mod flow;
 pub mod lane;
 #[cfg(test)]
 mod lane_tests;
-mod parts;
 pub mod pump;
 pub mod reading;
 pub mod recorder;
 mod sampler;
-mod scratch;
 mod seed;
 mod seeded;
 mod similar;
@@ -58,15 +58,15 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
 
 use crate::conn;
+use crate::dscp::Marks;
 use crate::limits::{ASKED_BATCHES, CLAIMED_BATCHES, SESSION_EVENTS};
-use crate::marks::Marks;
 use crate::rack::{Rack, Scope};
 use crate::stats::Counters;
 use crate::uplink::Priority;
 use ask::Questions;
+use downtime_parts::StopParts;
 use emit::{Emitter, Order};
 use flow::Flow;
-use parts::StopParts;
 use pump::Claiming;
 use reading::Reading;
 use recorder::{Recorder, Recording};

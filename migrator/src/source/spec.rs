@@ -10,7 +10,7 @@ use rackferry_model::MoveOptions;
 use super::Progress;
 use super::lane::Lane;
 use super::seed::Seed;
-use crate::marks::Dscp;
+use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::Pace;
 use crate::precedence::Precedence;

@@ -12,10 +12,10 @@ use super::lane::Awaited;
 use super::unpack::Contents;
 use crate::conn::{ConnError, FrameReader, PageRead};
 use crate::cores::{InOrder, Work};
+use crate::cpu_wait::Turns;
 use crate::limits::{RECEIVED_FRAMES, WORTH_A_CORE};
 use crate::rack::Rack;
 use crate::stats::{Counters, timed};
-use crate::turns::Turns;
 
 /// A frame, and what has been made of it.
 #[derive(Debug)]

@@ -159,5 +159,10 @@ fn vms_that_are_alike_go_to_one_rack() {
 #[test]
 fn weeks_on_a_slow_link_take_few_events() {
     let slow = outcome(&scenario("[moves]\nlink_limit = '1kbit'"), "rackferry", 0);
-    assert!(slow.seconds > 1e6 && slow.events < 100_000, "{} s, {} events", slow.seconds, slow.events);
+    assert!(
+        slow.seconds > 1e6 && slow.events < 100_000,
+        "{} s, {} events",
+        slow.seconds,
+        slow.events
+    );
 }

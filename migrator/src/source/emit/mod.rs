@@ -17,11 +17,11 @@ use tokio::time::sleep;
 
 use super::ask::Asked;
 use super::batch::{Batch, Packing};
+use super::batch_builder::BatchBuilder;
 use super::flow::Flow;
 use super::lane::Posting;
 use super::pump::{Claiming, PageBuf, Parsed};
 use super::reading::Reading;
-use super::scratch::Scratch;
 use super::seeded::Seeded;
 use super::similar::Similar;
 use crate::compress::Compressibility;
@@ -62,7 +62,7 @@ pub struct Emitter<W> {
     priority: Option<Arc<Priority>>,
     /// The end of memory was sent: what follows is device state.
     memory_ended: bool,
-    scratch: Scratch,
+    scratch: BatchBuilder,
     /// Batches on their way to the link.
     packed: InOrder<io::Result<Packed>>,
     similar: Option<Similar>,
@@ -88,7 +88,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         compress: Compress,
     ) -> Self {
         let writer = writer.around(|inner| Paced::new(inner, pace, counters.clone()));
-        let (reading, scratch) = (Arc::default(), Scratch::default());
+        let (reading, scratch) = (Arc::default(), BatchBuilder::default());
         let (priority, memory_ended, similar) = (None, false, None);
         let compressibility = (compress != Compress::Off).then(Compressibility::default);
         let shortage = (compress == Compress::Zstd).then(Shortage::default);

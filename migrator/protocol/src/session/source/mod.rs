@@ -4,7 +4,7 @@
 //! It is [`Effect::ForwardShut`]. Until the source QEMU is told `SHUT(0)` it runs again by itself
 //! as soon as its migration socket closes, so before that every failure rolls back; after that it
 //! never runs again by itself, so from there on the state only moves forward and the coordinator's
-//! log decides (qemu-stream 6.3), unless QEMU reports that it did not complete.
+//! log decides, unless QEMU reports that it did not complete.
 //!
 //! # Why no two copies run
 //! The target runs only on [`Effect::SendGo`] or on the coordinator's order; both need

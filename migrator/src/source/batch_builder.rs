@@ -11,7 +11,7 @@ use crate::rack::Base;
 
 /// The batch at hand, and what has become of the pages before.
 #[derive(Default)]
-pub struct Scratch {
+pub struct BatchBuilder {
     /// What it has so far.
     pub batch: Batch,
     seq: u64,
@@ -21,7 +21,7 @@ pub struct Scratch {
     ram: Option<u16>,
 }
 
-impl Scratch {
+impl BatchBuilder {
     /// Memory blocks are announced.
     pub fn ram_starts(&mut self, head: &[u8]) {
         self.ram = RamHead::parse(head).ok().and_then(|head| head.blocks.find_memory(RAM_BLOCK));
