@@ -10,6 +10,7 @@ mod kernel;
 mod lab_b;
 mod libvirt;
 mod machines;
+mod nextest;
 pub mod promtool;
 mod qemu;
 mod stamp;
@@ -18,8 +19,9 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::image;
 
-use crate::run::{cargo, quiet};
+use crate::run::quiet;
 pub use guest::{HOST, static_program};
+pub use nextest::nextest;
 use stamp::Stamp;
 
 #[derive(Args)]
@@ -63,18 +65,14 @@ pub fn run() -> Result<()> {
 /// Provides what the ignored tests need.
 pub fn for_long_tests() -> Result<()> {
     for_other_libvirts()?;
+    slurm()?;
     machines::build()?;
     lab_b::build()
 }
 
-/// Builds the test runner, unless it is installed.
-pub fn nextest() -> Result<()> {
-    if quiet(&mut cargo(["nextest", "show-config", "version"])).is_ok() {
-        return Ok(());
-    }
-    println!("set-up: building {NEXTEST}");
-    let mut install = cargo(["install", "--locked", "--debug", NEXTEST]);
-    quiet(install.env("CARGO_PROFILE_DEV_DEBUG", "false")).map(drop)
+/// Installs Slurm's daemons, against which the example for jobs is tested.
+fn slurm() -> Result<()> {
+    apt::install(&["slurmctld", "slurmd", "slurm-client"])
 }
 
 /// Installs the linter of shell scripts.
@@ -168,8 +166,6 @@ const WITNESSES: [&str; 9] = [
     // Our packages are installed for a test, with their units and users.
     "systemd",
 ];
-
-const NEXTEST: &str = "cargo-nextest@0.9.143";
 
 /// What the RDMA binding is built with.
 const LIBRARIES: [&str; 2] = ["libclang-dev", "cmake"];
