@@ -85,7 +85,7 @@ impl Enrolments {
         if wanted.is_empty() || fingerprint(&self.authority()?.pem) == wanted {
             return Ok(());
         }
-        let text = "the coordinator that leads has ca.key of the CA that is replaced: issue its certificate anew";
+        let text = "the leader still has the old CA's key; reissue its certificate from the new CA";
         Err(refuse(Reason::NoAuthority, text))
     }
 }

@@ -12,8 +12,10 @@ use thiserror::Error;
 
 use crate::Question;
 
-/// The largest file: a trace of 100,000 VMs has some 50 MiB.
-const SIZE_LIMIT: u64 = 1 << 30;
+/// A trace of 100,000 VMs has some 50 MiB.
+const SIZE_LIMIT: u64 = 256 << 20;
+/// Parsing TOML takes many times its size in memory.
+const SCENARIO_LIMIT: u64 = 16 << 20;
 
 /// A scenario that cannot be read.
 #[derive(Debug, Error)]
@@ -37,7 +39,7 @@ pub struct Input {
 impl Input {
     /// Reads a scenario, and the inventory that it names.
     pub fn read(path: &Path) -> Result<Self, Unreadable> {
-        let text = file::read(path, SIZE_LIMIT)
+        let text = file::read(path, SCENARIO_LIMIT)
             .map_err(|source| Unreadable::File { path: path.to_owned(), source })?;
         let name = path.display().to_string();
         let digests = RefCell::new(vec![(name.clone(), digest(&text))]);
@@ -66,4 +68,17 @@ impl Input {
 
 fn digest(text: &str) -> String {
     blake3::hash(text.as_bytes()).to_hex().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_huge_scenario_is_refused_by_its_size() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(3 << 30).unwrap();
+        let error = Input::read(file.path()).err().unwrap().to_string();
+        assert!(error.contains("more than 16"), "{error}");
+    }
 }

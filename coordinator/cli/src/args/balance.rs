@@ -20,8 +20,8 @@ pub struct Rebalance {
     /// alone.
     #[arg(long, value_name = "FILE")]
     pub loads: Option<PathBuf>,
-    /// Move a VM only if its new host is then less loaded than its old host was, by this many
-    /// percent of a host.
+    /// Minimum gain per move: the target's load afterwards must be this many percentage points
+    /// below the source's load before.
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub min_gain: u8,
     /// Empty up to this many hosts instead, filling others to 80 % at most.

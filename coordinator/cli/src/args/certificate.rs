@@ -10,8 +10,8 @@ use rackferry_text::unit;
 pub struct Init {
     /// New or empty folder for the CA. It will hold the CA's key: keep it readable by admins only.
     pub dir: PathBuf,
-    /// Folder of the CA that the new one replaces: certificates of both are good until the old one
-    /// is taken out of every `ca.pem`.
+    /// Folder of the old CA. Certificates of both CAs stay valid until you remove the old CA from
+    /// every `ca.pem`.
     #[arg(long, value_name = "DIR")]
     pub replaces: Option<PathBuf>,
 }
@@ -63,7 +63,7 @@ pub enum Certificate {
         /// certificates of the name.
         #[arg(long)]
         serial: Option<String>,
-        /// Expel even your own name, or a coordinator without which no majority is left.
+        /// Allow expelling yourself, or a coordinator that the quorum needs.
         #[arg(long)]
         force: bool,
         /// Do not ask; needed without a terminal, and with JSON.

@@ -21,7 +21,8 @@ pub struct How {
     /// the pause.
     #[arg(long)]
     pub verify: bool,
-    /// Longest pause of a VM; default: from the policies in the inventory, else 300ms.
+    /// Downtime to aim for: a VM is stopped once its forecast fits, and --disruption may raise it;
+    /// default: from the policies in the inventory, else 300ms.
     #[arg(long, value_name = "DURATION")]
     pub max_downtime: Option<Millis>,
     /// What to do with a VM that writes faster than it is copied; default: from the policies in the

@@ -40,7 +40,7 @@ pub struct Migrate {
     pub wait: WaitFor,
 }
 
-/// Complete a migration however long the VM must pause for it.
+/// Complete a migration whatever the VM's downtime.
 #[derive(Debug, clap::Args)]
 pub struct ForceSwitchover {
     /// The migration: mig-N.

@@ -122,7 +122,7 @@ pub enum Command {
     /// Cancel an evacuation, a migration or a batch of moves; VMs that have not switched over stay
     /// on their hosts.
     Cancel(Cancel),
-    /// Complete a migration however long the VM must pause for it.
+    /// Complete a migration whatever the VM's downtime.
     ///
     /// The VM is paused as soon as all its memory has been copied once; what has changed since
     /// follows in the pause.

@@ -110,7 +110,7 @@ pub enum FrameError {
         value: u64,
     },
     /// Contents that depend on what the target has, and nothing to compare them with.
-    #[error("a batch has what differs in pages, and no digest or no compression")]
+    #[error("invalid batch: delta pages require digests and compression")]
     Delta,
     /// The peer's version cannot be spoken.
     #[error("the peer speaks version {theirs} of the page protocol, this agent {PROTOCOL_VERSION}")]

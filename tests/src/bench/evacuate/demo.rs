@@ -91,7 +91,7 @@ fn outcome(report: &Report, beside: Method) -> Result<String> {
     };
     row("crossed the core link", &|one| bytes(one.core_bytes()));
     row("time until all had moved", &|one| format!("{:.1} s", one.seconds));
-    row("longest pause of a VM", &|one| longest(one.pauses.blackout));
+    row("longest downtime", &|one| longest(one.pauses.blackout));
     row("VMs moved, memory intact", &|one| format!("{}", one.vms.len() - one.failures()));
     let mut text = format!(
         "\nWhat crossed the core link when {} VMs with {} of memory left their rack:\n{table}\n",
