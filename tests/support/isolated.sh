@@ -15,6 +15,8 @@ fi
 lab=$1
 shift
 ip link set lo up
+# With 127.0.0.1 alone, getaddrinfo takes the machine to have no IPv4.
+ip address add 127.0.0.2/8 dev lo
 # /sys lists the cards of the namespace that has mounted it.
 mount -t sysfs sysfs "$lab"
 mount --rbind /sys/fs/cgroup "$lab/fs/cgroup"

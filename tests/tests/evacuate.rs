@@ -2,8 +2,9 @@
 //! nothing.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use rackferry_test_support::wait_until;
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
@@ -76,10 +77,12 @@ fn guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled() {
     lab.core().shape(Rate::mbit(20)).unwrap();
     let started = site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
     let id = started["id"].as_str().unwrap().to_owned();
-    std::thread::sleep(Duration::from_secs(2));
+    let status = || site.cli_outcome(&["status", &id]).unwrap();
+    wait_until("pages are sent", || status()["totals"]["wire_bytes"].as_u64().unwrap() > 0);
     site.cli_json(&["cancel", &id]).unwrap();
     lab.core().shape(Rate::gbit(1)).unwrap();
-    let end = wait_ended(&site, &id);
+    wait_until("it has ended", || !status()["ended_unix_ms"].is_null());
+    let end = status();
     assert_eq!(end["state"], "cancelled", "{end:#}");
     assert_on(&site, &names, "a-");
     evacuate(&site, "a", "b");
@@ -89,17 +92,4 @@ fn guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled() {
     drop(foreign);
     drop(site);
     lab.down().unwrap();
-}
-
-fn wait_ended(site: &Site<'_>, id: &str) -> Value {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let output = site.cli(&["status", id, "--output", "json"]).unwrap();
-        let status: Value = serde_json::from_slice(&output.stdout).unwrap();
-        if status["ended_unix_ms"].as_u64().is_some_and(|at| at > 0) {
-            return status;
-        }
-        assert!(Instant::now() < deadline, "{id} does not end: {status:#}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }

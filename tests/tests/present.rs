@@ -1,8 +1,9 @@
 //! Contents that a rack already has do not cross again.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use rackferry_test_support::wait_until;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
@@ -10,8 +11,6 @@ use rackferry_tests::{Lab, Topology, runs_here};
 
 const BOOT: Duration = Duration::from_secs(300);
 const CHECK: Duration = Duration::from_secs(120);
-/// An agent with a whole core scans a small guest within this.
-const SCAN: Duration = Duration::from_secs(60);
 
 /// A guest with 256 MiB of its image in the page cache.
 ///
@@ -40,14 +39,6 @@ fn scans(site: &Site<'_>, rack: &str, vm: &str) -> usize {
     let ended = |line: &&str| line.contains("scanned for contents vm=") && line.contains(vm);
     let logs = site.lab().rack(rack).map(|h| site.lab().printed(&format!("agent-{}", h.name())));
     logs.map(|log| log.lines().filter(ended).count()).sum()
-}
-
-fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + SCAN;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 #[test]

@@ -62,7 +62,7 @@ pub fn rest(evacuation: &Evacuation) -> String {
     let Some(forecast) = &evacuation.forecast else { return String::new() };
     let left = match (forecast.seconds, jobs(forecast)) {
         (_, Some(jobs)) => format!("unknown: waiting for {jobs}"),
-        (None, None) => "unknown: migrations are blocked or make no progress".to_owned(),
+        (None, None) => "unknown: migrations are blocked, or no progress is measured".to_owned(),
         (left, None) => with_interval(left, time),
     };
     format!("  left    {left}\n")

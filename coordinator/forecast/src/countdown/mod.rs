@@ -96,7 +96,9 @@ impl Countdown {
             Transfer::Over(_) => true,
             Transfer::Queued | Transfer::Sending(_) => plan.vms.contains_key(*vm),
         };
-        if !all.iter().all(is_forecast) || speed.as_ref().is_some_and(|speed| speed.host < 1.0) {
+        // Without an inventory only a measurement gives the rate of the links.
+        let has_speed = speed.as_ref().map_or(!self.lanes.is_empty(), |speed| speed.host >= 1.0);
+        if !has_speed || !all.iter().all(is_forecast) {
             return None;
         }
         let believed = (plan.before.core_bytes.expected * BELIEF).max(1.0);
