@@ -27,7 +27,7 @@ use crate::expelled::ExpelledList;
 use crate::group::Ports;
 use crate::hooks::Hooks;
 use crate::memories::Memories;
-use crate::preflight::{Model, Models, Programs, Properties, Reach};
+use crate::preflight::{Model, Models, Properties, Reach};
 use crate::rdma::Rdma;
 use crate::storage::Storage;
 use crate::vm::libvirt::identity;
@@ -88,7 +88,6 @@ struct Inner {
     connected: AtomicBool,
     /// Coordinators as a leader has named them.
     coordinators: Mutex<Vec<String>>,
-    programs: Programs,
     models: Models,
     reach: Reach,
 }
@@ -110,7 +109,6 @@ impl Agent {
         let list = |tls: &Tls| ExpelledList::open(tls.clone(), &config.state_dir);
         let expelled = tls.as_ref().map(list).transpose()?;
         let inner = Inner {
-            programs: Programs::new(config.qemu_uids),
             models: Models::new(config.qemu_uids),
             reach: Reach::default(),
             admission: Admission::new(config.admission),
@@ -147,11 +145,6 @@ impl Agent {
     /// The VMs of this host.
     pub fn vms(&self) -> &VmManager {
         &self.inner.vms
-    }
-
-    /// QEMUs of this host, and what they can.
-    pub fn programs(&self) -> &Programs {
-        &self.inner.programs
     }
 
     /// What the CPU of such a VM has here, by QEMU's word. Cancel safe.

@@ -128,7 +128,7 @@ async fn serve(config: Config, policy: Policy) -> anyhow::Result<()> {
 
 /// The first check should not wait for the host's QEMU to be loaded from a cold disk.
 async fn know_own_qemu(agent: Agent) {
-    let asked = agent.programs().get(agent.storage(), &agent.config().qemu.binary).await;
+    let asked = agent.vms().programs().get(agent.storage(), &agent.config().qemu.binary).await;
     if let Err(error) = asked {
         warn!(
             error = format!("{error:#}"),

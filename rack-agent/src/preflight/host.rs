@@ -49,6 +49,12 @@ impl Programs {
 }
 
 impl Program {
+    /// From 11.0 on QEMU always names its threads, and from 11.2 on it refuses the option.
+    pub fn needs_debug_threads(&self) -> bool {
+        let major = self.version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+        major.is_some_and(|major| major < 11)
+    }
+
     async fn ask(binary: PathBuf, user: Option<User>) -> Result<Self> {
         let version = version(&run(&binary, &["--version"], user).await?)
             .with_context(|| format!("{} does not report its version", binary.display()))?;

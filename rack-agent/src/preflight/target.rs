@@ -341,7 +341,7 @@ pub(super) fn device(name: &str) -> std::io::Result<u32> {
 
 async fn program(agent: &Agent, needs: &Needs<'_>) -> anyhow::Result<Arc<Program>> {
     let own = &agent.config().qemu;
-    agent.programs().get(agent.storage(), &needs.qemu.unwrap_or(own).binary).await
+    agent.vms().programs().get(agent.storage(), &needs.qemu.unwrap_or(own).binary).await
 }
 
 /// A QEMU may be able to take a VM of a newer one, if both have the machine type; its developers do

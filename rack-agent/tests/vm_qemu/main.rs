@@ -10,6 +10,7 @@ mod host;
 mod memory;
 #[path = "../qemus/mod.rs"]
 mod qemus;
+mod start;
 mod user;
 
 use std::time::Duration;

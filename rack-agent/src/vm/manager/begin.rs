@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use super::confine::Hold;
 use super::{Inner, blocking, process_behind, used_devices};
+use crate::metrics;
 use crate::vm::descriptors::Opened;
 use crate::vm::devices::Given;
 use crate::vm::error::Named;
@@ -222,6 +223,7 @@ impl Inner {
         incoming: bool,
         Hold { user, sandbox }: Hold,
     ) -> Result<QemuProcess, VmError> {
+        let debug_threads = self.needs_debug_threads(spec).await;
         let log = dir.open_log()?;
         let way = (&self.storage, &self.config.policy);
         let opened = Opened::of(spec, dir, memory, &log, way, incoming).await?;
@@ -231,10 +233,23 @@ impl Inner {
             log: &dir.log(),
             incoming,
             sandbox,
+            debug_threads,
         });
         let folder = dir.working_folder(user.map(|user| user.uid));
         let folder = File::open(&folder).map_err(at(&folder))?;
         QemuProcess::spawn(Start { argv, log, folder, descriptors: opened.all, user })
+    }
+
+    /// A QEMU whose version is not known starts without the option: every version accepts that.
+    async fn needs_debug_threads(&self, spec: &VmSpec) -> bool {
+        let qemu = spec.needs().qemu.unwrap_or(&self.config.qemu);
+        match self.programs.get(&self.storage, &qemu.binary).await {
+            Ok(program) => program.needs_debug_threads(),
+            Err(error) => {
+                metrics::fallback("unnamed_threads", spec.name(), format!("{error:#}"));
+                false
+            }
+        }
     }
 
     /// Takes over a VM that was started outside of Rackferry.

@@ -28,6 +28,7 @@ use tokio::task::spawn_blocking;
 
 use crate::devices::{HostDevices, key};
 use crate::policy::{Breach, Policy, Unseen};
+use crate::preflight::Programs;
 use crate::storage::Storage;
 
 use super::libvirt::remove_unused;
@@ -67,6 +68,7 @@ pub(super) struct Inner {
     pub(super) config: ManagerConfig,
     pub(super) state: Arc<StateDir>,
     storage: Storage,
+    programs: Programs,
     /// Held for look-ups only, never while waiting.
     table: Mutex<HashMap<String, Entry>>,
     pub(super) changes: watch::Sender<u64>,
@@ -124,6 +126,7 @@ impl VmManager {
         let path = config.state_dir.clone();
         let state = blocking(move || StateDir::open(&path)).await?;
         let inner = Arc::new(Inner {
+            programs: Programs::new(config.qemu_uids),
             config,
             state: Arc::new(state),
             storage: Storage::default(),
@@ -221,6 +224,12 @@ impl VmManager {
     #[must_use]
     pub fn storage(&self) -> &Storage {
         &self.inner.storage
+    }
+
+    /// The QEMU programs of this host, and what they support.
+    #[must_use]
+    pub fn programs(&self) -> &Programs {
+        &self.inner.programs
     }
 
     /// Bytes still free for guests.
@@ -515,7 +524,9 @@ mod tests {
             let (config, state, storage) = (config.clone(), state.clone(), Storage::default());
             let strangers = Strangers::default();
             let libvirt = None;
-            let inner = Inner { config, state, storage, table, strangers, changes, libvirt };
+            let programs = Programs::new(config.qemu_uids);
+            let inner =
+                Inner { programs, config, state, storage, table, strangers, changes, libvirt };
             let start = std::sync::Barrier::new(specs.len());
             let reserve = |spec| {
                 start.wait();

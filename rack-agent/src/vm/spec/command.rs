@@ -22,6 +22,8 @@ pub struct Launch<'a> {
     pub incoming: bool,
     /// Confine QEMU by seccomp.
     pub sandbox: bool,
+    /// Ask QEMU to name its threads, so that an operator can tell the guest's from QEMU's own.
+    pub debug_threads: bool,
 }
 
 /// Sets of descriptors, as QEMU numbers them: its log, its serial port, its first disk.
@@ -48,8 +50,8 @@ impl VmSpec {
         for folder in &qemu.firmware {
             argv.option("-L", folder);
         }
-        // Threads with names: an operator on the host sees what is the guest's and what is QEMU's.
-        argv.option("-name", format!("{},debug-threads=on", self.name));
+        let threads = if launch.debug_threads { ",debug-threads=on" } else { "" };
+        argv.option("-name", format!("{}{threads}", self.name));
         argv.flags(&["-nodefaults", "-no-user-config", "-S", "-display", "none"]);
         if launch.sandbox {
             argv.option("-sandbox", SANDBOX);
@@ -78,7 +80,7 @@ impl VmSpec {
             argv.option("-cpu", self.cpu_model(cpu, launch.incoming));
         }
         argv.option("-chardev", format!("socket,id=rackferry-qmp,fd={}{ON}", open.qmp));
-        argv.option("-mon", "chardev=rackferry-qmp,mode=control");
+        argv.option("-qmp", "chardev:rackferry-qmp");
         self.push_serial(&mut argv, open);
         self.push_boot(&mut argv, open);
         self.push_devices(&mut argv, open);

@@ -70,6 +70,7 @@ fn command_with(spec: &VmSpec, descriptors: &Descriptors, incoming: bool, sandbo
         log: Path::new("/s,1/qemu.log"),
         incoming,
         sandbox,
+        debug_threads: true,
     };
     let argv = spec.to_command(&launch);
     argv.iter().map(|arg| arg.to_str().unwrap()).collect::<Vec<_>>().join(" ")
@@ -83,7 +84,7 @@ fn full_spec_becomes_a_command_line() {
         -add-fd fd=12,set=0,opaque=/s,,1/qemu.log \
         -object memory-backend-ram,id=pc.ram,size=268435456,prealloc=off \
         -machine pc-q35-7.2,accel=tcg,memory-backend=pc.ram -m size=262144k -smp 2 \
-        -chardev socket,id=rackferry-qmp,fd=10,server=on,wait=off -mon chardev=rackferry-qmp,mode=control \
+        -chardev socket,id=rackferry-qmp,fd=10,server=on,wait=off -qmp chardev:rackferry-qmp \
         -chardev socket,id=serial0,fd=13,server=on,wait=off -serial chardev:serial0 \
         -kernel /proc/self/fd/14 -initrd /proc/self/fd/15 -append console=ttyS0 \
         -add-fd fd=20,set=2,opaque=/images/a.img \
