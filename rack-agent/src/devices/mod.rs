@@ -104,12 +104,25 @@ fn in_kernel(device: &str) -> Option<PathBuf> {
     Some(Path::new(PCI).join(address(device)?))
 }
 
-/// The IOMMU group of a device, by its description or its [`key`]. Mediated devices are named by
-/// their folder.
+/// The kernel's folder of a device, by its description or its [`key`]. Mediated devices have no PCI
+/// address, and are named by their folder.
+fn folder(device: &str) -> Option<PathBuf> {
+    let named = device.split(',').find_map(|word| word.strip_prefix("sysfsdev="));
+    named.map(PathBuf::from).or_else(|| Some(Path::new(PCI).join(pci_address(&key(device))?)))
+}
+
 fn iommu_group(device: &str) -> Option<String> {
-    let folder = device.split(',').find_map(|word| word.strip_prefix("sysfsdev="));
-    let of_pci = || Some(Path::new(PCI).join(pci_address(&key(device))?));
-    linked(&folder.map(PathBuf::from).or_else(of_pci)?.join("iommu_group"))
+    linked(&folder(device)?.join("iommu_group"))
+}
+
+/// The kernel's driver that a device is bound to.
+pub fn driver(device: &str) -> Option<String> {
+    linked(&folder(device)?.join("driver"))
+}
+
+/// What the kernel, and QEMU in its messages, call a device.
+pub fn kernel_name(device: &str) -> Option<String> {
+    Some(folder(device)?.file_name()?.to_string_lossy().into_owned())
 }
 
 /// Tells whether a device can be given to a VM while others have those of `used`: only one process

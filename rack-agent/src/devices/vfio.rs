@@ -14,7 +14,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{cards, in_kernel, iommu_group};
+use super::{cards, folder, iommu_group};
 
 /// What QEMU locks beside guest memory, bytes.
 const LOCKED_BESIDE: u64 = 1 << 30;
@@ -73,6 +73,7 @@ pub fn lacks_rights(device: &str, memory_bytes: u64, has_uid: bool) -> Option<(S
 /// Lets a QEMU use a device. Does nothing for devices other than those of PCI.
 pub async fn lend(device: &str, user: &User<'_>) -> io::Result<()> {
     let Some(node) = node(device) else { return Ok(()) };
+    known_by(device, user.mac, user.vlan).await?;
     if let Some(uid) = user.uid {
         chown(&node, Some(uid), None)?;
     }
@@ -82,7 +83,7 @@ pub async fn lend(device: &str, user: &User<'_>) -> io::Result<()> {
         let [current, maximum] = [current, maximum].map(|now| now.map(|now| now.max(most)));
         prlimit(Some(pid), Resource::Memlock, Rlimit { current, maximum })?;
     }
-    known_by(device, user.mac, user.vlan).await
+    Ok(())
 }
 
 /// Takes a device back from a QEMU that uses it no more: its uid may become another one's. An
@@ -99,7 +100,7 @@ pub async fn take_back(device: &str, had_mac: bool, had_vlan: bool) {
 
 /// The network device of a virtual function's card, and the function's number there.
 fn function(device: &str) -> Option<(String, usize)> {
-    let path = in_kernel(device)?;
+    let path = folder(device)?;
     let card = path.join("physfn");
     let name = cards::uplink(&card)?;
     let own = fs::canonicalize(&path).ok()?;
@@ -131,4 +132,28 @@ async fn known_by(device: &str, mac: Option<&str>, vlan: Option<u16>) -> io::Res
         return Ok(());
     }
     Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn a_function_that_is_named_by_its_folder_has_its_group_and_its_uplink() {
+        let root = tempfile::tempdir().unwrap();
+        let (card, own) = (root.path().join("card"), root.path().join("function"));
+        for (name, port) in [("eth0", "pf0vf0"), ("eth1", "p0")] {
+            fs::create_dir_all(card.join("net").join(name)).unwrap();
+            fs::write(card.join("net").join(name).join("phys_port_name"), port).unwrap();
+        }
+        fs::create_dir(&own).unwrap();
+        symlink(&own, card.join("virtfn1")).unwrap();
+        symlink(&card, own.join("physfn")).unwrap();
+        symlink("../41", own.join("iommu_group")).unwrap();
+        let device = format!("vfio-pci,sysfsdev={}", own.display());
+        assert_eq!(node(&device), Some("/dev/vfio/41".into()));
+        assert_eq!(function(&device), Some(("eth1".to_owned(), 1)));
+    }
 }

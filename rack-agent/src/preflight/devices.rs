@@ -7,7 +7,7 @@ use rackferry_proto::v1::{self, FindingCode};
 use super::{blocks, warns};
 use crate::agent::Agent;
 use crate::devices::cards::model_and_firmware;
-use crate::devices::vfio;
+use crate::devices::{HostDevices, driver, kernel_name, vfio};
 use crate::group;
 use crate::vm::{Detach, QemuUids, Vm, VmSpec};
 
@@ -63,22 +63,33 @@ pub fn detached(vm: &Vm) -> Vec<String> {
     all.filter(|(_, wanted)| !wanted.migrates).map(|(device, _)| device).collect()
 }
 
-/// Model and firmware of the devices that migrate with a VM, by kind.
+/// The key of a kind's driver among [`models`]. Earlier agents compare models as text, and pass over
+/// a kind that they do not have.
+fn driver_key(kind: &str) -> String {
+    format!("driver of {kind}")
+}
+
+/// Model, firmware and driver of the devices that migrate with a VM, by kind.
 pub async fn models(vm: &Vm) -> HashMap<String, String> {
     let mut models = HashMap::new();
     for (device, wanted) in vm.status().devices.iter().zip(vm.spec().devices()) {
         if wanted.migrates {
-            models.insert(wanted.kind.get_ref().clone(), model_and_firmware(device).await);
+            let kind = wanted.kind.get_ref();
+            models.insert(kind.clone(), model_and_firmware(device).await);
+            models.extend(driver(device).map(|driver| (driver_key(kind), driver)));
         }
     }
     models
 }
 
 /// Whether each device that the VM may get here can load the state of one with these models.
-pub async fn differ(agent: &Agent, models: &HashMap<String, String>) -> Vec<v1::Finding> {
+pub async fn differ(devices: &HostDevices, models: &HashMap<String, String>) -> Vec<v1::Finding> {
     let mut findings = Vec::new();
     for (kind, theirs) in models {
-        for device in agent.vms().devices().of_kind(kind) {
+        if let Some(theirs) = models.get(&driver_key(kind)) {
+            findings.extend(devices.usable(kind).filter_map(|one| other_driver(kind, one, theirs)));
+        }
+        for device in devices.of_kind(kind) {
             let ours = model_and_firmware(device).await;
             if ours != *theirs {
                 let cause = format!("its {kind} migrates, and is {theirs}; this host has {ours}");
@@ -91,14 +102,22 @@ pub async fn differ(agent: &Agent, models: &HashMap<String, String>) -> Vec<v1::
     findings
 }
 
+/// Only a variant driver, such as `mlx5_vfio_pci`, loads the state of a device. Plain `vfio-pci`
+/// never does; another variant may be the same one under a new name.
+fn other_driver(kind: &str, device: &str, theirs: &str) -> Option<v1::Finding> {
+    let (ours, name) = (driver(device).filter(|ours| ours != theirs)?, kernel_name(device)?);
+    let cause = format!("its {kind} migrates with the driver {theirs}; {name} here has {ours}");
+    let fix = format!("bind it to the same driver: driverctl set-override {name} {theirs}");
+    let finding = if ours == "vfio-pci" { blocks } else { warns };
+    Some(finding(FindingCode::Device, cause, fix))
+}
+
 /// Whether QEMU's reason not to migrate is one of these devices: they are detached before.
 pub fn is_about(reason: &str, given: &[String]) -> bool {
     given.iter().any(|device| {
-        let mut words = device.split(',');
-        let driver = words.next().map(|driver| format!("/{driver}"));
-        let names = words.filter_map(|word| word.strip_prefix("host="));
+        let driver = device.split(',').next().map(|driver| format!("/{driver}"));
         driver.is_some_and(|driver| reason.ends_with(&driver))
-            || names.into_iter().any(|name| reason.contains(name))
+            || kernel_name(device).is_some_and(|name| reason.contains(&name))
     })
 }
 
@@ -135,6 +154,8 @@ mod tests {
         assert!(is_about("non-migratable device: 0000:00:02.0:00.0/nvme", &given));
         assert!(!is_about("0000:66:00.0: VFIO migration is not supported in kernel", &given));
         assert!(!is_about("Migration is disabled when using feature 'blob' in virtio-gpu", &given));
+        let mediated = ["vfio-pci,sysfsdev=/sys/bus/mdev/devices/4b20d080".to_owned()];
+        assert!(is_about("4b20d080: VFIO migration is not supported in kernel", &mediated));
     }
 
     #[test]
@@ -148,5 +169,26 @@ mod tests {
         assert_eq!(found("detach = 'off'"), [v1::Severity::Warns]);
         assert_eq!(found("detach = 'running'"), []);
         assert_eq!(found("migrates = true"), []);
+    }
+
+    #[tokio::test]
+    async fn a_device_that_migrates_needs_its_variant_driver() {
+        for (ours, expected) in [
+            ("mlx5_vfio_pci", None),
+            ("vfio-pci", Some(v1::Severity::Blocks)),
+            ("other_vfio_pci", Some(v1::Severity::Warns)),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            std::os::unix::fs::symlink(ours, folder.path().join("driver")).unwrap();
+            let device = format!("vfio-pci,sysfsdev={}", folder.path().display());
+            let devices = toml::from_str(&format!("lan = ['{device}']")).unwrap();
+            let mut models = HashMap::from([("lan".to_owned(), model_and_firmware(&device).await)]);
+            assert_eq!(differ(&devices, &models).await, [], "an earlier source names no driver");
+            models.insert(driver_key("lan"), "mlx5_vfio_pci".to_owned());
+            assert_eq!(
+                differ(&devices, &models).await.first().map(v1::Finding::severity),
+                expected
+            );
+        }
     }
 }

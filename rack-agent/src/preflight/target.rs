@@ -31,7 +31,7 @@ pub async fn findings(agent: &Agent, order: &v1::CheckTarget) -> Vec<v1::Finding
     };
     let mut findings = Vec::from_iter(name_taken(agent, spec.name()).await);
     findings.extend(place(agent, &spec));
-    findings.extend(devices::differ(agent, &order.device_models).await);
+    findings.extend(devices::differ(agent.vms().devices(), &order.device_models).await);
     findings.extend(room::finding(&agent.config().state_dir));
     findings.extend(hook::finding(agent));
     findings.extend(domain::findings(&spec).await);

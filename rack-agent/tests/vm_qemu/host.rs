@@ -117,6 +117,11 @@ impl Host {
         self.config.policy = policy;
     }
 
+    /// From the next opening on.
+    pub fn set_devices(&mut self, settings: &str) {
+        self.config.devices = toml::from_str(settings).unwrap();
+    }
+
     pub fn kill_9(&self, pid: u32) {
         self.signal(pid, Signal::KILL);
     }

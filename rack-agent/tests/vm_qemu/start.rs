@@ -26,3 +26,17 @@ async fn a_qemu_gets_no_option_that_its_version_has_dropped() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_function_whose_vlan_cannot_be_set_is_not_attached() {
+    let Some((_, qemu)) = qemus().into_iter().next() else { return };
+    let function = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("../made-up", function.path().join("iommu_group")).unwrap();
+    let mut host = Host::open(&qemu, 64 << 20).await;
+    host.close().await;
+    host.set_devices(&format!("lan = ['vfio-pci,sysfsdev={}']", function.path().display()));
+    host.reopen().await;
+    let refused = host.vms.start(spec("web", "[[device]]\nkind = 'lan'\nvlan = 7"), 1).await;
+    let why = rackferry_text::causes(&refused.unwrap_err());
+    assert!(why.contains("cannot set up vfio-pci") && why.contains("vlan"), "{why}");
+}

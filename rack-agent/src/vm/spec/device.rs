@@ -2,7 +2,7 @@ use rackferry_model::control::Devices;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
-use super::{Fields, Place, SpecError, VmSpec};
+use super::{Fields, Place, SpecError, VmSpec, machine_type};
 use crate::arguments::option_name;
 
 /// Most devices of the host that a VM can have.
@@ -81,13 +81,25 @@ pub(super) fn check(at: &Place<'_>, fields: &Fields) -> Result<(), SpecError> {
     }
 }
 
-/// Whether a machine type, such as `q35` or `pc-q35-10.0`, removes devices that were unplugged with
-/// its next reset.
+/// Whether a machine type removes devices that were unplugged with its next reset, as `q35` does
+/// from QEMU 6.1 on. Distributions name versions in their own ways, and only those that are known
+/// to be older are refused.
 fn unplugs(machine: &str) -> bool {
-    let name = machine.split(',').next().unwrap_or_default();
-    let Some(version) = name.strip_prefix("pc-q35-") else { return name == "q35" };
-    let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
-    (numbers.next(), numbers.next()) >= (Some(6), Some(1))
+    const OLD_UBUNTU: [&str; 12] = [
+        "xenial", "yakkety", "zesty", "artful", "bionic", "cosmic", "disco", "eoan", "focal",
+        "groovy", "hirsute", "impish",
+    ];
+    let name = machine_type(machine);
+    let Some(version) = name.strip_prefix("pc-q35-") else {
+        return matches!(name, "q35" | "ubuntu-q35");
+    };
+    let (version, first) =
+        version.strip_prefix("rhel").map_or((version, (6, 1)), |rhel| (rhel, (8, 6)));
+    let mut numbers = version.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+    match numbers.next() {
+        Some(major) => (major, numbers.next().unwrap_or(0)) >= first,
+        None => !OLD_UBUNTU.iter().any(|old| version.starts_with(old)),
+    }
 }
 
 /// A hardware address of one card, not of a group.
@@ -170,5 +182,21 @@ mod tests {
         {
             assert!(device(wrong).is_some(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn machine_types_of_distributions_take_devices_and_are_saved() {
+        let text = "name = 'a'\nmemory = '2MiB'\n[[device]]\nkind = 'gpu'";
+        let saved =
+            |version| VmSpec::parse(text).unwrap().with_machine(&format!("pc-q35-{version}"));
+        for new in ["rhel9.4.0", "rhel10.0.0", "rhel8.6.0", "noble", "jammy-hpb", "6.1+pve0"] {
+            assert_eq!(saved(new).unwrap().machine(), format!("pc-q35-{new}"));
+        }
+        for old in ["rhel7.6.0", "rhel8.4.0", "focal", "focal-hpb", "6.0+pve0"] {
+            saved(old).unwrap_err();
+        }
+        let started = saved("9.2+pve1,hpet=off").unwrap().with_machine("pc-q35-9.2").unwrap();
+        assert_eq!(started.machine(), "pc-q35-9.2+pve1,hpet=off");
+        assert_eq!(started.needs().machine, "pc-q35-9.2");
     }
 }

@@ -301,10 +301,8 @@ impl VmSpec {
     /// The same spec with the machine type QEMU really made, e.g. `pc-q35-7.2` for `q35`, and its
     /// options: another version of QEMU would take the short name for another machine.
     pub fn with_machine(&self, machine: &str) -> Result<Self, SpecError> {
-        let machine = match self.fields.machine.split_once(',') {
-            Some((_, options)) => format!("{machine},{options}"),
-            None => machine.to_owned(),
-        };
+        let rest = &self.fields.machine[machine_type(&self.fields.machine).len()..];
+        let machine = format!("{machine}{rest}");
         let mut fields = Fields { machine, ..self.fields.clone() };
         for size in [Some(&mut fields.memory), fields.hugepages.as_mut()].into_iter().flatten() {
             *size.get_mut() = for_every_agent(size.get_ref());
@@ -442,6 +440,11 @@ impl Place<'_> {
             advice: advice.into(),
         }
     }
+}
+
+/// A machine type as QEMU lists it: without options, and without Proxmox's revision (`+pve0`).
+fn machine_type(machine: &str) -> &str {
+    machine.split([',', '+']).next().unwrap_or_default()
 }
 
 /// A domain has the name that its operator has given it, also with capitals.

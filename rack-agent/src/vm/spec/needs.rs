@@ -1,6 +1,6 @@
 use std::path::{Path, PathBuf};
 
-use super::{Disk, DiskFormat, Qemu, VmSpec};
+use super::{Disk, DiskFormat, Qemu, VmSpec, machine_type};
 use crate::arguments::option_name;
 
 /// What a host must have for a spec, beside memory.
@@ -47,7 +47,7 @@ impl VmSpec {
             wanted.map(|disk| disk.path.as_path()).collect()
         };
         Needs {
-            machine: fields.machine.split(',').next().unwrap_or_default(),
+            machine: machine_type(&fields.machine),
             qemu: fields.qemu.as_ref(),
             cpu: fields.cpu.as_deref(),
             accel: &fields.accel,
