@@ -27,7 +27,7 @@ use crate::expelled::ExpelledList;
 use crate::group::Ports;
 use crate::hooks::Hooks;
 use crate::memories::Memories;
-use crate::preflight::{Model, Models, Properties, Reach};
+use crate::preflight::{DownAtSource, Model, Models, Properties, Reach};
 use crate::rdma::Rdma;
 use crate::storage::Storage;
 use crate::vm::libvirt::identity;
@@ -89,6 +89,7 @@ struct Inner {
     /// Coordinators as a leader has named them.
     coordinators: Mutex<Vec<String>>,
     models: Models,
+    down_taps: DownAtSource,
     reach: Reach,
 }
 
@@ -111,6 +112,7 @@ impl Agent {
         let inner = Inner {
             models: Models::new(config.qemu_uids),
             reach: Reach::default(),
+            down_taps: DownAtSource::default(),
             admission: Admission::new(config.admission),
             expelled,
             hooks: Hooks::open(config.hooks.as_ref(), &config.state_dir),
@@ -154,6 +156,10 @@ impl Agent {
     pub async fn cpu_properties(&self, needs: &Needs<'_>) -> anyhow::Result<Arc<Properties>> {
         let model = Model::of(needs, &self.config().qemu);
         self.inner.models.get(self.storage(), &model).await
+    }
+
+    pub(crate) fn down_taps(&self) -> &DownAtSource {
+        &self.inner.down_taps
     }
 
     /// Which other agents this one reaches.

@@ -71,6 +71,8 @@ pub enum Order {
 pub enum Answer {
     /// The agent has carried the order out.
     Done,
+    /// The same, with a warning for the operator.
+    Warning(String),
     /// Name and state of each VM.
     Vms(Vec<(String, String)>),
     /// The reason for which the agent has not carried the order out.
@@ -125,7 +127,7 @@ async fn serve(agent: Agent, stream: UnixStream) -> std::io::Result<()> {
         Ok(order) => obey(&agent, order).await.unwrap_or_else(Answer::Error),
         Err(error) => Answer::Error(format!("not a valid command: {error}")),
     };
-    if matches!(answer, Answer::Done) {
+    if matches!(answer, Answer::Done | Answer::Warning(_)) {
         // The next command of a script may go to the coordinator, and rely on this one.
         let _ = timeout(REPORT_LIMIT, agent.reported()).await;
     }
@@ -144,9 +146,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
                     "{name} is a domain of libvirt: start it with virsh start {name}"
                 ));
             }
-            if !force {
-                owner::check(agent, &name).await?;
-            }
+            let warning = if force { None } else { owner::check(agent, &name).await? };
             agent.make_room(spec.memory_bytes());
             let started = agent.vms().start(spec, 0).await;
             if started.is_err() && !force {
@@ -154,7 +154,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
             }
             started.map_err(|error| causes(&error))?;
             info!(vm = name, "started");
-            Ok(Answer::Done)
+            Ok(warning.map_or(Answer::Done, Answer::Warning))
         }
         Order::List => {
             let state = |vm: &VmSummary| match vm.standing.destroyed {

@@ -28,6 +28,7 @@ pub async fn give(config: &Config, command: VmCommand) -> Result<()> {
     };
     match local::ask(&config.state_dir, &order).await? {
         Answer::Done => {}
+        Answer::Warning(text) => print::note(format_args!("rackferry-agent: warning: {text}")),
         Answer::Vms(vms) => {
             let _ = vms.iter().all(|(name, state)| print::line(format_args!("{name}\t{state}")));
         }

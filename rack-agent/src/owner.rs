@@ -6,60 +6,64 @@ use std::time::Duration;
 use rackferry_proto::leader_of;
 use rackferry_proto::v1::agent_service_client::AgentServiceClient;
 use rackferry_proto::v1::{GetVmOwnerRequest, GetVmOwnerResponse};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
-use tracing::warn;
 
 use crate::agent::Agent;
 use crate::control::channel;
 use crate::coordinators::Coordinators;
+use crate::metrics;
 
 /// An election, and a coordinator that is away, take no longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// An agent reports a change within this.
 const REPORTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Checks that no other host owns a VM.
-pub async fn check(agent: &Agent, vm: &str) -> Result<(), String> {
+/// Checks that no other host owns a VM. Gives a warning if no coordinator can tell: after a power
+/// failure VMs must start before the coordinators do, which may be VMs themselves.
+pub async fn check(agent: &Agent, vm: &str) -> Result<Option<String>, String> {
+    const FORCE: &str = "If you are certain that it runs nowhere else, start it with --force";
     let mut last = Status::deadline_exceeded("no answer");
-    let asking = async {
-        let answer = ask(agent, vm, false, &mut last).await;
-        if !owned_elsewhere(answer.as_ref()) {
-            return answer;
-        }
+    let deadline = Instant::now() + ANSWER_WITHIN;
+    let mut answer = timeout_at(deadline, ask(agent, vm, false, &mut last)).await;
+    if matches!(&answer, Ok(Some(owner)) if !owner.host.is_empty()) {
         // A VM that was ended a moment ago is on record until its host has reported that.
         sleep(REPORTED_WITHIN).await;
-        ask(agent, vm, false, &mut last).await
-    };
-    match timeout(ANSWER_WITHIN, asking).await {
-        Ok(Some(GetVmOwnerResponse { host, advice })) if !host.is_empty() => Err(format!(
-            "VM {vm} belongs to {host}, and a second copy would write to the same disks: {advice}. If you are certain \
-             that it runs nowhere else, start it with --force"
-        )),
-        Ok(Some(_)) => Ok(()),
-        Ok(None) => {
-            warn!(
-                vm,
-                "the coordinator's version cannot tell whether another host owns the VM: update the coordinator"
-            );
-            Ok(())
-        }
-        Err(_) => Err(format!(
-            "no coordinator can tell whether another host owns VM {vm} ({}). If you are certain that it runs nowhere \
-             else, start it with --force",
-            last.message()
-        )),
+        answer = timeout_at(deadline, ask(agent, vm, false, &mut last)).await.or(answer);
     }
+    let why = last.message();
+    let warning = match answer {
+        Ok(Some(GetVmOwnerResponse { host, advice })) if !host.is_empty() => {
+            agent.vms().note_elsewhere(vm).await;
+            return Err(format!(
+                "VM {vm} belongs to {host}, and a second copy would write to the same disks: \
+                 {advice}. {FORCE}"
+            ));
+        }
+        Ok(Some(_)) => return Ok(None),
+        Ok(None) => format!(
+            "the coordinator's version cannot tell whether another host owns VM {vm}: update the \
+             coordinator"
+        ),
+        Err(_) if agent.vms().is_elsewhere(vm) => {
+            return Err(format!(
+                "VM {vm} has left this host or was last known on another, and no coordinator can \
+                 tell where it is now ({why}). {FORCE}"
+            ));
+        }
+        Err(_) => format!(
+            "no coordinator can tell whether another host owns VM {vm} ({why}): make sure that it \
+             runs nowhere else"
+        ),
+    };
+    metrics::fallback("owner_not_checked", vm, &warning);
+    Ok(Some(warning))
 }
 
 /// Says that a start which was checked has failed, so that other hosts may start the VM at once.
 pub async fn start_failed(agent: &Agent, vm: &str) {
     let mut last = Status::deadline_exceeded("no answer");
     let _ = timeout(REPORTED_WITHIN, ask(agent, vm, true, &mut last)).await;
-}
-
-fn owned_elsewhere(answer: Option<&GetVmOwnerResponse>) -> bool {
-    answer.is_some_and(|answer| !answer.host.is_empty())
 }
 
 /// Asks the coordinator that leads until it answers; none if it is of an earlier version. `last` is

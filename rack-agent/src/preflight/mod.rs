@@ -31,6 +31,7 @@ pub use cpu::{Model, Models, Properties};
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks};
 pub use domain::shared_tpm;
 pub use host::Programs;
+pub use network::DownAtSource;
 pub use reach::Reach;
 pub(crate) use same::{Place, place};
 pub use target::{blockers, cpu_lacks, refusals};

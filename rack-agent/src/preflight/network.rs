@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use dashmap::DashMap;
 use futures::future::join_all;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 use serde::Deserialize;
@@ -23,6 +24,26 @@ const OPEN_VSWITCH: &str = "ovs-system";
 const ANSWER: Duration = Duration::from_secs(2);
 /// How a site says that it connects taps itself.
 const ALLOW: &str = "or, if taps are connected only after VMs have arrived, set allow_unconnected_taps in this host's agent.toml";
+
+/// Taps that were down at their source in the last check, by VM. The order to prepare for a VM does
+/// not name them, and must not refuse what the check has allowed.
+#[derive(Debug, Default)]
+pub struct DownAtSource(DashMap<String, Vec<v1::TapLink>>);
+
+impl DownAtSource {
+    pub(super) fn note(&self, vm: &str, there: &[v1::TapLink]) {
+        let down: Vec<_> = there.iter().filter(|link| !link.up).cloned().collect();
+        if down.is_empty() {
+            self.0.remove(vm);
+        } else {
+            self.0.insert(vm.to_owned(), down);
+        }
+    }
+
+    pub(super) fn of(&self, vm: &str) -> Vec<v1::TapLink> {
+        self.0.get(vm).map(|down| down.clone()).unwrap_or_default()
+    }
+}
 
 /// How each of these devices is connected on this host; those that are not here are left out.
 pub async fn links(taps: &[&str]) -> Vec<v1::TapLink> {
@@ -56,7 +77,12 @@ fn unconnected(
     if !here.up {
         let (device, name) =
             if here.bridge_down { ("bridge", bridge) } else { ("tap device", tap) };
-        return network(format!("{device} {name} is down"), format!("ip link set {name} up"));
+        let (cause, fix) = (format!("{device} {name} is down"), format!("ip link set {name} up"));
+        if there.is_some_and(|there| !there.up) {
+            let cause = format!("{cause}; on the VM's host {tap} has no link either");
+            return Some(warns(FindingCode::Network, cause, fix));
+        }
+        return network(cause, fix);
     }
     let there = there?;
     if bridge.is_empty() && !there.bridge.is_empty() {
@@ -323,5 +349,16 @@ mod tests {
         assert_eq!((port("[]", "[]"), port("10", "[]")), ("all".into(), "10 untagged".into()));
         assert_eq!(port("[]", "[20, 30]"), "20, 30");
         assert_eq!(ovs(""), None);
+    }
+
+    #[test]
+    fn a_tap_that_is_down_on_both_hosts_only_warns_in_the_check_and_after_it() {
+        let down = [v1::TapLink { up: false, ..at("br0") }];
+        let known = DownAtSource::default();
+        for (there, severity) in [(&down, Severity::Warns), (&[at("br0")], Severity::Blocks)] {
+            assert_eq!(findings(&down, there, false)[0].severity(), severity);
+            known.note("web", there);
+            assert_eq!(findings(&down, &known.of("web"), false)[0].severity(), severity);
+        }
     }
 }

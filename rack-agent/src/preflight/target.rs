@@ -29,6 +29,7 @@ pub async fn findings(agent: &Agent, order: &v1::CheckTarget) -> Vec<v1::Finding
             return vec![blocks(FindingCode::Spec, error.to_string(), fix)];
         }
     };
+    agent.down_taps().note(spec.name(), &order.taps);
     let mut findings = Vec::from_iter(name_taken(agent, spec.name()).await);
     findings.extend(place(agent, &spec));
     findings.extend(devices::differ(agent.vms().devices(), &order.device_models).await);
@@ -203,7 +204,7 @@ pub async fn blockers(agent: &Agent, spec: &VmSpec) -> Vec<v1::Finding> {
     }
     let mut blockers = parts(agent, spec).await.missing;
     // How its taps are connected where it comes from only a check knows.
-    blockers.extend(networks(agent, &spec.needs(), &[]).await);
+    blockers.extend(networks(agent, &spec.needs(), &agent.down_taps().of(spec.name())).await);
     if spec.is_domain() {
         // Its hook is called later.
         blockers = hook::can_mend(agent, blockers);

@@ -10,6 +10,7 @@ mod foreign;
 mod hooks;
 mod hung;
 mod local;
+mod offline;
 mod played;
 #[path = "../qemus/mod.rs"]
 mod qemus;

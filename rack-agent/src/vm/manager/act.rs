@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use rackferry_agent_core::{Act, Step, Writing, definition};
+use rackferry_agent_core::{Act, Step, What, Writing, definition};
 use rackferry_text::causes;
 use tracing::warn;
 
@@ -35,11 +35,19 @@ impl Inner {
             Taken::Left(left) => super::left::facts(left),
         };
         let steps = act.verdict(&facts).map_err(VmError::Refused)?;
+        let is_owned = steps.iter().any(|step| matches!(step, Step::Write(Writing::Owned(_))));
+        if matches!(act.what, What::Release | What::Discard) {
+            // Before its folder goes, so that a crash leaves one of the two.
+            self.set_elsewhere(&name, true).await;
+        }
         for step in steps {
             match &taken {
                 Taken::Vm(vm) => self.step(vm, step).await?,
                 Taken::Left(left) => self.step_of_left(left, step).await?,
             }
+        }
+        if is_owned {
+            self.set_elsewhere(&name, false).await;
         }
         self.restore_definition(&name).await;
         Ok(true)

@@ -8,6 +8,7 @@ mod detach;
 mod devices;
 mod disks;
 mod domain;
+mod elsewhere;
 mod end;
 mod left;
 mod replace;
@@ -156,7 +157,12 @@ impl VmManager {
             powered_off: false,
             devices: Vec::new(),
         };
-        self.detached(async move |inner| inner.add(spec, status).await).await
+        self.detached(async move |inner| {
+            let vm = inner.add(spec, status).await?;
+            inner.set_elsewhere(vm.name(), false).await;
+            Ok(vm)
+        })
+        .await
     }
 
     /// Makes everything ready for a VM to arrive: memory, and a QEMU that listens at
@@ -311,6 +317,10 @@ impl VmManager {
             }
             if let Taken::Vm(vm) = &taken {
                 inner.end_process(vm, end::Ending::Killed).await?;
+            }
+            if !facts.standing.destroyed {
+                // The coordinator has freed it for other hosts.
+                inner.set_elsewhere(&name, true).await;
             }
             inner.remove(&name).await
         })

@@ -1,0 +1,57 @@
+//! VMs that this host knows to belong elsewhere: an empty file for each, `elsewhere/NAME` in the
+//! state directory. While no coordinator answers, nothing else keeps a boot script from starting a
+//! second copy of a VM that has left.
+
+use std::fs;
+use std::path::PathBuf;
+
+use rackferry_text::causes;
+
+use super::{Inner, VmManager, blocking};
+use crate::metrics;
+use crate::vm::state_dir::{at, sync_dir, write_durably};
+
+const FOLDER: &str = "elsewhere";
+
+impl VmManager {
+    /// Whether the last that this host has learned of a VM is that it does not belong here. Also
+    /// true if that cannot be read.
+    #[must_use]
+    pub fn is_elsewhere(&self, name: &str) -> bool {
+        self.inner.elsewhere().join(name).try_exists().unwrap_or(true)
+    }
+
+    /// Notes that the coordinator has named another owner.
+    pub async fn note_elsewhere(&self, name: &str) {
+        self.inner.set_elsewhere(name, true).await;
+    }
+}
+
+impl Inner {
+    fn elsewhere(&self) -> PathBuf {
+        self.config.state_dir.join(FOLDER)
+    }
+
+    /// A failure is only reported: a full disk must not keep a migration from ending.
+    pub(super) async fn set_elsewhere(&self, name: &str, is_elsewhere: bool) {
+        let (state, folder, file) =
+            (self.config.state_dir.clone(), self.elsewhere(), name.to_owned());
+        let write = move || {
+            let path = folder.join(&file);
+            if path.try_exists().map_err(at(&path))? == is_elsewhere {
+                return Ok(());
+            }
+            if is_elsewhere {
+                fs::create_dir_all(&folder).map_err(at(&folder))?;
+                write_durably(&folder, &file, &[])?;
+                sync_dir(&state)
+            } else {
+                fs::remove_file(&path).map_err(at(&path))?;
+                sync_dir(&folder)
+            }
+        };
+        if let Err(error) = blocking(write).await {
+            metrics::fallback("owner_not_noted", name, causes(&error));
+        }
+    }
+}
