@@ -6,6 +6,7 @@ use std::path::Path;
 use rackferry_agent_core::Side;
 use rackferry_hook::Call;
 use rustix::process::{Pid, Signal, kill_process_group};
+use tracing::warn;
 
 use super::{Note, When};
 use crate::vm::{ProcessId, QemuProcess, VmError};
@@ -27,7 +28,8 @@ pub(super) async fn call(
         Side::Source => "leave",
         Side::Target => "arrive",
     };
-    let arguments = [note.vm.as_str(), operation, when.as_str(), &note.other];
+    let (vm, other) = (operand(&note.vm), operand(&note.other));
+    let arguments = [&vm, operation, when.as_str(), &other];
     let migration = ("RACKFERRY_MIGRATION", note.migration.migration.to_string());
     let mut call = Call::start(program, &arguments, Some(migration), note.description.as_bytes())?;
     // Without it only the program of an agent that is killed now would go on.
@@ -35,6 +37,16 @@ pub(super) async fn call(
     let ended = call.end().await?;
     let _ = fs::remove_file(running);
     ended.said().map(drop)
+}
+
+/// A name as no program takes it for an option. `--` would shift the arguments of existing hooks. A
+/// dash alone stands for a host that is not known.
+fn operand(name: &str) -> String {
+    if name.starts_with('-') && name != "-" {
+        warn!(name, "the hook gets this name with ./ before it, as it looks like an option");
+        return format!("./{name}");
+    }
+    name.to_owned()
 }
 
 /// Ends the program, with what it has started, if an earlier agent has called it, or a caller that
@@ -68,10 +80,14 @@ mod tests {
     use super::*;
 
     async fn called_in(folder: &Path, script: &str) -> Result<(), String> {
+        called_for(["web", "r12-h01"], folder, script).await
+    }
+
+    async fn called_for(names: [&str; 2], folder: &Path, script: &str) -> Result<(), String> {
         let program = folder.join("hook");
         write_script(&program, script);
         let migration = Mark { migration: MigrationId(7), generation: 3, side: Side::Target };
-        let (vm, other) = ("web".to_owned(), "r12-h01".to_owned());
+        let [vm, other] = names.map(str::to_owned);
         let note = Note { vm, migration, other, description: "<domain/>".to_owned() };
         call(&program, &note, When::Begin, &folder.join("running")).await
     }
@@ -104,5 +120,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let read = r#"[ "$(cat)" = "<domain/>" ]"#;
         called_in(folder.path(), &format!("{check} && {read}")).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn no_name_becomes_an_option() {
+        let folder = tempfile::tempdir().unwrap();
+        for (host, given) in [("--help", "./--help"), ("-", "-")] {
+            let check = format!(r#"! getopts rf option && [ "$1 $4" = "./-rf {given}" ]"#);
+            called_for(["-rf", host], folder.path(), &check).await.unwrap();
+        }
     }
 }

@@ -1,6 +1,6 @@
 use std::path::{Path, PathBuf};
 
-use super::FILE;
+use super::{FILE, paths};
 use crate::arguments;
 
 /// Something of a spec that the host's policy does not allow.
@@ -18,6 +18,14 @@ pub enum Breach {
         /// The field of the spec.
         what: &'static str,
         path: PathBuf,
+    },
+    /// A path in one of the folders that a symbolic link leads out of.
+    #[error("this host's policy does not allow {what} = {}: {}", path.display(), leads(target.as_deref()))]
+    Link {
+        what: &'static str,
+        path: PathBuf,
+        /// None if it cannot be followed to its end.
+        target: Option<PathBuf>,
     },
     /// A tap device that is not on the list: it may lead into another network.
     #[error("this host's policy does not allow the tap device {tap}")]
@@ -49,7 +57,28 @@ pub enum Breach {
     Line(#[from] arguments::Unread),
 }
 
+fn leads(target: Option<&Path>) -> String {
+    match target {
+        Some(target) => format!("a symbolic link leads from there to {}", target.display()),
+        None => "it has a broken symbolic link, or a folder that cannot be entered".to_owned(),
+    }
+}
+
 impl Breach {
+    /// Why a path is not [`paths::inside`] the folders. Asks `real` for no further path.
+    pub(super) fn outside(
+        what: &'static str,
+        path: &Path,
+        folders: &[PathBuf],
+        real: impl Fn(&Path) -> Option<PathBuf>,
+    ) -> Self {
+        if paths::is_straight(path) && folders.iter().any(|folder| path.starts_with(folder)) {
+            Self::Link { what, path: path.to_owned(), target: real(path) }
+        } else {
+            Self::path(what, path)
+        }
+    }
+
     pub(super) fn path(what: &'static str, path: &Path) -> Self {
         Self::Path { what, path: path.to_owned() }
     }
@@ -67,7 +96,7 @@ impl Breach {
             ["disk.path", "boot.kernel", "boot.initrd", "uefi.code", "uefi.vars", "serial"];
         match self {
             Self::Tap { .. } => false,
-            Self::Path { what, .. } => !OPENED.contains(what),
+            Self::Path { what, .. } | Self::Link { what, .. } => !OPENED.contains(what),
             _ => true,
         }
     }
@@ -86,6 +115,11 @@ impl Breach {
             Self::Path { .. } => "paths",
             Self::Tap { .. } => "taps",
             Self::Kind { .. } => "extra_args",
+            Self::Link { .. } => {
+                return "if the VM needs it, name the file by its real path, and have that in \
+                        paths in this host's policy.toml; otherwise find out who made the link"
+                    .to_owned();
+            }
             Self::Domain => {
                 return "if no host of the site may be in foreign hands, add domains = true to this host's policy.toml \
                         (beside agent.toml) and restart the agent"

@@ -37,6 +37,10 @@ impl Judge<'_> {
         paths::inside(folders, path, self.real).is_some()
     }
 
+    fn outside(&self, what: &'static str, path: &Path) -> Breach {
+        Breach::outside(what, path, &self.policy.paths, self.real)
+    }
+
     /// Everything of a spec that the policy does not let it have; `own` is the agent's QEMU.
     pub fn breaches(&self, spec: &VmSpec, own: &Qemu) -> Vec<Breach> {
         let claims = spec.claims();
@@ -89,7 +93,7 @@ impl Judge<'_> {
         let allowed = own.firmware.iter().any(|one| one == folder)
             || self.is_distributed(folder)
             || self.inside(&self.policy.paths, folder);
-        (!allowed).then(|| Breach::path("qemu.firmware", folder))
+        (!allowed).then(|| self.outside("qemu.firmware", folder))
     }
 
     fn file(&self, what: &'static str, path: &Path) -> Option<Breach> {
@@ -97,14 +101,17 @@ impl Judge<'_> {
         let several = what == "boot.initrd" && path.as_os_str().as_encoded_bytes().contains(&b',');
         let allowed = self.inside(&self.policy.paths, path)
             || (what == "uefi.code" && self.is_distributed(path));
-        (several || !allowed).then(|| Breach::path(what, path))
+        if several {
+            return Some(Breach::path(what, path));
+        }
+        (!allowed).then(|| self.outside(what, path))
     }
 
     /// A relative path lies in the VM's own folder.
     fn serial(&self, claims: &Claims<'_>) -> Option<Breach> {
         let path = claims.serial?;
         let own = path.is_relative() && paths::is_straight(path);
-        (!own && !self.inside(&self.policy.paths, path)).then(|| Breach::path("serial", path))
+        (!own && !self.inside(&self.policy.paths, path)).then(|| self.outside("serial", path))
     }
 
     pub fn option(&self, name: &str, value: Option<&str>) -> Option<Breach> {
@@ -155,7 +162,7 @@ impl Judge<'_> {
             let protocol = value.find(':').zip(value.rfind('/')).is_some();
             !protocol && paths::is_straight(path)
         };
-        (!allowed).then(|| Breach::path(field, path))
+        (!allowed).then(|| self.outside(field, path))
     }
 }
 

@@ -157,9 +157,11 @@ impl Policy {
             return Ok(None);
         }
         let folders = self.paths.clone();
-        let judge = move |path: &Path| Ok(paths::inside(&folders, path, real).is_none());
-        let is_outside = storage.ask_within(STORAGE_LIMIT, path, judge).await?;
-        Ok(is_outside.then(|| Breach::path("disk.path", path)))
+        let judge = move |path: &Path| {
+            let is_outside = paths::inside(&folders, path, real).is_none();
+            Ok(is_outside.then(|| Breach::outside("disk.path", path, &folders, real)))
+        };
+        storage.ask_within(STORAGE_LIMIT, path, judge).await
     }
 
     /// Everything of a spec that this host does not let it have; `own` is the agent's QEMU. Where

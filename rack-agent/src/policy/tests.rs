@@ -266,13 +266,20 @@ async fn where_paths_lead_is_looked_up_in_storage() {
     let temp = tempfile::tempdir().unwrap();
     let (vms, link) = (temp.path().join("vms"), temp.path().join("vms/link"));
     fs::create_dir(&vms).unwrap();
-    symlink("/etc/shadow", &link).unwrap();
+    let target = temp.path().canonicalize().unwrap().join("other.img");
+    fs::write(&target, "").unwrap();
+    symlink(&target, &link).unwrap();
     let policy = Policy { paths: vec![vms.clone()], ..Policy::default() };
     let (own, storage) = (Qemu::default(), Storage::default());
     let good = policy.breaches(&disk(&vms.join("a.img")), &own, &storage).await.unwrap();
     assert_eq!(good, []);
     let bad = policy.breaches(&disk(&link), &own, &storage).await.unwrap();
-    assert_eq!(bad, [Breach::path("disk.path", &link)]);
+    let leads = format!("a symbolic link leads from there to {}", target.display());
+    assert!(bad[0].to_string().ends_with(&leads) && !bad[0].is_reached_by_qemu(), "{bad:?}");
+    assert_eq!(bad, policy.breach_of_disk(&link, &storage).await.unwrap().as_slice());
+    fs::remove_file(target).unwrap();
+    let broken = policy.breaches(&disk(&link), &own, &storage).await.unwrap();
+    assert!(broken[0].to_string().contains("broken symbolic link"), "{broken:?}");
 }
 
 #[tokio::test]

@@ -72,7 +72,7 @@ impl QemuProcess {
         // setsid(1) makes the session and becomes the program: same pid, no fork.
         let mut command = Command::new("setsid");
         // By its descriptor: the program's user may stand in it, but not pass the folders above.
-        command.args(&argv).current_dir(format!("/proc/self/fd/{}", folder.as_raw_fd()));
+        command.arg("--").args(&argv).current_dir(format!("/proc/self/fd/{}", folder.as_raw_fd()));
         command.stdin(Stdio::null()).stdout(log).stderr(error_log);
         if let Some(User { uid, gid }) = user {
             // Gives up all other groups, too, and with the uid every capability.

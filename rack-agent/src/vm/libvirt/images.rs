@@ -124,7 +124,7 @@ impl CopiedDisk {
         let format = if luks.is_some() && drive.format == "raw" { "luks" } else { &drive.format };
         // Never by its content: a guest writes what it likes to a raw disk.
         let told = run(Command::new(TOOL)
-            .args(["info", "--force-share", "--output=json", "-f", format])
+            .args(["info", "--force-share", "--output=json", "-f", format, "--"])
             .arg(path))?;
         let Told { virtual_size, actual_size, backing_filename } = serde_json::from_slice(&told)?;
         // Without the chain that QEMU runs with, its bases cannot be compared.
@@ -234,7 +234,7 @@ fn finish(disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Resul
             if header.is_some() {
                 create.args(["-o", luks::QCOW2_OPTIONS]);
             }
-            run(create.arg(&new).arg(disk.bytes.to_string()))?;
+            run(create.arg("--").arg(&new).arg(disk.bytes.to_string()))?;
             header.iter().try_for_each(|header| header.write_qcow2(file))?;
         }
     }
