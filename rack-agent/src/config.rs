@@ -12,9 +12,11 @@ use rackferry_text::{list, setting, settings};
 use rackferry_tls::{Setting, admission, grpc};
 use serde::{Deserialize, Deserializer, de};
 
-use crate::devices::HostDevices;
-use crate::rdma;
-use crate::vm::{LibvirtSettings, Qemu, QemuUids};
+use crate::host::devices::HostDevices;
+use crate::host::user::QemuUids;
+use crate::rack::rdma;
+use crate::spec::Qemu;
+use crate::vm::LibvirtSettings;
 
 /// The settings of an agent: `/etc/rackferry/agent.toml`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]

@@ -1,13 +1,17 @@
-//! The agent daemon of one host.
+//! The agent daemon of one host. Its rules are `rackferry_agent_core`; this crate does what takes
+//! time. Each module imports only those above it in this table.
 //!
-//! Its rules are `rackferry_agent_core`; the [`task`] drives them. The rest does what takes time:
-//! it keeps the host's VMs ([`vm`]) and the stream to the coordinator ([`control`]), runs the
-//! migration sessions ([`moves`]), serves the host's index shard and contents to its rack
-//! ([`server`]) and takes the operator's local orders ([`local`]). Its certificate comes through
-//! [`enrol`]. Contents of rack neighbours are read by [`rdma`] where there is RDMA. Guests that run
-//! here are scanned for contents that others have too ([`scan`]). What it counts is in [`metrics`];
-//! [`preflight`] looks whether VMs could leave or come, and [`policy`] says what their specs may
-//! have here.
+//! | module | job |
+//! |---|---|
+//! | [`metrics`] | what the agent counts |
+//! | [`host`] | storage, devices, QEMU programs and their users |
+//! | [`spec`] | the description of a VM, and its command line |
+//! | [`policy`] | what specs may have on this host |
+//! | [`vm`] | the VMs of this host, and their drivers: QEMU and libvirt |
+//! | [`rack`] | pages for and from rack neighbours: scans and RDMA |
+//! | [`config`] | the agent's settings |
+//! | [`migration`] | checks, hooks and sessions |
+//! | [`daemon`] | the coordinator's stream, the page server, local commands |
 
 /// This program's version. Packages say of which commit it is.
 pub const VERSION: &str = match option_env!("RACKFERRY_VERSION") {
@@ -15,32 +19,12 @@ pub const VERSION: &str = match option_env!("RACKFERRY_VERSION") {
     None => env!("CARGO_PKG_VERSION"),
 };
 
-pub mod agent;
-mod arguments;
-mod cluster;
 pub mod config;
-mod console;
-mod contents;
-pub mod control;
-mod convert;
-pub mod coordinators;
-pub mod devices;
-pub mod domains;
-pub mod enrol;
-mod expelled;
-mod group;
-pub mod hooks;
-pub mod lists;
-pub mod local;
-mod memories;
+pub mod daemon;
+pub mod host;
 pub mod metrics;
-pub mod moves;
-mod owner;
+pub mod migration;
 pub mod policy;
-pub mod preflight;
-pub mod rdma;
-pub mod scan;
-pub mod server;
-mod storage;
-pub mod task;
+pub mod rack;
+pub mod spec;
 pub mod vm;

@@ -10,16 +10,11 @@ use std::thread::available_parallelism;
 use anyhow::Context;
 use args::{Args, Command};
 use clap::{CommandFactory, Parser};
-use rackferry_agent::agent::Agent;
 use rackferry_agent::config::Config;
-use rackferry_agent::domains;
-use rackferry_agent::enrol;
-use rackferry_agent::local;
+use rackferry_agent::daemon::control::enrol;
+use rackferry_agent::daemon::{Agent, local, server, task};
 use rackferry_agent::metrics;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::scan;
-use rackferry_agent::server;
-use rackferry_agent::task;
 use rackferry_agent::vm::{Libvirt, ManagerConfig, VmManager};
 use rackferry_migrator::memory::Preallocate;
 use rackferry_text::{print, settings};
@@ -112,10 +107,8 @@ async fn serve(config: Config, policy: Policy) -> anyhow::Result<()> {
         tokio::spawn(enrol::keep_renewed(agent.clone(), tls.clone()));
     }
     tokio::spawn(server::run(agent.clone(), listener));
-    tokio::spawn(metrics::sample(agent.clone()));
     tokio::spawn(know_own_qemu(agent.clone()));
-    tokio::spawn(domains::watch(agent.clone()));
-    scan::start(&agent).context("the thread of scans")?;
+    agent.watch_host().context("the thread of scans")?;
     let task = tokio::spawn(task::run(agent, inputs));
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     tokio::select! {
@@ -128,7 +121,8 @@ async fn serve(config: Config, policy: Policy) -> anyhow::Result<()> {
 
 /// The first check should not wait for the host's QEMU to be loaded from a cold disk.
 async fn know_own_qemu(agent: Agent) {
-    let asked = agent.vms().programs().get(agent.storage(), &agent.config().qemu.binary).await;
+    let asked =
+        agent.vms().programs().get(agent.vms().storage(), &agent.config().qemu.binary).await;
     if let Err(error) = asked {
         warn!(
             error = format!("{error:#}"),

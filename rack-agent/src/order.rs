@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_agent::config::Config;
-use rackferry_agent::local::{self, Answer, Order};
-use rackferry_agent::vm::{SPEC_BYTES_MAX, VmSpec};
+use rackferry_agent::daemon::local::{self, Answer, Order};
+use rackferry_agent::spec::{SPEC_BYTES_MAX, VmSpec};
 use rackferry_text::{file, print};
 
 use crate::args::VmCommand;

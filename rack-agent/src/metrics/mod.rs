@@ -10,14 +10,14 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use rackferry_agent_core::Side;
 use rackferry_metrics::{
     BUILD_INFO, CA_EXPIRY, CERTIFICATE_EXPIRY, REFUSED, certificates, refused,
 };
+use rackferry_migrator::rack::Rack;
 use rackferry_migrator::stats::Totals;
 use rackferry_model::Metric;
-
-use crate::agent::Agent;
-use crate::vm::Side;
+use rackferry_tls::{Admission, Tls};
 
 use rdma::{
     ARENA_DAMAGED, ARENA_SLOTS, RDMA_CORE_BYTES, RDMA_CORE_FALLBACKS, RDMA_ERRORS, RDMA_FALLBACKS,
@@ -29,7 +29,7 @@ pub use rdma::{
 };
 
 /// Time between two looks at sizes.
-const SAMPLE_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
 const BYTES: &str = "rackferry_bytes_total";
 const STAGE_SECONDS: &str = "rackferry_stage_seconds_total";
@@ -112,24 +112,20 @@ pub fn fallback(kind: &'static str, vm: &str, why: impl std::fmt::Display) {
     ::metrics::counter!(FALLBACKS, "kind" => kind).increment(1);
 }
 
-/// Looks at sizes now and then until the agent ends.
-pub async fn sample(agent: Agent) {
-    loop {
-        ::metrics::gauge!(CONNECTED).set(if agent.is_connected() { 1.0 } else { 0.0 });
-        if let Some(tls) = agent.tls() {
-            certificates(tls.expires(), tls.ca_expires());
-        }
-        refused(agent.admission().refusals().map(|(why, count)| (why.as_str(), count)));
-        if let Some(rack) = agent.rack() {
-            sizes(rack.shard.len(), rack.shard.bytes(), rack.store.len());
-            rdma::arena(rack.store.arena_use());
-            contents(rack.store.scanned(), rack.present.len(), agent.left_bytes());
-        }
-        if let Some(rdma) = agent.rdma() {
-            rdma.sample();
-        }
-        tokio::time::sleep(SAMPLE_EVERY).await;
+/// Notes the state of the agent's connections and certificates.
+pub(crate) fn sample_connections(is_connected: bool, tls: Option<&Tls>, admission: &Admission) {
+    ::metrics::gauge!(CONNECTED).set(if is_connected { 1.0 } else { 0.0 });
+    if let Some(tls) = tls {
+        certificates(tls.expires(), tls.ca_expires());
     }
+    refused(admission.refusals().map(|(why, count)| (why.as_str(), count)));
+}
+
+/// Notes the sizes of this host's part of its rack.
+pub(crate) fn sample_rack(rack: &Rack, left_bytes: u64) {
+    sizes(rack.shard.len(), rack.shard.bytes(), rack.store.len());
+    rdma::arena(rack.store.arena_use());
+    contents(rack.store.scanned(), rack.present.len(), left_bytes);
 }
 
 fn sizes(index_entries: usize, index_bytes: usize, content_entries: usize) {
@@ -230,7 +226,6 @@ mod tests {
     use metrics_exporter_prometheus::PrometheusBuilder;
     use rackferry_metrics::testing;
     use rackferry_migrator::rack::ArenaUse;
-    use rackferry_tls::Admission;
 
     use super::*;
 

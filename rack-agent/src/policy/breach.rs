@@ -1,7 +1,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{FILE, paths};
-use crate::arguments;
+use crate::spec::arguments;
 
 /// Something of a spec that the host's policy does not allow.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

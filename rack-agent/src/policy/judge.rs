@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::{Breach, Policy, paths};
-use crate::arguments::{Argument, given, is_never, split};
-use crate::vm::{Claims, Qemu, VmSpec};
+use crate::spec::arguments::{Argument, given, is_never, split};
+use crate::spec::{Claims, Qemu, VmSpec};
 
 /// Where distributions have firmware.
 pub(super) const FIRMWARE: &str = "/usr/share";
@@ -16,7 +16,7 @@ const PROGRAMS: [&str; 3] = ["script", "downscript", "helper"];
 /// A policy, and the way to learn where paths lead.
 pub struct Judge<'a> {
     pub policy: &'a Policy,
-    /// As [`paths::real`].
+    /// As [`crate::host::storage::real`].
     pub real: &'a dyn Fn(&Path) -> Option<PathBuf>,
 }
 

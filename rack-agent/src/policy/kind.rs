@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::arguments::{is_flag, is_never, option_name as name};
+use crate::spec::arguments::{is_flag, is_never, option_name as name};
 
 /// A kind of further arguments: `-no-reboot`, `-device virtio-rng-pci`, or `-smbios *`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

@@ -24,10 +24,10 @@ use serde::Deserialize;
 
 pub use breach::Breach;
 pub use kind::Kind;
-pub(crate) use paths::{folder_beneath, inside, open_beneath, real};
+pub(crate) use paths::{folder_beneath, inside, open_beneath};
 
-use crate::storage::{STORAGE_LIMIT, Storage, StorageError};
-use crate::vm::{Qemu, VmSpec};
+use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError, real};
+use crate::spec::{Qemu, VmSpec};
 use judge::Judge;
 
 /// Name of the file, in the folder of the agent's settings.

@@ -1,7 +1,7 @@
 //! Checks paths of a spec against the folders that a policy allows.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
@@ -36,22 +36,6 @@ pub fn is_straight(path: &Path) -> bool {
     !path.components().any(|part| part == Component::ParentDir)
 }
 
-/// Where a path leads. What is not there yet lies where its folder is; `None`: it cannot be told.
-/// Blocks.
-pub fn real(path: &Path) -> Option<PathBuf> {
-    match fs::canonicalize(path) {
-        Ok(real) => Some(real),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // A link to what is not there would be followed by whatever makes it.
-            if fs::symlink_metadata(path).is_ok() {
-                return None;
-            }
-            real(path.parent()?).map(|folder| folder.join(path.file_name().unwrap_or_default()))
-        }
-        Err(_) => None,
-    }
-}
-
 /// Opens a path of which no part is a link. Blocks.
 pub fn open_straight(path: &Path, flags: OFlags, mode: Mode) -> io::Result<File> {
     let flags = flags | OFlags::CLOEXEC;
@@ -84,9 +68,11 @@ pub fn parted(path: &Path) -> io::Result<(&Path, OsString)> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
+    use crate::host::storage::real;
 
     fn inside(folders: &[PathBuf], path: &Path) -> bool {
         super::inside(folders, path, real).is_some()

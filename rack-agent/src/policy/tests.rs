@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use rustix::fs::{CWD, Mode, mkfifoat};
 
 use super::*;
-use crate::arguments::{given, is_flag, split};
+use crate::spec::arguments::{given, is_flag, split};
 
 fn policy(extra_args: &[&str]) -> Policy {
     let list: Vec<String> = extra_args.iter().map(|kind| format!("{kind:?}")).collect();
@@ -19,13 +19,13 @@ fn spec(more: &str) -> VmSpec {
 
 /// The judge's word, with the paths of this machine.
 fn breaches(policy: &Policy, spec: &VmSpec, own: &Qemu) -> Vec<Breach> {
-    Judge { policy, real: &paths::real }.breaches(spec, own)
+    Judge { policy, real: &crate::host::storage::real }.breaches(spec, own)
 }
 
 /// What the policy says of further arguments.
 fn said(policy: &Policy, args: &[&str]) -> Vec<Breach> {
     let claims = args.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>();
-    let judge = Judge { policy, real: &paths::real };
+    let judge = Judge { policy, real: &crate::host::storage::real };
     match given(&claims) {
         Ok(given) => given.iter().filter_map(|one| judge.option(one.name, one.value)).collect(),
         Err(unread) => vec![unread.into()],

@@ -6,11 +6,11 @@ use rackferry_agent_core::{MigrationId, Refusal, VmState};
 use rackferry_migrator::memory::MemoryError;
 use rackferry_migrator::qmp::{QmpError, RunState};
 use rackferry_text::unit::show_size;
+use tokio::task::spawn_blocking;
 
-use super::driver::DriverError;
-use crate::devices::NoDevice;
+use crate::host::devices::NoDevice;
+use crate::host::storage::StorageError;
 use crate::policy::{Breach, Unseen};
-use crate::storage::StorageError;
 
 /// What can go wrong with a VM of this host.
 #[derive(Debug, thiserror::Error)]
@@ -347,4 +347,34 @@ impl<T> Named<T> for Result<T, MemoryError> {
     fn of_vm(self, name: &str) -> Result<T, VmError> {
         self.map_err(|source| VmError::Memory { name: name.to_owned(), source })
     }
+}
+
+/// Why a driver has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DriverError {
+    /// QEMU's monitor.
+    #[error(transparent)]
+    Qmp(#[from] QmpError),
+    /// libvirt's daemon.
+    #[error(transparent)]
+    Libvirt(#[from] rackferry_libvirt::client::Error),
+    /// Saved settings cannot be read.
+    #[error("saved migration settings: {0}")]
+    Settings(#[from] serde_json::Error),
+    /// The VM is not in a state for it.
+    #[error("{0}")]
+    State(String),
+}
+
+impl From<&str> for DriverError {
+    fn from(why: &str) -> Self {
+        Self::State(why.to_owned())
+    }
+}
+
+/// Runs work that blocks, off the runtime.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, VmError> + Send + 'static,
+) -> Result<T, VmError> {
+    spawn_blocking(work).await.unwrap_or(Err(VmError::Ending))
 }

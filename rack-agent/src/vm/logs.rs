@@ -9,7 +9,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Weak;
 use std::time::Duration;
 
 use rustix::fs::OFlags;
@@ -17,18 +16,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::manager::Inner;
-
 /// A log that is longer is cut; with its predecessor a log takes twice that.
 pub const LOG_BYTES_MAX: u64 = 8 << 20;
 /// Time between two looks at all logs: a serial port brings less than the limit meanwhile.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Keeps the logs of a host's VMs small until their manager is gone. One task.
-pub(super) async fn keep_small(inner: Weak<Inner>) {
+/// Keeps the logs of a host's VMs small until `logs` gives none. One task.
+pub(super) async fn keep_small(logs: impl Fn() -> Option<Vec<PathBuf>>) {
     loop {
         sleep(LOOK_EVERY).await;
-        let Some(logs) = inner.upgrade().map(|inner| inner.logs()) else { return };
+        let Some(logs) = logs() else { return };
         // One after the other: nothing waits for them.
         let kept = spawn_blocking(move || logs.iter().for_each(|log| keep_one(log)));
         let _ = kept.await;

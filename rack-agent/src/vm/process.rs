@@ -21,7 +21,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
 use super::VmError;
-use super::user::{self, User};
+use crate::host::user::{self, User};
 
 /// A killed process ends within this, or is stuck in the kernel.
 const KILL_LIMIT: Duration = Duration::from_secs(30);

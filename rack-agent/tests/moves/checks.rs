@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rackferry_agent::vm::VmSpec;
+use rackferry_agent::spec::VmSpec;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
 use rackferry_proto::v1::{self, FindingCode};

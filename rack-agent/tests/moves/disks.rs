@@ -1,6 +1,7 @@
 //! A VM stays unless its target has said that it has the same disks.
 
-use rackferry_agent::vm::{VmSpec, VmState};
+use rackferry_agent::spec::VmSpec;
+use rackferry_agent::vm::VmState;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_response::Message as Down;
 use tokio::io::AsyncReadExt;

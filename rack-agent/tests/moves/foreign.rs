@@ -7,8 +7,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use rackferry_agent::local::{self, Answer, Order};
-use rackferry_agent::vm::{Qemu, VmSpec, VmState};
+use rackferry_agent::daemon::local::{self, Answer, Order};
+use rackferry_agent::spec::{Qemu, VmSpec};
+use rackferry_agent::vm::VmState;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;

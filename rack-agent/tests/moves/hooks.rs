@@ -4,7 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rackferry_agent::vm::{VmSpec, VmState};
+use rackferry_agent::spec::VmSpec;
+use rackferry_agent::vm::VmState;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;

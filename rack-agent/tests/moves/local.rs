@@ -1,6 +1,6 @@
 //! Commands of the host's operator.
 
-use rackferry_agent::local::{self, Answer, Order};
+use rackferry_agent::daemon::local::{self, Answer, Order};
 use rackferry_model::MigrationId;
 use rackferry_model::control::Said;
 use rackferry_proto::v1::RunState;
@@ -15,7 +15,7 @@ async fn reported_with(order: Order, host: &Host, stream: &mut Stream) -> Option
     let answer = local::ask(&host.agent.config().state_dir, &order).await.unwrap();
     assert!(matches!(answer, Answer::Done), "{answer:?}");
     // Marks the moment of the answer in the stream.
-    host.agent.say(Said::TargetReady(MigrationId(1))).await;
+    host.agent.inputs().say(Said::TargetReady(MigrationId(1))).await;
     let mut last = None;
     while let Up::HostReport(report) =
         stream.hears(|up| matches!(up, Up::HostReport(_) | Up::TargetReady(_))).await

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use played::{Host, Stream};
 use qemus::qemus;
-use rackferry_agent::vm::{Qemu, Standing, VmSpec, VmState};
+use rackferry_agent::spec::{Qemu, VmSpec};
+use rackferry_agent::vm::{Standing, VmState};
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;

@@ -1,9 +1,9 @@
 //! `vm start` while no coordinator answers, as after a power failure.
 
-use rackferry_agent::agent::Agent;
 use rackferry_agent::config::Config;
-use rackferry_agent::local::{self, Answer, Order};
-use rackferry_agent::vm::VmSpec;
+use rackferry_agent::daemon::Agent;
+use rackferry_agent::daemon::local::{self, Answer, Order};
+use rackferry_agent::spec::VmSpec;
 use tokio::net::TcpListener;
 
 use super::{complete, prepared};

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use rackferry_agent::agent::Agent;
 use rackferry_agent::config::Config;
+use rackferry_agent::daemon::{Agent, server, task};
+use rackferry_agent::host::user::QemuUids;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::vm::{ManagerConfig, Qemu, QemuUids, VmManager};
-use rackferry_agent::{server, task};
+use rackferry_agent::spec::Qemu;
+use rackferry_agent::vm::{ManagerConfig, VmManager};
 use rackferry_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;

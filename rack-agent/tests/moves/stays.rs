@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use rackferry_agent::vm::{VmSpec, VmState};
+use rackferry_agent::spec::VmSpec;
+use rackferry_agent::vm::VmState;
 use rackferry_migrator::qmp::{MigrationStatus, Qmp, RunState};
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use rackferry_agent::vm::Qemu;
+use rackferry_agent::spec::Qemu;
 
 /// QEMU 7.2 and 10.0, as far as `cargo xtask setup` has fetched them, and the one of
 /// `$RACKFERRY_QEMU`, e.g. `11.1=/opt/qemu/qemu-system-x86_64`.

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_agent::rdma::{Fabric, Rdma, Settings};
-use rackferry_agent::server;
+use rackferry_agent::daemon::server;
+use rackferry_agent::rack::rdma::{Fabric, Rdma, Settings};
 use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE};
 use rackferry_migrator::conn::{self, ConnError};
 use rackferry_migrator::memory::GuestMemory;

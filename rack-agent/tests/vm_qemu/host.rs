@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rackferry_agent::host::user::QemuUids;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::vm::{
-    Adoption, ManagerConfig, Qemu, QemuUids, Vm, VmManager, VmSpec, VmState,
-};
+use rackferry_agent::spec::{Qemu, VmSpec};
+use rackferry_agent::vm::{Adoption, ManagerConfig, Vm, VmManager, VmState};
 use rackferry_migrator::memory::{GuestMemory, Preallocate};
 use rackferry_migrator::qmp::Qmp;
 use rustix::process::Signal;

@@ -5,11 +5,11 @@
 #[path = "../answers/mod.rs"]
 mod answers;
 mod disk;
-mod found;
 mod host;
 mod memory;
 #[path = "../qemus/mod.rs"]
 mod qemus;
+mod saved_settings;
 mod start;
 mod user;
 
@@ -19,9 +19,9 @@ use answers::list_of;
 use disk::Image;
 use host::{Host, eventually, guest_pages, order, spec, state_of};
 use qemus::qemus;
+use rackferry_agent::spec::VmSpec;
 use rackferry_agent::vm::{
-    Act, Mark, MigrationId, Role, Side, Standing, VmError, VmSpec, VmState, VmSummary, What,
-    Writing,
+    Act, Mark, MigrationId, Role, Side, Standing, VmError, VmState, VmSummary, What, Writing,
 };
 use rackferry_agent_core::Refusal;
 use rackferry_migrator::memory::MemoryDigest;

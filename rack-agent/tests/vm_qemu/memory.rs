@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_agent::vm::Qemu;
+use rackferry_agent::spec::Qemu;
 use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
 use rackferry_migrator::qmp::Qmp;

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use rackferry_agent::vm::{Qemu, QemuUids};
+use rackferry_agent::host::user::QemuUids;
+use rackferry_agent::spec::Qemu;
 use rackferry_test_support::write_script;
 
 use crate::host::{Host, spec};

@@ -10,8 +10,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rackferry_agent::host::user::QemuUids;
 use rackferry_agent::policy::Policy;
-use rackferry_agent::vm::{MigrationId, QemuUids, Vm, VmError, VmState};
+use rackferry_agent::vm::{MigrationId, Vm, VmError, VmState};
 
 use crate::disk::Image;
 use crate::host::{Host, spec, state_of};

@@ -95,7 +95,7 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
     lab.core().shape(options.core)?;
     let settings = Settings {
         qemu: [options.qemu; 2],
-        log: "info,rackferry_migrator=debug,rackferry_agent::rdma=debug".into(),
+        log: "info,rackferry_migrator=debug,rackferry_agent::rack::rdma=debug".into(),
         rdma: options.rdma.clone(),
         libvirt: options.libvirt,
         ..Settings::default()

@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::wire::{Call, Domain, Event, Fault, Header, Kind, Packet, Standing, call};
+use crate::wire::{Call, Domain, DomainState, Event, Fault, Header, Kind, Packet, call};
 use connection::Waiting;
 
 pub use error::Error;
@@ -105,7 +105,7 @@ impl Client {
     }
 
     /// What a domain does; none if libvirt does not know it.
-    pub async fn state(&self, domain: &Domain) -> Result<Option<Standing>, Error> {
+    pub async fn state(&self, domain: &Domain) -> Result<Option<DomainState>, Error> {
         match self.call(call::state(domain)).await {
             Err(error) if error.is_no_domain() => Ok(None),
             standing => standing.map(Some),

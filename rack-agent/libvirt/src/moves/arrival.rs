@@ -9,7 +9,7 @@ use super::{AGAIN, Disks, Offer, PAUSED, flags, look, text, uri};
 use crate::client::{Client, Error};
 use crate::phases::{Copy, Step, Target, TargetEvent};
 use crate::wire::call::{self, Cookie};
-use crate::wire::{Call, Domain, Reason, Standing};
+use crate::wire::{Call, Domain, DomainState, Reason};
 
 /// A domain that comes to this host. libvirt kills it when this is dropped before it runs. Its
 /// connection to libvirt must have no other use.
@@ -26,9 +26,9 @@ pub struct Arrival {
 impl Arrival {
     /// Kills what an earlier migration has left of a domain that runs where it comes from. Gives
     /// what the domain does then; none if this host does not know it.
-    pub async fn clear(client: &Client, domain: &Domain) -> Result<Option<Standing>, Error> {
+    pub async fn clear(client: &Client, domain: &Domain) -> Result<Option<DomainState>, Error> {
         // One that has a job is somebody's migration that goes on.
-        if client.state(domain).await? == Some(Standing::Paused(Reason::Migration))
+        if client.state(domain).await? == Some(DomainState::Paused(Reason::Migration))
             && matches!(client.call(call::job_statistics(domain)).await, Ok((0, _)))
         {
             client.call(call::destroy(domain)).await?;

@@ -14,7 +14,7 @@ use super::{
 use crate::client::{Client, Error};
 use crate::phases::{Copy, Source, SourceEvent, Step, after_confirm};
 use crate::wire::call::{self, Cookie};
-use crate::wire::{Domain, Reason, Standing, Value};
+use crate::wire::{Domain, DomainState, Reason, Value};
 
 /// In the cookie of a libvirt whose QEMU can wait for an acknowledgement before it stops the
 /// domain. It does if both sides can.
@@ -55,8 +55,8 @@ impl Departure {
         let flags = flags(persistent) | disks.flag() | if converges { AUTO_CONVERGE } else { 0 };
         let (cookie, xml) = client.call(call::begin(domain, &named, flags)).await?;
         let paused = match client.call(call::state(domain)).await? {
-            Standing::Running => false,
-            Standing::Paused(Reason::Operator) => true,
+            DomainState::Running => false,
+            DomainState::Paused(Reason::Operator) => true,
             _ => return Err(Error::NotRunning { name: domain.name.clone() }),
         };
         let domain = client.call(call::lookup_by_uuid(domain.uuid)).await?;
@@ -219,7 +219,7 @@ impl Departure {
                 confirmed => return confirmed,
             }
         }
-        if matches!(self.look().await, None | Some(Standing::Off(_) | ENDING)) {
+        if matches!(self.look().await, None | Some(DomainState::Off(_) | ENDING)) {
             return Err(Error::NotRunning { name: self.domain.name.clone() });
         }
         let flags = self.flags & !self.disks.flag() | UNSAFE;
@@ -251,7 +251,7 @@ impl Departure {
         }
     }
 
-    async fn look(&mut self) -> Option<Standing> {
+    async fn look(&mut self) -> Option<DomainState> {
         look(&mut self.client, &self.domain).await
     }
 }

@@ -14,7 +14,7 @@ use tracing::warn;
 
 use crate::client::{Client, Error};
 use crate::wire::call::{self, Cookie};
-use crate::wire::{Domain, Parameter, Standing, Value};
+use crate::wire::{Domain, DomainState, Parameter, Value};
 
 pub use crate::disks::Disks;
 pub use arrival::Arrival;
@@ -34,7 +34,7 @@ const AUTO_CONVERGE: u32 = 1 << 13;
 const AGAIN: Duration = Duration::from_millis(100);
 /// No state of libvirt's: the QEMU in question is gone, and the next look tells what has come of
 /// it.
-const ENDING: Standing = Standing::Other(-1);
+const ENDING: DomainState = DomainState::Other(-1);
 
 /// What the source sends the target before the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ pub(crate) fn uri(socket: &Path) -> String {
 /// What the QEMU does that a domain had when it was looked up. None if libvirt does not know the
 /// domain, or if that has another QEMU by now: somebody has started it, or migrates it here, and it
 /// is not ours to end. Asks until libvirt answers, also a daemon that is started anew.
-async fn look(client: &mut Client, domain: &Domain) -> Option<Standing> {
+async fn look(client: &mut Client, domain: &Domain) -> Option<DomainState> {
     let mut is_logged = false;
     loop {
         match look_once(client, domain).await {
@@ -96,7 +96,7 @@ async fn look(client: &mut Client, domain: &Domain) -> Option<Standing> {
     }
 }
 
-async fn look_once(client: &Client, domain: &Domain) -> Result<Option<Standing>, Error> {
+async fn look_once(client: &Client, domain: &Domain) -> Result<Option<DomainState>, Error> {
     // A daemon that was started anew may still let the domain run, or kill it. This waits for that;
     // its answer means nothing.
     let _ = client.call(call::memory_statistics(domain)).await;
@@ -104,7 +104,7 @@ async fn look_once(client: &Client, domain: &Domain) -> Result<Option<Standing>,
     // In this order: a QEMU that is still there has had that state.
     let now = client.call(call::lookup_by_uuid(domain.uuid)).await?;
     Ok(match standing {
-        Standing::Off(_) => Some(standing),
+        DomainState::Off(_) => Some(standing),
         _ if domain.id < 0 || now.id == domain.id => Some(standing),
         // It has just ended, or another QEMU is being started and has no number yet.
         _ if now.id < 0 => Some(ENDING),

@@ -12,7 +12,7 @@
 //! leaves the source's copy stopped when that connection closes after the stream. So each failure
 //! ends in a state that a look tells apart.
 
-use crate::wire::{Reason, Standing};
+use crate::wire::{DomainState, Reason};
 
 /// What a host knows of its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -63,7 +63,7 @@ pub enum SourceEvent {
     /// The connection that began the migration is lost.
     Lost,
     /// In answer to [`Step::Look`]; None: there is no such domain.
-    Seen(Option<Standing>),
+    Seen(Option<DomainState>),
     /// The target's copy runs.
     Moved,
     /// The target's copy is gone, and never ran.
@@ -135,19 +135,21 @@ impl Source {
         step
     }
 
-    fn seen(&self, standing: Option<Standing>) -> (Copy, Option<Step>) {
+    fn seen(&self, standing: Option<DomainState>) -> (Copy, Option<Step>) {
         match standing {
             // libvirt keeps the domain locked for the migration until that is confirmed.
-            Some(Standing::Running) => (Copy::Runs, self.held.then_some(Step::Back)),
-            Some(Standing::Paused(Reason::Migration)) if self.shut && !planted!(PausedGoesOn) => {
+            Some(DomainState::Running) => (Copy::Runs, self.held.then_some(Step::Back)),
+            Some(DomainState::Paused(Reason::Migration))
+                if self.shut && !planted!(PausedGoesOn) =>
+            {
                 (Copy::Stopped, None)
             }
             // The target cannot have been let run without SHUT.
-            Some(Standing::Paused(Reason::Migration)) => (Copy::Runs, Some(Step::Back)),
+            Some(DomainState::Paused(Reason::Migration)) => (Copy::Runs, Some(Step::Back)),
             // Its operator has stopped it, and it stays.
-            Some(Standing::Paused(_)) => (Copy::Runs, self.held.then_some(Step::Back)),
-            Some(Standing::Other(_)) => (Copy::Unknown, Some(Step::Look)),
-            Some(Standing::Off(_)) | None => (Copy::Ended, None),
+            Some(DomainState::Paused(_)) => (Copy::Runs, self.held.then_some(Step::Back)),
+            Some(DomainState::Other(_)) => (Copy::Unknown, Some(Step::Look)),
+            Some(DomainState::Off(_)) | None => (Copy::Ended, None),
         }
     }
 }
@@ -155,12 +157,12 @@ impl Source {
 /// What is left to do at the source after the migration was confirmed, or cancelled, if libvirt has
 /// left its copy like this.
 #[must_use]
-pub fn after_confirm(standing: Standing, cancelled: bool) -> Option<Step> {
+pub fn after_confirm(standing: DomainState, cancelled: bool) -> Option<Step> {
     match standing {
-        Standing::Paused(Reason::Migration) if cancelled => Some(Step::Back),
+        DomainState::Paused(Reason::Migration) if cancelled => Some(Step::Back),
         // It runs, or stays as its operator or a fault has left it.
         _ if cancelled => None,
-        Standing::Off(_) => None,
+        DomainState::Off(_) => None,
         _ => Some(Step::End),
     }
 }
@@ -179,7 +181,7 @@ pub enum TargetEvent {
     /// The connection that prepared the copy is lost.
     Lost,
     /// In answer to [`Step::Look`]; None: there is no such domain.
-    Seen(Option<Standing>),
+    Seen(Option<DomainState>),
 }
 
 /// The target's side of a migration.
@@ -231,21 +233,23 @@ impl Target {
         step
     }
 
-    fn seen(&self, standing: Option<Standing>) -> (Copy, Option<Step>) {
+    fn seen(&self, standing: Option<DomainState>) -> (Copy, Option<Step>) {
         match standing {
-            Some(Standing::Running) => (Copy::Runs, None),
+            Some(DomainState::Running) => (Copy::Runs, None),
             // libvirt says so only of what has arrived.
-            Some(Standing::Paused(Reason::Operator)) if self.may_run => (Copy::Runs, None),
+            Some(DomainState::Paused(Reason::Operator)) if self.may_run => (Copy::Runs, None),
             // libvirt kills it, unless its daemon has died before it had written down that it must.
-            Some(Standing::Paused(_)) if !self.may_run => (Copy::Unknown, Some(Step::End)),
+            Some(DomainState::Paused(_)) if !self.may_run => (Copy::Unknown, Some(Step::End)),
             // libvirt is about to kill it, or to let it run.
-            Some(Standing::Paused(_) | Standing::Other(_)) => (Copy::Unknown, Some(Step::Look)),
+            Some(DomainState::Paused(_) | DomainState::Other(_)) => {
+                (Copy::Unknown, Some(Step::Look))
+            }
             // It has a definition, so libvirt keeps why it ended.
-            Some(Standing::Off(reason)) if reason == Reason::NeverRan || !self.may_run => {
+            Some(DomainState::Off(reason)) if reason == Reason::NeverRan || !self.may_run => {
                 (Copy::Gone, (!self.was_defined).then_some(Step::Undefine))
             }
-            Some(Standing::Off(_)) if planted!(OffNeverRan) => (Copy::Gone, None),
-            Some(Standing::Off(_)) => (Copy::Ended, None),
+            Some(DomainState::Off(_)) if planted!(OffNeverRan) => (Copy::Gone, None),
+            Some(DomainState::Off(_)) => (Copy::Ended, None),
             None if self.may_run => (Copy::Ended, None),
             None => (Copy::Gone, None),
         }

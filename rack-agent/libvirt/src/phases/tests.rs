@@ -185,11 +185,11 @@ impl World {
     }
 }
 
-fn standing(guest: Guest) -> Option<Standing> {
+fn standing(guest: Guest) -> Option<DomainState> {
     Some(match guest {
-        Guest::Runs => Standing::Running,
-        Guest::Stands => Standing::Paused(Reason::Migration),
-        Guest::Dead => Standing::Off(Reason::NeverRan),
+        Guest::Runs => DomainState::Running,
+        Guest::Stands => DomainState::Paused(Reason::Migration),
+        Guest::Dead => DomainState::Off(Reason::NeverRan),
     })
 }
 
@@ -231,7 +231,7 @@ fn a_paused_copy_has_arrived_when_libvirt_calls_it_paused_by_its_operator() {
     target.handle(TargetEvent::Go);
     target.handle(TargetEvent::Lost);
     for (reason, copy) in [(Reason::Migration, Copy::Unknown), (Reason::Operator, Copy::Runs)] {
-        target.handle(TargetEvent::Seen(Some(Standing::Paused(reason))));
+        target.handle(TargetEvent::Seen(Some(DomainState::Paused(reason))));
         assert_eq!(target.copy(), copy, "{reason:?}");
     }
 }
@@ -242,7 +242,7 @@ fn a_copy_that_libvirt_says_it_has_killed_is_gone_with_its_definition() {
         let mut target = Target::new(was_defined);
         target.handle(TargetEvent::Go);
         assert_eq!(target.handle(TargetEvent::Failed), Some(Step::Look));
-        let killed = TargetEvent::Seen(Some(Standing::Off(Reason::NeverRan)));
+        let killed = TargetEvent::Seen(Some(DomainState::Off(Reason::NeverRan)));
         assert_eq!(target.handle(killed), step);
         assert_eq!(target.copy(), Copy::Gone);
     }
@@ -250,10 +250,11 @@ fn a_copy_that_libvirt_says_it_has_killed_is_gone_with_its_definition() {
 
 #[test]
 fn a_domain_that_stays_is_resumed_only_if_its_migration_has_paused_it() {
-    let (paused, off) = (Standing::Paused(Reason::Migration), Standing::Off(Reason::Migration));
+    let (paused, off) =
+        (DomainState::Paused(Reason::Migration), DomainState::Off(Reason::Migration));
     assert_eq!(after_confirm(paused, true), Some(Step::Back));
-    let by_operator = Standing::Paused(Reason::Operator);
-    for standing in [by_operator, Standing::Running, Standing::Other(6), off] {
+    let by_operator = DomainState::Paused(Reason::Operator);
+    for standing in [by_operator, DomainState::Running, DomainState::Other(6), off] {
         assert_eq!(after_confirm(standing, true), None, "{standing:?}");
     }
     assert_eq!(after_confirm(paused, false), Some(Step::End));
@@ -264,7 +265,7 @@ fn a_domain_that_stays_is_resumed_only_if_its_migration_has_paused_it() {
 fn a_source_that_was_not_told_of_the_commit_runs_again() {
     let mut source = Source::default();
     assert_eq!(source.handle(SourceEvent::Lost), Some(Step::CloseStream));
-    let stands = SourceEvent::Seen(Some(Standing::Paused(Reason::Migration)));
+    let stands = SourceEvent::Seen(Some(DomainState::Paused(Reason::Migration)));
     assert_eq!(source.handle(stands), Some(Step::Back));
     assert_eq!(source.copy(), Copy::Runs);
 }
@@ -273,7 +274,7 @@ fn a_source_that_was_not_told_of_the_commit_runs_again() {
 /// has ended.
 #[test]
 fn a_copy_that_was_never_resumed_is_gone_however_it_ended() {
-    let crashed = TargetEvent::Seen(Some(Standing::Off(Reason::Other(3))));
+    let crashed = TargetEvent::Seen(Some(DomainState::Off(Reason::Other(3))));
     for (first, copy) in [(TargetEvent::Abort, Copy::Gone), (TargetEvent::Go, Copy::Ended)] {
         let mut target = Target::new(true);
         for event in [first, TargetEvent::Lost, crashed] {

@@ -9,5 +9,5 @@ mod xdr;
 pub use call::Call;
 pub use error::{Fault, WireError};
 pub use packet::{Header, Kind, LENGTH_MAX, Packet, Packets, Program};
-pub use types::{Domain, Event, Lifecycle, Parameter, Reason, Standing, Value};
+pub use types::{Domain, DomainState, Event, Lifecycle, Parameter, Reason, Value};
 pub use xdr::{Reader, Writer};

@@ -111,7 +111,7 @@ pub(super) fn read_parameters(reader: &mut Reader<'_>) -> Result<Vec<Parameter>,
 
 /// What a domain does, and since what.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Standing {
+pub enum DomainState {
     /// Its guest runs.
     Running,
     /// Its guest stands still.
@@ -134,7 +134,7 @@ pub enum Reason {
     Other(i32),
 }
 
-impl Standing {
+impl DomainState {
     pub(super) fn of(state: i32, reason: i32) -> Self {
         match (state, reason) {
             // Running, or blocked on a resource.

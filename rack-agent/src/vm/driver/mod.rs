@@ -1,9 +1,11 @@
 //! What runs a VM's QEMU: the agent by QEMU's monitor ([`QemuDriver`]), or libvirt.
 
+pub(crate) mod libvirt;
 mod qemu;
 
 use std::any::Any;
 use std::fmt::Debug;
+use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -11,11 +13,21 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use rackferry_agent_core::adopt::Seen;
-use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp, QmpError};
+use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 
+use super::DriverError;
+
 pub(super) use qemu::QemuDriver;
+
+/// How long a QEMU may take to answer: the one left in the completion of a migration is busy until
+/// it notices that its stream is closed. After that it is listed as unknown, and asked again.
+pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// Pause before a VM that could not be looked at is looked at again.
+pub(super) const AGAIN: Duration = Duration::from_secs(1);
+/// How long a migration whose session died with the agent may take to come to an end.
+pub(super) const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The result of a driver's call.
 pub(super) type Driven<'a, T> = BoxFuture<'a, Result<T, DriverError>>;
@@ -96,30 +108,16 @@ pub(super) enum Event {
     Closed,
 }
 
-/// Why a driver has failed.
-#[derive(Debug, thiserror::Error)]
-pub enum DriverError {
-    /// QEMU's monitor.
-    #[error(transparent)]
-    Qmp(#[from] QmpError),
-    /// libvirt's daemon.
-    #[error(transparent)]
-    Libvirt(#[from] rackferry_libvirt::client::Error),
-    /// Saved settings cannot be read.
-    #[error("saved migration settings: {0}")]
-    Settings(#[from] serde_json::Error),
-    /// The VM is not in a state for it.
-    #[error("{0}")]
-    State(String),
-}
-
-impl From<&str> for DriverError {
-    fn from(why: &str) -> Self {
-        Self::State(why.to_owned())
-    }
-}
-
 /// The driver of a QEMU whose monitor is the agent's.
 pub(super) fn of_qemu(qmp: Qmp) -> Arc<dyn Driver> {
     Arc::new(QemuDriver::new(qmp))
+}
+
+/// Before 10.0 a QEMU that has arrived paused crashes at the end of its next migration: its disks
+/// are inactive already. Nothing tells whether it has run since.
+pub(super) fn may_crash(version: QemuVersion, pid: Option<u32>) -> bool {
+    let command = pid.and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
+    let has_arrived =
+        |command: Vec<u8>| command.split(|byte| *byte == 0).any(|one| one == b"-incoming");
+    !version.at_least(10, 0) && command.is_none_or(has_arrived)
 }

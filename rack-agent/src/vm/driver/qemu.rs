@@ -13,7 +13,8 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{Driven, Driver, DriverError, Event, Way};
+use super::{Driven, Driver, Event, Way};
+use crate::vm::DriverError;
 
 /// One attempt to get a lost monitor back.
 const RECONNECT_LIMIT: Duration = Duration::from_secs(10);

@@ -10,7 +10,8 @@ use tracing::warn;
 use super::end::Ending;
 use super::{Inner, Taken};
 use crate::vm::error::Named;
-use crate::vm::{Vm, VmError, VmState, paused};
+use crate::vm::machine::paused;
+use crate::vm::{Vm, VmError, VmState};
 
 impl Inner {
     pub(super) fn concerned(&self, act: &Act) -> Option<String> {

@@ -11,17 +11,18 @@ use rackferry_text::causes;
 use tracing::{info, warn};
 
 use super::confine::Hold;
-use super::{Inner, blocking, process_behind, used_devices};
+use super::descriptors::Opened;
+use super::{Inner, process_behind, used_devices};
+use crate::host::user::User;
 use crate::metrics;
-use crate::vm::descriptors::Opened;
-use crate::vm::devices::Given;
-use crate::vm::error::Named;
-use crate::vm::machine::Parts;
-use crate::vm::memory::Memory;
+use crate::spec::{Launch, VmSpec};
+use crate::vm::error::{Named, blocking};
+use crate::vm::machine::devices::Given;
+use crate::vm::machine::memory::Memory;
+use crate::vm::machine::{Parts, saved_settings};
 use crate::vm::state_dir::at;
 use crate::vm::{
-    Launch, QemuProcess, Role, Start, Status, User, Vm, VmDir, VmError, VmSpec, VmState, driver,
-    found, managers,
+    QemuProcess, Role, Start, Status, Vm, VmDir, VmError, VmState, driver, foreign_managers,
 };
 
 /// A QEMU that was started answers within this.
@@ -197,7 +198,7 @@ impl Inner {
                 drop(file.preallocate_in_background(how));
             }
             Given::of(&status, &spec).migrating().plug(&qmp).await.of_vm(&name)?;
-            found::keep(&*driver::of_qemu(qmp.clone()), &name, dir).await?;
+            saved_settings::keep(&*driver::of_qemu(qmp.clone()), &name, dir).await?;
             qmp.prepare_target().await.of_vm(&name)?;
             qmp.incoming(&dir.arrival_socket(status.uid).qemu_path).await.of_vm(&name)?;
         } else {
@@ -258,7 +259,7 @@ impl Inner {
         let Some(attach) = spec.attach() else { return Err(VmError::NoAttach { name }) };
         let connected = Qmp::connect(&attach.qmp).await;
         let qmp = connected.map_err(|source| VmError::NotThere { name: name.clone(), source })?;
-        managers::refuse(&name, qmp.peer_pid())?;
+        foreign_managers::refuse(&name, qmp.peer_pid())?;
         let actual = qmp.memory_bytes().await.of_vm(&name)?;
         if actual != spec.memory_bytes() {
             return Err(VmError::MemoryDiffers { name, actual, spec: spec.memory_bytes() });
@@ -314,7 +315,7 @@ fn pinned(spec: VmSpec, machine: &str, arrives: bool) -> VmSpec {
 
 /// The spec of a VM that others have started, with its CPUs as they are: its guest must find the
 /// same at a target.
-pub(in crate::vm) async fn arranged(spec: VmSpec, qmp: &Qmp) -> VmSpec {
+pub(super) async fn arranged(spec: VmSpec, qmp: &Qmp) -> VmSpec {
     let topology = qmp.topology().await.map_err(|error| error.to_string());
     let arranged = topology
         .and_then(|topology| spec.with_topology(&topology).map_err(|error| error.to_string()));

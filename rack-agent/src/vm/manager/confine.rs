@@ -4,9 +4,12 @@ use std::collections::HashSet;
 
 use tracing::warn;
 
-use super::{Inner, blocking};
+use super::Inner;
+use crate::host::user::User;
 use crate::policy::Breach;
-use crate::vm::{User, VmError, VmSpec};
+use crate::spec::VmSpec;
+use crate::vm::VmError;
+use crate::vm::error::blocking;
 
 /// How a QEMU is held.
 #[derive(Clone, Copy, Debug)]

@@ -8,8 +8,9 @@ use tracing::warn;
 
 use super::domain::of_domain;
 use super::{Inner, VmManager};
-use crate::vm::libvirt::{Definitions, identity};
-use crate::vm::{Vm, VmError, VmSpec, VmState};
+use crate::spec::VmSpec;
+use crate::vm::driver::libvirt::{Definitions, identity};
+use crate::vm::{Vm, VmError, VmState};
 
 /// The end of a migration waits so long for autostart. After that it is restored in the background.
 const RESTORED_WITHIN: Duration = Duration::from_secs(5);

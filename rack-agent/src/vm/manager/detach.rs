@@ -10,9 +10,11 @@ use rackferry_agent_core::{Remains, Writing, remains};
 use tracing::info;
 
 use super::end::may_destroy;
-use super::{Inner, Taken, VmManager, blocking};
+use super::{Inner, Taken, VmManager};
+use crate::vm::error::blocking;
+use crate::vm::machine::saved_settings;
 use crate::vm::state_dir::{at, write_durably};
-use crate::vm::{ProcessId, Status, Vm, VmError, VmState, VmSummary, found};
+use crate::vm::{ProcessId, Status, Vm, VmError, VmState, VmSummary};
 
 /// Names of domains that are left alone, in the state directory.
 const FOLDER: &str = "detached";
@@ -75,7 +77,7 @@ impl Inner {
         if !vm.status().attached {
             return Err(VmError::Ours { name: name.to_owned() });
         }
-        found::give_back(&*vm.driver, name, vm.dir()).await?;
+        saved_settings::give_back(&*vm.driver, name, vm.dir()).await?;
         self.restore_definition(name).await;
         if vm.domain().is_some() {
             let (folder, name) = (self.left_alone(), name.to_owned());

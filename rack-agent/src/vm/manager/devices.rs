@@ -5,9 +5,10 @@ use rackferry_libvirt::functions::Pool;
 use rackferry_model::control::Devices;
 
 use super::{Entry, VmManager};
-use crate::devices::cards::Function;
-use crate::devices::{HostDevices, NoDevice};
-use crate::vm::{Libvirt, Side, VmSpec};
+use crate::host::devices::cards::Function;
+use crate::host::devices::{HostDevices, NoDevice};
+use crate::spec::VmSpec;
+use crate::vm::{Libvirt, Side};
 
 /// The functions that a domain needs, and whether it is on its way here.
 fn needs(entry: &Entry) -> Option<(Devices, bool)> {

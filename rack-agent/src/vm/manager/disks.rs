@@ -9,9 +9,9 @@ use rackferry_libvirt::disks::{Drive, Source, drives};
 use tokio::task::spawn_blocking;
 
 use super::{Inner, VmManager};
+use crate::host::storage::StorageError;
 use crate::policy::Breach;
-use crate::storage::StorageError;
-use crate::vm::libvirt::images::{self, New, not_own};
+use crate::vm::driver::libvirt::images::{self, New, not_own};
 use crate::vm::{CopiedDisk, Libvirt};
 
 impl VmManager {

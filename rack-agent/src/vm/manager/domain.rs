@@ -11,15 +11,18 @@ use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use tracing::info;
 
-use super::{Entry, Inner, Taken, VmManager, blocking};
-use crate::storage::{STORAGE_LIMIT, StorageError};
+use super::{Entry, Inner, Taken, VmManager};
+use crate::host::storage::{STORAGE_LIMIT, StorageError};
+use crate::spec::VmSpec;
 use crate::vm::driver::Driver;
-use crate::vm::libvirt::{self, DomainDriver, Handover, Libvirt, identity};
+use crate::vm::driver::libvirt::{self, DomainDriver, Handover, Libvirt, identity};
+use crate::vm::error::blocking;
 use crate::vm::machine::Parts;
-use crate::vm::memory::Memory;
+use crate::vm::machine::memory::Memory;
+use crate::vm::state_dir::note;
 use crate::vm::{
     CopiedDisk, Mark, MigrationId, QemuProcess, Room, Side, Standing, Status, Vm, VmDir, VmError,
-    VmSpec, VmState, VmSummary,
+    VmState, VmSummary,
 };
 
 impl VmManager {
@@ -261,7 +264,7 @@ impl Inner {
         let (name, domain) = (spec.name(), rackferry_libvirt::identity::domain(&offer.xml)?);
         let definitions = self.definitions().context("no libvirt")?;
         let socket = libvirt::sockets::make_way(&domain, &offer.xml)?;
-        libvirt::note::make(dir)?;
+        note::make(dir)?;
         identity::write(dir, &domain).await?;
         let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain)).arriving();
         let own = self.make_disks(libvirt, (name, &offer.xml), copied).await?;
@@ -277,7 +280,7 @@ impl Inner {
     }
 
     /// The driver of a domain that has a folder here.
-    pub(in crate::vm) async fn domain_driver(
+    pub(super) async fn domain_driver(
         &self,
         spec: &VmSpec,
         dir: &VmDir,

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 
 use rackferry_text::causes;
 
-use super::{Inner, VmManager, blocking};
+use super::{Inner, VmManager};
 use crate::metrics;
+use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
 
 const FOLDER: &str = "elsewhere";

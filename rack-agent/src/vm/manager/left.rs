@@ -3,9 +3,11 @@
 
 use rackferry_agent_core::{Facts, Step, Writing, definition};
 
-use super::{Inner, VmState, VmSummary, blocking};
-use crate::vm::adopt::find_process;
-use crate::vm::{VmError, VmSpec};
+use super::{Inner, VmState, VmSummary};
+use crate::spec::VmSpec;
+use crate::vm::VmError;
+use crate::vm::error::blocking;
+use crate::vm::state_dir::find_process;
 
 /// What is known of it.
 pub(super) fn facts(left: &VmSummary) -> Facts {
@@ -19,12 +21,12 @@ impl Inner {
     }
 
     /// An earlier agent has left a VM of this name, and nothing has become of it yet.
-    pub(in crate::vm) fn is_left(&self, name: &str) -> bool {
+    pub(super) fn is_left(&self, name: &str) -> bool {
         self.left(name).is_some()
     }
 
     /// Keeps the name of a VM that is left, and the memory of one whose QEMU may run.
-    pub(in crate::vm) fn insert_left(&self, left: VmSummary) {
+    pub(super) fn insert_left(&self, left: VmSummary) {
         let devices = match left.run_state {
             VmState::Dead => Vec::new(),
             _ => self

@@ -1,11 +1,14 @@
 //! All VMs of this host.
 
 mod act;
+mod adopt;
 mod begin;
 mod confine;
 mod definitions;
+mod descriptors;
 mod detach;
 mod devices;
+mod disk_sizes;
 mod disks;
 mod domain;
 mod elsewhere;
@@ -13,8 +16,9 @@ mod end;
 mod left;
 mod replace;
 mod resume;
+mod unmanaged;
 
-pub(super) use begin::arranged;
+pub use adopt::{Adoption, DeadVm};
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -25,19 +29,22 @@ use rackferry_agent_core::{Preparation, start};
 use rackferry_migrator::memory::Preallocate;
 use rackferry_migrator::qmp::Qmp;
 use tokio::sync::{OwnedMutexGuard, watch};
-use tokio::task::spawn_blocking;
 
-use crate::devices::{HostDevices, key};
-use crate::policy::{Breach, Policy, Unseen};
-use crate::preflight::Programs;
-use crate::storage::Storage;
-
-use super::libvirt::remove_unused;
-use super::strangers::{Managed, Stranger, Strangers};
+use super::driver::libvirt::remove_unused;
+use super::error::blocking;
 use super::{
-    Act, Adoption, Libvirt, Mark, MigrationId, Qemu, QemuProcess, QemuUids, Side, Standing,
-    StateDir, Status, Vm, VmError, VmSpec, VmState, VmSummary,
+    Act, Libvirt, Mark, MigrationId, QemuProcess, Side, Standing, StateDir, Status, Vm, VmError,
+    VmState, VmSummary,
 };
+use crate::host::devices::{HostDevices, key};
+use crate::host::programs::Programs;
+use crate::host::storage::Storage;
+use crate::host::user::QemuUids;
+use crate::policy::{Breach, Policy, Unseen};
+use crate::spec::{Qemu, VmSpec};
+
+use disk_sizes::Sizes;
+use unmanaged::{Managed, Unmanaged};
 
 /// What the VMs of a host need to know about it.
 #[derive(Clone, Debug)]
@@ -65,17 +72,18 @@ pub struct VmManager {
 }
 
 #[derive(Debug)]
-pub(super) struct Inner {
-    pub(super) config: ManagerConfig,
-    pub(super) state: Arc<StateDir>,
+struct Inner {
+    config: ManagerConfig,
+    state: Arc<StateDir>,
     storage: Storage,
     programs: Programs,
     /// Held for look-ups only, never while waiting.
     table: Mutex<HashMap<String, Entry>>,
-    pub(super) changes: watch::Sender<u64>,
-    strangers: Strangers,
+    changes: watch::Sender<u64>,
+    unmanaged: Unmanaged,
+    disk_sizes: Sizes,
     /// If domains are managed.
-    pub(super) libvirt: Option<Libvirt>,
+    libvirt: Option<Libvirt>,
 }
 
 /// A name in use.
@@ -133,11 +141,13 @@ impl VmManager {
             storage: Storage::default(),
             table: Mutex::default(),
             changes: watch::Sender::new(0),
-            strangers: Strangers::default(),
+            unmanaged: Unmanaged::default(),
+            disk_sizes: Sizes::default(),
             libvirt,
         });
-        let adoption = super::adopt::adopt_all(&inner).await?;
-        tokio::spawn(super::logs::keep_small(Arc::downgrade(&inner)));
+        let adoption = adopt::adopt_all(&inner).await?;
+        let weak = Arc::downgrade(&inner);
+        tokio::spawn(super::logs::keep_small(move || Some(weak.upgrade()?.logs())));
         Ok((Self { inner }, adoption))
     }
 
@@ -214,11 +224,6 @@ impl VmManager {
         list.extend(left);
         list.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         list
-    }
-
-    /// QEMUs on this host that this agent does not manage. Cancel safe.
-    pub async fn strangers(&self) -> Vec<Stranger> {
-        self.inner.strangers.look(self.inner.managed()).await
     }
 
     /// Everything of a spec that the host's policy does not let it have. Cancel safe.
@@ -362,7 +367,7 @@ impl Inner {
     }
 
     /// Logs that grow with what QEMUs write.
-    pub(super) fn logs(&self) -> Vec<PathBuf> {
+    fn logs(&self) -> Vec<PathBuf> {
         let table = self.table();
         let vms = table.values().filter_map(|entry| entry.vm.as_ref());
         vms.flat_map(|vm| [Some(vm.dir().log()), vm.spec().serial_log(vm.dir().path())])
@@ -403,11 +408,11 @@ impl Inner {
     }
 
     /// Devices that VMs have, or are to have.
-    pub(super) fn used_devices(&self) -> BTreeSet<String> {
+    fn used_devices(&self) -> BTreeSet<String> {
         used_devices(&self.table())
     }
 
-    pub(super) fn insert(&self, name: &str, bytes: u64, vm: Option<Arc<Vm>>) {
+    fn insert(&self, name: &str, bytes: u64, vm: Option<Arc<Vm>>) {
         let mut table = self.table();
         let entry = table.entry(name.to_owned()).or_default();
         entry.reserved = bytes;
@@ -469,7 +474,7 @@ impl Inner {
         }
     }
 
-    pub(super) async fn remove_dir(&self, name: &str) -> Result<(), VmError> {
+    async fn remove_dir(&self, name: &str) -> Result<(), VmError> {
         let remove = |state: &StateDir, name: &str| {
             remove_unused(&state.vm(name));
             state.remove(name)
@@ -495,15 +500,9 @@ fn used_devices(table: &HashMap<String, Entry>) -> BTreeSet<String> {
 }
 
 /// The QEMU that listens at the monitor, if it is one.
-pub(super) fn process_behind(qmp: &Qmp) -> Result<Option<QemuProcess>, VmError> {
+fn process_behind(qmp: &Qmp) -> Result<Option<QemuProcess>, VmError> {
     let Some(pid) = qmp.peer_pid() else { return Ok(None) };
     Ok(QemuProcess::of_pid(pid)?.filter(QemuProcess::is_qemu))
-}
-
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, VmError> + Send + 'static,
-) -> Result<T, VmError> {
-    spawn_blocking(work).await.unwrap_or(Err(VmError::Ending))
 }
 
 #[cfg(test)]
@@ -532,11 +531,20 @@ mod tests {
         for _ in 0..500 {
             let (table, changes) = (Mutex::default(), watch::Sender::new(0));
             let (config, state, storage) = (config.clone(), state.clone(), Storage::default());
-            let strangers = Strangers::default();
+            let (unmanaged, disk_sizes) = Default::default();
             let libvirt = None;
             let programs = Programs::new(config.qemu_uids);
-            let inner =
-                Inner { programs, config, state, storage, table, strangers, changes, libvirt };
+            let inner = Inner {
+                programs,
+                config,
+                state,
+                storage,
+                table,
+                unmanaged,
+                disk_sizes,
+                changes,
+                libvirt,
+            };
             let start = std::sync::Barrier::new(specs.len());
             let reserve = |spec| {
                 start.wait();

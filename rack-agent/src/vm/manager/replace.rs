@@ -6,8 +6,10 @@ use std::sync::Arc;
 use rackferry_text::causes;
 use tracing::warn;
 
-use super::{Inner, blocking};
-use crate::vm::{StateDir, Vm, VmError, VmSpec};
+use super::Inner;
+use crate::spec::VmSpec;
+use crate::vm::error::blocking;
+use crate::vm::{StateDir, Vm, VmError};
 
 impl Inner {
     /// Has a VM come in place of a dead one. Called with the name taken.
@@ -50,10 +52,12 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
+    use crate::host::user::QemuUids;
     use crate::policy::Policy;
+    use crate::spec::{Qemu, VmSpec};
     use crate::vm::{
-        ManagerConfig, MigrationId, ProcessId, Qemu, QemuUids, Standing, StateDir, Status, VmError,
-        VmManager, VmSpec, VmState,
+        ManagerConfig, MigrationId, ProcessId, Standing, StateDir, Status, VmError, VmManager,
+        VmState,
     };
 
     const SPEC: &str = "# as it is kept\nname = 'web'\nmemory = '64MiB'\n";

@@ -4,8 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::{StateDir, at, sync_dir};
-use crate::vm::adopt::find_process;
+use super::{StateDir, at, find_process, sync_dir};
 use crate::vm::{Status, VmError};
 
 /// Begin of the names of folders that are set aside.

@@ -3,6 +3,8 @@
 //! complete, so the agent may be killed between any two instructions.
 
 mod aside;
+mod installation;
+pub(super) mod note;
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -16,9 +18,9 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::installation::Installation;
-use super::libvirt::note;
-use super::{ProcessId, VmError, VmSpec};
+use super::{ProcessId, QemuProcess, VmError};
+use crate::spec::{VmSpec, is_of};
+use installation::Installation;
 
 /// Longest path of a unix socket.
 const SOCKET_PATH_MAX: usize = 107;
@@ -303,6 +305,18 @@ pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
 
 pub(super) fn sync_dir(dir: &Path) -> Result<(), VmError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))
+}
+
+/// The QEMU that was written down, or the one that was started just before the agent was killed.
+pub(super) fn find_process(dir: &VmDir, status: &Status) -> Result<Option<QemuProcess>, VmError> {
+    match &status.process {
+        Some(id) => QemuProcess::find(id),
+        None if status.attached => Ok(None),
+        None => {
+            let (log, monitor) = (dir.log(), dir.qmp_socket());
+            QemuProcess::with_argument(|argument| is_of(argument, &log, &monitor))
+        }
+    }
 }
 
 #[cfg(test)]

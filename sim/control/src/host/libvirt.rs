@@ -7,7 +7,7 @@
 
 use rackferry_agent_core::Event as Happened;
 use rackferry_libvirt::phases::{Copy as Known, Source, SourceEvent, Step, Target, TargetEvent};
-use rackferry_libvirt::wire::{Reason, Standing};
+use rackferry_libvirt::wire::{DomainState, Reason};
 use rackferry_migrator_protocol::session::{source, target};
 
 use super::Host;
@@ -137,12 +137,12 @@ impl Host {
 }
 
 /// What libvirt says of a copy.
-fn standing(copy: &Copy) -> Standing {
+fn standing(copy: &Copy) -> DomainState {
     match copy.qemu {
-        Qemu::Running | Qemu::Sending => Standing::Running,
-        Qemu::Dead if copy.abandoned => Standing::Off(Reason::NeverRan),
-        Qemu::Dead => Standing::Off(Reason::Other(3)),
-        _ => Standing::Paused(Reason::Migration),
+        Qemu::Running | Qemu::Sending => DomainState::Running,
+        Qemu::Dead if copy.abandoned => DomainState::Off(Reason::NeverRan),
+        Qemu::Dead => DomainState::Off(Reason::Other(3)),
+        _ => DomainState::Paused(Reason::Migration),
     }
 }
 
@@ -356,7 +356,7 @@ impl World {
             Step::Finish => TargetEvent::Lost,
             Step::End => {
                 self.abandon(host, vm);
-                TargetEvent::Seen(Some(Standing::Off(Reason::NeverRan)))
+                TargetEvent::Seen(Some(DomainState::Off(Reason::NeverRan)))
             }
             _ if up => TargetEvent::Seen(self.hosts[host].copies[vm].as_ref().map(standing)),
             _ => match id {

@@ -6,7 +6,7 @@ use std::fmt;
 
 use super::error::WireError;
 use super::packet::Program;
-use super::types::{Domain, Named, Parameter, Standing, read_parameters};
+use super::types::{Domain, DomainState, Named, Parameter, read_parameters};
 use super::xdr::{Reader, Writer};
 use crate::functions::{NOTE, NOTE_PREFIX};
 use crate::needs::Cpu;
@@ -127,8 +127,8 @@ pub fn lookup(name: &str) -> Call<Domain> {
 
 /// What a domain does.
 #[must_use]
-pub fn state(domain: &Domain) -> Call<Standing> {
-    let read = |r: &mut Reader<'_>| Ok(Standing::of(r.i32()?, r.i32()?));
+pub fn state(domain: &Domain) -> Call<DomainState> {
+    let read = |r: &mut Reader<'_>| Ok(DomainState::of(r.i32()?, r.i32()?));
     call("DomainGetState", 212, domain.write().u32(0), read)
 }
 

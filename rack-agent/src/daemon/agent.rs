@@ -1,0 +1,256 @@
+//! The agent as a whole: makes its parts, and reports on them to the coordinator.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rackferry_dedup_index::DomainKey;
+use rackferry_migrator::rack::Rack;
+use rackferry_model::control::{Hello, Member, VmReport};
+use rackferry_model::{BootId, Crossing, Installation, RackName};
+use rackferry_proto::door::host_report;
+use rackferry_proto::v1;
+use rackferry_tls::{Admission, Tls};
+use tokio::sync::mpsc;
+use tracing::{debug, warn};
+
+use super::expelled::ExpelledList;
+use crate::config::Config;
+use crate::host::devices::cards::Cards;
+use crate::metrics;
+use crate::migration::convert;
+use crate::migration::group::Ports;
+use crate::migration::hooks::Hooks;
+use crate::migration::inputs::{Input, Inputs};
+use crate::migration::moves::Mover;
+use crate::migration::preflight::Preflight;
+use crate::rack::contents::Contents;
+use crate::rack::rdma::Rdma;
+use crate::rack::{Memories, Peers, scan};
+use crate::vm::{VmManager, domains};
+
+const MIB: usize = 1 << 20;
+
+#[derive(Debug)]
+struct Inner {
+    mover: Mover,
+    boot_id: String,
+    admission: Admission,
+    expelled: Option<Arc<ExpelledList>>,
+    contents: Arc<Contents>,
+    ports: Arc<Ports>,
+    cards: Cards,
+    connected: AtomicBool,
+    /// Coordinators as a leader has named them.
+    coordinators: Mutex<Vec<String>>,
+}
+
+/// The agent. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Agent {
+    inner: Arc<Inner>,
+}
+
+impl Agent {
+    /// Makes an agent that has not met the coordinator yet, and the queue of inputs for its task.
+    pub fn new(
+        config: Config,
+        vms: VmManager,
+        tls: Option<Tls>,
+    ) -> anyhow::Result<(Self, mpsc::Receiver<Input>)> {
+        let (inputs, queue) = Inputs::new();
+        let list = |tls: &Tls| ExpelledList::open(tls.clone(), &config.state_dir);
+        let expelled = tls.as_ref().map(list).transpose()?;
+        let (config, peers) = (Arc::new(config), Peers::new(tls.clone()));
+        let hooks = Arc::new(Hooks::open(config.hooks.as_ref(), &config.state_dir));
+        let ports = Arc::new(Ports::new(vms.clone(), inputs.clone()));
+        let preflight =
+            Preflight::new(config.clone(), vms.clone(), hooks.clone(), ports.clone(), tls).into();
+        // Memory that is not scanned is of no use to anybody.
+        let left_ceiling =
+            if config.scan.cpu_percent > 0.0 { config.scan.left_mib << 20 } else { 0 };
+        let (memories, calls) =
+            (Memories::new(vms.clone(), peers.clone(), left_ceiling), Arc::default());
+        let inner = Inner {
+            admission: Admission::new(config.admission),
+            mover: Mover { config, vms, peers, memories, hooks, preflight, calls, inputs },
+            boot_id: uuid::Uuid::new_v4().to_string(),
+            expelled,
+            contents: Arc::default(),
+            ports,
+            cards: Cards::default(),
+            connected: AtomicBool::new(false),
+            coordinators: Mutex::default(),
+        };
+        Ok((Self { inner: Arc::new(inner) }, queue))
+    }
+
+    /// The agent's settings.
+    pub fn config(&self) -> &Config {
+        &self.inner.mover.config
+    }
+
+    /// The VMs of this host.
+    pub fn vms(&self) -> &VmManager {
+        &self.inner.mover.vms
+    }
+
+    /// The way to the agent's task.
+    pub fn inputs(&self) -> &Inputs {
+        &self.inner.mover.inputs
+    }
+
+    pub(crate) fn mover(&self) -> &Mover {
+        &self.inner.mover
+    }
+
+    pub(crate) fn peers(&self) -> &Peers {
+        &self.inner.mover.peers
+    }
+
+    /// Memory statistics for the coordinator.
+    pub(crate) fn contents(&self) -> &Contents {
+        &self.inner.contents
+    }
+
+    /// The connections to guests of groups.
+    pub(crate) fn ports(&self) -> &Ports {
+        &self.inner.ports
+    }
+
+    /// Begins to look for domains, to scan guests and to sample metrics, until the agent ends.
+    pub fn watch_host(&self) -> std::io::Result<()> {
+        let Mover { config, vms, peers, memories, .. } = self.mover().clone();
+        tokio::spawn(self.clone().sample());
+        tokio::spawn(domains::watch(vms));
+        scan::start(config.scan.cpu_percent, peers, memories, self.inner.contents.clone())
+    }
+
+    async fn sample(self) {
+        let Mover { peers, memories, .. } = self.mover();
+        loop {
+            metrics::sample_connections(self.is_connected(), peers.tls(), self.admission());
+            if let Some(rack) = peers.rack() {
+                metrics::sample_rack(rack, memories.left_bytes());
+            }
+            if let Some(rdma) = peers.rdma() {
+                rdma.sample();
+            }
+            tokio::time::sleep(metrics::SAMPLE_EVERY).await;
+        }
+    }
+
+    /// Which callers the page server takes.
+    pub fn admission(&self) -> &Admission {
+        &self.inner.admission
+    }
+
+    /// Addresses of coordinators: those in the settings, then others that a leader has named.
+    pub fn coordinators(&self) -> Vec<String> {
+        let mut all = self.config().coordinator.clone();
+        // Nothing panics under this lock.
+        let named = self.inner.coordinators.lock().unwrap_or_else(PoisonError::into_inner);
+        all.extend(named.iter().filter(|one| !self.config().coordinator.contains(one)).cloned());
+        all
+    }
+
+    /// Takes the coordinators that a leader names.
+    pub fn learn_coordinators(&self, named: Vec<String>) {
+        *self.inner.coordinators.lock().unwrap_or_else(PoisonError::into_inner) = named;
+    }
+
+    /// Whether the stream to the coordinator is up.
+    pub fn is_connected(&self) -> bool {
+        self.inner.connected.load(Ordering::Relaxed)
+    }
+
+    /// Notes whether the coordinator's stream is up.
+    pub fn set_connected(&self, connected: bool) {
+        self.inner.connected.store(connected, Ordering::Relaxed);
+    }
+
+    /// Makes the first message of a stream.
+    pub async fn hello(&self) -> v1::Hello {
+        let config = self.config();
+        let hello = Hello {
+            host: config.host.as_str().into(),
+            rack: RackName::new(config.rack.as_str()),
+            page_addr: config.page_addr().to_string(),
+            memory_bytes: config.guest_memory_mib * MIB as u64,
+            agent_version: crate::VERSION.to_owned(),
+            boot: BootId::new(self.inner.boot_id.as_str()),
+            installation: Some(Installation::new(self.vms().installation())),
+            vms: self.vm_reports().await,
+        };
+        hello.into()
+    }
+
+    /// All VMs of this host, as the coordinator wants to see them. What their CPUs have is told as
+    /// soon as it is known.
+    async fn vm_reports(&self) -> Vec<VmReport> {
+        let list = self.vms().list().await;
+        let disks = self.vms().copied_disk_bytes(&list).await;
+        list.into_iter()
+            .zip(disks)
+            .map(|(vm, disks)| {
+                let known = self.mover().preflight.known_properties(&vm);
+                convert::vm_report(vm, known.as_ref().map_or(&[], |known| &known.features), disks)
+            })
+            .collect()
+    }
+
+    /// Makes a report of all VMs of this host.
+    pub async fn report(&self) -> v1::HostReport {
+        let free = self.vms().memory_free_bytes();
+        let cards = self.inner.cards.list(self.vms().functions());
+        // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
+        let vms = self.vm_reports().await;
+        let strangers = self.vms().unmanaged().await;
+        host_report(free, vms, strangers, self.vms().free_devices(), cards)
+    }
+
+    /// Takes the number of this host from the coordinator. False: nothing can be hashed with the
+    /// coordinator's key. Must be called within a runtime.
+    pub fn welcome(&self, welcome: &v1::Welcome) -> bool {
+        let Ok(key) = <[u8; 32]>::try_from(welcome.domain_key.as_slice()) else {
+            warn!("the coordinator's domain key does not have 32 bytes: pages cannot be hashed");
+            return false;
+        };
+        let config = self.config();
+        let (index, content) = (config.index_mib * MIB, config.content_mib * MIB);
+        let tls = self.peers().tls().cloned();
+        // A host that does not scan asks no target either: one setting turns all of it off.
+        let known = if config.scan.cpu_percent > 0.0 { config.scan.index_mib * MIB } else { 0 };
+        let rack = self.peers().join(|| {
+            let rack = Rack::new(welcome.host_id, &DomainKey(key), index, content, tls)
+                .with_arena(config.rdma.arena_pages())
+                .with_scans(known / 2, known / 2);
+            let rack = Arc::new(rack);
+            let rdma = Rdma::begin(&config.rdma, config.page_addr().ip(), &rack);
+            (rack, rdma)
+        });
+        if rack.own_host != welcome.host_id {
+            warn!(
+                was = rack.own_host,
+                is = welcome.host_id,
+                "the coordinator has changed this host's number: restart the agent"
+            );
+        }
+        true
+    }
+
+    /// Takes the list of expelled certificates from the coordinator.
+    pub fn expelled(&self, list: v1::Expelled) {
+        if let Some(expelled) = &self.inner.expelled {
+            expelled.take(list);
+        }
+    }
+
+    /// Takes the agents of the rack from the coordinator.
+    pub fn rack_view(&self, epoch: u64, members: &[Member], open: &[Crossing]) {
+        let Some(rack) = self.peers().rack() else { return };
+        debug!(epoch, members = members.len(), "rack view");
+        rack.set_members(members);
+        let open: Vec<_> = open.iter().map(|crossing| crossing.0).collect();
+        rack.shard.retain_crossings(&open);
+    }
+}

@@ -1,0 +1,15 @@
+//! What this host has, whatever VMs run on it: storage, devices, QEMU programs and their users.
+
+pub mod devices;
+pub mod programs;
+pub(crate) mod qemu_probe;
+pub mod storage;
+pub mod user;
+
+use std::os::fd::RawFd;
+use std::path::PathBuf;
+
+/// The path by which a process opens one of its own descriptors anew.
+pub(crate) fn own_path(number: RawFd) -> PathBuf {
+    format!("/proc/self/fd/{number}").into()
+}

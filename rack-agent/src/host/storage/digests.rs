@@ -1,0 +1,94 @@
+//! Digests of whole files, by which two hosts find out that they have the same read-only image.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OnceCell, Semaphore};
+
+use super::{FileId, Storage, StorageError, image};
+
+/// An image is read within this, or its storage counts as hung.
+pub const READ_WITHIN: Duration = Duration::from_secs(60 * 60);
+/// Files that are read at a time: guests use the same storage.
+const READERS: usize = 2;
+/// Digests that are remembered.
+const KEPT: usize = 1024;
+
+/// BLAKE3 of a file.
+pub type Digest = [u8; 32];
+
+/// Each file is read once, until it changes.
+#[derive(Debug)]
+pub struct Digests {
+    /// Held for look-ups only.
+    known: Mutex<HashMap<FileId, Arc<OnceCell<Digest>>>>,
+    readers: Semaphore,
+}
+
+impl Default for Digests {
+    fn default() -> Self {
+        Self { known: Mutex::default(), readers: Semaphore::new(READERS) }
+    }
+}
+
+impl Digests {
+    fn of(&self, file: FileId) -> Arc<OnceCell<Digest>> {
+        // Nothing panics under this lock.
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.len() >= KEPT && !known.contains_key(&file) {
+            known.retain(|_, digest| Arc::strong_count(digest) > 1);
+        }
+        known.entry(file).or_default().clone()
+    }
+}
+
+impl Storage {
+    /// The digest of a plain file. Takes as long as reading it does, unless that was done before.
+    /// Cancel safe: the file is read on, and its digest kept.
+    pub(crate) async fn digest(&self, path: &Path) -> Result<Digest, StorageError> {
+        let file = self.identity(path).await?;
+        let (known, storage, path) = (self.digests.of(file), self.clone(), path.to_owned());
+        let read = tokio::spawn(async move {
+            let read = async || {
+                let _reader = storage.digests.readers.acquire().await;
+                storage.ask_within(READ_WITHIN, &path, move |path| read(path, file)).await
+            };
+            known.get_or_try_init(read).await.copied()
+        });
+        read.await.map_err(io::Error::other)?
+    }
+}
+
+fn read(path: &Path, expected: FileId) -> io::Result<Digest> {
+    let file: File = image::open(path)?;
+    let digest = blake3::Hasher::new().update_reader(&file)?.finalize();
+    if FileId::of(&file.metadata()?) != expected {
+        return Err(io::Error::other("it has changed while it was read"));
+    }
+    Ok(digest.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_is_read_again_only_when_it_has_changed() {
+        let (storage, file) = (Storage::default(), tempfile::NamedTempFile::new().unwrap());
+        let digest = async |text: &str, second| {
+            std::fs::write(file.path(), text).unwrap();
+            let written = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+            file.as_file().set_modified(written).unwrap();
+            storage.digest(file.path()).await.unwrap()
+        };
+        assert_eq!(digest("one", 1).await, *blake3::hash(b"one").as_bytes());
+        assert_eq!(digest("two", 1).await, *blake3::hash(b"one").as_bytes(), "remembered");
+        assert_eq!(digest("two", 2).await, *blake3::hash(b"two").as_bytes());
+    }
+}

@@ -1,0 +1,104 @@
+//! Conversion of what sessions and VMs report to what the rules take and the coordinator is told.
+
+use rackferry_agent_core::{SourceWord, TargetCommand, TargetEnd};
+use rackferry_migrator::source::{Notice, Progress, SourceReport};
+use rackferry_migrator::stats::Totals;
+use rackferry_migrator::target::{self, TargetOutcome};
+use rackferry_model::control::{self, Activity, SessionEnd, SessionFigures, VmReport};
+use rackferry_model::{Counters, VmName};
+
+use crate::vm::VmSummary;
+
+/// The end of a source session.
+pub fn source_end(report: SourceReport) -> SessionEnd {
+    SessionEnd {
+        counters: counters(&report.totals),
+        figures: SessionFigures {
+            qemu_downtime_ms: report.qemu_downtime_ms.unwrap_or_default() as u32,
+            blackout_ms: report.blackout.map_or(0, |b| b.as_millis() as u32),
+        },
+        memory_digest: report.digest.map(|d| hex(&d)).unwrap_or_default(),
+        not_converged: report.not_converged,
+        ..report.outcome.into()
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|b| format!("{b:02x}")).collect()
+}
+
+/// What a source session tells, as the agent's rules take it.
+pub fn notice(notice: Notice) -> SourceWord {
+    match notice {
+        Notice::AskSlot => SourceWord::AskSlot,
+        Notice::AskCommit => SourceWord::AskCommit,
+        Notice::SourceStopped => SourceWord::Stopped,
+        Notice::Progress(p) => SourceWord::Progress(progress(&p)),
+    }
+}
+
+/// The command of the rules, as a target session takes it.
+pub fn target_command(command: &TargetCommand) -> target::Command {
+    match command {
+        TargetCommand::Resume(_) => target::Command::Resume,
+        TargetCommand::Discard(why) => target::Command::Discard(why.clone()),
+    }
+}
+
+/// How a target session ended.
+pub fn target_end(outcome: TargetOutcome) -> TargetEnd {
+    match outcome {
+        TargetOutcome::Running => TargetEnd::Running,
+        TargetOutcome::Discard(why) => TargetEnd::Discard(why),
+        TargetOutcome::LeftLoaded => TargetEnd::LeftLoaded,
+        TargetOutcome::Stuck(why) => TargetEnd::Stuck(why),
+    }
+}
+
+/// A VM as the coordinator wants to see it; `cpu_properties` are those of its CPU, as far as they
+/// are known.
+pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u64) -> VmReport {
+    VmReport {
+        name: VmName::new(vm.name),
+        memory_bytes: vm.memory_bytes,
+        run_state: vm.run_state,
+        migration: vm.standing.mark.map(|mark| mark.migration),
+        qemu_version: vm.qemu_version,
+        machine_type: vm.machine,
+        spec_toml: vm.spec_toml.into(),
+        copied_disk_bytes,
+        may_have_run: vm.may_have_run,
+        destroyed: vm.standing.destroyed,
+        powered_off: vm.powered_off,
+        cpu_properties: cpu_properties.into(),
+        devices: vm.devices,
+        migrating_devices: vm.migrating_devices,
+        uuid: vm.uuid,
+        moves_paused: vm.moves_paused,
+    }
+}
+
+fn counters(t: &Totals) -> Counters {
+    Counters {
+        logical: t.logical_bytes(),
+        zero: t.zero_bytes,
+        duplicate: t.saved_bytes(),
+        raw: t.raw_bytes,
+        wire: t.wire_bytes,
+        supplied: t.supplied_bytes,
+    }
+}
+
+fn progress(p: &Progress) -> control::Progress {
+    control::Progress {
+        activity: if p.switching { Activity::Switching } else { Activity::Copying },
+        pass1_ratio: p.pass1_ratio,
+        round: p.round,
+        remaining_bytes: p.remaining_bytes,
+        dirty_bytes_per_second: p.dirty_rate,
+        send_bytes_per_second: p.send_rate,
+        counters: counters(&p.totals),
+        predicted_stop_ms: p.predicted_stop_ms,
+        stop_limit_ms: p.limit_ms,
+    }
+}

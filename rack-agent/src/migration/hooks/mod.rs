@@ -1,0 +1,246 @@
+//! A program of the site that is called before and after a VM moves, on both hosts: `[hooks]` in
+//! the agent's settings.
+//!
+//! A note of each move is written down before the first call and removed after the last one. Which
+//! call is due follows from the note and the host's VMs alone (`due`): so it is made whatever ends
+//! a move, and by the next agent if this one is killed.
+
+mod call;
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use rackferry_agent_core::{Mark, MigrationId, Role, Side, Standing};
+use rackferry_hook::Settings;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::metrics;
+use crate::vm::{VmManager, write_durably};
+
+/// Where notes are, in the state directory.
+const FOLDER: &str = "hooks";
+/// The process of the program while it is called, beside the notes.
+const RUNNING: &str = "running";
+/// Pause between two looks at VMs that move.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// When the program is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum When {
+    /// Before anything is done for the move.
+    Begin,
+    /// The VM has moved.
+    End,
+    /// The VM has not moved.
+    Undo,
+}
+
+impl When {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Begin => "begin",
+            Self::End => "end",
+            Self::Undo => "undo",
+        }
+    }
+}
+
+/// A move, as it is written down.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Note {
+    pub vm: String,
+    /// The migration, and what this host is in it.
+    pub migration: Mark,
+    /// The other host.
+    pub other: String,
+    /// The spec of the VM, or the XML of the domain.
+    pub description: String,
+}
+
+/// Keeps a move from being taken for undone, while nothing else on this host says that it has
+/// begun.
+#[derive(Debug, Default)]
+#[must_use]
+pub struct Begun(Arc<()>);
+
+/// Moves whose last call was not made yet.
+type Open = BTreeMap<MigrationId, (Note, Weak<()>)>;
+
+/// The program, and what it is still to be told.
+#[derive(Debug)]
+pub struct Hooks {
+    program: Option<PathBuf>,
+    folder: PathBuf,
+    /// Held during a call: scripts need no locks of their own.
+    open: Mutex<Open>,
+}
+
+impl Hooks {
+    /// Reads what an earlier agent has left to do.
+    pub fn open(settings: Option<&Settings>, state_dir: &Path) -> Self {
+        let (program, folder) =
+            (settings.map(|settings| settings.program.clone()), state_dir.join(FOLDER));
+        let open = match program {
+            Some(_) => read(&folder),
+            None => {
+                // Nobody is to be told.
+                let _ = fs::remove_dir_all(&folder);
+                Open::default()
+            }
+        };
+        Self { program, folder, open: Mutex::new(open) }
+    }
+
+    pub fn program(&self) -> Option<&Path> {
+        self.program.as_deref()
+    }
+
+    /// Calls the program before a move; nothing without one. The move is undone unless the VM takes
+    /// part in it when what this gives is dropped.
+    pub async fn begin(&self, vms: &VmManager, note: Note) -> Result<Begun, String> {
+        let begun = Begun::default();
+        let Some(program) = &self.program else { return Ok(begun) };
+        let mut open = self.open.lock().await;
+        while self.tell_next(vms, &mut open, Some(&note.vm)).await {}
+        let (folder, kept) = (self.folder.clone(), note.clone());
+        let kept = spawn_blocking(move || keep(&folder, &kept)).await;
+        kept.map_err(io::Error::other)
+            .flatten()
+            .map_err(|error| format!("cannot write to {}: {error}", self.folder.display()))?;
+        open.insert(note.migration.migration, (note.clone(), Arc::downgrade(&begun.0)));
+        let running = self.folder.join(RUNNING);
+        call::call(program, &note, When::Begin, &running).await.map(|()| begun)
+    }
+
+    /// Tells the program what it is to know of a VM before that is forgotten here.
+    pub async fn settle(&self, vms: &VmManager, vm: &str) {
+        while self.tell_next(vms, &mut *self.open.lock().await, Some(vm)).await {}
+    }
+
+    /// Tells the program the end of one move, if one is known: of this VM, or of any. What it makes
+    /// of it changes nothing.
+    async fn tell_next(&self, vms: &VmManager, open: &mut Open, vm: Option<&str>) -> bool {
+        let Some(program) = &self.program else { return false };
+        let next = open.values().find_map(|(note, begun)| {
+            let is_meant = begun.strong_count() == 0 && vm.is_none_or(|vm| vm == note.vm);
+            let when = is_meant.then(|| due(note, vms.standing(&note.vm))).flatten()?;
+            Some((note.clone(), when))
+        });
+        let Some((note, when)) = next else { return false };
+        let (vm, id) = (&note.vm, note.migration.migration);
+        match call::call(program, &note, when, &self.folder.join(RUNNING)).await {
+            Ok(()) => info!(vm, %id, when = when.as_str(), "the hook was called"),
+            Err(why) => {
+                warn!(vm, %id, when = when.as_str(), why, "the hook has failed; the VM is not concerned");
+                metrics::hook_failed();
+            }
+        }
+        let _ = fs::remove_file(self.folder.join(id.to_string()));
+        open.remove(&id);
+        true
+    }
+}
+
+/// What the program is to be told of a move, given what this host has of the VM; nothing while it
+/// is under way.
+fn due(note: &Note, here: Option<Standing>) -> Option<When> {
+    let Mark { migration, generation, side } = note.migration;
+    let moves = |mark: Mark| mark.migration == migration;
+    if here.and_then(|vm| vm.mark).is_some_and(moves) {
+        return None;
+    }
+    let belongs = here.filter(|vm| vm.role == Role::Run);
+    let has_moved = match side {
+        Side::Source => belongs.is_none(),
+        // One of that name that was here before is another one.
+        Side::Target => belongs.is_some_and(|vm| vm.generation >= generation),
+    };
+    Some(if has_moved { When::End } else { When::Undo })
+}
+
+/// Tells the program how moves end, until the agent ends.
+pub async fn watch(hooks: Arc<Hooks>, vms: VmManager) {
+    while hooks.program.is_some() {
+        // Others have their turn between two calls.
+        while hooks.tell_next(&vms, &mut *hooks.open.lock().await, None).await {}
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+fn keep(folder: &Path, note: &Note) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let name = note.migration.migration.to_string();
+    write_durably(folder, &name, &serde_json::to_vec(note)?).map_err(io::Error::other)
+}
+
+fn read(folder: &Path) -> Open {
+    let paths = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let note = |path: PathBuf| {
+        let read = fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Note>(&text)?));
+        let read = read.inspect_err(|error| {
+            warn!(path = %path.display(), %error, "a note for the hook cannot be read");
+            let _ = fs::remove_file(&path);
+        });
+        read.ok().map(|note| (note.migration.migration, (note, Weak::new())))
+    };
+    paths.filter(|path| !path.ends_with(RUNNING)).filter_map(note).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn note(side: Side) -> Note {
+        let migration = Mark { migration: MigrationId(7), generation: 3, side };
+        let [vm, other, description] = ["web", "r13-h01", "name = 'web'"].map(str::to_owned);
+        Note { vm, migration, other, description }
+    }
+
+    #[test]
+    fn what_the_program_is_told_follows_from_the_vms_of_the_host() {
+        let marked = |standing: Standing, side| {
+            Some(Standing { mark: Some(note(side).migration), ..standing })
+        };
+        let other = Mark { migration: MigrationId(8), ..note(Side::Target).migration };
+        for (side, here, expected) in [
+            (Side::Source, marked(Standing::owned(2), Side::Source), None),
+            (Side::Source, Some(Standing::owned(2)), Some(When::Undo)),
+            (Side::Source, None, Some(When::End)),
+            // It comes back already.
+            (Side::Source, Some(Standing::incoming(other)), Some(When::End)),
+            (Side::Target, Some(Standing::incoming(note(Side::Target).migration)), None),
+            (Side::Target, Some(Standing::owned(3)), Some(When::End)),
+            (Side::Target, None, Some(When::Undo)),
+            (Side::Target, Some(Standing::owned(1)), Some(When::Undo)),
+        ] {
+            assert_eq!(due(&note(side), here), expected, "{side:?}, {here:?}");
+        }
+    }
+
+    #[test]
+    fn the_next_agent_knows_what_is_open() {
+        let folder = tempfile::tempdir().unwrap();
+        let settings: Settings = toml::from_str("program = '/bin/true'").unwrap();
+        let notes = folder.path().join(FOLDER);
+        keep(&notes, &note(Side::Source)).unwrap();
+        fs::write(notes.join("mig-8"), "{").unwrap();
+        fs::write(notes.join(RUNNING), "{}").unwrap();
+        let open = Hooks::open(Some(&settings), folder.path()).open.into_inner();
+        let open: Vec<Note> = open.into_values().map(|(note, _)| note).collect();
+        assert_eq!(open, [note(Side::Source)]);
+        assert!(!notes.join("mig-8").exists());
+        assert!(notes.join(RUNNING).exists(), "its program may run still");
+        drop(Hooks::open(None, folder.path()));
+        assert!(!notes.exists(), "there is no program any more");
+        assert!(toml::from_str::<Settings>("program = 'bin/true'").is_err());
+    }
+}

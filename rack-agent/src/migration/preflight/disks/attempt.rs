@@ -1,0 +1,209 @@
+//! The comparison of disks in every attempt, from the source's agent to the target's. A check is
+//! older than the attempt, may have been of another target, and comes before the target's hook.
+//!
+//! The source sends its list. The target answers with what it refuses, and with the images whose
+//! contents decide; the source sends those again, with their digests. The list also says whether
+//! the VM stays paused, and the target confirms that.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use futures::future::join_all;
+use prost::Message;
+use rackferry_migrator::conn::{self, ConnError, Framed, Peer};
+use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, Role};
+use rackferry_proto::v1::{self, DiskUsage, FindingCode, Severity};
+use tokio::time::timeout;
+use tracing::info;
+
+use super::judge::{self, Verdict};
+use super::{add_digest, is_nameless, list, nameless};
+use crate::host::storage::READ_WITHIN;
+use crate::metrics;
+use crate::migration::awaited::Awaited;
+use crate::migration::preflight::{blocks, files};
+use crate::rack::Peers;
+use crate::vm::domains::copied::Survey;
+use crate::vm::{MigrationId, Vm, VmManager, is_made};
+
+/// The version of `rackferry-pages` from which agents compare disks.
+const SINCE: usize = 4;
+/// An agent answers within this, unless it has to read images.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Makes sure that the target of an attempt has the VM's disks. Cancel safe.
+pub async fn compare_disks(
+    vms: &VmManager,
+    peers: &Peers,
+    id: MigrationId,
+    vm: &Vm,
+    (addr, host): (&str, &str),
+) -> Result<()> {
+    let survey = Survey::of(vms, vm).await?;
+    let disks = list(vms.storage(), vm.spec(), survey.as_ref()).await?;
+    let paused = vm.stays_paused();
+    let resumes = || format!("it is paused, and the agent of {host} would resume it: update that");
+    if disks.is_empty() && !paused {
+        return Ok(());
+    }
+    let role = Role::Compare { migration_id: id.to_string() };
+    let hello = Hello { host_id: peers.rack().context("not welcomed")?.own_host, role };
+    let failed = || format!("its disks were not compared with those of {host}");
+    let called = conn::dial_if_known(addr, host, &hello, peers.tls(), SINCE).await;
+    let Some(mut framed) = called.with_context(failed)? else {
+        ensure!(!paused, resumes());
+        may_go_uncompared(&disks, host)?;
+        metrics::fallback("disks_not_compared", vm.name(), format!("the agent of {host} is older"));
+        return Ok(());
+    };
+    let unproved = disks.iter().find(|disk| is_nameless(disk)).map(nameless);
+    let answer = ask(&mut framed, (disks, paused), ANSWERED_WITHIN).await.with_context(failed)?;
+    ensure!(answer.paused == paused, resumes());
+    let mut open = accepted(answer, host)?;
+    if !open.is_empty() {
+        info!(%id, images = open.len(), "the contents of images are compared");
+        let digests = join_all(open.iter_mut().map(|disk| add_digest(vms.storage(), disk))).await;
+        digests.into_iter().collect::<Result<()>>()?;
+        let answer = ask(&mut framed, (open, paused), READ_WITHIN + ANSWERED_WITHIN).await;
+        let open = accepted(answer.with_context(failed)?, host)?;
+        ensure!(open.is_empty(), "{}: it has not read them in time", failed());
+    }
+    if let Some(why) = unproved {
+        metrics::fallback("disks_not_compared", vm.name(), why);
+    }
+    Ok(())
+}
+
+/// An earlier agent would make an overlay without its base, and would not judge volumes.
+fn may_go_uncompared(disks: &[v1::DiskPlace], host: &str) -> Result<()> {
+    let is_new =
+        |disk: &&v1::DiskPlace| !disk.pool.is_empty() || disk.usage() == DiskUsage::BaseOfCopy;
+    match disks.iter().find(is_new) {
+        Some(disk) => bail!("the agent of {host} is too old for the disk {}: update it", disk.path),
+        None => Ok(()),
+    }
+}
+
+async fn ask(
+    (reader, writer): &mut Framed,
+    (disks, paused): (Vec<v1::DiskPlace>, bool),
+    limit: Duration,
+) -> Result<v1::CheckReport> {
+    let question = v1::CheckTarget { disks: disks.clone(), paused, ..Default::default() };
+    let mut answer = Vec::new();
+    let asked = async {
+        writer.send(Kind::Compare, &[&question.encode_to_vec()]).await?;
+        reader.next(&mut answer).await
+    };
+    let answer = match timeout(limit, asked).await.context("it does not answer")?? {
+        Kind::Compare => v1::CheckReport::decode(&answer[..])?,
+        Kind::Abort => bail!("{}", String::from_utf8_lossy(&answer)),
+        got => return Err(FrameError::Unexpected { got }.into()),
+    };
+    // Else it could have the digest of any file of this host.
+    ensure!(answer.disks.iter().all(|disk| disks.contains(disk)), "it asks for other images");
+    Ok(answer)
+}
+
+/// The images whose contents decide.
+fn accepted(answer: v1::CheckReport, host: &str) -> Result<Vec<v1::DiskPlace>> {
+    match answer.findings.iter().find(|finding| finding.severity() != Severity::Warns) {
+        Some(v1::Finding { cause, fix, .. }) => bail!("at the target {host}: {cause}: {fix}"),
+        None => Ok(answer.disks),
+    }
+}
+
+/// Answers the source of a VM that is expected.
+pub async fn answer(
+    vms: &VmManager,
+    awaited: &Awaited,
+    id: MigrationId,
+    peer: &Peer,
+    (mut reader, mut writer): Framed,
+    own_host: u32,
+) -> Result<(), ConnError> {
+    // Also a caller that is not expected is greeted: without TLS it would take a hang-up for an
+    // earlier agent's.
+    conn::accept(&mut writer, own_host).await?;
+    let (mut payload, mut open) = (Vec::new(), Vec::<std::path::PathBuf>::new());
+    for limit in [ANSWERED_WITHIN, READ_WITHIN + ANSWERED_WITHIN] {
+        // Both hosts read their images at the same time. What fails here fails again in the
+        // verdict.
+        let read = join_all(open.iter().map(|path| vms.storage().digest(path)));
+        let (got, _) = tokio::join!(timeout(limit, reader.next(&mut payload)), read);
+        let got = got.unwrap_or(Err(ConnError::Closed))?;
+        let question = v1::CheckTarget::decode(&payload[..]).ok().filter(|_| got == Kind::Compare);
+        let question = question.ok_or(FrameError::Unexpected { got })?;
+        // Each VM that is prepared may open a lane, and does so later.
+        let vm = awaited.awaited(id, peer).and_then(|name| vms.get(&name).ok());
+        let Some(vm) = vm else {
+            writer.send(Kind::Abort, &[b"it does not expect the VM"]).await?;
+            return Ok(());
+        };
+        let verdicts = join_all(question.disks.iter().map(|disk| verdict(vms, &vm, disk))).await;
+        let mut report = v1::CheckReport { paused: question.paused, ..Default::default() };
+        if question.paused
+            && let Err(error) = vm.note_paused().await
+        {
+            writer.send(Kind::Abort, &[error.to_string().as_bytes()]).await?;
+            return Ok(());
+        }
+        open.clear();
+        for (disk, verdict) in question.disks.into_iter().zip(verdicts) {
+            match verdict {
+                Verdict::Same => {}
+                Verdict::Open(path) => {
+                    open.push(path);
+                    report.disks.push(disk);
+                }
+                Verdict::Missing(finding) | Verdict::Refused(finding) => {
+                    report.findings.push(finding);
+                }
+            }
+        }
+        writer.send(Kind::Compare, &[&report.encode_to_vec()]).await?;
+        if open.is_empty() || report.findings.iter().any(|one| one.severity() != Severity::Warns) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// In the place of a disk that is copied there must be the file that was made for it.
+async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
+    if disk.usage() != DiskUsage::Copied {
+        return judge::verdict(vms, disk, READ_WITHIN).await;
+    }
+    let path = match judge::locate(vms, disk).await {
+        Ok(path) => path,
+        Err(verdict) => return verdict,
+    };
+    let dir = vm.dir().clone();
+    let is_made = vms.storage().ask_within(ANSWERED_WITHIN, &path, move |path| is_made(&dir, path));
+    match is_made.await {
+        Ok(true) => Verdict::Same,
+        Ok(false) => {
+            let cause = format!("{} is not the file that was made for the copy", path.display());
+            let fix = "check the mounts and libvirt.local_disks of both hosts";
+            Verdict::Refused(blocks(FindingCode::File, cause, fix))
+        }
+        Err(error) => Verdict::Refused(files::out_of_reach(&path, &error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_earlier_agent_gets_only_disks_that_it_knows() {
+        let disk = |usage: DiskUsage, pool: &str| v1::DiskPlace {
+            usage: usage.into(),
+            pool: pool.to_owned(),
+            ..Default::default()
+        };
+        let may = |disk| may_go_uncompared(&[disk], "b1").is_ok();
+        assert!(may(disk(DiskUsage::Written, "")) && may(disk(DiskUsage::Copied, "")));
+        assert!(!may(disk(DiskUsage::Written, "vms")) && !may(disk(DiskUsage::BaseOfCopy, "")));
+    }
+}

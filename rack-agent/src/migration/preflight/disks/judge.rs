@@ -1,0 +1,191 @@
+//! The target's verdict on the disks that a source has listed.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::join_all;
+use rackferry_libvirt::disks::{PoolError, Volume};
+use rackferry_proto::v1::{self, DiskUsage, FindingCode};
+use tokio::time::timeout;
+
+use super::DIGESTS_WITHIN;
+use crate::host::storage::StorageError;
+use crate::host::storage::disk_identity::{self, Likeness};
+use crate::migration::hooks::Hooks;
+use crate::migration::preflight::{Preflight, blocks, files, hook, local, not_allowed, warns};
+use crate::spec::VmSpec;
+use crate::vm::VmManager;
+
+/// libvirt finds a volume within this.
+const FOUND_WITHIN: Duration = Duration::from_secs(5);
+
+/// What a host has in the place of a listed disk.
+#[derive(Debug)]
+pub enum Verdict {
+    /// The same disk, or an image with the same contents.
+    Same,
+    /// Another file of the same size, at this path: contents decide.
+    Open(PathBuf),
+    /// Nothing, so far: the site's hook may provide it.
+    Missing(v1::Finding),
+    /// Something that the VM must not get.
+    Refused(v1::Finding),
+}
+
+/// What speaks against the disks of a check. `known`: what was found before, and is not repeated.
+pub async fn findings(
+    preflight: &Preflight,
+    spec: &VmSpec,
+    order: &v1::CheckTarget,
+    known: &[v1::Finding],
+) -> Vec<v1::Finding> {
+    let mut disks = order.disks.clone();
+    let mut findings = Vec::new();
+    if disks.iter().all(|disk| disk.usage() == DiskUsage::Unspecified) {
+        // Earlier agents and coordinators name only the places of written disks.
+        let mut needs = spec.needs();
+        local::take_out(&preflight.vms, spec, &mut needs);
+        disks.retain(|disk| needs.disks.contains(&Path::new(&disk.path)));
+        findings = local::presumed(preflight, spec, order.copied_disk_bytes).await;
+    }
+    let (copied, others): (Vec<_>, Vec<_>) =
+        disks.iter().partition(|disk| disk.usage() == DiskUsage::Copied);
+    let mut copies = Vec::new();
+    for disk in copied {
+        match locate(&preflight.vms, disk).await {
+            Ok(path) => copies.push((path, disk)),
+            Err(verdict) => findings.extend(finding(&preflight.hooks, disk, verdict, known)),
+        }
+    }
+    findings.extend(local::arrive(preflight, &copies).await);
+    let verdicts = others.into_iter().map(async |disk| {
+        finding(&preflight.hooks, disk, verdict(&preflight.vms, disk, DIGESTS_WITHIN).await, known)
+    });
+    findings.extend(join_all(verdicts).await.into_iter().flatten());
+    findings
+}
+
+fn finding(
+    hooks: &Hooks,
+    disk: &v1::DiskPlace,
+    verdict: Verdict,
+    known: &[v1::Finding],
+) -> Option<v1::Finding> {
+    let is_about_it = |one: &v1::Finding| {
+        one.cause.strip_prefix(&disk.path).is_some_and(|rest| rest.starts_with([':', ',']))
+    };
+    match verdict {
+        Verdict::Same => None,
+        Verdict::Open(path) => {
+            let cause = format!(
+                "{} is another file than on the VM's host, and their contents are not compared yet",
+                path.display()
+            );
+            let fix = "allow for the time: both are read before the VM moves, and must be equal";
+            Some(warns(FindingCode::File, cause, fix))
+        }
+        Verdict::Missing(_) if known.iter().any(is_about_it) => None,
+        Verdict::Missing(finding) => hook::can_mend(hooks, vec![finding]).pop(),
+        Verdict::Refused(finding) => Some(finding),
+    }
+}
+
+/// Compares a disk that is not copied. `patience`: how long this host's image may be read, if the
+/// source has sent a digest.
+pub async fn verdict(vms: &VmManager, there: &v1::DiskPlace, patience: Duration) -> Verdict {
+    let path = match locate(vms, there).await {
+        Ok(path) => path,
+        Err(verdict) => return verdict,
+    };
+    let here = match vms.storage().place(&path).await {
+        Ok(place) => place.of(&there.path),
+        Err(error) => return Verdict::Missing(missing(there, &path, &error)),
+    };
+    let unread = |error| Verdict::Refused(files::out_of_reach(&path, &error));
+    match disk_identity::likeness(&here, there) {
+        Likeness::Same if disk_identity::is_read(there) => Verdict::Same,
+        Likeness::Same => match local::is_own(vms, &path).await {
+            Ok(true) => Verdict::Refused(local::is_shared(&path)),
+            Ok(false) => Verdict::Same,
+            Err(error) => unread(error),
+        },
+        Likeness::Other => Verdict::Refused(differs(there, &path)),
+        Likeness::SameSize if there.digest.is_empty() => Verdict::Open(path),
+        Likeness::SameSize => match timeout(patience, vms.storage().digest(&path)).await {
+            Ok(Ok(digest)) if digest[..] == there.digest[..] => Verdict::Same,
+            Ok(Ok(_)) => Verdict::Refused(differs(there, &path)),
+            Ok(Err(error)) => unread(error),
+            Err(_) => Verdict::Open(path),
+        },
+    }
+}
+
+/// Where a disk is on this host, or will be. The policy judges the paths that no spec has.
+pub async fn locate(vms: &VmManager, disk: &v1::DiskPlace) -> Result<PathBuf, Verdict> {
+    let is_volume = !disk.pool.is_empty();
+    let path = if is_volume { of_volume(vms, disk).await? } else { PathBuf::from(&disk.path) };
+    if !disk.detached && (is_volume || disk.usage() == DiskUsage::BaseOfCopy) {
+        let breach = vms.breach_of_disk(&path).await;
+        let breach =
+            breach.map_err(|error| Verdict::Refused(files::out_of_reach(&path, &error)))?;
+        if let Some(breach) = breach {
+            return Err(Verdict::Refused(not_allowed(&breach)));
+        }
+    }
+    Ok(path)
+}
+
+async fn of_volume(vms: &VmManager, disk: &v1::DiskPlace) -> Result<PathBuf, Verdict> {
+    let volume = Volume { pool: disk.pool.clone(), name: disk.volume.clone() };
+    let found = async {
+        let client = vms.libvirt()?.connect().await;
+        Some(match client {
+            Ok(client) if disk.usage() == DiskUsage::Copied => volume.new_path(&client).await,
+            Ok(client) => volume.path(&client).await,
+            Err(error) => Err(PoolError::Libvirt(volume.clone(), error)),
+        })
+    };
+    let cause = match timeout(FOUND_WITHIN, found).await {
+        Ok(Some(Ok(path))) => return Ok(path),
+        Ok(Some(Err(error))) => error.to_string(),
+        Ok(None) | Err(_) => format!("{volume}: libvirt does not answer"),
+    };
+    let fix = "define and start the pool as on the VM's host: virsh pool-define, pool-start";
+    Err(Verdict::Missing(blocks(FindingCode::File, cause, fix)))
+}
+
+fn missing(disk: &v1::DiskPlace, path: &Path, error: &StorageError) -> v1::Finding {
+    let found = files::out_of_reach(path, error);
+    if !matches!(error, StorageError::Failed(error) if error.kind() == ErrorKind::NotFound) {
+        return found;
+    }
+    let cause = match disk.detached {
+        true => format!("{}, and the domain needs it at its next start", found.cause),
+        false => found.cause,
+    };
+    match disk.usage() {
+        // No data is at stake, and libvirt says so at that start.
+        DiskUsage::Read if disk.detached => warns(FindingCode::File, cause, found.fix),
+        DiskUsage::BaseOfCopy => {
+            let fix = "copy this base image here, or merge it into the VM's disk: virsh blockpull";
+            blocks(FindingCode::File, cause, fix)
+        }
+        _ => blocks(FindingCode::File, cause, found.fix),
+    }
+}
+
+fn differs(disk: &v1::DiskPlace, path: &Path) -> v1::Finding {
+    let path = path.display();
+    let (cause, fix) = match disk_identity::has_contents(disk) {
+        true => (
+            format!("{path} has other contents than the image that the VM reads"),
+            "choose another target, or provide the same image here; keep the present one, as other VMs may need it",
+        ),
+        false => (
+            format!("{path} is a different disk than the one that the VM uses"),
+            "make the VM's storage available here under that path: check mounts, links, volume groups",
+        ),
+    };
+    blocks(FindingCode::File, cause, fix)
+}

@@ -1,0 +1,297 @@
+//! The disks of a VM as its source lists them for targets, in checks and in every attempt
+//! ([decision 62]).
+//!
+//! [decision 62]: ../../../../../docs/decisions/0062-disks-are-compared-in-every-attempt.md
+
+pub mod attempt;
+pub mod judge;
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Error, Result, bail};
+use futures::future::join_all;
+use rackferry_libvirt::disks::Source;
+use rackferry_libvirt::domain::Obstacle;
+use rackferry_proto::v1::{self, DiskUsage, FindingCode};
+use rackferry_text::unit::show_size;
+use tokio::time::timeout;
+
+use super::{blocks, warns};
+use crate::host::storage::{Storage, StorageError, disk_identity};
+use crate::spec::VmSpec;
+use crate::vm::domains::copied::{Located, Survey};
+use crate::vm::{CopiedDisk, Vm, VmManager};
+
+/// A check waits so long for libvirt and storage to say what disks a VM has.
+const LISTED_WITHIN: Duration = Duration::from_secs(12);
+/// A check waits so long for the digests of images. They are read on, for the next check or the
+/// attempt.
+const DIGESTS_WITHIN: Duration = Duration::from_secs(2);
+/// The same for a domain that is shut off, whose move has no later comparison.
+pub(super) const READ_OFF: Duration = Duration::from_secs(15);
+pub(super) const READS_ON: &str = "evacuate again in some minutes: the image is read meanwhile";
+/// Bytes of a read-only disk that a check reads.
+const READ_AHEAD_MAX: u64 = 128 << 20;
+
+/// An image that a VM uses.
+#[derive(Clone, Debug)]
+struct Image {
+    source: Source,
+    path: PathBuf,
+    usage: DiskUsage,
+    is_detached: bool,
+    /// Its header names its bases.
+    is_chained: bool,
+    /// Its header may name a data file.
+    is_qcow2: bool,
+}
+
+impl Image {
+    fn at(path: PathBuf, usage: DiskUsage) -> Self {
+        let source = Source::Path(path.clone());
+        Self { source, path, usage, is_detached: false, is_chained: false, is_qcow2: false }
+    }
+}
+
+/// What speaks against the move of a VM's disks, and the list that targets compare. Also libvirt's
+/// names of the disks that would go along, whether they may or not.
+pub async fn leaves(
+    vms: &VmManager,
+    vm: &Vm,
+) -> (Vec<v1::Finding>, Vec<v1::DiskPlace>, Vec<String>) {
+    let mut along = Vec::new();
+    let listed = async {
+        let survey = Survey::of(vms, vm).await?;
+        let all = survey.iter().flat_map(|survey| &survey.disks);
+        along.extend(
+            all.filter(|disk| disk.is_own && !disk.is_detached).map(|disk| disk.drive.name.clone()),
+        );
+        let copied = match &survey {
+            Some(survey) => survey.copied(vms, vm).await?,
+            None => Vec::new(),
+        };
+        anyhow::Ok((list(vms.storage(), vm.spec(), survey.as_ref()).await?, survey, copied))
+    };
+    let listed = timeout(LISTED_WITHIN, listed).await.context("libvirt or storage is too slow");
+    let (mut disks, survey, copied) = match listed.flatten() {
+        Ok(listed) => listed,
+        Err(error) => return (vec![refused(&error)], Vec::new(), along),
+    };
+    let mut findings = Vec::new();
+    let own = survey.iter().flat_map(|survey| &survey.disks).filter(|disk| disk.is_own);
+    for (Located { drive, .. }, copy) in own.zip(&copied) {
+        let takes = drive.copy_takes(copy.bytes, copy.used);
+        findings.push(is_copied(copy, takes));
+        for disk in disks.iter_mut().filter(|disk| Path::new(&disk.path) == copy.path) {
+            disk.bytes = takes;
+        }
+    }
+    let unshared = disks.iter_mut().filter(|disk| is_read_ahead(disk));
+    let digests = unshared.map(|disk| timeout(DIGESTS_WITHIN, add_digest(vms.storage(), disk)));
+    let unread = join_all(digests).await.into_iter().flatten().filter_map(Result::err);
+    findings.extend(unread.map(|error| refused(&error)));
+    (findings, disks, along)
+}
+
+/// The images of a domain that is shut off and the other files of its `state`, with the digests
+/// that its target may need.
+pub(super) async fn with_digests(
+    vms: &VmManager,
+    spec: &VmSpec,
+    survey: &Survey,
+    state: impl Iterator<Item = PathBuf>,
+) -> Result<Vec<v1::DiskPlace>> {
+    let storage = vms.storage();
+    let mut disks = list(storage, spec, Some(survey)).await?;
+    for path in state {
+        let image = Image { is_detached: true, ..Image::at(path, DiskUsage::Written) };
+        disks.extend(describe(storage, &image).await?);
+    }
+    let unshared = disks
+        .iter_mut()
+        .filter(|disk| disk_identity::has_contents(disk) && !disk_identity::is_shared(disk));
+    let digests = timeout(READ_OFF, join_all(unshared.map(|disk| add_digest(storage, disk)))).await;
+    let cause = "its read-only images are not compared yet".to_owned();
+    let digests = digests.map_err(|_| Obstacle { cause, remedy: READS_ON })?;
+    digests.into_iter().collect::<Result<()>>()?;
+    Ok(disks)
+}
+
+/// Whether a check reads an image for its digest, before any target is known to need that. Targets
+/// reach what is on shared storage, and large ISO files are seldom worth it.
+fn is_read_ahead(disk: &v1::DiskPlace) -> bool {
+    let is_worth_it = disk.usage() == DiskUsage::BaseOfCopy || disk.bytes <= READ_AHEAD_MAX;
+    disk_identity::has_contents(disk) && !disk_identity::is_shared(disk) && is_worth_it
+}
+
+fn refused(error: &Error) -> v1::Finding {
+    match error.downcast_ref::<Obstacle>() {
+        Some(Obstacle { cause, remedy }) => blocks(FindingCode::File, cause, *remedy),
+        None => {
+            let cause = format!("its disks cannot be examined: {error:#}");
+            blocks(FindingCode::File, cause, "mend that on the VM's host, and check again")
+        }
+    }
+}
+
+/// Names what goes along, and how much that is.
+fn is_copied(disk: &CopiedDisk, takes: u64) -> v1::Finding {
+    let [used, bytes] = [disk.used, disk.bytes].map(show_size);
+    let mut cause =
+        format!("its disk {} is copied to the target: {used} of {bytes}", disk.path.display());
+    if takes > disk.used {
+        cause += "; the copy takes all of that, as only qcow2 stays thin";
+    }
+    warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
+}
+
+async fn add_digest(storage: &Storage, disk: &mut v1::DiskPlace) -> Result<()> {
+    let digest = storage.digest(disk.path.as_ref()).await;
+    disk.digest = digest.with_context(|| disk.path.clone())?.to_vec();
+    Ok(())
+}
+
+/// All images of a VM, and where they are. `survey`: that of a domain.
+async fn list(
+    storage: &Storage,
+    spec: &VmSpec,
+    survey: Option<&Survey>,
+) -> Result<Vec<v1::DiskPlace>> {
+    let mut images = match survey {
+        Some(survey) => survey.disks.iter().flat_map(of_domain).collect(),
+        None => of_spec(spec),
+    };
+    images.extend(spec.further_disks().into_iter().map(|path| Image::at(path, DiskUsage::Written)));
+    // All of them: what is not waited for is not known to hang.
+    let chains = join_all(images.iter().map(|image| with_bases(storage, image))).await;
+    let disks = chains.into_iter().collect::<Result<Vec<_>>>()?.concat();
+    if let Some(disk) = disks.iter().find(|disk| spec.is_domain() && is_nameless(disk)) {
+        bail!(Obstacle {
+            cause: nameless(disk),
+            remedy: "use a volume that has a name of its own: LVM, SCSI, NVMe, multipath, Ceph",
+        });
+    }
+    Ok(disks)
+}
+
+/// A device that is written, and has nothing that tells it from others.
+fn is_nameless(disk: &v1::DiskPlace) -> bool {
+    disk.usage() == DiskUsage::Written && disk.place.is_empty()
+}
+
+fn nameless(disk: &v1::DiskPlace) -> String {
+    format!(
+        "nothing tells whether {} is the same disk on other hosts: it may be one of this host",
+        disk.path
+    )
+}
+
+fn of_spec(spec: &VmSpec) -> Vec<Image> {
+    let is_chained = |path: &Path| spec.needs().images.contains(&path);
+    let image = |disk: &crate::spec::Disk| {
+        let usage = if disk.readonly { DiskUsage::Read } else { DiskUsage::Written };
+        let is_chained = is_chained(&disk.path);
+        Image { is_chained, is_qcow2: is_chained, ..Image::at(disk.path.clone(), usage) }
+    };
+    spec.disks().iter().map(image).collect()
+}
+
+fn of_domain(disk: &Located) -> Vec<Image> {
+    let Located { drive, path, bases, is_detached, is_own } = disk.clone();
+    let (usage, below) = match (is_own, drive.readonly) {
+        (true, _) => (DiskUsage::Copied, DiskUsage::BaseOfCopy),
+        (false, true) => (DiskUsage::Read, DiskUsage::Read),
+        (false, false) => (DiskUsage::Written, DiskUsage::Read),
+    };
+    let is_qcow2 = drive.format == "qcow2";
+    let is_chained = is_qcow2 && drive.bases.is_none();
+    let base = |(source, path)| Image {
+        source,
+        path,
+        usage: below,
+        is_detached,
+        is_chained: false,
+        is_qcow2: false,
+    };
+    let top = Image { source: drive.source, path, usage, is_detached, is_chained, is_qcow2 };
+    [top].into_iter().chain(bases.into_iter().map(base)).collect()
+}
+
+/// An image and those that its header names.
+async fn with_bases(storage: &Storage, image: &Image) -> Result<Vec<v1::DiskPlace>> {
+    let Some(top) = describe(storage, image).await? else { return Ok(Vec::new()) };
+    let mut disks = vec![top];
+    // A copy has the contents itself.
+    if image.is_qcow2 && image.usage != DiskUsage::Copied {
+        let data = storage.data_file(&image.path).await;
+        if let Some(path) = data.with_context(|| image.path.display().to_string())? {
+            let data = Image { is_detached: image.is_detached, ..Image::at(path, image.usage) };
+            disks.extend(describe(storage, &data).await?);
+        }
+    }
+    if image.is_chained {
+        let chain = storage.chain(&image.path).await;
+        for path in chain.with_context(|| image.path.display().to_string())?.images {
+            let base = Image { is_detached: image.is_detached, ..Image::at(path, DiskUsage::Read) };
+            disks.extend(describe(storage, &base).await?);
+        }
+    }
+    Ok(disks)
+}
+
+/// None of an image that is gone and holds nothing that a move could lose, such as a deleted ISO
+/// file.
+async fn describe(storage: &Storage, image: &Image) -> Result<Option<v1::DiskPlace>> {
+    let may_be_gone = image.is_detached || image.usage == DiskUsage::Read;
+    let shown = || image.path.display().to_string();
+    let place = match storage.place(&image.path).await {
+        Err(StorageError::Failed(error)) if may_be_gone && error.kind() == ErrorKind::NotFound => {
+            return Ok(None);
+        }
+        place => place.with_context(shown)?,
+    };
+    let path = image.path.to_str().context("its name is not UTF-8").with_context(shown)?;
+    let mut disk = v1::DiskPlace { detached: image.is_detached, ..place.of(path) };
+    disk.set_usage(image.usage);
+    if let Source::Volume(volume) = &image.source {
+        (disk.pool, disk.volume) = (volume.pool.clone(), volume.name.clone());
+    }
+    Ok(Some(disk))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn disks_bases_and_disks_of_further_arguments_are_listed() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let mut header = vec![0; 512];
+        header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x02");
+        (header[15], header[19]) = (200, 4);
+        header[200..204].copy_from_slice(b"base");
+        for name in ["base", "more"] {
+            fs::write(at(name), "").unwrap();
+        }
+        fs::write(at("top"), header).unwrap();
+        let [top, more, gone] = ["top", "more", "gone"].map(at);
+        let text = format!(
+            "name = 'a'\nmemory = '2MiB'\nextra_args = ['-hda', {more:?}]\n\
+             [[disk]]\npath = {top:?}\nformat = 'qcow2'\n[[disk]]\npath = {gone:?}\nreadonly = true"
+        );
+        let (storage, spec) = (Storage::default(), VmSpec::parse(&text).unwrap());
+        let disks = list(&storage, &spec, None).await.unwrap();
+        let listed: Vec<_> =
+            disks.iter().map(|disk| (disk.path.clone().into(), disk.usage())).collect();
+        let (written, read) = (DiskUsage::Written, DiskUsage::Read);
+        assert_eq!(listed, [(top.clone(), written), (at("base"), read), (more, written)]);
+        fs::remove_file(top).unwrap();
+        let unknown = list(&storage, &spec, None).await.unwrap_err();
+        assert!(format!("{unknown:#}").contains("top: No such file"), "{unknown:#}");
+    }
+}

@@ -1,0 +1,167 @@
+//! Preflight checks: reasons why a VM could not leave this host or run on it. They change nothing.
+
+mod changed;
+mod cpu;
+mod devices;
+mod disks;
+mod domain;
+mod files;
+mod free_space;
+mod hook;
+mod host;
+mod local;
+mod network;
+pub(crate) mod off;
+mod reach;
+mod source;
+mod target;
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rackferry_migrator_protocol::frame::PROTOCOL_VERSION;
+use rackferry_proto::v1::{self, FindingCode, Severity};
+use rackferry_tls::Tls;
+use tokio::time::{Instant, sleep};
+
+use super::group::Ports;
+use super::hooks::Hooks;
+use crate::config::Config;
+use crate::host::qemu_probe::Late;
+use crate::policy::Breach;
+use crate::spec::{Needs, VmSpec};
+use crate::vm::{VmManager, VmState, VmSummary};
+use cpu::{Model, Models, Properties};
+use network::DownAtSource;
+use reach::Reach;
+
+pub(crate) use disks::attempt::{answer as answer_disks, compare_disks};
+pub use domain::shared_tpm;
+pub use target::{blockers, cpu_lacks, refusals};
+
+/// A state that usually passes in a moment blocks a migration only if it lasts this long.
+const PASSES_WITHIN: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// What checks look at, and what they remember from one to the next.
+#[derive(Debug)]
+pub struct Preflight {
+    config: Arc<Config>,
+    vms: VmManager,
+    hooks: Arc<Hooks>,
+    ports: Arc<Ports>,
+    tls: Option<Tls>,
+    models: Models,
+    reach: Reach,
+    down_taps: DownAtSource,
+}
+
+impl Preflight {
+    pub fn new(
+        config: Arc<Config>,
+        vms: VmManager,
+        hooks: Arc<Hooks>,
+        ports: Arc<Ports>,
+        tls: Option<Tls>,
+    ) -> Self {
+        let models = Models::new(config.qemu_uids);
+        let (reach, down_taps) = Default::default();
+        Self { config, vms, hooks, ports, tls, models, reach, down_taps }
+    }
+
+    /// What the CPU of such a VM has here, by QEMU's word. Cancel safe.
+    ///
+    /// # Errors
+    /// QEMU does not know the model, this host cannot run it, or QEMU does not answer.
+    async fn cpu_properties(&self, needs: &Needs<'_>) -> anyhow::Result<Arc<Properties>> {
+        let model = Model::of(needs, &self.config.qemu);
+        self.models.get(self.vms.storage(), &model).await
+    }
+
+    /// What a VM's CPU has, if QEMU has told that already; else it is asked in the background.
+    pub fn known_properties(self: &Arc<Self>, vm: &VmSummary) -> Option<Arc<Properties>> {
+        let runs = matches!(vm.run_state, VmState::Running | VmState::Unknown);
+        let spec = match VmSpec::parse(&vm.spec_toml) {
+            // What a CPU has does not change while its QEMU is silent.
+            Ok(spec) if runs && spec.attach().is_none() && !spec.is_domain() => spec,
+            _ => return None,
+        };
+        let model = Model::of(&spec.needs(), &self.config.qemu);
+        let known = self.models.last(&model);
+        if known.is_some() {
+            return known;
+        }
+        let preflight = self.clone();
+        tokio::spawn(async move {
+            // Not known is told as nothing; it is asked for again with the next report.
+            let _ = preflight.models.get(preflight.vms.storage(), &model).await;
+        });
+        None
+    }
+}
+
+/// Answers whether a VM could leave.
+pub async fn check_source(preflight: &Preflight, order: v1::CheckSource) -> v1::CheckReport {
+    let v1::CheckSource { check, vm, targets, suspend_group } = order;
+    let found = source::findings(preflight, &vm, &suspend_group);
+    let (found, targets) =
+        tokio::join!(found, preflight.reach.findings(targets, preflight.tls.as_ref()));
+    let authorities = preflight.tls.as_ref().map(Tls::authorities).unwrap_or_default();
+    let (authority, authorities) = (authorities.own, authorities.trusted);
+    let devices_missing =
+        if vm.is_empty() { devices::missing(&preflight.vms) } else { Default::default() };
+    answer(check, v1::CheckReport { authorities, authority, targets, devices_missing, ..found })
+}
+
+/// Answers whether a VM could run here.
+pub async fn check_target(preflight: &Preflight, order: v1::CheckTarget) -> v1::CheckReport {
+    let findings = target::findings(preflight, &order).await;
+    answer(order.check, v1::CheckReport { findings, ..Default::default() })
+}
+
+/// Looks again while the result is a state that usually passes in a moment; the last result.
+async fn settled<T, F: Future<Output = T>>(look: impl Fn() -> F, passes: impl Fn(&T) -> bool) -> T {
+    let deadline = Instant::now() + PASSES_WITHIN;
+    loop {
+        let seen = look().await;
+        if !passes(&seen) || Instant::now() >= deadline {
+            return seen;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+fn answer(check: u64, found: v1::CheckReport) -> v1::CheckReport {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    v1::CheckReport {
+        check,
+        clock_unix_ms: now.as_millis() as u64,
+        page_protocol_version: PROTOCOL_VERSION.into(),
+        ..found
+    }
+}
+
+pub(crate) fn blocks(
+    code: FindingCode,
+    cause: impl Into<String>,
+    fix: impl Into<String>,
+) -> v1::Finding {
+    finding(Severity::Blocks, code, cause.into(), fix.into())
+}
+
+fn warns(code: FindingCode, cause: impl Into<String>, fix: impl Into<String>) -> v1::Finding {
+    finding(Severity::Warns, code, cause.into(), fix.into())
+}
+
+fn finding(severity: Severity, code: FindingCode, cause: String, fix: String) -> v1::Finding {
+    v1::Finding { severity: severity.into(), code: code.into(), cause, fix }
+}
+
+/// What mends it; a QEMU that is only late needs no mending.
+fn unless_late<'a>(error: &anyhow::Error, fix: &'a str) -> &'a str {
+    if error.is::<Late>() { "check again in a minute: the query continues meanwhile" } else { fix }
+}
+
+fn not_allowed(breach: &Breach) -> v1::Finding {
+    blocks(FindingCode::Policy, breach.to_string(), breach.fix())
+}

@@ -1,0 +1,91 @@
+//! Preflight checks for domains that are shut off. Their disks are not copied, and no hook is
+//! called for them.
+
+use anyhow::{Context, Result, bail};
+use futures::future::join_all;
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::domain::{Description, Obstacle};
+use rackferry_libvirt::identity;
+use rackferry_libvirt::needs::Needs;
+use rackferry_libvirt::wire::{Domain, call};
+use rackferry_proto::v1::{self, FindingCode};
+
+use super::disks::judge::{self, Verdict};
+use super::disks::{self};
+use super::{Preflight, blocks, domain, target, warns};
+use crate::spec::VmSpec;
+use crate::vm::VmManager;
+use crate::vm::domains::copied::Survey;
+use crate::vm::driver::libvirt::identity::vm_name;
+use crate::vm::driver::libvirt::{off, spec};
+
+fn spec_of(xml: &str) -> Result<(Description, VmSpec)> {
+    let described = Description::read(xml)?;
+    let name = vm_name(&identity::domain(xml)?);
+    let spec = spec(&Description { name, ..described.clone() }, |_| false)?;
+    Ok((described, spec))
+}
+
+/// Warnings about a domain that can leave, and the list of its disks.
+pub async fn leaves(
+    vms: &VmManager,
+    client: &Client,
+    domain: &Domain,
+    xml: &str,
+) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
+    let libvirt = vms.libvirt().context("no libvirt")?;
+    let (described, spec) = spec_of(xml)?;
+    let stays = |cause: &str, remedy| Err(Obstacle { cause: cause.to_owned(), remedy }.into());
+    let cause = "it is shut off: only its definition moves";
+    let mut findings = vec![warns(FindingCode::VmState, cause, "none needed")];
+    findings.extend(domain::shared_tpm(vms, described.has_tpm).await);
+    if let Some(obstacle) = libvirt.obstacles(described, xml).into_iter().next() {
+        bail!(obstacle);
+    }
+    if vms.left_alone().contains(&vm_name(domain)) {
+        return stays("it was detached", "rackferry-agent vm attach");
+    }
+    if client.call(call::has_saved_memory(domain)).await? {
+        return stays("its memory is saved on this host", "start it, and it moves while it runs");
+    }
+    if client.call(call::snapshots(domain)).await? > 0 {
+        let remedy = "delete them, or with --metadata only what libvirt knows of them: virsh snapshot-delete";
+        return stays("it has snapshots", remedy);
+    }
+    if client.call(call::checkpoints(domain)).await? > 0 {
+        findings.push(domain::checkpoints_stay());
+    }
+    let survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
+    if let Some(own) = survey.disks.iter().find(|disk| disk.is_own) {
+        let cause = format!("its disk {} is on this host alone", own.path.display());
+        return stays(&cause, "start it, and the disk is copied along: virsh start --paused");
+    }
+    let state = Needs::read(xml)?.memory_files.into_iter().chain(off::variables_elsewhere(xml));
+    let disks = disks::with_digests(vms, &spec, &survey, state).await?;
+    Ok((findings, disks))
+}
+
+/// What this host lacks for a domain.
+pub async fn arrives(
+    preflight: &Preflight,
+    definition: &v1::Definition,
+) -> Result<Vec<v1::Finding>> {
+    let (described, spec) = spec_of(&definition.xml)?;
+    let mut findings = target::lacks(preflight, &spec).await;
+    if findings.iter().any(|one| one.severity() == v1::Severity::Blocks) {
+        return Ok(findings);
+    }
+    findings.extend(domain::shared_tpm(&preflight.vms, described.has_tpm).await);
+    findings.extend(domain::arrives(&preflight.vms, &definition.xml, true).await);
+    let verdicts =
+        definition.disks.iter().map(|one| judge::verdict(&preflight.vms, one, disks::READ_OFF));
+    findings.extend(join_all(verdicts).await.into_iter().filter_map(|verdict| match verdict {
+        Verdict::Same => None,
+        Verdict::Open(path) => {
+            let cause = format!("the contents of {} are not compared yet", path.display());
+            Some(blocks(FindingCode::File, cause, disks::READS_ON))
+        }
+        Verdict::Missing(finding) | Verdict::Refused(finding) => Some(finding),
+    }));
+    Ok(findings)
+}

@@ -1,0 +1,169 @@
+//! Preflight checks at the source.
+
+use rackferry_libvirt::domain::Description;
+use rackferry_migrator::qmp::{MIGRATES_ALREADY, QmpError};
+use rackferry_proto::v1::{self, FindingCode, Severity};
+
+use super::{
+    Preflight, blocks, changed, devices, disks, domain, finding, free_space, hook, host, network,
+    settled, unless_late, warns,
+};
+use crate::vm::{DriverError, Vm, VmState};
+
+/// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the
+/// first two take the VM along.
+const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
+
+fn does_not_run(preflight: &Preflight, vm: &Vm, state: VmState) -> v1::Finding {
+    let fix = match state {
+        VmState::Unknown => {
+            let silent = if vm.domain().is_some() { "its QEMU or libvirt" } else { "its QEMU" };
+            let fix = "check whether that process is running, stopped, or waiting for storage";
+            return blocks(FindingCode::VmState, format!("{silent} does not answer"), fix);
+        }
+        VmState::Paused if vm.domain().is_some() => "resume it: virsh resume".to_owned(),
+        VmState::Paused => {
+            let host = &preflight.config.host;
+            format!("resume it, on {host}: rackferry-agent vm resume {}", vm.name())
+        }
+        VmState::Dead => format!(
+            "start it again: rackferry-agent vm start {}; or, if it is not needed: rackferry-agent vm destroy {}",
+            vm.dir().path().join("spec.toml").display(),
+            vm.name()
+        ),
+        _ => "wait until it runs".to_owned(),
+    };
+    blocks(FindingCode::VmState, format!("it is {state}"), fix)
+}
+
+/// What speaks against the move of a VM of this host, and what targets compare. `group`: the one
+/// that is suspended for it, if any.
+pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::CheckReport {
+    let Ok(vm) = preflight.vms.get(name) else {
+        let cause = format!("there is no VM {name} on {}", preflight.config.host);
+        let fix = "find its host: rackferry vm list";
+        let findings = vec![blocks(FindingCode::VmState, cause, fix)];
+        return v1::CheckReport { findings, ..Default::default() };
+    };
+    // A QEMU on a busy host answers late.
+    let state = settled(|| vm.run_state(), |state| *state == VmState::Unknown).await;
+    let mut findings = Vec::new();
+    let moves_paused = state == VmState::Paused && vm.moves_paused().await;
+    if state != VmState::Running && !moves_paused {
+        findings.push(does_not_run(preflight, &vm, state));
+    }
+    if let Err(error) = vm.has_no_other_manager() {
+        let fix = format!("give it back: rackferry-agent vm detach {name}");
+        findings.push(blocks(FindingCode::VmState, error.to_string(), fix));
+    }
+    findings.extend(devices::leaves(vm.spec()));
+    findings.extend(free_space::finding(&preflight.config.state_dir));
+    findings.extend(hook::finding(&preflight.hooks, &preflight.config.host));
+    findings.extend(domain::findings(vm.spec()).await);
+    let (of_disks, disks, along) = disks::leaves(&preflight.vms, &vm).await;
+    findings.extend(of_disks);
+    let (obstacles, domain_xml) = domain::leaves(&preflight.vms, &vm, along).await;
+    findings.extend(obstacles);
+    findings.extend(qemu(preflight, &vm, state).await);
+    if state == VmState::Running {
+        findings.extend(running(preflight, &vm, group).await);
+    }
+    let needs = vm.spec().needs();
+    // The spec of a domain says nothing of its CPU.
+    let has_host_cpu =
+        needs.host_cpu || Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
+    let cpu_features = if has_host_cpu { host::cpu_features() } else { Vec::new() };
+    let taps = network::links(&needs.taps).await;
+    let known = match vm.qmp() {
+        // libvirt compares the CPUs itself.
+        None => Ok(Vec::new()),
+        // Its spec may not say what others have started it with.
+        Some(qmp) if vm.spec().attach().is_some() => qmp.cpu_features().await.map_err(Into::into),
+        Some(_) => preflight.cpu_properties(&needs).await.map(|known| known.features.clone()),
+    };
+    let cpu_properties = known.unwrap_or_else(|error| {
+        let cause = format!("the features of its CPU are unknown and were not compared: {error:#}");
+        let fix = unless_late(&error, "correct cpu in the VM's spec");
+        findings.push(warns(FindingCode::CpuFeatures, cause, fix));
+        Vec::new()
+    });
+    v1::CheckReport {
+        findings,
+        cpu_features,
+        cpu_properties,
+        taps,
+        disks,
+        domain_xml,
+        memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
+        device_models: devices::models(&vm).await,
+        ..Default::default()
+    }
+}
+
+/// What only a VM that runs can tell.
+async fn running(preflight: &Preflight, vm: &Vm, group: &str) -> Vec<v1::Finding> {
+    // A QEMU that does not answer is found out by another check.
+    let mut findings = changed::findings(preflight.vms.storage(), vm).await.unwrap_or_default();
+    let lacks = vm.lacks_devices().await;
+    if !lacks.is_empty() {
+        let cause = format!("it runs without a device that its spec has: {lacks}");
+        let fix = "see the agent's log; a move gives it another one";
+        findings.push(warns(FindingCode::Device, cause, fix));
+    }
+    if !group.is_empty() {
+        findings.push(devices::suspends(&preflight.ports, vm, group).await);
+    } else if vm.spec().has_group_port() {
+        let cause = "it has group_port, but no group is suspended when it moves";
+        findings.push(warns(
+            FindingCode::Device,
+            cause,
+            "give it the label suspend_group in the inventory",
+        ));
+    }
+    findings
+}
+
+/// What its QEMU says against it, and what is known of such QEMUs.
+async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
+    let mut findings = Vec::new();
+    for device in vm.spec().more_devices().filter(|device| CRASHES.contains(device)) {
+        let cause = format!("QEMU crashes when a VM with the device {device} migrates");
+        let fix = "remove that from the VM, or stop the VM";
+        findings.push(blocks(FindingCode::QemuBlocks, cause, fix));
+    }
+    match vm.check_source().await {
+        Err(DriverError::Qmp(QmpError::Blocked { mut reasons })) => {
+            let given = devices::detached(vm);
+            reasons.retain(|reason| !devices::is_about(reason, &given));
+            findings.extend(reasons.into_iter().map(|reason| {
+                let fix = if reason.starts_with(MIGRATES_ALREADY) {
+                    "wait until that migration has ended"
+                } else {
+                    "remove that from the VM, or stop the VM"
+                };
+                blocks(FindingCode::QemuBlocks, reason, fix)
+            }));
+        }
+        Err(error) if state == VmState::Running => {
+            let fix = "read its qemu.log";
+            let cause = format!("its QEMU does not answer: {error}");
+            findings.push(blocks(FindingCode::QemuBlocks, cause, fix));
+        }
+        Ok((version, accelerator)) if accelerator.loses_writes(version) => {
+            let cause = format!(
+                "QEMU {version} without KVM loses writes of its guest during migrations (fixed in 9.0)"
+            );
+            let fix = match vm.memory() {
+                Some(_) => "restart the VM under QEMU 9.0 or later, or move it with --verify",
+                None => {
+                    "restart the VM under QEMU 9.0 or later; on test sites: allow_lost_writes in agent.toml"
+                }
+            };
+            let allowed = preflight.config.allow_lost_writes;
+            let severity = if allowed { Severity::Warns } else { Severity::Blocks };
+            findings.push(finding(severity, FindingCode::DirtyTracking, cause, fix.to_owned()));
+        }
+        _ => {}
+    }
+    findings
+}

@@ -1,0 +1,411 @@
+//! Preflight checks at the target.
+
+use std::fs::OpenOptions;
+use std::future::ready;
+use std::sync::Arc;
+
+use rackferry_proto::v1::{self, FindingCode, Severity};
+
+use super::{
+    Preflight, blocks, devices, disks, domain, files, free_space, hook, host, local, network,
+    not_allowed, settled, unless_late, warns,
+};
+use crate::host::programs::Program;
+use crate::host::user::{Access, kvm_barrier};
+use crate::policy::{Breach, Unseen};
+use crate::spec::{Needs, VmSpec};
+use crate::vm::{Mark, Role, Standing, VmManager};
+
+/// Names of missing CPU features that are shown.
+const SHOWN: usize = 8;
+/// How QEMUs get back all rights.
+const OPT_OUT: &str = "set qemu_uids = \"root\" in the settings of this host's agent";
+const GIVE_MODEL: &str = "give the VM a CPU model that both hosts have";
+
+/// Everything that speaks against it.
+pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1::Finding> {
+    let spec = match VmSpec::parse(&order.spec_toml) {
+        Ok(spec) => spec,
+        Err(error) => {
+            let fix = "update this host's agent, or correct the VM's spec";
+            return vec![blocks(FindingCode::Spec, error.to_string(), fix)];
+        }
+    };
+    preflight.down_taps.note(spec.name(), &order.taps);
+    let mut findings = Vec::from_iter(name_taken(&preflight.vms, spec.name()).await);
+    findings.extend(place(preflight, &spec));
+    findings.extend(devices::differ(preflight.vms.devices(), &order.device_models).await);
+    findings.extend(free_space::finding(&preflight.config.state_dir));
+    findings.extend(hook::finding(&preflight.hooks, &preflight.config.host));
+    findings.extend(domain::findings(&spec).await);
+    let judged = judged(&preflight.vms, &spec).await;
+    let refused = judged.iter().any(is_blocker);
+    findings.extend(judged);
+    if refused {
+        // Nothing of it is tried: not even its QEMU is asked for its version.
+        return findings;
+    }
+    let Parts { missing, program } = parts(preflight, &spec).await;
+    let missing = hook::can_mend(&preflight.hooks, missing);
+    let runs = !missing.iter().any(is_blocker);
+    findings.extend(missing);
+    findings.extend(program.and_then(|here| older(&here.version, &order.qemu_version)));
+    findings.extend(disks::judge::findings(preflight, &spec, order, &findings).await);
+    let needs = spec.needs();
+    findings
+        .extend(hook::can_mend(&preflight.hooks, networks(preflight, &needs, &order.taps).await));
+    findings.extend(domain::arrives(&preflight.vms, &order.domain_xml, false).await);
+    if order.cpu_properties.is_empty() {
+        findings.extend(features(order));
+    } else if runs {
+        findings.extend(properties(preflight, &needs, &order.cpu_properties).await);
+    }
+    findings
+}
+
+/// What a CPU has that this one lacks, and the other way round, by QEMU's word.
+async fn properties(
+    preflight: &Preflight,
+    needs: &Needs<'_>,
+    wanted: &[String],
+) -> Vec<v1::Finding> {
+    let own = match preflight.cpu_properties(needs).await {
+        Ok(own) => own,
+        Err(error) => {
+            let cause =
+                format!("the features that the VM's CPU would have here are unknown: {error:#}");
+            let fix = "install the VM's version of QEMU, or give the VM a CPU model that both have";
+            return vec![blocks(FindingCode::CpuFeatures, cause, unless_late(&error, fix))];
+        }
+    };
+    let mut findings = Vec::new();
+    let fewer = missing(wanted, &own.all);
+    if !fewer.is_empty() {
+        findings.push(blocks(
+            FindingCode::CpuFeatures,
+            format!("the VM's CPU would lack {} here", listed(&fewer)),
+            "choose another target, or give the VM a CPU model that both hosts have",
+        ));
+    }
+    let more = missing(&own.features, wanted);
+    if needs.host_cpu && !more.is_empty() {
+        findings.push(warns(FindingCode::CpuFeatures, more_here(&more), GIVE_MODEL));
+    }
+    findings
+}
+
+/// Why a VM whose CPU has these properties cannot run here; none if they are not known.
+pub async fn cpu_lacks(
+    preflight: &Preflight,
+    spec: &VmSpec,
+    wanted: &[String],
+) -> Option<v1::Finding> {
+    if wanted.is_empty() {
+        return None;
+    }
+    let found = properties(preflight, &spec.needs(), wanted).await;
+    found.into_iter().find(is_blocker)
+}
+
+fn more_here(more: &[&str]) -> String {
+    format!(
+        "this host's CPU also has {}: after a restart here, the VM cannot move back",
+        listed(more)
+    )
+}
+
+/// The same by the names of the kernel: all that sources of an earlier version tell.
+fn features(order: &v1::CheckTarget) -> Vec<v1::Finding> {
+    let mut findings = Vec::new();
+    let own = host::cpu_features();
+    let fewer = missing(&order.cpu_features, &own);
+    if !fewer.is_empty() {
+        let cause = format!("this host's CPU has no {}", listed(&fewer));
+        let fix = "choose another target, or give the VM a CPU model that both hosts have";
+        findings.push(blocks(FindingCode::CpuFeatures, cause, fix));
+    }
+    let more = missing(&own, &order.cpu_features);
+    if !order.cpu_features.is_empty() && !more.is_empty() {
+        findings.push(warns(FindingCode::CpuFeatures, more_here(&more), GIVE_MODEL));
+    }
+    findings
+}
+
+/// A VM of that name is here, and stays.
+async fn name_taken(vms: &VmManager, name: &str) -> Option<v1::Finding> {
+    let standing = || vms.get(name).ok().map(|vm| vm.status().standing);
+    let Standing { role, mark, .. } = standing()?;
+    // A migration that is rolled back ends before its copy here is removed.
+    let is_incoming = |now: &Option<Standing>| now.is_some_and(|now| now.role == Role::Incoming);
+    settled(|| ready(standing()), is_incoming).await?;
+    // By the first look: a VM that has arrived since then is not one to remove.
+    let remove = format!("remove it if it is not needed: rackferry-agent vm destroy {name}");
+    let (cause, fix) = match (role, mark) {
+        (Role::Run, Some(Mark { migration, .. })) => (
+            format!("{migration} is moving it away from here"),
+            format!("wait until {migration} has ended"),
+        ),
+        (Role::Run, None) => ("there is already a VM of that name".to_owned(), remove),
+        (_, Some(Mark { migration, .. })) => (
+            format!("{migration} is already moving it here"),
+            format!("wait until it has arrived, or: rackferry cancel {migration}"),
+        ),
+        (_, None) => ("a copy of it is left here".to_owned(), format!("{remove} --force")),
+    };
+    Some(blocks(FindingCode::NameTaken, cause, fix))
+}
+
+/// Memory, devices and NUMA nodes.
+fn place(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
+    let mut findings = Vec::new();
+    let (need, free) = (spec.memory_bytes(), preflight.vms.memory_free_bytes());
+    if free < need {
+        let cause = format!("needs {} MiB, {} MiB are free", need >> 20, free >> 20);
+        findings.push(blocks(
+            FindingCode::Memory,
+            cause,
+            "choose another target, or move VMs away",
+        ));
+    }
+    findings.extend(devices::arrives(&preflight.vms, preflight.config.qemu_uids, spec));
+    findings.extend(no_node(spec));
+    if let Some(page) = spec.huge_pages() {
+        let nodes = host::free_huge_pages(page.bytes());
+        let free: u64 = nodes.iter().map(|(_, pages)| pages * page.bytes()).sum();
+        if free < need {
+            let each = nodes.iter().map(|(node, pages)| format!("node {node} has {pages}"));
+            let cause = format!(
+                "needs {} huge pages of {} MiB: {}",
+                need / page.bytes(),
+                page.bytes() >> 20,
+                each.collect::<Vec<_>>().join(", ")
+            );
+            let fix = "raise vm.nr_hugepages on this host, or take another target";
+            findings.push(blocks(FindingCode::HugePages, cause, fix));
+        }
+    }
+    findings
+}
+
+/// NUMA nodes of the spec that this host lacks.
+fn no_node(spec: &VmSpec) -> Option<v1::Finding> {
+    let lacks = spec.numa_nodes().iter().filter(|node| !host::has_node(**node));
+    let lacks: Vec<String> = lacks.map(u16::to_string).collect();
+    if lacks.is_empty() {
+        return None;
+    }
+    let cause =
+        format!("its spec needs NUMA node {}, which this host does not have", lacks.join(", "));
+    let fix = "choose another target, or change numa.nodes in the VM's spec";
+    Some(blocks(FindingCode::Memory, cause, fix))
+}
+
+/// What of a spec this host does not allow, whatever is made ready for it.
+pub async fn refusals(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
+    let mut refused = judged(&preflight.vms, spec).await;
+    refused.retain(is_blocker);
+    refused
+}
+
+/// What keeps a QEMU of this spec from running on this host.
+pub async fn blockers(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
+    let refused = refusals(preflight, spec).await;
+    if !refused.is_empty() {
+        return refused;
+    }
+    let mut blockers = parts(preflight, spec).await.missing;
+    // How its taps are connected where it comes from only a check knows.
+    blockers.extend(networks(preflight, &spec.needs(), &preflight.down_taps.of(spec.name())).await);
+    if spec.is_domain() {
+        // Its hook is called later.
+        blockers = hook::can_mend(&preflight.hooks, blockers);
+    }
+    blockers.extend(local::presumed(preflight, spec, 0).await);
+    blockers.extend(free_space::finding(&preflight.config.state_dir));
+    blockers.retain(is_blocker);
+    blockers
+}
+
+/// What keeps a domain that is shut off from starting here later.
+pub(super) async fn lacks(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
+    let mut findings = judged(&preflight.vms, spec).await;
+    if !findings.iter().any(is_blocker) {
+        findings.extend(parts(preflight, spec).await.missing);
+    }
+    findings
+}
+
+async fn networks(
+    preflight: &Preflight,
+    needs: &Needs<'_>,
+    there: &[v1::TapLink],
+) -> Vec<v1::Finding> {
+    let here = network::links(&needs.taps).await;
+    network::findings(&here, there, preflight.config.allow_unconnected_taps)
+}
+
+fn is_blocker(finding: &v1::Finding) -> bool {
+    finding.severity() == Severity::Blocks
+}
+
+/// What of it the host's policy does not allow, or would not if the host had one.
+async fn judged(vms: &VmManager, spec: &VmSpec) -> Vec<v1::Finding> {
+    let is_enforced = vms.has_policy();
+    let finding = |breach: Breach| match is_enforced {
+        true => not_allowed(&breach),
+        false => warns(FindingCode::Policy, breach.without_policy(), breach.fix()),
+    };
+    match vms.breaches(spec).await {
+        Ok(breaches) => breaches.into_iter().map(finding).collect(),
+        Err(Unseen { path, error }) => vec![files::out_of_reach(&path, &error)],
+    }
+}
+
+/// What this host has for a QEMU of a spec.
+struct Parts {
+    /// What it would not find.
+    missing: Vec<v1::Finding>,
+    /// Its program, if that has said what it is. It is asked once: one that is late is waited for
+    /// once.
+    program: Option<Arc<Program>>,
+}
+
+async fn parts(preflight: &Preflight, spec: &VmSpec) -> Parts {
+    let mut needs = spec.needs();
+    local::take_out(&preflight.vms, spec, &mut needs);
+    let mut findings = Vec::new();
+    if spec.is_domain() && preflight.vms.libvirt().is_none() {
+        let cause = "it is a domain of libvirt, and the agent here does not manage such";
+        let fix = "choose a host with libvirt, and add [libvirt] to its agent.toml";
+        return Parts { missing: vec![blocks(FindingCode::Spec, cause, fix)], program: None };
+    }
+    let confined = preflight.config.qemu_uids.in_force().is_some() && !spec.is_domain();
+    if confined {
+        findings.extend(barriers(preflight, &needs).await);
+        if !findings.is_empty() {
+            // It would not say its version either.
+            return Parts { missing: findings, program: None };
+        }
+    }
+    let program = program(preflight, &needs).await;
+    match &program {
+        Ok(program) if program.machines.contains(needs.machine) => {}
+        Ok(program) => {
+            let cause = format!(
+                "QEMU {} of this host has no machine type {}",
+                program.version, needs.machine
+            );
+            let fix =
+                "choose a target whose QEMU is at least as new as the VM's, or update QEMU here";
+            findings.push(blocks(FindingCode::MachineType, cause, fix));
+        }
+        Err(error) => {
+            let fix =
+                unless_late(error, "install it, or set qemu.binary in this host's agent.toml");
+            findings.push(blocks(FindingCode::QemuMissing, format!("{error:#}"), fix));
+        }
+    }
+    if needs.kvm
+        && let Err(error) = OpenOptions::new().read(true).write(true).open("/dev/kvm")
+    {
+        let fix =
+            "load kvm_intel or kvm_amd, and enable virtualization in the host's firmware (BIOS)";
+        findings.push(blocks(FindingCode::Kvm, format!("/dev/kvm: {error}"), fix));
+    }
+    findings.extend(files::findings(preflight.vms.storage(), &needs, confined).await);
+    for tap in &needs.taps {
+        if let Err(error) = network::device(tap) {
+            let cause = format!("network device {tap}: {error}");
+            let fix = format!(
+                "create it: ip tuntap add {tap} mode tap && ip link set {tap} master BRIDGE up (the bridge of the VM's network)"
+            );
+            findings.push(blocks(FindingCode::Network, cause, fix));
+        }
+    }
+    Parts { missing: findings, program: program.ok() }
+}
+
+/// What a QEMU with a uid of its own cannot use, although it is there.
+async fn barriers(preflight: &Preflight, needs: &Needs<'_>) -> Vec<v1::Finding> {
+    let qemu = needs.qemu.unwrap_or(&preflight.config.qemu);
+    let mut findings = Vec::new();
+    for path in [&qemu.binary].into_iter().chain(&qemu.firmware) {
+        if let Ok(Some(barrier)) = preflight.vms.storage().barred(path, Access::Execute).await {
+            let cause = format!("QEMU runs as its own user, which {barrier}");
+            let fix =
+                format!("chmod o+rx {} and the folders above it (or {OPT_OUT})", path.display());
+            findings.push(blocks(FindingCode::QemuMissing, cause, fix));
+        }
+    }
+    if let Some(barrier) = kvm_barrier().filter(|_| needs.kvm) {
+        let cause = format!("QEMU runs as its own user: {barrier}");
+        let fix = format!("chgrp kvm /dev/kvm; chmod 660 /dev/kvm, as udev does it (or {OPT_OUT})");
+        findings.push(blocks(FindingCode::Kvm, cause, fix));
+    }
+    findings
+}
+
+async fn program(preflight: &Preflight, needs: &Needs<'_>) -> anyhow::Result<Arc<Program>> {
+    let own = &preflight.config.qemu;
+    preflight.vms.programs().get(preflight.vms.storage(), &needs.qemu.unwrap_or(own).binary).await
+}
+
+/// A QEMU may be able to take a VM of a newer one, if both have the machine type; its developers do
+/// not promise it.
+fn older(here: &str, than: &str) -> Option<v1::Finding> {
+    if numbers(here) >= numbers(than) {
+        return None;
+    }
+    let cause = format!("QEMU {here} of this host is older than the VM's {than}");
+    Some(warns(FindingCode::QemuOlder, cause, "choose a target that is not older, if there is one"))
+}
+
+/// `10.0.2` as numbers; the third one does not count.
+fn numbers(version: &str) -> Vec<u32> {
+    version.split('.').take(2).map_while(|part| part.parse().ok()).collect()
+}
+
+/// What of `wanted` is not in `there`; both are sorted.
+fn missing<'a>(wanted: &'a [String], there: &[String]) -> Vec<&'a str> {
+    let absent = |feature: &&String| there.binary_search(feature).is_err();
+    wanted.iter().filter(absent).map(String::as_str).collect()
+}
+
+fn listed(names: &[&str]) -> String {
+    let shown = names[..names.len().min(SHOWN)].join(", ");
+    match names.len().saturating_sub(SHOWN) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn features_are_compared() {
+        let (few, many) = (["aes".to_owned()], ["aes".to_owned(), "avx".to_owned()]);
+        assert_eq!(missing(&many, &few), ["avx"]);
+        assert!(missing(&few, &many).is_empty());
+        let names: Vec<String> = (0..10).map(|n| format!("f{n}")).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        assert_eq!(listed(&names), "f0, f1, f2, f3, f4, f5, f6, f7 and 2 more");
+    }
+
+    #[test]
+    fn a_numa_node_that_is_not_here_is_named() {
+        let spec = |numa| VmSpec::parse(&format!("name = 'a'\nmemory = '2MiB'\n{numa}")).unwrap();
+        assert_eq!(no_node(&spec("")), None);
+        let found = no_node(&spec("[numa]\nnodes = [0, 1023]")).unwrap();
+        assert!(found.cause.contains("1023"), "{}", found.cause);
+    }
+
+    #[test]
+    fn versions_are_compared_by_number() {
+        assert!(numbers("7.2.22") < numbers("10.0.2"));
+        assert!(numbers("10.0.2") >= numbers("10.0.9"));
+        assert_eq!(older("7.2.22", "10.0.2").unwrap().code(), FindingCode::QemuOlder);
+        assert_eq!(older("10.0.2", "10.0.9"), None);
+    }
+}

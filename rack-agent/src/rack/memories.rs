@@ -1,0 +1,330 @@
+//! Guest memories of this host in which contents are looked up: running, arriving and departed VMs.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use dashmap::DashMap;
+use dashmap::mapref::entry::Entry;
+use rackferry_migrator::memory::GuestMemory;
+use rackferry_migrator::rack::{Rack, SCANNED};
+use rackferry_migrator::target::Placed;
+use rackferry_text::causes;
+use tokio::task::spawn_blocking;
+use tracing::{debug, info};
+
+use super::Peers;
+use crate::metrics;
+use crate::vm::{QemuProcess, Role, Vm, VmManager, VmState};
+
+/// A VM that has not come back after so long is not expected any more.
+const LEFT_LIMIT: Duration = Duration::from_secs(24 * 3600);
+
+/// The memories that this host's content store has.
+#[derive(Debug)]
+pub struct Memories {
+    vms: VmManager,
+    peers: Peers,
+    /// Most bytes that are kept of VMs that have moved away.
+    left_ceiling: u64,
+    /// By VM.
+    known: DashMap<String, Known>,
+    left: Mutex<VecDeque<Left>>,
+    /// Sessions under way.
+    moving: AtomicUsize,
+}
+
+/// A memory of a VM that runs here or arrives.
+#[derive(Debug, Clone, Copy)]
+struct Known {
+    /// Its number in the store.
+    id: u32,
+    /// The session that brought the VM here; [`SCANNED`] if it was started here.
+    session: u64,
+}
+
+/// The memory of a VM that has moved away, as it was when the VM stopped.
+#[derive(Debug)]
+struct Left {
+    vm: String,
+    id: u32,
+    memory: Arc<GuestMemory>,
+    since: Instant,
+}
+
+/// A session is under way as long as this is held.
+#[derive(Debug)]
+pub struct Moving(Arc<Memories>);
+
+impl Drop for Moving {
+    fn drop(&mut self) {
+        self.0.moving.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A memory in the store.
+#[derive(Debug)]
+pub struct Offered {
+    /// Its number there.
+    pub id: u32,
+    pub vm: String,
+    /// Itself, unless its VM has ended or moved away since: whoever scans must not keep its bytes.
+    pub memory: Weak<GuestMemory>,
+    pub pages: u64,
+    /// The VM runs here; else it has moved away.
+    pub runs: bool,
+}
+
+impl Offered {
+    fn of(id: u32, vm: String, memory: &Arc<GuestMemory>, runs: bool) -> Self {
+        Self { id, vm, memory: Arc::downgrade(memory), pages: memory.pages(), runs }
+    }
+}
+
+impl Memories {
+    pub fn new(vms: VmManager, peers: Peers, left_ceiling: u64) -> Arc<Self> {
+        let (known, left, moving) = Default::default();
+        Arc::new(Self { vms, peers, left_ceiling, known, left, moving })
+    }
+
+    /// The memory that a session places the pages of an arriving VM in.
+    pub fn placed(&self, rack: &Rack, vm: &Vm, session: u64) -> Option<Placed> {
+        let memory = vm.memory()?;
+        let id = rack.store.add_memory(memory.clone());
+        self.memory_added(vm.name(), id, session);
+        Some(Placed { memory, id })
+    }
+
+    /// Notes that a VM's memory is in the content store under this number, and which session brings
+    /// its contents.
+    fn memory_added(&self, vm: &str, id: u32, session: u64) {
+        if let Some(old) = self.known.insert(vm.to_owned(), Known { id, session }) {
+            self.drop_memory(old.id);
+        }
+    }
+
+    /// Drops a VM's memory from the content store: its contents are no longer on offer, and nothing
+    /// keeps its bytes.
+    pub fn memory_gone(&self, vm: &str) {
+        let Some((_, Known { id, session })) = self.known.remove(vm) else { return };
+        self.drop_memory(id);
+        if let Some(rack) = self.peers.rack().filter(|_| session != SCANNED) {
+            // The rack still takes this host for the holder of what the session has brought.
+            rack.revoke(session);
+        }
+    }
+
+    fn drop_memory(&self, id: u32) {
+        let Some(rack) = self.peers.rack().cloned() else { return };
+        rack.store.close_memory(id);
+        // Other VMs' sessions, which may be stopped, need this thread.
+        spawn_blocking(move || {
+            rack.withdraw(id);
+            rack.store.remove_memory(id);
+        });
+    }
+
+    /// Drops a VM's memory as soon as its QEMU is gone.
+    pub fn watch_memory(self: &Arc<Self>, vm: &Arc<Vm>) {
+        let (memories, vm) = (self.clone(), vm.clone());
+        tokio::spawn(async move {
+            vm.died().await;
+            memories.memory_gone(vm.name());
+        });
+    }
+
+    /// Notes that a session begins.
+    #[must_use]
+    pub fn begins_to_move(self: &Arc<Self>) -> Moving {
+        self.moving.fetch_add(1, Ordering::Relaxed);
+        Moving(self.clone())
+    }
+
+    /// Whether a VM moves from or to this host.
+    pub fn is_moving(&self) -> bool {
+        self.moving.load(Ordering::Relaxed) > 0
+    }
+
+    /// Puts the memories of guests that run here into the content store. All that are there to be
+    /// scanned, and the names of VMs whose memory this agent cannot read. Must be called inside a
+    /// tokio runtime.
+    pub fn offer_memories(self: &Arc<Self>, rack: &Rack) -> (Vec<Offered>, Vec<String>) {
+        let (mut offered, mut hidden) = (Vec::new(), Vec::new());
+        for vm in self.vms.all() {
+            let facts = vm.last_facts();
+            if facts.standing.role != Role::Run || facts.state != VmState::Running {
+                continue;
+            }
+            let name = vm.name().to_owned();
+            let Some(memory) = vm.memory() else {
+                hidden.push(name);
+                continue;
+            };
+            let id = match self.known.entry(name.clone()) {
+                Entry::Occupied(known) => known.get().id,
+                Entry::Vacant(new) => {
+                    let id = rack.store.add_memory(memory.clone());
+                    new.insert(Known { id, session: SCANNED });
+                    self.watch_memory(&vm);
+                    id
+                }
+            };
+            offered.push(Offered::of(id, name, &memory, true));
+        }
+        self.left().retain(|left| {
+            let stays = left.since.elapsed() < LEFT_LIMIT;
+            if !stays {
+                self.drop_memory(left.id);
+            }
+            stays
+        });
+        let left = self.left();
+        let offer = |left: &Left| Offered::of(left.id, left.vm.clone(), &left.memory, false);
+        offered.extend(left.iter().map(offer));
+        (offered, hidden)
+    }
+
+    fn left(&self) -> MutexGuard<'_, VecDeque<Left>> {
+        self.left.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The memory of a VM that is about to be released, if it is to be kept. Ordinary memory ends
+    /// with its QEMU, and is copied.
+    pub async fn outliving(&self, name: &str) -> Option<Arc<GuestMemory>> {
+        let vm = self.vms.get(name).ok()?;
+        let memory = vm.memory().filter(|memory| self.may_keep(memory))?;
+        if memory.file().is_some() {
+            return Some(memory);
+        }
+        let memfd = format!("rackferry-{name}");
+        match spawn_blocking(move || memory.copy(&memfd)).await.ok()? {
+            Ok(copy) => return Some(Arc::new(copy)),
+            // libvirt ends a domain's QEMU by itself.
+            Err(_) if vm.process().is_none_or(QemuProcess::has_ended) => {}
+            Err(error) => metrics::fallback("memory_not_kept", name, causes(&error)),
+        }
+        None
+    }
+
+    /// Huge pages are not kept: the host has set them aside for VMs, and counts those that are
+    /// free.
+    fn may_keep(&self, memory: &GuestMemory) -> bool {
+        memory.bytes() <= self.left_ceiling && !memory.is_huge()
+    }
+
+    /// Keeps the memory of a VM that has moved away, if the settings allow it.
+    pub fn keep_left(&self, vm: &str, memory: Arc<GuestMemory>) {
+        let Some(rack) = self.peers.rack() else { return };
+        if !self.may_keep(&memory) {
+            return;
+        }
+        // A new number: what it holds has changed since it was scanned, and is scanned next.
+        let id = rack.store.add_memory(memory.clone());
+        debug!(vm, "its memory is kept in case it returns");
+        self.left().push_back(Left { vm: vm.to_owned(), id, memory, since: Instant::now() });
+        self.make_room(0);
+    }
+
+    /// Gives up what is kept of VMs that have moved away where a VM of so many bytes needs the
+    /// room.
+    pub fn make_room(&self, bytes: u64) {
+        if let Some(rack) = self.peers.rack() {
+            rack.bases.let_go(true);
+        }
+        let free = self.vms.memory_free_bytes().saturating_sub(bytes);
+        self.shrink_left(self.left_ceiling.min(free));
+    }
+
+    /// The VM is here again, or was ended for good: its old memory goes.
+    pub fn forget_left(&self, vm: &str) {
+        self.left().retain(|left| {
+            let stays = left.vm != vm;
+            if !stays {
+                self.drop_memory(left.id);
+            }
+            stays
+        });
+    }
+
+    /// Bytes kept of VMs that have moved away.
+    pub fn left_bytes(&self) -> u64 {
+        self.left().iter().map(|left| left.memory.bytes()).sum()
+    }
+
+    /// Drops the oldest until the rest takes no more than `ceiling` bytes.
+    fn shrink_left(&self, ceiling: u64) {
+        let mut left = self.left();
+        while left.iter().map(|left| left.memory.bytes()).sum::<u64>() > ceiling
+            && let Some(oldest) = left.pop_front()
+        {
+            info!(vm = oldest.vm, "its kept memory is released: other VMs need the room");
+            self.drop_memory(oldest.id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_migrator::memory::HugePages;
+
+    use super::*;
+    use crate::policy::Policy;
+    use crate::vm::ManagerConfig;
+
+    const ROOM: u64 = 4 << 20;
+
+    /// Those of a host that keeps 4 MiB of memory that VMs have left.
+    async fn memories(folder: &tempfile::TempDir) -> Arc<Memories> {
+        let config = ManagerConfig {
+            state_dir: folder.path().to_owned(),
+            memory_ceiling_bytes: ROOM,
+            qemu: Default::default(),
+            preallocate: None,
+            policy: Policy::default(),
+            qemu_uids: Default::default(),
+            devices: Default::default(),
+        };
+        Memories::new(VmManager::open(config).await.unwrap().0, Peers::welcomed(), ROOM)
+    }
+
+    fn memory(bytes: u64) -> Arc<GuestMemory> {
+        Arc::new(GuestMemory::create("rackferry-left", bytes, None).unwrap())
+    }
+
+    /// VMs move for hours while a rack is emptied, and scans rest as long.
+    #[tokio::test]
+    async fn scans_that_rest_keep_no_memory_that_its_vm_has_left() {
+        let folder = tempfile::tempdir().unwrap();
+        let memories = memories(&folder).await;
+        let left = memory(ROOM);
+        let is_kept = Arc::downgrade(&left);
+        memories.keep_left("web", left);
+        let (offered, _) = memories.offer_memories(memories.peers.rack().unwrap());
+        assert_eq!((offered.len(), memories.left_bytes()), (1, ROOM));
+        assert!(is_kept.upgrade().is_some());
+        memories.make_room(ROOM);
+        assert!(is_kept.upgrade().is_none(), "a VM needs the room");
+        assert_eq!(offered[0].vm, "web");
+    }
+
+    #[tokio::test]
+    async fn no_more_is_kept_than_the_settings_allow_and_no_huge_pages() {
+        let folder = tempfile::tempdir().unwrap();
+        let memories = memories(&folder).await;
+        memories.keep_left("large", memory(2 * ROOM));
+        assert_eq!(memories.left_bytes(), 0);
+        (0..3).for_each(|n| memories.keep_left(&format!("vm-{n}"), memory(ROOM / 2)));
+        assert_eq!(memories.left_bytes(), ROOM);
+        memories.forget_left("vm-2");
+        assert_eq!(memories.left_bytes(), ROOM / 2);
+        match GuestMemory::create("rackferry-huge", 2 << 20, Some(HugePages::TwoMiB)) {
+            Ok(huge) => {
+                memories.forget_left("vm-1");
+                memories.keep_left("huge", Arc::new(huge));
+                assert_eq!(memories.left_bytes(), 0);
+            }
+            Err(error) => println!("skipped: this kernel has no huge pages: {error}"),
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! This host's part in its rack: the pages that it offers its neighbours, and the ways to them.
+
+pub(crate) mod contents;
+mod memories;
+mod peers;
+pub mod rdma;
+pub(crate) mod scan;
+
+pub(crate) use memories::Memories;
+pub(crate) use peers::Peers;

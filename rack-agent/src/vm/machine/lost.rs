@@ -1,0 +1,39 @@
+//! What has become of a VM whose source session was lost with its task.
+
+use rackferry_agent_core::adopt::{Migration, Seen};
+use rackferry_agent_core::silent;
+use rackferry_migrator_protocol::session::source::Outcome;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::Vm;
+use crate::vm::DriverError;
+use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT};
+
+/// What QEMU makes of a migration whose source session was lost with its task; waits as long as it
+/// does not answer.
+pub(super) async fn after_loss(vm: &Vm) -> Outcome {
+    loop {
+        let seen = tokio::select! {
+            () = vm.died() => None,
+            seen = look_after_loss(&*vm.driver) => match seen {
+                Ok(seen) => Some(seen),
+                Err(error) => {
+                    warn!(vm = vm.name(), %error, "a session was lost, and QEMU does not report its result");
+                    sleep(AGAIN).await;
+                    continue;
+                }
+            },
+        };
+        if let Some(outcome) = silent::after_loss(seen) {
+            return outcome;
+        }
+    }
+}
+
+async fn look_after_loss(driver: &dyn Driver) -> Result<Seen, DriverError> {
+    if driver.look(ANSWER_LIMIT).await?.migration == Migration::Active {
+        driver.end_migration(SETTLE_LIMIT).await?;
+    }
+    driver.look(ANSWER_LIMIT).await
+}

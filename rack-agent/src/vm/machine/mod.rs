@@ -1,0 +1,519 @@
+//! One VM of this host with its process, monitor and memory.
+
+pub(super) mod devices;
+mod lost;
+pub(super) mod memory;
+pub(super) mod paused;
+pub(super) mod saved_settings;
+
+use std::any::Any;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use futures::stream::{BoxStream, StreamExt};
+use rackferry_agent_core::Facts;
+use rackferry_agent_core::adopt::classify;
+use rackferry_agent_core::silent::Known;
+use rackferry_migrator::memory::GuestMemory;
+use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
+use rackferry_migrator::socket::StreamSocket;
+use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
+use rackferry_migrator_protocol::session::source::Outcome;
+use rackferry_model::control::Devices;
+use rackferry_text::causes;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{info, warn};
+
+use super::driver::libvirt::{DomainDriver, uuid};
+use super::driver::{Driver, Event, QemuDriver, Way};
+use super::error::Named;
+use super::{
+    DriverError, QemuProcess, Role, Standing, Status, VmDir, VmError, VmState, Writing,
+    foreign_managers,
+};
+use crate::spec::VmSpec;
+use devices::Given;
+use memory::Memory;
+
+/// How long a QEMU may take to tell its state before that is unknown: messages to the coordinator
+/// wait for lists.
+pub(super) const OBSERVE_LIMIT: Duration = Duration::from_millis(300);
+/// A monitor whose QEMU has ended closes within this.
+const LAST_WORDS: Duration = Duration::from_secs(1);
+
+/// What a host tells about a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VmSummary {
+    pub name: String,
+    /// Of a domain: what tells it from others of its name.
+    pub uuid: Option<String>,
+    /// Bytes of guest memory.
+    pub memory_bytes: u64,
+    /// What it does.
+    pub run_state: VmState,
+    /// Whether it belongs here, and the migration it takes part in.
+    pub standing: Standing,
+    /// Its guest may have run on this host.
+    pub may_have_run: bool,
+    /// It is dead because its guest powered itself off. Not known to an agent that was not there.
+    pub powered_off: bool,
+    /// It is paused, and can move so. Not reported of domains.
+    pub moves_paused: bool,
+    /// Version of its QEMU.
+    pub qemu_version: String,
+    /// Machine type with version.
+    pub machine: String,
+    /// How to start it elsewhere.
+    pub spec_toml: String,
+    /// Devices of its host that it needs.
+    pub devices: Devices,
+    /// How many of them migrate with it.
+    pub migrating_devices: u32,
+}
+
+/// A VM. Its QEMU lives on when this is dropped.
+#[derive(Debug)]
+pub struct Vm {
+    spec: VmSpec,
+    dir: VmDir,
+    machine: String,
+    process: Option<Arc<QemuProcess>>,
+    pub(super) driver: Arc<dyn Driver>,
+    pub(super) memory: Memory,
+    /// What `status.json` says. Held for a copy only.
+    status: Mutex<Status>,
+    /// Held while `status.json` is replaced, by threads that may block.
+    status_writer: Mutex<()>,
+    /// What its QEMU is known to do. Held for a copy only.
+    known: Mutex<Known>,
+    /// This agent has let it run, or an earlier one may have.
+    let_run: Arc<AtomicBool>,
+    /// QEMU's word for its shutdown, after which it lives on with `-no-shutdown`. Held for a copy
+    /// only.
+    shutdown: Mutex<Option<String>>,
+    /// It was to run here, and nobody can tell whether it did.
+    in_doubt: AtomicBool,
+    /// Held while devices are plugged in or released.
+    pub(super) devices_change: tokio::sync::Mutex<()>,
+    /// A session moves it without its devices. Not written down: a session ends with its agent.
+    pub(super) without_devices: AtomicBool,
+    /// Why the last attempt to attach its devices has failed.
+    device_failure: Mutex<Option<String>>,
+    /// How often its guest was shut down for a move.
+    pub(super) shut_downs: AtomicU64,
+    dead: watch::Sender<bool>,
+    changes: watch::Sender<u64>,
+    watcher: OnceLock<AbortOnDropHandle<()>>,
+}
+
+/// What a [`Vm`] is made of.
+pub(super) struct Parts {
+    pub(super) spec: VmSpec,
+    pub(super) dir: VmDir,
+    pub(super) machine: String,
+    pub(super) process: Option<QemuProcess>,
+    pub(super) driver: Arc<dyn Driver>,
+    pub(super) memory: Memory,
+    pub(super) status: Status,
+    /// What its QEMU was last seen to do.
+    pub(super) state: VmState,
+    /// It may have been let run already.
+    pub(super) let_run: bool,
+    /// Raised with every change worth a report.
+    pub(super) changes: watch::Sender<u64>,
+}
+
+impl Vm {
+    pub(super) fn new(parts: Parts) -> Arc<Self> {
+        let vm = Arc::new(Self {
+            spec: parts.spec,
+            dir: parts.dir,
+            machine: parts.machine,
+            process: parts.process.map(Arc::new),
+            driver: parts.driver,
+            memory: parts.memory,
+            status: Mutex::new(parts.status),
+            status_writer: Mutex::new(()),
+            known: Mutex::new(Known::new(parts.state)),
+            let_run: Arc::new(AtomicBool::new(parts.let_run)),
+            shutdown: Mutex::default(),
+            in_doubt: AtomicBool::new(false),
+            devices_change: tokio::sync::Mutex::default(),
+            without_devices: AtomicBool::new(false),
+            device_failure: Mutex::default(),
+            shut_downs: AtomicU64::new(0),
+            dead: watch::Sender::new(false),
+            changes: parts.changes,
+            watcher: OnceLock::new(),
+        });
+        let events = vm.driver.events();
+        let watcher = tokio::spawn(watch_vm(Arc::downgrade(&vm), vm.process.clone(), events));
+        let _ = vm.watcher.set(AbortOnDropHandle::new(watcher));
+        vm
+    }
+
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.spec.name()
+    }
+
+    /// Its spec, with the machine type QEMU really made.
+    #[must_use]
+    pub fn spec(&self) -> &VmSpec {
+        &self.spec
+    }
+
+    /// The VM's QEMU; `None` if it was started outside of Rackferry and cannot be told from its
+    /// socket.
+    #[must_use]
+    pub fn process(&self) -> Option<&QemuProcess> {
+        self.process.as_deref()
+    }
+
+    /// Refuses an attached VM that belongs to a manager with a database of its own: earlier agents
+    /// have attached those.
+    pub fn has_no_other_manager(&self) -> Result<(), VmError> {
+        let process = self.process().filter(|_| self.status().attached);
+        foreign_managers::refuse(self.name(), process.map(|process| process.id().pid))
+    }
+
+    /// Its QEMU's monitor, unless libvirt has that. Not to be kept for long: a lost connection is
+    /// replaced by a new one here.
+    #[must_use]
+    pub fn qmp(&self) -> Option<Qmp> {
+        (&*self.driver as &dyn Any).downcast_ref().map(QemuDriver::qmp)
+    }
+
+    /// Its driver, if it is a domain.
+    #[must_use]
+    pub fn domain(&self) -> Option<&DomainDriver> {
+        (&*self.driver as &dyn Any).downcast_ref()
+    }
+
+    /// Checks that it can begin a migration; its QEMU's version, and what runs its CPUs.
+    pub async fn check_source(&self) -> Result<(QemuVersion, Accelerator), DriverError> {
+        Ok((self.driver.version(), self.driver.check_source().await?))
+    }
+
+    /// Its memory, if the agent owns it and QEMU lives.
+    #[must_use]
+    pub fn memory(&self) -> Option<Arc<GuestMemory>> {
+        self.memory.get()
+    }
+
+    /// Socket of its migration stream when it leaves: the session listens there.
+    #[must_use]
+    pub fn departure_socket(&self) -> StreamSocket {
+        self.dir.departure_socket(self.status().uid)
+    }
+
+    /// The VM as the session drives it that sends it.
+    pub fn leaving(&self) -> Result<Arc<dyn LeavingVm>, VmError> {
+        let socket = self.reaches_agent().then(|| self.departure_socket());
+        self.driver.leave(self.way(socket)).of_vm(self.name())
+    }
+
+    /// The VM as the session drives it that receives it.
+    pub fn arriving(&self) -> Result<Arc<dyn ArrivingVm>, VmError> {
+        self.driver.arrive(self.way(Some(self.arrival_socket()))).of_vm(self.name())
+    }
+
+    fn way(&self, socket: Option<StreamSocket>) -> Way {
+        let (is_off, is_paused) = (self.spec.moves_off(), self.stays_paused());
+        Way { socket, log: self.dir.log(), is_off, is_paused, let_run: self.let_run() }
+    }
+
+    /// Its QEMU answers within this time. Cancel safe.
+    pub async fn answers(&self, limit: Duration) -> bool {
+        self.driver.look(limit).await.is_ok()
+    }
+
+    /// Its QEMU can connect to sockets of this agent. One that others have started as another user
+    /// passes no folder of it.
+    fn reaches_agent(&self) -> bool {
+        let same_user = |process: &QemuProcess| process.other_uid().is_none();
+        !self.status().attached || self.process().is_some_and(same_user)
+    }
+
+    /// Writes down how its QEMU migrates as its operator has set it, before a move sets other
+    /// things.
+    pub async fn keep_settings(&self) -> Result<(), VmError> {
+        saved_settings::keep(&*self.driver, self.name(), &self.dir).await
+    }
+
+    /// Gives its QEMU back what [`Vm::keep_settings`] has written down. If that fails it is tried
+    /// again after the next move, and by the next agent.
+    pub async fn give_settings_back(&self) {
+        if let Err(error) = saved_settings::give_back(&*self.driver, self.name(), &self.dir).await {
+            warn!(vm = self.name(), %error, "cannot restore QEMU's own migration settings");
+        }
+    }
+
+    /// Socket of its migration stream when it arrives: QEMU listens there.
+    #[must_use]
+    pub fn arrival_socket(&self) -> StreamSocket {
+        self.dir.arrival_socket(self.status().uid)
+    }
+
+    /// Its folder in the state directory.
+    #[must_use]
+    pub fn dir(&self) -> &VmDir {
+        &self.dir
+    }
+
+    /// What is written down about it.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        locked(&self.status).clone()
+    }
+
+    /// True once its QEMU is known to be gone.
+    #[must_use]
+    pub fn is_dead(&self) -> bool {
+        *self.dead.borrow()
+    }
+
+    /// To be set before QEMU is told to let the guest run.
+    #[must_use]
+    pub fn let_run(&self) -> Arc<AtomicBool> {
+        self.let_run.clone()
+    }
+
+    /// Its guest may have run on this host.
+    pub(super) fn may_have_run(&self) -> bool {
+        self.status().standing.may_have_run(self.let_run.load(Ordering::SeqCst))
+    }
+
+    /// True if its guest powered itself off: known as soon as it is known to be dead.
+    #[must_use]
+    pub fn powered_off(&self) -> bool {
+        self.shutdown_reason().as_deref() == Some("guest-shutdown")
+    }
+
+    /// Why its QEMU ended or is about to, in QEMU's own word, e.g. `guest-panic`. None if it was
+    /// not told: QEMU was killed.
+    #[must_use]
+    pub fn shutdown_reason(&self) -> Option<String> {
+        locked(&self.shutdown).clone()
+    }
+
+    fn heard(&self, event: &Event) {
+        match event {
+            Event::Shutdown(reason) => {
+                info!(vm = self.name(), reason, "QEMU shuts down");
+                *locked(&self.shutdown) = Some(reason.clone());
+            }
+            Event::Resumed => *locked(&self.shutdown) = None,
+            _ => {}
+        }
+    }
+
+    /// It belongs here, and no session moves it without its devices.
+    pub(crate) fn is_settled(&self) -> bool {
+        let is_here = self.status().standing.role == Role::Run && !self.is_dead();
+        is_here && !self.without_devices.load(Ordering::SeqCst)
+    }
+
+    /// Why it lacks a device that it should have by now.
+    pub(crate) fn device_failure(&self) -> Option<String> {
+        locked(&self.device_failure).clone().filter(|_| self.is_settled())
+    }
+
+    /// Keeps the outcome of an attempt to attach its devices.
+    pub(crate) fn set_device_failure(&self, why: Option<String>) {
+        *locked(&self.device_failure) = why;
+    }
+
+    /// Waits until its QEMU is gone. Cancel safe.
+    pub async fn died(&self) {
+        // The sender lives in self.
+        let _ = self.dead.subscribe().wait_for(|dead| *dead).await;
+    }
+
+    /// Changes what is written down about it. Durable when this returns.
+    ///
+    /// Cancel safe: once polled it is carried out.
+    ///
+    /// # Errors
+    /// The state directory cannot be written; what is a fact holds all the same, as long as this
+    /// agent lives.
+    pub async fn write(self: &Arc<Self>, writing: Writing) -> Result<(), VmError> {
+        let vm = Arc::clone(self);
+        let update = move || {
+            let _writer = locked(&vm.status_writer);
+            let mut status = vm.status();
+            writing.apply(&mut status.standing);
+            let written = vm.dir.write_status(&status);
+            if writing.is_fact() || written.is_ok() {
+                *locked(&vm.status) = status;
+                vm.changed();
+            }
+            written
+        };
+        spawn_blocking(update).await.unwrap_or(Err(VmError::Ending))
+    }
+
+    /// What is written down, and what it does now. Cancel safe.
+    pub async fn facts(&self) -> Facts {
+        let state = self.run_state().await;
+        Facts { state, ..self.last_facts() }
+    }
+
+    /// What is written down, and what it was last known to do.
+    #[must_use]
+    pub fn last_facts(&self) -> Facts {
+        let state = if self.is_dead() { VmState::Dead } else { locked(&self.known).last() };
+        let (name, standing) = (self.name().to_owned(), self.status().standing);
+        Facts { name, standing, state, may_have_run: self.may_have_run() }
+    }
+
+    /// Notes what a session or an act knows of its QEMU, which may not answer any more.
+    pub fn note(&self, state: VmState) {
+        locked(&self.known).note(state);
+    }
+
+    /// What it does now; unknown if QEMU does not answer within 300 ms, unless it has stopped for
+    /// good. Cancel safe.
+    pub async fn run_state(&self) -> VmState {
+        if self.is_dead() {
+            return VmState::Dead;
+        }
+        let asked = locked(&self.known).asked();
+        let seen = self.driver.look(OBSERVE_LIMIT).await;
+        if self.is_dead() {
+            return VmState::Dead;
+        }
+        let role = self.status().standing.role;
+        let answer = seen.ok().map(|seen| classify(role, seen));
+        locked(&self.known).answered(asked, answer)
+    }
+
+    /// What became of it after its source session was lost with its task, as its QEMU says; waits
+    /// until it does. Cancel safe.
+    pub async fn after_loss(&self) -> Outcome {
+        lost::after_loss(self).await
+    }
+
+    /// Everything about it. Cancel safe.
+    pub async fn summary(&self) -> VmSummary {
+        let run_state = self.run_state().await;
+        VmSummary {
+            name: self.name().to_owned(),
+            uuid: self.domain().map(|driver| uuid(driver.domain())),
+            memory_bytes: self.spec.memory_bytes(),
+            run_state,
+            standing: self.status().standing,
+            may_have_run: self.may_have_run(),
+            powered_off: run_state == VmState::Dead && self.powered_off(),
+            moves_paused: run_state == VmState::Paused
+                && self.domain().is_none()
+                && self.moves_paused().await,
+            qemu_version: self.driver.version().to_string(),
+            machine: self.machine.clone(),
+            spec_toml: self.spec.text().to_owned(),
+            devices: self.spec.device_kinds(),
+            migrating_devices: self.spec.migrating_devices(),
+        }
+    }
+
+    pub(super) fn changed(&self) {
+        self.changes.send_modify(|count| *count = count.wrapping_add(1));
+    }
+
+    /// Writes down that its guest has powered itself off, for the agents after this one.
+    async fn keep_powered_off(self: &Arc<Self>) {
+        if !self.powered_off() {
+            return;
+        }
+        let vm = Arc::clone(self);
+        let write = move || {
+            let _writer = locked(&vm.status_writer);
+            let status = Status { powered_off: true, ..vm.status() };
+            // Its folder may be gone by now.
+            vm.dir.write_status(&status).ok().map(|()| *locked(&vm.status) = status)
+        };
+        let _ = spawn_blocking(write).await;
+    }
+
+    /// Whether it was to run here, and nobody knows if it did.
+    pub fn doubt(&self, is_in_doubt: bool) {
+        self.in_doubt.store(is_in_doubt, Ordering::Relaxed);
+    }
+
+    /// See [`Vm::doubt`]. If it dies so, it stays on the list until a person has decided.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        self.in_doubt.load(Ordering::Relaxed)
+    }
+
+    fn mark_dead(&self) {
+        info!(vm = self.name(), log = self.dir.log_tail(), "QEMU ended");
+        self.memory.release();
+        self.dead.send_replace(true);
+        self.changed();
+    }
+}
+
+/// Nothing that runs under these locks panics.
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// One task per VM, ended with it: reports its changes and its death.
+async fn watch_vm(
+    vm: Weak<Vm>,
+    process: Option<Arc<QemuProcess>>,
+    mut events: BoxStream<'static, Event>,
+) {
+    let mut is_closed = false;
+    let gone = loop {
+        let event = tokio::select! {
+            gone = gone(process.as_deref()) => break gone,
+            Some(event) = events.next() => event,
+        };
+        let Some(vm) = vm.upgrade() else { return };
+        is_closed = event == Event::Closed || is_closed && event == Event::Changed;
+        vm.heard(&event);
+        if matches!(event, Event::Shutdown(_) | Event::Unplugged) {
+            // Later than a move has waited for it, perhaps.
+            vm.complete();
+        }
+        vm.changed();
+    };
+    let Some(vm) = vm.upgrade() else { return };
+    // What it reported before it ended may not have been read yet.
+    let last_events = async {
+        while let Some(event) = events.next().await.filter(|event| *event != Event::Closed) {
+            vm.heard(&event);
+        }
+    };
+    // libvirt reports the end of a copy that a migration removes only when it has cleaned up.
+    if !is_closed
+        && timeout(LAST_WORDS, last_events).await.is_err()
+        && vm.status().standing.mark.is_none()
+    {
+        warn!(
+            vm = vm.name(),
+            "the last events of its QEMU are missing: why it has ended may be unknown"
+        );
+    }
+    match gone {
+        Ok(()) => {
+            Given::of(&vm.status(), vm.spec()).take_back().await;
+            vm.mark_dead();
+            vm.keep_powered_off().await;
+        }
+        Err(error) => warn!(vm = vm.name(), error = %causes(&error), "cannot watch QEMU"),
+    }
+}
+
+async fn gone(process: Option<&QemuProcess>) -> Result<(), VmError> {
+    match process {
+        Some(process) => process.gone().await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,263 @@
+//! Finds the VMs that an earlier agent left.
+
+use std::sync::{Arc, Weak};
+
+use futures::future::join_all;
+use rackferry_agent_core::adopt::{Adoption as Next, Guest, adoption};
+use rackferry_migrator::precedence::Precedence;
+use rackferry_migrator::qmp::Qmp;
+use rackferry_text::causes;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::begin::arranged;
+use super::{Inner, process_behind};
+use crate::host::devices;
+use crate::spec::{SpecError, VmSpec};
+use crate::vm::driver::libvirt::identity;
+use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT, of_qemu};
+use crate::vm::error::{Named, blocking};
+use crate::vm::machine::devices::Given;
+use crate::vm::machine::memory::Memory;
+use crate::vm::machine::{Parts, paused, saved_settings};
+use crate::vm::state_dir::find_process;
+use crate::vm::{QemuProcess, Standing, Status, Vm, VmDir, VmError, VmState, VmSummary, Writing};
+
+/// What an agent found at its start.
+#[derive(Debug, Default)]
+pub struct Adoption {
+    /// VMs that are managed again, by name.
+    pub adopted: Vec<String>,
+    /// VMs whose QEMU is gone. They are listed as dead until their operator starts or removes them,
+    /// or the coordinator says that they belong elsewhere.
+    pub dead: Vec<DeadVm>,
+    /// VMs that could not be looked at yet. Each is listed as unknown and looked at again until it
+    /// answers or is gone: as long as its QEMU may run, it must not be taken for gone.
+    pub unreachable: Vec<(String, VmError)>,
+}
+
+/// A VM that died while no agent watched.
+#[derive(Debug)]
+pub struct DeadVm {
+    pub name: String,
+    /// What was written down about it.
+    pub status: Status,
+}
+
+enum Found {
+    Alive(Arc<Vm>),
+    Dead(Status),
+}
+
+pub(super) async fn adopt_all(inner: &Arc<Inner>) -> Result<Adoption, VmError> {
+    let state = Arc::clone(&inner.state);
+    let dirs = blocking(move || state.all()).await?;
+    let found = join_all(dirs.into_iter().map(|(name, dir)| {
+        let inner = Arc::clone(inner);
+        async move {
+            let found = adopt(&inner, &name, &dir).await;
+            (name, dir, found)
+        }
+    }))
+    .await;
+    let mut adoption = Adoption::default();
+    for (name, dir, found) in found {
+        match found {
+            Ok(Found::Alive(vm)) => {
+                info!(vm = name, "VM adopted");
+                inner.insert(&name, vm.spec().memory_bytes(), Some(vm));
+                adoption.adopted.push(name);
+            }
+            Ok(Found::Dead(status)) => {
+                warn!(vm = name, log = dir.log_tail(), "QEMU died while no agent was running");
+                inner.insert_left(left(&name, &dir, VmState::Dead));
+                adoption.dead.push(DeadVm { name, status });
+            }
+            Err(error) => {
+                warn!(vm = name, error = %causes(&error), "VM cannot be adopted");
+                inner.insert_left(left(&name, &dir, VmState::Unknown));
+                tokio::spawn(look_again(Arc::downgrade(inner), name.clone(), dir));
+                adoption.unreachable.push((name, error));
+            }
+        }
+    }
+    for DeadVm { name, status } in &adoption.dead {
+        // Another VM may have its devices since.
+        let Ok(spec) = parse(&inner.state.vm(name)) else { continue };
+        let used = inner.used_devices();
+        if !status.devices.iter().any(|device| used.contains(&devices::key(device))) {
+            Given::of(status, &spec).take_back().await;
+        }
+    }
+    Ok(adoption)
+}
+
+/// Of a VM whose status cannot be read.
+const UNREADABLE: Standing = Standing::owned(0);
+
+/// All that can be said of a VM whose QEMU does not answer, or is gone.
+fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {
+    let spec = dir.read_spec().ok().and_then(|text| VmSpec::parse(&text).ok());
+    let status = dir.read_status().ok();
+    let standing = status.as_ref().map_or(UNREADABLE, |status| status.standing);
+    VmSummary {
+        name: name.to_owned(),
+        uuid: identity::read(dir).ok().flatten().as_ref().map(identity::uuid),
+        memory_bytes: spec.as_ref().map_or(0, VmSpec::memory_bytes),
+        run_state,
+        standing,
+        may_have_run: standing.may_have_run(true),
+        powered_off: run_state == VmState::Dead && status.is_some_and(|status| status.powered_off),
+        moves_paused: false,
+        qemu_version: String::new(),
+        machine: spec.as_ref().map_or_else(String::new, |spec| spec.machine().to_owned()),
+        devices: spec.as_ref().map(VmSpec::device_kinds).unwrap_or_default(),
+        migrating_devices: spec.as_ref().map_or(0, VmSpec::migrating_devices),
+        spec_toml: spec.map_or_else(String::new, |spec| spec.text().to_owned()),
+    }
+}
+
+/// Tries to adopt a VM until it is known whether it lives. Ends with the manager.
+async fn look_again(inner: Weak<Inner>, name: String, dir: VmDir) {
+    loop {
+        sleep(AGAIN).await;
+        let Some(inner) = inner.upgrade() else { return };
+        let found = adopt(&inner, &name, &dir).await;
+        if !inner.is_left(&name) {
+            // It was ended meanwhile.
+            return;
+        }
+        match found {
+            Ok(Found::Alive(vm)) => {
+                info!(vm = name, "VM adopted at last");
+                return inner.insert(&name, vm.spec().memory_bytes(), Some(vm));
+            }
+            Ok(Found::Dead(_)) => {
+                warn!(vm = name, log = dir.log_tail(), "QEMU died before it could be adopted");
+                return inner.insert_left(left(&name, &dir, VmState::Dead));
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmError> {
+    let mut status = dir.read_status()?;
+    let spec = parse(dir)?;
+    let mut process = find_process(dir, &status)?;
+    if process.is_none() && !(status.attached && status.process.is_none()) {
+        return Ok(Found::Dead(status));
+    }
+    let connected = tokio::select! {
+        connected = connect(inner, &spec, dir, &status) => connected?,
+        () = gone(process.as_ref()) => return Ok(Found::Dead(status)),
+    };
+    let (driver, qmp) = connected;
+    if let (None, Some(qmp)) = (&process, &qmp) {
+        process = process_behind(qmp)?;
+    }
+    let id = process.as_ref().map(|process| process.id().clone());
+    if let Some(id) = &id {
+        Precedence::end_of_before(id.pid);
+    }
+    // Its own word: an agent of an earlier version has not written it down. Of a VM of others
+    // nothing follows from it.
+    let uid = process.as_ref().filter(|_| !status.attached).and_then(QemuProcess::other_uid);
+    if (&id, uid) != (&status.process, status.uid) {
+        status.process = id;
+        status.uid = uid;
+        let (dir, status) = (dir.clone(), status.clone());
+        blocking(move || dir.write_status(&status)).await?;
+    }
+    let state = settle(&*driver, &spec, dir, &mut status).await?;
+    let memory = Memory::find(&spec, &status, process.as_ref()).await?;
+    if matches!(state, VmState::Running | VmState::Paused) {
+        let given = saved_settings::give_back(&*driver, name, dir).await;
+        given.unwrap_or_else(|error| warn!(vm = name, %error, "migration settings not given back"));
+    }
+    let (machine, spec) = match qmp {
+        // An agent of an earlier version has not written it down.
+        Some(qmp) if status.attached => {
+            (qmp.machine_type().await.of_vm(name)?, arranged(spec, &qmp).await)
+        }
+        Some(qmp) => (qmp.machine_type().await.of_vm(name)?, spec),
+        None => (spec.machine().to_owned(), spec),
+    };
+    let (dir, changes) = (dir.clone(), inner.changes.clone());
+    let let_run = true;
+    let parts =
+        Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
+    let vm = Vm::new(parts);
+    vm.complete();
+    vm.ends_with_guest_later();
+    Ok(Found::Alive(vm))
+}
+
+/// Chooses the driver of a VM. Gives its QEMU's monitor, too, unless libvirt has that.
+async fn connect(
+    inner: &Inner,
+    spec: &VmSpec,
+    dir: &VmDir,
+    status: &Status,
+) -> Result<(Arc<dyn Driver>, Option<Qmp>), VmError> {
+    let name = spec.name();
+    if spec.is_domain() {
+        return Ok((inner.domain_driver(spec, dir).await?, None));
+    }
+    let socket = match spec.attach().filter(|_| status.attached) {
+        Some(attach) => attach.qmp.clone(),
+        None => dir.qmp_socket(),
+    };
+    let qmp = Qmp::connect_within(&socket, ANSWER_LIMIT).await.of_vm(name)?;
+    let qmp = if status.attached { qmp } else { qmp.naming(spec.fd_sets()) };
+    Ok((of_qemu(qmp.clone()), Some(qmp)))
+}
+
+fn parse(dir: &VmDir) -> Result<VmSpec, VmError> {
+    VmSpec::parse(&dir.read_spec()?).map_err(|error: SpecError| VmError::State {
+        path: dir.path().join("spec.toml"),
+        source: std::io::Error::other(error),
+    })
+}
+
+/// Brings it to a state that lasts, step by step; the rules say which.
+async fn settle(
+    driver: &dyn Driver,
+    spec: &VmSpec,
+    dir: &VmDir,
+    status: &mut Status,
+) -> Result<VmState, VmError> {
+    let name = spec.name();
+    loop {
+        // A guess would not do: the coordinator decides by an agent's first list.
+        let seen = driver.look(ANSWER_LIMIT).await.of_vm(name)?;
+        match adoption(&status.standing, status.attached, seen) {
+            // If SHUT had been forwarded it ends in `postmigrate`, else the VM runs on.
+            Next::Cancel => driver.end_migration(SETTLE_LIMIT).await.of_vm(name)?,
+            // It boots as soon as it has its devices, which may take minutes.
+            Next::LetRun if spec.moves_off() && seen.guest == Guest::Prelaunch => {
+                return Ok(VmState::Paused);
+            }
+            Next::LetRun => paused::go_on(driver, dir, &status.standing).await.of_vm(name)?,
+            Next::Write(writing) => {
+                writing.apply(&mut status.standing);
+                let (dir, status) = (dir.clone(), status.clone());
+                match blocking(move || dir.write_status(&status)).await {
+                    // A full disk must not hide a VM that runs where it belongs.
+                    Err(error) if writing == Writing::Unmarked => {
+                        warn!(vm = name, error = %causes(&error), "cannot save the VM's new state");
+                    }
+                    written => written?,
+                }
+            }
+            Next::Adopt(state) => return Ok(state),
+        }
+    }
+}
+
+async fn gone(process: Option<&QemuProcess>) {
+    match process {
+        Some(process) => drop(process.gone().await),
+        None => std::future::pending().await,
+    }
+}

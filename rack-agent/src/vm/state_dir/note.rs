@@ -1,0 +1,107 @@
+//! Notes in the folder of a VM, of what QEMU and libvirt do not know after its agent has ended.
+//!
+//! Of a VM that moves paused: it is to stay so.
+//!
+//! Of a domain that arrives: libvirt was not told to let it run. libvirt kills such a one when its
+//! agent ends. Without the note the next agent would take it for one that may have run, whose
+//! source must not go on.
+//!
+//! Of a paused one that leaves: its stream is sent. libvirt reports it as paused by its operator
+//! before and after.
+
+use std::{fs, io};
+
+use tokio::task::spawn_blocking;
+
+use super::remove_if_there;
+use crate::vm::{Standing, VmDir, write_durably};
+
+const NAME: &str = "not-let-run";
+/// Has the number of the migration.
+const SENT: &str = "sent";
+/// The same.
+pub(in crate::vm) const PAUSED: &str = "paused";
+/// What the note says: it holds until the host boots again, for its removal may not have reached
+/// the disk by then.
+const BOOT: &str = "/proc/sys/kernel/random/boot_id";
+
+/// Makes the note.
+pub fn make(dir: &VmDir) -> io::Result<()> {
+    fs::write(dir.path().join(NAME), fs::read(BOOT)?)
+}
+
+/// Removes the note. To be done before libvirt is told to let the domain run.
+pub fn remove(dir: &VmDir) -> io::Result<()> {
+    remove_if_there(&dir.path().join(NAME))
+}
+
+/// Whether the domain has a note that holds.
+#[must_use]
+pub fn holds(dir: &VmDir) -> bool {
+    let note = fs::read(dir.path().join(NAME)).ok();
+    note.is_some() && note == fs::read(BOOT).ok()
+}
+
+/// Notes that the stream of a paused domain is sent.
+pub(in crate::vm) async fn send(dir: &VmDir) -> anyhow::Result<()> {
+    let dir = dir.clone();
+    let write = move || {
+        let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
+        write_durably(dir.path(), SENT, migration.as_bytes())
+    };
+    Ok(spawn_blocking(write).await??)
+}
+
+/// Its migration is taken back.
+pub(in crate::vm) fn unsend(dir: &VmDir) -> io::Result<()> {
+    remove_if_there(&dir.path().join(SENT))
+}
+
+/// Whether the stream of the migration that a paused domain takes part in is sent.
+pub(in crate::vm) fn is_sent(dir: &VmDir, standing: &Standing) -> bool {
+    let noted = || fs::read_to_string(dir.path().join(SENT)).ok();
+    migration(standing).is_some_and(|migration| noted() == Some(migration))
+}
+
+/// Whether the VM stays paused in the migration that it takes part in.
+pub(in crate::vm) fn is_paused(dir: &VmDir, standing: &Standing) -> bool {
+    let noted = || fs::read_to_string(dir.path().join(PAUSED)).ok();
+    standing.mark.is_some_and(|mark| noted() == Some(mark.migration.to_string()))
+}
+
+fn migration(standing: &Standing) -> Option<String> {
+    standing.mark.map(|mark| mark.migration.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vm::{Mark, MigrationId, Side, StateDir, Status};
+
+    #[test]
+    fn a_domain_that_libvirt_was_not_told_to_let_run_has_not_run() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = StateDir::open(temp.path()).unwrap();
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+        let status = Status {
+            standing: Standing { about_to_run: true, ..Standing::incoming(mark) },
+            process: None,
+            memfd: None,
+            attached: true,
+            uid: None,
+            powered_off: false,
+            devices: Vec::new(),
+        };
+        let dir = state.create("web", "", &status).unwrap();
+        let may_have_run = || dir.read_status().unwrap().standing.may_have_run(true);
+        assert!(may_have_run());
+        make(&dir).unwrap();
+        assert!(!may_have_run());
+        fs::write(dir.path().join(NAME), "another boot").unwrap();
+        assert!(may_have_run());
+        make(&dir).unwrap();
+        remove(&dir).unwrap();
+        remove(&dir).unwrap();
+        assert!(may_have_run());
+    }
+}
