@@ -185,7 +185,8 @@ fn a_vm_is_started_where_no_other_host_owns_it() {
     assert_eq!(asks(&mut desk, "a1"), None);
     assert!(asks(&mut desk, "b1").unwrap().contains("rackferry migrate db --to b1"));
     desk.report(a, vec![vm("db", RunState::Dead)]);
-    assert!(asks(&mut desk, "b1").unwrap().contains("rackferry vm forget db"));
+    assert!(asks(&mut desk, "b1").unwrap().contains("a1 is starting it"));
+    desk.fleet.give_up_start(&"db".into(), &"a1".into());
     desk.handle(Event::Disconnected(a));
     assert!(asks(&mut desk, "b1").unwrap().contains("declare-dead a1"));
     declare_dead(&mut desk, "a1");
@@ -244,4 +245,26 @@ fn a_vm_is_not_started_beside_a_copy_that_may_run() {
     desk.report(a, vec![vm("db", RunState::Dead)]);
     let refused = desk.fleet.begin_start(&"db".into(), &"a1".into(), desk.now);
     assert_eq!(refused.map(|one| one.host.to_string()).as_deref(), Some("b1"));
+}
+
+#[test]
+fn a_vm_that_its_owner_reports_dead_starts_on_one_other_host_and_keeps_its_spec() {
+    let mut desk = Desk::new();
+    let a = desk.connect("a1", "a", "a1", runs("db"));
+    let b = desk.connect("b1", "b", "b1", vec![]);
+    let name = "db".into();
+    let asks = |desk: &mut Desk, host: &str| {
+        desk.fleet.begin_start(&name, &host.into(), desk.now).is_none()
+    };
+    let spec = desk.fleet.vm_specs(&name).unwrap().registered;
+    desk.report(a, vec![vm("db", RunState::Dead)]);
+    let c = desk.connect("c1", "c", "c1", vec![vm("db", RunState::MovedOut)]);
+    assert!(!asks(&mut desk, "b1"), "a stopped copy could go on");
+    desk.report(c, vec![]);
+    assert_eq!(["b1", "a1", "c1"].map(|host| asks(&mut desk, host)), [true, false, false]);
+    desk.report(b, vec![VmReport { spec_toml: "other".into(), ..vm("db", RunState::Running) }]);
+    assert_eq!(desk.vm("db").owner.as_str(), "b1");
+    assert!(desk.told().contains(&(a, Order::ForgetVm(name.clone()))));
+    assert!(!asks(&mut desk, "a1") && strays(&desk).0.is_empty());
+    assert_eq!(desk.fleet.vm_specs(&name).unwrap().registered, spec);
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Fleet, HostName, Notice, RunState, Standing, VmName, VmRecord, VmReport};
+use crate::{Fleet, HostName, Notice, Order, RunState, Standing, VmName, VmRecord, VmReport};
 
 /// Names of VMs, each with hosts that have something of that name without owning it.
 #[derive(Debug, Default)]
@@ -48,7 +48,8 @@ impl Astray {
 impl Fleet {
     /// A host runs a VM that another one owns, and no migration explains it.
     pub(super) fn running_elsewhere(&mut self, host: &HostName, record: &VmRecord) {
-        let given_up = self.is_given_up_for_lost(record);
+        let restarted = self.was_let_start(host, record);
+        let given_up = restarted || self.is_given_up_for_lost(record);
         #[cfg(feature = "planted-bugs")]
         let given_up = given_up || self.inherits(record);
         let given_up = given_up && record.standing == Standing::Stable;
@@ -61,6 +62,9 @@ impl Fleet {
             vm.owner = host.clone();
             vm.generation = generation;
         });
+        if restarted {
+            self.tell(&record.owner, Order::ForgetVm(record.name.clone()));
+        }
         self.look_at_vm(&record.name);
         self.free_room(&record.owner);
     }

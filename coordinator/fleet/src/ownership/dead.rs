@@ -159,7 +159,7 @@ impl Fleet {
     }
 
     /// A host of the move that lost a VM, if it is silent: it may have a copy that could go on.
-    fn silent_end(&self, name: &VmName) -> Option<HostName> {
+    pub(super) fn silent_end(&self, name: &VmName) -> Option<HostName> {
         let lost = self.loss_of(name)?;
         let mut ends = [&lost.source, &lost.target].into_iter();
         let silent = |host: &&HostName| {
@@ -169,7 +169,7 @@ impl Fleet {
     }
 
     /// A host whose copy of a VM could go on.
-    fn has_copy(&self, name: &VmName) -> Option<HostName> {
+    pub(super) fn has_copy(&self, name: &VmName) -> Option<HostName> {
         let mut agents = self.ownership.agents.iter();
         let found = agents.find(|(host, agent)| {
             let goes_on =

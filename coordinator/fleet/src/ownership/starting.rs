@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Condition, Fleet, HostName, Moment, RunState, VmName, VmReport, VmView};
+use crate::{Fleet, HostName, Moment, RunState, VmName, VmRecord, VmReport};
 
 /// A start takes no longer: files are opened, and QEMU answers.
 const STARTED_WITHIN_NS: u64 = 60_000_000_000;
@@ -36,10 +36,10 @@ impl Starting {
         None
     }
 
-    /// A host has started what it lists, unless that is what is left of an earlier copy.
+    /// A host has started what it lists as running or paused.
     pub(super) fn end(&mut self, host: &HostName, listed: &BTreeMap<VmName, VmReport>) {
-        let is_dead = |vm: &VmName| listed.get(vm).is_none_or(|vm| vm.run_state == RunState::Dead);
-        self.0.retain(|vm, (by, _)| by != host || is_dead(vm));
+        let lives = |vm: &VmReport| matches!(vm.run_state, RunState::Running | RunState::Paused);
+        self.0.retain(|vm, (by, _)| by != host || !listed.get(vm).is_some_and(lives));
     }
 }
 
@@ -52,11 +52,12 @@ impl Fleet {
         now: Moment,
     ) -> Option<OwnedElsewhere> {
         self.begin(now);
-        let owned = self.vm(name).filter(|vm| !self.is_declared_dead(&vm.owner));
+        let owned = self.store.vms().get(name).filter(|vm| !self.is_declared_dead(&vm.owner));
         let elsewhere = |host, advice| Some(OwnedElsewhere { host, advice });
-        if let Some(vm) = owned.as_ref().filter(|vm| vm.owner != *host) {
-            let connected = self.ownership.agents.contains_key(&vm.owner);
-            return elsewhere(vm.owner.clone(), advice(vm, host, connected));
+        if let Some(vm) = owned.filter(|vm| vm.owner != *host)
+            && let Some(advice) = self.why_bound(vm, host)
+        {
+            return elsewhere(vm.owner.clone(), advice);
         }
         // Also one that is on no record, or on this host's.
         if let Some(other) = self.alive_beside(name, &[host]).cloned() {
@@ -71,31 +72,52 @@ impl Fleet {
             };
             return elsewhere(other, advice);
         }
-        if owned.is_some() {
-            return None;
-        }
+        // The owner keeps the name, too: while it starts the VM it still lists it as dead.
         let other = self.ownership.starting.keep(name, host, self.now)?;
         let advice =
             format!("{other} is starting it; if it does not run there in a minute, try again");
         elsewhere(other, advice)
     }
 
+    /// What keeps a VM with its owner when another host wants to start it, and what to do.
+    fn why_bound(&self, vm: &VmRecord, host: &HostName) -> Option<String> {
+        let VmRecord { name, owner, .. } = vm;
+        if !self.ownership.agents.contains_key(owner) {
+            return Some(format!(
+                "the agent of {owner} is not connected, and the VM may run there; if {owner} is \
+                 dead for good: rackferry host declare-dead {owner}"
+            ));
+        }
+        if self.is_dead_at_owner(vm) {
+            let other = self.has_copy(name).or_else(|| self.silent_end(name))?;
+            return Some(format!(
+                "it is dead there, but {other} may have a copy: rackferry doctor"
+            ));
+        }
+        let is_dead = self.listed_vm(owner, name).is_some_and(|vm| vm.run_state == RunState::Dead);
+        Some(if is_dead || self.is_given_up_for_lost(vm) {
+            format!("it is dead there; to start it here: rackferry vm forget {name}")
+        } else {
+            format!("to move it here: rackferry migrate {name} --to {host}")
+        })
+    }
+
+    /// The owner reports a VM dead, and would ask before it starts it again. Libvirt would not.
+    fn is_dead_at_owner(&self, vm: &VmRecord) -> bool {
+        let listed = self.listed_vm(&vm.owner, &vm.name);
+        listed.is_some_and(|copy| copy.run_state == RunState::Dead && copy.migration.is_none())
+            && !vm.is_domain()
+            && self.move_of(&vm.name).is_none()
+    }
+
+    /// A host was let start a VM that is still dead at its owner.
+    pub(super) fn was_let_start(&self, host: &HostName, vm: &VmRecord) -> bool {
+        self.ownership.starting.0.get(&vm.name).is_some_and(|(by, _)| by == host)
+            && self.is_dead_at_owner(vm)
+    }
+
     /// A host that was let start a VM has failed to.
     pub fn give_up_start(&mut self, name: &VmName, host: &HostName) {
         self.ownership.starting.0.retain(|vm, (by, _)| vm != name || by != host);
-    }
-}
-
-fn advice(vm: &VmView, host: &HostName, connected: bool) -> String {
-    let VmView { name, owner, .. } = vm;
-    match vm.condition {
-        _ if !connected => format!(
-            "the agent of {owner} is not connected, and the VM may run there; if {owner} is dead for good: rackferry host \
-             declare-dead {owner}"
-        ),
-        Condition::Dead => {
-            format!("it is dead there; to start it here: rackferry vm forget {name}")
-        }
-        _ => format!("to move it here: rackferry migrate {name} --to {host}"),
     }
 }
