@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::balance::{Site as Batches, wanted, wish};
 use crate::common::{Desk, SECOND, request, vm};
 use rackferry_fleet::{
-    BatchPriority, BatchRequest, Connection, EvacuationId, JOB_CALLS, JobCall, JobOrder, JobState,
-    Limits, Phase, RunState, Topology, VmReport, WaitCode,
+    BatchPriority, BatchRequest, Connection, EvacuationId, EvacuationState, JOB_CALLS, JobCall,
+    JobOrder, JobState, Limits, MigrationId, Phase, RunState, Topology, VmReport, WaitCode,
 };
 
 struct Site {
@@ -86,14 +86,15 @@ fn vms_of_a_job_move_once_it_is_idle_and_it_is_resumed_behind_the_last() {
     let mut site = site();
     site.evacuate(0);
     assert_eq!(site.phases(), WAITING, "the VM without a job does not wait");
-    assert_eq!(site.wait(), "train");
+    assert_eq!(site.wait(), "train: no answer yet; the window closes within 24 h");
     let vms = ["v1", "v2"].map(Into::into).to_vec();
     let call = JobCall { job: "train".to_owned(), order: JobOrder::Drain, vms };
     assert_eq!(site.calls(), [call]);
     assert_eq!(site.calls(), [], "one call at a time");
 
     site.answer(JobOrder::Drain, busy("until 14:30"));
-    assert_eq!((site.phases(), site.wait()), (WAITING, "train: until 14:30".to_owned()));
+    assert_eq!(site.phases(), WAITING);
+    assert_eq!(site.wait(), "train: until 14:30; the window closes within 24 h");
     site.desk.pass(14 * SECOND);
     assert_eq!(site.call(), None);
     site.desk.pass(SECOND);
@@ -286,4 +287,45 @@ fn a_vm_that_moves_no_more_keeps_no_other_waiting_and_is_resumed_with_them() {
     site.answer(JobOrder::Drain, busy("on v4"));
     site.desk.cancel(second);
     assert_eq!(site.calls(), call(JobOrder::Resume, &["v1", "v4"]));
+}
+
+#[test]
+fn migrate_moves_a_waiting_vm_at_once_and_its_evacuation_counts_it() {
+    let mut site = site();
+    let c = site.desk.connect("c1", "c", "c1", vec![]);
+    let id = site.evacuate(0);
+    assert_eq!(site.call(), Some(JobOrder::Drain));
+    site.answer(JobOrder::Drain, busy("for days"));
+    for _ in 0..2 {
+        assert_eq!(site.desk.migrate("v1", "c1"), Ok(MigrationId(1)));
+    }
+    assert_eq!(site.phases(), [Phase::Preparing, Phase::Queued, Phase::Preparing]);
+    site.desk.complete(site.a, c, 1);
+    assert_eq!(site.desk.vm("v1").owner.as_str(), "c1");
+    assert_eq!(site.desk.migrate("v2", "b1"), Ok(MigrationId(2)));
+    assert_eq!(site.call(), None, "the job stays drained while a VM of it moves");
+    site.desk.complete(site.a, site.b, 2);
+    site.desk.complete(site.a, site.b, 3);
+    assert_eq!(site.call(), Some(JobOrder::Resume));
+    assert_eq!(site.desk.fleet.evacuation(id).unwrap().state, EvacuationState::Done);
+}
+
+#[test]
+fn a_switchover_cannot_be_forced_while_the_job_is_busy() {
+    let mut site = site();
+    site.evacuate(0);
+    let forced = site.desk.fleet.force_switchover(MigrationId(1), site.desk.now, &mut Vec::new());
+    let why = forced.unwrap_err().to_string();
+    assert!(why.contains("rackferry migrate v1 --to b1"), "{why}");
+}
+
+#[test]
+fn the_reason_says_when_the_window_closes_also_after_a_restart() {
+    let mut site = site();
+    site.evacuate(600_000);
+    site.desk.pass(60 * SECOND);
+    assert_eq!(site.wait(), "train: no answer yet; the window closes within 9 min");
+    site.desk.restart();
+    site.desk.pass(SECOND);
+    assert_eq!(site.wait(), "train: no answer yet; the window closes within 9 min");
 }

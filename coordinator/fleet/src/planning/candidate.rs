@@ -53,7 +53,7 @@ impl Fleet {
     /// A VM that is known.
     pub fn candidate(&self, name: &VmName) -> Option<Candidate> {
         let vm = self.store.vms().get(name)?;
-        let obstacle = match self.movable(name) {
+        let obstacle = match self.movable_alone(name) {
             Ok(why) => why.map(str::to_owned),
             Err(refusal) => Some(refusal.to_string()),
         };

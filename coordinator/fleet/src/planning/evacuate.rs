@@ -272,10 +272,38 @@ impl Fleet {
         let step = planned;
         self.begin(now);
         self.reopen([&step.target]);
-        let id = self.queue(&step, request.options, Purpose::Single(request.request.clone()));
+        let id = match self.held_by_job(&step.vm).cloned() {
+            Some(waiting) => self.expedite(waiting, request),
+            None => self.queue(&step, request.options, Purpose::Single(request.request.clone())),
+        };
         self.prune();
         self.finish(out);
         Ok(id)
+    }
+
+    /// The migration of a VM that waits for its job, in an evacuation that is not paused.
+    fn held_by_job(&self, vm: &VmName) -> Option<&MigrationRecord> {
+        let migration = self.store.migrations().get(&self.move_of(vm)?)?;
+        self.busy_job(migration)?;
+        (!self.is_paused(migration.evacuation?)).then_some(migration)
+    }
+
+    /// Lets a migration go where a client wants it, without waiting for its job. It stays part of
+    /// its evacuation, which counts it and keeps the job drained until it has ended.
+    fn expedite(&mut self, waiting: MigrationRecord, request: &MigrationRequest) -> MigrationId {
+        let id = waiting.id;
+        self.free_room(&waiting.target);
+        let migration = MigrationRecord {
+            request: Some(request.request.clone()),
+            target: request.target.clone(),
+            crossing: self.crossing(waiting.evacuation, &waiting.source, &request.target),
+            options: self.manner(&request.vm, request.options).options,
+            ..waiting
+        };
+        self.store.put(Record::Migration(Box::new(migration)));
+        self.scheduling.look_again(id);
+        self.tighten(&request.target);
+        id
     }
 
     /// Stops an evacuation: what is not committed stays at its source. Saying it again changes
@@ -423,15 +451,24 @@ impl Fleet {
         if !self.store.hosts().contains_key(target) {
             return Err(Refusal::UnknownHost(target.clone()));
         }
-        if let Some(why) = self.movable(name)? {
+        if let Some(why) = self.movable_alone(name)? {
             return Err(Refusal::NotMovable(vec![(name.clone(), why.to_owned())]));
         }
         if vm.owner == *target {
             return Err(Refusal::SameHost(target.to_string()));
         }
-        let rooms = self.rooms(std::slice::from_ref(target));
-        if rooms.is_empty() {
+        let mut rooms = self.rooms(std::slice::from_ref(target));
+        let Some(room) = rooms.first_mut() else {
             return Err(self.no_rooms(std::slice::from_ref(target)));
+        };
+        if let Some(waiting) = self.held_by_job(name) {
+            if let Some(&by) = self.emptied().get(target) {
+                return Err(Refusal::BeingEmptied(target.to_string(), by));
+            }
+            // What is reserved for the VM is not in its way.
+            room.free_bytes = self.room_bytes(target, Some(waiting.id));
+            room.devices = self.free_devices(target, Some(waiting.id));
+            room.groups.retain(|_, mate| mate != name);
         }
         self.planning.placer.place(&[self.demand(name, vm.memory_bytes)], &rooms)?;
         Ok(Move {
@@ -447,6 +484,15 @@ impl Fleet {
         if let Some(migration) = self.move_of(name).filter(|&id| !self.gives_way(id)) {
             return Err(Refusal::VmBusy { vm: name.clone(), migration });
         }
+        self.why_immovable(name)
+    }
+
+    /// The same for a client that asks for this VM alone, and so need not wait for its job.
+    pub(crate) fn movable_alone(&self, name: &VmName) -> Result<Option<&'static str>, Refusal> {
+        if self.held_by_job(name).is_some() { self.why_immovable(name) } else { self.movable(name) }
+    }
+
+    fn why_immovable(&self, name: &VmName) -> Result<Option<&'static str>, Refusal> {
         let vm = self.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
         if self.is_declared_dead(&vm.owner) {
             return Ok(Some(DEAD));

@@ -311,7 +311,8 @@ pub struct MigrationRecord {
     /// The job that must be idle before it begins, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<String>,
-    /// The client's id of the request, for a single move.
+    /// The client's id of the request, if it has asked for this very move: a single one, or one of
+    /// an evacuation that is not to wait for its job.
     pub request: Option<String>,
     /// 1 for the first attempt.
     pub attempt: u32,
@@ -495,6 +496,11 @@ impl EvacuationRecord {
 }
 
 impl MigrationRecord {
+    /// The evacuation whose other targets it may go to. A client that names a host means that one.
+    pub(crate) fn placed_by(&self) -> Option<EvacuationId> {
+        self.evacuation.filter(|_| self.request.is_none())
+    }
+
     /// It is not over.
     pub const fn is_active(&self) -> bool {
         !matches!(self.stage, Stage::Ended { .. })

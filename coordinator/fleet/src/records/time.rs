@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Action, Fleet, Moment, Record, Stage};
 
 const SECOND_NS: u64 = 1_000_000_000;
-const MINUTE_NS: u64 = 60 * SECOND_NS;
+pub(crate) const MINUTE_NS: u64 = 60 * SECOND_NS;
 const HOUR_NS: u64 = 60 * MINUTE_NS;
 /// The most that is lost of the time if a machine is started again.
 const MARK_EVERY_NS: u64 = MINUTE_NS;

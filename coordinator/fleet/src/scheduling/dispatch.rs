@@ -285,7 +285,7 @@ impl Fleet {
             }
             _ => (true, Blocker::Host(target.clone())),
         };
-        let others = match migration.evacuation.filter(|_| !patient) {
+        let others = match migration.placed_by().filter(|_| !patient) {
             Some(evacuation) => self.target_hosts(evacuation),
             None => Vec::new(),
         };

@@ -18,6 +18,14 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         let known = self.store.migrations().get(&id).ok_or(Refusal::UnknownMigration(id))?;
+        if let Some(job) = self.busy_job(known) {
+            let MigrationRecord { vm, target, .. } = known;
+            let why = format!(
+                "{id} has not begun: it waits for job {job}; to move the VM now: rackferry \
+                 migrate {vm} --to {target}"
+            );
+            return Err(Refusal::NotMovable(vec![(vm.clone(), why)]));
+        }
         if known.forced || !known.is_active() {
             return Ok(());
         }

@@ -7,8 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Effect, EvacuationId, EvacuationRecord, Fleet, MigrationRecord, Moment, VmName, Wait, WaitCode,
-    queue::Blocker, store::Store, time::span,
+    Effect, EvacuationId, EvacuationRecord, Fleet, MigrationRecord, Moment, Stage, VmName, Wait,
+    WaitCode,
+    queue::Blocker,
+    store::Store,
+    time::{MINUTE_NS, span},
 };
 
 /// How long an evacuation waits for jobs unless its user says it.
@@ -154,19 +157,28 @@ impl Fleet {
         });
     }
 
+    /// The job that must become idle before a move begins.
+    pub(crate) fn busy_job<'a>(&self, migration: &'a MigrationRecord) -> Option<&'a String> {
+        let waits = migration.stage == Stage::Queued && migration.request.is_none();
+        let job = migration.job.as_ref().filter(|_| waits)?;
+        let record = self.store.evacuations().get(&migration.evacuation?)?;
+        let is_idle = record.jobs.get(job) == Some(&JobStage::Idle);
+        (!is_idle && !planted!(self, JobOverlooked)).then_some(job)
+    }
+
     /// Why a move must not begin yet: its VM's job is not idle.
     pub(crate) fn awaits_job(&self, migration: &MigrationRecord) -> Option<(Wait, Blocker)> {
-        let job = migration.job.as_ref()?;
-        let record = self.store.evacuations().get(&migration.evacuation?)?;
-        if record.jobs.get(job) == Some(&JobStage::Idle) || planted!(self, JobOverlooked) {
-            return None;
-        }
-        let detail = match self.job_said(job) {
-            "" => job.clone(),
-            said => format!("{job}: {said}"),
+        let job = self.busy_job(migration)?;
+        let end = self.job_window_end(self.store.evacuations().get(&migration.evacuation?)?);
+        let left = end.since(self.now).div_ceil(MINUTE_NS).max(1).saturating_mul(MINUTE_NS);
+        let said = match self.job_said(job) {
+            "" => "no answer yet",
+            said => said,
         };
+        let detail = format!("{job}: {said}; the window closes within {}", span(left));
         let wait = Wait { code: WaitCode::JobBusy, detail, limit: 0, used: 0 };
-        Some((wait, Blocker::Until(self.job_window_end(record))))
+        // It is looked at again when a minute less is left, so that the reason stays true.
+        Some((wait, Blocker::Until(Moment(end.0.saturating_sub(left - MINUTE_NS)))))
     }
 
     fn job_said(&self, job: &str) -> &str {
@@ -175,8 +187,7 @@ impl Fleet {
 
     /// Why a move does not wait for its VM's job any longer.
     pub(crate) fn job_window_closed(&self, migration: &MigrationRecord) -> Option<String> {
-        self.awaits_job(migration)?;
-        let (job, id) = (migration.job.as_ref()?, migration.evacuation?);
+        let (job, id) = (self.busy_job(migration)?, migration.evacuation?);
         let record = self.store.evacuations().get(&id)?;
         if self.now < self.job_window_end(record) {
             return None;

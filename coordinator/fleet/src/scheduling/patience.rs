@@ -102,7 +102,7 @@ impl Fleet {
     /// Why no host will ever take the VM of a move.
     fn has_no_target(&self, migration: &MigrationRecord) -> Option<String> {
         let why = self.takes_none(&migration.target)?;
-        let evacuation = migration.evacuation.and_then(|id| self.store.evacuations().get(&id));
+        let evacuation = migration.placed_by().and_then(|id| self.store.evacuations().get(&id));
         let mut others = evacuation.into_iter().flat_map(|record| &record.target_hosts);
         others.all(|host| self.takes_none(host).is_some()).then_some(why)
     }

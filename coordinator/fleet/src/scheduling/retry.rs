@@ -47,6 +47,7 @@ impl Fleet {
             id,
             target,
             batch: None,
+            request: None,
             job,
             crossing,
             attempt: failed.attempt + 1,

@@ -10,7 +10,9 @@ pub(super) fn moved_idle(world: &World) -> Option<String> {
         return None;
     }
     world.truth.records.values().find_map(|record| match record {
-        Record::Migration(one) if one.job.is_some() && one.is_ordered() => {
+        Record::Migration(one)
+            if one.job.is_some() && one.request.is_none() && one.is_ordered() =>
+        {
             Some(format!("{} moves {}, whose job works", one.id, one.vm))
         }
         _ => None,
