@@ -12,9 +12,10 @@ use rackferry_proto::{
     Reason, reason_of,
     v1::{
         BatchState, CancelMoveBatchRequest, EvacuationState, GetEvacuationRequest,
-        ListMigrationsRequest, ListMoveBatchesRequest, ListVmsRequest, MoveBatch, MoveOutcome,
-        MoveVerdict, MoveWish, PlanRebalanceRequest, RejectionReason, SubmitMovesRequest,
-        WatchMoveBatchRequest, balance_service_client::BalanceServiceClient,
+        ImportInventoryRequest, ListMigrationsRequest, ListMoveBatchesRequest, ListVmsRequest,
+        MoveBatch, MoveOutcome, MoveVerdict, MoveWish, PlanRebalanceRequest, RejectionReason,
+        SubmitMovesRequest, VmLoad, WatchMoveBatchRequest,
+        balance_service_client::BalanceServiceClient,
         evacuation_service_client::EvacuationServiceClient,
         inventory_service_client::InventoryServiceClient,
         migration_service_client::MigrationServiceClient,
@@ -138,6 +139,30 @@ async fn a_plan_evens_out_loads_and_there_is_an_end_to_it() {
     assert_eq!(reason_of(&misspelt), Some(Reason::UnknownVm));
     let rest = client.plan_rebalance(ask).await.unwrap_err();
     assert_eq!(reason_of(&rest), Some(Reason::NoBenefit));
+}
+
+#[tokio::test]
+async fn cpus_of_a_plan_are_numbers_and_known_by_the_inventory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (coordinator, _) = site(dir.path(), AT_ONCE).await;
+    let mut client = Balance::new(coordinator.channel().await);
+    let loads = vec![VmLoad { vm: "a".to_owned(), cpus: 0.1 }];
+    let ask = PlanRebalanceRequest { origin: "test".to_owned(), loads, ..Default::default() };
+    let plan = client.plan_rebalance(ask.clone()).await.unwrap().into_inner();
+    assert!(plan.cpus_assumed && plan.before.unwrap().cpus > Some(0.0), "{plan:?}");
+    assert!(plan.hosts.iter().all(|host| host.cpus_before.and(host.cpus_after).is_some()));
+    let text = "version: 1
+racks:
+  - {name: a, hosts: [{name: a1, cpus: 8}, {name: a2, cpus: 8}]}
+  - {name: b, hosts: [{name: b1, cpus: 8}, {name: b2, cpus: 8}]}
+links: [{name: core0, a: a, b: b, rate: 1Gbit}]";
+    let import = ImportInventoryRequest { name: "site.yaml".into(), text: text.into() };
+    InventoryServiceClient::new(coordinator.channel().await)
+        .import_inventory(import)
+        .await
+        .unwrap();
+    let plan = client.plan_rebalance(ask).await.unwrap().into_inner();
+    assert!(!plan.cpus_assumed, "{plan:?}");
 }
 
 #[tokio::test]

@@ -18,10 +18,12 @@ pub fn plan(plan: &PlanRebalanceResponse) -> String {
     });
     let columns = ["vm", "from", "to", "memory", "core links"];
     let moves_text = table(&columns, &["memory", "core links"], rows);
+    // What is assumed of processors compares hosts; it is no figure to show.
+    let cpus = |before: Option<f64>, after| change(before.filter(|_| !plan.cpus_assumed), after);
     let hosts = plan.hosts.iter().map(|host| {
         let HostLoad { host, memory_before, memory_after, cpus_before, cpus_after } = host;
         let memory = change(Some(*memory_before), Some(*memory_after));
-        vec![host.clone(), memory, change(*cpus_before, *cpus_after)]
+        vec![host.clone(), memory, cpus(*cpus_before, *cpus_after)]
     });
     let hosts = table(&["host", "memory", "cpus"], &["memory", "cpus"], hosts);
     let memory: u64 = moves.iter().map(|one| one.memory_bytes).sum();
@@ -33,7 +35,7 @@ pub fn plan(plan: &PlanRebalanceResponse) -> String {
         bytes(memory),
         bytes(core),
         change(Some(before.memory), Some(after.memory)),
-        change(before.cpus, after.cpus)
+        cpus(before.cpus, after.cpus)
     )
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use rackferry_fleet::{
-    BatchRequest, Bounds, Fleet, LoadedHost, LoadedSite, Revision, SiteRequest, Step, Wish,
+    BatchRequest, Bounds, Fleet, HostName, LoadedHost, LoadedSite, Revision, SiteRequest, Step,
+    Wish,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -38,6 +39,11 @@ impl Batches {
         let (mut request, goal) = convert::rebalance_request(message)?;
         let hold = request.hold.clone();
         answer(self.handle.ask(move |fleet, _| fleet.know_vms(&hold)).await?)?;
+        if !request.loads.is_empty() {
+            for (host, cpus) in self.listed_cpus().await? {
+                request.cpus.entry(host).or_insert(cpus);
+            }
+        }
         let revision = self.handle.published().await?.revision();
         let mut rejected = BTreeMap::new();
         // A part of a plan whose other moves were rejected.
@@ -68,6 +74,23 @@ impl Batches {
             rejected.extend(refused);
         }
         Err(refuse(Reason::NoBenefit, no_benefit(&rejected)))
+    }
+
+    /// The processors that the inventory gives hosts. Only its text has them.
+    async fn listed_cpus(&self) -> Result<Vec<(HostName, f64)>, Status> {
+        let text = self.handle.ask(|fleet, _| fleet.inventory().map(|known| known.text.clone()));
+        let Some(text) = text.await? else { return Ok(Vec::new()) };
+        let read = move || rackferry_inventory::read("inventory", &text);
+        let racks = match self.forecaster.turn().await.run(read).await? {
+            Ok(inventory) => inventory.racks,
+            // An earlier version may have imported what this one refuses.
+            Err(mistakes) => {
+                tracing::warn!(%mistakes, "the inventory's cpus are not used for balancing");
+                Vec::new()
+            }
+        };
+        let hosts = racks.into_iter().flat_map(|rack| rack.hosts);
+        Ok(hosts.filter_map(|host| Some((HostName::new(host.name), host.cpus?.into()))).collect())
     }
 
     /// The verdicts on the moves of a plan, and why VMs would stay.
@@ -133,23 +156,19 @@ fn shown(
     request: &SiteRequest,
 ) -> PlanRebalanceResponse {
     let Planned { before, after, steps } = planned;
-    // What is assumed of processors compares hosts; it is no figure to show.
+
     let is_known = |host: &LoadedHost| request.cpus.contains_key(&host.name);
     let all_known = !request.loads.is_empty() && before.hosts.iter().all(is_known);
     let spread = |site: &LoadedSite| {
         let [memory, cpus] = site.spread();
-        Some(LoadSpread { memory, cpus: all_known.then_some(cpus) })
+        Some(LoadSpread { memory, cpus: Some(cpus) })
     };
-    let load = |(was, is): (&LoadedHost, &LoadedHost)| {
-        let cpus =
-            |host: &LoadedHost| (is_known(host) && !request.loads.is_empty()).then(|| host.load(1));
-        HostLoad {
-            host: is.name.to_string(),
-            memory_before: was.load(0),
-            memory_after: is.load(0),
-            cpus_before: cpus(was),
-            cpus_after: cpus(is),
-        }
+    let load = |(was, is): (&LoadedHost, &LoadedHost)| HostLoad {
+        host: is.name.to_string(),
+        memory_before: was.load(0),
+        memory_after: is.load(0),
+        cpus_before: Some(was.load(1)),
+        cpus_after: Some(is.load(1)),
     };
     let pairs = before.hosts.iter().zip(&after.hosts);
     PlanRebalanceResponse {
@@ -159,6 +178,7 @@ fn shown(
         hosts: pairs.filter(|(was, is)| was.used != is.used).map(load).collect(),
         before: spread(&before),
         after: spread(&after),
+        cpus_assumed: !all_known,
     }
 }
 

@@ -101,6 +101,9 @@ fn rebalance() {
     };
     assert_snapshot!("rebalance", balance::plan(&plan));
     assert_snapshot!("json_rebalance", json::rebalance(&plan));
+    let assumed = v1::PlanRebalanceResponse { cpus_assumed: true, ..plan.clone() };
+    assert!(balance::plan(&assumed).ends_with("cpus not known"));
+    assert_eq!(json::rebalance(&assumed), json::rebalance(&plan));
     let host = v1::HostLoad { cpus_before: None, cpus_after: None, ..load("r1-h1", 0.8, 0.6) };
     let spread = |memory| Some(v1::LoadSpread { memory, cpus: None });
     let (hosts, before, after) = (vec![host], spread(0.25), spread(0.05));
