@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use crate::{
     BalanceLimits, Connection, Effect, Event, GroupLimits, HostName, MigrationId, Moment, Notice,
     Order, Record, audit::Audit, balance::Balance, groups::Groups, live::Live,
-    ownership::Ownership, placement::Placer, planning::Planning, scheduling::Scheduling,
-    store::Store, view::View,
+    ownership::Ownership, planning::Planning, scheduling::Scheduling, store::Store, view::View,
 };
 
 /// How much may happen at once.
@@ -139,11 +138,6 @@ impl Fleet {
     /// How much may happen at once.
     pub const fn limits(&self) -> &Limits {
         &self.limits
-    }
-
-    /// Puts another planner in the place of spread-by-memory.
-    pub fn set_placer(&mut self, placer: Box<dyn Placer>) {
-        self.planning.set_placer(placer);
     }
 
     /// Takes what happened at an agent. Events of connections that are not their host's latest are

@@ -34,6 +34,7 @@ mod leader;
 mod live;
 mod message;
 pub mod ownership;
+pub mod placement;
 mod planning;
 #[cfg(feature = "planted-bugs")]
 mod planted;
@@ -51,7 +52,7 @@ use scheduling::{links, queue, slots};
 use view::{figures, problems, published, shown, vm};
 
 pub use planning::definitions::{DefinitionTask, Reach};
-pub use planning::placement;
+
 pub use records::definition::{DefinitionMove, DefinitionStage, Digests};
 pub use scheduling::{JOB_CALLS, JobCall, JobOrder, JobStage, JobState, fair, job_window, shares};
 

@@ -12,19 +12,18 @@ use super::{
 };
 use crate::{
     Devices, HostName, Moment, VmName, VmRecord,
-    placement::{Shortage, add_devices, take_devices},
+    placement::{Demand, Obstacle, Room, add_devices, take_devices},
 };
 
 /// A VM that shall move, with what is the same for every target.
 pub(super) struct Leaving<'a> {
     pub(super) vm: &'a VmRecord,
-    devices: Devices,
+    demand: Demand,
     /// What it puts on links between racks if it goes to each rack, bytes.
     pub(super) core_bytes: Vec<u64>,
     /// Its moves of the last day, as far as they hold it back.
     recent: Option<&'a RecentRecord>,
-    /// Its anti-affinity group, and the others of that with their hosts.
-    group: Option<&'a String>,
+    /// The others of its anti-affinity group, with their hosts.
     mates: Vec<(VmName, Vec<HostName>)>,
     /// A limit that holds wherever it goes.
     over: Option<Over<'a>>,
@@ -47,24 +46,23 @@ pub(super) struct Freed<'a> {
 }
 
 /// What keeps a VM from a host, in the order in which it is looked for.
-pub(super) enum Obstacle<'a> {
+pub(super) enum Objection<'a> {
     Closed(Closed),
     Left(Moment, &'a RecentMove),
-    Apart(&'a VmName),
-    Full { left: u64, of: Shortage<'a> },
+    NotAdmitted(Obstacle),
     Over(Over<'a>),
     Blocked(&'a str),
 }
 
-impl Obstacle<'_> {
+impl Objection<'_> {
     /// How far it came: of several hosts, the one that is nearest to taking the VM has the last
     /// step.
     pub(super) fn step(&self) -> u8 {
         match self {
             Self::Closed(_) => 0,
             Self::Left(..) => 1,
-            Self::Apart(_) => 2,
-            Self::Full { .. } => 3,
+            Self::NotAdmitted(Obstacle::KeptApart { .. }) => 2,
+            Self::NotAdmitted(_) => 3,
             Self::Over(_) => 4,
             Self::Blocked(_) => 5,
         }
@@ -90,10 +88,10 @@ impl<'a> Scales<'a> {
         let passed = self.checked.passed.range(from..).take_while(|(of, _)| of == name);
         Leaving {
             vm,
-            devices: fleet.devices_of(name),
+            demand: fleet.demand(name, vm.memory_bytes),
             core_bytes: self.ends.racks().iter().map(|rack| bytes(*rack)).collect(),
             recent: fleet.store.recent().get(name).filter(|_| is_balance),
-            group: fleet.group_of(name),
+
             mates: fleet.mates_with_hosts(name),
             over: if is_balance { over() } else { None },
             blocked: blocked.map(|((_, host), why)| (host, why.as_str())).collect(),
@@ -107,38 +105,44 @@ impl<'a> Scales<'a> {
     }
 
     /// What keeps a VM from a host that others have left by then.
-    pub(super) fn obstacle<'b>(
+    pub(super) fn objection<'b>(
         &'b self,
         one: &'b Leaving<'a>,
         host: usize,
         freed: Option<&Freed<'_>>,
-    ) -> Option<Obstacle<'b>> {
+    ) -> Option<Objection<'b>> {
         let end = self.ends.get(host);
         if let Some(closed) = end.closed {
-            return Some(Obstacle::Closed(closed));
+            return Some(Objection::Closed(closed));
         }
         // A balancer that changes its mind moves the same VM back and forth.
         let left = one.recent.and_then(|recent| recent.left(end.name, self.fleet.now));
         if let Some((until, left)) = left {
-            return Some(Obstacle::Left(until, left));
+            return Some(Objection::Left(until, left));
         }
-        if let Some(mate) = self.mate_at(one, end, freed) {
-            return Some(Obstacle::Apart(mate));
-        }
-        // What the batch brings there may take more than there is now: it comes when others have
-        // left.
-        let room = end.free.saturating_add(freed.map_or(0, |freed| freed.bytes));
-        let left = room.saturating_sub(end.coming);
-        let spare =
-            if one.devices.is_empty() { Devices::new() } else { self.spare_devices(end, freed) };
-        if let Some(of) = Shortage::of((left, &spare), (one.vm.memory_bytes, &one.devices)) {
-            return Some(Obstacle::Full { left, of });
+        if let Err(obstacle) = self.room(one, end, freed).admit(&one.demand) {
+            return Some(Objection::NotAdmitted(obstacle));
         }
         if let Some(over) = self.over_limits(one, end) {
-            return Some(Obstacle::Over(over));
+            return Some(Objection::Over(over));
         }
         let blocked = one.blocked.iter().find(|(blocked, _)| *blocked == end.name);
-        blocked.map(|(_, why)| Obstacle::Blocked(why))
+        blocked.map(|(_, why)| Objection::Blocked(why))
+    }
+
+    /// What a host has for a VM when its move comes to its turn. That may be more than there is
+    /// now: it comes when others have left.
+    fn room(&self, one: &Leaving<'a>, end: &End<'a>, freed: Option<&Freed<'_>>) -> Room {
+        let bytes = end.free.saturating_add(freed.map_or(0, |freed| freed.bytes));
+        let mate = self.mate_at(one, end, freed);
+        let mate = mate.and_then(|mate| Some((one.demand.group.clone()?, mate.clone())));
+        let has_devices = !one.demand.devices.is_empty();
+        Room {
+            host: end.name.clone(),
+            free_bytes: bytes.saturating_sub(end.coming),
+            groups: mate.into_iter().collect(),
+            devices: if has_devices { self.spare_devices(end, freed) } else { Devices::new() },
+        }
     }
 
     /// The free devices of a host when others have left it, and the batch has brought its VMs.
@@ -161,7 +165,7 @@ impl<'a> Scales<'a> {
         end: &End<'a>,
         freed: Option<&Freed<'_>>,
     ) -> Option<&'b VmName> {
-        let group = one.group?;
+        let group = one.demand.group.as_ref()?;
         let gone = |mate: &VmName| freed.is_some_and(|freed| freed.vms.contains(&mate));
         let there = one.mates.iter().find(|(mate, hosts)| hosts.contains(end.name) && !gone(mate));
         let comes = || {
@@ -182,36 +186,33 @@ impl<'a> Scales<'a> {
         one.over.or_else(host).or_else(core)
     }
 
-    /// An obstacle for people and programs.
-    pub(super) fn tell(&self, one: &Leaving<'a>, host: usize, obstacle: &Obstacle<'_>) -> Rejected {
+    /// An objection for people and programs.
+    pub(super) fn tell(&self, host: usize, objection: &Objection<'_>) -> Rejected {
         let host = self.ends.get(host).name;
-        match obstacle {
-            Obstacle::Closed(Closed::Emptied(evacuation)) => {
+        match objection {
+            Objection::Closed(Closed::Emptied(evacuation)) => {
                 let detail = format!("{evacuation} empties {host}");
                 Rejected::new(Reason::HostEvacuating, detail).by(evacuation)
             }
-            Obstacle::Closed(Closed::Cordoned) => {
+            Objection::Closed(Closed::Cordoned) => {
                 Rejected::new(Reason::HostCordoned, format!("{host} is cordoned")).by(host)
             }
-            Obstacle::Closed(Closed::Away) => {
+            Objection::Closed(Closed::Away) => {
                 let detail = format!("the agent of {host} is not connected");
                 Rejected::new(Reason::HostDisconnected, detail).by(host)
             }
-            Obstacle::Left(until, left) => {
+            Objection::Left(until, left) => {
                 let detail = format!("{} has moved it from {host} to {}", left.origin, left.target);
                 Rejected::new(Reason::PingPong, detail).by(left.batch).until(*until)
             }
-            Obstacle::Apart(mate) => {
-                let group = one.group.map_or("", String::as_str);
-                let detail = format!("anti-affinity group {group}: VM {mate} is on {host}");
-                Rejected::new(Reason::KeptApart, detail).by(mate)
+            Objection::NotAdmitted(obstacle @ Obstacle::KeptApart { mate, .. }) => {
+                Rejected::new(Reason::KeptApart, obstacle.explain(host)).by(mate)
             }
-            Obstacle::Full { left, of } => {
-                let detail = of.explain(host, one.vm.memory_bytes, *left);
-                Rejected::new(Reason::DoesNotFit, detail).by(host)
+            Objection::NotAdmitted(obstacle) => {
+                Rejected::new(Reason::DoesNotFit, obstacle.explain(host)).by(host)
             }
-            Obstacle::Over(over) => self.usage.tell(*over, &self.fleet.limits.balance),
-            Obstacle::Blocked(why) => Rejected::new(Reason::VmNotMovable, *why).by(host),
+            Objection::Over(over) => self.usage.tell(*over, &self.fleet.limits.balance),
+            Objection::Blocked(why) => Rejected::new(Reason::VmNotMovable, *why).by(host),
         }
     }
 }

@@ -8,7 +8,7 @@ use super::{
     BatchRequest, Checked, Rejected, Verdict, Way,
     ends::{Ends, Places},
     order::{Order, links, order},
-    target::{Freed, Obstacle},
+    target::{Freed, Objection},
     usage::{Taken, Usage},
 };
 use crate::{Fleet, HostName, MigrationId, Refusal, VmName, VmRecord, refusal::shorten};
@@ -107,7 +107,7 @@ impl<'a> Scales<'a> {
         let one = self.leaving(vm);
         let others = (0..self.ends.len())
             .filter(|host| *self.ends.get(*host).name != vm.owner && !ends.contains(host));
-        let open = others.filter(|&host| self.obstacle(&one, host, None).is_none());
+        let open = others.filter(|&host| self.objection(&one, host, None).is_none());
         open.min_by_key(|&host| self.price(&one, host))
     }
 
@@ -209,9 +209,9 @@ impl<'a> Scales<'a> {
     fn choose(&self, at: usize, vm: &'a VmRecord, hosts: &[usize]) -> Result<Way, Rejected> {
         let (one, freed) = (self.leaving(vm), self.freed(at));
         let (mut best, mut closed) = (None, 0);
-        let mut nearest: Option<(usize, Obstacle<'_>)> = None;
+        let mut nearest: Option<(usize, Objection<'_>)> = None;
         for &host in hosts {
-            let Some(obstacle) = self.obstacle(&one, host, freed.get(&host)) else {
+            let Some(objection) = self.objection(&one, host, freed.get(&host)) else {
                 let price = self.price(&one, host);
                 if best.is_none_or(|(least, _)| price < least) {
                     best = Some((price, host));
@@ -219,8 +219,8 @@ impl<'a> Scales<'a> {
                 continue;
             };
             closed += 1;
-            if nearest.as_ref().is_none_or(|(_, other)| obstacle.step() >= other.step()) {
-                nearest = Some((host, obstacle));
+            if nearest.as_ref().is_none_or(|(_, other)| objection.step() >= other.step()) {
+                nearest = Some((host, objection));
             }
         }
         if let Some((_, host)) = best {
@@ -233,10 +233,10 @@ impl<'a> Scales<'a> {
                 core_bytes: one.core_bytes[end.rack],
             });
         }
-        let Some((host, obstacle)) = nearest else {
+        let Some((host, objection)) = nearest else {
             return Err(Rejected::new(Reason::UnknownPlace, "no target is named"));
         };
-        let mut why = self.tell(&one, host, &obstacle);
+        let mut why = self.tell(host, &objection);
         if closed > 1 {
             why.detail += &format!("; {} other targets cannot take it either", closed - 1);
         }

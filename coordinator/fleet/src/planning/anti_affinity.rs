@@ -2,22 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    Fleet, HostName, MigrationId, MigrationRecord, Topology, VmName, Wait, WaitCode, store::Store,
-};
-
-/// The VMs of every group.
-pub(crate) type Groups = BTreeMap<String, Vec<VmName>>;
-
-/// The groups of the inventory.
-pub(crate) fn groups(store: &Store) -> Groups {
-    let mut groups = Groups::new();
-    let listed = store.inventory().into_iter().flat_map(|known| &known.topology.groups);
-    for (vm, group) in listed {
-        groups.entry(group.clone()).or_default().push(vm.clone());
-    }
-    groups
-}
+use crate::{Fleet, HostName, MigrationId, MigrationRecord, Topology, VmName};
 
 impl Fleet {
     pub(crate) fn topology(&self) -> Option<&Topology> {
@@ -58,21 +43,9 @@ impl Fleet {
         found
     }
 
-    /// By host, the VMs of the group of one that are there, or shall come there.
-    pub(crate) fn mates_of(&self, vm: &VmName) -> BTreeMap<HostName, BTreeMap<String, VmName>> {
-        let mut found: BTreeMap<HostName, BTreeMap<String, VmName>> = BTreeMap::new();
-        let Some(group) = self.group_of(vm) else { return found };
-        for mate in self.planning.groups.get(group).into_iter().flatten() {
-            for host in self.hosts_of_vm(mate, |_| true) {
-                found.entry(host).or_default().insert(group.clone(), mate.clone());
-            }
-        }
-        found
-    }
-
     /// The other VMs of the group of one, each with the hosts where it is or shall come.
     pub(crate) fn mates_with_hosts(&self, vm: &VmName) -> Vec<(VmName, Vec<HostName>)> {
-        let group = self.group_of(vm).and_then(|group| self.planning.groups.get(group));
+        let group = self.group_of(vm).map(|group| self.store.kept_apart(group));
         let mates = group.into_iter().flatten().filter(|mate| *mate != vm);
         mates.map(|mate| (mate.clone(), self.hosts_of_vm(mate, |_| true))).collect()
     }
@@ -90,15 +63,15 @@ impl Fleet {
         owner.into_iter().chain(targets.map(|one| one.target.clone())).collect()
     }
 
-    /// Why a VM must not go to a host: one of its group is there, or on its way.
-    pub(crate) fn kept_apart(&self, migration: &MigrationRecord, host: &HostName) -> Option<Wait> {
-        let group = self.group_of(&migration.vm)?;
-        let mates = self.planning.groups.get(group)?;
-        let there = |vm: &&VmName| {
-            **vm != migration.vm && self.hosts_of_vm(vm, MigrationRecord::is_ordered).contains(host)
-        };
-        let mate = mates.iter().find(there)?;
-        let detail = format!("{group}: {mate} is on {host}");
-        Some(Wait { code: WaitCode::AntiAffinity, detail, limit: 0, used: 0 })
+    /// The group of a VM and another VM of it that is on a host, or comes by a move of a kind.
+    pub(crate) fn mate_on(
+        &self,
+        vm: &VmName,
+        host: &HostName,
+        of_kind: fn(&MigrationRecord) -> bool,
+    ) -> Option<(String, VmName)> {
+        let group = self.group_of(vm)?;
+        let there = |mate: &&VmName| *mate != vm && self.hosts_of_vm(mate, of_kind).contains(host);
+        Some((group.clone(), self.store.kept_apart(group).iter().find(there)?.clone()))
     }
 }

@@ -6,7 +6,10 @@ use crate::ownership::can_leave;
 use crate::{
     AskedOptions, BatchId, DefinitionMove, Difference, Effect, End, EvacuationId,
     EvacuationOptions, EvacuationRecord, Fleet, HostName, MigrationId, MigrationRecord, Moment,
-    Plan, Record, Refusal, RunState, Stage, Standing, VmName, VmRecord, live::Live, policy::turns,
+    Plan, Record, Refusal, RunState, Stage, Standing, VmName, VmRecord,
+    live::Live,
+    placement::{Placer, Spread},
+    policy::turns,
     scheduling::class,
 };
 
@@ -71,7 +74,7 @@ impl Fleet {
         let survey = self.survey(request)?;
         let demands: Vec<_> = survey.leaving.iter().map(|one| one.demand.clone()).collect();
         let rooms: Vec<_> = survey.rooms.iter().map(|(_, room)| room.clone()).collect();
-        let hosts = self.planning.place(&demands, &rooms)?;
+        let hosts = Spread.place(&demands, &rooms)?;
         let turns = turns(&survey.leaving);
         Ok(survey.plan(&hosts, turns))
     }
@@ -457,20 +460,18 @@ impl Fleet {
         if vm.owner == *target {
             return Err(Refusal::SameHost(target.to_string()));
         }
-        let mut rooms = self.rooms(std::slice::from_ref(target));
-        let Some(room) = rooms.first_mut() else {
+        if self.is_closed(target) || !self.ownership.agents().contains_key(target) {
             return Err(self.no_rooms(std::slice::from_ref(target)));
-        };
-        if let Some(waiting) = self.held_by_job(name) {
-            if let Some(&by) = self.emptied().get(target) {
-                return Err(Refusal::BeingEmptied(target.to_string(), by));
-            }
-            // What is reserved for the VM is not in its way.
-            room.free_bytes = self.room_bytes(target, Some(waiting.id));
-            room.devices = self.free_devices(target, Some(waiting.id));
-            room.groups.retain(|_, mate| mate != name);
         }
-        self.planning.placer.place(&[self.demand(name, vm.memory_bytes)], &rooms)?;
+        let own = self.held_by_job(name).map(|waiting| waiting.id);
+        if own.is_some()
+            && let Some(&by) = self.emptied().get(target)
+        {
+            return Err(Refusal::BeingEmptied(target.to_string(), by));
+        }
+        let demand = self.demand(name, vm.memory_bytes);
+        let room = self.room_for(&demand, target, own, MigrationRecord::is_active);
+        Spread.place(&[demand], &[room])?;
         Ok(Move {
             vm: name.clone(),
             memory_bytes: vm.memory_bytes,

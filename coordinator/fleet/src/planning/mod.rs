@@ -8,7 +8,7 @@ pub(crate) mod definitions;
 pub(crate) mod evacuate;
 mod gather;
 pub(crate) mod left_out;
-pub mod placement;
+
 mod places;
 pub(crate) mod planned;
 pub(crate) mod policy;
@@ -19,33 +19,19 @@ pub(crate) mod topology;
 
 use std::collections::BTreeSet;
 
-use crate::{EvacuationId, HostName, store::Store};
-use anti_affinity::{Groups, groups};
-use placement::{Demand, Placer, Room, Spread, Unplaceable};
+use crate::{EvacuationId, store::Store};
 
-/// What plans are made with.
+/// State of evacuations that is not persisted.
 pub(crate) struct Planning {
-    placer: Box<dyn Placer>,
-    /// VMs that never share a host.
-    groups: Groups,
     /// Evacuations whose last move may have ended.
     closing: BTreeSet<EvacuationId>,
 }
 
 impl Planning {
-    /// As records say, with spread-by-memory.
+    /// As records say.
     pub(crate) fn new(store: &Store) -> Self {
         let closing = store.index().running().collect();
-        Self { placer: Box::new(Spread), groups: groups(store), closing }
-    }
-
-    pub(crate) fn set_placer(&mut self, placer: Box<dyn Placer>) {
-        self.placer = placer;
-    }
-
-    /// The inventory has changed.
-    pub(crate) fn learn_groups(&mut self, store: &Store) {
-        self.groups = groups(store);
+        Self { closing }
     }
 
     /// The last move of an evacuation may have ended.
@@ -56,19 +42,5 @@ impl Planning {
     /// Evacuations to look at; each is named again if it must be looked at again.
     pub(crate) fn take_closing(&mut self) -> BTreeSet<EvacuationId> {
         std::mem::take(&mut self.closing)
-    }
-
-    /// A host for every VM.
-    pub(crate) fn place(
-        &self,
-        demands: &[Demand],
-        rooms: &[Room],
-    ) -> Result<Vec<HostName>, Unplaceable> {
-        self.placer.place(demands, rooms)
-    }
-
-    /// A place for one VM, if there is one.
-    pub(crate) fn place_one(&self, demand: Demand, rooms: &[Room]) -> Option<HostName> {
-        self.placer.place(&[demand], rooms).ok()?.pop()
     }
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
 use crate::{
-    Devices, Effect, EvacuationId, EvacuationRequest, Fleet, HostName, Moment, Move, Plan, Refusal,
+    Effect, EvacuationId, EvacuationRequest, Fleet, HostName, Moment, Move, Plan, Refusal,
     StayingVm, VmName, VmRecord,
     evacuate::DEAD,
-    placement::{Shortage, add_devices},
+    placement::{Obstacle, Room},
 };
 
 /// Something that is not as it was planned.
@@ -184,7 +184,7 @@ impl Fleet {
         let new = self.unplanned(plan, &sources);
         new.map(|vm| Difference::Unplanned(vm.name.clone(), vm.owner.clone())).for_each(&mut add);
         self.crowded(moves, &targets).into_iter().for_each(&mut add);
-        self.together(moves, &targets).into_iter().for_each(&mut add);
+
         if found.is_empty() { Ok((sources, targets)) } else { Err(Refusal::PlanChanged(found)) }
     }
 
@@ -229,51 +229,39 @@ impl Fleet {
 
     /// Targets that do not take what is planned.
     fn crowded(&self, moves: &[Move], targets: &[HostName]) -> Vec<Difference> {
-        let mut needs: BTreeMap<&HostName, (u64, Devices)> = BTreeMap::new();
+        let mut coming: BTreeMap<&HostName, Vec<&Move>> = BTreeMap::new();
         for step in moves {
-            let (need, devices) = needs.entry(&step.target).or_default();
-            add_devices(devices, self.devices_of(&step.vm));
-            *need = need.saturating_add(step.memory_bytes);
+            coming.entry(&step.target).or_default().push(step);
         }
-        let rooms = self.rooms(targets);
-        let rooms: BTreeMap<&HostName, _> = rooms.iter().map(|room| (&room.host, room)).collect();
-        let difference = |(host, (needed, devices)): (&HostName, (u64, Devices))| {
-            let room = rooms.get(host);
-            let host = host.clone();
-            match room.map(|room| (room.free_bytes, &room.devices)) {
-                Some(free) => Some(match Shortage::of(free, (needed, &devices))? {
-                    Shortage::Memory => Difference::NoRoom { host, free: free.0, needed },
-                    Shortage::Devices(kind) => Difference::NoDevice(host, kind.clone()),
-                }),
-                None if !targets.contains(&host) => Some(Difference::NoTarget(host)),
-                None if self.is_closed(&host) => Some(Difference::Cordoned(host)),
-                None => Some(Difference::Away(host)),
-            }
+        let rooms = self.rooms(targets).into_iter();
+        let mut rooms: BTreeMap<_, _> = rooms.map(|room| (room.host.clone(), room)).collect();
+        let differences = |(host, steps): (&HostName, Vec<&Move>)| match rooms.remove(host) {
+            Some(room) => self.not_admitted(room, &steps),
+            None if !targets.contains(host) => vec![Difference::NoTarget(host.clone())],
+            None if self.is_closed(host) => vec![Difference::Cordoned(host.clone())],
+            None => vec![Difference::Away(host.clone())],
         };
-        needs.into_iter().filter_map(difference).collect()
+        coming.into_iter().flat_map(differences).collect()
     }
 
-    /// VMs of one group that would meet.
-    fn together(&self, moves: &[Move], targets: &[HostName]) -> Vec<Difference> {
-        let rooms = self.rooms(targets).into_iter();
-        let mut rooms: BTreeMap<HostName, _> =
-            rooms.map(|room| (room.host.clone(), room)).collect();
-        let mut found = Vec::new();
-        for step in moves {
-            let room = rooms.get_mut(&step.target);
-            let (Some(room), Some(group)) = (room, self.group_of(&step.vm)) else { continue };
-            match room.groups.get(group).filter(|other| **other != step.vm) {
-                Some(other) => found.push(Difference::Together {
-                    vm: step.vm.clone(),
-                    host: step.target.clone(),
-                    other: other.clone(),
-                    group: group.clone(),
-                }),
-                None => {
-                    room.groups.insert(group.clone(), step.vm.clone());
+    /// What keeps the moves of a plan from one of its targets.
+    fn not_admitted(&self, mut room: Room, steps: &[&Move]) -> Vec<Difference> {
+        let free = room.free_bytes;
+        let needed = steps.iter().map(|step| step.memory_bytes).fold(0, u64::saturating_add);
+        let difference = |step: &&Move| {
+            let demand = self.demand(&step.vm, step.memory_bytes);
+            let obstacle = room.admit(&demand).err();
+            room.reserve(&demand);
+            let (vm, host) = (demand.vm, step.target.clone());
+            Some(match obstacle? {
+                Obstacle::Unfit => Difference::NoTarget(host),
+                Obstacle::KeptApart { group, mate } => {
+                    Difference::Together { vm, host, other: mate, group }
                 }
-            }
-        }
-        found
+                Obstacle::Memory { .. } => Difference::NoRoom { host, free, needed },
+                Obstacle::Devices(kind) => Difference::NoDevice(host, kind),
+            })
+        };
+        steps.iter().filter_map(difference).collect()
     }
 }

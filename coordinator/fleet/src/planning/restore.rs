@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    AskedOptions, DefinitionMove, Devices, Difference, Effect, End, EvacuationId,
-    EvacuationOptions, EvacuationRecord, EvacuationRequest, Fleet, HostName, MigrationRecord,
-    Moment, Move, Plan, Refusal, Stage, StayingVm, VmName,
+    AskedOptions, DefinitionMove, Difference, Effect, End, EvacuationId, EvacuationOptions,
+    EvacuationRecord, EvacuationRequest, Fleet, HostName, MigrationRecord, Moment, Move, Plan,
+    Refusal, Stage, StayingVm, VmName,
     evacuate::Resolved,
-    placement::{Shortage, take_devices},
+    placement::{Obstacle, Room},
 };
 
 /// Bring the VMs of this evacuation back.
@@ -156,13 +156,14 @@ impl Fleet {
         }
         let (definitions, staying) = self.definitions_back(record);
         let mut plan = Restore { definitions, staying, ..Restore::default() };
-        let (mut free, mut groups) = (BTreeMap::new(), self.groups_at_hosts());
-        for attempts in record.vms.values() {
-            let last = attempts.last().and_then(|id| self.store.migrations().get(id));
-            let moved =
-                |one: &&MigrationRecord| matches!(one.stage, Stage::Ended { end: End::Moved, .. });
-            let Some(migration) = last.filter(moved) else { continue };
-            match self.way_back(migration, &mut free, &mut groups) {
+        let last = record.vms.values().filter_map(|ids| self.store.migrations().get(ids.last()?));
+        let homes: BTreeSet<HostName> = last.clone().map(|one| one.source.clone()).collect();
+        let rooms = self.rooms(&Vec::from_iter(homes)).into_iter();
+        let mut rooms = rooms.map(|room| (room.host.clone(), room)).collect();
+        for migration in
+            last.filter(|one| matches!(one.stage, Stage::Ended { end: End::Moved, .. }))
+        {
+            match self.way_back(migration, &mut rooms) {
                 Ok(step) => plan.moves.push(step),
                 Err(Stays::Home(one)) => plan.home.push(one),
                 Err(Stays::Away(one)) => plan.staying.push(one),
@@ -172,13 +173,11 @@ impl Fleet {
         Ok(plan)
     }
 
-    /// One VM's way back; `free` is what homes can still take, `groups` the anti-affinity groups
-    /// that have a VM there.
+    /// One VM's way back; `rooms` is what homes can still take.
     fn way_back(
         &self,
         migration: &MigrationRecord,
-        free: &mut BTreeMap<HostName, (u64, Devices)>,
-        groups: &mut BTreeMap<HostName, BTreeMap<String, VmName>>,
+        rooms: &mut BTreeMap<HostName, Room>,
     ) -> Result<Move, Stays> {
         let (name, home) = (migration.vm.clone(), migration.source.clone());
         let Some(vm) = self.store.vms().get(&name) else {
@@ -208,28 +207,19 @@ impl Fleet {
         if self.is_closed(&home) {
             return stays(format!("{home} is cordoned"));
         }
-        if !self.ownership.agents().contains_key(&home) {
+        let Some(room) = rooms.get_mut(&home) else {
             return stays(format!("the agent of {home} is not connected"));
+        };
+        let demand = self.demand(&name, vm.memory_bytes);
+        match room.admit(&demand) {
+            Ok(()) => room.reserve(&demand),
+            Err(Obstacle::KeptApart { group, mate }) => {
+                return stays(format!(
+                    "{home} has {mate} of its anti-affinity group {group}, or gets it back"
+                ));
+            }
+            Err(obstacle) => return stays(obstacle.explain(&home)),
         }
-        let room = || (self.room_bytes(&home, None), self.free_devices(&home, None));
-        let (left, spare) = free.entry(home.clone()).or_insert_with(room);
-        let (need, devices) = (vm.memory_bytes, self.devices_of(&name));
-        if let Some(shortage) = Shortage::of((*left, spare), (need, &devices)) {
-            return stays(shortage.explain(&home, need, *left));
-        }
-        if let Some(group) = self.group_of(&name) {
-            let there = groups.entry(home.clone()).or_default();
-            match there.get(group).filter(|other| **other != name) {
-                Some(other) => {
-                    return stays(format!(
-                        "{home} has {other} of its anti-affinity group {group}, or gets it back"
-                    ));
-                }
-                None => there.insert(group.clone(), name.clone()),
-            };
-        }
-        *left -= need;
-        take_devices(spare, &devices);
-        Ok(Move { vm: name, memory_bytes: need, source: vm.owner.clone(), target: home })
+        Ok(Move { vm: name, memory_bytes: vm.memory_bytes, source: vm.owner.clone(), target: home })
     }
 }

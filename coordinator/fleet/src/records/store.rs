@@ -25,6 +25,8 @@ pub(crate) struct Store {
     inventory: Option<Box<InventoryRecord>>,
     /// The VMs of each group that the inventory names.
     labelled: BTreeMap<String, Vec<VmName>>,
+    /// The same of anti-affinity groups.
+    kept_apart: BTreeMap<String, Vec<VmName>>,
     limits: BTreeMap<LinkName, LinkLimit>,
     tokens: BTreeMap<HostName, TokenRecord>,
     events: History,
@@ -88,10 +90,8 @@ impl Store {
                 self.recent.insert(recent.vm.clone(), *recent);
             }
             Record::Inventory(inventory) => {
-                self.labelled.clear();
-                for (vm, group) in &inventory.topology.suspend_groups {
-                    self.labelled.entry(group.clone()).or_default().push(vm.clone());
-                }
+                self.labelled = by_group(&inventory.topology.suspend_groups);
+                self.kept_apart = by_group(&inventory.topology.groups);
                 self.inventory = Some(inventory);
             }
             Record::Limit(LimitRecord { link, limit }) => {
@@ -284,6 +284,11 @@ impl Store {
         self.labelled.get(group).map_or(&[], Vec::as_slice)
     }
 
+    /// The VMs of an anti-affinity group.
+    pub(crate) fn kept_apart(&self, group: &str) -> &[VmName] {
+        self.kept_apart.get(group).map_or(&[], Vec::as_slice)
+    }
+
     pub(crate) fn suspensions(&self) -> &BTreeMap<String, SuspensionRecord> {
         &self.suspensions
     }
@@ -425,4 +430,12 @@ impl Store {
         };
         record.map_or(Change::Remove(key), Change::Put)
     }
+}
+
+fn by_group(labels: &BTreeMap<VmName, String>) -> BTreeMap<String, Vec<VmName>> {
+    let mut groups: BTreeMap<String, Vec<VmName>> = BTreeMap::new();
+    for (vm, group) in labels {
+        groups.entry(group.clone()).or_default().push(vm.clone());
+    }
+    groups
 }

@@ -1,8 +1,8 @@
 //! Free capacity of hosts: concurrent migrations and memory.
 
 use crate::{
-    Devices, Fleet, HostName, MigrationId, VmName,
-    placement::{Demand, Room, take_devices},
+    Devices, Fleet, HostName, MigrationId, MigrationRecord, VmName,
+    placement::{Demand, Placer, Room, Spread, take_devices},
 };
 
 impl Fleet {
@@ -111,6 +111,22 @@ impl Fleet {
             .collect()
     }
 
+    /// What a host has for one VM, whose `own` move is not in its way. Others of its group are if
+    /// they come by a move of a kind.
+    pub(crate) fn room_for(
+        &self,
+        demand: &Demand,
+        host: &HostName,
+        own: Option<MigrationId>,
+        of_kind: fn(&MigrationRecord) -> bool,
+    ) -> Room {
+        // To count devices takes a look at every move to the host, and few VMs have any.
+        let devices =
+            if demand.devices.is_empty() { Devices::new() } else { self.free_devices(host, own) };
+        let groups = self.mate_on(&demand.vm, host, of_kind).into_iter().collect();
+        Room { host: host.clone(), free_bytes: self.room_bytes(host, own), groups, devices }
+    }
+
     /// What a VM needs of a host.
     pub(crate) fn demand(&self, vm: &VmName, memory_bytes: u64) -> Demand {
         let (group, devices) = (self.group_of(vm).cloned(), self.devices_of(vm));
@@ -120,17 +136,12 @@ impl Fleet {
     /// A place for one VM among hosts, if there is one.
     pub(crate) fn place_one(&self, vm: &VmName, need: u64, hosts: &[HostName]) -> Option<HostName> {
         let demand = self.demand(vm, need);
-        let mut mates = self.mates_of(vm);
+
         let open = hosts.iter().filter(|host| self.ownership.agents().contains_key(host));
         let rooms: Vec<Room> = open
             .filter(|host| !self.is_cordoned(host))
-            .map(|host| Room {
-                host: host.clone(),
-                free_bytes: self.room_bytes(host, None),
-                groups: mates.remove(host).unwrap_or_default(),
-                devices: self.free_devices(host, None),
-            })
+            .map(|host| self.room_for(&demand, host, None, MigrationRecord::is_active))
             .collect();
-        self.planning.place_one(demand, &rooms)
+        Spread.place(&[demand], &rooms).ok()?.pop()
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     End, EvacuationId, Fleet, HostName, MigrationId, MigrationRecord, Moment, RunState, Stage,
-    Wait, WaitCode, links::Loads, ownership::POWERED_OFF, placement::Shortage, queue::Blocker,
+    Wait, WaitCode, links::Loads, ownership::POWERED_OFF, placement::Obstacle, queue::Blocker,
 };
 
 /// Moves and targets looked at in one turn; the others come to theirs in the next.
@@ -208,19 +208,10 @@ impl Fleet {
         if left.is_some_and(|vm| vm.run_state != RunState::Dead) {
             return Err(Wait::host(WaitCode::TargetDiscard, target));
         }
-        if let Some(wait) = self.kept_apart(migration, target) {
-            return Err(wait);
-        }
-        let own = Some(migration.id);
-        let free = (self.room_bytes(target, own), &self.free_devices(target, own));
-        match Shortage::of(free, (migration.memory_bytes, &self.devices_of(&migration.vm))) {
-            Some(Shortage::Memory) => return Err(Wait::host(WaitCode::NoRoom, target)),
-            Some(Shortage::Devices(kind)) => {
-                let (code, detail) = (WaitCode::NoDevice, format!("{kind} on {target}"));
-                return Err(Wait { code, detail, limit: 0, used: 0 });
-            }
-            None => {}
-        }
+        let demand = self.demand(&migration.vm, migration.memory_bytes);
+        // Of two queued moves of one group the first may begin.
+        let room = self.room_for(&demand, target, Some(migration.id), MigrationRecord::is_ordered);
+        room.admit(&demand).map_err(|obstacle| wait_for(obstacle, target))?;
         let limit = self.limits.incoming_per_host;
         let used = self.busy_to(target);
         if used >= limit {
@@ -445,4 +436,15 @@ impl Fleet {
         }
         overlooked
     }
+}
+
+fn wait_for(obstacle: Obstacle, host: &HostName) -> Wait {
+    let (code, detail) = match obstacle {
+        Obstacle::KeptApart { group, mate } => {
+            (WaitCode::AntiAffinity, format!("{group}: {mate} is on {host}"))
+        }
+        Obstacle::Memory { .. } | Obstacle::Unfit => (WaitCode::NoRoom, host.to_string()),
+        Obstacle::Devices(kind) => (WaitCode::NoDevice, format!("{kind} on {host}")),
+    };
+    Wait { code, detail, limit: 0, used: 0 }
 }

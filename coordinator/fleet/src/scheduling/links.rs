@@ -78,7 +78,7 @@ impl Fleet {
         let imported = self.now;
         let record = InventoryRecord { text, topology, imported };
         self.store.put(Record::Inventory(Box::new(record)));
-        self.planning.learn_groups(&self.store);
+
         self.look_at_all();
         self.scheduling.rates_due = true;
         self.finish(out);

@@ -7,102 +7,12 @@ use std::{
 
 use thiserror::Error;
 
-use crate::{Devices, HostName, VmName};
+use crate::{HostName, VmName};
 
-/// A VM that needs a place.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Demand {
-    pub vm: VmName,
-    /// Guest memory.
-    pub memory_bytes: u64,
-    /// The group whose VMs must not share a host, if it is in one.
-    pub group: Option<String>,
-    /// Hosts that cannot run it: a network or a disk is missing there.
-    pub avoid: BTreeSet<HostName>,
-    /// Devices of its host that it has.
-    pub devices: Devices,
-}
+mod admission;
 
-/// A host that takes VMs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Room {
-    pub host: HostName,
-    /// What it can still take: reservations of moves in flight and its headroom are off already.
-    pub free_bytes: u64,
-    /// Groups that have a VM there, or on its way to it.
-    pub groups: BTreeMap<String, VmName>,
-    /// Devices that no VM has, nor one on its way to it.
-    pub devices: Devices,
-}
-
-/// A kind of which there are not as many free as are needed.
-pub fn lacking<'a>(free: &Devices, needed: &'a Devices) -> Option<&'a String> {
-    let few = |(kind, needed): &(&String, &u32)| free.get(*kind).unwrap_or(&0) < *needed;
-    needed.iter().find(few).map(|(kind, _)| kind)
-}
-
-/// What a host has too little of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shortage<'a> {
-    Memory,
-    /// Of this kind.
-    Devices(&'a String),
-}
-
-impl<'a> Shortage<'a> {
-    /// Whether VMs fit on a host, for plans, restores, batches and dispatch alike. Both sides are
-    /// bytes of memory and devices.
-    pub(crate) fn of(free: (u64, &Devices), needed: (u64, &'a Devices)) -> Option<Self> {
-        if free.0 < needed.0 {
-            return Some(Self::Memory);
-        }
-        lacking(free.1, needed.1).map(Self::Devices)
-    }
-
-    /// Why a VM of `needed` bytes does not go to a host that has `left` bytes.
-    pub(crate) fn explain(self, host: &HostName, needed: u64, left: u64) -> String {
-        match self {
-            Self::Memory => {
-                format!("it needs {} MiB, {host} has {} MiB left", mib(needed), mib(left))
-            }
-            Self::Devices(kind) => format!("{host} has too few devices of the kind {kind} left"),
-        }
-    }
-}
-
-pub(crate) fn add_devices(sum: &mut Devices, more: Devices) {
-    for (kind, count) in more {
-        let sum = sum.entry(kind).or_default();
-        *sum = sum.saturating_add(count);
-    }
-}
-
-/// Takes devices off those that are free.
-pub fn take_devices(free: &mut Devices, needed: &Devices) {
-    for (kind, count) in needed {
-        if let Some(free) = free.get_mut(kind) {
-            *free = free.saturating_sub(*count);
-        }
-    }
-}
-
-impl Room {
-    fn takes(&self, demand: &Demand) -> bool {
-        let taken = demand.group.as_ref().is_some_and(|group| self.groups.contains_key(group));
-        let needed = (demand.memory_bytes, &demand.devices);
-        Shortage::of((self.free_bytes, &self.devices), needed).is_none()
-            && !taken
-            && !demand.avoid.contains(&self.host)
-    }
-
-    fn take(&mut self, demand: &Demand) {
-        self.free_bytes -= demand.memory_bytes;
-        take_devices(&mut self.devices, &demand.devices);
-        if let Some(group) = &demand.group {
-            self.groups.insert(group.clone(), demand.vm.clone());
-        }
-    }
-}
+pub use admission::{Demand, Room, lacking, take_devices};
+pub(crate) use admission::{Obstacle, add_devices};
 
 /// There is no place for every VM.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -226,12 +136,12 @@ fn pack<'a>(
     let mut places = BTreeMap::new();
     for demand in order {
         let with_memory = roomiest.range((demand.memory_bytes, Reverse(usize::MAX))..).rev();
-        let mut fitting = with_memory.filter(|(_, Reverse(n))| left[*n].takes(demand));
+        let mut fitting = with_memory.filter(|(_, Reverse(n))| left[*n].admit(demand).is_ok());
         let Some(&found) = fitting.next() else {
             return Err(refuse(demands, rooms, demand, &left));
         };
         let (_, Reverse(n)) = found;
-        left[n].take(demand);
+        left[n].reserve(demand);
         roomiest.remove(&found);
         roomiest.insert((left[n].free_bytes, Reverse(n)));
         places.insert(&demand.vm, left[n].host.clone());
@@ -284,6 +194,7 @@ fn does_not_fit(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Devices;
 
     fn demand(vm: &str, memory_bytes: u64) -> Demand {
         Demand {
