@@ -10,28 +10,33 @@
 //! * [`placement`]: where VMs go. Balancers say it themselves, in batches ([`BatchRequest`]).
 //! * [`Leader`]: inputs in batches, one write or barrier for each, and what leaves behind it.
 //! * [`Topology`]: what moves cross; each link's budget is divided among them.
+//!
+//! Each module uses only those before it (decision 65): `planted`, `limits`, `records`, `message`,
+//! `placement`, `refusal`, `state`, `ownership`, `hosts`, `groups`, `scheduling`, `view`,
+//! `planning`, `balance`, `access`, `fleet`. News goes the other way as a `state::Signal`.
 
 /// Is this bug planted in a fleet? One line at its place; nothing in a build without the feature
 /// `planted-bugs`.
 #[cfg(feature = "planted-bugs")]
 macro_rules! planted {
-    ($fleet:expr, $bug:ident) => {
-        $fleet.has(crate::PlantedBug::$bug)
+    ($state:expr, $bug:ident) => {
+        $state.has(crate::PlantedBug::$bug)
     };
 }
 #[cfg(not(feature = "planted-bugs"))]
 macro_rules! planted {
-    ($fleet:expr, $bug:ident) => {
+    ($state:expr, $bug:ident) => {{
+        let _: &crate::state::State = &$state;
         false
-    };
+    }};
 }
 
-mod audit;
+mod access;
 mod balance;
 mod fleet;
 mod groups;
-mod leader;
-mod live;
+mod hosts;
+mod limits;
 mod message;
 pub mod ownership;
 pub mod placement;
@@ -41,59 +46,59 @@ mod planted;
 mod records;
 mod refusal;
 mod scheduling;
+mod state;
 mod view;
 
-use ownership::agents;
-use planning::{
-    candidate, evacuate, left_out, planned, policy, remains, restore, survey, topology,
-};
-use records::{event, index, name, record, store, time, tokens};
-use scheduling::{links, queue, slots};
-use view::{figures, problems, published, shown, vm};
-
-pub use planning::definitions::{DefinitionTask, Reach};
-
-pub use records::definition::{DefinitionMove, DefinitionStage, Digests};
-pub use scheduling::{JOB_CALLS, JobCall, JobOrder, JobStage, JobState, fair, job_window, shares};
-
-pub use audit::{Done, Refused};
+pub use access::tokens::TOKENS;
 pub use balance::{
-    Aside, BalanceLimits, BatchMove, BatchMoveView, BatchRecord, BatchRequest, BatchView, Bounds,
-    Checked, LoadedHost, LoadedSite, LoadedVm, RecentMove, RecentRecord, Rejected, SiteRequest,
-    Step, Verdict, Way, Wish, unchecked,
+    rebalance::{Bounds, LoadedHost, LoadedSite, LoadedVm, Step},
+    site::SiteRequest,
+    submit::unchecked,
 };
-pub use candidate::Candidate;
-pub use evacuate::{EvacuationRequest, MigrationRequest, Move, OTHER_SPEC};
-pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
-pub use figures::{Figures, HostState, LinkFigures};
-pub use fleet::{Fleet, Limits};
-pub use groups::{GroupLimits, SuspensionRecord, SuspensionStage};
-pub use leader::{Admission, Decision, Gate, Leader, Outputs};
-pub use left_out::{Plan, StayingVm};
-pub use links::{LaneView, LinkView};
+pub use fleet::{
+    Fleet,
+    leader::{Admission, Decision, Gate, Leader, Outputs},
+};
+pub use limits::{BalanceLimits, GroupLimits, Limits};
 pub use message::{Effect, Event, Notice};
-pub use name::Moment;
-pub use ownership::{OwnedElsewhere, VmSpecs};
-pub use planned::Difference;
+pub use ownership::{spec::VmSpecs, starting::OwnedElsewhere};
+pub use planning::{
+    candidate::Candidate,
+    definitions::{DefinitionTask, Reach},
+    evacuate::{EvacuationRequest, MigrationRequest, Move, OTHER_SPEC},
+    left_out::Plan,
+    policy::{Manner, USUAL_PRIORITY},
+    restore::{Restore, RestoreRequest},
+    survey::{Leaving, Survey, Surveying},
+};
 #[cfg(feature = "planted-bugs")]
 pub use planted::PlantedBug;
-pub use policy::{Manner, MovePolicy, USUAL_PRIORITY};
-pub use problems::Problem;
-pub use published::{Published, Revision};
-pub use record::{
-    Change, EvacuationRecord, ExpelledRecord, HostRecord, InventoryRecord, Key, LimitRecord,
-    MigrationRecord, MigrationResult, Numbers, Record, Stage, Standing, TokenRecord, VmRecord,
+pub use records::{
+    Act, Aside, BatchMove, BatchRecord, BatchRequest, Calendar, Caller, Change, Checked, Clocks,
+    DETAIL_LIMIT, DefinitionMove, DefinitionStage, Digests, EvacuationRecord, EventRecord,
+    ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key, LimitRecord, Link, LinkDirection,
+    Mark, MigrationRecord, MigrationResult, Moment, MovePolicy, Numbers, OwnerState, RecentMove,
+    RecentRecord, Record, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, Stage, StayingVm,
+    SuspensionRecord, SuspensionStage, TokenRecord, Topology, Verdict, VmRecord, WallClock, Way,
+    Wish,
 };
-pub use refusal::Refusal;
-pub use remains::Remains;
-pub use restore::{Restore, RestoreRequest};
-pub use shown::{EvacuationView, HostView, Listed, MigrationView, VmView, Wait};
-pub use survey::{Leaving, Survey, Surveying};
-pub use time::{Calendar, Clocks, Mark, WallClock};
-pub use tokens::TOKENS;
-pub use topology::{Lane, Link, Route, Topology};
-pub use view::Stranger;
-pub use vm::{CopyView, VmDetail};
+pub use refusal::{Difference, Refusal};
+pub use scheduling::{
+    fair,
+    jobs::{JOB_CALLS, JobCall, JobOrder, JobState, job_window},
+    links::{LaneView, LinkView},
+    shares,
+};
+pub use state::{Done, Refused, Wait};
+pub use view::{
+    batches::{BatchMoveView, BatchView},
+    figures::{Figures, HostState, LinkFigures},
+    problems::Problem,
+    published::Published,
+    unrecorded::Stranger,
+    views::{EvacuationView, HostView, Listed, MigrationView, VmView},
+    vm::{CopyView, VmDetail},
+};
 
 /// What the fleet and agents tell each other.
 pub use rackferry_model::control::{

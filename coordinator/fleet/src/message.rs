@@ -1,6 +1,11 @@
 //! Inputs (events) and outputs (effects) of the fleet.
 
-use crate::{Change, Connection, Hello, Order, Said};
+use rackferry_model::{
+    Connection,
+    control::{Hello, Order, Said},
+};
+
+use crate::records::Change;
 
 /// Something that happened at an agent.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,10 +1,6 @@
 //! Bugs made on purpose: the simulation must find each of them. Only with the feature
 //! `planted-bugs`.
 
-use crate::{
-    Change, Fleet, Gate, MigrationId, Order, Outputs, Record, RunState, Standing, VmRecord,
-};
-
 /// A bug made on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlantedBug {
@@ -86,65 +82,4 @@ pub enum PlantedBug {
     StrangersOverlooked,
     /// The source of a lost domain gets it back, though its target may start it, too.
     LostSourceKept,
-}
-
-impl Fleet {
-    /// Puts a bug in.
-    pub fn plant(&mut self, bug: PlantedBug) {
-        self.planted = Some(bug);
-    }
-
-    pub(crate) fn has(&self, bug: PlantedBug) -> bool {
-        self.planted == Some(bug)
-    }
-
-    /// Lets outputs out too early.
-    pub(crate) fn spoil<A>(
-        &self,
-        gate: Gate,
-        at_once: Outputs<A>,
-        held: Outputs<A>,
-    ) -> (Gate, Outputs<A>, Outputs<A>) {
-        match gate {
-            Gate::Write(_) if self.has(PlantedBug::SaysBeforeDurable) => {
-                let notices = at_once.notices;
-                (gate, Outputs { notices, ..held }, Outputs::default())
-            }
-            Gate::Barrier if self.has(PlantedBug::NoBarrier) => (Gate::Open, at_once, held),
-            gate => (gate, at_once, held),
-        }
-    }
-
-    /// Keeps the record of a commit back until the next turn.
-    pub(crate) fn hold_commits(&mut self, changes: &mut Vec<Change>) {
-        let mut held = std::mem::take(&mut self.held);
-        let (late, now) = std::mem::take(changes).into_iter().partition(is_commit);
-        self.held = late;
-        *changes = now;
-        held.append(changes);
-        *changes = held;
-    }
-
-    /// Whoever lists a VM owns it, once its owner's copy is dead.
-    pub(crate) fn inherits(&self, vm: &VmRecord) -> bool {
-        let agent = self.ownership.agents().get(&vm.owner);
-        let died = agent.is_some_and(|agent| {
-            agent.vms.get(&vm.name).is_none_or(|copy| copy.run_state == RunState::Dead)
-        });
-        self.has(PlantedBug::StraysInherit) && died
-    }
-
-    /// Tells the target to run though the source has not stopped.
-    pub(crate) fn resume_early(&mut self, id: MigrationId) {
-        let Some((migration, _)) = self.active(id) else { return };
-        self.tell(&migration.target, Order::ResumeTarget(id, migration.generation));
-    }
-}
-
-fn is_commit(change: &Change) -> bool {
-    matches!(
-        change,
-        Change::Put(Record::Vm(vm))
-            if matches!(vm.standing, Standing::Committed { source_stopped: false, .. })
-    )
 }

@@ -124,7 +124,7 @@ fn a_plan_file_promises_no_device_twice() {
 fn a_batch_promises_no_device_twice() {
     let (desk, _) = site([1, 0]);
     let batch = wanted("drs", vec![wish("v1", &["b"]), wish("v2", &["b"])]);
-    let verdicts = desk.fleet.weigh(&batch, &Checked::default()).expect("it is weighed");
+    let verdicts = desk.fleet.admit_batch(&batch, &Checked::default()).expect("it is weighed");
     let [Verdict::Accepted(_), Verdict::Rejected(why)] = &verdicts[..] else {
         panic!("{verdicts:?}")
     };
@@ -155,7 +155,7 @@ fn a_detour_holds_its_device() {
     ];
     let mut batch = wanted("drs", wishes);
     batch.allow_detour = true;
-    let all = desk.fleet.weigh(&batch, &Checked::default()).expect("it is weighed");
+    let all = desk.fleet.admit_batch(&batch, &Checked::default()).expect("it is weighed");
     let accepted: Vec<_> = all.iter().map(|one| matches!(one, Verdict::Accepted(_))).collect();
     assert_eq!(accepted, [true, true, false], "{all:?}");
 }

@@ -3,8 +3,8 @@
 use crate::common::{Desk, MIB, SECOND, ended, moving, progress, request, vm};
 use rackferry_fleet::{
     AskedOptions, Connection, EvacuationState, Generation, Limits, MigrationId, MigrationRequest,
-    Order, Outcome, Phase, PrepareTarget, Refusal, RunState, Said, Standing, StartSource, VmReport,
-    WaitCode,
+    Order, Outcome, OwnerState, Phase, PrepareTarget, Refusal, RunState, Said, StartSource,
+    VmReport, WaitCode,
 };
 
 const M1: MigrationId = MigrationId(1);
@@ -47,7 +47,7 @@ fn a_vm_moves() {
             if *to == b && *migration == M1 && spec_toml == "name = 'web'" && *memory_bytes == 100 * MIB),
         "{told:?}"
     );
-    assert_eq!(desk.vm("web").standing, Standing::Moving(M1));
+    assert_eq!(desk.vm("web").standing, OwnerState::Moving(M1));
 
     desk.say(b, Said::TargetReady(M1));
     let told = desk.told();
@@ -66,14 +66,14 @@ fn a_vm_moves() {
     desk.say(a, Said::CommitRequest(M1, generation));
     let decision = Order::CommitDecision { migration: M1, generation, refusal: None };
     assert_eq!(desk.told(), [(a, decision)]);
-    let committed = Standing::Committed { migration: M1, source_stopped: false };
+    let committed = OwnerState::Committed { migration: M1, source_stopped: false };
     assert_eq!(desk.vm("web").standing, committed);
     assert_eq!(desk.vm("web").owner.as_str(), "b1");
 
     desk.say(a, Said::SourceStopped(M1));
     assert_eq!(desk.told(), [(b, Order::ResumeTarget(M1, generation))]);
     desk.say(b, Said::TargetRunning(M1));
-    assert_eq!(desk.vm("web").standing, Standing::Stable);
+    assert_eq!(desk.vm("web").standing, OwnerState::Stable);
     assert_eq!(desk.vm("web").generation, generation);
     assert_eq!(desk.phase(1), Phase::Announcing);
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
@@ -237,7 +237,7 @@ fn a_failed_vm_is_tried_once_more_on_another_host() {
     assert_eq!(view.state, EvacuationState::Incomplete);
     assert_eq!((view.totals.failed, view.totals.uncertain), (1, 0));
     assert_eq!(desk.vm("web").owner.as_str(), "a1");
-    assert_eq!(desk.vm("web").standing, Standing::Stable);
+    assert_eq!(desk.vm("web").standing, OwnerState::Stable);
 }
 
 #[test]
@@ -480,7 +480,7 @@ fn words_of_an_old_connection_do_not_count() {
     desk.say(a, Said::CommitRequest(M1, generation));
     desk.handle(rackferry_fleet::Event::Disconnected(a));
     assert_eq!(desk.told(), []);
-    assert_eq!(desk.vm("web").standing, Standing::Moving(M1));
+    assert_eq!(desk.vm("web").standing, OwnerState::Moving(M1));
 }
 
 #[test]

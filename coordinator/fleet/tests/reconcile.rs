@@ -2,8 +2,8 @@
 
 use crate::common::{Desk, SECOND, ended, moving, progress, vm};
 use rackferry_fleet::{
-    Condition, Connection, Event, Generation, MigrationId, Notice, Order, Outcome, Phase,
-    PrepareTarget, RunState, Said, SessionEnd, Standing, VmReport,
+    Condition, Connection, Event, Generation, MigrationId, Notice, Order, Outcome, OwnerState,
+    Phase, PrepareTarget, RunState, Said, SessionEnd, VmReport,
 };
 
 const M1: MigrationId = MigrationId(1);
@@ -48,7 +48,7 @@ fn assert_stays(desk: &Desk) {
     assert_eq!(desk.vm("web").owner.as_str(), "a1");
     let standing = desk.vm("web").standing;
     assert!(
-        matches!(standing, Standing::Stable | Standing::Moving(MigrationId(2))),
+        matches!(standing, OwnerState::Stable | OwnerState::Moving(MigrationId(2))),
         "{standing:?}"
     );
     assert_eq!(desk.phase(1), Phase::RolledBack);
@@ -297,7 +297,7 @@ fn the_sources_word_settles_before_the_targets() {
     let (mut desk, a, b) = committed();
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
     assert_eq!(desk.phase(1), Phase::Announcing);
-    assert_eq!(desk.vm("web").standing, Standing::Stable);
+    assert_eq!(desk.vm("web").standing, OwnerState::Stable);
     desk.say(b, Said::TargetRunning(M1));
     assert_eq!(desk.phase(1), Phase::Done);
     assert_eq!(urgent(&desk), Vec::<&Notice>::new());
@@ -311,7 +311,7 @@ fn source_finished_first(listed: RunState) -> (Desk, Connection) {
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
     desk.report(b, list(listed));
     assert_eq!(desk.phase(1), Phase::Announcing, "{listed:?}");
-    assert_eq!(desk.vm("web").standing, Standing::Stable);
+    assert_eq!(desk.vm("web").standing, OwnerState::Stable);
     (desk, b)
 }
 

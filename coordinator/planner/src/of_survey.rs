@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_dedup_index::VmContent;
-use rackferry_fleet::{HostName, Lane, Leaving, RackName, Route, Survey, VmName, placement::Room};
+use rackferry_fleet::{
+    HostName, Leaving, LinkDirection, RackName, Route, Survey, VmName, placement::Room,
+};
 
 use crate::{Load, Pace, Problem, Rack, Vm};
 
@@ -61,9 +63,9 @@ impl Problem {
 }
 
 fn pace(survey: &Survey, host_rate: f64) -> Pace {
-    let lanes: Vec<&Lane> = survey.lanes.keys().collect();
+    let lanes: Vec<&LinkDirection> = survey.lanes.keys().collect();
     let route = |route: &Route| -> Vec<(usize, f64)> {
-        let number = |lane: &Lane| lanes.binary_search(&lane).ok();
+        let number = |lane: &LinkDirection| lanes.binary_search(&lane).ok();
         route.iter().filter_map(|(lane, part)| Some((number(lane)?, *part))).collect()
     };
     let mut leaving: BTreeMap<&HostName, Load> = BTreeMap::new();

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey, VmContent};
 use rackferry_fleet::{
-    Lane, Leaving, Limits, Manner, MoveOptions, Survey, USUAL_PRIORITY, VmName,
+    Leaving, Limits, LinkDirection, Manner, MoveOptions, Survey, USUAL_PRIORITY, VmName,
     placement::{Demand, Room},
 };
 use rackferry_planner::{Load, Memories, Pace, Problem, Rack, Solution, Vm, assess, check, plan};
@@ -221,7 +221,7 @@ fn disks_take_the_fast_link() {
     let racks = [rack("fast", &[100, 100], vec![]), rack("slow", &[100, 100], vec![])];
     let rooms =
         racks.iter().flat_map(|of| of.rooms.iter().map(|room| (of.name.clone(), room.clone())));
-    let lane = |link: &str| Lane { link: link.into(), forward: true };
+    let lane = |link: &str| LinkDirection { link: link.into(), forward: true };
     let route = |to: &str| (("s".into(), to.into()), BTreeMap::from([(lane(to), 1.0)]));
     let survey = Survey {
         leaving: leaving.collect(),

@@ -3,7 +3,7 @@
 use rackferry_fleet::{
     AskedOptions, Calendar, CopyView, DefinitionMove, DefinitionStage, EvacuationId,
     EvacuationOptions, EvacuationRequest, EvacuationView, HostView, Listed, MigrationView, Move,
-    Phase, Plan, Problem, Published, Stage, Standing, StayingVm, VmDetail, VmView, Wait,
+    OwnerState, Phase, Plan, Problem, Published, Stage, StayingVm, VmDetail, VmView, Wait,
 };
 use rackferry_model::ResultCode;
 use rackferry_proto::v1;
@@ -243,9 +243,9 @@ fn copy(view: CopyView, calendar: &Calendar) -> v1::VmCopy {
 /// A VM as its message.
 pub fn vm(view: VmView) -> v1::Vm {
     let ownership = match view.standing {
-        Standing::Stable => v1::Ownership::Stable,
-        Standing::Moving(_) => v1::Ownership::Moving,
-        Standing::Committed { .. } => v1::Ownership::Committed,
+        OwnerState::Stable => v1::Ownership::Stable,
+        OwnerState::Moving(_) => v1::Ownership::Moving,
+        OwnerState::Committed { .. } => v1::Ownership::Committed,
     };
     let condition = v1::VmCondition::from(view.condition);
     v1::Vm {

@@ -250,8 +250,8 @@ fn sync(dir: &Path) -> Result<(), OfflineError> {
 mod tests {
     use openraft::testing::log_id;
     use rackferry_fleet::{
-        ExpelledRecord, Generation, HostId, HostRecord, MigrationId, Moment, Standing, TokenRecord,
-        VmRecord,
+        ExpelledRecord, Generation, HostId, HostRecord, MigrationId, Moment, OwnerState,
+        TokenRecord, VmRecord,
     };
 
     use super::*;
@@ -269,7 +269,7 @@ mod tests {
             memory_bytes: 1,
             owner: "h1".into(),
             generation: Generation(9),
-            standing: Standing::Stable,
+            standing: OwnerState::Stable,
             spec: None,
             found_in: None,
             uuid: None,

@@ -6,7 +6,7 @@ use openraft::{
     storage::{RaftLogStorage, RaftStateMachine},
     testing::{StoreBuilder, Suite},
 };
-use rackferry_fleet::{Record, Standing};
+use rackferry_fleet::{OwnerState, Record};
 use tempfile::TempDir;
 
 use super::{LogStore, NodeId, StorageError, Types, snapshot::Contents, state::StateMachine};
@@ -79,7 +79,7 @@ fn expect_the_fixture(records: &[Record]) {
     };
     assert_eq!((numbers.host.0, numbers.epoch), (1, 4));
     assert_eq!((&*host.name.to_string(), &*host.rack.to_string()), ("h1", "r1"));
-    assert_eq!((vm.generation.0, vm.standing), (3, Standing::Stable));
+    assert_eq!((vm.generation.0, vm.standing), (3, OwnerState::Stable));
 }
 
 impl LogStore {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_fleet::{Lane, Link, LinkLimit, RackName, Topology};
+use rackferry_fleet::{Link, LinkDirection, LinkLimit, RackName, Topology};
 use rackferry_inventory::Inventory;
 use rand::Rng;
 
@@ -149,8 +149,9 @@ impl Network {
         }
         if !self.routes.contains_key(&(from, to)) {
             let route = self.topology.route(&self.racks[from as usize], &self.racks[to as usize]);
-            let number =
-                |lane: &Lane| 2 * self.numbers[lane.link.as_str()] + u32::from(!lane.forward);
+            let number = |lane: &LinkDirection| {
+                2 * self.numbers[lane.link.as_str()] + u32::from(!lane.forward)
+            };
             let path = route.iter().map(|(lane, &part)| (number(lane), part)).collect();
             self.routes.insert((from, to), path);
         }

@@ -10,9 +10,10 @@ use rackferry_fleet::{
     BatchAdmission, BatchPriority, BatchRequest, BootId, Change, Checked, Connection, Counters,
     Crossing, Effect, End, EvacuationRequest, Event, Fleet, Generation, Hello, HostId, HostName,
     HostRecord, InventoryRecord, Key, LimitRecord, Limits, Link, LinkLimit, MigrationId,
-    MigrationRecord, Moment, MoveOptions, Numbers, OnFailure, Order, Outcome, PrepareTarget,
-    Progress, Published, RackName, Record, RunState, Said, SessionEnd, SessionFigures, SiteRequest,
-    Stage, Standing, StartSource, Topology, Verdict, VmName, VmRecord, VmReport, Wish,
+    MigrationRecord, Moment, MoveOptions, Numbers, OnFailure, Order, Outcome, OwnerState,
+    PrepareTarget, Progress, Published, RackName, Record, RunState, Said, SessionEnd,
+    SessionFigures, SiteRequest, Stage, StartSource, Topology, Verdict, VmName, VmRecord, VmReport,
+    Wish,
 };
 
 use crate::samples::Samples;
@@ -186,7 +187,8 @@ impl Site {
 
     /// Weighs a batch; how many moves are accepted.
     pub fn weigh(&self, request: &BatchRequest) -> usize {
-        let verdicts = self.fleet.weigh(request, &Checked::default()).expect("no basis is named");
+        let verdicts =
+            self.fleet.admit_batch(request, &Checked::default()).expect("no basis is named");
         verdicts.iter().filter(|one| matches!(one, Verdict::Accepted(_))).count()
     }
 
@@ -387,7 +389,7 @@ fn records(size: Size) -> Vec<Record> {
             memory_bytes: GIB,
             owner: host_name(vm / each),
             generation: Generation(vm as u64 + 1),
-            standing: Standing::Stable,
+            standing: OwnerState::Stable,
             spec: Some(report(vm_name(vm), GIB).spec_toml),
             found_in: None,
             uuid: None,

@@ -3,7 +3,13 @@
 
 use std::{collections::BTreeMap, rc::Rc};
 
-use crate::{EvacuationId, Fleet, HostName, RackName, Refusal};
+use rackferry_model::{EvacuationId, HostName, RackName};
+
+use crate::{
+    hosts::{capacity, claims, cordoned},
+    refusal::Refusal,
+    state::State,
+};
 
 /// Every host of the site, by name; below they go by their numbers.
 pub(super) struct Ends<'a> {
@@ -45,20 +51,20 @@ impl End<'_> {
 }
 
 impl<'a> Ends<'a> {
-    pub(super) fn new(fleet: &'a Fleet) -> Self {
-        let emptied = fleet.emptied();
+    pub(super) fn new(state: &'a State) -> Self {
+        let emptied = cordoned::emptied(state);
         let mut numbers: BTreeMap<&RackName, usize> = BTreeMap::new();
-        let hosts = fleet.store.hosts().iter().map(|(name, record)| {
+        let hosts = state.store.hosts().iter().map(|(name, record)| {
             let next = numbers.len();
             End {
                 name,
                 rack: *numbers.entry(&record.rack).or_insert(next),
                 closed: match emptied.get(name) {
                     Some(&evacuation) => Some(Closed::Emptied(evacuation)),
-                    None if fleet.is_cordoned(name) => Some(Closed::Cordoned),
-                    None => fleet.connection_of(name).is_none().then_some(Closed::Away),
+                    None if cordoned::is_cordoned(state, name) => Some(Closed::Cordoned),
+                    None => state.connection_of(name).is_none().then_some(Closed::Away),
                 },
-                free: fleet.unpromised_bytes(name),
+                free: capacity::unpromised_bytes(state, name),
                 coming: 0,
                 arriving: Vec::new(),
             }
@@ -73,12 +79,12 @@ impl<'a> Ends<'a> {
     /// The hosts that each of these lists of places stands for; equal lists are looked up once.
     pub(super) fn resolve<'b>(
         &self,
-        fleet: &Fleet,
+        state: &State,
         lists: impl Iterator<Item = &'b Vec<String>>,
     ) -> Vec<Places> {
         let mut known: BTreeMap<&[String], Places> = BTreeMap::new();
         let resolve = |places: &[String]| {
-            let hosts = fleet.resolve_targets(places)?;
+            let hosts = claims::resolve_targets(state, places)?;
             Ok(hosts.iter().filter_map(|host| self.number(host)).collect())
         };
         lists

@@ -1,45 +1,34 @@
 //! Batches of moves from load balancers.
 //!
-//! A batch is weighed as a whole: each move is accepted, or told why not. Accepted moves are
+//! A batch is checked as a whole: each move is accepted, or told why not. Accepted moves are
 //! migrations like any other and wait in the same queue, behind all other work. What is here
 //! decides which of them begin at all, and what follows when they have ended:
 //!
-//! * [`weigh`], [`target`] and [`ends`]: verdicts; [`usage`]: what balancers have used; [`basis`]:
+//! * [`admit`], [`target`] and [`ends`]: verdicts; [`usage`]: what balancers have used; [`basis`]:
 //!   what they had read.
-//! * [`recent`]: cool-downs. They are records, and outlive a coordinator.
-//! * [`submit`]: batches start and are cancelled; [`course`]: what follows when a migration has
+//! * [`submit`]: batches start and are cancelled; [`lifecycle`]: what follows when a migration has
 //!   ended.
-//! * [`yielding`]: evacuations take over.
-//! * [`site`] and [`even`]: moves that would even out loads, for those that have no balancer.
+//! * [`site`] and [`rebalance`]: moves that would even out loads, for those that have no balancer.
 
+pub(crate) mod admit;
 mod basis;
-mod course;
 mod ends;
-mod even;
+mod lifecycle;
 mod order;
-mod recent;
-mod request;
-mod shown;
-mod site;
-mod submit;
+pub(crate) mod rebalance;
+pub(crate) mod site;
+pub(crate) mod submit;
 mod target;
 mod usage;
-mod weigh;
-mod yielding;
 
 use std::collections::BTreeSet;
 
-use crate::{BatchId, Moment, store::Store};
+use rackferry_model::BatchId;
 
-pub use even::{Bounds, LoadedHost, LoadedSite, LoadedVm, Step};
-pub use recent::{BalanceLimits, RecentMove, RecentRecord};
-pub use request::{
-    Aside, BatchMove, BatchRecord, BatchRequest, Checked, Rejected, Verdict, Way, Wish,
+use crate::{
+    records::{Moment, Store},
+    state::State,
 };
-pub(crate) use shown::view;
-pub use shown::{BatchMoveView, BatchView};
-pub use site::SiteRequest;
-pub use submit::unchecked;
 
 /// State of batches that is not persisted.
 #[derive(Debug, Default)]
@@ -76,12 +65,10 @@ impl Balance {
         }
         due
     }
-}
 
-impl crate::Fleet {
     /// Says whether every coordinator reads records of batches; none starts before. Once there is
     /// one, a coordinator that does not read it cannot come back anyway.
-    pub fn keep_batches(&mut self, all_read: bool) {
-        self.balance.keeps = all_read || !self.store.batches().is_empty();
+    pub(crate) fn keep_batches(&mut self, state: &State, all_read: bool) {
+        self.keeps = all_read || !state.store.batches().is_empty();
     }
 }

@@ -2,17 +2,17 @@
 
 use std::cmp::Reverse;
 
-use rackferry_model::RejectionReason as Reason;
+use rackferry_model::{HostName, RejectionReason as Reason, VmName, control::Devices};
 
 use super::{
-    RecentMove, RecentRecord, Rejected,
+    admit::BatchCheck,
     ends::{Closed, End},
     usage::Over,
-    weigh::Scales,
 };
 use crate::{
-    Devices, HostName, Moment, VmName, VmRecord,
+    hosts::{anti_affinity, capacity},
     placement::{Demand, Obstacle, Room, add_devices, take_devices},
+    records::{Moment, RecentMove, RecentRecord, Rejected, VmRecord},
 };
 
 /// A VM that shall move, with what is the same for every target.
@@ -69,18 +69,18 @@ impl Objection<'_> {
     }
 }
 
-impl<'a> Scales<'a> {
+impl<'a> BatchCheck<'a> {
     pub(super) fn leaving(&self, vm: &'a VmRecord) -> Leaving<'a> {
-        let (fleet, is_balance) = (self.fleet, self.is_balance());
-        let (name, source) = (&vm.name, fleet.rack_of(&vm.owner));
+        let (state, is_balance) = (self.state, self.is_balance());
+        let (name, source) = (&vm.name, state.rack_of(&vm.owner));
         let known = self.checked.core_bytes.get(name);
         let bytes = |rack| {
             let known = known.and_then(|racks| racks.get(rack)).copied();
             if *rack == source { 0 } else { known.unwrap_or(vm.memory_bytes) }
         };
         let over = || {
-            let origin = self.usage.over_origin(&self.request.origin, &fleet.limits.balance);
-            origin.or_else(|| self.usage.over_host(&vm.owner, &fleet.limits.balance))
+            let origin = self.usage.over_origin(&self.request.origin, &state.limits.balance);
+            origin.or_else(|| self.usage.over_host(&vm.owner, &state.limits.balance))
         };
         let from = (name.clone(), HostName::new(""));
         let blocked = self.checked.blocked.range(from.clone()..);
@@ -88,11 +88,11 @@ impl<'a> Scales<'a> {
         let passed = self.checked.passed.range(from..).take_while(|(of, _)| of == name);
         Leaving {
             vm,
-            demand: fleet.demand(name, vm.memory_bytes),
+            demand: capacity::demand(state, name, vm.memory_bytes),
             core_bytes: self.ends.racks().iter().map(|rack| bytes(*rack)).collect(),
-            recent: fleet.store.recent().get(name).filter(|_| is_balance),
+            recent: state.store.recent().get(name).filter(|_| is_balance),
 
-            mates: fleet.mates_with_hosts(name),
+            mates: anti_affinity::mates_with_hosts(state, name),
             over: if is_balance { over() } else { None },
             blocked: blocked.map(|((_, host), why)| (host, why.as_str())).collect(),
             passed: passed.map(|(_, host)| host).collect(),
@@ -116,7 +116,7 @@ impl<'a> Scales<'a> {
             return Some(Objection::Closed(closed));
         }
         // A balancer that changes its mind moves the same VM back and forth.
-        let left = one.recent.and_then(|recent| recent.left(end.name, self.fleet.now));
+        let left = one.recent.and_then(|recent| recent.left(end.name, self.state.now));
         if let Some((until, left)) = left {
             return Some(Objection::Left(until, left));
         }
@@ -147,13 +147,16 @@ impl<'a> Scales<'a> {
 
     /// The free devices of a host when others have left it, and the batch has brought its VMs.
     fn spare_devices(&self, end: &End<'a>, freed: Option<&Freed<'_>>) -> Devices {
-        let mut spare = self.fleet.unpromised_devices(end.name);
+        let mut spare = capacity::unpromised_devices(self.state, end.name);
         for vm in freed.iter().flat_map(|freed| &freed.vms) {
-            add_devices(&mut spare, self.fleet.devices_of(vm));
+            add_devices(&mut spare, capacity::devices_of(self.state, vm));
         }
         let waiting = self.via.iter().filter(|(_, host)| self.ends.get(**host).name == end.name);
         for &at in end.arriving.iter().chain(waiting.map(|(at, _)| at)) {
-            take_devices(&mut spare, &self.fleet.devices_of(&self.request.wishes[at].vm));
+            take_devices(
+                &mut spare,
+                &capacity::devices_of(self.state, &self.request.wishes[at].vm),
+            );
         }
         spare
     }
@@ -170,7 +173,8 @@ impl<'a> Scales<'a> {
         let there = one.mates.iter().find(|(mate, hosts)| hosts.contains(end.name) && !gone(mate));
         let comes = || {
             let arriving = end.arriving.iter().map(|&at| &self.request.wishes[at].vm);
-            let mut mates = arriving.filter(|mate| self.fleet.group_of(mate) == Some(group));
+            let mut mates =
+                arriving.filter(|mate| anti_affinity::group_of(self.state, mate) == Some(group));
             mates.find(|mate| **mate != one.vm.name)
         };
         there.map(|(mate, _)| mate).or_else(comes)
@@ -180,7 +184,7 @@ impl<'a> Scales<'a> {
         if !self.is_balance() {
             return None;
         }
-        let limits = &self.fleet.limits.balance;
+        let limits = &self.state.limits.balance;
         let host = || self.usage.over_host(end.name, limits);
         let core = || self.usage.over_core(one.core_bytes[end.rack], limits);
         one.over.or_else(host).or_else(core)
@@ -211,7 +215,7 @@ impl<'a> Scales<'a> {
             Objection::NotAdmitted(obstacle) => {
                 Rejected::new(Reason::DoesNotFit, obstacle.explain(host)).by(host)
             }
-            Objection::Over(over) => self.usage.tell(*over, &self.fleet.limits.balance),
+            Objection::Over(over) => self.usage.tell(*over, &self.state.limits.balance),
             Objection::Blocked(why) => Rejected::new(Reason::VmNotMovable, *why).by(host),
         }
     }

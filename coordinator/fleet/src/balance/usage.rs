@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_model::{BatchPriority, RejectionReason};
+use rackferry_model::{BatchPriority, HostName, RejectionReason};
 
-use super::{BalanceLimits, BatchRecord, Rejected, Verdict};
-use crate::{Fleet, HostName, MigrationRecord, Moment};
+use crate::{
+    limits::BalanceLimits,
+    records::{BatchRecord, MigrationRecord, Moment, Rejected, Verdict},
+    state::State,
+};
 
 const HOUR_NS: u64 = 3600 * 1_000_000_000;
 
@@ -120,48 +123,46 @@ impl Usage {
     }
 }
 
-impl Fleet {
-    /// What balancers have used.
-    pub(crate) fn usage(&self) -> Usage {
-        let mut usage = Usage::default();
-        let begins = Moment(self.now.0.saturating_sub(HOUR_NS));
-        let recent = self.store.recent().values().flat_map(|record| &record.moves);
-        for one in recent.filter(|one| one.ended > begins) {
-            let ends = [&one.source, &one.target];
-            let (origin, core_bytes, at) = (one.origin.as_str(), one.core_bytes, one.ended);
-            usage.count(&Taken { origin, ends, core_bytes, at });
-        }
-        let running = self.store.index().running_batches();
-        let running = running.filter_map(|id| self.store.batches().get(&id));
-        for batch in running.filter(|batch| batch.request.priority == BatchPriority::Balance) {
-            self.count_batch(batch, &mut usage);
-        }
-        usage
+/// What balancers have used.
+pub(super) fn usage(state: &State) -> Usage {
+    let mut usage = Usage::default();
+    let begins = Moment(state.now.0.saturating_sub(HOUR_NS));
+    let recent = state.store.recent().values().flat_map(|record| &record.moves);
+    for one in recent.filter(|one| one.ended > begins) {
+        let ends = [&one.source, &one.target];
+        let (origin, core_bytes, at) = (one.origin.as_str(), one.core_bytes, one.ended);
+        usage.count(&Taken { origin, ends, core_bytes, at });
     }
-
-    /// Its moves that are not over.
-    fn count_batch(&self, batch: &BatchRecord, usage: &mut Usage) {
-        let ids = batch.moves.iter().flat_map(|one| one.migrations.iter().map(move |id| (one, id)));
-        for (of, id) in ids {
-            let Some(one) = self.store.migrations().get(id).filter(|one| one.is_active()) else {
-                continue;
-            };
-            usage.take(&Taken {
-                origin: &batch.request.origin,
-                ends: [&one.source, &one.target],
-                core_bytes: self.core_bytes(one, &of.verdict),
-                at: self.now,
-            });
-        }
+    let running = state.store.index().running_batches();
+    let running = running.filter_map(|id| state.store.batches().get(&id));
+    for batch in running.filter(|batch| batch.request.priority == BatchPriority::Balance) {
+        count_batch(state, batch, &mut usage);
     }
+    usage
+}
 
-    /// What a migration puts on links between racks, as far as is known.
-    fn core_bytes(&self, one: &MigrationRecord, verdict: &Verdict) -> u64 {
-        match verdict {
-            Verdict::Accepted(way) if way.target == one.target => way.core_bytes,
-            // It goes by a detour, or back.
-            _ if self.rack_of(&one.source) == self.rack_of(&one.target) => 0,
-            _ => one.memory_bytes,
-        }
+/// Its moves that are not over.
+fn count_batch(state: &State, batch: &BatchRecord, usage: &mut Usage) {
+    let ids = batch.moves.iter().flat_map(|one| one.migrations.iter().map(move |id| (one, id)));
+    for (of, id) in ids {
+        let Some(one) = state.store.migrations().get(id).filter(|one| one.is_active()) else {
+            continue;
+        };
+        usage.take(&Taken {
+            origin: &batch.request.origin,
+            ends: [&one.source, &one.target],
+            core_bytes: core_bytes(state, one, &of.verdict),
+            at: state.now,
+        });
+    }
+}
+
+/// What a migration puts on links between racks, as far as is known.
+fn core_bytes(state: &State, one: &MigrationRecord, verdict: &Verdict) -> u64 {
+    match verdict {
+        Verdict::Accepted(way) if way.target == one.target => way.core_bytes,
+        // It goes by a detour, or back.
+        _ if state.rack_of(&one.source) == state.rack_of(&one.target) => 0,
+        _ => one.memory_bytes,
     }
 }

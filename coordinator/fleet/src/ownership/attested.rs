@@ -1,118 +1,117 @@
 //! Reports of hosts about their migrations, reduced to the terms of the ownership table.
 
-use crate::{
-    Fleet, HostName, MigrationId, Progress, RunState, Stage, VmReport,
-    ownership::{Passed, Source, Target},
+use rackferry_model::{
+    HostName, MigrationId, RunState,
+    control::{Progress, VmReport},
 };
 
-impl Fleet {
-    /// What a host attested came through a stream that is gone.
-    pub(super) fn forget_words(&mut self, host: &HostName) {
-        for id in self.active_on(host) {
-            let Some(migration) = self.store.migrations().get(&id) else { continue };
-            let Some(live) = self.live.get_mut(&id) else { continue };
-            if migration.source == *host {
-                live.source = Source::Unknown;
-                live.call_off.forget_told();
-                live.told = None;
-                live.force_told = false;
-                live.progress = Progress {
-                    dirty_bytes_per_second: 0,
-                    send_bytes_per_second: 0,
-                    ..live.progress
-                };
-            }
-            if migration.target == *host {
-                live.target = Target::Unknown;
-                live.ready = false;
-            }
-        }
-    }
+use super::{prepare, reconcile, table::Passed, unmanaged};
+use crate::{
+    records::Stage,
+    state::{Source, State, Target},
+};
 
-    /// Reduces a host's list to its word on one migration.
-    pub(super) fn hear_list(&mut self, id: MigrationId, host: &HostName, hello: bool) {
-        let died_is_gone = planted!(self, DiedIsGone);
-        let early_counts = planted!(self, EarlyListsCount);
-        let is_uncommitted = self.passed(id) == Some(Passed::Copying);
-        let Some(migration) = self.store.migrations().get(&id) else { return };
-        let Some(agent) = self.ownership.agents.get(host) else { return };
-        let lost = self.store.lost(host, migration.generation);
-        let Some(live) = self.live.get_mut(&id) else { return };
-        let listed = agent.vms.get(&migration.vm);
-        // Of one at the target that is not this migration's, nothing is said here.
-        let counts = |vm: &&VmReport| migration.source == *host || vm.migration == Some(id);
-        live.powered_off |= listed.filter(counts).is_some_and(|vm| vm.powered_off);
+/// What a host attested came through a stream that is gone.
+pub(super) fn forget_words(state: &mut State, host: &HostName) {
+    for id in state.active_on(host) {
+        let Some(migration) = state.store.migrations().get(&id) else { continue };
+        let Some(live) = state.live.get_mut(&id) else { continue };
         if migration.source == *host {
-            let (session, settling) = match &migration.stage {
-                Stage::Started { source_boot, .. } => (Some(source_boot), false),
-                stage => (None, *stage == Stage::Settling),
-            };
-            let alive = (settling || session == Some(&agent.boot))
-                && listed.is_some_and(|vm| vm.migration == Some(id));
-            // What an earlier stream carried has come by now, or is lost: also the order to start.
-            if alive || (hello && session.is_some()) {
-                live.session.hear();
-            }
-            // A list from before the order to start must not look like the end of the session. An
-            // agent that was restarted since never had the order.
-            let conclusive =
-                live.session.is_heard() || session != Some(&agent.boot) || early_counts;
-            match source_word(listed, alive, conclusive) {
-                // The session's last message follows on this stream, and its cause decides about
-                // the retry. If it does not come, the next list ends the migration.
-                Some(Source::Runs)
-                    if is_uncommitted && live.source == Source::Moving && !live.end_is_due =>
-                {
-                    live.end_is_due = true;
-                }
-                Some(word) => live.source = word,
-                None => {}
-            }
-        } else {
-            let ours = listed.filter(|vm| vm.migration.is_none_or(|other| other == id));
-            let (boot, conclusive) = match &migration.stage {
-                Stage::Preparing { target_boot } => (Some(target_boot), live.ready),
-                Stage::Started { target_boot, .. } => (Some(target_boot), true),
-                _ => (None, true),
-            };
-            let word = target_word(ours, boot == Some(&agent.boot), conclusive);
-            // An installation that is dead may have run it.
-            let word = match word {
-                Some(Target::Gone) if listed.is_none() && lost => Some(Target::Died),
-                word => word,
-            };
-            if let Some(word) = word {
-                live.target =
-                    if died_is_gone && word == Target::Died { Target::Gone } else { word };
-            }
+            live.source = Source::Unknown;
+            live.call_off.forget_told();
+            live.told = None;
+            live.force_told = false;
+            live.progress =
+                Progress { dirty_bytes_per_second: 0, send_bytes_per_second: 0, ..live.progress };
         }
-        // The order to prepare may have been lost with the stream before, or could not be given
-        // again without the source; to repeat it does no harm.
-        if hello && matches!(live.target, Target::Unknown | Target::Paused) {
-            self.repeat_prepare(id);
+        if migration.target == *host {
+            live.target = Target::Unknown;
+            live.ready = false;
         }
     }
+}
 
-    /// Notes that a source's list shows the VM running after the commit, by an order that was not
-    /// Rackferry's. That stays true when this copy has ended again.
-    pub(super) fn notice_restart(&mut self, id: MigrationId, host: &HostName) {
-        let Some(migration) = self.store.migrations().get(&id) else { return };
-        let passed = self.passed(id).filter(|_| migration.source == *host);
-        let runs = |vm: &VmReport| vm.is_domain() && vm.run_state == RunState::Running;
-        let unmanaged = || self.unmanaged_copies(&migration.vm).any(|at| at == host);
-        let restarted = match passed {
-            Some(Passed::Committed) => unmanaged(),
-            Some(Passed::Stopped) => {
-                // A list that still counts the domain to a session may be older than the message
-                // that it has stopped.
-                let is_news = self.live.get(&id).is_some_and(|live| live.source == Source::Runs);
-                unmanaged() || is_news && self.listed_vm(host, &migration.vm).is_some_and(runs)
-            }
-            _ => false,
+/// Reduces a host's list to its word on one migration.
+pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hello: bool) {
+    let died_is_gone = planted!(state, DiedIsGone);
+    let early_counts = planted!(state, EarlyListsCount);
+    let is_uncommitted = reconcile::passed(state, id) == Some(Passed::Copying);
+    let Some(migration) = state.store.migrations().get(&id) else { return };
+    let Some(agent) = state.reports.agents.get(host) else { return };
+    let lost = state.store.lost(host, migration.generation);
+    let Some(live) = state.live.get_mut(&id) else { return };
+    let listed = agent.vms.get(&migration.vm);
+    // Of one at the target that is not this migration's, nothing is said here.
+    let counts = |vm: &&VmReport| migration.source == *host || vm.migration == Some(id);
+    live.powered_off |= listed.filter(counts).is_some_and(|vm| vm.powered_off);
+    if migration.source == *host {
+        let (session, settling) = match &migration.stage {
+            Stage::Started { source_boot, .. } => (Some(source_boot), false),
+            stage => (None, *stage == Stage::Settling),
         };
-        if let Some(live) = self.live.get_mut(&id) {
-            live.restarted |= restarted;
+        let alive = (settling || session == Some(&agent.boot))
+            && listed.is_some_and(|vm| vm.migration == Some(id));
+        // What an earlier stream carried has come by now, or is lost: also the order to start.
+        if alive || (hello && session.is_some()) {
+            live.session.hear();
         }
+        // A list from before the order to start must not look like the end of the session. An
+        // agent that was restarted since never had the order.
+        let conclusive = live.session.is_heard() || session != Some(&agent.boot) || early_counts;
+        match source_word(listed, alive, conclusive) {
+            // The session's last message follows on this stream, and its cause decides about
+            // the retry. If it does not come, the next list ends the migration.
+            Some(Source::Runs)
+                if is_uncommitted && live.source == Source::Moving && !live.end_is_due =>
+            {
+                live.end_is_due = true;
+            }
+            Some(word) => live.source = word,
+            None => {}
+        }
+    } else {
+        let ours = listed.filter(|vm| vm.migration.is_none_or(|other| other == id));
+        let (boot, conclusive) = match &migration.stage {
+            Stage::Preparing { target_boot } => (Some(target_boot), live.ready),
+            Stage::Started { target_boot, .. } => (Some(target_boot), true),
+            _ => (None, true),
+        };
+        let word = target_word(ours, boot == Some(&agent.boot), conclusive);
+        // An installation that is dead may have run it.
+        let word = match word {
+            Some(Target::Gone) if listed.is_none() && lost => Some(Target::Died),
+            word => word,
+        };
+        if let Some(word) = word {
+            live.target = if died_is_gone && word == Target::Died { Target::Gone } else { word };
+        }
+    }
+    // The order to prepare may have been lost with the stream before, or could not be given
+    // again without the source; to repeat it does no harm.
+    if hello && matches!(live.target, Target::Unknown | Target::Paused) {
+        prepare::repeat_prepare(state, id);
+    }
+}
+
+/// Notes that a source's list shows the VM running after the commit, by an order that was not
+/// Rackferry's. That stays true when this copy has ended again.
+pub(super) fn notice_restart(state: &mut State, id: MigrationId, host: &HostName) {
+    let Some(migration) = state.store.migrations().get(&id) else { return };
+    let passed = reconcile::passed(state, id).filter(|_| migration.source == *host);
+    let runs = |vm: &VmReport| vm.is_domain() && vm.run_state == RunState::Running;
+    let unmanaged = || unmanaged::unmanaged_copies(state, &migration.vm).any(|at| at == host);
+    let restarted = match passed {
+        Some(Passed::Committed) => unmanaged(),
+        Some(Passed::Stopped) => {
+            // A list that still counts the domain to a session may be older than the message
+            // that it has stopped.
+            let is_news = state.live.get(&id).is_some_and(|live| live.source == Source::Runs);
+            unmanaged() || is_news && state.listed_vm(host, &migration.vm).is_some_and(runs)
+        }
+        _ => false,
+    };
+    if let Some(live) = state.live.get_mut(&id) {
+        live.restarted |= restarted;
     }
 }
 

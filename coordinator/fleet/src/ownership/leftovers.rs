@@ -1,58 +1,67 @@
 //! When the source of a migration may remove its copy. A domain's definition goes with it, and must
 //! not be the last one.
 
-use crate::{End, Fleet, HostName, MigrationRecord, Stage, VmName, VmReport, agents::Agent};
+use rackferry_model::{End, HostName, MigrationId, VmName, control::VmReport};
+
+use super::{adopt, dead, unmanaged};
+use crate::{
+    records::{MigrationRecord, Stage, VmRecord},
+    state::{Agent, State},
+};
 
 /// An agent removes a definition, and reports that, within this.
 const REMOVED_WITHIN_NS: u64 = 10_000_000_000;
 
-impl MigrationRecord {
-    /// Its target has reported that the VM runs there.
-    pub(crate) const fn has_moved(&self) -> bool {
-        matches!(self.stage, Stage::Settling | Stage::Ended { end: End::Moved, .. })
-    }
-
-    /// Its VM has died or ended in it, at either end.
-    pub(crate) const fn is_lost(&self) -> bool {
-        matches!(self.stage, Stage::Ended { end: End::Lost | End::Ended, .. })
-    }
+/// Whether another host is known to have all of the VM that the source of this migration lists.
+pub(crate) fn is_superseded(state: &State, migration: &MigrationRecord, copy: &VmReport) -> bool {
+    let record = unmanaged::record_of(state, &migration.source, copy);
+    let runs_elsewhere = |record: &VmRecord| {
+        record.owner != migration.source && adopt::runs_at_owner(state, &record.name)
+    };
+    let definition_lost = copy.is_domain()
+        && match record {
+            Some(record) => dead::is_lost_with_its_host(state, record),
+            None => state.store.lost(&migration.target, migration.generation),
+        };
+    record.is_some_and(runs_elsewhere) || migration.has_moved() && !definition_lost
 }
 
-impl Fleet {
-    /// Whether another host is known to have all of the VM that the source of this migration lists.
-    pub(crate) fn is_superseded(&self, migration: &MigrationRecord, copy: &VmReport) -> bool {
-        let record = self.record_of(&migration.source, copy);
-        let runs_elsewhere = |record: &crate::VmRecord| {
-            record.owner != migration.source && self.runs_at_owner(&record.name)
-        };
-        let definition_lost = copy.is_domain()
-            && match record {
-                Some(record) => self.is_lost_with_its_host(record),
-                None => self.store.lost(&migration.target, migration.generation),
-            };
-        record.is_some_and(runs_elsewhere) || migration.has_moved() && !definition_lost
-    }
+/// A migration has just ended that leaves nothing of its VM on a host: what the agent still
+/// reports of it is about to go.
+pub(crate) fn is_being_removed(state: &State, host: &HostName, agent: &Agent, vm: &VmName) -> bool {
+    let attempts = state.store.index().attempts_of_vm(vm).rev();
+    let mut attempts = attempts.filter_map(|id| state.store.migrations().get(&id));
+    let last = attempts.find_map(|one| match one.stage {
+        Stage::Ended { at, .. } if one.source == *host => Some((one.has_moved(), at)),
+        Stage::Ended { at, .. } if one.target == *host => Some((!one.has_moved(), at)),
+        _ => None,
+    });
+    last.is_some_and(|(goes, at)| {
+        goes && state.now.since(at.max(agent.connected)) <= REMOVED_WITHIN_NS
+    })
+}
 
-    /// A migration has just ended that leaves nothing of its VM on a host: what the agent still
-    /// reports of it is about to go.
-    pub(crate) fn is_being_removed(&self, host: &HostName, agent: &Agent, vm: &VmName) -> bool {
-        let attempts = self.store.index().attempts_of_vm(vm).rev();
-        let mut attempts = attempts.filter_map(|id| self.store.migrations().get(&id));
-        let last = attempts.find_map(|one| match one.stage {
-            Stage::Ended { at, .. } if one.source == *host => Some((one.has_moved(), at)),
-            Stage::Ended { at, .. } if one.target == *host => Some((!one.has_moved(), at)),
-            _ => None,
-        });
-        last.is_some_and(|(goes, at)| {
-            goes && self.now.since(at.max(agent.connected)) <= REMOVED_WITHIN_NS
-        })
-    }
+/// The same of any domain of a host.
+pub(crate) fn removes_domains(state: &State, host: &HostName, agent: &Agent) -> bool {
+    let listed = agent.vms.values().filter(|vm| vm.is_domain()).map(|vm| vm.name.clone());
+    let others = agent.strangers.iter().flat_map(|all| all.off.iter().chain(&all.names));
+    let mut all = listed.chain(others.map(|name| VmName::from(name.as_str())));
+    all.any(|vm| is_being_removed(state, host, agent, &vm))
+}
 
-    /// The same of any domain of a host.
-    pub(crate) fn removes_domains(&self, host: &HostName, agent: &Agent) -> bool {
-        let listed = agent.vms.values().filter(|vm| vm.is_domain()).map(|vm| vm.name.clone());
-        let others = agent.strangers.iter().flat_map(|all| all.off.iter().chain(&all.names));
-        let mut all = listed.chain(others.map(|name| VmName::from(name.as_str())));
-        all.any(|vm| self.is_being_removed(host, agent, &vm))
-    }
+/// A move that lost its VM, which is still as that move left it: started again, it needs no
+/// trace of the move.
+pub(crate) fn is_loss(state: &State, id: MigrationId) -> bool {
+    let Some(migration) = state.store.migrations().get(&id) else { return false };
+    let lost = matches!(migration.stage, Stage::Ended { end: End::Lost, .. });
+    let vm = state.store.vms().get(&migration.vm).filter(|_| lost);
+    vm.is_some_and(|vm| {
+        vm.generation <= migration.generation && !adopt::runs_at_owner(state, &vm.name)
+    })
+}
+
+/// The move that lost a VM: what is left of it is on that move's hosts.
+pub(super) fn loss_of<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
+    let lost = state.store.index().attempts_of_vm(vm).rev().find(|&id| is_loss(state, id))?;
+    state.store.migrations().get(&lost)
 }

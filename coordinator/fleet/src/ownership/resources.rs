@@ -1,9 +1,8 @@
 //! Changes of a domain's spec that give it no new resource of a host. They need no approval: the
 //! policy of a target and its free memory still apply.
 
+use rackferry_model::control::SpecText;
 use toml::{Table, Value};
-
-use crate::SpecText;
 
 /// Whether a domain with the reported spec can reach nothing on a host that it could not with the
 /// registered one. Keys that this version does not know must be equal.

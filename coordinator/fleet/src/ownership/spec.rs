@@ -5,10 +5,15 @@
 //! an attacker's: the VM's next host would run it. So targets get the registered text, and a
 //! difference waits for a person, unless it gives a domain nothing new ([`super::resources`]).
 
+use rackferry_model::{
+    HostName, RunState, VmName,
+    control::{SpecText, VmReport},
+};
+
 use super::resources::are_no_more;
 use crate::{
-    Effect, Fleet, HostName, Moment, Problem, ProblemCode, Refusal, RunState, SpecText, VmName,
-    VmReport, view::problems::about,
+    refusal::Refusal,
+    state::{Signal, State},
 };
 
 /// A VM's spec, as registered and as its owner's agent reports it.
@@ -22,121 +27,76 @@ pub struct VmSpecs {
     pub reported: Option<String>,
 }
 
-impl Fleet {
-    pub fn vm_specs(&self, name: &VmName) -> Result<VmSpecs, Refusal> {
-        let record = self.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
-        let reported = self.listed_vm(&record.owner, name).map(|vm| vm.spec_toml.clone().into());
-        Ok(VmSpecs {
-            host: record.owner.clone(),
-            registered: record.spec.clone(),
-            reported: reported.filter(|text: &String| !text.is_empty()),
-        })
-    }
+pub(crate) fn vm_specs(state: &State, name: &VmName) -> Result<VmSpecs, Refusal> {
+    let record = state.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
+    let reported = state.listed_vm(&record.owner, name).map(|vm| vm.spec_toml.clone().into());
+    Ok(VmSpecs {
+        host: record.owner.clone(),
+        registered: record.spec.clone(),
+        reported: reported.filter(|text: &String| !text.is_empty()),
+    })
+}
 
-    /// Registers what the owner's agent reports, if that is still the text that a person has seen;
-    /// says whose agent that is.
-    ///
-    /// # Errors
-    /// The VM is not known, or moves; its agent is not connected, or reports another text, or none.
-    /// Then nothing happens.
-    pub fn accept_spec(
-        &mut self,
-        name: &VmName,
-        seen: &str,
-        now: Moment,
-        out: &mut Vec<Effect>,
-    ) -> Result<HostName, Refusal> {
-        let specs = self.vm_specs(name)?;
-        if let Some(migration) = self.move_of(name) {
-            return Err(Refusal::VmBusy { vm: name.clone(), migration });
-        }
-        if !self.ownership.agents().contains_key(&specs.host) {
-            return Err(Refusal::Disconnected(specs.host));
-        }
-        let seen = match &specs.reported {
-            Some(reported) if planted!(self, AcceptsUnseen) => reported.as_str(),
-            _ => seen,
-        };
-        if specs.reported.as_deref() != Some(seen) {
-            return Err(Refusal::SpecDiffers(name.clone(), specs.host));
-        }
-        self.begin(now);
-        self.store.change_vm(name, |vm| vm.spec = Some(seen.into()));
-        self.look_at_vm(name);
-        self.note(
-            false,
-            format!("the spec of VM {name} was accepted as {} reports it", specs.host),
-        );
-        self.outbox.publish = true;
-        self.finish(out);
-        Ok(specs.host)
+/// Registers what the owner's agent reports, if that is still the text that a person has seen;
+/// says whose agent that is.
+///
+/// # Errors
+/// The VM is not known, or moves; its agent is not connected, or reports another text, or none.
+/// Then nothing happens.
+pub(crate) fn accept_spec(
+    state: &mut State,
+    name: &VmName,
+    seen: &str,
+) -> Result<HostName, Refusal> {
+    let specs = vm_specs(state, name)?;
+    if let Some(migration) = state.move_of(name) {
+        return Err(Refusal::VmBusy { vm: name.clone(), migration });
     }
-
-    /// Registers what the owner reports, if nothing is registered, as in records of earlier
-    /// versions, or if it gives a domain no new resource of a host.
-    pub(crate) fn register_spec(&mut self, listed: &VmReport) {
-        let Some(record) = self.store.vms().get(&listed.name) else { return };
-        let reported = &listed.spec_toml;
-        let is_free = |spec: &SpecText| spec != reported && are_no_more(spec, reported);
-        if !reported.is_empty()
-            && (record.spec.as_ref().is_none_or(is_free) || planted!(self, RegistersEachReport))
-        {
-            self.store.change_vm(&listed.name, |record| record.spec = Some(reported.clone()));
-        }
+    if !state.reports.agents.contains_key(&specs.host) {
+        return Err(Refusal::Disconnected(specs.host));
     }
-
-    /// What a target is told of how to start a VM.
-    pub(crate) fn spec_for_target(&self, listed: &VmReport) -> String {
-        let record = self.store.vms().get(&listed.name);
-        let registered = record.and_then(|record| record.spec.clone());
-        let registered = registered.filter(|_| !planted!(self, PassesReportedSpec));
-        registered.unwrap_or_else(|| listed.spec_toml.clone()).into()
+    let seen = match &specs.reported {
+        Some(reported) if planted!(state, AcceptsUnseen) => reported.as_str(),
+        _ => seen,
+    };
+    if specs.reported.as_deref() != Some(seen) {
+        return Err(Refusal::SpecDiffers(name.clone(), specs.host));
     }
+    state.store.change_vm(name, |vm| vm.spec = Some(seen.into()));
+    state.raise(Signal::VmChanged(name.clone()));
+    state.note(false, format!("the spec of VM {name} was accepted as {} reports it", specs.host));
+    state.outbox.publish = true;
+    Ok(specs.host)
+}
 
-    /// Whether a host that owns a VM reports another spec than the registered one.
-    pub(crate) fn spec_differs(&self, host: &HostName, listed: &VmReport) -> bool {
-        let lives = matches!(listed.run_state, RunState::Running | RunState::Paused);
-        lives
-            && !listed.spec_toml.is_empty()
-            && self.store.vms().get(&listed.name).is_some_and(|record| {
-                let other = |spec: &SpecText| *spec != listed.spec_toml;
-                record.owner == *host && record.spec.as_ref().is_some_and(other)
-            })
-    }
-
-    pub(crate) fn spec_problem(&self, host: &HostName, listed: &VmReport) -> Option<Problem> {
-        if !self.spec_differs(host, listed) {
-            return None;
-        }
-        let name = &listed.name;
-        let registered = self.store.vms().get(name)?.spec.as_ref()?;
-        let (cause, changed) = match other_machine(registered.as_str(), listed.spec_toml.as_str()) {
-            Some((then, now)) => (
-                format!("it was restarted with {now}, but its registered spec has {then}"),
-                format!("if QEMU was updated on {host} before that"),
-            ),
-            None => (
-                "its agent reports another spec than the registered one, which targets would use"
-                    .to_owned(),
-                "if its user has changed it".to_owned(),
-            ),
-        };
-        let fix = format!(
-            "compare both: rackferry vm spec {name}; {changed}: rackferry vm accept-spec {name}; otherwise {host} may \
-             be compromised"
-        );
-        let kind = ProblemCode::VmSpecChanged;
-        Some(Problem { vm: Some(name.clone()), ..about(kind, host, cause, fix) })
+/// Registers what the owner reports, if nothing is registered, as in records of earlier
+/// versions, or if it gives a domain no new resource of a host.
+pub(super) fn register_spec(state: &mut State, listed: &VmReport) {
+    let Some(record) = state.store.vms().get(&listed.name) else { return };
+    let reported = &listed.spec_toml;
+    let is_free = |spec: &SpecText| spec != reported && are_no_more(spec, reported);
+    if !reported.is_empty()
+        && (record.spec.as_ref().is_none_or(is_free) || planted!(state, RegistersEachReport))
+    {
+        state.store.change_vm(&listed.name, |record| record.spec = Some(reported.clone()));
     }
 }
 
-/// The lines with the machine type, if nothing else differs: an agent pins the type that its QEMU
-/// makes, and a newer QEMU makes a newer one of `q35`.
-fn other_machine<'a>(registered: &'a str, reported: &'a str) -> Option<(&'a str, &'a str)> {
-    if registered.lines().count() != reported.lines().count() {
-        return None;
-    }
-    let mut others = registered.lines().zip(reported.lines()).filter(|(then, now)| then != now);
-    let (then, now) = others.next().filter(|_| others.next().is_none())?;
-    [then, now].iter().all(|line| line.starts_with("machine =")).then_some((then, now))
+/// What a target is told of how to start a VM.
+pub(crate) fn spec_for_target(state: &State, listed: &VmReport) -> String {
+    let record = state.store.vms().get(&listed.name);
+    let registered = record.and_then(|record| record.spec.clone());
+    let registered = registered.filter(|_| !planted!(state, PassesReportedSpec));
+    registered.unwrap_or_else(|| listed.spec_toml.clone()).into()
+}
+
+/// Whether a host that owns a VM reports another spec than the registered one.
+pub(crate) fn spec_differs(state: &State, host: &HostName, listed: &VmReport) -> bool {
+    let lives = matches!(listed.run_state, RunState::Running | RunState::Paused);
+    lives
+        && !listed.spec_toml.is_empty()
+        && state.store.vms().get(&listed.name).is_some_and(|record| {
+            let other = |spec: &SpecText| *spec != listed.spec_toml;
+            record.owner == *host && record.spec.as_ref().is_some_and(other)
+        })
 }

@@ -3,7 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Fleet, HostName, Moment, RunState, VmName, VmRecord, VmReport};
+use rackferry_model::{HostName, RunState, VmName, control::VmReport};
+
+use super::{Ownership, astray, dead, unmanaged};
+use crate::{
+    records::{Moment, VmRecord},
+    state::State,
+};
 
 /// A start takes no longer: files are opened, and QEMU answers.
 const STARTED_WITHIN_NS: u64 = 60_000_000_000;
@@ -43,25 +49,26 @@ impl Starting {
     }
 }
 
-impl Fleet {
+impl Ownership {
     /// Lets a host start a VM, or says why not.
-    pub fn begin_start(
+    pub(crate) fn begin_start(
         &mut self,
+        state: &mut State,
         name: &VmName,
         host: &HostName,
         now: Moment,
     ) -> Option<OwnedElsewhere> {
-        self.begin(now);
-        let owned = self.store.vms().get(name).filter(|vm| !self.is_declared_dead(&vm.owner));
+        state.begin(now);
+        let owned = state.store.vms().get(name).filter(|vm| !state.is_declared_dead(&vm.owner));
         let elsewhere = |host, advice| Some(OwnedElsewhere { host, advice });
         if let Some(vm) = owned.filter(|vm| vm.owner != *host)
-            && let Some(advice) = self.why_bound(vm, host)
+            && let Some(advice) = why_bound(state, vm, host)
         {
             return elsewhere(vm.owner.clone(), advice);
         }
         // Also one that is on no record, or on this host's.
-        if let Some(other) = self.alive_beside(name, &[host]).cloned() {
-            let advice = if self.unmanaged_copies(name).any(|host| *host == other) {
+        if let Some(other) = astray::alive_beside(state, name, &[host]).cloned() {
+            let advice = if unmanaged::unmanaged_copies(state, name).any(|host| *host == other) {
                 "a QEMU of that name runs there, which its agent does not manage; if that is another VM with other \
                  disks, choose another name"
                     .to_owned()
@@ -73,51 +80,49 @@ impl Fleet {
             return elsewhere(other, advice);
         }
         // The owner keeps the name, too: while it starts the VM it still lists it as dead.
-        let other = self.ownership.starting.keep(name, host, self.now)?;
+        let other = self.starting.keep(name, host, state.now)?;
         let advice =
             format!("{other} is starting it; if it does not run there in a minute, try again");
         elsewhere(other, advice)
     }
 
-    /// What keeps a VM with its owner when another host wants to start it, and what to do.
-    fn why_bound(&self, vm: &VmRecord, host: &HostName) -> Option<String> {
-        let VmRecord { name, owner, .. } = vm;
-        if !self.ownership.agents.contains_key(owner) {
-            return Some(format!(
-                "the agent of {owner} is not connected, and the VM may run there; if {owner} is \
-                 dead for good: rackferry host declare-dead {owner}"
-            ));
-        }
-        if self.is_dead_at_owner(vm) {
-            let other = self.has_copy(name).or_else(|| self.silent_end(name))?;
-            return Some(format!(
-                "it is dead there, but {other} may have a copy: rackferry doctor"
-            ));
-        }
-        let is_dead = self.listed_vm(owner, name).is_some_and(|vm| vm.run_state == RunState::Dead);
-        Some(if is_dead || self.is_given_up_for_lost(vm) {
-            format!("it is dead there; to start it here: rackferry vm forget {name}")
-        } else {
-            format!("to move it here: rackferry migrate {name} --to {host}")
-        })
-    }
-
-    /// The owner reports a VM dead, and would ask before it starts it again. Libvirt would not.
-    fn is_dead_at_owner(&self, vm: &VmRecord) -> bool {
-        let listed = self.listed_vm(&vm.owner, &vm.name);
-        listed.is_some_and(|copy| copy.run_state == RunState::Dead && copy.migration.is_none())
-            && !vm.is_domain()
-            && self.move_of(&vm.name).is_none()
-    }
-
     /// A host was let start a VM that is still dead at its owner.
-    pub(super) fn was_let_start(&self, host: &HostName, vm: &VmRecord) -> bool {
-        self.ownership.starting.0.get(&vm.name).is_some_and(|(by, _)| by == host)
-            && self.is_dead_at_owner(vm)
+    pub(super) fn was_let_start(&self, state: &State, host: &HostName, vm: &VmRecord) -> bool {
+        self.starting.0.get(&vm.name).is_some_and(|(by, _)| by == host)
+            && is_dead_at_owner(state, vm)
     }
 
     /// A host that was let start a VM has failed to.
-    pub fn give_up_start(&mut self, name: &VmName, host: &HostName) {
-        self.ownership.starting.0.retain(|vm, (by, _)| vm != name || by != host);
+    pub(crate) fn give_up_start(&mut self, name: &VmName, host: &HostName) {
+        self.starting.0.retain(|vm, (by, _)| vm != name || by != host);
     }
+}
+
+/// What keeps a VM with its owner when another host wants to start it, and what to do.
+fn why_bound(state: &State, vm: &VmRecord, host: &HostName) -> Option<String> {
+    let VmRecord { name, owner, .. } = vm;
+    if !state.reports.agents.contains_key(owner) {
+        return Some(format!(
+            "the agent of {owner} is not connected, and the VM may run there; if {owner} is \
+             dead for good: rackferry host declare-dead {owner}"
+        ));
+    }
+    if is_dead_at_owner(state, vm) {
+        let other = dead::has_copy(state, name).or_else(|| dead::silent_end(state, name))?;
+        return Some(format!("it is dead there, but {other} may have a copy: rackferry doctor"));
+    }
+    let is_dead = state.listed_vm(owner, name).is_some_and(|vm| vm.run_state == RunState::Dead);
+    Some(if is_dead || astray::is_given_up_for_lost(state, vm) {
+        format!("it is dead there; to start it here: rackferry vm forget {name}")
+    } else {
+        format!("to move it here: rackferry migrate {name} --to {host}")
+    })
+}
+
+/// The owner reports a VM dead, and would ask before it starts it again. Libvirt would not.
+fn is_dead_at_owner(state: &State, vm: &VmRecord) -> bool {
+    let listed = state.listed_vm(&vm.owner, &vm.name);
+    listed.is_some_and(|copy| copy.run_state == RunState::Dead && copy.migration.is_none())
+        && !vm.is_domain()
+        && state.move_of(&vm.name).is_none()
 }

@@ -2,7 +2,7 @@
 //!
 //! # The protocol
 //!
-//! A VM's [`Standing`](crate::Standing) is durable before any agent is told of it:
+//! A VM's [`OwnerState`](crate::records::OwnerState) is durable before any agent is told of it:
 //!
 //! | standing | which host may run the VM |
 //! |---|---|
@@ -91,42 +91,7 @@
 //! broke before it read `SHUT`; what its target has loaded waits for a person, who removes what is
 //! left of the source to let it run.
 
-/// What the source attests about a migration.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Source {
-    /// Its agent is not connected, or has not spoken of it since.
-    #[default]
-    Unknown,
-    /// Its session lives; the guest runs or is about to stop.
-    Moving,
-    /// There is no session, and the VM runs (or can by itself).
-    Runs,
-    /// Its QEMU cannot run by itself any more.
-    Stopped,
-    /// Its QEMU is gone, and did not run after it was stopped.
-    Gone,
-    /// Its QEMU is gone, and may have run on after it was stopped: its stream may have broken
-    /// before `SHUT` was read.
-    Died,
-}
-
-/// What the target attests about a migration.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Target {
-    /// Its agent is not connected, or has not spoken of it since.
-    #[default]
-    Unknown,
-    /// A copy that does not run, with a live session.
-    Paused,
-    /// A copy that does not run and whose session died with its agent.
-    Orphaned,
-    /// The copy runs.
-    Runs,
-    /// There is no copy that ran, and none will appear for this migration.
-    Gone,
-    /// The copy's QEMU is gone, and its guest may have run.
-    Died,
-}
+use crate::state::{Source, Target};
 
 /// How far ownership has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Devices, HostName, VmName};
+use rackferry_model::{HostName, VmName, control::Devices};
 
 /// A VM that needs a place.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,17 +1,17 @@
 //! Placement of VMs; [`Spread`] spreads them by free memory, other planners implement [`Placer`].
 
+mod admission;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
 };
 
+use rackferry_model::{HostName, VmName};
 use thiserror::Error;
 
-use crate::{HostName, VmName};
-
-mod admission;
-
 pub use admission::{Demand, Room, lacking, take_devices};
+
 pub(crate) use admission::{Obstacle, add_devices};
 
 /// There is no place for every VM.

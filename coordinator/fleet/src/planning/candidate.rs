@@ -1,8 +1,18 @@
 //! Preview of movable VMs and possible targets; changes nothing.
 
+use rackferry_model::{Connection, HostName, VmName, control::VmReport};
+
+use super::{
+    evacuate::{self, ASTRAY, EvacuationRequest, MigrationRequest, Move, UNCLEAR},
+    left_out::Plan,
+    survey,
+};
 use crate::{
-    Connection, EvacuationRequest, Fleet, HostName, MigrationRequest, Move, Plan, Refusal, VmName,
-    evacuate::{ASTRAY, UNCLEAR},
+    groups,
+    hosts::places,
+    ownership::{spec, unmanaged},
+    refusal::Refusal,
+    state::State,
     view::advice,
 };
 
@@ -32,83 +42,73 @@ pub struct Candidate {
     pub namesakes: Vec<(HostName, String)>,
 }
 
-impl Fleet {
-    /// Names of VMs, and of those of hosts and racks, each once, in order.
-    pub fn candidate_names(&self, places: &[String]) -> Result<Vec<VmName>, Refusal> {
-        let mut names = Vec::new();
-        for place in places {
-            let name = VmName::from(place.as_str());
-            if self.store.vms().contains_key(&name) {
-                names.push(name);
-                continue;
-            }
-            let hosts = self.resolve(std::slice::from_ref(place))?;
-            names.extend(self.owned_by(&hosts).into_iter().map(|vm| vm.name.clone()));
+/// Names of VMs, and of those of hosts and racks, each once, in order.
+pub(crate) fn candidate_names(state: &State, places: &[String]) -> Result<Vec<VmName>, Refusal> {
+    let mut names = Vec::new();
+    for place in places {
+        let name = VmName::from(place.as_str());
+        if state.store.vms().contains_key(&name) {
+            names.push(name);
+            continue;
         }
-        names.sort();
-        names.dedup();
-        Ok(names)
+        let hosts = places::resolve(state, std::slice::from_ref(place))?;
+        names.extend(state.owned_by(&hosts).into_iter().map(|vm| vm.name.clone()));
     }
+    names.sort();
+    names.dedup();
+    Ok(names)
+}
 
-    /// A VM that is known.
-    pub fn candidate(&self, name: &VmName) -> Option<Candidate> {
-        let vm = self.store.vms().get(name)?;
-        let obstacle = match self.movable_alone(name) {
-            Ok(why) => why.map(str::to_owned),
-            Err(refusal) => Some(refusal.to_string()),
-        };
-        let listed = self.listed_vm(&vm.owner, name);
-        let told =
-            |of: fn(&crate::VmReport) -> &String| listed.map(of).cloned().unwrap_or_default();
-        let rename = |host: HostName| {
-            let fix = advice::rename(name, &vm.owner, &host);
-            (host, fix)
-        };
-        Some(Candidate {
-            has_rival: matches!(obstacle.as_deref(), Some(ASTRAY | UNCLEAR)),
-            namesakes: self.namesakes_of(vm).into_iter().map(rename).collect(),
-            vm: name.clone(),
-            host: vm.owner.clone(),
-            connection: self.ownership.agents().get(&vm.owner).map(|agent| agent.connection),
-            obstacle,
-            qemu_version: told(|vm| &vm.qemu_version),
-            machine_type: told(|vm| &vm.machine_type),
-            spec_toml: listed.map(|vm| self.spec_for_target(vm)).unwrap_or_default(),
-            copied_disk_bytes: self.disk_bytes(vm),
-            suspend_group: self.suspend_group_of(name).cloned(),
-            group_obstacle: self.group_obstacle(name),
-        })
+/// A VM that is known.
+pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
+    let vm = state.store.vms().get(name)?;
+    let obstacle = match evacuate::movable_alone(state, name) {
+        Ok(why) => why.map(str::to_owned),
+        Err(refusal) => Some(refusal.to_string()),
+    };
+    let listed = state.listed_vm(&vm.owner, name);
+    let told = |of: fn(&VmReport) -> &String| listed.map(of).cloned().unwrap_or_default();
+    let rename = |host: HostName| {
+        let fix = advice::rename(name, &vm.owner, &host);
+        (host, fix)
+    };
+    Some(Candidate {
+        has_rival: matches!(obstacle.as_deref(), Some(ASTRAY | UNCLEAR)),
+        namesakes: unmanaged::namesakes_of(state, vm).into_iter().map(rename).collect(),
+        vm: name.clone(),
+        host: vm.owner.clone(),
+        connection: state.reports.agents.get(&vm.owner).map(|agent| agent.connection),
+        obstacle,
+        qemu_version: told(|vm| &vm.qemu_version),
+        machine_type: told(|vm| &vm.machine_type),
+        spec_toml: listed.map(|vm| spec::spec_for_target(state, vm)).unwrap_or_default(),
+        copied_disk_bytes: survey::disk_bytes(state, vm),
+        suspend_group: groups::suspend_group_of(state, name).cloned(),
+        group_obstacle: groups::group_obstacle(state, name),
+    })
+}
+
+/// Hosts, and those of racks, with the connections of their agents.
+pub(crate) fn places(
+    state: &State,
+    names: &[String],
+) -> Result<Vec<(HostName, Option<Connection>)>, Refusal> {
+    let hosts = places::resolve(state, names)?.into_iter();
+    Ok(hosts.map(|host| (host.clone(), state.connection_of(&host))).collect())
+}
+
+/// What an evacuation would begin; no moves if this request has begun them before.
+pub(crate) fn new_plan(state: &State, request: &EvacuationRequest) -> Result<Plan, Refusal> {
+    match evacuate::evacuation_by_request(state, &request.request) {
+        Some(_) => Ok(Plan::default()),
+        None => evacuate::plan_evacuation(state, request),
     }
+}
 
-    /// Hosts, and those of racks, with the connections of their agents.
-    pub fn places(&self, names: &[String]) -> Result<Vec<(HostName, Option<Connection>)>, Refusal> {
-        let hosts = self.resolve(names)?.into_iter();
-        Ok(hosts.map(|host| (host.clone(), self.connection_of(&host))).collect())
-    }
-
-    /// The connection of a host's agent.
-    pub fn connection_of(&self, host: &HostName) -> Option<Connection> {
-        self.ownership.agents().get(host).map(|agent| agent.connection)
-    }
-
-    /// Where the agent of a host serves pages, if it is connected.
-    pub fn page_addr_of(&self, host: &HostName) -> Option<&str> {
-        self.ownership.agents().get(host).map(|agent| agent.page_addr.as_str())
-    }
-
-    /// What an evacuation would begin; no moves if this request has begun them before.
-    pub fn new_plan(&self, request: &EvacuationRequest) -> Result<Plan, Refusal> {
-        match self.evacuation_by_request(&request.request) {
-            Some(_) => Ok(Plan::default()),
-            None => self.plan_evacuation(request),
-        }
-    }
-
-    /// The move that a request would begin; none if it has begun it before.
-    pub fn new_move(&self, request: &MigrationRequest) -> Result<Vec<Move>, Refusal> {
-        match self.migration_by_request(&request.request) {
-            Some(_) => Ok(Vec::new()),
-            None => Ok(vec![self.plan_move(&request.vm, &request.target)?]),
-        }
+/// The move that a request would begin; none if it has begun it before.
+pub(crate) fn new_move(state: &State, request: &MigrationRequest) -> Result<Vec<Move>, Refusal> {
+    match evacuate::migration_by_request(state, &request.request) {
+        Some(_) => Ok(Vec::new()),
+        None => Ok(vec![evacuate::plan_move(state, &request.vm, &request.target)?]),
     }
 }

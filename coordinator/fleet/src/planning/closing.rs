@@ -1,73 +1,111 @@
 //! End of evacuations: after the last migration and the final reports of the sources.
 
-use crate::{Action, EvacuationId, EvacuationRecord, Fleet, HostName};
+use rackferry_model::{Action, End, EvacuationId, HostName};
 
-impl Fleet {
-    /// An agent of a source is away, and not for so long that it is given up, has not said
-    /// everything, or is removing a definition: its list may come.
-    pub(crate) fn awaits_lists(&self, evacuation: &EvacuationRecord) -> bool {
-        let timeout = self.limits.host_silence_timeout_ns;
-        let away = |host: &HostName| match self.ownership.agents().get(host) {
-            Some(agent) => {
-                agent.is_heard_in_part(self.now)
-                    || agent.awaits_libvirt(self.now, timeout)
-                    || self.removes_domains(host, agent)
-            }
-            None => {
-                !self.is_declared_dead(host)
-                    && self.silent_for(host).is_some_and(|silent| silent <= timeout)
-            }
-        };
-        !evacuation.cancelled && evacuation.source_hosts.iter().any(away)
+use super::{Planning, definitions, remains, yielding};
+use crate::{
+    ownership::leftovers,
+    records::EvacuationRecord,
+    scheduling::Scheduling,
+    state::{Signal, State},
+    view::views,
+};
+
+impl Planning {
+    /// A migration of an evacuation has ended: another attempt may follow, or the evacuation's end.
+    pub(crate) fn hear(&mut self, state: &mut State, scheduling: &mut Scheduling, signal: &Signal) {
+        let Signal::Ended { migration, end, not_converged } = signal else { return };
+        let Some(evacuation) = migration.evacuation else { return };
+        self.may_close(Some(evacuation));
+        if migration.batch.is_some() {
+            yielding::follow_adopted(
+                state,
+                scheduling,
+                migration,
+                *end,
+                evacuation,
+                *not_converged,
+            );
+        } else if *end == End::RolledBack {
+            scheduling.retry(state, migration, evacuation, *not_converged);
+        }
     }
 
     /// Ends evacuations whose last migration has ended, with what is on their sources then. True if
     /// moves must be looked at again: a cordon was lifted, or is there to stay.
-    pub(crate) fn close_evacuations(&mut self) -> bool {
+    pub(crate) fn close_evacuations(
+        &mut self,
+        state: &mut State,
+        scheduling: &mut Scheduling,
+    ) -> bool {
         let mut more = false;
-        for id in self.planning.take_closing() {
-            more |= self.close_evacuation(id);
+        for id in self.take_closing() {
+            more |= self.close_evacuation(state, scheduling, id);
         }
         more
     }
 
-    fn close_evacuation(&mut self, id: EvacuationId) -> bool {
-        let goes_on = self.store.index().moves_of_evacuation(id).next().is_some();
-        let Some(record) = self.store.evacuations().get(&id) else { return false };
+    fn close_evacuation(
+        &mut self,
+        state: &mut State,
+        scheduling: &mut Scheduling,
+        id: EvacuationId,
+    ) -> bool {
+        let goes_on = state.store.index().moves_of_evacuation(id).next().is_some();
+        let Some(record) = state.store.evacuations().get(&id) else { return false };
         if goes_on || record.ended.is_some() {
             return false;
         }
-        if self.awaits_lists(record) || self.awaits_definitions(record) {
-            self.planning.may_close(Some(id));
+        if awaits_lists(state, record) || definitions::awaits_definitions(state, record) {
+            self.may_close(Some(id));
             return false;
         }
-        let late = self.definitions_since(record);
+        let late = definitions::definitions_since(state, record);
         if !late.is_empty() {
-            self.store.change_evacuation(id, |record| record.definitions.extend(late));
-            self.planning.may_close(Some(id));
+            state.store.change_evacuation(id, |record| record.definitions.extend(late));
+            self.may_close(Some(id));
             return false;
         }
-        let (mut remains, cancelled, now) = (self.remains_of(record), record.cancelled, self.now);
+        let (mut remains, cancelled, now) =
+            (remains::remains_of(state, record), record.cancelled, state.now);
         let sources = record.source_hosts.clone();
-        self.store.change_evacuation(id, |record| {
+        state.store.change_evacuation(id, |record| {
             record.ended = Some(now);
             record.end_definitions(&mut remains);
             record.remains = remains;
         });
-        self.scheduling.forget_evacuation(id);
-        self.tell_of_evacuation(id);
+        scheduling.forget_evacuation(id);
+        tell_of_evacuation(state, id);
         if cancelled {
-            return self.lift_cordons_of(id);
+            return scheduling.lift_cordons_of(state, id);
         }
-        sources.iter().for_each(|host| self.look_at_bound_for(host));
-        sources.iter().any(|host| self.store.index().reaching(host).next().is_some())
+        sources.iter().for_each(|host| scheduling.look_at_bound_for(state, host));
+        sources.iter().any(|host| state.store.index().reaching(host).next().is_some())
     }
+}
 
-    /// Operators ask what became of an evacuation.
-    fn tell_of_evacuation(&mut self, id: EvacuationId) {
-        let Some(view) = self.evacuation(id) else { return };
-        let (done, vms) = (view.totals.done, view.totals.vms);
-        let detail = format!("{}: {done} of {vms} VMs moved", view.state);
-        self.happened(Action::EvacuationEnded, id.to_string(), &detail);
-    }
+/// An agent of a source is away, and not for so long that it is given up, has not said
+/// everything, or is removing a definition: its list may come.
+fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
+    let timeout = state.limits.host_silence_timeout_ns;
+    let away = |host: &HostName| match state.reports.agents.get(host) {
+        Some(agent) => {
+            agent.is_heard_in_part(state.now)
+                || agent.awaits_libvirt(state.now, timeout)
+                || leftovers::removes_domains(state, host, agent)
+        }
+        None => {
+            !state.is_declared_dead(host)
+                && state.silent_for(host).is_some_and(|silent| silent <= timeout)
+        }
+    };
+    !evacuation.cancelled && evacuation.source_hosts.iter().any(away)
+}
+
+/// Operators ask what became of an evacuation.
+fn tell_of_evacuation(state: &mut State, id: EvacuationId) {
+    let Some(view) = views::evacuation(state, id) else { return };
+    let (done, vms) = (view.totals.done, view.totals.vms);
+    let detail = format!("{}: {done} of {vms} VMs moved", view.state);
+    state.happened(Action::EvacuationEnded, id.to_string(), &detail);
 }

@@ -6,10 +6,19 @@
 
 use std::collections::BTreeSet;
 
-use crate::ownership::differ;
+use rackferry_model::{Connection, EvacuationId, HostName, VmName};
+
+use super::{
+    evacuate::{self, EvacuationRequest},
+    remains,
+};
 use crate::{
-    Connection, DefinitionMove, DefinitionStage, Effect, EvacuationId, EvacuationRecord,
-    EvacuationRequest, Fleet, HostName, Moment, Refusal, Remains, StayingVm, VmName,
+    hosts::{capacity, cordoned},
+    ownership::unmanaged::{self, differ},
+    records::{DefinitionMove, DefinitionStage, EvacuationRecord, Remains, StayingVm},
+    refusal::Refusal,
+    state::State,
+    view::unrecorded,
 };
 
 /// An evacuation waits so long for a stage whose hosts do not answer. The move goes on after its
@@ -46,243 +55,235 @@ pub struct DefinitionTask {
     pub is_patient: bool,
 }
 
-impl Fleet {
-    /// All that are not over.
-    pub(crate) fn definition_moves(&self) -> impl Iterator<Item = &DefinitionMove> {
-        let all = self.store.evacuations().values().flat_map(|record| &record.definitions);
-        all.filter(|one| !one.is_over())
-    }
+/// All that are not over.
+pub(super) fn definition_moves(state: &State) -> impl Iterator<Item = &DefinitionMove> {
+    let all = state.store.evacuations().values().flat_map(|record| &record.definitions);
+    all.filter(|one| !one.is_over())
+}
 
-    /// The domains that are shut off on these hosts, and are nowhere else as far as agents report.
-    pub(crate) fn definitions_on(
-        &self,
-        hosts: &[HostName],
-        exclude: &BTreeSet<VmName>,
-    ) -> Vec<DefinitionMove> {
-        let moving = self.definition_moves();
-        let moving =
-            moving.filter(|one| one.is_on_its_way() || one.stage == DefinitionStage::Waiting);
-        let moving: BTreeSet<_> = moving.map(|one| &one.uuid).collect();
-        let mut found = Vec::new();
-        for host in hosts.iter().filter(|host| self.moves_definitions(host)) {
-            let off = self.only_definitions(host).into_iter();
-            let off = off.filter(|(vm, uuid)| !exclude.contains(vm) && !moving.contains(uuid));
-            found.extend(off.map(|(vm, uuid)| DefinitionMove {
-                vm,
-                uuid,
-                source: host.clone(),
-                target: None,
-                stage: DefinitionStage::Waiting,
-                since: self.now,
-            }));
-        }
-        found
+/// The domains that are shut off on these hosts, and are nowhere else as far as agents report.
+pub(super) fn definitions_on(
+    state: &State,
+    hosts: &[HostName],
+    exclude: &BTreeSet<VmName>,
+) -> Vec<DefinitionMove> {
+    let moving = definition_moves(state);
+    let moving = moving.filter(|one| one.is_on_its_way() || one.stage == DefinitionStage::Waiting);
+    let moving: BTreeSet<_> = moving.map(|one| &one.uuid).collect();
+    let mut found = Vec::new();
+    for host in hosts.iter().filter(|host| moves_definitions(state, host)) {
+        let off = unrecorded::only_definitions(state, host).into_iter();
+        let off = off.filter(|(vm, uuid)| !exclude.contains(vm) && !moving.contains(uuid));
+        found.extend(off.map(|(vm, uuid)| DefinitionMove {
+            vm,
+            uuid,
+            source: host.clone(),
+            target: None,
+            stage: DefinitionStage::Waiting,
+            since: state.now,
+        }));
     }
+    found
+}
 
-    /// Domains that were shut down on the sources of an evacuation while it ran. Each domain is
-    /// tried once.
-    pub(crate) fn definitions_since(&self, record: &EvacuationRecord) -> Vec<DefinitionMove> {
-        let tried: BTreeSet<_> = record.definitions.iter().map(|one| &one.uuid).collect();
-        let mut exclude = record.evacuation_options.exclude.clone();
-        exclude.extend(record.left_out.iter().map(|one| one.vm.clone()));
-        let mut all = self.definitions_on(&record.source_hosts, &exclude);
-        all.retain(|one| !record.cancelled && !tried.contains(&one.uuid));
-        all
-    }
+/// Domains that were shut down on the sources of an evacuation while it ran. Each domain is
+/// tried once.
+pub(super) fn definitions_since(state: &State, record: &EvacuationRecord) -> Vec<DefinitionMove> {
+    let tried: BTreeSet<_> = record.definitions.iter().map(|one| &one.uuid).collect();
+    let mut exclude = record.evacuation_options.exclude.clone();
+    exclude.extend(record.left_out.iter().map(|one| one.vm.clone()));
+    let mut all = definitions_on(state, &record.source_hosts, &exclude);
+    all.retain(|one| !record.cancelled && !tried.contains(&one.uuid));
+    all
+}
 
-    /// The way back of the definitions that an evacuation has moved, and those that are not where
-    /// it has put them.
-    pub(crate) fn definitions_back(
-        &self,
-        record: &EvacuationRecord,
-    ) -> (Vec<DefinitionMove>, Vec<StayingVm>) {
-        let moved = || record.definitions.iter().filter(|one| one.stage == DefinitionStage::Moved);
-        let hosts: BTreeSet<_> = moved().filter_map(|one| one.target.clone()).collect();
-        let there = self.definitions_on(&Vec::from_iter(hosts), &BTreeSet::new());
-        let (mut back, mut staying) = (Vec::new(), Vec::new());
-        for one in moved() {
-            let is_it = |now: &&DefinitionMove| {
-                now.uuid == one.uuid && Some(&now.source) == one.target.as_ref()
-            };
-            let is_home = self.definitions_of(&one.vm, Some(&one.uuid)).any(|at| *at == one.source);
-            match there.iter().find(is_it) {
-                Some(now) => {
-                    back.push(DefinitionMove { target: Some(one.source.clone()), ..now.clone() })
-                }
-                None if is_home => {}
-                None => {
-                    let why = "it has been started or moved since, or its host is not connected";
-                    let (vm, host) = (one.vm.clone(), one.target.clone());
-                    staying.push(StayingVm { vm, host, why: why.to_owned() });
-                }
-            }
-        }
-        (back, staying)
-    }
-
-    fn moves_definitions(&self, host: &HostName) -> bool {
-        let strangers = self.ownership.agents().get(host).and_then(|one| one.strangers.as_ref());
-        strangers.is_some_and(|all| all.moves_definitions)
-    }
-
-    fn reach(&self, host: &HostName) -> Reach {
-        match self.connection_of(host) {
-            Some(connection) => Reach::At(connection),
-            None if self.is_declared_dead(host) => Reach::Dead,
-            None => Reach::Away,
-        }
-    }
-
-    /// `turn` spreads the definitions of one evacuation over its targets.
-    fn task(&self, of: DefinitionMove, hosts: &[HostName], turn: usize) -> DefinitionTask {
-        let mut targets = match &of.target {
-            Some(target) => vec![target.clone()],
-            None => self.rooms(hosts).into_iter().map(|room| room.host).collect(),
+/// The way back of the definitions that an evacuation has moved, and those that are not where
+/// it has put them.
+pub(super) fn definitions_back(
+    state: &State,
+    record: &EvacuationRecord,
+) -> (Vec<DefinitionMove>, Vec<StayingVm>) {
+    let moved = || record.definitions.iter().filter(|one| one.stage == DefinitionStage::Moved);
+    let hosts: BTreeSet<_> = moved().filter_map(|one| one.target.clone()).collect();
+    let there = definitions_on(state, &Vec::from_iter(hosts), &BTreeSet::new());
+    let (mut back, mut staying) = (Vec::new(), Vec::new());
+    for one in moved() {
+        let is_it = |now: &&DefinitionMove| {
+            now.uuid == one.uuid && Some(&now.source) == one.target.as_ref()
         };
-        if of.stage == DefinitionStage::Waiting {
-            targets.retain(|host| self.takes_definition(host, &of));
-        }
-        let first = turn.checked_rem(targets.len()).unwrap_or(0);
-        targets.rotate_left(first);
-        let targets = targets.into_iter().map(|host| (host.clone(), self.reach(&host))).collect();
-        let (source, used_on) = (self.reach(&of.source), self.used_on(&of));
-        let is_patient = self.now.since(of.since) <= BACK_WITHIN_NS;
-        DefinitionTask { of, source, targets, used_on, is_patient }
-    }
-
-    /// Whether a move that waits may choose this host. The way back leads to one that an evacuation
-    /// has left cordoned.
-    fn takes_definition(&self, host: &HostName, of: &DefinitionMove) -> bool {
-        let is_shut =
-            if of.target.is_some() { self.is_closed(host) } else { self.is_cordoned(host) };
-        // An earlier move of the domain would remove it there.
-        let clears = |one: &DefinitionMove| {
-            matches!(one.stage, DefinitionStage::Clearing { .. })
-                && (&one.uuid, one.target.as_ref()) == (&of.uuid, Some(host))
-        };
-        *host != of.source
-            && self.moves_definitions(host)
-            && !is_shut
-            && !self.definition_moves().any(clears)
-    }
-
-    fn used_on(&self, of: &DefinitionMove) -> BTreeSet<HostName> {
-        let is_it = |uuid: Option<&String>| !differ(uuid, Some(&of.uuid));
-        let record = self.store.vms().get(&of.vm);
-        let owner =
-            record.filter(|vm| vm.is_domain() && is_it(vm.uuid.as_ref())).map(|vm| &vm.owner);
-        let runs = self.unmanaged_of(&of.vm).filter(|(_, uuid)| is_it(*uuid)).map(|(host, _)| host);
-        let defined = self.definitions_of(&of.vm, Some(&of.uuid));
-        let third = defined.filter(|host| **host != of.source && Some(*host) != of.target.as_ref());
-        owner.into_iter().chain(runs).chain(third).cloned().collect()
-    }
-
-    /// These moves, each with these hosts to try.
-    pub fn definition_tasks(
-        &self,
-        moves: Vec<DefinitionMove>,
-        targets: &[HostName],
-    ) -> Vec<DefinitionTask> {
-        moves.into_iter().enumerate().map(|(turn, one)| self.task(one, targets, turn)).collect()
-    }
-
-    /// The moves of definitions that an evacuation would have.
-    pub fn plan_definitions(
-        &self,
-        request: &EvacuationRequest,
-    ) -> Result<Vec<DefinitionTask>, Refusal> {
-        let (sources, targets) = self.plan_hosts(request)?;
-        let moves = self.definitions_on(&sources, &request.evacuation_options.exclude);
-        Ok(self.definition_tasks(moves, &targets))
-    }
-
-    /// The definitions that could leave hosts and racks. A place that is a VM has none.
-    pub fn definitions_at(&self, places: &[String]) -> Vec<DefinitionMove> {
-        self.definitions_on(&Vec::from_iter(self.hosts_among(places)), &BTreeSet::new())
-    }
-
-    /// The moves that have steps to do, each with its evacuation and its number in that.
-    pub fn definitions_due(&self) -> Vec<((EvacuationId, usize), DefinitionTask)> {
-        let mut due = Vec::new();
-        for record in self.store.evacuations().values() {
-            let is_held = record.paused || record.cancelled;
-            for (number, one) in record.definitions.iter().enumerate() {
-                if one.is_over() || one.stage == DefinitionStage::Waiting && is_held {
-                    continue;
-                }
-                let task = self.task(one.clone(), &record.target_hosts, number);
-                let mut hosts = one.target.iter().chain(&record.target_hosts);
-                let awaits_target = task.targets.is_empty()
-                    && task.is_patient
-                    && hosts.any(|host| self.reach(host) == Reach::Away);
-                if !awaits_target {
-                    due.push(((record.id, number), task));
-                }
+        let is_home =
+            unmanaged::definitions_of(state, &one.vm, Some(&one.uuid)).any(|at| *at == one.source);
+        match there.iter().find(is_it) {
+            Some(now) => {
+                back.push(DefinitionMove { target: Some(one.source.clone()), ..now.clone() })
+            }
+            None if is_home => {}
+            None => {
+                let why = "it has been started or moved since, or its host is not connected";
+                let (vm, host) = (one.vm.clone(), one.target.clone());
+                staying.push(StayingVm { vm, host, why: why.to_owned() });
             }
         }
-        due
     }
+    (back, staying)
+}
 
-    /// A move has done the steps of the stage `from`. Nothing changes if it is in another stage by
-    /// now.
-    pub fn advance_definition(
-        &mut self,
-        (id, number): (EvacuationId, usize),
-        from: &DefinitionStage,
-        mut next: DefinitionMove,
-        now: Moment,
-        out: &mut Vec<Effect>,
-    ) {
-        self.begin(now);
-        let Some(record) = self.store.evacuations().get(&id) else { return };
-        let Some(known) = record.definitions.get(number).filter(|known| known.stage == *from)
-        else {
-            return;
-        };
-        // Its evacuation may have been held since it was checked, and its target cordoned.
-        let may_begin = !record.paused
-            && !record.cancelled
-            && next.target.as_ref().is_some_and(|host| self.takes_definition(host, known));
-        if *from == DefinitionStage::Waiting && next.is_on_its_way() && !may_begin {
-            return;
-        }
-        if let DefinitionStage::Committed { autostart, digests } = next.stage.clone()
-            && record.cancelled
-        {
-            next.stage =
-                DefinitionStage::Undoing { autostart, digests, why: "cancelled".to_owned() };
-        }
-        if let DefinitionStage::Undoing { why, .. } = &next.stage {
-            self.note(false, format!("{id}: the definition of {} stays: {why}", next.vm));
-        }
-        let next = DefinitionMove { since: self.now, ..next };
-        self.store.change_evacuation(id, |record| record.definitions[number] = next);
-        self.finish(out);
-    }
+fn moves_definitions(state: &State, host: &HostName) -> bool {
+    let strangers = state.reports.agents.get(host).and_then(|one| one.strangers.as_ref());
+    strangers.is_some_and(|all| all.moves_definitions)
+}
 
-    /// An evacuation cannot end yet: a definition is on its way, or its source has yet to report
-    /// that it is gone.
-    pub(crate) fn awaits_definitions(&self, record: &EvacuationRecord) -> bool {
-        record.definitions.iter().any(|one| match one.stage {
-            DefinitionStage::Waiting => {
-                !record.cancelled && self.ownership.agents().contains_key(&one.source)
-            }
-            DefinitionStage::Moved => {
-                self.now.since(one.since) <= REPORTED_WITHIN_NS
-                    && self.definitions_of(&one.vm, Some(&one.uuid)).any(|at| *at == one.source)
-            }
-            DefinitionStage::Stays { .. } => false,
-            _ => self.now.since(one.since) <= STAGE_WITHIN_NS,
-        })
+fn reach(state: &State, host: &HostName) -> Reach {
+    match state.connection_of(host) {
+        Some(connection) => Reach::At(connection),
+        None if state.is_declared_dead(host) => Reach::Dead,
+        None => Reach::Away,
     }
 }
 
-impl EvacuationRecord {
-    /// It has a definition to move, or to put back.
-    pub fn moves_definitions(&self) -> bool {
-        self.definitions.iter().any(|one| !one.is_over())
+/// `turn` spreads the definitions of one evacuation over its targets.
+fn task(state: &State, of: DefinitionMove, hosts: &[HostName], turn: usize) -> DefinitionTask {
+    let mut targets = match &of.target {
+        Some(target) => vec![target.clone()],
+        None => capacity::rooms(state, hosts).into_iter().map(|room| room.host).collect(),
+    };
+    if of.stage == DefinitionStage::Waiting {
+        targets.retain(|host| takes_definition(state, host, &of));
     }
+    let first = turn.checked_rem(targets.len()).unwrap_or(0);
+    targets.rotate_left(first);
+    let targets = targets.into_iter().map(|host| (host.clone(), reach(state, &host))).collect();
+    let (source, used_on) = (reach(state, &of.source), used_on(state, &of));
+    let is_patient = state.now.since(of.since) <= BACK_WITHIN_NS;
+    DefinitionTask { of, source, targets, used_on, is_patient }
+}
 
+/// Whether a move that waits may choose this host. The way back leads to one that an evacuation
+/// has left cordoned.
+fn takes_definition(state: &State, host: &HostName, of: &DefinitionMove) -> bool {
+    let is_shut = if of.target.is_some() {
+        cordoned::is_closed(state, host)
+    } else {
+        cordoned::is_cordoned(state, host)
+    };
+    // An earlier move of the domain would remove it there.
+    let clears = |one: &DefinitionMove| {
+        matches!(one.stage, DefinitionStage::Clearing { .. })
+            && (&one.uuid, one.target.as_ref()) == (&of.uuid, Some(host))
+    };
+    *host != of.source
+        && moves_definitions(state, host)
+        && !is_shut
+        && !definition_moves(state).any(clears)
+}
+
+fn used_on(state: &State, of: &DefinitionMove) -> BTreeSet<HostName> {
+    let is_it = |uuid: Option<&String>| !differ(uuid, Some(&of.uuid));
+    let record = state.store.vms().get(&of.vm);
+    let owner = record.filter(|vm| vm.is_domain() && is_it(vm.uuid.as_ref())).map(|vm| &vm.owner);
+    let runs = unmanaged::unmanaged_of(state, &of.vm)
+        .filter(|(_, uuid)| is_it(*uuid))
+        .map(|(host, _)| host);
+    let defined = unmanaged::definitions_of(state, &of.vm, Some(&of.uuid));
+    let third = defined.filter(|host| **host != of.source && Some(*host) != of.target.as_ref());
+    owner.into_iter().chain(runs).chain(third).cloned().collect()
+}
+
+/// These moves, each with these hosts to try.
+pub(crate) fn definition_tasks(
+    state: &State,
+    moves: Vec<DefinitionMove>,
+    targets: &[HostName],
+) -> Vec<DefinitionTask> {
+    moves.into_iter().enumerate().map(|(turn, one)| task(state, one, targets, turn)).collect()
+}
+
+/// The moves of definitions that an evacuation would have.
+pub(crate) fn plan_definitions(
+    state: &State,
+    request: &EvacuationRequest,
+) -> Result<Vec<DefinitionTask>, Refusal> {
+    let (sources, targets) = evacuate::plan_hosts(state, request)?;
+    let moves = definitions_on(state, &sources, &request.evacuation_options.exclude);
+    Ok(definition_tasks(state, moves, &targets))
+}
+
+/// The definitions that could leave hosts and racks. A place that is a VM has none.
+pub(crate) fn definitions_at(state: &State, places: &[String]) -> Vec<DefinitionMove> {
+    definitions_on(state, &Vec::from_iter(remains::hosts_among(state, places)), &BTreeSet::new())
+}
+
+/// The moves that have steps to do, each with its evacuation and its number in that.
+pub(crate) fn definitions_due(state: &State) -> Vec<((EvacuationId, usize), DefinitionTask)> {
+    let mut due = Vec::new();
+    for record in state.store.evacuations().values() {
+        let is_held = record.paused || record.cancelled;
+        for (number, one) in record.definitions.iter().enumerate() {
+            if one.is_over() || one.stage == DefinitionStage::Waiting && is_held {
+                continue;
+            }
+            let task = task(state, one.clone(), &record.target_hosts, number);
+            let mut hosts = one.target.iter().chain(&record.target_hosts);
+            let awaits_target = task.targets.is_empty()
+                && task.is_patient
+                && hosts.any(|host| reach(state, host) == Reach::Away);
+            if !awaits_target {
+                due.push(((record.id, number), task));
+            }
+        }
+    }
+    due
+}
+
+/// A move has done the steps of the stage `from`. Nothing changes if it is in another stage by
+/// now.
+pub(crate) fn advance_definition(
+    state: &mut State,
+    (id, number): (EvacuationId, usize),
+    from: &DefinitionStage,
+    mut next: DefinitionMove,
+) {
+    let Some(record) = state.store.evacuations().get(&id) else { return };
+    let Some(known) = record.definitions.get(number).filter(|known| known.stage == *from) else {
+        return;
+    };
+    // Its evacuation may have been held since it was checked, and its target cordoned.
+    let may_begin = !record.paused
+        && !record.cancelled
+        && next.target.as_ref().is_some_and(|host| takes_definition(state, host, known));
+    if *from == DefinitionStage::Waiting && next.is_on_its_way() && !may_begin {
+        return;
+    }
+    if let DefinitionStage::Committed { autostart, digests } = next.stage.clone()
+        && record.cancelled
+    {
+        next.stage = DefinitionStage::Undoing { autostart, digests, why: "cancelled".to_owned() };
+    }
+    if let DefinitionStage::Undoing { why, .. } = &next.stage {
+        state.note(false, format!("{id}: the definition of {} stays: {why}", next.vm));
+    }
+    let next = DefinitionMove { since: state.now, ..next };
+    state.store.change_evacuation(id, |record| record.definitions[number] = next);
+}
+
+/// An evacuation cannot end yet: a definition is on its way, or its source has yet to report
+/// that it is gone.
+pub(super) fn awaits_definitions(state: &State, record: &EvacuationRecord) -> bool {
+    record.definitions.iter().any(|one| match one.stage {
+        DefinitionStage::Waiting => {
+            !record.cancelled && state.reports.agents.contains_key(&one.source)
+        }
+        DefinitionStage::Moved => {
+            state.now.since(one.since) <= REPORTED_WITHIN_NS
+                && unmanaged::definitions_of(state, &one.vm, Some(&one.uuid))
+                    .any(|at| *at == one.source)
+        }
+        DefinitionStage::Stays { .. } => false,
+        _ => state.now.since(one.since) <= STAGE_WITHIN_NS,
+    })
+}
+
+impl EvacuationRecord {
     /// It ends: moves that have not begun never will. Each definition that has not moved gets its
     /// reason among the `remains`.
     pub(crate) fn end_definitions(&mut self, remains: &mut Remains) {

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::{HostName, RackName, Survey};
+use rackferry_model::{HostName, RackName};
+
+use super::survey::Survey;
 
 impl Survey {
     /// Lets VMs that leave the same host go to the same host: there each finds what the others have

@@ -1,15 +1,17 @@
 //! VMs that an evacuation leaves in place: excluded, or unable to move.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
+use std::collections::{BTreeMap, BTreeSet};
+
+use rackferry_model::{EvacuationOptions, HostName, RackName, VmName};
+
+use super::{
+    evacuate::{self, DEAD, EvacuationRequest, Move},
+    policy,
+    survey::{self, Leaving},
+    yielding,
 };
-
-use serde::{Deserialize, Serialize};
-
 use crate::{
-    EvacuationOptions, EvacuationRequest, Fleet, HostName, Leaving, Move, RackName, Refusal,
-    VmName, evacuate::DEAD,
+    hosts::capacity, ownership::unmanaged, records::StayingVm, refusal::Refusal, state::State,
 };
 
 /// What an evacuation would do.
@@ -19,22 +21,6 @@ pub struct Plan {
     pub moves: Vec<Move>,
     /// VMs of the sources that stay, by name.
     pub left_out: Vec<StayingVm>,
-}
-
-/// A VM that is left in place.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StayingVm {
-    pub vm: VmName,
-    /// Where it is, if anywhere.
-    pub host: Option<HostName>,
-    /// Why it stays.
-    pub why: String,
-}
-
-impl fmt::Display for StayingVm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "VM {} ({})", self.vm, self.why)
-    }
 }
 
 impl Plan {
@@ -94,72 +80,71 @@ fn why_stuck(cause: &Refusal) -> String {
     }
 }
 
-impl Fleet {
-    /// Adds the VMs of some of the sources.
-    pub(crate) fn sort_out(
-        &self,
-        request: &EvacuationRequest,
-        source_hosts: &[HostName],
-        sorted: &mut Sorted,
-    ) {
-        let EvacuationOptions { exclude, skip_blocked, .. } = &request.evacuation_options;
-        for vm in self.owned_by(source_hosts) {
-            let mut stays = |why: String| {
-                let staying = StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why };
-                sorted.left_out.insert(vm.name.clone(), staying);
-            };
-            if exclude.contains(&vm.name) {
-                stays("excluded".to_owned());
-                continue;
-            }
-            match self.movable(&vm.name) {
-                Ok(None) => {
-                    let leaving = Leaving {
-                        disk_bytes: self.disk_bytes(vm),
-                        demand: self.demand(&vm.name, vm.memory_bytes),
-                        source: vm.owner.clone(),
-                        rack: self.rack_of(&vm.owner),
-                        manner: self.manner(&vm.name, request.options),
-                    };
-                    if !sorted.racks.contains(&leaving.rack) {
-                        sorted.racks.insert(leaving.rack.clone());
-                    }
-                    sorted.leaving.insert(vm.name.clone(), leaving);
+/// Adds the VMs of some of the sources.
+pub(super) fn sort_out(
+    state: &State,
+    request: &EvacuationRequest,
+    source_hosts: &[HostName],
+    sorted: &mut Sorted,
+) {
+    let EvacuationOptions { exclude, skip_blocked, .. } = &request.evacuation_options;
+    for vm in state.owned_by(source_hosts) {
+        let mut stays = |why: String| {
+            let staying = StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why };
+            sorted.left_out.insert(vm.name.clone(), staying);
+        };
+        if exclude.contains(&vm.name) {
+            stays("excluded".to_owned());
+            continue;
+        }
+        match evacuate::movable(state, &vm.name) {
+            Ok(None) => {
+                let leaving = Leaving {
+                    disk_bytes: survey::disk_bytes(state, vm),
+                    demand: capacity::demand(state, &vm.name, vm.memory_bytes),
+                    source: vm.owner.clone(),
+                    rack: state.rack_of(&vm.owner),
+                    manner: policy::manner(state, &vm.name, request.options),
+                };
+                if !sorted.racks.contains(&leaving.rack) {
+                    sorted.racks.insert(leaving.rack.clone());
                 }
-                // Nothing is left of a VM whose QEMU died; it does not keep the others.
-                Ok(Some(DEAD)) => {}
-                // It leaves by a balancer's wish; the evacuation waits for it.
-                Err(Refusal::VmBusy { migration, .. }) if self.can_be_adopted(migration) => {}
-                stuck => {
-                    let cause = match stuck {
-                        Ok(why) => {
-                            let why = why.unwrap_or_default().to_owned();
-                            Refusal::NotMovable(vec![(vm.name.clone(), why)])
-                        }
-                        Err(refusal) => refusal,
-                    };
-                    if *skip_blocked {
-                        stays(why_stuck(&cause));
-                    } else {
-                        sorted.blocked.insert(vm.name.clone(), cause);
+                sorted.leaving.insert(vm.name.clone(), leaving);
+            }
+            // Nothing is left of a VM whose QEMU died; it does not keep the others.
+            Ok(Some(DEAD)) => {}
+            // It leaves by a balancer's wish; the evacuation waits for it.
+            Err(Refusal::VmBusy { migration, .. })
+                if yielding::can_be_adopted(state, migration) => {}
+            stuck => {
+                let cause = match stuck {
+                    Ok(why) => {
+                        let why = why.unwrap_or_default().to_owned();
+                        Refusal::NotMovable(vec![(vm.name.clone(), why)])
                     }
+                    Err(refusal) => refusal,
+                };
+                if *skip_blocked {
+                    stays(why_stuck(&cause));
+                } else {
+                    sorted.blocked.insert(vm.name.clone(), cause);
                 }
             }
         }
     }
+}
 
-    /// A name with a typing error must not let a VM move that should stay.
-    pub(crate) fn are_there(
-        &self,
-        exclude: &BTreeSet<VmName>,
-        source_hosts: &[HostName],
-    ) -> Result<(), Refusal> {
-        let is_there = |vm: &&VmName| {
-            let owner = self.store.vms().get(*vm).map(|vm| &vm.owner);
-            let mut hosts = owner.into_iter().chain(self.definitions_of(vm, None));
-            hosts.any(|host| source_hosts.binary_search(host).is_ok())
-        };
-        let missing: Vec<VmName> = exclude.iter().filter(|vm| !is_there(vm)).cloned().collect();
-        if missing.is_empty() { Ok(()) } else { Err(Refusal::NotOnSources(missing)) }
-    }
+/// A name with a typing error must not let a VM move that should stay.
+pub(super) fn are_there(
+    state: &State,
+    exclude: &BTreeSet<VmName>,
+    source_hosts: &[HostName],
+) -> Result<(), Refusal> {
+    let is_there = |vm: &&VmName| {
+        let owner = state.store.vms().get(*vm).map(|vm| &vm.owner);
+        let mut hosts = owner.into_iter().chain(unmanaged::definitions_of(state, vm, None));
+        hosts.any(|host| source_hosts.binary_search(host).is_ok())
+    };
+    let missing: Vec<VmName> = exclude.iter().filter(|vm| !is_there(vm)).cloned().collect();
+    if missing.is_empty() { Ok(()) } else { Err(Refusal::NotOnSources(missing)) }
 }

@@ -1,25 +1,25 @@
-//! Planning: requests, placement of VMs, and checks before the start.
+//! Planning: requests for evacuations and single moves, their checks, start and end.
 
-pub(crate) mod anti_affinity;
 pub(crate) mod candidate;
-mod claims;
 mod closing;
 pub(crate) mod definitions;
 pub(crate) mod evacuate;
 mod gather;
 pub(crate) mod left_out;
-
-mod places;
 pub(crate) mod planned;
 pub(crate) mod policy;
+pub(crate) mod prune;
 pub(crate) mod remains;
+pub(crate) mod repair;
 pub(crate) mod restore;
 pub(crate) mod survey;
-pub(crate) mod topology;
+pub(crate) mod yielding;
 
 use std::collections::BTreeSet;
 
-use crate::{EvacuationId, store::Store};
+use rackferry_model::EvacuationId;
+
+use crate::records::Store;
 
 /// State of evacuations that is not persisted.
 pub(crate) struct Planning {

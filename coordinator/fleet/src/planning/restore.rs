@@ -2,12 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rackferry_model::{AskedOptions, End, EvacuationId, EvacuationOptions, HostName, VmName};
+
+use super::{
+    Planning, definitions,
+    evacuate::{self, EvacuationRequest, Move, Resolved},
+    left_out::Plan,
+    policy,
+};
 use crate::{
-    AskedOptions, DefinitionMove, Difference, Effect, End, EvacuationId, EvacuationOptions,
-    EvacuationRecord, EvacuationRequest, Fleet, HostName, MigrationRecord, Moment, Move, Plan,
-    Refusal, Stage, StayingVm, VmName,
-    evacuate::Resolved,
+    hosts::{capacity, cordoned},
     placement::{Obstacle, Room},
+    records::{DefinitionMove, EvacuationRecord, MigrationRecord, Stage, StayingVm},
+    refusal::{Difference, Refusal},
+    scheduling::Scheduling,
+    state::State,
 };
 
 /// Bring the VMs of this evacuation back.
@@ -58,65 +67,39 @@ fn changed(planned: &[Move], moves: &[Move], staying: &[StayingVm]) -> Vec<Diffe
     missed.chain(new).collect()
 }
 
-impl Fleet {
-    /// What bringing back the VMs of an evacuation would do now.
-    ///
-    /// # Errors
-    /// If it is not known or has not ended, if it has moved nothing, or if nothing can be brought
-    /// back.
-    pub fn plan_restore(&self, id: EvacuationId) -> Result<Restore, Refusal> {
-        let mut plan = self.restorable(id)?;
-        if !plan.moves.is_empty() || !plan.definitions.is_empty() {
-            return Ok(plan);
-        }
-        plan.staying.append(&mut plan.home);
-        if plan.staying.is_empty() {
-            return Err(Refusal::NothingToMove);
-        }
-        plan.staying.sort_by(|a, b| a.vm.cmp(&b.vm));
-        Err(Refusal::NoneRestorable(plan.staying))
-    }
-
-    /// What a request would begin; without moves if it has begun them before.
-    pub fn new_restore(&self, request: &RestoreRequest) -> Result<Restore, Refusal> {
-        match self.restored(request)? {
-            Some(_) => Ok(Restore::default()),
-            None => self.plan_restore(request.evacuation),
-        }
-    }
-
+impl Planning {
     /// Brings the VMs of an ended evacuation back, as an evacuation of its own, or finds the one
     /// this request has started already. Each VM goes to the host it came from and to no other.
     ///
     /// # Errors
-    /// As [`Fleet::plan_restore`]; [`Refusal::RequestReused`]. Then nothing happens.
-    pub fn restore_evacuation(
+    /// As `plan_restore`; [`Refusal::RequestReused`]. Then nothing happens.
+    pub(crate) fn restore_evacuation(
         &mut self,
+        state: &mut State,
+        scheduling: &mut Scheduling,
         request: &RestoreRequest,
-        now: Moment,
-        out: &mut Vec<Effect>,
     ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
-        let moves = self.new_restore(request)?.moves;
-        self.start_restore(request, &moves, now, out)
+        let moves = new_restore(state, request)?.moves;
+        self.start_restore(state, scheduling, request, &moves)
     }
 
-    /// Brings exactly these moves about, which [`Fleet::new_restore`] has planned, or finds the
+    /// Brings exactly these moves about, which `new_restore` has planned, or finds the
     /// evacuation this request has started already.
     ///
     /// # Errors
     /// [`Refusal::PlanChanged`] if other VMs can go back than when it was planned; others as
-    /// [`Fleet::restore_evacuation`]. Then nothing happens.
-    pub fn start_restore(
+    /// `restore_evacuation`. Then nothing happens.
+    pub(crate) fn start_restore(
         &mut self,
+        state: &mut State,
+        scheduling: &mut Scheduling,
         request: &RestoreRequest,
         planned: &[Move],
-        now: Moment,
-        out: &mut Vec<Effect>,
     ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
-        if let Some(known) = self.restored(request)? {
+        if let Some(known) = restored(state, request)? {
             return Ok((known.id, known.left_out.clone()));
         }
-        let Restore { moves, definitions, staying, .. } = self.plan_restore(request.evacuation)?;
+        let Restore { moves, definitions, staying, .. } = plan_restore(state, request.evacuation)?;
         if moves != planned {
             return Err(Refusal::PlanChanged(changed(planned, &moves, &staying)));
         }
@@ -135,91 +118,121 @@ impl Fleet {
         let plan = Plan { moves, left_out: staying.clone() };
         let resolved =
             Resolved { source_hosts: Vec::new(), target_hosts: Vec::new(), plan, definitions };
-        let id = self.start(&wanted, resolved, Some(request.evacuation), now, out);
+        let id = self.start(state, scheduling, &wanted, resolved, Some(request.evacuation));
         Ok((id, staying))
     }
+}
 
-    /// The evacuation that this request has started.
-    fn restored(&self, request: &RestoreRequest) -> Result<Option<&EvacuationRecord>, Refusal> {
-        let Some(known) = self.evacuation_by_request(&request.request) else { return Ok(None) };
-        if known.restores != Some(request.evacuation) || !request.options.repeats(known.options) {
-            return Err(Refusal::RequestReused(request.request.clone()));
-        }
-        Ok(Some(known))
+/// What bringing back the VMs of an evacuation would do now.
+///
+/// # Errors
+/// If it is not known or has not ended, if it has moved nothing, or if nothing can be brought
+/// back.
+pub(crate) fn plan_restore(state: &State, id: EvacuationId) -> Result<Restore, Refusal> {
+    let mut plan = restorable(state, id)?;
+    if !plan.moves.is_empty() || !plan.definitions.is_empty() {
+        return Ok(plan);
     }
+    plan.staying.append(&mut plan.home);
+    if plan.staying.is_empty() {
+        return Err(Refusal::NothingToMove);
+    }
+    plan.staying.sort_by(|a, b| a.vm.cmp(&b.vm));
+    Err(Refusal::NoneRestorable(plan.staying))
+}
 
-    /// The VMs that an ended evacuation has moved: which can go back and which cannot.
-    fn restorable(&self, id: EvacuationId) -> Result<Restore, Refusal> {
-        let record = self.store.evacuations().get(&id).ok_or(Refusal::UnknownEvacuation(id))?;
-        if record.ended.is_none() {
-            return Err(Refusal::Running(id));
-        }
-        let (definitions, staying) = self.definitions_back(record);
-        let mut plan = Restore { definitions, staying, ..Restore::default() };
-        let last = record.vms.values().filter_map(|ids| self.store.migrations().get(ids.last()?));
-        let homes: BTreeSet<HostName> = last.clone().map(|one| one.source.clone()).collect();
-        let rooms = self.rooms(&Vec::from_iter(homes)).into_iter();
-        let mut rooms = rooms.map(|room| (room.host.clone(), room)).collect();
-        for migration in
-            last.filter(|one| matches!(one.stage, Stage::Ended { end: End::Moved, .. }))
-        {
-            match self.way_back(migration, &mut rooms) {
-                Ok(step) => plan.moves.push(step),
-                Err(Stays::Home(one)) => plan.home.push(one),
-                Err(Stays::Away(one)) => plan.staying.push(one),
-            }
-        }
-        plan.moves.sort_by_key(|step| self.manner(&step.vm, AskedOptions::default()).priority);
-        Ok(plan)
+/// What a request would begin; without moves if it has begun them before.
+pub(crate) fn new_restore(state: &State, request: &RestoreRequest) -> Result<Restore, Refusal> {
+    match restored(state, request)? {
+        Some(_) => Ok(Restore::default()),
+        None => plan_restore(state, request.evacuation),
     }
+}
 
-    /// One VM's way back; `rooms` is what homes can still take.
-    fn way_back(
-        &self,
-        migration: &MigrationRecord,
-        rooms: &mut BTreeMap<HostName, Room>,
-    ) -> Result<Move, Stays> {
-        let (name, home) = (migration.vm.clone(), migration.source.clone());
-        let Some(vm) = self.store.vms().get(&name) else {
-            let gone = StayingVm { vm: name, host: None, why: "it is gone".to_owned() };
-            return Err(Stays::Away(gone));
-        };
-        let staying =
-            |why: String| StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why };
-        let stays = |why: String| Err(Stays::Away(staying(why)));
-        if vm.owner == home {
-            return Err(Stays::Home(staying(format!("it is back on {home}"))));
-        }
-        if vm.owner != migration.target {
-            return stays(format!("it has moved from {} to {}", migration.target, vm.owner));
-        }
-        match self.movable(&name) {
-            Ok(None) => {}
-            Ok(Some(why)) => return stays(why.to_owned()),
-            Err(refusal) => return stays(refusal.to_string()),
-        }
-        let running = self.store.index().running();
-        let mut running = running.filter_map(|id| self.store.evacuations().get(&id));
-        if running.any(|other| other.source_hosts.contains(&home)) {
-            return stays(format!("{home} is being emptied"));
-        }
-        // A cordon that an evacuation has left ends with the way back.
-        if self.is_closed(&home) {
-            return stays(format!("{home} is cordoned"));
-        }
-        let Some(room) = rooms.get_mut(&home) else {
-            return stays(format!("the agent of {home} is not connected"));
-        };
-        let demand = self.demand(&name, vm.memory_bytes);
-        match room.admit(&demand) {
-            Ok(()) => room.reserve(&demand),
-            Err(Obstacle::KeptApart { group, mate }) => {
-                return stays(format!(
-                    "{home} has {mate} of its anti-affinity group {group}, or gets it back"
-                ));
-            }
-            Err(obstacle) => return stays(obstacle.explain(&home)),
-        }
-        Ok(Move { vm: name, memory_bytes: vm.memory_bytes, source: vm.owner.clone(), target: home })
+/// The evacuation that this request has started.
+fn restored<'a>(
+    state: &'a State,
+    request: &RestoreRequest,
+) -> Result<Option<&'a EvacuationRecord>, Refusal> {
+    let Some(known) = evacuate::evacuation_by_request(state, &request.request) else {
+        return Ok(None);
+    };
+    if known.restores != Some(request.evacuation) || !request.options.repeats(known.options) {
+        return Err(Refusal::RequestReused(request.request.clone()));
     }
+    Ok(Some(known))
+}
+
+/// The VMs that an ended evacuation has moved: which can go back and which cannot.
+fn restorable(state: &State, id: EvacuationId) -> Result<Restore, Refusal> {
+    let record = state.store.evacuations().get(&id).ok_or(Refusal::UnknownEvacuation(id))?;
+    if record.ended.is_none() {
+        return Err(Refusal::Running(id));
+    }
+    let (definitions, staying) = definitions::definitions_back(state, record);
+    let mut plan = Restore { definitions, staying, ..Restore::default() };
+    let last = record.vms.values().filter_map(|ids| state.store.migrations().get(ids.last()?));
+    let homes: BTreeSet<HostName> = last.clone().map(|one| one.source.clone()).collect();
+    let rooms = capacity::rooms(state, &Vec::from_iter(homes)).into_iter();
+    let mut rooms = rooms.map(|room| (room.host.clone(), room)).collect();
+    for migration in last.filter(|one| matches!(one.stage, Stage::Ended { end: End::Moved, .. })) {
+        match way_back(state, migration, &mut rooms) {
+            Ok(step) => plan.moves.push(step),
+            Err(Stays::Home(one)) => plan.home.push(one),
+            Err(Stays::Away(one)) => plan.staying.push(one),
+        }
+    }
+    plan.moves
+        .sort_by_key(|step| policy::manner(state, &step.vm, AskedOptions::default()).priority);
+    Ok(plan)
+}
+
+/// One VM's way back; `rooms` is what homes can still take.
+fn way_back(
+    state: &State,
+    migration: &MigrationRecord,
+    rooms: &mut BTreeMap<HostName, Room>,
+) -> Result<Move, Stays> {
+    let (name, home) = (migration.vm.clone(), migration.source.clone());
+    let Some(vm) = state.store.vms().get(&name) else {
+        let gone = StayingVm { vm: name, host: None, why: "it is gone".to_owned() };
+        return Err(Stays::Away(gone));
+    };
+    let staying =
+        |why: String| StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why };
+    let stays = |why: String| Err(Stays::Away(staying(why)));
+    if vm.owner == home {
+        return Err(Stays::Home(staying(format!("it is back on {home}"))));
+    }
+    if vm.owner != migration.target {
+        return stays(format!("it has moved from {} to {}", migration.target, vm.owner));
+    }
+    match evacuate::movable(state, &name) {
+        Ok(None) => {}
+        Ok(Some(why)) => return stays(why.to_owned()),
+        Err(refusal) => return stays(refusal.to_string()),
+    }
+    let running = state.store.index().running();
+    let mut running = running.filter_map(|id| state.store.evacuations().get(&id));
+    if running.any(|other| other.source_hosts.contains(&home)) {
+        return stays(format!("{home} is being emptied"));
+    }
+    // A cordon that an evacuation has left ends with the way back.
+    if cordoned::is_closed(state, &home) {
+        return stays(format!("{home} is cordoned"));
+    }
+    let Some(room) = rooms.get_mut(&home) else {
+        return stays(format!("the agent of {home} is not connected"));
+    };
+    let demand = capacity::demand(state, &name, vm.memory_bytes);
+    match room.admit(&demand) {
+        Ok(()) => room.reserve(&demand),
+        Err(Obstacle::KeptApart { group, mate }) => {
+            return stays(format!(
+                "{home} has {mate} of its anti-affinity group {group}, or gets it back"
+            ));
+        }
+        Err(obstacle) => return stays(obstacle.explain(&home)),
+    }
+    Ok(Move { vm: name, memory_bytes: vm.memory_bytes, source: vm.owner.clone(), target: home })
 }

@@ -7,11 +7,22 @@ use std::{
     ops::ControlFlow,
 };
 
+use rackferry_model::{HostName, LinkLimit, LinkName, RackName, VmName};
+
+use super::{
+    definitions,
+    evacuate::{self, EvacuationRequest, Move},
+    left_out::{self, Plan, Sorted},
+    policy::{self, Manner},
+    yielding,
+};
 use crate::{
-    BatchRequest, EvacuationRequest, Fleet, HostName, Lane, Limits, LinkLimit, LinkName, Manner,
-    Move, Plan, RackName, Refusal, Route, StayingVm, VmName, VmRecord,
-    left_out::Sorted,
+    hosts::{capacity, cordoned, places},
+    limits::Limits,
     placement::{Demand, Room},
+    records::{BatchRequest, LinkDirection, Route, StayingVm, VmRecord},
+    refusal::Refusal,
+    state::State,
 };
 
 /// More than all VMs of a batch need. The sum of a site's hosts is still a number.
@@ -32,7 +43,7 @@ pub struct Survey {
     /// known.
     pub routes: BTreeMap<(RackName, RackName), Route>,
     /// What the moves may put on each of these lanes, bytes per second.
-    pub lanes: BTreeMap<Lane, u64>,
+    pub lanes: BTreeMap<LinkDirection, u64>,
     /// How many moves may be under way.
     pub limits: Limits,
 }
@@ -91,17 +102,17 @@ pub struct Surveying {
 }
 
 impl Surveying {
-    fn new(fleet: &Fleet, request: &EvacuationRequest) -> Result<Self, Refusal> {
-        let (source_hosts, target_hosts) = fleet.plan_hosts(request)?;
-        fleet.are_there(&request.evacuation_options.exclude, &source_hosts)?;
-        let rooms = fleet.rooms(&target_hosts);
+    fn new(state: &State, request: &EvacuationRequest) -> Result<Self, Refusal> {
+        let (source_hosts, target_hosts) = evacuate::plan_hosts(state, request)?;
+        left_out::are_there(state, &request.evacuation_options.exclude, &source_hosts)?;
+        let rooms = capacity::rooms(state, &target_hosts);
         let (request, sorted) = (request.clone(), Sorted::default());
         Ok(Self { request, source_hosts, target_hosts, rooms, seen: 0, sorted })
     }
 
-    fn finish(mut self, fleet: &Fleet) -> Result<Survey, Refusal> {
+    fn finish(mut self, state: &State) -> Result<Survey, Refusal> {
         loop {
-            match self.go_on(fleet, usize::MAX)? {
+            match self.step(state, usize::MAX)? {
                 ControlFlow::Continue(more) => self = more,
                 ControlFlow::Break(survey) => return Ok(survey),
             }
@@ -111,164 +122,159 @@ impl Surveying {
     /// Looks at the next sources, with about so many VMs: one with all of a large site would keep
     /// others waiting for hundreds of milliseconds. What changes between two turns is found when
     /// the plan starts.
-    pub fn go_on(
+    pub(crate) fn step(
         mut self,
-        fleet: &Fleet,
+        state: &State,
         vms: usize,
     ) -> Result<ControlFlow<Survey, Self>, Refusal> {
         if self.seen == self.source_hosts.len() {
-            return fleet.end_survey(self).map(ControlFlow::Break);
+            return end_survey(state, self).map(ControlFlow::Break);
         }
         let (begin, mut count) = (self.seen, 0);
         while self.seen < self.source_hosts.len() && count < vms {
-            count += fleet.store.index().vm_count(&self.source_hosts[self.seen]);
+            count += state.store.index().vm_count(&self.source_hosts[self.seen]);
             self.seen += 1;
         }
         let hosts = &self.source_hosts[begin..self.seen];
-        fleet.sort_out(&self.request, hosts, &mut self.sorted);
+        left_out::sort_out(state, &self.request, hosts, &mut self.sorted);
         Ok(ControlFlow::Continue(self))
     }
 }
 
-impl Fleet {
-    /// What an evacuation has to plan; none if this request has begun it before.
-    pub fn new_survey(&self, request: &EvacuationRequest) -> Result<Option<Survey>, Refusal> {
-        self.begin_survey(request)?.map(|surveying| surveying.finish(self)).transpose()
-    }
+/// What an evacuation has to plan; none if this request has begun it before.
+pub(crate) fn new_survey(
+    state: &State,
+    request: &EvacuationRequest,
+) -> Result<Option<Survey>, Refusal> {
+    begin_survey(state, request)?.map(|surveying| surveying.finish(state)).transpose()
+}
 
-    /// The same, to be done in several turns.
-    pub fn begin_survey(&self, request: &EvacuationRequest) -> Result<Option<Surveying>, Refusal> {
-        match self.evacuation_by_request(&request.request) {
-            Some(_) => Ok(None),
-            None => Surveying::new(self, request).map(Some),
-        }
+/// The same, to be done in several turns.
+pub(crate) fn begin_survey(
+    state: &State,
+    request: &EvacuationRequest,
+) -> Result<Option<Surveying>, Refusal> {
+    match evacuate::evacuation_by_request(state, &request.request) {
+        Some(_) => Ok(None),
+        None => Surveying::new(state, request).map(Some),
     }
+}
 
-    /// What an evacuation has to plan.
-    pub(crate) fn survey(&self, request: &EvacuationRequest) -> Result<Survey, Refusal> {
-        Surveying::new(self, request)?.finish(self)
-    }
+/// What an evacuation has to plan.
+pub(super) fn survey(state: &State, request: &EvacuationRequest) -> Result<Survey, Refusal> {
+    Surveying::new(state, request)?.finish(state)
+}
 
-    fn end_survey(&self, surveying: Surveying) -> Result<Survey, Refusal> {
-        let Surveying { request, source_hosts, target_hosts, rooms, sorted, .. } = surveying;
-        sorted.refuse()?;
-        let Sorted { leaving, racks, left_out, .. } = sorted;
-        let left_out: Vec<StayingVm> = left_out.into_values().collect();
-        let exclude = &request.evacuation_options.exclude;
-        if leaving.is_empty()
-            && !self.would_adopt(&source_hosts)
-            && self.definitions_on(&source_hosts, exclude).is_empty()
-        {
-            return Err(if left_out.is_empty() {
-                self.nothing_to_move(&request.sources, &source_hosts)
-            } else {
-                Refusal::NoneMovable(left_out)
-            });
-        }
-        if rooms.is_empty() {
-            return Err(self.no_rooms(&target_hosts));
-        }
-        let rooms: Vec<_> =
-            rooms.into_iter().map(|room| (self.rack_of(&room.host), room)).collect();
-        let from: BTreeSet<&RackName> = racks.iter().collect();
-        let to: BTreeSet<&RackName> = rooms.iter().map(|(rack, _)| rack).collect();
-        let routes = self.routes_between(&from, &to);
-        let own = &request.evacuation_options.link_limits;
-        let lanes = self.lane_rates(own, routes.values().flat_map(Route::keys));
-        let residents = self.residents(&to, |vm| leaving.contains_key(vm));
-        let leaving = leaving.into_values().collect();
-        Ok(Survey { leaving, rooms, residents, left_out, routes, lanes, limits: self.limits })
-    }
-
-    /// Bytes of disks that go along with a VM, as its agent last said.
-    pub(super) fn disk_bytes(&self, vm: &VmRecord) -> u64 {
-        self.listed_vm(&vm.owner, &vm.name).map_or(0, |listed| listed.copied_disk_bytes)
-    }
-
-    /// What a batch of moves has to forecast: its VMs, and every host that it names. Each host has
-    /// room for all: which VM goes where is for verdicts to say.
-    pub fn survey_batch(&self, request: &BatchRequest) -> Survey {
-        let places: BTreeSet<&String> =
-            request.wishes.iter().flat_map(|one| &one.targets).collect();
-        let hosts = places.into_iter().flat_map(|place| self.resolve(std::slice::from_ref(place)));
-        let hosts: BTreeSet<HostName> = hosts.flatten().collect();
-        let room = |host: HostName| {
-            let (groups, devices) = Default::default();
-            (self.rack_of(&host), Room { host, free_bytes: ANY_ROOM, groups, devices })
-        };
-        let vms = request.wishes.iter().filter_map(|wish| self.store.vms().get(&wish.vm));
-        let leaving = vms.map(|vm| Leaving {
-            disk_bytes: self.disk_bytes(vm),
-            demand: Demand {
-                vm: vm.name.clone(),
-                memory_bytes: vm.memory_bytes,
-                group: None,
-                avoid: Default::default(),
-                devices: Default::default(),
-            },
-            source: vm.owner.clone(),
-            rack: self.rack_of(&vm.owner),
-            manner: self.manner(&vm.name, request.options),
+fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
+    let Surveying { request, source_hosts, target_hosts, rooms, sorted, .. } = surveying;
+    sorted.refuse()?;
+    let Sorted { leaving, racks, left_out, .. } = sorted;
+    let left_out: Vec<StayingVm> = left_out.into_values().collect();
+    let exclude = &request.evacuation_options.exclude;
+    if leaving.is_empty()
+        && !yielding::would_adopt(state, &source_hosts)
+        && definitions::definitions_on(state, &source_hosts, exclude).is_empty()
+    {
+        return Err(if left_out.is_empty() {
+            evacuate::nothing_to_move(state, &request.sources, &source_hosts)
+        } else {
+            Refusal::NoneMovable(left_out)
         });
-        let (leaving, rooms): (Vec<_>, Vec<_>) =
-            (leaving.collect(), hosts.into_iter().map(room).collect());
-        let from = leaving.iter().map(|one| &one.rack).collect();
-        let to = rooms.iter().map(|(rack, _)| rack).collect();
-        let routes = self.routes_between(&from, &to);
-        let lanes = self.lane_rates(&BTreeMap::new(), routes.values().flat_map(Route::keys));
-        let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
-        let residents = self.residents(&to, |vm| moving.contains(vm));
-        Survey {
-            leaving,
-            rooms,
-            residents,
-            left_out: Vec::new(),
-            routes,
-            lanes,
-            limits: self.limits,
-        }
     }
+    if rooms.is_empty() {
+        return Err(cordoned::no_rooms(state, &target_hosts));
+    }
+    let rooms: Vec<_> = rooms.into_iter().map(|room| (state.rack_of(&room.host), room)).collect();
+    let from: BTreeSet<&RackName> = racks.iter().collect();
+    let to: BTreeSet<&RackName> = rooms.iter().map(|(rack, _)| rack).collect();
+    let routes = routes_between(state, &from, &to);
+    let own = &request.evacuation_options.link_limits;
+    let lanes = lane_rates(state, own, routes.values().flat_map(Route::keys));
+    let residents = residents(state, &to, |vm| leaving.contains_key(vm));
+    let leaving = leaving.into_values().collect();
+    Ok(Survey { leaving, rooms, residents, left_out, routes, lanes, limits: state.limits })
+}
 
-    fn residents(
-        &self,
-        racks: &BTreeSet<&RackName>,
-        leaves: impl Fn(&VmName) -> bool,
-    ) -> BTreeMap<RackName, Vec<VmName>> {
-        let index = self.store.index();
-        let of_rack = |rack: &&RackName| {
-            let vms = index.hosts_of_rack(rack).flat_map(|host| index.vms_of_host(host));
-            ((*rack).clone(), vms.filter(|vm| !leaves(vm)).cloned().collect())
-        };
-        racks.iter().map(of_rack).collect()
-    }
+/// Bytes of disks that go along with a VM, as its agent last said.
+pub(super) fn disk_bytes(state: &State, vm: &VmRecord) -> u64 {
+    state.listed_vm(&vm.owner, &vm.name).map_or(0, |listed| listed.copied_disk_bytes)
+}
 
-    fn routes_between(
-        &self,
-        from: &BTreeSet<&RackName>,
-        to: &BTreeSet<&RackName>,
-    ) -> BTreeMap<(RackName, RackName), Route> {
-        let Some(known) = self.store.inventory() else { return BTreeMap::new() };
-        let pairs = from.iter().flat_map(|from| to.iter().map(|to| (*from, *to)));
-        let route = |(from, to): (&RackName, &RackName)| {
-            ((from.clone(), to.clone()), known.topology.route(from, to))
-        };
-        pairs.map(route).collect()
-    }
+/// What a batch of moves has to forecast: its VMs, and every host that it names. Each host has
+/// room for all: which VM goes where is for verdicts to say.
+pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
+    let places: BTreeSet<&String> = request.wishes.iter().flat_map(|one| &one.targets).collect();
+    let hosts =
+        places.into_iter().flat_map(|place| places::resolve(state, std::slice::from_ref(place)));
+    let hosts: BTreeSet<HostName> = hosts.flatten().collect();
+    let room = |host: HostName| {
+        let (groups, devices) = Default::default();
+        (state.rack_of(&host), Room { host, free_bytes: ANY_ROOM, groups, devices })
+    };
+    let vms = request.wishes.iter().filter_map(|wish| state.store.vms().get(&wish.vm));
+    let leaving = vms.map(|vm| Leaving {
+        disk_bytes: disk_bytes(state, vm),
+        demand: Demand {
+            vm: vm.name.clone(),
+            memory_bytes: vm.memory_bytes,
+            group: None,
+            avoid: Default::default(),
+            devices: Default::default(),
+        },
+        source: vm.owner.clone(),
+        rack: state.rack_of(&vm.owner),
+        manner: policy::manner(state, &vm.name, request.options),
+    });
+    let (leaving, rooms): (Vec<_>, Vec<_>) =
+        (leaving.collect(), hosts.into_iter().map(room).collect());
+    let from = leaving.iter().map(|one| &one.rack).collect();
+    let to = rooms.iter().map(|(rack, _)| rack).collect();
+    let routes = routes_between(state, &from, &to);
+    let lanes = lane_rates(state, &BTreeMap::new(), routes.values().flat_map(Route::keys));
+    let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
+    let residents = residents(state, &to, |vm| moving.contains(vm));
+    Survey { leaving, rooms, residents, left_out: Vec::new(), routes, lanes, limits: state.limits }
+}
 
-    /// What moves may put on lanes: the least of the link's rate, its limit and their own.
-    fn lane_rates<'a>(
-        &self,
-        own: &BTreeMap<LinkName, LinkLimit>,
-        lanes: impl Iterator<Item = &'a Lane>,
-    ) -> BTreeMap<Lane, u64> {
-        let Some(known) = self.store.inventory() else { return BTreeMap::new() };
-        let lanes: BTreeSet<&Lane> = lanes.collect();
-        let rate = |lane: &Lane| {
-            let rate = known.topology.link(&lane.link)?.rate;
-            let limits = [self.store.limits(), own];
-            let limits = limits.into_iter().filter_map(|limits| limits.get(&lane.link));
-            Some(limits.map(|limit| limit.of(rate)).fold(rate, u64::min))
-        };
-        lanes.into_iter().filter_map(|lane| Some((lane.clone(), rate(lane)?))).collect()
-    }
+fn residents(
+    state: &State,
+    racks: &BTreeSet<&RackName>,
+    leaves: impl Fn(&VmName) -> bool,
+) -> BTreeMap<RackName, Vec<VmName>> {
+    let index = state.store.index();
+    let of_rack = |rack: &&RackName| {
+        let vms = index.hosts_of_rack(rack).flat_map(|host| index.vms_of_host(host));
+        ((*rack).clone(), vms.filter(|vm| !leaves(vm)).cloned().collect())
+    };
+    racks.iter().map(of_rack).collect()
+}
+
+fn routes_between(
+    state: &State,
+    from: &BTreeSet<&RackName>,
+    to: &BTreeSet<&RackName>,
+) -> BTreeMap<(RackName, RackName), Route> {
+    let Some(known) = state.store.inventory() else { return BTreeMap::new() };
+    let pairs = from.iter().flat_map(|from| to.iter().map(|to| (*from, *to)));
+    let route = |(from, to): (&RackName, &RackName)| {
+        ((from.clone(), to.clone()), known.topology.route(from, to))
+    };
+    pairs.map(route).collect()
+}
+
+/// What moves may put on lanes: the least of the link's rate, its limit and their own.
+fn lane_rates<'a>(
+    state: &State,
+    own: &BTreeMap<LinkName, LinkLimit>,
+    lanes: impl Iterator<Item = &'a LinkDirection>,
+) -> BTreeMap<LinkDirection, u64> {
+    let Some(known) = state.store.inventory() else { return BTreeMap::new() };
+    let lanes: BTreeSet<&LinkDirection> = lanes.collect();
+    let rate = |lane: &LinkDirection| {
+        let rate = known.topology.link(&lane.link)?.rate;
+        let limits = [state.store.limits(), own];
+        let limits = limits.into_iter().filter_map(|limits| limits.get(&lane.link));
+        Some(limits.map(|limit| limit.of(rate)).fold(rate, u64::min))
+    };
+    lanes.into_iter().filter_map(|lane| Some((lane.clone(), rate(lane)?))).collect()
 }

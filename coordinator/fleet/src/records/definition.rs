@@ -1,8 +1,9 @@
 //! The move of a domain that is shut off, as the log has it.
 
+use rackferry_model::{HostName, VmName};
 use serde::{Deserialize, Serialize};
 
-use crate::{HostName, Moment, VmName};
+use super::name::Moment;
 
 /// The move of a domain that is shut off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

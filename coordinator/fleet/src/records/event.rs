@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rackferry_model::{Action, EventId, EventOutcome};
 use serde::{Deserialize, Serialize};
 
-use crate::{Action, EventId, EventOutcome, Moment};
+use super::name::Moment;
 
 /// The longest subject of an event, in bytes; the rest is cut.
 pub const SUBJECT_LIMIT: usize = 256;

@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{
-    BatchId, BatchRecord, Crossing, EvacuationId, EvacuationRecord, HostName, HostRecord,
-    MigrationId, MigrationRecord, RackName, Stage, VmName, VmRecord,
+use rackferry_model::{BatchId, Crossing, EvacuationId, HostName, MigrationId, RackName, VmName};
+
+use super::{
+    batch::BatchRecord,
+    record::{EvacuationRecord, HostRecord, MigrationRecord, Stage, VmRecord},
 };
 
 /// Moves at one end, those that wait behind those that have begun.

@@ -1,13 +1,39 @@
 //! The persistent state: records, their indexes and their names. Only the store changes a record,
 //! and each change marks it.
 
-pub(crate) mod definition;
-pub(crate) mod event;
-pub(crate) mod expelled;
-pub(crate) mod index;
-pub(crate) mod name;
-mod prune;
-pub(crate) mod record;
-pub(crate) mod store;
-pub(crate) mod time;
-pub(crate) mod tokens;
+mod batch;
+mod definition;
+mod event;
+mod index;
+mod name;
+mod recent;
+mod record;
+mod remains;
+mod revision;
+mod store;
+mod suspension;
+mod time;
+mod topology;
+
+pub use batch::{
+    Aside, BatchMove, BatchRecord, BatchRequest, Checked, Rejected, Verdict, Way, Wish,
+};
+pub use definition::{DefinitionMove, DefinitionStage, Digests};
+pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
+pub use name::Moment;
+pub use recent::{RecentMove, RecentRecord};
+pub use record::{
+    Change, EvacuationRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key,
+    LimitRecord, MigrationRecord, MigrationResult, Numbers, OwnerState, Record, Stage, TokenRecord,
+    VmRecord,
+};
+pub use remains::{Remains, StayingVm};
+pub use revision::Revision;
+pub use suspension::{SuspensionRecord, SuspensionStage};
+pub use time::{Calendar, Clocks, Mark, WallClock};
+pub use topology::{Link, LinkDirection, MovePolicy, Route, Topology};
+
+pub(crate) use event::{Same, cut};
+pub(crate) use name::shorten;
+pub(crate) use store::Store;
+pub(crate) use time::{MINUTE_NS, span};

@@ -5,14 +5,24 @@
 
 use std::collections::BTreeMap;
 
+use rackferry_model::{
+    AskedOptions, BatchId, BootId, Counters, Crossing, End, EvacuationId, EvacuationOptions,
+    EventId, Generation, HostId, HostName, Installation, LinkLimit, LinkName, MigrationId,
+    MoveOptions, RackName, VmName,
+    control::{SessionFigures, SpecText},
+};
 use serde::{Deserialize, Serialize};
 
-use super::definition::DefinitionMove;
-use crate::{
-    AskedOptions, BatchId, BatchRecord, BootId, Calendar, Counters, Crossing, End, EvacuationId,
-    EvacuationOptions, EventId, EventRecord, Generation, HostId, HostName, Installation, JobStage,
-    LinkLimit, LinkName, Mark, MigrationId, Moment, MoveOptions, RackName, RecentRecord, Remains,
-    SessionFigures, SpecText, StayingVm, SuspensionRecord, Topology, VmName,
+use super::{
+    batch::BatchRecord,
+    definition::DefinitionMove,
+    event::EventRecord,
+    name::Moment,
+    recent::RecentRecord,
+    remains::{Remains, StayingVm},
+    suspension::SuspensionRecord,
+    time::{Calendar, Mark},
+    topology::Topology,
 };
 
 /// One change of the durable state; changes of one batch are committed together.
@@ -258,7 +268,7 @@ pub struct VmRecord {
     /// The generation it owns it with.
     pub generation: Generation,
     /// Whether another host is about to own it, or has just come to.
-    pub standing: Standing,
+    pub standing: OwnerState,
     /// How to start it, as registered; none in records of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<SpecText>,
@@ -280,7 +290,7 @@ impl VmRecord {
 
 /// How sure ownership is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum OwnerState {
     /// Only the owner may run it, and no other host ever can with what it was told so far.
     Stable,
     /// The owner runs it; a copy for the target of this migration may exist and must not run.
@@ -349,7 +359,7 @@ pub enum Stage {
         /// The agent process that was told.
         target_boot: BootId,
     },
-    /// The source was told to start. Whether ownership has passed is the VM's [`Standing`].
+    /// The source was told to start. Whether ownership has passed is the VM's [`OwnerState`].
     Started {
         /// The agent process at the source that was told.
         source_boot: BootId,
@@ -473,7 +483,7 @@ pub struct ExpelledRecord {
     pub at: Moment,
 }
 
-impl Standing {
+impl OwnerState {
     /// The migration it stands in.
     pub const fn migration(self) -> Option<MigrationId> {
         match self {
@@ -484,6 +494,16 @@ impl Standing {
 }
 
 impl EvacuationRecord {
+    /// Its deadline passed before it ended.
+    pub(crate) fn is_overdue(&self, now: Moment) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= self.ended.unwrap_or(now))
+    }
+
+    /// It has a definition to move, or to put back.
+    pub fn moves_definitions(&self) -> bool {
+        self.definitions.iter().any(|one| !one.is_over())
+    }
+
     /// The options of the request. Older logs hold the deadline only as a moment.
     pub(crate) fn asked(&self) -> EvacuationOptions {
         let mut options = self.evacuation_options.clone();
@@ -492,6 +512,15 @@ impl EvacuationRecord {
             options.deadline_ms = self.deadline.map_or(0, after);
         }
         options
+    }
+
+    /// It has a job drained, or waits for that, and has not had it resumed.
+    pub fn holds_jobs(&self) -> bool {
+        self.jobs.values().any(|&stage| stage != JobStage::Resumed)
+    }
+
+    pub(crate) fn holds(&self, job: &str) -> bool {
+        self.jobs.get(job).is_some_and(|&stage| stage != JobStage::Resumed)
     }
 }
 
@@ -510,4 +539,25 @@ impl MigrationRecord {
     pub const fn is_ordered(&self) -> bool {
         matches!(self.stage, Stage::Preparing { .. } | Stage::Started { .. })
     }
+
+    /// Its target has reported that the VM runs there.
+    pub(crate) const fn has_moved(&self) -> bool {
+        matches!(self.stage, Stage::Settling | Stage::Ended { end: End::Moved, .. })
+    }
+
+    /// Its VM has died or ended in it, at either end.
+    pub(crate) const fn is_lost(&self) -> bool {
+        matches!(self.stage, Stage::Ended { end: End::Lost | End::Ended, .. })
+    }
+}
+
+/// How far an evacuation is with a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobStage {
+    /// The job takes no new work; its VMs wait until it is idle.
+    Draining,
+    /// The job is idle: its VMs move.
+    Idle,
+    /// The evacuation needs the job no more, and the job works again.
+    Resumed,
 }

@@ -2,14 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{
-    BatchId, BatchRecord, Calendar, Change, Clocks, EvacuationId, EvacuationRecord, EventId,
-    ExpelledRecord, Generation, HostName, HostRecord, InventoryRecord, Key, LimitRecord, LinkLimit,
-    LinkName, Mark, MigrationId, MigrationRecord, Moment, Numbers, RackName, RecentRecord, Record,
-    SuspensionRecord, TokenRecord, VmName, VmRecord,
+use rackferry_model::{
+    BatchId, EvacuationId, EventId, Generation, HostName, LinkLimit, LinkName, MigrationId,
+    RackName, VmName,
+};
+
+use super::{
+    batch::BatchRecord,
     event::History,
     index::{Index, Place},
-    record::Numbered,
+    name::Moment,
+    recent::RecentRecord,
+    record::{
+        Change, EvacuationRecord, ExpelledRecord, HostRecord, InventoryRecord, Key, LimitRecord,
+        MigrationRecord, Numbered, Numbers, Record, TokenRecord, VmRecord,
+    },
+    suspension::SuspensionRecord,
+    time::{Calendar, Clocks, Mark},
 };
 
 /// Every record. Each change marks its record, and keeps what it is found by.

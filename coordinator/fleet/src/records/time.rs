@@ -8,13 +8,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Action, Fleet, Moment, Record, Stage};
+use super::{
+    name::Moment,
+    record::{Record, Stage},
+};
 
 const SECOND_NS: u64 = 1_000_000_000;
 pub(crate) const MINUTE_NS: u64 = 60 * SECOND_NS;
-const HOUR_NS: u64 = 60 * MINUTE_NS;
-/// The most that is lost of the time if a machine is started again.
-const MARK_EVERY_NS: u64 = MINUTE_NS;
 /// Steps that are remembered.
 const STEPS: usize = 64;
 
@@ -40,7 +40,7 @@ pub struct Mark {
 }
 
 impl Mark {
-    const fn new(at: Moment, clocks: &Clocks) -> Self {
+    pub(crate) const fn new(at: Moment, clocks: &Clocks) -> Self {
         Self { at, boot: clocks.boot, uptime_ns: clocks.uptime_ns }
     }
 
@@ -118,13 +118,13 @@ impl Calendar {
 
     /// By how much the wall clock has been set since it was noted last, nanoseconds. A clock that
     /// is set all the time is followed once a minute.
-    fn step(&self, now: Moment, clocks: &Clocks) -> Option<i64> {
+    pub(crate) fn step(&self, now: Moment, clocks: &Clocks) -> Option<i64> {
         let step = ahead(now, clocks).saturating_sub(self.present().0);
         (step.unsigned_abs() >= SECOND_NS && self.age(now) >= MINUTE_NS).then_some(step)
     }
 
     /// Nanoseconds since the latest step.
-    fn age(&self, now: Moment) -> u64 {
+    pub(crate) fn age(&self, now: Moment) -> u64 {
         self.0.last().map_or(u64::MAX, |(since, _)| now.since(*since))
     }
 
@@ -160,45 +160,6 @@ impl WallClock {
     /// The same; 0 for none.
     pub fn unix_ms_or_0(self, moment: Option<Moment>) -> u64 {
         moment.map_or(0, |moment| self.unix_ms(moment))
-    }
-}
-
-impl Fleet {
-    /// How moments are shown to people.
-    pub fn calendar(&self) -> &Calendar {
-        self.store.calendar()
-    }
-
-    /// Takes what the clocks of the leader's machine show at a moment: when it begins, and each
-    /// second. A wall clock that was set changes nothing but how moments are shown, and is
-    /// reported.
-    pub fn see_clocks(&mut self, now: Moment, clocks: &Clocks) {
-        let calendar = self.store.calendar();
-        let (step, age) = (calendar.step(now, clocks), calendar.age(now));
-        if let Some(step) = step {
-            self.store.note_step(now, clocks);
-            self.begin(now);
-            self.report_step(step, age);
-        }
-        let stands = |mark: Mark| mark.boot == clocks.boot && now.since(mark.at) < MARK_EVERY_NS;
-        if !self.store.mark().is_some_and(stands) {
-            self.store.set_mark(Mark::new(now, clocks));
-        }
-    }
-
-    fn report_step(&mut self, step: i64, since_last_ns: u64) {
-        let way = if step > 0 { "ahead of" } else { "behind" };
-        let text = format!(
-            "the leader's wall clock is {} {way} the expected time: it was set, the leader has changed, or no \
-             coordinator was running. Deadlines and pauses are not affected; check NTP on the coordinators",
-            span(step.unsigned_abs())
-        );
-        let long = step.unsigned_abs() >= MINUTE_NS;
-        // A clock that is set all the time must not fill the history.
-        if long && since_last_ns >= HOUR_NS {
-            self.happened(Action::ClockStep, "", &text);
-        }
-        self.note(long, text);
     }
 }
 

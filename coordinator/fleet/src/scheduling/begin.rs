@@ -1,110 +1,79 @@
 //! Start of migrations: the VM is reserved, the target prepares, the source starts.
 
-use crate::{
-    EvacuationId, Fleet, HostName, MigrationId, Order, PrepareTarget, Stage, Standing, StartSource,
-    live::Session,
-    ownership::{Source, Target},
+use rackferry_model::{
+    Crossing, EvacuationId, HostName, MigrationId,
+    control::{Order, StartSource},
 };
 
-impl Fleet {
-    /// The crossing between two hosts' racks in an evacuation; a single move has its own.
-    pub(crate) fn crossing(
-        &mut self,
-        evacuation: Option<EvacuationId>,
-        source: &HostName,
-        target: &HostName,
-    ) -> crate::Crossing {
-        let (from, to) = (self.rack_of(source), self.rack_of(target));
-        let known = evacuation.and_then(|id| self.store.index().crossing(id, from, to));
-        known.unwrap_or_else(|| self.store.next())
-    }
+use super::Scheduling;
+use crate::{
+    groups::moves,
+    hosts::anti_affinity,
+    ownership::{prepare, racks},
+    records::{OwnerState, Stage},
+    state::{Session, Signal, Source, State, Target},
+};
 
+impl Scheduling {
     /// Reserves the VM for a target and tells that to prepare.
-    pub(crate) fn prepare(&mut self, id: MigrationId, target: HostName) {
-        let (Some(target_boot), Some((migration, _))) = (self.boot_of(&target), self.active(id))
+    pub(super) fn prepare(&mut self, state: &mut State, id: MigrationId, target: HostName) {
+        let (Some(target_boot), Some((migration, _))) = (state.boot_of(&target), state.active(id))
         else {
             return;
         };
         let crossing = if target == migration.target {
             migration.crossing
         } else {
-            self.crossing(migration.evacuation, &migration.source, &target)
+            crossing(state, migration.evacuation, &migration.source, &target)
         };
-        let generation = self.store.next();
-        let now = self.now;
+        let generation = state.store.next();
+        let now = state.now;
         let elsewhere = target != migration.target;
-        self.store.change_migration(id, |record| {
+        state.store.change_migration(id, |record| {
             record.target = target;
             record.crossing = crossing;
             record.generation = generation;
             record.stage = Stage::Preparing { target_boot };
             record.started = Some(now);
         });
-        self.store.change_vm(&migration.vm, |vm| vm.standing = Standing::Moving(id));
-        let target = self.store.migrations().get(&id).map(|one| one.target.clone());
+        state.store.change_vm(&migration.vm, |vm| vm.standing = OwnerState::Moving(id));
+        let target = state.store.migrations().get(&id).map(|one| one.target.clone());
         if elsewhere {
             self.free_room(&migration.target);
         }
-        if let Some(target) = target.filter(|_| elsewhere || self.group_of(&migration.vm).is_some())
+        if let Some(target) =
+            target.filter(|_| elsewhere || anti_affinity::group_of(state, &migration.vm).is_some())
         {
-            self.tighten(&target);
+            self.tighten(state, &target);
         }
-        if let Some(live) = self.live.get_mut(&id) {
+        if let Some(live) = state.live.get_mut(&id) {
             live.source = Source::Runs;
         }
-        self.show_wait(id, None);
-        self.order_prepare(id);
-    }
-
-    /// Tells the target again what it may not have heard, or may have forgotten.
-    pub(crate) fn repeat_prepare(&mut self, id: MigrationId) {
-        let Some((migration, _)) = self.active(id) else { return };
-        let Stage::Preparing { target_boot } = &migration.stage else { return };
-        let Some(boot) = self.boot_of(&migration.target) else { return };
-        if boot != *target_boot {
-            let stage = Stage::Preparing { target_boot: boot };
-            self.store.change_migration(id, |record| record.stage = stage);
-        }
-        self.order_prepare(id);
-    }
-
-    fn order_prepare(&mut self, id: MigrationId) {
-        let Some((migration, _)) = self.active(id) else { return };
-        let Some(vm) = self.listed_vm(&migration.source, &migration.vm) else { return };
-        let order = Order::PrepareTarget(PrepareTarget {
-            migration: id,
-            vm: migration.vm,
-            generation: migration.generation,
-            source: Some(migration.source.clone()),
-            spec_toml: self.spec_for_target(vm),
-            cpu_properties: vm.cpu_properties.to_vec(),
-            memory_bytes: migration.memory_bytes,
-            options: migration.options,
-        });
-        self.tell(&migration.target, order);
+        state.show_wait(id, None);
+        prepare::order_prepare(state, id);
     }
 
     /// Tells the source to start, once the target waits and the source is there.
-    pub(crate) fn start_source(&mut self, id: MigrationId) {
-        let Some((migration, live)) = self.active(id) else { return };
+    pub(super) fn start_source(&mut self, state: &mut State, id: MigrationId) {
+        let Some((migration, live)) = state.active(id) else { return };
         let Stage::Preparing { target_boot } = migration.stage.clone() else { return };
         if !live.ready || live.source != Source::Runs || live.target != Target::Paused {
             return;
         }
         let (Some(source_boot), Some(target)) =
-            (self.boot_of(&migration.source), self.member(&migration.target))
+            (state.boot_of(&migration.source), racks::member(state, &migration.target))
         else {
             return;
         };
-        if let Some(live) = self.live.get_mut(&id) {
+        if let Some(live) = state.live.get_mut(&id) {
             live.source = Source::Moving;
             live.session = Session::Unheard;
         }
         let stage = Stage::Started { source_boot, target_boot };
-        self.store.change_migration(id, |record| record.stage = stage);
-        let rate = self.first_rate(id);
-        let hold = self.hold(&migration);
-        self.look_at_group_of(&migration.vm);
+        state.store.change_migration(id, |record| record.stage = stage);
+        let rate = self.first_rate(state, id);
+        let hold = moves::hold(state, &migration);
+        state.raise(Signal::SourceStarted(migration.vm.clone()));
         let order = Order::StartSource(StartSource {
             migration: id,
             vm: migration.vm,
@@ -115,6 +84,18 @@ impl Fleet {
             rate,
             hold,
         });
-        self.tell(&migration.source, order);
+        state.tell(&migration.source, order);
     }
+}
+
+/// The crossing between two hosts' racks in an evacuation; a single move has its own.
+pub(crate) fn crossing(
+    state: &mut State,
+    evacuation: Option<EvacuationId>,
+    source: &HostName,
+    target: &HostName,
+) -> Crossing {
+    let (from, to) = (state.rack_of(source), state.rack_of(target));
+    let known = evacuation.and_then(|id| state.store.index().crossing(id, from, to));
+    known.unwrap_or_else(|| state.store.next())
 }

@@ -4,14 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use rackferry_model::{EvacuationId, VmName, WaitCode};
 
+use super::{Scheduling, queue::Blocker};
 use crate::{
-    Effect, EvacuationId, EvacuationRecord, Fleet, MigrationRecord, Moment, Stage, VmName, Wait,
-    WaitCode,
-    queue::Blocker,
-    store::Store,
-    time::{MINUTE_NS, span},
+    records::{EvacuationRecord, JobStage, MINUTE_NS, MigrationRecord, Moment, Stage, Store, span},
+    state::{State, Wait},
 };
 
 /// How long an evacuation waits for jobs unless its user says it.
@@ -26,17 +24,6 @@ const FAILED_NS: u64 = 30_000_000_000;
 /// after a later word. No window closes before as much time has passed again, so that each leader
 /// has asked.
 const HANDOVER_NS: u64 = 35_000_000_000;
-
-/// How far an evacuation is with a job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JobStage {
-    /// The job takes no new work; its VMs wait until it is idle.
-    Draining,
-    /// The job is idle: its VMs move.
-    Idle,
-    /// The evacuation needs the job no more, and the job works again.
-    Resumed,
-}
 
 /// What the site's program is to do with a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,17 +82,6 @@ impl Jobs {
     }
 }
 
-impl EvacuationRecord {
-    /// It has a job drained, or waits for that, and has not had it resumed.
-    pub fn holds_jobs(&self) -> bool {
-        self.jobs.values().any(|&stage| stage != JobStage::Resumed)
-    }
-
-    fn holds(&self, job: &str) -> bool {
-        self.jobs.get(job).is_some_and(|&stage| stage != JobStage::Resumed)
-    }
-}
-
 /// The window that options name; 0 stands for the default there.
 const fn window(ms: u64) -> u64 {
     if ms == 0 { WINDOW_MS } else { ms }
@@ -116,61 +92,45 @@ pub fn job_window(ms: u64) -> String {
     span(window(ms).saturating_mul(1_000_000))
 }
 
-impl Fleet {
-    /// The job of a VM, if evacuations wait for jobs at this site.
-    pub fn job_of(&self, vm: &VmName) -> Option<&String> {
-        self.topology().filter(|_| self.limits.jobs)?.jobs.get(vm)
-    }
-
+impl Scheduling {
     /// Until when an evacuation waits for jobs.
     fn job_window_end(&self, record: &EvacuationRecord) -> Moment {
         let end = record.created.after_ms(window(record.evacuation_options.job_window_ms));
-        match self.scheduling.jobs.not_before {
+        match self.jobs.not_before {
             Moment(0) => end,
             Moment(begun) => end.max(Moment(begun.saturating_add(HANDOVER_NS))),
         }
     }
 
     /// Jobs that no evacuation needs any more, and why they could not be resumed.
-    pub fn jobs_left_drained(&self) -> Vec<(String, String)> {
-        let asked = self.scheduling.jobs.asked.iter();
+    pub(crate) fn jobs_left_drained(&self) -> Vec<(String, String)> {
+        let asked = self.jobs.asked.iter();
         let failed =
             asked.filter(|(_, one)| one.last == Some(JobOrder::Resume) && !one.said.is_empty());
         failed.map(|(job, one)| (job.clone(), one.said.clone())).collect()
     }
 
     /// An evacuation will move a VM of a job.
-    pub(crate) fn drain_job(&mut self, evacuation: EvacuationId, job: &str) {
-        if let Some(asked) = self.scheduling.jobs.asked.get_mut(job) {
+    pub(crate) fn drain_job(&mut self, state: &mut State, evacuation: EvacuationId, job: &str) {
+        if let Some(asked) = self.jobs.asked.get_mut(job) {
             asked.outdated = asked.under_way.is_some();
-            asked.next = self.now;
+            asked.next = state.now;
         }
-        let record = self.store.evacuations().get(&evacuation);
+        let record = state.store.evacuations().get(&evacuation);
         if record.is_some_and(|record| record.jobs.get(job) != Some(&JobStage::Draining)) {
-            self.set_job_stage(evacuation, job, JobStage::Draining);
+            set_job_stage(state, evacuation, job, JobStage::Draining);
         }
-    }
-
-    fn set_job_stage(&mut self, evacuation: EvacuationId, job: &str, stage: JobStage) {
-        self.store.change_evacuation(evacuation, |record| {
-            record.jobs.insert(job.to_owned(), stage);
-        });
-    }
-
-    /// The job that must become idle before a move begins.
-    pub(crate) fn busy_job<'a>(&self, migration: &'a MigrationRecord) -> Option<&'a String> {
-        let waits = migration.stage == Stage::Queued && migration.request.is_none();
-        let job = migration.job.as_ref().filter(|_| waits)?;
-        let record = self.store.evacuations().get(&migration.evacuation?)?;
-        let is_idle = record.jobs.get(job) == Some(&JobStage::Idle);
-        (!is_idle && !planted!(self, JobOverlooked)).then_some(job)
     }
 
     /// Why a move must not begin yet: its VM's job is not idle.
-    pub(crate) fn awaits_job(&self, migration: &MigrationRecord) -> Option<(Wait, Blocker)> {
-        let job = self.busy_job(migration)?;
-        let end = self.job_window_end(self.store.evacuations().get(&migration.evacuation?)?);
-        let left = end.since(self.now).div_ceil(MINUTE_NS).max(1).saturating_mul(MINUTE_NS);
+    pub(super) fn awaits_job(
+        &self,
+        state: &State,
+        migration: &MigrationRecord,
+    ) -> Option<(Wait, Blocker)> {
+        let job = busy_job(state, migration)?;
+        let end = self.job_window_end(state.store.evacuations().get(&migration.evacuation?)?);
+        let left = end.since(state.now).div_ceil(MINUTE_NS).max(1).saturating_mul(MINUTE_NS);
         let said = match self.job_said(job) {
             "" => "no answer yet",
             said => said,
@@ -181,15 +141,19 @@ impl Fleet {
         Some((wait, Blocker::Until(Moment(end.0.saturating_sub(left - MINUTE_NS)))))
     }
 
-    fn job_said(&self, job: &str) -> &str {
-        self.scheduling.jobs.asked.get(job).map_or("", |asked| &asked.said)
+    fn job_said<'a>(&'a self, job: &str) -> &'a str {
+        self.jobs.asked.get(job).map_or("", |asked| &asked.said)
     }
 
     /// Why a move does not wait for its VM's job any longer.
-    pub(crate) fn job_window_closed(&self, migration: &MigrationRecord) -> Option<String> {
-        let (job, id) = (self.busy_job(migration)?, migration.evacuation?);
-        let record = self.store.evacuations().get(&id)?;
-        if self.now < self.job_window_end(record) {
+    pub(super) fn job_window_closed(
+        &self,
+        state: &State,
+        migration: &MigrationRecord,
+    ) -> Option<String> {
+        let (job, id) = (busy_job(state, migration)?, migration.evacuation?);
+        let record = state.store.evacuations().get(&id)?;
+        if state.now < self.job_window_end(record) {
             return None;
         }
         let window = job_window(record.evacuation_options.job_window_ms);
@@ -201,33 +165,33 @@ impl Fleet {
     }
 
     /// A window that closes ends moves whatever else these wait for.
-    pub(crate) fn watch_job_windows(&mut self) {
-        let records = self.store.evacuations().values().filter(|record| record.holds_jobs());
-        let late = records.filter(|record| self.job_window_end(record) <= self.now);
+    pub(super) fn watch_job_windows(&mut self, state: &State) {
+        let records = state.store.evacuations().values().filter(|record| record.holds_jobs());
+        let late = records.filter(|record| self.job_window_end(record) <= state.now);
         let jobs = late.flat_map(|record| &record.jobs);
         let busy = jobs.filter(|(_, stage)| **stage == JobStage::Draining);
         for job in busy.map(|(job, _)| job.clone()).collect::<BTreeSet<_>>() {
-            self.look_at_job(&job);
+            self.look_at_job(state, &job);
         }
     }
 
     /// The calls of the site's program that are due. Each must be answered by
-    /// [`Fleet::job_answered`]; of one job there is never more than one under way.
-    pub fn job_calls(&mut self, now: Moment) -> Vec<JobCall> {
-        self.begin(now);
-        if self.now < self.scheduling.jobs.not_before {
+    /// `job_answered`; of one job there is never more than one under way.
+    pub(crate) fn job_calls(&mut self, state: &mut State, now: Moment) -> Vec<JobCall> {
+        state.begin(now);
+        if state.now < self.jobs.not_before {
             return Vec::new();
         }
-        let records = self.store.evacuations().values().filter(|record| record.holds_jobs());
+        let records = state.store.evacuations().values().filter(|record| record.holds_jobs());
         let jobs = records.flat_map(|record| record.jobs.keys().filter(|job| record.holds(job)));
         let jobs: BTreeSet<String> = jobs.cloned().collect();
-        let now = self.now;
-        let asked = &self.scheduling.jobs.asked;
+        let now = state.now;
+        let asked = &self.jobs.asked;
         let mut free = JOB_CALLS - asked.values().filter(|one| one.under_way.is_some()).count();
         let mut due = BTreeMap::new();
         for job in jobs {
-            let Some(order) = self.order_for(&job) else { continue };
-            let asked = self.scheduling.jobs.asked.entry(job.clone()).or_default();
+            let Some(order) = order_for(state, &job) else { continue };
+            let asked = self.jobs.asked.entry(job.clone()).or_default();
             let is_due = asked.last != Some(order) || asked.next <= now;
             if asked.under_way.is_none() && is_due && free > 0 {
                 free -= 1;
@@ -238,7 +202,7 @@ impl Fleet {
                 due.insert(job, (order, BTreeSet::new()));
             }
         }
-        self.name_vms(&mut due);
+        name_vms(state, &mut due);
         let call = |(job, (order, vms)): (_, (_, BTreeSet<_>))| {
             let vms = vms.into_iter().cloned().collect();
             JobCall { job, order, vms }
@@ -246,104 +210,123 @@ impl Fleet {
         due.into_iter().map(call).collect()
     }
 
-    /// The order for a job that evacuations hold; none while its VMs move, or are suspended with
-    /// their group.
-    fn order_for(&self, job: &str) -> Option<JobOrder> {
-        let moves = self.store.index().moves_of_job(job);
-        let moves = moves.filter_map(|id| self.store.migrations().get(&id)?.evacuation);
-        let needed = moves.filter_map(|id| self.store.evacuations().get(&id));
-        let stages = needed.filter(|record| record.holds(job)).map(|record| record.jobs.get(job));
-        let stages: Vec<_> = stages.collect();
-        if stages.contains(&Some(&JobStage::Draining)) {
-            return Some(JobOrder::Drain);
-        }
-        let mut suspended = self.store.suspensions().values().flat_map(|record| &record.members);
-        let is_needed =
-            !stages.is_empty() || suspended.any(|vm| self.job_of(vm).is_some_and(|of| of == job));
-        (!is_needed && !planted!(self, JobForgotten)).then_some(JobOrder::Resume)
-    }
-
-    /// Adds the VMs of [`JobCall`]. One that moves no more must not keep others waiting. All jobs
-    /// at once: an evacuation may have thousands of VMs.
-    fn name_vms<'a>(&'a self, due: &mut BTreeMap<String, (JobOrder, BTreeSet<&'a VmName>)>) {
-        if due.is_empty() {
-            return;
-        }
-        for (job, (_, vms)) in due.iter_mut().filter(|(_, (order, _))| *order == JobOrder::Drain) {
-            let moves = self.store.index().moves_of_job(job);
-            vms.extend(moves.filter_map(|id| Some(&self.store.migrations().get(&id)?.vm)));
-        }
-        let holding = self.store.evacuations().values().filter(|record| record.holds_jobs());
-        for record in holding {
-            for (vm, attempts) in &record.vms {
-                let moves = attempts.iter().filter_map(|id| self.store.migrations().get(id));
-                for job in moves.filter_map(|one| one.job.as_ref()) {
-                    if let Some((JobOrder::Resume, vms)) = due.get_mut(job)
-                        && record.holds(job)
-                    {
-                        vms.insert(vm);
-                    }
-                }
-            }
-        }
-    }
-
     /// Takes what the site's program has answered, or why it did not.
-    pub fn job_answered(
+    pub(crate) fn job_answered(
         &mut self,
+        state: &mut State,
         job: &str,
         order: JobOrder,
         answer: Result<JobState, String>,
-        now: Moment,
-        out: &mut Vec<Effect>,
     ) {
-        self.begin(now);
-        let asked = self.scheduling.jobs.asked.get_mut(job);
+        let asked = self.jobs.asked.get_mut(job);
         let Some(asked) = asked.filter(|asked| asked.under_way == Some(order)) else { return };
         asked.under_way = None;
         let outdated = std::mem::take(&mut asked.outdated);
         match (answer, order) {
             (Ok(_), _) if outdated => {}
-            (Ok(JobState::Busy(said)), JobOrder::Drain) => self.ask_later(job, said, BUSY_NS),
-            (Ok(_), _) => self.has_obeyed(job, order),
+            (Ok(JobState::Busy(said)), JobOrder::Drain) => {
+                self.ask_later(state, job, said, BUSY_NS)
+            }
+            (Ok(_), _) => self.has_obeyed(state, job, order),
             (Err(why), _) => {
                 if self.job_said(job) != why {
-                    self.note(true, format!("job {job}: {why}"));
+                    state.note(true, format!("job {job}: {why}"));
                 }
-                self.ask_later(job, why, FAILED_NS);
+                self.ask_later(state, job, why, FAILED_NS);
             }
         }
-        self.finish(out);
     }
 
-    fn ask_later(&mut self, job: &str, said: String, pause: u64) {
-        let next = Moment(self.now.0.saturating_add(pause));
-        let Some(asked) = self.scheduling.jobs.asked.get_mut(job) else { return };
+    fn ask_later(&mut self, state: &State, job: &str, said: String, pause: u64) {
+        let next = Moment(state.now.0.saturating_add(pause));
+        let Some(asked) = self.jobs.asked.get_mut(job) else { return };
         asked.next = next;
         if asked.said != said {
             asked.said = said;
-            self.look_at_job(job);
+            self.look_at_job(state, job);
         }
     }
 
     /// A job is idle, or works again.
-    fn has_obeyed(&mut self, job: &str, order: JobOrder) {
-        self.scheduling.jobs.asked.remove(job);
+    fn has_obeyed(&mut self, state: &mut State, job: &str, order: JobOrder) {
+        self.jobs.asked.remove(job);
         let stage = match order {
             JobOrder::Drain => JobStage::Idle,
             JobOrder::Resume => JobStage::Resumed,
         };
-        let holding = self.store.evacuations().values().filter(|record| record.holds(job));
+        let holding = state.store.evacuations().values().filter(|record| record.holds(job));
         for id in holding.map(|record| record.id).collect::<Vec<_>>() {
-            self.set_job_stage(id, job, stage);
+            set_job_stage(state, id, job, stage);
         }
-        self.look_at_job(job);
+        self.look_at_job(state, job);
     }
 
     /// Moves that wait for a job are looked at again.
-    fn look_at_job(&mut self, job: &str) {
-        for id in self.store.index().moves_of_job(job).collect::<Vec<_>>() {
-            self.scheduling.queue.look_again(id);
+    fn look_at_job(&mut self, state: &State, job: &str) {
+        for id in state.store.index().moves_of_job(job).collect::<Vec<_>>() {
+            self.queue.look_again(id);
+        }
+    }
+}
+
+/// The job of a VM, if evacuations wait for jobs at this site.
+pub(crate) fn job_of<'a>(state: &'a State, vm: &VmName) -> Option<&'a String> {
+    state.topology().filter(|_| state.limits.jobs)?.jobs.get(vm)
+}
+
+fn set_job_stage(state: &mut State, evacuation: EvacuationId, job: &str, stage: JobStage) {
+    state.store.change_evacuation(evacuation, |record| {
+        record.jobs.insert(job.to_owned(), stage);
+    });
+}
+
+/// The job that must become idle before a move begins.
+pub(crate) fn busy_job<'a>(state: &State, migration: &'a MigrationRecord) -> Option<&'a String> {
+    let waits = migration.stage == Stage::Queued && migration.request.is_none();
+    let job = migration.job.as_ref().filter(|_| waits)?;
+    let record = state.store.evacuations().get(&migration.evacuation?)?;
+    let is_idle = record.jobs.get(job) == Some(&JobStage::Idle);
+    (!is_idle && !planted!(state, JobOverlooked)).then_some(job)
+}
+
+/// The order for a job that evacuations hold; none while its VMs move, or are suspended with
+/// their group.
+fn order_for(state: &State, job: &str) -> Option<JobOrder> {
+    let moves = state.store.index().moves_of_job(job);
+    let moves = moves.filter_map(|id| state.store.migrations().get(&id)?.evacuation);
+    let needed = moves.filter_map(|id| state.store.evacuations().get(&id));
+    let stages = needed.filter(|record| record.holds(job)).map(|record| record.jobs.get(job));
+    let stages: Vec<_> = stages.collect();
+    if stages.contains(&Some(&JobStage::Draining)) {
+        return Some(JobOrder::Drain);
+    }
+    let mut suspended = state.store.suspensions().values().flat_map(|record| &record.members);
+    let is_needed =
+        !stages.is_empty() || suspended.any(|vm| job_of(state, vm).is_some_and(|of| of == job));
+    (!is_needed && !planted!(state, JobForgotten)).then_some(JobOrder::Resume)
+}
+
+/// Adds the VMs of [`JobCall`]. One that moves no more must not keep others waiting. All jobs
+/// at once: an evacuation may have thousands of VMs.
+fn name_vms<'a>(state: &'a State, due: &mut BTreeMap<String, (JobOrder, BTreeSet<&'a VmName>)>) {
+    if due.is_empty() {
+        return;
+    }
+    for (job, (_, vms)) in due.iter_mut().filter(|(_, (order, _))| *order == JobOrder::Drain) {
+        let moves = state.store.index().moves_of_job(job);
+        vms.extend(moves.filter_map(|id| Some(&state.store.migrations().get(&id)?.vm)));
+    }
+    let holding = state.store.evacuations().values().filter(|record| record.holds_jobs());
+    for record in holding {
+        for (vm, attempts) in &record.vms {
+            let moves = attempts.iter().filter_map(|id| state.store.migrations().get(id));
+            for job in moves.filter_map(|one| one.job.as_ref()) {
+                if let Some((JobOrder::Resume, vms)) = due.get_mut(job)
+                    && record.holds(job)
+                {
+                    vms.insert(vm);
+                }
+            }
         }
     }
 }

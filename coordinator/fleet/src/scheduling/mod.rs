@@ -1,39 +1,38 @@
-//! Scheduling of migrations: the queue, capacity of hosts and links, switchover slots, retries and
+//! Scheduling of migrations: the queue, limits of hosts and links, switchover slots, retries and
 //! pauses.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use crate::{
-    BatchPriority, EvacuationId, HostName, MigrationId, MigrationRecord, Moment, RackName, Route,
-    Stage, Standing, queue::Blocker, store::Store,
-};
-pub use jobs::{JOB_CALLS, JobCall, JobOrder, JobStage, JobState, job_window};
-use {
-    jobs::Jobs,
-    outage::Outages,
-    patience::Patience,
-    queue::{Class, Queue},
-    slots::Slots,
-};
-
-mod begin;
-mod capacity;
+pub(crate) mod batch_order;
+pub(crate) mod begin;
 mod cordon;
 mod dispatch;
 pub mod fair;
-mod force;
-mod jobs;
+pub(crate) mod force;
+pub(crate) mod jobs;
 pub(crate) mod links;
 mod outage;
-mod patience;
-mod pause;
+pub(crate) mod pause;
 pub(crate) mod queue;
-mod retry;
+pub(crate) mod retry;
 pub mod shares;
-pub(crate) mod slots;
+mod signals;
+mod slots;
 mod switchover;
+mod wait_limits;
 
-/// What waits, and what must be divided anew. Others say what has changed; only this room decides.
+use std::collections::{BTreeMap, BTreeSet};
+
+use rackferry_model::{BatchPriority, EvacuationId, HostName, MigrationId, RackName};
+
+use self::{
+    jobs::Jobs,
+    outage::Outages,
+    queue::{Blocker, Class, Queue},
+    slots::Slots,
+    wait_limits::WaitLimits,
+};
+use crate::records::{MigrationRecord, Moment, OwnerState, Route, Stage, Store};
+
+/// What waits, and what must be divided anew. Others say what has changed; only this decides.
 #[derive(Debug)]
 pub(crate) struct Scheduling {
     /// What is queued, and what it waits for.
@@ -52,7 +51,7 @@ pub(crate) struct Scheduling {
     /// Evacuations of which every move fails.
     outages: Outages,
     /// Moves that wait for what Rackferry cannot bring about.
-    patience: Patience,
+    wait_limits: WaitLimits,
     /// What the site's program is asked about jobs.
     jobs: Jobs,
 }
@@ -81,7 +80,7 @@ impl Scheduling {
         let mut slots = Slots::default();
         // Committed, their VMs are paused, whichever leader granted that.
         for vm in store.vms().values() {
-            if let Standing::Committed { migration, .. } = vm.standing {
+            if let OwnerState::Committed { migration, .. } = vm.standing {
                 slots.seize(migration);
             }
         }
@@ -94,7 +93,7 @@ impl Scheduling {
             routes: BTreeMap::new(),
             overdue: BTreeSet::new(),
             outages: Outages::new(),
-            patience: Patience::default(),
+            wait_limits: WaitLimits::default(),
             jobs: Jobs::new(store, now),
         }
     }
@@ -105,13 +104,8 @@ impl Scheduling {
     }
 
     /// Slots and rates are divided anew at the end of the turn.
-    pub(crate) const fn review(&mut self) {
+    const fn review(&mut self) {
         self.slots_due = true;
-        self.rates_due = true;
-    }
-
-    /// Rates are divided anew at the end of the turn.
-    pub(crate) const fn review_rates(&mut self) {
         self.rates_due = true;
     }
 
@@ -131,36 +125,21 @@ impl Scheduling {
     }
 
     /// What a host's agent or list was in the way of is looked at.
-    pub(crate) fn release_host(&mut self, host: &HostName) {
+    fn release_host(&mut self, host: &HostName) {
         self.queue.release(&Blocker::Host(host.clone()));
     }
 
     /// Asks for a switchover slot. True if it is held already.
-    pub(crate) fn ask_slot(&mut self, id: MigrationId) -> bool {
+    fn ask_slot(&mut self, id: MigrationId) -> bool {
         self.review();
         self.slots.ask(id)
     }
 
-    /// Takes a slot without asking: the VM is paused already.
-    pub(crate) fn seize_slot(&mut self, id: MigrationId) {
-        self.slots.seize(id);
-        self.slots_due = true;
-    }
-
-    pub(crate) fn holds_slot(&self, id: MigrationId) -> bool {
-        self.slots.holds(id)
-    }
-
-    /// Gives back a slot, or the place in the queue for one.
-    pub(crate) fn free_slot(&mut self, id: MigrationId) {
-        self.slots.free(id);
-    }
-
     /// A move has ended.
-    pub(crate) fn forget(&mut self, id: MigrationId) {
+    fn forget(&mut self, id: MigrationId) {
         self.slots.free(id);
         self.queue.remove(id);
-        self.patience.forget(id);
+        self.wait_limits.forget(id);
     }
 
     /// An evacuation has ended.

@@ -4,10 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{patience::PATIENCE_NS, retry::PAUSE_MAX_NS};
+use rackferry_model::{End, EvacuationId, Generation, MigrationId, WaitCode};
+
+use super::{Scheduling, retry::PAUSE_MAX_NS};
 use crate::{
-    End, EvacuationId, Fleet, Generation, MigrationId, MigrationRecord, Moment, Stage, Wait,
-    WaitCode,
+    hosts::capacity,
+    limits::WAIT_LIMIT_NS,
+    records::{MigrationRecord, Moment, Stage},
+    state::{State, Wait},
 };
 
 /// The attempt of a VM whose failure makes the evacuation hold, if no other VM has moved meanwhile.
@@ -34,26 +38,37 @@ pub(crate) struct Outage {
     reason: String,
 }
 
-impl Fleet {
+impl Scheduling {
     /// A move of an evacuation has ended.
-    pub(crate) fn watch_outage(&mut self, ended: &MigrationRecord, not_converged: bool) {
+    pub(super) fn watch_outage(
+        &mut self,
+        state: &mut State,
+        ended: &MigrationRecord,
+        not_converged: bool,
+    ) {
         let (Some(id), Stage::Ended { end, reason, .. }) = (ended.evacuation, &ended.stage) else {
             return;
         };
         match end {
-            End::Moved => self.end_outage(id),
+            End::Moved => self.end_outage(state, id),
             // A VM that writes too fast fails by itself, and one that never began tells nothing.
             End::RolledBack if ended.started.is_some() && !not_converged => {
-                self.note_failure(id, ended, reason);
+                self.note_failure(state, id, ended, reason);
             }
             _ => {}
         }
     }
 
-    fn note_failure(&mut self, id: EvacuationId, failed: &MigrationRecord, reason: &str) {
-        let (now, last) = (self.now, self.store.last_generation());
-        let first = self.limits.retry_pause_ns.saturating_mul(FIRST);
-        let outage = self.scheduling.outages.entry(id).or_insert_with(|| Outage {
+    fn note_failure(
+        &mut self,
+        state: &mut State,
+        id: EvacuationId,
+        failed: &MigrationRecord,
+        reason: &str,
+    ) {
+        let (now, last) = (state.now, state.store.last_generation());
+        let first = state.limits.retry_pause_ns.saturating_mul(FIRST);
+        let outage = self.outages.entry(id).or_insert_with(|| Outage {
             since: now,
             holds: 0,
             known: Generation::default(),
@@ -73,29 +88,33 @@ impl Fleet {
         outage.holds += 1;
         outage.known = last;
         let text = format!("{id} is on hold because all its migrations fail: {reason}");
-        self.note(true, text);
-        self.look_at_evacuation(id);
+        state.note(true, text);
+        self.look_at_evacuation(state, id);
     }
 
     /// A move has succeeded, or an operator wants the evacuation to go on.
-    pub(crate) fn end_outage(&mut self, id: EvacuationId) {
-        if self.scheduling.outages.remove(&id).is_some_and(|outage| outage.holds > 0) {
-            self.look_at_evacuation(id);
+    pub(super) fn end_outage(&mut self, state: &State, id: EvacuationId) {
+        if self.outages.remove(&id).is_some_and(|outage| outage.holds > 0) {
+            self.look_at_evacuation(state, id);
         }
     }
 
     /// A move begins: during an outage the others wait for what becomes of it, but not for long.
-    pub(crate) fn begin_in_outage(&mut self, evacuation: Option<EvacuationId>) {
-        let first = self.limits.retry_pause_ns.saturating_mul(FIRST);
-        let outage = evacuation.and_then(|id| self.scheduling.outages.get_mut(&id));
+    pub(super) fn begin_in_outage(&mut self, state: &State, evacuation: Option<EvacuationId>) {
+        let first = state.limits.retry_pause_ns.saturating_mul(FIRST);
+        let outage = evacuation.and_then(|id| self.outages.get_mut(&id));
         if let Some(outage) = outage.filter(|outage| outage.holds > 0) {
-            outage.until = Moment(self.now.0.saturating_add(first));
+            outage.until = Moment(state.now.0.saturating_add(first));
         }
     }
 
     /// Why a move of an evacuation must not begin yet, and until when.
-    pub(crate) fn holds_in_outage(&self, id: EvacuationId) -> Option<(Wait, Moment)> {
-        let outage = self.scheduling.outages.get(&id).filter(|outage| self.now < outage.until)?;
+    pub(super) fn holds_in_outage(
+        &self,
+        state: &State,
+        id: EvacuationId,
+    ) -> Option<(Wait, Moment)> {
+        let outage = self.outages.get(&id).filter(|outage| state.now < outage.until)?;
         let detail = format!("{id} is on hold: {}", outage.reason);
         let wait = Wait { code: WaitCode::EvacuationOnHold, detail, limit: 0, used: 0 };
         Some((wait, outage.until))
@@ -103,20 +122,22 @@ impl Fleet {
 
     /// No move of an evacuation has succeeded for so long that its other VMs are not tried any
     /// more. Large VMs take hours: as long as one is under way, not every move has failed.
-    pub(crate) fn is_hopeless(&self, id: EvacuationId) -> Option<String> {
-        let outage = self.scheduling.outages.get(&id).filter(|outage| outage.holds > 0)?;
+    pub(super) fn is_hopeless(&self, state: &State, id: EvacuationId) -> Option<String> {
+        let outage = self.outages.get(&id).filter(|outage| outage.holds > 0)?;
         let is_of_it = |one: &MigrationId| {
-            self.store.migrations().get(one).is_some_and(|one| one.evacuation == Some(id))
+            state.store.migrations().get(one).is_some_and(|one| one.evacuation == Some(id))
         };
-        let goes_on = || self.store.index().begun().any(|one| is_of_it(&one) && self.counts(one));
-        (self.now.since(outage.since) > PATIENCE_NS && !goes_on())
+        let goes_on = || {
+            state.store.index().begun().any(|one| is_of_it(&one) && capacity::counts(state, one))
+        };
+        (state.now.since(outage.since) > WAIT_LIMIT_NS && !goes_on())
             .then(|| format!("all migrations of {id} have failed for an hour: {}", outage.reason))
     }
 
     /// Queued moves of an evacuation are looked at again.
-    pub(crate) fn look_at_evacuation(&mut self, id: EvacuationId) {
-        for migration in self.store.index().moves_of_evacuation(id).collect::<Vec<MigrationId>>() {
-            self.scheduling.queue.look_again(migration);
+    pub(super) fn look_at_evacuation(&mut self, state: &State, id: EvacuationId) {
+        for migration in state.store.index().moves_of_evacuation(id).collect::<Vec<MigrationId>>() {
+            self.queue.look_again(migration);
         }
     }
 }

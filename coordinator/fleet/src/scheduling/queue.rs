@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{BatchId, EvacuationId, HostName, MigrationId, Moment, RackName};
+use rackferry_model::{BatchId, EvacuationId, HostName, MigrationId, RackName};
+
+use crate::records::Moment;
 
 /// Work that waits for hosts and links, the first first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

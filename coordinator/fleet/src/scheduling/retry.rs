@@ -1,34 +1,40 @@
 //! Retries of rolled-back migrations, after a pause.
 
-use super::class;
+use rackferry_model::{EvacuationId, MigrationId, WaitCode};
+
+use super::{Scheduling, begin, class, jobs};
 use crate::{
-    EvacuationId, Fleet, MigrationId, MigrationRecord, Moment, Record, Stage, Wait, WaitCode,
-    live::Live,
+    hosts::capacity,
+    ownership::{reconcile, unanswered},
+    records::{MigrationRecord, Moment, Record, Stage},
+    state::{Live, State, Wait},
 };
 
 /// The longest pause that doubling comes to.
 pub(super) const PAUSE_MAX_NS: u64 = 600_000_000_000;
 
-impl Fleet {
+impl Scheduling {
     /// Queues another attempt: on another host, or on the same if there is no other, or if the VM
     /// itself was the cause.
     pub(crate) fn retry(
         &mut self,
+        state: &mut State,
         failed: &MigrationRecord,
         evacuation: EvacuationId,
         not_converged: bool,
     ) {
-        let Some(record) = self.store.evacuations().get(&evacuation) else { return };
+        let Some(record) = state.store.evacuations().get(&evacuation) else { return };
         // One that never began has waited in vain: the next would, too. But a QEMU may answer
         // again.
-        let hangs = self.unanswered(failed).is_some();
-        let in_vain = failed.started.is_none() && !hangs || self.is_given_up(&failed.source);
-        if record.cancelled || failed.attempt >= self.limits.attempts || in_vain {
+        let hangs = unanswered::unanswered(state, failed).is_some();
+        let in_vain =
+            failed.started.is_none() && !hangs || reconcile::is_given_up(state, &failed.source);
+        if record.cancelled || failed.attempt >= state.limits.attempts || in_vain {
             return;
         }
         let mut others = record.target_hosts.clone();
         others.retain(|host| *host != failed.target && !not_converged);
-        let target = self.place_one(&failed.vm, failed.memory_bytes, &others);
+        let target = capacity::place_one(state, &failed.vm, failed.memory_bytes, &others);
         // A balancer's migration that was taken over may have gone elsewhere.
         let same = record.target_hosts.iter().find(|host| **host == failed.target);
         let same = same.or(record.target_hosts.first());
@@ -36,13 +42,13 @@ impl Fleet {
         let same = same.or(record.restores.map(|_| &failed.target));
         let Some(target) = target.or(same.cloned()) else { return };
         // A batch's migration that was taken over has not waited for its VM's job.
-        let job = failed.job.clone().or_else(|| self.job_of(&failed.vm).cloned());
+        let job = failed.job.clone().or_else(|| jobs::job_of(state, &failed.vm).cloned());
         if let Some(job) = job.as_ref().filter(|_| failed.job.is_none()) {
-            self.drain_job(evacuation, job);
+            self.drain_job(state, evacuation, job);
         }
-        let crossing = self.crossing(Some(evacuation), &failed.source, &target);
-        let pause = self.pause_after(failed.attempt, not_converged || hangs);
-        let id: MigrationId = self.store.next();
+        let crossing = begin::crossing(state, Some(evacuation), &failed.source, &target);
+        let pause = pause_after(state, failed.attempt, not_converged || hangs);
+        let id: MigrationId = state.store.next();
         let again = MigrationRecord {
             id,
             target,
@@ -51,55 +57,54 @@ impl Fleet {
             job,
             crossing,
             attempt: failed.attempt + 1,
-            not_before: Some(Moment(self.now.0.saturating_add(pause))),
+            not_before: Some(Moment(state.now.0.saturating_add(pause))),
             generation: Default::default(),
             stage: Stage::Queued,
-            created: self.now,
+            created: state.now,
             started: None,
             result: Default::default(),
             ..failed.clone()
         };
-        let class = class(&self.store, &again);
-        self.store.put(Record::Migration(Box::new(again)));
-        self.live.insert(id, Live::default());
-        self.scheduling.enter(id, class);
-        if let Some(target) = self.store.migrations().get(&id).map(|one| one.target.clone()) {
-            self.tighten(&target);
+        let class = class(&state.store, &again);
+        state.store.put(Record::Migration(Box::new(again)));
+        state.live.insert(id, Live::default());
+        self.enter(id, class);
+        if let Some(target) = state.store.migrations().get(&id).map(|one| one.target.clone()) {
+            self.tighten(state, &target);
         }
-        self.store.change_evacuation(evacuation, |record| {
+        state.store.change_evacuation(evacuation, |record| {
             record.vms.entry(failed.vm.clone()).or_default().push(id);
         });
     }
+}
 
-    /// The pause behind so many attempts.
-    pub(crate) fn pause_after(&self, attempt: u32, not_converged: bool) -> u64 {
-        let limits = &self.limits;
-        let first =
-            if not_converged { limits.non_converged_retry_ns } else { limits.retry_pause_ns };
-        let doubled = first.saturating_mul(1 << attempt.saturating_sub(1).min(30));
-        doubled.min(PAUSE_MAX_NS.max(first))
+/// The pause behind so many attempts.
+pub(crate) fn pause_after(state: &State, attempt: u32, not_converged: bool) -> u64 {
+    let limits = &state.limits;
+    let first = if not_converged { limits.non_converged_retry_ns } else { limits.retry_pause_ns };
+    let doubled = first.saturating_mul(1 << attempt.saturating_sub(1).min(30));
+    doubled.min(PAUSE_MAX_NS.max(first))
+}
+
+/// Why an attempt must not begin yet: what became of the one before, and how many there may be.
+pub(super) fn backs_off(state: &State, migration: &MigrationRecord) -> Option<(Wait, Moment)> {
+    if planted!(state, RetriesAtOnce) {
+        return None;
     }
+    let until = migration.not_before.filter(|&until| state.now < until)?;
+    let limit = state.limits.attempts;
+    let used = migration.attempt.saturating_sub(1);
+    let detail = last_failure(state, migration).unwrap_or_default().to_owned();
+    Some((Wait { code: WaitCode::RetryBackoff, detail, limit, used }, until))
+}
 
-    /// Why an attempt must not begin yet: what became of the one before, and how many there may be.
-    pub(crate) fn backs_off(&self, migration: &MigrationRecord) -> Option<(Wait, Moment)> {
-        if planted!(self, RetriesAtOnce) {
-            return None;
-        }
-        let until = migration.not_before.filter(|&until| self.now < until)?;
-        let limit = self.limits.attempts;
-        let used = migration.attempt.saturating_sub(1);
-        let detail = self.last_failure(migration).unwrap_or_default().to_owned();
-        Some((Wait { code: WaitCode::RetryBackoff, detail, limit, used }, until))
-    }
-
-    /// Why the attempt before was undone.
-    fn last_failure(&self, migration: &MigrationRecord) -> Option<&str> {
-        let evacuation = self.store.evacuations().get(&migration.evacuation?)?;
-        let attempts = evacuation.vms.get(&migration.vm)?;
-        let before = attempts.iter().rev().find(|&&id| id < migration.id)?;
-        match &self.store.migrations().get(before)?.stage {
-            Stage::Ended { reason, .. } => Some(reason),
-            _ => None,
-        }
+/// Why the attempt before was undone.
+fn last_failure<'a>(state: &'a State, migration: &MigrationRecord) -> Option<&'a str> {
+    let evacuation = state.store.evacuations().get(&migration.evacuation?)?;
+    let attempts = evacuation.vms.get(&migration.vm)?;
+    let before = attempts.iter().rev().find(|&&id| id < migration.id)?;
+    match &state.store.migrations().get(before)?.stage {
+        Stage::Ended { reason, .. } => Some(reason),
+        _ => None,
     }
 }

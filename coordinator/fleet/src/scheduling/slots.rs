@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::MigrationId;
+use rackferry_model::MigrationId;
 
 /// Which migrations hold a slot and which wait for one, first come first served.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@
 //! starts a second copy. Where that depends on something that only a person can see, the advice
 //! says so first.
 
-use crate::{HostName, VmName};
+use rackferry_model::{HostName, VmName};
 
 /// What a VM is, as far as its commands differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::{End, Fleet, LinkView, Phase};
+use rackferry_model::{End, Phase};
+
+use super::{Publisher, views};
+use crate::{
+    scheduling::{Scheduling, links::LinkView},
+    state::{Signal, State},
+};
 
 /// How many there are of what.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,37 +45,39 @@ pub struct LinkFigures {
     pub limit: Option<u64>,
 }
 
-impl Fleet {
-    /// How many there are of what.
-    pub fn figures(&self) -> Figures {
-        let mut figures = Figures::default();
-        for view in self.live.keys().filter_map(|&id| self.migration(id)) {
-            *figures.phases.entry(view.phase).or_default() += 1;
-        }
-        for host in self.store.hosts().values() {
-            let state = match self.ownership.agents().get(&host.name) {
-                Some(_) => HostState::Connected,
-                None if host.declared_dead => HostState::Dead,
-                None => HostState::Away,
-            };
-            *figures.hosts.entry(state).or_default() += 1;
-            figures.cordoned += u32::from(host.cordoned);
-        }
-        figures.vms = self.store.vms().len() as u32;
-        figures.links = self.links().into_iter().map(LinkFigures::of).collect();
-        figures
-    }
-
+impl Publisher {
     /// Counts a migration that has ended.
-    pub(crate) fn count_end(&mut self, end: End) {
-        *self.view.ended.entry(end).or_default() += 1;
+    pub(crate) fn hear(&mut self, signal: &Signal) {
+        if let Signal::Ended { end, .. } = signal {
+            *self.ended.entry(*end).or_default() += 1;
+        }
     }
 
     /// How many migrations have ended since this was asked last, by how. Ask once their turn is
     /// committed.
-    pub fn take_ended(&mut self) -> BTreeMap<End, u64> {
-        std::mem::take(&mut self.view.ended)
+    pub(crate) fn take_ended(&mut self) -> BTreeMap<End, u64> {
+        std::mem::take(&mut self.ended)
     }
+}
+
+/// How many there are of what.
+pub(crate) fn figures(state: &State, scheduling: &Scheduling) -> Figures {
+    let mut figures = Figures::default();
+    for view in state.live.keys().filter_map(|&id| views::migration(state, id)) {
+        *figures.phases.entry(view.phase).or_default() += 1;
+    }
+    for host in state.store.hosts().values() {
+        let run_state = match state.reports.agents.get(&host.name) {
+            Some(_) => HostState::Connected,
+            None if host.declared_dead => HostState::Dead,
+            None => HostState::Away,
+        };
+        *figures.hosts.entry(run_state).or_default() += 1;
+        figures.cordoned += u32::from(host.cordoned);
+    }
+    figures.vms = state.store.vms().len() as u32;
+    figures.links = scheduling.links(state).into_iter().map(LinkFigures::of).collect();
+    figures
 }
 
 impl LinkFigures {

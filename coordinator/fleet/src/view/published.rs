@@ -1,47 +1,25 @@
 //! Published snapshot of hosts, VMs and migrations after each turn. Lists, status and watches are
 //! made from it by the task of the request, not by the task that decides.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    str::FromStr,
-    sync::Arc,
+use std::{collections::BTreeMap, sync::Arc};
+
+use rackferry_model::{
+    BatchId, EvacuationId, EventId, HostName, MigrationId, Phase, RackName, VmName,
+    control::Progress,
 };
 
-use rackferry_model::NotAnId;
-use serde::{Deserialize, Serialize};
-
+use super::{
+    Publisher,
+    batches::{BatchView, batch_view},
+    rows::Rows,
+    views::{self, EvacuationView, HostView, MigrationView, VmView, evacuation_view},
+};
 use crate::{
-    BatchId, BatchRecord, BatchView, Calendar, Change, EvacuationId, EvacuationRecord,
-    EvacuationView, EventId, EventRecord, Fleet, HostName, HostView, Key, MigrationId,
-    MigrationRecord, MigrationView, Moment, Phase, Progress, RackName, Record, VmName, VmView,
-    Wait, balance, shown, view::rows::Rows,
+    records::{
+        BatchRecord, Calendar, EvacuationRecord, EventRecord, MigrationRecord, Moment, Revision,
+    },
+    state::{State, Unpublished, Wait},
 };
-
-/// A state of what is published. Those of two leaders are not comparable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revision {
-    /// The leader's term.
-    pub term: u64,
-    /// Rises with every change.
-    pub number: u64,
-}
-
-impl fmt::Display for Revision {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.term, self.number)
-    }
-}
-
-impl FromStr for Revision {
-    type Err = NotAnId;
-
-    fn from_str(text: &str) -> Result<Self, NotAnId> {
-        let (term, number) = text.split_once('.').ok_or(NotAnId)?;
-        let term = term.parse().map_err(|_| NotAnId)?;
-        Ok(Self { term, number: number.parse().map_err(|_| NotAnId)? })
-    }
-}
 
 /// A migration as it is shown.
 #[derive(Clone, Debug, PartialEq)]
@@ -158,7 +136,7 @@ impl Published {
 
     pub fn evacuation(&self, id: EvacuationId) -> Option<EvacuationView<'_>> {
         let record = self.evacuations.get(&id)?;
-        Some(shown::evacuation(record, self.now, |id| self.migration(id)))
+        Some(evacuation_view(record, self.now, |id| self.migration(id)))
     }
 
     /// What is durable of an evacuation.
@@ -184,7 +162,7 @@ impl Published {
     /// A batch of moves.
     pub fn batch(&self, id: BatchId) -> Option<BatchView<'_>> {
         let record = self.batches.get(&id)?;
-        Some(balance::view(record, |id| self.migration(id)))
+        Some(batch_view(record, |id| self.migration(id)))
     }
 
     /// What is durable of every batch behind one, the oldest first.
@@ -227,56 +205,30 @@ impl Published {
     }
 }
 
-/// What has changed since it was published last, more rather than less: rows that say the same are
-/// found out.
-#[derive(Debug, Default)]
-pub(crate) struct Unpublished {
-    hosts: BTreeSet<HostName>,
-    vms: BTreeSet<VmName>,
-    migrations: BTreeSet<MigrationId>,
-    evacuations: BTreeSet<EvacuationId>,
-    batches: BTreeSet<BatchId>,
-    events: BTreeSet<EventId>,
-}
-
-impl Unpublished {
-    pub(super) fn host(&mut self, host: &HostName) {
-        self.hosts.insert(host.clone());
-    }
-
-    pub(super) fn vm(&mut self, vm: &VmName) {
-        self.vms.insert(vm.clone());
-    }
-
-    pub(super) fn migration(&mut self, id: MigrationId) {
-        self.migrations.insert(id);
-    }
-}
-
-impl Fleet {
+impl Publisher {
     /// Says in which term it leads: revisions of several leaders are told apart by it.
-    pub fn set_term(&mut self, term: u64) {
-        Arc::make_mut(&mut self.view.published).revision.term = term;
+    pub(crate) fn set_term(&mut self, term: u64) {
+        Arc::make_mut(&mut self.published).revision.term = term;
     }
 
     /// Everything that is shown, up to date.
-    pub fn published(&mut self) -> Arc<Published> {
+    pub(crate) fn published(&mut self, state: &mut State) -> Arc<Published> {
         let Unpublished { hosts, vms, migrations, evacuations, batches, events } =
-            std::mem::take(&mut self.view.unpublished);
-        let mut published = std::mem::take(&mut self.view.published);
+            std::mem::take(&mut state.unpublished);
+        let mut published = std::mem::take(&mut self.published);
         let rows = Arc::make_mut(&mut published);
         let number = rows.revision.number + 1;
         let mut news = false;
         for host in hosts {
-            let view = self.host(&host);
+            let view = views::host(state, &host);
             news |= rows.hosts.set(host, view, number);
         }
         for vm in vms {
-            let view = self.vm(&vm);
+            let view = views::vm(state, &vm);
             news |= rows.vms.set(vm, view, number);
         }
         for id in migrations {
-            let row = self.migration(id).map(|view| MigrationRow::of(&view));
+            let row = views::migration(state, id).map(|view| MigrationRow::of(&view));
             let is_gone = row.is_none();
             if rows.migrations.set(id, row, number) {
                 news = true;
@@ -286,104 +238,26 @@ impl Fleet {
         }
         for id in evacuations {
             news = true;
-            match self.store.evacuations().get(&id) {
+            match state.store.evacuations().get(&id) {
                 Some(record) => drop(rows.evacuations.insert(id, Arc::new(record.clone()))),
                 None => drop(rows.evacuations.remove(&id)),
             }
         }
         for id in batches {
-            news |= rows.batches.set(id, self.store.batches().get(&id).cloned(), number);
+            news |= rows.batches.set(id, state.store.batches().get(&id).cloned(), number);
         }
         for id in events {
-            news |= rows.events.set(id, self.store.events().get(id).cloned(), number);
+            news |= rows.events.set(id, state.store.events().get(id).cloned(), number);
         }
-        rows.now = self.now;
-        if rows.calendar != *self.store.calendar() {
-            rows.calendar = self.store.calendar().clone();
+        rows.now = state.now;
+        if rows.calendar != *state.store.calendar() {
+            rows.calendar = state.store.calendar().clone();
             news = true;
         }
         if news {
             rows.revision.number = number;
         }
-        self.view.published = published;
-        self.view.published.clone()
-    }
-
-    /// Everything is published anew.
-    pub(crate) fn republish(&mut self) {
-        self.view.unpublished.hosts.extend(self.store.hosts().keys().cloned());
-        self.view.unpublished.vms.extend(self.store.vms().keys().cloned());
-        self.view.unpublished.migrations.extend(self.store.migrations().keys().copied());
-        self.view.unpublished.evacuations.extend(self.store.evacuations().keys().copied());
-        self.view.unpublished.batches.extend(self.store.batches().keys().copied());
-        self.view.unpublished.events.extend(self.store.events().ids());
-    }
-
-    /// Records have changed, and with them what is shown.
-    pub(crate) fn unpublish(&mut self, changes: &[Change]) {
-        for change in changes {
-            match change {
-                Change::Put(Record::Host(host)) => self.view.unpublished.host(&host.name),
-                Change::Put(Record::Vm(vm)) => {
-                    self.view.unpublished.vm(&vm.name);
-                    self.view.unpublished.host(&vm.owner);
-                    self.view.unpublished.migrations.extend(self.move_of(&vm.name));
-                }
-                Change::Put(Record::Migration(migration)) => {
-                    self.view.unpublished.migration(migration.id);
-                    self.view.unpublished.vm(&migration.vm);
-                    self.view.unpublished.host(&migration.source);
-                    self.view.unpublished.host(&migration.target);
-                }
-                Change::Put(Record::Evacuation(one)) => {
-                    self.view.unpublished.evacuations.insert(one.id);
-                }
-                Change::Put(Record::Batch(one)) => {
-                    self.view.unpublished.batches.insert(one.id);
-                }
-                Change::Remove(Key::Batch(id)) => {
-                    self.view.unpublished.batches.insert(*id);
-                }
-                Change::Put(Record::Inventory(_)) => self.republish(),
-                Change::Put(Record::Event(event)) => {
-                    self.view.unpublished.events.insert(event.id);
-                }
-                Change::Remove(Key::Event(id)) => {
-                    self.view.unpublished.events.insert(*id);
-                }
-                Change::Remove(Key::Host(host)) => self.view.unpublished.host(host),
-                Change::Remove(Key::Vm(vm)) => self.view.unpublished.vm(vm),
-                Change::Remove(Key::Migration(id)) => self.view.unpublished.migration(*id),
-                Change::Remove(Key::Evacuation(id)) => {
-                    self.view.unpublished.evacuations.insert(*id);
-                }
-                Change::Put(
-                    Record::Numbers(_)
-                    | Record::Recent(_)
-                    | Record::Limit(_)
-                    | Record::Token(_)
-                    | Record::Suspension(_)
-                    | Record::Expelled(_),
-                )
-                | Change::Remove(
-                    Key::Numbers
-                    | Key::Inventory
-                    | Key::Recent(_)
-                    | Key::Limit(_)
-                    | Key::Token(_)
-                    | Key::Suspension(_)
-                    | Key::Expelled(..),
-                ) => {}
-            }
-        }
-    }
-
-    /// An agent came, went or listed something else: all that depends on it is shown anew.
-    pub(crate) fn unpublish_host(&mut self, host: &HostName) {
-        self.view.unpublished.host(host);
-        let index = self.store.index();
-        self.view.unpublished.vms.extend(index.vms_of_host(host).cloned());
-        let moves = index.begun_from(host).chain(index.begun_to(host));
-        self.view.unpublished.migrations.extend(moves.chain(index.queued_from(host)));
+        self.published = published;
+        self.published.clone()
     }
 }

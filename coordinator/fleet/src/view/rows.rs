@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use crate::{BatchId, EventId, HostName, MigrationId, VmName};
+use rackferry_model::{BatchId, EventId, HostName, MigrationId, VmName};
 
 /// What decides the part of a key.
 pub(crate) trait Part: Ord + Clone {

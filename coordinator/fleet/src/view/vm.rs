@@ -2,9 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use rackferry_model::{
+    CopyRole, Generation, HostName, ProblemCode, RackName, VmName, control::VmReport,
+};
+
+use super::{
+    problems::{self, Problem},
+    views::{self, MigrationView, VmView},
+};
 use crate::{
-    CopyRole, Fleet, Generation, HostName, MigrationRecord, MigrationView, Moment, Problem,
-    ProblemCode, RackName, VmName, VmReport, VmSpecs, VmView,
+    ownership::spec::{self, VmSpecs},
+    records::{MigrationRecord, Moment},
+    state::State,
 };
 
 /// A VM with every copy of it.
@@ -40,57 +49,65 @@ pub struct CopyView {
     pub generation: Option<Generation>,
 }
 
-impl Fleet {
-    /// A VM with every copy of it. `version` is the coordinator's.
-    pub fn vm_detail(&self, name: &VmName, version: &str) -> Option<VmDetail<'_>> {
-        let vm = self.vm(name)?;
-        let migration = vm.migration.and_then(|id| self.migration(id));
-        let record = migration.as_ref().map(|view| view.record);
-        let listing = self.ownership.agents().iter().filter(|(_, one)| one.vms.contains_key(name));
-        let mut others: BTreeSet<&HostName> = listing.map(|(host, _)| host).collect();
-        others.extend(record.iter().flat_map(|one| [&one.source, &one.target]));
-        others.remove(&vm.owner);
-        let hosts = std::iter::once(&vm.owner).chain(others);
-        let copies: Vec<_> = hosts.map(|host| self.copy(host, &vm, record)).collect();
-        let mut problems = self.problems_without_agents();
-        for host in copies.iter().map(|copy| &copy.host) {
-            let agent = self.ownership.agents().get(host).into_iter();
-            problems.extend(agent.flat_map(|agent| self.problems_of_agent(host, agent, version)));
-        }
-        Problem::sort(&mut problems);
-        problems.retain(|one| match &one.vm {
-            Some(vm) => vm == name,
-            None => {
-                let silent =
-                    matches!(one.kind, ProblemCode::AgentAway | ProblemCode::HostDuplicate);
-                silent && copies.iter().any(|copy| copy.host == one.host)
-            }
-        });
-        let specs = self.vm_specs(name).ok()?;
-        Some(VmDetail { vm, copies, migration, problems, specs })
+/// A VM with every copy of it. `version` is the coordinator's.
+pub(crate) fn vm_detail<'a>(
+    state: &'a State,
+    name: &VmName,
+    version: &str,
+) -> Option<VmDetail<'a>> {
+    let vm = views::vm(state, name)?;
+    let migration = vm.migration.and_then(|id| views::migration(state, id));
+    let record = migration.as_ref().map(|view| view.record);
+    let listing = state.reports.agents.iter().filter(|(_, one)| one.vms.contains_key(name));
+    let mut others: BTreeSet<&HostName> = listing.map(|(host, _)| host).collect();
+    others.extend(record.iter().flat_map(|one| [&one.source, &one.target]));
+    others.remove(&vm.owner);
+    let hosts = std::iter::once(&vm.owner).chain(others);
+    let copies: Vec<_> = hosts.map(|host| copy(state, host, &vm, record)).collect();
+    let mut problems = problems::problems_without_agents(state);
+    for host in copies.iter().map(|copy| &copy.host) {
+        let agent = state.reports.agents.get(host).into_iter();
+        problems.extend(
+            agent.flat_map(|agent| problems::problems_of_agent(state, host, agent, version)),
+        );
     }
-
-    fn copy(&self, host: &HostName, vm: &VmView, migration: Option<&MigrationRecord>) -> CopyView {
-        let role = match migration {
-            Some(migration) if migration.source == *host => CopyRole::Source,
-            Some(migration) if migration.target == *host => CopyRole::Target,
-            _ if vm.owner == *host => CopyRole::Owner,
-            _ => CopyRole::Other,
-        };
-        let would_get = migration.filter(|_| role == CopyRole::Target).map(|one| one.generation);
-        let owns = Some(vm.generation).filter(|_| vm.owner == *host);
-        let agent = self.ownership.agents().get(host);
-        let silent_ns = self.silent_for(host).unwrap_or_default();
-        CopyView {
-            host: host.clone(),
-            rack: self.rack_of(host),
-            role,
-            connected: agent.is_some(),
-            listed: self.listed_vm(host, &vm.name).cloned(),
-            since: agent.map_or(Moment(self.now.0.saturating_sub(silent_ns)), |agent| {
-                agent.state_since(&vm.name)
-            }),
-            generation: owns.or(would_get),
+    Problem::sort(&mut problems);
+    problems.retain(|one| match &one.vm {
+        Some(vm) => vm == name,
+        None => {
+            let silent = matches!(one.kind, ProblemCode::AgentAway | ProblemCode::HostDuplicate);
+            silent && copies.iter().any(|copy| copy.host == one.host)
         }
+    });
+    let specs = spec::vm_specs(state, name).ok()?;
+    Some(VmDetail { vm, copies, migration, problems, specs })
+}
+
+fn copy(
+    state: &State,
+    host: &HostName,
+    vm: &VmView,
+    migration: Option<&MigrationRecord>,
+) -> CopyView {
+    let role = match migration {
+        Some(migration) if migration.source == *host => CopyRole::Source,
+        Some(migration) if migration.target == *host => CopyRole::Target,
+        _ if vm.owner == *host => CopyRole::Owner,
+        _ => CopyRole::Other,
+    };
+    let would_get = migration.filter(|_| role == CopyRole::Target).map(|one| one.generation);
+    let owns = Some(vm.generation).filter(|_| vm.owner == *host);
+    let agent = state.reports.agents.get(host);
+    let silent_ns = state.silent_for(host).unwrap_or_default();
+    CopyView {
+        host: host.clone(),
+        rack: state.rack_of(host),
+        role,
+        connected: agent.is_some(),
+        listed: state.listed_vm(host, &vm.name).cloned(),
+        since: agent.map_or(Moment(state.now.0.saturating_sub(silent_ns)), |agent| {
+            agent.state_since(&vm.name)
+        }),
+        generation: owns.or(would_get),
     }
 }

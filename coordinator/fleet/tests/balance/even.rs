@@ -38,7 +38,7 @@ fn as_many_moves_are_planned_as_a_balancer_may_have() {
     assert_eq!(left, 16);
     let (_, wishes) = planned(&site, left.min(100));
     let request = wanted("rackferry rebalance", wishes);
-    let verdicts = desk.fleet.weigh(&request, &Default::default()).unwrap();
+    let verdicts = desk.fleet.admit_batch(&request, &Default::default()).unwrap();
     assert_eq!(verdicts.len(), 16);
     assert!(verdicts.iter().all(|verdict| matches!(verdict, Verdict::Accepted(_))), "{verdicts:?}");
 }

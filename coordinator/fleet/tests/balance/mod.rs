@@ -78,7 +78,7 @@ impl Site {
     pub fn checked(&self, request: &BatchRequest) -> Result<(Vec<Verdict>, Checked), Refusal> {
         let mut checked = Checked::default();
         loop {
-            let verdicts = self.desk.fleet.weigh(request, &checked)?;
+            let verdicts = self.desk.fleet.admit_batch(request, &checked)?;
             let open = unchecked(request, &verdicts, &checked);
             if open.is_empty() {
                 return Ok((verdicts, checked));

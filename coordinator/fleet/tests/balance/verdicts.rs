@@ -78,15 +78,15 @@ fn what_agents_find_is_told_and_another_target_taken() {
     let request = of(vec![wish("one", &["a2", "b1"])]);
     let mut checked = Checked::default();
     checked.blocked.insert(("one".into(), "a2".into()), "no such disk".to_owned());
-    let verdicts = site.desk.fleet.weigh(&request, &checked).unwrap();
+    let verdicts = site.desk.fleet.admit_batch(&request, &checked).unwrap();
     assert_eq!(target(&verdicts[0]), "b1");
     checked.blocked.insert(("one".into(), "b1".into()), "no such bridge".to_owned());
-    let verdicts = site.desk.fleet.weigh(&request, &checked).unwrap();
+    let verdicts = site.desk.fleet.admit_batch(&request, &checked).unwrap();
     let Verdict::Rejected(why) = &verdicts[0] else { panic!("{verdicts:?}") };
     assert_eq!(why.reason, Reason::VmNotMovable);
     assert!(why.detail.contains("no such") && why.detail.contains("1 other targets"), "{why:?}");
     checked.stuck.insert("one".into(), "it has a passed-through device".to_owned());
-    let verdicts = site.desk.fleet.weigh(&of(vec![wish("one", &["b2"])]), &checked).unwrap();
+    let verdicts = site.desk.fleet.admit_batch(&of(vec![wish("one", &["b2"])]), &checked).unwrap();
     assert!(matches!(&verdicts[0], Verdict::Rejected(why) if why.reason == Reason::VmNotMovable));
 }
 

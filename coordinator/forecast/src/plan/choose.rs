@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_fleet::{Dedup, Lane, Plan, Refusal, Survey};
+use rackferry_fleet::{Dedup, LinkDirection, Plan, Refusal, Survey};
 use rackferry_planner::{Memories, Problem, choose};
 
 use super::{Class, PlanForecast, Thriftiest};
@@ -75,6 +75,6 @@ pub fn problem(survey: &Survey, contents: &impl Memories) -> Problem {
 }
 
 /// What moves may put on a lane, bytes per second.
-pub fn rate(survey: &Survey, lane: &Lane) -> f64 {
+pub fn rate(survey: &Survey, lane: &LinkDirection) -> f64 {
     survey.lanes.get(lane).map_or(LINK_RATE, |rate| (*rate).max(1) as f64)
 }

@@ -43,7 +43,7 @@ pub fn core_bytes(
 mod tests {
     use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey, VmContent};
     use rackferry_fleet::{
-        Lane, Leaving, Limits, Manner, MoveOptions, USUAL_PRIORITY,
+        Leaving, Limits, LinkDirection, Manner, MoveOptions, USUAL_PRIORITY,
         placement::{Demand, Room},
     };
 
@@ -110,7 +110,7 @@ mod tests {
     /// A balancer's budget is spent by what sessions send.
     #[test]
     fn contents_cross_a_slow_link_compressed() {
-        let lane = Lane { link: "a-c".into(), forward: true };
+        let lane = LinkDirection { link: "a-c".into(), forward: true };
         let mut survey = survey();
         survey.routes.insert(("a".into(), "c".into()), BTreeMap::from([(lane.clone(), 1.0)]));
         let [slow, fast] = [100_000_000, 1_250_000_000].map(|rate| {

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_dedup_index::Estimate;
 use rackferry_fleet::{
-    Compress, Dedup, HostName, Lane, Leaving, LinkName, Manner, MoveOptions, RackName, Survey,
-    VmName,
+    Compress, Dedup, HostName, Leaving, LinkDirection, LinkName, Manner, MoveOptions, RackName,
+    Survey, VmName,
 };
 use rackferry_planner::{Cost, Problem, Solution};
 
@@ -237,7 +237,7 @@ struct Ways {
     jobs: Vec<Job>,
     /// Migrations that cross no link between racks.
     stays_in_rack: Vec<bool>,
-    lanes: Vec<Lane>,
+    lanes: Vec<LinkDirection>,
     /// What each migration may put on its links, bytes per second.
     links: Vec<f64>,
     /// Migrations that are under way at a time.
@@ -249,14 +249,16 @@ impl Ways {
         let mut hosts: BTreeMap<&HostName, usize> = BTreeMap::new();
         let racks: BTreeMap<&HostName, _> =
             survey.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();
-        let lanes: Vec<Lane> = survey.lanes.keys().cloned().collect();
+        let lanes: Vec<LinkDirection> = survey.lanes.keys().cloned().collect();
         let jobs = survey.leaving.iter().zip(&solution.hosts).map(|(one, target)| {
             let mut number = |host| {
                 let next = hosts.len();
                 *hosts.entry(host).or_insert(next)
             };
             let route = survey.routes.get(&(one.rack.clone(), racks[target].clone()));
-            let lane = |(lane, part): (&Lane, &f64)| Some((lanes.binary_search(lane).ok()?, *part));
+            let lane = |(lane, part): (&LinkDirection, &f64)| {
+                Some((lanes.binary_search(lane).ok()?, *part))
+            };
             Job {
                 source: number(&one.source),
                 target: number(target),

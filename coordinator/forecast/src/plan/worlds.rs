@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_dedup_index::{Digest, DirtyWindow, DomainKey, SketchBuilder, SketchKey, VmContent};
 use rackferry_fleet::{
-    Compress, Dedup, Lane, Leaving, Limits, Manner, MoveOptions, RackName, Survey, USUAL_PRIORITY,
-    VmName,
+    Compress, Dedup, Leaving, Limits, LinkDirection, Manner, MoveOptions, RackName, Survey,
+    USUAL_PRIORITY, VmName,
     placement::{Demand, Room},
 };
 
@@ -77,7 +77,7 @@ fn world(seed: u64) -> (Contents, Survey) {
     let leaving: Vec<Leaving> = leaving.collect();
     let all: u64 = leaving.iter().map(|one| one.demand.memory_bytes).sum();
     let racks = ["a", "b", "c"];
-    let lane = |rack: &str| Lane { link: rack.into(), forward: true };
+    let lane = |rack: &str| LinkDirection { link: rack.into(), forward: true };
     let mut rooms = Vec::new();
     for rack in racks {
         for host in 0..1 + random.below(4) {

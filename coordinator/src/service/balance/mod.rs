@@ -79,7 +79,7 @@ struct Ready {
 }
 
 fn weigh(fleet: &Fleet, request: &BatchRequest, checked: &Checked) -> Result<Weighed, Refusal> {
-    let verdicts = fleet.weigh(request, checked)?;
+    let verdicts = fleet.admit_batch(request, checked)?;
     Ok(Weighed {
         batch: convert::weighed(fleet, request, &verdicts),
         moves: accepted(request, &verdicts).collect(),

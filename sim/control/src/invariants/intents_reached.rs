@@ -1,7 +1,7 @@
 //! Once faults heal: one leader serves every agent, every move and every evacuation has ended, and
 //! every VM that was not killed runs where the record says.
 
-use rackferry_fleet::{Key, Record, Standing, VmName};
+use rackferry_fleet::{Key, OwnerState, Record, VmName};
 
 use crate::host::qemu::Qemu;
 use crate::operator::vm_name;
@@ -55,7 +55,7 @@ fn runs_where_it_should(world: &World, vm: usize) -> Option<String> {
             let agrees = matches!(
                 record,
                 Some(Record::Vm(record))
-                    if record.owner == host.name && record.standing == Standing::Stable
+                    if record.owner == host.name && record.standing == OwnerState::Stable
             );
             (!agrees).then(|| format!("v{vm} runs on {}, on record is {record:?}", host.name))
         }

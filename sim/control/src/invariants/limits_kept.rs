@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use rackferry_fleet::{
-    Fleet, HostName, Key, MigrationId, MigrationRecord, Order, PrepareTarget, Record, Stage,
-    Standing,
+    Fleet, HostName, Key, MigrationId, MigrationRecord, Order, OwnerState, PrepareTarget, Record,
+    Stage,
 };
 
 use crate::world::World;
@@ -80,7 +80,7 @@ fn slots(world: &mut World, node: usize, id: MigrationId) -> Option<String> {
     let record = fleet.migration(id)?.record;
     let committed = |other: &MigrationRecord| {
         fleet.vm(&other.vm).is_some_and(|vm| {
-            matches!(vm.standing, Standing::Committed { migration, .. } if migration == other.id)
+            matches!(vm.standing, OwnerState::Committed { migration, .. } if migration == other.id)
         })
     };
     // Its QEMU stopped it without being told, and the session asks for no slot.

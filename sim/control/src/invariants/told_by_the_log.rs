@@ -2,7 +2,7 @@
 //! and with the committed entries when they are sent. A deposed leader sends none.
 
 use rackferry_fleet::{
-    Change, End, Key, MigrationId, MigrationRecord, Order, Record, Stage, Standing, StartSource,
+    Change, End, Key, MigrationId, MigrationRecord, Order, OwnerState, Record, Stage, StartSource,
     VmRecord,
 };
 
@@ -14,10 +14,10 @@ pub(super) fn decided(world: &World, node: usize, order: &Order) -> Option<Strin
     let migration = subject(order)?;
     let record = fleet.migration(migration)?.record;
     let standing = fleet.vm(&record.vm).map(|vm| (vm.owner, vm.generation, vm.standing));
-    let stopped = Standing::Committed { migration, source_stopped: true };
+    let stopped = OwnerState::Committed { migration, source_stopped: true };
     let committed = matches!(
         &standing,
-        Some((_, _, Standing::Committed { migration: id, .. })) if *id == migration
+        Some((_, _, OwnerState::Committed { migration: id, .. })) if *id == migration
     );
     let fits = match order {
         Order::StartSource { .. } => matches!(record.stage, Stage::Started { .. }),
@@ -29,7 +29,7 @@ pub(super) fn decided(world: &World, node: usize, order: &Order) -> Option<Strin
         Order::ResumeTarget(_, generation) => standing.is_some_and(|(owner, now, standing)| {
             owner == record.target
                 && now == *generation
-                && (standing == stopped || standing == Standing::Stable)
+                && (standing == stopped || standing == OwnerState::Stable)
         }),
         Order::DiscardTarget(..) => {
             let theirs = standing
@@ -80,7 +80,7 @@ pub(super) fn leaves(
     };
     let standing = vm.map(|vm: &VmRecord| vm.standing);
     let commit = |stopped: bool| {
-        standing == Some(Standing::Committed { migration: id, source_stopped: stopped })
+        standing == Some(OwnerState::Committed { migration: id, source_stopped: stopped })
     };
     // What was decided later may be on record already, never what was decided before may be
     // missing.
@@ -114,8 +114,8 @@ impl World {
         let Some(Record::Vm(old)) = self.truth.records.get(&Key::Vm(new.name.clone())) else {
             return;
         };
-        let was = matches!(old.standing, Standing::Committed { .. });
-        let is = matches!(new.standing, Standing::Committed { .. });
+        let was = matches!(old.standing, OwnerState::Committed { .. });
+        let is = matches!(new.standing, OwnerState::Committed { .. });
         self.coverage.commits += u64::from(is && !was);
         self.coverage.aborts += u64::from(was && !is && old.owner != new.owner);
     }

@@ -7,7 +7,7 @@
 
 use rackferry_agent_core::definition::{goes_when_destroyed, is_kept};
 use rackferry_agent_core::{Event, Role, Side, VmState};
-use rackferry_fleet::{Fleet, Key, Phase, Record, Standing, Stranger, VmName};
+use rackferry_fleet::{Fleet, Key, OwnerState, Phase, Record, Stranger, VmName};
 
 use super::vm_name;
 use crate::faults::Kind;
@@ -69,7 +69,7 @@ impl World {
         let state = &self.hosts[source];
         let record = self.truth.records.get(&Key::Vm(VmName::new(vm_name(vm))));
         let Some(Record::Vm(record)) = record else { return false };
-        let Standing::Committed { migration, source_stopped: false } = record.standing else {
+        let OwnerState::Committed { migration, source_stopped: false } = record.standing else {
             return false;
         };
         let boot = state.agent.as_ref().map(|agent| &agent.boot);

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use rackferry_fleet::{
     AskedOptions, BootId, Connection, EvacuationRequest, Fleet, Generation, Hello, HostId,
     HostName, HostRecord, InventoryRecord, Leader, LimitRecord, Limits, Link, MigrationId, Moment,
-    Numbers, Order as FleetOrder, Outcome, PrepareTarget, Progress, Record, Refusal, RunState,
-    Said as AgentSaid, SessionEnd, Standing, StartSource, Topology, VmName, VmRecord, VmReport,
+    Numbers, Order as FleetOrder, Outcome, OwnerState, PrepareTarget, Progress, Record, Refusal,
+    RunState, Said as AgentSaid, SessionEnd, StartSource, Topology, VmName, VmRecord, VmReport,
 };
 use rackferry_model::{Compress, EvacuationId};
 
@@ -375,7 +375,7 @@ fn records(scenario: &Scenario, population: &Population, topology: &Topology) ->
             memory_bytes: vm.memory.total(),
             owner: population.hosts[vm.host as usize].name.as_str().into(),
             generation: Generation(number),
-            standing: Standing::Stable,
+            standing: OwnerState::Stable,
             spec: Some(report(name.clone(), 0).spec_toml),
             found_in: None,
             uuid: None,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_fleet::{Dedup, Lane, Plan, RackName, Route, Survey, Topology};
+use rackferry_fleet::{Dedup, LinkDirection, Plan, RackName, Route, Survey, Topology};
 use rackferry_forecast::diverges;
 use rackferry_planner::Problem;
 
@@ -26,8 +26,8 @@ pub(super) fn plan(
         return given(&planned, survey);
     }
     survey.routes = routes(&survey, topology);
-    let lanes: BTreeSet<&Lane> = survey.routes.values().flat_map(Route::keys).collect();
-    let rate = |lane: &Lane| {
+    let lanes: BTreeSet<&LinkDirection> = survey.routes.values().flat_map(Route::keys).collect();
+    let rate = |lane: &LinkDirection| {
         let rate = topology.links.iter().find(|link| link.name == lane.link)?.rate;
         let limit = scenario.moves.limit(lane.link.as_str());
         let allowed = limit.map_or(rate, |limit| limit.of(rate).min(rate));

@@ -1,0 +1,242 @@
+//! The fleet's turn: one event or request in, its effects out. Only this knows every concern: it
+//! gives each the parts that it needs, and hands on their signals.
+
+mod acts;
+pub(crate) mod leader;
+#[cfg(feature = "planted-bugs")]
+mod planted;
+mod queries;
+mod requests;
+
+use rackferry_model::{HostName, control::Said};
+
+use crate::{
+    balance::Balance,
+    groups::Groups,
+    limits::Limits,
+    message::{Effect, Event},
+    ownership::{Ownership, agents, sessions, unmanaged},
+    planning::Planning,
+    records::{Change, Moment, Record, Store, VmRecord},
+    scheduling::Scheduling,
+    state::{Outbox, State, audit},
+    view::Publisher,
+};
+
+/// The fleet. See the crate's documentation.
+pub struct Fleet {
+    state: State,
+    ownership: Ownership,
+    groups: Groups,
+    scheduling: Scheduling,
+    publisher: Publisher,
+    planning: Planning,
+    balance: Balance,
+    /// A batch of events is open: it is looked at what they come to at its end.
+    in_batch: bool,
+    /// What a planted bug writes too late.
+    #[cfg(feature = "planted-bugs")]
+    held: Vec<Change>,
+}
+
+impl Fleet {
+    /// A fleet as its records say; every host is silent until its agent connects.
+    pub fn new(limits: Limits, records: impl IntoIterator<Item = Record>, now: Moment) -> Self {
+        let store = Store::load(records);
+        let mut fleet = Self {
+            ownership: Ownership::default(),
+            scheduling: Scheduling::new(&store, now),
+            planning: Planning::new(&store),
+            balance: Balance::new(&store),
+            groups: Groups::new(now),
+            publisher: Publisher::default(),
+            state: State::new(limits, store, now),
+            in_batch: false,
+            #[cfg(feature = "planted-bugs")]
+            held: Vec::new(),
+        };
+        fleet.state.republish();
+        fleet
+    }
+
+    /// How much may happen at once.
+    pub const fn limits(&self) -> &Limits {
+        &self.state.limits
+    }
+
+    /// Takes what happened at an agent. Events of connections that are not their host's latest are
+    /// ignored.
+    pub fn handle(&mut self, event: Event, now: Moment, out: &mut Vec<Effect>) {
+        self.state.begin(now);
+        match event {
+            Event::Connected(connection, hello) => {
+                self.ownership.connected(&mut self.state, connection, hello)
+            }
+            Event::Disconnected(connection) => {
+                self.ownership.disconnected(&mut self.state, connection)
+            }
+            Event::Said(connection, said) => {
+                if let Some(host) = self.state.reports.agents.host_of(connection).cloned() {
+                    self.said(&host, said);
+                }
+            }
+            Event::Tick => self.tick(),
+        }
+        if !self.in_batch {
+            return self.finish(out);
+        }
+        self.hand_on();
+        // Together rates stay within budgets at every moment.
+        self.scheduling.divide_links_if_due(&mut self.state);
+        self.let_out(out);
+    }
+
+    /// More may start than was looked at: another turn is worth while, whatever comes.
+    pub fn has_more(&self) -> bool {
+        self.scheduling.has_more()
+    }
+
+    /// From here on events and requests are one turn, until it is closed.
+    fn open_batch(&mut self) {
+        self.in_batch = true;
+    }
+
+    /// Ends the turn of a batch.
+    fn close_batch(&mut self, now: Moment, out: &mut Vec<Effect>) {
+        self.in_batch = false;
+        self.state.begin(now);
+        self.finish(out);
+    }
+
+    /// Ends a turn, or a client's request, whose answer shows what it has started: starts what may
+    /// start, then lets the effects out, records first. Within a batch the records wait for its
+    /// end.
+    fn finish(&mut self, out: &mut Vec<Effect>) {
+        self.run_rules();
+        self.scheduling.grant_slots_if_due(&mut self.state);
+        self.ownership.show_racks(&mut self.state);
+        self.scheduling.divide_links_if_due(&mut self.state);
+        if self.in_batch {
+            return self.let_out(out);
+        }
+        #[cfg_attr(
+            not(feature = "planted-bugs"),
+            expect(unused_mut, reason = "only a bug changes it")
+        )]
+        let mut changes = self.state.store.take_changes();
+        #[cfg(feature = "planted-bugs")]
+        if self.state.has(crate::planted::PlantedBug::CommitWrittenLate) {
+            self.hold_commits(&mut changes);
+        }
+        self.state.outbox.publish |= !changes.is_empty();
+        self.state.unpublish(&changes);
+        debug_assert_eq!(self.fault(&changes), None);
+        if !changes.is_empty() {
+            out.push(Effect::Persist(changes));
+        }
+        self.let_out(out);
+    }
+
+    /// Lets every concern go on with what is due, until none has anything new for another.
+    fn run_rules(&mut self) {
+        self.hand_on();
+        self.groups.advance_due_groups(&mut self.state);
+        self.hand_on();
+        // Before anything starts: a batch may have to stop.
+        self.balance.close_batches(&mut self.state, &mut self.scheduling);
+        self.hand_on();
+        let mut more = true;
+        while more {
+            self.scheduling.dispatch(&mut self.state);
+            // Before an evacuation ends: a migration that has failed may be tried again.
+            more = self.hand_on();
+            more |= self.planning.close_evacuations(&mut self.state, &mut self.scheduling);
+            more |= self.balance.close_batches(&mut self.state, &mut self.scheduling);
+            more |= self.hand_on();
+        }
+    }
+
+    /// Tells every concern of the signals that were raised, in their order. True if there were any.
+    fn hand_on(&mut self) -> bool {
+        let mut any = false;
+        while let Some(signal) = self.state.next_signal() {
+            any = true;
+            self.groups.hear(&self.state, &signal);
+            self.scheduling.hear(&mut self.state, &signal);
+            self.publisher.hear(&signal);
+            self.planning.hear(&mut self.state, &mut self.scheduling, &signal);
+            self.balance.hear(&mut self.state, &signal);
+            // After planning: another attempt keeps its crossing open.
+            self.ownership.hear(&self.state, &signal);
+        }
+        any
+    }
+
+    fn tick(&mut self) {
+        audit::tick(&mut self.state);
+        agents::watch_migrations(&mut self.state);
+        self.hand_on();
+        self.scheduling.watch_time(&mut self.state);
+        self.groups.watch_groups(&mut self.state);
+        self.balance.tidy_batches(&mut self.state);
+    }
+
+    fn let_out(&mut self, out: &mut Vec<Effect>) {
+        let Outbox { orders, notices, publish } = std::mem::take(&mut self.state.outbox);
+        out.extend(notices.into_iter().map(Effect::Log));
+        out.extend(orders.into_iter().map(|(connection, order)| Effect::Send(connection, order)));
+        if publish {
+            out.push(Effect::Publish);
+        }
+    }
+
+    /// A contradiction between records that changed, if there is one: a bug.
+    fn fault(&self, changes: &[Change]) -> Option<String> {
+        changes.iter().find_map(|change| match change {
+            Change::Put(Record::Vm(vm)) => self.fault_of_vm(vm),
+            Change::Put(Record::Migration(migration)) => {
+                let dead = migration.is_active() && !self.state.live.contains_key(&migration.id);
+                dead.then(|| format!("{} is active but not live", migration.id))
+            }
+            _ => None,
+        })
+    }
+
+    fn fault_of_vm(&self, vm: &VmRecord) -> Option<String> {
+        let id = vm.standing.migration()?;
+        let Some(migration) = self.state.store.migrations().get(&id) else {
+            return Some(format!("{} stands in {id}, which is not known", vm.name));
+        };
+        let moves = migration.is_ordered() && migration.vm == vm.name;
+        (!moves).then(|| format!("{} stands in {id}, which does not move it", vm.name))
+    }
+
+    fn said(&mut self, host: &HostName, said: Said) {
+        match said {
+            Said::Report { memory_free_bytes, vms } => {
+                self.ownership.report(&mut self.state, host, memory_free_bytes, vms)
+            }
+            Said::Strangers(strangers) => {
+                unmanaged::see_strangers(&mut self.state, host, strangers)
+            }
+            Said::Devices(free) => agents::see_devices(&mut self.state, host, free),
+            Said::Cards(cards) => agents::see_cards(&mut self.state, host, cards),
+            Said::Guest(vm, report) => self.groups.guest_reported(&self.state, host, &vm, report),
+            Said::AwaitsGroup(id) => self.groups.awaits_group(&mut self.state, host, id),
+            Said::TargetReady(id) => sessions::target_ready(&mut self.state, host, id),
+            Said::Progress(id, progress) => {
+                sessions::progressed(&mut self.state, host, id, progress)
+            }
+            Said::CommitRequest(id, generation) => {
+                sessions::commit_requested(&mut self.state, host, id, generation)
+            }
+            Said::SourceStopped(id) => sessions::source_stopped(&mut self.state, host, id),
+            Said::TargetRunning(id) => sessions::target_running(&mut self.state, host, id),
+            Said::Ended(id, end) => sessions::session_ended(&mut self.state, host, id, end),
+            Said::TargetDiscarded(id) => sessions::target_discarded(&mut self.state, host, id),
+            Said::SwitchoverRequest(id) => {
+                sessions::switchover_requested(&mut self.state, host, id)
+            }
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! What callers may ask. Each method only hands a rule the parts that it needs; what it does
+//! is told there.
+
+use std::{collections::BTreeSet, ops::ControlFlow};
+
+use rackferry_model::{BatchId, Connection, EvacuationId, HostName, MigrationId, RackName, VmName};
+
+use super::Fleet;
+use crate::{
+    access::{expelled, tokens},
+    balance::{
+        admit,
+        rebalance::LoadedSite,
+        site::{self, SiteRequest},
+        submit,
+    },
+    groups,
+    hosts::cordoned,
+    ownership::{
+        reconcile,
+        spec::{self, VmSpecs},
+    },
+    planning::{
+        candidate::{self, Candidate},
+        definitions::{self, DefinitionTask},
+        evacuate::{self, EvacuationRequest, MigrationRequest, Move},
+        left_out::Plan,
+        planned, remains,
+        restore::{self, Restore, RestoreRequest},
+        survey::{self, Survey, Surveying},
+    },
+    records::{
+        BatchRequest, Calendar, Checked, DefinitionMove, EvacuationRecord, ExpelledRecord,
+        InventoryRecord, Moment, Remains, Topology, Verdict,
+    },
+    refusal::Refusal,
+    scheduling::{jobs, links::LinkView},
+    view::{
+        batches::{self, BatchView},
+        figures::{self, Figures},
+        problems::{self, Problem},
+        unrecorded::Stranger,
+        views::{self, EvacuationView, HostView, MigrationView, VmView},
+        vm::{self, VmDetail},
+    },
+};
+
+impl Fleet {
+    pub fn connection_of(&self, host: &HostName) -> Option<Connection> {
+        self.state.connection_of(host)
+    }
+
+    pub fn page_addr_of(&self, host: &HostName) -> Option<&str> {
+        self.state.page_addr_of(host)
+    }
+
+    pub fn check_not_expelled(&self, name: &str) -> Result<(), Refusal> {
+        self.state.check_not_expelled(name)
+    }
+
+    pub fn calendar(&self) -> &Calendar {
+        self.state.calendar()
+    }
+
+    pub fn inventory(&self) -> Option<&InventoryRecord> {
+        self.state.inventory()
+    }
+
+    pub fn rack_of(&self, host: &HostName) -> RackName {
+        self.state.rack_of(host)
+    }
+
+    pub fn awaits_agents(&self, now: Moment, within_ns: u64) -> bool {
+        reconcile::awaits_agents(&self.state, now, within_ns)
+    }
+
+    pub fn vm_specs(&self, name: &VmName) -> Result<VmSpecs, Refusal> {
+        spec::vm_specs(&self.state, name)
+    }
+
+    pub fn reopened_as(&self, targets: &[String]) -> Vec<HostName> {
+        cordoned::reopened_as(&self.state, targets)
+    }
+
+    pub fn suspend_group_of(&self, vm: &VmName) -> Option<&String> {
+        groups::suspend_group_of(&self.state, vm)
+    }
+
+    pub fn group_stage(&self, vm: &VmName) -> Option<String> {
+        groups::group_stage(&self.state, vm)
+    }
+
+    pub fn may_import(&self, topology: &Topology) -> Result<(), Refusal> {
+        self.groups.may_import(&self.state, topology)
+    }
+
+    pub fn vms_apart(&self) -> Vec<(VmName, HostName, String)> {
+        self.groups.vms_apart(&self.state)
+    }
+
+    pub fn job_of(&self, vm: &VmName) -> Option<&String> {
+        jobs::job_of(&self.state, vm)
+    }
+
+    pub fn jobs_left_drained(&self) -> Vec<(String, String)> {
+        self.scheduling.jobs_left_drained()
+    }
+
+    pub fn links(&self) -> Vec<LinkView> {
+        self.scheduling.links(&self.state)
+    }
+
+    pub fn batch(&self, id: BatchId) -> Option<BatchView<'_>> {
+        batches::batch(&self.state, id)
+    }
+
+    pub fn figures(&self) -> Figures {
+        figures::figures(&self.state, &self.scheduling)
+    }
+
+    pub fn problems(&self, version: &str) -> Vec<Problem> {
+        problems::problems(&self.state, version)
+    }
+
+    pub fn problems_behind(
+        &self,
+        last: Option<&HostName>,
+        vms: usize,
+        version: &str,
+    ) -> (Vec<Problem>, Option<HostName>) {
+        problems::problems_behind(&self.state, last, vms, version)
+    }
+
+    pub fn evacuation(&self, id: EvacuationId) -> Option<EvacuationView<'_>> {
+        views::evacuation(&self.state, id)
+    }
+
+    pub fn evacuations(&self) -> impl Iterator<Item = EvacuationView<'_>> {
+        views::evacuations(&self.state)
+    }
+
+    pub fn migration(&self, id: MigrationId) -> Option<MigrationView<'_>> {
+        views::migration(&self.state, id)
+    }
+
+    pub fn migrations(&self) -> impl Iterator<Item = MigrationView<'_>> {
+        views::migrations(&self.state)
+    }
+
+    pub fn hosts(&self) -> Vec<HostView> {
+        views::hosts(&self.state)
+    }
+
+    pub fn host(&self, name: &HostName) -> Option<HostView> {
+        views::host(&self.state, name)
+    }
+
+    pub fn vms(&self) -> Vec<VmView> {
+        views::vms(&self.state)
+    }
+
+    pub fn vm(&self, name: &VmName) -> Option<VmView> {
+        views::vm(&self.state, name)
+    }
+
+    pub fn vm_detail(&self, name: &VmName, version: &str) -> Option<VmDetail<'_>> {
+        vm::vm_detail(&self.state, name, version)
+    }
+
+    pub fn candidate_names(&self, places: &[String]) -> Result<Vec<VmName>, Refusal> {
+        candidate::candidate_names(&self.state, places)
+    }
+
+    pub fn candidate(&self, name: &VmName) -> Option<Candidate> {
+        candidate::candidate(&self.state, name)
+    }
+
+    pub fn places(&self, names: &[String]) -> Result<Vec<(HostName, Option<Connection>)>, Refusal> {
+        candidate::places(&self.state, names)
+    }
+
+    pub fn new_plan(&self, request: &EvacuationRequest) -> Result<Plan, Refusal> {
+        candidate::new_plan(&self.state, request)
+    }
+
+    pub fn new_move(&self, request: &MigrationRequest) -> Result<Vec<Move>, Refusal> {
+        candidate::new_move(&self.state, request)
+    }
+
+    pub fn definition_tasks(
+        &self,
+        moves: Vec<DefinitionMove>,
+        targets: &[HostName],
+    ) -> Vec<DefinitionTask> {
+        definitions::definition_tasks(&self.state, moves, targets)
+    }
+
+    pub fn plan_definitions(
+        &self,
+        request: &EvacuationRequest,
+    ) -> Result<Vec<DefinitionTask>, Refusal> {
+        definitions::plan_definitions(&self.state, request)
+    }
+
+    pub fn definitions_at(&self, places: &[String]) -> Vec<DefinitionMove> {
+        definitions::definitions_at(&self.state, places)
+    }
+
+    pub fn definitions_due(&self) -> Vec<((EvacuationId, usize), DefinitionTask)> {
+        definitions::definitions_due(&self.state)
+    }
+
+    pub fn plan_evacuation(&self, request: &EvacuationRequest) -> Result<Plan, Refusal> {
+        evacuate::plan_evacuation(&self.state, request)
+    }
+
+    pub fn begun(&self, request: &EvacuationRequest) -> Result<Option<&EvacuationRecord>, Refusal> {
+        evacuate::begun(&self.state, request)
+    }
+
+    pub fn still_planned(&self, request: &EvacuationRequest, plan: &Plan) -> Result<Plan, Refusal> {
+        planned::still_planned(&self.state, request, plan)
+    }
+
+    pub fn without_changed(&self, request: &EvacuationRequest, plan: Plan) -> Plan {
+        planned::without_changed(&self.state, request, plan)
+    }
+
+    pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {
+        remains::strangers_on(&self.state, places)
+    }
+
+    pub fn left_by(&self, request: &EvacuationRequest, plan: &Plan) -> Remains {
+        remains::left_by(&self.state, request, plan)
+    }
+
+    pub fn plan_restore(&self, id: EvacuationId) -> Result<Restore, Refusal> {
+        restore::plan_restore(&self.state, id)
+    }
+
+    pub fn new_restore(&self, request: &RestoreRequest) -> Result<Restore, Refusal> {
+        restore::new_restore(&self.state, request)
+    }
+
+    pub fn new_survey(&self, request: &EvacuationRequest) -> Result<Option<Survey>, Refusal> {
+        survey::new_survey(&self.state, request)
+    }
+
+    pub fn begin_survey(&self, request: &EvacuationRequest) -> Result<Option<Surveying>, Refusal> {
+        survey::begin_survey(&self.state, request)
+    }
+
+    pub fn survey_batch(&self, request: &BatchRequest) -> Survey {
+        survey::survey_batch(&self.state, request)
+    }
+
+    pub fn know_vms(&self, vms: &BTreeSet<VmName>) -> Result<(), Refusal> {
+        site::know_vms(&self.state, vms)
+    }
+
+    pub fn moves_left(&self, origin: &str) -> usize {
+        site::moves_left(&self.state, origin)
+    }
+
+    pub fn loaded_site(
+        &self,
+        request: &SiteRequest,
+    ) -> Result<(LoadedSite, Vec<HostName>), Refusal> {
+        site::loaded_site(&self.state, request)
+    }
+
+    pub fn known_batch(&self, request: &BatchRequest) -> Result<Option<BatchId>, Refusal> {
+        submit::known_batch(&self.state, request)
+    }
+
+    pub fn admit_batch(
+        &self,
+        request: &BatchRequest,
+        checked: &Checked,
+    ) -> Result<Vec<Verdict>, Refusal> {
+        admit::admit_batch(&self.state, &self.publisher, request, checked)
+    }
+
+    pub fn expelled(&self) -> impl Iterator<Item = &ExpelledRecord> {
+        expelled::expelled(&self.state)
+    }
+
+    pub fn check_token(&self, host: &HostName, digest: &str, now: Moment) -> Result<(), Refusal> {
+        tokens::check_token(&self.state, host, digest, now)
+    }
+}
+
+impl Surveying {
+    /// Looks at the next sources, with about so many VMs.
+    pub fn go_on(self, fleet: &Fleet, vms: usize) -> Result<ControlFlow<Survey, Self>, Refusal> {
+        self.step(&fleet.state, vms)
+    }
+}

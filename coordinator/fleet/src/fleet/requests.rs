@@ -1,0 +1,387 @@
+//! What callers may change. Each method only hands a rule the parts that it needs; what it does
+//! is told there.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use rackferry_model::{
+    BatchId, End, EvacuationId, HostName, Installation, LinkLimit, LinkName, MigrationId, VmName,
+    control::Hello,
+};
+
+use super::Fleet;
+use crate::{
+    access::{expelled, tokens},
+    message::Effect,
+    ownership::{dead, installation, spec, starting::OwnedElsewhere},
+    planning::{
+        definitions,
+        evacuate::{self, EvacuationRequest, MigrationRequest, Move},
+        left_out::Plan,
+        repair,
+        restore::RestoreRequest,
+    },
+    records::{
+        BatchRequest, Checked, Clocks, DefinitionMove, DefinitionStage, ExpelledRecord, Moment,
+        StayingVm, TokenRecord, Topology,
+    },
+    refusal::Refusal,
+    scheduling::{
+        force,
+        jobs::{JobCall, JobOrder, JobState},
+    },
+    state::{audit, clocks},
+    view::{problems::Problem, published::Published},
+};
+
+impl Fleet {
+    /// One request as a turn: what it makes possible starts before it is answered.
+    fn request<T>(
+        &mut self,
+        now: Moment,
+        out: &mut Vec<Effect>,
+        rule: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        self.state.begin(now);
+        let answer = rule(self);
+        self.finish(out);
+        answer
+    }
+
+    pub fn keep_events(&mut self, all_read: bool) {
+        audit::keep_events(&mut self.state, all_read);
+    }
+
+    pub fn see_clocks(&mut self, now: Moment, clocks: &Clocks) {
+        clocks::see_clocks(&mut self.state, now, clocks);
+    }
+
+    pub fn declare_dead(
+        &mut self,
+        host: &HostName,
+        installation: Option<&Installation>,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| dead::declare_dead(&mut fleet.state, host, installation))
+    }
+
+    pub fn forget_host(
+        &mut self,
+        host: &HostName,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| fleet.ownership.forget_host(&mut fleet.state, host))
+    }
+
+    pub fn forget_vm(
+        &mut self,
+        name: &VmName,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| dead::forget_vm(&mut fleet.state, name))
+    }
+
+    pub fn admit(&mut self, hello: &Hello, now: Moment) -> Result<(), Refusal> {
+        installation::admit(&mut self.state, hello, now)
+    }
+
+    pub fn accept_spec(
+        &mut self,
+        name: &VmName,
+        seen: &str,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<HostName, Refusal> {
+        self.request(now, out, |fleet| spec::accept_spec(&mut fleet.state, name, seen))
+    }
+
+    pub fn begin_start(
+        &mut self,
+        name: &VmName,
+        host: &HostName,
+        now: Moment,
+    ) -> Option<OwnedElsewhere> {
+        self.ownership.begin_start(&mut self.state, name, host, now)
+    }
+
+    pub fn give_up_start(&mut self, name: &VmName, host: &HostName) {
+        self.ownership.give_up_start(name, host);
+    }
+
+    pub const fn know_groups(&mut self, all_do: bool) {
+        self.groups.know_groups(all_do);
+    }
+
+    pub fn cordon(
+        &mut self,
+        places: &[String],
+        cordoned: bool,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<Vec<HostName>, Refusal> {
+        self.request(now, out, |fleet| fleet.scheduling.cordon(&mut fleet.state, places, cordoned))
+    }
+
+    pub fn overlooked(&mut self) -> Vec<MigrationId> {
+        self.scheduling.overlooked(&self.state)
+    }
+
+    pub fn force_switchover(
+        &mut self,
+        id: MigrationId,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| force::force_switchover(&mut fleet.state, id))
+    }
+
+    pub fn job_calls(&mut self, now: Moment) -> Vec<JobCall> {
+        self.scheduling.job_calls(&mut self.state, now)
+    }
+
+    pub fn job_answered(
+        &mut self,
+        job: &str,
+        order: JobOrder,
+        answer: Result<JobState, String>,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
+        self.request(now, out, |fleet| {
+            fleet.scheduling.job_answered(&mut fleet.state, job, order, answer)
+        });
+    }
+
+    pub fn import_inventory(
+        &mut self,
+        text: String,
+        topology: Topology,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> bool {
+        self.request(now, out, |fleet| {
+            fleet.scheduling.import_inventory(&mut fleet.state, text, topology)
+        })
+    }
+
+    pub fn set_limits(
+        &mut self,
+        limits: &[(LinkName, Option<LinkLimit>)],
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| fleet.scheduling.set_limits(&mut fleet.state, limits))
+    }
+
+    pub fn pause_evacuation(
+        &mut self,
+        id: EvacuationId,
+        paused: bool,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| {
+            fleet.scheduling.pause_evacuation(&mut fleet.state, id, paused)
+        })
+    }
+
+    pub fn take_ended(&mut self) -> BTreeMap<End, u64> {
+        self.publisher.take_ended()
+    }
+
+    pub fn set_term(&mut self, term: u64) {
+        self.publisher.set_term(term);
+    }
+
+    pub fn published(&mut self) -> Arc<Published> {
+        self.publisher.published(&mut self.state)
+    }
+
+    pub fn advance_definition(
+        &mut self,
+        which: (EvacuationId, usize),
+        from: &DefinitionStage,
+        next: DefinitionMove,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
+        self.request(now, out, |fleet| {
+            definitions::advance_definition(&mut fleet.state, which, from, next)
+        });
+    }
+
+    pub fn create_evacuation(
+        &mut self,
+        request: &EvacuationRequest,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<EvacuationId, Refusal> {
+        self.request(now, out, |fleet| {
+            fleet.planning.create_evacuation(&mut fleet.state, &mut fleet.scheduling, request)
+        })
+    }
+
+    pub fn start_evacuation(
+        &mut self,
+        request: &EvacuationRequest,
+        plan: &Plan,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<EvacuationId, Refusal> {
+        self.request(now, out, |fleet| {
+            fleet.planning.start_evacuation(&mut fleet.state, &mut fleet.scheduling, request, plan)
+        })
+    }
+
+    pub fn create_migration(
+        &mut self,
+        request: &MigrationRequest,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<MigrationId, Refusal> {
+        self.request(now, out, |fleet| {
+            evacuate::create_migration(&mut fleet.state, &mut fleet.scheduling, request)
+        })
+    }
+
+    pub fn start_migration(
+        &mut self,
+        request: &MigrationRequest,
+        step: Option<&Move>,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<MigrationId, Refusal> {
+        self.request(now, out, |fleet| {
+            evacuate::start_migration(&mut fleet.state, &mut fleet.scheduling, request, step)
+        })
+    }
+
+    pub fn cancel_evacuation(
+        &mut self,
+        id: EvacuationId,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| evacuate::cancel_evacuation(&mut fleet.state, id))
+    }
+
+    pub fn cancel_migration(
+        &mut self,
+        id: MigrationId,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| evacuate::cancel_migration(&mut fleet.state, id))
+    }
+
+    pub fn apply_evacuation(
+        &mut self,
+        request: &EvacuationRequest,
+        plan: &Plan,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<EvacuationId, Refusal> {
+        self.request(now, out, |fleet| {
+            fleet.planning.apply_evacuation(&mut fleet.state, &mut fleet.scheduling, request, plan)
+        })
+    }
+
+    pub fn restore_evacuation(
+        &mut self,
+        request: &RestoreRequest,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
+        self.request(now, out, |fleet| {
+            fleet.planning.restore_evacuation(&mut fleet.state, &mut fleet.scheduling, request)
+        })
+    }
+
+    pub fn start_restore(
+        &mut self,
+        request: &RestoreRequest,
+        planned: &[Move],
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
+        self.request(now, out, |fleet| {
+            fleet.planning.start_restore(&mut fleet.state, &mut fleet.scheduling, request, planned)
+        })
+    }
+
+    pub fn repair(&mut self, now: Moment, out: &mut Vec<Effect>) -> Vec<Problem> {
+        self.request(now, out, |fleet| repair::repair(&mut fleet.state))
+    }
+
+    pub fn keep_batches(&mut self, all_read: bool) {
+        self.balance.keep_batches(&self.state, all_read);
+    }
+
+    pub fn submit_moves(
+        &mut self,
+        request: &BatchRequest,
+        checked: &Checked,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<BatchId, Refusal> {
+        self.request(now, out, |fleet| {
+            fleet.balance.submit_moves(
+                &mut fleet.state,
+                &mut fleet.scheduling,
+                &fleet.publisher,
+                request,
+                checked,
+            )
+        })
+    }
+
+    pub fn cancel_batch(
+        &mut self,
+        id: BatchId,
+        vms: &[VmName],
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| fleet.balance.cancel_batch(&mut fleet.state, id, vms))
+    }
+
+    pub fn expel(
+        &mut self,
+        record: ExpelledRecord,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| expelled::expel(&mut fleet.state, record))
+    }
+
+    pub fn readmit(
+        &mut self,
+        name: &str,
+        serial: Option<&str>,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| expelled::readmit(&mut fleet.state, name, serial))
+    }
+
+    pub fn create_token(
+        &mut self,
+        token: TokenRecord,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| tokens::create_token(&mut fleet.state, token))
+    }
+
+    pub fn use_token(
+        &mut self,
+        host: &HostName,
+        digest: &str,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| tokens::use_token(&mut fleet.state, host, digest))
+    }
+}

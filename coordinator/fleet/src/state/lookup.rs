@@ -1,0 +1,98 @@
+//! Plain lookups that rules of every concern need.
+
+use std::collections::BTreeSet;
+
+use rackferry_model::{
+    BootId, Connection, HostName, MigrationId, RackName, VmName, control::VmReport,
+};
+
+use super::{State, live::Live};
+use crate::{
+    records::{Calendar, InventoryRecord, MigrationRecord, Stage, Topology, VmRecord},
+    refusal::Refusal,
+};
+
+impl State {
+    /// Active migrations a host takes part in, and was told of.
+    pub(crate) fn active_on(&self, host: &HostName) -> Vec<MigrationId> {
+        let index = self.store.index();
+        let mut active: Vec<MigrationId> =
+            index.begun_from(host).chain(index.begun_to(host)).collect();
+        active.sort_unstable();
+        active
+    }
+
+    pub(crate) fn boot_of(&self, host: &HostName) -> Option<BootId> {
+        self.reports.agents.get(host).map(|agent| agent.boot.clone())
+    }
+
+    pub(crate) fn listed_vm(&self, host: &HostName, vm: &VmName) -> Option<&VmReport> {
+        self.reports.agents.get(host)?.vms.get(vm)
+    }
+
+    pub(crate) fn is_declared_dead(&self, host: &HostName) -> bool {
+        self.store.hosts().get(host).is_some_and(|record| record.declared_dead)
+    }
+
+    pub(crate) fn stage(&self, id: MigrationId) -> Option<&Stage> {
+        self.store.migrations().get(&id).map(|migration| &migration.stage)
+    }
+
+    /// A migration with what is known of it, if it is active.
+    pub(crate) fn active(&mut self, id: MigrationId) -> Option<(MigrationRecord, &mut Live)> {
+        let migration = self.store.migrations().get(&id)?.clone();
+        Some((migration, self.live.get_mut(&id)?))
+    }
+
+    /// How long a host has had no agent.
+    pub(crate) fn silent_for(&self, host: &HostName) -> Option<u64> {
+        self.reports.silent_since.get(host).map(|&since| self.now.since(since))
+    }
+
+    pub(crate) fn topology(&self) -> Option<&Topology> {
+        self.store.inventory().map(|inventory| &inventory.topology)
+    }
+
+    /// The connection of a host's agent.
+    pub(crate) fn connection_of(&self, host: &HostName) -> Option<Connection> {
+        self.reports.agents.get(host).map(|agent| agent.connection)
+    }
+
+    /// Where the agent of a host serves pages, if it is connected.
+    pub(crate) fn page_addr_of(&self, host: &HostName) -> Option<&str> {
+        self.reports.agents.get(host).map(|agent| agent.page_addr.as_str())
+    }
+
+    /// VMs that hosts own, by name.
+    pub(crate) fn owned_by(&self, hosts: &[HostName]) -> Vec<&VmRecord> {
+        let names = hosts.iter().flat_map(|host| self.store.index().vms_of_host(host));
+        let names: BTreeSet<&VmName> = names.collect();
+        names.into_iter().filter_map(|name| self.store.vms().get(name)).collect()
+    }
+
+    /// The migration that a VM takes part in.
+    pub(crate) fn move_of(&self, vm: &VmName) -> Option<MigrationId> {
+        self.store.index().attempts_of_vm(vm).find(|id| self.live.contains_key(id))
+    }
+
+    /// Checks that a name may have a certificate.
+    pub(crate) fn check_not_expelled(&self, name: &str) -> Result<(), Refusal> {
+        let is = self.store.expelled().contains_key(&(name.to_owned(), None));
+        if is { Err(Refusal::Expelled(name.to_owned())) } else { Ok(()) }
+    }
+
+    /// How moments are shown to people.
+    pub(crate) fn calendar(&self) -> &Calendar {
+        self.store.calendar()
+    }
+
+    /// The inventory that was imported.
+    pub(crate) fn inventory(&self) -> Option<&InventoryRecord> {
+        self.store.inventory()
+    }
+
+    /// The rack a host was last in; empty if it is not known.
+    pub(crate) fn rack_of(&self, host: &HostName) -> RackName {
+        self.store.rack_of(host)
+    }
+}

@@ -1,0 +1,199 @@
+//! What a host has beside the VMs that it owns or moves: QEMUs of others, domains that are shut
+//! off, and namesakes.
+
+use rackferry_model::{HostName, ProblemCode, RunState, VmName, control::Strangers};
+
+use super::{
+    advice,
+    problems::{Problem, about},
+};
+use crate::{
+    ownership::{
+        adopt, dead, leftovers,
+        unmanaged::{self, differ},
+    },
+    records::{StayingVm, VmRecord},
+    state::{Agent, State},
+};
+
+const UNMANAGED: &str = "Rackferry did not start it";
+
+/// Something on a host that Rackferry does not move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stranger {
+    /// What it is, and why it stays.
+    pub staying: StayingVm,
+    /// What to do.
+    pub fix: String,
+    /// It is a problem also while its host is not to be emptied.
+    problem: Option<ProblemCode>,
+    /// It is a domain that is shut off, and no other host has it.
+    is_only_definition: bool,
+}
+
+impl Stranger {
+    fn new(vm: &VmName, host: &HostName, why: impl Into<String>, fix: String) -> Self {
+        let staying = StayingVm { vm: vm.clone(), host: Some(host.clone()), why: why.into() };
+        Self { staying, fix, problem: None, is_only_definition: false }
+    }
+
+    fn namesake(record: &VmRecord, host: &HostName) -> Self {
+        let VmRecord { name, owner, .. } = record;
+        let why = format!("another domain of this name, with another UUID, is on {owner}");
+        let fix = advice::rename(name, owner, host);
+        Self { problem: Some(ProblemCode::NameShared), ..Self::new(name, host, why, fix) }
+    }
+}
+
+/// All of a host.
+pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
+    let Some(agent) = state.reports.agents.get(host) else { return Vec::new() };
+    let namesakes = state.reports.namesakes.iter().filter(|(_, at)| *at == host);
+    let namesakes = namesakes.filter_map(|(vm, _)| state.store.vms().get(vm));
+    let mut found: Vec<_> = namesakes.map(|vm| Stranger::namesake(vm, host)).collect();
+    let Some(all) = &agent.strangers else { return found };
+    found.extend(all.names.iter().map(|name| running(state, host, all, &name.as_str().into())));
+    let more = (all.count as usize).saturating_sub(all.names.len());
+    if more > 0 {
+        let more = VmName::new(format!("{more} more"));
+        found.push(Stranger::new(&more, host, UNMANAGED, advice::unmanaged()));
+    }
+    if all.domains_unknown {
+        let why = "libvirt does not answer, so they are not known";
+        let fix = format!("start libvirt on {host}, or remove [libvirt] from its agent.toml");
+        found.push(Stranger::new(&"its domains".into(), host, why, fix));
+    }
+    let off = all.off.iter().map(|name| VmName::from(name.as_str()));
+    let off = off.filter(|name| !is_accounted_for(state, host, agent, name));
+    found.extend(off.map(|name| shut_off(state, host, &name, all.off_uuids.get(name.as_str()))));
+    for Stranger { staying: StayingVm { vm, .. }, fix, .. } in &mut found {
+        advice::add_uuid(fix, vm, all.uuids.get(vm.as_str()).or(all.off_uuids.get(vm.as_str())));
+    }
+    found
+}
+
+/// The domains that are shut off on a host and nowhere else, with their UUIDs. None that is on
+/// record: a migration or a person decides about those.
+pub(crate) fn only_definitions(state: &State, host: &HostName) -> Vec<(VmName, String)> {
+    let agent = state.reports.agents.get(host);
+    let Some(all) = agent.and_then(|agent| agent.strangers.as_ref()) else { return Vec::new() };
+    let only = strangers_of(state, host).into_iter().filter(|one| one.is_only_definition);
+    let with_uuid = |Stranger { staying: StayingVm { vm, .. }, .. }| {
+        let uuid = all.off_uuids.get(vm.as_str())?;
+        let is_it =
+            |record: &VmRecord| record.is_domain() && !differ(record.uuid.as_ref(), Some(uuid));
+        (!state.store.vms().get(&vm).is_some_and(is_it)).then(|| (vm, uuid.clone()))
+    };
+    only.filter_map(with_uuid).collect()
+}
+
+/// Those that are problems, and that no migration takes care of.
+pub(super) fn stranger_problems(state: &State, host: &HostName, agent: &Agent) -> Vec<Problem> {
+    let problem = |Stranger { staying: StayingVm { vm, why, .. }, fix, problem, .. }| {
+        let kind = problem?;
+        let passes = takes_part(state, host, &vm)
+            || kind == ProblemCode::Leftover
+                && leftovers::is_being_removed(state, host, agent, &vm);
+        (!passes).then(|| Problem { vm: Some(vm), ..about(kind, host, why, fix) })
+    };
+    strangers_of(state, host).into_iter().filter_map(problem).collect()
+}
+
+/// Whether a host has something with the name of a VM that it neither owns nor moves.
+pub(crate) fn has_other_of(state: &State, host: &HostName, vm: &VmName) -> bool {
+    let Some(agent) = state.reports.agents.get(host) else { return false };
+    let mut others = agent.strangers.iter().flat_map(|all| all.names.iter().chain(&all.off));
+    let has = agent.vms.contains_key(vm) || others.any(|name| name == vm.as_str());
+    let owns = state.store.vms().get(vm).is_some_and(|record| record.owner == *host);
+    has && !owns && !takes_part(state, host, vm)
+}
+
+/// Whether a host is an end of a migration of this VM that has not ended.
+pub(crate) fn takes_part(state: &State, host: &HostName, vm: &VmName) -> bool {
+    let attempts = state.store.index().attempts_of_vm(vm);
+    let mut attempts = attempts.filter_map(|id| state.store.migrations().get(&id));
+    attempts.any(|one| one.is_active() && (one.source == *host || one.target == *host))
+}
+
+/// The list of VMs has a domain that is shut off, and what is reported of that covers its
+/// definition.
+fn is_accounted_for(state: &State, host: &HostName, agent: &Agent, name: &VmName) -> bool {
+    agent.vms.get(name).is_some_and(|vm| {
+        let is_own =
+            unmanaged::record_of(state, host, vm).is_none_or(|record| record.owner == *host);
+        let is_left = vm.is_domain() && vm.migration.is_some();
+        vm.run_state != RunState::Dead || is_left || is_own && !vm.destroyed
+    })
+}
+
+fn running(state: &State, host: &HostName, all: &Strangers, name: &VmName) -> Stranger {
+    if let Some(who) = all.managers.get(name.as_str()) {
+        let why = format!("it belongs to {who}, which would start it again where it came from");
+        return Stranger::new(name, host, why, "have its manager move it".to_owned());
+    }
+    let record = state.store.vms().get(name).filter(|record| record.owner != *host);
+    match record.zip(unmanaged::unmanaged_of(state, name).find(|(at, _)| *at == host)) {
+        Some((record, (_, uuid))) if differ(record.uuid.as_ref(), uuid) => {
+            Stranger::namesake(record, host)
+        }
+        Some((record, (_, uuid))) => {
+            let owner = &record.owner;
+            let why = format!("it runs here, not managed by the agent, but belongs to {owner}");
+            let is_certain = record.uuid.is_some() && uuid.is_some();
+            let both_run = adopt::runs_at_owner(state, name);
+            let fix = advice::unmanaged_copy(name, (owner, host), is_certain, both_run);
+            Stranger { problem: Some(ProblemCode::Astray), ..Stranger::new(name, host, why, fix) }
+        }
+        None => Stranger::new(name, host, UNMANAGED, advice::unmanaged()),
+    }
+}
+
+fn shut_off(state: &State, host: &HostName, name: &VmName, uuid: Option<&String>) -> Stranger {
+    let leftover = |why: String, fix| Stranger {
+        problem: Some(ProblemCode::Leftover),
+        ..Stranger::new(name, host, why, fix)
+    };
+    if let Some((there, its)) = runner_of(state, host, name, uuid) {
+        let why = format!("its definition is left here, and the domain runs on {there}");
+        let is_certain = uuid.is_some() && its.is_some();
+        return leftover(why, advice::left_definition(name, (there, host), is_certain));
+    }
+    let record = state.store.vms().get(name).filter(|record| record.owner != *host);
+    let record = record.filter(|vm| vm.is_domain() && !differ(vm.uuid.as_ref(), uuid));
+    // With a host that is lost this may be the last definition: the problem of its VM says what
+    // to do.
+    if let Some(record) = record.filter(|record| !dead::is_lost_with_its_host(state, record)) {
+        let why = format!("its definition is left here, and it belongs to {}", record.owner);
+        return leftover(why, advice::spare_definition(name, &record.owner, host));
+    }
+    match unmanaged::definitions_of(state, name, uuid).find(|other| *other != host) {
+        Some(other) => {
+            let why = format!("it is shut off, and {other} has a definition of it, too");
+            Stranger::new(name, host, why, advice::two_definitions(name))
+        }
+        None => {
+            let why = "it is shut off, and its definition is on this host alone";
+            let stranger = Stranger::new(name, host, why, advice::shut_off());
+            Stranger { is_only_definition: true, ..stranger }
+        }
+    }
+}
+
+/// Another host that runs what may be this domain, with the UUID that it has there.
+fn runner_of<'a>(
+    state: &'a State,
+    host: &HostName,
+    name: &'a VmName,
+    uuid: Option<&String>,
+) -> Option<(&'a HostName, Option<&'a String>)> {
+    let owner = state.store.vms().get(name).map(|record| &record.owner);
+    let others = state.reports.astray.hosts_of(name);
+    let others = others.chain(state.reports.namesakes.hosts_of(name));
+    let listed = owner.into_iter().chain(others).filter_map(|there| {
+        let vm = state.listed_vm(there, name)?;
+        let runs = matches!(vm.run_state, RunState::Running | RunState::Paused);
+        (runs && vm.is_domain()).then_some((there, vm.uuid.as_ref()))
+    });
+    let mut all = listed.chain(unmanaged::unmanaged_of(state, name));
+    all.find(|(there, its)| *there != host && !differ(uuid, *its))
+}
