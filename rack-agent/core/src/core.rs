@@ -98,7 +98,7 @@ impl Core {
         self.stream.has_word()
     }
 
-    /// When [`Event::Tick`] is wanted next.
+    /// When [`Event::Tick`] is wanted next. [`Core::next_word`] may change it, too.
     pub fn deadline(&self) -> Option<Moment> {
         self.stream.report_at()
     }

@@ -6,13 +6,16 @@
 //! again on every new stream. A report is made now and then, and soon after a change; words wait
 //! while one is made, so that a list is never older than a word that came before it. A report can
 //! wait long for a QEMU, so one that would hold up a paused VM is dropped, and made again.
+//!
+//! A session's last word that says that a copy runs or is gone waits for a list that shows it: the
+//! coordinator plans by lists. Only a paused VM ends that wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use rackferry_model::control::Said;
 
-use crate::{MigrationId, Moment};
+use crate::{MigrationId, Moment, Outcome};
 
 /// Words that wait for a stream.
 pub const OUTBOX: usize = 1024;
@@ -36,6 +39,23 @@ enum Report {
     UnderWay(bool),
 }
 
+#[derive(Debug)]
+struct Queued {
+    word: Said,
+    /// The number of the report that goes before it; 0: none.
+    after_report: u64,
+}
+
+/// Whether a word tells of a change in the list. The end of a move that was undone does not, and
+/// must not wait: lists would end the migration before its cause is known.
+fn follows_list(word: &Said) -> bool {
+    match word {
+        Said::TargetRunning(_) | Said::TargetDiscarded(_) => true,
+        Said::Ended(_, end) => end.outcome == Outcome::Moved,
+        _ => false,
+    }
+}
+
 /// The agent's end of the stream.
 #[derive(Debug)]
 pub(crate) struct Stream {
@@ -43,7 +63,10 @@ pub(crate) struct Stream {
     report: Report,
     /// Questions that a new stream begins with.
     again: VecDeque<Said>,
-    outbox: VecDeque<Said>,
+    outbox: VecDeque<Queued>,
+    /// Numbers of the last report that was begun, and of the last one that is over.
+    begun: u64,
+    over: u64,
     outbox_bound: usize,
     questions: BTreeMap<MigrationId, Said>,
 }
@@ -55,6 +78,8 @@ impl Stream {
             report: Report::At(Moment(0)),
             again: VecDeque::new(),
             outbox: VecDeque::new(),
+            begun: 0,
+            over: 0,
             outbox_bound,
             questions: BTreeMap::new(),
         }
@@ -64,7 +89,9 @@ impl Stream {
     #[must_use]
     pub(crate) fn tell(&mut self, word: Said) -> bool {
         if self.outbox.len() < self.outbox_bound {
-            self.outbox.push_back(word);
+            // A report that is under way may be older than the change.
+            let after_report = if follows_list(&word) { self.begun + 1 } else { 0 };
+            self.outbox.push_back(Queued { word, after_report });
             return true;
         }
         if matches!(word, Said::Progress(..)) || planted!(LossUnnoticed) {
@@ -128,6 +155,7 @@ impl Stream {
     /// which is to be dropped.
     #[must_use]
     pub(crate) fn make_way(&mut self, now: Moment) -> bool {
+        self.outbox.iter_mut().for_each(|queued| queued.after_report = 0);
         self.report = match self.report {
             Report::At(at) => Report::At(at.max(now.after(REPORT_PAUSE))),
             Report::UnderWay(_) => Report::UnderWay(true),
@@ -139,6 +167,7 @@ impl Stream {
     pub(crate) fn begins_report(&mut self, now: Moment) -> bool {
         let due = self.report_at().is_some_and(|at| at <= now);
         if due {
+            self.begun += 1;
             self.report = Report::UnderWay(false);
         }
         due
@@ -146,6 +175,7 @@ impl Stream {
 
     pub(crate) fn reported(&mut self, now: Moment) {
         if let Report::UnderWay(changed) = self.report {
+            self.over = self.begun;
             let pause = if changed { REPORT_PAUSE } else { REPORT_EVERY };
             self.report = Report::At(now.after(pause));
         }
@@ -154,15 +184,23 @@ impl Stream {
     /// When the next report is due.
     pub(crate) fn report_at(&self) -> Option<Moment> {
         match self.report {
-            Report::At(at) if self.state == State::Up => Some(at),
+            Report::At(at) if self.state == State::Up => {
+                Some(if self.awaits_report() { Moment(0) } else { at })
+            }
             _ => None,
         }
+    }
+
+    /// The next word waits for a report.
+    fn awaits_report(&self) -> bool {
+        self.again.is_empty()
+            && self.outbox.front().is_some_and(|next| next.after_report > self.over)
     }
 
     /// May a word be sent now?
     pub(crate) fn has_word(&self) -> bool {
         let free = self.state == State::Up && !matches!(self.report, Report::UnderWay(_));
-        free && !(self.again.is_empty() && self.outbox.is_empty())
+        free && !self.awaits_report() && !(self.again.is_empty() && self.outbox.is_empty())
     }
 
     /// The next word to send.
@@ -170,6 +208,6 @@ impl Stream {
         if !self.has_word() {
             return None;
         }
-        self.again.pop_front().or_else(|| self.outbox.pop_front())
+        self.again.pop_front().or_else(|| Some(self.outbox.pop_front()?.word))
     }
 }

@@ -252,7 +252,7 @@ fn source_ended(
         Outcome::Stopped => Source::Stopped,
     };
     let copy = state.listed_vm(&migration.source, &migration.vm);
-    if outcome == Outcome::Moved && !copy.is_some_and(ends_by_report) {
+    if outcome == Outcome::Moved && copy.is_some_and(|copy| !ends_by_report(copy)) {
         // It is released before the source says so: its memory takes the next VM, or the same
         // one back.
         state.reports.agents.forget_copy(&migration.source, &migration.vm);

@@ -106,7 +106,11 @@ impl Agents {
     pub(crate) fn get_mut(&mut self, host: &HostName) -> Option<&mut Agent> {
         self.by_host.get_mut(host)
     }
+}
 
+/// Corrections of a list that is older than a session's last message. Released agents send the
+/// message first; present ones only for a guest that has powered off, or while a paused VM waits.
+impl Agents {
     /// The guest of a VM has powered itself off at this host; the host's list says so with its next
     /// report only.
     pub(crate) fn powered_off(&mut self, host: &HostName, vm: &VmName, now: Moment) {

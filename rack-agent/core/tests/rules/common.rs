@@ -71,7 +71,15 @@ impl Agent {
         self.takes(Event::Ordered(order))
     }
 
+    /// All words; reports that they wait for are made meanwhile.
     pub fn says(&mut self) -> Vec<Said> {
-        std::iter::from_fn(|| self.core.next_word()).collect()
+        let mut words = Vec::new();
+        loop {
+            words.extend(std::iter::from_fn(|| self.core.next_word()));
+            if self.takes(Event::Tick) != [Effect::Report] {
+                return words;
+            }
+            self.takes(Event::Reported);
+        }
     }
 }

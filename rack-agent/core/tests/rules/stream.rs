@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use rackferry_agent_core::{Core, Effect, Event, MigrationId, Moment, Outcome, SourceWord};
+use rackferry_agent_core::{
+    Act, Core, Effect, Event, MigrationId, Moment, Outcome, SourceWord, What,
+};
 use rackferry_model::control::{Order, Progress, Said, SessionEnd};
 
 use crate::common::{Agent, ID, leaves};
@@ -114,4 +116,33 @@ fn migrations_are_written_as_the_coordinator_names_them() {
     for text in ["", "mig-", "mig-+1", "evac-1", "mig-1x", "mig-99999999999999999999"] {
         assert!(text.parse::<MigrationId>().is_err(), "{text}");
     }
+}
+
+fn arrived(agent: &mut Agent) -> Said {
+    let migration = MigrationId(1);
+    agent.takes(Event::Acted(Act { migration, what: What::Own(1) }, Ok(true)));
+    Said::TargetRunning(migration)
+}
+
+#[test]
+fn the_last_word_of_a_session_follows_a_list_that_was_begun_after_it() {
+    let mut agent = Agent::connected();
+    agent.now = Moment(0).after(Duration::from_secs(2));
+    assert_eq!(agent.takes(Event::Tick), [Effect::Report]);
+    let last = arrived(&mut agent);
+    agent.takes(Event::Reported);
+    assert_eq!(agent.core.next_word(), None, "that list may be older");
+    assert_eq!(agent.takes(Event::Tick), [Effect::Report], "at once");
+    agent.takes(Event::Reported);
+    assert_eq!(agent.core.next_word(), Some(last));
+}
+
+#[test]
+fn a_paused_vm_does_not_wait_for_the_list_of_another_session() {
+    let mut agent = Agent::connected();
+    agent.obeys(Order::StartSource(leaves()));
+    let last = arrived(&mut agent);
+    agent.takes(Event::SourceSaid(ID, SourceWord::AskCommit));
+    assert_eq!(agent.takes(Event::Tick), []);
+    assert_eq!(agent.says(), [last, Said::CommitRequest(ID, leaves().generation)]);
 }

@@ -135,7 +135,7 @@ impl World {
                 agent.draining = true;
                 return self.later(host, 5 * MS, Chore::Drain);
             }
-            let Some(said) = agent.core.next_word() else { return };
+            let Some(said) = agent.core.next_word() else { return self.plan_tick(host) };
             let twice = !self.healing && self.dice.chance(self.plan.said_twice);
             if let Said::TargetDiscarded(migration) = &said {
                 self.watch.said_gone(host, *migration);

@@ -133,7 +133,7 @@ impl World {
         self.source_command(host, id, event);
     }
 
-    fn plan_tick(&mut self, host: usize) {
+    pub(super) fn plan_tick(&mut self, host: usize) {
         let Some(agent) = &mut self.hosts[host].agent else { return };
         let Some(Moment(at)) = agent.core.deadline() else { return };
         if agent.tick_at.is_none_or(|planned| at < planned) {
