@@ -2,7 +2,7 @@
 //!
 //! The messages are documented in `proto/rackferry/v1/*.proto`.
 
-pub mod door;
+pub mod convert;
 mod refusal;
 
 pub use rackferry_model::Reason;

@@ -6,7 +6,7 @@ use rackferry_model::Reason;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::door::Invalid;
+use crate::convert::Invalid;
 
 /// Domain of every [`Reason`], as `google.rpc.ErrorInfo` wants one.
 const DOMAIN: &str = "rackferry";

@@ -10,7 +10,7 @@ use rackferry_model::{
     name::RECEIVED_NAME_LIMIT,
 };
 use rackferry_proto::{
-    door::{Invalid, devices, host_report, message},
+    convert::{Invalid, devices, host_report, message},
     v1::{self, connect_request as up, connect_response as down},
 };
 

@@ -2,7 +2,7 @@
 
 use rackferry_model::{BatchState, EvacuationState, Phase};
 use rackferry_proto::{
-    door::word,
+    convert::word,
     v1::{BatchMove, Evacuation, Migration, MoveBatch, MoveOutcome},
 };
 

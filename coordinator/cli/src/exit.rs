@@ -1,7 +1,7 @@
 //! Failures of commands, and their exit codes.
 
 use rackferry_model::ProblemCode;
-use rackferry_proto::{Reason, door::word, reason_of, v1};
+use rackferry_proto::{Reason, convert::word, reason_of, v1};
 use rackferry_text::causes;
 use rackferry_tls::authority::AuthorityError;
 use thiserror::Error;

@@ -8,7 +8,7 @@ use rackferry_fleet::{
 };
 use rackferry_model::{BatchState, ResultCode};
 use rackferry_proto::{
-    door::{FromNumber, Invalid, name},
+    convert::{FromNumber, Invalid, name},
     v1,
 };
 

@@ -3,7 +3,7 @@
 use rackferry_dedup_index::{DirtyWindow, EncodedSketch, Sketch, VmContent};
 use rackferry_fleet::VmName;
 use rackferry_proto::{
-    door::{Invalid, name},
+    convert::{Invalid, name},
     v1,
 };
 

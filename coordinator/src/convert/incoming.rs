@@ -2,7 +2,7 @@
 
 use rackferry_fleet::Said;
 use rackferry_proto::{
-    door::{Invalid, readable},
+    convert::{Invalid, readable},
     v1::{self, connect_request::Message},
 };
 

@@ -1,5 +1,5 @@
 //! Conversion between protobuf messages and the fleet's own types; requests are validated here,
-//! once. Types of the model are converted by [`rackferry_proto::door`].
+//! once. Types of the model are converted by [`rackferry_proto::convert`].
 
 mod balance;
 mod content;

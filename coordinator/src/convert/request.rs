@@ -7,7 +7,7 @@ use rackferry_fleet::{
     MigrationRequest, Move, Plan, Refusal, RestoreRequest, StayingVm, VmName,
 };
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
-use rackferry_proto::{Reason, door::Invalid, refuse, v1};
+use rackferry_proto::{Reason, convert::Invalid, refuse, v1};
 use thiserror::Error;
 use tonic::Status;
 

@@ -6,7 +6,7 @@ use std::{collections::HashMap, mem::take, sync::Arc};
 use rackferry_fleet::{SpecText, VmReport};
 use rackferry_model::name::is_received_name;
 use rackferry_proto::{
-    door::{Invalid, name},
+    convert::{Invalid, name},
     v1::{self, VmState},
 };
 

@@ -17,7 +17,7 @@ use rackferry_fleet::End;
 use rackferry_forecast::{Forecast, Measured};
 use rackferry_metrics::{BUILD_INFO, CA_EXPIRY, CERTIFICATE_EXPIRY, REFUSED, describe};
 use rackferry_model::{Metric, MoveVerdict, RejectionReason, Word};
-use rackferry_proto::{door::word, v1::MoveBatch};
+use rackferry_proto::{convert::word, v1::MoveBatch};
 
 use crate::VERSION;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rackferry_fleet::{Act, Action, Connection, Devices, Hello, HostName, Said, Strangers, VmName};
 use rackferry_proto::{
     Reason,
-    door::{Invalid, cards, devices},
+    convert::{Invalid, cards, devices},
     refuse,
     v1::{
         ConnectRequest, ConnectResponse, GetVmOwnerRequest, GetVmOwnerResponse,

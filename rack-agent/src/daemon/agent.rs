@@ -7,7 +7,7 @@ use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::rack::Rack;
 use rackferry_model::control::{Hello, Member, VmReport};
 use rackferry_model::{BootId, Crossing, Installation, RackName};
-use rackferry_proto::door::host_report;
+use rackferry_proto::convert::host_report;
 use rackferry_proto::v1;
 use rackferry_tls::{Admission, Tls};
 use tokio::sync::mpsc;

@@ -14,7 +14,6 @@ use rackferry_migrator::pace::Pace;
 use rackferry_migrator::{source, target};
 use rackferry_model::HostId;
 use rackferry_model::control::{Order, PrepareTarget, StartSource};
-use rackferry_proto::door;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
@@ -146,7 +145,9 @@ impl Task {
             }
             Next::Input(Input::Say(said)) => {
                 if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
-                    room.send(v1::ConnectRequest { message: door::message(said) });
+                    room.send(v1::ConnectRequest {
+                        message: rackferry_proto::convert::message(said),
+                    });
                 }
             }
             Next::Input(Input::Report(sent)) => {
@@ -195,7 +196,7 @@ impl Task {
             && let Ok(room) = up.try_reserve()
             && let Some(word) = self.core.next_word()
         {
-            room.send(v1::ConnectRequest { message: door::message(word) });
+            room.send(v1::ConnectRequest { message: rackferry_proto::convert::message(word) });
         }
     }
 

@@ -18,7 +18,7 @@ use rackferry_migrator::vm::LeavingVm;
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::VmName;
 use rackferry_model::control::{PrepareTarget, Progress, Said, SessionEnd, StartSource};
-use rackferry_proto::door::Invalid;
+use rackferry_proto::convert::Invalid;
 use rackferry_text::causes;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};

@@ -7,7 +7,7 @@ use rackferry_model::{
     simulation::{Accepted, MovesAtOnce, SimulatedMove, SimulatedPlan},
 };
 use rackferry_proto::{
-    door::word,
+    convert::word,
     v1::{self, CreateEvacuationRequest, Evacuation, GetInventoryRequest},
 };
 use tokio::{io::AsyncWriteExt, process::Command};

@@ -2,7 +2,7 @@
 
 use rackferry_model::Disruption;
 use rackferry_proto::{
-    door::word,
+    convert::word,
     v1::{Estimate, Evacuation, EvacuationForecast, FewerBytes, Migration},
 };
 

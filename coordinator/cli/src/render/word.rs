@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use rackferry_model as model;
 use rackferry_proto::{
-    door::{self, FromNumber},
+    convert::{self, FromNumber},
     v1::{
         BatchState, CopyRole, EvacuationState, EventOutcome, MoveOutcome, MoveVerdict, NodeRole,
         Ownership, Phase, ProblemCode, RejectionReason, RunState, VmCondition,
@@ -12,7 +12,7 @@ use rackferry_proto::{
 };
 
 fn word<T: FromNumber + Display>(number: impl Into<i32>) -> String {
-    model::view::Received(door::word::<T>(number.into())).to_string()
+    model::view::Received(convert::word::<T>(number.into())).to_string()
 }
 
 pub fn phase(phase: Phase) -> String {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rackferry_libvirt::wire::Domain;
 use rackferry_model::control::Strangers;
-use rackferry_proto::door::STRANGERS_NAMED;
+use rackferry_proto::convert::STRANGERS_NAMED;
 use tokio::sync::{Mutex, watch};
 use uuid::Uuid;
 

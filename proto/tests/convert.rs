@@ -9,7 +9,7 @@ use rackferry_model::{
     Ownership, Phase, ProblemCode, RejectionReason, RunState, Severity, VmName, WaitCode, Word,
 };
 use rackferry_proto::{
-    door::{FromNumber, Invalid, word},
+    convert::{FromNumber, Invalid, word},
     v1,
 };
 
