@@ -72,7 +72,7 @@ impl Call {
             file.rewind()?;
             let (said, says) = pipe()?;
             let child = Command::new(program)
-                .args(arguments)
+                .args(arguments.iter().copied().map(operand))
                 .envs(variable)
                 .current_dir("/")
                 .stdin(file)
@@ -129,6 +129,19 @@ impl Call {
         let pid = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
         let _ = pid.map(|pid| kill_process_group(pid, Signal::KILL));
     }
+}
+
+/// Keeps a name from being read as an option. `--` would shift the arguments of existing hooks. A
+/// dash alone stands for a host that is not known.
+fn operand(name: &str) -> String {
+    if name.starts_with('-') && name != "-" {
+        tracing::warn!(
+            name,
+            "the hook gets this name with ./ before it, as it looks like an option"
+        );
+        return format!("./{name}");
+    }
+    name.to_owned()
 }
 
 /// A program that has ended by itself.

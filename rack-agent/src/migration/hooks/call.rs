@@ -6,7 +6,6 @@ use std::path::Path;
 use rackferry_agent_core::Side;
 use rackferry_hook::Call;
 use rustix::process::{Pid, Signal, kill_process_group};
-use tracing::warn;
 
 use super::{Note, When};
 use crate::vm::{ProcessId, QemuProcess, VmError};
@@ -28,8 +27,7 @@ pub(super) async fn call(
         Side::Source => "leave",
         Side::Target => "arrive",
     };
-    let (vm, other) = (operand(&note.vm), operand(&note.other));
-    let arguments = [&vm, operation, when.as_str(), &other];
+    let arguments = [&note.vm, operation, when.as_str(), &note.other];
     let migration = ("RACKFERRY_MIGRATION", note.migration.migration.to_string());
     let mut call = Call::start(program, &arguments, Some(migration), note.description.as_bytes())?;
     // Without it only the program of an agent that is killed now would go on.
@@ -37,16 +35,6 @@ pub(super) async fn call(
     let ended = call.end().await?;
     let _ = fs::remove_file(running);
     ended.said().map(drop)
-}
-
-/// A name as no program takes it for an option. `--` would shift the arguments of existing hooks. A
-/// dash alone stands for a host that is not known.
-fn operand(name: &str) -> String {
-    if name.starts_with('-') && name != "-" {
-        warn!(name, "the hook gets this name with ./ before it, as it looks like an option");
-        return format!("./{name}");
-    }
-    name.to_owned()
 }
 
 /// Ends the program, with what it has started, if an earlier agent has called it, or a caller that
