@@ -13,3 +13,6 @@ policies:
   - {name: databases, match: {workload: db}, max_downtime: 100ms, priority: 10}
 vms:
   - {name: web, labels: {workload: db}}
+  # The program for jobs is echo, so the name of the job is its answer.
+  - {name: left, labels: {job: busy}}
+  - {name: "train-[1-2]", labels: {suspend_group: train}}

@@ -412,4 +412,26 @@ mod tests {
             assert!(dir.arrival_socket(uid).path.as_os_str().len() <= longest);
         }
     }
+
+    #[test]
+    fn the_state_of_released_domains_opens() {
+        let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/371c1bc8/domains");
+        let temp = tempfile::tempdir().unwrap();
+        let state = StateDir::open(temp.path()).unwrap();
+        for (name, arrives, migrates) in
+            [("running", false, false), ("leaving", false, true), ("arriving", true, true)]
+        {
+            let dir = state.vm(name);
+            fs::create_dir(dir.path()).unwrap();
+            for file in ["spec.toml", "status.json"] {
+                fs::copy(format!("{released}/{name}/{file}"), dir.path().join(file)).unwrap();
+            }
+            assert!(crate::spec::VmSpec::parse(&dir.read_spec().unwrap()).unwrap().is_domain());
+            let standing = dir.read_status().unwrap().standing;
+            assert_eq!(
+                (standing.role == crate::vm::Role::Incoming, standing.mark.is_some()),
+                (arrives, migrates)
+            );
+        }
+    }
 }
