@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{Facts, Mark, MigrationId, Role, Side, Standing, VmState};
+use crate::{Facts, LocalRole, Mark, MigrationId, Role, Side, VmState};
 
 /// Something to do to the VM of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,7 +76,7 @@ impl Writing {
     }
 
     /// Makes the change.
-    pub fn apply(self, standing: &mut Standing) {
+    pub fn apply(self, standing: &mut LocalRole) {
         match self {
             Self::Marked(mark) => standing.mark = Some(mark),
             // The coordinator may have committed the migration: until it hears otherwise, it counts
@@ -87,7 +87,7 @@ impl Writing {
             Self::AboutToRun => standing.about_to_run = standing.role == Role::Incoming,
             Self::Owned(generation) => {
                 let destroyed = standing.destroyed;
-                *standing = Standing { destroyed, ..Standing::owned(generation) };
+                *standing = LocalRole { destroyed, ..LocalRole::owned(generation) };
             }
             Self::Destroyed => standing.destroyed = true,
         }
@@ -131,7 +131,7 @@ impl fmt::Display for What {
 
 impl Act {
     /// Is this the VM?
-    pub fn concerns(&self, name: &str, standing: &Standing) -> bool {
+    pub fn concerns(&self, name: &str, standing: &LocalRole) -> bool {
         let side = match &self.what {
             What::Leave { vm, .. } => return vm == name,
             What::Stay | What::Release | What::TakeBack(_) => Side::Source,
@@ -261,7 +261,7 @@ pub enum Remains {
 /// What stays of a VM that the operator of its host ends. By force not even the word that stayed
 /// before.
 pub fn remains(vm: &Facts, force: bool) -> Remains {
-    let Standing { generation, mark, destroyed, .. } = vm.standing;
+    let LocalRole { generation, mark, destroyed, .. } = vm.standing;
     let has_migrated = generation > 0 || mark.is_some();
     let never_ran = matches!(vm.state, VmState::Incoming | VmState::Loaded);
     // The other host goes on as soon as a source is gone.

@@ -11,7 +11,7 @@
 //!
 //! After each step it is looked at again, until it can be adopted.
 
-use crate::{Role, Standing, VmState, Writing};
+use crate::{LocalRole, Role, VmState, Writing};
 
 /// What QEMU says of its guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub enum Adoption {
 /// What is done next about a VM that an earlier agent has left.
 ///
 /// `attached`: its QEMU was started by its operator, who lets it run as well.
-pub fn adoption(standing: &Standing, attached: bool, seen: Seen) -> Adoption {
+pub fn adoption(standing: &LocalRole, attached: bool, seen: Seen) -> Adoption {
     let state = classify(standing.role, seen);
     match (standing.role, seen.guest) {
         (Role::Run, _) if seen.migration == Migration::Active && !planted!(AdoptsMoving) => {

@@ -8,12 +8,12 @@
 //!    meanwhile, it also starts the domain, as libvirt would have.
 //! 4. The other host removes its definition when it removes its copy ([`goes_with`]).
 
-use crate::{Facts, Role, Standing, Step};
+use crate::{Facts, LocalRole, Role, Step};
 
 /// The VM belongs to this host and takes part in no migration: its definition may start it here.
 /// Not so if its operator has ended it here: it may be started elsewhere next.
 #[must_use]
-pub fn is_kept(standing: &Standing) -> bool {
+pub fn is_kept(standing: &LocalRole) -> bool {
     let is_settled = standing.mark.is_none() || planted!(AutostartInMoves);
     standing.role == Role::Run && is_settled && !standing.destroyed
 }

@@ -55,7 +55,7 @@ pub use rackferry_migrator_protocol::session::source::Command as SourceCommand;
 pub use rackferry_model::{HostName, MigrationId, Outcome, Side};
 pub use stream::OUTBOX;
 pub use time::Moment;
-pub use vm::{Facts, Mark, Role, Standing};
+pub use vm::{Facts, LocalRole, Mark, Role};
 
 /// QEMU has a `RunState` of its own.
 pub use rackferry_model::RunState as VmState;

@@ -27,7 +27,7 @@ pub struct Mark {
 
 /// What is written down about a VM: it outlives the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct LocalRole {
     /// Whether the VM belongs here.
     pub role: Role,
     /// A lower bound of the generation with which this host owns it; 0: no other host has ever had
@@ -45,7 +45,7 @@ pub struct Standing {
     pub destroyed: bool,
 }
 
-impl Standing {
+impl LocalRole {
     /// Of a VM that belongs here and takes part in no migration.
     #[must_use]
     pub const fn owned(generation: u64) -> Self {
@@ -73,7 +73,7 @@ impl Standing {
 pub struct Facts {
     pub name: String,
     /// What is written down.
-    pub standing: Standing,
+    pub standing: LocalRole,
     /// What it does; unknown if its QEMU does not answer.
     pub state: VmState,
     /// Its guest may have run on this host.

@@ -30,7 +30,7 @@ pub use machine::{Vm, VmSummary};
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager};
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{
-    Act, Mark, MigrationId, Role, Side, Standing, VmState, What, Writing,
+    Act, LocalRole, Mark, MigrationId, Role, Side, VmState, What, Writing,
 };
 pub(crate) use state_dir::write_durably;
 pub use state_dir::{StateDir, Status, VmDir};

@@ -21,7 +21,7 @@ use std::time::Duration;
 use played::{Host, Stream};
 use qemus::qemus;
 use rackferry_agent::spec::{Qemu, VmSpec};
-use rackferry_agent::vm::{Standing, VmState};
+use rackferry_agent::vm::{LocalRole, VmState};
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
@@ -68,7 +68,7 @@ fn start(target: &Host) -> Down {
 }
 
 /// What there is on a host, by its own list.
-async fn listed(host: &Host) -> Vec<(VmState, Standing)> {
+async fn listed(host: &Host) -> Vec<(VmState, LocalRole)> {
     let vms = answers::list_of(host.agent.vms()).await;
     vms.into_iter().map(|vm| (vm.run_state, vm.standing)).collect()
 }
@@ -148,7 +148,7 @@ async fn a_vm_moves() {
     assert!(end.counters.is_some_and(|counters| counters.logical_bytes >= 64 << 20));
     assert!(!end.memory_digest.is_empty());
     assert_eq!(listed(&source).await, []);
-    let standing = Standing::owned(2);
+    let standing = LocalRole::owned(2);
     assert_eq!(listed(&target).await, [(VmState::Running, standing)]);
     let vm = target.agent.vms().get("mover").unwrap();
     let history = vm.dir().path().join("serial.log.1");
@@ -176,6 +176,6 @@ async fn a_move_that_is_cancelled_leaves_the_vm_where_it_is() {
     to.order(Down::DiscardTarget(discard)).await;
     to.hears(|up| matches!(up, Up::TargetDiscarded(_))).await;
     assert_eq!(listed(&target).await, []);
-    let standing = Standing::owned(1);
+    let standing = LocalRole::owned(1);
     assert_eq!(listed(&source).await, [(VmState::Running, standing)]);
 }

@@ -21,7 +21,7 @@ use host::{Host, eventually, guest_pages, order, spec, state_of};
 use qemus::qemus;
 use rackferry_agent::spec::VmSpec;
 use rackferry_agent::vm::{
-    Act, Mark, MigrationId, Role, Side, Standing, VmError, VmState, VmSummary, What, Writing,
+    Act, LocalRole, Mark, MigrationId, Role, Side, VmError, VmState, VmSummary, What, Writing,
 };
 use rackferry_agent_core::Refusal;
 use rackferry_migrator::memory::MemoryDigest;
@@ -159,7 +159,7 @@ async fn what_died_says_whether_it_may_have_run() {
         assert!(matches!(host.vms.forget("came").await, Err(VmError::NotDead { .. })));
         let keep = Act { migration: MigrationId(1), what: What::KeepDead(9) };
         assert!(host.vms.act(&keep).await.unwrap());
-        assert_eq!(host.vms.list().await[0].standing, Standing::owned(9));
+        assert_eq!(host.vms.list().await[0].standing, LocalRole::owned(9));
         assert!(host.vms.act(&discard(2)).await.unwrap());
         host.vms.forget("came").await.unwrap();
         assert!(host.vms.list().await.is_empty());
@@ -199,7 +199,7 @@ async fn vms_survive_the_agent_and_are_adopted() {
         let dead = (list[1].name.as_str(), list[1].run_state, list[1].spec_toml.is_empty());
         assert_eq!(dead, ("doomed", VmState::Dead, false));
         assert_eq!(list[2].run_state, VmState::Running);
-        assert_eq!(list[2].standing, Standing::owned(5), "its migration has ended with the agent");
+        assert_eq!(list[2].standing, LocalRole::owned(5), "its migration has ended with the agent");
         assert_eq!(host.vms.memory_free_bytes(), (1 << 30) - (128 << 20));
         let running = host.vms.get("running").unwrap();
         assert_eq!(*running.process().unwrap().id(), pid);
@@ -415,7 +415,7 @@ async fn migrate(source: &Host, target: &mut Host) {
     assert!(source.vms.act(&release(4)).await.unwrap());
     assert!(source.leftovers().is_empty(), "{:?}", source.leftovers());
     let listed = list_of(&target.vms).await.remove(0);
-    let standing = Standing::owned(2);
+    let standing = LocalRole::owned(2);
     assert_eq!((listed.run_state, listed.standing), (VmState::Running, standing));
 }
 

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rackferry_agent_core::{Mark, MigrationId, Role, Side, Standing};
+use rackferry_agent_core::{LocalRole, Mark, MigrationId, Role, Side};
 use rackferry_hook::Settings;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -152,7 +152,7 @@ impl Hooks {
 
 /// What the program is to be told of a move, given what this host has of the VM; nothing while it
 /// is under way.
-fn due(note: &Note, here: Option<Standing>) -> Option<When> {
+fn due(note: &Note, here: Option<LocalRole>) -> Option<When> {
     let Mark { migration, generation, side } = note.migration;
     let moves = |mark: Mark| mark.migration == migration;
     if here.and_then(|vm| vm.mark).is_some_and(moves) {
@@ -207,20 +207,20 @@ mod tests {
 
     #[test]
     fn what_the_program_is_told_follows_from_the_vms_of_the_host() {
-        let marked = |standing: Standing, side| {
-            Some(Standing { mark: Some(note(side).migration), ..standing })
+        let marked = |standing: LocalRole, side| {
+            Some(LocalRole { mark: Some(note(side).migration), ..standing })
         };
         let other = Mark { migration: MigrationId(8), ..note(Side::Target).migration };
         for (side, here, expected) in [
-            (Side::Source, marked(Standing::owned(2), Side::Source), None),
-            (Side::Source, Some(Standing::owned(2)), Some(When::Undo)),
+            (Side::Source, marked(LocalRole::owned(2), Side::Source), None),
+            (Side::Source, Some(LocalRole::owned(2)), Some(When::Undo)),
             (Side::Source, None, Some(When::End)),
             // It comes back already.
-            (Side::Source, Some(Standing::incoming(other)), Some(When::End)),
-            (Side::Target, Some(Standing::incoming(note(Side::Target).migration)), None),
-            (Side::Target, Some(Standing::owned(3)), Some(When::End)),
+            (Side::Source, Some(LocalRole::incoming(other)), Some(When::End)),
+            (Side::Target, Some(LocalRole::incoming(note(Side::Target).migration)), None),
+            (Side::Target, Some(LocalRole::owned(3)), Some(When::End)),
             (Side::Target, None, Some(When::Undo)),
-            (Side::Target, Some(Standing::owned(1)), Some(When::Undo)),
+            (Side::Target, Some(LocalRole::owned(1)), Some(When::Undo)),
         ] {
             assert_eq!(due(&note(side), here), expected, "{side:?}, {here:?}");
         }

@@ -14,7 +14,7 @@ use crate::host::programs::Program;
 use crate::host::user::{Access, kvm_barrier};
 use crate::policy::{Breach, Unseen};
 use crate::spec::{Needs, VmSpec};
-use crate::vm::{Mark, Role, Standing, VmManager};
+use crate::vm::{LocalRole, Mark, Role, VmManager};
 
 /// Names of missing CPU features that are shown.
 const SHOWN: usize = 8;
@@ -134,9 +134,9 @@ fn features(order: &v1::CheckTarget) -> Vec<v1::Finding> {
 /// A VM of that name is here, and stays.
 async fn name_taken(vms: &VmManager, name: &str) -> Option<v1::Finding> {
     let standing = || vms.get(name).ok().map(|vm| vm.status().standing);
-    let Standing { role, mark, .. } = standing()?;
+    let LocalRole { role, mark, .. } = standing()?;
     // A migration that is rolled back ends before its copy here is removed.
-    let is_incoming = |now: &Option<Standing>| now.is_some_and(|now| now.role == Role::Incoming);
+    let is_incoming = |now: &Option<LocalRole>| now.is_some_and(|now| now.role == Role::Incoming);
     settled(|| ready(standing()), is_incoming).await?;
     // By the first look: a VM that has arrived since then is not one to remove.
     let remove = format!("remove it if it is not needed: rackferry-agent vm destroy {name}");

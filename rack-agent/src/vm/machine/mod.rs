@@ -32,7 +32,7 @@ use super::driver::libvirt::{DomainDriver, uuid};
 use super::driver::{Driver, Event, QemuDriver, Way};
 use super::error::Named;
 use super::{
-    DriverError, QemuProcess, Role, Standing, Status, VmDir, VmError, VmState, Writing,
+    DriverError, LocalRole, QemuProcess, Role, Status, VmDir, VmError, VmState, Writing,
     foreign_managers,
 };
 use crate::spec::VmSpec;
@@ -56,7 +56,7 @@ pub struct VmSummary {
     /// What it does.
     pub run_state: VmState,
     /// Whether it belongs here, and the migration it takes part in.
-    pub standing: Standing,
+    pub standing: LocalRole,
     /// Its guest may have run on this host.
     pub may_have_run: bool,
     /// It is dead because its guest powered itself off. Not known to an agent that was not there.

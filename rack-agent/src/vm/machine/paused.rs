@@ -9,13 +9,13 @@ use tokio::task::spawn_blocking;
 use super::OBSERVE_LIMIT;
 use crate::vm::driver::{Driver, may_crash};
 use crate::vm::state_dir::note;
-use crate::vm::{DriverError, Standing, Vm, VmDir, VmError, write_durably};
+use crate::vm::{DriverError, LocalRole, Vm, VmDir, VmError, write_durably};
 
 /// Has a VM that its migration has stopped do what it did before.
 pub(in crate::vm) async fn go_on(
     driver: &dyn Driver,
     dir: &VmDir,
-    standing: &Standing,
+    standing: &LocalRole,
 ) -> Result<(), DriverError> {
     if note::is_paused(dir, standing) { driver.stay_paused().await } else { driver.resume().await }
 }

@@ -21,7 +21,7 @@ use crate::vm::machine::devices::Given;
 use crate::vm::machine::memory::Memory;
 use crate::vm::machine::{Parts, paused, saved_settings};
 use crate::vm::state_dir::find_process;
-use crate::vm::{QemuProcess, Standing, Status, Vm, VmDir, VmError, VmState, VmSummary, Writing};
+use crate::vm::{LocalRole, QemuProcess, Status, Vm, VmDir, VmError, VmState, VmSummary, Writing};
 
 /// What an agent found at its start.
 #[derive(Debug, Default)]
@@ -93,7 +93,7 @@ pub(super) async fn adopt_all(inner: &Arc<Inner>) -> Result<Adoption, VmError> {
 }
 
 /// Of a VM whose status cannot be read.
-const UNREADABLE: Standing = Standing::owned(0);
+const UNREADABLE: LocalRole = LocalRole::owned(0);
 
 /// All that can be said of a VM whose QEMU does not answer, or is gone.
 fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {

@@ -21,7 +21,7 @@ use crate::vm::machine::Parts;
 use crate::vm::machine::memory::Memory;
 use crate::vm::state_dir::note;
 use crate::vm::{
-    CopiedDisk, Mark, MigrationId, QemuProcess, Room, Side, Standing, Status, Vm, VmDir, VmError,
+    CopiedDisk, LocalRole, Mark, MigrationId, QemuProcess, Room, Side, Status, Vm, VmDir, VmError,
     VmState, VmSummary,
 };
 
@@ -36,7 +36,7 @@ impl VmManager {
     /// A dead domain does not count once its migration is settled: somebody has started it again.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
-        let is_settled = |Standing { mark, destroyed, .. }| mark.is_none() && !destroyed;
+        let is_settled = |LocalRole { mark, destroyed, .. }| mark.is_none() && !destroyed;
         let is_in_use = |entry: &Entry| match (&entry.vm, &entry.left) {
             (Some(vm), _) => {
                 !(vm.domain().is_some() && vm.is_dead() && is_settled(vm.status().standing))
@@ -192,7 +192,7 @@ impl Inner {
         // libvirt says how its QEMU is held, so the answer matters only if it is a refusal.
         self.is_confined(&spec).await?;
         self.reserve(&spec, false)?;
-        let status = status(Standing::incoming(mark), false);
+        let status = status(LocalRole::incoming(mark), false);
         if let Err(error) = self.create_dir(&spec, &status).await {
             self.vacate(&name);
             return Err(error);
@@ -362,7 +362,7 @@ fn check(spec: &VmSpec, offer: &Offer) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn status(standing: Standing, attached: bool) -> Status {
+fn status(standing: LocalRole, attached: bool) -> Status {
     Status {
         standing,
         process: None,

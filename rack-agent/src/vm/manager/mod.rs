@@ -33,7 +33,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use super::driver::libvirt::remove_unused;
 use super::error::blocking;
 use super::{
-    Act, Libvirt, Mark, MigrationId, QemuProcess, Side, Standing, StateDir, Status, Vm, VmError,
+    Act, Libvirt, LocalRole, Mark, MigrationId, QemuProcess, Side, StateDir, Status, Vm, VmError,
     VmState, VmSummary,
 };
 use crate::host::devices::{HostDevices, key};
@@ -159,7 +159,7 @@ impl VmManager {
     /// The name is taken, it does not fit, QEMU does not take it. Nothing is left behind.
     pub async fn start(&self, spec: VmSpec, generation: u64) -> Result<Arc<Vm>, VmError> {
         let status = Status {
-            standing: Standing::owned(generation),
+            standing: LocalRole::owned(generation),
             process: None,
             memfd: None,
             attached: spec.attach().is_some() || spec.is_domain(),
@@ -187,7 +187,7 @@ impl VmManager {
     ) -> Result<Arc<Vm>, VmError> {
         let mark = Mark { migration, generation, side: Side::Target };
         let status = Status {
-            standing: Standing::incoming(mark),
+            standing: LocalRole::incoming(mark),
             process: None,
             memfd: None,
             attached: false,
@@ -206,7 +206,7 @@ impl VmManager {
     /// What is written down about the VM of this name, also if it is dead or its QEMU does not
     /// answer.
     #[must_use]
-    pub fn standing(&self, name: &str) -> Option<Standing> {
+    pub fn standing(&self, name: &str) -> Option<LocalRole> {
         self.inner.standing(name)
     }
 
@@ -379,7 +379,7 @@ impl Inner {
         self.table().get(name)?.vm.clone()
     }
 
-    fn standing(&self, name: &str) -> Option<Standing> {
+    fn standing(&self, name: &str) -> Option<LocalRole> {
         let table = self.table();
         let Entry { vm, left, .. } = table.get(name)?;
         let left = left.as_ref().map(|left| left.standing);

@@ -56,7 +56,7 @@ mod tests {
     use crate::policy::Policy;
     use crate::spec::{Qemu, VmSpec};
     use crate::vm::{
-        ManagerConfig, MigrationId, ProcessId, Standing, StateDir, Status, VmError, VmManager,
+        LocalRole, ManagerConfig, MigrationId, ProcessId, StateDir, Status, VmError, VmManager,
         VmState,
     };
 
@@ -89,7 +89,7 @@ mod tests {
     async fn with_dead(spec: &str, attached: bool) -> (tempfile::TempDir, VmManager) {
         let folder = tempfile::tempdir().unwrap();
         let status = Status {
-            standing: Standing::owned(3),
+            standing: LocalRole::owned(3),
             process: Some(ProcessId { pid: 1, start_time: 0, boot_id: "earlier".to_owned() }),
             memfd: None,
             attached,
@@ -127,7 +127,7 @@ mod tests {
         drop(vms);
         let list = open(folder.path()).await.list().await;
         assert_eq!(list, dead, "for the next agent, too");
-        assert_eq!((list[0].run_state, list[0].standing), (VmState::Dead, Standing::owned(3)));
+        assert_eq!((list[0].run_state, list[0].standing), (VmState::Dead, LocalRole::owned(3)));
     }
 
     /// The spec of a VM that others had started names their monitor, wherever the VM moves.

@@ -33,24 +33,24 @@ fn wants_cont(vm: &Facts) -> Result<bool, VmError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::{Mark, MigrationId, Side, Standing};
+    use crate::vm::{LocalRole, Mark, MigrationId, Side};
 
-    fn wants(standing: Standing, state: VmState) -> Result<bool, VmError> {
+    fn wants(standing: LocalRole, state: VmState) -> Result<bool, VmError> {
         let may_have_run = standing.may_have_run(true);
         wants_cont(&Facts { name: "web".to_owned(), standing, state, may_have_run })
     }
 
     #[test]
     fn only_a_paused_vm_outside_of_migrations_is_let_run() {
-        assert!(wants(Standing::owned(1), VmState::Paused).unwrap());
-        assert!(!wants(Standing::owned(1), VmState::Running).unwrap());
+        assert!(wants(LocalRole::owned(1), VmState::Paused).unwrap());
+        assert!(!wants(LocalRole::owned(1), VmState::Running).unwrap());
         for state in [VmState::Dead, VmState::MovedOut, VmState::Unknown, VmState::Loaded] {
-            let refused = wants(Standing::owned(1), state);
+            let refused = wants(LocalRole::owned(1), state);
             assert!(matches!(refused, Err(VmError::NotPaused { .. })), "{refused:?}");
         }
         for side in [Side::Source, Side::Target] {
             let mark = Mark { migration: MigrationId(7), generation: 2, side };
-            let moving = Standing { mark: Some(mark), ..Standing::owned(1) };
+            let moving = LocalRole { mark: Some(mark), ..LocalRole::owned(1) };
             let refused = wants(moving, VmState::Paused);
             assert!(matches!(refused, Err(VmError::InMigration { .. })), "{refused:?}");
         }

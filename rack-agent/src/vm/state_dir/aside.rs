@@ -65,7 +65,7 @@ impl StateDir {
 
 #[cfg(test)]
 mod tests {
-    use rackferry_agent_core::Standing;
+    use rackferry_agent_core::LocalRole;
 
     use super::*;
     use crate::vm::ProcessId;
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn what_was_set_aside_is_there_again_unless_another_vm_has_come() {
         let status = Status {
-            standing: Standing::owned(1),
+            standing: LocalRole::owned(1),
             process: None,
             memfd: None,
             attached: false,

@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use rackferry_agent_core::Standing;
+use rackferry_agent_core::LocalRole;
 use rackferry_migrator::qemu::log_tail;
 use rackferry_migrator::socket::StreamSocket;
 use rustix::fs::{FlockOperation, flock};
@@ -32,7 +32,7 @@ const UNFINISHED: char = '.';
 pub struct Status {
     /// Whether the VM belongs here, and the migration it takes part in.
     #[serde(flatten)]
-    pub standing: Standing,
+    pub standing: LocalRole,
     /// The VM's QEMU; `None` while it is being started, and if it was started outside of Rackferry
     /// and cannot be told.
     pub process: Option<ProcessId>,
@@ -328,7 +328,7 @@ mod tests {
     fn status(generation: u64) -> Status {
         let mark = Mark { migration: MigrationId(1), generation: 4, side: Side::Target };
         Status {
-            standing: Standing { generation, ..Standing::incoming(mark) },
+            standing: LocalRole { generation, ..LocalRole::incoming(mark) },
             process: None,
             memfd: Some("rackferry-a".into()),
             attached: false,
@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(serde_json::to_string(&status(1)).unwrap(), text);
         assert_eq!(serde_json::from_str::<Status>(text).unwrap(), status(1));
         let text = r#"{"role":"run","generation":7,"migration":null,"process":null,"memfd":null}"#;
-        let standing = Standing::owned(7);
+        let standing = LocalRole::owned(7);
         assert_eq!(serde_json::from_str::<Status>(text).unwrap().standing, standing);
         let own = Status { uid: Some(1_900_000_003), ..status(1) };
         let text = serde_json::to_string(&own).unwrap();

@@ -14,7 +14,7 @@ use std::{fs, io};
 use tokio::task::spawn_blocking;
 
 use super::remove_if_there;
-use crate::vm::{Standing, VmDir, write_durably};
+use crate::vm::{LocalRole, VmDir, write_durably};
 
 const NAME: &str = "not-let-run";
 /// Has the number of the migration.
@@ -58,18 +58,18 @@ pub(in crate::vm) fn unsend(dir: &VmDir) -> io::Result<()> {
 }
 
 /// Whether the stream of the migration that a paused domain takes part in is sent.
-pub(in crate::vm) fn is_sent(dir: &VmDir, standing: &Standing) -> bool {
+pub(in crate::vm) fn is_sent(dir: &VmDir, standing: &LocalRole) -> bool {
     let noted = || fs::read_to_string(dir.path().join(SENT)).ok();
     migration(standing).is_some_and(|migration| noted() == Some(migration))
 }
 
 /// Whether the VM stays paused in the migration that it takes part in.
-pub(in crate::vm) fn is_paused(dir: &VmDir, standing: &Standing) -> bool {
+pub(in crate::vm) fn is_paused(dir: &VmDir, standing: &LocalRole) -> bool {
     let noted = || fs::read_to_string(dir.path().join(PAUSED)).ok();
     standing.mark.is_some_and(|mark| noted() == Some(mark.migration.to_string()))
 }
 
-fn migration(standing: &Standing) -> Option<String> {
+fn migration(standing: &LocalRole) -> Option<String> {
     standing.mark.map(|mark| mark.migration.to_string())
 }
 
@@ -84,7 +84,7 @@ mod tests {
         let state = StateDir::open(temp.path()).unwrap();
         let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
         let status = Status {
-            standing: Standing { about_to_run: true, ..Standing::incoming(mark) },
+            standing: LocalRole { about_to_run: true, ..LocalRole::incoming(mark) },
             process: None,
             memfd: None,
             attached: true,

@@ -165,7 +165,7 @@ impl DomainDriver {
         note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))
     }
 
-    fn saved(&self) -> Result<crate::vm::Standing, DriverError> {
+    fn saved(&self) -> Result<crate::vm::LocalRole, DriverError> {
         let status = self.dir.read_status();
         Ok(status.map_err(|error| DriverError::State(error.to_string()))?.standing)
     }

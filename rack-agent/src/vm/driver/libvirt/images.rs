@@ -324,9 +324,9 @@ fn printed(output: io::Result<Output>) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::{Mark, MigrationId, Side, Standing, Status};
+    use crate::vm::{LocalRole, Mark, MigrationId, Side, Status};
 
-    fn status(standing: Standing) -> Status {
+    fn status(standing: LocalRole) -> Status {
         let (process, memfd, uid) = (None, None, None);
         Status {
             standing,
@@ -344,7 +344,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let state = StateDir::open(temp.path()).unwrap();
         let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
-        let dir = state.create("web", "", &status(Standing::incoming(mark))).unwrap();
+        let dir = state.create("web", "", &status(LocalRole::incoming(mark))).unwrap();
         let make = |name: &str| {
             let path = temp.path().join(name);
             fs::write(&path, name).unwrap();
@@ -355,10 +355,10 @@ mod tests {
         let text = serde_json::to_vec(&[&ours, &replaced]).unwrap();
         fs::write(dir.path().join(FILE), text).unwrap();
         assert_eq!(lost(&dir), Some(replaced.path));
-        dir.write_status(&status(Standing::owned(2))).unwrap();
+        dir.write_status(&status(LocalRole::owned(2))).unwrap();
         remove_unused(&dir);
         assert!(ours.path.exists(), "it runs here");
-        dir.write_status(&status(Standing::incoming(mark))).unwrap();
+        dir.write_status(&status(LocalRole::incoming(mark))).unwrap();
         remove_unused(&dir);
         assert!(!ours.path.exists() && other.path.exists());
     }
@@ -389,7 +389,7 @@ mod tests {
         let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
         let to_come = || room(&state, temp.path()).unwrap().to_come;
         for name in ["db", "web"] {
-            let dir = state.create(name, "", &status(Standing::incoming(mark))).unwrap();
+            let dir = state.create(name, "", &status(LocalRole::incoming(mark))).unwrap();
             let path = temp.path().join(name);
             fs::write(&path, "").unwrap();
             let inode = fs::metadata(&path).unwrap().ino();
@@ -399,7 +399,7 @@ mod tests {
         assert_eq!(to_come(), 2 << 30);
         fs::write(temp.path().join("db"), vec![1; 1 << 20]).unwrap();
         assert!(to_come() < 2 << 30, "a part of it is there");
-        state.vm("db").write_status(&status(Standing::owned(2))).unwrap();
+        state.vm("db").write_status(&status(LocalRole::owned(2))).unwrap();
         assert_eq!(to_come(), 1 << 30, "it has arrived");
     }
 }
