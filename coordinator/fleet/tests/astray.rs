@@ -268,3 +268,26 @@ fn a_vm_that_its_owner_reports_dead_starts_on_one_other_host_and_keeps_its_spec(
     assert!(!asks(&mut desk, "a1") && strays(&desk).0.is_empty());
     assert_eq!(desk.fleet.vm_specs(&name).unwrap().registered, spec);
 }
+
+/// db has died on a1, and b1 was let start it.
+fn let_start_elsewhere() -> (Desk, Connection, Connection) {
+    let mut desk = Desk::new();
+    let a = desk.connect("a1", "a", "a1", runs("db"));
+    let b = desk.connect("b1", "b", "b1", vec![]);
+    desk.report(a, vec![vm("db", RunState::Dead)]);
+    assert_eq!(desk.fleet.begin_start(&"db".into(), &"b1".into(), desk.now), None);
+    (desk, a, b)
+}
+
+#[test]
+fn a_start_elsewhere_counts_although_the_owner_was_away_meanwhile() {
+    let (mut desk, a, b) = let_start_elsewhere();
+    desk.handle(Event::Disconnected(a));
+    desk.report(b, runs("db"));
+    desk.connect("a1", "a", "a1 again", vec![vm("db", RunState::Dead)]);
+    desk.report(b, runs("db"));
+    desk.handle(Event::Disconnected(b));
+    let refused = desk.fleet.begin_start(&"db".into(), &"a1".into(), desk.now);
+    assert!(refused.is_some(), "a second copy");
+    assert_eq!(desk.vm("db").owner.as_str(), "b1");
+}

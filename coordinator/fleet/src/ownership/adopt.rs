@@ -27,7 +27,7 @@ impl Ownership {
             let is_news = hello || before.contains(&vm.name);
             self.sweep_vm(state, host, vm, hello, is_news);
         }
-        self.starting.end(host, &listed);
+        self.starting.end(state, host, &listed);
         astray::report_strays(state, host, &before);
         forget_gone(state, host);
     }

@@ -42,10 +42,24 @@ impl Starting {
         None
     }
 
-    /// A host has started what it lists as running or paused.
-    pub(super) fn end(&mut self, host: &HostName, listed: &BTreeMap<VmName, VmReport>) {
+    /// A host has started what it lists as running or paused. The name stays its own while the
+    /// VM's owner is away: only that one's next list lets the VM pass on.
+    pub(super) fn end(
+        &mut self,
+        state: &State,
+        host: &HostName,
+        listed: &BTreeMap<VmName, VmReport>,
+    ) {
         let lives = |vm: &VmReport| matches!(vm.run_state, RunState::Running | RunState::Paused);
-        self.0.retain(|vm, (by, _)| by != host || !listed.get(vm).is_some_and(lives));
+        self.0.retain(|vm, (by, since)| {
+            if by != host || !listed.get(vm).is_some_and(lives) {
+                return true;
+            }
+            *since = state.now;
+            state.store.vms().get(vm).is_some_and(|vm| {
+                !state.reports.agents.contains_key(&vm.owner) && !state.is_declared_dead(&vm.owner)
+            })
+        });
     }
 }
 
