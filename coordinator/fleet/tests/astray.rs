@@ -291,3 +291,12 @@ fn a_start_elsewhere_counts_although_the_owner_was_away_meanwhile() {
     assert!(refused.is_some(), "a second copy");
     assert_eq!(desk.vm("db").owner.as_str(), "b1");
 }
+
+#[test]
+fn a_former_owner_that_missed_the_order_to_forget_gets_it_again() {
+    let (mut desk, _, b) = let_start_elsewhere();
+    desk.report(b, runs("db"));
+    desk.restart();
+    let a = desk.connect("a1", "a", "a1", vec![vm("db", RunState::Dead)]);
+    assert!(desk.told().contains(&(a, Order::ForgetVm("db".into()))));
+}

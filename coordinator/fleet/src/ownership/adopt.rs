@@ -59,6 +59,10 @@ impl Ownership {
             RunState::Dead if vm.is_domain() && has_no_owner(state, host, vm) => {
                 sweep_ownerless(state, host, vm, moved_by.as_ref());
             }
+            // The order may have been lost with the stream before.
+            RunState::Dead if hello && has_passed_on(state, host, vm) => {
+                state.tell(host, Order::ForgetVm(vm.name.clone()));
+            }
             RunState::Dead => match moved_by.filter(|_| vm.migration.is_some()) {
                 Some(migration) => sweep_dead(state, host, vm, &migration),
                 None => forgotten::sweep_forgotten(state, host, vm),
@@ -188,6 +192,16 @@ fn sweep_dead(state: &mut State, host: &HostName, vm: &VmReport, migration: &Mig
     } else if is_source && leftovers::is_superseded(state, migration, vm) {
         reconcile::release(state, migration, host, false);
     }
+}
+
+/// A dead copy of a VM that is another host's by now. Its host takes it for its own, and would
+/// start it while no coordinator answers.
+fn has_passed_on(state: &State, host: &HostName, vm: &VmReport) -> bool {
+    let record = unmanaged::record_of(state, host, vm);
+    vm.migration.is_none()
+        && !vm.is_domain()
+        && state.move_of(&vm.name).is_none()
+        && record.is_some_and(|record| record.owner != *host)
 }
 
 /// A domain goes off record when it is shut off where it belongs; or its owner was lost.
