@@ -6,7 +6,8 @@ use crate::balance::{Site as Batches, wanted, wish};
 use crate::common::{Desk, SECOND, request, vm};
 use rackferry_fleet::{
     BatchPriority, BatchRequest, Connection, EvacuationId, EvacuationState, JOB_CALLS, JobCall,
-    JobOrder, JobState, Limits, MigrationId, Phase, RunState, Topology, VmReport, WaitCode,
+    JobOrder, JobState, Limits, MigrationId, Phase, RestoreRequest, RunState, Topology, VmReport,
+    WaitCode,
 };
 
 struct Site {
@@ -328,4 +329,21 @@ fn the_reason_says_when_the_window_closes_also_after_a_restart() {
     site.desk.restart();
     site.desk.pass(SECOND);
     assert_eq!(site.wait(), "train: no answer yet; the window closes within 9 min");
+}
+
+#[test]
+fn migrate_does_not_take_the_home_from_a_vm_of_a_restore() {
+    let mut site = site();
+    site.desk.connect("c1", "c", "c1", vec![]);
+    let evacuation = site.evacuate(0);
+    assert_eq!(site.call(), Some(JobOrder::Drain));
+    site.answer(JobOrder::Drain, Ok(JobState::Idle));
+    (1..=3).for_each(|id| site.desk.complete(site.a, site.b, id));
+    site.desk.report(site.a, vec![]);
+    site.desk.report(site.b, ["v1", "v2", "v3"].map(|name| vm(name, RunState::Running)).to_vec());
+    let back = RestoreRequest { request: String::new(), evacuation, options: Default::default() };
+    site.desk.fleet.restore_evacuation(&back, site.desk.now, &mut Vec::new()).unwrap();
+    let why = site.desk.migrate("v1", "c1").unwrap_err().to_string();
+    assert!(why.contains("rackferry cancel mig-4"), "{why}");
+    assert_eq!(site.desk.migrate("v1", "a1"), Ok(MigrationId(4)));
 }

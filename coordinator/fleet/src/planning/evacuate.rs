@@ -315,6 +315,26 @@ fn held_by_job<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord>
     (!pause::is_paused(state, migration.evacuation?)).then_some(migration)
 }
 
+/// Whether its evacuation could count a waiting migration as done if it went to this host.
+fn may_redirect(
+    state: &State,
+    waiting: &MigrationRecord,
+    target: &HostName,
+) -> Result<(), Refusal> {
+    if let Some(&by) = cordoned::emptied(state).get(target) {
+        return Err(Refusal::BeingEmptied(target.to_string(), by));
+    }
+    let MigrationRecord { id, vm, target: home, .. } = waiting;
+    let record = waiting.evacuation.and_then(|id| state.store.evacuations().get(&id));
+    if home != target && record.is_some_and(|record| record.restores.is_some()) {
+        let why = format!(
+            "{id} brings it back to {home}; to move it elsewhere, first: rackferry cancel {id}"
+        );
+        return Err(Refusal::NotMovable(vec![(vm.clone(), why)]));
+    }
+    Ok(())
+}
+
 /// Lets a migration go where a client wants it, without waiting for its job. It stays part of
 /// its evacuation, which counts it and keeps the job drained until it has ended.
 fn expedite(
@@ -481,12 +501,11 @@ pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Resu
     if cordoned::is_closed(state, target) || !state.reports.agents.contains_key(target) {
         return Err(cordoned::no_rooms(state, std::slice::from_ref(target)));
     }
-    let own = held_by_job(state, name).map(|waiting| waiting.id);
-    if own.is_some()
-        && let Some(&by) = cordoned::emptied(state).get(target)
-    {
-        return Err(Refusal::BeingEmptied(target.to_string(), by));
+    let waiting = held_by_job(state, name);
+    if let Some(waiting) = waiting {
+        may_redirect(state, waiting, target)?;
     }
+    let own = waiting.map(|waiting| waiting.id);
     let demand = capacity::demand(state, name, vm.memory_bytes);
     let room = capacity::room_for(state, &demand, target, own, MigrationRecord::is_active);
     Spread.place(&[demand], &[room])?;
