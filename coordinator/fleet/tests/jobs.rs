@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use crate::balance::{Site as Batches, wanted, wish};
-use crate::common::{Desk, SECOND, request, vm};
+use crate::common::{Desk, SECOND, ended, request, vm};
 use rackferry_fleet::{
     BatchPriority, BatchRequest, Connection, EvacuationId, EvacuationState, JOB_CALLS, JobCall,
-    JobOrder, JobState, Limits, MigrationId, Phase, RestoreRequest, RunState, Topology, VmReport,
-    WaitCode,
+    JobOrder, JobState, Limits, MigrationId, Outcome, Phase, RestoreRequest, RunState, Said,
+    Topology, VmReport, WaitCode,
 };
 
 struct Site {
@@ -346,4 +346,17 @@ fn migrate_does_not_take_the_home_from_a_vm_of_a_restore() {
     let why = site.desk.migrate("v1", "c1").unwrap_err().to_string();
     assert!(why.contains("rackferry cancel mig-4"), "{why}");
     assert_eq!(site.desk.migrate("v1", "a1"), Ok(MigrationId(4)));
+}
+
+#[test]
+fn the_attempt_after_a_failed_migrate_has_the_options_of_its_evacuation() {
+    let mut site = site();
+    let mut request = request("a", "b");
+    request.options.verify = true;
+    request.options.max_downtime_ms = Some(20);
+    site.desk.fleet.create_evacuation(&request, site.desk.now, &mut Vec::new()).unwrap();
+    let id = site.desk.migrate("v1", "b1").unwrap();
+    site.desk.say(site.b, Said::Ended(id, ended(Outcome::RolledBack)));
+    let options = |id| site.desk.fleet.migration(MigrationId(id)).unwrap().record.options;
+    assert_eq!(options(4), options(2));
 }

@@ -2,7 +2,7 @@
 
 use rackferry_model::{Action, End, EvacuationId, HostName};
 
-use super::{Planning, definitions, remains, yielding};
+use super::{Planning, definitions, policy, remains, yielding};
 use crate::{
     ownership::leftovers,
     records::EvacuationRecord,
@@ -27,7 +27,14 @@ impl Planning {
                 *not_converged,
             );
         } else if *end == End::RolledBack {
-            scheduling.retry(state, migration, evacuation, *not_converged);
+            let mut failed = migration.clone();
+            // A client's options were for the one attempt that it asked for.
+            if failed.request.is_some()
+                && let Some(record) = state.store.evacuations().get(&evacuation)
+            {
+                failed.options = policy::manner(state, &failed.vm, record.options).options;
+            }
+            scheduling.retry(state, &failed, evacuation, *not_converged);
         }
     }
 
