@@ -7,8 +7,8 @@
 //! while one is made, so that a list is never older than a word that came before it. A report can
 //! wait long for a QEMU, so one that would hold up a paused VM is dropped, and made again.
 //!
-//! A session's last word that says that a copy runs or is gone waits for a list that shows it: the
-//! coordinator plans by lists. Only a paused VM ends that wait.
+//! A session's last word that says that a VM has moved waits for a list that shows it: the
+//! coordinator plans by lists. A paused VM or a failed move ends that wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -46,12 +46,21 @@ struct Queued {
     after_report: u64,
 }
 
-/// Whether a word tells of a change in the list. The end of a move that was undone does not, and
-/// must not wait: lists would end the migration before its cause is known.
+/// Whether a word tells of a VM that has moved.
 fn follows_list(word: &Said) -> bool {
     match word {
-        Said::TargetRunning(_) | Said::TargetDiscarded(_) => true,
+        Said::TargetRunning(_) => true,
         Said::Ended(_, end) => end.outcome == Outcome::Moved,
+        _ => false,
+    }
+}
+
+/// Whether a word must not wait for a list, not even behind another: a stopped VM may run only
+/// after it, or lists would end its migration before the cause is known.
+fn is_urgent(word: &Said) -> bool {
+    match word {
+        Said::SourceStopped(_) | Said::TargetDiscarded(_) => true,
+        Said::Ended(_, end) => end.outcome != Outcome::Moved,
         _ => false,
     }
 }
@@ -89,6 +98,9 @@ impl Stream {
     #[must_use]
     pub(crate) fn tell(&mut self, word: Said) -> bool {
         if self.outbox.len() < self.outbox_bound {
+            if is_urgent(&word) {
+                self.await_no_report();
+            }
             // A report that is under way may be older than the change.
             let after_report = if follows_list(&word) { self.begun + 1 } else { 0 };
             self.outbox.push_back(Queued { word, after_report });
@@ -155,7 +167,7 @@ impl Stream {
     /// which is to be dropped.
     #[must_use]
     pub(crate) fn make_way(&mut self, now: Moment) -> bool {
-        self.outbox.iter_mut().for_each(|queued| queued.after_report = 0);
+        self.await_no_report();
         self.report = match self.report {
             Report::At(at) => Report::At(at.max(now.after(REPORT_PAUSE))),
             Report::UnderWay(_) => Report::UnderWay(true),
@@ -189,6 +201,10 @@ impl Stream {
             }
             _ => None,
         }
+    }
+
+    fn await_no_report(&mut self) {
+        self.outbox.iter_mut().for_each(|queued| queued.after_report = 0);
     }
 
     /// The next word waits for a report.

@@ -109,7 +109,7 @@ impl Agents {
 }
 
 /// Corrections of a list that is older than a session's last message. Released agents send the
-/// message first; present ones only for a guest that has powered off, or while a paused VM waits.
+/// message first; present ones only when a move has failed, or while a paused VM waits.
 impl Agents {
     /// The guest of a VM has powered itself off at this host; the host's list says so with its next
     /// report only.

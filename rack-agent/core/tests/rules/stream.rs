@@ -146,3 +146,19 @@ fn a_paused_vm_does_not_wait_for_the_list_of_another_session() {
     assert_eq!(agent.takes(Event::Tick), []);
     assert_eq!(agent.says(), [last, Said::CommitRequest(ID, leaves().generation)]);
 }
+
+#[test]
+fn words_that_let_a_stopped_vm_run_wait_for_no_list() {
+    let discard = Act { migration: MigrationId(2), what: What::Discard };
+    for (event, word) in [
+        (Event::Acted(discard, Ok(true)), Said::TargetDiscarded(MigrationId(2))),
+        (Event::SourceSaid(ID, SourceWord::Stopped), Said::SourceStopped(ID)),
+    ] {
+        let mut agent = Agent::connected();
+        agent.obeys(Order::StartSource(leaves()));
+        let last = arrived(&mut agent);
+        agent.takes(event);
+        let words: Vec<Said> = std::iter::from_fn(|| agent.core.next_word()).collect();
+        assert_eq!(words, [last, word]);
+    }
+}
