@@ -118,11 +118,11 @@ impl Handle {
         host: HostName,
         has_failed: bool,
     ) -> Result<Option<OwnedElsewhere>, Away> {
-        self.turn(move |fleet, now, _| {
+        self.turn(move |fleet, now, out| {
             if !has_failed {
-                return fleet.begin_start(&vm, &host, now);
+                return fleet.begin_start(&vm, &host, now, out);
             }
-            fleet.give_up_start(&vm, &host);
+            fleet.give_up_start(&vm, &host, now, out);
             None
         })
         .await

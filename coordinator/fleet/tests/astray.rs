@@ -179,14 +179,13 @@ fn a_host_brings_so_many_new_vms_at_a_time() {
 fn a_vm_is_started_where_no_other_host_owns_it() {
     let mut desk = Desk::new();
     let a = desk.connect("a1", "a", "a1", runs("db"));
-    let asks = |desk: &mut Desk, host: &str| {
-        desk.fleet.begin_start(&"db".into(), &host.into(), desk.now).map(|one| one.advice)
-    };
+    let asks =
+        |desk: &mut Desk, host: &str| desk.start(&"db".into(), &host.into()).map(|one| one.advice);
     assert_eq!(asks(&mut desk, "a1"), None);
     assert!(asks(&mut desk, "b1").unwrap().contains("rackferry migrate db --to b1"));
     desk.report(a, vec![vm("db", RunState::Dead)]);
     assert!(asks(&mut desk, "b1").unwrap().contains("a1 is starting it"));
-    desk.fleet.give_up_start(&"db".into(), &"a1".into());
+    desk.fleet.give_up_start(&"db".into(), &"a1".into(), desk.now, &mut Vec::new());
     desk.handle(Event::Disconnected(a));
     assert!(asks(&mut desk, "b1").unwrap().contains("declare-dead a1"));
     declare_dead(&mut desk, "a1");
@@ -199,9 +198,8 @@ fn a_dead_copy_does_not_end_the_start_of_its_vm() {
     let mut desk = Desk::new();
     let a = desk.connect("a1", "a", "a1", vec![]);
     desk.connect("b1", "b", "b1", vec![]);
-    let asks = |desk: &mut Desk, host: &str| {
-        desk.fleet.begin_start(&"db".into(), &host.into(), desk.now).map(|one| one.host)
-    };
+    let asks =
+        |desk: &mut Desk, host: &str| desk.start(&"db".into(), &host.into()).map(|one| one.host);
     assert_eq!(asks(&mut desk, "a1"), None);
     desk.report(a, vec![vm("db", RunState::Dead)]);
     assert_eq!(asks(&mut desk, "b1"), Some("a1".into()));
@@ -215,12 +213,12 @@ fn a_vm_is_started_on_one_host_at_a_time() {
     desk.connect("b1", "b", "b1", vec![]);
     let name = "db".into();
     let asks = |desk: &mut Desk, host: &str| {
-        let refused = desk.fleet.begin_start(&name, &host.into(), desk.now);
+        let refused = desk.start(&name, &host.into());
         refused.map(|one| one.host.to_string())
     };
     assert_eq!((asks(&mut desk, "a1"), asks(&mut desk, "a1")), (None, None), "it may ask again");
     assert_eq!(asks(&mut desk, "b1").as_deref(), Some("a1"));
-    desk.fleet.give_up_start(&name, &"a1".into());
+    desk.fleet.give_up_start(&name, &"a1".into(), desk.now, &mut Vec::new());
     assert_eq!((asks(&mut desk, "b1"), asks(&mut desk, "a1").as_deref()), (None, Some("b1")));
     desk.pass(61 * crate::common::SECOND);
     assert_eq!(asks(&mut desk, "a1"), None, "b1 has said nothing more");
@@ -238,12 +236,12 @@ fn a_vm_is_not_started_beside_a_copy_that_may_run() {
     let hangs = VmReport { may_have_run: true, ..vm("db", RunState::Unknown) };
     let a = desk.connect("a1", "a", "a1", vec![hangs]);
     let b = desk.connect("b1", "b", "b1", vec![]);
-    let refused = desk.fleet.begin_start(&"db".into(), &"b1".into(), desk.now);
+    let refused = desk.start(&"db".into(), &"b1".into());
     assert_eq!(refused.map(|one| one.host.to_string()).as_deref(), Some("a1"));
     desk.report(a, runs("db"));
     desk.report(b, runs("db"));
     desk.report(a, vec![vm("db", RunState::Dead)]);
-    let refused = desk.fleet.begin_start(&"db".into(), &"a1".into(), desk.now);
+    let refused = desk.start(&"db".into(), &"a1".into());
     assert_eq!(refused.map(|one| one.host.to_string()).as_deref(), Some("b1"));
 }
 
@@ -253,9 +251,7 @@ fn a_vm_that_its_owner_reports_dead_starts_on_one_other_host_and_keeps_its_spec(
     let a = desk.connect("a1", "a", "a1", runs("db"));
     let b = desk.connect("b1", "b", "b1", vec![]);
     let name = "db".into();
-    let asks = |desk: &mut Desk, host: &str| {
-        desk.fleet.begin_start(&name, &host.into(), desk.now).is_none()
-    };
+    let asks = |desk: &mut Desk, host: &str| desk.start(&name, &host.into()).is_none();
     let spec = desk.fleet.vm_specs(&name).unwrap().registered;
     desk.report(a, vec![vm("db", RunState::Dead)]);
     let c = desk.connect("c1", "c", "c1", vec![vm("db", RunState::MovedOut)]);
@@ -275,7 +271,7 @@ fn let_start_elsewhere() -> (Desk, Connection, Connection) {
     let a = desk.connect("a1", "a", "a1", runs("db"));
     let b = desk.connect("b1", "b", "b1", vec![]);
     desk.report(a, vec![vm("db", RunState::Dead)]);
-    assert_eq!(desk.fleet.begin_start(&"db".into(), &"b1".into(), desk.now), None);
+    assert_eq!(desk.start(&"db".into(), &"b1".into()), None);
     (desk, a, b)
 }
 
@@ -287,7 +283,7 @@ fn a_start_elsewhere_counts_although_the_owner_was_away_meanwhile() {
     desk.connect("a1", "a", "a1 again", vec![vm("db", RunState::Dead)]);
     desk.report(b, runs("db"));
     desk.handle(Event::Disconnected(b));
-    let refused = desk.fleet.begin_start(&"db".into(), &"a1".into(), desk.now);
+    let refused = desk.start(&"db".into(), &"a1".into());
     assert!(refused.is_some(), "a second copy");
     assert_eq!(desk.vm("db").owner.as_str(), "b1");
 }
@@ -299,4 +295,16 @@ fn a_former_owner_that_missed_the_order_to_forget_gets_it_again() {
     desk.restart();
     let a = desk.connect("a1", "a", "a1", vec![vm("db", RunState::Dead)]);
     assert!(desk.told().contains(&(a, Order::ForgetVm("db".into()))));
+}
+
+#[test]
+fn a_start_elsewhere_outlives_the_leader_and_the_silence_of_its_host() {
+    let (mut desk, ..) = let_start_elsewhere();
+    desk.restart();
+    desk.connect("a1", "a", "a1", vec![vm("db", RunState::Dead)]);
+    desk.pass(61 * crate::common::SECOND);
+    let refused = desk.start(&"db".into(), &"a1".into()).unwrap();
+    assert!(refused.advice.contains("declare-dead b1"), "{refused:?}");
+    desk.connect("b1", "b", "b1", runs("db"));
+    assert_eq!(desk.vm("db").owner.as_str(), "b1");
 }

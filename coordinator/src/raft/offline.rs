@@ -272,6 +272,7 @@ mod tests {
             standing: OwnerState::Stable,
             spec: None,
             found_in: None,
+            starting_on: None,
             uuid: None,
         };
         let expelled = ExpelledRecord {

@@ -392,6 +392,7 @@ fn records(size: Size) -> Vec<Record> {
             standing: OwnerState::Stable,
             spec: Some(report(vm_name(vm), GIB).spec_toml),
             found_in: None,
+            starting_on: None,
             uuid: None,
         }));
     }

@@ -44,7 +44,7 @@ impl Fleet {
     pub fn new(limits: Limits, records: impl IntoIterator<Item = Record>, now: Moment) -> Self {
         let store = Store::load(records);
         let mut fleet = Self {
-            ownership: Ownership::default(),
+            ownership: Ownership::new(&store, now),
             scheduling: Scheduling::new(&store, now),
             planning: Planning::new(&store),
             balance: Balance::new(&store),

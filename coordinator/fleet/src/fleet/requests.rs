@@ -102,12 +102,19 @@ impl Fleet {
         name: &VmName,
         host: &HostName,
         now: Moment,
+        out: &mut Vec<Effect>,
     ) -> Option<OwnedElsewhere> {
-        self.ownership.begin_start(&mut self.state, name, host, now)
+        self.request(now, out, |fleet| fleet.ownership.begin_start(&mut fleet.state, name, host))
     }
 
-    pub fn give_up_start(&mut self, name: &VmName, host: &HostName) {
-        self.ownership.give_up_start(name, host);
+    pub fn give_up_start(
+        &mut self,
+        name: &VmName,
+        host: &HostName,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
+        self.request(now, out, |fleet| fleet.ownership.give_up_start(&mut fleet.state, name, host));
     }
 
     pub const fn know_groups(&mut self, all_do: bool) {

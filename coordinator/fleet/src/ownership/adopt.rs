@@ -27,7 +27,7 @@ impl Ownership {
             let is_news = hello || before.contains(&vm.name);
             self.sweep_vm(state, host, vm, hello, is_news);
         }
-        self.starting.end(state, host, &listed);
+        self.starting.end(host, &listed);
         astray::report_strays(state, host, &before);
         forget_gone(state, host);
     }
@@ -130,7 +130,7 @@ impl Ownership {
         }
         let takes_part = state.active_on(host).into_iter().any(|id| moves(state, id, &vm.name));
         if !takes_part {
-            self.running_elsewhere(state, host, &record);
+            astray::running_elsewhere(state, host, &record);
         }
     }
 }

@@ -8,36 +8,35 @@ use rackferry_model::{
     control::{Order, VmReport},
 };
 
-use super::{Ownership, dead, unmanaged};
+use super::{dead, starting, unmanaged};
 use crate::{
     message::Notice,
     records::{OwnerState, VmRecord},
     state::{Signal, State},
 };
 
-impl Ownership {
-    /// A host runs a VM that another one owns, and no migration explains it.
-    pub(super) fn running_elsewhere(&self, state: &mut State, host: &HostName, record: &VmRecord) {
-        let restarted = self.was_let_start(state, host, record);
-        let given_up = restarted || is_given_up_for_lost(state, record);
-        #[cfg(feature = "planted-bugs")]
-        let given_up = given_up || inherits(state, record);
-        let given_up = given_up && record.standing == OwnerState::Stable;
-        if !given_up || alive_beside(state, &record.name, &[host]).is_some() {
-            return state.reports.astray.insert(record.name.clone(), host.clone());
-        }
-        let generation = state.store.next();
-        state.note(false, format!("VM {} is now on {host}", record.name));
-        state.store.change_vm(&record.name, |vm| {
-            vm.owner = host.clone();
-            vm.generation = generation;
-        });
-        if restarted {
-            state.tell(&record.owner, Order::ForgetVm(record.name.clone()));
-        }
-        state.raise(Signal::VmChanged(record.name.clone()));
-        state.raise(Signal::RoomFreed(record.owner.clone()));
+/// A host runs a VM that another one owns, and no migration explains it.
+pub(super) fn running_elsewhere(state: &mut State, host: &HostName, record: &VmRecord) {
+    let restarted = starting::was_let_start(state, host, record);
+    let given_up = restarted || is_given_up_for_lost(state, record);
+    #[cfg(feature = "planted-bugs")]
+    let given_up = given_up || inherits(state, record);
+    let given_up = given_up && record.standing == OwnerState::Stable;
+    if !given_up || alive_beside(state, &record.name, &[host]).is_some() {
+        return state.reports.astray.insert(record.name.clone(), host.clone());
     }
+    let generation = state.store.next();
+    state.note(false, format!("VM {} is now on {host}", record.name));
+    state.store.change_vm(&record.name, |vm| {
+        vm.owner = host.clone();
+        vm.generation = generation;
+        vm.starting_on = None;
+    });
+    if restarted {
+        state.tell(&record.owner, Order::ForgetVm(record.name.clone()));
+    }
+    state.raise(Signal::VmChanged(record.name.clone()));
+    state.raise(Signal::RoomFreed(record.owner.clone()));
 }
 
 /// The owner of a VM was declared dead, and no new installation there has started the VM again.

@@ -70,6 +70,7 @@ impl Ownership {
             standing: OwnerState::Stable,
             spec: None,
             found_in,
+            starting_on: None,
             uuid: vm.uuid.clone(),
         };
         state.store.put(Record::Vm(record));

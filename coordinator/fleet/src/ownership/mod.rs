@@ -36,7 +36,7 @@ pub(crate) fn can_leave(vm: &VmReport) -> bool {
     vm.run_state == RunState::Running || (vm.run_state == RunState::Paused && moves_paused)
 }
 
-/// What only the rules of ownership know. A new leader begins without it.
+/// What only the rules of ownership know.
 #[derive(Debug, Default)]
 pub(crate) struct Ownership {
     /// VMs that hosts are starting.

@@ -7,7 +7,7 @@ use rackferry_model::{HostName, RunState, VmName, control::VmReport};
 
 use super::{Ownership, astray, dead, unmanaged};
 use crate::{
-    records::{Moment, VmRecord},
+    records::{Moment, Store, VmRecord},
     state::State,
 };
 
@@ -25,7 +25,7 @@ pub struct OwnedElsewhere {
     pub advice: String,
 }
 
-/// VMs that hosts are starting, and since when. A new leader does not know them.
+/// VMs that hosts are starting, and since when. A new leader knows those that are on record.
 #[derive(Debug, Default)]
 pub(crate) struct Starting(BTreeMap<VmName, (HostName, Moment)>);
 
@@ -42,37 +42,27 @@ impl Starting {
         None
     }
 
-    /// A host has started what it lists as running or paused. The name stays its own while the
-    /// VM's owner is away: only that one's next list lets the VM pass on.
-    pub(super) fn end(
-        &mut self,
-        state: &State,
-        host: &HostName,
-        listed: &BTreeMap<VmName, VmReport>,
-    ) {
+    /// A host has started what it lists as running or paused.
+    pub(super) fn end(&mut self, host: &HostName, listed: &BTreeMap<VmName, VmReport>) {
         let lives = |vm: &VmReport| matches!(vm.run_state, RunState::Running | RunState::Paused);
-        self.0.retain(|vm, (by, since)| {
-            if by != host || !listed.get(vm).is_some_and(lives) {
-                return true;
-            }
-            *since = state.now;
-            state.store.vms().get(vm).is_some_and(|vm| {
-                !state.reports.agents.contains_key(&vm.owner) && !state.is_declared_dead(&vm.owner)
-            })
-        });
+        self.0.retain(|vm, (by, _)| by != host || !listed.get(vm).is_some_and(lives));
     }
 }
 
 impl Ownership {
+    pub(crate) fn new(store: &Store, now: Moment) -> Self {
+        let start = |vm: &VmRecord| Some((vm.name.clone(), (vm.starting_on.clone()?, now)));
+        let starting = Starting(store.vms().values().filter_map(start).collect());
+        Self { starting, ..Self::default() }
+    }
+
     /// Lets a host start a VM, or says why not.
     pub(crate) fn begin_start(
         &mut self,
         state: &mut State,
         name: &VmName,
         host: &HostName,
-        now: Moment,
     ) -> Option<OwnedElsewhere> {
-        state.begin(now);
         let owned = state.store.vms().get(name).filter(|vm| !state.is_declared_dead(&vm.owner));
         let elsewhere = |host, advice| Some(OwnedElsewhere { host, advice });
         if let Some(vm) = owned.filter(|vm| vm.owner != *host)
@@ -93,23 +83,50 @@ impl Ownership {
             };
             return elsewhere(other, advice);
         }
+        let allowed = state.store.vms().get(name).and_then(|vm| vm.starting_on.clone());
+        if let Some(other) = allowed.filter(|other| other != host && is_silent(state, other)) {
+            let advice = format!(
+                "{other} was allowed to start it, and its agent is not connected; if {other} is \
+                 dead for good: rackferry host declare-dead {other}"
+            );
+            return elsewhere(other, advice);
+        }
         // The owner keeps the name, too: while it starts the VM it still lists it as dead.
-        let other = self.starting.keep(name, host, state.now)?;
+        let Some(other) = self.starting.keep(name, host, state.now) else {
+            record_start(state, name, Some(host));
+            return None;
+        };
         let advice =
             format!("{other} is starting it; if it does not run there in a minute, try again");
         elsewhere(other, advice)
     }
 
-    /// A host was let start a VM that is still dead at its owner.
-    pub(super) fn was_let_start(&self, state: &State, host: &HostName, vm: &VmRecord) -> bool {
-        self.starting.0.get(&vm.name).is_some_and(|(by, _)| by == host)
-            && is_dead_at_owner(state, vm)
-    }
-
     /// A host that was let start a VM has failed to.
-    pub(crate) fn give_up_start(&mut self, name: &VmName, host: &HostName) {
+    pub(crate) fn give_up_start(&mut self, state: &mut State, name: &VmName, host: &HostName) {
         self.starting.0.retain(|vm, (by, _)| vm != name || by != host);
+        if state.store.vms().get(name).is_some_and(|vm| vm.starting_on.as_ref() == Some(host)) {
+            record_start(state, name, None);
+        }
     }
+}
+
+/// The permission must outlive the leader and any silence of that host: the VM may run there.
+fn record_start(state: &mut State, name: &VmName, host: Option<&HostName>) {
+    let Some(vm) = state.store.vms().get(name) else { return };
+    let other = host.filter(|host| **host != vm.owner).cloned();
+    if vm.starting_on != other {
+        state.store.change_vm(name, |vm| vm.starting_on = other);
+    }
+}
+
+fn is_silent(state: &State, host: &HostName) -> bool {
+    let is_known = state.store.hosts().contains_key(host) && !state.is_declared_dead(host);
+    is_known && !state.reports.agents.contains_key(host)
+}
+
+/// A host was allowed to start a VM that is still dead at its owner.
+pub(super) fn was_let_start(state: &State, host: &HostName, vm: &VmRecord) -> bool {
+    vm.starting_on.as_ref() == Some(host) && is_dead_at_owner(state, vm)
 }
 
 /// What keeps a VM with its owner when another host wants to start it, and what to do.

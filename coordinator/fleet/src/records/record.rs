@@ -276,6 +276,9 @@ pub struct VmRecord {
     /// know that one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found_in: Option<MigrationId>,
+    /// Another host that was allowed to start it, and has not listed it yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub starting_on: Option<HostName>,
     /// The UUID of a domain, as its owner reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,

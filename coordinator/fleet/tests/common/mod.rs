@@ -3,9 +3,9 @@
 
 use rackferry_fleet::{
     AskedOptions, BootId, Change, Connection, Counters, Effect, EvacuationId, EvacuationRequest,
-    Event, Fleet, Hello, Key, Limits, MigrationId, MigrationRequest, Moment, Notice, Order,
-    Outcome, Progress, Record, Refusal, RunState, Said, SessionEnd, SessionFigures, Strangers,
-    VmReport,
+    Event, Fleet, Hello, HostName, Key, Limits, MigrationId, MigrationRequest, Moment, Notice,
+    Order, Outcome, OwnedElsewhere, Progress, Record, Refusal, RunState, Said, SessionEnd,
+    SessionFigures, Strangers, VmName, VmReport,
 };
 
 pub const SECOND: u64 = 1_000_000_000;
@@ -148,6 +148,13 @@ impl Desk {
         let begun = self.fleet.create_migration(&request, self.now, &mut out);
         self.take(out);
         begun
+    }
+
+    pub fn start(&mut self, vm: &VmName, host: &HostName) -> Option<OwnedElsewhere> {
+        let mut out = Vec::new();
+        let refused = self.fleet.begin_start(vm, host, self.now, &mut out);
+        self.take(out);
+        refused
     }
 
     pub fn cancel(&mut self, id: EvacuationId) {

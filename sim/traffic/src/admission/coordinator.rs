@@ -378,6 +378,7 @@ fn records(scenario: &Scenario, population: &Population, topology: &Topology) ->
             standing: OwnerState::Stable,
             spec: Some(report(name.clone(), 0).spec_toml),
             found_in: None,
+            starting_on: None,
             uuid: None,
             name,
         }));

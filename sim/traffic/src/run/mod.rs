@@ -34,7 +34,8 @@ const SECOND: u64 = 1_000_000_000;
 /// A run ends when nothing has happened for so long, nanoseconds: longer than any pause between two
 /// attempts.
 const STILL: u64 = 1200 * SECOND;
-/// Ticks are a second apart, or one part in so many of the time so far: a run of simulated years ends as soon as one of days.
+/// Ticks are a second apart, or one part in so many of the time so far: a run of simulated years
+/// ends as soon as one of days.
 const TICKS: u64 = 3600;
 /// A run ends after centuries, before its clock overflows.
 const LONGEST: u64 = u64::MAX / 2;
