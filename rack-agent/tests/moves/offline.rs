@@ -34,4 +34,6 @@ async fn without_a_coordinator_every_vm_starts_that_has_not_left() {
     assert!(matches!(&left, Answer::Error(why) if why.contains("has left this host")), "{left:?}");
     assert!(matches!(start("mover", true).await, Answer::Done));
     assert!(!vms.is_elsewhere("mover"), "it belongs here again");
+    vms.note_refused(true).await;
+    assert!(vms.is_elsewhere("own"), "a host that was declared dead owns nothing");
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rackferry_proto::v1::agent_service_client::AgentServiceClient;
 use rackferry_proto::v1::connect_response::Message as Down;
-use rackferry_proto::{leader_of, v1};
+use rackferry_proto::{Reason, leader_of, reason_of, v1};
 use rackferry_text::causes;
 use rackferry_tls::grpc;
 use tokio::sync::mpsc;
@@ -164,7 +164,17 @@ pub async fn channel(agent: &Agent, coordinator: &str) -> Result<Channel, Status
 }
 
 async fn dial(agent: Agent, coordinator: String) -> Result<Connection, Status> {
-    let channel = channel(&agent, &coordinator).await?;
+    let connection = greet(&agent, &coordinator).await;
+    let is_refused =
+        connection.as_ref().err().and_then(reason_of) == Some(Reason::InstallationRefused);
+    if is_refused || connection.is_ok() {
+        agent.vms().note_refused(is_refused).await;
+    }
+    connection
+}
+
+async fn greet(agent: &Agent, coordinator: &str) -> Result<Connection, Status> {
+    let channel = channel(agent, coordinator).await?;
     let (up, stream) = mpsc::channel(STREAM);
     let (mut lists, begin) = Lists::begin(agent.hello().await);
     let begin = begin.into_iter().map(|message| v1::ConnectRequest { message: Some(message) });

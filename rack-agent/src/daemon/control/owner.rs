@@ -41,16 +41,16 @@ pub async fn check(agent: &Agent, vm: &str) -> Result<Option<String>, String> {
             ));
         }
         Ok(Some(_)) => return Ok(None),
+        _ if agent.vms().is_elsewhere(vm) => {
+            return Err(format!(
+                "VM {vm} has left this host or may run on another, and no coordinator can \
+                 tell where it is now ({why}). {FORCE}"
+            ));
+        }
         Ok(None) => format!(
             "the coordinator's version cannot tell whether another host owns VM {vm}: update the \
              coordinator"
         ),
-        Err(_) if agent.vms().is_elsewhere(vm) => {
-            return Err(format!(
-                "VM {vm} has left this host or was last known on another, and no coordinator can \
-                 tell where it is now ({why}). {FORCE}"
-            ));
-        }
         Err(_) => format!(
             "no coordinator can tell whether another host owns VM {vm} ({why}): make sure that it \
              runs nowhere else"

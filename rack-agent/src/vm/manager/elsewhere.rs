@@ -13,13 +13,23 @@ use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
 
 const FOLDER: &str = "elsewhere";
+/// Stands for all VMs.
+const ALL: &str = "*";
 
 impl VmManager {
     /// Whether the last that this host has learned of a VM is that it does not belong here. Also
     /// true if that cannot be read.
     #[must_use]
     pub fn is_elsewhere(&self, name: &str) -> bool {
-        self.inner.elsewhere().join(name).try_exists().unwrap_or(true)
+        [name, ALL]
+            .iter()
+            .any(|name| self.inner.elsewhere().join(name).try_exists().unwrap_or(true))
+    }
+
+    /// Notes whether the coordinator refuses this host. Any VM of a host that was declared dead may
+    /// have been restarted elsewhere.
+    pub async fn note_refused(&self, is_refused: bool) {
+        self.inner.set_elsewhere(ALL, is_refused).await;
     }
 
     /// Notes that the coordinator has named another owner.
