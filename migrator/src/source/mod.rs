@@ -374,6 +374,10 @@ impl Session {
         tokio::spawn(async move {
             if let Err(error) = emitter.run(parsed, orders).await {
                 flow.break_off();
+                // A target that fails sends its reason and closes. The reader reports that, or any
+                // broken connection, at once.
+                const READER_FIRST: std::time::Duration = std::time::Duration::from_millis(200);
+                tokio::time::sleep(READER_FIRST).await;
                 let _ = inputs.send(Input::Event(Event::PeerLost(error.to_string()))).await;
             }
         })
