@@ -50,8 +50,9 @@ pub struct Host {
     pub nic: Option<u64>,
     /// Memory that is kept free, percent.
     pub mem_headroom: Option<u8>,
-    /// Its labels, shared by all names of a range.
-    pub labels: Arc<Labels>,
+    /// The default labels, then those that override them. Hosts share each layer: merged copies
+    /// would grow with hosts times labels.
+    pub labels: Vec<Arc<Labels>>,
 }
 
 /// A link, with its rate in each direction.

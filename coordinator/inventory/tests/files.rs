@@ -23,7 +23,15 @@ fn a_site_is_read() {
     assert_eq!((last.nic, last.mem_headroom), (Some(3_125_000_000), Some(10)));
     assert_eq!(last.mig_addr.map(|addr| addr.to_string()).as_deref(), Some("10.112.0.20"));
     assert_eq!(last.addr, None, "a template's addr is not inherited");
-    assert_eq!(site.racks[1].hosts[0].labels.len(), 2);
+    assert_eq!(
+        site.racks[1].hosts[0]
+            .labels
+            .iter()
+            .flat_map(|layer| layer.keys())
+            .collect::<std::collections::BTreeSet<_>>()
+            .len(),
+        2
+    );
     let links: Vec<&str> = site.links.iter().map(|link| link.name.as_str()).collect();
     assert_eq!(links, ["r12-spine1", "r12-spine2", "r13-spine1", "r13-spine2", "core0"]);
     assert_eq!(site.links[4].rate, 5_000_000_000);
@@ -182,7 +190,7 @@ fn the_names_of_a_range_share_their_labels() {
     let range = "[{name: 'x[1-2]', labels: {a: b}}]";
     let text = format!("version: 1\nracks: [{{name: r, hosts: {range}}}]\nvms: {range}");
     let Inventory { racks, vms, .. } = read("site.yaml", &text).expect("it is well formed");
-    assert!(std::sync::Arc::ptr_eq(&racks[0].hosts[0].labels, &racks[0].hosts[1].labels));
+    assert!(std::sync::Arc::ptr_eq(&racks[0].hosts[0].labels[1], &racks[0].hosts[1].labels[1]));
     assert!(std::sync::Arc::ptr_eq(&vms[0].labels, &vms[1].labels));
 }
 

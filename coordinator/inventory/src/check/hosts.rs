@@ -77,9 +77,10 @@ impl Check {
         let nic = nic.or(defaults.nic.as_ref().filter(|_| template.is_none()));
         let headroom = line.mem_headroom.as_ref();
         let headroom = headroom.or(defaults.mem_headroom.as_ref().filter(|_| template.is_none()));
-        let mut labels = template.map_or_else(|| self.default_labels.clone(), |t| t.labels.clone());
+        let mut labels =
+            template.map_or_else(|| vec![self.default_labels.clone()], |t| t.labels.clone());
         if !line.labels.is_empty() {
-            Arc::make_mut(&mut labels).extend(line.labels.clone());
+            labels.push(Arc::new(line.labels.clone()));
         }
         let cpus = line.cpus.as_ref().map(|cpus| self.within(cpus, 1, CPUS_LIMIT, "cpus"));
         Host {
