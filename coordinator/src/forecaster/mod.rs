@@ -147,7 +147,8 @@ impl Forecaster {
     /// The time left of an evacuation, from now on.
     pub fn time_left(&self, id: EvacuationId) -> Option<TimeLeft> {
         let (estimated, left) = self.kept().left.get(&id).cloned()?;
-        Some(left.after(estimated.elapsed().as_secs_f64()))
+        let age = estimated.elapsed().as_secs_f64();
+        (age < left.all.high).then(|| left.after(age))
     }
 
     /// What was forecast for an evacuation, if that is known.

@@ -13,16 +13,18 @@ use super::Forecaster;
 use crate::{driver::Handle, gate::Away};
 
 const EVERY: Duration = Duration::from_millis(500);
-/// Timetables of thousands of VMs take long: they get at most one part in so many of a core.
+/// Timetables of thousands of VMs take long: each evacuation gets at most one part in so many of a
+/// core.
 const REST: u32 = 10;
 
-type Countdowns = BTreeMap<EvacuationId, Countdown>;
+/// Each with the time of its next sample.
+type Countdowns = BTreeMap<EvacuationId, (Countdown, Instant)>;
 
 /// Keeps the time left up to date for as long as the program runs. Cancel safe.
 pub async fn count_down(forecaster: Forecaster, handle: Handle) {
-    let (began, mut countdowns, mut took) = (Instant::now(), Countdowns::new(), Duration::ZERO);
+    let (began, mut countdowns) = (Instant::now(), Countdowns::new());
     loop {
-        tokio::time::sleep(EVERY.max(took * REST)).await;
+        tokio::time::sleep(EVERY).await;
         if countdowns.is_empty() && forecaster.kept().left.is_empty() {
             continue;
         }
@@ -30,11 +32,9 @@ pub async fn count_down(forecaster: Forecaster, handle: Handle) {
             forecaster.kept().left.clear();
             continue;
         };
-        let now = Instant::now();
         tokio::task::block_in_place(|| {
             forecaster.estimate(&mut countdowns, &published, &links, began);
         });
-        took = now.elapsed();
     }
 }
 
@@ -54,10 +54,14 @@ impl Forecaster {
         let now = Instant::now();
         let begun: Vec<_> = self.kept().left.keys().copied().collect();
         for (id, forecast) in begun.into_iter().filter_map(|id| Some((id, self.forecast(id)?))) {
-            countdowns.entry(id).or_insert_with(|| Countdown::new(forecast));
+            countdowns.entry(id).or_insert_with(|| (Countdown::new(forecast), now));
         }
         let links: BTreeMap<_, _> = links.iter().map(|one| (&one.name, one)).collect();
-        countdowns.retain(|&id, countdown| {
+        countdowns.retain(|&id, (countdown, due)| {
+            if now < *due {
+                return true;
+            }
+            let start = Instant::now();
             // It may have begun after the snapshot.
             let Some(view) = published.evacuation(id) else { return false };
             countdown.set_rates(|name: &LinkName| {
@@ -73,6 +77,7 @@ impl Forecaster {
                 Some(left) => self.kept().left.insert(id, (now, Arc::new(left))),
                 None => self.kept().left.remove(&id),
             };
+            *due = start + start.elapsed() * REST;
             runs
         });
     }

@@ -3,7 +3,7 @@
 use rackferry_model::Disruption;
 use rackferry_proto::{
     convert::word,
-    v1::{Estimate, Evacuation, EvacuationForecast, FewerBytes, Migration},
+    v1::{Estimate, Evacuation, EvacuationForecast, EvacuationState, FewerBytes, Migration},
 };
 
 use crate::units::{bytes, millis};
@@ -62,6 +62,9 @@ pub fn rest(evacuation: &Evacuation) -> String {
     let Some(forecast) = &evacuation.forecast else { return String::new() };
     let left = match (forecast.seconds, jobs(forecast)) {
         (_, Some(jobs)) => format!("unknown: waiting for {jobs}"),
+        (None, None) if evacuation.state() == EvacuationState::Paused => {
+            "unknown: paused".to_owned()
+        }
         (None, None) => "unknown: migrations are blocked, or no progress is measured".to_owned(),
         (left, None) => with_interval(left, time),
     };

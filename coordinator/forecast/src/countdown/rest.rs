@@ -7,6 +7,8 @@ use crate::VmForecast;
 
 /// Hosts pass over zeros so many times as fast as over other pages.
 const ZEROS_FASTER: f64 = 8.0;
+/// A scan is out of date once so many times its non-zero pages were read.
+const SCAN_OFF: f64 = 1.25;
 
 /// The state of a VM's migration, as far as it bears on the time left.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,6 +50,11 @@ pub(super) struct Rest<'a> {
     unsent: f64,
     /// Bytes on core links of the pages that the guest has written again.
     dirty: f64,
+    /// The rest of the first pass on core links. Expected: at the cost of this VM's pages so far;
+    /// high: if nothing shrinks.
+    measured: Estimate,
+    /// The weight of `measured` beside the forecast, 0 to 1.
+    evidence: f64,
 }
 
 impl<'a> Rest<'a> {
@@ -61,7 +68,13 @@ impl<'a> Rest<'a> {
         let Progress { counters, pass1_ratio, remaining_bytes, .. } = progress;
         let memory = (planned.job.guest_bytes - planned.disk_bytes) * (1.0 - pass1_ratio).max(0.0);
         let read = counters.logical.saturating_sub(counters.zero) as f64;
-        let filled = (planned.filled_bytes - read).max(0.0).min(memory);
+        // A guest may have filled its memory since it was scanned.
+        let is_scanned = planned.cost.is_some() && read <= planned.filled_bytes * SCAN_OFF;
+        let filled = match counters.logical {
+            logical @ 1.. if !is_scanned => memory * read / logical as f64,
+            _ => (planned.filled_bytes - read).max(0.0).min(memory),
+        };
+        let page_cost = ((wire as f64 - planned.disk_bytes) / read.max(1.0)).clamp(0.0, 1.0);
         // Disks are copied before the memory.
         let disks =
             if pass1_ratio > 0.0 { 0.0 } else { (planned.disk_bytes - wire as f64).max(0.0) };
@@ -73,6 +86,12 @@ impl<'a> Rest<'a> {
             transfer,
             sent: wire as f64 * on_core,
             work: disks + filled + (memory - filled) / ZEROS_FASTER,
+            measured: Estimate {
+                low: disks + if is_scanned { filled * page_cost / 2.0 } else { 0.0 },
+                expected: disks + filled * page_cost,
+                high: disks + if is_scanned { filled } else { memory },
+            } * on_core,
+            evidence: if wire as f64 > bytes { 1.0 } else { read / (read + filled).max(1.0) },
             unsent: ((disks + filled * of_memory) / bytes).min(1.0),
             dirty: written * (wire as f64 / counters.raw.max(1) as f64).min(1.0) * on_core,
         }
@@ -94,16 +113,71 @@ impl<'a> Rest<'a> {
     /// Bytes still to cross, if the evacuation has so far sent `bias` times what was due.
     ///
     /// Either the forecast's total holds and the costly pages lie unevenly, or the remaining pages
-    /// cost what the others did. The interval covers both.
+    /// cost what the others did. The interval covers both. The VM's own measurements replace the
+    /// forecast as its first pass proceeds.
     pub fn wire(&self, bias: f64) -> Estimate {
         let Estimate { expected, low, high } = self.planned.before.core_bytes;
-        let by_pages = |total: f64| total * self.unsent + self.dirty;
-        let by_total = |total: f64| (total - self.sent).max(self.dirty);
+        let Self { unsent, sent, measured, evidence, dirty, .. } = *self;
+        let blend = |forecast: f64, own: f64| {
+            forecast.min(measured.high) * (1.0 - evidence) + own * evidence
+        };
         let (low, high) = (low * bias.min(1.0), high * bias.max(1.0));
+        let expected = blend(expected * bias * unsent, measured.expected);
+        let low = blend((low * unsent).min(low - sent).max(0.0), measured.low);
+        // A guest that rewrites more than this hardly converges.
+        let most = measured.high + self.planned.filled_bytes / 2.0;
+        let high = if sent > self.planned.before.core_bytes.high {
+            most
+        } else {
+            (high * unsent).max(high - sent).min(most)
+        };
         Estimate {
-            expected: by_pages(expected * bias),
-            low: by_pages(low).min(by_total(low)),
-            high: by_pages(high).max(by_total(high)),
+            expected: expected + dirty,
+            low: low.min(expected) + dirty,
+            high: high.max(expected) + dirty,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_fleet::{Counters, Manner};
+
+    use super::*;
+    use crate::{Ending, Forecast, Job};
+
+    /// Sketches of small VMs have no samples, and writes counted during a boot are far too many.
+    #[test]
+    fn measurements_overrule_a_forecast_that_is_far_off() {
+        for bytes in [4e4, 4e10] {
+            let core_bytes = Estimate::exact(bytes);
+            let before = Forecast {
+                core_bytes,
+                seconds: core_bytes,
+                stop_ms: core_bytes,
+                ending: Ending::Converges,
+            };
+            let planned = VmForecast {
+                forecast: before,
+                before,
+                cost: None,
+                manner: Manner { policies: vec![], priority: 0, options: Default::default() },
+                job: Job {
+                    source: 0,
+                    target: 1,
+                    lanes: vec![],
+                    core_bytes: bytes,
+                    guest_bytes: 8e6,
+                    fixed_seconds: 0.0,
+                },
+                disk_bytes: 0.0,
+                filled_bytes: 8e6,
+            };
+            let counters = Counters { logical: 2_000_000, wire: 2_000_000, ..Counters::default() };
+            let quarter =
+                Transfer::Sending(Progress { pass1_ratio: 0.25, counters, ..Progress::none(0) });
+            let left = Rest::new(&planned, &quarter).wire(1.0);
+            assert_eq!((left.expected, left.high), (6e6, 1e7));
         }
     }
 }

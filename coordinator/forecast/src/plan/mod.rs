@@ -125,7 +125,11 @@ impl PlanForecast {
             let options = &manner.options;
             let rates = ways.rates(vm);
             let guest = guest(problem, solution, (vm, follows[vm]), options, rates.link);
-            let one = forecast(&guest, rates, options);
+            let mut one = forecast(&guest, rates, options);
+            let Estimate { expected, low, high } = &mut one.core_bytes;
+            for bytes in [expected, low, high] {
+                *bytes = bytes.min(ways.jobs[vm].guest_bytes * SENT_MOST);
+            }
             if ways.stays_in_rack[vm] {
                 return Forecast { core_bytes: Estimate::default(), ..one };
             }
