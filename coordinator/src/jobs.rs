@@ -70,7 +70,8 @@ impl Jobs {
         Ok(call.end_or_kill().await?.said()?.unwrap_or_default())
     }
 
-    /// Adds to the checks of VMs that the evacuation will wait for their jobs. Returns how many jobs it will wait for.
+    /// Adds to the checks of VMs that the evacuation will wait for their jobs. Returns how many
+    /// jobs it will wait for.
     pub async fn warn(
         &self,
         handle: &Handle,

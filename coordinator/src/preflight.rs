@@ -252,6 +252,10 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         findings.push(unreadable(verify));
     }
     add_obstacles(&candidate, &mut findings);
+    if report.is_err() && candidate.spec_toml.is_empty() {
+        // Targets would only report that the spec is empty.
+        targets.clear();
+    }
     let report = report.unwrap_or_default();
     let checks = targets.into_iter().map(|(host, connection)| {
         let question = Question::Target(CheckTarget {

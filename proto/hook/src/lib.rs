@@ -246,7 +246,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_is_given_up_ends_with_its_children() {
-        let call = Call::start("/bin/sh".as_ref(), &["-c", "sleep 600 & wait"], None, &[]).unwrap();
+        let call = Call::start("/bin/sh".as_ref(), &[], None, b"sleep 600 & wait").unwrap();
         let mut output = Receiver::from_owned_fd(call.said.try_clone().unwrap().into()).unwrap();
         timeout(Duration::from_millis(100), call.end_or_kill()).await.unwrap_err();
         // The pipe closes with the last of them.

@@ -82,8 +82,7 @@ words! {
         HostUnlisted = "host_unlisted",
         /// The host is in another rack than the inventory says.
         HostElsewhere = "host_elsewhere",
-        /// Another installation wants to speak for the host: a cloned image, or a new state
-        /// directory.
+        /// Another installation claims the host: a cloned image, or a new state directory.
         HostDuplicate = "host_duplicate",
         /// A coordinator does not answer the leader.
         CoordinatorAway = "coordinator_away",

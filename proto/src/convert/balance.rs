@@ -72,6 +72,6 @@ impl From<v1::HostLoad> for view::HostLoad {
 
 impl From<v1::LoadSpread> for view::LoadSpread {
     fn from(one: v1::LoadSpread) -> Self {
-        Self { memory: one.memory, cpus: one.cpus }
+        Self { memory: one.memory, cpus: one.cpus.unwrap_or_default() }
     }
 }

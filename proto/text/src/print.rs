@@ -27,7 +27,8 @@ pub fn note(text: impl Display) {
 fn visible(text: &impl Display) -> String {
     let mut shown = String::new();
     for c in text.to_string().chars() {
-        if c.is_control() && !matches!(c, '\n' | '\t') {
+        let reorders = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if reorders || (c.is_control() && !matches!(c, '\n' | '\t')) {
             shown += &format!("\\u{:04x}", u32::from(c));
         } else {
             shown.push(c);
@@ -40,6 +41,7 @@ fn visible(text: &impl Display) -> String {
 mod tests {
     #[test]
     fn text_of_others_does_not_control_the_terminal() {
+        assert_eq!(super::visible(&"\u{202e}"), "\\u202e");
         assert_eq!(super::visible(&"ü\x1b[2J\r\u{9b}\n\t"), "ü\\u001b[2J\\u000d\\u009b\n\t");
     }
 }

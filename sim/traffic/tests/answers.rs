@@ -160,9 +160,9 @@ fn vms_that_are_alike_go_to_one_rack() {
 fn weeks_on_a_slow_link_take_few_events() {
     let slow = outcome(&scenario("[moves]\nlink_limit = '1kbit'"), "rackferry", 0);
     assert!(
-        slow.seconds > 1e6 && slow.events < 100_000,
+        slow.floor.seconds > 1e6 && slow.events < 100_000,
         "{} s, {} events",
-        slow.seconds,
+        slow.floor.seconds,
         slow.events
     );
 }

@@ -25,7 +25,7 @@ pub struct Rebalance {
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub min_gain: u8,
     /// Empty up to this many hosts instead, filling others to 80 % at most.
-    #[arg(long, value_name = "HOSTS", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub empty: Option<u32>,
     /// Leave this VM in place; repeatable.
     #[arg(long, value_name = "VM")]

@@ -1,4 +1,4 @@
-//! The ownership table: decides which host may run a migrating VM (promise P1).
+//! The ownership table: decides which host may run a migrating VM.
 //!
 //! # The protocol
 //!

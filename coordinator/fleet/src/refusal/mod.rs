@@ -16,9 +16,7 @@ pub use difference::Difference;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// No host has this name.
-    #[error(
-        "no host has the name {0}, and a rack cannot stand here; rackferry host list shows all hosts"
-    )]
+    #[error("unknown host {0} (this argument takes a host, not a rack); see rackferry host list")]
     UnknownHost(HostName),
     /// Neither a rack nor a host has this name.
     #[error("no rack or host has the name {0}; rackferry host list shows all")]
@@ -73,7 +71,7 @@ pub enum Refusal {
     BeingEmptied(String, EvacuationId),
     /// The VM takes part in another move.
     #[error(
-        "VM {vm} takes part in {migration}; wait for its end: rackferry migration show --watch {migration}"
+        "VM {vm} takes part in {migration}; wait for its end, or resume its evacuation if that is paused: rackferry migration show --watch {migration}"
     )]
     VmBusy {
         vm: VmName,

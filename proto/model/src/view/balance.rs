@@ -92,6 +92,5 @@ pub struct HostLoad {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct LoadSpread {
     pub memory: f64,
-    /// Of processors; none: not known.
-    pub cpus: Option<f64>,
+    pub cpus: f64,
 }

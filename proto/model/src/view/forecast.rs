@@ -18,7 +18,8 @@ pub struct Estimate {
 pub struct EvacuationForecast {
     /// Between racks.
     pub core_bytes: Estimate,
-    /// From its start to its end, or from now on while it runs; none if migrations are blocked or make no progress.
+    /// From its start to its end, or from now on while it runs; none if migrations are blocked or
+    /// make no progress.
     pub seconds: Option<Estimate>,
     /// Of any of its VMs.
     pub longest_stop_ms: Estimate,

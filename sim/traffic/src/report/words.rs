@@ -78,14 +78,27 @@ fn more(scenario: &Scenario, study: &Study) -> Vec<String> {
         });
     }
     let [median, most, longest] = answer.stop_ms;
-    more.push(format!(
+    if answer.left_behind < answer.vms {
+        more.push(format!(
         "A VM pauses for {} (median); 99 % of the VMs pause for at most {}, the longest pause is {}.",
         stop(median),
         stop(most),
         stop(longest)
     ));
+    }
+    let floor = study.runs.first().map(|run| &run.floor);
+    let is_late = |seconds: f64| {
+        seconds.is_finite() && study.deadline_seconds.is_some_and(|deadline| seconds > deadline)
+    };
+    if let Some(floor) = floor.filter(|floor| is_late(floor.seconds)) {
+        more.push(format!(
+            "No method takes less than {}, because of {}.",
+            time(floor.seconds),
+            floor.by
+        ));
+    }
     more.extend(study.runs.first().and_then(|run| bottleneck(scenario, run)));
-    let floor = study.runs.first().map_or(0.0, |run| run.floor.bytes as f64);
+    let floor = floor.map_or(0.0, |floor| floor.bytes as f64);
     more.push(format!(
         "{} cross the links between racks; the minimum for any method is {}.",
         bytes(answer.core_bytes),
