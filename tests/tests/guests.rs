@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use rackferry_test_support::wait_until;
 use rackferry_tests::lab::fill;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
@@ -77,8 +78,9 @@ fn a_guest_that_ends_is_told_from_one_that_moves() {
     let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
     let all_copy = |now: &Evacuation| now.moves.iter().all(|one| one.phase == "copying");
     Evacuation::watch(&site, &id, LIMIT, all_copy).unwrap();
-    for (_, pid) in pids.filter(|(vm, _)| *vm != "restarts") {
-        fill::write(pid, MEMORY, FLAG, &[1]).unwrap();
+    for (vm, pid) in pids.filter(|(vm, _)| *vm != "restarts") {
+        // A guest that is still in its firmware loads the boot sector over the flag.
+        wait_until(&format!("{vm} ends"), || fill::write(pid, MEMORY, FLAG, &[1]).is_err());
     }
     lab.core().unshape().unwrap();
     // The host's list may tell of the QEMU's death before its session tells why.

@@ -19,8 +19,8 @@ use crate::libvirt;
 use crate::procs::{MARK, Process};
 
 const PAGE_PORT: u16 = 7401;
-/// An agent connects within this, also when 24 guests boot beside it.
-const CONNECT_WAIT: Duration = Duration::from_secs(20);
+/// An agent connects within this, also when 24 guests boot beside it or its machine is emulated.
+const CONNECT_WAIT: Duration = Duration::from_secs(90);
 
 /// A daemon that is told to end has ended by then.
 const END_WAIT: Duration = Duration::from_secs(10);

@@ -142,10 +142,19 @@ fn strike(
         wait_for(|| to.pid_of(GUEST).is_ok());
         pidfd_open(to.pid_of(GUEST).unwrap(), PidfdFlags::empty()).unwrap()
     });
-    while !lab.printed(&log)[before..].contains(phase) {
-        assert!(Instant::now() < deadline, "{phase} does not come");
-        std::thread::sleep(Duration::from_millis(1));
+    let reach = |phase: &str| {
+        while !lab.printed(&log)[before..].contains(phase) {
+            assert!(Instant::now() < deadline, "{phase} does not come");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    };
+    // A process can take longer to die than this phase lasts, unless the target's agent waits.
+    let holds = phase == PHASES[1] && matches!(victim, Victim::TargetQemu | Victim::TargetLibvirt);
+    if holds {
+        reach(PHASES[0]);
+        site.agent(&to.host.name()).unwrap().signal(Signal::STOP).unwrap();
     }
+    reach(phase);
     let came = Instant::now();
     match victim {
         Victim::SourceAgent => site.kill_agent(&from.host.name()).unwrap(),
@@ -156,6 +165,9 @@ fn strike(
         Victim::TargetQemu => drop(pidfd_send_signal(target.unwrap(), Signal::KILL)),
     }
     let took = came.elapsed();
+    if holds {
+        site.agent(&to.host.name()).unwrap().signal(Signal::CONT).unwrap();
+    }
     match victim {
         Victim::SourceAgent => site.start_agent(&from.host.name()).unwrap(),
         Victim::TargetAgent => site.start_agent(&to.host.name()).unwrap(),
