@@ -72,7 +72,9 @@ impl Arriving {
     }
 
     pub(super) fn hear(&self, cookie: Cookie) {
-        self.held().cookie = Some(cookie);
+        // libvirt reports success without a cookie if QEMU dies just after the stream. Finish would
+        // then leave the disks exported, and the domain could not migrate again.
+        self.held().cookie = Some(cookie).filter(|cookie| !cookie.is_empty());
     }
 
     /// `let_run` is true from the moment in which the guest may have run here.
