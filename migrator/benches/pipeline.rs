@@ -16,12 +16,12 @@ use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE, Page};
 use rackferry_migrator::conn::{FrameReader, FrameWriter};
 use rackferry_migrator::memory::{GuestMemory, MemoryFile, Preallocate};
 use rackferry_migrator::rack::{Rack, Scope};
-use rackferry_migrator::source::emit::Emitter;
-use rackferry_migrator::source::flow::Flow;
-use rackferry_migrator::source::pump::{Claiming, Pump};
-use rackferry_migrator::target::Placed;
-use rackferry_migrator::target::receive::Receiver;
-use rackferry_migrator::target::unpack::Contents;
+use rackferry_migrator::receiver::Placed;
+use rackferry_migrator::receiver::apply::Applier;
+use rackferry_migrator::receiver::unpack::Contents;
+use rackferry_migrator::sender::emit::Emitter;
+use rackferry_migrator::sender::flow::Flow;
+use rackferry_migrator::sender::pump::{Claiming, Pump};
 use rackferry_migrator_protocol::frame::{Ack, Checksums, Holder, Kind};
 use rackferry_migrator_protocol::stream::StreamWriter;
 use rackferry_model::Compress;
@@ -232,13 +232,13 @@ impl Drop for Arriving {
 fn receive(runtime: &Runtime, vm: &Arriving, frames: &[(Kind, Vec<u8>)]) {
     let Arriving { rack, memory, id } = vm;
     let placed = Placed { memory: memory.clone(), id: *id };
-    let mut receiver = Receiver::new(SECOND.session, Some(placed), rack.clone(), Arc::default());
+    let mut applier = Applier::new(SECOND.session, Some(placed), rack.clone(), Arc::default());
     let (mut resolved, mut contents) = (0, Contents::default());
     runtime.block_on(async {
         for (kind, payload) in frames {
             contents.clear();
-            receiver.frame(*kind, payload, &mut contents).await.expect("a good frame");
-            resolved += receiver.take_ack().map_or(0, |(_, resolved)| resolved.len());
+            applier.frame(*kind, payload, &mut contents).await.expect("a good frame");
+            resolved += applier.take_ack().map_or(0, |(_, resolved)| resolved.len());
         }
     });
     let batches = frames.iter().filter(|(kind, _)| *kind == Kind::Batch).count();

@@ -2,6 +2,7 @@
 //!
 //! A moving VM has a [`source`] session on the host it leaves and a [`target`] session on the host
 //! it goes to. Both are thin shells around the state machines of `rackferry-migrator-protocol`.
+//! They steer a [`sender`] and a [`receiver`] of pages.
 //! [`rack`] is what they know of the rest of their rack.
 
 pub mod compress;
@@ -16,6 +17,9 @@ pub mod precedence;
 pub mod qemu;
 pub mod qmp;
 pub mod rack;
+pub mod reading;
+pub mod receiver;
+pub mod sender;
 pub mod socket;
 pub mod source;
 pub mod stats;

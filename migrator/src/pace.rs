@@ -20,7 +20,7 @@ use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::cpu_wait::Turns;
-use crate::source::reading::Reading;
+use crate::reading::Reading;
 use crate::stats::{Counters, add};
 use crate::uplink::Yielding;
 

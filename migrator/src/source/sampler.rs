@@ -9,8 +9,8 @@ use rackferry_migrator_protocol::session::source::Event;
 use tokio::sync::mpsc;
 
 use super::Input;
-use super::flow::Flow;
 use crate::pace::Pace;
+use crate::sender::flow::Flow;
 use crate::stats::{Counters, Totals};
 use crate::vm::{LeavingVm, Pages, Sent};
 

@@ -10,15 +10,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_dedup_index::{PAGE_SIZE, is_zero};
+use rackferry_migrator_protocol::frame::SEED_BLOCK;
 use rackferry_migrator_protocol::session::source::Event;
+use rackferry_migrator_protocol::stream::Item;
 use tokio::sync::{Mutex, mpsc};
 
-use super::flow::Flow;
-use super::pump::{Parsed, Seeder};
 use super::{Input, Notice, Progress, Session};
-use crate::memory::GuestMemory;
-use crate::stats::{Counters, Totals};
+use crate::limits::READ_BYTES;
+use crate::memory::{GuestMemory, MemoryError};
+use crate::sender::flow::Flow;
+use crate::sender::pump::{Feeder, Parsed};
+use crate::stats::{Counters, Totals, add};
 
 /// Time between two reports.
 const REPORT_EVERY: Duration = Duration::from_millis(250);
@@ -43,15 +46,15 @@ impl fmt::Debug for Seed {
 impl Session {
     /// Seeds the target if it is known which memory is the guest's; [`Input::Begin`] follows.
     pub(super) fn seed(&mut self, Seed(then): Seed) {
-        let (flow, counters) = (self.flow.clone(), self.counters.clone());
-        let seeder = Seeder::new(flow.clone(), self.claiming(), counters.clone());
+        let (flow, counters) = (self.sender.flow.clone(), self.sender.counters.clone());
+        let feeder = self.sender.feeder();
         let reports = Reports::new(counters, self.notices.clone());
         let memory = self.parts.memory.clone().filter(|memory| memory.is_one_block());
         let (parts, inputs) = (memory.zip(self.parsed.clone()), self.inputs.clone());
         self.tasks.spawn(async move {
             let seeded = async {
                 if let Some((memory, out)) = parts {
-                    send(&memory, &seeder, (&out, &flow), reports).await?;
+                    send(&memory, &feeder, (&out, &flow), reports).await?;
                 }
                 then.into_inner().await
             };
@@ -66,15 +69,16 @@ impl Session {
 /// of QEMU's stream.
 async fn send(
     memory: &GuestMemory,
-    seeder: &Seeder,
+    feeder: &Feeder,
     (out, flow): (&mpsc::Sender<Parsed>, &Flow),
     mut reports: Reports,
 ) -> Result<(), String> {
     let (pages, mut next, mut sent) = (memory.bytes() / PAGE_SIZE as u64, 0, 0);
     while next < pages {
-        let piece = seeder.piece(memory, &mut next).await;
+        let piece = feeder.piece(|buffer| read(memory, &mut next, buffer)).await;
         let piece = piece.map_err(|error| format!("cannot read guest memory: {error}"))?;
         sent += (piece.items.len() * PAGE_SIZE) as u64;
+        add(&reports.counters.seeded_bytes, piece.items.len() * PAGE_SIZE);
         if !piece.items.is_empty() {
             out.send(piece).await.map_err(|_| "the session ended".to_owned())?;
         }
@@ -87,6 +91,23 @@ async fn send(
     flow.placed(sent / PAGE_SIZE as u64).await;
     reports.report(pages, pages);
     Ok(())
+}
+
+/// Reads a piece from page `next` on. It leaves out zeros: the target has them.
+fn read(
+    memory: &GuestMemory,
+    next: &mut u64,
+    into: &mut Vec<u8>,
+) -> Result<Vec<Item>, MemoryError> {
+    let first = *next;
+    *next = memory.pages().min(first + (READ_BYTES / PAGE_SIZE) as u64);
+    if !memory.is_hole(first..*next) {
+        into.resize((*next - first) as usize * PAGE_SIZE, 0);
+        memory.read_stored(first, into)?;
+    }
+    let places = (first as u32..).zip((0..).step_by(PAGE_SIZE));
+    let filled = places.zip(into.as_chunks().0).filter(|(_, content)| !is_zero(content));
+    Ok(filled.map(|((page, at), _)| Item::Page { block: SEED_BLOCK, page, at }).collect())
 }
 
 /// Tells the coordinator how far the seeding is, and what it takes of the link.

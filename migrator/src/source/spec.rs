@@ -8,13 +8,13 @@ use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::MoveOptions;
 
 use super::Progress;
-use super::lane::Lane;
 use super::seed::Seed;
 use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::Pace;
 use crate::precedence::Precedence;
 use crate::rack::Rack;
+use crate::sender::lane::Lane;
 use crate::stats::Totals;
 use crate::vm::LeavingVm;
 

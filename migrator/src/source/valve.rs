@@ -7,9 +7,8 @@ use rackferry_migrator_protocol::session::open::{Hurry, SETTLE_LIMIT};
 use rackferry_migrator_protocol::session::source::{Event, Phase};
 use rackferry_migrator_protocol::session::stop::{Share, Sight, Verdict};
 use rackferry_model::Disruption;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use super::emit::Order;
 use super::{Input, Notice, Progress, Session};
 use crate::vm::Left;
 
@@ -95,13 +94,13 @@ impl Session {
     /// Lets QEMU stop the VM, once no reference has been open for long: what is, is supplied at
     /// once, and its arrival waited for, but not for ever.
     pub(super) async fn prepare_stop(&mut self) -> Result<(), String> {
-        self.priority.prepare();
-        self.flow.hurry(Hurry::StopsSoon);
-        if self.flow.is_settled() {
+        self.sender.priority.prepare();
+        self.sender.flow.hurry(Hurry::StopsSoon);
+        if self.sender.flow.is_settled() {
             return self.open_valve().await;
         }
-        self.supply_due().await;
-        let (flow, inputs) = (self.flow.clone(), self.inputs.clone());
+        self.sender.supply_due().await;
+        let (flow, inputs) = (self.sender.flow.clone(), self.inputs.clone());
         self.tasks.spawn(async move {
             let _ = tokio::time::timeout(SETTLE_LIMIT, flow.settled()).await;
             let _ = inputs.send(Input::Settled).await;
@@ -117,15 +116,6 @@ impl Session {
         if let Err(error) = self.open_valve().await {
             warn!(id = %self.spec.migration_id, error, "source QEMU");
             let _ = self.inputs.try_send(Input::Trouble(error));
-        }
-    }
-
-    /// What the VM's stop must not wait for, and has not been supplied yet, goes out.
-    pub(super) async fn supply_due(&self) {
-        let due = self.flow.take_due();
-        if !due.is_empty() {
-            debug!(id = %self.spec.migration_id, references = due.len(), "supplied unasked");
-            let _ = self.orders.send(Order::SupplyUnasked(due)).await;
         }
     }
 

@@ -10,10 +10,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_blocking;
 use tracing::debug;
 
-use super::pump::{Pump, PumpError};
-use super::recorder::Recorder;
-use super::{Input, Session, sampler};
+use super::{Input, Session, sampler, stream};
 use crate::memory::{GuestMemory, MemoryError};
+use crate::sender::pump::PumpError;
+use crate::sender::recorder::Recorder;
 use crate::vm::{LeavingVm, Perform, Performing, Stop, Stopped};
 
 impl Session {
@@ -53,25 +53,21 @@ impl Session {
         let (read, write) = main.into_split();
         self.return_path = Some(write);
         let Some(out) = self.parsed.take() else { return Ok(()) };
-        let (flow, counters, reading) =
-            (self.flow.clone(), self.counters.clone(), self.reading.clone());
-        let pump = Pump::new(read, flow, self.claiming(), counters, reading)
-            .recording(self.recording.clone())
-            .of_stopped_vm(is_stopped);
+        let pump = self.sender.pump(read).recording(self.recording.clone());
         let (inputs, asked) = (self.inputs.clone(), vm.clone());
         let stays_stopped = self.stays_stopped.clone();
         self.pump = Some(self.tasks.spawn(async move {
-            let input = match pump.run(out).await {
-                Ok(()) => return,
-                Err(PumpError::Stopped(state)) => does_not_move((&state).into(), &stays_stopped),
+            let input = match stream::carry(pump, out, !is_stopped).await {
+                Ok(None) => return,
+                Ok(Some(state)) => does_not_move((&state).into(), &stays_stopped),
                 Err(error) => Input::Trouble(explained(&*asked, error).await),
             };
             let _ = inputs.send(input).await;
         }));
         let sampler = sampler::Sampler {
             vm,
-            flow: self.flow.clone(),
-            counters: self.counters.clone(),
+            flow: self.sender.flow.clone(),
+            counters: self.sender.counters.clone(),
             pace: self.parts.pace.clone(),
             inputs: self.inputs.clone(),
         };

@@ -2,52 +2,31 @@
 //!
 //! | task | owns | ends when |
 //! |---|---|---|
-//! | [`run`] | the state machine, the placer, everything outstanding | the machine says `Finish` |
-//! | reader | the reading half of the connection, the lane | the link breaks |
+//! | [`run`] | the state machine, the receiver | the machine says `Finish` |
 //! | return path | QEMU's return path | QEMU closes it |
-//! | questions | one of the source each, at most `limits::QUESTIONS` | answered |
-//! | fetches | one request to a neighbour each, at most `fetch::FETCHES` | answered, or timed out |
 //!
 //! [`protocol::session::target`]: rackferry_migrator_protocol::session::target
 
-pub(crate) mod asked;
-mod changes;
-pub(crate) mod fetch;
-pub(crate) mod frames;
-pub mod lane;
-mod marker;
-mod place;
-pub mod receive;
-pub mod unpack;
 mod vm;
-pub mod wanted;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
-use rackferry_migrator_protocol::frame::{Ack, Ask, FromTarget, Kind};
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_migrator_protocol::session::target::{Effect, Event, Target};
 use rackferry_text::causes;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::{debug, info};
 
-use crate::conn::{FrameWriter, Framed, PageWrite};
-use crate::limits::{PENDING_RETRY, SESSION_EVENTS};
+use crate::conn::Framed;
+use crate::limits::SESSION_EVENTS;
 use crate::precedence::Precedence;
 use crate::rack::Rack;
-use crate::stats::{Counters, Totals};
+use crate::receiver::apply::ReceiveError;
+use crate::receiver::{Placed, Ready, Receiver, lane};
+use crate::stats::Totals;
 use crate::vm::ArrivingVm;
-use asked::Questions;
-use fetch::Fetches;
-use frames::{Frame, Frames};
-use receive::{ReceiveError, Receiver};
-
-pub use place::{PlaceError, Placed};
-
-/// A source that does not read its answers for so long is gone.
-const SEND_LIMIT: Duration = Duration::from_secs(10);
 
 /// What a target session is to do.
 #[derive(Debug, Clone)]
@@ -121,13 +100,9 @@ struct Session {
     spec: TargetSpec,
     parts: TargetParts,
     machine: Target,
-    writer: FrameWriter<PageWrite>,
     inputs: mpsc::Sender<Input>,
     receiver: Receiver,
-    counters: Arc<Counters>,
     tasks: JoinSet<()>,
-    fetches: Fetches,
-    questions: Questions,
     /// Writes down that the guest may run; taken when that begins.
     about_to_run: Option<BoxFuture<'static, Result<(), String>>>,
     outcome: Option<TargetOutcome>,
@@ -143,34 +118,24 @@ struct Session {
 pub async fn run(
     spec: TargetSpec,
     mut parts: TargetParts,
-    (reader, writer): Framed,
+    framed: Framed,
     died: impl Future<Output = ()> + Send + 'static,
     about_to_run: impl Future<Output = Result<(), String>> + Send + 'static,
     mut commands: mpsc::Receiver<Command>,
 ) -> TargetReport {
-    parts.rack.session_opened(spec.session);
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
-    let counters = Arc::<Counters>::default();
     let mut tasks = JoinSet::new();
     let lane = std::mem::take(&mut parts.lane);
-    let (mut frames, read) = Frames::of(reader, lane, parts.rack.clone(), counters.clone());
-    tasks.spawn(read);
     tasks.spawn(tell_end(died, parts.vm.clone(), inputs.clone()));
     let receiver =
-        Receiver::new(spec.session, spec.placed.clone(), parts.rack.clone(), counters.clone());
-    let fetches = Fetches::new(parts.rack.clone(), counters.clone());
-    let questions = Questions::new(parts.rack.clone(), spec.session);
+        Receiver::start(framed, lane, parts.rack.clone(), spec.session, spec.placed.clone());
     let mut session = Session {
         machine: Target::new(spec.verify),
         spec,
         parts,
-        writer,
         inputs,
         receiver,
-        counters,
         tasks,
-        fetches,
-        questions,
         about_to_run: Some(Box::pin(about_to_run)),
         outcome: None,
         over: false,
@@ -178,7 +143,6 @@ pub async fn run(
     if let Err(error) = session.connect_qemu().await {
         session.check(Err(ReceiveError::Qemu(error))).await;
     }
-    let mut frames_open = true;
     while !session.over {
         tokio::select! {
             input = queue.recv() => {
@@ -188,25 +152,12 @@ pub async fn run(
                 Command::Resume => Event::Go,
                 Command::Discard(why) => Event::Discard(why),
             }).await,
-            frame = frames.next(), if frames_open && !session.machine.holds_back() => match frame {
-                Some(Ok(mut frame)) => {
-                    session.frame(&mut frame).await;
-                    frames.give_back(frame);
-                }
-                Some(Err(why)) => session.event(Event::PeerLost(why)).await,
-                None => frames_open = false,
-            },
-            Some(fetched) = session.fetches.next() => {
-                let result = session.receiver.fetched(&fetched).await;
-                session.check(result).await;
+            ready = session.receiver.ready(!session.machine.holds_back()) => {
+                session.receive(ready).await;
             }
-            Some(present) = session.questions.next() => {
-                session.send(&FromTarget::Present(present)).await;
-            }
-            () = tokio::time::sleep(PENDING_RETRY), if !session.receiver.wanted.is_idle() => {}
         }
-        session.look_for_wanted().await;
-        session.acknowledge(&frames).await;
+        let answered = session.receiver.answer().await;
+        session.check(answered).await;
     }
     session.tell_rack();
     session.report()
@@ -225,6 +176,7 @@ async fn tell_end(
 /// What cannot be received, with QEMU's own reason if it is QEMU that does not take it.
 async fn failed(error: &ReceiveError, vm: &dyn ArrivingVm) -> Event {
     match error {
+        ReceiveError::Lost(why) => Event::PeerLost(why.clone()),
         ReceiveError::Qemu(error) => vm::broken(error, vm).await,
         error => Event::QemuFailed(causes(error)),
     }
@@ -233,7 +185,7 @@ async fn failed(error: &ReceiveError, vm: &dyn ArrivingVm) -> Event {
 impl Session {
     async fn connect_qemu(&mut self) -> std::io::Result<()> {
         let (read, write) = self.parts.vm.connect().await?.into_split();
-        self.receiver.qemu = Some(write);
+        self.receiver.applier.qemu = Some(write);
         let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
         self.tasks.spawn(vm::return_path(read, vm, self.spec.has_devices, inputs));
         Ok(())
@@ -242,23 +194,20 @@ impl Session {
     async fn input(&mut self, input: Input) {
         match input {
             Input::Event(event) => self.event(event).await,
-            Input::ReturnPath(bytes) => self.send(&FromTarget::ReturnPath(bytes)).await,
+            Input::ReturnPath(bytes) => self.receiver.send(&FromTarget::ReturnPath(bytes)).await,
         }
     }
 
-    async fn frame(&mut self, frame: &mut Frame) {
-        let Frame { kind, payload, contents } = frame;
-        if *kind == Kind::Ask {
-            return match Ask::decode(payload) {
-                Ok(ask) => self.questions.ask(ask),
-                Err(error) => self.check(Err(error.into())).await,
-            };
-        }
-        match self.receiver.frame(*kind, payload, contents).await {
-            Ok(None) => {}
-            Ok(Some(event)) => self.event(event).await,
-            Err(error) => self.check(Err(error)).await,
-        }
+    async fn receive(&mut self, ready: Ready) {
+        let event = match self.receiver.handle(ready).await {
+            Ok(None) => return,
+            Ok(Some(FromSource::RamEnd)) => Event::Placed,
+            Ok(Some(FromSource::Go)) => Event::Go,
+            Ok(Some(FromSource::Abort(why))) => Event::PeerAbort(why),
+            Ok(Some(_)) => Event::QemuFailed("the source sent an unexpected frame".into()),
+            Err(error) => failed(&error, &*self.parts.vm).await,
+        };
+        self.event(event).await;
     }
 
     /// What cannot be received ends the move; the source goes on.
@@ -290,15 +239,15 @@ impl Session {
             Effect::HashMemory => self.hash_memory(),
             Effect::PassOn => {
                 self.parts.precedence.begin();
-                if let Err(error) = self.receiver.flush().await {
+                if let Err(error) = self.receiver.applier.flush().await {
                     return Some(failed(&error, &*self.parts.vm).await);
                 }
             }
             Effect::WriteAboutToRun => self.write_about_to_run(),
-            Effect::SendLoaded(digest) => self.send(&FromTarget::Loaded(digest)).await,
+            Effect::SendLoaded(digest) => self.receiver.send(&FromTarget::Loaded(digest)).await,
             Effect::Resume => self.resume(),
             Effect::SendRunning => {
-                self.send(&FromTarget::Running).await;
+                self.receiver.send(&FromTarget::Running).await;
                 self.parts.precedence.end_soon();
                 self.outcome = Some(TargetOutcome::Running);
             }
@@ -306,7 +255,7 @@ impl Session {
                 if self.outcome.is_none() {
                     self.outcome = Some(TargetOutcome::Stuck(why.clone()));
                 }
-                self.send(&FromTarget::Abort(why)).await;
+                self.receiver.send(&FromTarget::Abort(why)).await;
             }
             Effect::Discard(why) => self.outcome = Some(TargetOutcome::Discard(why)),
             Effect::Finish => self.over = true,
@@ -315,7 +264,7 @@ impl Session {
     }
 
     fn hash_memory(&mut self) {
-        let main = self.receiver.placer.main_memory();
+        let main = self.receiver.applier.placer.main_memory();
         let (rack, inputs) = (self.parts.rack.clone(), self.inputs.clone());
         self.tasks.spawn(async move {
             let hash = move || {
@@ -354,46 +303,9 @@ impl Session {
         });
     }
 
-    /// Looks for contents that references wait for: here, at neighbours, and in the end at the
-    /// source.
-    async fn look_for_wanted(&mut self) {
-        let lost = match self.receiver.look(&mut self.fetches).await {
-            Ok(lost) => lost,
-            Err(error) => return self.check(Err(error)).await,
-        };
-        if !lost.is_empty() {
-            debug!(id = %self.spec.migration_id, references = lost.len(), "asking the source for lost content");
-            self.send(&FromTarget::Missing(lost)).await;
-        }
-    }
-
-    async fn acknowledge(&mut self, frames: &Frames) {
-        if let Some((received, resolved)) = self.receiver.take_ack() {
-            let waited = self.writer.is_direct().then(|| frames.waited());
-            self.send(&FromTarget::Ack(Ack { received, resolved, waited })).await;
-        }
-    }
-
-    /// A broken connection shows at the reader, so an error here is not told twice.
-    async fn send(&mut self, frame: &FromTarget) {
-        let mut payload = Vec::new();
-        let kind = frame.encode(&mut payload);
-        let parts: [&[u8]; 1] = [&payload];
-        let sent = tokio::time::timeout(SEND_LIMIT, self.writer.send(kind, &parts)).await;
-        if !matches!(sent, Ok(Ok(_))) {
-            debug!(id = %self.spec.migration_id, ?kind, "not sent to the source");
-        }
-        if sent.is_err() {
-            // Half a frame may be out: nothing can follow it, even if the link comes back.
-            let lost = Event::PeerLost("the source does not read".into());
-            let _ = self.inputs.try_send(Input::Event(lost));
-        }
-    }
-
     /// What the end of the session means to the rack's contents.
     fn tell_rack(&self) {
         let rack = &self.parts.rack;
-        rack.session_closed(self.spec.session);
         match self.outcome {
             // The rack was told that it brings contents.
             Some(TargetOutcome::Discard(_)) => rack.revoke(self.spec.session),
@@ -410,8 +322,9 @@ impl Session {
         info!(id = %self.spec.migration_id, ?outcome, "target session over");
         // A QEMU that has failed loads no markers.
         let is_discarded = matches!(outcome, TargetOutcome::Discard(_));
-        let unplaced = self.receiver.placer.unplaced().filter(|_| !is_discarded).map(str::to_owned);
-        let (totals, digest) = (self.counters.totals(), self.machine.digest());
+        let unplaced =
+            self.receiver.applier.placer.unplaced().filter(|_| !is_discarded).map(str::to_owned);
+        let (totals, digest) = (self.receiver.counters.totals(), self.machine.digest());
         TargetReport { outcome, totals, digest, unplaced }
     }
 }

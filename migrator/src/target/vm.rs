@@ -1,22 +1,17 @@
 //! The migration socket of an arriving VM's QEMU: the rebuilt stream in, the return path out.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use rackferry_migrator_protocol::session::target::Event;
 use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPath, ReturnPathEvent};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
 use super::Input;
 use crate::vm::ArrivingVm;
-
-/// A QEMU that does not read for so long hangs.
-const HANGS_AFTER: Duration = Duration::from_secs(5);
 
 /// A failure of the VM's QEMU, with what that has said.
 pub fn failed(what: &str, vm: &dyn ArrivingVm) -> Event {
@@ -81,13 +76,4 @@ pub async fn return_path(
             }
         }
     }
-}
-
-/// Writes all of `out` to QEMU and empties it.
-pub async fn write(socket: &mut OwnedWriteHalf, out: &mut Vec<u8>) -> io::Result<()> {
-    if !out.is_empty() {
-        timeout(HANGS_AFTER, socket.write_all(out)).await.map_err(|_| ErrorKind::TimedOut)??;
-        out.clear();
-    }
-    Ok(())
 }

@@ -9,7 +9,7 @@ use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::{Rack, SCANNED};
-use rackferry_migrator::target::Placed;
+use rackferry_migrator::receiver::Placed;
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
 use tracing::{debug, info};

@@ -10,9 +10,9 @@ use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
 use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::rack::Rack;
-use rackferry_migrator::target::Placed;
-use rackferry_migrator::target::receive::Receiver;
-use rackferry_migrator::target::unpack::Contents;
+use rackferry_migrator::receiver::Placed;
+use rackferry_migrator::receiver::apply::Applier;
+use rackferry_migrator::receiver::unpack::Contents;
 use rackferry_migrator_protocol::frame::{BatchHead, Digests, FromSource, Kind};
 use rackferry_migrator_protocol::stream::{Item, StreamParser};
 use rackferry_tests::lab::ram::resident;
@@ -109,9 +109,9 @@ async fn nothing_is_placed_where_the_marker_does_not_appear() {
     let rack = Arc::new(Rack::new(1, &DomainKey(KEY), 1 << 20, 1 << 20, None));
     let memory = Arc::new(memory);
     let placed = Placed { id: rack.store.add_memory(memory.clone()), memory: memory.clone() };
-    let mut receiver = Receiver::new(1, Some(placed), rack.clone(), Arc::default());
+    let mut applier = Applier::new(1, Some(placed), rack.clone(), Arc::default());
     let (mut theirs, ours) = UnixStream::pair().unwrap();
-    receiver.qemu = Some(ours.into_split().1);
+    applier.qemu = Some(ours.into_split().1);
 
     let encoded = |frame: FromSource| {
         let mut payload = Vec::new();
@@ -131,10 +131,10 @@ async fn nothing_is_placed_where_the_marker_does_not_appear() {
         (Kind::Batch, payload),
         encoded(FromSource::RamEnd),
     ] {
-        receiver.frame(kind, &payload, &mut Contents::default()).await.unwrap();
+        applier.frame(kind, &payload, &mut Contents::default()).await.unwrap();
     }
-    receiver.flush().await.unwrap();
-    drop(receiver);
+    applier.flush().await.unwrap();
+    drop(applier);
 
     let (mut stream, mut items) = (Vec::new(), Vec::new());
     theirs.read_to_end(&mut stream).await.unwrap();

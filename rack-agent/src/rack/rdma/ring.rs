@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::future::BoxFuture;
 use rackferry_agent_core::MigrationId;
-use rackferry_migrator::target::lane::RingReader;
+use rackferry_migrator::receiver::lane::RingReader;
 use rackferry_migrator_protocol::frame::{PLACE_BYTES, Posted};
 use rackferry_rdma::limits::{BATCH_MAX, PAGE_BYTES};
 use rackferry_rdma::{

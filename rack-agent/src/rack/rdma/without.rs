@@ -6,8 +6,8 @@ use std::sync::Arc;
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::conn::{ConnError, Framed};
 use rackferry_migrator::rack::Rack;
-use rackferry_migrator::source::lane::Lane;
-use rackferry_migrator::target::lane::Awaited;
+use rackferry_migrator::receiver::lane::Awaited;
+use rackferry_migrator::sender::lane::Lane;
 
 use super::{Fabric, Settings};
 

@@ -17,8 +17,8 @@ use super::stop_tests::{BYTES, PAGES, connection, page};
 use super::*;
 use crate::limits::WORTH_A_READ;
 use crate::pace::{Pace, Paced};
-use crate::target::lane::{self as far, Awaited, RingReader};
-use crate::target::receive::tests::head;
+use crate::receiver::apply::tests::head;
+use crate::receiver::lane::{self as far, Awaited, RingReader};
 
 const BATCHES: u64 = 3 * LANE_PLACES as u64;
 
@@ -183,7 +183,7 @@ async fn a_source_that_waits_for_a_place_hears_of_it_behind_many_missing_content
     let lane = Lane { ring: Arc::new(Ring::new().unwrap()), control, readable };
     let (posting, serving) = lane.start(Arc::default(), Arc::default());
     let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
-    let (inputs, _inputs_queue) = mpsc::channel(SESSION_EVENTS);
+    let (inputs, _inputs_queue) = mpsc::channel::<Heard>(SESSION_EVENTS);
     let (parsed, parsed_queue) = mpsc::channel(CLAIMED_BATCHES);
     let stream = std::io::Cursor::new(stream);
     let pump = Pump::new(stream, flow.clone(), None, Arc::default(), Arc::default());

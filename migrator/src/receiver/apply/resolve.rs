@@ -8,18 +8,18 @@ use rackferry_migrator_protocol::frame::{
 };
 use rackferry_migrator_protocol::session::outstanding::{PageId, ReferenceId};
 
-use super::{ReceiveError, Receiver, Reference, WRITE_BYTES};
+use super::{Applier, ReceiveError, Reference, WRITE_BYTES};
 use crate::compress::decompress;
 use crate::rack::{Fetched, Found, StoreReader};
+use crate::receiver::fetch::Fetches;
+use crate::receiver::wanted::Look;
 use crate::stats::{CpuMoment, add, lap};
-use crate::target::fetch::Fetches;
-use crate::target::wanted::Look;
 
 /// References resolved at a time: few enough that their contents stay in the core's cache from
 /// reading to placing.
 const PART: usize = 64;
 
-impl Receiver {
+impl Applier {
     /// Resolves what this host has; the rest is waited for.
     pub(super) fn resolve_here(&mut self, seq: u64) -> Result<(), ReceiveError> {
         if self.references.is_empty() && self.similar.is_empty() {

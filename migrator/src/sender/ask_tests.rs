@@ -2,18 +2,21 @@
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::Holder;
-use rackferry_model::MoveOptions;
-use rackferry_tls::Admission;
-use tokio::net::TcpListener;
 
-use super::pump::Pump;
-use super::stop_tests::{BYTES, CROSSING, PAGES, SESSION, Target, connection, page, rack, stream};
+use super::similar::Departing;
+use super::stop_tests::{BYTES, CROSSING, PAGES, SESSION, connection, page, rack, receive, stream};
 use super::*;
 use crate::cores::Cores;
-use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
-use crate::rack::{PRESENT, SCANNED};
+use crate::rack::{PRESENT, SCANNED, Scope};
 use crate::stats::Totals;
+
+/// What the receiver supports.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Greeting {
+    pub asks: bool,
+    pub similar: bool,
+}
 
 /// A guest that runs at the target and has these pages, scanned.
 fn running(rack: &Rack, pages: std::ops::Range<u32>) -> Arc<GuestMemory> {
@@ -47,11 +50,10 @@ pub(super) async fn carry(
     let (near, far) = connection().await;
     // As over TLS.
     let near = (near.0, near.1.direct(true));
-    let (session, memory) = Target::new(target, far.1);
-    let at_target = tokio::spawn(session.run(far.0));
+    let (at_target, memory) = receive(target, far);
     let (flow, questions) = (Arc::<Flow>::default(), Arc::<Questions>::default());
     let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
-    let (inputs, _inputs_queue) = mpsc::channel(SESSION_EVENTS);
+    let (inputs, _inputs_queue) = mpsc::channel::<Heard>(SESSION_EVENTS);
     tokio::spawn(acks::run(near.0, flow.clone(), questions.clone(), orders.clone(), inputs));
     let claimant = Holder { host: target.own_host, session: SESSION };
     let claiming =
@@ -131,40 +133,4 @@ async fn unique_content_costs_no_more_than_a_percent_for_questions() {
         with.wire_bytes <= without.wire_bytes + without.wire_bytes / 100,
         "{with:?} {without:?}"
     );
-}
-
-#[tokio::test]
-async fn an_agent_of_before_is_called_again_without_what_it_does_not_know() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
-    let far = tokio::spawn(async move {
-        let mut greetings = Vec::new();
-        for _ in 0..3 {
-            let (stream, _, ticket) = Admission::default().accept(&listener).await;
-            let (hello, _peer, (_reader, mut writer)) =
-                conn::greeting(stream, None, ticket).await.unwrap();
-            let Role::Session { asks, similar, .. } = hello.role else { panic!("{hello:?}") };
-            greetings.push([asks, similar]);
-            // An earlier version does not get as far as this with a role that it does not know.
-            if !asks && !similar {
-                conn::accept(&mut writer, 1).await.unwrap();
-            }
-        }
-        greetings
-    });
-    let spec = SourceSpec {
-        has_devices: false,
-        session: 1,
-        migration_id: "mig-1".into(),
-        generation: 1,
-        crossing: CROSSING,
-        target_host: 1,
-        target_name: "target".into(),
-        target_addr: addr,
-        options: MoveOptions::default(),
-        dscp: Dscp::default(),
-    };
-    let (_framed, greeting) = dial(&spec, &rack(11), true).await.unwrap();
-    assert_eq!(greeting, Greeting::default());
-    assert_eq!(far.await.unwrap(), [[true; 2], [true, false], [false; 2]]);
 }

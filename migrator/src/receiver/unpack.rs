@@ -3,7 +3,7 @@
 use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
 use rackferry_migrator_protocol::frame::BatchView;
 
-use super::receive::ReceiveError;
+use super::apply::ReceiveError;
 use crate::compress::decompress;
 use crate::stats::{Counters, CpuMoment, lap};
 

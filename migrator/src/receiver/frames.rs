@@ -179,8 +179,8 @@ mod tests {
     use rackferry_migrator_protocol::frame::{BatchHead, Digests};
 
     use super::*;
-    use crate::source::stop_tests::connection;
-    use crate::target::receive::ReceiveError;
+    use crate::receiver::apply::ReceiveError;
+    use crate::sender::stop_tests::connection;
 
     #[tokio::test]
     async fn a_target_waits_while_a_frame_is_on_its_way() {

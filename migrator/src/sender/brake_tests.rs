@@ -4,10 +4,10 @@ use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::stream::{Item, StreamWriter};
 use tokio::io::AsyncWriteExt;
 
-use super::pump::Pump;
 use super::*;
 use crate::limits::GATHER;
-use crate::target::receive::tests::head;
+use crate::receiver::apply::tests::head;
+use crate::source::BRAKE;
 
 /// What a socket takes before it is read.
 const SOCKET: usize = 208 << 10;

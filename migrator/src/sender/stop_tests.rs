@@ -1,31 +1,25 @@
 //! A pause while a holder is silent. Real sockets, virtual time.
 
 use rackferry_dedup_index::{Digest, DomainKey, PAGE_SIZE};
-use rackferry_migrator_protocol::frame::{Ack, Ask, FromTarget, Hello, Holder, Kind, Role};
-use rackferry_migrator_protocol::session::open::Hurry;
-use rackferry_migrator_protocol::session::target::Event as AtTarget;
+use rackferry_migrator_protocol::frame::{Hello, Holder, Role};
 use rackferry_migrator_protocol::stream::StreamWriter;
 use rackferry_tls::Admission;
 use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::emit::ALL_SENT;
-use super::pump::{Pump, PumpError};
 use super::*;
-use crate::conn::{FrameReader, FrameWriter, Framed, PageRead, PageWrite};
-use crate::limits::{CLAIM_TIMEOUT, FETCH_TIMEOUT, PENDING_RETRY};
+use crate::conn;
+use crate::limits::{CLAIM_TIMEOUT, FETCH_TIMEOUT};
 use crate::memory::GuestMemory;
-use crate::rack::{Rack, silent};
-use crate::target::Placed;
-use crate::target::asked::Questions;
-use crate::target::fetch::Fetches;
-use crate::target::frames::{Frame, Frames};
-use crate::target::receive::Receiver;
-use crate::target::receive::tests::head;
+use crate::rack::{Scope, silent};
+use crate::receiver::apply::tests::head;
+use crate::receiver::{Placed, Receiver};
 
 pub(super) const PAGES: u32 = 600;
 pub(super) const BYTES: u64 = PAGES as u64 * PAGE_SIZE as u64;
-pub(super) const CROSSING: u64 = 5;
+pub(crate) const CROSSING: u64 = 5;
 pub(super) const SESSION: u64 = 3;
 /// What the index says of every page: it lies at a neighbour of the target.
 const HOLDER: Holder = Holder { host: silent::HOST, session: 9 };
@@ -36,7 +30,7 @@ pub(super) fn page(number: u32) -> [u8; PAGE_SIZE] {
     page
 }
 
-pub(super) fn stream(pages: u32) -> Vec<u8> {
+pub(crate) fn stream(pages: u32) -> Vec<u8> {
     let (mut out, mut writer) = (Vec::new(), StreamWriter::new());
     writer.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut out);
     writer.ram_start(&head(BYTES), &mut out).unwrap();
@@ -47,7 +41,7 @@ pub(super) fn stream(pages: u32) -> Vec<u8> {
     out
 }
 
-pub(super) fn rack(own_host: u32) -> Arc<Rack> {
+pub(crate) fn rack(own_host: u32) -> Arc<Rack> {
     let rack = Rack::new(own_host, &DomainKey([7; 32]), 1 << 20, 1 << 20, None);
     Arc::new(rack.with_scans(1 << 20, 1 << 20))
 }
@@ -67,76 +61,21 @@ pub(crate) async fn connection() -> (Framed, Framed) {
     (near, far.await.unwrap())
 }
 
-/// A target as its session drives it, until memory has ended.
-pub(super) struct Target {
-    rack: Arc<Rack>,
-    receiver: Receiver,
-    fetches: Fetches,
-    questions: Questions,
-    writer: FrameWriter<PageWrite>,
-}
-
-impl Target {
-    /// The target of session 3, with an empty memory.
-    pub(super) fn new(
-        rack: &Arc<Rack>,
-        writer: FrameWriter<PageWrite>,
-    ) -> (Self, Arc<GuestMemory>) {
-        let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
-        let id = rack.store.add_memory(memory.clone());
-        let placed = Placed { memory: memory.clone(), id };
-        let receiver = Receiver::new(SESSION, Some(placed), rack.clone(), Arc::default());
-        let fetches = Fetches::new(rack.clone(), Arc::default());
-        let questions = Questions::new(rack.clone(), SESSION);
-        (Self { rack: rack.clone(), receiver, fetches, questions, writer }, memory)
-    }
-
-    pub(super) async fn run(mut self, reader: FrameReader<PageRead>) {
-        let (mut frames, read) =
-            Frames::of(reader, Default::default(), self.rack.clone(), Arc::default());
-        tokio::spawn(read);
+/// Receives into an empty memory, until memory has ended.
+pub(super) fn receive(rack: &Arc<Rack>, framed: Framed) -> (JoinHandle<()>, Arc<GuestMemory>) {
+    let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
+    let placed = Some(Placed { memory: memory.clone(), id: rack.store.add_memory(memory.clone()) });
+    let mut receiver = Receiver::start(framed, Default::default(), rack.clone(), SESSION, placed);
+    let receiving = tokio::spawn(async move {
         loop {
-            tokio::select! {
-                Some(Ok(mut frame)) = frames.next() => {
-                    let Frame { kind, payload, contents } = &mut frame;
-                    if *kind == Kind::Ask {
-                        self.questions.ask(Ask::decode(payload).unwrap());
-                    } else {
-                        let event = self.receiver.frame(*kind, payload, contents).await.unwrap();
-                        if event == Some(AtTarget::Placed) {
-                            return;
-                        }
-                    }
-                    frames.give_back(frame);
-                }
-                Some(fetched) = self.fetches.next() => {
-                    self.receiver.fetched(&fetched).await.unwrap();
-                }
-                Some(present) = self.questions.next() => {
-                    self.send(&FromTarget::Present(present)).await;
-                }
-                () = tokio::time::sleep(PENDING_RETRY), if !self.receiver.wanted.is_idle() => {}
+            let ready = receiver.ready(true).await;
+            if receiver.handle(ready).await.unwrap() == Some(FromSource::RamEnd) {
+                return;
             }
-            let lost = self.receiver.look(&mut self.fetches).await.unwrap();
-            if !lost.is_empty() {
-                self.send(&FromTarget::Missing(lost)).await;
-            }
-            if let Some((received, resolved)) = self.receiver.take_ack() {
-                self.send(&FromTarget::Ack(Ack {
-                    received,
-                    resolved,
-                    waited: Some(Duration::ZERO),
-                }))
-                .await;
-            }
+            receiver.answer().await.unwrap();
         }
-    }
-
-    async fn send(&mut self, frame: &FromTarget) {
-        let mut payload = Vec::new();
-        let kind: Kind = frame.encode(&mut payload);
-        self.writer.send(kind, &[&payload]).await.unwrap();
-    }
+    });
+    (receiving, memory)
 }
 
 /// The whole memory by references to a silent holder, then its end. How long the end took from the
@@ -149,12 +88,11 @@ async fn end_of_memory(stops: bool) -> Duration {
     source.claim_here(CROSSING, HOLDER, &source.hasher.tokens(&digests));
 
     let (near, far) = connection().await;
-    let (session, memory) = Target::new(&target, far.1);
-    let at_target = tokio::spawn(session.run(far.0));
+    let (at_target, memory) = receive(&target, far);
 
     let flow = Arc::<Flow>::default();
     let (orders, mut orders_queue) = mpsc::channel(SESSION_EVENTS);
-    let (inputs, _inputs_queue) = mpsc::channel(SESSION_EVENTS);
+    let (inputs, _inputs_queue) = mpsc::channel::<Heard>(SESSION_EVENTS);
     tokio::spawn(acks::run(near.0, flow.clone(), Arc::default(), orders.clone(), inputs));
     let claimant = Holder { host: 1, session: SESSION };
     let claiming =
@@ -240,28 +178,4 @@ async fn others_hold_back_until_nothing_follows_the_end_of_memory() {
     }
     tokio::time::sleep(ALL_SENT).await;
     assert!(!other.holds_back(false) && !priority.is_held());
-}
-
-/// QEMU completes at once if others have stopped the VM, and only its last section tells that from
-/// the stop of a move.
-#[tokio::test]
-async fn what_says_that_a_vm_did_not_run_is_not_passed_on() {
-    for (state, ran) in
-        [("running", true), ("suspended", true), ("paused", false), ("io-error", false)]
-    {
-        let mut section = b"\x04\0\0\0\x28\x0bglobalstate\0\0\0\0\0\0\0\x01".to_vec();
-        section.extend_from_slice(&(state.len() as u32 + 1).to_be_bytes());
-        section.extend_from_slice(state.as_bytes());
-        section.resize(129, 0);
-        let stream = [stream(2), section].concat();
-        let mut pump = Pump::new(&stream[..], Arc::default(), None, Arc::default(), Arc::default());
-        let ended = loop {
-            match pump.next().await {
-                Ok(Some(_)) => {}
-                ended => break ended,
-            }
-        };
-        let is_stopped = matches!(&ended, Err(PumpError::Stopped(said)) if said.name() == state);
-        assert_eq!((ended.is_ok(), is_stopped), (ran, !ran), "{state}: {ended:?}");
-    }
 }

@@ -1,31 +1,29 @@
-//! Distributes the target's frames to the parts of the source session.
+//! Distributes the receiver's frames to the parts of the sender, and to its owner.
 
 use std::sync::Arc;
 
 use rackferry_migrator_protocol::frame::FromTarget;
-use rackferry_migrator_protocol::session::source::Event;
 use tokio::sync::mpsc;
 
-use super::Input;
+use super::Heard;
 use super::ask::Questions;
 use super::emit::Order;
 use super::flow::Flow;
 use crate::conn::{ConnError, FrameReader, PageRead};
 
-/// Reads the target's frames until the connection ends; the reason goes to the session as its last
-/// input.
-pub async fn run(
+/// Reads frames until the connection ends.
+pub async fn run<T: From<Heard>>(
     mut reader: FrameReader<PageRead>,
     flow: Arc<Flow>,
     questions: Arc<Questions>,
     orders: mpsc::Sender<Order>,
-    inputs: mpsc::Sender<Input>,
+    heard: mpsc::Sender<T>,
 ) {
     let why = loop {
         match next(&mut reader, &flow, &questions, &orders).await {
             Ok(None) => {}
-            Ok(Some(input)) => {
-                if inputs.send(input).await.is_err() {
+            Ok(Some(frame)) => {
+                if heard.send(Heard::Frame(frame).into()).await.is_err() {
                     return;
                 }
             }
@@ -34,7 +32,7 @@ pub async fn run(
     };
     questions.close();
     flow.break_off();
-    let _ = inputs.send(Input::Event(Event::PeerLost(why))).await;
+    let _ = heard.send(Heard::Lost(why).into()).await;
 }
 
 async fn next(
@@ -42,7 +40,7 @@ async fn next(
     flow: &Flow,
     questions: &Questions,
     orders: &mpsc::Sender<Order>,
-) -> Result<Option<Input>, ConnError> {
+) -> Result<Option<FromTarget>, ConnError> {
     let mut payload = Vec::new();
     let kind = reader.next(&mut payload).await?;
     Ok(match FromTarget::decode(kind, &payload)? {
@@ -63,9 +61,6 @@ async fn next(
             questions.answered(present);
             None
         }
-        FromTarget::ReturnPath(bytes) => Some(Input::ReturnPath(bytes)),
-        FromTarget::Loaded(digest) => Some(Input::Event(Event::Loaded { digest })),
-        FromTarget::Running => Some(Input::Event(Event::Running)),
-        FromTarget::Abort(why) => Some(Input::Event(Event::PeerAbort(why))),
+        other => Some(other),
     })
 }

@@ -21,7 +21,6 @@ use super::batch_builder::BatchBuilder;
 use super::flow::Flow;
 use super::lane::Posting;
 use super::pump::{Claiming, PageBuf, Parsed};
-use super::reading::Reading;
 use super::seeded::Seeded;
 use super::similar::Similar;
 use crate::compress::Compressibility;
@@ -30,6 +29,7 @@ use crate::cores::{Cores, InOrder, Work};
 use crate::limits::{PACKED_BATCHES, WORTH_A_CORE};
 use crate::pace::{Pace, Paced};
 use crate::rack::PendingClaims;
+use crate::reading::Reading;
 use crate::stats::{Counters, CpuMoment, add, lap, timed};
 use crate::uplink::Priority;
 

@@ -11,8 +11,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::emit::Order;
 use super::pump::Parsed;
-use super::reading::Reading;
 use crate::rack::PendingClaims;
+use crate::reading::Reading;
 
 type Answer = Vec<Option<Holder>>;
 

@@ -16,10 +16,10 @@ use crate::limits::{FETCH_TIMEOUT, PENDING_RETRY};
 use crate::memory::GuestMemory;
 use crate::rack::silent::{self, HOST};
 use crate::rack::{Member, Reads};
-use crate::target::Placed;
-use crate::target::receive::Receiver;
-use crate::target::receive::tests::{head, take};
-use crate::target::unpack::Contents;
+use crate::receiver::Placed;
+use crate::receiver::apply::Applier;
+use crate::receiver::apply::tests::{head, take};
+use crate::receiver::unpack::Contents;
 
 const REFERENCES: u32 = 8192;
 
@@ -30,29 +30,29 @@ fn content(page: u32) -> [u8; PAGE_SIZE] {
     content
 }
 
-/// A target session's receiver, with that many references to [`HOST`]'s content.
-async fn receiver(rack: &Arc<Rack>, references: u32) -> Receiver {
-    let mut receiver = waiting(rack, references).await;
-    refer(&mut receiver, rack, 0, 0..references, HOST).await;
-    receiver
+/// A target session's applier, with that many references to [`HOST`]'s content.
+async fn applier(rack: &Arc<Rack>, references: u32) -> Applier {
+    let mut applier = waiting(rack, references).await;
+    refer(&mut applier, rack, 0, 0..references, HOST).await;
+    applier
 }
 
-/// A target session's receiver that waits for so many pages.
-async fn waiting(rack: &Arc<Rack>, pages: u32) -> Receiver {
+/// A target session's applier that waits for so many pages.
+async fn waiting(rack: &Arc<Rack>, pages: u32) -> Applier {
     let bytes = u64::from(pages) * PAGE_SIZE as u64;
     let memory = Arc::new(GuestMemory::create("rackferry-test", bytes, None).unwrap());
     let id = rack.store.add_memory(memory.clone());
     let placed = Placed { memory, id };
-    let mut receiver = Receiver::new(1, Some(placed), rack.clone(), Arc::default());
+    let mut applier = Applier::new(1, Some(placed), rack.clone(), Arc::default());
     let start = b"QEVM\0\0\0\x03\x07\0\0\0\x03q35".to_vec();
-    take(&mut receiver, FromSource::Stream { boundary: true, bytes: start }).await;
-    take(&mut receiver, FromSource::RamStart(head(bytes))).await;
-    receiver
+    take(&mut applier, FromSource::Stream { boundary: true, bytes: start }).await;
+    take(&mut applier, FromSource::RamStart(head(bytes))).await;
+    applier
 }
 
 /// References to what a neighbour has, in batches from number `seq` on. Gives the next number.
 async fn refer(
-    receiver: &mut Receiver,
+    applier: &mut Applier,
     rack: &Rack,
     mut seq: u64,
     pages: Range<u32>,
@@ -66,7 +66,7 @@ async fn refer(
         if batch.references() == MAX_BATCH_PAGES || page + 1 == pages.end {
             let mut payload = Vec::new();
             batch.encode(seq, false, Digests::None, 0, &mut payload);
-            receiver.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
+            applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
             batch.clear();
             seq += 1;
         }
@@ -75,16 +75,16 @@ async fn refer(
 }
 
 /// Looks for contents as a session does, until the source was asked for `count`.
-async fn until_asked(receiver: &mut Receiver, fetches: &mut Fetches, count: usize) -> Vec<Lost> {
+async fn until_asked(applier: &mut Applier, fetches: &mut Fetches, count: usize) -> Vec<Lost> {
     let mut asked = Vec::new();
     loop {
-        asked.extend(receiver.look(fetches).await.unwrap());
+        asked.extend(applier.look(fetches).await.unwrap());
         if asked.len() >= count {
             return asked;
         }
         tokio::select! {
-            Some(fetched) = fetches.next() => receiver.fetched(&fetched).await.unwrap(),
-            () = tokio::time::sleep(PENDING_RETRY), if !receiver.wanted.is_idle() => {}
+            Some(fetched) = fetches.next() => applier.fetched(&fetched).await.unwrap(),
+            () = tokio::time::sleep(PENDING_RETRY), if !applier.wanted.is_idle() => {}
         }
     }
 }
@@ -93,10 +93,10 @@ async fn until_asked(receiver: &mut Receiver, fetches: &mut Fetches, count: usiz
 async fn references_to_a_silent_holder_take_one_deadline_however_many_they_are() {
     let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
     let _neighbour = silent::of(&rack).await;
-    let mut receiver = receiver(&rack, REFERENCES).await;
+    let mut applier = applier(&rack, REFERENCES).await;
     let mut fetches = Fetches::new(rack, Arc::default());
     let start = Instant::now();
-    let asked = until_asked(&mut receiver, &mut fetches, REFERENCES as usize).await;
+    let asked = until_asked(&mut applier, &mut fetches, REFERENCES as usize).await;
     let taken = start.elapsed();
     assert_eq!(asked.len(), REFERENCES as usize, "each of them once");
     assert!(
@@ -112,16 +112,16 @@ async fn references_that_a_neighbour_refuses_are_supplied_by_the_source() {
     let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
     let neighbour = silent::start().await;
     rack.set_members(std::slice::from_ref(&neighbour.member));
-    let mut receiver = receiver(&rack, 2).await;
+    let mut applier = applier(&rack, 2).await;
     let mut fetches = Fetches::new(rack, Arc::default());
-    let asked = until_asked(&mut receiver, &mut fetches, 2).await;
+    let asked = until_asked(&mut applier, &mut fetches, 2).await;
     assert_eq!(asked.len(), 2, "each of them once");
     let pages: Vec<u8> = asked.iter().flat_map(|lost| content(lost.index)).collect();
     let mut payload = Vec::new();
     encode_supply(&asked, false, pages.len(), &mut payload);
     payload.extend(pages);
-    receiver.frame(Kind::Supply, &payload, &mut Contents::default()).await.unwrap();
-    assert!(take(&mut receiver, FromSource::RamEnd).await.is_some(), "no reference is open");
+    applier.frame(Kind::Supply, &payload, &mut Contents::default()).await.unwrap();
+    assert!(take(&mut applier, FromSource::RamEnd).await.is_some(), "no reference is open");
 }
 
 #[tokio::test]
@@ -145,13 +145,13 @@ async fn a_silent_holder_delays_no_content_of_others() {
         assert!(rack.fetch(host, Vec::new()).await.is_some(), "the connection is made");
     }
     hangs.awake.send_replace(false);
-    let mut receiver = waiting(&rack, REFERENCES + 1).await;
+    let mut applier = waiting(&rack, REFERENCES + 1).await;
     let mut fetches = Fetches::new(rack.clone(), Arc::default());
-    let seq = refer(&mut receiver, &rack, 0, 0..REFERENCES, HOST).await;
-    assert!(receiver.look(&mut fetches).await.unwrap().is_empty());
-    refer(&mut receiver, &rack, seq, REFERENCES..REFERENCES + 1, OTHER).await;
+    let seq = refer(&mut applier, &rack, 0, 0..REFERENCES, HOST).await;
+    assert!(applier.look(&mut fetches).await.unwrap().is_empty());
+    refer(&mut applier, &rack, seq, REFERENCES..REFERENCES + 1, OTHER).await;
     // The other one has it no more, and says so.
-    let asked = until_asked(&mut receiver, &mut fetches, 1).await;
+    let asked = until_asked(&mut applier, &mut fetches, 1).await;
     assert_eq!(asked.iter().map(|lost| lost.seq).collect::<Vec<_>>(), [seq]);
 }
 
@@ -192,10 +192,10 @@ async fn what_cannot_be_read_is_asked_for_over_the_link() {
     let neighbour = silent::start().await;
     rack.set_members(std::slice::from_ref(&neighbour.member));
     rack.set_reads(Arc::new(Half));
-    let mut receiver = receiver(&rack, 12).await;
+    let mut applier = applier(&rack, 12).await;
     let mut fetches = Fetches::new(rack.clone(), Arc::default());
     // The neighbour has nothing, so all that was not read is the source's to supply.
-    let mut asked = until_asked(&mut receiver, &mut fetches, 6).await;
+    let mut asked = until_asked(&mut applier, &mut fetches, 6).await;
     asked.sort_unstable_by_key(|lost| lost.index);
     let asked: Vec<u32> = asked.iter().map(|lost| lost.index).collect();
     assert_eq!(asked, [1, 3, 5, 7, 9, 11]);

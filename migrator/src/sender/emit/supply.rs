@@ -7,7 +7,7 @@ use tokio::io::AsyncWrite;
 use super::Emitter;
 use crate::compress::{compress, is_worth_it};
 use crate::conn::ConnError;
-use crate::source::flow::{Kept, KeptPage};
+use crate::sender::flow::{Kept, KeptPage};
 use crate::stats::add;
 
 impl<W: AsyncWrite + Unpin> Emitter<W> {

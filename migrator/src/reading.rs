@@ -21,13 +21,13 @@ impl Reading {
         self.brake.send_if_modified(|brake| std::mem::replace(brake, pause) != pause);
     }
 
-    pub(super) fn is_braked(&self) -> bool {
+    pub(crate) fn is_braked(&self) -> bool {
         !self.brake.borrow().is_zero()
     }
 
     /// Waits for as long as the brake says, or until it is taken off: the VM may stop at once then.
     /// Cancel safe.
-    pub(super) async fn pause(&self) {
+    pub(crate) async fn pause(&self) {
         let pause = *self.brake.borrow();
         let mut brake = self.brake.subscribe();
         // The sender is `self`, so what ends the wait is the pause or the brake.

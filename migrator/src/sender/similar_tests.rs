@@ -5,13 +5,13 @@ use rackferry_dedup_index::{Features, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::Holder;
 use rackferry_migrator_protocol::stream::StreamWriter;
 
-use super::ask_tests::carry;
+use super::ask_tests::{Greeting, carry};
 use super::stop_tests::{BYTES, PAGES, rack};
 use super::*;
 use crate::limits::MEMORIES_LINGER;
 use crate::memory::GuestMemory;
+use crate::receiver::apply::tests::head;
 use crate::stats::Totals;
-use crate::target::receive::tests::head;
 
 const SIMILAR: Greeting = Greeting { asks: false, similar: true };
 

@@ -1,32 +1,28 @@
 //! Pump: reads QEMU's stream into batches with claimed digests.
 
 mod buf;
+mod feeder;
 mod intake;
-mod seeder;
 
 use std::sync::Arc;
 
 use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::frame::Holder;
-use rackferry_migrator_protocol::stream::{
-    Item, MAX_LOOKAHEAD, StoredState, StreamError, StreamParser,
-};
+use rackferry_migrator_protocol::stream::{Item, MAX_LOOKAHEAD, StreamError, StreamParser};
 use thiserror::Error;
 use tokio::io::AsyncRead;
-use tokio::sync::mpsc;
 
 use super::ask::Asked;
 use super::flow::Flow;
-use super::reading::Reading;
 use super::recorder::Recording;
 use crate::limits::READ_BYTES;
-use crate::qmp::RunState;
 use crate::rack::{PendingClaims, Rack, Scope};
+use crate::reading::Reading;
 use crate::stats::{Counters, CpuMoment, lap};
 use intake::Intake;
 
 pub use buf::PageBuf;
-pub use seeder::Seeder;
+pub use feeder::Feeder;
 
 /// A piece of QEMU's stream on its way to the sender.
 #[derive(Debug)]
@@ -52,9 +48,6 @@ pub enum PumpError {
     /// QEMU sent something that cannot be carried.
     #[error("QEMU's migration stream: {0}")]
     Stream(#[from] StreamError),
-    /// The VM did not run when QEMU ended its copy. It must not run at the target.
-    #[error("the VM was already stopped before its last pass ({0})")]
-    Stopped(RunState),
     /// The session's sender is gone.
     #[error("the session ended")]
     Ended,
@@ -107,10 +100,6 @@ pub struct Pump<R> {
     section_pages: usize,
     /// A small pass has ended since the last pause.
     idle: bool,
-    /// What QEMU says of the VM behind the end of memory.
-    stored: Option<StoredState>,
-    /// The VM's guest was shut down for the move.
-    is_stopped: bool,
 }
 
 /// Items, and the buffer that they lie in.
@@ -134,14 +123,7 @@ impl<R: AsyncRead + Unpin> Pump<R> {
             carry: Vec::with_capacity(MAX_LOOKAHEAD),
             section_pages: 0,
             idle: false,
-            stored: None,
-            is_stopped: false,
         }
-    }
-
-    /// The VM does not run: its guest was shut down for the move.
-    pub fn of_stopped_vm(self, is_stopped: bool) -> Self {
-        Self { is_stopped, ..self }
     }
 
     /// Records what the stream carries, for verify mode.
@@ -151,7 +133,8 @@ impl<R: AsyncRead + Unpin> Pump<R> {
     }
 
     /// Runs until QEMU closes its socket (it does after SHUT) or something fails.
-    pub async fn run(mut self, out: mpsc::Sender<Parsed>) -> Result<(), PumpError> {
+    #[cfg(test)]
+    pub async fn run(mut self, out: tokio::sync::mpsc::Sender<Parsed>) -> Result<(), PumpError> {
         while let Some(parsed) = self.next().await? {
             out.send(parsed).await.map_err(|_| PumpError::Ended)?;
         }
@@ -163,7 +146,6 @@ impl<R: AsyncRead + Unpin> Pump<R> {
         loop {
             let Some((buf, items)) = self.read().await? else { return Ok(None) };
             items.iter().for_each(|item| self.note(item));
-            self.see_that_it_ran(&buf, &items)?;
             if items.iter().any(|item| *item != Item::SectionEnd) {
                 let mut parsed = self.intake.hash(buf, items);
                 self.intake.claim(&mut parsed).await;
@@ -198,28 +180,6 @@ impl<R: AsyncRead + Unpin> Pump<R> {
             }
             _ => {}
         }
-    }
-
-    /// A VM that others have stopped has nothing dirty, so QEMU ends its copy at once, whatever
-    /// holds it. The target lacks the piece that says so, and cannot load the VM.
-    fn see_that_it_ran(&mut self, buf: &PageBuf, items: &[Item]) -> Result<(), PumpError> {
-        if self.is_stopped {
-            return Ok(());
-        }
-        for item in items {
-            match (item, &mut self.stored) {
-                (Item::RamEnd, stored) => *stored = Some(StoredState::default()),
-                (Item::Bytes { range, .. }, Some(stored)) => {
-                    let states = stored.push(&buf.bytes()[range.clone()]);
-                    let mut states = states.iter().map(|name| RunState::from_name(name));
-                    if let Some(state) = states.find(|state| !state.is_live()) {
-                        return Err(PumpError::Stopped(state));
-                    }
-                }
-                _ => {}
-            }
-        }
-        Ok(())
     }
 
     /// How much to read, after the pause that the brake wants.

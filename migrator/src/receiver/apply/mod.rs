@@ -5,6 +5,7 @@ mod resolve;
 pub(crate) mod tests;
 
 use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,21 +14,23 @@ use rackferry_migrator_protocol::frame::{
     BatchView, FrameError, FromSource, Holder, Kind, Lost, RunKind,
 };
 use rackferry_migrator_protocol::session::outstanding::{Outstanding, PageId, ReferenceId};
-use rackferry_migrator_protocol::session::target::Event;
 use thiserror::Error;
+use tokio::io::AsyncWriteExt;
 use tokio::net::unix::OwnedWriteHalf;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::changes::Changes;
 use super::place::{PlaceError, Placed, Placer};
 use super::unpack::Contents;
-use super::vm;
 use super::wanted::Wanted;
 use crate::rack::{Rack, StoreReader};
 use crate::stats::{Counters, CpuMoment, add, lap};
 
 /// Bytes for QEMU that are collected before they are written.
 const WRITE_BYTES: usize = 256 << 10;
+
+/// A QEMU that does not read for so long hangs.
+const HANGS_AFTER: Duration = Duration::from_secs(5);
 
 /// QEMU loads markers within this, or its memory is not where it was looked for.
 const MARKERS_LIMIT: Duration = Duration::from_secs(5);
@@ -37,6 +40,9 @@ const MARKERS_PAUSE: Duration = Duration::from_millis(1);
 /// Why a move cannot go on at the target.
 #[derive(Debug, Error)]
 pub enum ReceiveError {
+    /// The connection has ended.
+    #[error("{0}")]
+    Lost(String),
     /// The source sent something that is not the protocol.
     #[error("the source's frames: {0}")]
     Frame(#[from] FrameError),
@@ -74,10 +80,10 @@ pub enum ReceiveError {
 /// A reference of the batch at hand.
 type Reference = (PageId, ReferenceId, Digest, Holder);
 
-/// The receiving half of a target session.
-pub struct Receiver {
+/// Applies frames in their order.
+pub struct Applier {
     session: u64,
-    pub(super) placer: Placer,
+    pub(crate) placer: Placer,
     rack: Arc<Rack>,
     counters: Arc<Counters>,
     outstanding: Outstanding,
@@ -105,7 +111,7 @@ pub struct Receiver {
     in_place: Vec<[u8; PAGE_SIZE]>,
 }
 
-impl Receiver {
+impl Applier {
     /// Nothing received yet.
     pub fn new(
         session: u64,
@@ -138,14 +144,14 @@ impl Receiver {
         }
     }
 
-    /// Handles one frame; some are for the state machine. `contents` may have those of a batch
+    /// Handles one frame; returns those that the caller must know. `contents` may have those of a batch
     /// already.
     pub async fn frame(
         &mut self,
         kind: Kind,
         payload: &[u8],
         contents: &mut Contents,
-    ) -> Result<Option<Event>, ReceiveError> {
+    ) -> Result<Option<FromSource>, ReceiveError> {
         match kind {
             Kind::Batch => self.batch(payload, contents)?,
             Kind::Supply => self.supply(payload)?,
@@ -163,16 +169,13 @@ impl Receiver {
                 FromSource::RamEnd => {
                     self.all_resolved()?;
                     self.placer.ram_end()?;
-                    return Ok(Some(Event::Placed));
+                    return Ok(Some(FromSource::RamEnd));
                 }
                 FromSource::Fallback { last } => {
                     self.all_resolved()?;
                     self.placer.fallback(last.map(|(block, page)| PageId { block, page }))?;
                 }
-                // The session answers questions itself.
-                FromSource::Ask(_) => {}
-                FromSource::Go => return Ok(Some(Event::Go)),
-                FromSource::Abort(why) => return Ok(Some(Event::PeerAbort(why))),
+                other => return Ok(Some(other)),
             },
         }
         if self.placer.out.len() >= WRITE_BYTES {
@@ -204,8 +207,12 @@ impl Receiver {
 
     /// Gives QEMU what is collected for it.
     pub async fn flush(&mut self) -> Result<(), ReceiveError> {
-        if let Some(qemu) = &mut self.qemu {
-            vm::write(qemu, &mut self.placer.out).await.map_err(ReceiveError::Qemu)?;
+        if let Some(qemu) = &mut self.qemu
+            && !self.placer.out.is_empty()
+        {
+            let written = timeout(HANGS_AFTER, qemu.write_all(&self.placer.out)).await;
+            written.unwrap_or(Err(ErrorKind::TimedOut.into())).map_err(ReceiveError::Qemu)?;
+            self.placer.out.clear();
         }
         Ok(())
     }

@@ -16,9 +16,9 @@ use tokio_util::io::poll_read_buf;
 use super::buf::{BufPool, PageBuf};
 use super::{Claiming, Parsed};
 use crate::limits::{GATHER, STREAMING};
-use crate::source::flow::Flow;
-use crate::source::reading::Reading;
-use crate::source::recorder::Recording;
+use crate::reading::Reading;
+use crate::sender::flow::Flow;
+use crate::sender::recorder::Recording;
 use crate::stats::{Counters, CpuMoment, lap, timed};
 
 /// Takes in what QEMU sends.

@@ -20,32 +20,32 @@ pub(crate) fn head(bytes: u64) -> Vec<u8> {
     head
 }
 
-pub(crate) async fn take(receiver: &mut Receiver, frame: FromSource) -> Option<Event> {
+pub(crate) async fn take(applier: &mut Applier, frame: FromSource) -> Option<FromSource> {
     let mut payload = Vec::new();
     let kind = frame.encode(&mut payload);
-    receiver.frame(kind, &payload, &mut Contents::default()).await.unwrap()
+    applier.frame(kind, &payload, &mut Contents::default()).await.unwrap()
 }
 
-/// A receiver that has got all of memory, what it said then, and QEMU's end of its socket.
-async fn received() -> (Receiver, Option<Event>, UnixStream) {
-    let (mut receiver, qemu) = receiving().await;
-    let event = take(&mut receiver, FromSource::RamEnd).await;
-    (receiver, event, qemu)
+/// An applier that has got all of memory, what it said then, and QEMU's end of its socket.
+async fn received() -> (Applier, Option<FromSource>, UnixStream) {
+    let (mut applier, qemu) = receiving().await;
+    let event = take(&mut applier, FromSource::RamEnd).await;
+    (applier, event, qemu)
 }
 
-/// A receiver before the first page, and QEMU's end of its socket.
-async fn receiving() -> (Receiver, UnixStream) {
+/// An applier before the first page, and QEMU's end of its socket.
+async fn receiving() -> (Applier, UnixStream) {
     let rack = Arc::new(Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None));
     let memory = Arc::new(GuestMemory::create("rackferry-test", BYTES, None).unwrap());
     let id = rack.store.add_memory(memory.clone());
     let placed = Placed { memory, id };
-    let mut receiver = Receiver::new(1, Some(placed), rack, Arc::default());
+    let mut applier = Applier::new(1, Some(placed), rack, Arc::default());
     let (qemu, ours) = UnixStream::pair().unwrap();
-    receiver.qemu = Some(ours.into_split().1);
+    applier.qemu = Some(ours.into_split().1);
     let start = b"QEVM\0\0\0\x03\x07\0\0\0\x03q35".to_vec();
-    take(&mut receiver, FromSource::Stream { boundary: true, bytes: start }).await;
-    take(&mut receiver, FromSource::RamStart(head(BYTES))).await;
-    (receiver, qemu)
+    take(&mut applier, FromSource::Stream { boundary: true, bytes: start }).await;
+    take(&mut applier, FromSource::RamStart(head(BYTES))).await;
+    (applier, qemu)
 }
 
 /// ram's END section.
@@ -65,23 +65,23 @@ async fn read_by(qemu: &mut UnixStream) -> Vec<u8> {
 
 #[tokio::test]
 async fn memory_ends_for_qemu_when_it_is_told_so() {
-    let (mut receiver, event, mut qemu) = received().await;
-    assert_eq!(event, Some(Event::Placed));
+    let (mut applier, event, mut qemu) = received().await;
+    assert_eq!(event, Some(FromSource::RamEnd));
     let before = read_by(&mut qemu).await;
     assert!(!has_end(&before), "{before:?}");
-    receiver.flush().await.unwrap();
+    applier.flush().await.unwrap();
     let after = read_by(&mut qemu).await;
     assert!(has_end(&after), "{after:?}");
-    take(&mut receiver, FromSource::Stream { boundary: true, bytes: vec![7; 9] }).await;
+    take(&mut applier, FromSource::Stream { boundary: true, bytes: vec![7; 9] }).await;
     assert_eq!(read_by(&mut qemu).await, [7; 9], "devices follow at once");
 }
 
 #[tokio::test]
 async fn nothing_is_written_after_the_end_of_memory() {
-    let (mut receiver, ..) = received().await;
+    let (mut applier, ..) = received().await;
     let first = PageId { block: 0, page: 5 };
-    assert!(matches!(receiver.placer.pages(first, &[[7; PAGE_SIZE]]), Err(PlaceError::Ended)));
-    assert!(matches!(receiver.placer.zeros(first, 1), Err(PlaceError::Ended)));
+    assert!(matches!(applier.placer.pages(first, &[[7; PAGE_SIZE]]), Err(PlaceError::Ended)));
+    assert!(matches!(applier.placer.zeros(first, 1), Err(PlaceError::Ended)));
 }
 
 /// Sources of earlier versions send what differs from what the target has.
@@ -89,7 +89,7 @@ async fn nothing_is_written_after_the_end_of_memory() {
 async fn a_delta_makes_a_whole_page() {
     let (first, second) = ([7; PAGE_SIZE], [9; PAGE_SIZE]);
     let delta = [7 ^ 9; PAGE_SIZE];
-    let (mut receiver, _qemu) = receiving().await;
+    let (mut applier, _qemu) = receiving().await;
     for (seq, add, page, data) in [
         (0, BatchHead::raw as fn(&mut BatchHead, u16, u32), first, first),
         (1, BatchHead::delta, second, delta),
@@ -97,13 +97,13 @@ async fn a_delta_makes_a_whole_page() {
         let (mut head, mut payload, mut packed) = (BatchHead::default(), Vec::new(), Vec::new());
         add(&mut head, 0, 5);
         compress([&data].into_iter(), &mut packed).unwrap();
-        let hasher = &receiver.rack.hasher;
+        let hasher = &applier.rack.hasher;
         let root = Digests::Root(hasher.digest_of_digests(&[hasher.digest(&page)]));
         head.encode(seq, true, root, packed.len(), &mut payload);
         payload.extend_from_slice(&packed);
-        receiver.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
+        applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
         let mut there = [0; PAGE_SIZE];
-        receiver.placer.read(PageId { block: 0, page: 5 }, &mut there).unwrap();
+        applier.placer.read(PageId { block: 0, page: 5 }, &mut there).unwrap();
         assert!(there == page, "batch {seq}");
     }
 }

@@ -1,0 +1,198 @@
+//! The sending end of the page path. It knows the rack and the pace, but no VM, generation or
+//! coordinator: its owner feeds it with pages, and handles all frames that are not about pages.
+//!
+//! | task | owns | ends when |
+//! |---|---|---|
+//! | asker | nothing | either neighbour in the row ends |
+//! | emitter | the writing half of the connection | both its queues close, or the link breaks |
+//! | acks | the reading half | the link breaks |
+//! | lane | the lane's connection and queue pair | shortly after the sender |
+
+mod acks;
+pub mod ask;
+#[cfg(test)]
+mod ask_tests;
+mod batch;
+mod batch_builder;
+#[cfg(test)]
+mod brake_tests;
+pub mod emit;
+pub mod flow;
+pub mod lane;
+#[cfg(test)]
+mod lane_tests;
+pub mod pump;
+pub mod recorder;
+mod seeded;
+pub mod similar;
+#[cfg(test)]
+mod similar_tests;
+#[cfg(test)]
+pub(crate) mod stop_tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use rackferry_migrator_protocol::session::open::Hurry;
+use rackferry_model::Compress;
+use tokio::io::AsyncRead;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+use crate::conn::Framed;
+use crate::limits::{ASKED_BATCHES, CLAIMED_BATCHES, SESSION_EVENTS};
+use crate::pace::Pace;
+use crate::rack::Rack;
+use crate::reading::Reading;
+use crate::stats::Counters;
+use crate::uplink::Priority;
+use ask::Questions;
+use emit::{Emitter, Order};
+use flow::Flow;
+use lane::Lane;
+use pump::{Claiming, Feeder, Parsed, Pump};
+use similar::Similar;
+
+/// How long the last frames may take to leave.
+const LAST_WORDS: Duration = Duration::from_secs(2);
+/// A receiver that fails sends its reason and closes. The reading half reports that within this.
+const READER_FIRST: Duration = Duration::from_millis(200);
+
+/// How pages travel.
+pub struct Route {
+    pub rack: Arc<Rack>,
+    pub pace: Arc<Pace>,
+    /// None without dedup.
+    pub claiming: Option<Claiming>,
+    pub compress: Compress,
+    /// The receiver answers which contents its rack has.
+    pub asks: bool,
+    /// If the receiver takes deltas against pages of other VMs.
+    pub similar: Option<Similar>,
+    /// If pages cross the core link by RDMA.
+    pub lane: Option<Lane>,
+}
+
+/// What a sender passes to its owner.
+#[derive(Debug)]
+pub enum Heard {
+    /// A frame that is not about pages.
+    Frame(FromTarget),
+    /// Why the connection has ended.
+    Lost(String),
+}
+
+/// Sends pages over one connection. Dropping it closes that at once.
+pub struct Sender {
+    pub flow: Arc<Flow>,
+    pub counters: Arc<Counters>,
+    pub reading: Arc<Reading>,
+    /// While it is held, other senders hold back.
+    pub priority: Arc<Priority>,
+    claiming: Option<Claiming>,
+    orders: mpsc::Sender<Order>,
+    helpers: JoinSet<()>,
+    emitter: AbortOnDropHandle<()>,
+    lane: Option<AbortOnDropHandle<()>>,
+}
+
+impl Sender {
+    /// Also returns the queue for the pieces of [`Sender::pump`] and [`Sender::feeder`].
+    pub fn start<T: From<Heard> + Send + 'static>(
+        (reader, writer): Framed,
+        route: Route,
+        heard: mpsc::Sender<T>,
+    ) -> (Self, mpsc::Sender<Parsed>) {
+        let Route { rack, pace, claiming, compress, asks, similar, lane } = route;
+        let (flow, counters, reading) = <(Arc<Flow>, Arc<Counters>, Arc<Reading>)>::default();
+        let (questions, mut helpers) = (Arc::<Questions>::default(), JoinSet::new());
+        let priority = Arc::new(Priority::new(rack.clone()));
+        let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
+        let (pieces, mut queue) =
+            mpsc::channel(CLAIMED_BATCHES - usize::from(asks) * ASKED_BATCHES);
+        let answers = questions.clone();
+        helpers.spawn(acks::run(reader, flow.clone(), answers, orders.clone(), heard.clone()));
+        if asks {
+            let (out, asked) = mpsc::channel(ASKED_BATCHES);
+            helpers.spawn(ask::run(questions, reading.clone(), queue, out, orders.clone()));
+            queue = asked;
+        }
+        let (counted, claims) = (counters.clone(), claiming.clone());
+        let mut emitter =
+            Emitter::new(writer, pace.clone(), flow.clone(), counted, claims, compress)
+                .on(rack.cores.clone())
+                .reading(reading.clone(), priority.clone());
+        if let Some(similar) = similar {
+            emitter = emitter.with_similar(similar);
+        }
+        let (posting, serving) = lane.map(|lane| lane.start(pace, counters.clone())).unzip();
+        if let Some(posting) = posting {
+            emitter = emitter.with_lane(posting);
+        }
+        let lane = serving.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
+        let waiting = flow.clone();
+        let emitter = AbortOnDropHandle::new(tokio::spawn(async move {
+            if let Err(error) = emitter.run(queue, orders_queue).await {
+                waiting.break_off();
+                sleep(READER_FIRST).await;
+                let _ = heard.send(Heard::Lost(error.to_string()).into()).await;
+            }
+        }));
+        (
+            Self { flow, counters, reading, priority, claiming, orders, helpers, emitter, lane },
+            pieces,
+        )
+    }
+
+    /// Makes pieces of a migration stream.
+    pub fn pump<R: AsyncRead + Unpin>(&self, stream: R) -> Pump<R> {
+        let (flow, claiming) = (self.flow.clone(), self.claiming.clone());
+        Pump::new(stream, flow, claiming, self.counters.clone(), self.reading.clone())
+    }
+
+    /// Makes pieces of pages that the caller reads.
+    pub fn feeder(&self) -> Feeder {
+        Feeder::new(self.flow.clone(), self.claiming.clone(), self.counters.clone())
+    }
+
+    /// Sends a frame ahead of the pieces that wait. A failure arrives as [`Heard::Lost`].
+    pub async fn send(&self, frame: FromSource) {
+        let _ = self.orders.send(Order::Frame(frame)).await;
+    }
+
+    /// From now on pages go first on the link, and wait for no claim and no holder.
+    pub async fn hurry(&self) {
+        self.reading.go_straight();
+        self.priority.begin();
+        self.flow.hurry(Hurry::Stopped);
+        self.supply_due().await;
+    }
+
+    /// Sends the contents of references that have been open for too long, by [`Flow::hurry`].
+    pub async fn supply_due(&self) {
+        let due = self.flow.take_due();
+        if !due.is_empty() {
+            debug!(references = due.len(), "supplied unasked");
+            let _ = self.orders.send(Order::SupplyUnasked(due)).await;
+        }
+    }
+
+    /// Lets the last frames leave. The queue of pieces must be closed.
+    pub async fn close(self) {
+        let Self { flow, orders, helpers, emitter, lane, .. } = self;
+        drop((orders, helpers));
+        // Over a slow link they may leave later still.
+        let _ = timeout(LAST_WORDS, tokio::spawn(emitter)).await;
+        // Nothing reads acknowledgements any more: an emitter that waits for one would keep its
+        // buffers for ever.
+        flow.break_off();
+        // The receiver reads what was posted before an Abort.
+        if let Some(lane) = lane {
+            tokio::spawn(timeout(LAST_WORDS, lane));
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Makes pieces like those of QEMU's stream, of pages that are read from guest memory.
+
+use std::sync::Arc;
+
+use rackferry_migrator_protocol::stream::Item;
+
+use super::intake::Intake;
+use super::{Claiming, Parsed};
+use crate::sender::flow::Flow;
+use crate::stats::{Counters, CpuMoment, lap};
+
+#[derive(Debug)]
+pub struct Feeder(Intake);
+
+impl Feeder {
+    pub fn new(flow: Arc<Flow>, claiming: Option<Claiming>, counters: Arc<Counters>) -> Self {
+        let (reading, recording, pool) = Default::default();
+        Self(Intake { flow, claiming, counters, reading, recording, pool })
+    }
+
+    /// Waits for room on the link, has `fill` put pages into an empty buffer, and claims them.
+    pub async fn piece<E>(
+        &self,
+        fill: impl FnOnce(&mut Vec<u8>) -> Result<Vec<Item>, E>,
+    ) -> Result<Parsed, E> {
+        let Self(intake) = self;
+        intake.flow.may_take().await;
+        let (start, mut buf) = (CpuMoment::now(), intake.pool.take(&[]));
+        let items = fill(&mut buf.bytes)?;
+        lap(&intake.counters.read_ns, start);
+        let mut parsed = intake.hash(Arc::new(buf), items);
+        intake.claim(&mut parsed).await;
+        Ok(parsed)
+    }
+}
