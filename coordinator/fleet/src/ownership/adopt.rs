@@ -298,7 +298,7 @@ pub(crate) fn runs_at_owner(state: &State, vm: &VmName) -> bool {
     listed.is_some_and(|vm| matches!(vm.run_state, RunState::Running | RunState::Paused))
 }
 
-/// A VM lives on its owner and still counts to a migration that is long over: no session is
+/// A VM lives on its owner and still counts to a migration that is over: no session is
 /// left to change that. It was resumed or started by hand, or has not run since its agent was
 /// restarted.
 fn unmark(
@@ -313,8 +313,10 @@ fn unmark(
     };
     // Of a migration that is forgotten this host may have been either end.
     let (left, arrived) = match moved_by.map(|one| (one, &one.stage)) {
-        Some((one, Stage::Ended { at, .. })) if state.now.since(*at) > UNMARKED_WITHIN_NS => {
-            (one.source == *host, one.target == *host)
+        Some((one, Stage::Ended { at, .. })) => {
+            let is_overdue = state.now.since(*at) > UNMARKED_WITHIN_NS;
+            // The migration has waited for its target already, and the next may be ordered now.
+            (one.source == *host && is_overdue, one.target == *host)
         }
         None if record.found_in != Some(id) && vm.is_domain() => (true, true),
         _ => return,
