@@ -22,6 +22,18 @@ fn seeds_with_a_rare_order_of_faults_hold() {
     [142_197, 227_174, 268_412].into_iter().for_each(assert_holds);
 }
 
+/// The only definition of a domain is left on a host that does not own it, or a forgotten one stays.
+#[test]
+fn an_operator_can_start_a_domain_after_both_hosts_failed() {
+    let seeds = [40_751, 48_295, 88_383, 131_679, 143_047, 206_503, 272_951];
+    seeds.into_iter().for_each(assert_holds);
+}
+
+#[test]
+fn a_domain_that_was_resumed_by_hand_on_its_target_migrates_again() {
+    assert_holds(99_071);
+}
+
 #[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {

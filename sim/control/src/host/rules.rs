@@ -94,6 +94,9 @@ impl World {
                 let facts = self.hosts[host].facts(vm);
                 if start(facts.as_ref()) == Preparation::Replace {
                     self.hosts[host].copies[vm] = None;
+                    // Forgotten before libvirt could restore its autostart.
+                    let definition = self.hosts[host].domains[vm].definition.as_mut();
+                    definition.into_iter().for_each(|it| it.by_hand |= !it.autostart);
                     self.agent_event(host, Event::Changed);
                 }
             }

@@ -13,6 +13,7 @@ use super::vm_name;
 use crate::faults::Kind;
 use crate::host::qemu::{Copy, Qemu};
 use crate::host::{Definition, Host};
+use crate::invariants::waits_for_a_person;
 use crate::net::Purpose;
 use crate::world::{Happening, World};
 
@@ -160,15 +161,23 @@ impl World {
         }
     }
 
-    /// Starts a domain on the host that was given it, or else where it ran last.
+    /// Starts a domain on the host that was given it, or else where it ran last, or else where its
+    /// only definition is.
     fn bring_back(&mut self, vm: usize) -> bool {
         self.remove_unrecorded(vm);
         let keeps = |host: &Host| host.domains[vm].definition.is_some_and(|it| it.autostart);
-        let host = self.hosts.iter().position(keeps).unwrap_or(self.watch.ran_last[vm]);
-        let state = &self.hosts[host];
-        let starts = state.domains[vm].definition.is_some()
-            && !state.is_active(vm)
-            && self.may_start(host, vm);
+        let defines = |host: &usize| self.hosts[*host].domains[vm].definition.is_some();
+        let mut others = std::iter::once(self.watch.ran_last[vm]).chain(0..self.hosts.len());
+        let Some(host) = self.hosts.iter().position(keeps).or_else(|| others.find(defines)) else {
+            return false;
+        };
+        let is_only = (0..self.hosts.len()).filter(defines).count() == 1;
+        let is_stale =
+            |copy: &Copy| copy.qemu == Qemu::Postmigrate && waits_for_a_person(self, vm, copy);
+        if is_only && self.hosts[host].copies[vm].as_ref().is_some_and(is_stale) {
+            self.destroy_by_force(host, vm);
+        }
+        let starts = !self.hosts[host].is_active(vm) && self.may_start(host, vm);
         if starts {
             self.start_domain(host, vm);
         }
