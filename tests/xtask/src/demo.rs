@@ -13,6 +13,14 @@ use crate::setup;
 
 /// What the demo starts.
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
+/// The first build is most of the demo's time. None of these rebuilds a dependency of this program.
+const PROFILE: [&str; 5] = [
+    "debug=false",
+    "incremental=false",
+    "package.rackferry-migrator.opt-level=1",
+    "package.redb.opt-level=0",
+    "package.rustls.opt-level=0",
+];
 
 #[derive(Args)]
 pub struct Arguments {
@@ -51,7 +59,7 @@ fn seconds_since_start() -> Result<u64> {
 /// already. The crate that moves pages is optimized, RDMA and what it is built with are left out.
 fn begin_build() -> Result<Child> {
     let mut build: Command = cargo(["build", "--quiet", "--no-default-features"]);
-    build.args(["--config", "profile.dev.package.rackferry-migrator.opt-level=2"]);
+    build.args(PROFILE.map(|setting| format!("--config=profile.dev.{setting}")));
     build.args(DAEMONS.iter().flat_map(|name| ["--bin", name]));
     build.spawn().context("cannot start cargo")
 }

@@ -69,7 +69,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     setup::run_lab_b()?;
     if std::env::var_os("RACKFERRY_BIN").is_none() {
         build_daemons()?;
-        tracking::build()?;
+        if arguments.command.iter().any(|word| word.to_string_lossy().contains("tracking")) {
+            tracking::build()?;
+        }
     }
     let results = arguments.results.clone().unwrap_or_else(|| target().join("lab-b"));
     let options = Options {
