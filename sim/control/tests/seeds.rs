@@ -22,7 +22,8 @@ fn seeds_with_a_rare_order_of_faults_hold() {
     [142_197, 227_174, 268_412].into_iter().for_each(assert_holds);
 }
 
-/// The only definition of a domain is left on a host that does not own it, or a forgotten one stays.
+/// The only definition of a domain is left on a host that does not own it, or a forgotten one
+/// stays.
 #[test]
 fn an_operator_can_start_a_domain_after_both_hosts_failed() {
     let seeds = [40_751, 48_295, 88_383, 131_679, 143_047, 206_503, 272_951];
