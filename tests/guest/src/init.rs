@@ -13,7 +13,7 @@ use crate::region::Region;
 use crate::serial::{self, Serial};
 use crate::service::Service;
 use crate::sweep::Memory;
-use crate::{boot, busy, heartbeat, hot};
+use crate::{boot, busy, heartbeat, hot, traffic};
 
 /// Never returns: the kernel panics when PID 1 exits.
 pub fn run() -> ! {
@@ -52,6 +52,10 @@ fn work(serial: &Serial) -> io::Result<std::convert::Infallible> {
     match params.profile {
         Profile::Hot => hot::start(working_set.clone(), params.rate_kib, serial.clone()),
         _ => busy::start(working_set.clone(), seeds.next(), params.rate_kib),
+    }
+    if params.io {
+        boot::load_modules(Path::new("/io-modules"))?;
+        traffic::start(seeds.next(), serial.clone());
     }
     let mut services = (0..plan.services)
         .map(|n| {

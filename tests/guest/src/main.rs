@@ -10,6 +10,7 @@
 //! - `RF READY <what was filled>`: once, when the profile's memory is in place.
 //! - `RF CHECK <passes>`: a full sweep over all memory ended and found every byte right.
 //! - `RF CHECKED <wrong pages>`: the answer to a line `check` sent to the guest.
+//! - `RF IO <rounds>`: with `rf.io`, disk and network work.
 //! - `RF BAD <place>`: a byte is wrong.
 //! - `RF FAIL <reason>`: the guest cannot do its work.
 
@@ -25,6 +26,7 @@ mod region;
 mod serial;
 mod service;
 mod sweep;
+mod traffic;
 
 fn main() {
     if std::process::id() == 1 { init::run() } else { service::run() }

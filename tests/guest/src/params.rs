@@ -57,6 +57,8 @@ pub struct Params {
     pub heartbeat: Duration,
     /// `rf.sweep`: KiB per second that the checker reads.
     pub sweep_kib: usize,
+    /// `rf.io=1`: also uses a balloon, a second disk and two network cards on one hub.
+    pub io: bool,
 }
 
 impl Params {
@@ -70,6 +72,7 @@ impl Params {
             seed: 1,
             heartbeat: Duration::from_millis(20),
             sweep_kib: 256,
+            io: false,
         };
         for word in command_line.split_ascii_whitespace() {
             let Some((key, value)) = word.strip_prefix("rf.").and_then(|w| w.split_once('='))
@@ -83,6 +86,7 @@ impl Params {
                 "rate" => params.rate_kib = number(word, value)?,
                 "seed" => params.seed = number(word, value)?,
                 "hb" => params.heartbeat = Duration::from_millis(number(word, value)?),
+                "io" => params.io = number::<u8>(word, value)? > 0,
                 "sweep" => params.sweep_kib = number(word, value)?,
                 _ => return Err(format!("unknown parameter {word}")),
             }

@@ -20,7 +20,7 @@ pub const HOST: &str = "x86_64-unknown-linux-gnu";
 /// another one.
 pub fn build(stamp: &Stamp) -> Result<()> {
     let init = fs::read(static_program("rackferry-lab-init", HOST, None)?)?;
-    stamp.step(&format!("3 {:x}", fingerprint(&init)), &[image::initrd()], || {
+    stamp.step(&format!("4 {:x}", fingerprint(&init)), &[image::initrd()], || {
         println!("set-up: packing the guests' initrd");
         fs::write(image::initrd(), pack(&init)?).context("cannot write the initrd")
     })
@@ -44,10 +44,13 @@ fn pack(init: &[u8]) -> Result<Vec<u8>> {
     archive.folder("dev");
     archive.console("dev/console");
     archive.program("init", init);
-    archive.folder("modules");
-    for module in files(&kernel::modules())? {
-        let name = module.file_name().context("a module without a name")?.to_string_lossy();
-        archive.program(&format!("modules/{name}"), &fs::read(&module)?);
+    for (to, from) in [("modules", kernel::modules()), ("io-modules", kernel::modules().join("io"))]
+    {
+        archive.folder(to);
+        for module in files(&from)? {
+            let name = module.file_name().context("a module without a name")?.to_string_lossy();
+            archive.program(&format!("{to}/{name}"), &fs::read(&module)?);
+        }
     }
     Ok(archive.finish())
 }

@@ -18,10 +18,13 @@ const MODULES: [&str; 6] = [
     "virtio/virtio_pci",
     "block/virtio_blk",
 ];
+/// What a guest with `rf.io` loads after those.
+const IO_MODULES: [&str; 4] =
+    ["virtio/virtio_balloon", "../net/core/failover", "net/net_failover", "net/virtio_net"];
 
 /// Fetches the kernel package and puts kernel and modules where the images are built.
 pub fn fetch(stamp: &Stamp) -> Result<()> {
-    stamp.step("2", &[image::kernel(), modules()], || {
+    stamp.step("3", &[image::kernel(), modules()], || {
         let package = apt::real_package("linux-image-cloud-amd64", "linux-image-6.1")?;
         let folder = image::cache().join("debs").join("kernel");
         let root = image::cache().join("kernel");
@@ -39,11 +42,13 @@ pub fn fetch(stamp: &Stamp) -> Result<()> {
 fn place(root: &Path, version: &str) -> Result<()> {
     fs::create_dir_all(image::folder())?;
     copy(&root.join("boot").join(format!("vmlinuz-{version}")), &image::kernel())?;
-    fs::create_dir_all(modules())?;
     let drivers = root.join("lib/modules").join(version).join("kernel/drivers");
-    for (number, name) in MODULES.iter().enumerate() {
-        let file = name.rsplit('/').next().unwrap_or(name);
-        copy(&drivers.join(format!("{name}.ko")), &modules().join(format!("{number}-{file}.ko")))?;
+    for (folder, names) in [(modules(), &MODULES[..]), (modules().join("io"), &IO_MODULES)] {
+        fs::create_dir_all(&folder)?;
+        for (number, name) in names.iter().enumerate() {
+            let file = name.rsplit('/').next().unwrap_or(name);
+            copy(&drivers.join(format!("{name}.ko")), &folder.join(format!("{number}-{file}.ko")))?;
+        }
     }
     Ok(())
 }
