@@ -2,7 +2,7 @@
 //!
 //! A moving VM has a [`source`] session on the host it leaves and a [`target`] session on the host
 //! it goes to. Both are thin shells around the state machines of `rackferry-migrator-protocol`.
-//! They steer a [`sender`] and a [`receiver`] of pages.
+//! They steer a [`sender`] and a [`receiver`] of pages, and so does [`replication`].
 //! [`rack`] is what they know of the rest of their rack.
 
 pub mod compress;
@@ -19,6 +19,7 @@ pub mod qmp;
 pub mod rack;
 pub mod reading;
 pub mod receiver;
+pub mod replication;
 pub mod sender;
 pub mod socket;
 pub mod source;

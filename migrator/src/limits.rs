@@ -106,3 +106,15 @@ pub const WORTH_A_READ: usize = 16 << 10;
 /// acknowledgement that frees one may be queued behind requests that only the waiting emitter can
 /// answer.
 pub const PLACE_WAIT: Duration = Duration::from_millis(100);
+
+/// The device state of a checkpoint is smaller than this.
+pub const DEVICE_STATE_BYTES: usize = 64 << 20;
+
+/// A guest's disk writes wait while its backup keeps so many bytes of them for a checkpoint.
+pub const KEPT_WRITE_BYTES: usize = 256 << 20;
+
+/// Replication ends if a disk write of the guest waits for so long.
+pub const WRITE_STALL: Duration = Duration::from_secs(3);
+
+/// Replication ends if the backup makes no progress for so long.
+pub const BACKUP_SILENCE: Duration = Duration::from_secs(30);

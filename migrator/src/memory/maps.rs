@@ -23,6 +23,8 @@ pub(super) struct MappedFile {
     pub(super) inode: u64,
     /// Where the mapping begins in it.
     pub(super) offset: u64,
+    /// The file also has what the process has written.
+    pub(super) is_shared: bool,
 }
 
 impl Mapping {
@@ -36,9 +38,10 @@ impl Mapping {
         let mut fields = line.split_ascii_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;
         let addresses = hex(start)?..hex(end)?;
-        let (offset, inode) = (hex(fields.nth(1)?)?, fields.nth(1)?.parse().ok()?);
+        let is_shared = fields.next()?.ends_with('s');
+        let (offset, inode) = (hex(fields.next()?)?, fields.nth(1)?.parse().ok()?);
         let link = format!("{:x}-{:x}", addresses.start, addresses.end);
-        let file = (inode != 0).then_some(MappedFile { link, inode, offset });
+        let file = (inode != 0).then_some(MappedFile { link, inode, offset, is_shared });
         Some(Self { addresses, file, is_huge: false })
     }
 
@@ -119,7 +122,12 @@ mod tests {
         let expected =
             [0x1400_0000..0x1800_0000, 0x2000_0000..0x2100_0000, 0x4000_0000..0x4004_0000];
         assert_eq!(addresses, expected);
-        let file = MappedFile { link: "20000000-21000000".into(), inode: 7, offset: 2 << 20 };
+        let file = MappedFile {
+            link: "20000000-21000000".into(),
+            inode: 7,
+            offset: 2 << 20,
+            is_shared: true,
+        };
         assert_eq!((&blocks[0].file, blocks[0].is_huge), (&None, false));
         assert_eq!((&blocks[1].file, blocks[1].is_huge), (&Some(file), true));
     }

@@ -48,6 +48,7 @@ struct Region {
     address: u64,
     /// What it has where it was not touched, and from which offset on.
     file: Option<(File, u64)>,
+    is_shared: bool,
     is_huge: bool,
 }
 
@@ -94,10 +95,36 @@ impl ProcessMemory {
     /// # Errors
     /// The kernel refuses access, the process has ended, or it has no such memory.
     pub fn open(pid: u32, pidfd: OwnedFd, guest_bytes: u64) -> Result<Self, MemoryError> {
+        Self::open_chosen(pid, pidfd, guest_bytes, |all| maps::of_guest(all, guest_bytes))
+    }
+
+    /// Opens these addresses, each the start of a RAM block. Pages are numbered in their order.
+    pub(crate) fn open_blocks(
+        pid: u32,
+        pidfd: OwnedFd,
+        blocks: &[Range<u64>],
+    ) -> Result<Self, MemoryError> {
+        let bytes = blocks.iter().map(|block| block.end - block.start).sum();
+        Self::open_chosen(pid, pidfd, bytes, |all| {
+            let find = |block: &Range<u64>| {
+                let mapping = all.iter().find(|one| one.addresses.start == block.start)?;
+                let fits = block.end <= mapping.addresses.end;
+                fits.then(|| Mapping { addresses: block.clone(), ..mapping.clone() })
+            };
+            blocks.iter().map(find).collect::<Option<_>>().unwrap_or_default()
+        })
+    }
+
+    fn open_chosen(
+        pid: u32,
+        pidfd: OwnedFd,
+        guest_bytes: u64,
+        choose: impl FnOnce(Vec<Mapping>) -> Vec<Mapping>,
+    ) -> Result<Self, MemoryError> {
         let folder = PathBuf::from(format!("/proc/{pid}"));
         let open = |name| File::open(folder.join(name)).map_err(unopened(folder.join(name)));
         let (mem, pagemap) = (open("mem")?, open("pagemap")?);
-        let mappings = maps::of_guest(maps::ram_blocks(&text(folder.join("smaps"))?), guest_bytes);
+        let mappings = choose(maps::ram_blocks(&text(folder.join("smaps"))?));
         let pages: u64 = mappings.iter().map(|mapping| mapping.bytes() / PAGE).sum();
         // Content maps number pages with 32 bits, and the page map has an entry for each of the
         // host's pages.
@@ -113,6 +140,7 @@ impl ProcessMemory {
                 pages: first..first + mapping.bytes() / PAGE,
                 address: mapping.addresses.start,
                 file,
+                is_shared: mapping.file.is_some_and(|file| file.is_shared),
                 is_huge: mapping.is_huge,
             });
         }
@@ -138,7 +166,7 @@ impl ProcessMemory {
         self.guest_bytes
     }
 
-    pub(super) fn is_huge(&self) -> bool {
+    pub(crate) fn is_huge(&self) -> bool {
         self.regions.iter().any(|region| region.is_huge)
     }
 
@@ -186,8 +214,18 @@ impl ProcessMemory {
     }
 
     /// Reads what the guest would.
-    pub(super) fn read_pages(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
+    pub(crate) fn read_pages(&self, first: u64, into: &mut [u8]) -> Result<(), MemoryError> {
         self.read(first, into, |_| true)
+    }
+
+    /// Has the kernel map its zero page where anonymous memory is untouched.
+    pub(crate) fn map_untouched(&self, pages: Range<u64>) -> Result<(), MemoryError> {
+        self.runs(pages.start, pages.end - pages.start, |region, mut run, state| {
+            if state != State::Untouched || region.file.is_some() {
+                return Ok(());
+            }
+            run.try_for_each(|page| self.mem.read_exact_at(&mut [0], region.address_of(page)))
+        })
     }
 
     /// Reads pages that are not in the process's page tables as zeros.
@@ -255,7 +293,12 @@ impl ProcessMemory {
                 read.map_err(inaccessible(page))?;
                 for run in entries.chunk_by(|a, b| State::of(*a) == State::of(*b)) {
                     let end = page + run.len() as u64;
-                    each(region, page..end, State::of(run[0])).map_err(inaccessible(page))?;
+                    let state = match State::of(run[0]) {
+                        // A write-protected hole looks like this, and a read would fill it.
+                        State::Swapped if region.is_shared => State::Untouched,
+                        state => state,
+                    };
+                    each(region, page..end, state).map_err(inaccessible(page))?;
                     page = end;
                 }
             }

@@ -20,6 +20,16 @@ macro_rules! command {
 }
 pub(super) use command;
 
+/// A command with its arguments as JSON, where `qapi`'s types need dozens of unused fields.
+macro_rules! json_command {
+    ($type:ident, $name:literal, $ok:ty) => {
+        #[derive(Debug, serde::Serialize)]
+        struct $type(serde_json::Value);
+        super::command::command!($type, $name, $ok);
+    };
+}
+pub(super) use json_command;
+
 #[derive(Debug, Serialize)]
 pub(super) struct QueryMigrate {}
 command!(QueryMigrate, "query-migrate", MigrationInfo);

@@ -65,20 +65,28 @@ impl Qmp {
             .map_err(|source| QmpError::Answer { command: "qom-get", source })
     }
 
-    /// Ids and types of the devices that were plugged in since the VM was started. Cancel safe.
-    pub async fn plugged_in(&self) -> Result<Vec<(String, String)>, QmpError> {
+    /// QOM paths and types of the devices that are not part of the machine type. Cancel safe.
+    pub async fn peripherals(&self) -> Result<Vec<(String, String)>, QmpError> {
         let mut found = Vec::new();
         for path in ["/machine/peripheral", "/machine/peripheral-anon"] {
             for Child { name, r#type } in self.execute(QomList { path }).await? {
                 let kind = r#type.strip_prefix("child<").and_then(|rest| rest.strip_suffix('>'));
-                let Some(kind) = kind else { continue };
-                let device = format!("{path}/{name}").into();
-                match self.execute(QomGet { path: device, property: "hotplugged" }).await {
-                    Ok(serde_json::Value::Bool(true)) => found.push((name, kind.to_owned())),
-                    // No device, or one that has just gone.
-                    Ok(_) | Err(QmpError::Refused { .. }) => {}
-                    Err(error) => return Err(error),
-                }
+                found.extend(kind.map(|kind| (format!("{path}/{name}"), kind.to_owned())));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Ids and types of the devices that were plugged in since the VM was started. Cancel safe.
+    pub async fn plugged_in(&self) -> Result<Vec<(String, String)>, QmpError> {
+        let mut found = Vec::new();
+        for (path, kind) in self.peripherals().await? {
+            let name = path.rsplit('/').next().unwrap_or_default().to_owned();
+            match self.execute(QomGet { path: path.into(), property: "hotplugged" }).await {
+                Ok(serde_json::Value::Bool(true)) => found.push((name, kind)),
+                // No device, or one that has just gone.
+                Ok(_) | Err(QmpError::Refused { .. }) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(found)

@@ -8,6 +8,7 @@
 //! trait, where QEMU versions differ from its schema. Its connection is not used: it closes on an
 //! unknown event or enum value, and a command that is given up breaks it.
 
+mod checkpoint;
 mod command;
 mod connection;
 mod cpu;
@@ -17,6 +18,7 @@ mod event;
 mod give;
 mod hardware;
 mod hold;
+mod mirror;
 mod names;
 mod rollback;
 mod settings;
@@ -35,11 +37,13 @@ use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+pub use checkpoint::LentFile;
 pub use cpu::{CpuDefinition, Expansion};
 pub use error::QmpError;
 pub use event::{Event, TimedEvent};
 pub use hardware::Topology;
 pub use hold::{Accelerator, Rest};
+pub use mirror::WritableDisk;
 pub use names::FdSets;
 pub use settings::MigrationSettings;
 pub use source::{MIGRATES_ALREADY, SourceCaps, SourceFacts};

@@ -12,6 +12,7 @@ mod asked;
 mod changes;
 mod fetch;
 mod frames;
+mod journal;
 pub mod lane;
 mod marker;
 mod place;

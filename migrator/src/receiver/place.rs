@@ -11,6 +11,7 @@ use rackferry_migrator_protocol::stream::{self, PageContent, StreamWriter, Write
 use rackferry_text::causes;
 use thiserror::Error;
 
+use super::journal::Journal;
 use super::marker::Marker;
 use crate::memory::{GuestMemory, MemoryError, RAM_BLOCK, guest_blocks};
 
@@ -89,6 +90,8 @@ pub struct Placer {
     unplaced: Option<String>,
     /// QEMU loads the rest by itself: nothing is written any more.
     has_ended: bool,
+    /// From the first checkpoint on.
+    journal: Option<Journal>,
     /// Bytes for QEMU.
     pub out: Vec<u8>,
 }
@@ -110,6 +113,7 @@ impl Placer {
             markers: Vec::new(),
             unplaced: None,
             has_ended: false,
+            journal: None,
             out: Vec::new(),
         }
     }
@@ -250,12 +254,15 @@ impl Placer {
     pub fn pages(&mut self, first: PageId, contents: &[[u8; PAGE_SIZE]]) -> Result<(), PlaceError> {
         match (self.way(first, contents.len() as u32)?, &self.placed) {
             (Way::Direct(page), Some(placed)) => {
+                if let Some(journal) = &mut self.journal {
+                    journal.save(&placed.memory, page, contents.len() as u32)?;
+                }
                 placed.memory.write_pages(page.into(), contents)?
             }
             (Way::Dropped, _) => {}
             _ => {
                 for (page, content) in (first.page..).zip(contents) {
-                    self.writer.page(first.block, page, content, &mut self.out)?;
+                    self.record(PageId { page, ..first }, Some(content))?;
                 }
             }
         }
@@ -274,14 +281,45 @@ impl Placer {
     pub fn zeros(&mut self, first: PageId, count: u32) -> Result<(), PlaceError> {
         match (self.way(first, count)?, &self.placed) {
             (Way::Direct(page), Some(placed)) => {
+                if let Some(journal) = &mut self.journal {
+                    journal.save(&placed.memory, page, count)?;
+                }
                 placed.memory.zero_pages(page.into()..u64::from(page) + u64::from(count))?;
             }
             (Way::Dropped, _) => {}
             _ => {
                 for page in first.page..first.page + count {
-                    self.writer.zero(first.block, page, &mut self.out)?;
+                    self.record(PageId { page, ..first }, None)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Has QEMU load a page; none: zeros.
+    fn record(&mut self, id: PageId, content: Option<&[u8; PAGE_SIZE]>) -> Result<(), WriteError> {
+        match (&mut self.journal, content) {
+            (Some(journal), _) => journal.held.put(id, content.unwrap_or(&[0; PAGE_SIZE])),
+            (None, Some(content)) => self.writer.page(id.block, id.page, content, &mut self.out)?,
+            (None, None) => self.writer.zero(id.block, id.page, &mut self.out)?,
+        }
+        Ok(())
+    }
+
+    /// Makes all pages so far final. Later ones can be undone by [`Placer::roll_back`].
+    pub fn checkpoint(&mut self) -> Result<(), PlaceError> {
+        let mut journal = self.journal.take().unwrap_or_else(Journal::new);
+        journal.held.iter().try_for_each(|(id, content)| self.record(id, content))?;
+        self.writer.flush_section(&mut self.out);
+        journal.clear();
+        self.journal = Some(journal);
+        Ok(())
+    }
+
+    /// Undoes all pages since the last checkpoint.
+    pub fn roll_back(&mut self) -> Result<(), PlaceError> {
+        if let Some((journal, placed)) = self.journal.take().zip(self.placed.as_ref()) {
+            journal.restore(&placed.memory)?;
         }
         Ok(())
     }

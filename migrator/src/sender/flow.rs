@@ -59,7 +59,7 @@ struct State {
     open: Open,
     target: Waiting,
     memory_ended: Option<Instant>,
-    /// Pages in the batches that were sent, zeros left out.
+    /// Pages in the batches that were sent.
     pages: u64,
     broken: bool,
 }
@@ -134,7 +134,7 @@ impl Flow {
     /// be written; `kept` if it has references.
     pub fn sent(&self, seq: u64, bytes: usize, (pages, zeros): (usize, usize), kept: Option<Kept>) {
         self.with(|s| {
-            s.pages += pages as u64;
+            s.pages += (pages + zeros) as u64;
             s.window.sent(bytes);
             s.unreceived.push_back((seq, bytes, zeros, Instant::now()));
             s.unreceived_zeros += zeros;
@@ -214,6 +214,10 @@ impl Flow {
     pub fn break_off(&self) {
         self.with(|s| s.broken = true);
         self.changed.notify_waiters();
+    }
+
+    pub fn is_broken(&self) -> bool {
+        self.with(|s| s.broken)
     }
 
     /// Part of its time that the target waits for frames, if it says.

@@ -164,6 +164,11 @@ impl Sender {
         let _ = self.orders.send(Order::Frame(frame)).await;
     }
 
+    /// The queue of [`Sender::send`], for other tasks.
+    pub fn orders(&self) -> mpsc::Sender<Order> {
+        self.orders.clone()
+    }
+
     /// From now on pages go first on the link, and wait for no claim and no holder.
     pub async fn hurry(&self) {
         self.reading.go_straight();

@@ -47,8 +47,8 @@ mod tests {
     use super::*;
     use crate::sender::stop_tests::stream;
 
-    /// QEMU completes at once if others have stopped the VM, and only its last section tells that from
-    /// the stop of a move.
+    /// QEMU completes at once if others have stopped the VM, and only its last section tells that
+    /// from the stop of a move.
     #[tokio::test]
     async fn what_says_that_a_vm_did_not_run_is_not_passed_on() {
         for (state, ran) in

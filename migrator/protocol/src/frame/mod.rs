@@ -16,6 +16,7 @@
 
 mod ask;
 mod batch;
+mod disk;
 mod hello;
 mod lane;
 mod neighbour;
@@ -26,6 +27,7 @@ mod wire;
 
 pub use ask::{Ask, Present};
 pub use batch::{BatchHead, BatchView, Digests, MAX_BATCH_PAGES, Run, RunKind};
+pub use disk::{DiskData, DiskWrite};
 pub use hello::{Hello, PROTOCOL_VERSION, Role};
 pub use lane::{LANE_PLACES, PLACE_BYTES, Posted};
 pub use neighbour::{
@@ -183,6 +185,16 @@ kinds! {
     Resent = 23,
     /// Either: the disks of a VM at its source, or what its target has against them.
     Compare = 24,
+    /// Primary: a write of the guest to a disk.
+    DiskWrite = 25,
+    /// Primary: a part of the device state of the next checkpoint.
+    Devices = 26,
+    /// Primary: everything up to the end of this epoch was sent.
+    Checkpoint = 27,
+    /// Backup: it can run the VM from the end of this epoch.
+    Checkpointed = 28,
+    /// Primary: the sizes of the writable disks.
+    Disks = 29,
     /// Neighbour: claim digests at this index shard.
     Claim = 32,
     /// Neighbour: answer to a claim.

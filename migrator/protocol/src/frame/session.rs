@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Ask, FrameError, Kind, Present, Put, Reader};
+use super::{Ask, DiskWrite, FrameError, Kind, Present, Put, Reader};
 
 /// Digest of a VM's memory blocks, for verify mode.
 pub type MemoryDigest = [u8; 32];
@@ -31,6 +31,13 @@ pub enum FromSource {
     /// A question about contents that are to be sent; only if the greeting has said that there will
     /// be some.
     Ask(Ask),
+    /// Bytes of each writable disk of a protected VM.
+    Disks(Vec<u64>),
+    DiskWrite(DiskWrite),
+    /// A part of the device state of the next checkpoint.
+    Devices(Vec<u8>),
+    /// All pages, disk writes and device state up to the end of this epoch were sent.
+    Checkpoint(u64),
     /// The VM may run at the target.
     Go,
     /// The move is off.
@@ -50,6 +57,8 @@ pub enum FromTarget {
     Loaded(Option<MemoryDigest>),
     /// The answer to a question about contents.
     Present(Present),
+    /// The backup can run the VM from the end of this epoch.
+    Checkpointed(u64),
     /// The VM runs.
     Running,
     /// The move is off.
@@ -102,6 +111,23 @@ impl FromSource {
                 ask.encode(out);
                 Kind::Ask
             }
+            Self::Disks(sizes) => {
+                out.put_u32(sizes.len() as u32);
+                sizes.iter().for_each(|bytes| out.put_u64(*bytes));
+                Kind::Disks
+            }
+            Self::DiskWrite(write) => {
+                write.encode(out);
+                Kind::DiskWrite
+            }
+            Self::Devices(bytes) => {
+                out.extend_from_slice(bytes);
+                Kind::Devices
+            }
+            Self::Checkpoint(epoch) => {
+                out.put_u64(*epoch);
+                Kind::Checkpoint
+            }
             Self::Go => Kind::Go,
             Self::Abort(reason) => {
                 out.put_text(reason);
@@ -123,6 +149,12 @@ impl FromSource {
             Kind::Fallback if payload.is_empty() => Self::Fallback { last: None },
             Kind::Fallback => Self::Fallback { last: Some((r.u16()?, r.u32()?)) },
             Kind::Ask => return Ok(Self::Ask(Ask::decode(payload)?)),
+            Kind::Disks => {
+                Self::Disks((0..r.count(8)?).map(|_| r.u64()).collect::<Result<_, _>>()?)
+            }
+            Kind::DiskWrite => return DiskWrite::decode(payload).map(Self::DiskWrite),
+            Kind::Devices => return Ok(Self::Devices(payload.to_vec())),
+            Kind::Checkpoint => Self::Checkpoint(r.u64()?),
             Kind::Go => Self::Go,
             Kind::Abort => Self::Abort(r.text()?.to_owned()),
             got => return Err(FrameError::Unexpected { got }),
@@ -167,6 +199,10 @@ impl FromTarget {
                 present.encode(out);
                 Kind::Present
             }
+            Self::Checkpointed(epoch) => {
+                out.put_u64(*epoch);
+                Kind::Checkpointed
+            }
             Self::Running => Kind::Running,
             Self::Abort(reason) => {
                 out.put_text(reason);
@@ -197,6 +233,7 @@ impl FromTarget {
                 Self::Loaded(Some(r.bytes(32)?.try_into().expect("bytes(32) returns 32 bytes")))
             }
             Kind::Present => return Ok(Self::Present(Present::decode(payload)?)),
+            Kind::Checkpointed => Self::Checkpointed(r.u64()?),
             Kind::Running => Self::Running,
             Kind::Abort => Self::Abort(r.text()?.to_owned()),
             got => return Err(FrameError::Unexpected { got }),

@@ -172,6 +172,16 @@ fn session_frames_come_back() {
         FromSource::Fallback { last: Some((3, 4)) },
         FromSource::Fallback { last: None },
         FromSource::Go,
+        FromSource::Disks(vec![512, 1 << 40]),
+        FromSource::DiskWrite(DiskWrite { epoch: 1, disk: 2, offset: 3, data: DiskData::Zeros(4) }),
+        FromSource::DiskWrite(DiskWrite {
+            epoch: 1,
+            disk: 2,
+            offset: 3,
+            data: DiskData::Bytes(vec![4]),
+        }),
+        FromSource::Devices(vec![1, 2]),
+        FromSource::Checkpoint(7),
         FromSource::Abort("no room".into()),
     ] {
         let mut out = Vec::new();
@@ -198,6 +208,7 @@ fn session_frames_come_back() {
             ],
         }),
         FromTarget::Running,
+        FromTarget::Checkpointed(7),
         FromTarget::Abort("QEMU died".into()),
     ] {
         let mut out = Vec::new();

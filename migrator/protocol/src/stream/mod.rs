@@ -14,6 +14,7 @@ mod item;
 mod parser;
 pub mod return_path;
 mod stored_state;
+pub mod synthetic;
 mod wire;
 mod writer;
 

@@ -144,8 +144,8 @@ impl Applier {
         }
     }
 
-    /// Handles one frame; returns those that the caller must know. `contents` may have those of a batch
-    /// already.
+    /// Handles one frame; returns those that the caller must know. `contents` may have those of a
+    /// batch already.
     pub async fn frame(
         &mut self,
         kind: Kind,
@@ -198,7 +198,7 @@ impl Applier {
         Ok(self.placer.give_up_markers("its marker page did not appear in QEMU's memory")?)
     }
 
-    fn all_resolved(&self) -> Result<(), ReceiveError> {
+    pub(crate) fn all_resolved(&self) -> Result<(), ReceiveError> {
         match self.outstanding.len() {
             0 => Ok(()),
             n => Err(ReceiveError::Unresolved(n)),

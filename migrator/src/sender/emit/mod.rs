@@ -26,7 +26,7 @@ use super::similar::Similar;
 use crate::compress::Compressibility;
 use crate::conn::{ConnError, FrameWriter};
 use crate::cores::{Cores, InOrder, Work};
-use crate::limits::{PACKED_BATCHES, WORTH_A_CORE};
+use crate::limits::{PACKED_BATCHES, READ_BYTES, WORTH_A_CORE};
 use crate::pace::{Pace, Paced};
 use crate::rack::PendingClaims;
 use crate::reading::Reading;
@@ -141,19 +141,33 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         Self { lane: Some(lane), ..self }
     }
 
-    /// Runs until both queues are closed or the connection breaks. Orders go before batches.
+    /// Runs until both queues are closed or the connection breaks. Orders go before batches,
+    /// but disk writes take turns with them.
     pub async fn run(
         mut self,
         mut parsed: mpsc::Receiver<Parsed>,
         mut orders: mpsc::Receiver<Order>,
     ) -> Result<(), ConnError> {
         let (mut parsed_open, mut orders_open) = (true, true);
+        let mut disk_bytes = 0;
         while parsed_open || orders_open || !self.packed.is_empty() {
+            if disk_bytes >= READ_BYTES {
+                disk_bytes = 0;
+                self.write_all().await?;
+                if let Ok(parsed) = parsed.try_recv() {
+                    self.emit(parsed, &mut orders).await?;
+                }
+            }
             let priority = self.priority.clone().filter(|p| self.memory_ended && p.is_held());
             tokio::select! {
                 biased;
                 order = orders.recv(), if orders_open => match order {
-                    Some(order) => self.obey(order).await?,
+                    Some(order) => {
+                        if let Order::Frame(FromSource::DiskWrite(write)) = &order {
+                            disk_bytes += write.data.cost();
+                        }
+                        self.obey(order).await?;
+                    }
                     None => orders_open = false,
                 },
                 packed = self.packed.next(), if !self.packed.is_empty() => {

@@ -1,0 +1,104 @@
+//! The side of replication on which a QEMU waits for the rest of its migration stream.
+
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use rackferry_text::causes;
+
+use super::disks::Replicas;
+use super::error::ReplicationError::{Peer, Unusable};
+use super::error::{Result, cannot};
+use crate::limits::DEVICE_STATE_BYTES;
+use crate::qmp::Qmp;
+use crate::receiver::{Ready, Receiver};
+use crate::vm::ArrivingVm;
+
+pub struct Backup {
+    vm: Arc<dyn ArrivingVm>,
+    qmp: Qmp,
+    receiver: Receiver,
+    disks: Replicas,
+    /// Device state of the next checkpoint.
+    devices: Vec<u8>,
+    /// Epoch and device state. None before the first one, and if one was applied in part.
+    checkpoint: Option<(u64, Vec<u8>)>,
+}
+
+impl Backup {
+    /// The VM's writable disks are overwritten, so they must not be the primary's. `socket` is a
+    /// free path in a folder that only the caller can enter.
+    pub async fn start(
+        vm: Arc<dyn ArrivingVm>,
+        qmp: Qmp,
+        mut receiver: Receiver,
+        socket: &Path,
+    ) -> Result<Self> {
+        let disks = Replicas::open(&qmp, socket).await?;
+        let stream = vm.connect().await.map_err(cannot("connect to the backup's QEMU"))?;
+        receiver.applier.qemu = Some(stream.into_split().1);
+        Ok(Self { vm, qmp, receiver, disks, devices: Vec::new(), checkpoint: None })
+    }
+
+    /// Takes checkpoints until `stop` completes or something fails. The last checkpoint outlives
+    /// failures of the primary and of the link. Not cancel safe.
+    pub async fn follow(&mut self, stop: impl Future<Output = ()>) -> Result<()> {
+        let mut stop = pin!(stop);
+        loop {
+            let ready = tokio::select! {
+                biased;
+                () = &mut stop => return Ok(()),
+                ready = self.receiver.ready(true) => ready,
+            };
+            if let Err(error) = self.handle(ready).await {
+                self.receiver.send(&FromTarget::Abort(self.vm.explain(&causes(&error)))).await;
+                return Err(error);
+            }
+        }
+    }
+
+    async fn handle(&mut self, ready: Ready) -> Result<()> {
+        match self.receiver.handle(ready).await? {
+            None => {}
+            Some(FromSource::Disks(sizes)) => self.disks.compare(&sizes)?,
+            Some(FromSource::DiskWrite(write)) => self.disks.write(write).await?,
+            Some(FromSource::Devices(part)) if self.devices.len() < DEVICE_STATE_BYTES => {
+                self.devices.extend(part);
+            }
+            Some(FromSource::Checkpoint(epoch)) => self.commit(epoch).await?,
+            Some(_) => return Err(Peer("the primary sent an unexpected frame".into())),
+        }
+        Ok(self.receiver.answer().await?)
+    }
+
+    async fn commit(&mut self, epoch: u64) -> Result<()> {
+        let applier = &mut self.receiver.applier;
+        applier.all_resolved()?;
+        self.checkpoint = None;
+        applier.placer.checkpoint()?;
+        applier.flush().await?;
+        self.disks.apply(epoch).await?;
+        // Pages can be placed in a QEMU that hangs or has refused its stream.
+        if self.qmp.migration_status().await?.status().is_final() {
+            return Err(Unusable("its QEMU has stopped loading".into()));
+        }
+        self.checkpoint = Some((epoch, std::mem::take(&mut self.devices)));
+        self.receiver.send(&FromTarget::Checkpointed(epoch)).await;
+        Ok(())
+    }
+
+    /// Has QEMU load the last checkpoint, and returns its epoch. The VM stays paused until
+    /// [`ArrivingVm::finish`].
+    pub async fn load(mut self) -> Result<u64> {
+        let (epoch, devices) = self.checkpoint.ok_or_else(|| Unusable("no checkpoint".into()))?;
+        self.disks.close(&self.qmp).await?;
+        let applier = &mut self.receiver.applier;
+        applier.placer.roll_back()?;
+        applier.placer.ram_end()?;
+        applier.placer.forward(&devices, false);
+        applier.flush().await?;
+        self.vm.loaded().await.map_err(Unusable)?;
+        Ok(epoch)
+    }
+}

@@ -1,0 +1,15 @@
+//! Disks, epoch by epoch.
+//!
+//! QEMU mirrors each write to the primary before the guest sees it complete, and `stop` waits for
+//! all writes. So the writes of an epoch are queued before its checkpoint. The backup keeps them
+//! until that comes.
+
+mod mirrors;
+mod nbd;
+mod replicas;
+
+pub(super) use mirrors::Mirrors;
+pub(super) use replicas::Replicas;
+
+/// Its writes, and the first copy with them, overwrite no checkpoint: the backup need not keep them.
+const FIRST_EPOCH: u64 = 1;

@@ -1,0 +1,37 @@
+//! Why replication does not start, or ends.
+
+use std::io;
+
+use crate::memory::MemoryError;
+use crate::qmp::QmpError;
+use crate::receiver::PlaceError;
+use crate::receiver::apply::ReceiveError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicationError {
+    #[error("the VM cannot be protected: {0}")]
+    Refused(String),
+    #[error("the VM's {0} changed, so it needs a new backup")]
+    Changed(&'static str),
+    #[error("cannot {what}")]
+    Io { what: &'static str, source: io::Error },
+    /// The other host has failed, or the connection to it.
+    #[error("{0}")]
+    Peer(String),
+    #[error("the backup cannot run the VM: {0}")]
+    Unusable(String),
+    #[error(transparent)]
+    Qemu(#[from] QmpError),
+    #[error(transparent)]
+    Memory(#[from] MemoryError),
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
+    #[error(transparent)]
+    Place(#[from] PlaceError),
+}
+
+pub(super) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
+
+pub(super) fn cannot<E: Into<io::Error>>(what: &'static str) -> impl Fn(E) -> ReplicationError {
+    move |source| ReplicationError::Io { what, source: source.into() }
+}

@@ -1,0 +1,286 @@
+//! The side of replication on which the VM runs.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::disks::Mirrors;
+use super::error::ReplicationError::{self, Peer, Refused};
+use super::error::Result;
+use super::ledger::Spoiled;
+use super::qemu::{Hardware, StateFile, blocking, can_pause, may_save, paused};
+use super::tracker::Tracker;
+use crate::conn::Framed;
+use crate::limits::{BACKUP_SILENCE, READ_BYTES, SESSION_EVENTS};
+use crate::qmp::Qmp;
+use crate::sender::pump::{Feeder, Parsed};
+use crate::sender::{Heard, Route, Sender};
+use crate::socket::StreamSocket;
+use crate::stats::Totals;
+
+/// Between two checks whether the disks are copied.
+const DISKS_POLL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    /// Else the pages of an epoch are copied in its pause.
+    pub copy_on_write: bool,
+    /// Most memory for copies of pages that are not sent yet.
+    pub copy_bytes: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self { copy_on_write: true, copy_bytes: 256 << 20 }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Epoch {
+    /// From 1.
+    pub number: u64,
+    pub pause: Duration,
+    /// Pages that the guest wrote or discarded.
+    pub pages: u64,
+    /// Those that were copied before they were sent.
+    pub copied: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The backup can run the VM from this pause.
+    Checkpoint(Epoch),
+    /// The backup stays at its last checkpoint.
+    Spoiled(Epoch, Spoiled),
+    /// Others have paused the VM; nothing was done.
+    NotRunning,
+}
+
+/// Replicates one VM. Call [`Primary::end`] at last, also after an error. If it is only dropped,
+/// the VM runs on, but QEMU keeps a descriptor and the nodes of failed mirrors until the next
+/// [`Primary::start`].
+pub struct Primary {
+    qmp: Qmp,
+    settings: Settings,
+    hardware: Hardware,
+    devices: StateFile,
+    link: Link,
+    /// None after an epoch that failed or was dropped: no later one would be complete.
+    watched: Option<(Arc<Tracker>, Mirrors)>,
+    epoch: u64,
+    /// A balloon has spoiled the last epoch, and could spoil every other.
+    copies_in_pause: bool,
+}
+
+impl Primary {
+    /// Sends all memory and disks while the VM runs. There is no checkpoint yet. QEMU connects
+    /// to `socket` for its disks. After an error the VM is as it was.
+    pub async fn start(
+        qmp: Qmp,
+        (pid, pidfd): (u32, OwnedFd),
+        socket: &StreamSocket,
+        (framed, route): (Framed, Route),
+        settings: Settings,
+    ) -> Result<Self> {
+        let hardware = Hardware::check(&qmp, pid).await?;
+        // Fails if the VM has another primary, whose mirrors must not be touched.
+        let tracker = Arc::new(hardware.track(&qmp, pidfd).await?);
+        qmp.take_all_back().await?;
+        let (devices, link) = (StateFile::new(&qmp).await?, Link::new(framed, route));
+        let (watched, epoch, copies_in_pause) = (None, 0, false);
+        let mut primary =
+            Self { qmp, settings, hardware, devices, link, watched, epoch, copies_in_pause };
+        let Err(error) = primary.first_copy(tracker, socket).await else { return Ok(primary) };
+        if let Err(error) = primary.end().await {
+            warn!(%error, "cannot clean up after a replication that did not start");
+        }
+        Err(error)
+    }
+
+    async fn first_copy(&mut self, tracker: Arc<Tracker>, socket: &StreamSocket) -> Result<()> {
+        let qmp = &self.qmp;
+        // A disk read that began before the protection writes memory without a fault.
+        if can_pause(qmp).await? {
+            paused(qmp, async { Ok(()) }).await?;
+        }
+        self.link.open(&self.hardware.opening(&qmp.machine_type().await?)).await?;
+        let mut mirrors = Mirrors::start(qmp, socket, self.link.sender.orders()).await?;
+        while !mirrors.are_ready(qmp).await.map_err(|error| self.link.explain(error))? {
+            sleep(DISKS_POLL).await;
+        }
+        self.link.send_pages(&tracker).await?;
+        self.watched = Some((tracker, mirrors));
+        Ok(())
+    }
+
+    /// Ends an epoch, and waits until the backup has it. `in_pause` runs while the VM is paused in
+    /// the state that the backup gets. An error, or dropping the future, ends the replication.
+    pub async fn epoch(&mut self, in_pause: impl Future<Output = ()>) -> Result<Outcome> {
+        let ended = || Refused("its replication has failed before".into());
+        let (tracker, mut mirrors) = self.watched.take().ok_or_else(ended)?;
+        let outcome = self.replicate(&tracker, &mut mirrors, in_pause).await?;
+        self.watched = Some((tracker, mirrors));
+        Ok(outcome)
+    }
+
+    async fn replicate(
+        &mut self,
+        tracker: &Arc<Tracker>,
+        mirrors: &mut Mirrors,
+        in_pause: impl Future<Output = ()>,
+    ) -> Result<Outcome> {
+        let qmp = &self.qmp;
+        if !can_pause(qmp).await? {
+            return Ok(Outcome::NotRunning);
+        }
+        mirrors.check().map_err(|error| self.link.explain(error))?;
+        self.epoch += 1;
+        let copies_now = self.copies_in_pause || !self.settings.copy_on_write;
+        let (cutting, limit) = (tracker.clone(), self.settings.copy_bytes / PAGE_SIZE);
+        let began = Instant::now();
+        mirrors.drain();
+        paused(qmp, async {
+            // A device may have been plugged in while the disks drained.
+            may_save(qmp).await?;
+            // Before the cut: it may write guest memory.
+            qmp.save_devices(self.devices.lent).await?;
+            mirrors.cut(self.epoch);
+            blocking(move || cutting.cut(limit, copies_now)).await?;
+            in_pause.await;
+            Ok(())
+        })
+        .await?;
+        let (pause, devices) = (began.elapsed(), self.devices.take()?);
+        let pages = self.link.send_pages(tracker).await?;
+        self.hardware.is_unchanged(qmp).await?;
+        if !mirrors.are_ready(qmp).await? {
+            return Err(ReplicationError::Changed("disk mirrors"));
+        }
+        let (copied, spoiled) = tracker.verdict()?;
+        let epoch = Epoch { number: self.epoch, pause, pages, copied };
+        self.copies_in_pause = spoiled == Some(Spoiled::Discarded);
+        if let Some(why) = spoiled {
+            return Ok(Outcome::Spoiled(epoch, why));
+        }
+        self.link.checkpoint(self.epoch, &devices).await?;
+        mirrors.checkpointed();
+        Ok(Outcome::Checkpoint(epoch))
+    }
+
+    /// Waits for at most `length`: less if the guest's disk writes need a checkpoint. Cancel safe.
+    pub async fn wait(&self, length: Duration) {
+        if let Some((_, mirrors)) = &self.watched {
+            let _ = timeout(length, mirrors.half_full()).await;
+        }
+    }
+
+    pub fn totals(&self) -> Totals {
+        self.link.sender.counters.totals()
+    }
+
+    /// Leaves the VM as it was found.
+    pub async fn end(self) -> Result<()> {
+        drop((self.watched, self.link));
+        let ended = self.qmp.end_mirrors().await;
+        Ok(ended.and(self.qmp.take_back(self.devices.lent).await)?)
+    }
+}
+
+/// The connection to the backup.
+struct Link {
+    sender: Sender,
+    feeder: Feeder,
+    pieces: mpsc::Sender<Parsed>,
+    heard: mpsc::Receiver<Heard>,
+    /// Sent since the start.
+    pages: u64,
+}
+
+impl Link {
+    fn new(framed: Framed, route: Route) -> Self {
+        let (tell, heard) = mpsc::channel(SESSION_EVENTS);
+        let (sender, pieces) = Sender::start(framed, route, tell);
+        Self { feeder: sender.feeder(), sender, pieces, heard, pages: 0 }
+    }
+
+    async fn open(&mut self, opening: &[u8]) -> Result<()> {
+        match self.sender.pump(opening).next().await {
+            Ok(Some(piece)) => self.send(piece).await,
+            Ok(None) => Err(Refused("it has no memory".into())),
+            Err(error) => Err(Refused(error.to_string())),
+        }
+    }
+
+    async fn send(&mut self, piece: Parsed) -> Result<()> {
+        match watching(&mut self.heard, self.pieces.send(piece)).await? {
+            Ok(()) => Ok(()),
+            Err(_) => Err(failure(self.heard.recv().await)),
+        }
+    }
+
+    /// Sends the pages that are owed, and waits until they are in place. Returns their number.
+    async fn send_pages(&mut self, tracker: &Tracker) -> Result<u64> {
+        let before = self.pages;
+        loop {
+            let piece = self.feeder.piece(|buffer| tracker.read(buffer));
+            let piece = watching(&mut self.heard, piece).await??;
+            if piece.items.is_empty() {
+                break;
+            }
+            self.pages += piece.items.len() as u64;
+            self.send(piece).await?;
+        }
+        watching(&mut self.heard, self.sender.flow.placed(self.pages)).await?;
+        // That wait also ends when only the way back breaks.
+        if self.sender.flow.is_broken() {
+            return Err(failure(self.heard.recv().await));
+        }
+        Ok(self.pages - before)
+    }
+
+    async fn checkpoint(&mut self, epoch: u64, devices: &[u8]) -> Result<()> {
+        let exchange = async {
+            for part in devices.chunks(READ_BYTES) {
+                self.sender.send(FromSource::Devices(part.to_vec())).await;
+            }
+            self.sender.send(FromSource::Checkpoint(epoch)).await;
+            self.heard.recv().await
+        };
+        match timeout(BACKUP_SILENCE, exchange).await.ok().flatten() {
+            Some(Heard::Frame(FromTarget::Checkpointed(theirs))) if theirs == epoch => Ok(()),
+            other => Err(failure(other)),
+        }
+    }
+
+    /// A failure of the backup is nearer to the cause than what it did to a mirror.
+    fn explain(&mut self, error: ReplicationError) -> ReplicationError {
+        self.heard.try_recv().map_or(error, |heard| failure(Some(heard)))
+    }
+}
+
+/// Waits for `work`, unless the backup fails or stays silent.
+async fn watching<T>(
+    heard: &mut mpsc::Receiver<Heard>,
+    work: impl Future<Output = T>,
+) -> Result<T> {
+    tokio::select! {
+        biased;
+        heard = heard.recv() => Err(failure(heard)),
+        done = timeout(BACKUP_SILENCE, work) => done.map_err(|_| failure(None)),
+    }
+}
+
+fn failure(heard: Option<Heard>) -> ReplicationError {
+    Peer(match heard {
+        Some(Heard::Frame(FromTarget::Abort(why))) => format!("the backup failed: {why}"),
+        Some(Heard::Frame(_)) => "the backup sent an unexpected frame".into(),
+        Some(Heard::Lost(why)) => format!("connection to the backup lost: {why}"),
+        None => "the backup does not answer".into(),
+    })
+}

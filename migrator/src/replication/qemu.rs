@@ -1,0 +1,211 @@
+//! The QEMU of a protected VM: whether it can be protected, its pauses and its device state.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use rackferry_migrator_protocol::stream::synthetic;
+use rackferry_userfault::{DEVICE, Userfault};
+use rustix::fs::{MemfdFlags, memfd_create};
+use tokio::task::spawn_blocking;
+use tracing::error;
+
+use super::error::ReplicationError::{Changed, Refused};
+use super::error::{Result, cannot};
+use super::layout::{self, Layout, RamBlock};
+use super::tracker::Tracker;
+use crate::limits::DEVICE_STATE_BYTES;
+use crate::memory::ProcessMemory;
+use crate::qmp::{LentFile, Qmp, RunState};
+
+/// Parts of type names. These devices write guest memory past QEMU's page tables, or have state
+/// that a checkpoint lacks.
+const UNSUPPORTED: [&str; 10] = [
+    "vfio",
+    "vhost-user",
+    "vhost-scsi",
+    "vdpa",
+    "ivshmem",
+    "nvdimm",
+    "virtio-pmem",
+    "virtio-mem",
+    "virtio-9p",
+    "tpm",
+];
+const SAVE: &str = "save the state of the devices";
+
+/// What the backup's QEMU must have too.
+#[derive(Debug)]
+pub(super) struct Hardware {
+    pid: u32,
+    blocks: Vec<RamBlock>,
+    devices: Vec<(String, String)>,
+    /// Devices and sizes of the writable disks.
+    disks: Vec<(String, u64)>,
+}
+
+impl Hardware {
+    /// Refuses a VM that cannot be protected. Changes nothing.
+    pub async fn check(qmp: &Qmp, pid: u32) -> Result<Self> {
+        if !can_pause(qmp).await? {
+            return Err(Refused("it is not running; resume it".into()));
+        }
+        let (hardware, network) = (Self::of(qmp, pid).await?, qmp.human("info network").await?);
+        let backends = network.split([',', '\r', '\n']).filter_map(|it| it.strip_prefix("type="));
+        let mut kinds = hardware.devices.iter().map(|(_, kind)| &**kind).chain(backends);
+        if let Some(kind) = kinds.find(|kind| UNSUPPORTED.iter().any(|part| kind.contains(part))) {
+            return Err(Refused(format!(
+                "checkpoints do not cover its {kind}; remove that device"
+            )));
+        }
+        Ok(hardware)
+    }
+
+    async fn of(qmp: &Qmp, pid: u32) -> Result<Self> {
+        refuse_ksm(pid)?;
+        let blocks = layout::parse(&qmp.human("info ramblock").await?);
+        let blocks = blocks.ok_or_else(|| Refused("QEMU does not list its RAM blocks".into()))?;
+        let mut devices = qmp.peripherals().await?;
+        devices.sort();
+        let disks = qmp.writable_disks().await?.into_iter().map(|it| (it.device, it.bytes));
+        Ok(Self { pid, blocks, devices, disks: disks.collect() })
+    }
+
+    pub async fn is_unchanged(&self, qmp: &Qmp) -> Result<()> {
+        match Self::of(qmp, self.pid).await? {
+            now if now.devices != self.devices => Err(Changed("devices")),
+            now if now.disks != self.disks => Err(Changed("disks")),
+            now if now.blocks != self.blocks => Err(Changed("memory")),
+            _ => Ok(()),
+        }
+    }
+
+    /// The start of the backup's migration stream.
+    pub fn opening(&self, machine: &str) -> Vec<u8> {
+        let blocks: Vec<_> = self.blocks.iter().map(|block| (&*block.name, block.used)).collect();
+        synthetic::opening(machine, &blocks)
+    }
+
+    pub async fn track(&self, qmp: &Qmp, pidfd: OwnedFd) -> Result<Tracker> {
+        let (pid, blocks) = (self.pid, self.blocks.clone());
+        let process = pidfd.try_clone().map_err(cannot("open QEMU's process"))?;
+        let (memory, layout) = blocking(move || {
+            let blocks = layout::locate(pid, &blocks).map_err(cannot("find QEMU's RAM blocks"))?;
+            Ok((ProcessMemory::open_blocks(pid, process, &blocks)?, Layout::new(&blocks)))
+        })
+        .await?;
+        if memory.is_huge() {
+            return Err(Refused("it uses huge pages; give it ordinary memory".into()));
+        }
+        let device =
+            File::open(DEVICE).map_err(cannot("open /dev/userfaultfd (Linux 6.1, root)"))?;
+        let device = qmp.lend(device.into()).await?;
+        let faults = blocking(move || {
+            Userfault::of_process(pid, pidfd.as_fd(), device.fd)
+                .map_err(cannot("create a userfaultfd in QEMU by ptrace"))
+        })
+        .await;
+        qmp.take_back(device).await?;
+        blocking(move || Tracker::start(faults?, layout, memory)).await
+    }
+}
+
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    spawn_blocking(work).await.map_err(cannot("complete a task"))?
+}
+
+/// False if others have paused the VM. An error if saving its devices could crash it.
+pub(super) async fn can_pause(qmp: &Qmp) -> Result<bool> {
+    may_save(qmp).await?;
+    Ok(qmp.run_state().await? == RunState::Running)
+}
+
+/// An error if saving the VM's devices could crash it.
+pub(super) async fn may_save(qmp: &Qmp) -> Result<()> {
+    let migration = qmp.migration_status().await?;
+    if !migration.blocked_reasons.is_empty() {
+        return Err(Refused(migration.blocked_reasons.join("; ")));
+    }
+    if !migration.status().is_final() {
+        return Err(Refused("it is migrating".into()));
+    }
+    Ok(())
+}
+
+/// KSM drops the write protection of a page that it merges. It records each page that it scans.
+fn refuse_ksm(pid: u32) -> Result<()> {
+    let counts = match fs::read_to_string(format!("/proc/{pid}/ksm_stat")) {
+        // A kernel without KSM.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read.map_err(cannot("check whether KSM merges guest memory"))?,
+    };
+    if counts.lines().any(|line| line == "ksm_rmap_items 0") {
+        return Ok(());
+    }
+    Err(Refused("KSM merges its memory; start it with mem-merge=off".into()))
+}
+
+/// Does `work` while the VM is paused and its disks are idle. The VM resumes whatever fails, and
+/// also if this future is dropped.
+pub(super) async fn paused<T>(qmp: &Qmp, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let mut guard = ResumeOnDrop(Some(qmp.clone()));
+    let done = async {
+        qmp.stop().await?;
+        work.await
+    }
+    .await;
+    qmp.cont().await?;
+    guard.0 = None;
+    done
+}
+
+struct ResumeOnDrop(Option<Qmp>);
+
+impl Drop for ResumeOnDrop {
+    fn drop(&mut self) {
+        let Some(qmp) = self.0.take() else { return };
+        tokio::spawn(async move {
+            if let Err(error) = qmp.cont().await {
+                error!(qmp = %qmp.path().display(), %error, "the VM may be left paused");
+            }
+        });
+    }
+}
+
+/// A memfd that QEMU saves its devices to.
+#[derive(Debug)]
+pub(super) struct StateFile {
+    reader: File,
+    /// Shares its position with QEMU's descriptor.
+    writer: File,
+    pub lent: LentFile,
+}
+
+impl StateFile {
+    pub async fn new(qmp: &Qmp) -> Result<Self> {
+        let open = || {
+            let reader = File::from(memfd_create("rackferry.devices", MemfdFlags::CLOEXEC)?);
+            let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+            let writer = File::options().write(true).open(path)?;
+            io::Result::Ok((reader, writer.try_clone()?, writer))
+        };
+        let (reader, qemus, writer) = open().map_err(cannot(SAVE))?;
+        Ok(Self { reader, writer, lent: qmp.lend(qemus.into()).await? })
+    }
+
+    /// What QEMU has saved, as the end of a migration stream. Empties the file.
+    pub fn take(&mut self) -> Result<Vec<u8>> {
+        let mut take = || {
+            let mut saved = Vec::new();
+            (&self.reader).take(DEVICE_STATE_BYTES as u64).read_to_end(&mut saved)?;
+            self.reader.rewind()?;
+            self.writer.rewind()?;
+            self.writer.set_len(0)?;
+            let closing = synthetic::closing(&saved).filter(|_| saved.len() < DEVICE_STATE_BYTES);
+            closing.ok_or_else(|| io::Error::other("it is too large, or has an unknown format"))
+        };
+        take().map_err(cannot(SAVE))
+    }
+}

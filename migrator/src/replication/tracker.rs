@@ -1,0 +1,215 @@
+//! Write-protects QEMU's memory, and serves its faults on a thread that waits for no network.
+
+use std::io::{self, PipeReader, PipeWriter};
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use rackferry_dedup_index::{PAGE_SIZE, is_zero};
+use rackferry_migrator_protocol::stream::Item;
+use rackferry_userfault::{Event, Userfault};
+
+use super::error::{ReplicationError, Result, cannot};
+use super::layout::Layout;
+use super::ledger::{Ledger, Spoiled, runs};
+use crate::limits::READ_BYTES;
+use crate::memory::ProcessMemory;
+
+/// Protecting so many pages again costs less than another system call.
+const GAP: u32 = 256;
+/// Pages that are protected at a time while the guest runs: QEMU cannot map memory meanwhile.
+const STRIDE: u32 = 1 << 14;
+/// The kernel refuses changes of protection during a discard, which ends within this.
+const DISCARD_LIMIT: Duration = Duration::from_secs(5);
+const TRACK: &str = "track writes to guest memory";
+
+/// Dropping it ends the protection.
+#[derive(Debug)]
+pub(super) struct Tracker {
+    shared: Arc<Shared>,
+    /// The thread owns it, so that the guest runs on if the thread fails.
+    faults: Weak<Userfault>,
+    thread: Option<(PipeWriter, JoinHandle<()>)>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    layout: Layout,
+    memory: ProcessMemory,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    ledger: Ledger,
+    failure: Option<ReplicationError>,
+}
+
+impl Tracker {
+    /// Protects all memory while the guest runs. All of it is owed, and none is copied. Blocks.
+    pub fn start(faults: Userfault, layout: Layout, memory: ProcessMemory) -> Result<Self> {
+        let pages = layout.pages();
+        let registered = layout.addresses(0..pages).try_for_each(|block| faults.register(block));
+        registered.map_err(|error| {
+            ReplicationError::Refused(match error.kind() {
+                io::ErrorKind::ResourceBusy => {
+                    "another replication tracks its memory already".into()
+                }
+                _ => format!(
+                    "its memory cannot be tracked ({error}); use ordinary memory or a memfd"
+                ),
+            })
+        })?;
+        let mut ledger = Ledger::new(pages);
+        ledger.cut(0);
+        let state = Mutex::new(State { ledger, failure: None });
+        let (shared, owned) = (Arc::new(Shared { layout, memory, state }), Arc::new(faults));
+        let (served, faults) = (shared.clone(), Arc::downgrade(&owned));
+        let (ended, end) = io::pipe().map_err(cannot(TRACK))?;
+        let thread = thread::Builder::new().name("faults".into());
+        let thread = thread.spawn(move || served.serve(&owned, &ended)).map_err(cannot(TRACK))?;
+        let tracker = Self { shared, faults, thread: Some((end, thread)) };
+        for first in (0..pages).step_by(STRIDE as usize) {
+            tracker.protect(first..pages.min(first.saturating_add(STRIDE)))?;
+        }
+        Ok(tracker)
+    }
+
+    /// Ends an epoch; the VM must be paused. With `copies_now`, its pages are copied at once if
+    /// they are within `copy_limit`. Blocks.
+    pub fn cut(&self, copy_limit: usize, copies_now: bool) -> Result<()> {
+        let pages = {
+            let ledger = &mut self.state()?.ledger;
+            let pages = ledger.cut(copy_limit);
+            if copies_now && pages.len() <= copy_limit as u64 {
+                for run in runs(&pages, 0) {
+                    self.shared.memory.read_pages(run.start.into(), ledger.room(run))?;
+                }
+            }
+            pages
+        };
+        runs(&pages, GAP).try_for_each(|run| self.protect(run))
+    }
+
+    /// Reads the next pages that are owed, as they were in the pause; none at the end.
+    pub fn read(&self, into: &mut Vec<u8>) -> Result<Vec<Item>> {
+        let pages: Vec<_> = self.state()?.ledger.owed().take(READ_BYTES / PAGE_SIZE).collect();
+        pages.iter().for_each(|_| into.extend_from_slice(&[0; PAGE_SIZE]));
+        let (contents, mut at) = (into.as_chunks_mut().0, 0);
+        // No lock: a page that changes meanwhile was copied before.
+        for run in runs(pages.iter().copied(), 0) {
+            let part = contents[at..at + run.len()].as_flattened_mut();
+            self.shared.memory.read_pages(run.start.into(), part)?;
+            at += run.len();
+        }
+        self.state()?.ledger.settle(&pages, contents);
+        let item = |(index, page): (usize, &u32)| match self.shared.layout.place(*page) {
+            (block, page) if is_zero(&contents[index]) => Item::Zero { block, page },
+            (block, page) => Item::Page { block, page, at: index * PAGE_SIZE },
+        };
+        Ok(pages.iter().enumerate().map(item).collect())
+    }
+
+    /// How many pages of the epoch were copied, and whether it is spoiled. This is final once all
+    /// are read and QEMU has answered a command since: its main loop has finished any discard then.
+    pub fn verdict(&self) -> Result<(usize, Option<Spoiled>)> {
+        self.state().map(|state| (state.ledger.copied(), state.ledger.spoiled()))
+    }
+
+    fn protect(&self, pages: Range<u32>) -> Result<()> {
+        let faults = self.faults()?;
+        if !faults.protects_untouched() {
+            self.shared.memory.map_untouched(pages.start.into()..pages.end.into())?;
+        }
+        let deadline = Instant::now() + DISCARD_LIMIT;
+        for addresses in self.shared.layout.addresses(pages) {
+            while !faults.protect(addresses.clone(), true).map_err(cannot(TRACK))? {
+                if Instant::now() > deadline {
+                    return Err(cannot(TRACK)(io::ErrorKind::TimedOut));
+                }
+                thread::yield_now();
+            }
+        }
+        Ok(())
+    }
+
+    fn faults(&self) -> Result<Arc<Userfault>> {
+        self.faults.upgrade().ok_or_else(|| cannot(TRACK)(io::Error::other("the thread has ended")))
+    }
+
+    /// An error if writes may have been missed.
+    fn state(&self) -> Result<MutexGuard<'_, State>> {
+        let mut state = self.shared.lock();
+        state.failure.take().map_or_else(|| self.faults().map(|_| state), Err)
+    }
+}
+
+impl Drop for Tracker {
+    fn drop(&mut self) {
+        if let Some((end, thread)) = self.thread.take() {
+            drop(end);
+            // A panic was printed, and has ended the protection too.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn serve(&self, faults: &Userfault, ended: &PipeReader) {
+        let mut waiting = Vec::new();
+        loop {
+            let mut fds =
+                [faults.as_fd(), ended.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            let limit = if waiting.is_empty() { PollTimeout::NONE } else { 1_u8.into() };
+            let polled = poll(&mut fds, limit);
+            // Before the read: that lets a discard proceed, which `verdict` must then see.
+            let mut state = self.lock();
+            state.failure = match polled {
+                Ok(_) if fds[1].any() == Some(true) => return,
+                Ok(_) | Err(Errno::EINTR) => {
+                    self.handle(faults, &mut state.ledger, &mut waiting).err()
+                }
+                Err(error) => Some(cannot(TRACK)(error)),
+            };
+            if state.failure.is_some() {
+                return;
+            }
+        }
+    }
+
+    /// `waiting` keeps the pages whose writers cannot be released during a discard.
+    fn handle(
+        &self,
+        faults: &Userfault,
+        ledger: &mut Ledger,
+        waiting: &mut Vec<u32>,
+    ) -> Result<()> {
+        for event in faults.events().map_err(cannot(TRACK))? {
+            match event {
+                Event::Write(at) => waiting.extend(self.layout.pages_at(at..at + 1).flatten()),
+                Event::Discard(at) => self.layout.pages_at(at).for_each(|run| ledger.discard(run)),
+                Event::Unmap => return Err(ReplicationError::Changed("memory")),
+            }
+        }
+        while let Some(&page) = waiting.last() {
+            if let Some(copy) = ledger.write(page) {
+                self.memory.read_pages(page.into(), copy)?;
+            }
+            for addresses in self.layout.addresses(page..page + 1) {
+                if !faults.protect(addresses, false).map_err(cannot(TRACK))? {
+                    return Ok(());
+                }
+            }
+            waiting.pop();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,174 @@
+//! A Linux guest that writes at random, with disk and network traffic and a balloon at work.
+
+use std::ffi::OsString;
+use std::fs;
+use std::time::{Duration, Instant};
+
+use rackferry_migrator::replication::Outcome;
+use rackferry_tests::image;
+use rackferry_tests::lab_b::{self, Job, Options};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::failures::{failure, protected};
+use crate::pair::Hosts;
+use crate::qemu::{Contents, LIMIT, Machine, Qemu};
+use crate::runs_here;
+
+/// Set in the emulated machine, to the number of checkpoints.
+const INSIDE: &str = "RACKFERRY_REPLICATION_INSIDE";
+
+fn linux(machine: Machine, cpus: u32) -> Machine {
+    let [kernel, initrd, base] = [image::kernel(), image::initrd(), image::disk(0)];
+    let mut machine = Machine { mib: 128, ..machine }.with(&format!(
+        "-smp {cpus} -kernel {} -initrd {}
+         -blockdev raw,node-name=base,read-only=on,file.driver=file,file.filename={}
+         -device virtio-blk-pci,drive=base,addr=5 -device virtio-balloon-pci,free-page-reporting=on
+         -netdev hubport,id=a,hubid=0 -device virtio-net-pci,netdev=a
+         -netdev hubport,id=b,hubid=0 -device virtio-net-pci,netdev=b -append",
+        kernel.display(),
+        initrd.display(),
+        base.display(),
+    ));
+    let workload = "rf.profile=busy rf.fill=4 rf.wss=4 rf.hb=1000 rf.io=1";
+    machine.more.push(format!("console=ttyS0 quiet no_timer_check mitigations=off {workload}"));
+    machine
+}
+
+/// The guest's serial line, and all that it has written there.
+struct Console(OwnedWriteHalf, watch::Receiver<String>);
+
+impl Console {
+    async fn of(vm: &Qemu) -> Self {
+        let (read, write) = UnixStream::connect(vm.path("serial")).await.unwrap().into_split();
+        let (text, written) = watch::channel(String::new());
+        tokio::spawn(async move {
+            let mut lines = BufReader::new(read).split(b'\n');
+            while let Ok(Some(line)) = lines.next_segment().await {
+                text.send_modify(|text| text.extend([&*String::from_utf8_lossy(&line), "\n"]));
+            }
+        });
+        Self(write, written)
+    }
+
+    async fn expect(&mut self, words: &str, times: usize) {
+        let is_bad =
+            |text: &str| ["RF BAD", "RF FAIL", "panic"].iter().any(|bad| text.contains(bad));
+        let seen = self.1.wait_for(|text| text.matches(words).count() >= times || is_bad(text));
+        let seen = timeout(LIMIT, seen).await.is_ok_and(|seen| seen.is_ok());
+        assert!(seen && !is_bad(&self.1.borrow()), "no {words}: {}", *self.1.borrow());
+    }
+}
+
+/// Compares both sides at each checkpoint. Then kills the VM, and has the guest check its memory,
+/// disk and network on the backup.
+async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
+    if !runs_here() {
+        return;
+    }
+    let (machine, began) = (linux(machine, cpus), Instant::now());
+    let vm = machine.start().await;
+    let mut console = Console::of(&vm).await;
+    console.expect("RF READY", 1).await;
+    console.expect("RF IO", 1).await;
+    let (mut primary, standby) = Hosts::new().protect(&vm, &machine).await.unwrap();
+    let (mut contents, mut balloons) = (Contents::default(), Vec::new());
+    let (mut checkpoints, mut spoiled, mut pages, mut copied) = (0, 0, 0, 0);
+    while checkpoints < wanted {
+        primary.wait(Duration::from_millis(20)).await;
+        let in_pause = async {
+            vm.copy(&mut contents).await;
+            // So the balloon moves while this epoch is being sent.
+            balloons.push(vm.human("info balloon").await);
+            vm.human(["balloon 124", "balloon 128"][balloons.len() / 3 % 2]).await;
+        };
+        match primary.epoch(in_pause).await.unwrap() {
+            Outcome::Checkpoint(epoch) => {
+                assert_eq!(standby.qemu.differences(&contents).await, (0, 0), "{epoch:?}");
+                if checkpoints % wanted.div_ceil(10) == 0 {
+                    println!("{:.0?}: {epoch:?}", began.elapsed());
+                }
+                (checkpoints, pages, copied) =
+                    (checkpoints + 1, pages + epoch.pages, copied + epoch.copied);
+            }
+            _ => spoiled += 1,
+        }
+        assert!(spoiled <= checkpoints + 1, "no two epochs in a row are spoiled");
+    }
+    let Machine { qemu, accel, backend, .. } = machine;
+    println!(
+        "QEMU {qemu}, {accel}, {backend}, {cpus} CPUs: {checkpoints} checkpoints equal, {spoiled} epochs spoiled, {pages} pages, {copied} copied"
+    );
+    balloons.dedup();
+    assert!(copied > 0 && balloons.len() > 2, "the guest was at work: {balloons:?}");
+    // These writes are lost.
+    sleep(Duration::from_millis(500)).await;
+    console.expect("RF IO", 1).await;
+    drop(vm);
+    let (backup, epoch) = standby.load().await.unwrap();
+    assert_eq!(epoch, u64::from(checkpoints + spoiled));
+    let mut console = Console::of(&backup).await;
+    backup.qmp.cont().await.unwrap();
+    console.0.write_all(b"check\n").await.unwrap();
+    console.expect("RF CHECKED 0", 1).await;
+    console.expect("RF IO", 2).await;
+}
+
+fn old_with_memfd() -> Machine {
+    Machine { qemu: image::Qemu::V7_2, backend: "memfd", ..Machine::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_goes_on_from_its_last_checkpoint() {
+    replicate(Machine::default(), 2, 30).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_of_qemu_7_2_with_shared_memory_goes_on() {
+    replicate(old_with_memfd(), 1, 30).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes ten minutes"]
+async fn a_thousand_checkpoints_are_equal() {
+    for (machine, cpus) in [(old_with_memfd(), 1), (Machine::default(), 2), (Machine::default(), 4)]
+    {
+        replicate(machine, cpus, 1000).await;
+    }
+}
+
+/// Its Linux 6.1 also cannot protect untouched pages. A checkpoint takes seconds there:
+/// `RACKFERRY_EPOCHS` asks for more than ten.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs `cargo xtask setup --lab-b`"]
+async fn checkpoints_are_equal_under_kvm() {
+    if let Ok(wanted) = std::env::var(INSIDE) {
+        replicate(Machine { accel: "kvm", ..Machine::default() }, 1, wanted.parse().unwrap()).await;
+        return ksm_ends_the_replication().await;
+    }
+    if !lab_b::is_set_up() {
+        return rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
+    }
+    let results = tempfile::tempdir().unwrap();
+    let options = Options::of(results.path().to_path_buf(), LIMIT * 6);
+    let mut command = vec![std::env::current_exe().unwrap().into_os_string()];
+    command.extend(["under_kvm", "--ignored", "--nocapture"].map(OsString::from));
+    let wanted = std::env::var("RACKFERRY_EPOCHS").unwrap_or_else(|_| "10".into());
+    let job = Job::here(&command).unwrap().variable(INSIDE, wanted).variable("CI", "true");
+    assert_eq!(lab_b::run(&options, &job).unwrap(), 0, "the test inside has failed");
+}
+
+/// Only in the emulated machine: KSM is a setting of the whole host.
+async fn ksm_ends_the_replication() {
+    let machine = Machine { accel: "kvm", mib: 16, ..Machine::default() };
+    let (vm, mut primary, _standby) = protected(&Hosts::new(), &machine).await;
+    fs::write("/sys/kernel/mm/ksm/run", "1").unwrap();
+    while fs::read_to_string(vm.proc("ksm_merging_pages")).unwrap() == "0\n" {
+        sleep(Duration::from_millis(100)).await;
+    }
+    let why = failure(&mut primary).await;
+    assert!(why.contains("mem-merge=off"), "{why}");
+}

@@ -1,0 +1,99 @@
+//! System calls in another process, by `ptrace`.
+//!
+//! Each replaces one `ppoll` of the main thread, which then sees `EINTR`. No code and no
+//! instruction pointer is changed: if the tracer dies halfway, that `ppoll` merely wakes up early.
+
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use nix::sys::ptrace::{self, Options};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use nix::unistd::Pid;
+use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
+
+const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
+/// The main thread returns to its loop within this.
+const LIMIT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_micros(50);
+
+pub fn create(pid: u32, pidfd: BorrowedFd<'_>, device: RawFd) -> io::Result<OwnedFd> {
+    let copy = |fd| pidfd_getfd(pidfd, fd, PidfdGetfdFlags::empty());
+    let trace = || {
+        let tracee = Tracee::seize(Pid::from_raw(pid.cast_signed()))?;
+        // Proves that the process lives, so that no other one has got its id.
+        copy(device)?;
+        let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
+        let theirs = tracee.call(libc::SYS_ioctl, [device as u64, USERFAULTFD_IOC_NEW, flags])?;
+        let ours = copy(theirs as RawFd);
+        // Its own copy would keep the protection after the holder has died.
+        tracee.call(libc::SYS_close, [theirs, 0, 0])?;
+        ptrace::detach(tracee.pid, None)?;
+        io::Result::Ok(ours?)
+    };
+    // The end of a thread releases its tracee in any state.
+    let traced = thread::scope(|scope| scope.spawn(trace).join());
+    let fd = traced.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    let kind = fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd()))?;
+    if kind.as_os_str() != "anon_inode:[userfaultfd]" {
+        return Err(io::Error::other("the process returned another kind of descriptor"));
+    }
+    Ok(fd)
+}
+
+/// A thread that is stopped between the calls of these methods.
+struct Tracee {
+    pid: Pid,
+    deadline: Instant,
+}
+
+impl Tracee {
+    fn seize(pid: Pid) -> io::Result<Self> {
+        ptrace::seize(pid, Options::PTRACE_O_TRACESYSGOOD)?;
+        ptrace::interrupt(pid)?;
+        let tracee = Self { pid, deadline: Instant::now() + LIMIT };
+        tracee.wait()?;
+        Ok(tracee)
+    }
+
+    fn call(&self, number: i64, [rdi, rsi, rdx]: [u64; 3]) -> io::Result<u64> {
+        let error = |number: i32| i64::from(-number).cast_unsigned();
+        let original = loop {
+            let registers = self.next_boundary()?;
+            let enters = registers.rax == error(libc::ENOSYS);
+            if enters && registers.orig_rax == libc::SYS_ppoll.cast_unsigned() {
+                break registers;
+            }
+        };
+        let orig_rax = number.cast_unsigned();
+        ptrace::setregs(self.pid, libc::user_regs_struct { orig_rax, rdi, rsi, rdx, ..original })?;
+        let result = self.next_boundary()?.rax.cast_signed();
+        ptrace::setregs(self.pid, libc::user_regs_struct { rax: error(libc::EINTR), ..original })?;
+        u64::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result as i32))
+    }
+
+    /// Runs until it enters or leaves a system call.
+    fn next_boundary(&self) -> io::Result<libc::user_regs_struct> {
+        loop {
+            ptrace::syscall(self.pid, None)?;
+            if self.wait()? {
+                return Ok(ptrace::getregs(self.pid)?);
+            }
+        }
+    }
+
+    /// Waits for a stop, and delivers signals meanwhile. True if it is at a system call.
+    fn wait(&self) -> io::Result<bool> {
+        // An exit is left for the parent to reap.
+        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        while Instant::now() < self.deadline {
+            match waitid(Id::Pid(self.pid), flags)? {
+                WaitStatus::PtraceSyscall(_) => return Ok(true),
+                WaitStatus::PtraceEvent(_, signal, 0) => ptrace::syscall(self.pid, signal)?,
+                WaitStatus::PtraceEvent(..) => return Ok(false),
+                _ => thread::sleep(POLL),
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::TimedOut, "its main thread does not return to its loop"))
+    }
+}
