@@ -1,4 +1,4 @@
-//! Measurements for docs/performance.md. They mean something in a release build on an idle machine.
+//! Times of epochs. They mean something in a release build on an idle machine.
 
 use std::time::{Duration, Instant};
 
