@@ -89,7 +89,7 @@ impl Site {
         let name = settings.file_stem().context("no name")?.to_string_lossy();
         // A daemon of the last site ends a little after its `unshare`.
         let table: toml::Table = fs::read_to_string(settings)?.parse()?;
-        let listen = table.get("listen").and_then(toml::Value::as_str).context("no `listen`")?;
+        let listen = table.get("listen").and_then(toml::Value::as_str).unwrap_or(COORDINATOR);
         self.wait("an address stays in use", || Ok(std::net::TcpListener::bind(listen).is_ok()))?;
         let log = fs::File::create(self.folder.join(format!("{name}.log")))?;
         // In one process namespace, each agent would report the QEMUs of the others as left on its
