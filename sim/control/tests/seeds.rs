@@ -36,6 +36,11 @@ fn a_domain_that_was_resumed_by_hand_on_its_target_migrates_again() {
 }
 
 #[test]
+fn a_domain_that_died_on_its_target_before_it_ran_is_managed_once_it_is_started() {
+    assert_holds(161_799);
+}
+
+#[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
         let (once, again) = (replay(seed, None), replay(seed, None));

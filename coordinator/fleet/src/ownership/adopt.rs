@@ -183,7 +183,8 @@ fn sweep_dead(state: &mut State, host: &HostName, vm: &VmReport, migration: &Mig
         None => !(is_source && migration.has_moved()),
     };
     if keeps {
-        if vm.may_have_run && !migration.is_active() {
+        let was_started = vm.is_domain() && runs_unmanaged(state, host, vm);
+        if (vm.may_have_run || was_started) && !migration.is_active() {
             let generation = record.map_or(migration.generation, |record| record.generation);
             keep_dead(state, host, vm, migration.id, generation);
         }
@@ -223,10 +224,9 @@ fn sweep_ownerless(
     if moved_by.is_some_and(MigrationRecord::is_active) {
         return;
     }
-    let runs_here = unmanaged::unmanaged_of(state, &vm.name).any(|(at, _)| at == host);
     let is_undone =
         |one: &MigrationRecord| one.target == *host && !one.has_moved() && !one.is_lost();
-    if runs_here {
+    if runs_unmanaged(state, host, vm) {
         keep_dead(state, host, vm, id, state.store.last_generation());
     } else if !vm.may_have_run || moved_by.is_some_and(is_undone) {
         state.tell(host, Order::DiscardTarget(id, "it is over".to_owned()));
@@ -237,6 +237,11 @@ fn sweep_ownerless(
             keep_dead(state, host, vm, id, migration.generation);
         }
     }
+}
+
+/// An operator has started a domain that its agent still lists as dead.
+fn runs_unmanaged(state: &State, host: &HostName, vm: &VmReport) -> bool {
+    unmanaged::unmanaged_of(state, &vm.name).any(|(at, _)| at == host)
 }
 
 /// Gives a dead copy to its host. That may start a domain, so not beside another copy: the next
