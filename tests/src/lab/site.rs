@@ -501,14 +501,19 @@ impl Drop for Site<'_> {
 }
 
 impl Site<'_> {
-    /// Prints what the daemons have logged last.
+    /// Prints what the daemons have logged last. Failures come first: CI cuts long output.
     pub(crate) fn show_logs(&self) {
         let agents = self.agents.iter().map(|(host, _)| format!("agent-{}", host.name()));
-        for name in self.coordinators.names().chain(agents) {
-            let printed = self.lab.printed(&name);
-            let lines: Vec<&str> = printed.lines().collect();
-            eprintln!("--- {name}");
-            lines[lines.len().saturating_sub(SHOWN_LINES)..].iter().for_each(|l| eprintln!("{l}"));
+        let names: Vec<String> = self.coordinators.names().chain(agents).collect();
+        for marks in [&[" WARN ", " ERROR ", "outcome=RolledBack"][..], &[""]] {
+            for name in &names {
+                let printed = self.lab.printed(name);
+                let is_marked = |line: &&str| marks.iter().any(|mark| line.contains(mark));
+                let lines: Vec<&str> = printed.lines().filter(is_marked).collect();
+                for line in &lines[lines.len().saturating_sub(SHOWN_LINES)..] {
+                    eprintln!("{name}: {line}");
+                }
+            }
         }
     }
 }
