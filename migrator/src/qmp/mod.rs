@@ -20,6 +20,7 @@ mod hardware;
 mod hold;
 mod mirror;
 mod names;
+mod redirect;
 mod rollback;
 mod settings;
 mod source;

@@ -3,9 +3,11 @@
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_text::causes;
+use tokio::sync::watch;
 
 use super::disks::Replicas;
 use super::error::ReplicationError::{Peer, Unusable};
@@ -24,6 +26,9 @@ pub struct Backup {
     devices: Vec<u8>,
     /// Epoch and device state. None before the first one, and if one was applied in part.
     checkpoint: Option<(u64, Vec<u8>)>,
+    checkpoints: watch::Sender<Instant>,
+    /// When the first page after the last checkpoint arrived, which was just after its pause.
+    began: Option<Instant>,
 }
 
 impl Backup {
@@ -38,7 +43,23 @@ impl Backup {
         let disks = Replicas::open(&qmp, socket).await?;
         let stream = vm.connect().await.map_err(cannot("connect to the backup's QEMU"))?;
         receiver.applier.qemu = Some(stream.into_split().1);
-        Ok(Self { vm, qmp, receiver, disks, devices: Vec::new(), checkpoint: None })
+        let (devices, checkpoint, began) = Default::default();
+        let checkpoints = watch::Sender::new(Instant::now());
+        Ok(Self { vm, qmp, receiver, disks, devices, checkpoint, checkpoints, began })
+    }
+
+    /// When the VM was paused for the last checkpoint, approximately.
+    pub fn checkpoints(&self) -> watch::Receiver<Instant> {
+        self.checkpoints.subscribe()
+    }
+
+    /// Keeps new images sparse. Call it before [`Backup::follow`].
+    pub fn assume_blank_disks(&mut self) {
+        self.disks.assume_blank();
+    }
+
+    pub fn has_checkpoint(&self) -> bool {
+        self.checkpoint.is_some()
     }
 
     /// Takes checkpoints until `stop` completes or something fails. The last checkpoint outlives
@@ -60,7 +81,7 @@ impl Backup {
 
     async fn handle(&mut self, ready: Ready) -> Result<()> {
         match self.receiver.handle(ready).await? {
-            None => {}
+            None => _ = self.began.get_or_insert_with(Instant::now),
             Some(FromSource::Disks(sizes)) => self.disks.compare(&sizes)?,
             Some(FromSource::DiskWrite(write)) => self.disks.write(write).await?,
             Some(FromSource::Devices(part)) if self.devices.len() < DEVICE_STATE_BYTES => {
@@ -84,6 +105,7 @@ impl Backup {
             return Err(Unusable("its QEMU has stopped loading".into()));
         }
         self.checkpoint = Some((epoch, std::mem::take(&mut self.devices)));
+        self.checkpoints.send_replace(self.began.take().unwrap_or_else(Instant::now));
         self.receiver.send(&FromTarget::Checkpointed(epoch)).await;
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::receiver::apply::ReceiveError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
-    #[error("the VM cannot be protected: {0}")]
+    #[error("{0}")]
     Refused(String),
     #[error("the VM's {0} changed, so it needs a new backup")]
     Changed(&'static str),

@@ -5,22 +5,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
-use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::disks::Mirrors;
-use super::error::ReplicationError::{self, Peer, Refused};
+use super::error::ReplicationError::{self, Refused};
 use super::error::Result;
 use super::ledger::Spoiled;
+use super::link::Link;
 use super::qemu::{Hardware, StateFile, blocking, can_pause, may_save, paused};
 use super::tracker::Tracker;
 use crate::conn::Framed;
-use crate::limits::{BACKUP_SILENCE, READ_BYTES, SESSION_EVENTS};
 use crate::qmp::Qmp;
-use crate::sender::pump::{Feeder, Parsed};
-use crate::sender::{Heard, Route, Sender};
+use crate::sender::Route;
 use crate::socket::StreamSocket;
 use crate::stats::Totals;
 
@@ -63,8 +60,8 @@ pub enum Outcome {
 }
 
 /// Replicates one VM. Call [`Primary::end`] at last, also after an error. If it is only dropped,
-/// the VM runs on, but QEMU keeps a descriptor and the nodes of failed mirrors until the next
-/// [`Primary::start`].
+/// the VM runs on, but QEMU keeps a descriptor and the nodes of failed mirrors until
+/// [`Primary::clean_up`].
 pub struct Primary {
     qmp: Qmp,
     settings: Settings,
@@ -79,6 +76,11 @@ pub struct Primary {
 }
 
 impl Primary {
+    /// Refuses a VM whose devices or state rule out replication. Changes nothing.
+    pub async fn check(qmp: &Qmp, pid: u32) -> Result<()> {
+        Hardware::check(qmp, pid).await.map(drop)
+    }
+
     /// Sends all memory and disks while the VM runs. There is no checkpoint yet. QEMU connects
     /// to `socket` for its disks. After an error the VM is as it was.
     pub async fn start(
@@ -122,9 +124,22 @@ impl Primary {
     /// Ends an epoch, and waits until the backup has it. `in_pause` runs while the VM is paused in
     /// the state that the backup gets. An error, or dropping the future, ends the replication.
     pub async fn epoch(&mut self, in_pause: impl Future<Output = ()>) -> Result<Outcome> {
+        self.end_epoch(in_pause, false).await
+    }
+
+    /// The same, but the VM stays paused, also after an error.
+    pub async fn last_epoch(&mut self) -> Result<Outcome> {
+        self.end_epoch(async {}, true).await
+    }
+
+    async fn end_epoch(
+        &mut self,
+        in_pause: impl Future<Output = ()>,
+        is_last: bool,
+    ) -> Result<Outcome> {
         let ended = || Refused("its replication has failed before".into());
         let (tracker, mut mirrors) = self.watched.take().ok_or_else(ended)?;
-        let outcome = self.replicate(&tracker, &mut mirrors, in_pause).await?;
+        let outcome = self.replicate(&tracker, &mut mirrors, in_pause, is_last).await?;
         self.watched = Some((tracker, mirrors));
         Ok(outcome)
     }
@@ -134,6 +149,7 @@ impl Primary {
         tracker: &Arc<Tracker>,
         mirrors: &mut Mirrors,
         in_pause: impl Future<Output = ()>,
+        is_last: bool,
     ) -> Result<Outcome> {
         let qmp = &self.qmp;
         if !can_pause(qmp).await? {
@@ -141,11 +157,11 @@ impl Primary {
         }
         mirrors.check().map_err(|error| self.link.explain(error))?;
         self.epoch += 1;
-        let copies_now = self.copies_in_pause || !self.settings.copy_on_write;
+        let copies_now = !is_last && (self.copies_in_pause || !self.settings.copy_on_write);
         let (cutting, limit) = (tracker.clone(), self.settings.copy_bytes / PAGE_SIZE);
         let began = Instant::now();
         mirrors.drain();
-        paused(qmp, async {
+        let cut = async {
             // A device may have been plugged in while the disks drained.
             may_save(qmp).await?;
             // Before the cut: it may write guest memory.
@@ -154,8 +170,13 @@ impl Primary {
             blocking(move || cutting.cut(limit, copies_now)).await?;
             in_pause.await;
             Ok(())
-        })
-        .await?;
+        };
+        if is_last {
+            qmp.stop().await?;
+            cut.await?;
+        } else {
+            paused(qmp, cut).await?;
+        }
         let (pause, devices) = (began.elapsed(), self.devices.take()?);
         let pages = self.link.send_pages(tracker).await?;
         self.hardware.is_unchanged(qmp).await?;
@@ -187,100 +208,12 @@ impl Primary {
     /// Leaves the VM as it was found.
     pub async fn end(self) -> Result<()> {
         drop((self.watched, self.link));
-        let ended = self.qmp.end_mirrors().await;
-        Ok(ended.and(self.qmp.take_back(self.devices.lent).await)?)
-    }
-}
-
-/// The connection to the backup.
-struct Link {
-    sender: Sender,
-    feeder: Feeder,
-    pieces: mpsc::Sender<Parsed>,
-    heard: mpsc::Receiver<Heard>,
-    /// Sent since the start.
-    pages: u64,
-}
-
-impl Link {
-    fn new(framed: Framed, route: Route) -> Self {
-        let (tell, heard) = mpsc::channel(SESSION_EVENTS);
-        let (sender, pieces) = Sender::start(framed, route, tell);
-        Self { feeder: sender.feeder(), sender, pieces, heard, pages: 0 }
+        Self::clean_up(&self.qmp).await
     }
 
-    async fn open(&mut self, opening: &[u8]) -> Result<()> {
-        match self.sender.pump(opening).next().await {
-            Ok(Some(piece)) => self.send(piece).await,
-            Ok(None) => Err(Refused("it has no memory".into())),
-            Err(error) => Err(Refused(error.to_string())),
-        }
+    /// The same for a primary that was dropped, or whose process died.
+    pub async fn clean_up(qmp: &Qmp) -> Result<()> {
+        let ended = qmp.end_mirrors().await;
+        Ok(ended.and(qmp.take_all_back().await)?)
     }
-
-    async fn send(&mut self, piece: Parsed) -> Result<()> {
-        match watching(&mut self.heard, self.pieces.send(piece)).await? {
-            Ok(()) => Ok(()),
-            Err(_) => Err(failure(self.heard.recv().await)),
-        }
-    }
-
-    /// Sends the pages that are owed, and waits until they are in place. Returns their number.
-    async fn send_pages(&mut self, tracker: &Tracker) -> Result<u64> {
-        let before = self.pages;
-        loop {
-            let piece = self.feeder.piece(|buffer| tracker.read(buffer));
-            let piece = watching(&mut self.heard, piece).await??;
-            if piece.items.is_empty() {
-                break;
-            }
-            self.pages += piece.items.len() as u64;
-            self.send(piece).await?;
-        }
-        watching(&mut self.heard, self.sender.flow.placed(self.pages)).await?;
-        // That wait also ends when only the way back breaks.
-        if self.sender.flow.is_broken() {
-            return Err(failure(self.heard.recv().await));
-        }
-        Ok(self.pages - before)
-    }
-
-    async fn checkpoint(&mut self, epoch: u64, devices: &[u8]) -> Result<()> {
-        let exchange = async {
-            for part in devices.chunks(READ_BYTES) {
-                self.sender.send(FromSource::Devices(part.to_vec())).await;
-            }
-            self.sender.send(FromSource::Checkpoint(epoch)).await;
-            self.heard.recv().await
-        };
-        match timeout(BACKUP_SILENCE, exchange).await.ok().flatten() {
-            Some(Heard::Frame(FromTarget::Checkpointed(theirs))) if theirs == epoch => Ok(()),
-            other => Err(failure(other)),
-        }
-    }
-
-    /// A failure of the backup is nearer to the cause than what it did to a mirror.
-    fn explain(&mut self, error: ReplicationError) -> ReplicationError {
-        self.heard.try_recv().map_or(error, |heard| failure(Some(heard)))
-    }
-}
-
-/// Waits for `work`, unless the backup fails or stays silent.
-async fn watching<T>(
-    heard: &mut mpsc::Receiver<Heard>,
-    work: impl Future<Output = T>,
-) -> Result<T> {
-    tokio::select! {
-        biased;
-        heard = heard.recv() => Err(failure(heard)),
-        done = timeout(BACKUP_SILENCE, work) => done.map_err(|_| failure(None)),
-    }
-}
-
-fn failure(heard: Option<Heard>) -> ReplicationError {
-    Peer(match heard {
-        Some(Heard::Frame(FromTarget::Abort(why))) => format!("the backup failed: {why}"),
-        Some(Heard::Frame(_)) => "the backup sent an unexpected frame".into(),
-        Some(Heard::Lost(why)) => format!("connection to the backup lost: {why}"),
-        None => "the backup does not answer".into(),
-    })
 }

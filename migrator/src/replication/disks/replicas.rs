@@ -4,7 +4,8 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::{fs, io};
 
-use rackferry_migrator_protocol::frame::DiskWrite;
+use rackferry_migrator_protocol::frame::{DiskData, DiskWrite};
+use roaring::RoaringBitmap;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -16,6 +17,8 @@ use crate::replication::error::ReplicationError::{Peer, Unusable};
 use crate::replication::error::{Result, cannot};
 
 const WRITE: &str = "write the backup's disks";
+/// QEMU mirrors disks in such chunks.
+const CHUNK_BYTES: u64 = 64 << 10;
 
 pub struct Replicas {
     clients: Vec<Client>,
@@ -23,6 +26,8 @@ pub struct Replicas {
     /// Since the last checkpoint, in their order.
     kept: Vec<DiskWrite>,
     kept_bytes: usize,
+    /// If the images began blank: the chunks of each that the first copy has written to.
+    filled: Vec<RoaringBitmap>,
 }
 
 impl Replicas {
@@ -41,7 +46,11 @@ impl Replicas {
         .await;
         opened.and(fs::remove_file(socket).map_err(cannot(WRITE)))?;
         let sizes = disks.iter().map(|disk| disk.bytes).collect();
-        Ok(Self { clients, sizes, kept: Vec::new(), kept_bytes: 0 })
+        Ok(Self { clients, sizes, kept: Vec::new(), kept_bytes: 0, filled: Vec::new() })
+    }
+
+    pub fn assume_blank(&mut self) {
+        self.filled = vec![RoaringBitmap::new(); self.sizes.len()];
     }
 
     pub fn compare(&self, theirs: &[u64]) -> Result<()> {
@@ -54,6 +63,10 @@ impl Replicas {
 
     pub async fn write(&mut self, write: DiskWrite) -> Result<()> {
         if write.epoch == FIRST_EPOCH {
+            let filled = self.filled.get_mut(usize::from(write.disk));
+            if filled.is_some_and(|filled| !changes(filled, write.offset, &write.data)) {
+                return Ok(());
+            }
             return store(&mut self.clients, &write).await;
         }
         self.kept_bytes += write.data.cost();
@@ -84,6 +97,19 @@ impl Replicas {
     }
 }
 
+/// False for zeros over zeros, for which QEMU would allocate space.
+fn changes(filled: &mut RoaringBitmap, offset: u64, data: &DiskData) -> bool {
+    let chunk = |at: u64| u32::try_from(at / CHUNK_BYTES).unwrap_or(u32::MAX);
+    let chunks = |bytes: u64| chunk(offset)..=chunk(offset.saturating_add(bytes.max(1) - 1));
+    match data {
+        DiskData::Zeros(bytes) => filled.range_cardinality(chunks((*bytes).into())) > 0,
+        DiskData::Bytes(bytes) => {
+            filled.insert_range(chunks(bytes.len() as u64));
+            true
+        }
+    }
+}
+
 async fn store(clients: &mut [Client], write: &DiskWrite) -> Result<()> {
     let unknown = || Peer(format!("the primary wrote to unknown disk {}", write.disk));
     let client = clients.get_mut(usize::from(write.disk)).ok_or_else(unknown)?;
@@ -92,4 +118,17 @@ async fn store(clients: &mut [Client], write: &DiskWrite) -> Result<()> {
 
 async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> Result<T> {
     timeout(BACKUP_SILENCE, work).await.map_err(cannot(WRITE))?.map_err(cannot(WRITE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zeros_are_written_only_over_data() {
+        let (mut filled, zeros) = (RoaringBitmap::new(), DiskData::Zeros(CHUNK_BYTES as u32));
+        assert!(changes(&mut filled, 2 * CHUNK_BYTES - 1, &DiskData::Bytes(vec![1; 2])));
+        let written = [0, 1, 2, 3].map(|chunk| changes(&mut filled, chunk * CHUNK_BYTES, &zeros));
+        assert_eq!(written, [false, true, true, false]);
+    }
 }

@@ -1,0 +1,105 @@
+//! The primary's connection to its backup.
+
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::error::ReplicationError::{self, Peer, Refused};
+use super::error::Result;
+use super::tracker::Tracker;
+use crate::conn::Framed;
+use crate::limits::{BACKUP_SILENCE, READ_BYTES, SESSION_EVENTS};
+use crate::sender::pump::{Feeder, Parsed};
+use crate::sender::{Heard, Route, Sender};
+
+pub(super) struct Link {
+    pub sender: Sender,
+    feeder: Feeder,
+    pieces: mpsc::Sender<Parsed>,
+    heard: mpsc::Receiver<Heard>,
+    /// Sent since the start.
+    pages: u64,
+}
+
+impl Link {
+    pub fn new(framed: Framed, route: Route) -> Self {
+        let (tell, heard) = mpsc::channel(SESSION_EVENTS);
+        let (sender, pieces) = Sender::start(framed, route, tell);
+        Self { feeder: sender.feeder(), sender, pieces, heard, pages: 0 }
+    }
+
+    pub async fn open(&mut self, opening: &[u8]) -> Result<()> {
+        match self.sender.pump(opening).next().await {
+            Ok(Some(piece)) => self.send(piece).await,
+            Ok(None) => Err(Refused("it has no memory".into())),
+            Err(error) => Err(Refused(error.to_string())),
+        }
+    }
+
+    async fn send(&mut self, piece: Parsed) -> Result<()> {
+        match watching(&mut self.heard, self.pieces.send(piece)).await? {
+            Ok(()) => Ok(()),
+            Err(_) => Err(failure(self.heard.recv().await)),
+        }
+    }
+
+    /// Sends the pages that are owed, and waits until they are in place. Returns their number.
+    pub async fn send_pages(&mut self, tracker: &Tracker) -> Result<u64> {
+        let before = self.pages;
+        loop {
+            let piece = self.feeder.piece(|buffer| tracker.read(buffer));
+            let piece = watching(&mut self.heard, piece).await??;
+            if piece.items.is_empty() {
+                break;
+            }
+            self.pages += piece.items.len() as u64;
+            self.send(piece).await?;
+        }
+        watching(&mut self.heard, self.sender.flow.placed(self.pages)).await?;
+        // That wait also ends when only the way back breaks.
+        if self.sender.flow.is_broken() {
+            return Err(failure(self.heard.recv().await));
+        }
+        Ok(self.pages - before)
+    }
+
+    pub async fn checkpoint(&mut self, epoch: u64, devices: &[u8]) -> Result<()> {
+        let exchange = async {
+            for part in devices.chunks(READ_BYTES) {
+                self.sender.send(FromSource::Devices(part.to_vec())).await;
+            }
+            self.sender.send(FromSource::Checkpoint(epoch)).await;
+            self.heard.recv().await
+        };
+        match timeout(BACKUP_SILENCE, exchange).await.ok().flatten() {
+            Some(Heard::Frame(FromTarget::Checkpointed(theirs))) if theirs == epoch => Ok(()),
+            other => Err(failure(other)),
+        }
+    }
+
+    /// A failure of the backup is nearer to the cause than what it did to a mirror.
+    pub fn explain(&mut self, error: ReplicationError) -> ReplicationError {
+        self.heard.try_recv().map_or(error, |heard| failure(Some(heard)))
+    }
+}
+
+/// Waits for `work`, unless the backup fails or stays silent.
+async fn watching<T>(
+    heard: &mut mpsc::Receiver<Heard>,
+    work: impl Future<Output = T>,
+) -> Result<T> {
+    tokio::select! {
+        biased;
+        heard = heard.recv() => Err(failure(heard)),
+        done = timeout(BACKUP_SILENCE, work) => done.map_err(|_| failure(None)),
+    }
+}
+
+fn failure(heard: Option<Heard>) -> ReplicationError {
+    Peer(match heard {
+        Some(Heard::Frame(FromTarget::Abort(why))) => format!("the backup failed: {why}"),
+        Some(Heard::Frame(_)) => "the backup sent an unexpected frame".into(),
+        Some(Heard::Lost(why)) => format!("connection to the backup lost: {why}"),
+        None => "the backup does not answer".into(),
+    })
+}

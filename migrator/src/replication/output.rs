@@ -1,0 +1,170 @@
+//! Output commit: a guest's packets leave only when the backup has the state that sent them.
+//!
+//! **Invariant:** a packet that is read after a cut waits for the release of a later cut. If the
+//! gate is dropped, or its process dies, QEMU drops all packets until [`OutputGate::remove`].
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use futures::{SinkExt, StreamExt};
+use tokio::net::UnixStream;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
+
+use super::error::ReplicationError::Refused;
+use super::error::{Result, cannot};
+use crate::qmp::Qmp;
+
+/// Per VM. Further packets are dropped, as by a full switch.
+const HELD_BYTES: u32 = 64 << 20;
+/// Per network card.
+const HELD_PACKETS: usize = 65_536;
+const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+const HOLD: &str = "hold back the VM's packets";
+
+struct Marks {
+    cuts: AtomicU64,
+    /// The cut that the latest packet waits for.
+    awaited: watch::Sender<u64>,
+    released: watch::Sender<u64>,
+    room: Semaphore,
+    dropped: AtomicU64,
+}
+
+pub struct OutputGate {
+    marks: Arc<Marks>,
+    relays: JoinSet<io::Result<()>>,
+}
+
+impl OutputGate {
+    /// The VM's network back ends, unless QEMU cannot filter them. Changes nothing.
+    pub async fn check(qmp: &Qmp) -> Result<Vec<String>> {
+        let mut netdevs = qmp.netdevs().await?;
+        netdevs.sort();
+        if netdevs.windows(2).any(|two| two[0] == two[1]) {
+            let why = "full mode needs network cards with one queue; use --mode standby";
+            return Err(Refused(why.into()));
+        }
+        Ok(netdevs)
+    }
+
+    pub async fn close(qmp: &Qmp) -> Result<Self> {
+        let mut gate = Self::new();
+        for netdev in Self::check(qmp).await? {
+            let (out, back) = gate.connect().map_err(cannot(HOLD))?;
+            qmp.redirect(&netdev, out, back).await?;
+        }
+        Ok(gate)
+    }
+
+    fn new() -> Self {
+        let (cuts, awaited, released, dropped) = Default::default();
+        let room = Semaphore::new(HELD_BYTES as usize);
+        let marks = Arc::new(Marks { cuts, awaited, released, room, dropped });
+        Self { marks, relays: JoinSet::new() }
+    }
+
+    /// Starts a relay, and returns QEMU's ends of it.
+    fn connect(&mut self) -> io::Result<(OwnedFd, OwnedFd)> {
+        let ((from, out), (to, back)) = (UnixStream::pair()?, UnixStream::pair()?);
+        self.relays.spawn(relay(self.marks.clone(), from, to));
+        Ok((out.into_std()?.into(), back.into_std()?.into()))
+    }
+
+    /// Call it while the VM is paused for a checkpoint.
+    pub fn cut(&self) {
+        self.marks.cuts.fetch_add(1, SeqCst);
+    }
+
+    /// The backup has the checkpoint of the last cut. Returns how many packets were dropped since
+    /// the last call.
+    pub fn release(&mut self) -> Result<u64> {
+        if let Some(ended) = self.relays.try_join_next() {
+            ended.map_err(cannot(HOLD))?.map_err(cannot(HOLD))?;
+        }
+        self.marks.released.send_replace(self.marks.cuts.load(SeqCst));
+        Ok(self.marks.dropped.swap(0, SeqCst))
+    }
+
+    /// Waits until a packet needs another checkpoint. Cancel safe.
+    pub async fn holds_packets(&self) {
+        let released = *self.marks.released.borrow();
+        // The sender is in `self`, so it cannot be gone.
+        let _ = self.marks.awaited.subscribe().wait_for(|cut| *cut > released).await;
+    }
+
+    /// Lets all packets pass. False if QEMU has not taken the held ones in time.
+    pub async fn open(&self) -> bool {
+        self.marks.released.send_replace(u64::MAX);
+        let flushed = async {
+            while self.marks.room.available_permits() < HELD_BYTES as usize {
+                tokio::time::sleep(FLUSH_LIMIT / 1000).await;
+            }
+        };
+        timeout(FLUSH_LIMIT, flushed).await.is_ok()
+    }
+
+    /// Connects the VM directly to its networks again.
+    pub async fn remove(qmp: &Qmp) -> Result<()> {
+        Ok(qmp.end_redirections().await?)
+    }
+}
+
+async fn relay(marks: Arc<Marks>, from: UnixStream, to: UnixStream) -> io::Result<()> {
+    let (queue, mut held) = mpsc::channel(HELD_PACKETS);
+    // It never waits for room: QEMU's main loop blocks while the socket is full.
+    let hold = async {
+        let mut packets = FramedRead::new(from, LengthDelimitedCodec::new());
+        while let Some(packet) = packets.next().await.transpose()? {
+            let cut = marks.cuts.load(SeqCst) + 1;
+            let room = marks.room.try_acquire_many(packet.len() as u32);
+            if !room.is_ok_and(|room| queue.try_send((cut, packet.freeze(), room)).is_ok()) {
+                marks.dropped.fetch_add(1, SeqCst);
+            }
+            marks.awaited.send_if_modified(|last| std::mem::replace(last, cut.max(*last)) < cut);
+        }
+        Err(io::ErrorKind::UnexpectedEof.into())
+    };
+    let pass = async {
+        let mut packets = FramedWrite::new(to, LengthDelimitedCodec::new());
+        let mut released = marks.released.subscribe();
+        while let Some((cut, packet, _room)) = held.recv().await {
+            released.wait_for(|released| *released >= cut).await.map_err(io::Error::other)?;
+            packets.send(packet).await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(hold, pass).map(|((), ())| ())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_packet_waits_for_the_checkpoint_after_it() {
+        let mut gate = OutputGate::new();
+        let [mut guest, mut network] = <[_; 2]>::from(gate.connect().unwrap())
+            .map(|end| UnixStream::from_std(end.into()).unwrap());
+        let mut awaited = gate.marks.awaited.subscribe();
+        guest.write_all(b"\0\0\0\x01a").await.unwrap();
+        gate.holds_packets().await;
+        gate.cut();
+        guest.write_all(b"\0\0\0\x01b").await.unwrap();
+        awaited.wait_for(|cut| *cut == 2).await.unwrap();
+        assert!(network.try_read(&mut [0]).is_err());
+        assert_eq!(gate.release().unwrap(), 0);
+        assert_eq!(network.read_u32().await.unwrap(), 1);
+        drop(gate);
+        let mut rest = Vec::new();
+        network.read_to_end(&mut rest).await.unwrap();
+        assert_eq!(rest, b"a");
+    }
+}
