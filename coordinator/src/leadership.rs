@@ -235,6 +235,7 @@ impl<'a> Leadership<'a> {
         self.leader.fleet_mut().keep_events(log.reads_events());
         self.leader.fleet_mut().keep_batches(log.reads_batches());
         self.leader.fleet_mut().know_groups(log.reads_groups());
+        self.leader.fleet_mut().know_protections(log.reads_protections());
         while self.leader.takes_more()
             && let Some(input) = inputs.next()
         {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
-    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Move, OTHER_SPEC, Plan,
-    StayingVm, Stranger, VmName,
+    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Move, OTHER_SPEC, PROTECTED,
+    Plan, StayingVm, Stranger, VmName,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -309,6 +309,7 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     {
         let fix = match why.as_str() {
             OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
+            PROTECTED => "fail it over, or unprotect it",
             _ if candidate.has_rival => SEE_DOCTOR,
             _ => "wait until it runs and is not being migrated, then check again",
         };

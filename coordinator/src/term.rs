@@ -12,7 +12,7 @@ use crate::{
     gate::leads,
     raft::{
         Command, Metrics, Network, Node, NodeId, Raft,
-        command::{BATCHES, EVENTS, GROUPS},
+        command::{BATCHES, EVENTS, GROUPS, PROTECTIONS},
         state::Verdict,
     },
 };
@@ -100,6 +100,11 @@ impl Term {
     /// Whether every member has said that it reads records of suspensions.
     pub fn reads_groups(&self) -> bool {
         self.read_by_all() >= GROUPS
+    }
+
+    /// The same for records of protected VMs.
+    pub fn reads_protections(&self) -> bool {
+        self.read_by_all() >= PROTECTIONS
     }
 
     /// The latest version of an entry that every member reads.

@@ -22,6 +22,13 @@ groups:
         annotations:
           summary: "More than 5 migrations rolled back within 15 min"
           description: "The VMs keep running at their sources. rackferry migration list --all shows the reasons."
+      - alert: RackferryVmUnprotected
+        expr: sum(rackferry_coordinator_problems{code="unprotected"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} protected VM(s) have no current backup"
+          description: "rackferry protection list shows why."
       - alert: RackferryAgentAway
         expr: sum(rackferry_coordinator_hosts{state="away"}) > 0
         for: 2m

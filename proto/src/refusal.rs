@@ -40,6 +40,7 @@ pub const fn grpc_code(reason: Reason) -> Code {
         | Reason::InstallationRefused
         | Reason::VmMayRun
         | Reason::SpecDiffers
+        | Reason::ProtectionRefused
         | Reason::DoesNotFit
         | Reason::KeptApart
         | Reason::NothingToMove

@@ -11,6 +11,7 @@
 //! | [`rack`] | pages for and from rack neighbours: scans and RDMA |
 //! | [`config`] | the agent's settings |
 //! | [`migration`] | checks, hooks and sessions |
+//! | `protection` | primaries and backups of protected VMs |
 //! | [`daemon`] | the coordinator's stream, the page server, local commands |
 
 /// This program's version. Packages say of which commit it is.
@@ -25,6 +26,7 @@ pub mod host;
 pub mod metrics;
 pub mod migration;
 pub mod policy;
+mod protection;
 pub mod rack;
 pub mod spec;
 pub mod vm;

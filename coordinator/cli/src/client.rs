@@ -9,7 +9,8 @@ use rackferry_proto::v1::{
     enrolment_service_client::EnrolmentServiceClient,
     evacuation_service_client::EvacuationServiceClient, event_service_client::EventServiceClient,
     inventory_service_client::InventoryServiceClient,
-    migration_service_client::MigrationServiceClient, trace_service_client::TraceServiceClient,
+    migration_service_client::MigrationServiceClient,
+    protection_service_client::ProtectionServiceClient, trace_service_client::TraceServiceClient,
 };
 use rackferry_tls::{Tls, grpc};
 use tonic::{Code, transport::Channel};
@@ -161,6 +162,10 @@ impl Client {
 
     pub fn traces(&self) -> TraceServiceClient<Channel> {
         TraceServiceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_LIMIT)
+    }
+
+    pub fn protections(&self) -> ProtectionServiceClient<Channel> {
+        ProtectionServiceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_LIMIT)
     }
 
     pub fn enrolment(&self) -> EnrolmentServiceClient<Channel> {

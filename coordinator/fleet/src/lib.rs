@@ -12,8 +12,9 @@
 //! * [`Topology`]: what moves cross; each link's budget is divided among them.
 //!
 //! Each module uses only those before it (decision 65): `planted`, `limits`, `records`, `message`,
-//! `placement`, `refusal`, `state`, `ownership`, `hosts`, `groups`, `scheduling`, `view`,
-//! `planning`, `balance`, `access`, `fleet`. News goes the other way as a `state::Signal`.
+//! `placement`, `refusal`, `state`, `ownership`, `hosts`, `groups`, `protection`, `scheduling`,
+//! `view`, `planning`, `balance`, `access`, `fleet`. News goes the other way as a
+//! `state::Signal`.
 
 /// Is this bug planted in a fleet? One line at its place; nothing in a build without the feature
 /// `planted-bugs`.
@@ -43,6 +44,7 @@ pub mod placement;
 mod planning;
 #[cfg(feature = "planted-bugs")]
 mod planted;
+mod protection;
 mod records;
 mod refusal;
 mod scheduling;
@@ -65,7 +67,7 @@ pub use ownership::{spec::VmSpecs, starting::OwnedElsewhere};
 pub use planning::{
     candidate::Candidate,
     definitions::{DefinitionTask, Reach},
-    evacuate::{EvacuationRequest, MigrationRequest, Move, OTHER_SPEC},
+    evacuate::{EvacuationRequest, MigrationRequest, Move, OTHER_SPEC, PROTECTED},
     left_out::Plan,
     policy::{Manner, USUAL_PRIORITY},
     restore::{Restore, RestoreRequest},
@@ -73,14 +75,15 @@ pub use planning::{
 };
 #[cfg(feature = "planted-bugs")]
 pub use planted::PlantedBug;
+pub use protection::ProtectRequest;
 pub use records::{
     Act, Aside, BatchMove, BatchRecord, BatchRequest, Calendar, Caller, Change, Checked, Clocks,
     DETAIL_LIMIT, DefinitionMove, DefinitionStage, Digests, EvacuationRecord, EventRecord,
     ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key, LimitRecord, Link, LinkDirection,
-    Mark, MigrationRecord, MigrationResult, Moment, MovePolicy, Numbers, OwnerState, RecentMove,
-    RecentRecord, Record, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, Stage, StayingVm,
-    SuspensionRecord, SuspensionStage, TokenRecord, Topology, Verdict, VmRecord, WallClock, Way,
-    Wish,
+    Mark, MigrationRecord, MigrationResult, Moment, MovePolicy, Numbers, OwnerState, Pair,
+    PairFailure, PairStage, ProtectionRecord, RecentMove, RecentRecord, Record, Rejected, Remains,
+    Revision, Route, SUBJECT_LIMIT, Stage, StayingVm, SuspensionRecord, SuspensionStage,
+    TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish,
 };
 pub use refusal::{Difference, Refusal};
 pub use scheduling::{

@@ -82,4 +82,12 @@ pub enum PlantedBug {
     StrangersOverlooked,
     /// The source of a lost domain gets it back, though its target may start it, too.
     LostSourceKept,
+    /// A backup in standby mode takes over from a primary that is only silent.
+    StandbyTrustsSilence,
+    /// A backup takes over before its primary has begun to hold back packets.
+    FailsOverUnseeded,
+    /// A primary that was replaced continues alone.
+    PrimaryNotFenced,
+    /// A planned failover does not wait for the last checkpoint.
+    LoadsBeforeHandOver,
 }

@@ -24,7 +24,7 @@ pub use inventory::{add_jobs, import, inventory, links, summary_of};
 pub use outgoing::order;
 pub use request::{
     REASON_LIMIT, check_request, evacuation_request, link_limits, migration_request, places,
-    refusal, restore_request, trace_request,
+    protect_request, refusal, restore_request, trace_request,
 };
 pub use view::{evacuation, host, migration, plan, problem, restore_plan, staying, vm, vm_detail};
 pub use vms::Details;

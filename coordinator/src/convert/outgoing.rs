@@ -12,6 +12,7 @@ pub fn order(order: Order, key: &DomainKey, incarnation: u64) -> ConnectResponse
         welcome.domain_key = key.expose().to_vec();
         welcome.incarnation = incarnation;
         welcome.details_apart = true;
+        welcome.protects = true;
     }
     ConnectResponse { message: Some(message) }
 }

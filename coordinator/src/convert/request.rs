@@ -4,10 +4,15 @@ use std::{collections::BTreeSet, mem};
 
 use rackferry_fleet::{
     AskedOptions, EvacuationId, EvacuationOptions, EvacuationRequest, LinkLimit, LinkName,
-    MigrationRequest, Move, Plan, Refusal, RestoreRequest, StayingVm, VmName,
+    MigrationRequest, Move, Plan, ProtectRequest, Refusal, RestoreRequest, StayingVm, VmName,
 };
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
-use rackferry_proto::{Reason, convert::Invalid, refuse, v1};
+use rackferry_model::protection::BUDGET_PERCENT;
+use rackferry_proto::{
+    Reason,
+    convert::{Invalid, word},
+    refuse, v1,
+};
 use thiserror::Error;
 use tonic::Status;
 
@@ -178,6 +183,19 @@ pub fn trace_request(message: v1::GetTraceRequest) -> Result<(Vec<String>, Vec<S
     })
 }
 
+pub fn protect_request(message: v1::ProtectVmRequest) -> Result<ProtectRequest, Invalid> {
+    let v1::ProtectVmRequest { vm, targets, mode, budget_percent } = message;
+    if budget_percent > *BUDGET_PERCENT.end() {
+        return Err(Invalid("budget_percent: at most 50"));
+    }
+    Ok(ProtectRequest {
+        vm: VmName::new(text(vm, "vm", 1)?),
+        places: if targets.is_empty() { targets } else { places(targets, "targets")? },
+        mode: (mode != 0).then(|| word(mode).ok_or(Invalid("mode"))).transpose()?,
+        budget_percent: (budget_percent != 0).then_some(budget_percent),
+    })
+}
+
 pub(super) fn text(text: String, field: &'static str, shortest: usize) -> Result<String, Invalid> {
     if (shortest..=RECEIVED_NAME_LIMIT).contains(&text.len()) {
         Ok(text)
@@ -226,6 +244,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::HostInUse(..) => Reason::HostInUse,
         Refusal::Installation(_) | Refusal::DeclaredDead(_) => Reason::InstallationRefused,
         Refusal::VmMayRun(..) => Reason::VmMayRun,
+        Refusal::Protection(..) => Reason::ProtectionRefused,
         Refusal::SpecDiffers(..) => Reason::SpecDiffers,
         Refusal::DoesNotFit(_) | Refusal::NoDevice(_) => Reason::DoesNotFit,
         Refusal::KeptApart(_) => Reason::KeptApart,

@@ -11,7 +11,9 @@ use super::{
 use crate::key::DomainKey;
 
 /// What this coordinator says that it reads.
-pub const LATEST: u32 = GROUPS;
+pub const LATEST: u32 = PROTECTIONS;
+/// Records may be of protected VMs, too. No entry has this version.
+pub const PROTECTIONS: u32 = 6;
 /// Records may be suspensions of groups, too. No entry has this version.
 pub const GROUPS: u32 = 5;
 /// Records may be batches of moves, too. No entry has this version.

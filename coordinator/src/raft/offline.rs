@@ -155,6 +155,7 @@ fn kept(records: Vec<Record>, incarnation: u64) -> Vec<Record> {
             | Record::Suspension(_)
             | Record::Event(_) => kept.push(record),
             Record::Vm(_)
+            | Record::Protection(_)
             | Record::Migration(_)
             | Record::Evacuation(_)
             | Record::Batch(_)

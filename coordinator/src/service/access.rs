@@ -53,6 +53,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
             "BalanceService",
             "PlanRebalance" | "GetMoveBatch" | "ListMoveBatches" | "WatchMoveBatch",
         )
+        | ("ProtectionService", "ListProtections")
         | ("ClusterService", "GetCluster")
         | ("EventService", "ListEvents" | "WatchEvents")
         | ("EnrolmentService", "ListExpelledCertificates") => LOOK,
@@ -66,6 +67,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
             "SetLinkLimits" | "CordonHosts" | "UncordonHosts" | "RepairProblems" | "AcceptVmSpec",
         )
         | ("MigrationService", "CreateMigration" | "CancelMigration" | "ForceSwitchover")
+        | ("ProtectionService", "ProtectVm" | "UnprotectVm" | "FailOverVm")
         | ("BalanceService", "SubmitMoves" | "CancelMoveBatch")
         // It tells which VMs have the same contents: a tenant's viewer could ask whether others
         // have what it has.

@@ -7,8 +7,9 @@ use rackferry_proto::v1::{
     evacuation_service_server::SERVICE_NAME as EVACUATION,
     event_service_server::SERVICE_NAME as EVENT,
     inventory_service_server::SERVICE_NAME as INVENTORY, join_service_server::SERVICE_NAME as JOIN,
-    migration_service_server::SERVICE_NAME as MIGRATION, raft_service_server::SERVICE_NAME as RAFT,
-    trace_service_server::SERVICE_NAME as TRACE,
+    migration_service_server::SERVICE_NAME as MIGRATION,
+    protection_service_server::SERVICE_NAME as PROTECTION,
+    raft_service_server::SERVICE_NAME as RAFT, trace_service_server::SERVICE_NAME as TRACE,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -24,8 +25,10 @@ use crate::{
 
 /// Services that the leader alone answers; the others name it. The empty name stands for the whole
 /// coordinator.
-const OF_THE_LEADER: [&str; 11] =
-    ["", AGENT, BALANCE, CHECK, ENROLMENT, EVACUATION, EVENT, INVENTORY, JOIN, MIGRATION, TRACE];
+const OF_THE_LEADER: [&str; 12] = [
+    "", AGENT, BALANCE, CHECK, ENROLMENT, EVACUATION, EVENT, INVENTORY, JOIN, MIGRATION,
+    PROTECTION, TRACE,
+];
 /// Services that every coordinator answers, also without a leader.
 const OF_ALL: [&str; 4] = [CLUSTER, RAFT, HEALTH, REFLECTION];
 

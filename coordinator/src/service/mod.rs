@@ -16,6 +16,7 @@ mod inventory;
 mod majority;
 mod migration;
 mod page;
+mod protection;
 mod raft;
 mod trace;
 mod watch;
@@ -32,7 +33,8 @@ use rackferry_proto::{
         evacuation_service_server::EvacuationServiceServer,
         event_service_server::EventServiceServer, inventory_service_server::InventoryServiceServer,
         join_service_server::JoinServiceServer, migration_service_server::MigrationServiceServer,
-        raft_service_server::RaftServiceServer, trace_service_server::TraceServiceServer,
+        protection_service_server::ProtectionServiceServer, raft_service_server::RaftServiceServer,
+        trace_service_server::TraceServiceServer,
     },
 };
 use rackferry_tls::{Admission, Tls, grpc};
@@ -113,7 +115,7 @@ pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyho
     let enrolments = EnrolmentServiceServer::new(enrolment.clone());
     let events = EventServiceServer::new(event::Events::new(handle.clone(), shutdown.clone()));
     let cluster = ClusterServiceServer::new(cluster::Clusters::new(
-        handle,
+        handle.clone(),
         raft.clone(),
         network,
         backups::Backups::new(applied, identity.clone()),
@@ -138,6 +140,7 @@ pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyho
         .add_service(agents)
         .add_service(evacuations)
         .add_service(migrations)
+        .add_service(ProtectionServiceServer::new(protection::Protections(handle)))
         .add_service(batches)
         .add_service(inventory)
         .add_service(checks)

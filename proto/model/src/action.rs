@@ -22,6 +22,18 @@ words! {
         Resume = "resume",
         /// A VM is paused until it has moved, however long that takes.
         ForceSwitchover = "force-switchover",
+        /// A VM is protected by a backup.
+        Protect = "protect",
+        /// The protection of a VM is removed.
+        Unprotect = "unprotect",
+        /// A backup is asked to take over.
+        Failover = "failover",
+        /// A backup has its first checkpoint.
+        Protected = "protected",
+        /// A VM continues without its backup.
+        BackupLost = "backup-lost",
+        /// A backup has taken over.
+        FailedOver = "failed-over",
         /// Bandwidth limits of links are changed.
         LimitSet = "limit-set",
         /// Hosts take no further VMs.

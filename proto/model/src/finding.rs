@@ -100,6 +100,8 @@ words! {
         NameShared = "name_shared",
         /// The program for jobs cannot be run.
         JobProgram = "job_program",
+        /// A protected VM has no backup, or an outdated one.
+        Unprotected = "unprotected",
     }
 }
 

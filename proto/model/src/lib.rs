@@ -10,6 +10,7 @@
 //! * [`control`]: what coordinators and agents tell each other.
 //! * [`action`]: what events say was done.
 //! * [`balance`]: batches of moves that load balancers submit.
+//! * [`protection`]: VMs with a backup on another host.
 //! * [`outcome`]: how sessions and migrations ended.
 //! * [`counters`]: bytes by kind.
 //! * [`reason`]: why requests are refused; [`result`]: what programs return.
@@ -30,6 +31,7 @@ pub mod metric;
 pub mod name;
 pub mod options;
 pub mod outcome;
+pub mod protection;
 pub mod reason;
 pub mod result;
 pub mod simulation;

@@ -79,6 +79,8 @@ reasons! {
     VmMayRun = "VM_MAY_RUN", NotFeasible;
     /// The agent of the VM's owner does not report the spec that was to be accepted.
     SpecDiffers = "SPEC_DIFFERS", NotFeasible;
+    /// The VM cannot be protected, unprotected or failed over now; the message says why.
+    ProtectionRefused = "PROTECTION_REFUSED", NotFeasible;
     /// The targets lack the memory.
     DoesNotFit = "DOES_NOT_FIT", NotFeasible;
     /// VMs of one anti-affinity group would have to share a host.

@@ -10,6 +10,7 @@ mod forecast;
 mod group;
 mod options;
 mod order;
+mod protection;
 mod report;
 mod view;
 mod words;

@@ -57,6 +57,9 @@ impl From<Order> for Message {
                 let (migration_id, generation) = (migration.to_string(), generation.0);
                 Self::ReleaseSource(v1::ReleaseSource { migration_id, generation, resume })
             }
+            Order::Duties(all) => {
+                Self::Duties(v1::Duties { duties: all.into_iter().map(Into::into).collect() })
+            }
             Order::Guest(order) => Self::GuestOrder(order.into()),
             Order::GroupSuspended(id) => {
                 Self::GroupSuspended(v1::GroupSuspended { migration_id: id.to_string() })
@@ -102,6 +105,9 @@ impl TryFrom<Message> for Order {
                 generation: Generation(o.generation),
                 resume: o.resume,
             },
+            Message::Duties(o) => {
+                Self::Duties(o.duties.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
+            }
             Message::GuestOrder(o) => Self::Guest(o.try_into()?),
             Message::GroupSuspended(o) => Self::GroupSuspended(migration(&o.migration_id)?),
             Message::Expelled(_)

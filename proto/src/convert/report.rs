@@ -224,6 +224,9 @@ pub fn message(said: Said) -> Option<Message> {
             return None;
         }
         Said::Guest(vm, report) => Message::GuestReport(group::message(&vm, report)),
+        Said::Replicas(all) => {
+            Message::Replicas(v1::Replicas { replicas: all.into_iter().map(Into::into).collect() })
+        }
         Said::AwaitsGroup(id) => Message::AwaitsGroup(v1::AwaitsGroup { migration_id: of(id) }),
         Said::TargetReady(id) => Message::TargetReady(v1::TargetReady { migration_id: of(id) }),
         Said::Progress(id, progress) => {
@@ -267,6 +270,9 @@ impl TryFrom<Message> for Said {
                 let (vm, report) = group::report(said)?;
                 Self::Guest(vm, report)
             }
+            Message::Replicas(said) => Self::Replicas(
+                said.replicas.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            ),
             Message::AwaitsGroup(said) => Self::AwaitsGroup(migration(&said.migration_id)?),
             Message::TargetReady(said) => Self::TargetReady(migration(&said.migration_id)?),
             Message::Progress(said) => Self::Progress(migration(&said.migration_id)?, said.into()),

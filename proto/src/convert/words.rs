@@ -69,7 +69,11 @@ words! {
     model::ProblemCode = v1::ProblemCode {
         OwnerUncertain Astray Halted QemuSilent Leftover AgentAway AgentVersion HostMissing HostUnlisted HostElsewhere
         Clock Certificate HostDuplicate VmSpecChanged VmDown CoordinatorAway JobDrained GroupApart
-        DeviceMissing NameShared JobProgram
+        DeviceMissing NameShared JobProgram Unprotected
     }
+    model::protection::ProtectionMode = v1::ProtectionMode { Standby Full }
+    model::protection::ProtectionState = v1::ProtectionState { Unprotected Seeding Protected FailingOver Unknown }
+    model::protection::ReplicaTask = v1::ReplicaTask { Replicate HandOver Remove StandBy Load Run }
+    model::protection::ReplicaState = v1::ReplicaState { Seeding Ready HandedOver Hung Died Loaded Failed Done }
     model::control::Step = v1::SuspensionStep { Prepare Suspend Close Reopen Resume Cancel }
 }

@@ -127,7 +127,10 @@ impl Core {
         match order {
             Order::Welcome(_) => self.welcomed = true,
             // The shell's.
-            Order::RackView { .. } | Order::Guest(_) | Order::GroupSuspended(_) => {}
+            Order::RackView { .. }
+            | Order::Guest(_)
+            | Order::GroupSuspended(_)
+            | Order::Duties(_) => {}
             Order::PrepareTarget(order) => self.prepare(order, out),
             Order::StartSource(order) => self.start(order, out),
             Order::SetRate(migration, rate) => self.set_rate(migration, rate, out),

@@ -9,6 +9,7 @@
 //! * [`scan`] says which guest memory is scanned next for contents, and how fast.
 //! * [`adopt`] says what a QEMU does, and what is done about one that an earlier agent has left.
 //! * [`definition`] says which host may have a domain's definition, and start the domain by it.
+//! * [`epochs`] says how long a protected VM runs between two checkpoints.
 //! * [`silent`] says what is known of one that does not answer, or whose session was lost.
 //!
 //! Two shells drive it: the daemon (`rack-agent`) with QEMU, files and streams, and the simulation
@@ -33,6 +34,7 @@ mod act;
 pub mod adopt;
 mod core;
 pub mod definition;
+pub mod epochs;
 mod event;
 #[cfg(feature = "planted-bugs")]
 mod planted;

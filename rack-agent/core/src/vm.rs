@@ -60,6 +60,14 @@ impl LocalRole {
         Self { role: Role::Incoming, generation: 0, mark: Some(mark), about_to_run, destroyed }
     }
 
+    /// Of the backup of a protected VM: it arrives, but by no migration.
+    pub const BACKUP: Self = Self { role: Role::Incoming, ..Self::owned(0) };
+
+    #[must_use]
+    pub fn is_backup(&self) -> bool {
+        self.role == Role::Incoming && self.mark.is_none()
+    }
+
     /// Its guest may have run on this host: whatever another host has of it may be older.
     /// `let_run`: this agent has let it run, or cannot know, because an earlier one prepared it.
     #[must_use]

@@ -23,6 +23,7 @@ use crate::migration::hooks::Hooks;
 use crate::migration::inputs::{Input, Inputs};
 use crate::migration::moves::Mover;
 use crate::migration::preflight::Preflight;
+use crate::protection::Protector;
 use crate::rack::contents::Contents;
 use crate::rack::rdma::Rdma;
 use crate::rack::{Memories, Peers, scan};
@@ -33,6 +34,7 @@ const MIB: usize = 1 << 20;
 #[derive(Debug)]
 struct Inner {
     mover: Mover,
+    protector: Protector,
     boot_id: String,
     admission: Admission,
     expelled: Option<Arc<ExpelledList>>,
@@ -70,9 +72,11 @@ impl Agent {
             if config.scan.cpu_percent > 0.0 { config.scan.left_mib << 20 } else { 0 };
         let (memories, calls) =
             (Memories::new(vms.clone(), peers.clone(), left_ceiling), Arc::default());
+        let mover = Mover { config, vms, peers, memories, hooks, preflight, calls, inputs };
         let inner = Inner {
-            admission: Admission::new(config.admission),
-            mover: Mover { config, vms, peers, memories, hooks, preflight, calls, inputs },
+            admission: Admission::new(mover.config.admission),
+            protector: Protector::start(mover.clone())?,
+            mover,
             boot_id: uuid::Uuid::new_v4().to_string(),
             expelled,
             contents: Arc::default(),
@@ -101,6 +105,10 @@ impl Agent {
 
     pub(crate) fn mover(&self) -> &Mover {
         &self.inner.mover
+    }
+
+    pub(crate) fn protector(&self) -> &Protector {
+        &self.inner.protector
     }
 
     pub(crate) fn peers(&self) -> &Peers {
@@ -187,7 +195,9 @@ impl Agent {
     /// All VMs of this host, as the coordinator wants to see them. What their CPUs have is told as
     /// soon as it is known.
     async fn vm_reports(&self) -> Vec<VmReport> {
-        let list = self.vms().list().await;
+        let mut list = self.vms().list().await;
+        // The protector reports those.
+        list.retain(|vm| !vm.standing.is_backup());
         let disks = self.vms().copied_disk_bytes(&list).await;
         list.into_iter()
             .zip(disks)
@@ -235,6 +245,7 @@ impl Agent {
                 "the coordinator has changed this host's number: restart the agent"
             );
         }
+        self.protector().welcomed(welcome.protects);
         true
     }
 

@@ -148,6 +148,13 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
                 ));
             }
             let warning = if force { None } else { owner::check(agent, &name).await? };
+            if !force && agent.vms().replica_note(&name).map_err(|it| causes(&it))?.is_some() {
+                owner::start_failed(agent, &name).await;
+                return Err(format!(
+                    "VM {name} is protected, and its disks here may be outdated; wait until this \
+                     agent reaches a coordinator. If it has not failed over, add --force"
+                ));
+            }
             agent.mover().memories.make_room(spec.memory_bytes());
             let started = agent.vms().start(spec, 0).await;
             if started.is_err() && !force {
@@ -160,6 +167,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
         Order::List => {
             let state = |vm: &VmSummary| match vm.standing.destroyed {
                 true => "destroyed".to_owned(),
+                false if vm.standing.is_backup() => "backup".to_owned(),
                 false => vm.run_state.to_string(),
             };
             let detached = agent.vms().left_alone();

@@ -252,6 +252,9 @@ impl Task {
                     (Ok(Order::RackView { epoch, members, open }), _) => {
                         self.agent.rack_view(epoch, &members, &open);
                     }
+                    (Ok(Order::Duties(all)), _) => self.agent.protector().set_duties(all),
+                    (Ok(Order::SetRate(id, rate)), _)
+                        if self.agent.protector().set_rate(id, rate) => {}
                     (Ok(Order::Guest(order)), _) => self.agent.ports().order(order),
                     (Ok(Order::GroupSuspended(id)), _) => {
                         self.sources.get(&id).inspect(|source| source.suspended.notify_one());

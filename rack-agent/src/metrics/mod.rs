@@ -46,10 +46,13 @@ const UNSCANNED_VMS: &str = "rackferry_unscanned_vms";
 const LEFT_BYTES: &str = "rackferry_left_bytes";
 const HOOK_FAILURES: &str = "rackferry_hook_failures_total";
 const FALLBACKS: &str = "rackferry_fallbacks_total";
+const CHECKPOINTS: &str = "rackferry_checkpoints_total";
+const CHECKPOINT_BYTES: &str = "rackferry_checkpoint_bytes_total";
+const CHECKPOINT_AGE: &str = "rackferry_checkpoint_age_seconds";
 const CONNECTED: &str = "rackferry_coordinator_connected";
 
 /// Every metric.
-pub const METRICS: [Metric; 29] = [
+pub const METRICS: [Metric; 32] = [
     Metric::counter(BYTES, "Bytes of guest memory and of the core link, by kind"),
     Metric::counter(STAGE_SECONDS, "CPU time of sessions in whole seconds, by side and stage"),
     Metric::counter(MIGRATIONS, "Finished migration sessions by side and outcome"),
@@ -74,6 +77,9 @@ pub const METRICS: [Metric; 29] = [
     Metric::gauge(LEFT_BYTES, "Memory kept of departed VMs, bytes"),
     Metric::counter(HOOK_FAILURES, "Hooks that failed after a VM had moved or stayed"),
     Metric::counter(FALLBACKS, "Steps of migrations that took a second-best way, by kind"),
+    Metric::counter(CHECKPOINTS, "Checkpoints of this host's protected VMs"),
+    Metric::counter(CHECKPOINT_BYTES, "Bytes sent to their backups"),
+    Metric::gauge(CHECKPOINT_AGE, "Age of the oldest backup on this host, seconds"),
     Metric::gauge(CONNECTED, "1 while connected to the leading coordinator, else 0"),
     Metric::gauge(CERTIFICATE_EXPIRY, "Expiry of this host's certificate, Unix time in seconds"),
     Metric::gauge(
@@ -99,6 +105,17 @@ pub fn describe() {
         ends.into_iter().for_each(|outcome| migrations_ended(side, outcome, 0));
     }
     ::metrics::counter!(HOOK_FAILURES).increment(0);
+    checkpointed(0, 0);
+    checkpoint_age(Duration::ZERO);
+}
+
+pub(crate) fn checkpointed(count: u64, wire_bytes: u64) {
+    ::metrics::counter!(CHECKPOINTS).increment(count);
+    ::metrics::counter!(CHECKPOINT_BYTES).increment(wire_bytes);
+}
+
+pub(crate) fn checkpoint_age(oldest: Duration) {
+    ::metrics::gauge!(CHECKPOINT_AGE).set(oldest);
 }
 
 /// A hook has failed when nothing could be refused any more.

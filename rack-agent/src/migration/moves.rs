@@ -79,14 +79,7 @@ async fn prepare_vm(mover: &Mover, order: &PrepareTarget) -> anyhow::Result<()> 
         return Ok(());
     }
     let _begun = begins_to_arrive(mover, order, &spec).await?;
-    // QEMU would fail too, with a message that does not help the operator.
-    if let Some(blocker) = preflight::blockers(&mover.preflight, &spec).await.first() {
-        anyhow::bail!("{}: {}", blocker.cause, blocker.fix);
-    }
-    if let Some(lack) = preflight::cpu_lacks(&mover.preflight, &spec, &order.cpu_properties).await {
-        anyhow::bail!("{}: {}", lack.cause, lack.fix);
-    }
-    mover.memories.make_room(spec.memory_bytes());
+    admit(mover, &spec, &order.cpu_properties).await?;
     let (id, generation) = (order.migration, order.generation.0);
     mover.calls.lanes.expect(id, order.vm.as_str(), order.source.clone());
     if spec.is_domain() {
@@ -96,6 +89,19 @@ async fn prepare_vm(mover: &Mover, order: &PrepareTarget) -> anyhow::Result<()> 
     }
     let vm = mover.vms.prepare_incoming(spec, id, generation).await?;
     mover.memories.watch_memory(&vm);
+    Ok(())
+}
+
+/// Checks that a VM can run here, and makes room for it. QEMU would fail too, with a message that
+/// does not help the operator.
+pub async fn admit(mover: &Mover, spec: &VmSpec, cpu_properties: &[String]) -> anyhow::Result<()> {
+    if let Some(blocker) = preflight::blockers(&mover.preflight, spec).await.first() {
+        anyhow::bail!("{}: {}", blocker.cause, blocker.fix);
+    }
+    if let Some(lack) = preflight::cpu_lacks(&mover.preflight, spec, cpu_properties).await {
+        anyhow::bail!("{}: {}", lack.cause, lack.fix);
+    }
+    mover.memories.make_room(spec.memory_bytes());
     Ok(())
 }
 

@@ -42,6 +42,9 @@ pub enum VmError {
         /// Name of the VM.
         name: String,
     },
+    /// Its backup may run.
+    #[error("VM {name} is paused for a failover; see rackferry protection list")]
+    HandedOver { name: String },
     /// Only a paused VM is resumed.
     #[error("VM {name} is {state}, not paused")]
     NotPaused {

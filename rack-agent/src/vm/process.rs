@@ -139,7 +139,7 @@ impl QemuProcess {
     }
 
     /// Another descriptor that tells when it has ended.
-    pub(super) fn pidfd(&self) -> Result<OwnedFd, VmError> {
+    pub(crate) fn pidfd(&self) -> Result<OwnedFd, VmError> {
         let pid = self.id.pid;
         self.pidfd.get_ref().try_clone().map_err(|source| VmError::Process { pid, source })
     }

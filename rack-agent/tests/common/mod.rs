@@ -193,8 +193,13 @@ impl AgentService for Played {
         let mut cluster = self.incarnation.clone();
         let incarnation = *cluster.borrow_and_update();
         let domain_key = KEY.to_vec();
-        let welcome =
-            Message::Welcome(Welcome { host_id: 1, domain_key, incarnation, details_apart: false });
+        let welcome = Message::Welcome(Welcome {
+            host_id: 1,
+            domain_key,
+            incarnation,
+            details_apart: false,
+            protects: false,
+        });
         let member = RackMember {
             host_id: NEIGHBOUR_ID,
             host: NEIGHBOUR.to_owned(),

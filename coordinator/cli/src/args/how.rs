@@ -41,7 +41,7 @@ impl How {
 }
 
 /// One of the words of the model, with what each means.
-fn word<T: Word + Send + Sync>() -> impl TypedValueParser<Value = T> {
+pub(super) fn word<T: Word + Send + Sync>() -> impl TypedValueParser<Value = T> {
     let words = T::ALL
         .iter()
         .map(|word| PossibleValue::new(word.as_str()).help(word.about().trim_end_matches('.')));

@@ -11,6 +11,7 @@ mod host;
 mod how;
 mod inventory;
 mod migration;
+mod protection;
 mod rack;
 mod trace;
 mod vm;
@@ -28,6 +29,7 @@ pub use host::{Host, Places};
 pub use how::{Follow, How, WaitFor};
 pub use inventory::{Inventory, Limit};
 pub use migration::{ForceSwitchover, Migrate, Migration};
+pub use protection::{Failover, Protect, Protection, Unprotect};
 pub use rack::Rack;
 use rackferry_text::manual::Manual;
 pub use trace::Trace;
@@ -110,6 +112,15 @@ pub enum Command {
     Batch(Batch),
     /// Move one VM.
     Migrate(Migrate),
+    /// Keep a backup of a running VM on another host, which takes over if the VM's host dies.
+    Protect(Protect),
+    /// Remove the backup of a VM.
+    Unprotect(Unprotect),
+    /// Continue a protected VM on its backup's host.
+    Failover(Failover),
+    /// List protected VMs.
+    #[command(subcommand)]
+    Protection(Protection),
     /// Check whether VMs can move, without moving them (exit code 3: a VM cannot move).
     Check(Check),
     /// List the site's problems: leftovers, uncertain owners, agents, clocks, certificates.

@@ -21,6 +21,7 @@ mod manual;
 mod migrate;
 mod migration;
 mod plan;
+mod protection;
 mod rack;
 mod restore;
 mod simulate;
@@ -40,7 +41,7 @@ use rackferry_text::{
 use tonic::Status;
 
 use crate::{
-    args::{Args, Cluster, Command, Host, Inventory, Output, Rack, Trace, Vm},
+    args::{Args, Cluster, Command, Host, Inventory, Output, Protection, Rack, Trace, Vm},
     client::{Client, Coordinators},
     exit::{Code, Failure},
     progress::Shown,
@@ -88,6 +89,10 @@ pub async fn run(args: Args) -> Result<Code, Failure> {
         Command::Rebalance(args) => balance::rebalance(&context, args).await,
         Command::Batch(args) => balance::batch(&context, args).await,
         Command::Migrate(migrate) => migrate::run(&context, migrate).await,
+        Command::Protect(args) => protection::protect(&context, args).await,
+        Command::Unprotect(args) => protection::unprotect(&context, args).await,
+        Command::Failover(args) => protection::fail_over(&context, args).await,
+        Command::Protection(Protection::List) => protection::list(&context).await,
         Command::Check(check) => check::run(&context, check).await,
         Command::Doctor(doctor) => doctor::run(&context, doctor).await,
         Command::Status(status) => status::run(&context, status).await,

@@ -14,6 +14,7 @@ pub mod json;
 mod left;
 pub mod migration;
 pub mod plan;
+pub mod protection;
 pub mod rack;
 pub mod site;
 pub mod spec;

@@ -17,6 +17,7 @@ use crate::{
     message::{Effect, Event},
     ownership::{Ownership, agents, sessions, unmanaged},
     planning::Planning,
+    protection::Protector,
     records::{Change, Moment, Record, Store, VmRecord},
     scheduling::Scheduling,
     state::{Outbox, State, audit},
@@ -28,6 +29,7 @@ pub struct Fleet {
     state: State,
     ownership: Ownership,
     groups: Groups,
+    protector: Protector,
     scheduling: Scheduling,
     publisher: Publisher,
     planning: Planning,
@@ -49,6 +51,7 @@ impl Fleet {
             planning: Planning::new(&store),
             balance: Balance::new(&store),
             groups: Groups::new(now),
+            protector: Protector::default(),
             publisher: Publisher::default(),
             state: State::new(limits, store, now),
             in_batch: false,
@@ -141,6 +144,7 @@ impl Fleet {
     fn run_rules(&mut self) {
         self.hand_on();
         self.groups.advance_due_groups(&mut self.state);
+        self.protector.advance(&mut self.state);
         self.hand_on();
         // Before anything starts: a batch may have to stop.
         self.balance.close_batches(&mut self.state, &mut self.scheduling);
@@ -178,6 +182,7 @@ impl Fleet {
         self.hand_on();
         self.scheduling.watch_time(&mut self.state);
         self.groups.watch_groups(&mut self.state);
+        self.protector.tick(&mut self.state);
         self.balance.tidy_batches(&mut self.state);
     }
 
@@ -223,6 +228,7 @@ impl Fleet {
             Said::Cards(cards) => agents::see_cards(&mut self.state, host, cards),
             Said::Guest(vm, report) => self.groups.guest_reported(&self.state, host, &vm, report),
             Said::AwaitsGroup(id) => self.groups.awaits_group(&mut self.state, host, id),
+            Said::Replicas(all) => self.protector.reported(&mut self.state, host, all),
             Said::TargetReady(id) => sessions::target_ready(&mut self.state, host, id),
             Said::Progress(id, progress) => {
                 sessions::progressed(&mut self.state, host, id, progress)

@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
-use rackferry_model::{BatchId, Connection, EvacuationId, HostName, MigrationId, RackName, VmName};
+use rackferry_model::{
+    BatchId, Connection, EvacuationId, HostName, MigrationId, RackName, VmName,
+    protection::Protection,
+};
 
 use super::Fleet;
 use crate::{
@@ -39,6 +42,7 @@ use crate::{
         batches::{self, BatchView},
         figures::{self, Figures},
         problems::{self, Problem},
+        protections,
         unrecorded::Stranger,
         views::{self, EvacuationView, HostView, MigrationView, VmView},
         vm::{self, VmDetail},
@@ -116,6 +120,13 @@ impl Fleet {
 
     pub fn figures(&self) -> Figures {
         figures::figures(&self.state, &self.scheduling)
+    }
+
+    /// Of one VM, or of all.
+    pub fn protections(&self, vm: Option<&VmName>) -> Vec<Protection> {
+        let all = self.state.store.protections().values();
+        let asked = all.filter(|one| vm.is_none_or(|vm| *vm == one.vm));
+        asked.filter_map(|one| protections::view(&self.state, one)).collect()
     }
 
     pub fn problems(&self, version: &str) -> Vec<Problem> {

@@ -20,6 +20,7 @@ use crate::{
         repair,
         restore::RestoreRequest,
     },
+    protection::ProtectRequest,
     records::{
         BatchRequest, Checked, Clocks, DefinitionMove, DefinitionStage, ExpelledRecord, Moment,
         StayingVm, TokenRecord, Topology,
@@ -119,6 +120,40 @@ impl Fleet {
 
     pub const fn know_groups(&mut self, all_do: bool) {
         self.groups.know_groups(all_do);
+    }
+
+    pub const fn know_protections(&mut self, all_do: bool) {
+        self.protector.set_readable(all_do);
+    }
+
+    pub fn protect(
+        &mut self,
+        request: ProtectRequest,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<bool, Refusal> {
+        self.request(now, out, |fleet| fleet.protector.protect(&mut fleet.state, request))
+    }
+
+    pub fn unprotect(
+        &mut self,
+        vm: &VmName,
+        force: bool,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| fleet.protector.unprotect(&mut fleet.state, vm, force))
+    }
+
+    pub fn fail_over(
+        &mut self,
+        vm: &VmName,
+        to: &HostName,
+        force: bool,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| fleet.protector.fail_over(&mut fleet.state, vm, to, force))
     }
 
     pub fn cordon(

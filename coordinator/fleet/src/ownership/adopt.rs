@@ -42,6 +42,8 @@ impl Ownership {
     ) {
         let moved_by = migration_of(state, host, vm);
         match vm.run_state {
+            // Its duty removes it.
+            _ if state.store.is_fenced(host, &vm.name) => {}
             RunState::Running | RunState::Paused | RunState::Unknown
                 if unmanaged::is_namesake(state, host, vm) =>
             {
@@ -378,6 +380,8 @@ fn forget_gone(state: &mut State, host: &HostName) {
         // Its disks may be somewhere: a person forgets it, or starts it again.
         .filter(|vm| !state.store.lost(host, vm.generation))
         .filter(|vm| !expected(state, host, &vm.name))
+        // A backup may be all that is left of it, and is listed only once it runs.
+        .filter(|vm| state.store.pair(&vm.name).is_none())
         .map(|vm| vm.name.clone())
         .collect();
     if gone.is_empty() {

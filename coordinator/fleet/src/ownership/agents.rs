@@ -53,6 +53,7 @@ impl Ownership {
             strangers: None,
             free_devices: Devices::new(),
             cards: Vec::new(),
+            replicas: None,
             connected: state.now,
             changed: BTreeMap::new(),
         };

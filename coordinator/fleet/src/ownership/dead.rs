@@ -122,6 +122,11 @@ pub(crate) fn forget_vm(state: &mut State, name: &VmName) -> Result<(), Refusal>
     if let Some(migration) = state.move_of(name) {
         return Err(Refusal::VmBusy { vm: name.clone(), migration });
     }
+    if let Some(pair) = state.store.pair(name) {
+        let why =
+            format!("has a backup on {}; first: rackferry unprotect --force {name}", pair.backup);
+        return Err(Refusal::Protection(name.clone(), why));
+    }
     let owner = record.owner.clone();
     let connected = state.reports.agents.contains_key(&owner);
     if !connected && !state.is_declared_dead(&owner) {

@@ -8,7 +8,10 @@ use rackferry_model::{
 };
 
 use super::Ownership;
-use crate::state::{Signal, State};
+use crate::{
+    records::PairStage,
+    state::{Signal, State},
+};
 
 impl Ownership {
     /// Tells agents of their neighbours where these have changed.
@@ -34,6 +37,9 @@ impl Ownership {
 
     /// If a migration was the last of its crossing, its rack forgets what was claimed.
     pub(crate) fn hear(&mut self, state: &State, signal: &Signal) {
+        if let Signal::RackChanged(host) = signal {
+            self.racks_due.insert(state.rack_of(host));
+        }
         if let Signal::Ended { migration: last, .. } = signal
             && !state.store.index().is_open(last.crossing)
         {
@@ -52,7 +58,9 @@ fn show_rack(state: &mut State, rack: &RackName) {
         return;
     }
     let epoch = state.store.next_epoch();
-    let open: Arc<[_]> = state.store.index().open_crossings().collect();
+    let seeding = state.store.pairs().filter(|(_, pair)| pair.stage == PairStage::Seeding);
+    let seeding = seeding.map(|(_, pair)| pair.crossing);
+    let open: Arc<[_]> = state.store.index().open_crossings().chain(seeding).collect();
     for member in members.iter() {
         let (members, open) = (members.clone(), open.clone());
         let order = Order::RackView { epoch, members, open };
@@ -64,7 +72,8 @@ fn show_rack(state: &mut State, rack: &RackName) {
 pub(crate) fn member(state: &State, host: &HostName) -> Option<Member> {
     let record = state.store.hosts().get(host)?;
     let agent = state.reports.agents.get(host)?;
-    let receives = state.store.index().begun_to(host).next().is_some();
+    let receives = state.store.index().begun_to(host).next().is_some()
+        || state.store.pairs().any(|(_, pair)| pair.backup == *host);
     let page_addr = agent.page_addr.clone();
     Some(Member { id: record.id, host: host.clone(), page_addr, receives })
 }

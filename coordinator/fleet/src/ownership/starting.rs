@@ -65,6 +65,26 @@ impl Ownership {
     ) -> Option<OwnedElsewhere> {
         let owned = state.store.vms().get(name).filter(|vm| !state.is_declared_dead(&vm.owner));
         let elsewhere = |host, advice| Some(OwnedElsewhere { host, advice });
+        if let Some(pair) = state.store.pair(name) {
+            if let Some(there) = astray::alive_beside(state, name, &[]) {
+                return elsewhere(
+                    there.clone(),
+                    format!("it runs there, with a backup on {}", pair.backup),
+                );
+            }
+            let advice = format!(
+                "that host has its backup; to continue from it: rackferry failover {name}; to \
+                 start from the disks instead: rackferry unprotect --force {name}"
+            );
+            return elsewhere(pair.backup.clone(), advice);
+        }
+        if let Some(vm) = state.store.vms().get(name).filter(|_| state.store.is_fenced(host, name))
+        {
+            return elsewhere(
+                vm.owner.clone(),
+                "it has failed over; its disks here are outdated".into(),
+            );
+        }
         if let Some(vm) = owned.filter(|vm| vm.owner != *host)
             && let Some(advice) = why_bound(state, vm, host)
         {

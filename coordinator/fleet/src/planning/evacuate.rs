@@ -542,6 +542,9 @@ fn why_immovable(state: &State, name: &VmName) -> Result<Option<&'static str>, R
     if !state.reports.agents.contains_key(&vm.owner) {
         return Err(Refusal::Disconnected(vm.owner.clone()));
     }
+    if state.store.pair(name).is_some() {
+        return Ok(Some(PROTECTED));
+    }
     if state.reports.astray.contains(name)
         || unmanaged::unmanaged_copies(state, name).any(|host| *host != vm.owner)
     {
@@ -589,6 +592,9 @@ pub(super) fn migration_by_request<'a>(
 /// Why a VM cannot move whose agent may not be believed.
 pub const OTHER_SPEC: &str =
     "its agent reports another spec than the registered one (rackferry vm spec)";
+
+/// Why a VM with a backup does not migrate.
+pub const PROTECTED: &str = "it is protected (rackferry failover moves it)";
 
 /// Why a VM with a second copy does not move.
 pub(super) const ASTRAY: &str = "it runs on a host that does not own it";

@@ -142,6 +142,10 @@ pub(super) fn remains_on(
         for (id, vm) in coming_to(state, host) {
             here.entry(vm).or_insert_with(|| format!("{id} brings it here"));
         }
+        for (vm, _) in state.store.pairs().filter(|(_, pair)| pair.backup == *host) {
+            let why = format!("its backup is here: rackferry protect {vm} --to RACK");
+            here.insert(vm.clone(), why);
+        }
         let coming = definitions::definition_moves(state).filter(|one| one.is_on_its_way());
         for one in coming.filter(|one| one.target.as_ref() == Some(host)) {
             here.insert(one.vm.clone(), format!("its definition comes from {}", one.source));

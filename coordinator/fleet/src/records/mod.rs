@@ -6,6 +6,7 @@ mod definition;
 mod event;
 mod index;
 mod name;
+mod protection;
 mod recent;
 mod record;
 mod remains;
@@ -21,6 +22,7 @@ pub use batch::{
 pub use definition::{DefinitionMove, DefinitionStage, Digests};
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use name::Moment;
+pub use protection::{Pair, PairFailure, PairStage, ProtectionRecord};
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{
     Change, EvacuationRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key,

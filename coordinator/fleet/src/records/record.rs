@@ -18,6 +18,7 @@ use super::{
     definition::DefinitionMove,
     event::EventRecord,
     name::Moment,
+    protection::ProtectionRecord,
     recent::RecentRecord,
     remains::{Remains, StayingVm},
     suspension::SuspensionRecord,
@@ -73,6 +74,8 @@ pub enum Record {
     /// A group that is suspended, or that a VM has not rejoined.
     #[serde(rename = "suspension.v1")]
     Suspension(Box<SuspensionRecord>),
+    #[serde(rename = "protection.v1")]
+    Protection(Box<ProtectionRecord>),
 }
 
 /// What a record is found by.
@@ -99,6 +102,7 @@ pub enum Key {
     Expelled(String, Option<String>),
     /// The suspension of a group.
     Suspension(String),
+    Protection(VmName),
 }
 
 impl Record {
@@ -117,6 +121,7 @@ impl Record {
             Self::Token(token) => Key::Token(token.host.clone()),
             Self::Event(event) => Key::Event(event.id),
             Self::Expelled(one) => Key::Expelled(one.name.clone(), one.serial.clone()),
+            Self::Protection(one) => Key::Protection(one.vm.clone()),
             Self::Suspension(one) => Key::Suspension(one.group.clone()),
         }
     }

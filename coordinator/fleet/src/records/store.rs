@@ -12,6 +12,7 @@ use super::{
     event::History,
     index::{Index, Place},
     name::Moment,
+    protection::{Pair, ProtectionRecord},
     recent::RecentRecord,
     record::{
         Change, EvacuationRecord, ExpelledRecord, HostRecord, InventoryRecord, Key, LimitRecord,
@@ -41,6 +42,7 @@ pub(crate) struct Store {
     events: History,
     expelled: BTreeMap<(String, Option<String>), ExpelledRecord>,
     suspensions: BTreeMap<String, SuspensionRecord>,
+    protections: BTreeMap<VmName, ProtectionRecord>,
     index: Index,
     changed: BTreeSet<Key>,
 }
@@ -115,6 +117,9 @@ impl Store {
             Record::Suspension(one) => {
                 self.suspensions.insert(one.group.clone(), *one);
             }
+            Record::Protection(one) => {
+                self.protections.insert(one.vm.clone(), *one);
+            }
             Record::Event(event) => self.events.insert(*event),
         }
     }
@@ -186,6 +191,11 @@ impl Store {
     pub(crate) fn remove_suspension(&mut self, group: &str) {
         self.suspensions.remove(group);
         self.changed.insert(Key::Suspension(group.to_owned()));
+    }
+
+    pub(crate) fn remove_protection(&mut self, vm: &VmName) {
+        self.protections.remove(vm);
+        self.changed.insert(Key::Protection(vm.clone()));
     }
 
     pub(crate) fn remove_token(&mut self, host: &HostName) {
@@ -300,6 +310,23 @@ impl Store {
 
     pub(crate) fn suspensions(&self) -> &BTreeMap<String, SuspensionRecord> {
         &self.suspensions
+    }
+
+    pub(crate) fn protections(&self) -> &BTreeMap<VmName, ProtectionRecord> {
+        &self.protections
+    }
+
+    pub(crate) fn pair(&self, vm: &VmName) -> Option<&Pair> {
+        self.protections.get(vm)?.pair.as_ref()
+    }
+
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&VmName, &Pair)> {
+        self.protections.iter().filter_map(|(vm, one)| Some((vm, one.pair.as_ref()?)))
+    }
+
+    /// Whether a host's copy of a VM has been replaced by its backup.
+    pub(crate) fn is_fenced(&self, host: &HostName, vm: &VmName) -> bool {
+        self.protections.get(vm).is_some_and(|one| one.fenced.contains_key(host))
     }
 
     pub(crate) fn events(&self) -> &History {
@@ -432,6 +459,9 @@ impl Store {
             Key::Token(host) => self.tokens.get(host).cloned().map(Record::Token),
             Key::Suspension(group) => {
                 self.suspensions.get(group).cloned().map(|one| Record::Suspension(Box::new(one)))
+            }
+            Key::Protection(vm) => {
+                self.protections.get(vm).cloned().map(|one| Record::Protection(Box::new(one)))
             }
             Key::Event(id) => {
                 self.events.get(*id).cloned().map(|event| Record::Event(Box::new(event)))

@@ -79,6 +79,7 @@ fn latest(record: &Record) -> Moment {
         Record::Inventory(one) => one.imported,
         Record::Expelled(one) => one.at,
         Record::Suspension(one) => one.since,
+        Record::Protection(one) => one.pair.as_ref().map_or(Moment(0), |pair| pair.since),
         Record::Numbers(one) => one.time.map_or(Moment(0), |mark| mark.at),
         Record::Host(_) | Record::Vm(_) | Record::Limit(_) | Record::Token(_) => Moment(0),
     }

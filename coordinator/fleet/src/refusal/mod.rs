@@ -44,7 +44,7 @@ pub enum Refusal {
     BasisChanged(Vec<String>),
     /// Records of batches would keep a coordinator from reading the log.
     #[error(
-        "a coordinator does not answer, or has an earlier version; the first batch of moves, and the first group, need all of them, up to \
+        "a coordinator does not answer, or has an earlier version; the first batch of moves, group or protected VM needs all of them, up to \
          date: rackferry cluster status"
     )]
     OlderCoordinator,
@@ -116,6 +116,9 @@ pub enum Refusal {
     /// The agent of a VM's owner does not report the spec that was to be accepted.
     #[error("{1} no longer reports that spec of VM {0}; compare again: rackferry vm spec {0}")]
     SpecDiffers(VmName, HostName),
+    /// With the rest of a sentence about the VM.
+    #[error("VM {0} {1}")]
+    Protection(VmName, String),
     /// What was planned is not as it was.
     #[error("the site has changed since the plan: {}; make a new plan", shorten(.0))]
     PlanChanged(Vec<Difference>),

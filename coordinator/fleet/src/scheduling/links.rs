@@ -14,8 +14,8 @@ use super::{
 use crate::{
     groups::moves,
     records::{
-        InventoryRecord, LimitRecord, Link, LinkDirection, MigrationRecord, Record, Route, Stage,
-        Topology,
+        InventoryRecord, LimitRecord, Link, LinkDirection, MigrationRecord, Pair, PairStage,
+        Record, Route, Stage, Topology,
     },
     refusal::Refusal,
     state::{State, Told, Wait},
@@ -231,7 +231,9 @@ impl Scheduling {
         if !std::mem::take(&mut self.rates_due) || state.store.inventory().is_none() {
             return;
         }
-        for (id, rate) in self.rates(state) {
+        let rates = self.rates(state);
+        self.send_pair_rates(state, &rates);
+        for (id, rate) in rates {
             let Some(record) = state.store.migrations().get(&id) else { continue };
             let source = record.source.clone();
             if !state.reports.agents.contains_key(&source) {
@@ -244,6 +246,20 @@ impl Scheduling {
             }
             live.told = Some(Told { rate, since });
             state.tell(&source, Order::SetRate(id, rate));
+        }
+    }
+
+    fn send_pair_rates(&mut self, state: &mut State, rates: &BTreeMap<MigrationId, Option<u64>>) {
+        self.pair_rates.retain(|session, _| rates.contains_key(session));
+        for (_, Pair { session, primary, .. }) in state.store.pairs() {
+            // Before its first list of duties an agent does not know the session.
+            let agent = state.reports.agents.get(primary).filter(|agent| agent.replicas.is_some());
+            let (Some(agent), Some(&rate)) = (agent, rates.get(session)) else { continue };
+            let sent = self.pair_rates.get(session).filter(|(over, _)| *over == agent.connection);
+            if sent.is_none_or(|(_, old)| is_worth_telling(*old, rate)) {
+                self.pair_rates.insert(*session, (agent.connection, rate));
+                state.outbox.orders.push((agent.connection, Order::SetRate(*session, rate)));
+            }
         }
     }
 
@@ -268,13 +284,26 @@ impl Scheduling {
                 let racks = (state.rack_of(&migration.source), state.rack_of(&migration.target));
                 let evacuation = migration.evacuation;
                 self.learn_route(state, &racks.0, &racks.1);
-                started.push(Crosser { id, racks, evacuation });
+                started.push(Crosser { id, racks, evacuation, steady: None });
             }
+        }
+        let is_seeding = |pair: &Pair| pair.stage == PairStage::Seeding;
+        let is_contended = !started.is_empty() || state.store.pairs().any(|(_, it)| is_seeding(it));
+        for (vm, pair) in state.store.pairs() {
+            let racks = (state.rack_of(&pair.primary), state.rack_of(&pair.backup));
+            self.learn_route(state, &racks.0, &racks.1);
+            let report = state.replica(&pair.primary, vm, pair.session);
+            let report = report.filter(|_| is_contended && pair.stage == PairStage::Protected);
+            let steady = report.map(|report| report.figures.send_bytes_per_second);
+            started.push(Crosser { id: pair.session, racks, evacuation: None, steady });
         }
         let mut pipes = self.pipes(state, &started);
         let fair = divide(started.len(), &pipes);
         for (member, (crosser, fair)) in started.iter().zip(&fair).enumerate() {
-            let use_of = fair.and_then(|fair| self.use_of(state, crosser.id, fair));
+            let use_of = fair.and_then(|fair| match crosser.steady {
+                Some(sent) => Some(with_headroom(sent, fair)),
+                None => self.use_of(state, crosser.id, fair),
+            });
             pipes.extend(use_of.map(|most| Pipe::cap(member, most)));
         }
         let rates = divide(started.len(), &pipes);
@@ -322,8 +351,12 @@ impl Scheduling {
         let settled = state.now.since(told.since) >= SETTLED_NS && live.session.is_heard();
         // What was lent to others is given back as soon as there is a use for it.
         let thrifty = sent < rate / 100 * THRIFTY_PERCENT;
-        (settled && thrifty).then(|| (sent / 100 * HEADROOM_PERCENT).max(fair / KEPT))
+        (settled && thrifty).then(|| with_headroom(sent, fair))
     }
+}
+
+fn with_headroom(sent: u64, fair: u64) -> u64 {
+    (sent / 100).saturating_mul(HEADROOM_PERCENT).max(fair / KEPT)
 }
 
 pub(crate) fn check_links<'a>(
@@ -365,6 +398,8 @@ struct Crosser {
     id: MigrationId,
     racks: (RackName, RackName),
     evacuation: Option<EvacuationId>,
+    /// What the checkpoints of a protected VM take, if others can use the rest of its share.
+    steady: Option<u64>,
 }
 
 /// Whose budgets a move is in.

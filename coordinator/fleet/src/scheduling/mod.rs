@@ -21,7 +21,7 @@ mod wait_limits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{BatchPriority, EvacuationId, HostName, MigrationId, RackName};
+use rackferry_model::{BatchPriority, Connection, EvacuationId, HostName, MigrationId, RackName};
 
 use self::{
     jobs::Jobs,
@@ -44,6 +44,8 @@ pub(crate) struct Scheduling {
     slots_due: bool,
     /// Something changed that may change what a source may send.
     rates_due: bool,
+    /// The rate that each primary was sent, and over which connection.
+    pair_rates: BTreeMap<MigrationId, (Connection, Option<u64>)>,
     /// What lies between racks, as far as it was asked for.
     routes: BTreeMap<(RackName, RackName), Route>,
     /// Running evacuations whose deadline has passed, as was told.
@@ -90,6 +92,7 @@ impl Scheduling {
             slots,
             slots_due: true,
             rates_due: true,
+            pair_rates: BTreeMap::new(),
             routes: BTreeMap::new(),
             overdue: BTreeSet::new(),
             outages: Outages::new(),

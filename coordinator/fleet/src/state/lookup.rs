@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use rackferry_model::{
     BootId, Connection, HostName, MigrationId, RackName, VmName, control::VmReport,
+    protection::ReplicaReport,
 };
 
 use super::{State, live::Live};
@@ -28,6 +29,17 @@ impl State {
 
     pub(crate) fn listed_vm(&self, host: &HostName, vm: &VmName) -> Option<&VmReport> {
         self.reports.agents.get(host)?.vms.get(vm)
+    }
+
+    /// What a host last reported of its side of a pair.
+    pub(crate) fn replica(
+        &self,
+        host: &HostName,
+        vm: &VmName,
+        session: MigrationId,
+    ) -> Option<&ReplicaReport> {
+        let (replicas, _) = self.reports.agents.get(host)?.replicas.as_ref()?;
+        replicas.get(vm).filter(|replica| replica.session == session)
     }
 
     pub(crate) fn is_declared_dead(&self, host: &HostName) -> bool {

@@ -9,6 +9,7 @@ use std::{
 use rackferry_model::{
     BootId, Connection, HostName, Installation, MigrationId, RunState, VmName,
     control::{Devices, Strangers, VmReport},
+    protection::ReplicaReport,
     view::Card,
 };
 
@@ -33,6 +34,8 @@ pub(crate) struct Agent {
     pub(crate) free_devices: Devices,
     /// Its cards whose virtual functions VMs can have.
     pub(crate) cards: Vec<Card>,
+    /// Its primaries and backups, and when it reported them. Earlier agents never do.
+    pub(crate) replicas: Option<(BTreeMap<VmName, ReplicaReport>, Moment)>,
     pub(crate) connected: Moment,
     /// When VMs came to do what they do, as far as that was later.
     pub(crate) changed: BTreeMap<VmName, Moment>,

@@ -19,6 +19,8 @@ pub(crate) enum Signal {
         hello: bool,
     },
     AgentLeft(HostName),
+    /// The rack of this host needs a new view.
+    RackChanged(HostName),
     /// An operator has declared it dead.
     HostDied(HostName),
     /// A target has removed what was to arrive.

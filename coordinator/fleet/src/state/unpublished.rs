@@ -68,6 +68,7 @@ impl State {
                     | Record::Limit(_)
                     | Record::Token(_)
                     | Record::Suspension(_)
+                    | Record::Protection(_)
                     | Record::Expelled(_),
                 )
                 | Change::Remove(
@@ -77,6 +78,7 @@ impl State {
                     | Key::Limit(_)
                     | Key::Token(_)
                     | Key::Suspension(_)
+                    | Key::Protection(_)
                     | Key::Expelled(..),
                 ) => {}
             }

@@ -4,6 +4,7 @@ pub(crate) mod advice;
 pub(crate) mod batches;
 pub(crate) mod figures;
 pub(crate) mod problems;
+pub(crate) mod protections;
 pub(crate) mod published;
 mod rows;
 pub(crate) mod unrecorded;

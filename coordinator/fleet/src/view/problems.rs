@@ -7,7 +7,7 @@ use rackferry_model::{
 
 use super::{
     advice::{self, Kind},
-    unrecorded,
+    protections, unrecorded,
     views::{self, Listed, MigrationView},
 };
 use crate::{
@@ -91,6 +91,8 @@ pub(super) fn problems_without_agents(state: &State) -> Vec<Problem> {
     found.extend(state.reports.astray.iter().map(|(vm, host)| stray(state, vm, host)));
     found.extend(lost_with_hosts(state));
     found.extend(hosts_amiss(state));
+    let protected = state.store.protections().values();
+    found.extend(protected.filter_map(|one| protections::problem(state, one)));
     found.into_iter().map(|problem| with_uuid(state, problem)).collect()
 }
 
@@ -109,7 +111,7 @@ fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
     let hosts = hosts.filter(|host| host.declared_dead || host.lost_up_to > Generation(0));
     let vms = hosts.flat_map(|host| state.store.index().vms_of_host(&host.name));
     let vms = vms.filter_map(|vm| state.store.vms().get(vm));
-    let lost = vms.filter(|vm| {
+    let lost = vms.filter(|vm| state.store.pair(&vm.name).is_none()).filter(|vm| {
         dead::is_lost_with_its_host(state, vm) && state.listed_vm(&vm.owner, &vm.name).is_none()
     });
     lost.map(|vm| {
@@ -264,7 +266,11 @@ pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Opt
     if matches!(vm.run_state, RunState::Running | RunState::Paused) {
         return None;
     }
-    if unrecorded::takes_part(state, host, &vm.name) {
+    let has_backup = vm.run_state == RunState::Dead && state.store.pair(&vm.name).is_some();
+    if unrecorded::takes_part(state, host, &vm.name)
+        || has_backup
+        || state.store.is_fenced(host, &vm.name)
+    {
         return None;
     }
     let owner = unmanaged::record_of(state, host, vm).map(|record| &record.owner);

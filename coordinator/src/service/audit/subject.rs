@@ -5,10 +5,11 @@ use rackferry_proto::v1::{
     AcceptVmSpecRequest, AddNodeRequest, BackupClusterRequest, CancelEvacuationRequest,
     CancelMigrationRequest, CancelMoveBatchRequest, CordonHostsRequest, CreateEvacuationRequest,
     CreateMigrationRequest, CreateTokenRequest, DeclareHostDeadRequest, ExpelCertificateRequest,
-    ForceSwitchoverRequest, ForgetHostRequest, ForgetVmRequest, ImportInventoryRequest,
-    JoinRequest, LinkLimit, PauseEvacuationRequest, ReadmitCertificateRequest, RemoveNodeRequest,
-    RenewRequest, RepairProblemsRequest, RestoreEvacuationRequest, ResumeEvacuationRequest,
-    SetLinkLimitsRequest, SubmitMovesRequest, UncordonHostsRequest, link_limit::Limit,
+    FailOverVmRequest, ForceSwitchoverRequest, ForgetHostRequest, ForgetVmRequest,
+    ImportInventoryRequest, JoinRequest, LinkLimit, PauseEvacuationRequest, ProtectVmRequest,
+    ReadmitCertificateRequest, RemoveNodeRequest, RenewRequest, RepairProblemsRequest,
+    RestoreEvacuationRequest, ResumeEvacuationRequest, SetLinkLimitsRequest, SubmitMovesRequest,
+    UncordonHostsRequest, UnprotectVmRequest, link_limit::Limit,
 };
 
 use super::Mutation;
@@ -39,6 +40,9 @@ mutations! {
     CreateMigrationRequest = Migrate,
         |request| format!("VM {} to {}", request.vm, request.target_host);
     ForceSwitchoverRequest = ForceSwitchover, |request| request.id.clone();
+    ProtectVmRequest = Protect, |request| format!("VM {}", request.vm);
+    UnprotectVmRequest = Unprotect, |request| format!("VM {}", request.vm);
+    FailOverVmRequest = Failover, |request| format!("VM {}", request.vm);
     SetLinkLimitsRequest = LimitSet, |request| limits(&request.limits);
     CordonHostsRequest = Cordon, |request| request.places.join(", ");
     UncordonHostsRequest = Uncordon, |request| request.places.join(", ");

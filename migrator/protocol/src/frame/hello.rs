@@ -62,6 +62,8 @@ pub enum Role {
         /// The migration's name in the control plane.
         migration_id: String,
     },
+    /// Checkpoints of a protected VM: the caller is its primary.
+    Replica { session: u64 },
     /// The answer of the called side: come in.
     Accepted,
 }
@@ -92,6 +94,10 @@ impl Hello {
                 out.put_u64(*session);
                 out.put_u64(*generation);
                 out.put_text(migration_id);
+            }
+            Role::Replica { session } => {
+                out.put_u8(15);
+                out.put_u64(*session);
             }
             Role::Neighbour => out.put_u8(2),
             Role::Accepted => out.put_u8(3),
@@ -144,6 +150,7 @@ impl Hello {
             12 => Role::Disk { migration_id: r.text()?.to_owned() },
             13 => Role::Lane { migration_id: r.text()?.to_owned() },
             14 => Role::Compare { migration_id: r.text()?.to_owned() },
+            15 => Role::Replica { session: r.u64()? },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::GuestOrder;
+use crate::protection::Duty;
 use crate::{Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName};
 
 /// What an agent is told. Each order may come more than once, and late.
@@ -60,6 +61,8 @@ pub enum Order {
     Guest(GuestOrder),
     /// The VM's group is suspended: its devices may be detached, and it may move.
     GroupSuspended(MigrationId),
+    /// All its duties for protected VMs. Replaces the list before.
+    Duties(Vec<Duty>),
 }
 
 /// How a VM arrives.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{GuestReport, Progress, SessionEnd, SpecText};
+use crate::protection::ReplicaReport;
 use crate::view::Card;
 use crate::{BootId, Generation, HostName, Installation, MigrationId, RackName, RunState, VmName};
 
@@ -96,6 +97,8 @@ pub enum Said {
     Guest(VmName, GuestReport),
     /// The source has nothing to do before its VM's group is suspended. Repeated each second.
     AwaitsGroup(MigrationId),
+    /// All its primaries and backups. Repeated each second.
+    Replicas(Vec<ReplicaReport>),
     /// The target waits for the source.
     TargetReady(MigrationId),
     /// The source goes on.

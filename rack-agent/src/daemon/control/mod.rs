@@ -213,6 +213,7 @@ pub fn name_of(order: &Down) -> &'static str {
         Down::CheckTarget(_) => "check target",
         Down::DefinitionOrder(_) => "order for a definition",
         Down::GuestOrder(_) => "order for a guest",
+        Down::Duties(_) => "duties",
         Down::GroupSuspended(_) => "group suspended",
     }
 }

@@ -102,6 +102,10 @@ async fn connection(
             agent.inputs().send(Input::Called { migration, generation, caller, framed }).await;
             Ok(())
         }
+        Role::Replica { session } => {
+            agent.protector().called(MigrationId(session), &peer, framed).await;
+            Ok(())
+        }
         Role::Neighbour => {
             welcome_member(&rack, hello.host_id, &peer, &mut framed.1).await?;
             let serving = neighbour(rack, hello.host_id, framed);

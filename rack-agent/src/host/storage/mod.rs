@@ -3,6 +3,7 @@
 //! every session, nor in its blocking pool, for whose end it waits. The number of such threads is
 //! limited, and those that hang are counted.
 
+pub(crate) mod blank;
 mod digests;
 pub(crate) mod disk_identity;
 pub mod image;

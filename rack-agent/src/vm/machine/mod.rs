@@ -97,6 +97,8 @@ pub struct Vm {
     shutdown: Mutex<Option<String>>,
     /// It was to run here, and nobody can tell whether it did.
     in_doubt: AtomicBool,
+    /// Its pauses are for checkpoints, so it counts as running.
+    is_replicated: AtomicBool,
     /// Held while devices are plugged in or released.
     pub(super) devices_change: tokio::sync::Mutex<()>,
     /// A session moves it without its devices. Not written down: a session ends with its agent.
@@ -142,6 +144,7 @@ impl Vm {
             let_run: Arc::new(AtomicBool::new(parts.let_run)),
             shutdown: Mutex::default(),
             in_doubt: AtomicBool::new(false),
+            is_replicated: AtomicBool::new(false),
             devices_change: tokio::sync::Mutex::default(),
             without_devices: AtomicBool::new(false),
             device_failure: Mutex::default(),
@@ -388,7 +391,10 @@ impl Vm {
             return VmState::Dead;
         }
         let role = self.status().standing.role;
-        let answer = seen.ok().map(|seen| classify(role, seen));
+        let answer = seen.ok().map(|seen| match classify(role, seen) {
+            VmState::Paused if self.is_replicated.load(Ordering::Relaxed) => VmState::Running,
+            state => state,
+        });
         locked(&self.known).answered(asked, answer)
     }
 
@@ -450,6 +456,13 @@ impl Vm {
         self.in_doubt.load(Ordering::Relaxed)
     }
 
+    /// Whether its pauses are for checkpoints.
+    pub(crate) fn set_replicated(&self, is_replicated: bool) {
+        if self.is_replicated.swap(is_replicated, Ordering::Relaxed) != is_replicated {
+            self.changed();
+        }
+    }
+
     fn mark_dead(&self) {
         info!(vm = self.name(), log = self.dir.log_tail(), "QEMU ended");
         self.memory.release();
@@ -482,7 +495,9 @@ async fn watch_vm(
             // Later than a move has waited for it, perhaps.
             vm.complete();
         }
-        vm.changed();
+        if !vm.is_replicated.load(Ordering::Relaxed) {
+            vm.changed();
+        }
     };
     let Some(vm) = vm.upgrade() else { return };
     // What it reported before it ended may not have been read yet.

@@ -42,16 +42,20 @@ impl Inner {
             self.set_elsewhere(&name, true).await;
         }
         for step in steps {
-            match &taken {
-                Taken::Vm(vm) => self.step(vm, step).await?,
-                Taken::Left(left) => self.step_of_left(left, step).await?,
-            }
+            self.step_of(&taken, step).await?;
         }
         if is_owned {
             self.set_elsewhere(&name, false).await;
         }
         self.restore_definition(&name).await;
         Ok(true)
+    }
+
+    pub(super) async fn step_of(&self, taken: &Taken, step: Step) -> Result<(), VmError> {
+        match taken {
+            Taken::Vm(vm) => self.step(vm, step).await,
+            Taken::Left(left) => self.step_of_left(left, step).await,
+        }
     }
 
     async fn step(&self, vm: &Arc<Vm>, step: Step) -> Result<(), VmError> {

@@ -96,6 +96,10 @@ impl Inner {
         }
         // Of a QEMU that runs already nothing can be refused any more.
         let confined = !status.attached && self.is_confined(&spec).await?;
+        if status.standing.role == Role::Run {
+            // The end of an earlier replication must not take the disks of this VM.
+            self.remove_replica_note(&name).await?;
+        }
         if let Some(dead) = found {
             self.insert_left(dead.summary().await);
         }

@@ -15,10 +15,12 @@ mod elsewhere;
 mod end;
 mod left;
 mod replace;
+mod replicas;
 mod resume;
 mod unmanaged;
 
 pub use adopt::{Adoption, DeadVm};
+pub(crate) use replicas::ReplicaNote;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -186,8 +188,17 @@ impl VmManager {
         generation: u64,
     ) -> Result<Arc<Vm>, VmError> {
         let mark = Mark { migration, generation, side: Side::Target };
+        self.prepare(spec, LocalRole::incoming(mark)).await
+    }
+
+    /// Starts a QEMU that waits for its migration stream.
+    pub(crate) async fn prepare(
+        &self,
+        spec: VmSpec,
+        standing: LocalRole,
+    ) -> Result<Arc<Vm>, VmError> {
         let status = Status {
-            standing: LocalRole::incoming(mark),
+            standing,
             process: None,
             memfd: None,
             attached: false,
@@ -224,6 +235,14 @@ impl VmManager {
         list.extend(left);
         list.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         list
+    }
+
+    /// The same of one VM.
+    pub(crate) async fn summary(&self, name: &str) -> Option<VmSummary> {
+        match self.inner.get(name) {
+            Some(vm) => Some(vm.summary().await),
+            None => self.inner.left(name),
+        }
     }
 
     /// Everything of a spec that the host's policy does not let it have. Cancel safe.
@@ -294,6 +313,9 @@ impl VmManager {
         let name = name.to_owned();
         self.detached(async move |inner| {
             let taken = inner.take(&name).await?;
+            if inner.replica_note(&name)?.is_some_and(|note| note.is_handed_over) {
+                return Err(VmError::HandedOver { name });
+            }
             match &taken {
                 Some((_busy, Taken::Vm(vm))) => resume::resume(vm).await,
                 Some((_, Taken::Left(left))) if left.run_state != VmState::Dead => {

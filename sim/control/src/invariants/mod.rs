@@ -303,6 +303,7 @@ fn order_name(order: &Order) -> &'static str {
         Order::ResumeTarget(..) => "ResumeTarget",
         Order::DiscardTarget(..) => "DiscardTarget",
         Order::SwitchoverGrant(_) => "SwitchoverGrant",
+        Order::Duties(_) => "Duties",
         Order::Guest(_) => "Guest",
         Order::GroupSuspended(_) => "GroupSuspended",
         Order::SetRate(..) => "SetRate",

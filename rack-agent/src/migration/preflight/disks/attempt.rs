@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::judge::{self, Verdict};
-use super::{add_digest, is_nameless, list, nameless};
+use super::{add_digest, is_nameless, list, nameless, of_spec, with_bases};
 use crate::host::storage::READ_WITHIN;
 use crate::metrics;
 use crate::migration::awaited::Awaited;
@@ -37,10 +37,36 @@ pub async fn compare_disks(
     peers: &Peers,
     id: MigrationId,
     vm: &Vm,
-    (addr, host): (&str, &str),
+    target: (&str, &str),
 ) -> Result<()> {
     let survey = Survey::of(vms, vm).await?;
     let disks = list(vms.storage(), vm.spec(), survey.as_ref()).await?;
+    compare(vms, peers, id, vm, target, disks).await
+}
+
+/// The same for a backup, which gets copies of the writable disks.
+pub async fn compare_read_only(
+    vms: &VmManager,
+    peers: &Peers,
+    id: MigrationId,
+    vm: &Vm,
+    backup: (&str, &str),
+) -> Result<()> {
+    let mut disks = Vec::new();
+    for image in of_spec(vm.spec()).iter().filter(|image| image.usage == DiskUsage::Read) {
+        disks.extend(with_bases(vms.storage(), image).await?);
+    }
+    compare(vms, peers, id, vm, backup, disks).await
+}
+
+async fn compare(
+    vms: &VmManager,
+    peers: &Peers,
+    id: MigrationId,
+    vm: &Vm,
+    (addr, host): (&str, &str),
+    disks: Vec<v1::DiskPlace>,
+) -> Result<()> {
     let paused = vm.stays_paused();
     let resumes = || format!("it is paused, and the agent of {host} would resume it: update that");
     if disks.is_empty() && !paused {

@@ -1,0 +1,56 @@
+//! Arguments of protect, unprotect, failover and protection.
+
+use rackferry_model::protection::{BUDGET_PERCENT, ProtectionMode};
+use rackferry_text::list::Names;
+
+use super::how::{Follow, word};
+
+#[derive(Debug, clap::Args)]
+pub struct Protect {
+    /// The VM. If it is already protected, options that are left out keep their values.
+    pub vm: String,
+    /// Racks or hosts for the backup; default: any host, in another rack if possible.
+    #[arg(long, value_name = "RACK|HOST")]
+    pub to: Vec<Names>,
+    /// What a failover may lose; default: standby.
+    #[arg(long, value_parser = word::<ProtectionMode>())]
+    pub mode: Option<ProtectionMode>,
+    /// Share of its time that the VM may be paused for checkpoints; default: 5%.
+    #[arg(long, value_name = "PERCENT", value_parser = budget)]
+    pub budget: Option<u32>,
+    #[command(flatten)]
+    pub follow: Follow,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Unprotect {
+    /// The VM.
+    pub vm: String,
+    /// Discard the backup even if it may be the only copy.
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Failover {
+    /// The VM.
+    pub vm: String,
+    /// Take over from a host that does not answer. Power it off first, or the VM may run twice.
+    #[arg(long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub follow: Follow,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Protection {
+    /// List protected VMs with the age of their backups.
+    List,
+}
+
+fn budget(text: &str) -> Result<u32, &'static str> {
+    let percent = text.strip_suffix('%').unwrap_or(text).trim().parse().ok();
+    percent
+        .filter(|percent| BUDGET_PERCENT.contains(percent))
+        .ok_or("write a whole percentage from 1% to 50%")
+}

@@ -1,0 +1,120 @@
+//! Commands `protect`, `unprotect`, `failover` and `protection list`.
+
+use std::time::{Duration, Instant};
+
+use rackferry_model::protection::{Protection, ProtectionState};
+use rackferry_proto::{Reason, refuse, v1};
+use rackferry_text::{list::Names, print};
+
+use super::Context;
+use crate::{
+    args::{Failover, Follow, Protect, Unprotect},
+    client::Client,
+    exit::{Code, Failure},
+    render,
+};
+
+const POLL: Duration = Duration::from_millis(200);
+
+pub async fn protect(context: &Context, args: Protect) -> Result<Code, Failure> {
+    let Protect { vm, to, mode, budget, follow } = args;
+    let request = v1::ProtectVmRequest {
+        vm: vm.clone(),
+        targets: Names::all(to),
+        mode: mode.map(v1::ProtectionMode::from).unwrap_or_default().into(),
+        budget_percent: budget.unwrap_or(0),
+    };
+    let before = fetch(context, &vm).await?.pop();
+    submit(context, request).await?;
+    let (view, code) = wait_while(context, &vm, ProtectionState::Seeding, &follow).await?;
+    if view.reason.is_empty() {
+        return Ok(show(context, &[view], code));
+    }
+    match before.and_then(|before| before.mode.0) {
+        None => remove(context, &vm, false).await?,
+        Some(before) if mode.is_some_and(|mode| mode != before) => {
+            print::note(format_args!("VM {vm} returns to {before} mode."));
+            let mode = v1::ProtectionMode::from(before).into();
+            submit(context, v1::ProtectVmRequest { vm: vm.clone(), mode, ..Default::default() })
+                .await?;
+        }
+        Some(_) => print::note(format_args!("VM {vm} has no backup now; this is retried.")),
+    }
+    Err(refused(format!("VM {vm} cannot be protected: {}", view.reason)))
+}
+
+pub async fn unprotect(context: &Context, args: Unprotect) -> Result<Code, Failure> {
+    remove(context, &args.vm, args.force).await?;
+    let json = || render::protection::json(&[], Code::Done);
+    context.print(|| format!("VM {} is not protected.", args.vm), json);
+    Ok(Code::Done)
+}
+
+pub async fn fail_over(context: &Context, args: Failover) -> Result<Code, Failure> {
+    let Failover { vm, force, follow } = args;
+    // Without a backup the coordinator explains what is wrong.
+    let backup = fetch(context, &vm).await?.pop().and_then(|view| view.backup_host);
+    let backup_host = backup.map(|host| host.to_string()).unwrap_or_default();
+    let request = v1::FailOverVmRequest { vm: vm.clone(), backup_host, force };
+    let call = async |client: Client| client.protections().fail_over_vm(request.clone()).await;
+    context.call(call).await?;
+    let (view, code) = wait_while(context, &vm, ProtectionState::FailingOver, &follow).await?;
+    if view.state.0 != Some(ProtectionState::FailingOver) {
+        if view.host.as_str() != request.backup_host {
+            return Err(refused(format!("VM {vm} stays on {}: {}", view.host, view.reason)));
+        }
+        print::note(format_args!("VM {vm} is now on {}.", view.host));
+    }
+    Ok(show(context, &[view], code))
+}
+
+pub async fn list(context: &Context) -> Result<Code, Failure> {
+    Ok(show(context, &fetch(context, "").await?, Code::Done))
+}
+
+async fn submit(context: &Context, request: v1::ProtectVmRequest) -> Result<(), Failure> {
+    let call = async |client: Client| client.protections().protect_vm(request.clone()).await;
+    context.call(call).await.map(drop)
+}
+
+async fn remove(context: &Context, vm: &str, force: bool) -> Result<(), Failure> {
+    let request = v1::UnprotectVmRequest { vm: vm.to_owned(), force };
+    let call = async |client: Client| client.protections().unprotect_vm(request.clone()).await;
+    context.call(call).await.map(drop)
+}
+
+async fn fetch(context: &Context, vm: &str) -> Result<Vec<Protection>, Failure> {
+    let request = v1::ListProtectionsRequest { vm: vm.to_owned() };
+    let call = async |client: Client| client.protections().list_protections(request.clone()).await;
+    Ok(context.call(call).await?.into_inner().protections.into_iter().map(Into::into).collect())
+}
+
+/// Also ends at the first failure, which a retry would hide.
+async fn wait_while(
+    context: &Context,
+    vm: &str,
+    state: ProtectionState,
+    follow: &Follow,
+) -> Result<(Protection, Code), Failure> {
+    let began = Instant::now();
+    loop {
+        let gone = || refused(format!("VM {vm} was unprotected or removed meanwhile"));
+        let view = fetch(context, vm).await?.pop().ok_or_else(gone)?;
+        if follow.detach || view.state.0 != Some(state) || !view.reason.is_empty() {
+            return Ok((view, Code::Done));
+        }
+        if follow.timeout.is_some_and(|limit| began.elapsed() >= limit) {
+            return Ok((view, Code::StillRunning));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn show(context: &Context, all: &[Protection], code: Code) -> Code {
+    context.print(|| render::protection::list(all), || render::protection::json(all, code));
+    code
+}
+
+fn refused(why: String) -> Failure {
+    refuse(Reason::ProtectionRefused, why).into()
+}

@@ -1,0 +1,84 @@
+//! Each host's list of duties, derived from the records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rackferry_model::{
+    Crossing, HostId, HostName,
+    control::{Member, Order},
+    protection::{Duty, ReplicaTask},
+};
+
+use crate::{
+    records::{PairStage, ProtectionRecord},
+    state::{Signal, State},
+};
+
+pub(super) fn send(state: &mut State, hosts: BTreeSet<HostName>) {
+    let hosts = hosts.into_iter().filter(|host| can_protect(state, host));
+    let mut lists: BTreeMap<_, Vec<Duty>> = hosts.map(|host| (host, Vec::new())).collect();
+    if lists.is_empty() {
+        return;
+    }
+    for record in state.store.protections().values() {
+        for host in record.hosts().collect::<BTreeSet<_>>() {
+            if let Some(list) = lists.get_mut(host) {
+                list.extend(duty(state, record, host));
+            }
+        }
+    }
+    for (host, list) in lists {
+        state.tell(&host, Order::Duties(list));
+    }
+    // Primaries need their rates.
+    state.raise(Signal::ActivityChanged);
+}
+
+/// Its agent is connected, and knows duties.
+pub(super) fn can_protect(state: &State, host: &HostName) -> bool {
+    state.reports.agents.get(host).is_some_and(|agent| agent.replicas.is_some())
+}
+
+fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Duty> {
+    let vm = state.store.vms().get(&record.vm);
+    let duty = |session, task, peer: &HostName, crossing| Duty {
+        vm: record.vm.clone(),
+        session,
+        task,
+        mode: record.mode,
+        budget_percent: record.budget_percent,
+        peer: Member {
+            id: state.store.hosts().get(peer).map_or(HostId(0), |peer| peer.id),
+            host: peer.clone(),
+            page_addr: state.page_addr_of(peer).unwrap_or_default().to_owned(),
+            receives: true,
+        },
+        crossing,
+        generation: vm.map(|vm| vm.generation).unwrap_or_default(),
+        spec_toml: String::new(),
+        cpu_properties: Vec::new(),
+    };
+    if let Some(&session) = record.fenced.get(host) {
+        return Some(duty(session, ReplicaTask::Remove, host, Crossing::default()));
+    }
+    let pair = record.pair.as_ref()?;
+    if *host == pair.primary {
+        let task = match pair.stage {
+            PairStage::Seeding | PairStage::Protected => ReplicaTask::Replicate,
+            PairStage::HandingOver | PairStage::Loading => ReplicaTask::HandOver,
+            PairStage::TakenOver => return None,
+        };
+        return Some(duty(pair.session, task, &pair.backup, pair.crossing));
+    }
+    let task = match pair.stage {
+        PairStage::Seeding | PairStage::Protected | PairStage::HandingOver => ReplicaTask::StandBy,
+        PairStage::Loading => ReplicaTask::Load,
+        PairStage::TakenOver => ReplicaTask::Run,
+    };
+    let mut duty = duty(pair.session, task, &pair.primary, pair.crossing);
+    let listed = state.listed_vm(&pair.primary, &record.vm);
+    if let Some(listed) = listed.filter(|_| pair.stage == PairStage::Seeding) {
+        duty.spec_toml = crate::ownership::spec::spec_for_target(state, listed);
+        duty.cpu_properties = listed.cpu_properties.to_vec();
+    }
+    Some(duty)
+}

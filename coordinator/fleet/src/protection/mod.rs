@@ -1,0 +1,162 @@
+//! Protected VMs: their backups, and which copy continues after a failure (decision 68).
+//!
+//! **Invariant:** a pair either ends before [`PairStage::TakenOver`], and its backup never runs, or
+//! reaches that stage, and its primary is never released. Agents act only on their list of
+//! duties, which is a function of the committed records.
+
+mod duties;
+mod place;
+mod requests;
+pub(crate) mod verdict;
+
+use std::collections::BTreeSet;
+
+use rackferry_model::{
+    Action, HostName, VmName,
+    protection::{ReplicaReport, ReplicaState},
+};
+
+use self::verdict::Verdict;
+use crate::{
+    records::{MINUTE_NS, Moment, Pair, PairFailure, PairStage, ProtectionRecord, Record},
+    state::{Signal, State},
+};
+
+pub use requests::ProtectRequest;
+
+/// Failures in a row after which the pause before a new backup stops doubling.
+const DOUBLINGS: usize = 9;
+/// A backup that has lasted so long ends a row of failures.
+const LASTED_NS: u64 = 10 * MINUTE_NS;
+
+#[derive(Debug, Default)]
+pub(crate) struct Protector {
+    /// VMs whose reports or records have changed.
+    due: BTreeSet<VmName>,
+    /// Hosts that need their list of duties.
+    outdated: BTreeSet<HostName>,
+    /// All coordinators can read the records.
+    is_readable: bool,
+    claims_dropped: Moment,
+}
+
+impl Protector {
+    pub(crate) const fn set_readable(&mut self, by_all: bool) {
+        self.is_readable = by_all;
+    }
+
+    pub(crate) fn reported(&mut self, state: &mut State, host: &HostName, all: Vec<ReplicaReport>) {
+        let Some(agent) = state.reports.agents.get_mut(host) else { return };
+        self.due.extend(all.iter().map(|one| one.vm.clone()));
+        let all = all.into_iter().map(|one| (one.vm.clone(), one)).collect();
+        if agent.replicas.replace((all, state.now)).is_none() {
+            self.outdated.insert(host.clone());
+        }
+    }
+
+    pub(crate) fn tick(&mut self, state: &mut State) {
+        self.due.extend(state.store.protections().keys().cloned());
+        if !self.due.is_empty() {
+            state.raise(Signal::ActivityChanged);
+        }
+        // A new view drops the claims of pairs that are seeded: they would fill the index.
+        if state.now.since(self.claims_dropped) > MINUTE_NS {
+            self.claims_dropped = state.now;
+            let hosts: Vec<_> = state.store.pairs().map(|(_, pair)| pair.primary.clone()).collect();
+            hosts.into_iter().for_each(|host| state.raise(Signal::RackChanged(host)));
+        }
+    }
+
+    pub(crate) fn advance(&mut self, state: &mut State) {
+        for vm in std::mem::take(&mut self.due) {
+            let Some(mut record) = state.store.protections().get(&vm).cloned() else { continue };
+            record.is_wanted &= state.store.vms().contains_key(&vm);
+            record.fenced.retain(|host, session| {
+                let replica = state.replica(host, &vm, *session);
+                replica.is_none_or(|one| one.state != ReplicaState::Done)
+            });
+            match record.pair.clone() {
+                Some(pair) => decide(state, &mut record, pair),
+                None if record.is_wanted => place::retry(state, &mut record),
+                None => {}
+            }
+            self.save(state, record);
+        }
+        duties::send(state, std::mem::take(&mut self.outdated));
+    }
+
+    fn save(&mut self, state: &mut State, record: ProtectionRecord) {
+        let old = state.store.protections().get(&record.vm);
+        if old == Some(&record) {
+            return;
+        }
+        let hosts = old.into_iter().chain([&record]).flat_map(ProtectionRecord::hosts);
+        for host in hosts.cloned().collect::<BTreeSet<_>>() {
+            state.raise(Signal::RackChanged(host.clone()));
+            self.outdated.insert(host);
+        }
+        if record.is_wanted || record.hosts().next().is_some() {
+            state.store.put(Record::Protection(Box::new(record)));
+        } else {
+            state.store.remove_protection(&record.vm);
+        }
+    }
+}
+
+fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
+    let subject = format!("VM {}", record.vm);
+    match verdict::of(state, record, &pair) {
+        Verdict::Wait => place::leave_cordon(state, record, &pair),
+        Verdict::Enter(stage) => {
+            match stage {
+                PairStage::Protected => {
+                    state.happened(Action::Protected, subject, &format!("by {}", pair.backup));
+                }
+                PairStage::TakenOver => take_over(state, record, &pair),
+                _ => {}
+            }
+            record.pair = Some(Pair { stage, since: state.now, ..pair });
+        }
+        Verdict::Complete => {
+            record.pair = None;
+            place::retry(state, record);
+        }
+        Verdict::Alone(why) => {
+            state.note(true, format!("{subject} has no backup: {why}"));
+            if pair.stage != PairStage::Seeding {
+                state.happened(Action::BackupLost, subject, &why);
+            }
+            let has_lasted =
+                pair.stage != PairStage::Seeding && state.now.since(pair.since) > LASTED_NS;
+            let earlier = record.failure.take().filter(|_| !has_lasted);
+            let mut hosts = earlier.map(|failure| failure.hosts).unwrap_or_default();
+            hosts.insert(0, pair.backup);
+            hosts.truncate(DOUBLINGS);
+            (record.pair, record.failure) = (None, Some(PairFailure { why, hosts, at: state.now }));
+        }
+    }
+}
+
+/// Passes ownership, and fences the primary in the same write.
+fn take_over(state: &mut State, record: &mut ProtectionRecord, pair: &Pair) {
+    let Pair { primary, backup, .. } = pair;
+    let generation = state.store.next();
+    state.store.change_vm(&record.vm, |vm| {
+        (vm.owner, vm.generation, vm.starting_on) = (backup.clone(), generation, None);
+    });
+    if !planted!(state, PrimaryNotFenced) {
+        record.fenced.insert(primary.clone(), pair.session);
+    }
+    // The two hosts may swap roles.
+    if !record.places.is_empty() && !record.places.contains(&primary.to_string()) {
+        record.places.push(primary.to_string());
+    }
+    record.failure = None;
+    let age = state.replica(backup, &record.vm, pair.session).map_or(0, |report| report.age_ms);
+    let subject = format!("VM {}", record.vm);
+    let detail = format!("from {primary} to {backup}, with a checkpoint {age} ms old");
+    state.note(false, format!("{subject} failed over {detail}"));
+    state.happened(Action::FailedOver, subject, &detail);
+    state.unpublished.host(primary);
+    state.raise(Signal::VmChanged(record.vm.clone()));
+}

@@ -1,0 +1,145 @@
+//! The choice of a backup's host.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use rackferry_model::{Action, HostName, RunState, VmName, protection::ReplicaState};
+
+use super::{duties::can_protect, verdict::Side};
+use crate::{
+    hosts::{anti_affinity, capacity, cordoned, places},
+    ownership::spec,
+    records::{MigrationRecord, Pair, PairFailure, PairStage, ProtectionRecord, VmRecord, shorten},
+    state::State,
+};
+
+/// Their specs must fit into one message.
+const BACKUPS_PER_HOST: usize = 32;
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// The record of a VM that can get a backup now, or why it cannot.
+pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmRecord, String> {
+    let vm = state.store.vms().get(name).ok_or("it is not known")?;
+    if vm.is_domain() {
+        return Err("domains of libvirt are not supported".into());
+    }
+    if !can_protect(state, &vm.owner) {
+        return Err(away(&vm.owner));
+    }
+    if let Some(migration) = state.move_of(name) {
+        return Err(format!("it takes part in {migration}"));
+    }
+    let listed = state.listed_vm(&vm.owner, name).filter(|it| it.run_state == RunState::Running);
+    let listed = listed.ok_or("it is not running; start or resume it")?;
+    if !listed.devices.is_empty() {
+        return Err("checkpoints do not cover the devices of its host".into());
+    }
+    if spec::spec_differs(state, &vm.owner, listed) || state.reports.astray.contains(name) {
+        return Err("its spec has changed, or it runs twice; see rackferry doctor".into());
+    }
+    Ok(vm)
+}
+
+fn away(host: &HostName) -> String {
+    format!("the agent of {host} is not connected, or too old")
+}
+
+/// The hosts that a record allows. A place may have been forgotten since.
+pub(super) fn allowed(state: &State, record: &ProtectionRecord) -> Vec<HostName> {
+    if record.places.is_empty() {
+        return state.store.hosts().keys().cloned().collect();
+    }
+    record.places.chunks(1).flat_map(|place| places::resolve(state, place)).flatten().collect()
+}
+
+/// Prefers a host that has not failed, then another rack, then free memory.
+fn choose(state: &State, record: &ProtectionRecord, vm: &VmRecord) -> Result<HostName, String> {
+    let demand = capacity::demand(state, &vm.name, vm.memory_bytes);
+    let mut backups: BTreeMap<&HostName, Vec<(&VmName, &Pair)>> = BTreeMap::new();
+    for other in state.store.pairs().filter(|(other, _)| **other != vm.name) {
+        backups.entry(&other.1.backup).or_default().push(other);
+    }
+    let room = |host: &HostName| {
+        let backups = backups.get(host).map_or(&[][..], Vec::as_slice);
+        if !can_protect(state, host) {
+            return Err(away(host));
+        } else if cordoned::is_cordoned(state, host) {
+            return Err(format!("{host} is cordoned"));
+        } else if record.fenced.contains_key(host) || state.listed_vm(host, &vm.name).is_some() {
+            return Err(format!("{host} still has a copy of it"));
+        } else if backups.len() >= BACKUPS_PER_HOST {
+            return Err(format!("{host} has {BACKUPS_PER_HOST} backups, which is the limit"));
+        }
+        let mut room = capacity::room_for(state, &demand, host, None, MigrationRecord::is_active);
+        for &(other, pair) in backups {
+            let group = anti_affinity::group_of(state, other);
+            room.groups.extend(group.map(|group| (group.clone(), other.clone())));
+            // Its agent may not have deducted it yet.
+            if let (PairStage::Seeding, Some(other)) = (pair.stage, state.store.vms().get(other)) {
+                room.free_bytes = room.free_bytes.saturating_sub(other.memory_bytes);
+            }
+        }
+        room.admit(&demand).map(|()| room).map_err(|obstacle| obstacle.explain(host))
+    };
+    let hosts = allowed(state, record).into_iter().filter(|host| *host != vm.owner);
+    let mut obstacles = Vec::new();
+    let rooms = hosts.filter_map(|host| room(&host).map_err(|why| obstacles.push(why)).ok());
+    let best = rooms.min_by_key(|room| {
+        let failures = record.failure.iter().flat_map(|failure| &failure.hosts);
+        let is_near = state.rack_of(&room.host) == state.rack_of(&vm.owner);
+        (failures.filter(|host| **host == room.host).count(), is_near, Reverse(room.free_bytes))
+    });
+    best.map(|room| room.host).ok_or_else(|| match obstacles.is_empty() {
+        true => format!("its backup needs another host than {}", vm.owner),
+        false if !record.places.is_empty() => format!(
+            "no host of {} takes its backup: {}; name others with --to",
+            shorten(&record.places),
+            shorten(&obstacles)
+        ),
+        false => format!("no host takes its backup: {}", shorten(&obstacles)),
+    })
+}
+
+pub(super) fn new_pair(state: &mut State, record: &ProtectionRecord) -> Result<Pair, String> {
+    let vm = protectable(state, &record.vm)?;
+    let (primary, backup) = (vm.owner.clone(), choose(state, record, vm)?);
+    // Pairs between the same racks share their claims.
+    let racks = |hosts: [&HostName; 2]| hosts.map(|host| state.rack_of(host));
+    let is_beside =
+        |pair: &&Pair| racks([&pair.primary, &pair.backup]) == racks([&primary, &backup]);
+    let shared =
+        state.store.pairs().map(|(_, pair)| pair).find(is_beside).map(|pair| pair.crossing);
+    let crossing = shared.unwrap_or_else(|| state.store.next());
+    let (session, stage) = (state.store.next(), PairStage::Seeding);
+    let installation = state.store.hosts().get(&primary).and_then(|it| it.installation.clone());
+    Ok(Pair { session, primary, installation, backup, crossing, stage, since: state.now })
+}
+
+/// Finds a new backup, after a pause that doubles with each failure.
+pub(super) fn retry(state: &mut State, record: &mut ProtectionRecord) {
+    let pauses =
+        |failure: &PairFailure| state.now.since(failure.at) < SECOND_NS << failure.hosts.len();
+    if !record.is_wanted || record.failure.as_ref().is_some_and(pauses) {
+        return;
+    }
+    match new_pair(state, record) {
+        Ok(pair) => record.pair = Some(pair),
+        Err(why) => {
+            let first = || PairFailure { why: String::new(), hosts: Vec::new(), at: state.now };
+            record.failure.get_or_insert_with(first).why = why;
+        }
+    }
+}
+
+/// Moves the backup of a healthy VM off a cordoned host, if another host takes it.
+pub(super) fn leave_cordon(state: &mut State, record: &mut ProtectionRecord, pair: &Pair) {
+    if pair.stage == PairStage::Protected
+        && cordoned::is_cordoned(state, &pair.backup)
+        && Side::both(state, &record.vm, pair)[0].state == Some(ReplicaState::Ready)
+        && let Ok(new) = new_pair(state, record)
+    {
+        let why = format!("{} is cordoned", pair.backup);
+        state.happened(Action::BackupLost, format!("VM {}", record.vm), &why);
+        record.pair = Some(new);
+    }
+}

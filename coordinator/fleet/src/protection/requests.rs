@@ -1,0 +1,166 @@
+//! The requests `protect`, `unprotect` and `failover`. A refused one changes nothing.
+
+use std::collections::BTreeMap;
+
+use rackferry_model::{
+    HostName, RunState, VmName,
+    protection::{DEFAULT_BUDGET_PERCENT, ProtectionMode, ReplicaState},
+};
+
+use super::{Protector, place, verdict::Side};
+use crate::{
+    hosts::places,
+    records::{Pair, PairStage, ProtectionRecord},
+    refusal::Refusal,
+    state::State,
+};
+
+/// Each is checked every second, and one message lists all.
+const PROTECTED_VMS: usize = 4096;
+
+/// What is not given stays as it was.
+#[derive(Clone, Debug)]
+pub struct ProtectRequest {
+    pub vm: VmName,
+    pub places: Vec<String>,
+    pub mode: Option<ProtectionMode>,
+    pub budget_percent: Option<u32>,
+}
+
+impl Protector {
+    /// True if the VM was not protected before.
+    pub(crate) fn protect(
+        &mut self,
+        state: &mut State,
+        request: ProtectRequest,
+    ) -> Result<bool, Refusal> {
+        let ProtectRequest { vm, places, mode, budget_percent } = request;
+        let refused = |why| Refusal::Protection(vm.clone(), format!("cannot be protected: {why}"));
+        let old = record_of(state, &vm)?;
+        match state.store.protections().len() {
+            0 if !self.is_readable => return Err(Refusal::OlderCoordinator),
+            PROTECTED_VMS.. if old.is_none() => {
+                return Err(refused(format!("the limit is {PROTECTED_VMS} protected VMs")));
+            }
+            _ => {}
+        }
+        places::resolve(state, &places)?;
+        place::protectable(state, &vm).map_err(refused)?;
+        let pair = state.store.pair(&vm).cloned();
+        if pair.as_ref().is_some_and(is_failing_over) {
+            return Err(refused("it is failing over; try again in a moment".into()));
+        }
+        let fenced = old.as_ref().map_or_else(BTreeMap::new, |old| old.fenced.clone());
+        let old = old.as_ref().filter(|old| old.is_wanted);
+        let mut record = ProtectionRecord {
+            vm: vm.clone(),
+            is_wanted: true,
+            mode: mode.or(old.map(|old| old.mode)).unwrap_or_default(),
+            budget_percent: budget_percent
+                .or(old.map(|old| old.budget_percent))
+                .unwrap_or(DEFAULT_BUDGET_PERCENT),
+            places: old.filter(|_| places.is_empty()).map_or(places, |old| old.places.clone()),
+            pair: None,
+            fenced,
+            failure: None,
+        };
+        let fits = |pair: &Pair| {
+            old.is_some_and(|old| old.mode == record.mode)
+                && place::allowed(state, &record).contains(&pair.backup)
+        };
+        record.pair = Some(match pair.filter(fits) {
+            Some(pair) => pair,
+            None => {
+                may_discard(state, &vm, state.store.pair(&vm))?;
+                place::new_pair(state, &record).map_err(refused)?
+            }
+        });
+        self.save(state, record);
+        Ok(old.is_none())
+    }
+
+    pub(crate) fn unprotect(
+        &mut self,
+        state: &mut State,
+        vm: &VmName,
+        force: bool,
+    ) -> Result<(), Refusal> {
+        let Some(mut record) = record_of(state, vm)? else { return Ok(()) };
+        record.is_wanted = false;
+        let pair = record.pair.take_if(|pair| pair.stage != PairStage::TakenOver);
+        may_discard(state, vm, pair.as_ref().filter(|_| !force))?;
+        self.save(state, record);
+        Ok(())
+    }
+
+    /// `force`: the caller has made sure that a silent primary does not run.
+    pub(crate) fn fail_over(
+        &mut self,
+        state: &mut State,
+        vm: &VmName,
+        to: &HostName,
+        force: bool,
+    ) -> Result<(), Refusal> {
+        let refused = |why: String| Refusal::Protection(vm.clone(), why);
+        let record = record_of(state, vm)?;
+        let mut record =
+            record.ok_or_else(|| refused(format!("is not protected: rackferry protect {vm}")))?;
+        if state.store.vms().get(vm).is_some_and(|vm| vm.owner == *to) {
+            return Ok(());
+        }
+        let not_ready =
+            || refused("has no backup that is ready; see rackferry protection list".into());
+        let pair = record.pair.as_mut().filter(|pair| pair.backup == *to).ok_or_else(not_ready)?;
+        let [primary, backup] = Side::both(state, vm, pair);
+        let host = &pair.primary;
+        let is_paused =
+            state.listed_vm(host, vm).is_some_and(|vm| vm.run_state == RunState::Paused);
+        let is_safe = record.mode == ProtectionMode::Full;
+        let stage = match (pair.stage, primary.state) {
+            (PairStage::Loading | PairStage::TakenOver, _) => return Ok(()),
+            (PairStage::Seeding, _) => return Err(not_ready()),
+            _ if backup.state != Some(ReplicaState::Ready) => return Err(not_ready()),
+            (PairStage::Protected, Some(ReplicaState::Ready)) if is_paused => {
+                return Err(refused(format!(
+                    "is paused; on {host}: rackferry-agent vm resume {vm}"
+                )));
+            }
+            (_, Some(ReplicaState::Ready | ReplicaState::HandedOver)) => PairStage::HandingOver,
+            (_, Some(ReplicaState::Died)) => PairStage::Loading,
+            _ if is_safe || force => PairStage::Loading,
+            _ => {
+                return Err(refused(format!(
+                    "does not answer on {host}, but may still run there; power {host} off or \
+                     disconnect it, then add --force"
+                )));
+            }
+        };
+        (pair.stage, pair.since, record.failure) = (stage, state.now, None);
+        self.save(state, record);
+        Ok(())
+    }
+}
+
+/// Refuses to give up a backup unless its primary is known to live.
+fn may_discard(state: &State, vm: &VmName, pair: Option<&Pair>) -> Result<(), Refusal> {
+    let Some(pair) = pair.filter(|pair| pair.stage != PairStage::Seeding) else { return Ok(()) };
+    let [primary, _] = Side::both(state, vm, pair);
+    if matches!(primary.state, Some(ReplicaState::Ready | ReplicaState::HandedOver)) {
+        return Ok(());
+    }
+    let why = format!(
+        "may be down on {}, and its backup the only copy; to continue from it: rackferry failover \
+         {vm}; to discard it: rackferry unprotect --force {vm}",
+        pair.primary
+    );
+    Err(Refusal::Protection(vm.clone(), why))
+}
+
+fn is_failing_over(pair: &Pair) -> bool {
+    !matches!(pair.stage, PairStage::Seeding | PairStage::Protected)
+}
+
+fn record_of(state: &State, vm: &VmName) -> Result<Option<ProtectionRecord>, Refusal> {
+    state.store.vms().get(vm).ok_or_else(|| Refusal::UnknownVm(vm.clone()))?;
+    Ok(state.store.protections().get(vm).cloned())
+}

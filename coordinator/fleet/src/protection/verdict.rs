@@ -1,0 +1,123 @@
+//! What follows for a pair from the reports of its two hosts.
+
+use rackferry_model::{
+    HostName, VmName,
+    protection::{
+        ProtectionMode,
+        ReplicaState::{self, Died, Failed, HandedOver, Hung, Loaded, Ready},
+    },
+};
+
+use crate::{
+    records::{
+        Pair,
+        PairStage::{self, HandingOver, Loading, Protected, Seeding, TakenOver},
+        ProtectionRecord,
+    },
+    state::State,
+};
+
+/// Agents report each second, and full mode takes at least one checkpoint per second.
+const SILENT_MS: u64 = 3_000;
+/// In standby mode an older checkpoint is a problem, and only an operator falls back to it.
+pub(crate) const OUTDATED_MS: u64 = 15_000;
+/// Longest wait for a silent host in seeding, and for a backup whose primary stays paused.
+const PATIENCE_MS: u64 = 30_000;
+const MS_NS: u64 = 1_000_000;
+
+pub(super) enum Verdict {
+    Wait,
+    Enter(PairStage),
+    /// The backup is given up, for this reason.
+    Alone(String),
+    /// The failover is over.
+    Complete,
+}
+
+/// One side of a pair.
+pub(crate) struct Side {
+    /// None unless it was reported just now.
+    pub state: Option<ReplicaState>,
+    /// Of its last checkpoint, when it was reported.
+    pub age_ms: u64,
+    silent_ms: u64,
+}
+
+impl Side {
+    /// The primary and the backup.
+    pub(crate) fn both(state: &State, vm: &VmName, pair: &Pair) -> [Self; 2] {
+        let mut both = [&pair.primary, &pair.backup].map(|host| {
+            let agent = state.reports.agents.get(host);
+            let heard = agent.map(|one| one.replicas.as_ref().map_or(one.connected, |(_, at)| *at));
+            let silent_ns = heard.map(|at| state.now.since(at)).or(state.silent_for(host));
+            let silent_ms = silent_ns.unwrap_or(u64::MAX) / MS_NS;
+            let report = state.replica(host, vm, pair.session).filter(|_| silent_ms <= SILENT_MS);
+            let age_ms = report.map_or(0, |report| report.age_ms);
+            Self { state: report.map(|report| report.state), age_ms, silent_ms }
+        });
+        let host = state.store.hosts().get(&pair.primary);
+        if host.is_some_and(|host| host.declared_dead || host.installation != pair.installation) {
+            both[0].state = Some(Died);
+        }
+        both
+    }
+
+    /// The other side misses its checkpoints, and the coordinator its reports.
+    fn is_missed_by(&self, other: &Self) -> bool {
+        let is_silent = self.silent_ms > SILENT_MS || self.state == Some(Hung);
+        is_silent && other.state == Some(Ready) && other.age_ms > SILENT_MS
+    }
+}
+
+pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdict {
+    let vm = &record.vm;
+    let [primary, backup] = Side::both(state, vm, pair);
+    let is_full = record.mode == ProtectionMode::Full;
+    let is_overdue = state.now.since(pair.since) / MS_NS > PATIENCE_MS;
+    let alone = |host: &HostName, what: &str| Verdict::Alone(format!("{host} {what}"));
+    let failed = |host: &HostName| {
+        let report = state.replica(host, vm, pair.session);
+        Verdict::Alone(format!("on {host}: {}", report.map_or("", |report| &report.reason)))
+    };
+    let owner = state.store.vms().get(vm).map(|vm| &vm.owner);
+    let is_down = match primary.state {
+        Some(Died) => is_full || backup.age_ms <= OUTDATED_MS,
+        // Silence proves nothing, but a primary in full mode is mute without its backup.
+        _ => (is_full || planted!(state, StandbyTrustsSilence)) && primary.is_missed_by(&backup),
+    };
+    match (pair.stage, primary.state, backup.state) {
+        _ if state.is_declared_dead(&pair.backup) => alone(&pair.backup, "was declared dead"),
+        (TakenOver, ..) if state.listed_vm(&pair.backup, vm).is_some() => Verdict::Complete,
+        // Its operator has removed it before it was listed.
+        (TakenOver, _, Some(ReplicaState::Done)) if is_overdue => Verdict::Complete,
+        (TakenOver, ..) => Verdict::Wait,
+        (.., Some(Failed)) => failed(&pair.backup),
+        _ if owner != Some(&pair.primary) => alone(&pair.primary, "no longer owns the VM"),
+        (_, Some(Failed), _) => failed(&pair.primary),
+
+        (Seeding, Some(Ready), Some(Ready)) => Verdict::Enter(Protected),
+        (Seeding, _, Some(Ready)) if planted!(state, FailsOverUnseeded) => {
+            Verdict::Enter(Protected)
+        }
+        (Seeding, Some(Died), _) => alone(&pair.primary, "no longer runs the VM"),
+        (Seeding, ..) if is_overdue && primary.silent_ms > PATIENCE_MS => {
+            alone(&pair.primary, "does not answer")
+        }
+        (Seeding, ..) if is_overdue && backup.silent_ms > PATIENCE_MS => {
+            alone(&pair.backup, "does not answer")
+        }
+        (Seeding, ..) => Verdict::Wait,
+
+        (Loading, _, Some(Loaded)) => Verdict::Enter(TakenOver),
+        (Loading, Some(HandedOver), _) if is_overdue => {
+            alone(&pair.backup, "has not loaded the VM in time")
+        }
+        (Loading, ..) => Verdict::Wait,
+
+        (HandingOver, Some(HandedOver), _) => Verdict::Enter(Loading),
+        (HandingOver, ..) if planted!(state, LoadsBeforeHandOver) => Verdict::Enter(Loading),
+        (.., Some(Ready)) if is_down => Verdict::Enter(Loading),
+        _ if is_full && backup.is_missed_by(&primary) => alone(&pair.backup, "does not answer"),
+        _ => Verdict::Wait,
+    }
+}

@@ -1,0 +1,70 @@
+//! The record of a protected VM.
+
+use std::collections::BTreeMap;
+
+use rackferry_model::{
+    Crossing, HostName, Installation, MigrationId, VmName, protection::ProtectionMode,
+};
+use serde::{Deserialize, Serialize};
+
+use super::name::Moment;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProtectionRecord {
+    pub vm: VmName,
+    /// False after `unprotect`: the record stays until the last failover is complete.
+    pub is_wanted: bool,
+    pub mode: ProtectionMode,
+    pub budget_percent: u32,
+    /// Racks and hosts for backups; empty: any.
+    pub places: Vec<String>,
+    pub pair: Option<Pair>,
+    /// Former primaries that have not reported their removal, with their sessions. Also those
+    /// that were declared dead: they may come back.
+    pub fenced: BTreeMap<HostName, MigrationId>,
+    pub failure: Option<PairFailure>,
+}
+
+/// A primary and its backup. It ends in one of two ways: it is removed before
+/// [`PairStage::TakenOver`] and the primary continues alone, or the backup takes over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pair {
+    pub session: MigrationId,
+    pub primary: HostName,
+    /// Of the primary's agent. Another one knows nothing of the VM.
+    pub installation: Option<Installation>,
+    pub backup: HostName,
+    pub crossing: Crossing,
+    pub stage: PairStage,
+    /// When it reached this stage.
+    pub since: Moment,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PairStage {
+    Seeding,
+    Protected,
+    /// A planned failover waits for the last checkpoint.
+    HandingOver,
+    /// The backup loads its checkpoint. The primary still owns the VM.
+    Loading,
+    /// The backup owns the VM, and has not listed it yet.
+    TakenOver,
+}
+
+/// Why the VM was last left without a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PairFailure {
+    pub why: String,
+    /// The backup's host of each failure in a row, the last ones.
+    pub hosts: Vec<HostName>,
+    pub at: Moment,
+}
+
+impl ProtectionRecord {
+    /// Hosts that have a duty for it.
+    pub(crate) fn hosts(&self) -> impl Iterator<Item = &HostName> {
+        self.pair.iter().flat_map(|pair| [&pair.primary, &pair.backup]).chain(self.fenced.keys())
+    }
+}

@@ -1,0 +1,101 @@
+//! Protected VMs, and their problems.
+
+use rackferry_model::{
+    ProblemCode,
+    protection::{Protection, ProtectionState, ReplicaState},
+    view::Received,
+};
+
+use super::problems::{Problem, about};
+use crate::{
+    protection::verdict::{OUTDATED_MS, Side},
+    records::{Pair, PairStage, ProtectionRecord},
+    state::State,
+};
+
+pub(crate) fn view(state: &State, record: &ProtectionRecord) -> Option<Protection> {
+    let vm = state.store.vms().get(&record.vm).filter(|_| record.is_wanted)?;
+    let mut view = Protection {
+        vm: vm.name.clone(),
+        mode: Received(Some(record.mode)),
+        budget_percent: record.budget_percent,
+        state: Received(Some(ProtectionState::Unprotected)),
+        host: vm.owner.clone(),
+        backup_host: None,
+        checkpoint_age_ms: None,
+        reason: record.failure.as_ref().map(|failure| failure.why.clone()).unwrap_or_default(),
+        figures: Default::default(),
+    };
+    let Some(pair) = &record.pair else { return Some(view) };
+    let [primary, backup] = Side::both(state, &vm.name, pair);
+    let is_ready = |side: &Side| side.state == Some(ReplicaState::Ready);
+    view.state.0 = Some(match pair.stage {
+        PairStage::Seeding => ProtectionState::Seeding,
+        PairStage::Protected if is_ready(&primary) && is_ready(&backup) => {
+            ProtectionState::Protected
+        }
+        PairStage::Protected => ProtectionState::Unknown,
+        _ => ProtectionState::FailingOver,
+    });
+    if pair.stage != PairStage::Seeding {
+        view.reason.clear();
+    }
+    view.backup_host = Some(pair.backup.clone());
+    view.checkpoint_age_ms = is_ready(&backup).then_some(backup.age_ms);
+    let report = state.replica(&pair.primary, &vm.name, pair.session);
+    Some(Protection { figures: report.map(|report| report.figures).unwrap_or_default(), ..view })
+}
+
+pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Problem> {
+    let Protection { vm, host, reason, .. } = view(state, record)?;
+    let (code, cause, fix) = match record.pair.as_ref().filter(|it| it.stage != PairStage::Seeding)
+    {
+        Some(pair) => of_pair(state, record, pair)?,
+        None if reason.is_empty() => (
+            ProblemCode::Unprotected,
+            "its backup is not ready yet".into(),
+            "wait; see rackferry protection list".into(),
+        ),
+        None => (
+            ProblemCode::Unprotected,
+            format!("it has no backup: {reason}"),
+            format!("it is retried; to retry now: rackferry protect {vm}"),
+        ),
+    };
+    Some(Problem { vm: Some(vm), ..about(code, &host, cause, fix) })
+}
+
+fn of_pair(
+    state: &State,
+    record: &ProtectionRecord,
+    pair: &Pair,
+) -> Option<(ProblemCode, String, String)> {
+    let (vm, Pair { primary: host, backup: other, .. }) = (&record.vm, pair);
+    let [primary, backup] = Side::both(state, vm, pair);
+    let age = format!("its backup on {other} is {} s old", backup.age_ms / 1000);
+    let is_dead = primary.state == Some(ReplicaState::Died);
+    let is_moving = matches!(pair.stage, PairStage::Loading | PairStage::TakenOver);
+    Some(if backup.state.is_none() {
+        let code =
+            if is_dead || is_moving { ProblemCode::Halted } else { ProblemCode::Unprotected };
+        (
+            code,
+            format!("its backup's host {other} does not report"),
+            super::advice::start_agent(other),
+        )
+    } else if is_moving {
+        return None;
+    } else if is_dead {
+        let fix = format!("to continue from the backup: rackferry failover {vm}");
+        (ProblemCode::VmDown, format!("it is down, and {age}"), fix)
+    } else if backup.age_ms <= OUTDATED_MS {
+        return None;
+    } else if primary.state == Some(ReplicaState::Ready) {
+        let fix =
+            "resume the VM if it is paused; else give it more bandwidth: rackferry limit show";
+        (ProblemCode::Unprotected, age, fix.into())
+    } else {
+        let fix = format!("if it no longer runs on {host}: rackferry failover --force {vm}");
+        (ProblemCode::Unprotected, format!("it does not answer, and {age}"), fix)
+    })
+}

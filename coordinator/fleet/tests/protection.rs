@@ -1,0 +1,288 @@
+//! Protected VMs: where backups go, what is refused, and which copy continues.
+
+use crate::common::{Desk, SECOND, vm};
+use rackferry_fleet::{
+    Connection, Effect, Event, Fleet, Key, Link, LinkLimit, MigrationId, Moment, Order, Pair,
+    PairStage, ProblemCode, ProtectRequest, Record, Refusal, RunState, Said, Topology, VmReport,
+};
+use rackferry_model::protection::{
+    Duty,
+    ProtectionMode::{self, Full, Standby},
+    ReplicaReport,
+    ReplicaState::{self, Died, Done, Failed, Loaded, Ready},
+};
+
+fn db(state: RunState) -> Vec<VmReport> {
+    vec![vm("db", state)]
+}
+
+/// The first letter of a host is its rack.
+fn join(desk: &mut Desk, host: &str, vms: Vec<VmReport>) -> Connection {
+    let connection = desk.connect(host, &host[..1], host, vms);
+    desk.say(connection, Said::Replicas(vec![]));
+    connection
+}
+
+fn ask<T>(desk: &mut Desk, request: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T) -> T {
+    let mut out = Vec::new();
+    let answer = request(&mut desk.fleet, desk.now, &mut out);
+    desk.take(out);
+    answer
+}
+
+fn protect(desk: &mut Desk, mode: ProtectionMode, to: &[&str]) -> Result<bool, Refusal> {
+    let (places, mode) = (to.iter().map(|&place| place.to_owned()).collect(), Some(mode));
+    let request = ProtectRequest { vm: "db".into(), places, mode, budget_percent: None };
+    ask(desk, |fleet, now, out| fleet.protect(request, now, out))
+}
+
+fn fail_over(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
+    ask(desk, |fleet, now, out| fleet.fail_over(&"db".into(), &"b1".into(), force, now, out))
+}
+
+fn unprotect(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
+    ask(desk, |fleet, now, out| fleet.unprotect(&"db".into(), force, now, out))
+}
+
+fn declare_a1_dead(desk: &mut Desk) {
+    let host = "a1".into();
+    ask(desk, |fleet, now, out| fleet.declare_dead(&host, None, now, out)).expect("allowed");
+}
+
+fn pair(desk: &Desk) -> Option<Pair> {
+    match desk.log.get(&Key::Protection("db".into()))? {
+        Record::Protection(record) => record.pair.clone(),
+        _ => None,
+    }
+}
+
+fn say_of(desk: &mut Desk, by: Connection, session: MigrationId, state: ReplicaState, age_ms: u64) {
+    let (reason, figures) = Default::default();
+    let report = ReplicaReport { vm: "db".into(), session, state, reason, age_ms, figures };
+    desk.say(by, Said::Replicas(vec![report]));
+}
+
+fn say(desk: &mut Desk, by: Connection, state: ReplicaState, age_ms: u64) {
+    let session = pair(desk).expect("it has a backup").session;
+    say_of(desk, by, session, state, age_ms);
+}
+
+fn duties(desk: &Desk, of: Connection) -> Option<&Vec<Duty>> {
+    desk.orders.iter().rev().find_map(|(to, order)| match order {
+        Order::Duties(list) if *to == of => Some(list),
+        _ => None,
+    })
+}
+
+fn problems(desk: &Desk) -> Vec<ProblemCode> {
+    let all = desk.fleet.problems("0.1.0").into_iter();
+    all.filter(|one| one.vm.is_some()).map(|one| one.kind).collect()
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(answer: Result<T, Refusal>, words: &str) {
+    let why = answer.expect_err("it is refused").to_string();
+    assert!(why.contains(words), "{why}");
+}
+
+/// `db` runs on a1, and b1 is empty.
+fn site() -> (Desk, Connection, Connection) {
+    let mut desk = Desk::new();
+    desk.fleet.know_protections(true);
+    let (a1, b1) = (join(&mut desk, "a1", db(RunState::Running)), join(&mut desk, "b1", vec![]));
+    (desk, a1, b1)
+}
+
+fn protected(mode: ProtectionMode) -> (Desk, Connection, Connection) {
+    let (mut desk, a1, b1) = site();
+    protect(&mut desk, mode, &[]).expect("allowed");
+    say(&mut desk, a1, Ready, 0);
+    say(&mut desk, b1, Ready, 0);
+    assert_eq!(pair(&desk).expect("it has a backup").stage, PairStage::Protected);
+    (desk, a1, b1)
+}
+
+fn lose_primary(desk: &mut Desk, a1: Connection, b1: Connection) {
+    desk.handle(Event::Disconnected(a1));
+    desk.pass(4 * SECOND);
+    say(desk, b1, Ready, 4000);
+}
+
+fn take_over(desk: &mut Desk, a1: Connection, b1: Connection) {
+    lose_primary(desk, a1, b1);
+    say(desk, b1, Loaded, 4000);
+    assert_eq!(pair(desk).expect("it has a backup").stage, PairStage::TakenOver);
+    desk.report(b1, db(RunState::Running));
+    say(desk, b1, Done, 4000);
+}
+
+#[test]
+fn a_backup_goes_to_another_rack_unless_a_place_is_named() {
+    let (mut desk, _, b1) = site();
+    join(&mut desk, "a2", vec![]);
+    assert_eq!(protect(&mut desk, Standby, &[]), Ok(true));
+    assert_eq!(duties(&desk, b1).unwrap()[0].spec_toml, "name = 'db'");
+    assert_eq!(protect(&mut desk, Standby, &["a"]), Ok(false));
+    assert_eq!(pair(&desk).unwrap().backup.as_str(), "a2");
+    assert!(duties(&desk, b1).unwrap().is_empty());
+}
+
+#[test]
+fn a_refusal_gives_its_reason_and_changes_nothing() {
+    let (mut desk, a1, b1) = site();
+    refused(fail_over(&mut desk, true), "is not protected");
+    refused(protect(&mut desk, Full, &["a"]), "another host than a1");
+    desk.say(b1, Said::Report { memory_free_bytes: 0, vms: vec![] });
+    refused(protect(&mut desk, Full, &[]), "no host takes its backup");
+    desk.report(a1, db(RunState::Paused));
+    refused(protect(&mut desk, Full, &[]), "not running");
+    assert!(desk.fleet.protections(None).is_empty());
+}
+
+#[test]
+fn older_agents_and_coordinators_take_no_part() {
+    let (mut desk, ..) = site();
+    let old = desk.connect("c1", "c", "c1", vec![]);
+    refused(protect(&mut desk, Full, &["c"]), "too old");
+    assert_eq!(duties(&desk, old), None);
+    desk.fleet.know_protections(false);
+    assert_eq!(protect(&mut desk, Full, &[]), Err(Refusal::OlderCoordinator));
+}
+
+#[test]
+fn a_backup_leaves_a_cordoned_host_once_another_takes_it() {
+    let (mut desk, ..) = protected(Standby);
+    desk.cordon("b1", true);
+    desk.pass(SECOND);
+    assert_eq!(pair(&desk).unwrap().backup.as_str(), "b1");
+    join(&mut desk, "b2", vec![]);
+    desk.pass(SECOND);
+    assert_eq!(pair(&desk).unwrap().backup.as_str(), "b2");
+}
+
+#[test]
+fn a_primary_gets_the_rate_of_its_link_also_from_a_new_leader() {
+    let (mut desk, a1, _) = protected(Standby);
+    let (a, b) = ("a".to_owned(), "b".to_owned());
+    let links = vec![Link { name: "core0".into(), a, b, rate: 100_000_000, cost: 1 }];
+    let racks = [("a", "a1"), ("b", "b1")].map(|(rack, host)| (rack.into(), [host.into()].into()));
+    let topology = Topology { racks: racks.into(), links, ..Topology::default() };
+    ask(&mut desk, |fleet, now, out| fleet.import_inventory("core0".into(), topology, now, out));
+    let limits = [("core0".into(), Some(LinkLimit::Percent(40)))];
+    ask(&mut desk, |fleet, now, out| fleet.set_limits(&limits, now, out)).unwrap();
+    let rate = Order::SetRate(pair(&desk).unwrap().session, Some(40_000_000));
+    assert!(desk.told().contains(&(a1, rate.clone())));
+    desk.restart();
+    let a1 = join(&mut desk, "a1", db(RunState::Running));
+    assert!(desk.told().contains(&(a1, rate)));
+}
+
+#[test]
+fn in_standby_mode_a_silent_primary_is_replaced_only_by_force() {
+    let (mut desk, a1, b1) = protected(Standby);
+    lose_primary(&mut desk, a1, b1);
+    refused(fail_over(&mut desk, false), "may still run there");
+    fail_over(&mut desk, true).unwrap();
+    assert_eq!(pair(&desk).unwrap().stage, PairStage::Loading);
+}
+
+#[test]
+fn a_dead_vm_starts_from_its_disks_only_when_its_backup_is_given_up() {
+    let (mut desk, a1, b1) = protected(Standby);
+    say(&mut desk, b1, Ready, 16_000);
+    desk.report(a1, db(RunState::Dead));
+    say(&mut desk, a1, Died, 16_000);
+    assert_eq!(problems(&desk), [ProblemCode::VmDown]);
+    assert_eq!(desk.start(&"db".into(), &"a1".into()).unwrap().host.as_str(), "b1");
+    refused(unprotect(&mut desk, false), "the only copy");
+    unprotect(&mut desk, true).unwrap();
+    assert_eq!(desk.start(&"db".into(), &"a1".into()), None);
+}
+
+#[test]
+fn a_lost_backup_is_a_problem_and_is_made_again() {
+    let (mut desk, _, b1) = protected(Full);
+    assert!(problems(&desk).is_empty());
+    refused(desk.migrate("db", "b1"), "it is protected");
+    say(&mut desk, b1, Failed, 0);
+    assert_eq!(problems(&desk), [ProblemCode::Unprotected]);
+    desk.pass(SECOND);
+    assert_eq!(pair(&desk), None);
+    desk.pass(SECOND);
+    assert_eq!(pair(&desk).unwrap().stage, PairStage::Seeding);
+}
+
+#[test]
+fn a_new_installation_of_the_primarys_host_does_not_cost_the_backup() {
+    let (mut desk, a1, b1) = protected(Standby);
+    lose_primary(&mut desk, a1, b1);
+    declare_a1_dead(&mut desk);
+    // As its admission leaves the record.
+    let Some(Record::Host(host)) = desk.log.get_mut(&Key::Host("a1".into())) else { panic!() };
+    host.installation = Some("new".into());
+    desk.restart();
+    let a1 = join(&mut desk, "a1", vec![]);
+    say(&mut desk, a1, Failed, 0);
+    assert!(pair(&desk).is_some());
+}
+
+#[test]
+fn a_new_setting_does_not_discard_the_backup_of_a_silent_primary() {
+    let (mut desk, _, b1) = protected(Standby);
+    desk.pass(4 * SECOND);
+    say(&mut desk, b1, Ready, 4000);
+    assert!(protect(&mut desk, Full, &[]).is_err());
+}
+
+#[test]
+fn a_replaced_primary_may_not_start_from_its_old_disks() {
+    let (mut desk, a1, b1) = protected(Full);
+    take_over(&mut desk, a1, b1);
+    desk.report(b1, db(RunState::Dead));
+    assert!(desk.start(&"db".into(), &"a1".into()).is_some());
+}
+
+#[test]
+fn a_copy_that_runs_on_after_its_removal_is_a_problem() {
+    let (mut desk, a1, b1) = protected(Full);
+    let session = pair(&desk).unwrap().session;
+    take_over(&mut desk, a1, b1);
+    let a1 = join(&mut desk, "a1", db(RunState::Running));
+    say_of(&mut desk, a1, session, Done, 0);
+    desk.pass(60 * SECOND);
+    desk.report(a1, db(RunState::Running));
+    assert!(problems(&desk).iter().any(|code| *code != ProblemCode::Unprotected));
+}
+
+#[test]
+fn a_replaced_primary_is_not_released_when_its_forgotten_host_returns() {
+    let (mut desk, a1, b1) = protected(Full);
+    let session = pair(&desk).unwrap().session;
+    take_over(&mut desk, a1, b1);
+    declare_a1_dead(&mut desk);
+    desk.pass(SECOND);
+    ask(&mut desk, |fleet, now, out| fleet.forget_host(&"a1".into(), now, out)).unwrap();
+    let a1 = desk.connect("a1", "a", "a1", db(RunState::Running));
+    say_of(&mut desk, a1, session, Failed, 0);
+    assert!(duties(&desk, a1).is_none_or(|list| list.iter().any(|it| it.session == session)));
+}
+
+#[test]
+fn the_pause_doubles_also_when_each_seeding_fails_late() {
+    let (mut desk, _, b1) = site();
+    protect(&mut desk, Standby, &[]).unwrap();
+    for _ in 0..2 {
+        desk.now = Moment(desk.now.0 + 660 * SECOND);
+        say(&mut desk, b1, Failed, 0);
+        desk.pass(2 * SECOND);
+    }
+    assert_eq!(pair(&desk), None);
+}
+
+#[test]
+fn after_a_failover_a_vm_is_unprotected_until_its_new_backup_is_ready() {
+    let (mut desk, a1, b1) = protected(Full);
+    join(&mut desk, "c1", vec![]);
+    take_over(&mut desk, a1, b1);
+    assert_eq!(problems(&desk), [ProblemCode::Unprotected]);
+}

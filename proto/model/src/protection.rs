@@ -1,0 +1,134 @@
+//! Protected VMs: what coordinators, agents and clients exchange about them.
+
+use serde::Serialize;
+
+use crate::control::Member;
+use crate::view::Received;
+use crate::word::words;
+use crate::{Crossing, Generation, HostName, MigrationId, VmName};
+
+pub const DEFAULT_BUDGET_PERCENT: u32 = 5;
+pub const BUDGET_PERCENT: std::ops::RangeInclusive<u32> = 1..=50;
+
+words! {
+    #[derive(Default)]
+    #[serde(rename_all = "snake_case")]
+    ProtectionMode {
+        /// A failover loses the last seconds, including answers that clients have received.
+        #[default]
+        Standby = "standby",
+        /// Packets leave only after their checkpoint, so a failover loses no answer.
+        Full = "full",
+    }
+
+    #[serde(rename_all = "snake_case")]
+    ProtectionState {
+        /// The VM has no backup.
+        Unprotected = "unprotected",
+        /// Its memory and disks are being copied.
+        Seeding = "seeding",
+        /// Its backup can take over.
+        Protected = "protected",
+        /// Its backup is taking over.
+        FailingOver = "failing_over",
+        /// One of its two hosts does not report.
+        Unknown = "unknown",
+    }
+
+    /// What the log wants of one copy.
+    ReplicaTask {
+        /// Primary: send checkpoints.
+        Replicate = "replicate",
+        /// Primary: send a last checkpoint, and stay paused.
+        HandOver = "hand_over",
+        /// Primary: the backup has taken over, so end this copy.
+        Remove = "remove",
+        /// Backup: receive checkpoints.
+        StandBy = "stand_by",
+        /// Backup: confirm no more checkpoints, and load the last one.
+        Load = "load",
+        /// Backup: run the VM.
+        Run = "run",
+    }
+
+    /// What an agent reports of one copy.
+    ReplicaState {
+        /// It has no checkpoint that its mode can rely on.
+        Seeding = "seeding",
+        /// It has sent or received such a checkpoint.
+        Ready = "ready",
+        /// Primary: it stays paused at its last checkpoint.
+        HandedOver = "handed_over",
+        /// Primary: its QEMU does not answer.
+        Hung = "hung",
+        /// Primary: its QEMU has died.
+        Died = "died",
+        /// Backup: it only needs to be resumed.
+        Loaded = "loaded",
+        /// The replication is over, and no failover is due.
+        Failed = "failed",
+        /// The primary is removed, or the backup has become the VM.
+        Done = "done",
+    }
+}
+
+/// A host's part in protecting one VM. It ends when a list of duties lacks it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Duty {
+    pub vm: VmName,
+    /// Identifies the pair of primary and backup. Page sessions share their numbers with
+    /// migrations.
+    pub session: MigrationId,
+    pub task: ReplicaTask,
+    pub mode: ProtectionMode,
+    pub budget_percent: u32,
+    /// The other host.
+    pub peer: Member,
+    pub crossing: Crossing,
+    /// For [`ReplicaTask::Run`].
+    pub generation: Generation,
+    /// For a backup that is seeded.
+    pub spec_toml: String,
+    pub cpu_properties: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaReport {
+    pub vm: VmName,
+    pub session: MigrationId,
+    pub state: ReplicaState,
+    /// Why it has failed.
+    pub reason: String,
+    /// Since the last checkpoint.
+    pub age_ms: u64,
+    pub figures: ReplicaFigures,
+}
+
+/// Measured by the primary, since its backup was made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ReplicaFigures {
+    pub checkpoints: u64,
+    /// Sum of all pauses.
+    pub paused_us: u64,
+    /// Memory that had to be sent.
+    pub logical_bytes: u64,
+    pub wire_bytes: u64,
+    /// Over the last epoch.
+    pub send_bytes_per_second: u64,
+}
+
+/// A protected VM as clients see it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Protection {
+    pub vm: VmName,
+    pub mode: Received<ProtectionMode>,
+    pub budget_percent: u32,
+    pub state: Received<ProtectionState>,
+    pub host: HostName,
+    pub backup_host: Option<HostName>,
+    pub checkpoint_age_ms: Option<u64>,
+    /// Why the last backup was given up, or none is found.
+    pub reason: String,
+    #[serde(flatten)]
+    pub figures: ReplicaFigures,
+}

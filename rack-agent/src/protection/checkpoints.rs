@@ -1,0 +1,212 @@
+//! A primary's checkpoints, from the first copy to a hand-over.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use rackferry_agent_core::epochs::Pacer;
+use rackferry_dedup_index::Holder;
+use rackferry_migrator::qmp::{Qmp, RunState};
+use rackferry_migrator::rack::Scope;
+use rackferry_migrator::replication::{Outcome, OutputGate, Primary, Settings};
+use rackferry_migrator::sender::Route;
+use rackferry_migrator::sender::pump::Claiming;
+use rackferry_model::Compress;
+use rackferry_model::protection::{
+    Duty, ProtectionMode, ReplicaFigures, ReplicaState, ReplicaTask,
+};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::offer;
+use super::session::Session;
+use crate::metrics;
+use crate::migration::moves::Mover;
+use crate::migration::preflight;
+use crate::vm::{ReplicaNote, Vm};
+
+/// Longest that clients wait for a checkpoint: in full mode, and in a planned failover.
+const HOLD_LIMIT: Duration = Duration::from_secs(10);
+/// So many spoiled epochs in a row end the replication.
+const ATTEMPTS: usize = 20;
+/// Between two checks of a VM that others have paused.
+const PAUSED_POLL: Duration = Duration::from_millis(500);
+
+/// The gate is the caller's, because its packets outlive a failure.
+pub async fn send(
+    session: &Session,
+    duty: &Duty,
+    gate: &mut Option<OutputGate>,
+) -> Result<Infallible> {
+    let vm = session.mover.vms.get(session.vm.as_str())?;
+    let qmp = vm.qmp().filter(|_| !vm.status().attached);
+    let qmp = qmp.context("its agent has not started it; use rackferry-agent vm start")?;
+    let work = async {
+        let primary = seed(session, duty, &vm, &qmp).await?;
+        vm.set_replicated(true);
+        let (figures, last) = (ReplicaFigures::default(), Instant::now());
+        let mut stream = Stream { session, vm: &vm, primary, gate, figures, last };
+        // What the guest wrote during the first copy leaves before any packet waits.
+        stream.checkpoint().await?;
+        if duty.mode == ProtectionMode::Full {
+            *stream.gate = Some(OutputGate::close(&qmp).await?);
+        }
+        stream.repeat(duty.mode).await?;
+        stream.hand_over().await?;
+        session.set_state(ReplicaState::HandedOver, "");
+        pending().await
+    };
+    tokio::select! {
+        ended = work => ended,
+        () = vm.died() => Err(anyhow!("its QEMU ended")),
+    }
+}
+
+async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Primary> {
+    let Mover { vms, peers, .. } = &session.mover;
+    let (id, process) = (session.id, vm.process().context("its process is not known")?);
+    ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
+    Primary::check(qmp, process.id().pid).await?;
+    if duty.mode == ProtectionMode::Full {
+        OutputGate::check(qmp).await?;
+    }
+    let disks = offer::disks(vms.storage(), vm, qmp).await?;
+    let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
+    let mut framed = offer::make(session, duty, disks).await?;
+    let (backup, rack) = ((duty.peer.page_addr.as_str(), duty.peer.host.as_str()), session.rack()?);
+    preflight::compare_read_only(vms, peers, id, vm, backup).await?;
+    let lane = match peers.rdma() {
+        Some(rdma) => rdma.open_lane(&rack, id, backup).await,
+        None => None,
+    };
+    offer::confirm(&mut framed).await?;
+    let (claimant, crossing) = (Holder { host: duty.peer.id.0, session: id.0 }, duty.crossing.0);
+    let claiming = Some(Claiming { rack: rack.clone(), scope: Scope::Rack, crossing, claimant });
+    let (pace, asks) = (session.pace.clone(), rack.present.ceiling() > 0);
+    let route = Route { rack, pace, claiming, compress: Compress::Zstd, asks, similar: None, lane };
+    let note = ReplicaNote {
+        session: id,
+        images,
+        is_complete: true,
+        is_pausing: true,
+        ..ReplicaNote::default()
+    };
+    session.set_note(Some(note)).await?;
+    let (qemu, socket) = ((process.id().pid, process.pidfd()?), vm.departure_socket());
+    Ok(Primary::start(qmp.clone(), qemu, &socket, (framed, route), Settings::default()).await?)
+}
+
+async fn set_pausing(session: &Session, vm: &Vm, is_pausing: bool) -> Result<()> {
+    session.change_note(|note| note.is_pausing = is_pausing).await?;
+    vm.set_replicated(is_pausing);
+    Ok(())
+}
+
+struct Stream<'a> {
+    session: &'a Session,
+    vm: &'a Vm,
+    primary: Primary,
+    gate: &'a mut Option<OutputGate>,
+    figures: ReplicaFigures,
+    /// When the last checkpoint was confirmed.
+    last: Instant,
+}
+
+impl Stream<'_> {
+    /// Returns right after a checkpoint, so that a hand-over has little to send.
+    async fn repeat(&mut self, mode: ProtectionMode) -> Result<()> {
+        let mut pacer = Pacer::default();
+        loop {
+            let began = Instant::now();
+            let pause = self.checkpoint().await?;
+            self.session.set_state(ReplicaState::Ready, "");
+            let wanted = self.session.wanted();
+            if wanted.task == Some(ReplicaTask::HandOver) {
+                return Ok(());
+            }
+            let (least, most) = pacer.next(pause, mode, wanted.budget_percent).into_inner();
+            let packets_wait = async {
+                let Some(gate) = &self.gate else { return pending().await };
+                tokio::join!(sleep_until(began + least), gate.holds_packets());
+            };
+            tokio::select! {
+                () = packets_wait => {}
+                () = self.primary.wait(most.saturating_sub(began.elapsed())) => {}
+                _ = self.session.leaves(&[ReplicaTask::Replicate]) => {}
+            }
+        }
+    }
+
+    /// Takes a checkpoint as soon as the VM runs, and returns the length of its pause.
+    async fn checkpoint(&mut self) -> Result<Duration> {
+        let limit = if self.gate.is_some() { HOLD_LIMIT } else { Duration::MAX };
+        loop {
+            let pause = timeout(limit, self.complete_epoch()).await.map_err(|_| too_slow())??;
+            let Some(pause) = pause else {
+                self.resumed().await?;
+                continue;
+            };
+            if let Some(dropped @ 1..) = self.gate.as_mut().map(OutputGate::release).transpose()? {
+                metrics::fallback(
+                    "packets_dropped",
+                    self.vm.name(),
+                    format!("{dropped} had no room"),
+                );
+            }
+            self.count();
+            return Ok(pause);
+        }
+    }
+
+    /// None if others have paused the VM.
+    async fn complete_epoch(&mut self) -> Result<Option<Duration>> {
+        for _ in 0..ATTEMPTS {
+            let cut = async { self.gate.iter().for_each(OutputGate::cut) };
+            let outcome = self.primary.epoch(cut).await?;
+            let (Outcome::Checkpoint(epoch) | Outcome::Spoiled(epoch, _)) = outcome else {
+                return Ok(None);
+            };
+            self.figures.paused_us += epoch.pause.as_micros() as u64;
+            let Outcome::Spoiled(_, why) = outcome else { return Ok(Some(epoch.pause)) };
+            metrics::fallback("epoch_repeated", self.vm.name(), format!("{why:?}"));
+        }
+        bail!("its guest writes memory faster than checkpoints are sent")
+    }
+
+    async fn resumed(&self) -> Result<()> {
+        set_pausing(self.session, self.vm, false).await?;
+        loop {
+            sleep(PAUSED_POLL).await;
+            ensure!(self.session.wanted().task != Some(ReplicaTask::HandOver), "it is paused");
+            let qmp = self.vm.qmp().context("it has no monitor")?;
+            if qmp.run_state().await? == RunState::Running {
+                return set_pausing(self.session, self.vm, true).await;
+            }
+        }
+    }
+
+    fn count(&mut self) {
+        let (totals, figures) = (self.primary.totals(), &mut self.figures);
+        let sent = totals.wire_bytes - figures.wire_bytes;
+        let elapsed = std::mem::replace(&mut self.last, Instant::now()).elapsed();
+        figures.checkpoints += 1;
+        figures.send_bytes_per_second = (sent as f64 / elapsed.as_secs_f64()) as u64;
+        (figures.logical_bytes, figures.wire_bytes) = (totals.logical_bytes(), totals.wire_bytes);
+        metrics::checkpointed(1, sent);
+        self.session.checkpointed(*figures, self.last.into_std());
+    }
+
+    async fn hand_over(mut self) -> Result<()> {
+        let last =
+            timeout(HOLD_LIMIT, self.primary.last_epoch()).await.map_err(|_| too_slow())??;
+        ensure!(matches!(last, Outcome::Checkpoint(_)), "its last checkpoint is not complete");
+        // Before the coordinator learns of it: the next agent must not resume the VM.
+        self.session.change_note(|note| note.is_handed_over = true).await?;
+        self.vm.set_replicated(false);
+        Ok(())
+    }
+}
+
+fn too_slow() -> anyhow::Error {
+    anyhow!("the backup confirmed no checkpoint within {} s", HOLD_LIMIT.as_secs())
+}

@@ -1,0 +1,172 @@
+//! This host's primaries and backups of protected VMs (decision 68).
+//!
+//! One task keeps a session per VM, as the coordinator's list of duties demands. Until the first
+//! list arrives, the copies that an earlier agent has left are neither released nor removed.
+
+mod backup;
+mod checkpoints;
+mod offer;
+mod primary;
+mod session;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rackferry_migrator::conn::{Framed, Peer};
+use rackferry_model::control::Said;
+use rackferry_model::protection::{Duty, ReplicaState};
+use rackferry_model::{MigrationId, VmName};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::{error, warn};
+
+use crate::metrics;
+use crate::migration::inputs::SESSION_QUEUE;
+use crate::migration::moves::Mover;
+use crate::vm::VmError;
+use session::{Session, is_of_backup};
+
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// A primary may call before its backup has the duty. In all, less than it waits for a greeting.
+const CALLER_WAITS: [Duration; 80] = [Duration::from_millis(50); _];
+
+/// The latest from the coordinator.
+#[derive(Debug, Default)]
+struct Orders {
+    duties: Option<Vec<Duty>>,
+    rates: HashMap<MigrationId, Option<u64>>,
+    /// The stream is new, and the coordinator answers a report with the duties.
+    is_asked: bool,
+}
+
+/// The way to the task.
+#[derive(Debug)]
+pub struct Protector {
+    mover: Mover,
+    orders: watch::Sender<Orders>,
+    calls: mpsc::Sender<(MigrationId, Framed)>,
+}
+
+impl Protector {
+    /// Must be called within a runtime. The task ends when this is dropped.
+    pub fn start(mover: Mover) -> Result<Self, VmError> {
+        let (orders, (calls, callers)) = (watch::Sender::default(), mpsc::channel(SESSION_QUEUE));
+        let (by_vm, tasks, changed) = Default::default();
+        let mut sessions = Sessions { mover: mover.clone(), by_vm, tasks, changed };
+        for (vm, note) in mover.vms.replica_notes()? {
+            sessions.start(VmName::new(vm), note.session, note.is_backup, None);
+        }
+        tokio::spawn(sessions.run(orders.subscribe(), callers));
+        Ok(Self { mover, orders, calls })
+    }
+
+    pub fn welcomed(&self, protects: bool) {
+        self.orders.send_modify(|orders| orders.is_asked = protects);
+    }
+
+    pub fn set_duties(&self, duties: Vec<Duty>) {
+        self.orders.send_modify(|orders| {
+            let rate = |duty: &Duty| orders.rates.get(&duty.session).copied().flatten();
+            let rates = duties.iter().map(|duty| (duty.session, rate(duty))).collect();
+            *orders = Orders { duties: Some(duties), rates, is_asked: false };
+        });
+    }
+
+    /// False if no duty has this session.
+    pub fn set_rate(&self, session: MigrationId, rate: Option<u64>) -> bool {
+        self.orders
+            .send_if_modified(|it| it.rates.get_mut(&session).map(|old| *old = rate).is_some())
+    }
+
+    /// Passes a primary's connection to its backup.
+    pub async fn called(&self, session: MigrationId, peer: &Peer, framed: Framed) {
+        for pause in CALLER_WAITS {
+            if self.mover.calls.lanes.awaited(session, peer).is_some() {
+                // The task outlives `self`.
+                return drop(self.calls.send((session, framed)).await);
+            }
+            sleep(pause).await;
+        }
+        warn!(
+            session = session.0,
+            "a primary calls for a backup that this host does not keep for it"
+        );
+    }
+}
+
+struct Sessions {
+    mover: Mover,
+    /// A VM's next session starts when its last one has cleaned up.
+    by_vm: BTreeMap<VmName, Arc<Session>>,
+    tasks: JoinSet<VmName>,
+    changed: Arc<Notify>,
+}
+
+impl Sessions {
+    async fn run(
+        mut self,
+        mut orders: watch::Receiver<Orders>,
+        mut callers: mpsc::Receiver<(MigrationId, Framed)>,
+    ) {
+        let mut ticks = interval(REPORT_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                changed = orders.changed() => if changed.is_err() { return },
+                Some(Ok(vm)) = self.tasks.join_next() => drop(self.by_vm.remove(&vm)),
+                Some((id, framed)) = callers.recv() => {
+                    if let Some(session) = self.by_vm.values().find(|session| session.id == id) {
+                        session.connect(framed);
+                    }
+                }
+                () = self.changed.notified() => {}
+                _ = ticks.tick() => {}
+            }
+            self.obey(&orders.borrow_and_update());
+            let backups = self.by_vm.values().filter(|it| it.is_backup).map(|it| it.report());
+            let ages = backups.filter(|it| it.state == ReplicaState::Ready).map(|it| it.age_ms);
+            metrics::checkpoint_age(Duration::from_millis(ages.max().unwrap_or(0)));
+            if !self.by_vm.is_empty() || orders.borrow().is_asked {
+                let reports = self.by_vm.values().map(|session| session.report()).collect();
+                self.mover.inputs.say(Said::Replicas(reports)).await;
+            }
+        }
+    }
+
+    fn obey(&mut self, orders: &Orders) {
+        let Some(duties) = &orders.duties else { return };
+        for duty in duties {
+            if !self.by_vm.contains_key(&duty.vm) {
+                self.start(duty.vm.clone(), duty.session, is_of_backup(duty.task), Some(duty));
+            }
+        }
+        for session in self.by_vm.values() {
+            session.pace.set(orders.rates.get(&session.id).copied().flatten().unwrap_or(0));
+            session.set_duty(duties.iter().find(|duty| duty.session == session.id));
+        }
+    }
+
+    /// Without a duty, an earlier agent has begun it.
+    fn start(&mut self, vm: VmName, id: MigrationId, is_backup: bool, duty: Option<&Duty>) {
+        let (mover, changed) = (self.mover.clone(), self.changed.clone());
+        let session = Arc::new(Session::new(mover, vm.clone(), id, is_backup, changed));
+        if duty.is_some() {
+            session.set_duty(duty);
+        }
+        self.by_vm.insert(vm.clone(), session.clone());
+        let mut duty = duty.cloned();
+        self.tasks.spawn(async move {
+            loop {
+                let task = match is_backup {
+                    true => tokio::spawn(backup::run(session.clone(), duty.take())),
+                    false => tokio::spawn(primary::run(session.clone(), duty.take())),
+                };
+                let Err(error) = task.await else { return vm };
+                error!(%vm, %error, "a task of this agent was lost; please report it with the log");
+                sleep(REPORT_EVERY).await;
+            }
+        });
+    }
+}

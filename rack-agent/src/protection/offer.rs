@@ -1,0 +1,138 @@
+//! The start of a pair. The primary checks its VM and sends the sizes of its disks; only then does
+//! the backup create images and a QEMU.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use prost::Message;
+use rackferry_migrator::conn::{self, Framed};
+use rackferry_migrator::qmp::Qmp;
+use rackferry_migrator_protocol::frame::{Hello, Kind, Role};
+use rackferry_model::protection::Duty;
+use rackferry_proto::v1;
+use tokio::time::timeout;
+
+use super::session::Session;
+use crate::host::storage::{Storage, StorageError, blank, image};
+use crate::migration::{moves, preflight};
+use crate::spec::{Disk, DiskFormat, VmSpec};
+use crate::vm::{LocalRole, ReplicaNote, Vm};
+
+/// The backup has started its QEMU within this.
+const PREPARED_WITHIN: Duration = Duration::from_secs(120);
+const READ_WITHIN: Duration = Duration::from_secs(10);
+
+fn writable(spec: &VmSpec) -> impl Iterator<Item = &Disk> {
+    spec.flash().iter().chain(spec.disks()).filter(|disk| !disk.readonly)
+}
+
+/// The writable disks of a VM, if a backup can have copies of them.
+pub async fn disks(storage: &Storage, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::DiskPlace>> {
+    ensure!(
+        qmp.writable_disks().await?.len() == writable(vm.spec()).count(),
+        "it writes to a disk that is not in a [[disk]] or [uefi] section of its spec"
+    );
+    let mut disks = Vec::new();
+    for disk in writable(vm.spec()) {
+        let mut place = local_file(storage, &disk.path).await?;
+        if disk.format() == DiskFormat::Qcow2 {
+            let read = |path: &Path| blank::qcow2_bytes(&image::open(path)?);
+            let bytes = storage.ask_within(READ_WITHIN, &disk.path, read).await;
+            place.bytes = bytes.with_context(|| place.path.clone())?;
+        }
+        disks.push(place);
+    }
+    Ok(disks)
+}
+
+async fn local_file(storage: &Storage, path: &Path) -> Result<v1::DiskPlace> {
+    let shown = path.display().to_string();
+    let place = storage.place(path).await.with_context(|| shown.clone())?;
+    ensure!(
+        !place.is_shared() && !place.is_device,
+        "{shown} is a block device or on shared storage; each copy needs a file on its own host"
+    );
+    Ok(place.of(&shown))
+}
+
+/// Calls the backup, and waits until it is prepared. Cancel safe.
+pub async fn make(session: &Session, duty: &Duty, disks: Vec<v1::DiskPlace>) -> Result<Framed> {
+    let (mover, host) = (&session.mover, duty.peer.host.as_str());
+    let role = Role::Replica { session: session.id.0 };
+    let hello = Hello { host_id: session.rack()?.own_host, role };
+    let mut answer = Vec::new();
+    let call = async {
+        let (addr, tls) = (&duty.peer.page_addr, mover.peers.tls());
+        let (mut framed, _) = conn::dial_marked(addr, host, &hello, tls, mover.config.dscp).await?;
+        let offer = v1::CheckTarget { disks, ..Default::default() }.encode_to_vec();
+        framed.1.send(Kind::Compare, &[&offer]).await?;
+        anyhow::Ok((timeout(PREPARED_WITHIN, framed.0.next(&mut answer)).await??, framed))
+    };
+    let (kind, framed) = call.await.with_context(|| format!("cannot reach {host}"))?;
+    ensure!(kind == Kind::Compare, "{host} refuses: {}", String::from_utf8_lossy(&answer));
+    Ok(framed)
+}
+
+/// Prepares the backup, and answers the primary. Not cancel safe.
+pub async fn take(
+    session: &Session,
+    duty: &Duty,
+    (reader, writer): &mut Framed,
+) -> Result<Arc<Vm>> {
+    conn::accept(writer, session.rack()?.own_host).await?;
+    let mut offer = Vec::new();
+    let kind = timeout(READ_WITHIN, reader.next(&mut offer)).await??;
+    ensure!(kind == Kind::Compare, "the primary sent an unexpected frame");
+    let prepared = prepare(session, duty, &v1::CheckTarget::decode(&offer[..])?.disks).await;
+    let sent = match &prepared {
+        Ok(_) => writer.send(Kind::Compare, &[]).await,
+        Err(error) => writer.send(Kind::Abort, &[format!("{error:#}").as_bytes()]).await,
+    };
+    prepared.and_then(|vm| Ok(sent.map(|_| vm)?))
+}
+
+/// Paths come from the registered spec, and only sizes from the primary.
+async fn prepare(session: &Session, duty: &Duty, offered: &[v1::DiskPlace]) -> Result<Arc<Vm>> {
+    let (mover, name) = (&session.mover, session.vm.as_str());
+    let (vms, spec) = (&mover.vms, VmSpec::parse(&duty.spec_toml)?);
+    ensure!(spec.name() == name && !spec.is_domain(), "its spec is of another VM");
+    ensure!(vms.standing(name).is_none(), "there is already a VM of that name");
+    if let Some(refusal) = preflight::refusals(&mover.preflight, &spec).await.first() {
+        bail!("{}: {}", refusal.cause, refusal.fix);
+    }
+    let note = ReplicaNote { session: session.id, is_backup: true, ..ReplicaNote::default() };
+    session.set_note(Some(note)).await?;
+    for disk in writable(&spec) {
+        let shown = disk.path.display();
+        match vms.storage().place(&disk.path).await {
+            Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => bail!("{shown}: {error}"),
+            Ok(_) => bail!(
+                "{shown} already exists, and the backup needs its own file there; choose another \
+                 host, or move that file away if no VM uses it"
+            ),
+        }
+        let size = offered.iter().find(|it| Path::new(&it.path) == disk.path);
+        let size = size.with_context(|| format!("the primary has no disk {shown}"))?;
+        let created = vms.create_image(name, disk, size.bytes).await;
+        created.context("the backup needs a writable folder for its copy of each disk")?;
+        local_file(vms.storage(), &disk.path).await?;
+    }
+    moves::admit(mover, &spec, &duty.cpu_properties).await?;
+    let vm = vms.prepare(spec, LocalRole::BACKUP).await?;
+    mover.memories.watch_memory(&vm);
+    Ok(vm)
+}
+
+/// The primary has compared its read-only images, and set up RDMA.
+pub async fn confirm((_, writer): &mut Framed) -> Result<()> {
+    Ok(writer.send(Kind::Compare, &[]).await.map(drop)?)
+}
+
+/// Waits for [`confirm`]. A primary that gives up reports its own reason, and the pair ends.
+pub async fn is_confirmed((reader, _): &mut Framed) -> bool {
+    matches!(reader.next(&mut Vec::new()).await, Ok(Kind::Compare))
+}

@@ -1,0 +1,144 @@
+//! What a primary or backup shares with the task that keeps all of them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use rackferry_migrator::conn::Framed;
+use rackferry_migrator::pace::Pace;
+use rackferry_migrator::rack::Rack;
+use rackferry_model::protection::{Duty, ReplicaFigures, ReplicaReport, ReplicaState, ReplicaTask};
+use rackferry_model::{Generation, MigrationId, VmName};
+use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::metrics;
+use crate::migration::moves::Mover;
+use crate::vm::ReplicaNote;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The parts of a duty that change.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Wanted {
+    /// None once the pair has ended.
+    pub task: Option<ReplicaTask>,
+    pub budget_percent: u32,
+    pub generation: Generation,
+}
+
+pub struct Session {
+    pub mover: Mover,
+    pub vm: VmName,
+    pub id: MigrationId,
+    pub is_backup: bool,
+    pub pace: Arc<Pace>,
+    wanted: watch::Sender<Wanted>,
+    /// With the time of the last checkpoint.
+    report: watch::Sender<(ReplicaReport, Instant)>,
+    changed: Arc<Notify>,
+    call: (mpsc::Sender<Framed>, Mutex<mpsc::Receiver<Framed>>),
+}
+
+pub fn is_of_backup(task: ReplicaTask) -> bool {
+    matches!(task, ReplicaTask::StandBy | ReplicaTask::Load | ReplicaTask::Run)
+}
+
+impl Session {
+    pub fn new(
+        mover: Mover,
+        vm: VmName,
+        id: MigrationId,
+        is_backup: bool,
+        changed: Arc<Notify>,
+    ) -> Self {
+        let task = Some(if is_backup { ReplicaTask::StandBy } else { ReplicaTask::Replicate });
+        let wanted = watch::Sender::new(Wanted { task, ..Wanted::default() });
+        let (state, (reason, age_ms, figures)) = (ReplicaState::Seeding, Default::default());
+        let report = ReplicaReport { vm: vm.clone(), session: id, state, reason, age_ms, figures };
+        let (report, (calls, callers)) =
+            (watch::Sender::new((report, Instant::now())), mpsc::channel(1));
+        let (pace, call) = (Arc::default(), (calls, Mutex::new(callers)));
+        Self { mover, vm, id, is_backup, pace, wanted, report, changed, call }
+    }
+
+    pub fn set_duty(&self, duty: Option<&Duty>) {
+        let wanted = |&Duty { task, budget_percent, generation, .. }: &Duty| Wanted {
+            task: Some(task),
+            budget_percent,
+            generation,
+        };
+        self.wanted.send_replace(duty.map(wanted).unwrap_or_default());
+    }
+
+    pub fn wanted(&self) -> Wanted {
+        *self.wanted.borrow()
+    }
+
+    /// Waits until its task is none of these. Cancel safe.
+    pub async fn leaves(&self, tasks: &[ReplicaTask]) -> Wanted {
+        let is_other = |wanted: &Wanted| wanted.task.is_none_or(|task| !tasks.contains(&task));
+        *self.wanted.subscribe().wait_for(is_other).await.expect("the session has the sender")
+    }
+
+    pub fn connect(&self, framed: Framed) {
+        if self.call.0.try_send(framed).is_err() {
+            warn!(vm = %self.vm, "a second call for a backup is refused");
+        }
+    }
+
+    /// Waits for the primary, once. Cancel safe.
+    pub async fn caller(&self) -> Option<Framed> {
+        let mut callers = self.call.1.lock().await;
+        callers.recv().await.inspect(|_| callers.close())
+    }
+
+    pub fn report(&self) -> ReplicaReport {
+        let (report, checkpoint) = self.report.borrow().clone();
+        ReplicaReport { age_ms: checkpoint.elapsed().as_millis() as u64, ..report }
+    }
+
+    pub fn set_state(&self, state: ReplicaState, reason: &str) {
+        if self.report.borrow().0.state != state {
+            info!(vm = %self.vm, session = self.id.0, self.is_backup, %state, reason, "replica");
+            self.report.send_modify(|(it, _)| (it.state, it.reason) = (state, reason.to_owned()));
+            self.changed.notify_one();
+        }
+    }
+
+    pub fn checkpointed(&self, figures: ReplicaFigures, taken: Instant) {
+        self.report.send_modify(|(report, at)| (report.figures, *at) = (figures, taken));
+    }
+
+    pub fn rack(&self) -> Result<Arc<Rack>> {
+        self.mover.peers.rack().cloned().context("no coordinator has welcomed its agent")
+    }
+
+    /// None if nothing was begun, or an operator has started the VM anew.
+    pub fn note(&self) -> Result<Option<ReplicaNote>> {
+        Ok(self.mover.vms.replica_note(self.vm.as_str())?)
+    }
+
+    pub async fn set_note(&self, new: Option<ReplicaNote>) -> Result<()> {
+        Ok(self.mover.vms.change_replica_note(self.vm.as_str(), |note| *note = new).await?)
+    }
+
+    pub async fn change_note(&self, change: impl FnMut(&mut ReplicaNote)) -> Result<()> {
+        let change = |note: &mut Option<_>| note.iter_mut().for_each(change);
+        Ok(self.mover.vms.change_replica_note(self.vm.as_str(), change).await?)
+    }
+
+    /// Repeats what the log has decided until it is done.
+    pub async fn insist<F: Future<Output = Result<()>>>(&self, work: impl Fn() -> F) {
+        while let Err(error) = work().await {
+            metrics::fallback("replica_step_repeated", self.vm.as_str(), format!("{error:#}"));
+            sleep(RETRY).await;
+        }
+    }
+
+    pub async fn remove_copy(&self) {
+        let (vms, name) = (&self.mover.vms, self.vm.as_str());
+        self.insist(|| async { Ok(vms.remove_replica(name, self.id).await?) }).await;
+    }
+}
