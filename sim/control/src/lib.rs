@@ -12,6 +12,7 @@
 //!   QEMUs; [`net`]: what connects them.
 //! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what
 //!   runs in the VMs.
+//! * [`protection`]: a second world per seed, with a protected VM.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
@@ -30,6 +31,7 @@ pub mod operator;
 pub mod plan;
 #[cfg(feature = "planted-bugs")]
 pub mod planted;
+pub mod protection;
 pub mod raft;
 pub mod sweep;
 pub mod trace;
@@ -130,6 +132,7 @@ fn live(seed: u64, bug: Option<Bug>, traced: bool) -> Report {
     }
     let mut world = World::new(seed, bug, traced);
     world.live();
-    let World { violation, coverage, trace, .. } = world;
+    let World { violation, coverage, mut trace, .. } = world;
+    let violation = violation.or_else(|| protection::play(seed, bug, &mut trace).err());
     Report { seed, violation, coverage, trace: trace.into_lines() }
 }

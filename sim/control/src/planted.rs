@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 52] = [
+const BUGS: [(Bug, u64); 56] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -66,6 +66,10 @@ const BUGS: [(Bug, u64); 52] = [
     (Bug::InAgent(Agent::DestroyUndefines), 23),
     (Bug::InFleet(Fleet::LostSourceKept), 16),
     (Bug::InFleet(Fleet::StrangersOverlooked), 2007),
+    (Bug::InFleet(Fleet::StandbyTrustsSilence), 9),
+    (Bug::InFleet(Fleet::FailsOverUnseeded), 10),
+    (Bug::InFleet(Fleet::PrimaryNotFenced), 0),
+    (Bug::InFleet(Fleet::LoadsBeforeHandOver), 1),
 ];
 
 /// Bugs that are not found alone: other rules cover for the one that is broken.

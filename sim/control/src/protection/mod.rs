@@ -1,0 +1,205 @@
+//! A second, small world per seed: one protected VM on three hosts.
+//!
+//! The fleet is the production one, over a log that loses nothing. Agents are a model. Clients
+//! watch a counter in the guest.
+
+mod host;
+
+use std::collections::BTreeMap;
+
+use rackferry_fleet::{
+    Change, Connection, Effect, Event, Fleet, Key, Limits, Moment, Order, ProtectRequest, Record,
+};
+use rackferry_model::protection::{Protection, ProtectionMode, ProtectionState};
+
+use crate::Bug;
+use crate::dice::Dice;
+use crate::invariants::Violation;
+use crate::trace::Trace;
+use crate::world::START;
+use host::{Clients, Host, Stream, VM, Vm};
+
+const STEP_NS: u64 = 500_000_000;
+const FAULTY_STEPS: u32 = 120;
+/// Longer than the longest pause between two backups.
+const HEALED_STEPS: u32 = 1200;
+
+struct World<'a> {
+    dice: Dice,
+    trace: &'a mut Trace,
+    now: Moment,
+    fleet: Fleet,
+    log: BTreeMap<Key, Record>,
+    hosts: [Host; 3],
+    clients: Clients,
+    connections: u64,
+    mode: ProtectionMode,
+}
+
+pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
+    let (mut dice, now, log) = (Dice::new(seed), Moment(START), BTreeMap::new());
+    let mode = if dice.chance(500) { ProtectionMode::Full } else { ProtectionMode::Standby };
+    let (mut hosts, clients) = (["a", "b", "c"].map(Host::new), Clients::default());
+    hosts[0].vm = Some(Vm::default());
+    let fleet = leader(&log, now, bug);
+    let mut world = World { dice, trace, now, fleet, log, hosts, clients, connections: 0, mode };
+    for _ in 0..FAULTY_STEPS {
+        world.strike(bug);
+        world.step()?;
+    }
+    world.hosts.iter_mut().for_each(Host::repair);
+    for _ in 0..HEALED_STEPS {
+        let answers = world.clients.answers;
+        world.revive();
+        world.step()?;
+        let is_protected =
+            world.view().is_some_and(|it| it.state.0 == Some(ProtectionState::Protected));
+        let copies = world.hosts.iter().filter(|host| host.vm.is_some()).count();
+        if is_protected && copies == 1 && world.clients.answers > answers {
+            return Ok(());
+        }
+    }
+    Err(Violation { invariant: "protected again", what: format!("{:?}", world.view()) })
+}
+
+#[cfg_attr(not(feature = "planted-bugs"), expect(unused_variables, reason = "no bug is planted"))]
+fn leader(log: &BTreeMap<Key, Record>, now: Moment, bug: Option<Bug>) -> Fleet {
+    let mut fleet = Fleet::new(Limits::default(), log.values().cloned(), now);
+    fleet.know_protections(true);
+    #[cfg(feature = "planted-bugs")]
+    bug.and_then(Bug::in_fleet).into_iter().for_each(|bug| fleet.plant(bug));
+    fleet
+}
+
+impl World<'_> {
+    fn step(&mut self) -> Result<(), Violation> {
+        self.now.0 += STEP_NS;
+        for at in 0..self.hosts.len() {
+            self.exchange(at);
+            self.hosts[at].obey(self.now, &mut self.clients)?;
+            host::replicate(&mut self.hosts, at, self.now, &mut self.dice);
+            self.hosts[at].run(&mut self.clients)?;
+        }
+        self.handle(Event::Tick);
+        if self.view().is_none() {
+            let (mode, places) = (Some(self.mode), Vec::new());
+            let request = ProtectRequest { vm: VM.into(), places, mode, budget_percent: None };
+            self.turn(|fleet, now, out| fleet.protect(request, now, out).is_ok());
+        }
+        Ok(())
+    }
+
+    /// Messages of a stream keep their order, and may be late by any time.
+    fn exchange(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        host.report(self.now);
+        if !host.has_agent || !host.reaches_coordinator || self.dice.chance(200) {
+            return;
+        }
+        let events = if let Some(Stream { connection, up, down }) = &mut host.stream {
+            host.duties = down.take().or(host.duties.take());
+            up.drain(..).map(|said| Event::Said(*connection, said)).collect()
+        } else {
+            self.connections += 1;
+            let connection = Connection(self.connections);
+            host.stream = Some(Stream { connection, up: Vec::new(), down: None });
+            vec![Event::Connected(connection, host.hello())]
+        };
+        events.into_iter().for_each(|event| self.handle(event));
+    }
+
+    fn strike(&mut self, bug: Option<Bug>) {
+        let (at, fault) = (self.dice.index(self.hosts.len()), self.dice.below(70));
+        let host = &mut self.hosts[at];
+        match fault {
+            0 => host.kill_agent(),
+            1 => host.kill_qemus(&mut self.clients),
+            2 => {
+                host.kill_agent();
+                host.kill_qemus(&mut self.clients);
+            }
+            3 => host.reaches_peers = false,
+            4 => host.reaches_coordinator = false,
+            5 => (host.reaches_peers, host.reaches_coordinator) = (false, false),
+            6 => {
+                let Some(stream) = host.stream.take() else { return };
+                self.handle(Event::Disconnected(stream.connection));
+            }
+            7 => {
+                self.fleet = leader(&self.log, self.now, bug);
+                self.hosts.iter_mut().for_each(|host| host.stream = None);
+            }
+            8 => _ = self.turn(|fleet, now, out| fleet.unprotect(&VM.into(), false, now, out)),
+            9..12 => self.fail_over(),
+            12..16 => self.revive(),
+            16..28 => host.repair(),
+            _ => return,
+        }
+        self.trace.say(self.now.0, || format!("protection: fault {fault} at host {at}"));
+    }
+
+    fn fail_over(&mut self) {
+        if let Some(to) = self.view().and_then(|view| view.backup_host) {
+            self.turn(|fleet, now, out| fleet.fail_over(&VM.into(), &to, false, now, out).is_ok());
+        }
+    }
+
+    /// An operator tries both ways to bring back a dead VM.
+    fn revive(&mut self) {
+        for at in 0..self.hosts.len() {
+            let Host { name, vm: Some(Vm { is_dead: true, .. }), has_agent: true, .. } =
+                &self.hosts[at]
+            else {
+                continue;
+            };
+            let name = name.clone();
+            let owns = self.fleet.vm(&VM.into()).is_none_or(|vm| vm.owner == name);
+            self.fail_over();
+            if owns
+                && self
+                    .turn(|fleet, now, out| fleet.begin_start(&VM.into(), &name, now, out))
+                    .is_none()
+            {
+                self.hosts[at].boot(&mut self.clients);
+            }
+        }
+    }
+
+    fn view(&self) -> Option<Protection> {
+        self.fleet.protections(None).pop()
+    }
+
+    fn handle(&mut self, event: Event) {
+        self.turn(|fleet, now, out| fleet.handle(event, now, out));
+    }
+
+    fn turn<T>(&mut self, turn: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T) -> T {
+        let mut effects = Vec::new();
+        let answer = turn(&mut self.fleet, self.now, &mut effects);
+        for effect in effects {
+            match effect {
+                Effect::Persist(changes) => {
+                    changes.into_iter().for_each(|change| self.write(change))
+                }
+                Effect::Send(to, Order::Duties(duties)) => {
+                    let mut streams = self.hosts.iter_mut().filter_map(|host| host.stream.as_mut());
+                    if let Some(stream) = streams.find(|stream| stream.connection == to) {
+                        stream.down = Some(duties);
+                    }
+                }
+                _ => {}
+            }
+        }
+        answer
+    }
+
+    fn write(&mut self, change: Change) {
+        if let Change::Put(Record::Protection(record)) = &change {
+            self.trace.say(self.now.0, || format!("{record:?}"));
+        }
+        match change {
+            Change::Put(record) => self.log.insert(record.key(), record),
+            Change::Remove(key) => self.log.remove(&key),
+        };
+    }
+}
