@@ -13,7 +13,7 @@ use crate::region::Region;
 use crate::serial::{self, Serial};
 use crate::service::Service;
 use crate::sweep::Memory;
-use crate::{boot, busy, heartbeat, hot, traffic};
+use crate::{boot, busy, counter, heartbeat, hot, traffic};
 
 /// Never returns: the kernel panics when PID 1 exits.
 pub fn run() -> ! {
@@ -56,6 +56,10 @@ fn work(serial: &Serial) -> io::Result<std::convert::Infallible> {
     if params.io {
         boot::load_modules(Path::new("/io-modules"))?;
         traffic::start(seeds.next(), serial.clone());
+    }
+    if params.counter {
+        boot::load_modules(Path::new("/io-modules"))?;
+        counter::start()?;
     }
     let mut services = (0..plan.services)
         .map(|n| {

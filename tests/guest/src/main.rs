@@ -18,6 +18,7 @@ mod boot;
 mod busy;
 mod cache;
 mod content;
+mod counter;
 mod heartbeat;
 mod hot;
 mod init;

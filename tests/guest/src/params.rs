@@ -59,6 +59,8 @@ pub struct Params {
     pub sweep_kib: usize,
     /// `rf.io=1`: also uses a balloon, a second disk and two network cards on one hub.
     pub io: bool,
+    /// `rf.counter=1`: serves a counter over TCP, and keeps it on a second disk.
+    pub counter: bool,
 }
 
 impl Params {
@@ -73,6 +75,7 @@ impl Params {
             heartbeat: Duration::from_millis(20),
             sweep_kib: 256,
             io: false,
+            counter: false,
         };
         for word in command_line.split_ascii_whitespace() {
             let Some((key, value)) = word.strip_prefix("rf.").and_then(|w| w.split_once('='))
@@ -86,6 +89,7 @@ impl Params {
                 "rate" => params.rate_kib = number(word, value)?,
                 "seed" => params.seed = number(word, value)?,
                 "hb" => params.heartbeat = Duration::from_millis(number(word, value)?),
+                "counter" => params.counter = number::<u8>(word, value)? > 0,
                 "io" => params.io = number::<u8>(word, value)? > 0,
                 "sweep" => params.sweep_kib = number(word, value)?,
                 _ => return Err(format!("unknown parameter {word}")),

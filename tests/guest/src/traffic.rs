@@ -15,12 +15,12 @@ use crate::serial::Serial;
 
 const BLOCKS: usize = 64;
 /// All nodes on the link of interface 2, which is eth0.
-const ALL_NODES: &str = "[ff02::1%2]:9";
+pub const ALL_NODES: &str = "[ff02::1%2]:9";
 const UP_BROADCAST_MULTICAST: &str = "0x1003";
 
 /// Direct I/O needs the alignment.
 #[repr(align(4096))]
-struct Block([u8; PAGE_BYTES]);
+pub struct Block(pub [u8; PAGE_BYTES]);
 
 pub fn start(seed: u64, serial: Serial) {
     thread::spawn(move || {
@@ -29,15 +29,21 @@ pub fn start(seed: u64, serial: Serial) {
     });
 }
 
+pub fn bring_up(card: &str) -> io::Result<()> {
+    fs::write(format!("/proc/sys/net/ipv6/conf/{card}/accept_dad"), "0")?;
+    fs::write(format!("/sys/class/net/{card}/flags"), UP_BROADCAST_MULTICAST)
+}
+
+pub fn second_disk() -> io::Result<File> {
+    Ok(open("/dev/vdb", OFlags::RDWR | OFlags::DIRECT, Mode::empty())?.into())
+}
+
 fn run(mut random: SplitMix, serial: &Serial) -> io::Result<Infallible> {
-    for card in ["eth0", "eth1"] {
-        fs::write(format!("/proc/sys/net/ipv6/conf/{card}/accept_dad"), "0")?;
-        fs::write(format!("/sys/class/net/{card}/flags"), UP_BROADCAST_MULTICAST)?;
-    }
+    ["eth0", "eth1"].into_iter().try_for_each(bring_up)?;
     let socket = UdpSocket::bind("[::]:9")?;
     socket.set_multicast_loop_v6(false)?;
     socket.set_read_timeout(Some(Duration::from_millis(200)))?;
-    let disk = File::from(open("/dev/vdb", OFlags::RDWR | OFlags::DIRECT, Mode::empty())?);
+    let disk = second_disk()?;
     let (mut block, mut versions, mut rounds) = (Block([0; PAGE_BYTES]), [0_u8; BLOCKS], 0);
     loop {
         thread::sleep(Duration::from_millis(10));

@@ -55,6 +55,8 @@ pub struct Settings {
     pub coordinator: &'static str,
     /// The hosts have libvirt daemons ([`crate::libvirt`]), and their agents manage the domains.
     pub libvirt: bool,
+    /// Each agent has its own folder at [`Site::local_disks`].
+    pub local_disks: bool,
     /// The label of the domains that agents manage; none: all.
     pub label: Option<&'static str>,
     /// Devices that VMs may have beside those of the lab's guests.
@@ -87,6 +89,7 @@ impl Default for Settings {
             agent: [""; 2],
             coordinator: "",
             libvirt: false,
+            local_disks: false,
             label: None,
             may_have: &[],
             may_use: &[],
@@ -145,6 +148,16 @@ impl<'a> Site<'a> {
         let folder = self.lab.folder().join(name);
         fs::create_dir_all(&folder)?;
         Ok(folder)
+    }
+
+    /// The folder of local disks, as specs name it.
+    pub fn local_disks(&self) -> Result<PathBuf> {
+        self.folder("local")
+    }
+
+    /// What one host has there.
+    pub fn disks_of(&self, host: &str) -> Result<PathBuf> {
+        self.folder(&format!("{host}/local"))
     }
 
     /// Where the certificates of a holder are, if there is TLS.
@@ -249,6 +262,14 @@ impl<'a> Site<'a> {
             certificates::join(self, &host, own)?;
         }
         let mut command = self.settings.program("rackferry-agent");
+        if self.settings.local_disks {
+            let agent = std::mem::replace(&mut command, Command::new("unshare"));
+            // The agent finds its taps in the sysfs of its own namespace.
+            let mounts = r#"mount -t sysfs sys /sys; mount --bind "$0" "$1"; shift; exec "$@""#;
+            command.args(["--mount", "sh", "-ec", mounts]);
+            command.args([self.disks_of(&host.name())?, self.local_disks()?]);
+            command.arg(agent.get_program());
+        }
         command.arg("--config").arg(&path).env("RACKFERRY_LOG", &self.settings.log);
         if self.settings.libvirt {
             command = libvirt::inside(self.lab, &host, &command);

@@ -8,5 +8,6 @@ pub mod lanes;
 pub mod memory;
 pub mod packages;
 pub mod pauses;
+pub mod protect;
 mod silent;
 pub mod upgrade;

@@ -6,6 +6,7 @@ use std::process::{Child, Command};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::bench::evacuate::demo;
+use rackferry_tests::trials::protect;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::run::{cargo, step, target};
@@ -27,6 +28,9 @@ pub struct Arguments {
     /// Evacuate domains of libvirt, and compare with libvirt's own migration.
     #[arg(long)]
     libvirt: bool,
+    /// Protect a VM instead, and kill its host while a client talks to it.
+    #[arg(long, conflicts_with = "libvirt")]
+    protect: bool,
 }
 
 /// Shows one evacuation beside what stock QEMU does. Daemons are built while packages are
@@ -40,6 +44,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     step("building the daemons", || building.map_or(Ok(()), finish))?;
     let programs = given.unwrap_or_else(|| target().join("debug"));
+    if arguments.protect {
+        println!(
+            "A client counts a VM's answers over one TCP connection. Then the VM's host dies."
+        );
+        let mut options = protect::Options::of(true, &[protect::Fault::Host]);
+        options.settings.programs = programs;
+        return step("the demo", || protect::run(&options));
+    }
     let say = |what: &str| println!("\n== {what}");
     let shown = step("the demo", || demo::run(programs, arguments.libvirt, say))?;
     println!("{shown}\n{} s in all.", seconds_since_start()?);

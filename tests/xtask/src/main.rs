@@ -16,6 +16,7 @@ mod group;
 mod lab_b;
 mod package;
 mod pauses;
+mod protect;
 mod quick;
 mod released;
 mod run;
@@ -73,6 +74,9 @@ enum Command {
     /// Freeze an agent of each rack repeatedly while VMs of other hosts move, and print their
     /// longest pause. Needs root.
     Pauses(pauses::Arguments),
+    /// Kill hosts and cut links under protected guests, and count what their clients lose. Needs
+    /// root.
+    Protect(protect::Arguments),
     /// Move guests back and forth with `--verify`, and count differences in memory. Needs root.
     Trial(trial::Arguments),
     /// Count the guest writes that stock QEMU loses when its migrations are slowed down.
@@ -102,6 +106,7 @@ fn main() -> Result<()> {
         Command::LabB(arguments) => lab_b::run(&arguments),
         Command::Package(arguments) => package::run(&arguments),
         Command::Pauses(arguments) => pauses::run(&arguments),
+        Command::Protect(arguments) => protect::run(&arguments),
         Command::Trial(arguments) => trial::run(arguments),
         Command::Tracking(arguments) => tracking::run(&arguments),
         Command::Upgrade(arguments) => upgrade::run(&arguments),

@@ -1,0 +1,75 @@
+//! Protected VMs, with real daemons and QEMUs.
+#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
+
+use std::fs;
+use std::process::Command;
+
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::trials::faults::strike::qemus;
+use rackferry_tests::trials::protect::{self, Fault, Options, wait_until};
+use rackferry_tests::{Lab, Topology, runs_here};
+
+#[test]
+fn in_full_mode_a_client_loses_no_answer() {
+    if runs_here("in_full_mode_a_client_loses_no_answer") {
+        protect::run(&Options::of(true, &[Fault::Qemu, Fault::Cut(3), Fault::BackupHost])).unwrap();
+    }
+}
+
+#[test]
+fn in_standby_mode_a_client_loses_no_confirmed_checkpoint() {
+    if runs_here("in_standby_mode_a_client_loses_no_confirmed_checkpoint") {
+        protect::run(&Options::of(false, &[Fault::Planned, Fault::Agent, Fault::Host])).unwrap();
+    }
+}
+
+#[test]
+fn images_are_copied_and_none_is_overwritten() {
+    if !runs_here("images_are_copied_and_none_is_overwritten") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let site = Site::up(&lab, Settings { local_disks: true, ..Settings::default() }).unwrap();
+    let [a, b] = ["a-1", "b-1"].map(|host| site.disks_of(host).unwrap());
+    let shell = |script: &str| {
+        let status = Command::new("sh").args(["-ec", script]).current_dir(&a).env("B", &b).status();
+        assert!(status.unwrap().success(), "{script}");
+    };
+    shell(
+        "qemu-img create -qf qcow2 disk 3G; qemu-io -c 'write -qP 7 2G 1M' disk
+         cp /usr/share/OVMF/OVMF_VARS_4M.fd vars; echo theirs > $B/disk
+         echo data > thin; truncate -s 64M thin",
+    );
+    let local = site.local_disks().unwrap().display().to_string();
+    let spec = format!(
+        "name = 'db'\naccel = 'tcg'\nmemory = '128MiB'
+         uefi = {{ code = '/usr/share/OVMF/OVMF_CODE_4M.fd', vars = '{local}/vars' }}
+         disk = [{{ path = '{local}/disk', format = 'qcow2' }}, {{ path = '{local}/thin' }}]"
+    );
+    site.start_spec(lab.host("a", 1), "db", &spec).unwrap();
+    site.wait_listed(&["db"]).unwrap();
+
+    let refused = site.cli_json(&["protect", "db"]).unwrap_err().to_string();
+    assert!(refused.contains("disk already exists"), "{refused}");
+    wait_until("the backup has cleaned up", || Ok(fs::read_dir(&b)?.count() == 1)).unwrap();
+    shell("grep -qx theirs $B/disk; rm $B/disk");
+
+    site.cli_json(&["protect", "db"]).unwrap();
+    assert_eq!(site.cli_code(&["migrate", "db", "--to", "b-1"]).unwrap(), Some(3));
+    assert_eq!(site.cli_json(&["failover", "db"]).unwrap()["protections"][0]["host"], "b-1");
+    let state =
+        || Ok(site.cli_json(&["protection", "list"])?["protections"][0]["state"] == "protected");
+    wait_until("it has a new backup", state).unwrap();
+    // Its operator ends it: that is no reason for a failover.
+    site.destroy_vm(lab.host("b", 1), "db").unwrap();
+    wait_until("the backup is gone", || Ok(!a.join("disk").exists())).unwrap();
+    assert!(qemus(&lab).unwrap().is_empty());
+    shell(
+        "qemu-img check -q $B/disk; qemu-io -c 'read -qP 7 2G 1M' $B/disk
+         test -s disk.rackferry-stale; test -s disk.rackferry-backup
+         test $(du -k $B/thin | cut -f1) -lt 1024; grep -q data $B/thin",
+    );
+    assert_eq!(lab.fallbacks(), [""; 0]);
+    drop(site);
+    lab.down().unwrap();
+}
