@@ -175,9 +175,7 @@ fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault)
 /// decide or start it, does what `rackferry doctor` advises; gives those steps.
 fn recover(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], strike: Strike) -> Vec<&'static str> {
     let (deadline, mut steps) = (Instant::now() + CHECK, Vec::new());
-    // libvirt kills a copy whose agent dies between noting that it may run and calling Finish.
-    let is_in_window = matches!(strike, (COMMITTING | STOPPING | HANDED, TARGET, Fault::Agent));
-    let may_crash = is_in_window || matches!(strike.2, Fault::Qemu | Fault::Libvirtd);
+    let may_crash = matches!(strike.2, Fault::Qemu | Fault::Libvirtd);
     loop {
         let runs = running(hosts);
         let states = hosts.each_ref().map(|host| host.state_of(NAME));
