@@ -61,6 +61,13 @@ fn a_domain_with_autostart_runs_once_after_every_fault() {
     assert!(fallbacks.is_none_or(|all| all.iter().any(|line| line.contains("last_cookie"))));
 }
 
+#[test]
+#[ignore = "takes minutes: the kill must hit the moments around Finish"]
+fn a_domain_outlives_its_targets_agent_at_the_handover() {
+    let strikes = [(HANDED, TARGET, Fault::Agent); 20];
+    run("a_domain_outlives_its_targets_agent_at_the_handover", &strikes);
+}
+
 /// Gives the fallbacks that were taken; none if the test cannot run here.
 fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
     if !libvirt::is_here(test) {

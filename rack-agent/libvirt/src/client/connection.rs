@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use rackferry_receipt::Receipt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -28,6 +29,8 @@ const QUIET: Duration = Duration::from_secs(5);
 /// A daemon that leaves so many questions unanswered hangs. What hangs cannot be told from what is
 /// dead.
 const QUESTIONS: u32 = 5;
+
+pub(super) type Outgoing = (Packet, Option<Receipt>);
 
 /// Calls that have no answer yet.
 #[derive(Debug, Default)]
@@ -68,7 +71,7 @@ impl Waiting {
 /// What the handles keep of the tasks.
 pub(super) struct Connection {
     pub(super) waiting: Arc<Waiting>,
-    pub(super) packets: mpsc::Sender<Packet>,
+    pub(super) packets: mpsc::Sender<Outgoing>,
     pub(super) events: broadcast::Receiver<Event>,
     pub(super) closed: watch::Receiver<Option<Arc<str>>>,
     pub(super) tasks: [AbortOnDropHandle<()>; 2],
@@ -101,19 +104,26 @@ pub(super) fn start(stream: UnixStream) -> Connection {
 }
 
 /// Writes until the socket or all handles are gone. An error shows at the reader as well.
-async fn write(mut writer: OwnedWriteHalf, mut queue: mpsc::Receiver<Packet>) {
-    while let Some(packet) = queue.recv().await {
-        if let Err(error) = writer.write_all(&packet.encode()).await {
+async fn write(mut writer: OwnedWriteHalf, mut queue: mpsc::Receiver<Outgoing>) {
+    while let Some(outgoing) = queue.recv().await {
+        if let Err(error) = write_one(&mut writer, outgoing).await {
             return debug!(%error, "cannot write to libvirt");
         }
     }
+}
+
+async fn write_one(writer: &mut OwnedWriteHalf, (packet, receipt): Outgoing) -> io::Result<()> {
+    let Some(mut receipt) = receipt else { return writer.write_all(&packet.encode()).await };
+    receipt.queue(&packet.encode())?;
+    let socket: &UnixStream = writer.as_ref();
+    socket.async_io(Interest::WRITABLE, || receipt.send(socket)).await
 }
 
 struct Reading {
     reader: OwnedReadHalf,
     waiting: Arc<Waiting>,
     events: broadcast::Sender<Event>,
-    packets: mpsc::WeakSender<Packet>,
+    packets: mpsc::WeakSender<Outgoing>,
 }
 
 impl Reading {
@@ -167,6 +177,6 @@ impl Reading {
 
     /// A queue that is full has calls in it, which say as well that this side lives.
     fn send(&self, packet: Packet) {
-        let _ = self.packets.upgrade().map(|packets| packets.try_send(packet));
+        let _ = self.packets.upgrade().map(|packets| packets.try_send((packet, None)));
     }
 }

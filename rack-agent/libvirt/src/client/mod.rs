@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use rackferry_receipt::Receipt;
 use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::wire::{Call, Domain, DomainState, Event, Fault, Header, Kind, Packet, call};
-use connection::Waiting;
+use connection::{Outgoing, Waiting};
 
 pub use error::Error;
 
@@ -33,7 +34,7 @@ struct Shared {
     path: PathBuf,
     serial: AtomicU32,
     waiting: Arc<Waiting>,
-    packets: mpsc::Sender<Packet>,
+    packets: mpsc::Sender<Outgoing>,
     events: broadcast::Receiver<Event>,
     closed: watch::Receiver<Option<Arc<str>>>,
     _tasks: [AbortOnDropHandle<()>; 2],
@@ -87,6 +88,15 @@ impl Client {
     ///
     /// Cancel safe for the connection; libvirt may still carry the call out.
     pub async fn call<A>(&self, call: Call<A>) -> Result<A, Error> {
+        self.call_with(call, None).await
+    }
+
+    /// Like [`Client::call`]. libvirt carries out a call that was sent, even if its caller dies.
+    pub(crate) async fn call_with<A>(
+        &self,
+        call: Call<A>,
+        receipt: Option<Receipt>,
+    ) -> Result<A, Error> {
         let shared = &self.shared;
         let serial = shared.serial.fetch_add(1, Ordering::Relaxed);
         let (program, procedure, kind) = (call.program, call.procedure, Kind::Call);
@@ -94,7 +104,7 @@ impl Client {
         let lost = || self.lost(call.name);
         let answer = shared.waiting.add(serial).ok_or_else(lost)?;
         let packet = Packet { header, payload: call.arguments.clone() };
-        shared.packets.send(packet).await.map_err(|_| lost())?;
+        shared.packets.send((packet, receipt)).await.map_err(|_| lost())?;
         let Packet { header, payload } = answer.await.map_err(|_| lost())?;
         let unclear = |source| Error::Answer { call: call.name, source };
         if header.failed {

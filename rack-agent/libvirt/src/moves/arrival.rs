@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use rackferry_receipt::Receipt;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
@@ -21,6 +22,7 @@ pub struct Arrival {
     rules: Target,
     /// For Finish, if the source's last cookie does not come.
     spare: Cookie,
+    receipt: Option<Receipt>,
 }
 
 impl Arrival {
@@ -52,7 +54,7 @@ impl Arrival {
         let prepared = client.call(call::prepare(&parameters, &offer.cookie, flags)).await;
         let spare = spare(&offer.cookie, disks.flag() != 0);
         let domain = Domain::new(domain.name.clone(), domain.uuid);
-        let mut arrival = Self { client, domain, flags, rules, spare };
+        let mut arrival = Self { client, domain, flags, rules, spare, receipt: None };
         let found = async {
             let (cookie, _) = prepared?;
             Ok((arrival.client.call(call::lookup_by_uuid(arrival.domain.uuid)).await?, cookie))
@@ -80,6 +82,11 @@ impl Arrival {
     #[must_use]
     pub fn connection(&self) -> &Client {
         &self.client
+    }
+
+    /// The receipt will show whether the call that lets the domain run was sent.
+    pub fn record_finish(&mut self, receipt: Receipt) {
+        self.receipt = Some(receipt);
     }
 
     /// Lets the domain run. Only if everything is loaded, and the source's copy is stopped for
@@ -125,7 +132,8 @@ impl Arrival {
     async fn call_finish(&mut self, cookie: &[u8], cancelled: bool) -> Option<Step> {
         let domain = &self.domain.name;
         let name = text("destination_name", domain.clone());
-        let finished = self.client.call(call::finish(&name, cookie, self.flags, cancelled)).await;
+        let finish = call::finish(&name, cookie, self.flags, cancelled);
+        let finished = self.client.call_with(finish, self.receipt.take_if(|_| !cancelled)).await;
         match &finished {
             Err(error) if !cancelled => warn!(domain, %error, "libvirt has not resumed the domain"),
             _ => debug!(domain, cancelled, ?finished, "finished"),

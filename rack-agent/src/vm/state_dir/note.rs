@@ -11,12 +11,14 @@
 
 use std::{fs, io};
 
+use rackferry_receipt::{Receipt, may_be_sent};
 use tokio::task::spawn_blocking;
 
 use super::remove_if_there;
 use crate::vm::{LocalRole, VmDir, write_durably};
 
 const NAME: &str = "not-let-run";
+const RECEIPT: &str = "finish-sent";
 /// Has the number of the migration.
 const SENT: &str = "sent";
 /// The same.
@@ -27,10 +29,16 @@ const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Makes the note.
 pub fn make(dir: &VmDir) -> io::Result<()> {
-    fs::write(dir.path().join(NAME), fs::read(BOOT)?)
+    fs::write(dir.path().join(NAME), fs::read(BOOT)?)?;
+    remove_if_there(&dir.path().join(RECEIPT))
 }
 
-/// Removes the note. To be done before libvirt is told to let the domain run.
+/// Voids the note in the system call that sends Finish.
+pub fn receipt(dir: &VmDir) -> io::Result<Receipt> {
+    Receipt::create(&dir.path().join(RECEIPT))
+}
+
+/// Removes a void note, for agents of earlier releases do not read its receipt.
 pub fn remove(dir: &VmDir) -> io::Result<()> {
     remove_if_there(&dir.path().join(NAME))
 }
@@ -39,7 +47,7 @@ pub fn remove(dir: &VmDir) -> io::Result<()> {
 #[must_use]
 pub fn holds(dir: &VmDir) -> bool {
     let note = fs::read(dir.path().join(NAME)).ok();
-    note.is_some() && note == fs::read(BOOT).ok()
+    note.is_some() && note == fs::read(BOOT).ok() && !may_be_sent(&dir.path().join(RECEIPT))
 }
 
 /// Notes that the stream of a paused domain is sent.
@@ -100,6 +108,14 @@ mod tests {
         fs::write(dir.path().join(NAME), "another boot").unwrap();
         assert!(may_have_run());
         make(&dir).unwrap();
+        let mut finish = receipt(&dir).unwrap();
+        finish.queue(b"Finish").unwrap();
+        assert!(!may_have_run());
+        let (ours, _libvirt) = std::os::unix::net::UnixStream::pair().unwrap();
+        finish.send(ours).unwrap();
+        assert!(may_have_run());
+        make(&dir).unwrap();
+        assert!(!may_have_run());
         remove(&dir).unwrap();
         remove(&dir).unwrap();
         assert!(may_have_run());

@@ -17,6 +17,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::{has_died, images, sockets, variables};
 use crate::metrics;
@@ -57,12 +58,19 @@ struct Held {
     cookie: Option<Cookie>,
     /// Its guest may have run here.
     let_run: Arc<AtomicBool>,
+    /// Finish was begun, though it may not be sent yet.
+    is_finishing: bool,
 }
 
 impl Arriving {
     pub(super) fn new(domain: Domain, dir: VmDir, arrival: Arrival) -> Self {
         let connection = arrival.connection().clone();
-        let held = Held { arrival: Some(arrival), cookie: None, let_run: Arc::default() };
+        let held = Held {
+            arrival: Some(arrival),
+            cookie: None,
+            let_run: Arc::default(),
+            is_finishing: false,
+        };
         let stage = watch::Sender::new(Stage::Loading);
         Self { domain, dir, connection, stage, held: Mutex::new(held) }
     }
@@ -112,8 +120,9 @@ impl Arriving {
         let mut held = self.held();
         let let_run = held.let_run.clone();
         // Before libvirt is told it has not run, whatever its caller assumes.
-        let_run.store(!note::holds(&self.dir), Ordering::SeqCst);
-        let Some(arrival) = &held.arrival else { return Ok(()) };
+        let is_sending = held.is_finishing && *self.stage.borrow() == Stage::Ending;
+        let_run.store(is_sending || !note::holds(&self.dir), Ordering::SeqCst);
+        let Some(arrival) = &mut held.arrival else { return Ok(()) };
         // Checked before the note goes: what was never resumed has written nothing that its source
         // lacks.
         if has_died(&self.domain) {
@@ -121,8 +130,9 @@ impl Arriving {
         }
         // Else libvirt is not told to resume it, and the note stays.
         if arrival.copy() == Copy::Stopped && !self.connection.is_closed() {
-            let saved = note::remove(&self.dir);
-            saved.map_err(|error| format!("cannot save that the domain may run: {error}"))?;
+            let unsaved = |error| format!("cannot save that the domain may run: {error}");
+            arrival.record_finish(note::receipt(&self.dir).map_err(unsaved)?);
+            held.is_finishing = true;
             let_run.store(true, Ordering::SeqCst);
         }
         let (arrival, cookie) = (held.arrival.take(), held.cookie.take());
@@ -137,6 +147,10 @@ impl Arriving {
             // Else its source would wait for a person, though nothing is newer than what it has.
             if copy == Copy::Gone && note::make(&dir).is_ok() {
                 let_run.store(false, Ordering::SeqCst);
+            } else if (copy == Copy::Runs || !note::holds(&dir))
+                && let Err(error) = note::remove(&dir)
+            {
+                warn!(vm = name, %error, "cannot remove a void note");
             }
             stage.send_replace(Stage::Over(copy));
         });
