@@ -189,15 +189,23 @@ mod tests {
         let (mut frames, reading) = Frames::of(far.0, Awaited::None, rack, Arc::default());
         let _reading = tokio::spawn(reading);
         let wait = Duration::from_millis(30);
-        tokio::time::sleep(wait).await;
-        assert!(frames.waited() >= wait / 2, "nothing has come: {:?}", frames.waited());
+        // Time without a core is not counted, so a busy machine needs more than one sleep.
+        let reaches = async |frames: &Frames, least| {
+            for _ in 0..100 {
+                tokio::time::sleep(wait).await;
+                if frames.waited() >= least {
+                    return;
+                }
+            }
+            panic!("it has waited {:?}, not {least:?}", frames.waited());
+        };
+        reaches(&frames, wait / 2).await;
         let mut writer = near.1;
         writer.send(Kind::RamEnd, &[]).await.unwrap();
         frames.next().await.unwrap().unwrap();
         let waited = frames.waited();
         assert!(waited >= wait / 2, "{waited:?}");
-        tokio::time::sleep(wait).await;
-        assert!(frames.waited() >= waited + wait / 2, "{:?} after {waited:?}", frames.waited());
+        reaches(&frames, waited + wait / 2).await;
     }
 
     #[tokio::test]
