@@ -6,8 +6,8 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context;
 use rackferry_fleet::{
     Act, Connection, DefinitionMove, DefinitionStage, Done, Effect, EvacuationId, Fleet, Hello,
-    HostName, JobCall, JobOrder, JobState, Moment, OwnedElsewhere, Published, Refusal, Refused,
-    Said, VmName,
+    HostName, JobCall, JobOrder, JobState, Moment, OwnedElsewhere, Published, RecoveryAnswer,
+    RecoveryTask, Refusal, Refused, Said, VmName,
 };
 use rackferry_proto::v1::CheckReport;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -76,13 +76,13 @@ impl Handle {
     /// Asks an agent something; nothing if it does not answer in time. Cancel safe.
     pub async fn check(&self, whom: Connection, question: Question) -> Option<CheckReport> {
         let (reply, answer) = oneshot::channel();
-        self.put(Input::Question(whom, question, reply)).await.ok()?;
+        self.put(Input::Question(whom, Box::new(question), reply)).await.ok()?;
         tokio::time::timeout(ANSWER, answer).await.ok()?.ok()
     }
 
     /// Passes on an agent's answer. Cancel safe: said or not said.
     pub async fn answered(&self, from: Connection, report: CheckReport) -> Result<(), Away> {
-        self.put(Input::Answer(from, report)).await
+        self.put(Input::Answer(from, Box::new(report))).await
     }
 
     /// Looks at the fleet in a turn of it; what is seen is confirmed by a quorum. Cancel safe.
@@ -154,6 +154,19 @@ impl Handle {
     ) -> Result<(), Away> {
         self.turn(move |fleet, now, out| fleet.advance_definition(which, &from, next, now, out))
             .await
+    }
+
+    /// Each must be answered. Not cancel safe.
+    pub async fn recovery_tasks(&self) -> Result<Vec<RecoveryTask>, Away> {
+        self.turn(Fleet::recovery_tasks).await
+    }
+
+    pub async fn recovery_answered(
+        &self,
+        task: RecoveryTask,
+        answer: RecoveryAnswer,
+    ) -> Result<(), Away> {
+        self.turn(move |fleet, now, out| fleet.recovery_answered(&task, answer, now, out)).await
     }
 
     /// Has refusals written down; `others` are only counted. Cancel safe: written or not written.

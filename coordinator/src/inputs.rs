@@ -24,9 +24,9 @@ pub enum Input {
     /// An agent said something.
     Said(Connection, Box<Said>),
     /// A client's request asks an agent something.
-    Question(Connection, Question, oneshot::Sender<CheckReport>),
+    Question(Connection, Box<Question>, oneshot::Sender<CheckReport>),
     /// An agent answers a question.
-    Answer(Connection, CheckReport),
+    Answer(Connection, Box<CheckReport>),
     /// A client's request needs a turn of the fleet.
     Ask(Turn),
     /// Time has passed.

@@ -306,11 +306,11 @@ impl<'a> Leadership<'a> {
             Input::Question(whom, question, reply) => {
                 // Without a link the reply is dropped: there will be no answer.
                 if self.links.contains_key(&whom) {
-                    let message = self.questions.ask(whom, question, reply);
+                    let message = self.questions.ask(whom, *question, reply);
                     self.pass_on(whom, ConnectResponse { message: Some(message) });
                 }
             }
-            Input::Answer(from, report) => self.questions.answer(from, report),
+            Input::Answer(from, report) => self.questions.answer(from, *report),
             Input::Said(connection, said) => self.leader.hear(connection, *said, self.now()),
             Input::Ask(request) => self.leader.ask(self.now(), request),
             Input::Tick => self.tick(),

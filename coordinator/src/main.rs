@@ -8,6 +8,7 @@
 //! | openraft's own ([`raft`]) | the log, the state, replication | its own | the driver has ended |
 //! | [`metrics`] | the links it has shown | - | the program ends |
 //! | [`jobs`] | nothing | one call per job | the program ends |
+//! | [`recovery`] | nothing | two orders per host | the program ends |
 //! | [`definitions`] | nothing | eight domains at a time | the program ends |
 //! | ticker | nothing | - | the driver is gone |
 //! | one reader per agent ([`service`]) | the agent's stream | gRPC flow control | the stream or the link ends |
@@ -39,6 +40,7 @@ mod preflight;
 mod questions;
 mod raft;
 mod reads;
+mod recovery;
 mod refusals;
 mod service;
 mod term;
@@ -164,6 +166,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(forecaster::count_down(forecaster.clone(), handle.clone()));
     tokio::spawn(forecaster::learn(forecaster, handle.clone()));
     tokio::spawn(jobs.look_after(handle.clone()));
+    tokio::spawn(recovery::look_after(handle.clone(), config.recovery.map(|it| it.fence.into())));
     tokio::spawn(definitions::look_after(handle.clone()));
     tokio::spawn(metrics::sample(handle.clone(), raft.clone(), tls, admission));
     let serving = async {

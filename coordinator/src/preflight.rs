@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
-    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Move, OTHER_SPEC, PROTECTED,
-    Plan, StayingVm, Stranger, VmName,
+    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Move, OTHER_SPEC, Plan,
+    StayingVm, Stranger, VmName,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -54,7 +54,14 @@ pub async fn all(handle: &Handle, wishes: Vec<Wish>) -> Vec<VmCheck> {
     };
     // Without a leader nothing is known of the VMs' agents either.
     let addresses = handle.ask(addresses).await.unwrap_or_default();
-    let checks = wishes.into_iter().map(|wish| one(handle, wish, &addresses));
+    let addresses = &addresses;
+    let checks = wishes.into_iter().map(|wish| async move {
+        if wish.candidate.is_protected {
+            protected(&wish.candidate)
+        } else {
+            one(handle, wish, addresses).await
+        }
+    });
     stream::iter(checks).buffered(VMS).collect().await
 }
 
@@ -223,6 +230,18 @@ pub fn against(check: &VmCheck) -> Option<String> {
     (!texts.is_empty()).then(|| texts.join("; "))
 }
 
+/// Agents check a backup when they make it, by other rules than a migration.
+fn protected(candidate: &Candidate) -> VmCheck {
+    let mut findings = Vec::new();
+    add_obstacles(candidate, &mut findings);
+    let can_move = findings.iter().all(|finding| finding.severity() != Severity::Blocks);
+    let cause = "it is protected: it moves by a failover, and then needs a new backup".to_owned();
+    let fix = "none needed; a target that lacks its backup is checked when it gets one".to_owned();
+    findings.push(finding(Severity::Warns, FindingCode::VmState, cause, fix));
+    let (vm, host) = (candidate.vm.to_string(), candidate.host.to_string());
+    VmCheck { vm, host, findings, targets: Vec::new(), can_move }
+}
+
 async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
     let Wish { candidate, mut targets, verify } = wish;
     targets.retain(|(host, _)| *host != candidate.host);
@@ -309,7 +328,6 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     {
         let fix = match why.as_str() {
             OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
-            PROTECTED => "fail it over, or unprotect it",
             _ if candidate.has_rival => SEE_DOCTOR,
             _ => "wait until it runs and is not being migrated, then check again",
         };

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use rackferry_fleet::Connection;
 use rackferry_proto::v1::{
-    CheckReport, CheckSource, CheckTarget, DefinitionOrder, connect_response::Message,
+    CheckReport, CheckSource, CheckTarget, DefinitionOrder, RecoveryOrder,
+    connect_response::Message,
 };
 use tokio::sync::oneshot;
 
@@ -17,6 +18,7 @@ pub enum Question {
     Target(CheckTarget),
     /// Has this step in the move of a definition succeeded?
     Definition(DefinitionOrder),
+    Recovery(RecoveryOrder),
 }
 
 /// The questions that are not answered yet.
@@ -44,6 +46,9 @@ impl Questions {
             }
             Question::Target(check) => {
                 Message::CheckTarget(CheckTarget { check: self.last, ..check })
+            }
+            Question::Recovery(order) => {
+                Message::RecoveryOrder(RecoveryOrder { check: self.last, ..order })
             }
             Question::Definition(order) => {
                 Message::DefinitionOrder(DefinitionOrder { check: self.last, ..order })

@@ -28,5 +28,6 @@ pub mod migration;
 pub mod policy;
 mod protection;
 pub mod rack;
+mod recovery;
 pub mod spec;
 pub mod vm;

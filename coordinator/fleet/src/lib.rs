@@ -12,8 +12,8 @@
 //! * [`Topology`]: what moves cross; each link's budget is divided among them.
 //!
 //! Each module uses only those before it (decision 65): `planted`, `limits`, `records`, `message`,
-//! `placement`, `refusal`, `state`, `ownership`, `hosts`, `groups`, `protection`, `scheduling`,
-//! `view`, `planning`, `balance`, `access`, `fleet`. News goes the other way as a
+//! `placement`, `refusal`, `state`, `ownership`, `hosts`, `groups`, `protection`, `recovery`,
+//! `scheduling`, `view`, `planning`, `balance`, `access`, `fleet`. News goes the other way as a
 //! `state::Signal`.
 
 /// Is this bug planted in a fleet? One line at its place; nothing in a build without the feature
@@ -46,6 +46,7 @@ mod planning;
 mod planted;
 mod protection;
 mod records;
+mod recovery;
 mod refusal;
 mod scheduling;
 mod state;
@@ -61,14 +62,15 @@ pub use fleet::{
     Fleet,
     leader::{Admission, Decision, Gate, Leader, Outputs},
 };
-pub use limits::{BalanceLimits, GroupLimits, Limits};
+pub use limits::{BalanceLimits, GroupLimits, Limits, RecoveryLimits};
 pub use message::{Effect, Event, Notice};
 pub use ownership::{spec::VmSpecs, starting::OwnedElsewhere};
 pub use planning::{
     candidate::Candidate,
     definitions::{DefinitionTask, Reach},
-    evacuate::{EvacuationRequest, MigrationRequest, Move, OTHER_SPEC, PROTECTED},
+    evacuate::{EvacuationRequest, MigrationRequest, Move},
     left_out::Plan,
+    movable::OTHER_SPEC,
     policy::{Manner, USUAL_PRIORITY},
     restore::{Restore, RestoreRequest},
     survey::{Leaving, Survey, Surveying},
@@ -81,10 +83,12 @@ pub use records::{
     DETAIL_LIMIT, DefinitionMove, DefinitionStage, Digests, EvacuationRecord, EventRecord,
     ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key, LimitRecord, Link, LinkDirection,
     Mark, MigrationRecord, MigrationResult, Moment, MovePolicy, Numbers, OwnerState, Pair,
-    PairFailure, PairStage, ProtectionRecord, RecentMove, RecentRecord, Record, Rejected, Remains,
-    Revision, Route, SUBJECT_LIMIT, Stage, StayingVm, SuspensionRecord, SuspensionStage,
-    TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish,
+    PairFailure, PairStage, ProtectionRecord, RecentMove, RecentRecord, Record, Recovery,
+    RecoveryStage, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage,
+    StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology, Verdict, VmRecord,
+    WallClock, Way, Wish,
 };
+pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};
 pub use scheduling::{
     fair,

@@ -72,6 +72,7 @@ pub struct Limits {
     pub groups: GroupLimits,
     /// Evacuations wait until the jobs of their VMs are idle.
     pub jobs: bool,
+    pub recovery: RecoveryLimits,
     /// What balancers may do.
     pub balance: BalanceLimits,
 }
@@ -95,6 +96,7 @@ impl Default for Limits {
             device_migrations_per_host: 4,
             groups: GroupLimits::default(),
             jobs: false,
+            recovery: RecoveryLimits::default(),
             balance: BalanceLimits::default(),
         }
     }
@@ -113,4 +115,15 @@ impl Default for GroupLimits {
     fn default() -> Self {
         Self { seed: true, limit_ns: 600_000_000_000 }
     }
+}
+
+/// When hosts are fenced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecoveryLimits {
+    /// The site has a fence program.
+    pub fences: bool,
+    /// A host that is silent for so long is recovered without an operator; 0: never.
+    pub after_ns: u64,
+    /// If more are silent or fenced, the fault is probably not theirs.
+    pub max_hosts: u32,
 }

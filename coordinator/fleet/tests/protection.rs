@@ -2,28 +2,32 @@
 
 use crate::common::{Desk, SECOND, vm};
 use rackferry_fleet::{
-    Connection, Effect, Event, Fleet, Key, Link, LinkLimit, MigrationId, Moment, Order, Pair,
-    PairStage, ProblemCode, ProtectRequest, Record, Refusal, RunState, Said, Topology, VmReport,
+    Connection, Effect, EvacuationId, Event, Fleet, Key, Link, LinkLimit, MigrationId, Moment,
+    Order, Pair, PairStage, Phase, ProblemCode, ProtectRequest, Record, Refusal, RunState, Said,
+    Topology, VmReport,
 };
 use rackferry_model::protection::{
     Duty,
     ProtectionMode::{self, Full, Standby},
     ReplicaReport,
-    ReplicaState::{self, Died, Done, Failed, Loaded, Ready},
+    ReplicaState::{self, Died, Done, Failed, HandedOver, Loaded, Ready},
 };
 
-fn db(state: RunState) -> Vec<VmReport> {
+pub fn db(state: RunState) -> Vec<VmReport> {
     vec![vm("db", state)]
 }
 
 /// The first letter of a host is its rack.
-fn join(desk: &mut Desk, host: &str, vms: Vec<VmReport>) -> Connection {
+pub fn join(desk: &mut Desk, host: &str, vms: Vec<VmReport>) -> Connection {
     let connection = desk.connect(host, &host[..1], host, vms);
     desk.say(connection, Said::Replicas(vec![]));
     connection
 }
 
-fn ask<T>(desk: &mut Desk, request: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T) -> T {
+pub fn ask<T>(
+    desk: &mut Desk,
+    request: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T,
+) -> T {
     let mut out = Vec::new();
     let answer = request(&mut desk.fleet, desk.now, &mut out);
     desk.take(out);
@@ -62,7 +66,7 @@ fn say_of(desk: &mut Desk, by: Connection, session: MigrationId, state: ReplicaS
     desk.say(by, Said::Replicas(vec![report]));
 }
 
-fn say(desk: &mut Desk, by: Connection, state: ReplicaState, age_ms: u64) {
+pub fn say(desk: &mut Desk, by: Connection, state: ReplicaState, age_ms: u64) {
     let session = pair(desk).expect("it has a backup").session;
     say_of(desk, by, session, state, age_ms);
 }
@@ -80,7 +84,7 @@ fn problems(desk: &Desk) -> Vec<ProblemCode> {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(answer: Result<T, Refusal>, words: &str) {
+pub fn refused<T: std::fmt::Debug>(answer: Result<T, Refusal>, words: &str) {
     let why = answer.expect_err("it is refused").to_string();
     assert!(why.contains(words), "{why}");
 }
@@ -93,7 +97,7 @@ fn site() -> (Desk, Connection, Connection) {
     (desk, a1, b1)
 }
 
-fn protected(mode: ProtectionMode) -> (Desk, Connection, Connection) {
+pub fn protected(mode: ProtectionMode) -> (Desk, Connection, Connection) {
     let (mut desk, a1, b1) = site();
     protect(&mut desk, mode, &[]).expect("allowed");
     say(&mut desk, a1, Ready, 0);
@@ -203,7 +207,6 @@ fn a_dead_vm_starts_from_its_disks_only_when_its_backup_is_given_up() {
 fn a_lost_backup_is_a_problem_and_is_made_again() {
     let (mut desk, _, b1) = protected(Full);
     assert!(problems(&desk).is_empty());
-    refused(desk.migrate("db", "b1"), "it is protected");
     say(&mut desk, b1, Failed, 0);
     assert_eq!(problems(&desk), [ProblemCode::Unprotected]);
     desk.pass(SECOND);
@@ -285,4 +288,76 @@ fn after_a_failover_a_vm_is_unprotected_until_its_new_backup_is_ready() {
     join(&mut desk, "c1", vec![]);
     take_over(&mut desk, a1, b1);
     assert_eq!(problems(&desk), [ProblemCode::Unprotected]);
+}
+
+/// Plays both agents through a planned failover.
+fn hand_over(desk: &mut Desk, from: Connection, to: Connection) {
+    say(desk, from, Ready, 0);
+    say(desk, to, Ready, 0);
+    let Pair { session, stage, .. } = pair(desk).expect("it has a backup");
+    assert_eq!(stage, PairStage::HandingOver);
+    say(desk, from, HandedOver, 0);
+    say(desk, to, Loaded, 0);
+    desk.report(to, db(RunState::Running));
+    say(desk, to, Done, 0);
+    desk.report(from, vec![]);
+    say_of(desk, from, session, Done, 0);
+    desk.say(from, Said::Replicas(vec![]));
+}
+
+fn is_emptied(desk: &Desk, id: EvacuationId) -> bool {
+    let record = desk.log.get(&Key::Evacuation(id));
+    matches!(record, Some(Record::Evacuation(it)) if it.ended.is_some() && it.remains.vms.is_empty())
+}
+
+#[test]
+fn an_evacuation_fails_over_to_a_target_that_only_has_room_for_the_backup() {
+    let (mut desk, a1, b1) = protected(Full);
+    desk.say(b1, Said::Report { memory_free_bytes: 0, vms: vec![] });
+    let id = desk.evacuate("a", "b");
+    hand_over(&mut desk, a1, b1);
+    assert!(is_emptied(&desk, id));
+    assert!(!desk.told().iter().any(|(_, order)| matches!(order, Order::PrepareTarget(_))));
+}
+
+#[test]
+fn a_backup_first_moves_to_the_target_of_a_migration() {
+    let (mut desk, a1, _) = protected(Standby);
+    let c1 = join(&mut desk, "c1", vec![]);
+    let first = desk.migrate("db", "c1").unwrap();
+    desk.pass(SECOND);
+    say(&mut desk, c1, Failed, 0);
+    assert_eq!(desk.phase(first.0), Phase::RolledBack);
+    let second = desk.evacuate("a", "c");
+    desk.pass(SECOND);
+    hand_over(&mut desk, a1, c1);
+    assert!(is_emptied(&desk, second));
+}
+
+#[test]
+fn the_evacuation_of_a_backups_host_ends_when_the_backup_is_gone() {
+    let (mut desk, _, b1) = protected(Standby);
+    join(&mut desk, "c1", vec![]);
+    let id = desk.evacuate("b", "c");
+    desk.pass(SECOND);
+    assert!(pair(&desk).unwrap().backup.as_str() == "c1" && !is_emptied(&desk, id));
+    desk.say(b1, Said::Replicas(vec![]));
+    assert!(is_emptied(&desk, id));
+}
+
+#[test]
+fn an_evacuation_does_not_wait_for_ever_for_a_silent_backup() {
+    let (mut desk, a1, b1) = protected(Standby);
+    join(&mut desk, "b2", vec![]);
+    desk.handle(Event::Disconnected(b1));
+    let id = desk.evacuate("a", "b");
+    for _ in 0..60 {
+        desk.pass(60 * SECOND);
+        if pair(&desk).is_none_or(|pair| pair.backup.as_str() != "b1") {
+            return;
+        }
+        say(&mut desk, a1, Ready, 0);
+    }
+    let record = desk.log.get(&Key::Evacuation(id));
+    assert!(matches!(record, Some(Record::Evacuation(it)) if it.ended.is_some()));
 }

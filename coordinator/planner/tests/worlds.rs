@@ -224,6 +224,7 @@ fn disks_take_the_fast_link() {
     let lane = |link: &str| LinkDirection { link: link.into(), forward: true };
     let route = |to: &str| (("s".into(), to.into()), BTreeMap::from([(lane(to), 1.0)]));
     let survey = Survey {
+        failovers: Vec::new(),
         leaving: leaving.collect(),
         rooms: rooms.collect(),
         residents: BTreeMap::from([("slow".into(), vec!["there".into()])]),

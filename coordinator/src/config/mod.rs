@@ -10,7 +10,7 @@ use std::{
 
 use figment::value::UncasedStr;
 use figment::{Figment, providers::Env};
-use rackferry_fleet::{BalanceLimits, GroupLimits, Limits};
+use rackferry_fleet::{BalanceLimits, GroupLimits, Limits, RecoveryLimits};
 use rackferry_text::{setting, settings};
 use rackferry_tls::admission;
 use serde::Deserialize;
@@ -43,8 +43,30 @@ pub struct Config {
     pub admission: admission::Limits,
     /// The program that is asked about jobs that run in VMs.
     pub jobs: Option<rackferry_hook::Settings>,
+    pub recovery: Option<RecoverySettings>,
     /// Where the coordinator's certificates are, or that there is no TLS. One of both must be set.
     pub tls: Option<rackferry_tls::Setting>,
+}
+
+/// How dead hosts are fenced.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecoverySettings {
+    #[serde(deserialize_with = "rackferry_hook::absolute")]
+    pub fence: PathBuf,
+    #[serde(default, rename = "after_seconds", deserialize_with = "units::never_or_patient")]
+    after_ns: u64,
+    max_hosts: Option<std::num::NonZeroU32>,
+}
+
+impl RecoverySettings {
+    fn limits(&self) -> RecoveryLimits {
+        RecoveryLimits {
+            fences: true,
+            after_ns: self.after_ns,
+            max_hosts: self.max_hosts.map_or(1, Into::into),
+        }
+    }
 }
 
 /// Where the coordinator listens.
@@ -181,6 +203,8 @@ struct LimitSettings {
     #[serde(skip)]
     jobs: bool,
     #[serde(skip)]
+    recovery: RecoveryLimits,
+    #[serde(skip)]
     balance: BalanceLimits,
 }
 
@@ -224,6 +248,7 @@ impl Config {
             balance: self.balance,
             groups: self.groups,
             jobs: self.jobs.is_some(),
+            recovery: self.recovery.as_ref().map(RecoverySettings::limits).unwrap_or_default(),
             ..self.limits
         }
     }

@@ -33,3 +33,9 @@ pub fn one_or_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D:
 pub fn four_or_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error> {
     usize::deserialize(deserializer).map(|number| number.max(4))
 }
+
+/// Agents need seconds to find a new leader, and their hosts must not be powered off for that.
+pub fn never_or_patient<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let ns = Some(seconds(deserializer)?).filter(|ns| !(1..15 * SECOND).contains(ns));
+    ns.ok_or_else(|| serde::de::Error::custom("write at least 15 seconds, or 0 for never"))
+}

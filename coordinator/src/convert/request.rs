@@ -243,7 +243,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::Connected(_) => Reason::HostConnected,
         Refusal::HostInUse(..) => Reason::HostInUse,
         Refusal::Installation(_) | Refusal::DeclaredDead(_) => Reason::InstallationRefused,
-        Refusal::VmMayRun(..) => Reason::VmMayRun,
+        Refusal::VmMayRun(..) | Refusal::NotFenced(_) => Reason::VmMayRun,
         Refusal::Protection(..) => Reason::ProtectionRefused,
         Refusal::SpecDiffers(..) => Reason::SpecDiffers,
         Refusal::DoesNotFit(_) | Refusal::NoDevice(_) => Reason::DoesNotFit,

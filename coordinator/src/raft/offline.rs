@@ -22,7 +22,7 @@ use std::{
 };
 
 use openraft::BasicNode;
-use rackferry_fleet::{Numbers, Record};
+use rackferry_fleet::{HostRecord, Numbers, Record};
 use thiserror::Error;
 
 use super::{
@@ -147,8 +147,9 @@ fn kept(records: Vec<Record>, incarnation: u64) -> Vec<Record> {
     for record in records {
         match record {
             Record::Numbers(found) => numbers = found,
-            Record::Host(_)
-            | Record::Inventory(_)
+            // An old order to fence it must not be carried out.
+            Record::Host(host) => kept.push(Record::Host(HostRecord { recovery: None, ..host })),
+            Record::Inventory(_)
             | Record::Limit(_)
             | Record::Recent(_)
             | Record::Expelled(_)
@@ -274,6 +275,7 @@ mod tests {
             spec: None,
             found_in: None,
             starting_on: None,
+            saved: None,
             uuid: None,
         };
         let expelled = ExpelledRecord {

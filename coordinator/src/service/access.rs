@@ -53,7 +53,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
             "BalanceService",
             "PlanRebalance" | "GetMoveBatch" | "ListMoveBatches" | "WatchMoveBatch",
         )
-        | ("ProtectionService", "ListProtections")
+        | ("ProtectionService", "ListProtections" | "GetRecovery")
         | ("ClusterService", "GetCluster")
         | ("EventService", "ListEvents" | "WatchEvents")
         | ("EnrolmentService", "ListExpelledCertificates") => LOOK,
@@ -73,6 +73,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
         // have what it has.
         | ("TraceService", "GetTrace") => MOVE,
         ("ClusterService", "AddNode" | "RemoveNode" | "BackupCluster")
+        | ("ProtectionService", "RecoverHost")
         | ("InventoryService", "ImportInventory" | "DeclareHostDead" | "ForgetHost" | "ForgetVm")
         | ("EnrolmentService", "CreateToken" | "ExpelCertificate" | "ReadmitCertificate") => CHANGE,
         _ => return None,

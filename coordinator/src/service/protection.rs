@@ -1,10 +1,11 @@
 //! `ProtectionService`.
 
-use rackferry_fleet::{Done, Fleet, HostName, VmName};
+use rackferry_fleet::{Done, Fleet, HostName, RecoveryStage, VmName};
 use rackferry_proto::v1::{
-    FailOverVmRequest, FailOverVmResponse, ListProtectionsRequest, ListProtectionsResponse,
-    ProtectVmRequest, ProtectVmResponse, UnprotectVmRequest, UnprotectVmResponse,
-    protection_service_server::ProtectionService,
+    FailOverVmRequest, FailOverVmResponse, GetRecoveryRequest, GetRecoveryResponse,
+    ListProtectionsRequest, ListProtectionsResponse, ProtectVmRequest, ProtectVmResponse,
+    RecoverHostRequest, RecoverHostResponse, Restart, RestartState, UnprotectVmRequest,
+    UnprotectVmResponse, protection_service_server::ProtectionService,
 };
 use tonic::{Request, Response, Status};
 
@@ -68,6 +69,44 @@ impl ProtectionService for Protections {
         let all = self.0.ask(move |fleet, _| fleet.protections(vm.as_ref())).await?;
         let protections = all.into_iter().map(Into::into).collect();
         Ok(Response::new(ListProtectionsResponse { protections }))
+    }
+
+    async fn recover_host(
+        &self,
+        request: Request<RecoverHostRequest>,
+    ) -> Result<Response<RecoverHostResponse>, Status> {
+        recorded(&self.0, request, |RecoverHostRequest { host, targets, force }, act| async move {
+            let places =
+                if targets.is_empty() { targets } else { convert::places(targets, "targets")? };
+            agents_back(&self.0).await?;
+            let turn = move |fleet: &mut Fleet, now, out: &mut _| {
+                fleet.recover(&HostName::new(host), places, force, now, out)?;
+                Ok(Done::new(RecoverHostResponse {}, forced(force)))
+            };
+            answer(self.0.act(act, turn).await?)
+        })
+        .await
+    }
+
+    async fn get_recovery(
+        &self,
+        request: Request<GetRecoveryRequest>,
+    ) -> Result<Response<GetRecoveryResponse>, Status> {
+        let host = HostName::new(request.into_inner().host);
+        let recovery = self.0.ask(move |fleet, _| fleet.recovery(&host).cloned()).await?;
+        let recovery = recovery.ok_or_else(|| Status::not_found("that host was not recovered"))?;
+        let over = recovery.is_over();
+        let restarts = recovery.restarts.into_iter().map(|(vm, restart)| Restart {
+            vm: vm.to_string(),
+            state: RestartState::from(restart.state).into(),
+            host: restart.host.map(|host| host.to_string()),
+            reason: restart.reason,
+        });
+        let not_fenced = match recovery.stage {
+            RecoveryStage::NotFenced(why) => why,
+            _ => String::new(),
+        };
+        Ok(Response::new(GetRecoveryResponse { over, not_fenced, restarts: restarts.collect() }))
     }
 }
 

@@ -8,6 +8,8 @@ use super::{Qmp, QmpError};
 
 /// Marks our sets of descriptors.
 const LENT: &str = "rackferry-replication";
+/// libvirt numbers its own sets from 0, and does not know ours.
+const FIRST_SET: i64 = 1 << 30;
 
 /// A descriptor that QEMU has until [`Qmp::take_back`].
 #[derive(Clone, Copy, Debug)]
@@ -19,9 +21,10 @@ pub struct LentFile {
 
 impl Qmp {
     pub async fn lend(&self, file: OwnedFd) -> Result<LentFile, QmpError> {
-        let added = self
-            .execute_with(add_fd { fdset_id: None, opaque: Some(LENT.into()) }, Some(file))
-            .await?;
+        let sets = self.execute(query_fdsets {}).await?;
+        let fdset_id = sets.iter().map(|set| set.fdset_id + 1).chain([FIRST_SET]).max();
+        let added =
+            self.execute_with(add_fd { fdset_id, opaque: Some(LENT.into()) }, Some(file)).await?;
         Ok(LentFile { set: added.fdset_id, fd: added.fd as RawFd })
     }
 

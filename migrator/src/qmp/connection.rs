@@ -52,6 +52,22 @@ pub(super) struct Ends {
     pub(super) closed: watch::Receiver<Option<Arc<str>>>,
 }
 
+/// The task's side of them.
+pub(super) struct Senders {
+    events: broadcast::Sender<TimedEvent>,
+    passes: watch::Sender<u64>,
+    closed: watch::Sender<Option<Arc<str>>>,
+}
+
+impl Ends {
+    pub(super) fn new() -> (Self, mpsc::Receiver<Request>, Senders) {
+        let ((requests, queue), (passes, closed)) = (mpsc::channel(QUEUED_MAX), Default::default());
+        let task = Senders { events: broadcast::Sender::new(EVENTS_MAX), passes, closed };
+        let (events, passes) = (task.events.subscribe(), task.passes.subscribe());
+        (Self { requests, events, passes, closed: task.closed.subscribe() }, queue, task)
+    }
+}
+
 /// The socket, before and while the task owns it.
 pub(super) struct Connection {
     lines: FramedRead<OwnedReadHalf, LinesCodec>,
@@ -84,11 +100,17 @@ struct GreetingVersion {
 }
 
 #[derive(Deserialize)]
-struct RawAnswer {
+pub(super) struct RawAnswer {
     id: Option<u64>,
     #[serde(rename = "return")]
     value: Option<Value>,
     error: Option<Refusal>,
+}
+
+impl RawAnswer {
+    pub(super) fn result(self) -> Result<Value, Refusal> {
+        self.error.map_or(Ok(self.value.unwrap_or(Value::Null)), Err)
+    }
 }
 
 impl Connection {
@@ -108,20 +130,17 @@ impl Connection {
 
     /// Starts the task; it ends with the socket or with the last handle.
     pub(super) fn spawn(self) -> Ends {
-        let (requests, queue) = mpsc::channel(QUEUED_MAX);
-        let (event_sender, events) = broadcast::channel(EVENTS_MAX);
-        let (pass_sender, passes) = watch::channel(0);
-        let (closed_sender, closed) = watch::channel(None);
+        let (ends, requests, Senders { events, passes, closed }) = Ends::new();
         let task = Task {
             connection: self,
-            requests: queue,
+            requests,
             outbox: Outbox::default(),
             unanswered: BTreeMap::new(),
-            events: event_sender,
-            passes: pass_sender,
+            events,
+            passes,
         };
-        tokio::spawn(task.run(closed_sender));
-        Ends { requests, events, passes, closed }
+        tokio::spawn(task.run(closed));
+        ends
     }
 }
 
@@ -211,11 +230,7 @@ impl Task {
         let Some(reply) = answer.id.and_then(|id| self.unanswered.remove(&id)) else {
             return warn!(id = answer.id, "answer from QEMU to no known command");
         };
-        let result = match answer.error {
-            Some(refusal) => Err(refusal),
-            None => Ok(answer.value.unwrap_or(Value::Null)),
-        };
         // The caller may have given up; its answer is then worth nothing.
-        let _ = reply.send(result);
+        let _ = reply.send(answer.result());
     }
 }

@@ -21,6 +21,7 @@ mod hold;
 mod mirror;
 mod names;
 mod redirect;
+mod relay;
 mod rollback;
 mod settings;
 mod source;
@@ -50,7 +51,7 @@ pub use settings::MigrationSettings;
 pub use source::{MIGRATES_ALREADY, SourceCaps, SourceFacts};
 pub use types::{MigrationInfo, MigrationStatus, QemuVersion, RamInfo, RunState, Valve};
 
-use connection::{Connection, Request};
+use connection::{Connection, Ends, Request};
 
 /// How long a command may take unless [`Qmp::within`] says otherwise.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,9 +102,14 @@ impl Qmp {
             path: path.to_owned(),
             waited: DEFAULT_TIMEOUT,
         })??;
-        let ends = connection.spawn();
+        let qmp = Self::new(path.to_owned(), version, peer_pid, connection.spawn());
+        qmp.execute(qapi::qmp::qmp_capabilities { enable: None }).await?;
+        Ok(qmp)
+    }
+
+    fn new(path: PathBuf, version: QemuVersion, peer_pid: Option<u32>, ends: Ends) -> Self {
         let shared = Arc::new(Shared {
-            path: path.to_owned(),
+            path,
             version,
             peer_pid,
             next_id: AtomicU64::new(0),
@@ -112,9 +118,7 @@ impl Qmp {
             passes: ends.passes,
             closed: ends.closed,
         });
-        let qmp = Self { shared, timeout: DEFAULT_TIMEOUT, files: FdSets::default() };
-        qmp.execute(qapi::qmp::qmp_capabilities { enable: None }).await?;
-        Ok(qmp)
+        Self { shared, timeout: DEFAULT_TIMEOUT, files: FdSets::default() }
     }
 
     /// Like [`Qmp::connect`], trying again until `timeout` is over: for a QEMU that is starting.

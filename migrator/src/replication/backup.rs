@@ -1,6 +1,5 @@
 //! The side of replication on which a QEMU waits for the rest of its migration stream.
 
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,13 +12,11 @@ use super::disks::Replicas;
 use super::error::ReplicationError::{Peer, Unusable};
 use super::error::{Result, cannot};
 use crate::limits::DEVICE_STATE_BYTES;
-use crate::qmp::Qmp;
 use crate::receiver::{Ready, Receiver};
 use crate::vm::ArrivingVm;
 
 pub struct Backup {
     vm: Arc<dyn ArrivingVm>,
-    qmp: Qmp,
     receiver: Receiver,
     disks: Replicas,
     /// Device state of the next checkpoint.
@@ -32,30 +29,21 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// The VM's writable disks are overwritten, so they must not be the primary's. `socket` is a
-    /// free path in a folder that only the caller can enter.
     pub async fn start(
         vm: Arc<dyn ArrivingVm>,
-        qmp: Qmp,
+        disks: Replicas,
         mut receiver: Receiver,
-        socket: &Path,
     ) -> Result<Self> {
-        let disks = Replicas::open(&qmp, socket).await?;
         let stream = vm.connect().await.map_err(cannot("connect to the backup's QEMU"))?;
         receiver.applier.qemu = Some(stream.into_split().1);
         let (devices, checkpoint, began) = Default::default();
         let checkpoints = watch::Sender::new(Instant::now());
-        Ok(Self { vm, qmp, receiver, disks, devices, checkpoint, checkpoints, began })
+        Ok(Self { vm, receiver, disks, devices, checkpoint, checkpoints, began })
     }
 
     /// When the VM was paused for the last checkpoint, approximately.
     pub fn checkpoints(&self) -> watch::Receiver<Instant> {
         self.checkpoints.subscribe()
-    }
-
-    /// Keeps new images sparse. Call it before [`Backup::follow`].
-    pub fn assume_blank_disks(&mut self) {
-        self.disks.assume_blank();
     }
 
     pub fn has_checkpoint(&self) -> bool {
@@ -101,7 +89,9 @@ impl Backup {
         applier.flush().await?;
         self.disks.apply(epoch).await?;
         // Pages can be placed in a QEMU that hangs or has refused its stream.
-        if self.qmp.migration_status().await?.status().is_final() {
+        if let Some(qmp) = &self.disks.qmp
+            && qmp.migration_status().await?.status().is_final()
+        {
             return Err(Unusable("its QEMU has stopped loading".into()));
         }
         self.checkpoint = Some((epoch, std::mem::take(&mut self.devices)));
@@ -114,7 +104,7 @@ impl Backup {
     /// [`ArrivingVm::finish`].
     pub async fn load(mut self) -> Result<u64> {
         let (epoch, devices) = self.checkpoint.ok_or_else(|| Unusable("no checkpoint".into()))?;
-        self.disks.close(&self.qmp).await?;
+        self.disks.close().await?;
         let applier = &mut self.receiver.applier;
         applier.placer.roll_back()?;
         applier.placer.ram_end()?;

@@ -20,6 +20,7 @@ mod qemu;
 mod tracker;
 
 pub use backup::Backup;
+pub use disks::Replicas;
 pub use error::ReplicationError;
 pub use ledger::Spoiled;
 pub use output::OutputGate;

@@ -8,7 +8,7 @@ use rackferry_migrator_protocol::stream::synthetic;
 use rackferry_userfault::{DEVICE, Userfault};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::task::spawn_blocking;
-use tracing::error;
+use tracing::{error, info};
 
 use super::error::ReplicationError::{Changed, Refused};
 use super::error::{Result, cannot};
@@ -16,7 +16,7 @@ use super::layout::{self, Layout, RamBlock};
 use super::tracker::Tracker;
 use crate::limits::DEVICE_STATE_BYTES;
 use crate::memory::ProcessMemory;
-use crate::qmp::{LentFile, Qmp, RunState};
+use crate::qmp::{LentFile, Qmp, QmpError, RunState};
 
 /// Parts of type names. These devices write guest memory past QEMU's page tables, or have state
 /// that a checkpoint lacks.
@@ -99,13 +99,18 @@ impl Hardware {
         }
         let device =
             File::open(DEVICE).map_err(cannot("open /dev/userfaultfd (Linux 6.1, root)"))?;
-        let device = qmp.lend(device.into()).await?;
-        let faults = blocking(move || {
-            Userfault::of_process(pid, pidfd.as_fd(), device.fd)
-                .map_err(cannot("create a userfaultfd in QEMU by ptrace"))
-        })
-        .await;
-        qmp.take_back(device).await?;
+        let (device, what) = match qmp.lend(device.into()).await {
+            Err(error @ QmpError::Refused { .. }) => {
+                info!(%error, "QEMU is confined, and gets no {DEVICE}");
+                (None, "create a userfaultfd in QEMU (needs sysctl vm.unprivileged_userfaultfd=1)")
+            }
+            lent => (Some(lent?), "create a userfaultfd in QEMU by ptrace"),
+        };
+        let create = move || Userfault::of_process(pid, pidfd.as_fd(), device.map(|it| it.fd));
+        let faults = blocking(move || create().map_err(cannot(what))).await;
+        if let Some(device) = device {
+            qmp.take_back(device).await?;
+        }
         blocking(move || Tracker::start(faults?, layout, memory)).await
     }
 }
@@ -144,7 +149,7 @@ fn refuse_ksm(pid: u32) -> Result<()> {
     if counts.lines().any(|line| line == "ksm_rmap_items 0") {
         return Ok(());
     }
-    Err(Refused("KSM merges its memory; start it with mem-merge=off".into()))
+    Err(Refused("KSM merges its memory; start it with mem-merge=off, or <nosharepages/>".into()))
 }
 
 /// Does `work` while the VM is paused and its disks are idle. The VM resumes whatever fails, and

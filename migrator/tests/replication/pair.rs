@@ -11,7 +11,7 @@ use rackferry_migrator::qemu::ArrivingQemu;
 use rackferry_migrator::rack::{Rack, Scope};
 use rackferry_migrator::receiver::{Placed, Receiver};
 use rackferry_migrator::replication::{
-    Backup, Epoch, Outcome, Primary, ReplicationError, Settings,
+    Backup, Epoch, Outcome, Primary, Replicas, ReplicationError, Settings,
 };
 use rackferry_migrator::sender::Route;
 use rackferry_migrator::sender::pump::Claiming;
@@ -76,7 +76,8 @@ impl Hosts {
             Arc::new(GuestMemory::Process(ProcessMemory::open(pid, pidfd, qemu.bytes).unwrap()));
         let placed = Placed { id: rack.store.add_memory(memory.clone()), memory };
         let receiver = Receiver::start(framed, Default::default(), rack, session, Some(placed));
-        let mut backup = Backup::start(vm, qmp, receiver, &qemu.path("nbd")).await.unwrap();
+        let disks = Replicas::export(qmp, &qemu.path("nbd")).await.unwrap();
+        let mut backup = Backup::start(vm, disks, receiver).await.unwrap();
         let (stop, stopped) = oneshot::channel();
         let following = tokio::spawn(async move {
             if let Err(error) = backup.follow(async { stopped.await.unwrap_or(()) }).await {

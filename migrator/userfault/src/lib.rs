@@ -53,9 +53,10 @@ pub struct Userfault {
 
 impl Userfault {
     /// Has a process create a userfaultfd, and takes it away. The process must have [`DEVICE`] open
-    /// as `device`, and its main thread must run a `ppoll` loop. Blocks for up to 5 s.
+    /// as `device`, or the right to the system call. Its main thread must run a `ppoll` loop.
+    /// Blocks for up to 5 s.
     #[cfg_attr(not(target_arch = "x86_64"), expect(unused, clippy::diverging_sub_expression))]
-    pub fn of_process(pid: u32, pidfd: BorrowedFd<'_>, device: RawFd) -> io::Result<Self> {
+    pub fn of_process(pid: u32, pidfd: BorrowedFd<'_>, device: Option<RawFd>) -> io::Result<Self> {
         #[cfg(not(target_arch = "x86_64"))]
         let fd: OwnedFd = return Err(io::Error::other("only x86-64 hosts are supported"));
         #[cfg(target_arch = "x86_64")]

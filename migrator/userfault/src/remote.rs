@@ -17,14 +17,17 @@ const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 const LIMIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_micros(50);
 
-pub fn create(pid: u32, pidfd: BorrowedFd<'_>, device: RawFd) -> io::Result<OwnedFd> {
+pub fn create(pid: u32, pidfd: BorrowedFd<'_>, device: Option<RawFd>) -> io::Result<OwnedFd> {
     let copy = |fd| pidfd_getfd(pidfd, fd, PidfdGetfdFlags::empty());
     let trace = || {
         let tracee = Tracee::seize(Pid::from_raw(pid.cast_signed()))?;
         // Proves that the process lives, so that no other one has got its id.
-        copy(device)?;
+        copy(device.unwrap_or(libc::STDERR_FILENO))?;
         let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK) as u64;
-        let theirs = tracee.call(libc::SYS_ioctl, [device as u64, USERFAULTFD_IOC_NEW, flags])?;
+        let theirs = match device {
+            Some(fd) => tracee.call(libc::SYS_ioctl, [fd as u64, USERFAULTFD_IOC_NEW, flags])?,
+            None => tracee.call(libc::SYS_userfaultfd, [flags, 0, 0])?,
+        };
         let ours = copy(theirs as RawFd);
         // Its own copy would keep the protection after the holder has died.
         tracee.call(libc::SYS_close, [theirs, 0, 0])?;

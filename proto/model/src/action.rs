@@ -28,6 +28,14 @@ words! {
         Unprotect = "unprotect",
         /// A backup is asked to take over.
         Failover = "failover",
+        /// The VMs of a dead host are to be restarted elsewhere.
+        Recover = "recover",
+        /// The fence program has powered a host off, or has failed.
+        Fenced = "fenced",
+        /// A VM of a dead host has a new host, or stays down.
+        Restarted = "restarted",
+        /// A recovered host is back, and has removed its copy of a restarted VM.
+        OldCopyRemoved = "old-copy-removed",
         /// A backup has its first checkpoint.
         Protected = "protected",
         /// A VM continues without its backup.

@@ -9,6 +9,8 @@ use crate::{Crossing, Generation, HostName, MigrationId, VmName};
 
 pub const DEFAULT_BUDGET_PERCENT: u32 = 5;
 pub const BUDGET_PERCENT: std::ops::RangeInclusive<u32> = 1..=50;
+/// Of the definition that is saved for the restart of a VM.
+pub const PACKED_BYTES: usize = 128 << 10;
 
 words! {
     #[derive(Default)]
@@ -33,6 +35,19 @@ words! {
         FailingOver = "failing_over",
         /// One of its two hosts does not report.
         Unknown = "unknown",
+    }
+
+    /// Of a VM whose host is recovered.
+    #[serde(rename_all = "snake_case")]
+    RestartState {
+        /// It has no new host yet.
+        Waiting = "waiting",
+        /// A host is ordered to start it.
+        Starting = "starting",
+        /// It has booted there, or has failed over.
+        Started = "started",
+        /// It stays down.
+        Failed = "failed",
     }
 
     /// What the log wants of one copy.

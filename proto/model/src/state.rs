@@ -120,6 +120,8 @@ words! {
         GroupSuspension = "group_suspension",
         /// As many devices migrate from or to a host as its cards allow.
         CardBusy = "card_busy",
+        /// The VM is protected, and moves by a planned failover.
+        Failover = "failover",
     }
 
     /// How sure the ownership of a VM is.

@@ -113,6 +113,7 @@ impl TryFrom<Message> for Order {
             Message::Expelled(_)
             | Message::Coordinators(_)
             | Message::DefinitionOrder(_)
+            | Message::RecoveryOrder(_)
             | Message::CheckSource(_)
             | Message::CheckTarget(_) => {
                 return Err(Invalid("message: no order of the fleet"));

@@ -41,7 +41,7 @@ words! {
     model::WaitCode = v1::WaitCode {
         FleetBusy SourceBusy TargetBusy SourceDisconnected TargetDisconnected SwitchoverSlot TargetDiscard NoRoom
         VmNotRunning LinkFull EvacuationPaused EvacuationOnHold TargetCordoned RetryBackoff AntiAffinity AfterMove
-        JobBusy NoDevice GroupSuspension CardBusy
+        JobBusy NoDevice GroupSuspension CardBusy Failover
     }
     model::MoveVerdict = v1::MoveVerdict { Accepted AlreadyThere Merged Rejected }
     model::RejectionReason = v1::RejectionReason {
@@ -73,6 +73,7 @@ words! {
     }
     model::protection::ProtectionMode = v1::ProtectionMode { Standby Full }
     model::protection::ProtectionState = v1::ProtectionState { Unprotected Seeding Protected FailingOver Unknown }
+    model::protection::RestartState = v1::RestartState { Waiting Starting Started Failed }
     model::protection::ReplicaTask = v1::ReplicaTask { Replicate HandOver Remove StandBy Load Run }
     model::protection::ReplicaState = v1::ReplicaState { Seeding Ready HandedOver Hung Died Loaded Failed Done }
     model::control::Step = v1::SuspensionStep { Prepare Suspend Close Reopen Resume Cancel }

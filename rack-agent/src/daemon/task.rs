@@ -28,6 +28,7 @@ use super::control::{Control, Happened, Sender, name_of};
 use crate::migration::inputs::{Input, SESSION_QUEUE};
 use crate::migration::moves::{self, Mover};
 use crate::migration::{console, convert, domains, hooks, preflight};
+use crate::recovery;
 
 /// A source session, as it is told things.
 struct Source {
@@ -238,6 +239,9 @@ impl Task {
                 self.answer(async move {
                     preflight::check_target(&agent.mover().preflight, order).await
                 });
+            }
+            Down::RecoveryOrder(order) => {
+                self.answer(recovery::obey(self.agent.mover().clone(), order))
             }
             Down::DefinitionOrder(order) => {
                 let Mover { vms, preflight, .. } = self.agent.mover().clone();

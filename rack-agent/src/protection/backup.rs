@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Error, Result, anyhow};
 use rackferry_migrator::receiver::Receiver;
 use rackferry_migrator::replication::Backup;
 use rackferry_model::protection::ReplicaTask::{Load, Run, StandBy};
@@ -58,7 +58,8 @@ async fn stand_by(session: &Session, duty: &Duty) -> Result<bool> {
             return wanted.task.map_or(Ok(false), |_| Err(anyhow!("it has no checkpoint")));
         }
     };
-    let (vm, rack) = (offer::take(session, duty, &mut framed).await?, session.rack()?);
+    let ((vm, disks), rack) = (offer::take(session, duty, &mut framed).await?, session.rack()?);
+    mover.memories.watch_memory(&vm);
     tokio::select! {
         true = offer::is_confirmed(&mut framed) => {}
         _ = session.leaves(&[StandBy]) => return Ok(false),
@@ -66,20 +67,23 @@ async fn stand_by(session: &Session, duty: &Duty) -> Result<bool> {
     let placed = mover.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
     let lane = mover.peers.rdma().map(|rdma| rdma.take_lane(id)).unwrap_or_default();
     let receiver = Receiver::start(framed, lane, rack, id.0, Some(placed));
-    let (qmp, socket) = (vm.qmp().context("it has no monitor")?, vm.dir().path().join("nbd.sock"));
+    let arriving = vm.arriving()?;
     let kept = async {
-        let mut backup = Backup::start(vm.arriving()?, qmp, receiver, &socket).await?;
-        backup.assume_blank_disks();
+        let mut backup = Backup::start(arriving.clone(), disks, receiver).await?;
         follow(session, &mut backup).await?;
         if session.leaves(&[StandBy]).await.task != Some(Load) {
             return Ok(false);
         }
         info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
         backup.load().await?;
+        if vm.domain().is_some() {
+            arriving.finish().await.map_err(Error::msg)?;
+        }
         Ok(true)
     };
     tokio::select! {
         kept = kept => kept,
+        () = arriving.hangs(), if vm.domain().is_some() => Err(anyhow!("its libvirt is gone")),
         () = vm.died() => Err(anyhow!("the backup's QEMU died {}", vm.dir().log_tail())),
     }
 }

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use futures::future::OptionFuture;
 use rackferry_agent_core::epochs::Pacer;
 use rackferry_dedup_index::Holder;
 use rackferry_migrator::qmp::{Qmp, RunState};
@@ -18,11 +19,13 @@ use rackferry_model::protection::{
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::offer;
+use super::domain::{self, Configuration};
 use super::session::Session;
+use super::{offer, watchdog};
 use crate::metrics;
 use crate::migration::moves::Mover;
 use crate::migration::preflight;
+use crate::vm::driver::libvirt::sockets::mirror_socket;
 use crate::vm::{ReplicaNote, Vm};
 
 /// Longest that clients wait for a checkpoint: in full mode, and in a planned failover.
@@ -39,40 +42,65 @@ pub async fn send(
     gate: &mut Option<OutputGate>,
 ) -> Result<Infallible> {
     let vm = session.mover.vms.get(session.vm.as_str())?;
-    let qmp = vm.qmp().filter(|_| !vm.status().attached);
-    let qmp = qmp.context("its agent has not started it; use rackferry-agent vm start")?;
-    let work = async {
-        let primary = seed(session, duty, &vm, &qmp).await?;
-        vm.set_replicated(true);
-        let (figures, last) = (ReplicaFigures::default(), Instant::now());
-        let mut stream = Stream { session, vm: &vm, primary, gate, figures, last };
-        // What the guest wrote during the first copy leaves before any packet waits.
-        stream.checkpoint().await?;
-        if duty.mode == ProtectionMode::Full {
-            *stream.gate = Some(OutputGate::close(&qmp).await?);
-        }
-        stream.repeat(duty.mode).await?;
-        stream.hand_over().await?;
-        session.set_state(ReplicaState::HandedOver, "");
-        pending().await
-    };
     tokio::select! {
-        ended = work => ended,
+        ended = replicate(session, duty, &vm, gate) => ended,
+        failed = watchdog::guard() => failed,
         () = vm.died() => Err(anyhow!("its QEMU ended")),
     }
+}
+
+async fn replicate(
+    session: &Session,
+    duty: &Duty,
+    vm: &Vm,
+    gate: &mut Option<OutputGate>,
+) -> Result<Infallible> {
+    let vms = &session.mover.vms;
+    let qmp = vm.monitor().filter(|_| vm.domain().is_some() || !vm.status().attached);
+    let qmp = qmp.context("its agent has not started it; use rackferry-agent vm start")?;
+    let configuration = vm.domain().map(|it| Configuration::read(vms, it.domain()));
+    let configuration = OptionFuture::from(configuration).await.transpose()?;
+    let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
+    vm.set_replicated(true);
+    let (figures, last) = (ReplicaFigures::default(), Instant::now());
+    let mut stream = Stream { session, vm, primary, gate, figures, last };
+    // What the guest wrote during the first copy leaves before any packet waits.
+    stream.checkpoint().await?;
+    if duty.mode == ProtectionMode::Full {
+        *stream.gate = Some(OutputGate::close(&qmp).await?);
+    }
+    let watch = OptionFuture::from(configuration.as_ref().map(|it| it.watch(vms)));
+    tokio::select! {
+        repeated = stream.repeat(duty.mode) => repeated?,
+        Some(changed) = watch => return changed,
+    }
+    if let Some(configuration) = &configuration {
+        configuration.is_unchanged(vms).await?;
+    }
+    stream.hand_over().await?;
+    session.set_state(ReplicaState::HandedOver, "");
+    pending().await
 }
 
 async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Primary> {
     let Mover { vms, peers, .. } = &session.mover;
     let (id, process) = (session.id, vm.process().context("its process is not known")?);
     ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
+    let copied = domain::check(vms, vm, duty.mode).await?;
     Primary::check(qmp, process.id().pid).await?;
     if duty.mode == ProtectionMode::Full {
         OutputGate::check(qmp).await?;
     }
-    let disks = offer::disks(vms.storage(), vm, qmp).await?;
-    let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
-    let mut framed = offer::make(session, duty, disks).await?;
+    let (images, disks, handover, socket) = if let Some(driver) = vm.domain() {
+        let images = copied.iter().map(|disk| disk.path.clone()).collect();
+        let (handover, disks) = domain::offer(session, driver.domain(), qmp, copied).await?;
+        (images, disks, Some(handover), mirror_socket(driver.domain())?)
+    } else {
+        let disks = offer::disks(vms.storage(), vm, qmp).await?;
+        let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
+        (images, disks, None, vm.departure_socket())
+    };
+    let mut framed = offer::make(session, duty, disks, handover).await?;
     let (backup, rack) = ((duty.peer.page_addr.as_str(), duty.peer.host.as_str()), session.rack()?);
     preflight::compare_read_only(vms, peers, id, vm, backup).await?;
     let lane = match peers.rdma() {
@@ -92,7 +120,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
         ..ReplicaNote::default()
     };
     session.set_note(Some(note)).await?;
-    let (qemu, socket) = ((process.id().pid, process.pidfd()?), vm.departure_socket());
+    let qemu = (process.id().pid, process.pidfd()?);
     Ok(Primary::start(qmp.clone(), qemu, &socket, (framed, route), Settings::default()).await?)
 }
 
@@ -178,7 +206,7 @@ impl Stream<'_> {
         loop {
             sleep(PAUSED_POLL).await;
             ensure!(self.session.wanted().task != Some(ReplicaTask::HandOver), "it is paused");
-            let qmp = self.vm.qmp().context("it has no monitor")?;
+            let qmp = self.vm.monitor().context("it has no monitor")?;
             if qmp.run_state().await? == RunState::Running {
                 return set_pausing(self.session, self.vm, true).await;
             }

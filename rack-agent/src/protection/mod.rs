@@ -5,9 +5,11 @@
 
 mod backup;
 mod checkpoints;
+mod domain;
 mod offer;
 mod primary;
 mod session;
+mod watchdog;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -113,6 +115,7 @@ impl Sessions {
         let mut ticks = interval(REPORT_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            let had_sessions = !self.by_vm.is_empty();
             tokio::select! {
                 changed = orders.changed() => if changed.is_err() { return },
                 Some(Ok(vm)) = self.tasks.join_next() => drop(self.by_vm.remove(&vm)),
@@ -128,7 +131,7 @@ impl Sessions {
             let backups = self.by_vm.values().filter(|it| it.is_backup).map(|it| it.report());
             let ages = backups.filter(|it| it.state == ReplicaState::Ready).map(|it| it.age_ms);
             metrics::checkpoint_age(Duration::from_millis(ages.max().unwrap_or(0)));
-            if !self.by_vm.is_empty() || orders.borrow().is_asked {
+            if had_sessions || !self.by_vm.is_empty() || orders.borrow().is_asked {
                 let reports = self.by_vm.values().map(|session| session.report()).collect();
                 self.mover.inputs.say(Said::Replicas(reports)).await;
             }

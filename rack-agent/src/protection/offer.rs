@@ -10,16 +10,19 @@ use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
 use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::qmp::Qmp;
+use rackferry_migrator::replication::Replicas;
 use rackferry_migrator_protocol::frame::{Hello, Kind, Role};
 use rackferry_model::protection::Duty;
 use rackferry_proto::v1;
 use tokio::time::timeout;
 
+use super::domain;
 use super::session::Session;
 use crate::host::storage::{Storage, StorageError, blank, image};
-use crate::migration::{moves, preflight};
+use crate::migration::{domains, moves, preflight};
 use crate::spec::{Disk, DiskFormat, VmSpec};
-use crate::vm::{LocalRole, ReplicaNote, Vm};
+use crate::vm::driver::libvirt::Handover;
+use crate::vm::{LocalRole, ReplicaNote, Vm, VmManager};
 
 /// The backup has started its QEMU within this.
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
@@ -59,7 +62,12 @@ async fn local_file(storage: &Storage, path: &Path) -> Result<v1::DiskPlace> {
 }
 
 /// Calls the backup, and waits until it is prepared. Cancel safe.
-pub async fn make(session: &Session, duty: &Duty, disks: Vec<v1::DiskPlace>) -> Result<Framed> {
+pub async fn make(
+    session: &Session,
+    duty: &Duty,
+    disks: Vec<v1::DiskPlace>,
+    domain: Option<Handover>,
+) -> Result<Framed> {
     let (mover, host) = (&session.mover, duty.peer.host.as_str());
     let role = Role::Replica { session: session.id.0 };
     let hello = Hello { host_id: session.rack()?.own_host, role };
@@ -69,6 +77,9 @@ pub async fn make(session: &Session, duty: &Duty, disks: Vec<v1::DiskPlace>) -> 
         let (mut framed, _) = conn::dial_marked(addr, host, &hello, tls, mover.config.dscp).await?;
         let offer = v1::CheckTarget { disks, ..Default::default() }.encode_to_vec();
         framed.1.send(Kind::Compare, &[&offer]).await?;
+        if let Some(handover) = &domain {
+            timeout(PREPARED_WITHIN, domains::send_handover(&mut framed, handover)).await??;
+        }
         anyhow::Ok((timeout(PREPARED_WITHIN, framed.0.next(&mut answer)).await??, framed))
     };
     let (kind, framed) = call.await.with_context(|| format!("cannot reach {host}"))?;
@@ -80,32 +91,57 @@ pub async fn make(session: &Session, duty: &Duty, disks: Vec<v1::DiskPlace>) -> 
 pub async fn take(
     session: &Session,
     duty: &Duty,
-    (reader, writer): &mut Framed,
-) -> Result<Arc<Vm>> {
-    conn::accept(writer, session.rack()?.own_host).await?;
+    framed: &mut Framed,
+) -> Result<(Arc<Vm>, Replicas)> {
+    conn::accept(&mut framed.1, session.rack()?.own_host).await?;
     let mut offer = Vec::new();
-    let kind = timeout(READ_WITHIN, reader.next(&mut offer)).await??;
+    let kind = timeout(READ_WITHIN, framed.0.next(&mut offer)).await??;
     ensure!(kind == Kind::Compare, "the primary sent an unexpected frame");
-    let prepared = prepare(session, duty, &v1::CheckTarget::decode(&offer[..])?.disks).await;
+    let prepared =
+        prepare(session, duty, framed, &v1::CheckTarget::decode(&offer[..])?.disks).await;
     let sent = match &prepared {
-        Ok(_) => writer.send(Kind::Compare, &[]).await,
-        Err(error) => writer.send(Kind::Abort, &[format!("{error:#}").as_bytes()]).await,
+        Ok(_) => framed.1.send(Kind::Compare, &[]).await,
+        Err(error) => framed.1.send(Kind::Abort, &[format!("{error:#}").as_bytes()]).await,
     };
     prepared.and_then(|vm| Ok(sent.map(|_| vm)?))
 }
 
-/// Paths come from the registered spec, and only sizes from the primary.
-async fn prepare(session: &Session, duty: &Duty, offered: &[v1::DiskPlace]) -> Result<Arc<Vm>> {
+async fn prepare(
+    session: &Session,
+    duty: &Duty,
+    framed: &mut Framed,
+    offered: &[v1::DiskPlace],
+) -> Result<(Arc<Vm>, Replicas)> {
     let (mover, name) = (&session.mover, session.vm.as_str());
     let (vms, spec) = (&mover.vms, VmSpec::parse(&duty.spec_toml)?);
-    ensure!(spec.name() == name && !spec.is_domain(), "its spec is of another VM");
+    let handover = match spec.is_domain() {
+        true => Some(timeout(READ_WITHIN, domains::read_handover(framed)).await??.0),
+        false => None,
+    };
+    ensure!(spec.name() == name, "its spec is of another VM");
     ensure!(vms.standing(name).is_none(), "there is already a VM of that name");
     if let Some(refusal) = preflight::refusals(&mover.preflight, &spec).await.first() {
         bail!("{}: {}", refusal.cause, refusal.fix);
     }
     let note = ReplicaNote { session: session.id, is_backup: true, ..ReplicaNote::default() };
     session.set_note(Some(note)).await?;
-    for disk in writable(&spec) {
+    if handover.is_none() {
+        create_images(vms, &spec, offered).await?;
+    }
+    moves::admit(mover, &spec, &duty.cpu_properties).await?;
+    if let Some(handover) = handover {
+        return Box::pin(domain::prepare(session, spec, handover, offered)).await;
+    }
+    let vm = vms.prepare(spec, LocalRole::BACKUP).await?;
+    let (qmp, socket) = (vm.qmp().context("it has no monitor")?, vm.dir().path().join("nbd.sock"));
+    let mut disks = Replicas::export(qmp, &socket).await?;
+    disks.assume_blank();
+    Ok((vm, disks))
+}
+
+/// Paths come from the registered spec, and only sizes from the primary.
+async fn create_images(vms: &VmManager, spec: &VmSpec, offered: &[v1::DiskPlace]) -> Result<()> {
+    for disk in writable(spec) {
         let shown = disk.path.display();
         match vms.storage().place(&disk.path).await {
             Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {}
@@ -117,14 +153,11 @@ async fn prepare(session: &Session, duty: &Duty, offered: &[v1::DiskPlace]) -> R
         }
         let size = offered.iter().find(|it| Path::new(&it.path) == disk.path);
         let size = size.with_context(|| format!("the primary has no disk {shown}"))?;
-        let created = vms.create_image(name, disk, size.bytes).await;
+        let created = vms.create_image(spec.name(), disk, size.bytes).await;
         created.context("the backup needs a writable folder for its copy of each disk")?;
         local_file(vms.storage(), &disk.path).await?;
     }
-    moves::admit(mover, &spec, &duty.cpu_properties).await?;
-    let vm = vms.prepare(spec, LocalRole::BACKUP).await?;
-    mover.memories.watch_memory(&vm);
-    Ok(vm)
+    Ok(())
 }
 
 /// The primary has compared its read-only images, and set up RDMA.

@@ -58,8 +58,7 @@ async fn report_failure(session: &Session, why: &str) -> ! {
     let mut changes = vms.changes();
     loop {
         let vm = vms.summary(name).await.filter(|vm| !vm.powered_off);
-        let has_quit =
-            vms.get(name).is_ok_and(|vm| vm.shutdown_reason().as_deref() == Some("host-qmp-quit"));
+        let has_quit = vms.get(name).is_ok_and(|vm| vm.has_quit());
         let note = session.note();
         let is_destroyed = matches!(&note, Ok(Some(note)) if note.is_destroyed);
         match vm.map(|vm| vm.run_state).filter(|_| !has_quit && !is_destroyed) {
@@ -67,6 +66,8 @@ async fn report_failure(session: &Session, why: &str) -> ! {
             _ if matches!(note, Ok(None)) => session.set_state(ReplicaState::Failed, why),
             Some(VmState::Dead) => session.set_state(ReplicaState::Died, "its QEMU died"),
             Some(VmState::Unknown) => session.set_state(ReplicaState::Hung, why),
+            // libvirt reports a domain as running for a moment after its QEMU has died.
+            Some(_) if !answers(session).await => session.set_state(ReplicaState::Hung, why),
             Some(_) => {
                 session.set_state(ReplicaState::Failed, why);
                 if matches!(note, Ok(Some(note)) if !note.is_handed_over)
@@ -79,6 +80,11 @@ async fn report_failure(session: &Session, why: &str) -> ! {
         // Either way it is checked again.
         let _ = timeout(CHECK_EVERY, changes.changed()).await;
     }
+}
+
+async fn answers(session: &Session) -> bool {
+    let Ok(qmp) = monitor(session) else { return false };
+    qmp.within(CHECK_EVERY).run_state().await.is_ok()
 }
 
 /// Resumes a VM whose last checkpoint was cut short.
@@ -106,9 +112,12 @@ async fn continue_alone(session: &Session) -> Result<()> {
         OutputGate::remove(&monitor(session)?).await?;
         Primary::clean_up(&monitor(session)?).await?;
     }
+    if let Some(definitions) = session.note()?.and(session.mover.vms.definitions()) {
+        definitions.restore(session.vm.as_str()).await?;
+    }
     session.set_note(None).await
 }
 
 fn monitor(session: &Session) -> Result<Qmp> {
-    session.mover.vms.get(session.vm.as_str())?.qmp().context("it has no monitor")
+    session.mover.vms.get(session.vm.as_str())?.monitor().context("it has no monitor")
 }

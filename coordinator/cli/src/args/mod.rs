@@ -29,7 +29,7 @@ pub use host::{Host, Places};
 pub use how::{Follow, How, WaitFor};
 pub use inventory::{Inventory, Limit};
 pub use migration::{ForceSwitchover, Migrate, Migration};
-pub use protection::{Failover, Protect, Protection, Unprotect};
+pub use protection::{Failover, Protect, Protection, Recover, Unprotect};
 pub use rack::Rack;
 use rackferry_text::manual::Manual;
 pub use trace::Trace;
@@ -118,6 +118,8 @@ pub enum Command {
     Unprotect(Unprotect),
     /// Continue a protected VM on its backup's host.
     Failover(Failover),
+    /// Restart the VMs of a dead host elsewhere; a fence program powers it off first.
+    Recover(Recover),
     /// List protected VMs.
     #[command(subcommand)]
     Protection(Protection),

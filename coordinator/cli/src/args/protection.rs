@@ -1,4 +1,4 @@
-//! Arguments of protect, unprotect, failover and protection.
+//! Arguments of protect, unprotect, failover, recover and protection.
 
 use rackferry_model::protection::{BUDGET_PERCENT, ProtectionMode};
 use rackferry_text::list::Names;
@@ -36,6 +36,20 @@ pub struct Failover {
     /// The VM.
     pub vm: String,
     /// Take over from a host that does not answer. Power it off first, or the VM may run twice.
+    #[arg(long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub follow: Follow,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Recover {
+    /// The host. Its agent must not be connected.
+    pub host: String,
+    /// Racks or hosts for its VMs; default: any.
+    #[arg(long, value_name = "RACK|HOST")]
+    pub to: Vec<Names>,
+    /// Do not fence the host. Power it off first, or its VMs may run twice.
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]

@@ -23,6 +23,7 @@ mod migration;
 mod plan;
 mod protection;
 mod rack;
+mod recover;
 mod restore;
 mod simulate;
 mod spec;
@@ -92,6 +93,7 @@ pub async fn run(args: Args) -> Result<Code, Failure> {
         Command::Protect(args) => protection::protect(&context, args).await,
         Command::Unprotect(args) => protection::unprotect(&context, args).await,
         Command::Failover(args) => protection::fail_over(&context, args).await,
+        Command::Recover(args) => recover::run(&context, args).await,
         Command::Protection(Protection::List) => protection::list(&context).await,
         Command::Check(check) => check::run(&context, check).await,
         Command::Doctor(doctor) => doctor::run(&context, doctor).await,

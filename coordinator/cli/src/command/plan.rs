@@ -42,7 +42,7 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
                 .to_owned()
         }
         None if waits => {
-            "\nNo plan was saved: the last VMs are already leaving. Wait for them with: rackferry evacuate"
+            "\nNo plan was saved: only backups and VMs that are already leaving remain. Finish with: rackferry evacuate"
                 .to_owned()
         }
         None => String::new(),

@@ -14,7 +14,7 @@ use crate::{
     render,
 };
 
-const POLL: Duration = Duration::from_millis(200);
+pub(super) const POLL: Duration = Duration::from_millis(200);
 
 pub async fn protect(context: &Context, args: Protect) -> Result<Code, Failure> {
     let Protect { vm, to, mode, budget, follow } = args;
@@ -83,7 +83,7 @@ async fn remove(context: &Context, vm: &str, force: bool) -> Result<(), Failure>
     context.call(call).await.map(drop)
 }
 
-async fn fetch(context: &Context, vm: &str) -> Result<Vec<Protection>, Failure> {
+pub(super) async fn fetch(context: &Context, vm: &str) -> Result<Vec<Protection>, Failure> {
     let request = v1::ListProtectionsRequest { vm: vm.to_owned() };
     let call = async |client: Client| client.protections().list_protections(request.clone()).await;
     Ok(context.call(call).await?.into_inner().protections.into_iter().map(Into::into).collect())

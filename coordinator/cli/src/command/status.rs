@@ -2,7 +2,7 @@
 
 use rackferry_proto::v1::{GetEvacuationRequest, ListEvacuationsRequest};
 
-use super::{Context, watch};
+use super::{Context, protection, watch};
 use crate::{
     args::Status,
     client::Client,
@@ -42,8 +42,10 @@ async fn all(context: &Context, watch_latest: bool) -> Result<Code, Failure> {
             return watch::to_the_end(context, &latest.id, &[], None).await;
         }
     }
+    // Earlier coordinators refuse the call.
+    let protected = protection::fetch(context, "").await.unwrap_or_default();
     context.print(
-        || render::evacuation::list(&evacuations),
+        || render::evacuation::list(&evacuations) + &render::protection::summary(&protected),
         || render::json::evacuations(&evacuations),
     );
     Ok(Code::Done)

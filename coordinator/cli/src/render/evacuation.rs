@@ -296,6 +296,7 @@ pub fn wait(reason: &WaitReason) -> String {
         WaitCode::AfterMove => format!("VM {detail} moves first"),
         WaitCode::JobBusy => format!("job {detail}"),
         WaitCode::GroupSuspension => format!("suspension of group {detail}"),
+        WaitCode::Failover => format!("failover to {detail}"),
         WaitCode::CardBusy => format!("cards of {detail} busy ({used}/{limit})"),
         WaitCode::Unspecified => detail.clone(),
     }

@@ -16,6 +16,7 @@ pub mod migration;
 pub mod plan;
 pub mod protection;
 pub mod rack;
+pub mod recovery;
 pub mod site;
 pub mod spec;
 pub mod trace;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rackferry_model::protection::Protection;
+use rackferry_model::protection::{Protection, ProtectionState};
 
 use super::{dash, json::resulting, table};
 use crate::{
@@ -31,6 +31,17 @@ pub fn list(all: &[Protection]) -> String {
     });
     let header = ["vm", "mode", "state", "host", "backup", "age", "pause", "sent", "reason"];
     table(&header, &["age", "pause", "sent"], rows)
+}
+
+/// A paragraph for `status`; empty if no VM is protected.
+pub fn summary(all: &[Protection]) -> String {
+    let ready = all.iter().filter(|one| one.state.0 == Some(ProtectionState::Protected)).count();
+    match all.len() {
+        0 => String::new(),
+        all => format!(
+            "\n\nProtected VMs with a ready backup: {ready} of {all} (rackferry protection list)"
+        ),
+    }
 }
 
 pub fn json(all: &[Protection], code: Code) -> String {

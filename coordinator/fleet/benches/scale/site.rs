@@ -393,6 +393,7 @@ fn records(size: Size) -> Vec<Record> {
             spec: Some(report(vm_name(vm), GIB).spec_toml),
             found_in: None,
             starting_on: None,
+            saved: None,
             uuid: None,
         }));
     }

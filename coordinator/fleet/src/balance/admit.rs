@@ -16,7 +16,7 @@ use super::{
 use crate::{
     groups,
     hosts::capacity,
-    planning::evacuate,
+    planning::movable::movable,
     records::{BatchRequest, Checked, Rejected, Verdict, VmRecord, Way, shorten},
     refusal::Refusal,
     scheduling::jobs,
@@ -179,7 +179,13 @@ impl<'a> BatchCheck<'a> {
 
     /// Why a VM stays, wherever it should go.
     fn may_leave(&self, vm: &VmRecord) -> Option<Rejected> {
-        match evacuate::movable(self.state, &vm.name) {
+        match movable(self.state, &vm.name) {
+            Ok(None) if self.state.store.is_protected(&vm.name) => {
+                return Some(Rejected::new(
+                    Reason::VmNotMovable,
+                    "it is protected, and a move would cost its backup",
+                ));
+            }
             Ok(None) => {}
             Ok(Some(why)) => return Some(Rejected::new(Reason::VmNotMovable, why)),
             Err(refusal) => {

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     hosts::{capacity, cordoned, places},
-    planning::evacuate,
+    planning::movable::movable,
     refusal::Refusal,
     state::State,
 };
@@ -99,5 +99,8 @@ pub(crate) fn loaded_site(
 fn is_free(state: &State, vm: &VmName) -> bool {
     let cools = state.store.recent().get(vm);
     let cools = cools.and_then(|one| one.cools_until(state.now, &state.limits.balance));
-    state.move_of(vm).is_none() && cools.is_none() && evacuate::movable(state, vm) == Ok(None)
+    state.move_of(vm).is_none()
+        && cools.is_none()
+        && !state.store.is_protected(vm)
+        && movable(state, vm) == Ok(None)
 }

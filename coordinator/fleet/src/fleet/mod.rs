@@ -19,6 +19,7 @@ use crate::{
     planning::Planning,
     protection::Protector,
     records::{Change, Moment, Record, Store, VmRecord},
+    recovery::Recoverer,
     scheduling::Scheduling,
     state::{Outbox, State, audit},
     view::Publisher,
@@ -30,6 +31,7 @@ pub struct Fleet {
     ownership: Ownership,
     groups: Groups,
     protector: Protector,
+    recoverer: Recoverer,
     scheduling: Scheduling,
     publisher: Publisher,
     planning: Planning,
@@ -52,6 +54,7 @@ impl Fleet {
             balance: Balance::new(&store),
             groups: Groups::new(now),
             protector: Protector::default(),
+            recoverer: Recoverer::default(),
             publisher: Publisher::default(),
             state: State::new(limits, store, now),
             in_batch: false,
@@ -167,6 +170,7 @@ impl Fleet {
             any = true;
             self.groups.hear(&self.state, &signal);
             self.scheduling.hear(&mut self.state, &signal);
+            self.recoverer.saver.hear(&self.state, &signal);
             self.publisher.hear(&signal);
             self.planning.hear(&mut self.state, &mut self.scheduling, &signal);
             self.balance.hear(&mut self.state, &signal);
@@ -183,6 +187,7 @@ impl Fleet {
         self.scheduling.watch_time(&mut self.state);
         self.groups.watch_groups(&mut self.state);
         self.protector.tick(&mut self.state);
+        self.recoverer.saver.tick(&self.state);
         self.balance.tidy_batches(&mut self.state);
     }
 

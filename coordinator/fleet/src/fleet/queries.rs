@@ -34,8 +34,9 @@ use crate::{
     },
     records::{
         BatchRequest, Calendar, Checked, DefinitionMove, EvacuationRecord, ExpelledRecord,
-        InventoryRecord, Moment, Remains, Topology, Verdict,
+        InventoryRecord, Moment, Recovery, Remains, Topology, Verdict,
     },
+    recovery,
     refusal::Refusal,
     scheduling::{jobs, links::LinkView},
     view::{
@@ -127,6 +128,10 @@ impl Fleet {
         let all = self.state.store.protections().values();
         let asked = all.filter(|one| vm.is_none_or(|vm| *vm == one.vm));
         asked.filter_map(|one| protections::view(&self.state, one)).collect()
+    }
+
+    pub fn recovery(&self, host: &HostName) -> Option<&Recovery> {
+        recovery::of(&self.state, host)
     }
 
     pub fn problems(&self, version: &str) -> Vec<Problem> {

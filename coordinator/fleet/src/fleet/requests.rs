@@ -25,6 +25,7 @@ use crate::{
         BatchRequest, Checked, Clocks, DefinitionMove, DefinitionStage, ExpelledRecord, Moment,
         StayingVm, TokenRecord, Topology,
     },
+    recovery::{self, RecoveryAnswer, RecoveryTask},
     refusal::Refusal,
     scheduling::{
         force,
@@ -154,6 +155,35 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<(), Refusal> {
         self.request(now, out, |fleet| fleet.protector.fail_over(&mut fleet.state, vm, to, force))
+    }
+
+    pub fn recover(
+        &mut self,
+        host: &HostName,
+        places: Vec<String>,
+        force: bool,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Refusal> {
+        self.request(now, out, |fleet| recovery::recover(&mut fleet.state, host, places, force))
+    }
+
+    pub fn recovery_tasks(&mut self, now: Moment, out: &mut Vec<Effect>) -> Vec<RecoveryTask> {
+        self.request(now, out, |it| {
+            it.recoverer.tasks(&mut it.state, &mut it.ownership, &mut it.protector)
+        })
+    }
+
+    pub fn recovery_answered(
+        &mut self,
+        task: &RecoveryTask,
+        answer: RecoveryAnswer,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
+        self.request(now, out, |it| {
+            it.recoverer.answered(&mut it.state, &mut it.ownership, task, answer)
+        });
     }
 
     pub fn cordon(

@@ -49,6 +49,7 @@ pub(crate) fn free_bytes(state: &State, host: &HostName, except: Option<Migratio
         .filter(|&id| !gives_way(state, id))
         .filter_map(|id| state.store.migrations().get(&id))
         .filter(|migration| !agent.vms.contains_key(&migration.vm))
+        .filter(|migration| !state.store.has_backup_on(&migration.vm, host))
         .map(|migration| migration.memory_bytes)
         .sum();
     free.saturating_sub(reserved)
@@ -137,6 +138,11 @@ pub(crate) fn room_for(
 pub(crate) fn demand(state: &State, vm: &VmName, memory_bytes: u64) -> Demand {
     let (group, devices) = (anti_affinity::group_of(state, vm).cloned(), devices_of(state, vm));
     Demand { vm: vm.clone(), memory_bytes, group, avoid: Default::default(), devices }
+}
+
+/// The same of one host, where its backup may have its memory already.
+pub(crate) fn demand_at(state: &State, vm: &VmName, memory_bytes: u64, host: &HostName) -> Demand {
+    demand(state, vm, if state.store.has_backup_on(vm, host) { 0 } else { memory_bytes })
 }
 
 /// A place for one VM among hosts, if there is one.

@@ -8,7 +8,7 @@ use rackferry_model::{
     view::Card,
 };
 
-use super::{Ownership, attested, dead, prepare, reconcile, unanswered, unmanaged};
+use super::{Ownership, attested, dead, installation, prepare, reconcile, unanswered, unmanaged};
 use crate::{
     records::{HostRecord, Record},
     state::{Agent, Signal, State, Target},
@@ -24,6 +24,7 @@ impl Ownership {
         });
         record.rack = rack.clone();
         record.memory_bytes = memory_bytes;
+        installation::end_recovery(&mut record, installation.as_ref());
         record.installation = installation.or(record.installation);
         record.declared_dead = false;
         let why = before.as_ref().and_then(|before| {
@@ -115,6 +116,14 @@ impl Ownership {
         }
         let vms = state.store.vms();
         agent.changed.retain(|vm, _| agent.vms.contains_key(vm) || vms.contains_key(vm));
+        let is_news = |vm: &&VmReport| {
+            before
+                .get(&vm.name)
+                .is_none_or(|old| (old.run_state, &old.spec_toml) != (vm.run_state, &vm.spec_toml))
+        };
+        for vm in agent.vms.clone().values().filter(is_news) {
+            state.raise(Signal::VmReported(vm.name.clone()));
+        }
         self.listed(state, host, false);
         // What it lists now is reserved no more: it may have been taken off twice before.
         if fewer || more || fuller {

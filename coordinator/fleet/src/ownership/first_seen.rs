@@ -71,6 +71,7 @@ impl Ownership {
             spec: None,
             found_in,
             starting_on: None,
+            saved: None,
             uuid: vm.uuid.clone(),
         };
         state.store.put(Record::Vm(record));

@@ -5,11 +5,13 @@
 //! state directory. So a host's first installation is written down, and another one is refused
 //! until the host is declared dead, or is silent and has nothing to lose.
 
-use rackferry_model::{HostName, Installation, control::Hello};
+use std::sync::Arc;
+
+use rackferry_model::{Generation, HostName, Installation, control::Hello};
 
 use super::leftovers;
 use crate::{
-    records::{MigrationRecord, Moment},
+    records::{HostRecord, MigrationRecord, Moment, Recovery, RecoveryStage},
     refusal::Refusal,
     state::{State, audit},
 };
@@ -26,6 +28,7 @@ pub(crate) fn admit(state: &mut State, hello: &Hello, now: Moment) -> Result<(),
     let same = known.is_none_or(|(known, this)| known == this);
     let refusal = match (same, record.declared_dead) {
         (true, false) | (false, true) => return Ok(()),
+        (true, true) if record.recovery.as_deref().is_some_and(lets_return) => return Ok(()),
         // Also one that does not say which it is may be the one that was declared dead.
         (true, true) => Refusal::DeclaredDead(hello.host.clone()),
         (false, false) if planted!(state, ClonesAdmitted) => return Ok(()),
@@ -40,6 +43,25 @@ pub(crate) fn admit(state: &mut State, hello: &Hello, now: Moment) -> Result<(),
         audit::refused_agent(state, &hello.host, &refusal);
     }
     Err(refusal)
+}
+
+/// Only a connected agent can show, and remove, what its host has started a second time.
+fn lets_return(recovery: &Recovery) -> bool {
+    recovery.stage == RecoveryStage::Fenced && recovery.is_over()
+}
+
+/// An agent of this installation was admitted.
+pub(super) fn end_recovery(host: &mut HostRecord, installation: Option<&Installation>) {
+    let Some(recovery) = host.recovery.as_mut().map(Arc::make_mut) else { return };
+    if recovery.stage == RecoveryStage::Fencing {
+        recovery.stage = RecoveryStage::NotFenced("its agent is back".into());
+    } else if installation != host.installation.as_ref() {
+        host.recovery = None;
+    } else if recovery.stage == RecoveryStage::Fenced {
+        recovery.stage = RecoveryStage::Returned;
+        // It knows all VMs that it still owns.
+        host.lost_up_to = Generation::default();
+    }
 }
 
 /// Whether a host was installed anew, for all that is known: its agent is silent, and had

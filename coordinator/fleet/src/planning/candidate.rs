@@ -3,8 +3,9 @@
 use rackferry_model::{Connection, HostName, VmName, control::VmReport};
 
 use super::{
-    evacuate::{self, ASTRAY, EvacuationRequest, MigrationRequest, Move, UNCLEAR},
+    evacuate::{self, EvacuationRequest, MigrationRequest, Move},
     left_out::Plan,
+    movable::{ASTRAY, UNCLEAR, movable_alone},
     survey,
 };
 use crate::{
@@ -38,6 +39,8 @@ pub struct Candidate {
     pub group_obstacle: Option<String>,
     /// Another copy of it runs, or may: its agent, which knows only one, cannot give advice.
     pub has_rival: bool,
+    /// It moves by a failover.
+    pub is_protected: bool,
     /// Hosts that run another domain of its name, each with what to do about that.
     pub namesakes: Vec<(HostName, String)>,
 }
@@ -62,7 +65,7 @@ pub(crate) fn candidate_names(state: &State, places: &[String]) -> Result<Vec<Vm
 /// A VM that is known.
 pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
     let vm = state.store.vms().get(name)?;
-    let obstacle = match evacuate::movable_alone(state, name) {
+    let obstacle = match movable_alone(state, name) {
         Ok(why) => why.map(str::to_owned),
         Err(refusal) => Some(refusal.to_string()),
     };
@@ -73,6 +76,7 @@ pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
         (host, fix)
     };
     Some(Candidate {
+        is_protected: state.store.is_protected(name),
         has_rival: matches!(obstacle.as_deref(), Some(ASTRAY | UNCLEAR)),
         namesakes: unmanaged::namesakes_of(state, vm).into_iter().map(rename).collect(),
         vm: name.clone(),

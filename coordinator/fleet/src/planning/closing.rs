@@ -5,6 +5,7 @@ use rackferry_model::{Action, End, EvacuationId, HostName};
 use super::{Planning, definitions, policy, remains, yielding};
 use crate::{
     ownership::leftovers,
+    protection::moves::is_backup_leaving,
     records::EvacuationRecord,
     scheduling::Scheduling,
     state::{Signal, State},
@@ -92,7 +93,7 @@ impl Planning {
 }
 
 /// An agent of a source is away, and not for so long that it is given up, has not said
-/// everything, or is removing a definition: its list may come.
+/// everything, or is removing a definition or a backup: its list may come.
 fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
     let timeout = state.limits.host_silence_timeout_ns;
     let away = |host: &HostName| match state.reports.agents.get(host) {
@@ -100,6 +101,7 @@ fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
             agent.is_heard_in_part(state.now)
                 || agent.awaits_libvirt(state.now, timeout)
                 || leftovers::removes_domains(state, host, agent)
+                || is_backup_leaving(state, host)
         }
         None => {
             !state.is_declared_dead(host)

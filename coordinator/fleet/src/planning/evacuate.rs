@@ -3,24 +3,25 @@
 use std::collections::BTreeMap;
 
 use rackferry_model::{
-    AskedOptions, BatchId, End, EvacuationId, EvacuationOptions, HostName, MigrationId, RunState,
-    VmName,
+    AskedOptions, BatchId, End, EvacuationId, EvacuationOptions, HostName, MigrationId, VmName,
 };
 
 use super::{
     Planning, candidate, definitions,
     left_out::Plan,
+    movable::{held_by_job, movable_alone},
     planned,
     policy::{self, turns},
     prune, remains, survey, yielding,
 };
 use crate::{
     hosts::{capacity, claims, cordoned, places},
-    ownership::{can_leave, reconcile, spec, unanswered, unmanaged},
+    ownership::reconcile,
     placement::{Placer, Spread},
+    protection::moves,
     records::{DefinitionMove, EvacuationRecord, MigrationRecord, OwnerState, Record, Stage},
     refusal::{Difference, Refusal},
-    scheduling::{Scheduling, begin, class, jobs, links, pause},
+    scheduling::{Scheduling, begin, class, jobs, links},
     state::{Live, State},
 };
 
@@ -131,6 +132,7 @@ impl Planning {
         let definitions = definitions::definitions_on(state, &source_hosts, &exclude);
         if plan.moves.is_empty()
             && definitions.is_empty()
+            && !remains::moves_backups(state, request, &source_hosts)
             && !yielding::would_adopt(state, &source_hosts)
         {
             if !plan.left_out.is_empty() {
@@ -308,13 +310,6 @@ pub(crate) fn start_migration(
     Ok(id)
 }
 
-/// The migration of a VM that waits for its job, in an evacuation that is not paused.
-fn held_by_job<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
-    let migration = state.store.migrations().get(&state.move_of(vm)?)?;
-    jobs::busy_job(state, migration)?;
-    (!pause::is_paused(state, migration.evacuation?)).then_some(migration)
-}
-
 /// Whether its evacuation could count a waiting migration as done if it went to this host.
 fn may_redirect(
     state: &State,
@@ -386,6 +381,7 @@ pub(crate) fn cancel(state: &mut State, id: MigrationId) {
     let Some((migration, _)) = state.active(id) else { return };
     let standing = state.store.vms().get(&migration.vm).map(|vm| vm.standing);
     match migration.stage {
+        Stage::Queued if moves::is_under_way(state, &migration) => mark_cancelled(state, id),
         Stage::Queued => {
             reconcile::end_migration(state, id, End::Cancelled, "cancelled".to_owned())
         }
@@ -506,7 +502,7 @@ pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Resu
         may_redirect(state, waiting, target)?;
     }
     let own = waiting.map(|waiting| waiting.id);
-    let demand = capacity::demand(state, name, vm.memory_bytes);
+    let demand = capacity::demand_at(state, name, vm.memory_bytes, target);
     let room = capacity::room_for(state, &demand, target, own, MigrationRecord::is_active);
     Spread.place(&[demand], &[room])?;
     Ok(Move {
@@ -514,62 +510,6 @@ pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Resu
         memory_bytes: vm.memory_bytes,
         source: vm.owner.clone(),
         target: target.clone(),
-    })
-}
-
-/// Why a VM cannot move, if so; refused at once if it moves already or its agent is away.
-pub(crate) fn movable(state: &State, name: &VmName) -> Result<Option<&'static str>, Refusal> {
-    if let Some(migration) = state.move_of(name).filter(|&id| !capacity::gives_way(state, id)) {
-        return Err(Refusal::VmBusy { vm: name.clone(), migration });
-    }
-    why_immovable(state, name)
-}
-
-/// The same for a client that asks for this VM alone, and so need not wait for its job.
-pub(super) fn movable_alone(state: &State, name: &VmName) -> Result<Option<&'static str>, Refusal> {
-    if held_by_job(state, name).is_some() {
-        why_immovable(state, name)
-    } else {
-        movable(state, name)
-    }
-}
-
-fn why_immovable(state: &State, name: &VmName) -> Result<Option<&'static str>, Refusal> {
-    let vm = state.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
-    if state.is_declared_dead(&vm.owner) {
-        return Ok(Some(DEAD));
-    }
-    if !state.reports.agents.contains_key(&vm.owner) {
-        return Err(Refusal::Disconnected(vm.owner.clone()));
-    }
-    if state.store.pair(name).is_some() {
-        return Ok(Some(PROTECTED));
-    }
-    if state.reports.astray.contains(name)
-        || unmanaged::unmanaged_copies(state, name).any(|host| *host != vm.owner)
-    {
-        return Ok(Some(ASTRAY));
-    }
-    if unanswered::has_unclear_copy(state, name) {
-        return Ok(Some(UNCLEAR));
-    }
-    let Some(listed) = state.listed_vm(&vm.owner, name) else {
-        return Ok(Some(DEAD));
-    };
-    let run_state = if can_leave(listed) { RunState::Running } else { listed.run_state };
-    Ok(match run_state {
-        RunState::Running if listed.spec_toml.is_empty() => {
-            Some("its agent has no spec to start it elsewhere")
-        }
-        RunState::Running if spec::spec_differs(state, &vm.owner, listed) => Some(OTHER_SPEC),
-        RunState::Running => None,
-        RunState::Paused => Some("it is paused"),
-        RunState::Dead => Some(DEAD),
-        // Hosts that are overloaded answer late, and are the ones to be emptied: the move waits
-        // for the answer.
-        RunState::Unknown if !unanswered::is_unanswered(state, &vm.owner, name) => None,
-        RunState::Unknown => Some("its QEMU does not answer"),
-        RunState::Incoming | RunState::Loaded | RunState::MovedOut => Some("it does not run yet"),
     })
 }
 
@@ -588,17 +528,3 @@ pub(super) fn migration_by_request<'a>(
     let id = state.store.index().migration_of_request(request)?;
     state.store.migrations().get(&id)
 }
-
-/// Why a VM cannot move whose agent may not be believed.
-pub const OTHER_SPEC: &str =
-    "its agent reports another spec than the registered one (rackferry vm spec)";
-
-/// Why a VM with a backup does not migrate.
-pub const PROTECTED: &str = "it is protected (rackferry failover moves it)";
-
-/// Why a VM with a second copy does not move.
-pub(super) const ASTRAY: &str = "it runs on a host that does not own it";
-/// The same, if that copy is silent.
-pub(super) const UNCLEAR: &str = "another copy of it, whose QEMU does not answer, may run";
-/// Why a VM cannot move whose QEMU died.
-pub(crate) const DEAD: &str = "its QEMU is gone";

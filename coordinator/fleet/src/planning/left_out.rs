@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use rackferry_model::{EvacuationOptions, HostName, RackName, VmName};
 
 use super::{
-    evacuate::{self, DEAD, EvacuationRequest, Move},
+    evacuate::{EvacuationRequest, Move},
+    movable::{DEAD, movable},
     policy,
     survey::{self, Leaving},
     yielding,
@@ -97,7 +98,7 @@ pub(super) fn sort_out(
             stays("excluded".to_owned());
             continue;
         }
-        match evacuate::movable(state, &vm.name) {
+        match movable(state, &vm.name) {
             Ok(None) => {
                 let leaving = Leaving {
                     disk_bytes: survey::disk_bytes(state, vm),

@@ -6,6 +6,7 @@ pub(crate) mod definitions;
 pub(crate) mod evacuate;
 mod gather;
 pub(crate) mod left_out;
+pub(crate) mod movable;
 pub(crate) mod planned;
 pub(crate) mod policy;
 pub(crate) mod prune;

@@ -6,8 +6,9 @@ use rackferry_model::{EvacuationId, HostName, VmName};
 
 use super::{
     Planning,
-    evacuate::{self, DEAD, EvacuationRequest, Move},
+    evacuate::{self, EvacuationRequest, Move},
     left_out::Plan,
+    movable::{DEAD, movable},
     yielding,
 };
 use crate::{
@@ -78,8 +79,7 @@ pub(crate) fn without_changed(state: &State, request: &EvacuationRequest, mut pl
     let late: Vec<StayingVm> = late.collect();
     plan.left_out.extend(late);
     let is_there = |vm: &VmRecord| {
-        sources.binary_search(&vm.owner).is_ok()
-            && evacuate::movable(state, &vm.name) != Ok(Some(DEAD))
+        sources.binary_search(&vm.owner).is_ok() && movable(state, &vm.name) != Ok(Some(DEAD))
     };
     plan.moves.retain(|step| state.store.vms().get(&step.vm).is_some_and(is_there));
     let changed = plan.moves.iter().filter_map(|step| {
@@ -147,7 +147,7 @@ fn moved_otherwise(state: &State, step: &Move, sources: &[HostName]) -> Option<D
         let (planned, now) = (step.memory_bytes, vm.memory_bytes);
         return Some(Difference::Resized { vm: name, planned, now });
     }
-    match evacuate::movable(state, &name) {
+    match movable(state, &name) {
         Ok(None) => None,
         Ok(Some(why)) => Some(Difference::Stuck(name, why.to_owned())),
         Err(Refusal::Disconnected(host)) => Some(Difference::Away(host)),
@@ -167,7 +167,7 @@ fn unplanned<'a>(
     let there = state.owned_by(sources).into_iter();
     there
         .filter(move |vm| !planned.contains(&vm.name))
-        .filter(|vm| evacuate::movable(state, &vm.name) != Ok(Some(DEAD)))
+        .filter(|vm| movable(state, &vm.name) != Ok(Some(DEAD)))
         .filter(|vm| !state.move_of(&vm.name).is_some_and(|id| yielding::can_be_adopted(state, id)))
 }
 
@@ -193,7 +193,7 @@ fn not_admitted(state: &State, mut room: Room, steps: &[&Move]) -> Vec<Differenc
     let free = room.free_bytes;
     let needed = steps.iter().map(|step| step.memory_bytes).fold(0, u64::saturating_add);
     let difference = |step: &&Move| {
-        let demand = capacity::demand(state, &step.vm, step.memory_bytes);
+        let demand = capacity::demand_at(state, &step.vm, step.memory_bytes, &step.target);
         let obstacle = room.admit(&demand).err();
         room.reserve(&demand);
         let (vm, host) = (demand.vm, step.target.clone());

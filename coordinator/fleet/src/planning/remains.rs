@@ -77,6 +77,16 @@ pub(super) fn remains_of(state: &State, evacuation: &EvacuationRecord) -> Remain
     remains_on(state, &hosts, &whys)
 }
 
+/// Backups leave these hosts once the request has cordoned them.
+pub(super) fn moves_backups(
+    state: &State,
+    request: &EvacuationRequest,
+    hosts: &[HostName],
+) -> bool {
+    !request.evacuation_options.no_cordon
+        && state.store.pairs().any(|(_, pair)| hosts.contains(&pair.backup))
+}
+
 /// What a plan leaves on its sources: what it does not move, and what is no VM of theirs.
 pub(crate) fn left_by(state: &State, request: &EvacuationRequest, plan: &Plan) -> Remains {
     let Ok((sources, _)) = evacuate::plan_hosts(state, request) else { return Remains::default() };
@@ -91,6 +101,12 @@ pub(crate) fn left_by(state: &State, request: &EvacuationRequest, plan: &Plan) -
         one.host.as_ref().is_some_and(|host| unrecorded::has_other_of(state, host, &one.vm))
     };
     remains.vms.retain(|one| !planned.contains(&one.vm) && !leaves(&one.vm) || is_other(one));
+    if moves_backups(state, request, &sources) {
+        let stays = |it: &StayingVm| {
+            it.host.as_ref().is_none_or(|host| !state.store.has_backup_on(&it.vm, host))
+        };
+        remains.vms.retain(stays);
+    }
     remains
 }
 

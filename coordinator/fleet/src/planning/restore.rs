@@ -8,6 +8,7 @@ use super::{
     Planning, definitions,
     evacuate::{self, EvacuationRequest, Move, Resolved},
     left_out::Plan,
+    movable::movable,
     policy,
 };
 use crate::{
@@ -207,7 +208,7 @@ fn way_back(
     if vm.owner != migration.target {
         return stays(format!("it has moved from {} to {}", migration.target, vm.owner));
     }
-    match evacuate::movable(state, &name) {
+    match movable(state, &name) {
         Ok(None) => {}
         Ok(Some(why)) => return stays(why.to_owned()),
         Err(refusal) => return stays(refusal.to_string()),
@@ -224,7 +225,7 @@ fn way_back(
     let Some(room) = rooms.get_mut(&home) else {
         return stays(format!("the agent of {home} is not connected"));
     };
-    let demand = capacity::demand(state, &name, vm.memory_bytes);
+    let demand = capacity::demand_at(state, &name, vm.memory_bytes, &home);
     match room.admit(&demand) {
         Ok(()) => room.reserve(&demand),
         Err(Obstacle::KeptApart { group, mate }) => {

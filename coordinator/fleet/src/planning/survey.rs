@@ -14,7 +14,7 @@ use super::{
     evacuate::{self, EvacuationRequest, Move},
     left_out::{self, Plan, Sorted},
     policy::{self, Manner},
-    yielding,
+    remains, yielding,
 };
 use crate::{
     hosts::{capacity, cordoned, places},
@@ -33,6 +33,8 @@ const ANY_ROOM: u64 = 1 << 48;
 pub struct Survey {
     /// VMs that move.
     pub leaving: Vec<Leaving>,
+    /// Protected VMs whose backups are on targets: they need no place, and send nothing.
+    pub failovers: Vec<Move>,
     /// Hosts that take VMs, each with its rack.
     pub rooms: Vec<(RackName, Room)>,
     /// VMs that run in each rack that takes some, and stay there: what they hold is there already.
@@ -85,7 +87,7 @@ impl Survey {
                 target: hosts[number].clone(),
             }
         });
-        Plan { moves: moves.collect(), left_out: self.left_out }
+        Plan { moves: moves.chain(self.failovers).collect(), left_out: self.left_out }
     }
 }
 
@@ -172,6 +174,7 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     let left_out: Vec<StayingVm> = left_out.into_values().collect();
     let exclude = &request.evacuation_options.exclude;
     if leaving.is_empty()
+        && !remains::moves_backups(state, &request, &source_hosts)
         && !yielding::would_adopt(state, &source_hosts)
         && definitions::definitions_on(state, &source_hosts, exclude).is_empty()
     {
@@ -191,8 +194,24 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     let own = &request.evacuation_options.link_limits;
     let lanes = lane_rates(state, own, routes.values().flat_map(Route::keys));
     let residents = residents(state, &to, |vm| leaving.contains_key(vm));
-    let leaving = leaving.into_values().collect();
-    Ok(Survey { leaving, rooms, residents, left_out, routes, lanes, limits: state.limits })
+    let failover = |Leaving { demand, source, .. }: &Leaving| {
+        let target = state.store.pair(&demand.vm)?.backup.clone();
+        let (vm, memory_bytes) = (demand.vm.clone(), demand.memory_bytes);
+        let is_target = rooms.iter().any(|(_, room)| room.host == target);
+        is_target.then(|| Move { vm, memory_bytes, source: source.clone(), target })
+    };
+    let failovers = leaving.values().filter_map(failover).collect();
+    let leaving = leaving.into_values().filter(|one| failover(one).is_none()).collect();
+    Ok(Survey {
+        leaving,
+        failovers,
+        rooms,
+        residents,
+        left_out,
+        routes,
+        lanes,
+        limits: state.limits,
+    })
 }
 
 /// Bytes of disks that go along with a VM, as its agent last said.
@@ -233,7 +252,8 @@ pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
     let lanes = lane_rates(state, &BTreeMap::new(), routes.values().flat_map(Route::keys));
     let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
     let residents = residents(state, &to, |vm| moving.contains(vm));
-    Survey { leaving, rooms, residents, left_out: Vec::new(), routes, lanes, limits: state.limits }
+    let (failovers, left_out) = Default::default();
+    Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits: state.limits }
 }
 
 fn residents(

@@ -34,7 +34,7 @@ pub(super) fn send(state: &mut State, hosts: BTreeSet<HostName>) {
 }
 
 /// Its agent is connected, and knows duties.
-pub(super) fn can_protect(state: &State, host: &HostName) -> bool {
+pub(crate) fn can_protect(state: &State, host: &HostName) -> bool {
     state.reports.agents.get(host).is_some_and(|agent| agent.replicas.is_some())
 }
 

@@ -5,6 +5,7 @@
 //! duties, which is a function of the committed records.
 
 mod duties;
+pub(crate) mod moves;
 mod place;
 mod requests;
 pub(crate) mod verdict;
@@ -22,6 +23,7 @@ use crate::{
     state::{Signal, State},
 };
 
+pub(crate) use duties::can_protect;
 pub use requests::ProtectRequest;
 
 /// Failures in a row after which the pause before a new backup stops doubling.
@@ -80,6 +82,7 @@ impl Protector {
                 None if record.is_wanted => place::retry(state, &mut record),
                 None => {}
             }
+            moves::steer(state, &mut record);
             self.save(state, record);
         }
         duties::send(state, std::mem::take(&mut self.outdated));
@@ -106,7 +109,7 @@ impl Protector {
 fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
     let subject = format!("VM {}", record.vm);
     match verdict::of(state, record, &pair) {
-        Verdict::Wait => place::leave_cordon(state, record, &pair),
+        Verdict::Wait => moves::leave_cordon(state, record),
         Verdict::Enter(stage) => {
             match stage {
                 PairStage::Protected => {
@@ -122,6 +125,7 @@ fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
             place::retry(state, record);
         }
         Verdict::Alone(why) => {
+            moves::fail(state, &record.vm, &why);
             state.note(true, format!("{subject} has no backup: {why}"));
             if pair.stage != PairStage::Seeding {
                 state.happened(Action::BackupLost, subject, &why);

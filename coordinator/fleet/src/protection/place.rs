@@ -3,13 +3,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use rackferry_model::{Action, HostName, RunState, VmName, protection::ReplicaState};
+use rackferry_model::{HostName, RunState, VmName};
 
-use super::{duties::can_protect, verdict::Side};
+use super::duties::can_protect;
 use crate::{
     hosts::{anti_affinity, capacity, cordoned, places},
     ownership::spec,
-    records::{MigrationRecord, Pair, PairFailure, PairStage, ProtectionRecord, VmRecord, shorten},
+    records::{
+        MigrationRecord, Pair, PairFailure, PairStage, ProtectionRecord, Stage, VmRecord, shorten,
+    },
     state::State,
 };
 
@@ -20,13 +22,12 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// The record of a VM that can get a backup now, or why it cannot.
 pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmRecord, String> {
     let vm = state.store.vms().get(name).ok_or("it is not known")?;
-    if vm.is_domain() {
-        return Err("domains of libvirt are not supported".into());
-    }
     if !can_protect(state, &vm.owner) {
         return Err(away(&vm.owner));
     }
-    if let Some(migration) = state.move_of(name) {
+    let has_begun =
+        |id: &_| state.store.migrations().get(id).is_some_and(|it| it.stage != Stage::Queued);
+    if let Some(migration) = state.move_of(name).filter(has_begun) {
         return Err(format!("it takes part in {migration}"));
     }
     let listed = state.listed_vm(&vm.owner, name).filter(|it| it.run_state == RunState::Running);
@@ -53,7 +54,12 @@ pub(super) fn allowed(state: &State, record: &ProtectionRecord) -> Vec<HostName>
 }
 
 /// Prefers a host that has not failed, then another rack, then free memory.
-fn choose(state: &State, record: &ProtectionRecord, vm: &VmRecord) -> Result<HostName, String> {
+pub(super) fn choose(
+    state: &State,
+    record: &ProtectionRecord,
+    hosts: &[HostName],
+) -> Result<HostName, String> {
+    let vm = protectable(state, &record.vm)?;
     let demand = capacity::demand(state, &vm.name, vm.memory_bytes);
     let mut backups: BTreeMap<&HostName, Vec<(&VmName, &Pair)>> = BTreeMap::new();
     for other in state.store.pairs().filter(|(other, _)| **other != vm.name) {
@@ -70,7 +76,13 @@ fn choose(state: &State, record: &ProtectionRecord, vm: &VmRecord) -> Result<Hos
         } else if backups.len() >= BACKUPS_PER_HOST {
             return Err(format!("{host} has {BACKUPS_PER_HOST} backups, which is the limit"));
         }
-        let mut room = capacity::room_for(state, &demand, host, None, MigrationRecord::is_active);
+        let mut room = capacity::room_for(
+            state,
+            &demand,
+            host,
+            state.move_of(&vm.name),
+            MigrationRecord::is_active,
+        );
         for &(other, pair) in backups {
             let group = anti_affinity::group_of(state, other);
             room.groups.extend(group.map(|group| (group.clone(), other.clone())));
@@ -81,9 +93,9 @@ fn choose(state: &State, record: &ProtectionRecord, vm: &VmRecord) -> Result<Hos
         }
         room.admit(&demand).map(|()| room).map_err(|obstacle| obstacle.explain(host))
     };
-    let hosts = allowed(state, record).into_iter().filter(|host| *host != vm.owner);
+    let hosts = hosts.iter().filter(|host| **host != vm.owner);
     let mut obstacles = Vec::new();
-    let rooms = hosts.filter_map(|host| room(&host).map_err(|why| obstacles.push(why)).ok());
+    let rooms = hosts.filter_map(|host| room(host).map_err(|why| obstacles.push(why)).ok());
     let best = rooms.min_by_key(|room| {
         let failures = record.failure.iter().flat_map(|failure| &failure.hosts);
         let is_near = state.rack_of(&room.host) == state.rack_of(&vm.owner);
@@ -91,18 +103,23 @@ fn choose(state: &State, record: &ProtectionRecord, vm: &VmRecord) -> Result<Hos
     });
     best.map(|room| room.host).ok_or_else(|| match obstacles.is_empty() {
         true => format!("its backup needs another host than {}", vm.owner),
-        false if !record.places.is_empty() => format!(
-            "no host of {} takes its backup: {}; name others with --to",
-            shorten(&record.places),
-            shorten(&obstacles)
-        ),
         false => format!("no host takes its backup: {}", shorten(&obstacles)),
     })
 }
 
 pub(super) fn new_pair(state: &mut State, record: &ProtectionRecord) -> Result<Pair, String> {
-    let vm = protectable(state, &record.vm)?;
-    let (primary, backup) = (vm.owner.clone(), choose(state, record, vm)?);
+    protectable(state, &record.vm)?;
+    let limited = |why| match &record.places[..] {
+        [] => why,
+        places => format!("{why} (--to allows {})", places.join(", ")),
+    };
+    let backup = choose(state, record, &allowed(state, record)).map_err(limited)?;
+    Ok(pair_with(state, &record.vm, backup))
+}
+
+/// For a host that [`choose`] has returned.
+pub(super) fn pair_with(state: &mut State, vm: &VmName, backup: HostName) -> Pair {
+    let primary = state.store.vms()[vm].owner.clone();
     // Pairs between the same racks share their claims.
     let racks = |hosts: [&HostName; 2]| hosts.map(|host| state.rack_of(host));
     let is_beside =
@@ -112,7 +129,7 @@ pub(super) fn new_pair(state: &mut State, record: &ProtectionRecord) -> Result<P
     let crossing = shared.unwrap_or_else(|| state.store.next());
     let (session, stage) = (state.store.next(), PairStage::Seeding);
     let installation = state.store.hosts().get(&primary).and_then(|it| it.installation.clone());
-    Ok(Pair { session, primary, installation, backup, crossing, stage, since: state.now })
+    Pair { session, primary, installation, backup, crossing, stage, since: state.now }
 }
 
 /// Finds a new backup, after a pause that doubles with each failure.
@@ -128,18 +145,5 @@ pub(super) fn retry(state: &mut State, record: &mut ProtectionRecord) {
             let first = || PairFailure { why: String::new(), hosts: Vec::new(), at: state.now };
             record.failure.get_or_insert_with(first).why = why;
         }
-    }
-}
-
-/// Moves the backup of a healthy VM off a cordoned host, if another host takes it.
-pub(super) fn leave_cordon(state: &mut State, record: &mut ProtectionRecord, pair: &Pair) {
-    if pair.stage == PairStage::Protected
-        && cordoned::is_cordoned(state, &pair.backup)
-        && Side::both(state, &record.vm, pair)[0].state == Some(ReplicaState::Ready)
-        && let Ok(new) = new_pair(state, record)
-    {
-        let why = format!("{} is cordoned", pair.backup);
-        state.happened(Action::BackupLost, format!("VM {}", record.vm), &why);
-        record.pair = Some(new);
     }
 }

@@ -47,7 +47,7 @@ impl Protector {
         places::resolve(state, &places)?;
         place::protectable(state, &vm).map_err(refused)?;
         let pair = state.store.pair(&vm).cloned();
-        if pair.as_ref().is_some_and(is_failing_over) {
+        if pair.as_ref().is_some_and(Pair::is_failing_over) {
             return Err(refused("it is failing over; try again in a moment".into()));
         }
         let fenced = old.as_ref().map_or_else(BTreeMap::new, |old| old.fenced.clone());
@@ -154,10 +154,6 @@ fn may_discard(state: &State, vm: &VmName, pair: Option<&Pair>) -> Result<(), Re
         pair.primary
     );
     Err(Refusal::Protection(vm.clone(), why))
-}
-
-fn is_failing_over(pair: &Pair) -> bool {
-    !matches!(pair.stage, PairStage::Seeding | PairStage::Protected)
 }
 
 fn record_of(state: &State, vm: &VmName) -> Result<Option<ProtectionRecord>, Refusal> {

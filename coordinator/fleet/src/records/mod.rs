@@ -9,6 +9,7 @@ mod name;
 mod protection;
 mod recent;
 mod record;
+mod recovery;
 mod remains;
 mod revision;
 mod store;
@@ -29,6 +30,7 @@ pub use record::{
     LimitRecord, MigrationRecord, MigrationResult, Numbers, OwnerState, Record, Stage, TokenRecord,
     VmRecord,
 };
+pub use recovery::{Recovery, RecoveryStage, Restart, SavedDefinition};
 pub use remains::{Remains, StayingVm};
 pub use revision::Revision;
 pub use suspension::{SuspensionRecord, SuspensionStage};

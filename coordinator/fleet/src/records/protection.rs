@@ -62,6 +62,12 @@ pub struct PairFailure {
     pub at: Moment,
 }
 
+impl Pair {
+    pub(crate) const fn is_failing_over(&self) -> bool {
+        !matches!(self.stage, PairStage::Seeding | PairStage::Protected)
+    }
+}
+
 impl ProtectionRecord {
     /// Hosts that have a duty for it.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = &HostName> {

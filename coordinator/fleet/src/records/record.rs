@@ -4,6 +4,7 @@
 //! carries the same [`Change`]s.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use rackferry_model::{
     AskedOptions, BatchId, BootId, Counters, Crossing, End, EvacuationId, EvacuationOptions,
@@ -20,6 +21,7 @@ use super::{
     name::Moment,
     protection::ProtectionRecord,
     recent::RecentRecord,
+    recovery::{Recovery, SavedDefinition},
     remains::{Remains, StayingVm},
     suspension::SuspensionRecord,
     time::{Calendar, Mark},
@@ -243,6 +245,9 @@ pub struct HostRecord {
     /// that a later one does not list it proves nothing.
     #[serde(default)]
     pub lost_up_to: Generation,
+    /// The last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Arc<Recovery>>,
 }
 
 impl HostRecord {
@@ -257,6 +262,7 @@ impl HostRecord {
             cordoned_by: None,
             installation: None,
             declared_dead: false,
+            recovery: None,
             lost_up_to: Generation::default(),
         }
     }
@@ -287,9 +293,16 @@ pub struct VmRecord {
     /// The UUID of a domain, as its owner reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saved: Option<Arc<SavedDefinition>>,
 }
 
 impl VmRecord {
+    /// Another host could boot it, if that has its disks.
+    pub(crate) fn is_restartable(&self) -> bool {
+        self.saved.as_ref().is_some_and(|saved| !saved.packed.is_empty())
+    }
+
     /// Whether it is a domain of libvirt.
     pub fn is_domain(&self) -> bool {
         self.uuid.is_some() || self.spec.as_ref().is_some_and(SpecText::is_domain)

@@ -324,6 +324,15 @@ impl Store {
         self.protections.iter().filter_map(|(vm, one)| Some((vm, one.pair.as_ref()?)))
     }
 
+    pub(crate) fn is_protected(&self, vm: &VmName) -> bool {
+        self.protections.get(vm).is_some_and(|one| one.is_wanted || one.pair.is_some())
+    }
+
+    /// It needs no further room there.
+    pub(crate) fn has_backup_on(&self, vm: &VmName, host: &HostName) -> bool {
+        self.pair(vm).is_some_and(|pair| pair.backup == *host)
+    }
+
     /// Whether a host's copy of a VM has been replaced by its backup.
     pub(crate) fn is_fenced(&self, host: &HostName, vm: &VmName) -> bool {
         self.protections.get(vm).is_some_and(|one| one.fenced.contains_key(host))

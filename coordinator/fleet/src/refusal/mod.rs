@@ -119,6 +119,11 @@ pub enum Refusal {
     /// With the rest of a sentence about the VM.
     #[error("VM {0} {1}")]
     Protection(VmName, String),
+    #[error(
+        "{0} may still run its VMs; power it off and add --force, or set recovery.fence in \
+         coordinator.toml"
+    )]
+    NotFenced(HostName),
     /// What was planned is not as it was.
     #[error("the site has changed since the plan: {}; make a new plan", shorten(.0))]
     PlanChanged(Vec<Difference>),

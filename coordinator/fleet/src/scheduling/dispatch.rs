@@ -12,6 +12,7 @@ use crate::{
         unanswered,
     },
     placement::Obstacle,
+    protection::moves,
     records::{MigrationRecord, Moment, Stage},
     state::{State, Wait},
 };
@@ -98,13 +99,12 @@ impl Scheduling {
         if migration.stage != Stage::Queued {
             return self.queue.remove(id);
         }
-        if let Some((end, gone)) =
-            vm_gone(state, &migration).or_else(|| self.in_vain(state, &migration))
-        {
+        if let Some((end, gone)) = self.why_over(state, &migration) {
             return reconcile::end_migration(state, id, end, gone);
         }
         if let Some(why) = unanswered::unanswered(state, &migration)
             && retry::backs_off(state, &migration).is_none()
+            && !moves::is_under_way(state, &migration)
         {
             return reconcile::end_migration(state, id, End::RolledBack, why);
         }
@@ -130,6 +130,12 @@ impl Scheduling {
         }
     }
 
+    fn why_over(&self, state: &State, migration: &MigrationRecord) -> Option<(End, String)> {
+        let over = vm_gone(state, migration).or_else(|| self.in_vain(state, migration));
+        let survives = |end| end == End::Lost && state.store.pair(&migration.vm).is_some();
+        over.filter(|(end, _)| !survives(*end) && !moves::is_under_way(state, migration))
+    }
+
     /// The target to start towards, or why not yet.
     fn may_start(
         &mut self,
@@ -139,6 +145,10 @@ impl Scheduling {
         pass: &mut Pass,
     ) -> Result<HostName, (Wait, Blocker)> {
         let source = &migration.source;
+        let fails_over = || Err((Wait::host(WaitCode::Failover, &migration.target), soon(state)));
+        if moves::is_under_way(state, migration) {
+            return fails_over();
+        }
         if let Some(paused) = migration.evacuation.filter(|&id| pause::is_paused(state, id)) {
             let (code, detail) = (WaitCode::EvacuationPaused, paused.to_string());
             return Err((Wait { code, detail, limit: 0, used: 0 }, Blocker::Paused(paused)));
@@ -159,6 +169,9 @@ impl Scheduling {
         }
         if !state.listed_vm(source, &migration.vm).is_some_and(can_leave) {
             return Err((Wait::host(WaitCode::VmNotRunning, source), at_source));
+        }
+        if state.store.is_protected(&migration.vm) {
+            return fails_over();
         }
         if is_full(state, pass) {
             let (limit, used) = (state.limits.moves_total, pass.under_way);
@@ -400,8 +413,7 @@ impl Scheduling {
         let mut overlooked = Vec::new();
         for id in waiting {
             let Some(migration) = state.store.migrations().get(&id).cloned() else { continue };
-            let gone =
-                vm_gone(state, &migration).or_else(|| self.in_vain(state, &migration)).is_some();
+            let gone = self.why_over(state, &migration).is_some();
             if gone || self.may_start(state, &migration, None, &mut pass).is_ok() {
                 overlooked.push(id);
             }

@@ -19,7 +19,7 @@ impl Scheduling {
             }
             Signal::CopyDiscarded(host) => self.release_host(host),
             Signal::SourceMayStart(id) => self.start_source(state, *id),
-            Signal::SourceStarted(_) | Signal::RackChanged(_) => {}
+            Signal::SourceStarted(_) | Signal::RackChanged(_) | Signal::VmReported(_) => {}
             Signal::ActivityChanged => self.rates_due = true,
             Signal::SlotAsked(source, id) => {
                 if self.ask_slot(*id) {

@@ -18,6 +18,8 @@ pub(crate) enum Signal {
         host: HostName,
         hello: bool,
     },
+    /// An agent lists a VM for the first time, or with another spec or state.
+    VmReported(VmName),
     AgentLeft(HostName),
     /// The rack of this host needs a new view.
     RackChanged(HostName),

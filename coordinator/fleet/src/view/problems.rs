@@ -118,11 +118,24 @@ fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
         let cause = format!("it ran on {} when that host was declared dead", vm.owner);
         let fix = match astray::alive_beside(state, &vm.name, &[]) {
             Some(there) => advice::runs_on(there),
-            None => advice::start_elsewhere(&vm.name, kind(state, &vm.name, &[])),
+            None => {
+                recover_first(state, vm)
+                    + &advice::start_elsewhere(&vm.name, kind(state, &vm.name, &[]))
+            }
         };
         let down = about(ProblemCode::VmDown, &vm.owner, cause, fix);
         Problem { vm: Some(vm.name.clone()), ..down }
     })
+}
+
+fn or_recover(state: &State, host: &HostName) -> String {
+    let can = state.store.index().vms_of_host(host).any(|vm| state.store.vms()[vm].saved.is_some());
+    if can { format!("; if the host is dead: rackferry recover {host}") } else { String::new() }
+}
+
+fn recover_first(state: &State, vm: &VmRecord) -> String {
+    let can = vm.is_restartable() && state.is_declared_dead(&vm.owner);
+    if can { format!("rackferry recover {}; or ", vm.owner) } else { String::new() }
 }
 
 /// Moves that only a human can decide, or that wait for an agent with their VM stopped.
@@ -428,7 +441,7 @@ fn hosts_amiss(state: &State) -> Vec<Problem> {
             };
             let fix = match state.check_not_expelled(host.as_str()) {
                 Ok(()) if returns => "wait 10 s, then: rackferry doctor".to_owned(),
-                Ok(()) => advice::find_agent(host),
+                Ok(()) => advice::find_agent(host) + &or_recover(state, host),
                 Err(_) => advice::readmit(host),
             };
             found.push(about(ProblemCode::AgentAway, host, cause, fix));

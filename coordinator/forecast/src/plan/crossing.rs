@@ -77,6 +77,7 @@ mod tests {
         let manner =
             Manner { policies: vec![], priority: USUAL_PRIORITY, options: MoveOptions::default() };
         Survey {
+            failovers: Vec::new(),
             leaving: vec![Leaving {
                 demand,
                 disk_bytes: 0,

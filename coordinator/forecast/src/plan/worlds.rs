@@ -94,6 +94,7 @@ fn world(seed: u64) -> (Contents, Survey) {
         contents.insert("there".into(), content(0, 99, size << 8, 0).into());
     }
     let survey = Survey {
+        failovers: Vec::new(),
         leaving,
         rooms,
         residents: BTreeMap::from([("c".into(), vec!["there".into()])]),

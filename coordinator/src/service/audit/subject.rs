@@ -7,9 +7,9 @@ use rackferry_proto::v1::{
     CreateMigrationRequest, CreateTokenRequest, DeclareHostDeadRequest, ExpelCertificateRequest,
     FailOverVmRequest, ForceSwitchoverRequest, ForgetHostRequest, ForgetVmRequest,
     ImportInventoryRequest, JoinRequest, LinkLimit, PauseEvacuationRequest, ProtectVmRequest,
-    ReadmitCertificateRequest, RemoveNodeRequest, RenewRequest, RepairProblemsRequest,
-    RestoreEvacuationRequest, ResumeEvacuationRequest, SetLinkLimitsRequest, SubmitMovesRequest,
-    UncordonHostsRequest, UnprotectVmRequest, link_limit::Limit,
+    ReadmitCertificateRequest, RecoverHostRequest, RemoveNodeRequest, RenewRequest,
+    RepairProblemsRequest, RestoreEvacuationRequest, ResumeEvacuationRequest, SetLinkLimitsRequest,
+    SubmitMovesRequest, UncordonHostsRequest, UnprotectVmRequest, link_limit::Limit,
 };
 
 use super::Mutation;
@@ -43,6 +43,7 @@ mutations! {
     ProtectVmRequest = Protect, |request| format!("VM {}", request.vm);
     UnprotectVmRequest = Unprotect, |request| format!("VM {}", request.vm);
     FailOverVmRequest = Failover, |request| format!("VM {}", request.vm);
+    RecoverHostRequest = Recover, |request| request.host.clone();
     SetLinkLimitsRequest = LimitSet, |request| limits(&request.limits);
     CordonHostsRequest = Cordon, |request| request.places.join(", ");
     UncordonHostsRequest = Uncordon, |request| request.places.join(", ");

@@ -9,7 +9,7 @@ mod nbd;
 mod replicas;
 
 pub(super) use mirrors::Mirrors;
-pub(super) use replicas::Replicas;
+pub use replicas::Replicas;
 
 /// Its writes, and the first copy with them, overwrite no checkpoint: the backup need not keep them.
 const FIRST_EPOCH: u64 = 1;

@@ -75,7 +75,8 @@ impl Server {
 pub struct Client(BufStream<UnixStream>);
 
 impl Client {
-    pub async fn open(socket: UnixStream, export: &str) -> io::Result<Self> {
+    /// Also returns the size of the disk.
+    pub async fn open(socket: UnixStream, export: &str) -> io::Result<(Self, u64)> {
         let mut socket = BufStream::new(socket);
         expect(
             [socket.read_u64().await?, socket.read_u64().await?] == [MAGIC, OPTIONS],
@@ -88,8 +89,8 @@ impl Client {
         socket.write_u32(export.len() as u32).await?;
         socket.write_all(export.as_bytes()).await?;
         socket.flush().await?;
-        let (_bytes, _flags) = (socket.read_u64().await?, socket.read_u16().await?);
-        Ok(Self(socket))
+        let (bytes, _flags) = (socket.read_u64().await?, socket.read_u16().await?);
+        Ok((Self(socket), bytes))
     }
 
     pub async fn write(&mut self, offset: u64, data: &DiskData) -> io::Result<()> {

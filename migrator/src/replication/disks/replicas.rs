@@ -4,9 +4,9 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::{fs, io};
 
+use futures::future::OptionFuture;
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite};
 use roaring::RoaringBitmap;
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::FIRST_EPOCH;
@@ -15,14 +15,18 @@ use crate::limits::{BACKUP_SILENCE, KEPT_WRITE_BYTES};
 use crate::qmp::Qmp;
 use crate::replication::error::ReplicationError::{Peer, Unusable};
 use crate::replication::error::{Result, cannot};
+use crate::socket::StreamSocket;
 
 const WRITE: &str = "write the backup's disks";
 /// QEMU mirrors disks in such chunks.
 const CHUNK_BYTES: u64 = 64 << 10;
 
+/// A backup's writable disks. They are overwritten, so they must not be the primary's.
 pub struct Replicas {
-    clients: Vec<Client>,
-    sizes: Vec<u64>,
+    /// With their sizes.
+    disks: Vec<Option<(Client, u64)>>,
+    /// Unless another program has exported them.
+    pub(in crate::replication) qmp: Option<Qmp>,
     /// Since the last checkpoint, in their order.
     kept: Vec<DiskWrite>,
     kept_bytes: usize,
@@ -31,43 +35,55 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    pub async fn open(qmp: &Qmp, socket: &Path) -> Result<Self> {
+    /// `socket` is a free path in a folder that only the caller can enter.
+    pub async fn export(qmp: Qmp, socket: &Path) -> Result<Self> {
         let disks = qmp.writable_disks().await?;
         let listener = UnixListener::bind(socket).map_err(cannot(WRITE))?;
-        let mut clients = Vec::new();
-        let opened: Result<()> = async {
+        let opened = async {
             qmp.export(&disks, listener.into()).await?;
-            for name in (0..disks.len()).map(|number| number.to_string()) {
-                let open = async { Client::open(UnixStream::connect(socket).await?, &name).await };
-                clients.push(in_time(open).await?);
-            }
-            Ok(())
+            let names: Vec<_> = (0..disks.len()).map(|number| Some(number.to_string())).collect();
+            Self::connect(&StreamSocket::shared(socket.to_owned()), &names).await
         }
         .await;
-        opened.and(fs::remove_file(socket).map_err(cannot(WRITE)))?;
-        let sizes = disks.iter().map(|disk| disk.bytes).collect();
-        Ok(Self { clients, sizes, kept: Vec::new(), kept_bytes: 0, filled: Vec::new() })
+        fs::remove_file(socket).map_err(cannot(WRITE))?;
+        Ok(Self { qmp: Some(qmp), ..opened? })
     }
 
+    /// The exports, in the order of [`Qmp::writable_disks`]. Flash needs none: QEMU rewrites its
+    /// file from memory.
+    pub async fn connect(socket: &StreamSocket, names: &[Option<String>]) -> Result<Self> {
+        let mut disks = Vec::new();
+        for name in names {
+            let open =
+                |name| in_time(async move { Client::open(socket.connect().await?, name).await });
+            disks.push(OptionFuture::from(name.as_deref().map(open)).await.transpose()?);
+        }
+        Ok(Self { disks, qmp: None, kept: Vec::new(), kept_bytes: 0, filled: Vec::new() })
+    }
+
+    /// Keeps images sparse that read as zeros.
     pub fn assume_blank(&mut self) {
-        self.filled = vec![RoaringBitmap::new(); self.sizes.len()];
+        self.filled = vec![RoaringBitmap::new(); self.disks.len()];
     }
 
-    pub fn compare(&self, theirs: &[u64]) -> Result<()> {
-        let ours = &self.sizes;
+    pub(crate) fn compare(&self, theirs: &[u64]) -> Result<()> {
+        let size = |(at, disk): (usize, &Option<(_, u64)>)| {
+            disk.as_ref().map(|it| it.1).or(theirs.get(at).copied())
+        };
+        let ours: Vec<_> = self.disks.iter().enumerate().filter_map(size).collect();
         if ours == theirs {
             return Ok(());
         }
         Err(Unusable(format!("its writable disks have {ours:?} bytes, the primary's {theirs:?}")))
     }
 
-    pub async fn write(&mut self, write: DiskWrite) -> Result<()> {
+    pub(crate) async fn write(&mut self, write: DiskWrite) -> Result<()> {
         if write.epoch == FIRST_EPOCH {
             let filled = self.filled.get_mut(usize::from(write.disk));
             if filled.is_some_and(|filled| !changes(filled, write.offset, &write.data)) {
                 return Ok(());
             }
-            return store(&mut self.clients, &write).await;
+            return store(&mut self.disks, &write).await;
         }
         self.kept_bytes += write.data.cost();
         self.kept.push(write);
@@ -79,20 +95,21 @@ impl Replicas {
     }
 
     /// Stores the writes up to the end of an epoch.
-    pub async fn apply(&mut self, epoch: u64) -> Result<()> {
+    pub(crate) async fn apply(&mut self, epoch: u64) -> Result<()> {
         for write in self.kept.extract_if(.., |write| write.epoch <= epoch) {
             self.kept_bytes -= write.data.cost();
-            store(&mut self.clients, &write).await?;
+            store(&mut self.disks, &write).await?;
         }
         Ok(())
     }
 
     /// Drops the writes since the last checkpoint, makes the others durable, and leaves the disks
     /// to the guest.
-    pub async fn close(mut self, qmp: &Qmp) -> Result<()> {
-        for client in &mut self.clients {
+    pub(crate) async fn close(mut self) -> Result<()> {
+        for (client, _) in self.disks.iter_mut().flatten() {
             in_time(client.flush()).await?;
         }
+        let Some(qmp) = &self.qmp else { return Ok(()) };
         Ok(qmp.end_exports().await?)
     }
 }
@@ -110,9 +127,10 @@ fn changes(filled: &mut RoaringBitmap, offset: u64, data: &DiskData) -> bool {
     }
 }
 
-async fn store(clients: &mut [Client], write: &DiskWrite) -> Result<()> {
+async fn store(disks: &mut [Option<(Client, u64)>], write: &DiskWrite) -> Result<()> {
     let unknown = || Peer(format!("the primary wrote to unknown disk {}", write.disk));
-    let client = clients.get_mut(usize::from(write.disk)).ok_or_else(unknown)?;
+    let disk = disks.get_mut(usize::from(write.disk)).ok_or_else(unknown)?;
+    let Some((client, _)) = disk else { return Ok(()) };
     in_time(client.write(write.offset, &write.data)).await
 }
 

@@ -2,11 +2,13 @@
 //! so neither may wait for the other.
 
 use std::collections::HashMap;
-use std::io;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use rackferry_receipt::Receipt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
@@ -30,7 +32,15 @@ const QUIET: Duration = Duration::from_secs(5);
 /// dead.
 const QUESTIONS: u32 = 5;
 
-pub(super) type Outgoing = (Packet, Option<Receipt>);
+/// What a call is sent with.
+#[derive(Debug)]
+pub enum Attachment {
+    /// libvirt carries out a call that was sent, even if its caller dies.
+    Receipt(Receipt),
+    File(OwnedFd),
+}
+
+pub(super) type Outgoing = (Packet, Option<Attachment>);
 
 /// Calls that have no answer yet.
 #[derive(Debug, Default)]
@@ -112,11 +122,33 @@ async fn write(mut writer: OwnedWriteHalf, mut queue: mpsc::Receiver<Outgoing>) 
     }
 }
 
-async fn write_one(writer: &mut OwnedWriteHalf, (packet, receipt): Outgoing) -> io::Result<()> {
-    let Some(mut receipt) = receipt else { return writer.write_all(&packet.encode()).await };
-    receipt.queue(&packet.encode())?;
-    let socket: &UnixStream = writer.as_ref();
-    socket.async_io(Interest::WRITABLE, || receipt.send(socket)).await
+async fn write_one(
+    writer: &mut OwnedWriteHalf,
+    (mut packet, attachment): Outgoing,
+) -> io::Result<()> {
+    match attachment {
+        None => writer.write_all(&packet.encode()).await,
+        Some(Attachment::Receipt(mut receipt)) => {
+            receipt.queue(&packet.encode())?;
+            let socket: &UnixStream = writer.as_ref();
+            socket.async_io(Interest::WRITABLE, || receipt.send(socket)).await
+        }
+        Some(Attachment::File(file)) => {
+            packet.header.kind = Kind::CallWithFiles;
+            packet.payload.splice(..0, 1_u32.to_be_bytes());
+            writer.write_all(&packet.encode()).await?;
+            let socket: &UnixStream = writer.as_ref();
+            socket.async_io(Interest::WRITABLE, || send_file(socket, &file)).await
+        }
+    }
+}
+
+/// A descriptor travels with a byte of its own.
+fn send_file(socket: &UnixStream, file: &OwnedFd) -> io::Result<()> {
+    let files = [file.as_raw_fd()];
+    let (byte, rights) = ([IoSlice::new(&[0])], [ControlMessage::ScmRights(&files)]);
+    sendmsg::<()>(socket.as_raw_fd(), &byte, &rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    Ok(())
 }
 
 struct Reading {
@@ -158,12 +190,17 @@ impl Reading {
         }
     }
 
-    fn take(&self, packet: Packet) {
+    fn take(&self, mut packet: Packet) {
         if let Some(pong) = packet.pong() {
             return self.send(pong);
         }
         match (packet.header.program, packet.header.kind) {
             (Program::Remote | Program::Qemu, Kind::Reply) => self.waiting.answered(packet),
+            // No call asks for descriptors.
+            (Program::Qemu, Kind::ReplyWithFiles) => {
+                packet.payload.drain(..packet.payload.len().min(size_of::<u32>()));
+                self.waiting.answered(packet);
+            }
             (Program::Remote, Kind::Event) if packet.header.procedure == Event::LIFECYCLE => {
                 match Event::read(&packet.payload) {
                     // No receiver is fine.

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use rackferry_receipt::Receipt;
 use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -15,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::wire::{Call, Domain, DomainState, Event, Fault, Header, Kind, Packet, call};
 use connection::{Outgoing, Waiting};
 
+pub use connection::Attachment;
 pub use error::Error;
 
 /// Where the daemon listens: the modular one, then the one for everything.
@@ -91,11 +91,11 @@ impl Client {
         self.call_with(call, None).await
     }
 
-    /// Like [`Client::call`]. libvirt carries out a call that was sent, even if its caller dies.
-    pub(crate) async fn call_with<A>(
+    /// Like [`Client::call`].
+    pub async fn call_with<A>(
         &self,
         call: Call<A>,
-        receipt: Option<Receipt>,
+        attachment: Option<Attachment>,
     ) -> Result<A, Error> {
         let shared = &self.shared;
         let serial = shared.serial.fetch_add(1, Ordering::Relaxed);
@@ -104,7 +104,7 @@ impl Client {
         let lost = || self.lost(call.name);
         let answer = shared.waiting.add(serial).ok_or_else(lost)?;
         let packet = Packet { header, payload: call.arguments.clone() };
-        shared.packets.send((packet, receipt)).await.map_err(|_| lost())?;
+        shared.packets.send((packet, attachment)).await.map_err(|_| lost())?;
         let Packet { header, payload } = answer.await.map_err(|_| lost())?;
         let unclear = |source| Error::Answer { call: call.name, source };
         if header.failed {

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::{AGAIN, Disks, Offer, PAUSED, flags, look, text, uri};
-use crate::client::{Client, Error};
+use crate::client::{Attachment, Client, Error};
 use crate::phases::{Copy, Step, Target, TargetEvent};
 use crate::wire::call::{self, Cookie};
 use crate::wire::{Call, Domain, DomainState, Reason};
@@ -133,7 +133,8 @@ impl Arrival {
         let domain = &self.domain.name;
         let name = text("destination_name", domain.clone());
         let finish = call::finish(&name, cookie, self.flags, cancelled);
-        let finished = self.client.call_with(finish, self.receipt.take_if(|_| !cancelled)).await;
+        let receipt = self.receipt.take_if(|_| !cancelled).map(Attachment::Receipt);
+        let finished = self.client.call_with(finish, receipt).await;
         match &finished {
             Err(error) if !cancelled => warn!(domain, %error, "libvirt has not resumed the domain"),
             _ => debug!(domain, cancelled, ?finished, "finished"),

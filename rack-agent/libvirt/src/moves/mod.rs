@@ -51,11 +51,12 @@ pub struct Offer {
 
 /// Asks libvirt whether a domain could leave with these disks. Nothing is done, and nothing stays
 /// locked.
-pub async fn may_leave(client: &Client, domain: &Domain, disks: &Disks) -> Result<(), Error> {
+pub async fn may_leave(client: &Client, domain: &Domain, disks: &Disks) -> Result<Offer, Error> {
     let persistent = client.call(call::is_persistent(domain)).await?;
     let named: Vec<_> = disks.named().collect();
     let flags = flags(persistent) & !CHANGE_PROTECTION | disks.flag();
-    client.call(call::begin(domain, &named, flags)).await.map(drop)
+    let (cookie, xml) = client.call(call::begin(domain, &named, flags)).await?;
+    Ok(Offer { xml, cookie, persistent, paused: false })
 }
 
 fn flags(persistent: bool) -> u32 {

@@ -30,6 +30,10 @@ pub enum Kind {
     Reply,
     /// Tells something unasked.
     Event,
+    /// Its payload begins with the number of descriptors that follow it.
+    CallWithFiles,
+    /// The same.
+    ReplyWithFiles,
 }
 
 /// What stands before the values.
@@ -60,7 +64,13 @@ impl Program {
 }
 
 impl Kind {
-    const ALL: [(Self, i32); 3] = [(Self::Call, 0), (Self::Reply, 1), (Self::Event, 2)];
+    const ALL: [(Self, i32); 5] = [
+        (Self::Call, 0),
+        (Self::Reply, 1),
+        (Self::Event, 2),
+        (Self::CallWithFiles, 4),
+        (Self::ReplyWithFiles, 5),
+    ];
 }
 
 impl Packet {

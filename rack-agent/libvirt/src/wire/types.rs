@@ -173,6 +173,10 @@ pub enum Lifecycle {
     Resumed,
     /// Its QEMU is gone, because its guest has powered itself off.
     PoweredOff,
+    /// Its QEMU is ending, because its guest or a signal has asked for that.
+    ShutsDown,
+    /// Its QEMU is gone, because the domain was destroyed, saved or migrated.
+    Ended,
     /// Its QEMU is gone for another reason.
     Stopped,
     /// Anything else, by libvirt's number.
@@ -194,7 +198,9 @@ impl Event {
             (3, _) => Lifecycle::Suspended,
             (4, _) => Lifecycle::Resumed,
             (5, 0) => Lifecycle::PoweredOff,
+            (5, 1 | 3 | 4 | 6) => Lifecycle::Ended,
             (5, _) => Lifecycle::Stopped,
+            (6, _) => Lifecycle::ShutsDown,
             (other, _) => Lifecycle::Other(other),
         };
         reader.end()?;

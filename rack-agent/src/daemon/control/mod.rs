@@ -212,6 +212,7 @@ pub fn name_of(order: &Down) -> &'static str {
         Down::CheckSource(_) => "check source",
         Down::CheckTarget(_) => "check target",
         Down::DefinitionOrder(_) => "order for a definition",
+        Down::RecoveryOrder(_) => "order for a recovery",
         Down::GuestOrder(_) => "order for a guest",
         Down::Duties(_) => "duties",
         Down::GroupSuspended(_) => "group suspended",

@@ -147,15 +147,7 @@ async fn hand_over(
     let (mut reader, mut writer) = called.with_context(|| {
         format!("the agent of {host} does not take domains: update it, and add [libvirt] to its agent.toml")
     })?;
-    let offer = wire::encode(handover)?;
-    let (xml, variables) = match &handover.definition {
-        Some(Definition { xml, variables }) => (xml.as_bytes(), &variables[..]),
-        None => Default::default(),
-    };
-    ensure!(
-        offer.len().max(xml.len()) <= MAX_PAYLOAD,
-        "its XML and the LUKS headers of its local disks take more than 4 MiB"
-    );
+    let [offer, xml, variables] = frames(handover)?;
     let exchange = async {
         writer.send(Kind::Domain, &[&offer]).await?;
         let cookie = answer(&mut reader).await?;
@@ -165,8 +157,8 @@ async fn hand_over(
             metrics::fallback("late_definition", vm.name(), why);
             return Ok((cookie, false));
         }
-        writer.send(Kind::Domain, &[xml]).await?;
-        writer.send(Kind::Domain, &[variables]).await?;
+        writer.send(Kind::Domain, &[&xml]).await?;
+        writer.send(Kind::Domain, &[&variables]).await?;
         Ok((answer(&mut reader).await?, true))
     };
     let limit = PREPARED_WITHIN + PREPARED_PER_GIB * (vm.spec().memory_bytes() >> 30) as u32;
@@ -177,6 +169,27 @@ async fn hand_over(
         )
     })??;
     Ok(((reader, writer), cookie, is_defined))
+}
+
+fn frames(handover: &Handover) -> anyhow::Result<[Vec<u8>; 3]> {
+    let definition = handover.definition.clone().map(|it| (it.xml.into_bytes(), it.variables));
+    let (offer, (xml, variables)) = (wire::encode(handover)?, definition.unwrap_or_default());
+    ensure!(
+        offer.len().max(xml.len()) <= MAX_PAYLOAD,
+        "its XML and the LUKS headers of its local disks take more than 4 MiB"
+    );
+    Ok([offer, xml, variables])
+}
+
+/// Sends a domain to the [`read_handover`] of its backup.
+pub async fn send_handover(
+    (reader, writer): &mut Framed,
+    handover: &Handover,
+) -> anyhow::Result<()> {
+    for frame in frames(handover)? {
+        writer.send(Kind::Domain, &[&frame]).await?;
+    }
+    answer(reader).await.map(drop)
 }
 
 async fn answer(reader: &mut FrameReader<PageRead>) -> anyhow::Result<Vec<u8>> {
@@ -290,7 +303,7 @@ async fn keep_owners(vms: VmManager, name: String, owners: anyhow::Result<Owners
 }
 
 /// What the source sends, and whether its agent is of an earlier version.
-async fn read_handover((reader, writer): &mut Framed) -> Result<(Handover, bool), ConnError> {
+pub async fn read_handover((reader, writer): &mut Framed) -> Result<(Handover, bool), ConnError> {
     let (mut handover, definition_follows) = wire::decode(&next(reader).await?)?;
     if definition_follows {
         writer.send(Kind::Domain, &[]).await?;

@@ -35,6 +35,7 @@ use cpu::{Model, Models, Properties};
 use network::DownAtSource;
 use reach::Reach;
 
+pub(crate) use disks::READS_ON;
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
 pub use domain::shared_tpm;
 pub use target::{blockers, cpu_lacks, refusals};

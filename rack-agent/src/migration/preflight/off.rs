@@ -1,5 +1,5 @@
-//! Preflight checks for domains that are shut off. Their disks are not copied, and no hook is
-//! called for them.
+//! Preflight checks for domains that are shut off, and for restarts. Their disks are not copied,
+//! and no hook is called for them.
 
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
@@ -14,10 +14,10 @@ use super::disks::judge::{self, Verdict};
 use super::disks::{self};
 use super::{Preflight, blocks, domain, target, warns};
 use crate::spec::VmSpec;
-use crate::vm::VmManager;
 use crate::vm::domains::copied::Survey;
 use crate::vm::driver::libvirt::identity::vm_name;
 use crate::vm::driver::libvirt::{off, spec};
+use crate::vm::{Vm, VmManager};
 
 fn spec_of(xml: &str) -> Result<(Description, VmSpec)> {
     let described = Description::read(xml)?;
@@ -34,7 +34,7 @@ pub async fn leaves(
     xml: &str,
 ) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
     let libvirt = vms.libvirt().context("no libvirt")?;
-    let (described, spec) = spec_of(xml)?;
+    let (described, _) = spec_of(xml)?;
     let stays = |cause: &str, remedy| Err(Obstacle { cause: cause.to_owned(), remedy }.into());
     let cause = "it is shut off: only its definition moves";
     let mut findings = vec![warns(FindingCode::VmState, cause, "none needed")];
@@ -55,14 +55,31 @@ pub async fn leaves(
     if client.call(call::checkpoints(domain)).await? > 0 {
         findings.push(domain::checkpoints_stay());
     }
-    let survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
+    Ok((findings, disks_of(vms, domain, xml).await?))
+}
+
+async fn disks_of(vms: &VmManager, domain: &Domain, xml: &str) -> Result<Vec<v1::DiskPlace>> {
+    let survey =
+        Survey::of_definition(vms, vms.libvirt().context("no libvirt")?, domain, xml).await?;
     if let Some(own) = survey.disks.iter().find(|disk| disk.is_own) {
         let cause = format!("its disk {} is on this host alone", own.path.display());
-        return stays(&cause, "start it, and the disk is copied along: virsh start --paused");
+        bail!(Obstacle {
+            cause,
+            remedy: "start it, and the disk is copied along: virsh start --paused"
+        });
     }
     let state = Needs::read(xml)?.memory_files.into_iter().chain(off::variables_elsewhere(xml));
-    let disks = disks::with_digests(vms, &spec, &survey, state).await?;
-    Ok((findings, disks))
+    disks::with_digests(vms, &spec_of(xml)?.1, Some(&survey), state).await
+}
+
+/// The disks that another host needs to boot a VM; `xml` is the definition of a domain.
+pub async fn to_restart(vms: &VmManager, vm: &Vm, xml: &str) -> Result<Vec<v1::DiskPlace>> {
+    let Some(driver) = vm.domain() else {
+        let variables = vm.spec().flash().iter().filter(|it| !it.readonly);
+        let variables: Vec<_> = variables.map(|it| it.path.clone()).collect();
+        return disks::with_digests(vms, vm.spec(), None, variables.into_iter()).await;
+    };
+    disks_of(vms, driver.domain(), xml).await
 }
 
 /// What this host lacks for a domain.
@@ -77,15 +94,19 @@ pub async fn arrives(
     }
     findings.extend(domain::shared_tpm(&preflight.vms, described.has_tpm).await);
     findings.extend(domain::arrives(&preflight.vms, &definition.xml, true).await);
-    let verdicts =
-        definition.disks.iter().map(|one| judge::verdict(&preflight.vms, one, disks::READ_OFF));
-    findings.extend(join_all(verdicts).await.into_iter().filter_map(|verdict| match verdict {
+    findings.extend(has_disks(&preflight.vms, &definition.disks).await);
+    Ok(findings)
+}
+
+/// Findings about those of the disks that this host lacks.
+pub async fn has_disks(vms: &VmManager, all: &[v1::DiskPlace]) -> Vec<v1::Finding> {
+    let verdicts = all.iter().map(|one| judge::verdict(vms, one, disks::READ_OFF));
+    Vec::from_iter(join_all(verdicts).await.into_iter().filter_map(|verdict| match verdict {
         Verdict::Same => None,
         Verdict::Open(path) => {
             let cause = format!("the contents of {} are not compared yet", path.display());
             Some(blocks(FindingCode::File, cause, disks::READS_ON))
         }
         Verdict::Missing(finding) | Verdict::Refused(finding) => Some(finding),
-    }));
-    Ok(findings)
+    }))
 }

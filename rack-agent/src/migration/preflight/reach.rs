@@ -54,7 +54,7 @@ impl Reach {
             let found = found.clone()?;
             Some(v1::TargetCheck { host: target.host, findings: vec![found] })
         });
-        stream::iter(calls).buffered(AT_A_TIME).filter_map(async |found| found).collect().await
+        stream::iter(calls).buffered(AT_A_TIME).filter_map(std::future::ready).collect().await
     }
 
     fn answer(&self, target: &v1::TargetAddr) -> Answer {

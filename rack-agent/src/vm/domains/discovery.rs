@@ -136,12 +136,13 @@ async fn describe_changed(vms: &VmManager, seen: &mut HashMap<String, SystemTime
     }
 }
 
-/// Waits until domains are worth a look. Not while a migration pauses one: libvirt has better
-/// things to do then.
+/// Waits until domains are worth a look. Not while a migration or a checkpoint pauses one: libvirt
+/// has better things to do then.
 async fn news(vms: &VmManager, events: &mut Receiver<Event>) {
     let is_switchover = |Event { domain, what }: &Event| {
+        let name = &vm_name(domain);
         matches!(what, Lifecycle::Suspended | Lifecycle::Resumed)
-            && vms.standing(&vm_name(domain)).is_some_and(|vm| vm.mark.is_some())
+            && (vms.standing(name).is_some_and(|vm| vm.mark.is_some()) || vms.is_paired(name))
     };
     let mut changes = vms.changes();
     changes.mark_unchanged();
@@ -149,7 +150,7 @@ async fn news(vms: &VmManager, events: &mut Receiver<Event>) {
         tokio::select! {
             event = events.recv() => if !event.as_ref().is_ok_and(is_switchover) { return },
             // One that has ended in mid-move is let go when its migration is over.
-            Ok(()) = changes.changed() => if vms.all().iter().any(|vm| has_ended(vm)) { return },
+            Ok(()) = changes.changed() => if vms.all().iter().any(|vm| has_ended(vms, vm)) { return },
         }
     }
 }
@@ -166,16 +167,16 @@ async fn is_chosen(libvirt: &Libvirt, client: &Client, domain: &Domain) -> bool 
 /// libvirt keeps what is left of a domain: it may be started again, and is found then.
 async fn forget_ended(vms: &VmManager) {
     for vm in vms.all() {
-        if has_ended(&vm) {
+        if has_ended(vms, &vm) {
             let ended = vms.destroy(vm.name(), false).await;
             info!(vm = vm.name(), ?ended, "a domain of libvirt has ended");
         }
     }
 }
 
-fn has_ended(vm: &Vm) -> bool {
+fn has_ended(vms: &VmManager, vm: &Vm) -> bool {
     let standing = vm.status().standing;
     // Of one in doubt the coordinator must know: its source may have the only copy.
     let is_noted = standing.mark.is_some() || standing.destroyed || vm.is_in_doubt();
-    vm.domain().is_some() && vm.is_dead() && !is_noted
+    vm.domain().is_some() && vm.is_dead() && !is_noted && !vms.is_paired(vm.name())
 }

@@ -31,6 +31,7 @@ use tracing::{info, warn};
 use super::driver::libvirt::{DomainDriver, uuid};
 use super::driver::{Driver, Event, QemuDriver, Way};
 use super::error::Named;
+use super::state_dir::note;
 use super::{
     DriverError, LocalRole, QemuProcess, Role, Status, VmDir, VmError, VmState, Writing,
     foreign_managers,
@@ -191,6 +192,17 @@ impl Vm {
         (&*self.driver as &dyn Any).downcast_ref().map(QemuDriver::qmp)
     }
 
+    /// The monitor for its checkpoints. That of a domain leads through libvirt.
+    pub(crate) fn monitor(&self) -> Option<Qmp> {
+        self.qmp().or_else(|| self.domain().map(DomainDriver::monitor))
+    }
+
+    /// Its operator has ended its QEMU.
+    pub(crate) fn has_quit(&self) -> bool {
+        self.shutdown_reason().as_deref() == Some("host-qmp-quit")
+            || self.domain().is_some_and(DomainDriver::has_quit)
+    }
+
     /// Its driver, if it is a domain.
     #[must_use]
     pub fn domain(&self) -> Option<&DomainDriver> {
@@ -288,7 +300,9 @@ impl Vm {
 
     /// Its guest may have run on this host.
     pub(super) fn may_have_run(&self) -> bool {
-        self.status().standing.may_have_run(self.let_run.load(Ordering::SeqCst))
+        // An order to resume a dead domain sets the flag for a moment.
+        let is_unsent = self.is_dead() && note::holds(&self.dir);
+        self.status().standing.may_have_run(self.let_run.load(Ordering::SeqCst) && !is_unsent)
     }
 
     /// True if its guest powered itself off: known as soon as it is known to be dead.
@@ -519,6 +533,9 @@ async fn watch_vm(
     match gone {
         Ok(()) => {
             Given::of(&vm.status(), vm.spec()).take_back().await;
+            if let Some(driver) = vm.domain() {
+                driver.finished().await;
+            }
             vm.mark_dead();
             vm.keep_powered_off().await;
         }

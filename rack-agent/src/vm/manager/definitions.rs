@@ -69,7 +69,7 @@ impl Inner {
     /// with the name taken.
     pub(super) async fn restore_definition(&self, name: &str) {
         let Some(definitions) = self.definitions() else { return };
-        if !self.standing(name).as_ref().is_some_and(definition::is_kept) {
+        if !self.standing(name).as_ref().is_some_and(definition::is_kept) || self.is_paired(name) {
             return;
         }
         let restored = timeout(RESTORED_WITHIN, definitions.restore(name));

@@ -77,6 +77,10 @@ impl Inner {
         if !vm.status().attached {
             return Err(VmError::Ours { name: name.to_owned() });
         }
+        if self.is_paired(name) {
+            let why = format!("it is protected; first: rackferry unprotect {name}");
+            return Err(VmError::Domain { name: name.to_owned(), why });
+        }
         saved_settings::give_back(&*vm.driver, name, vm.dir()).await?;
         self.restore_definition(name).await;
         if vm.domain().is_some() {

@@ -67,10 +67,13 @@ impl VmManager {
     /// libvirt does not answer, or the domain has something that no VM can have.
     pub async fn describe_again(&self, name: &str) -> Result<bool, VmError> {
         let Some(vm) = self.inner.get(name).filter(|vm| may_change(vm)) else { return Ok(false) };
-        let Some(driver) = vm.domain() else { return Ok(false) };
+        // A pair ends when its domain changes.
+        let Some(driver) = vm.domain().filter(|_| !self.is_paired(name)) else { return Ok(false) };
         let now = match self.inner.describe(driver.domain()).await {
             // It has ended meanwhile, or has begun to move.
-            Err(_) if !may_change(&vm) => return Ok(false),
+            Err(_) if !may_change(&vm) || vm.process().is_some_and(QemuProcess::has_ended) => {
+                return Ok(false);
+            }
             now => now?,
         };
         if vm.spec().text() == now.text() {
@@ -99,7 +102,18 @@ impl VmManager {
             let named = |source| VmError::Device { name: spec.name().to_owned(), source };
             self.lacks_devices(&spec).map_err(named)?;
         }
-        self.detached(async move |inner| inner.expect(spec, mark).await).await
+        self.detached(async move |inner| inner.expect(spec, LocalRole::incoming(mark)).await).await
+    }
+
+    /// Has libvirt prepare the backup of a domain, as for a migration. Not cancel safe.
+    pub(crate) async fn prepare_backup(
+        &self,
+        spec: VmSpec,
+        handover: Handover,
+    ) -> Result<Arc<Vm>, VmError> {
+        let name = spec.name().to_owned();
+        self.inner.expect(spec, LocalRole::BACKUP).await?;
+        Ok(self.inner.receive(&name, None, handover).await?.0)
     }
 
     /// What the file system of a folder has for disks that are copied along. Cancel safe.
@@ -129,7 +143,7 @@ impl VmManager {
     ) -> Result<(Arc<Vm>, Cookie), VmError> {
         let name = name.to_owned();
         let receive =
-            async move |inner: Arc<Inner>| inner.receive(&name, migration, handover).await;
+            async move |inner: Arc<Inner>| inner.receive(&name, Some(migration), handover).await;
         self.detached(receive).await
     }
 }
@@ -175,7 +189,7 @@ impl Inner {
         Ok(true)
     }
 
-    async fn expect(&self, spec: VmSpec, mark: Mark) -> Result<(), VmError> {
+    async fn expect(&self, spec: VmSpec, standing: LocalRole) -> Result<(), VmError> {
         let name = spec.name().to_owned();
         self.libvirt(&name)?;
         let _busy = self.busy(&name).await;
@@ -183,7 +197,11 @@ impl Inner {
             Some(vm) => Some(vm.facts().await),
             None => self.left(&name).as_ref().map(super::left::facts),
         };
-        match preparation(facts.as_ref(), mark.migration) {
+        let step = match standing.mark {
+            Some(mark) => preparation(facts.as_ref(), mark.migration),
+            None => facts.map_or(Preparation::Boot, |_| Preparation::Taken),
+        };
+        match step {
             Preparation::Ready => return Ok(()),
             Preparation::Taken => return Err(VmError::Exists { name }),
             Preparation::Replace => self.forget(&name).await?,
@@ -192,7 +210,7 @@ impl Inner {
         // libvirt says how its QEMU is held, so the answer matters only if it is a refusal.
         self.is_confined(&spec).await?;
         self.reserve(&spec, false)?;
-        let status = status(LocalRole::incoming(mark), false);
+        let status = status(standing, false);
         if let Err(error) = self.create_dir(&spec, &status).await {
             self.vacate(&name);
             return Err(error);
@@ -224,17 +242,18 @@ impl Inner {
         Ok(spec)
     }
 
+    /// A backup has no migration.
     async fn receive(
         &self,
         name: &str,
-        migration: MigrationId,
+        migration: Option<MigrationId>,
         handover: Handover,
     ) -> Result<(Arc<Vm>, Cookie), VmError> {
         let libvirt = self.libvirt(name)?.clone();
         let failed = of_domain(name);
         let (_busy, standing) = match self.take(name).await? {
             Some((busy, Taken::Left(left)))
-                if left.standing.mark.is_some_and(|mark| mark.migration == migration) =>
+                if left.standing.mark.map(|mark| mark.migration) == migration =>
             {
                 (busy, left.standing)
             }

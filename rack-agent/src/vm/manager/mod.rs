@@ -16,6 +16,7 @@ mod end;
 mod left;
 mod replace;
 mod replicas;
+mod restarted;
 mod resume;
 mod unmanaged;
 

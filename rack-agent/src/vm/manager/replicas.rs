@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{Inner, VmManager};
 use crate::host::storage::blank;
 use crate::spec::{Disk, DiskFormat};
+use crate::vm::driver::libvirt::images;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
 use crate::vm::{MigrationId, VmError, VmState};
@@ -65,6 +66,10 @@ impl VmManager {
         self.inner.replica_note(name)
     }
 
+    pub(crate) fn is_paired(&self, name: &str) -> bool {
+        self.inner.is_paired(name)
+    }
+
     /// Changes a note durably. Cancel safe: once polled it is carried out, before later calls.
     pub(crate) async fn change_replica_note(
         &self,
@@ -82,6 +87,8 @@ impl VmManager {
                 None => inner.remove_replica_note(&name).await,
             };
             inner.forget_unused(&name, busy);
+            // A dead domain is let go when its pair has ended.
+            inner.changed();
             saved
         })
         .await
@@ -128,8 +135,13 @@ impl VmManager {
             return inner.remove_replica_note(name).await;
         }
         inner.set_elsewhere(name, true).await;
-        if let Some((_, taken)) = &taken {
-            inner.step_of(taken, Step::Kill).await?;
+        if note.is_complete {
+            let dir = inner.state.vm(name);
+            images::keep(&dir).map_err(at(dir.path()))?;
+        }
+        match &taken {
+            Some((_, taken)) => inner.step_of(taken, Step::Kill).await?,
+            None => inner.withdraw_definition(name).await?,
         }
         for path in &note.images {
             let set_aside = move |folder: &fs::File, file: &Path| {
@@ -159,7 +171,9 @@ impl VmManager {
             inner.step_of(&taken, Step::Write(Writing::Owned(generation))).await?;
         }
         inner.set_elsewhere(name, false).await;
-        inner.remove_replica_note(name).await
+        inner.remove_replica_note(name).await?;
+        self.restore_definitions().await;
+        Ok(())
     }
 }
 
@@ -177,6 +191,11 @@ impl Inner {
         let Some(path) = self.replica_path(name) else { return Ok(None) };
         let note = fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?));
         unless_missing(note).map_err(at(&path))
+    }
+
+    /// The VM is a primary or a backup, or may be.
+    pub(super) fn is_paired(&self, name: &str) -> bool {
+        self.replica_path(name).is_some_and(|note| note.try_exists().unwrap_or(true))
     }
 
     pub(super) async fn write_replica_note(

@@ -379,6 +379,7 @@ fn records(scenario: &Scenario, population: &Population, topology: &Topology) ->
             spec: Some(report(name.clone(), 0).spec_toml),
             found_in: None,
             starting_on: None,
+            saved: None,
             uuid: None,
             name,
         }));

@@ -7,10 +7,13 @@ use anyhow::Result;
 
 /// Each module may import only those before it.
 const LAYERS: [(&str, &str); 2] = [
-    ("rack-agent/src", "metrics host spec policy vm rack config migration protection daemon"),
+    (
+        "rack-agent/src",
+        "metrics host spec policy vm rack config migration protection recovery daemon",
+    ),
     (
         "coordinator/fleet/src",
-        "planted limits records message placement refusal state ownership hosts groups protection scheduling \
+        "planted limits records message placement refusal state ownership hosts groups protection recovery scheduling \
          view planning balance access fleet",
     ),
 ];

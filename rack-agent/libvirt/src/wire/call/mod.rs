@@ -178,7 +178,7 @@ pub fn detach(domain: &Domain, device: &str) -> Call<()> {
 
 /// Has the guest of a running domain announce its addresses on its virtio cards. Taints the domain.
 #[must_use]
-pub fn announce(domain: &Domain) -> Call<()> {
+pub fn announce(domain: &Domain) -> Call<String> {
     let command =
         r#"{"execute":"announce-self","arguments":{"initial":50,"max":550,"rounds":5,"step":100}}"#;
     monitor(domain, command)
@@ -187,16 +187,23 @@ pub fn announce(domain: &Domain) -> Call<()> {
 /// Sets how much of its time a migration may take from a guest that writes too fast, and in what
 /// steps, percent. Taints the domain.
 #[must_use]
-pub fn limit_throttle(domain: &Domain, most: u8, step: u8) -> Call<()> {
+pub fn limit_throttle(domain: &Domain, most: u8, step: u8) -> Call<String> {
     let arguments = format!(r#"{{"max-cpu-throttle":{most},"cpu-throttle-increment":{step}}}"#);
     monitor(domain, &format!(r#"{{"execute":"migrate-set-parameters","arguments":{arguments}}}"#))
 }
 
-/// A QMP command for which libvirt has no call. It marks the domain as tainted.
-fn monitor(domain: &Domain, command: &str) -> Call<()> {
+/// A QMP command without an id, and QEMU's answer. It marks the domain as tainted.
+#[must_use]
+pub fn monitor(domain: &Domain, command: &str) -> Call<String> {
     let arguments = domain.write().string(command).u32(0);
-    let call = call("DomainMonitorCommand", 1, arguments, |r| r.string().map(drop));
+    let call = call("DomainMonitorCommand", 1, arguments, |r| r.string());
     Call { program: Program::Qemu, ..call }
+}
+
+/// The same with a descriptor for QEMU. Since libvirt 8.2.
+#[must_use]
+pub fn monitor_with_file(domain: &Domain, command: &str) -> Call<String> {
+    Call { name: "DomainMonitorCommandWithFiles", procedure: 7, ..monitor(domain, command) }
 }
 
 /// Replaces or removes the [note](crate::functions::note) of a running domain.

@@ -52,6 +52,9 @@ pub async fn compare_read_only(
     vm: &Vm,
     backup: (&str, &str),
 ) -> Result<()> {
+    if vm.domain().is_some() {
+        return compare_disks(vms, peers, id, vm, backup).await;
+    }
     let mut disks = Vec::new();
     for image in of_spec(vm.spec()).iter().filter(|image| image.usage == DiskUsage::Read) {
         disks.extend(with_bases(vms.storage(), image).await?);

@@ -31,7 +31,7 @@ const LISTED_WITHIN: Duration = Duration::from_secs(12);
 const DIGESTS_WITHIN: Duration = Duration::from_secs(2);
 /// The same for a domain that is shut off, whose move has no later comparison.
 pub(super) const READ_OFF: Duration = Duration::from_secs(15);
-pub(super) const READS_ON: &str = "evacuate again in some minutes: the image is read meanwhile";
+pub const READS_ON: &str = "evacuate again in some minutes: the image is read meanwhile";
 /// Bytes of a read-only disk that a check reads.
 const READ_AHEAD_MAX: u64 = 128 << 20;
 
@@ -100,11 +100,12 @@ pub async fn leaves(
 pub(super) async fn with_digests(
     vms: &VmManager,
     spec: &VmSpec,
-    survey: &Survey,
+    survey: Option<&Survey>,
     state: impl Iterator<Item = PathBuf>,
 ) -> Result<Vec<v1::DiskPlace>> {
     let storage = vms.storage();
-    let mut disks = list(storage, spec, Some(survey)).await?;
+    let mut disks = list(storage, spec, survey).await?;
+    refuse_nameless(&disks)?;
     for path in state {
         let image = Image { is_detached: true, ..Image::at(path, DiskUsage::Written) };
         disks.extend(describe(storage, &image).await?);
@@ -167,13 +168,20 @@ async fn list(
     // All of them: what is not waited for is not known to hang.
     let chains = join_all(images.iter().map(|image| with_bases(storage, image))).await;
     let disks = chains.into_iter().collect::<Result<Vec<_>>>()?.concat();
-    if let Some(disk) = disks.iter().find(|disk| spec.is_domain() && is_nameless(disk)) {
+    if spec.is_domain() {
+        refuse_nameless(&disks)?;
+    }
+    Ok(disks)
+}
+
+fn refuse_nameless(disks: &[v1::DiskPlace]) -> Result<()> {
+    if let Some(disk) = disks.iter().find(|disk| is_nameless(disk)) {
         bail!(Obstacle {
             cause: nameless(disk),
             remedy: "use a volume that has a name of its own: LVM, SCSI, NVMe, multipath, Ceph",
         });
     }
-    Ok(disks)
+    Ok(())
 }
 
 /// A device that is written, and has nothing that tells it from others.

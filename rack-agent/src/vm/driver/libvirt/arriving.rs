@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{has_died, images, sockets, variables};
+use super::{has_died, images, pid, sockets, variables};
 use crate::metrics;
 use crate::vm::state_dir::note;
 use crate::vm::{DriverError, VmDir};
@@ -125,7 +125,7 @@ impl Arriving {
         let Some(arrival) = &mut held.arrival else { return Ok(()) };
         // Checked before the note goes: what was never resumed has written nothing that its source
         // lacks.
-        if has_died(&self.domain) {
+        if has_died(&self.domain) || pid(&self.domain).is_none() {
             return Err(self.explain("the domain's QEMU has ended"));
         }
         // Else libvirt is not told to resume it, and the note stays.
@@ -140,7 +140,8 @@ impl Arriving {
         stage.send_replace(Stage::Ending);
         tokio::spawn(async move {
             let Some(mut arrival) = arrival else { return };
-            if cookie.is_none() {
+            let is_backup = || dir.read_status().is_ok_and(|it| it.standing.is_backup());
+            if cookie.is_none() && !is_backup() {
                 metrics::fallback("last_cookie", &name, "it has not come from the source");
             }
             let copy = arrival.finish(cookie).await;
@@ -166,6 +167,13 @@ impl Arriving {
             tokio::spawn(async move { stage.send_replace(Stage::Over(arrival.discard().await)) });
         }
         self.over().await != Copy::Runs
+    }
+
+    /// Waits for the outcome of a Finish that is under way.
+    pub(super) async fn finished(&self) {
+        if self.held().is_finishing {
+            self.over().await;
+        }
     }
 
     async fn over(&self) -> Copy {

@@ -106,6 +106,11 @@ impl<'a> Definitions<'a> {
         self.file(name).exists()
     }
 
+    /// Whether its autostart is only off while it is held.
+    pub fn has_autostart(&self, name: &str) -> Result<bool> {
+        Ok(self.read(name)?.is_some_and(|held| held.autostart))
+    }
+
     /// Keeps a domain that is to leave from starting with this host. Gives whether it did. To be
     /// done before its migration locks it.
     pub async fn hold(&self, name: &str, domain: &Domain) -> Result<bool> {
@@ -227,7 +232,7 @@ impl<'a> Definitions<'a> {
 
     /// The VM belongs here: gives its domain its autostart. If this host has booted without that,
     /// the domain is started now.
-    pub(in crate::vm) async fn restore(&self, name: &str) -> Result<()> {
+    pub(crate) async fn restore(&self, name: &str) -> Result<()> {
         let Some(held) = self.read(name)? else { return Ok(()) };
         let domain = held.domain.domain()?;
         if held.autostart || matches!(held.leaves, Leaves::Earlier { autostart: true, .. }) {

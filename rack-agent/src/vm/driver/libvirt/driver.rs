@@ -1,7 +1,7 @@
 //! The driver of domains: libvirt runs their QEMUs.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
@@ -11,7 +11,7 @@ use rackferry_libvirt::moves::{Arrival, Departure};
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Domain, DomainState, Lifecycle, Reason};
-use rackferry_migrator::qmp::{Accelerator, MIGRATES_ALREADY, QemuVersion, QmpError};
+use rackferry_migrator::qmp::{Accelerator, MIGRATES_ALREADY, QemuVersion, Qmp, QmpError};
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -50,6 +50,10 @@ pub struct DomainDriver {
     part: Mutex<Part>,
     /// libvirt has ended its QEMU as migrated.
     is_confirmed: AtomicBool,
+    /// Its QEMU was asked to end, and has not crashed.
+    has_quit: Arc<AtomicBool>,
+    /// One for all callers, so that their commands keep their order.
+    monitor: OnceLock<Qmp>,
 }
 
 /// What a domain does in a migration.
@@ -86,6 +90,8 @@ impl DomainDriver {
             memory_bytes: spec.memory_bytes(),
             part: Mutex::new(if arrives { Part::Orphaned } else { Part::None }),
             is_confirmed: AtomicBool::new(false),
+            has_quit: Arc::default(),
+            monitor: OnceLock::new(),
         })
     }
 
@@ -93,6 +99,14 @@ impl DomainDriver {
     #[must_use]
     pub fn domain(&self) -> &Domain {
         &self.domain
+    }
+
+    pub(in crate::vm) fn monitor(&self) -> Qmp {
+        self.monitor.get_or_init(|| self.link.monitor(&self.domain, self.pid, self.version)).clone()
+    }
+
+    pub(in crate::vm) fn has_quit(&self) -> bool {
+        self.has_quit.load(Ordering::SeqCst)
     }
 
     /// Whether KVM runs its CPUs.
@@ -120,6 +134,14 @@ impl DomainDriver {
     pub(in crate::vm) fn arrives(&self, arrival: Arrival) {
         let arriving = Arriving::new(self.domain.clone(), self.dir.clone(), arrival);
         *self.part() = Part::Arrives(Arc::new(arriving));
+    }
+
+    /// Of a QEMU that dies during Finish, only libvirt's answer shows that its guest has not run.
+    pub(in crate::vm) async fn finished(&self) {
+        if let Part::Arrives(arriving) = self.current() {
+            // Without an answer it may have run.
+            let _ = timeout(SETTINGS_LIMIT, arriving.finished()).await;
+        }
     }
 
     /// The source's last cookie has come.
@@ -197,6 +219,7 @@ impl DomainDriver {
             // An earlier agent has left it so.
             (None, DomainState::Paused(Reason::Migration)) => Stage::Sent,
             (None, DomainState::Paused(Reason::Operator)) => match self.saved()? {
+                saved if saved.is_backup() => return Ok(LOADED),
                 // It has arrived, though that is not saved yet.
                 saved if saved.role == Role::Incoming => return Ok(RUNS),
                 saved if note::is_sent(&self.dir, &saved) => Stage::Sent,
@@ -210,9 +233,10 @@ impl DomainDriver {
     async fn seen_orphan(&self) -> Result<Seen, DriverError> {
         match self.settled().await? {
             _ if self.is_replaced() => {}
-            DomainState::Running | DomainState::Paused(Reason::Operator) => {
+            state @ (DomainState::Running | DomainState::Paused(Reason::Operator)) => {
                 *self.part() = Part::None;
-                return Ok(RUNS);
+                let waits = state != DomainState::Running && self.saved()?.is_backup();
+                return Ok(if waits { LOADED } else { RUNS });
             }
             // A daemon that was killed early does not know any more that it must kill it.
             DomainState::Paused(Reason::Migration) if note::holds(&self.dir) => {
@@ -293,6 +317,8 @@ impl DomainDriver {
     }
 }
 
+/// A backup is paused from its Finish until it takes over.
+const LOADED: Seen = Seen { guest: Guest::Stopped, migration: Migration::Completed };
 const RUNS: Seen = Seen { guest: Guest::Running, migration: Migration::None };
 
 /// What a domain of this host does, by libvirt's state and the stage of its migration; none while
@@ -331,12 +357,21 @@ impl Driver for DomainDriver {
     }
 
     fn events(&self) -> BoxStream<'static, Event> {
-        let events = self.link.events(&self.domain).flat_map(|what| {
+        let has_quit = self.has_quit.clone();
+        let events = self.link.events(&self.domain).flat_map(move |what| {
+            match what {
+                Some(Lifecycle::ShutsDown | Lifecycle::Ended) => {
+                    has_quit.store(true, Ordering::SeqCst)
+                }
+                // libvirt reboots a guest by shutting it down.
+                Some(Lifecycle::Resumed) => has_quit.store(false, Ordering::SeqCst),
+                _ => {}
+            }
             stream::iter(match what {
                 Some(Lifecycle::PoweredOff) => {
                     vec![Event::Shutdown("guest-shutdown".to_owned()), Event::Closed]
                 }
-                Some(Lifecycle::Stopped) => vec![Event::Closed],
+                Some(Lifecycle::Stopped | Lifecycle::Ended) => vec![Event::Closed],
                 Some(Lifecycle::Resumed) => vec![Event::Resumed],
                 _ => vec![Event::Changed],
             })
@@ -353,9 +388,14 @@ impl Driver for DomainDriver {
         self.resume()
     }
 
-    /// QEMU does that itself after a migration, and libvirt has no call for it.
+    /// QEMU does that itself after a migration, but a backup is still paused then.
     fn announce(&self) -> Driven<'_, ()> {
-        Box::pin(async { Ok(()) })
+        Box::pin(within(SETTINGS_LIMIT, async {
+            if self.saved()?.is_backup() {
+                self.link.call(call::announce(&self.domain)).await?;
+            }
+            Ok(())
+        }))
     }
 
     fn quit(&self, has_moved: bool) -> Driven<'_, ()> {

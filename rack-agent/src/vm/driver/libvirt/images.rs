@@ -268,6 +268,16 @@ fn noted(dir: &VmDir) -> Vec<Made> {
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
+/// The files that were made for a domain.
+pub fn made(dir: &VmDir) -> Vec<PathBuf> {
+    noted(dir).into_iter().map(|made| made.path).collect()
+}
+
+/// Keeps [`remove_unused`] from those files.
+pub fn keep(dir: &VmDir) -> io::Result<()> {
+    crate::vm::state_dir::remove_if_there(&dir.path().join(FILE))
+}
+
 /// Whether this is a file that was made for a domain. Blocks.
 pub fn is_made(dir: &VmDir, path: &Path) -> io::Result<bool> {
     let (real, inode) = (fs::canonicalize(path)?, fs::metadata(path)?.ino());

@@ -4,8 +4,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt, unfold};
-use rackferry_libvirt::client::{Client, Error};
+use rackferry_libvirt::client::{Attachment, Client, Error};
 use rackferry_libvirt::wire::{Call, Domain, Lifecycle, call};
+use rackferry_migrator::qmp::{QemuVersion, Qmp};
+use rackferry_text::causes;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
@@ -44,6 +46,24 @@ impl Link {
 
     pub(super) async fn call<A>(&self, call: Call<A>) -> Result<A, Error> {
         self.client().await?.call(call).await
+    }
+
+    /// The monitor of a domain's QEMU of this process id. Using it taints the domain.
+    pub(super) fn monitor(&self, domain: &Domain, qemu: Option<u32>, version: QemuVersion) -> Qmp {
+        let shared = Arc::new((self.clone(), domain.clone()));
+        Qmp::through(domain.name.clone().into(), version, move |command, file| {
+            let shared = shared.clone();
+            async move {
+                let (link, domain) = &*shared;
+                if super::pid(domain) != qemu {
+                    return Err("its QEMU has ended".to_owned());
+                }
+                let call = if file.is_some() { call::monitor_with_file } else { call::monitor };
+                let (call, file) = (call(domain, &command), file.map(Attachment::File));
+                let answer = async { link.client().await?.call_with(call, file).await };
+                answer.await.map_err(|error| causes(&error))
+            }
+        })
     }
 
     /// What happens to a domain from now on; none where events may have been missed. Never ends.

@@ -27,6 +27,12 @@ pub fn variables_elsewhere(xml: &str) -> Option<PathBuf> {
     rackferry_libvirt::identity::nvram(xml).filter(|_| variables::file(xml).is_none())
 }
 
+/// Whether the file of a domain's UEFI variables exists on shared storage.
+pub async fn shares_variables(storage: &Storage, domain: &Domain, xml: &str) -> bool {
+    let Some(path) = variables::file_of(domain, xml) else { return false };
+    storage.place(&path).await.is_ok_and(|place| place.is_shared())
+}
+
 /// Reads a definition; without its disks.
 ///
 /// # Errors
@@ -54,7 +60,7 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
         xml,
         variables,
         tpm_files,
-        disks: Vec::new(),
+        ..Definition::default()
     })
 }
 

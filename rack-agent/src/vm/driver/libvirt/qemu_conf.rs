@@ -17,6 +17,11 @@ pub fn changes_owners(xml: &str) -> bool {
     !opts_out && !has("dynamic_ownership", "0")
 }
 
+#[must_use]
+pub fn has_lock_manager() -> bool {
+    ["\"lockd\"", "'lockd'", "\"sanlock\"", "'sanlock'"].iter().any(|it| has("lock_manager", it))
+}
+
 fn sets(settings: &str, key: &str, value: &str) -> bool {
     let mut pairs = settings.lines().filter_map(|line| line.split('#').next()?.split_once('='));
     pairs.any(|pair| (pair.0.trim(), pair.1.trim()) == (key, value))

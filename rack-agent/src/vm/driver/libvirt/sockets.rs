@@ -7,6 +7,7 @@ use std::{fs, io, thread};
 
 use nix::unistd::User;
 use rackferry_libvirt::wire::Domain;
+use rackferry_migrator::socket::StreamSocket;
 use tokio::net::UnixListener;
 
 use super::{OF_QEMU, uuid};
@@ -53,6 +54,12 @@ pub(super) fn departure(domain: &Domain) -> PathBuf {
 #[must_use]
 pub fn disk_socket(domain: &Domain) -> PathBuf {
     path('d', domain)
+}
+
+/// [`disk_socket`], for the mirrors of a protected domain.
+pub fn mirror_socket(domain: &Domain) -> io::Result<StreamSocket> {
+    let uid = Some(fs::metadata(folder(domain))?.uid());
+    Ok(StreamSocket { uid, ..StreamSocket::shared(disk_socket(domain)) })
 }
 
 /// Clears the way for the QEMU of a domain that arrives. Gives the socket of its stream.

@@ -1,0 +1,31 @@
+//! The VMs of a host that is recovered.
+
+use rackferry_model::{protection::RestartState, view::Received};
+use rackferry_proto::{convert::word, v1::Restart};
+use serde_json::json;
+
+use super::{json::resulting, table};
+use crate::exit::Code;
+
+fn state(restart: &Restart) -> Received<RestartState> {
+    Received(word(restart.state))
+}
+
+pub fn list(host: &str, all: &[Restart], is_over: bool) -> String {
+    if all.is_empty() {
+        return format!(
+            "{host} {}.",
+            if is_over { "has no VM to restart" } else { "is being fenced" }
+        );
+    }
+    let rows = all.iter().map(|one| {
+        let host = one.host.as_deref().unwrap_or("-").to_owned();
+        vec![one.vm.clone(), state(one).to_string(), host, one.reason.clone()]
+    });
+    table(&["vm", "state", "host", "reason"], &[], rows)
+}
+
+pub fn json(all: &[Restart], code: Code) -> String {
+    let one = |it: &Restart| json!({"vm": it.vm, "state": state(it), "host": it.host, "reason": it.reason});
+    resulting(code, json!({"restarts": all.iter().map(one).collect::<Vec<_>>()}))
+}

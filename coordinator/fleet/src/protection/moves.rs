@@ -1,0 +1,149 @@
+//! The migration of a protected VM is a planned failover to its target. It stays queued meanwhile,
+//! so only the pair passes ownership.
+
+use rackferry_model::{Action, End, HostName, VmName, WaitCode, protection::ReplicaState};
+
+use super::{place, verdict::Side};
+use crate::{
+    hosts::cordoned,
+    ownership::reconcile::end_migration,
+    records::{MINUTE_NS, MigrationRecord, Pair, PairStage, ProtectionRecord, Stage},
+    state::State,
+};
+
+fn queued<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
+    state.store.migrations().get(&state.move_of(vm)?).filter(|it| it.stage == Stage::Queued)
+}
+
+/// Nothing else holds it back: no pause, job or earlier failure.
+fn has_turn(state: &State, migration: &MigrationRecord) -> bool {
+    let wait = state.live.get(&migration.id).and_then(|live| live.wait.as_ref());
+    wait.is_some_and(|wait| wait.code == WaitCode::Failover)
+}
+
+/// Its failover has begun, and will end it.
+pub(crate) fn is_under_way(state: &State, migration: &MigrationRecord) -> bool {
+    let Some(record) = state.store.protections().get(&migration.vm) else { return false };
+    record.pair.as_ref().is_some_and(Pair::is_failing_over)
+        || state.store.vms().get(&migration.vm).is_some_and(|vm| vm.owner != migration.source)
+}
+
+/// The planned one first.
+fn targets(state: &State, migration: &MigrationRecord) -> Vec<HostName> {
+    let evacuation = migration.placed_by().and_then(|id| state.store.evacuations().get(&id));
+    let others = evacuation.into_iter().flat_map(|it| &it.target_hosts);
+    let others = others.filter(|host| **host != migration.target);
+    [&migration.target].into_iter().chain(others).cloned().collect()
+}
+
+/// Takes the next step of a VM's migration, if it has one.
+pub(super) fn steer(state: &mut State, record: &mut ProtectionRecord) {
+    let Some(migration) = queued(state, &record.vm).cloned() else { return };
+    let Some(owner) = state.store.vms().get(&record.vm).map(|vm| vm.owner.clone()) else { return };
+    if record.pair.as_ref().is_some_and(Pair::is_failing_over) {
+        return;
+    }
+    let (MigrationRecord { id, source, .. }, now) = (&migration, state.now);
+    if owner != *source {
+        // Its source is empty only when the old copy is gone.
+        if record.fenced.contains_key(source) && state.reports.agents.contains_key(source) {
+            return;
+        }
+        if !targets(state, &migration).contains(&owner) {
+            return end_migration(state, *id, End::Ended, format!("it failed over to {owner}"));
+        }
+        state.store.change_migration(*id, |migration| migration.target = owner);
+        end_migration(state, *id, End::Moved, String::new());
+    } else if record.is_wanted && has_turn(state, &migration) {
+        if migration.started.is_none() {
+            state.store.change_migration(*id, |migration| migration.started = Some(now));
+        }
+        if let Err(why) = approach(state, record, &targets(state, &migration)) {
+            fail(state, &record.vm, &why);
+        }
+    }
+}
+
+fn approach(
+    state: &mut State,
+    record: &mut ProtectionRecord,
+    targets: &[HostName],
+) -> Result<(), String> {
+    place::protectable(state, &record.vm)?;
+    let is_there = |it: &&mut Pair| {
+        targets.contains(&it.backup)
+            && state.silent_for(&it.backup) < Some(MINUTE_NS / 2)
+            && !cordoned::is_cordoned(state, &it.backup)
+    };
+    if let Some(pair) = record.pair.as_mut().filter(is_there) {
+        let sides = Side::both(state, &record.vm, pair).map(|side| side.state);
+        if pair.stage == PairStage::Protected && sides == [Some(ReplicaState::Ready); 2] {
+            (pair.stage, pair.since) = (PairStage::HandingOver, state.now);
+        }
+    } else if may_replace(state, record) {
+        let among = |hosts| place::choose(state, record, hosts);
+        let backup = among(&targets[..1]).or_else(|_| among(targets))?;
+        replace(state, record, backup, "the VM moves elsewhere");
+    }
+    Ok(())
+}
+
+/// The backup that a migration has waited for is given up.
+pub(super) fn fail(state: &mut State, vm: &VmName, why: &str) {
+    if let Some(id) = queued(state, vm).filter(|it| has_turn(state, it)).map(|it| it.id) {
+        end_migration(
+            state,
+            id,
+            End::RolledBack,
+            format!("it is protected, and cannot fail over: {why}"),
+        );
+    }
+}
+
+/// Its backup cannot be the only copy.
+fn may_replace(state: &State, record: &ProtectionRecord) -> bool {
+    record.pair.as_ref().is_none_or(|pair| match pair.stage {
+        PairStage::Seeding => true,
+        PairStage::Protected => {
+            Side::both(state, &record.vm, pair)[0].state == Some(ReplicaState::Ready)
+        }
+        _ => false,
+    })
+}
+
+fn replace(state: &mut State, record: &mut ProtectionRecord, backup: HostName, why: &str) {
+    let old = record.pair.replace(place::pair_with(state, &record.vm, backup));
+    if old.is_some_and(|old| old.stage == PairStage::Protected) {
+        state.happened(Action::BackupLost, format!("VM {}", record.vm), why);
+    }
+}
+
+/// Where a backup on a cordoned host can go: a host that its record allows, or else a target of
+/// the evacuation.
+fn refuge(state: &State, record: &ProtectionRecord) -> Option<HostName> {
+    let host = &record.pair.as_ref()?.backup;
+    if !cordoned::is_cordoned(state, host) || !may_replace(state, record) {
+        return None;
+    }
+    place::choose(state, record, &place::allowed(state, record)).ok().or_else(|| {
+        let evacuation = state.store.evacuations().get(&cordoned::cordoned_by(state, host)?)?;
+        place::choose(state, record, &evacuation.target_hosts).ok()
+    })
+}
+
+pub(super) fn leave_cordon(state: &mut State, record: &mut ProtectionRecord) {
+    if let Some(backup) = refuge(state, record) {
+        replace(state, record, backup, "its host is cordoned");
+    }
+}
+
+/// A backup is about to leave this host, or its agent is removing one.
+pub(crate) fn is_backup_leaving(state: &State, host: &HostName) -> bool {
+    let reported = state.reports.agents.get(host).and_then(|agent| agent.replicas.as_ref());
+    let vms = reported.into_iter().flat_map(|(all, _)| all.keys());
+    vms.filter_map(|vm| state.store.protections().get(vm)).any(|record| match &record.pair {
+        Some(pair) if pair.backup == *host => refuge(state, record).is_some(),
+        Some(pair) => pair.primary != *host && state.now.since(pair.since) < MINUTE_NS,
+        None => false,
+    })
+}

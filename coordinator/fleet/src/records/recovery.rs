@@ -1,0 +1,61 @@
+//! Restarts after the death of a host. They are fields of the records of hosts and VMs, which
+//! earlier coordinators ignore.
+
+use std::collections::BTreeMap;
+
+use rackferry_model::{HostName, VmName, protection::RestartState};
+use serde::{Deserialize, Serialize};
+
+use super::name::Moment;
+
+/// What a restart needs beside the spec, as the VM's owner last reported it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedDefinition {
+    pub digest: String,
+    /// Only agents read it.
+    pub packed: String,
+    /// Why there is none. Without both, the VM is powered off.
+    pub obstacle: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    pub since: Moment,
+    pub stage: RecoveryStage,
+    /// Racks and hosts; empty: any.
+    pub places: Vec<String>,
+    pub restarts: BTreeMap<VmName, Restart>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoveryStage {
+    Fencing,
+    NotFenced(String),
+    /// The host is declared dead.
+    Fenced,
+    /// Its agent is back.
+    Returned,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restart {
+    pub uuid: Option<String>,
+    pub state: RestartState,
+    /// Where it is starting or started.
+    pub host: Option<HostName>,
+    pub refused_by: Vec<HostName>,
+    pub reason: String,
+}
+
+impl Restart {
+    pub(crate) const fn is_over(&self) -> bool {
+        matches!(self.state, RestartState::Started | RestartState::Failed)
+    }
+}
+
+impl Recovery {
+    pub fn is_over(&self) -> bool {
+        self.stage != RecoveryStage::Fencing && self.restarts.values().all(Restart::is_over)
+    }
+}

@@ -1,0 +1,137 @@
+//! The start of a recovery: an operator or the policy asks, and the host is proved dead.
+
+use std::sync::Arc;
+
+use rackferry_model::{Action, HostName, protection::RestartState};
+
+use super::{RecoveryAnswer, change, of};
+use crate::{
+    hosts::{cordoned, places},
+    ownership::dead,
+    records::{HostRecord, MINUTE_NS, Moment, Recovery, RecoveryStage, Restart, VmRecord},
+    refusal::Refusal,
+    state::State,
+};
+
+/// So long a fenced host counts against the policy's limit: a VM may crash one host after another.
+const COUNTS_NS: u64 = 60 * MINUTE_NS;
+const FOUND_WITHIN_NS: u64 = MINUTE_NS / 4;
+
+/// `force`: the caller has powered the host off.
+pub(crate) fn recover(
+    state: &mut State,
+    host: &HostName,
+    places: Vec<String>,
+    force: bool,
+) -> Result<(), Refusal> {
+    state.store.hosts().get(host).ok_or_else(|| Refusal::UnknownHost(host.clone()))?;
+    places::resolve(state, &places)?;
+    if state.reports.agents.contains_key(host) {
+        return Err(Refusal::Connected(host.clone()));
+    }
+    let is_dead = force || state.is_declared_dead(host);
+    if !is_dead && !state.limits.recovery.fences {
+        return Err(Refusal::NotFenced(host.clone()));
+    }
+    begin(state, host, places);
+    if is_dead { fenced(state, host) } else { Ok(()) }
+}
+
+fn begin(state: &mut State, host: &HostName, places: Vec<String>) {
+    let earlier = of(state, host);
+    let is_fencing = |it: &&Recovery| it.stage == RecoveryStage::Fencing;
+    let since = earlier.filter(is_fencing).map_or(state.now, |it| it.since);
+    let mut restarts = earlier.map(|it| it.restarts.clone()).unwrap_or_default();
+    restarts.retain(|_, restart| restart.host.is_some());
+    let recovery = Recovery { since, stage: RecoveryStage::Fencing, places, restarts };
+    state.store.change_host(host, |host| host.recovery = Some(Arc::new(recovery)));
+}
+
+/// Its VMs, unless they are known to be powered off.
+fn running<'a>(state: &'a State, host: &'a HostName) -> impl Iterator<Item = &'a VmRecord> {
+    let vms = state.store.index().vms_of_host(host).filter_map(|vm| state.store.vms().get(vm));
+    vms.filter(|vm| {
+        vm.saved.as_ref().is_none_or(|it| !it.packed.is_empty() || !it.obstacle.is_empty())
+    })
+}
+
+fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
+    dead::declare_dead(state, host, None)?;
+    let vms: Vec<_> = running(state, host).map(|vm| (vm.name.clone(), vm.uuid.clone())).collect();
+    change(state, host, |recovery| {
+        recovery.stage = RecoveryStage::Fenced;
+        for (vm, uuid) in vms {
+            let (state, (host, refused_by, reason)) = (RestartState::Waiting, Default::default());
+            recovery.restarts.entry(vm).or_insert(Restart {
+                uuid,
+                state,
+                host,
+                refused_by,
+                reason,
+            });
+        }
+    });
+    Ok(())
+}
+
+pub(super) fn answered(state: &mut State, host: &HostName, since: Moment, answer: RecoveryAnswer) {
+    let is_due =
+        of(state, host).is_some_and(|it| (&it.stage, it.since) == (&RecoveryStage::Fencing, since));
+    let done = match answer {
+        RecoveryAnswer::Refused(why) | RecoveryAnswer::Unknown(why) => Err(why),
+        _ if is_due => fenced(state, host).map_err(|why| why.to_string()),
+        _ => Ok(()),
+    };
+    let detail = done.as_ref().map_or_else(|why| format!("failed: {why}"), |()| "it is off".into());
+    state.note(true, format!("fencing {host}: {detail}"));
+    state.happened(Action::Fenced, host.as_str(), &detail);
+    if let (Err(why), true) = (done, is_due) {
+        change(state, host, |recovery| recovery.stage = RecoveryStage::NotFenced(why));
+    }
+}
+
+/// Under a new leader the agent may just not have found it yet.
+pub(super) fn may_fence(state: &State, host: &HostName, since: Moment) -> bool {
+    state
+        .reports
+        .silent_since
+        .get(host)
+        .is_some_and(|at| *at < since || state.now.since(*at) > FOUND_WITHIN_NS)
+}
+
+/// Recovers hosts that are silent for too long, unless they are cordoned or too many. `outage`: when
+/// they were last too many; the last one to reconnect is not dead.
+pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
+    let (limits, now) = (state.limits.recovery, state.now);
+    if !limits.fences || limits.after_ns == 0 {
+        return;
+    }
+    let is_missed = |host: &&HostRecord| {
+        !host.declared_dead
+            && state.silent_for(&host.name).is_some()
+            && !cordoned::is_cordoned(state, &host.name)
+            && running(state, &host.name).next().is_some()
+    };
+    let is_fenced = |host: &&HostRecord| {
+        host.declared_dead
+            && host.recovery.as_ref().is_some_and(|it| now.since(it.since) < COUNTS_NS)
+    };
+    let hosts = || state.store.hosts().values();
+    let down = hosts().filter(|host| is_missed(host) || is_fenced(host)).count();
+    if down > limits.max_hosts as usize || state.reports.agents.iter().next().is_none() {
+        *outage = now;
+    }
+    let is_past = |at| now.since(at) > limits.after_ns;
+    let gains = |vm: &VmRecord| vm.is_restartable() || state.store.pair(&vm.name).is_some();
+    let is_due = |host: &&HostRecord| {
+        is_past(*outage)
+            && state.silent_for(&host.name) > Some(limits.after_ns)
+            && running(state, &host.name).any(gains)
+            && host.recovery.as_ref().is_none_or(|it| it.is_over() && is_past(it.since))
+    };
+    let due: Vec<_> = hosts().filter(is_missed).filter(is_due).map(|it| it.name.clone()).collect();
+    for host in due {
+        state.happened(Action::Recover, host.as_str(), "by policy");
+        begin(state, &host, Vec::new());
+    }
+}

@@ -1,0 +1,145 @@
+//! Restarts of the VMs of a dead host (decision 70). The caller carries out [`RecoveryTask`]s.
+//!
+//! **Invariant:** a VM is started only after its host is declared dead, and on a second host only
+//! after the first one has refused its last order, or is declared dead too.
+
+mod fencing;
+mod restarts;
+mod saved;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use rackferry_model::{Connection, HostName, VmName};
+
+use crate::{
+    ownership::Ownership,
+    protection::Protector,
+    records::{Moment, Recovery, RecoveryStage, SavedDefinition},
+    state::State,
+};
+
+pub(crate) use fencing::recover;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryTask {
+    pub host: HostName,
+    /// None for fencing.
+    pub connection: Option<Connection>,
+    pub step: RecoveryStep,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecoveryStep {
+    /// For the recovery that began then.
+    Fence(Moment),
+    /// With the digests of what is saved.
+    Save(BTreeMap<VmName, String>),
+    Start {
+        vm: VmName,
+        uuid: Option<String>,
+        from: HostName,
+        spec: String,
+        packed: String,
+        is_repeated: bool,
+    },
+    Remove {
+        vm: VmName,
+        uuid: Option<String>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecoveryAnswer {
+    Done,
+    Saved(BTreeMap<VmName, SavedDefinition>),
+    /// Nothing was done.
+    Refused(String),
+    Unknown(String),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Recoverer {
+    pub(crate) saver: saved::Saver,
+    /// Unanswered tasks other than saving: one per host.
+    open: BTreeMap<HostName, RecoveryTask>,
+    /// Hosts that were asked for definitions, and have not answered.
+    saving: BTreeSet<HostName>,
+    /// When a removal has last failed there.
+    rests: BTreeMap<HostName, Moment>,
+    outage: Moment,
+}
+
+impl Recoverer {
+    /// Each must be [answered](Self::answered).
+    pub(crate) fn tasks(
+        &mut self,
+        state: &mut State,
+        ownership: &mut Ownership,
+        protector: &mut Protector,
+    ) -> Vec<RecoveryTask> {
+        fencing::apply_policy(state, &mut self.outage);
+        self.rests.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
+        let mut tasks = self.saver.tasks(state, &mut self.saving);
+        let before: BTreeSet<_> = self.open.keys().cloned().collect();
+        let hosts = state.store.hosts().values();
+        let all: Vec<_> =
+            hosts.filter_map(|it| Some((it.name.clone(), it.recovery.clone()?))).collect();
+        for (host, recovery) in all {
+            match recovery.stage {
+                RecoveryStage::Fencing if !fencing::may_fence(state, &host, recovery.since) => {}
+                RecoveryStage::Fencing => {
+                    self.order(state, &host, RecoveryStep::Fence(recovery.since))
+                }
+                RecoveryStage::Fenced => {
+                    self.restart(state, (ownership, protector), &host, &recovery)
+                }
+                _ => self.remove_old_copies(state, &host, &recovery),
+            }
+        }
+        tasks.extend(self.open.values().filter(|task| !before.contains(&task.host)).cloned());
+        tasks
+    }
+
+    /// Does nothing while the host has another task.
+    fn order(&mut self, state: &State, host: &HostName, step: RecoveryStep) {
+        let task = RecoveryTask { host: host.clone(), connection: state.connection_of(host), step };
+        self.open.entry(host.clone()).or_insert(task);
+    }
+
+    pub(crate) fn answered(
+        &mut self,
+        state: &mut State,
+        ownership: &mut Ownership,
+        task: &RecoveryTask,
+        answer: RecoveryAnswer,
+    ) {
+        let host = &task.host;
+        match &task.step {
+            RecoveryStep::Save(asked) => {
+                self.saving.remove(host);
+                return saved::store(state, host, asked, answer);
+            }
+            // Of an earlier term: this one may have repeated the order.
+            _ if self.open.get(host) != Some(task) => return,
+            RecoveryStep::Fence(since) => fencing::answered(state, host, *since, answer),
+            RecoveryStep::Start { vm, from, .. } => {
+                restarts::answered(state, ownership, (vm, from), host, answer)
+            }
+            RecoveryStep::Remove { vm, .. } => self.removed(state, host, vm, answer),
+        }
+        self.open.remove(host);
+    }
+}
+
+pub(crate) fn of<'a>(state: &'a State, host: &HostName) -> Option<&'a Recovery> {
+    state.store.hosts().get(host)?.recovery.as_deref()
+}
+
+fn change(state: &mut State, host: &HostName, change: impl FnOnce(&mut Recovery)) {
+    state.store.change_host(host, |host| {
+        if let Some(recovery) = &mut host.recovery {
+            change(Arc::make_mut(recovery));
+        }
+    });
+}

@@ -1,0 +1,262 @@
+//! New hosts for the VMs of a dead one, and the removal of their old copies when it returns.
+
+use std::cmp::Reverse;
+
+use rackferry_model::{
+    Action, HostName, RunState, VmName,
+    protection::RestartState::{Failed, Started, Starting, Waiting},
+};
+
+use super::{Recoverer, RecoveryAnswer, RecoveryStep, change, of};
+use crate::{
+    hosts::{capacity, cordoned, places},
+    ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
+    protection::{Protector, can_protect},
+    records::{MigrationRecord, Recovery, Restart, VmRecord, shorten},
+    state::State,
+};
+
+/// Before a removal that has failed is repeated.
+pub(super) const REST_NS: u64 = 5_000_000_000;
+/// A VM that so many hosts have refused is given up.
+const ATTEMPTS: usize = 8;
+/// A new leader waits so long for agents, which may be the only ones with room.
+const AGENTS_BACK_NS: u64 = 10_000_000_000;
+
+impl Recoverer {
+    pub(super) fn restart(
+        &mut self,
+        state: &mut State,
+        (ownership, protector): (&mut Ownership, &mut Protector),
+        dead: &HostName,
+        recovery: &Recovery,
+    ) {
+        let mut open: Vec<_> = recovery.restarts.iter().filter(|(_, it)| !it.is_over()).collect();
+        // Large VMs have the fewest places.
+        open.sort_by_key(|(vm, _)| Reverse(state.store.vms().get(*vm).map(|vm| vm.memory_bytes)));
+        for (name, restart) in open {
+            let Some(vm) = state.store.vms().get(name).cloned() else {
+                end(state, dead, name, Err("it was forgotten".into()));
+                continue;
+            };
+            let is_open =
+                |host: &&HostName| is_alive(state, host) && [dead, *host].contains(&&vm.owner);
+            if let Some(host) = restart.host.as_ref().filter(is_open) {
+                let is_elsewhere = alive_beside(state, name, &[host]).is_some();
+                if is_gone(state, host) || is_elsewhere {
+                    explain(
+                        state,
+                        dead,
+                        name,
+                        "that host is silent, or another copy runs: see rackferry doctor".into(),
+                    );
+                } else if state.move_of(name).is_none() {
+                    self.start(state, &vm, (dead, host), true);
+                }
+            } else if vm.owner != *dead {
+                end(state, dead, name, Ok(vm.owner));
+            } else if let Some(backup) = state.store.pair(name).map(|pair| pair.backup.clone()) {
+                if is_gone(state, &backup) {
+                    end(state, dead, name, Err(format!("its backup's host {backup} is silent")));
+                } else if let Err(why) = protector.fail_over(state, name, &backup, true) {
+                    // A pair without a checkpoint ends by itself.
+                    explain(state, dead, name, why.to_string());
+                }
+            } else if state.move_of(name).is_none()
+                && let Err(why) = self.place(state, ownership, &vm, restart, &recovery.places)
+            {
+                end(state, dead, name, Err(why));
+            }
+        }
+    }
+
+    fn place(
+        &mut self,
+        state: &mut State,
+        ownership: &mut Ownership,
+        vm: &VmRecord,
+        restart: &Restart,
+        places: &[String],
+    ) -> Result<(), String> {
+        let saved = vm.saved.as_ref().ok_or("its agent had not saved its definition")?;
+        if saved.packed.is_empty() {
+            return Err(format!("on {}: {}", vm.owner, saved.obstacle));
+        }
+        let Some(host) = self.choose(state, vm, restart, places)? else { return Ok(()) };
+        if let Some(lost) = &restart.host {
+            ownership.give_up_start(state, &vm.name, lost);
+        }
+        if let Some(other) = ownership.begin_start(state, &vm.name, &host) {
+            return Err(format!("on {}: {}", other.host, other.advice));
+        }
+        self.start(state, vm, (&vm.owner, &host), false);
+        update(state, &vm.owner, &vm.name, |it| (it.state, it.host) = (Starting, Some(host)));
+        Ok(())
+    }
+
+    /// The idle host with the most free memory; none if it has to wait for one.
+    fn choose(
+        &self,
+        state: &State,
+        vm: &VmRecord,
+        restart: &Restart,
+        places: &[String],
+    ) -> Result<Option<HostName>, String> {
+        let mut hosts: Vec<_> = match places {
+            [] => state.store.hosts().keys().cloned().collect(),
+            places => places::resolve(state, places).map_err(|why| why.to_string())?,
+        };
+        hosts.retain(|host| {
+            restart.refused_by.len() < ATTEMPTS
+                && !restart.refused_by.contains(host)
+                && !is_gone(state, host)
+                && !cordoned::is_cordoned(state, host)
+        });
+        let demand = capacity::demand(state, &vm.name, vm.memory_bytes);
+        let is_idle = |host: &&HostName| can_protect(state, host) && !self.open.contains_key(*host);
+        let mut obstacles =
+            Vec::from_iter(Some(restart.reason.clone()).filter(|it| !it.is_empty()));
+        let rooms = hosts.iter().filter(is_idle).filter_map(|host| {
+            let room = capacity::room_for(state, &demand, host, None, MigrationRecord::is_active);
+            room.admit(&demand).map_err(|why| obstacles.push(why.explain(host))).ok().map(|()| room)
+        });
+        match rooms.min_by_key(|room| Reverse(room.free_bytes)) {
+            None if hosts.iter().all(|host| is_idle(&host)) => Err(match obstacles.is_empty() {
+                true if places.is_empty() => "no other host is connected and takes VMs".into(),
+                true => format!("no host of {} takes VMs; name others with --to", shorten(places)),
+                false => shorten(&obstacles),
+            }),
+            best => Ok(best.map(|room| room.host)),
+        }
+    }
+
+    fn start(
+        &mut self,
+        state: &State,
+        vm: &VmRecord,
+        (dead, host): (&HostName, &HostName),
+        is_repeated: bool,
+    ) {
+        if can_protect(state, host) {
+            let spec = vm.spec.clone().map(String::from).unwrap_or_default();
+            let packed = vm.saved.as_ref().map(|saved| saved.packed.clone()).unwrap_or_default();
+            let (vm, uuid, from) = (vm.name.clone(), vm.uuid.clone(), dead.clone());
+            self.order(
+                state,
+                host,
+                RecoveryStep::Start { vm, uuid, from, spec, packed, is_repeated },
+            );
+        }
+    }
+
+    pub(super) fn remove_old_copies(
+        &mut self,
+        state: &mut State,
+        host: &HostName,
+        recovery: &Recovery,
+    ) {
+        if !can_protect(state, host) || self.rests.contains_key(host) {
+            return;
+        }
+        for (name, restart) in &recovery.restarts {
+            // If it is shut off there, this host's autostart has made it the owner again.
+            let is_off_there = || {
+                definitions_of(state, name, restart.uuid.as_ref())
+                    .any(|at| Some(at) == restart.host.as_ref())
+            };
+            let is_outdated = match state.store.vms().get(name) {
+                Some(vm) => vm.uuid == restart.uuid && (vm.owner != *host || is_off_there()),
+                // A domain that is shut off on its new host is on no record.
+                None => restart.state == Started && restart.uuid.is_some(),
+            };
+            if is_outdated {
+                self.order(
+                    state,
+                    host,
+                    RecoveryStep::Remove { vm: name.clone(), uuid: restart.uuid.clone() },
+                );
+            } else {
+                change(state, host, |recovery| drop(recovery.restarts.remove(name)));
+            }
+        }
+    }
+
+    pub(super) fn removed(
+        &mut self,
+        state: &mut State,
+        host: &HostName,
+        vm: &VmName,
+        answer: RecoveryAnswer,
+    ) {
+        if let RecoveryAnswer::Refused(why) | RecoveryAnswer::Unknown(why) = answer {
+            state.note(true, format!("{host} keeps its old copy of VM {vm}: {why}"));
+            self.rests.insert(host.clone(), state.now);
+        } else {
+            state.happened(Action::OldCopyRemoved, format!("VM {vm}"), &format!("on {host}"));
+            change(state, host, |recovery| drop(recovery.restarts.remove(vm)));
+        }
+    }
+}
+
+fn is_alive(state: &State, host: &HostName) -> bool {
+    state.store.hosts().get(host).is_some_and(|host| !host.declared_dead)
+}
+
+/// It takes no orders, and is not worth waiting for.
+fn is_gone(state: &State, host: &HostName) -> bool {
+    let connected = state.reports.agents.get(host).map(|agent| state.now.since(agent.connected));
+    let is_new = connected.or(state.silent_for(host)).is_some_and(|ns| ns < AGENTS_BACK_NS);
+    !(can_protect(state, host) || is_new && is_alive(state, host))
+}
+
+pub(super) fn answered(
+    state: &mut State,
+    ownership: &mut Ownership,
+    (vm, dead): (&VmName, &HostName),
+    host: &HostName,
+    answer: RecoveryAnswer,
+) {
+    let restart = of(state, dead).and_then(|recovery| recovery.restarts.get(vm));
+    if restart.is_none_or(|it| it.is_over() || it.host.as_ref() != Some(host)) {
+        return;
+    }
+    let is_owner = state.store.vms().get(vm).is_some_and(|vm| vm.owner == *host);
+    let has_died = state.listed_vm(host, vm).is_some_and(|vm| vm.run_state == RunState::Dead);
+    match answer {
+        RecoveryAnswer::Unknown(why) => explain(state, dead, vm, why),
+        RecoveryAnswer::Refused(why) => {
+            ownership.give_up_start(state, vm, host);
+            update(state, dead, vm, |it| {
+                (it.state, it.reason) = (Waiting, format!("on {host}: {why}"));
+                it.refused_by.extend(it.host.take());
+            });
+        }
+        _ if is_owner => end(state, dead, vm, Ok(host.clone())),
+        _ if has_died => {
+            ownership.give_up_start(state, vm, host);
+            end(state, dead, vm, Err(format!("on {host}: its QEMU has ended at once")));
+        }
+        // The order is repeated until the host lists it.
+        _ => {}
+    }
+}
+
+fn explain(state: &mut State, dead: &HostName, vm: &VmName, why: String) {
+    if of(state, dead).and_then(|it| it.restarts.get(vm)).is_some_and(|it| it.reason != why) {
+        update(state, dead, vm, |restart| restart.reason = why);
+    }
+}
+
+fn end(state: &mut State, dead: &HostName, vm: &VmName, outcome: Result<HostName, String>) {
+    let (detail, fields) = match outcome {
+        Ok(host) => (format!("from {dead} on {host}"), (Started, Some(host), String::new())),
+        Err(why) => (format!("failed: {why}"), (Failed, None, why)),
+    };
+    state.note(fields.0 == Failed, format!("restart of VM {vm} {detail}"));
+    state.happened(Action::Restarted, format!("VM {vm}"), &detail);
+    update(state, dead, vm, |it| (it.state, it.host, it.reason) = fields);
+}
+
+fn update(state: &mut State, dead: &HostName, vm: &VmName, update: impl FnOnce(&mut Restart)) {
+    change(state, dead, |recovery| _ = recovery.restarts.get_mut(vm).map(update));
+}

@@ -1,0 +1,269 @@
+//! Restarts of the VMs of a dead host.
+
+use rackferry_fleet::{
+    Connection, Event, Fleet, Limits,
+    RecoveryAnswer::{self, Done, Refused, Saved, Unknown},
+    RecoveryLimits, RecoveryStep, RecoveryTask, Refusal,
+    RunState::{Dead, Running},
+    Said, SavedDefinition,
+};
+use rackferry_model::protection::{ProtectionMode, ReplicaState, RestartState};
+
+use crate::common::{Desk, SECOND, domain, shut_off, vm};
+use crate::protection::{ask, db, join, protected, refused, say};
+
+fn answer(desk: &mut Desk, task: &RecoveryTask, answer: RecoveryAnswer) {
+    ask(desk, |fleet, now, out| fleet.recovery_answered(task, answer, now, out));
+}
+
+/// The one task that is due. Definitions are saved on the way.
+fn task(desk: &mut Desk) -> Option<RecoveryTask> {
+    let mut all = ask(desk, Fleet::recovery_tasks);
+    all.retain(|task| {
+        let RecoveryStep::Save(vms) = &task.step else { return true };
+        let saved = SavedDefinition { packed: "disks".into(), ..Default::default() };
+        answer(desk, task, Saved(vms.keys().map(|vm| (vm.clone(), saved.clone())).collect()));
+        false
+    });
+    assert!(all.len() <= 1, "{all:?}");
+    all.pop()
+}
+
+#[track_caller]
+fn obey(desk: &mut Desk, host: &str, with: RecoveryAnswer) -> RecoveryStep {
+    let task = task(desk).expect("a task is due");
+    assert_eq!(task.host.as_str(), host);
+    answer(desk, &task, with);
+    task.step
+}
+
+fn recover(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
+    ask(desk, |fleet, now, out| fleet.recover(&"a1".into(), vec![], force, now, out))
+}
+
+fn state(desk: &Desk) -> RestartState {
+    desk.fleet.recovery(&"a1".into()).expect("it is recovered").restarts[&"db".into()].state
+}
+
+/// a1 has just died with `db`. Returns the connection of b1.
+fn site(recovery: RecoveryLimits) -> (Desk, Connection) {
+    let mut desk = Desk::with(Limits { recovery, ..Limits::default() });
+    let (a1, b1) = (join(&mut desk, "a1", db(Running)), join(&mut desk, "b1", vec![]));
+    join(&mut desk, "b2", vec![]);
+    assert_eq!(task(&mut desk), None);
+    refused(recover(&mut desk, true), "connected");
+    desk.handle(Event::Disconnected(a1));
+    (desk, b1)
+}
+
+const POLICY: RecoveryLimits = RecoveryLimits { fences: true, after_ns: 60 * SECOND, max_hosts: 1 };
+
+#[test]
+fn nothing_starts_before_the_host_is_fenced() {
+    refused(recover(&mut site(RecoveryLimits::default()).0, false), "may still run");
+    let (mut desk, b1) = site(POLICY);
+    desk.pass(SECOND);
+    recover(&mut desk, false).unwrap();
+    obey(&mut desk, "a1", Refused("no route".into()));
+    assert_eq!(task(&mut desk), None);
+    recover(&mut desk, false).unwrap();
+    obey(&mut desk, "a1", Done);
+    obey(&mut desk, "b1", Done);
+    assert_eq!(state(&desk), RestartState::Starting, "until ownership has passed");
+    desk.report(b1, db(Running));
+    obey(&mut desk, "b1", Done);
+    assert_eq!(state(&desk), RestartState::Started);
+}
+
+#[test]
+fn a_second_host_is_ordered_only_after_the_first_has_refused_its_last_order() {
+    let (mut desk, _) = site(POLICY);
+    recover(&mut desk, true).unwrap();
+    obey(&mut desk, "b1", Unknown("silent".into()));
+    let old = task(&mut desk).unwrap();
+    desk.restart();
+    join(&mut desk, "b2", vec![]);
+    desk.pass(600 * SECOND);
+    recover(&mut desk, true).unwrap();
+    assert_eq!(task(&mut desk), None);
+    join(&mut desk, "b1", vec![]);
+    let new = task(&mut desk).unwrap();
+    answer(&mut desk, &old, Refused("late".into()));
+    assert_eq!(task(&mut desk), None);
+    answer(&mut desk, &new, Refused("no disk".into()));
+    obey(&mut desk, "b2", Refused("no disk".into()));
+    assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Failed));
+}
+
+#[test]
+fn a_host_that_returns_removes_what_was_restarted() {
+    let (mut desk, b1) = site(POLICY);
+    recover(&mut desk, true).unwrap();
+    obey(&mut desk, "b1", Done);
+    desk.report(b1, db(Running));
+    obey(&mut desk, "b1", Done);
+    join(&mut desk, "a1", db(Running));
+    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Remove { .. }));
+    assert_eq!(task(&mut desk), None);
+}
+
+#[test]
+fn the_policy_spares_hosts_that_are_cordoned_or_too_many() {
+    let (mut desk, b1) = site(POLICY);
+    desk.pass(59 * SECOND);
+    desk.report(b1, vec![vm("web", Running)]);
+    assert_eq!(task(&mut desk), None);
+    desk.handle(Event::Disconnected(b1));
+    desk.pass(100 * SECOND);
+    assert_eq!(task(&mut desk), None);
+    desk.cordon("b1", true);
+    desk.pass(61 * SECOND);
+    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Fence(_)));
+}
+
+#[test]
+fn a_protected_vm_continues_from_its_backup() {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
+    desk.handle(Event::Disconnected(a1));
+    say(&mut desk, b1, ReplicaState::Ready, 600_000);
+    recover(&mut desk, true).unwrap();
+    assert_eq!(task(&mut desk), None);
+    say(&mut desk, b1, ReplicaState::Loaded, 600_000);
+    assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Started));
+}
+
+/// Obeys all tasks until none is due, and returns them.
+fn obey_all(desk: &mut Desk) -> Vec<RecoveryTask> {
+    let mut done = Vec::new();
+    for _ in 0..5 {
+        for task in ask(desk, Fleet::recovery_tasks) {
+            answer(desk, &task, Done);
+            done.push(task);
+        }
+    }
+    done
+}
+
+fn starts(tasks: &[RecoveryTask]) -> bool {
+    tasks.iter().any(|task| matches!(task.step, RecoveryStep::Start { .. }))
+}
+
+#[test]
+fn a_start_that_its_host_has_not_reported_is_repeated_when_that_dies_too() {
+    let (mut desk, b1) = site(POLICY);
+    recover(&mut desk, true).unwrap();
+    obey(&mut desk, "b1", Done);
+    desk.handle(Event::Disconnected(b1));
+    ask(&mut desk, |fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+    desk.pass(61 * SECOND);
+    recover(&mut desk, true).unwrap();
+    assert!(starts(&obey_all(&mut desk)));
+}
+
+#[test]
+fn a_vm_that_dies_before_it_is_listed_can_be_restarted_again() {
+    let (mut desk, b1) = site(POLICY);
+    recover(&mut desk, true).unwrap();
+    let start = task(&mut desk).unwrap();
+    desk.report(b1, db(Dead));
+    answer(&mut desk, &start, Done);
+    desk.pass(61 * SECOND);
+    recover(&mut desk, true).unwrap();
+    assert!(starts(&obey_all(&mut desk)));
+}
+
+#[test]
+fn a_start_is_not_repeated_once_the_vm_has_moved_on() {
+    let mut desk = Desk::new();
+    let (a1, b1) = (join(&mut desk, "a1", db(Running)), join(&mut desk, "b1", vec![]));
+    assert_eq!(task(&mut desk), None);
+    desk.handle(Event::Disconnected(a1));
+    recover(&mut desk, true).unwrap();
+    let start = task(&mut desk).unwrap();
+    desk.report(b1, db(Running));
+    let c1 = join(&mut desk, "c1", vec![]);
+    let id = desk.migrate("db", "c1").unwrap();
+    desk.complete(b1, c1, id.0);
+    desk.report(c1, db(Running));
+    desk.report(b1, vec![]);
+    answer(&mut desk, &start, Unknown("its agent does not answer".into()));
+    assert!(!starts(&obey_all(&mut desk)));
+}
+
+#[test]
+fn a_start_is_not_repeated_beside_a_copy_that_an_operator_has_started() {
+    let (mut desk, _) = site(POLICY);
+    recover(&mut desk, true).unwrap();
+    obey(&mut desk, "b1", Unknown("its libvirt is down".into()));
+    desk.pass(61 * SECOND);
+    join(&mut desk, "c1", db(Running));
+    assert!(!starts(&obey_all(&mut desk)));
+}
+
+#[test]
+fn a_new_leader_does_not_fence_a_host_before_its_agent_could_connect() {
+    let (mut desk, _) = site(POLICY);
+    desk.pass(61 * SECOND);
+    assert!(matches!(task(&mut desk).unwrap().step, RecoveryStep::Fence(_)));
+    desk.restart();
+    assert_eq!(task(&mut desk), None);
+}
+
+#[test]
+fn the_policy_spares_a_host_while_all_others_are_silent_too() {
+    let (mut desk, _) = site(POLICY);
+    desk.restart();
+    desk.pass(61 * SECOND);
+    assert_eq!(task(&mut desk), None);
+}
+
+#[test]
+fn the_policy_spares_the_last_host_to_reconnect_after_an_outage() {
+    let (mut desk, b1) = site(POLICY);
+    desk.report(b1, vec![vm("web", Running)]);
+    desk.handle(Event::Disconnected(b1));
+    desk.pass(600 * SECOND);
+    assert_eq!(task(&mut desk), None);
+    join(&mut desk, "b1", vec![vm("web", Running)]);
+    desk.pass(SECOND);
+    assert_eq!(task(&mut desk), None);
+}
+
+#[test]
+fn the_policy_spares_a_host_of_which_nothing_could_be_restarted() {
+    let mut desk = Desk::with(Limits { recovery: POLICY, ..Limits::default() });
+    let older = desk.connect("a1", "a", "a1", db(Running));
+    join(&mut desk, "b1", vec![]);
+    desk.handle(Event::Disconnected(older));
+    desk.pass(61 * SECOND);
+    assert_eq!(task(&mut desk), None);
+}
+
+#[test]
+fn a_recovery_ends_if_the_backups_host_falls_silent_while_it_loads() {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
+    desk.handle(Event::Disconnected(a1));
+    recover(&mut desk, true).unwrap();
+    assert_eq!(task(&mut desk), None);
+    desk.handle(Event::Disconnected(b1));
+    desk.pass(3600 * SECOND);
+    assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Failed));
+}
+
+#[test]
+fn a_domain_that_is_shut_off_on_its_new_host_is_removed_where_autostart_has_booted_it() {
+    let running = || vec![domain("db", "u", Running)];
+    let mut desk = Desk::new();
+    let (a1, b1) = (join(&mut desk, "a1", running()), join(&mut desk, "b1", vec![]));
+    assert_eq!(task(&mut desk), None);
+    desk.handle(Event::Disconnected(a1));
+    recover(&mut desk, true).unwrap();
+    let start = task(&mut desk).unwrap();
+    desk.report(b1, running());
+    answer(&mut desk, &start, Done);
+    assert_eq!(task(&mut desk), None);
+    desk.say(b1, Said::Strangers(shut_off("db", "u")));
+    desk.report(b1, vec![]);
+    join(&mut desk, "a1", running());
+    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Remove { .. }));
+}

@@ -1,0 +1,115 @@
+//! Carries out the fleet's tasks for recoveries: calls of the fence program, and orders to agents.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rackferry_fleet::{
+    HostName, RecoveryAnswer, RecoveryStep, RecoveryTask, SavedDefinition, VmName,
+};
+use rackferry_hook::Call;
+use rackferry_model::protection::PACKED_BYTES;
+use rackferry_proto::v1::{self, CheckReport, FindingCode, RecoveryOrder};
+use tokio::{sync::Notify, time::timeout};
+
+use crate::{convert::REASON_LIMIT, driver::Handle, questions::Question};
+
+const EVERY: Duration = Duration::from_secs(1);
+
+/// Runs as long as the coordinator. Cancel safe.
+pub async fn look_after(handle: Handle, program: Option<Arc<Path>>) {
+    if let Some(Err(why)) = program.as_deref().map(rackferry_hook::check) {
+        tracing::warn!(why, "no host can be fenced: correct recovery.fence in coordinator.toml");
+    }
+    let (shown, advanced) = (handle.changes(), Arc::new(Notify::new()));
+    loop {
+        let _ = timeout(EVERY, advanced.notified()).await;
+        if shown.borrow().is_none() {
+            continue;
+        }
+        // What is lost with the leadership, the next leader repeats.
+        for task in handle.recovery_tasks().await.unwrap_or_default() {
+            let (handle, program, advanced) = (handle.clone(), program.clone(), advanced.clone());
+            tokio::spawn(async move {
+                let answer = carry_out(&handle, program.as_deref(), &task).await;
+                let is_final = matches!(answer, RecoveryAnswer::Done | RecoveryAnswer::Refused(_));
+                if handle.recovery_answered(task, answer).await.is_ok() && is_final {
+                    advanced.notify_one();
+                }
+            });
+        }
+    }
+}
+
+async fn carry_out(handle: &Handle, program: Option<&Path>, task: &RecoveryTask) -> RecoveryAnswer {
+    let about = |step: v1::RecoveryStep, vm: &str, uuid: Option<String>| RecoveryOrder {
+        step: step.into(),
+        vm: vm.to_owned(),
+        uuid: uuid.unwrap_or_default(),
+        ..Default::default()
+    };
+    let order = match task.step.clone() {
+        RecoveryStep::Fence(_) => {
+            let failed = fence(program, &task.host).await.err();
+            return failed.map_or(RecoveryAnswer::Done, RecoveryAnswer::Refused);
+        }
+        RecoveryStep::Save(vms) => {
+            let digests = vms.into_iter().map(|(vm, digest)| (vm.to_string(), digest)).collect();
+            RecoveryOrder { digests, ..about(v1::RecoveryStep::Save, "", None) }
+        }
+        RecoveryStep::Start {
+            vm, uuid, spec: spec_toml, packed, is_repeated: repeated, ..
+        } => RecoveryOrder {
+            spec_toml,
+            packed,
+            repeated,
+            ..about(v1::RecoveryStep::Start, vm.as_str(), uuid)
+        },
+        RecoveryStep::Remove { vm, uuid } => about(v1::RecoveryStep::Remove, vm.as_str(), uuid),
+    };
+    let report = async { handle.check(task.connection?, Question::Recovery(order)).await };
+    match report.await {
+        None => RecoveryAnswer::Unknown("its agent does not answer".into()),
+        Some(report) if matches!(task.step, RecoveryStep::Save(_)) => saved(report),
+        Some(mut report) => match report.findings.pop() {
+            None => RecoveryAnswer::Done,
+            Some(it) if it.code() == FindingCode::Silent => RecoveryAnswer::Unknown(cut(it.cause)),
+            Some(it) => RecoveryAnswer::Refused(cut(it.cause)),
+        },
+    }
+}
+
+fn saved(report: CheckReport) -> RecoveryAnswer {
+    let all = report.saved.into_iter().filter(|(_, it)| it.packed.len() <= PACKED_BYTES);
+    let one = |(vm, v1::SavedDefinition { digest, packed, obstacle }): (String, _)| {
+        (VmName::new(vm), SavedDefinition { digest: cut(digest), packed, obstacle: cut(obstacle) })
+    };
+    RecoveryAnswer::Saved(all.map(one).collect())
+}
+
+fn cut(mut text: String) -> String {
+    text.truncate(text.floor_char_boundary(REASON_LIMIT));
+    text
+}
+
+/// An exit code alone proves nothing: an empty script has one, too.
+async fn fence(program: Option<&Path>, host: &HostName) -> Result<(), String> {
+    let program = program.ok_or("the leader's coordinator.toml has no recovery.fence")?;
+    let call = Call::start(program, &[host.as_str(), "off"], None, &[])?;
+    match call.end_or_kill().await?.said()?.unwrap_or_default().as_str() {
+        "off" => Ok(()),
+        line => Err(format!("the last line of {} must be off, not {line:?}", program.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_program_that_does_not_report_off_has_not_fenced() {
+        for program in ["/bin/true", "/bin/false", "/bin/echo", "/no/such/program"] {
+            assert!(fence(Some(program.as_ref()), &"h1".into()).await.is_err(), "{program}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! What the coordinator keeps for the restart of a VM: the identity of its disks, and of a domain
+//! its XML and UEFI variables.
+
+use std::future::ready;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::{StreamExt, stream};
+use prost::Message;
+use rackferry_libvirt::domain::{Description, Obstacle};
+use rackferry_libvirt::wire::call;
+use rackferry_model::protection::PACKED_BYTES;
+use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::migration::preflight;
+use crate::vm::driver::libvirt::off;
+use crate::vm::{Vm, VmManager};
+
+/// Both keep an answer within the coordinator's limits. The other VMs follow in the next one.
+const READ_FOR: Duration = Duration::from_secs(20);
+const ANSWER_BYTES: usize = 2 << 20;
+const AT_A_TIME: usize = 4;
+const UNPACKED_BYTES: usize = 4 << 20;
+
+/// The definitions that have other digests than these.
+pub async fn changed(
+    vms: &VmManager,
+    digests: impl IntoIterator<Item = (String, String)>,
+) -> Vec<(String, SavedDefinition)> {
+    let one = |(name, digest): (String, String)| async move {
+        let vm = vms.get(&name).ok().filter(|vm| !vm.is_dead() || vm.powered_off())?;
+        let saved = save(vms, &vm).await.inspect_err(|error| {
+            warn!(vm = name, error = format!("{error:#}"), "cannot read what a restart needs");
+        });
+        let saved = saved.ok().filter(|saved| saved.digest != digest)?;
+        info!(vm = name, obstacle = saved.obstacle, "its definition is saved for a restart");
+        Some((name, saved))
+    };
+    let mut bytes = 0;
+    let all = stream::iter(digests).map(one).buffer_unordered(AT_A_TIME).filter_map(ready);
+    let fitting = all.take_while(|(_, saved)| {
+        bytes += saved.encoded_len();
+        ready(bytes < ANSWER_BYTES)
+    });
+    fitting.take_until(sleep(READ_FOR)).collect().await
+}
+
+async fn save(vms: &VmManager, vm: &Vm) -> Result<SavedDefinition> {
+    let mut saved = SavedDefinition::default();
+    if !vm.is_dead() {
+        match read(vms, vm).await.and_then(|definition| pack(&definition)) {
+            Ok(packed) => saved.packed = packed,
+            Err(error) => {
+                let obstacle: Obstacle = error.downcast()?;
+                // That passes, and must not replace what is saved.
+                ensure!(obstacle.remedy != preflight::READS_ON, "{}", obstacle.cause);
+                saved.obstacle = obstacle.cause;
+            }
+        }
+    }
+    Ok(SavedDefinition { digest: blake3::hash(&saved.encode_to_vec()).to_string(), ..saved })
+}
+
+fn obstacle(cause: &str) -> Obstacle {
+    Obstacle { cause: cause.to_owned(), remedy: "" }
+}
+
+async fn read(vms: &VmManager, vm: &Vm) -> Result<Definition> {
+    let mut definition = Definition::default();
+    if let Some((driver, libvirt)) = vm.domain().zip(vms.libvirt()) {
+        let (client, domain) = (libvirt.connect().await?, driver.domain());
+        definition = off::read(&client, vms.storage(), domain).await?;
+        // Its keys do not belong in the log.
+        definition.tpm_files.clear();
+        let described = Description::read(&definition.xml)?;
+        ensure!(!described.has_tpm, obstacle("the state of its TPM is on its host alone"));
+        definition.transient = !client.call(call::is_persistent(domain)).await?;
+        definition.autostart |=
+            vms.definitions().context("no libvirt")?.has_autostart(vm.name())?;
+    }
+    definition.disks = preflight::off::to_restart(vms, vm, &definition.xml).await?;
+    for disk in definition.disks.iter_mut().filter(|disk| disk.usage() == DiskUsage::Written) {
+        // Else every growth of an image would be a write to the log.
+        disk.bytes = 0;
+    }
+    Ok(definition)
+}
+
+fn pack(definition: &Definition) -> Result<String> {
+    let packed = BASE64_STANDARD.encode(zstd::bulk::compress(&definition.encode_to_vec(), 0)?);
+    ensure!(packed.len() <= PACKED_BYTES, obstacle("its definition is too large to be saved"));
+    Ok(packed)
+}
+
+pub fn unpack(packed: &str) -> Result<Definition> {
+    let bytes = zstd::bulk::decompress(&BASE64_STANDARD.decode(packed)?, UNPACKED_BYTES)?;
+    Ok(Definition::decode(&bytes[..])?)
+}
