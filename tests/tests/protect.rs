@@ -7,7 +7,7 @@ use std::process::Command;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
 use rackferry_tests::trials::protect::{self, Fault, Options, wait_until};
-use rackferry_tests::{Lab, Topology, runs_here};
+use rackferry_tests::{Lab, Topology, libvirt, runs_here};
 
 #[test]
 fn in_full_mode_a_client_loses_no_answer() {
@@ -21,6 +21,50 @@ fn in_standby_mode_a_client_loses_no_confirmed_checkpoint() {
     if runs_here("in_standby_mode_a_client_loses_no_confirmed_checkpoint") {
         protect::run(&Options::of(false, &[Fault::Planned, Fault::Agent, Fault::Host])).unwrap();
     }
+}
+
+#[test]
+fn a_domains_client_loses_no_answer() {
+    if libvirt::is_here("a_domains_client_loses_no_answer") {
+        let mut options = Options::of(true, &[Fault::Host, Fault::BackupHost]);
+        options.settings.libvirt = true;
+        protect::run(&options).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "waits for the watchdog"]
+fn a_frozen_agent_is_killed_and_its_vm_continues() {
+    if runs_here("a_frozen_agent_is_killed_and_its_vm_continues") {
+        protect::run(&Options::of(false, &[Fault::Frozen])).unwrap();
+    }
+}
+
+#[test]
+fn both_hosts_of_a_pair_are_evacuated_and_the_vm_is_restored() {
+    if !runs_here("both_hosts_of_a_pair_are_evacuated_and_the_vm_is_restored") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let site = Site::up(&lab, Settings::default()).unwrap();
+    site.start_spec(lab.host("a", 1), "db", "name = 'db'\naccel = 'tcg'\nmemory = '32MiB'")
+        .unwrap();
+    site.wait_listed(&["db"]).unwrap();
+    site.cli_json(&["protect", "db", "--to", "a-2"]).unwrap();
+    let hosts = || Vec::from_iter(qemus(&lab).unwrap().into_iter().map(|qemu| qemu.host));
+    let evacuate = |from: &str, to| {
+        let evacuation = site.cli_json(&["evacuate", from, "--to", to, "--yes"]).unwrap();
+        assert!(hosts().iter().all(|host| host != from), "{evacuation:#}");
+        evacuation["id"].as_str().unwrap().to_owned()
+    };
+    evacuate("a-2", "b-1");
+    let id = evacuate("a-1", "b-2");
+    assert_eq!(hosts(), ["b-2"]);
+    site.cli_json(&["restore", &id, "--yes"]).unwrap();
+    assert_eq!(site.cli_json(&["vm", "list"]).unwrap()["vms"][0]["host"], "a-1");
+    assert_eq!(lab.fallbacks(), [""; 0]);
+    drop(site);
+    lab.down().unwrap();
 }
 
 #[test]
@@ -55,8 +99,7 @@ fn images_are_copied_and_none_is_overwritten() {
     shell("grep -qx theirs $B/disk; rm $B/disk");
 
     site.cli_json(&["protect", "db"]).unwrap();
-    assert_eq!(site.cli_code(&["migrate", "db", "--to", "b-1"]).unwrap(), Some(3));
-    assert_eq!(site.cli_json(&["failover", "db"]).unwrap()["protections"][0]["host"], "b-1");
+    site.cli_json(&["migrate", "db", "--to", "b-1"]).unwrap();
     let state =
         || Ok(site.cli_json(&["protection", "list"])?["protections"][0]["state"] == "protected");
     wait_until("it has a new backup", state).unwrap();

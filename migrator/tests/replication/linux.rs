@@ -39,10 +39,10 @@ fn linux(machine: Machine, cpus: u32) -> Machine {
 }
 
 /// The guest's serial line, and all that it has written there.
-struct Console(OwnedWriteHalf, watch::Receiver<String>);
+pub struct Console(pub OwnedWriteHalf, watch::Receiver<String>);
 
 impl Console {
-    async fn of(vm: &Qemu) -> Self {
+    pub async fn of(vm: &Qemu) -> Self {
         let (read, write) = UnixStream::connect(vm.path("serial")).await.unwrap().into_split();
         let (text, written) = watch::channel(String::new());
         tokio::spawn(async move {
@@ -54,7 +54,7 @@ impl Console {
         Self(write, written)
     }
 
-    async fn expect(&mut self, words: &str, times: usize) {
+    pub async fn expect(&mut self, words: &str, times: usize) {
         let is_bad =
             |text: &str| ["RF BAD", "RF FAIL", "panic"].iter().any(|bad| text.contains(bad));
         let seen = self.1.wait_for(|text| text.matches(words).count() >= times || is_bad(text));

@@ -334,8 +334,12 @@ impl<'a> Libvirt<'a> {
 
     /// The same, with more devices, as libvirt writes them.
     pub fn start_domain_with(&self, def: &VmDef, devices: &str) -> Result<()> {
-        let xml = domain::xml(def, self.lab.prefix());
+        let xml = self.xml(def);
         self.start_xml(&def.name, &xml.replace("</devices>", &format!("{devices}</devices>")))
+    }
+
+    pub fn xml(&self, def: &VmDef) -> String {
+        domain::xml(def, self.lab.prefix())
     }
 
     /// Defines the domain that this XML describes, and starts it.

@@ -13,6 +13,7 @@ mod off;
 mod power;
 mod relay;
 mod same_disks;
+mod survive;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

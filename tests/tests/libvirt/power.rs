@@ -16,7 +16,7 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::kinds::guest;
 use super::{CHECK, wait_for};
 
-const NAME: &str = "web";
+pub(super) const NAME: &str = "web";
 /// What the source's agent logs as its session comes to each phase.
 const COPYING: &str = "to=Copying";
 const COMMITTING: &str = "to=Committing";
@@ -114,11 +114,11 @@ fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
     Some(fallbacks)
 }
 
-fn disk(host: &Libvirt<'_>) -> std::path::PathBuf {
+pub(super) fn disk(host: &Libvirt<'_>) -> std::path::PathBuf {
     host.disks().unwrap().join("web.img")
 }
 
-fn xml(lab: &Lab) -> String {
+pub(super) fn xml(lab: &Lab) -> String {
     format!(
         "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
   <name>{NAME}</name><memory unit='MiB'>64</memory><vcpu>1</vcpu>
@@ -135,7 +135,7 @@ fn xml(lab: &Lab) -> String {
 }
 
 /// Which hosts run the domain; never both.
-fn running(hosts: &[Libvirt<'_>; 2]) -> [bool; 2] {
+pub(super) fn running(hosts: &[Libvirt<'_>; 2]) -> [bool; 2] {
     let running = hosts.each_ref().map(|host| host.state_of(NAME).as_deref() == Some("running"));
     assert_ne!(running, [true, true], "the domain runs twice");
     running
@@ -224,7 +224,7 @@ fn recover(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], strike: Strike) -> Vec<&'s
 }
 
 /// The coordinator knows that the domain runs there, and nothing is left to decide.
-fn is_settled(site: &Site<'_>, host: &Libvirt<'_>) -> bool {
+pub(super) fn is_settled(site: &Site<'_>, host: &Libvirt<'_>) -> bool {
     let vm = &site.cli_json(&["vm", "list"]).unwrap()["vms"][0];
     let is_there = vm["host"] == host.host.name() && vm["condition"] == "running";
     let is_moving = site.cli_json(&["migration", "list"]).unwrap()["migrations"][0].is_object();

@@ -6,6 +6,7 @@ use rackferry_tests::lab::accel::Accel;
 use rackferry_tests::runs_here;
 use rackferry_tests::trials::fabric::{self, Options};
 use rackferry_tests::trials::lanes::{self, Figures};
+use rackferry_tests::trials::protect;
 
 use crate::test::build_daemons;
 
@@ -34,6 +35,8 @@ enum Core {
     Cost,
     /// Cut the link, remove the device and kill each agent in the middle of a copy.
     Faults,
+    /// Protect a VM for 100 checkpoints, and check its memory after a failover.
+    Protect,
 }
 
 /// Evacuates a rack to hosts with RDMA; an error if a VM's memory is not whole there, or little was
@@ -46,10 +49,13 @@ pub fn run(arguments: Arguments) -> Result<()> {
     let Arguments { device, hosts, vms_per_host, accel, core } = arguments;
     let options = Options { hosts, vms_per_host, accel, device };
     if let Some(core) = core {
-        println!("{}", Figures::HEADING);
+        if !matches!(core, Core::Protect) {
+            println!("{}", Figures::HEADING);
+        }
         let say = &mut |figures| println!("{figures}");
         return match core {
             Core::Cost => lanes::compare(&options, say),
+            Core::Protect => protect::rdma::run(&options),
             Core::Faults => lanes::faults(&options, say),
         };
     }

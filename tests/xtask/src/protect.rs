@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use rackferry_tests::lab::{accel::Accel, site::Settings};
 use rackferry_tests::trials::protect::{self, Fault, Options};
 
 #[derive(Args)]
@@ -11,6 +12,12 @@ pub struct Arguments {
     /// Use standby mode instead of full mode.
     #[arg(long)]
     standby: bool,
+    /// Run the guests as domains of libvirt.
+    #[arg(long)]
+    libvirt: bool,
+    /// QEMU accelerator: tcg or kvm.
+    #[arg(long, default_value = "tcg")]
+    accel: Accel,
     /// The VMs' budget, in percent.
     #[arg(long, default_value_t = 5)]
     budget: u32,
@@ -34,6 +41,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     protect::run(&Options {
         budget_percent: arguments.budget,
         vms: arguments.vms,
+        accel: arguments.accel,
+        settings: Settings { libvirt: arguments.libvirt, ..Settings::default() },
         steady: Duration::from_secs(15),
         ..Options::of(!arguments.standby, &arguments.faults.repeat(arguments.rounds))
     })

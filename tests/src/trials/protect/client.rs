@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use crate::lab::netns;
 
-const PAUSE: Duration = Duration::from_millis(20);
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -26,15 +25,20 @@ pub struct Client(Arc<Mutex<Vec<Answer>>>);
 
 impl Client {
     /// It connects again after an error, or after `patience` without an answer.
-    pub fn start(namespace: &str, address: SocketAddr, patience: Duration) -> Self {
+    pub fn start(
+        namespace: &str,
+        address: SocketAddr,
+        patience: Duration,
+        pause: Duration,
+    ) -> Self {
         let (client, namespace) = (Self(Arc::default()), netns::path(namespace));
         let answers = Arc::downgrade(&client.0);
         thread::spawn(move || {
             netns::enter(&namespace).expect("the lab is up");
             for connection in (0..).take_while(|_| answers.strong_count() > 0) {
                 // The next answer shows that the connection is a new one.
-                let _ = ask(address, patience, connection, &answers);
-                thread::sleep(PAUSE);
+                let _ = ask(address, patience, pause, connection, &answers);
+                thread::sleep(pause);
             }
         });
         client
@@ -54,6 +58,7 @@ impl Client {
 fn ask(
     address: SocketAddr,
     patience: Duration,
+    pause: Duration,
     connection: u32,
     answers: &Weak<Mutex<Vec<Answer>>>,
 ) -> io::Result<()> {
@@ -68,6 +73,6 @@ fn ask(
         let Some(answers) = answers.upgrade() else { return Ok(()) };
         let answer = Answer { at, connection, count, on_disk, guest_clock };
         answers.lock().unwrap_or_else(PoisonError::into_inner).push(answer);
-        thread::sleep(PAUSE);
+        thread::sleep(pause);
     }
 }

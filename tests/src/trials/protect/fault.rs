@@ -1,9 +1,9 @@
 //! What happens to a protected VM.
 
-use std::fmt;
 use std::str::FromStr;
 use std::thread::sleep;
 use std::time::Duration;
+use std::{fmt, fs};
 
 use anyhow::{Context, Error, Result};
 use rustix::process::{Signal, kill_process};
@@ -24,6 +24,8 @@ pub enum Fault {
     Host,
     /// The same on the backup's host.
     BackupHost,
+    /// The primary's agent stands still.
+    Frozen,
     /// Links by their bits: between the hosts (1), and from the coordinator to the primary (2)
     /// and to the backup (4).
     Cut(u8),
@@ -31,7 +33,8 @@ pub enum Fault {
 
 impl Fault {
     pub fn all() -> Vec<Self> {
-        let kills = [Self::Planned, Self::Qemu, Self::Agent, Self::Host, Self::BackupHost];
+        let kills =
+            [Self::Planned, Self::Qemu, Self::Agent, Self::Host, Self::BackupHost, Self::Frozen];
         kills.into_iter().chain((1..8).map(Self::Cut)).collect()
     }
 }
@@ -44,6 +47,7 @@ impl fmt::Display for Fault {
             Self::Agent => "kill-agent",
             Self::Host => "kill-host",
             Self::BackupHost => "kill-backup",
+            Self::Frozen => "freeze-agent",
             Self::Cut(links) => return write!(f, "cut-{links}"),
         })
     }
@@ -71,6 +75,15 @@ impl Trial<'_> {
         match fault {
             Fault::Planned => self.for_each_vm(&["failover"])?,
             Fault::Agent => {}
+            Fault::Frozen => {
+                let agent = self.site.agent(&victim)?;
+                agent.signal(Signal::STOP)?;
+                // A process that has ended has no program.
+                let program = format!("/proc/{}/exe", agent.pid());
+                wait_until("the watchdog has killed it", || Ok(fs::read_link(&program).is_err()))?;
+                self.site.kill_agent(&victim)?;
+                self.site.start_agent(&victim)?;
+            }
             Fault::Qemu | Fault::Host | Fault::BackupHost => {
                 for qemu in qemus(lab)?.iter().filter(|qemu| qemu.host == victim) {
                     kill_process(qemu.pid, Signal::KILL)?;

@@ -3,6 +3,7 @@
 mod client;
 mod fault;
 mod network;
+pub mod rdma;
 
 use std::fs::File;
 use std::thread::sleep;
@@ -11,9 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use crate::lab::accel::Accel;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology;
 use crate::lab::vm::{Profile, VmDef};
+use crate::libvirt::{DISKS, Libvirt};
 use crate::trials::faults::strike::qemus;
 use crate::{Lab, Topology};
 use client::{Answer, Client};
@@ -22,6 +25,8 @@ use network::Talkers;
 pub use fault::Fault;
 
 const LIMIT: Duration = Duration::from_secs(180);
+const DISK_BYTES: u64 = 64 << 20;
+const CLIENT_PAUSE: Duration = Duration::from_millis(20);
 /// After a failover in standby mode a connection may hang for good.
 const RECONNECT_AFTER: Duration = Duration::from_secs(2);
 
@@ -31,6 +36,7 @@ pub struct Options {
     pub is_full: bool,
     pub budget_percent: u32,
     pub vms: u8,
+    pub accel: Accel,
     /// How long they are measured before the first fault.
     pub steady: Duration,
     pub faults: Vec<Fault>,
@@ -41,16 +47,20 @@ impl Options {
     /// One VM.
     pub fn of(is_full: bool, faults: &[Fault]) -> Self {
         let (steady, settings) = (Duration::from_secs(3), Settings::default());
-        Self { is_full, budget_percent: 5, vms: 1, steady, faults: faults.to_vec(), settings }
+        let (accel, faults) = (Accel::Tcg, faults.to_vec());
+        Self { is_full, budget_percent: 5, vms: 1, accel, steady, faults, settings }
     }
 }
 
 /// Prints what the clients saw of each fault. An error if the mode's promise is broken.
 pub fn run(options: &Options) -> Result<()> {
     let lab = Lab::up(&Topology::of(1))?;
-    network::build(&lab, options.vms)?;
-    let site = Site::up(&lab, Settings { local_disks: true, ..options.settings.clone() })?;
-    let mut trial = Trial { site, options, clients: Vec::new() };
+    let has_libvirt = options.settings.libvirt;
+    let hosts = lab.hosts().iter().filter(|_| has_libvirt);
+    let daemons = hosts.map(|host| Libvirt::start(&lab, host)).collect::<Result<_>>()?;
+    network::build(&lab, options.vms, has_libvirt)?;
+    let site = Site::up(&lab, Settings { local_disks: !has_libvirt, ..options.settings.clone() })?;
+    let mut trial = Trial { site, daemons, options, clients: Vec::new() };
     trial.run().inspect_err(|_| trial.site.show_logs())?;
     drop(trial);
     lab.down()
@@ -67,6 +77,7 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result
 
 struct Trial<'a> {
     site: Site<'a>,
+    daemons: Vec<Libvirt<'a>>,
     options: &'a Options,
     clients: Vec<Client>,
 }
@@ -75,6 +86,12 @@ impl Trial<'_> {
     fn run(&mut self) -> Result<()> {
         let options = self.options;
         (0..options.vms).try_for_each(|vm| self.boot(vm))?;
+        let outside = topology::management(self.site.lab().prefix());
+        let patience = if options.is_full { LIMIT } else { RECONNECT_AFTER };
+        // Together they ask as often as one alone: emulated guests share the cores.
+        let pause = CLIENT_PAUSE * options.vms.into();
+        let client = |vm| Client::start(&outside, network::address(vm), patience, pause);
+        self.clients = (0..options.vms).map(client).collect();
         self.answered()?;
         self.measure("unprotected")?;
         self.protect()?;
@@ -103,21 +120,29 @@ impl Trial<'_> {
         if self.options.is_full { "full" } else { "standby" }
     }
 
-    fn boot(&mut self, vm: u8) -> Result<()> {
+    fn boot(&self, vm: u8) -> Result<()> {
         let (lab, name) = (self.site.lab(), format!("vm{vm}"));
-        File::create(self.site.disks_of("a-1")?.join(&name))?.set_len(64 << 20)?;
-        let spec = VmDef::named(&name).profile(Profile::Template).memory_mib(160).spec()?;
-        let spec = spec.replace("rf.hb=", "rf.counter=1 rf.hb=") + &network::card(vm);
-        let spec = format!("{spec}[[disk]]\npath = {:?}", self.site.local_disks()?.join(&name));
-        self.site.start_spec(lab.host("a", 1), &name, &spec)?;
-        lab.heartbeats().wait_ready(&[&name], LIMIT)?;
-        let patience = if self.options.is_full { LIMIT } else { RECONNECT_AFTER };
-        self.clients.push(Client::start(
-            &topology::management(lab.prefix()),
-            network::address(vm),
-            patience,
-        ));
-        Ok(())
+        let def = VmDef::named(&name)
+            .profile(Profile::Template)
+            .memory_mib(160)
+            .accel(self.options.accel);
+        let counting = |text: String| text.replace("rf.hb=", "rf.counter=1 rf.hb=");
+        if let [first, second] = &self.daemons[..] {
+            second.disks()?;
+            File::create(first.disks()?.join(&name))?.set_len(DISK_BYTES)?;
+            let devices = format!(
+                "<mac address='{}'/><driver name='qemu'/></interface>
+                 <disk type='file'><source file='{DISKS}/{name}'/><target dev='vdb'/></disk>",
+                network::mac(vm)
+            );
+            first.start_xml(&name, &counting(first.xml(&def)).replace("</interface>", &devices))?;
+        } else {
+            File::create(self.site.disks_of("a-1")?.join(&name))?.set_len(DISK_BYTES)?;
+            let spec = counting(def.spec()?) + &network::card(vm);
+            let spec = format!("{spec}[[disk]]\npath = {:?}", self.site.local_disks()?.join(&name));
+            self.site.start_spec(lab.host("a", 1), &name, &spec)?;
+        }
+        lab.heartbeats().wait_ready(&[&name], LIMIT)
     }
 
     fn for_each_vm(&self, command: &[&str]) -> Result<()> {

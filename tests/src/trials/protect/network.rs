@@ -18,8 +18,8 @@ const INDEX: u32 = 900;
 const PORT: &str = "g-";
 const SAMPLE_EVERY: Duration = Duration::from_millis(5);
 
-/// Gives each host a tap per VM.
-pub fn build(lab: &Lab, vms: u8) -> Result<()> {
+/// Gives each host a tap per VM. Hosts with libvirt have their bridge already.
+pub fn build(lab: &Lab, vms: u8, has_libvirt: bool) -> Result<()> {
     let outside = topology::management(lab.prefix());
     let bridge = format!(
         "link add guests index {INDEX} address 02:00:00:00:00:01 up type bridge mcast_snooping 0\n"
@@ -30,7 +30,7 @@ pub fn build(lab: &Lab, vms: u8) -> Result<()> {
         let port = format!("{PORT}{}", host.name());
         let mut script = format!(
             "{}link add guest0 master guests up type veth peer name {port} netns {outside}\n",
-            bridge.replace(":01", ":02")
+            if has_libvirt { String::new() } else { bridge.replace(":01", ":02") }
         );
         for vm in 0..vms {
             script += &format!("tuntap add tap{vm} mode tap\nlink set tap{vm} master guests up\n");
@@ -43,7 +43,11 @@ pub fn build(lab: &Lab, vms: u8) -> Result<()> {
 
 /// The section of a VM's spec.
 pub fn card(vm: u8) -> String {
-    format!("[[nic]]\ntap = 'tap{vm}'\nmac = '52:54:00:00:00:{vm:02x}'\n")
+    format!("[[nic]]\ntap = 'tap{vm}'\nmac = '{}'\n", mac(vm))
+}
+
+pub fn mac(vm: u8) -> String {
+    format!("52:54:00:00:00:{vm:02x}")
 }
 
 /// Where its counter listens.

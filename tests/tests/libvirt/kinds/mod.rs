@@ -2,6 +2,7 @@
 //! back by `virsh`, then a second one by Rackferry, and all that an operator can see is compared.
 //! The manual has the resulting table.
 
+mod failover;
 mod files;
 pub mod guest;
 mod list;

@@ -1,7 +1,7 @@
 //! The initrd of guests that talk by RDMA: Soft-RoCE for Lab B's kernel, `rackferry-guest` and its
 //! example.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,12 +11,12 @@ use rackferry_tests::image;
 use rackferry_tests::trials::group::{HOOKS, INIT};
 
 use super::{HOST, apt, lab_b, static_program};
-use crate::run::{quiet, root, run};
+use crate::run::{root, run};
 
 /// Soft-RoCE asks for its check sum by name, so nothing depends on that module.
 const MODULES: [&str; 5] =
     ["virtio_pci", "virtio_net", "virtio_console", "crc32_generic", "rdma_rxe"];
-/// Taken from this machine, with their libraries.
+/// Taken from this machine, with their libraries, which the example needs too.
 const PROGRAMS: [&str; 3] = [
     "/usr/bin/rdma",
     "/usr/bin/ibv_rc_pingpong",
@@ -40,15 +40,7 @@ pub fn build() -> Result<()> {
     for (name, script) in HOOKS {
         files.insert(Path::new("/etc/rackferry-guest/hooks.d").join(name), script.into());
     }
-    let linked = quiet(Command::new("ldd").args(PROGRAMS).arg(&example))?;
-    let libraries =
-        linked.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));
-    for path in libraries.chain(PROGRAMS).chain([DRIVER]) {
-        files.insert(path.into(), fs::read(path).with_context(|| format!("cannot read {path}"))?);
-    }
-    let folders: BTreeSet<&Path> = files.keys().flat_map(|path| path.ancestors().skip(1)).collect();
-    let name = |path: &Path| format!(".{}", path.display());
-    folders.into_iter().for_each(|folder| archive.folder(&name(folder)));
-    files.iter().for_each(|(path, content)| archive.program(&name(path), content));
+    files.insert(DRIVER.into(), fs::read(DRIVER)?);
+    archive.add_with_libraries(files, &PROGRAMS.map(Path::new))?;
     fs::write(image::group_guest(), archive.finish()).context("cannot write the initrd")
 }

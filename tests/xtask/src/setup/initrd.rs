@@ -1,5 +1,14 @@
 //! Writes a cpio archive as the kernel reads it ("newc"): the same input gives the same bytes.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::run::quiet;
+
 const FOLDER: u32 = 0o040_755;
 const PROGRAM: u32 = 0o100_755;
 const LINK: u32 = 0o120_777;
@@ -21,6 +30,28 @@ impl Archive {
     /// Adds an executable file.
     pub fn program(&mut self, name: &str, content: &[u8]) {
         self.entry(name, PROGRAM, (0, 0), content);
+    }
+
+    /// Adds files by their whole paths, and programs of this machine with their libraries.
+    pub fn add_with_libraries(
+        &mut self,
+        mut files: BTreeMap<PathBuf, Vec<u8>>,
+        programs: &[&Path],
+    ) -> Result<()> {
+        let linked = quiet(Command::new("ldd").args(programs))?;
+        let libraries =
+            linked.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));
+        for path in libraries.map(Path::new).chain(programs.iter().copied()) {
+            let content =
+                fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+            files.insert(path.into(), content);
+        }
+        let folders: BTreeSet<&Path> =
+            files.keys().flat_map(|path| path.ancestors().skip(1)).collect();
+        let name = |path: &Path| format!(".{}", path.display());
+        folders.into_iter().for_each(|folder| self.folder(&name(folder)));
+        files.iter().for_each(|(path, content)| self.program(&name(path), content));
+        Ok(())
     }
 
     /// Adds a symbolic link.

@@ -14,6 +14,7 @@ mod nextest;
 pub mod promtool;
 mod qemu;
 mod stamp;
+mod workloads;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -67,6 +68,7 @@ pub fn for_long_tests() -> Result<()> {
     for_other_libvirts()?;
     slurm()?;
     machines::build()?;
+    workloads::build()?;
     lab_b::build()
 }
 
@@ -143,6 +145,7 @@ pub fn for_arm64(target: &str) -> Result<()> {
 /// Runs the steps of Lab B that are not done yet, after all others.
 pub fn run_lab_b() -> Result<()> {
     run()?;
+    workloads::build()?;
     lab_b::build()
 }
 
