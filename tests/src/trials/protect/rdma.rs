@@ -1,7 +1,7 @@
 //! Checkpoints by RDMA, of the guests of [`fabric`].
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::wait_until;
 use crate::lab::ram::Ram;
@@ -15,6 +15,8 @@ const VM: &str = "vm-0";
 const CHECKPOINTS: u64 = 100;
 /// The guest raises a counter in each of these pages, one after the other.
 const COUNTERS: std::ops::Range<usize> = 0x1_0000..0x9_0000;
+/// An address at which the VM has random content.
+const FILLED: u64 = 32 << 20;
 
 /// An error if the VM's memory is not whole after a failover, or its pages have not come by RDMA.
 pub fn run(options: &Options) -> Result<()> {
@@ -23,6 +25,13 @@ pub fn run(options: &Options) -> Result<()> {
     let site = Site::up(&lab, Settings { rdma, rdma_core: true, ..Settings::default() })?;
     fabric::boot(&site, &Options { vms_per_host: 1, ..options.clone() })?;
     fabric::wait_until_known(&site)?;
+    // Equal pages would be deduplicated to batches too small for RDMA.
+    let (_, ram) = qemu(&lab, "a-1")?;
+    for at in COUNTERS.step_by(4096).map(|at| at as u64 + 4) {
+        let mut noise = [0; 4092];
+        ram.read(FILLED + at, &mut noise)?;
+        ram.write(at, &noise)?;
+    }
     let before = memory(&lab, "a-1")?;
     site.cli_json(&["protect", VM, "--budget", "50"])?;
     let figure = |key: &str| {
@@ -50,9 +59,13 @@ pub fn run(options: &Options) -> Result<()> {
     lab.down()
 }
 
-fn memory(lab: &Lab, host: &str) -> Result<Vec<u8>> {
+fn qemu(lab: &Lab, host: &str) -> Result<(Pid, Ram)> {
     let pid = qemus(lab)?.iter().find(|qemu| qemu.host == host).context("no QEMU")?.pid;
-    let ram = Ram::of(pid.as_raw_nonzero().get() as u32, MEMORY_MIB << 20)?;
+    Ok((pid, Ram::of(pid.as_raw_nonzero().get() as u32, MEMORY_MIB << 20)?))
+}
+
+fn memory(lab: &Lab, host: &str) -> Result<Vec<u8>> {
+    let (pid, ram) = qemu(lab, host)?;
     let mut all = vec![0; (MEMORY_MIB << 20) as usize];
     // The counters last, and of one moment.
     ram.read(0, &mut all)?;

@@ -11,10 +11,11 @@ done
 ip link set lo up
 ip link set eth0 up
 ip address add 10.0.2.15/24 dev eth0
+ln -s /usr/lib*/gcc/*/*/cc1 /bin/cc1
 # Debian's server is this program under another name.
 ln -s /usr/bin/redis-check-rdb /bin/redis-server
 redis-server --protected-mode no --save '' &
 while read -r _; do
-    /usr/lib*/gcc/*/*/cc1 -fpreprocessed -quiet -O2 /source.i -o /source.s || echo RF FAIL
+    cc1 -fpreprocessed -quiet -O2 /source.i -o /source.s || echo RF FAIL
     echo RF BUILT
 done

@@ -16,7 +16,12 @@ use clap::Args;
 use crate::run::{cargo, quiet, root, run as run_command, step};
 use crate::setup::{libraries, promtool, shellcheck};
 
-const SCRIPTS: [&str; 3] = [".ci/run", "docs/examples/jobs/slurm", "tests/support/isolated.sh"];
+const SCRIPTS: [&str; 4] = [
+    ".ci/run",
+    "docs/examples/jobs/slurm",
+    "tests/support/isolated.sh",
+    "tests/xtask/src/setup/workloads.sh",
+];
 
 #[derive(Args)]
 pub struct Arguments {
