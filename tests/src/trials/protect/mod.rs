@@ -230,7 +230,9 @@ impl Trial<'_> {
         }
         ensure!(lost == 0 || fault != Fault::Planned, "{lost} answers are lost");
         let host = self.list()?[0]["host"].take();
-        println!("{fault}: {lost} answers lost, none for {silence:.2?}; runs on {host}");
+        println!(
+            "{fault}: {lost} answers lost, none for {silence:.2?}; runs on {host}; sent: {talkers:?}"
+        );
         Ok(())
     }
 }

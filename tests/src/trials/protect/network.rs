@@ -1,13 +1,19 @@
 //! A network for guests beside the lab's others, and which hosts send on it.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
+use nix::errno::Errno;
+use nix::net::if_::if_indextoname;
+use nix::sys::socket::{
+    AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, setsockopt, socket,
+    sockopt,
+};
 
 use crate::Lab;
 use crate::lab::{netns, topology};
@@ -16,7 +22,8 @@ use crate::lab::{netns, topology};
 const INDEX: u32 = 900;
 /// Its ports are named after their hosts, behind this.
 const PORT: &str = "g-";
-const SAMPLE_EVERY: Duration = Duration::from_millis(5);
+const BUFFER_BYTES: usize = 32 << 20;
+const READ_EVERY: Duration = Duration::from_millis(5);
 
 /// Gives each host a tap per VM. Hosts with libvirt have their bridge already.
 pub fn build(lab: &Lab, vms: u8, has_libvirt: bool) -> Result<()> {
@@ -56,7 +63,7 @@ pub fn address(vm: u8) -> SocketAddr {
     SocketAddrV6::new(ip, 7, 0, INDEX).into()
 }
 
-/// Watches the packet counters of the hosts' ports.
+/// Captures the packets on the hosts' ports.
 pub struct Talkers(mpsc::Sender<()>, JoinHandle<Result<Vec<String>>>);
 
 impl Talkers {
@@ -64,13 +71,19 @@ impl Talkers {
         let (outside, (stop, stopped)) = (topology::management(lab.prefix()), mpsc::channel());
         let watch = move || {
             netns::enter(&netns::path(&outside))?;
-            let (mut turns, mut before) = (Vec::new(), received()?);
-            while stopped.recv_timeout(SAMPLE_EVERY) == Err(RecvTimeoutError::Timeout) {
-                let (now, last) = (received()?, turns.last().cloned());
-                let talked = now.keys().filter(|host| now[*host] != before[*host]);
-                turns.extend(talked.filter(|host| last.as_ref() != Some(*host)).cloned());
-                before = now;
+            let capture = socket(
+                AddressFamily::Packet,
+                SockType::Raw,
+                SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
+                SockProtocol::EthAll,
+            )?;
+            setsockopt(&capture, sockopt::RcvBufForce, &BUFFER_BYTES)?;
+            let mut turns = Vec::new();
+            while stopped.recv_timeout(READ_EVERY) == Err(RecvTimeoutError::Timeout) {
+                turns.extend(senders(&capture)?);
+                turns.dedup();
             }
+            ensure!(!turns.is_empty(), "no packet was captured");
             Ok(turns)
         };
         Self(stop, thread::spawn(watch))
@@ -83,10 +96,17 @@ impl Talkers {
     }
 }
 
-fn received() -> Result<BTreeMap<String, String>> {
-    let packets = |line: &str| {
-        let (host, counts) = line.trim().strip_prefix(PORT)?.split_once(':')?;
-        Some((host.to_owned(), counts.split_whitespace().nth(1)?.to_owned()))
-    };
-    Ok(fs::read_to_string("/proc/thread-self/net/dev")?.lines().filter_map(packets).collect())
+/// The host of each captured packet that came in by a host's port.
+fn senders(capture: &OwnedFd) -> Result<Vec<String>> {
+    let mut hosts = Vec::new();
+    loop {
+        let link = match recvfrom::<LinkAddr>(capture.as_raw_fd(), &mut [0; 14]) {
+            Err(Errno::EAGAIN) => return Ok(hosts),
+            received => received?.1,
+        };
+        if let Some(link) = link.filter(|link| link.pkttype() != nix::libc::PACKET_OUTGOING) {
+            let port = if_indextoname(link.ifindex() as u32)?;
+            hosts.extend(port.to_str()?.strip_prefix(PORT).map(String::from));
+        }
+    }
 }
