@@ -15,6 +15,7 @@ use rackferry_migrator::qmp::{Accelerator, MIGRATES_ALREADY, QemuVersion, Qmp, Q
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use serde_json::{Value, json};
 use tokio::time::timeout;
+use tracing::warn;
 
 use super::arriving::Arriving;
 use super::leaving::{Departs, Leaving, Stage};
@@ -138,9 +139,10 @@ impl DomainDriver {
 
     /// Of a QEMU that dies during Finish, only libvirt's answer shows that its guest has not run.
     pub(in crate::vm) async fn finished(&self) {
-        if let Part::Arrives(arriving) = self.current() {
-            // Without an answer it may have run.
-            let _ = timeout(SETTINGS_LIMIT, arriving.finished()).await;
+        if let Part::Arrives(arriving) = self.current()
+            && timeout(SETTINGS_LIMIT, arriving.finished()).await.is_err()
+        {
+            warn!(domain = self.domain.name, "Finish has no answer, so the domain may have run");
         }
     }
 
