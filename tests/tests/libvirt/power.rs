@@ -93,7 +93,7 @@ fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
         hosts[SOURCE].virsh(&["desc", NAME, "--config", "--title", &title]).unwrap();
         let definition = hosts[SOURCE].virsh(&["dumpxml", "--inactive", NAME]).unwrap();
         hit(&mut site, &mut hosts, *strike);
-        let steps = recover(&site, &hosts, *strike);
+        let steps = recover(&site, &mut hosts, *strike);
         if running(&hosts) == [false, true] {
             hosts.swap(SOURCE, TARGET);
         }
@@ -180,10 +180,14 @@ fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault)
 
 /// Waits until the domain runs on one host, and the other has no definition. Where a person must
 /// decide or start it, does what `rackferry doctor` advises; gives those steps.
-fn recover(site: &Site<'_>, hosts: &[Libvirt<'_>; 2], strike: Strike) -> Vec<&'static str> {
+fn recover(site: &Site<'_>, hosts: &mut [Libvirt<'_>; 2], strike: Strike) -> Vec<&'static str> {
     let (deadline, mut steps) = (Instant::now() + CHECK, Vec::new());
     let may_crash = matches!(strike.2, Fault::Qemu | Fault::Libvirtd);
     loop {
+        // libvirtd 9.0 can crash when a migrating QEMU dies. On a real host systemd restarts it.
+        if strike.2 == Fault::Qemu {
+            hosts[strike.1].start_daemon().unwrap();
+        }
         let runs = running(hosts);
         let states = hosts.each_ref().map(|host| host.state_of(NAME));
         let doctor = site.cli(&["doctor"]).unwrap();
