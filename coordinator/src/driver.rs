@@ -6,9 +6,10 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context;
 use rackferry_fleet::{
     Act, Connection, DefinitionMove, DefinitionStage, Done, Effect, EvacuationId, Fleet, Hello,
-    HostName, JobCall, JobOrder, JobState, Moment, OwnedElsewhere, Published, RecoveryAnswer,
-    RecoveryTask, Refusal, Refused, Said, VmName,
+    HostName, JobCall, JobOrder, JobState, ManagerTask, Moment, OwnedElsewhere, Published,
+    RecoveryAnswer, RecoveryTask, Refusal, Refused, Said, VmName,
 };
+use rackferry_model::manager::ManagerAnswer;
 use rackferry_proto::v1::CheckReport;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -167,6 +168,19 @@ impl Handle {
         answer: RecoveryAnswer,
     ) -> Result<(), Away> {
         self.turn(move |fleet, now, out| fleet.recovery_answered(&task, answer, now, out)).await
+    }
+
+    /// Each must be answered. Not cancel safe.
+    pub async fn manager_tasks(&self) -> Result<Vec<ManagerTask>, Away> {
+        self.turn(Fleet::manager_tasks).await
+    }
+
+    pub async fn manager_answered(
+        &self,
+        task: ManagerTask,
+        answer: rackferry_manager::Result<ManagerAnswer>,
+    ) -> Result<(), Away> {
+        self.turn(move |fleet, now, out| fleet.manager_answered(&task, answer, now, out)).await
     }
 
     /// Has refusals written down; `others` are only counted. Cancel safe: written or not written.

@@ -236,6 +236,7 @@ impl<'a> Leadership<'a> {
         self.leader.fleet_mut().keep_batches(log.reads_batches());
         self.leader.fleet_mut().know_groups(log.reads_groups());
         self.leader.fleet_mut().know_protections(log.reads_protections());
+        self.leader.fleet_mut().know_managers(log.reads_managers());
         while self.leader.takes_more()
             && let Some(input) = inputs.next()
         {

@@ -9,6 +9,7 @@
 //! | [`metrics`] | the links it has shown | - | the program ends |
 //! | [`jobs`] | nothing | one call per job | the program ends |
 //! | [`recovery`] | nothing | two orders per host | the program ends |
+//! | [`manager`] | its token | one call per migration, and eight more | the program ends |
 //! | [`definitions`] | nothing | eight domains at a time | the program ends |
 //! | ticker | nothing | - | the driver is gone |
 //! | one reader per agent ([`service`]) | the agent's stream | gRPC flow control | the stream or the link ends |
@@ -34,6 +35,7 @@ mod inputs;
 mod jobs;
 mod key;
 mod leadership;
+mod manager;
 mod metrics;
 mod offline;
 mod preflight;
@@ -64,7 +66,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{EnvFilter, filter::dynamic_filter_fn, prelude::*};
 
 /// The Rackferry coordinator: plans evacuations, records which host owns each VM, and commands the
 /// agents.
@@ -106,6 +108,9 @@ fn main() -> anyhow::Result<()> {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
+        .finish()
+        // At `trace` the HTTP client would print credentials.
+        .with(dynamic_filter_fn(|event, _| !event.target().starts_with("ureq")))
         .init();
     let config = Config::load(args.config.as_deref())
         .map_err(|error| anyhow::Error::msg(settings::explain(&error)))
@@ -117,7 +122,10 @@ fn main() -> anyhow::Result<()> {
         return offline::run(command, &config);
     }
     let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
-    runtime.block_on(run(config))
+    let result = runtime.block_on(run(config));
+    // A call to the manager may block for a minute.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(5));
+    result
 }
 
 /// Runs until a signal or a failure of the log. Not cancel safe: it owns the process.
@@ -167,6 +175,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(forecaster::learn(forecaster, handle.clone()));
     tokio::spawn(jobs.look_after(handle.clone()));
     tokio::spawn(recovery::look_after(handle.clone(), config.recovery.map(|it| it.fence.into())));
+    tokio::spawn(manager::look_after(handle.clone(), config.manager));
     tokio::spawn(definitions::look_after(handle.clone()));
     tokio::spawn(metrics::sample(handle.clone(), raft.clone(), tls, admission));
     let serving = async {

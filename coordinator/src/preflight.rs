@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
-    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, Move, OTHER_SPEC, Plan,
-    StayingVm, Stranger, VmName,
+    AskedOptions, Candidate, Checked, Connection, Fleet, HostName, ManagedCandidate, Move,
+    OTHER_SPEC, Plan, StayingVm, Stranger, VmName,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -56,7 +56,9 @@ pub async fn all(handle: &Handle, wishes: Vec<Wish>) -> Vec<VmCheck> {
     let addresses = handle.ask(addresses).await.unwrap_or_default();
     let addresses = &addresses;
     let checks = wishes.into_iter().map(|wish| async move {
-        if wish.candidate.is_protected {
+        if let Some(managed) = &wish.candidate.managed {
+            of_manager(&wish, managed)
+        } else if wish.candidate.is_protected {
             protected(&wish.candidate)
         } else {
             one(handle, wish, addresses).await
@@ -240,6 +242,48 @@ fn protected(candidate: &Candidate) -> VmCheck {
     findings.push(finding(Severity::Warns, FindingCode::VmState, cause, fix));
     let (vm, host) = (candidate.vm.to_string(), candidate.host.to_string());
     VmCheck { vm, host, findings, targets: Vec::new(), can_move }
+}
+
+/// A manager checks CPUs, disks and networks itself, when it is asked.
+fn of_manager(wish: &Wish, managed: &ManagedCandidate) -> VmCheck {
+    let Wish { candidate, targets, verify } = wish;
+    let blocks = |cause: &str, fix: &str| {
+        finding(Severity::Blocks, FindingCode::VmState, cause.to_owned(), fix.to_owned())
+    };
+    let uncarried = |host| {
+        let cause = "no carrier works here: it migrates without dedup, limit or Rackferry's TLS";
+        let fix = "add [carrier] to agent.toml, or see rackferry doctor";
+        managed.uncarried.contains(host).then(|| {
+            finding(Severity::Warns, FindingCode::Network, cause.to_owned(), fix.to_owned())
+        })
+    };
+    let mut findings: Vec<_> = managed.obstacle.iter().map(|(why, fix)| blocks(why, fix)).collect();
+    findings.extend(verify.then(|| {
+        blocks("its manager migrates it, and does not wait for a comparison", "leave out --verify")
+    }));
+    findings.extend(candidate.suspend_group.as_ref().map(|_| {
+        blocks("its manager does not wait for a suspension", "remove its label suspend_group")
+    }));
+    add_obstacles(candidate, &mut findings);
+    let others = || targets.iter().filter(|(host, _)| *host != candidate.host);
+    let closed = |(host, agent): &(HostName, Option<Connection>)| match agent {
+        None => Some(blocks("its agent is not connected", "start the agent")),
+        Some(_) => managed.closed.get(host).map(|why| blocks(why, "enable it there")),
+    };
+    let can_move = findings.is_empty()
+        && (others().next().is_none() || others().any(|it| closed(it).is_none()));
+    findings.extend(uncarried(&candidate.host));
+    let targets = others().map(|it| TargetCheck {
+        host: it.0.to_string(),
+        findings: closed(it).or(uncarried(&it.0)).into_iter().collect(),
+    });
+    VmCheck {
+        vm: candidate.vm.to_string(),
+        host: candidate.host.to_string(),
+        findings,
+        targets: targets.collect(),
+        can_move,
+    }
 }
 
 async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {

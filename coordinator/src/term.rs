@@ -12,7 +12,7 @@ use crate::{
     gate::leads,
     raft::{
         Command, Metrics, Network, Node, NodeId, Raft,
-        command::{BATCHES, EVENTS, GROUPS, PROTECTIONS},
+        command::{BATCHES, EVENTS, GROUPS, MANAGERS, PROTECTIONS},
         state::Verdict,
     },
 };
@@ -105,6 +105,11 @@ impl Term {
     /// The same for records of protected VMs.
     pub fn reads_protections(&self) -> bool {
         self.read_by_all() >= PROTECTIONS
+    }
+
+    /// The same for migrations that a manager makes.
+    pub fn reads_managers(&self) -> bool {
+        self.read_by_all() >= MANAGERS
     }
 
     /// The latest version of an entry that every member reads.

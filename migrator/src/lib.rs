@@ -2,9 +2,10 @@
 //!
 //! A moving VM has a [`source`] session on the host it leaves and a [`target`] session on the host
 //! it goes to. Both are thin shells around the state machines of `rackferry-migrator-protocol`.
-//! They steer a [`sender`] and a [`receiver`] of pages, and so does [`replication`].
+//! They steer a [`sender`] and a [`receiver`] of pages, and so do [`replication`] and [`carrier`].
 //! [`rack`] is what they know of the rest of their rack.
 
+pub mod carrier;
 pub mod compress;
 pub mod conn;
 pub mod cores;

@@ -118,3 +118,5 @@ pub const WRITE_STALL: Duration = Duration::from_secs(3);
 
 /// Replication ends if the backup makes no progress for so long.
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(30);
+/// A carried connection is broken if its guest is paused and it delivers nothing for so long.
+pub const CARRIED_STALL: Duration = Duration::from_secs(20);

@@ -1,5 +1,6 @@
 //! Read rate of QEMU's stream, shared by the tasks of a source session.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -13,12 +14,22 @@ pub struct Reading {
     brake: watch::Sender<Duration>,
     /// The VM is stopped.
     straight: watch::Sender<bool>,
+    /// A carrier reads more slowly than it could, so compression costs no time.
+    has_time: AtomicBool,
 }
 
 impl Reading {
     /// Between passes, reads are this far apart, and small; zero lets the stream run.
     pub fn brake(&self, pause: Duration) {
         self.brake.send_if_modified(|brake| std::mem::replace(brake, pause) != pause);
+    }
+
+    pub(crate) fn set_has_time(&self, has_time: bool) {
+        self.has_time.store(has_time, Relaxed);
+    }
+
+    pub(crate) fn has_time(&self) -> bool {
+        self.has_time.load(Relaxed)
     }
 
     pub(crate) fn is_braked(&self) -> bool {

@@ -24,6 +24,12 @@ macro_rules! counters {
             }
         }
 
+        impl std::iter::Sum for Totals {
+            fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+                all.fold(Self::default(), |a, b| Self { $($name: a.$name + b.$name),* })
+            }
+        }
+
         impl Totals {
             /// Names and values, in a fixed order.
             pub fn fields(&self) -> Vec<(&'static str, u64)> {

@@ -1,7 +1,8 @@
 //! Settings of the agent: a TOML file, each value overridable by `RACKFERRY_AGENT__KEY` in the
 //! environment.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use figment::Figment;
@@ -87,6 +88,8 @@ pub struct Config {
     pub rdma: rdma::Settings,
     /// Domains of this host's libvirt; none if absent.
     pub libvirt: Option<LibvirtSettings>,
+    /// Carries the migrations of a manager; none if absent.
+    pub carrier: Option<CarrierSettings>,
     /// The program that is told of VMs that move; none if absent.
     pub hooks: Option<rackferry_hook::Settings>,
     /// How many connections the page server takes.
@@ -94,6 +97,54 @@ pub struct Config {
     pub admission: admission::Limits,
     /// Where the agent's certificate is, or that there is no TLS. One of both must be set.
     pub tls: Option<Setting>,
+}
+
+/// Which migrations of a manager are diverted.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CarrierSettings {
+    /// It has no default: a connection shows its kind only when it cannot be handed back.
+    pub divert: Divert,
+    #[serde(default)]
+    pub undiverted: Undiverted,
+    #[serde(default = "libvirt_ports", deserialize_with = "ports")]
+    pub ports: RangeInclusive<u16>,
+    /// Where migrations to this host go; empty: all its addresses.
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Divert {
+    /// The site's migrations have a return path, and no post-copy.
+    PreCopy,
+    /// The site accepts that a failed agent can lose a VM.
+    All,
+}
+
+/// What becomes of a migration that no agent carries.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Undiverted {
+    #[default]
+    Allow,
+    Reject,
+}
+
+fn libvirt_ports() -> RangeInclusive<u16> {
+    49152..=49215
+}
+
+fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<RangeInclusive<u16>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    let (first, last) = text.split_once('-').unwrap_or((&text, &text));
+    match (first.trim().parse(), last.trim().parse()) {
+        (Ok(first @ 1024..), Ok(last)) if first <= last => Ok(first..=last),
+        _ => Err(de::Error::custom(format!(
+            "{text:?} is not a range of ports from 1024 on: write \"49152-49215\""
+        ))),
+    }
 }
 
 /// Scans of guest memories for contents that arriving VMs have too.
@@ -199,6 +250,11 @@ impl Config {
     fn of(settings: Figment) -> Result<Self, Box<figment::Error>> {
         let config: Self = settings::extract(&settings)?;
         let page_addr = config.page_addr();
+        if config.carrier.as_ref().is_some_and(|carrier| carrier.ports.contains(&page_addr.port()))
+        {
+            let what = "the range includes the agent's own port: name only the ports of migrations";
+            return Err(Box::new(figment::Error::from(what).with_path("carrier.ports")));
+        }
         if !page_addr.ip().is_unspecified() {
             return Ok(config);
         }

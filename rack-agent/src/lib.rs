@@ -12,6 +12,7 @@
 //! | [`config`] | the agent's settings |
 //! | [`migration`] | checks, hooks and sessions |
 //! | `protection` | primaries and backups of protected VMs |
+//! | [`carrier`] | connections of migrations that a manager makes |
 //! | [`daemon`] | the coordinator's stream, the page server, local commands |
 
 /// This program's version. Packages say of which commit it is.
@@ -20,6 +21,7 @@ pub const VERSION: &str = match option_env!("RACKFERRY_VERSION") {
     None => env!("CARGO_PKG_VERSION"),
 };
 
+pub mod carrier;
 pub mod config;
 pub mod daemon;
 pub mod host;

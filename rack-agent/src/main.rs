@@ -109,13 +109,21 @@ async fn serve(config: Config, policy: Policy) -> anyhow::Result<()> {
     tokio::spawn(server::run(agent.clone(), listener));
     tokio::spawn(know_own_qemu(agent.clone()));
     agent.watch_host().context("the thread of scans")?;
-    let task = tokio::spawn(task::run(agent, inputs));
-    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let task = tokio::spawn(task::run(agent.clone(), inputs));
     tokio::select! {
-        _ = term.recv() => info!("ending; the VMs keep running"),
-        _ = int.recv() => info!("ending; the VMs keep running"),
-        result = task => result.context("the task that keeps the agent's rules ended")??,
+        result = end_on_signal(&agent) => Ok(result?),
+        result = task => result.context("the task that keeps the agent's rules ended")?,
     }
+}
+
+async fn end_on_signal(agent: &Agent) -> std::io::Result<()> {
+    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut signalled = async || tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} };
+    signalled().await;
+    if let Some(carrier) = agent.carrier() {
+        tokio::select! { () = carrier.drain() => {}, () = signalled() => {} }
+    }
+    info!("ending; the VMs keep running");
     Ok(())
 }
 
@@ -126,7 +134,7 @@ async fn know_own_qemu(agent: Agent) {
     if let Err(error) = asked {
         warn!(
             error = format!("{error:#}"),
-            "this host cannot receive VMs without a QEMU of its own"
+            "this host cannot receive VMs without a QEMU of its own, except those of libvirt or a manager"
         );
     }
 }

@@ -13,8 +13,8 @@
 //!
 //! Each module uses only those before it (decision 65): `planted`, `limits`, `records`, `message`,
 //! `placement`, `refusal`, `state`, `ownership`, `hosts`, `groups`, `protection`, `recovery`,
-//! `scheduling`, `view`, `planning`, `balance`, `access`, `fleet`. News goes the other way as a
-//! `state::Signal`.
+//! `scheduling`, `view`, `planning`, `balance`, `managed`, `access`, `fleet`. News goes the other way
+//! as a `state::Signal`.
 
 /// Is this bug planted in a fleet? One line at its place; nothing in a build without the feature
 /// `planted-bugs`.
@@ -38,6 +38,7 @@ mod fleet;
 mod groups;
 mod hosts;
 mod limits;
+mod managed;
 mod message;
 pub mod ownership;
 pub mod placement;
@@ -63,10 +64,11 @@ pub use fleet::{
     leader::{Admission, Decision, Gate, Leader, Outputs},
 };
 pub use limits::{BalanceLimits, GroupLimits, Limits, RecoveryLimits};
+pub use managed::ManagerTask;
 pub use message::{Effect, Event, Notice};
 pub use ownership::{spec::VmSpecs, starting::OwnedElsewhere};
 pub use planning::{
-    candidate::Candidate,
+    candidate::{Candidate, ManagedCandidate},
     definitions::{DefinitionTask, Reach},
     evacuate::{EvacuationRequest, MigrationRequest, Move},
     left_out::Plan,
@@ -80,10 +82,10 @@ pub use planted::PlantedBug;
 pub use protection::ProtectRequest;
 pub use records::{
     Act, Aside, BatchMove, BatchRecord, BatchRequest, Calendar, Caller, Change, Checked, Clocks,
-    DETAIL_LIMIT, DefinitionMove, DefinitionStage, Digests, EvacuationRecord, EventRecord,
-    ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key, LimitRecord, Link, LinkDirection,
-    Mark, MigrationRecord, MigrationResult, Moment, MovePolicy, Numbers, OwnerState, Pair,
-    PairFailure, PairStage, ProtectionRecord, RecentMove, RecentRecord, Record, Recovery,
+    DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests, EvacuationRecord,
+    EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key, LimitRecord, Link,
+    LinkDirection, Mark, MigrationRecord, MigrationResult, Moment, MovePolicy, Numbers, OwnerState,
+    Pair, PairFailure, PairStage, ProtectionRecord, RecentMove, RecentRecord, Record, Recovery,
     RecoveryStage, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage,
     StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology, Verdict, VmRecord,
     WallClock, Way, Wish,

@@ -72,6 +72,8 @@ pub struct Limits {
     pub groups: GroupLimits,
     /// Evacuations wait until the jobs of their VMs are idle.
     pub jobs: bool,
+    /// Migrations that the site's manager makes at a time from one host; 0: there is no manager.
+    pub manager_per_host: u32,
     pub recovery: RecoveryLimits,
     /// What balancers may do.
     pub balance: BalanceLimits,
@@ -96,6 +98,7 @@ impl Default for Limits {
             device_migrations_per_host: 4,
             groups: GroupLimits::default(),
             jobs: false,
+            manager_per_host: 0,
             recovery: RecoveryLimits::default(),
             balance: BalanceLimits::default(),
         }

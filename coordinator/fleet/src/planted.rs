@@ -90,4 +90,12 @@ pub enum PlantedBug {
     PrimaryNotFenced,
     /// A planned failover does not wait for the last checkpoint.
     LoadsBeforeHandOver,
+    /// A manager is asked to start again if its answer was lost.
+    AsksManagerAgain,
+    /// An earlier migration of the manager counts as the one that was asked for.
+    OldManagerRecordCounts,
+    /// A manager's word that a VM has moved is enough.
+    ManagerBelieved,
+    /// A manager is asked for more migrations than it makes at a time.
+    ManagerLimitOverlooked,
 }

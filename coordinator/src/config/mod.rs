@@ -16,7 +16,7 @@ use rackferry_tls::admission;
 use serde::Deserialize;
 use thiserror::Error;
 
-use crate::{forecaster::Placement, raft::NodeId};
+use crate::{forecaster::Placement, manager, raft::NodeId};
 
 /// Every setting of a coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -44,6 +44,8 @@ pub struct Config {
     /// The program that is asked about jobs that run in VMs.
     pub jobs: Option<rackferry_hook::Settings>,
     pub recovery: Option<RecoverySettings>,
+    /// The manager that migrates the site's VMs.
+    pub manager: Option<manager::Settings>,
     /// Where the coordinator's certificates are, or that there is no TLS. One of both must be set.
     pub tls: Option<rackferry_tls::Setting>,
 }
@@ -203,6 +205,8 @@ struct LimitSettings {
     #[serde(skip)]
     jobs: bool,
     #[serde(skip)]
+    manager_per_host: u32,
+    #[serde(skip)]
     recovery: RecoveryLimits,
     #[serde(skip)]
     balance: BalanceLimits,
@@ -248,6 +252,10 @@ impl Config {
             balance: self.balance,
             groups: self.groups,
             jobs: self.jobs.is_some(),
+            manager_per_host: self
+                .manager
+                .as_ref()
+                .map_or(0, manager::Settings::migrations_per_host),
             recovery: self.recovery.as_ref().map(RecoverySettings::limits).unwrap_or_default(),
             ..self.limits
         }

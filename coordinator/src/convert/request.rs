@@ -244,6 +244,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::HostInUse(..) => Reason::HostInUse,
         Refusal::Installation(_) | Refusal::DeclaredDead(_) => Reason::InstallationRefused,
         Refusal::VmMayRun(..) | Refusal::NotFenced(_) => Reason::VmMayRun,
+        Refusal::OfManager(..) => Reason::VmNotMovable,
         Refusal::Protection(..) => Reason::ProtectionRefused,
         Refusal::SpecDiffers(..) => Reason::SpecDiffers,
         Refusal::DoesNotFit(_) | Refusal::NoDevice(_) => Reason::DoesNotFit,

@@ -20,6 +20,7 @@ pub fn migration(view: &MigrationView<'_>, calendar: &Calendar) -> v1::Migration
     };
     let clock = calendar.by_the_end(ended);
     v1::Migration {
+        managed: record.managed.is_some(),
         id: record.id.to_string(),
         vm: record.vm.to_string(),
         evacuation_id: record.evacuation.map(|id| id.to_string()).unwrap_or_default(),
@@ -174,6 +175,7 @@ pub fn host(view: HostView) -> v1::Host {
         Listed::Elsewhere(rack) => (v1::Listed::Elsewhere, rack.to_string()),
     };
     v1::Host {
+        manager_note: view.manager_note.unwrap_or_default().to_owned(),
         name: view.name.to_string(),
         rack: view.rack.to_string(),
         host_id: view.id.0,
@@ -249,6 +251,7 @@ pub fn vm(view: VmView) -> v1::Vm {
     };
     let condition = v1::VmCondition::from(view.condition);
     v1::Vm {
+        managed: view.is_managed,
         name: view.name.to_string(),
         host: view.owner.to_string(),
         rack: view.rack.to_string(),

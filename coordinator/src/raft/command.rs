@@ -11,7 +11,9 @@ use super::{
 use crate::key::DomainKey;
 
 /// What this coordinator says that it reads.
-pub const LATEST: u32 = PROTECTIONS;
+pub const LATEST: u32 = MANAGERS;
+/// Migrations may be made by a manager, too. No entry has this version.
+pub const MANAGERS: u32 = 7;
 /// Records may be of protected VMs, too. No entry has this version.
 pub const PROTECTIONS: u32 = 6;
 /// Records may be suspensions of groups, too. No entry has this version.
@@ -266,6 +268,7 @@ mod tests {
             job: None,
             request: None,
             attempt: 1,
+            managed: None,
             not_before: None,
             crossing: Crossing(number),
             options: MoveOptions::default(),

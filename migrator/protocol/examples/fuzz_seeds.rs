@@ -22,6 +22,7 @@ const LONGEST: usize = 16 << 10;
 fn main() -> Outcome<()> {
     let folder = PathBuf::from(std::env::args().nth(1).ok_or("usage: fuzz_seeds FOLDER")?);
     for capture in captures::all() {
+        seed(&folder.join("carried"), capture.case.name, &capture.main)?;
         seed(&folder.join("qemu_stream"), capture.case.name, &capture.main)?;
     }
     let block: Box<str> = "pc.ram".into();

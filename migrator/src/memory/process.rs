@@ -98,6 +98,16 @@ impl ProcessMemory {
         Self::open_chosen(pid, pidfd, guest_bytes, |all| maps::of_guest(all, guest_bytes))
     }
 
+    /// Opens all RAM blocks of a QEMU whose guest is not known, for reading.
+    pub fn open_all(pid: u32, pidfd: OwnedFd) -> Result<Self, MemoryError> {
+        Self::open_chosen(pid, pidfd, 0, |all| all)
+    }
+
+    /// The pages of each mapping.
+    pub(crate) fn mappings(&self) -> impl Iterator<Item = Range<u64>> {
+        self.regions.iter().map(|region| region.pages.clone())
+    }
+
     /// Opens these addresses, each the start of a RAM block. Pages are numbered in their order.
     pub(crate) fn open_blocks(
         pid: u32,
@@ -171,8 +181,7 @@ impl ProcessMemory {
     }
 
     pub(super) fn mappings_of(&self, bytes: u64) -> Vec<Range<u64>> {
-        let all = self.regions.iter().map(|region| region.pages.clone());
-        all.filter(|pages| (pages.end - pages.start) * PAGE == bytes).collect()
+        self.mappings().filter(|pages| (pages.end - pages.start) * PAGE == bytes).collect()
     }
 
     pub(super) fn write_pages(

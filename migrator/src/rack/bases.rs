@@ -85,6 +85,11 @@ impl Bases {
         let _memory = gone.and_then(|vm| state.vms.remove(&vm));
     }
 
+    /// The host counts as quiet only after this time.
+    pub fn expect_gap(&self, gap: std::time::Duration) {
+        self.state().quiet_since = Instant::now() + gap;
+    }
+
     /// Lets go of the memory of VMs that have moved away: once no VM has moved for a while, or
     /// `now`.
     pub fn let_go(&self, now: bool) {

@@ -25,7 +25,7 @@ use rackferry_migrator_protocol::frame::{
     ClaimReply, ClaimRequest, FetchRequest, Forget, HoldBack, Holder, Kind, Revoke,
 };
 pub use rackferry_model::control::Member;
-use rackferry_model::{HostId, HostName};
+use rackferry_model::{Dedup, HostId, HostName};
 use rackferry_tls::Tls;
 
 pub use arena::{ArenaUse, LeaseId, Leased};
@@ -91,6 +91,16 @@ pub enum Scope {
     Rack,
     /// This host's alone: each distinct page of the host crosses once.
     Host,
+}
+
+impl Scope {
+    pub fn of(dedup: Dedup) -> Option<Self> {
+        match dedup {
+            Dedup::Off => None,
+            Dedup::Host => Some(Self::Host),
+            Dedup::Rack => Some(Self::Rack),
+        }
+    }
 }
 
 /// Claims under way; the answers of the own shard are there already.

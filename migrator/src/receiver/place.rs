@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::carried::Reassembly;
 use rackferry_migrator_protocol::frame::SEED_BLOCK;
 use rackferry_migrator_protocol::session::outstanding::PageId;
 use rackferry_migrator_protocol::stream::{self, PageContent, StreamWriter, WriteError};
@@ -92,6 +93,8 @@ pub struct Placer {
     has_ended: bool,
     /// From the first checkpoint on.
     journal: Option<Journal>,
+    /// Of a carried connection: takes all pages.
+    pub pieces: Option<Reassembly>,
     /// Bytes for QEMU.
     pub out: Vec<u8>,
 }
@@ -114,6 +117,7 @@ impl Placer {
             unplaced: None,
             has_ended: false,
             journal: None,
+            pieces: None,
             out: Vec::new(),
         }
     }
@@ -244,6 +248,9 @@ impl Placer {
 
     /// A block of QEMU's stream; before that begins, the guest's memory, which is seeded.
     fn block(&self, block: u16) -> Option<(Way, u32)> {
+        if let Some(pieces) = &self.pieces {
+            return pieces.pages(block).map(|pages| (Way::Records, pages));
+        }
         if block == SEED_BLOCK && self.blocks.is_empty() {
             return Some(self.seeded);
         }
@@ -298,6 +305,10 @@ impl Placer {
 
     /// Has QEMU load a page; none: zeros.
     fn record(&mut self, id: PageId, content: Option<&[u8; PAGE_SIZE]>) -> Result<(), WriteError> {
+        if let Some(pieces) = &mut self.pieces {
+            pieces.fill(id.block, id.page, content.unwrap_or(&[0; PAGE_SIZE]));
+            return Ok(());
+        }
         match (&mut self.journal, content) {
             (Some(journal), _) => journal.held.put(id, content.unwrap_or(&[0; PAGE_SIZE])),
             (None, Some(content)) => self.writer.page(id.block, id.page, content, &mut self.out)?,

@@ -2,6 +2,8 @@
 //! and heaps of the same programs.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use rackferry_dedup_index::{Digest, Features, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{Holder, SEED_BLOCK};
@@ -21,9 +23,12 @@ pub struct Departing {
     /// Its number in [`Rack::bases`].
     vm: u32,
     /// Takes copies of the pages that are sent, if the VM's memory ends with its QEMU.
-    copies: Option<Arc<GuestMemory>>,
+    copies: Option<Copies>,
     has_moved: bool,
 }
+
+/// With the number of pages that it has.
+type Copies = (Arc<GuestMemory>, Arc<AtomicU32>);
 
 impl Departing {
     /// The VM of this memory goes to `holder`.
@@ -32,21 +37,34 @@ impl Departing {
         memory: Arc<GuestMemory>,
         holder: Holder,
     ) -> Result<Self, MemoryError> {
+        if memory.file().is_none() {
+            return Self::copied(rack, holder);
+        }
+        let vm = rack.bases.begin(memory, holder);
+        Ok(Self { rack, vm, copies: None, has_moved: false })
+    }
+
+    /// The same for a VM whose memory ends with its QEMU.
+    pub fn copied(rack: Arc<Rack>, holder: Holder) -> Result<Self, MemoryError> {
         let bytes = u64::from(COPIED_BASES) * PAGE_SIZE as u64;
-        let copies =
-            memory.file().is_none().then(|| GuestMemory::create("rackferry.bases", bytes, None));
-        let copies = copies.transpose()?.map(Arc::new);
-        let vm = rack.bases.begin(copies.clone().unwrap_or(memory), holder);
-        Ok(Self { rack, vm, copies, has_moved: false })
+        let copies = Arc::new(GuestMemory::create("rackferry.bases", bytes, None)?);
+        let vm = rack.bases.begin(copies.clone(), holder);
+        Ok(Self { rack, vm, copies: Some((copies, Arc::default())), has_moved: false })
     }
 
     /// It has moved. Its memory stays for a while. Must be called inside a tokio runtime.
-    pub fn moved(mut self) {
+    pub fn moved(self) {
+        self.moved_before(Duration::ZERO);
+    }
+
+    /// The same if the next VM may follow only after a `gap`.
+    pub fn moved_before(mut self, gap: Duration) {
         self.has_moved = true;
         let rack = self.rack.clone();
         drop(self);
+        rack.bases.expect_gap(gap);
         tokio::spawn(async move {
-            sleep(MEMORIES_LINGER).await;
+            sleep(gap + MEMORIES_LINGER).await;
             rack.bases.let_go(false);
         });
     }
@@ -65,8 +83,8 @@ pub struct Similar {
     vm: u32,
     /// The host that it goes to.
     host: u32,
-    /// See [`Departing::copies`]; with the number of pages that it has.
-    copies: Option<(Arc<GuestMemory>, u32)>,
+    /// See [`Departing::copies`].
+    copies: Option<Copies>,
     contents: Vec<[u8; PAGE_SIZE]>,
     digests: Vec<Digest>,
 }
@@ -74,7 +92,7 @@ pub struct Similar {
 impl Similar {
     /// For a VM on its way to `host`.
     pub fn new(vm: &Departing, host: u32) -> Self {
-        let copies = vm.copies.clone().map(|copies| (copies, 0));
+        let copies = vm.copies.clone();
         let (rack, vm) = (vm.rack.clone(), vm.vm);
         Self { rack, vm, host, copies, contents: Vec::new(), digests: Vec::new() }
     }
@@ -132,18 +150,19 @@ impl Similar {
     /// Copies pages that are sent, if the VM needs that, and gives them the numbers of their
     /// copies. Those that find no room are taken out: they serve as no base.
     fn copy(&mut self, sent: &mut Vec<(u32, Digest, &[u8; PAGE_SIZE])>) {
-        let Some((copies, used)) = &mut self.copies else { return };
-        sent.truncate((COPIED_BASES - *used) as usize);
+        let Some((copies, used)) = &self.copies else { return };
+        let more = |used: u32| Some(COPIED_BASES.min(used + sent.len() as u32));
+        let first = used.fetch_update(Relaxed, Relaxed, more).unwrap_or(COPIED_BASES);
+        sent.truncate((COPIED_BASES - first) as usize);
         self.contents.clear();
         self.contents.extend(sent.iter().map(|(_, _, content)| **content));
-        if let Err(error) = copies.write_pages((*used).into(), &self.contents) {
+        if let Err(error) = copies.write_pages(first.into(), &self.contents) {
             warn!(%error, "no more pages of a VM are kept for comparison with the next ones");
-            *used = COPIED_BASES;
+            used.store(COPIED_BASES, Relaxed);
             return sent.clear();
         }
-        for (page, ..) in sent {
-            *page = *used;
-            *used += 1;
+        for ((page, ..), copy) in sent.iter_mut().zip(first..) {
+            *page = copy;
         }
     }
 }

@@ -190,11 +190,7 @@ fn route(
     parts: &mut SourceParts,
     Greeting { asks, similar }: Greeting,
 ) -> (Route, Option<Departing>) {
-    let scope = match spec.options.dedup {
-        Dedup::Off => None,
-        Dedup::Host => Some(Scope::Host),
-        Dedup::Rack => Some(Scope::Rack),
-    };
+    let scope = Scope::of(spec.options.dedup);
     let (rack, crossing) = (parts.rack.clone(), spec.crossing);
     let claimant = Holder { host: spec.target_host, session: spec.session };
     let claiming = scope.map(|scope| Claiming { rack: rack.clone(), scope, crossing, claimant });

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, PipeReader, Seek, Write, pipe};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -64,6 +65,24 @@ impl Call {
         variable: Option<(&str, String)>,
         input: &[u8],
     ) -> Result<Self, String> {
+        Self::spawn(program, arguments, variable, input, None)
+    }
+
+    /// The same for a program whose standard output is an answer, which goes to the returned file.
+    pub fn ask(program: &Path, arguments: &[&str], input: &[u8]) -> Result<(Self, File), String> {
+        let file = memfd_create("rackferry-answer", MemfdFlags::CLOEXEC).map(File::from);
+        let file = file
+            .map_err(|error| format!("no file for the answer of {}: {error}", program.display()))?;
+        Ok((Self::spawn(program, arguments, None, input, Some(&file))?, file))
+    }
+
+    fn spawn(
+        program: &Path,
+        arguments: &[&str],
+        variable: Option<(&str, String)>,
+        input: &[u8],
+        answer: Option<&File>,
+    ) -> Result<Self, String> {
         let name = program.display().to_string();
         let start = || -> io::Result<(Child, PipeReader)> {
             // A file, not a pipe: the program need not read it.
@@ -76,7 +95,7 @@ impl Call {
                 .envs(variable)
                 .current_dir("/")
                 .stdin(file)
-                .stdout(says.try_clone()?)
+                .stdout(answer.map_or(says.as_fd(), AsFd::as_fd).try_clone_to_owned()?)
                 .stderr(says)
                 .process_group(0)
                 .spawn()?;

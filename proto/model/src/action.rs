@@ -80,6 +80,8 @@ words! {
         Call = "call",
         /// An agent's connection is refused.
         Connect = "connect",
+        /// A migration that a manager began by itself has ended.
+        Carried = "carried",
         /// An evacuation has ended.
         EvacuationEnded = "evacuation-ended",
         /// A VM's QEMU died in its migration.

@@ -102,6 +102,10 @@ words! {
         JobProgram = "job_program",
         /// A protected VM has no backup, or an outdated one.
         Unprotected = "unprotected",
+        /// The manager does not answer, or a host or VM of it needs attention.
+        Manager = "manager",
+        /// A carrier diverts nothing.
+        Carrier = "carrier",
     }
 }
 

@@ -11,6 +11,7 @@
 //! * [`action`]: what events say was done.
 //! * [`balance`]: batches of moves that load balancers submit.
 //! * [`protection`]: VMs with a backup on another host.
+//! * [`manager`], [`carrier`]: VMs that a manager migrates, and their connections.
 //! * [`outcome`]: how sessions and migrations ended.
 //! * [`counters`]: bytes by kind.
 //! * [`reason`]: why requests are refused; [`result`]: what programs return.
@@ -23,10 +24,12 @@ mod word;
 
 pub mod action;
 pub mod balance;
+pub mod carrier;
 pub mod control;
 pub mod counters;
 pub mod finding;
 pub mod id;
+pub mod manager;
 pub mod metric;
 pub mod name;
 pub mod options;

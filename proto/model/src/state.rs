@@ -122,6 +122,8 @@ words! {
         CardBusy = "card_busy",
         /// The VM is protected, and moves by a planned failover.
         Failover = "failover",
+        /// The VM's manager does not answer, or is working on it.
+        Manager = "manager",
     }
 
     /// How sure the ownership of a VM is.

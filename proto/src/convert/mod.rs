@@ -6,6 +6,7 @@
 //! send it.
 
 mod balance;
+mod carrier;
 mod forecast;
 mod group;
 mod options;

@@ -57,6 +57,10 @@ impl From<Order> for Message {
                 let (migration_id, generation) = (migration.to_string(), generation.0);
                 Self::ReleaseSource(v1::ReleaseSource { migration_id, generation, resume })
             }
+            Order::Carriers(all) => {
+                Self::Carriers(v1::Carriers { peers: all.iter().map(Into::into).collect() })
+            }
+            Order::Carry(order) => Self::Carry(order.into()),
             Order::Duties(all) => {
                 Self::Duties(v1::Duties { duties: all.into_iter().map(Into::into).collect() })
             }
@@ -105,6 +109,10 @@ impl TryFrom<Message> for Order {
                 generation: Generation(o.generation),
                 resume: o.resume,
             },
+            Message::Carriers(o) => Self::Carriers(
+                o.peers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            ),
+            Message::Carry(o) => Self::Carry(o.try_into()?),
             Message::Duties(o) => {
                 Self::Duties(o.duties.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
             }

@@ -8,7 +8,7 @@ use super::{Invalid, name, readable, word};
 use crate::v1;
 
 /// A reason becomes part of a record.
-const REASON_LIMIT: usize = 500;
+pub(super) const REASON_LIMIT: usize = 500;
 
 impl From<Duty> for v1::Duty {
     fn from(duty: Duty) -> Self {

@@ -41,7 +41,7 @@ words! {
     model::WaitCode = v1::WaitCode {
         FleetBusy SourceBusy TargetBusy SourceDisconnected TargetDisconnected SwitchoverSlot TargetDiscard NoRoom
         VmNotRunning LinkFull EvacuationPaused EvacuationOnHold TargetCordoned RetryBackoff AntiAffinity AfterMove
-        JobBusy NoDevice GroupSuspension CardBusy Failover
+        JobBusy NoDevice GroupSuspension CardBusy Failover Manager
     }
     model::MoveVerdict = v1::MoveVerdict { Accepted AlreadyThere Merged Rejected }
     model::RejectionReason = v1::RejectionReason {
@@ -69,7 +69,7 @@ words! {
     model::ProblemCode = v1::ProblemCode {
         OwnerUncertain Astray Halted QemuSilent Leftover AgentAway AgentVersion HostMissing HostUnlisted HostElsewhere
         Clock Certificate HostDuplicate VmSpecChanged VmDown CoordinatorAway JobDrained GroupApart
-        DeviceMissing NameShared JobProgram Unprotected
+        DeviceMissing NameShared JobProgram Unprotected Manager Carrier
     }
     model::protection::ProtectionMode = v1::ProtectionMode { Standby Full }
     model::protection::ProtectionState = v1::ProtectionState { Unprotected Seeding Protected FailingOver Unknown }

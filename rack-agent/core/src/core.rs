@@ -130,6 +130,8 @@ impl Core {
             Order::RackView { .. }
             | Order::Guest(_)
             | Order::GroupSuspended(_)
+            | Order::Carriers(_)
+            | Order::Carry(_)
             | Order::Duties(_) => {}
             Order::PrepareTarget(order) => self.prepare(order, out),
             Order::StartSource(order) => self.start(order, out),

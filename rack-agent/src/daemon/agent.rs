@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
 use super::expelled::ExpelledList;
+use crate::carrier::Carrier;
 use crate::config::Config;
 use crate::host::devices::cards::Cards;
 use crate::metrics;
@@ -30,11 +31,14 @@ use crate::rack::{Memories, Peers, scan};
 use crate::vm::{VmManager, domains};
 
 const MIB: usize = 1 << 20;
+/// A new leader drops the contents of a manager's VMs until it has listed them, within this.
+const MANAGER_LISTED: std::time::Duration = std::time::Duration::from_secs(30);
 
 #[derive(Debug)]
 struct Inner {
     mover: Mover,
     protector: Protector,
+    carrier: Option<Carrier>,
     boot_id: String,
     admission: Admission,
     expelled: Option<Arc<ExpelledList>>,
@@ -75,6 +79,7 @@ impl Agent {
         let mover = Mover { config, vms, peers, memories, hooks, preflight, calls, inputs };
         let inner = Inner {
             admission: Admission::new(mover.config.admission),
+            carrier: Carrier::start(mover.clone())?,
             protector: Protector::start(mover.clone())?,
             mover,
             boot_id: uuid::Uuid::new_v4().to_string(),
@@ -109,6 +114,10 @@ impl Agent {
 
     pub(crate) fn protector(&self) -> &Protector {
         &self.inner.protector
+    }
+
+    pub fn carrier(&self) -> Option<&Carrier> {
+        self.inner.carrier.as_ref()
     }
 
     pub(crate) fn peers(&self) -> &Peers {
@@ -246,6 +255,14 @@ impl Agent {
             );
         }
         self.protector().welcomed(welcome.protects);
+        if let Some(carrier) = self.carrier() {
+            carrier.set_connected(true);
+            let contents = self.inner.contents.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(MANAGER_LISTED).await;
+                contents.tell_again();
+            });
+        }
         true
     }
 

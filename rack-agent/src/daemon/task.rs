@@ -186,6 +186,7 @@ impl Task {
     }
 
     fn drop_stream(&mut self) {
+        self.agent.carrier().inspect(|carrier| carrier.set_connected(false));
         (self.up, self.listing, self.report) = (None, None, None);
         self.awaiting_this_report.clear();
         self.awaiting_report.clear();
@@ -256,6 +257,7 @@ impl Task {
                     (Ok(Order::RackView { epoch, members, open }), _) => {
                         self.agent.rack_view(epoch, &members, &open);
                     }
+                    (Ok(order), _) if self.agent.carrier().is_some_and(|it| it.obey(&order)) => {}
                     (Ok(Order::Duties(all)), _) => self.agent.protector().set_duties(all),
                     (Ok(Order::SetRate(id, rate)), _)
                         if self.agent.protector().set_rate(id, rate) => {}

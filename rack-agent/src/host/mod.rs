@@ -5,6 +5,7 @@ pub mod programs;
 pub(crate) mod qemu_probe;
 pub mod storage;
 pub mod user;
+pub(crate) mod watchdog;
 
 use std::os::fd::RawFd;
 use std::path::PathBuf;

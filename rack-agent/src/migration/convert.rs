@@ -78,7 +78,7 @@ pub fn vm_report(vm: VmSummary, cpu_properties: &[String], copied_disk_bytes: u6
     }
 }
 
-fn counters(t: &Totals) -> Counters {
+pub fn counters(t: &Totals) -> Counters {
     Counters {
         logical: t.logical_bytes(),
         zero: t.zero_bytes,

@@ -20,8 +20,9 @@ use rackferry_model::protection::{
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::domain::{self, Configuration};
+use super::offer;
 use super::session::Session;
-use super::{offer, watchdog};
+use crate::host::watchdog;
 use crate::metrics;
 use crate::migration::moves::Mover;
 use crate::migration::preflight;

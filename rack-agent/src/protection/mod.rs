@@ -9,7 +9,6 @@ mod domain;
 mod offer;
 mod primary;
 mod session;
-mod watchdog;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

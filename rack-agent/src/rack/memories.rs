@@ -16,6 +16,7 @@ use tracing::{debug, info};
 
 use super::Peers;
 use crate::metrics;
+use crate::vm::foreign::ForeignQemu;
 use crate::vm::{QemuProcess, Role, Vm, VmManager, VmState};
 
 /// A VM that has not come back after so long is not expected any more.
@@ -30,6 +31,8 @@ pub struct Memories {
     left_ceiling: u64,
     /// By VM.
     known: DashMap<String, Known>,
+    /// Of QEMUs that a manager runs, by process.
+    foreign: DashMap<u32, Foreign>,
     left: Mutex<VecDeque<Left>>,
     /// Sessions under way.
     moving: AtomicUsize,
@@ -42,6 +45,15 @@ struct Known {
     id: u32,
     /// The session that brought the VM here; [`SCANNED`] if it was started here.
     session: u64,
+}
+
+#[derive(Debug)]
+struct Foreign {
+    vm: String,
+    /// None if it cannot be read.
+    placed: Option<Placed>,
+    /// Those that brought its contents.
+    sessions: Vec<u64>,
 }
 
 /// The memory of a VM that has moved away, as it was when the VM stopped.
@@ -84,8 +96,8 @@ impl Offered {
 
 impl Memories {
     pub fn new(vms: VmManager, peers: Peers, left_ceiling: u64) -> Arc<Self> {
-        let (known, left, moving) = Default::default();
-        Arc::new(Self { vms, peers, left_ceiling, known, left, moving })
+        let (known, foreign, left, moving) = Default::default();
+        Arc::new(Self { vms, peers, left_ceiling, known, foreign, left, moving })
     }
 
     /// The memory that a session places the pages of an arriving VM in.
@@ -94,6 +106,33 @@ impl Memories {
         let id = rack.store.add_memory(memory.clone());
         self.memory_added(vm.name(), id, session);
         Some(Placed { memory, id })
+    }
+
+    /// Has the memory of a manager's QEMU in the content store until that ends. Blocks.
+    pub fn of_foreign(self: &Arc<Self>, qemu: ForeignQemu, session: Option<u64>) -> Option<Placed> {
+        let (rack, memories) = (self.peers.rack()?.clone(), self.clone());
+        let mut entry = self.foreign.entry(qemu.pid()).or_insert_with(|| {
+            let vm = qemu.name.clone();
+            let memory = qemu.memory().inspect_err(|why| {
+                metrics::fallback("carried_memory_unread", &vm, format!("{why:#}"))
+            });
+            let placed = memory
+                .ok()
+                .map(Arc::new)
+                .map(|memory| Placed { id: rack.store.add_memory(memory.clone()), memory });
+            tokio::spawn(async move {
+                // If it cannot be watched, the next look for QEMUs finds it again.
+                let _ = qemu.ended().await;
+                spawn_blocking(move || {
+                    let Some((_, gone)) = memories.foreign.remove(&qemu.pid()) else { return };
+                    gone.placed.into_iter().for_each(|placed| memories.drop_memory(placed.id));
+                    gone.sessions.into_iter().for_each(|session| rack.revoke(session));
+                });
+            });
+            Foreign { vm, placed, sessions: Vec::new() }
+        });
+        entry.sessions.extend(session);
+        entry.placed.clone()
     }
 
     /// Notes that a VM's memory is in the content store under this number, and which session brings
@@ -171,6 +210,14 @@ impl Memories {
                 }
             };
             offered.push(Offered::of(id, name, &memory, true));
+        }
+        for it in self.foreign.iter().filter(|it| !self.known.contains_key(&it.vm)) {
+            match &it.placed {
+                Some(Placed { id, memory }) => {
+                    offered.push(Offered::of(*id, it.vm.clone(), memory, true))
+                }
+                None => hidden.push(it.vm.clone()),
+            }
         }
         self.left().retain(|left| {
             let stays = left.since.elapsed() < LEFT_LIMIT;

@@ -12,6 +12,7 @@
 pub(crate) mod domains;
 pub(crate) mod driver;
 mod error;
+pub(crate) mod foreign;
 mod foreign_managers;
 pub(crate) mod logs;
 mod machine;

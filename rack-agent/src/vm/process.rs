@@ -191,7 +191,7 @@ impl QemuProcess {
 }
 
 #[allow(deprecated, reason = "an OwnedFd keeps what the new, unsafe constructor asks for")]
-fn watched(pidfd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+pub(super) fn watched(pidfd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(pidfd, Interest::READABLE)
 }
 

@@ -1,6 +1,8 @@
 //! What tests of all crates share: ports, scripts, waits, and the rule for skipping.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
+pub mod http;
+
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{self, Command};

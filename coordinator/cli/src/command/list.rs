@@ -1,6 +1,7 @@
 //! Commands `vm list` and `host list`.
 
 use rackferry_proto::v1::{Host, ListHostsRequest, ListVmsRequest, Vm};
+use rackferry_text::print;
 
 use super::Context;
 use crate::{
@@ -11,6 +12,10 @@ use crate::{
 
 pub async fn vms(context: &Context, rack: String, host: String) -> Result<Code, Failure> {
     let vms = all_vms(context, rack, host).await?;
+    let hosts = if vms.is_empty() { all_hosts(context, String::new()).await? } else { Vec::new() };
+    if !hosts.is_empty() && hosts.iter().all(|host| !host.manager_note.is_empty()) {
+        print::note("warning: VMs of the manager may be missing; see rackferry doctor");
+    }
     context.print(|| render::inventory::vms(&vms), || render::json::vms(&vms));
     Ok(Code::Done)
 }

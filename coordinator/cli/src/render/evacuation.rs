@@ -72,8 +72,14 @@ pub fn cancelled(evacuation: &Evacuation) -> String {
     if ended {
         return format!("{} has ended before: {}", evacuation.id, word::state(evacuation.state()));
     }
+    let is_managed = evacuation.migrations.iter().any(|one| one.managed && one.ended_unix_ms == 0);
+    let warning = if is_managed {
+        "\nA manager may mark a VM as failed whose migration is cancelled; check with: rackferry doctor"
+    } else {
+        ""
+    };
     format!(
-        "{} {}: {} of {} VMs moved, {left} stay on their hosts, except those already switching over",
+        "{} {}: {} of {} VMs moved, {left} stay on their hosts, except those already switching over{warning}",
         evacuation.id,
         word::state(evacuation.state()),
         totals.done,
@@ -296,6 +302,7 @@ pub fn wait(reason: &WaitReason) -> String {
         WaitCode::AfterMove => format!("VM {detail} moves first"),
         WaitCode::JobBusy => format!("job {detail}"),
         WaitCode::GroupSuspension => format!("suspension of group {detail}"),
+        WaitCode::Manager => format!("manager: {detail}"),
         WaitCode::Failover => format!("failover to {detail}"),
         WaitCode::CardBusy => format!("cards of {detail} busy ({used}/{limit})"),
         WaitCode::Unspecified => detail.clone(),

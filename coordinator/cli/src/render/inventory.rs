@@ -80,6 +80,9 @@ fn cards(hosts: &[Host]) -> Option<String> {
 /// What else is to be known of a host.
 fn note(host: &Host) -> String {
     let mut notes = Vec::new();
+    if !host.manager_note.is_empty() {
+        notes.push(host.manager_note.clone());
+    }
     if host.declared_dead {
         notes.push("declared dead".to_owned());
     }

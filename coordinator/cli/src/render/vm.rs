@@ -16,7 +16,9 @@ pub fn detail(detail: &GetVmResponse, now_unix_ms: u64) -> String {
     };
     line("memory", bytes(vm.memory_bytes));
     line("machine", vm.machine_type.clone());
-    line("generation", vm.generation.to_string());
+    if !vm.managed {
+        line("generation", vm.generation.to_string());
+    }
     line("job", detail.job.clone());
     line("group", group(&detail.suspend_group, &detail.group_stage));
     line(
@@ -25,7 +27,9 @@ pub fn detail(detail: &GetVmResponse, now_unix_ms: u64) -> String {
     );
     let rows = detail.copies.iter().map(|copy| row(copy, now_unix_ms));
     let header = ["copy on", "rack", "role", "state", "for", "generation", "memory", "qemu"];
-    text += &format!("\n\n{}", table(&header, &["for", "generation", "memory"], rows));
+    if !vm.managed {
+        text += &format!("\n\n{}", table(&header, &["for", "generation", "memory"], rows));
+    }
     if let Some(moves) = &detail.migration {
         text += &format!("\n\n{}", migration::detail(moves, now_unix_ms));
     }
@@ -62,7 +66,8 @@ fn contents(memory: &VmMemory, now_unix_ms: u64) -> String {
 }
 
 fn owner(vm: &Vm) -> String {
-    let owner = format!("owned by {} ({})", vm.host, vm.rack);
+    let manager = if vm.managed { "its manager, on " } else { "" };
+    let owner = format!("owned by {manager}{} ({})", vm.host, vm.rack);
     match vm.ownership() {
         Ownership::Stable => owner,
         ownership => format!("{owner}, {}", word::ownership(ownership)),

@@ -425,6 +425,7 @@ fn ended(size: Size, n: usize) -> MigrationRecord {
         job: None,
         request: Some(format!("past-{n}")),
         attempt: 1,
+        managed: None,
         not_before: None,
         crossing: Crossing(n as u64 + 1),
         options: MoveOptions::default(),

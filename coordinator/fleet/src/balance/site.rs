@@ -58,7 +58,9 @@ pub(crate) fn loaded_site(
         let open = state.connection_of(host).is_some() && !cordoned::is_cordoned(state, host);
         // What has had its moves for this hour takes and gives none.
         let full = usage.over_host(host, &state.limits.balance).is_some();
-        open && !full && !emptied.contains_key(host)
+        let is_disabled =
+            state.manager.closed.contains(host) && state.manager.hosts.contains_key(host);
+        open && !full && !is_disabled && !emptied.contains_key(host)
     });
     let cpus_of = |vm: &VmName| request.loads.get(vm).copied().unwrap_or(0.0);
     let (mut site, mut others) = (LoadedSite::default(), Vec::new());

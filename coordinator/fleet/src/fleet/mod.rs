@@ -14,6 +14,7 @@ use crate::{
     balance::Balance,
     groups::Groups,
     limits::Limits,
+    managed::Managed,
     message::{Effect, Event},
     ownership::{Ownership, agents, sessions, unmanaged},
     planning::Planning,
@@ -36,6 +37,7 @@ pub struct Fleet {
     publisher: Publisher,
     planning: Planning,
     balance: Balance,
+    managed: Managed,
     /// A batch of events is open: it is looked at what they come to at its end.
     in_batch: bool,
     /// What a planted bug writes too late.
@@ -52,6 +54,7 @@ impl Fleet {
             scheduling: Scheduling::new(&store, now),
             planning: Planning::new(&store),
             balance: Balance::new(&store),
+            managed: Managed::new(&store),
             groups: Groups::new(now),
             protector: Protector::default(),
             recoverer: Recoverer::default(),
@@ -188,6 +191,7 @@ impl Fleet {
         self.groups.watch_groups(&mut self.state);
         self.protector.tick(&mut self.state);
         self.recoverer.saver.tick(&self.state);
+        self.managed.tick(&mut self.state);
         self.balance.tidy_batches(&mut self.state);
     }
 
@@ -234,6 +238,9 @@ impl Fleet {
             Said::Guest(vm, report) => self.groups.guest_reported(&self.state, host, &vm, report),
             Said::AwaitsGroup(id) => self.groups.awaits_group(&mut self.state, host, id),
             Said::Replicas(all) => self.protector.reported(&mut self.state, host, all),
+            Said::Carrier(report) => {
+                self.managed.carrier_reported(&mut self.state, &mut self.scheduling, host, report)
+            }
             Said::TargetReady(id) => sessions::target_ready(&mut self.state, host, id),
             Said::Progress(id, progress) => {
                 sessions::progressed(&mut self.state, host, id, progress)

@@ -6,11 +6,13 @@ use std::{collections::BTreeMap, sync::Arc};
 use rackferry_model::{
     BatchId, End, EvacuationId, HostName, Installation, LinkLimit, LinkName, MigrationId, VmName,
     control::Hello,
+    manager::{ManagerAnswer, ManagerError},
 };
 
 use super::Fleet;
 use crate::{
     access::{expelled, tokens},
+    managed::ManagerTask,
     message::Effect,
     ownership::{dead, installation, spec, starting::OwnedElsewhere},
     planning::{
@@ -184,6 +186,26 @@ impl Fleet {
         self.request(now, out, |it| {
             it.recoverer.answered(&mut it.state, &mut it.ownership, task, answer)
         });
+    }
+
+    /// Whether every coordinator reads the records of a manager's migrations.
+    pub const fn know_managers(&mut self, all_do: bool) {
+        self.managed.set_readable(all_do);
+    }
+
+    /// The calls that are due. They may be made only when `out` is committed.
+    pub fn manager_tasks(&mut self, now: Moment, out: &mut Vec<Effect>) -> Vec<ManagerTask> {
+        self.request(now, out, |it| it.managed.tasks(&mut it.state))
+    }
+
+    pub fn manager_answered(
+        &mut self,
+        task: &ManagerTask,
+        answer: Result<ManagerAnswer, ManagerError>,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
+        self.request(now, out, |it| it.managed.answered(&mut it.state, task, answer));
     }
 
     pub fn cordon(

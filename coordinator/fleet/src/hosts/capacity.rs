@@ -41,7 +41,8 @@ pub(crate) fn free_bytes(state: &State, host: &HostName, except: Option<Migratio
         let used: u64 = agent.vms.values().map(|vm| vm.memory_bytes).sum();
         record.memory_bytes.saturating_sub(used)
     });
-    let free = claims::believable_bytes(state, host, free);
+    let managed: u64 = state.managed_on(host).map(|vm| vm.memory_bytes).sum();
+    let free = claims::believable_bytes(state, host, free).saturating_sub(managed);
     let coming = state.store.index().reaching(host).filter(|&id| Some(id) != except);
     // What the host lists, it has already taken off by itself. What only a balancer wants keeps
     // no others away.
@@ -49,6 +50,9 @@ pub(crate) fn free_bytes(state: &State, host: &HostName, except: Option<Migratio
         .filter(|&id| !gives_way(state, id))
         .filter_map(|id| state.store.migrations().get(&id))
         .filter(|migration| !agent.vms.contains_key(&migration.vm))
+        .filter(|migration| {
+            state.manager.vms().get(&migration.vm).is_none_or(|vm| vm.host != *host)
+        })
         .filter(|migration| !state.store.has_backup_on(&migration.vm, host))
         .map(|migration| migration.memory_bytes)
         .sum();
@@ -137,7 +141,9 @@ pub(crate) fn room_for(
 /// What a VM needs of a host.
 pub(crate) fn demand(state: &State, vm: &VmName, memory_bytes: u64) -> Demand {
     let (group, devices) = (anti_affinity::group_of(state, vm).cloned(), devices_of(state, vm));
-    Demand { vm: vm.clone(), memory_bytes, group, avoid: Default::default(), devices }
+    let avoid =
+        if state.store.is_managed(vm) { state.manager.closed.clone() } else { Default::default() };
+    Demand { vm: vm.clone(), memory_bytes, group, avoid, devices }
 }
 
 /// The same of one host, where its backup may have its memory already.

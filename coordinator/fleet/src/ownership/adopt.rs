@@ -40,6 +40,8 @@ impl Ownership {
         hello: bool,
         is_news: bool,
     ) {
+        // An agent that manages a VM is its owner, whoever else lists it.
+        state.drop_managed(&vm.name);
         let moved_by = migration_of(state, host, vm);
         match vm.run_state {
             // Its duty removes it.
@@ -375,7 +377,7 @@ fn forget_gone(state: &mut State, host: &HostName) {
         .index()
         .vms_of_host(host)
         .filter_map(|vm| state.store.vms().get(vm))
-        .filter(|vm| vm.standing == OwnerState::Stable)
+        .filter(|vm| vm.standing == OwnerState::Stable && !state.store.is_managed(&vm.name))
         .filter(|vm| !agent.vms.contains_key(&vm.name))
         // Its disks may be somewhere: a person forgets it, or starts it again.
         .filter(|vm| !state.store.lost(host, vm.generation))

@@ -55,6 +55,7 @@ impl Ownership {
             free_devices: Devices::new(),
             cards: Vec::new(),
             replicas: None,
+            carrier: None,
             connected: state.now,
             changed: BTreeMap::new(),
         };

@@ -122,6 +122,9 @@ pub(crate) fn forget_vm(state: &mut State, name: &VmName) -> Result<(), Refusal>
     if let Some(migration) = state.move_of(name) {
         return Err(Refusal::VmBusy { vm: name.clone(), migration });
     }
+    if state.store.is_managed(name) {
+        return Err(Refusal::OfManager(name.clone(), "delete it there"));
+    }
     if let Some(pair) = state.store.pair(name) {
         let why =
             format!("has a backup on {}; first: rackferry unprotect --force {name}", pair.backup);
@@ -175,5 +178,5 @@ pub(super) fn has_copy(state: &State, name: &VmName) -> Option<HostName> {
 pub(crate) fn is_lost_with_its_host(state: &State, record: &VmRecord) -> bool {
     let replaced = state.reports.agents.contains_key(&record.owner)
         && state.store.lost(&record.owner, record.generation);
-    state.is_declared_dead(&record.owner) || replaced
+    (state.is_declared_dead(&record.owner) || replaced) && !state.store.is_managed(&record.name)
 }

@@ -60,7 +60,9 @@ fn show_rack(state: &mut State, rack: &RackName) {
     let epoch = state.store.next_epoch();
     let seeding = state.store.pairs().filter(|(_, pair)| pair.stage == PairStage::Seeding);
     let seeding = seeding.map(|(_, pair)| pair.crossing);
-    let open: Arc<[_]> = state.store.index().open_crossings().chain(seeding).collect();
+    let carried = state.manager.crossings.keys().copied();
+    let open: Arc<[_]> =
+        state.store.index().open_crossings().chain(seeding).chain(carried).collect();
     for member in members.iter() {
         let (members, open) = (members.clone(), open.clone());
         let order = Order::RackView { epoch, members, open };

@@ -343,6 +343,7 @@ pub(crate) fn end_migration(state: &mut State, id: MigrationId, end: End, reason
     let live = state.live.remove(&id);
 
     let not_converged = live.as_ref().is_some_and(|live| live.not_converged);
+    let is_vetoed = live.as_ref().is_some_and(|live| live.is_vetoed);
     let was_uncertain = live.as_ref().is_some_and(|live| live.conflict);
     state.store.change_migration(id, |record| {
         if let Some(live) = live
@@ -357,7 +358,7 @@ pub(crate) fn end_migration(state: &mut State, id: MigrationId, end: End, reason
     if end == End::Lost || was_uncertain {
         tell_of_end(state, &record, was_uncertain);
     }
-    state.raise(Signal::Ended { migration: Box::new(record), end, not_converged });
+    state.raise(Signal::Ended { migration: Box::new(record), end, not_converged, is_vetoed });
 }
 
 /// Operators ask what became of a VM that is lost, or was uncertain.
@@ -442,7 +443,9 @@ pub(crate) fn may_return(state: &State, host: &HostName) -> bool {
 /// that have nothing to do with it.
 pub(crate) fn awaits_agents(state: &State, now: Moment, within_ns: u64) -> bool {
     let began = state.reports.began;
-    now.since(began) < within_ns && state.reports.silent_since.values().any(|&since| since == began)
+    let awaits_manager = state.limits.manager_per_host > 0 && state.manager.listed.is_none();
+    now.since(began) < within_ns
+        && (awaits_manager || state.reports.silent_since.values().any(|&since| since == began))
 }
 
 /// Tells the target to run though the source has not stopped.

@@ -1,5 +1,7 @@
 //! Preview of movable VMs and possible targets; changes nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use rackferry_model::{Connection, HostName, VmName, control::VmReport};
 
 use super::{
@@ -15,6 +17,7 @@ use crate::{
     refusal::Refusal,
     state::State,
     view::advice,
+    view::managed::closure,
 };
 
 /// A VM that a client asks about.
@@ -43,6 +46,38 @@ pub struct Candidate {
     pub is_protected: bool,
     /// Hosts that run another domain of its name, each with what to do about that.
     pub namesakes: Vec<(HostName, String)>,
+    pub managed: Option<ManagedCandidate>,
+}
+
+/// What is known of a VM that its manager migrates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ManagedCandidate {
+    /// Why its manager cannot, and what to do.
+    pub obstacle: Option<(String, String)>,
+    /// Hosts that its manager has not enabled, with the reason.
+    pub closed: BTreeMap<HostName, &'static str>,
+    /// Hosts whose carrier is missing or idle.
+    pub uncarried: BTreeSet<HostName>,
+}
+
+fn managed(state: &State, name: &VmName) -> Option<ManagedCandidate> {
+    let vm = state.manager.vms().get(name)?;
+    let advice = || state.manager.silence().unwrap_or(&vm.advice).to_owned();
+    let idle = state.reports.agents.iter().filter(|(host, agent)| {
+        agent.carrier.as_ref().is_none_or(|it| {
+            if **host == vm.host { !it.trouble.is_empty() } else { it.addresses.is_empty() }
+        })
+    });
+    Some(ManagedCandidate {
+        obstacle: state.manager.obstacle(vm).map(|why| (why.to_owned(), advice())),
+        closed: state
+            .manager
+            .closed
+            .iter()
+            .filter_map(|host| Some((host.clone(), closure(state, host)?)))
+            .collect(),
+        uncarried: idle.map(|(host, _)| host.clone()).collect(),
+    })
 }
 
 /// Names of VMs, and of those of hosts and racks, each once, in order.
@@ -76,6 +111,7 @@ pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
         (host, fix)
     };
     Some(Candidate {
+        managed: managed(state, name),
         is_protected: state.store.is_protected(name),
         has_rival: matches!(obstacle.as_deref(), Some(ASTRAY | UNCLEAR)),
         namesakes: unmanaged::namesakes_of(state, vm).into_iter().map(rename).collect(),

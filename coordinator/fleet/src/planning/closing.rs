@@ -15,7 +15,7 @@ use crate::{
 impl Planning {
     /// A migration of an evacuation has ended: another attempt may follow, or the evacuation's end.
     pub(crate) fn hear(&mut self, state: &mut State, scheduling: &mut Scheduling, signal: &Signal) {
-        let Signal::Ended { migration, end, not_converged } = signal else { return };
+        let Signal::Ended { migration, end, not_converged, .. } = signal else { return };
         let Some(evacuation) = migration.evacuation else { return };
         self.may_close(Some(evacuation));
         if migration.batch.is_some() {
@@ -102,13 +102,18 @@ fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
                 || agent.awaits_libvirt(state.now, timeout)
                 || leftovers::removes_domains(state, host, agent)
                 || is_backup_leaving(state, host)
+                || state.not_yet_disabled(host).is_some_and(|it| it.failure.is_none())
         }
         None => {
             !state.is_declared_dead(host)
                 && state.silent_for(host).is_some_and(|silent| silent <= timeout)
         }
     };
-    !evacuation.cancelled && evacuation.source_hosts.iter().any(away)
+    let is_new = state.now.since(state.reports.began) <= timeout;
+    !evacuation.cancelled
+        && (evacuation.source_hosts.iter().any(away)
+            || state.needs_newer_list(evacuation)
+            || is_new && state.manager_silence().is_some())
 }
 
 /// Operators ask what became of an evacuation.

@@ -19,7 +19,9 @@ use crate::{
     ownership::reconcile,
     placement::{Placer, Spread},
     protection::moves,
-    records::{DefinitionMove, EvacuationRecord, MigrationRecord, OwnerState, Record, Stage},
+    records::{
+        DefinitionMove, Delegation, EvacuationRecord, MigrationRecord, OwnerState, Record, Stage,
+    },
     refusal::{Difference, Refusal},
     scheduling::{Scheduling, begin, class, jobs, links},
     state::{Live, State},
@@ -218,7 +220,7 @@ pub(super) fn nothing_to_move(
     if remains.is_empty() { Refusal::NothingToMove } else { Refusal::NotEmpty(remains) }
 }
 
-/// Hosts without VMs are evacuated only to be cordoned.
+/// Hosts without VMs are evacuated only to be cordoned, or to wait for a manager's next list.
 fn may_hold_empty(
     state: &State,
     request: &EvacuationRequest,
@@ -226,6 +228,7 @@ fn may_hold_empty(
 ) -> Result<(), Refusal> {
     let open = hosts.iter().any(|host| !cordoned::is_cordoned(state, host));
     match nothing_to_move(state, &request.sources, hosts) {
+        Refusal::NothingToMove if state.limits.manager_per_host > 0 => Ok(()),
         Refusal::NothingToMove if open && !request.evacuation_options.no_cordon => Ok(()),
         refusal => Err(refusal),
     }
@@ -370,8 +373,12 @@ pub(crate) fn cancel_evacuation(state: &mut State, id: EvacuationId) -> Result<(
 
 /// Stops one migration, unless it is committed: then it goes on to its end.
 pub(crate) fn cancel_migration(state: &mut State, id: MigrationId) -> Result<(), Refusal> {
-    if !state.store.migrations().contains_key(&id) {
-        return Err(Refusal::UnknownMigration(id));
+    let known = state.store.migrations().get(&id).ok_or(Refusal::UnknownMigration(id))?;
+    if matches!(known.stage, Stage::Managed(Delegation::Observed(_))) {
+        return Err(Refusal::OfManager(
+            known.vm.clone(),
+            "it began this migration, so cancel it there",
+        ));
     }
     cancel(state, id);
     Ok(())
@@ -382,7 +389,10 @@ pub(crate) fn cancel(state: &mut State, id: MigrationId) {
     let standing = state.store.vms().get(&migration.vm).map(|vm| vm.standing);
     match migration.stage {
         Stage::Queued if moves::is_under_way(state, &migration) => mark_cancelled(state, id),
-        Stage::Queued => {
+        Stage::Managed(Delegation::Asked { .. } | Delegation::Observed(_)) => {
+            mark_cancelled(state, id)
+        }
+        Stage::Queued | Stage::Managed(Delegation::Due) => {
             reconcile::end_migration(state, id, End::Cancelled, "cancelled".to_owned())
         }
         Stage::Preparing { .. } => {
@@ -437,6 +447,7 @@ pub(crate) fn queue(
         batch,
         job,
         request,
+        managed: state.manager.vms().get(&step.vm).map(|vm| vm.uuid.clone()),
         attempt: 1,
         not_before: None,
         crossing,
@@ -489,13 +500,20 @@ pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Resu
         return Err(Refusal::UnknownHost(target.clone()));
     }
     if let Some(why) = movable_alone(state, name)? {
-        return Err(Refusal::NotMovable(vec![(name.clone(), why.to_owned())]));
+        let advice = state.manager.vms().get(name).and_then(|vm| state.manager.why_stuck(vm));
+        return Err(Refusal::NotMovable(vec![(name.clone(), advice.unwrap_or(why.to_owned()))]));
     }
     if vm.owner == *target {
         return Err(Refusal::SameHost(target.to_string()));
     }
     if cordoned::is_closed(state, target) || !state.reports.agents.contains_key(target) {
         return Err(cordoned::no_rooms(state, std::slice::from_ref(target)));
+    }
+    if state.store.is_managed(name) && state.manager.closed.contains(target) {
+        return Err(Refusal::NotMovable(vec![(
+            name.clone(),
+            format!("its manager has not enabled {target}"),
+        )]));
     }
     let waiting = held_by_job(state, name);
     if let Some(waiting) = waiting {

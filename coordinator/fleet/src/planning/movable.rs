@@ -1,6 +1,6 @@
 //! Whether a VM can leave its host, as far as the coordinator knows.
 
-use rackferry_model::{RunState, VmName};
+use rackferry_model::{RunState, VmName, manager::ManagedVmState};
 
 use crate::{
     hosts::capacity,
@@ -46,6 +46,14 @@ fn why_immovable(state: &State, name: &VmName) -> Result<Option<&'static str>, R
     }
     if !state.reports.agents.contains_key(&vm.owner) {
         return Err(Refusal::Disconnected(vm.owner.clone()));
+    }
+    if let Some(vm) = state.manager.vms().get(name) {
+        let is_off = vm.state == ManagedVmState::Off && state.manager.silence().is_none();
+        return match state.manager.why_stuck(vm) {
+            _ if is_off => Ok(Some(DEAD)),
+            Some(why) => Err(Refusal::NotMovable(vec![(name.clone(), why)])),
+            None => Ok(None),
+        };
     }
     if state.reports.astray.contains(name)
         || unmanaged::unmanaged_copies(state, name).any(|host| *host != vm.owner)

@@ -142,6 +142,10 @@ pub(super) fn remains_on(
             let listed = agent.vms.values();
             let listed = listed.filter_map(|vm| Some((vm.name.clone(), is_on(state, host, vm)?)));
             here.extend(listed);
+            here.extend(state.managed_on(host).map(|vm| {
+                let why = state.manager.why_stuck(vm);
+                (vm.name.clone(), why.unwrap_or_else(|| "its manager has it here".to_owned()))
+            }));
         } else if state.is_declared_dead(host) {
             // It was no corpse: what its agent lists is not heard.
             let dials_in =

@@ -201,17 +201,9 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
         is_target.then(|| Move { vm, memory_bytes, source: source.clone(), target })
     };
     let failovers = leaving.values().filter_map(failover).collect();
-    let leaving = leaving.into_values().filter(|one| failover(one).is_none()).collect();
-    Ok(Survey {
-        leaving,
-        failovers,
-        rooms,
-        residents,
-        left_out,
-        routes,
-        lanes,
-        limits: state.limits,
-    })
+    let leaving: Vec<_> = leaving.into_values().filter(|one| failover(one).is_none()).collect();
+    let limits = limits_for(state, &leaving);
+    Ok(Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits })
 }
 
 /// Bytes of disks that go along with a VM, as its agent last said.
@@ -252,8 +244,16 @@ pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
     let lanes = lane_rates(state, &BTreeMap::new(), routes.values().flat_map(Route::keys));
     let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
     let residents = residents(state, &to, |vm| moving.contains(vm));
-    let (failovers, left_out) = Default::default();
-    Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits: state.limits }
+    let ((failovers, left_out), limits) = (Default::default(), limits_for(state, &leaving));
+    Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits }
+}
+
+fn limits_for(state: &State, leaving: &[Leaving]) -> Limits {
+    let mut limits = state.limits;
+    if leaving.iter().any(|one| state.store.is_managed(&one.demand.vm)) {
+        limits.outgoing_per_host = limits.outgoing_per_host.min(limits.manager_per_host);
+    }
+    limits
 }
 
 fn residents(

@@ -22,6 +22,9 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// The record of a VM that can get a backup now, or why it cannot.
 pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmRecord, String> {
     let vm = state.store.vms().get(name).ok_or("it is not known")?;
+    if state.store.is_managed(name) {
+        return Err("it belongs to a manager, which would not follow a failover".into());
+    }
     if !can_protect(state, &vm.owner) {
         return Err(away(&vm.owner));
     }

@@ -3,6 +3,7 @@
 
 mod batch;
 mod definition;
+mod delegation;
 mod event;
 mod index;
 mod name;
@@ -21,6 +22,7 @@ pub use batch::{
     Aside, BatchMove, BatchRecord, BatchRequest, Checked, Rejected, Verdict, Way, Wish,
 };
 pub use definition::{DefinitionMove, DefinitionStage, Digests};
+pub use delegation::Delegation;
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use name::Moment;
 pub use protection::{Pair, PairFailure, PairStage, ProtectionRecord};

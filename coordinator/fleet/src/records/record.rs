@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     batch::BatchRecord,
     definition::DefinitionMove,
+    delegation::Delegation,
     event::EventRecord,
     name::Moment,
     protection::ProtectionRecord,
@@ -345,6 +346,9 @@ pub struct MigrationRecord {
     /// The client's id of the request, if it has asked for this very move: a single one, or one of
     /// an evacuation that is not to wait for its job.
     pub request: Option<String>,
+    /// The UUID of its VM, if a manager makes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub managed: Option<String>,
     /// 1 for the first attempt.
     pub attempt: u32,
     /// It must not begin before.
@@ -387,6 +391,8 @@ pub enum Stage {
         /// The one at the target.
         target_boot: BootId,
     },
+    /// A manager makes it: there is no commit.
+    Managed(Delegation),
     /// The VM runs at the target, the source was not yet heard of.
     Settling,
     /// It is over.
@@ -556,9 +562,9 @@ impl MigrationRecord {
         !matches!(self.stage, Stage::Ended { .. })
     }
 
-    /// An agent was told of it, and ownership is not yet stable.
+    /// An agent or a manager was told of it, and ownership is not yet stable.
     pub const fn is_ordered(&self) -> bool {
-        matches!(self.stage, Stage::Preparing { .. } | Stage::Started { .. })
+        matches!(self.stage, Stage::Preparing { .. } | Stage::Started { .. } | Stage::Managed(_))
     }
 
     /// Its target has reported that the VM runs there.

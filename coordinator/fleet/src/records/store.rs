@@ -28,6 +28,8 @@ pub(crate) struct Store {
     numbers: Numbers,
     hosts: BTreeMap<HostName, HostRecord>,
     vms: BTreeMap<VmName, VmRecord>,
+    /// Those of them that a manager owns. They are planned like the others, and never written.
+    managed: BTreeSet<VmName>,
     migrations: BTreeMap<MigrationId, MigrationRecord>,
     evacuations: BTreeMap<EvacuationId, EvacuationRecord>,
     batches: BTreeMap<BatchId, BatchRecord>,
@@ -134,6 +136,15 @@ impl Store {
         self.changed.insert(key);
     }
 
+    pub(crate) fn put_managed(&mut self, vm: VmRecord) {
+        self.managed.insert(vm.name.clone());
+        self.insert(Record::Vm(vm));
+    }
+
+    pub(crate) fn is_managed(&self, vm: &VmName) -> bool {
+        self.managed.contains(vm)
+    }
+
     pub(crate) fn remove_host(&mut self, name: &HostName) {
         if let Some(host) = self.hosts.remove(name) {
             self.index.remove_host(&host);
@@ -145,7 +156,9 @@ impl Store {
         if let Some(vm) = self.vms.remove(name) {
             self.index.remove_vm(name, &vm.owner);
         }
-        self.changed.insert(Key::Vm(name.clone()));
+        if !self.managed.remove(name) {
+            self.changed.insert(Key::Vm(name.clone()));
+        }
     }
 
     pub(crate) fn remove_migration(&mut self, id: MigrationId) {
@@ -443,7 +456,9 @@ impl Store {
         let record = match &key {
             Key::Numbers => Some(Record::Numbers(self.numbers.clone())),
             Key::Host(name) => self.hosts.get(name).cloned().map(Record::Host),
-            Key::Vm(name) => self.vms.get(name).cloned().map(Record::Vm),
+            Key::Vm(name) => {
+                self.vms.get(name).filter(|_| !self.is_managed(name)).cloned().map(Record::Vm)
+            }
             Key::Migration(id) => {
                 self.migrations.get(id).cloned().map(|record| Record::Migration(Box::new(record)))
             }

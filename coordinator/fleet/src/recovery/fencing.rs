@@ -49,7 +49,8 @@ fn begin(state: &mut State, host: &HostName, places: Vec<String>) {
 
 /// Its VMs, unless they are known to be powered off.
 fn running<'a>(state: &'a State, host: &'a HostName) -> impl Iterator<Item = &'a VmRecord> {
-    let vms = state.store.index().vms_of_host(host).filter_map(|vm| state.store.vms().get(vm));
+    let vms = state.store.index().vms_of_host(host).filter(|vm| !state.store.is_managed(vm));
+    let vms = vms.filter_map(|vm| state.store.vms().get(vm));
     vms.filter(|vm| {
         vm.saved.as_ref().is_none_or(|it| !it.packed.is_empty() || !it.obstacle.is_empty())
     })

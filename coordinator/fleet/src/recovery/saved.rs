@@ -37,7 +37,9 @@ impl Saver {
     }
 
     fn add(&mut self, state: &State, host: &HostName) {
-        self.due.extend(state.store.index().vms_of_host(host).cloned());
+        self.due.extend(
+            state.store.index().vms_of_host(host).filter(|vm| !state.store.is_managed(vm)).cloned(),
+        );
     }
 
     pub(super) fn tasks(

@@ -119,6 +119,8 @@ pub enum Refusal {
     /// With the rest of a sentence about the VM.
     #[error("VM {0} {1}")]
     Protection(VmName, String),
+    #[error("VM {0} belongs to a manager: {1}")]
+    OfManager(VmName, &'static str),
     #[error(
         "{0} may still run its VMs; power it off and add --force, or set recovery.fence in \
          coordinator.toml"

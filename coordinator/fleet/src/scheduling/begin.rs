@@ -10,7 +10,7 @@ use crate::{
     groups::moves,
     hosts::anti_affinity,
     ownership::{prepare, racks},
-    records::{OwnerState, Stage},
+    records::{Delegation, OwnerState, Stage},
     state::{Session, Signal, Source, State, Target},
 };
 
@@ -26,17 +26,18 @@ impl Scheduling {
         } else {
             crossing(state, migration.evacuation, &migration.source, &target)
         };
-        let generation = state.store.next();
-        let now = state.now;
+        let stage = match migration.managed {
+            Some(_) => Stage::Managed(Delegation::Due),
+            None => Stage::Preparing { target_boot },
+        };
+        let (generation, now) = (state.store.next(), state.now);
         let elsewhere = target != migration.target;
         state.store.change_migration(id, |record| {
             record.target = target;
             record.crossing = crossing;
-            record.generation = generation;
-            record.stage = Stage::Preparing { target_boot };
+            (record.generation, record.stage) = (generation, stage);
             record.started = Some(now);
         });
-        state.store.change_vm(&migration.vm, |vm| vm.standing = OwnerState::Moving(id));
         let target = state.store.migrations().get(&id).map(|one| one.target.clone());
         if elsewhere {
             self.free_room(&migration.target);
@@ -50,7 +51,10 @@ impl Scheduling {
             live.source = Source::Runs;
         }
         state.show_wait(id, None);
-        prepare::order_prepare(state, id);
+        if migration.managed.is_none() {
+            state.store.change_vm(&migration.vm, |vm| vm.standing = OwnerState::Moving(id));
+            prepare::order_prepare(state, id);
+        }
     }
 
     /// Tells the source to start, once the target waits and the source is there.

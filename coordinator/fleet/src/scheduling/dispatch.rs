@@ -3,7 +3,7 @@
 
 use rackferry_model::{End, EvacuationId, HostName, MigrationId, RunState, VmName, WaitCode};
 
-use super::{Scheduling, batch_order, links::Loads, pause, queue::Blocker, retry};
+use super::{Scheduling, batch_order, links::Loads, managed, pause, queue::Blocker, retry};
 use crate::{
     hosts::{anti_affinity, capacity, cordoned},
     ownership::{
@@ -167,7 +167,9 @@ impl Scheduling {
         if !state.reports.agents.contains_key(source) {
             return Err((Wait::host(WaitCode::SourceDisconnected, source), at_source));
         }
-        if !state.listed_vm(source, &migration.vm).is_some_and(can_leave) {
+        if migration.managed.is_some() {
+            managed::may_start(state, migration)?;
+        } else if !state.listed_vm(source, &migration.vm).is_some_and(can_leave) {
             return Err((Wait::host(WaitCode::VmNotRunning, source), at_source));
         }
         if state.store.is_protected(&migration.vm) {
@@ -319,6 +321,9 @@ impl Scheduling {
         }
         self.queue.free(Blocker::Fleet);
         self.queue.free(Blocker::Leaving(source.clone()));
+        if state.limits.manager_per_host > 0 {
+            self.queue.release(&Blocker::Manager(source.clone()));
+        }
         self.queue.free_corridors();
         self.free_room(target);
         self.slots_due = true;
@@ -428,6 +433,9 @@ fn is_full(state: &State, pass: &Pass) -> bool {
 
 /// Why a queued migration has nothing to move any more.
 fn vm_gone(state: &State, migration: &MigrationRecord) -> Option<(End, String)> {
+    if migration.managed.is_some() {
+        return managed::vm_gone(state, migration);
+    }
     let lost = |why: String| Some((End::Lost, why));
     // Its user has ended it, or it has found another way: nobody is to look for it.
     let Some(vm) = state.store.vms().get(&migration.vm) else {
@@ -479,7 +487,8 @@ fn wait_for(obstacle: Obstacle, host: &HostName) -> Wait {
         Obstacle::KeptApart { group, mate } => {
             (WaitCode::AntiAffinity, format!("{group}: {mate} is on {host}"))
         }
-        Obstacle::Memory { .. } | Obstacle::Unfit => (WaitCode::NoRoom, host.to_string()),
+        Obstacle::Memory { .. } => (WaitCode::NoRoom, host.to_string()),
+        Obstacle::Unfit => (WaitCode::TargetCordoned, format!("{host} (by its manager)")),
         Obstacle::Devices(kind) => (WaitCode::NoDevice, format!("{kind} on {host}")),
     };
     Wait { code, detail, limit: 0, used: 0 }

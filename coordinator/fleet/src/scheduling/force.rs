@@ -46,6 +46,9 @@ pub(crate) fn force_switchover(state: &mut State, id: MigrationId) -> Result<(),
     if known.forced || !known.is_active() {
         return Ok(());
     }
+    if known.managed.is_some() {
+        return Err(Refusal::OfManager(known.vm.clone(), "force its migration there"));
+    }
     state.store.change_migration(id, |record| record.forced = true);
     force(state, id);
     Ok(())

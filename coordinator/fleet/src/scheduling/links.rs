@@ -18,7 +18,7 @@ use crate::{
         Record, Route, Stage, Topology,
     },
     refusal::Refusal,
-    state::{State, Told, Wait},
+    state::{Session, State, Told, Wait},
 };
 
 /// A source that uses less than this part of its rate (in percent) has not enough to send, and
@@ -264,7 +264,7 @@ impl Scheduling {
     }
 
     /// The rate for a source that is about to be told to start.
-    pub(super) fn first_rate(&mut self, state: &mut State, id: MigrationId) -> Option<u64> {
+    pub(crate) fn first_rate(&mut self, state: &mut State, id: MigrationId) -> Option<u64> {
         let rate = self.rates(state).remove(&id).flatten();
         let since = state.now;
         if let Some(live) = state.live.get_mut(&id) {
@@ -280,7 +280,12 @@ impl Scheduling {
         let mut started = Vec::new();
         for id in crossing_links(state) {
             let Some(migration) = state.store.migrations().get(&id) else { continue };
-            if matches!(migration.stage, Stage::Started { .. }) {
+            let is_carried = migration.managed.is_some()
+                && state
+                    .live
+                    .get(&id)
+                    .is_some_and(|live| live.session != Session::Ended && live.told.is_some());
+            if is_carried || matches!(migration.stage, Stage::Started { .. }) {
                 let racks = (state.rack_of(&migration.source), state.rack_of(&migration.target));
                 let evacuation = migration.evacuation;
                 self.learn_route(state, &racks.0, &racks.1);

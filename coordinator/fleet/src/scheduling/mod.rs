@@ -9,6 +9,7 @@ pub mod fair;
 pub(crate) mod force;
 pub(crate) mod jobs;
 pub(crate) mod links;
+pub(crate) mod managed;
 mod outage;
 pub(crate) mod pause;
 pub(crate) mod queue;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use rackferry_model::manager::ManagedVmState;
 use rackferry_model::{End, EvacuationId, Generation, MigrationId, WaitCode};
 
 use super::{Scheduling, retry::PAUSE_MAX_NS};
@@ -16,6 +17,8 @@ use crate::{
 
 /// The attempt of a VM whose failure makes the evacuation hold, if no other VM has moved meanwhile.
 const ATTEMPT: u32 = 3;
+/// So does a manager that leaves so many VMs in need of an operator: they get no further attempt.
+const BLOCKED: u32 = 2;
 /// The first hold, in pauses before a VM's second attempt.
 const FIRST: u64 = 60;
 /// How much longer each further hold is.
@@ -30,6 +33,7 @@ pub(crate) struct Outage {
     /// When it began to hold.
     since: Moment,
     holds: u32,
+    blocked: u32,
     /// Moves that began with generations up to this one tell nothing new.
     known: Generation,
     /// No move begins before.
@@ -44,15 +48,16 @@ impl Scheduling {
         &mut self,
         state: &mut State,
         ended: &MigrationRecord,
-        not_converged: bool,
+        is_its_own: bool,
     ) {
         let (Some(id), Stage::Ended { end, reason, .. }) = (ended.evacuation, &ended.stage) else {
             return;
         };
         match end {
             End::Moved => self.end_outage(state, id),
-            // A VM that writes too fast fails by itself, and one that never began tells nothing.
-            End::RolledBack if ended.started.is_some() && !not_converged => {
+            // A VM that writes too fast or is vetoed fails by itself, and one that never began
+            // tells nothing.
+            End::RolledBack if ended.started.is_some() && !is_its_own => {
                 self.note_failure(state, id, ended, reason);
             }
             _ => {}
@@ -71,12 +76,15 @@ impl Scheduling {
         let outage = self.outages.entry(id).or_insert_with(|| Outage {
             since: now,
             holds: 0,
+            blocked: 0,
             known: Generation::default(),
             until: now,
             reason: String::new(),
         });
+        let managed = state.manager.vms().get(&failed.vm);
+        outage.blocked += u32::from(managed.is_some_and(|vm| vm.state == ManagedVmState::Blocked));
         let is_news = failed.generation > outage.known;
-        if !is_news || (outage.holds == 0 && failed.attempt < ATTEMPT) {
+        if !is_news || (outage.holds == 0 && failed.attempt < ATTEMPT && outage.blocked < BLOCKED) {
             return;
         }
         if outage.holds == 0 {

@@ -39,6 +39,8 @@ pub(crate) enum Blocker {
     Fleet,
     /// As many moves leave a host as may.
     Leaving(HostName),
+    /// As many moves leave this host as its manager makes at a time.
+    Manager(HostName),
     /// As many moves reach a host as may.
     Reaching(HostName),
     /// The one host it may go to takes no VM, or not this one.

@@ -34,7 +34,16 @@ impl Scheduling {
         }
         let mut others = record.target_hosts.clone();
         others.retain(|host| *host != failed.target && !not_converged);
-        let target = capacity::place_one(state, &failed.vm, failed.memory_bytes, &others);
+        let place =
+            |hosts: &[_]| capacity::place_one(state, &failed.vm, failed.memory_bytes, hosts);
+        // A scheduler that has vetoed a host would do so again.
+        let attempts =
+            record.vms.get(&failed.vm).filter(|_| failed.managed.is_some()).into_iter().flatten();
+        let tried: Vec<_> =
+            attempts.filter_map(|id| Some(&state.store.migrations().get(id)?.target)).collect();
+        let (tried, untried): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|host| tried.contains(&host));
+        let target = place(&untried).or_else(|| place(&tried));
         // A balancer's migration that was taken over may have gone elsewhere.
         let same = record.target_hosts.iter().find(|host| **host == failed.target);
         let same = same.or(record.target_hosts.first());

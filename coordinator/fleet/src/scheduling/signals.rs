@@ -40,10 +40,10 @@ impl Scheduling {
                 self.slots.free(migration.id);
                 self.free_ends(state, &migration.source, &migration.target);
             }
-            Signal::Ended { migration, not_converged, .. } => {
+            Signal::Ended { migration, not_converged, is_vetoed, .. } => {
                 self.forget(migration.id);
                 self.free_ends(state, &migration.source, &migration.target);
-                self.watch_outage(state, migration, *not_converged);
+                self.watch_outage(state, migration, *not_converged || *is_vetoed);
             }
         }
     }

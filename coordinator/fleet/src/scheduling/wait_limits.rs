@@ -55,6 +55,7 @@ fn is_up_to_others(blocker: &Blocker) -> bool {
         | Blocker::Until(_)
         | Blocker::Fleet
         | Blocker::Leaving(_)
+        | Blocker::Manager(_)
         | Blocker::Reaching(_)
         | Blocker::Corridor(..) => false,
     }
@@ -69,6 +70,7 @@ fn told(wait: &Wait) -> String {
         }
         WaitCode::VmNotRunning => format!("the VM did not run on {detail}"),
         WaitCode::TargetCordoned => format!("{detail} was cordoned"),
+        WaitCode::Manager => format!("its manager: {detail}"),
         WaitCode::NoRoom => format!("{detail} had no memory for it"),
         WaitCode::NoDevice => format!("no free device {detail}"),
         WaitCode::TargetDiscard => format!("{detail} kept an earlier copy"),

@@ -23,6 +23,8 @@ pub(crate) struct Live {
     pub(crate) force_told: bool,
     /// The source gave up because the VM does not converge.
     pub(crate) not_converged: bool,
+    /// Its manager has not accepted the target.
+    pub(crate) is_vetoed: bool,
     /// A list has shown that the source's session is over, before its last message has come.
     pub(crate) end_is_due: bool,
     /// Its guest powered itself off, where it ran last.

@@ -19,6 +19,7 @@ impl State {
         let index = self.store.index();
         let mut active: Vec<MigrationId> =
             index.begun_from(host).chain(index.begun_to(host)).collect();
+        active.retain(|&id| !matches!(self.stage(id), Some(Stage::Managed(_))));
         active.sort_unstable();
         active
     }

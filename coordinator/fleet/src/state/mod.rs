@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod clocks;
 mod live;
 mod lookup;
+mod manager;
 mod reports;
 mod signal;
 mod unpublished;
@@ -24,6 +25,7 @@ pub use audit::{Done, Refused};
 pub use live::{Source, Target, Wait};
 
 pub(crate) use live::{Live, Session, Told};
+pub(crate) use manager::{KnownHost, Manager};
 pub(crate) use reports::Agent;
 pub(crate) use signal::Signal;
 pub(crate) use unpublished::Unpublished;
@@ -33,6 +35,7 @@ pub(crate) struct State {
     pub(crate) store: Store,
     pub(crate) live: BTreeMap<MigrationId, Live>,
     pub(crate) reports: Reports,
+    pub(crate) manager: Manager,
     pub(crate) now: Moment,
     pub(crate) outbox: Outbox,
     pub(crate) unpublished: Unpublished,
@@ -50,6 +53,7 @@ impl State {
             limits,
             live: unfinished.map(|migration| (migration.id, Live::default())).collect(),
             reports: Reports::new(&store, now),
+            manager: Manager::default(),
             store,
             now,
             outbox: Outbox::default(),

@@ -8,6 +8,7 @@ use std::{
 
 use rackferry_model::{
     BootId, Connection, HostName, Installation, MigrationId, RunState, VmName,
+    carrier::CarrierReport,
     control::{Devices, Strangers, VmReport},
     protection::ReplicaReport,
     view::Card,
@@ -36,6 +37,8 @@ pub(crate) struct Agent {
     pub(crate) cards: Vec<Card>,
     /// Its primaries and backups, and when it reported them. Earlier agents never do.
     pub(crate) replicas: Option<(BTreeMap<VmName, ReplicaReport>, Moment)>,
+    /// Without its VMs; none if it has no carrier.
+    pub(crate) carrier: Option<CarrierReport>,
     pub(crate) connected: Moment,
     /// When VMs came to do what they do, as far as that was later.
     pub(crate) changed: BTreeMap<VmName, Moment>,

@@ -45,5 +45,6 @@ pub(crate) enum Signal {
         migration: Box<MigrationRecord>,
         end: End,
         not_converged: bool,
+        is_vetoed: bool,
     },
 }

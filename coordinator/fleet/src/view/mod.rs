@@ -3,6 +3,7 @@
 pub(crate) mod advice;
 pub(crate) mod batches;
 pub(crate) mod figures;
+pub(crate) mod managed;
 pub(crate) mod problems;
 pub(crate) mod protections;
 pub(crate) mod published;

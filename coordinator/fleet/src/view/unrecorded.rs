@@ -1,10 +1,12 @@
 //! What a host has beside the VMs that it owns or moves: QEMUs of others, domains that are shut
 //! off, and namesakes.
 
-use rackferry_model::{HostName, ProblemCode, RunState, VmName, control::Strangers};
+use rackferry_model::{
+    HostName, ProblemCode, RunState, VmName, control::Strangers, manager::ManagedVmState,
+};
 
 use super::{
-    advice,
+    advice, managed,
     problems::{Problem, about},
 };
 use crate::{
@@ -12,7 +14,7 @@ use crate::{
         adopt, dead, leftovers,
         unmanaged::{self, differ},
     },
-    records::{StayingVm, VmRecord},
+    records::{MigrationRecord, StayingVm, VmRecord},
     state::{Agent, State},
 };
 
@@ -52,7 +54,52 @@ pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
     let namesakes = namesakes.filter_map(|(vm, _)| state.store.vms().get(vm));
     let mut found: Vec<_> = namesakes.map(|vm| Stranger::namesake(vm, host)).collect();
     let Some(all) = &agent.strangers else { return found };
-    found.extend(all.names.iter().map(|name| running(state, host, all, &name.as_str().into())));
+    for name in &all.names {
+        match all.uuids.get(name).and_then(|uuid| state.manager.by_uuid(uuid)) {
+            Some(vm)
+                if vm.host == *host || attempts(state, &vm.name).any(|it| it.target == *host) => {}
+            Some(vm) => {
+                let why = format!("its QEMU is here, but its manager has it on {}", vm.host);
+                found.push(Stranger::new(
+                    &vm.name,
+                    host,
+                    why,
+                    "unless it is migrating, correct the manager's record".to_owned(),
+                ));
+            }
+            None if state.manager_silence().is_some() && all.managers.contains_key(name) => {}
+            None => found.push(running(state, host, all, &name.as_str().into())),
+        }
+    }
+    if let Some(why) = state.manager_silence() {
+        let (what, why) = ("list of the manager".into(), format!("it is not known: {why}"));
+        found.push(Stranger::new(&what, host, why, managed::CHECK_MANAGER.to_owned()));
+    }
+    let arriving = state.manager.hosts.get(host).into_iter().flat_map(|it| &it.arriving);
+    for vm in arriving.filter(|vm| {
+        state
+            .manager
+            .vms()
+            .get(*vm)
+            .is_none_or(|it| it.host != *host && it.state == ManagedVmState::Busy)
+    }) {
+        found.retain(|it| it.staying.vm != *vm);
+        found.push(Stranger::new(
+            vm,
+            host,
+            "its manager is moving it here",
+            "wait for that, then move it".to_owned(),
+        ));
+    }
+    if let Some(why) = state.not_yet_disabled(host).and_then(|it| it.failure.as_ref()) {
+        let why = format!("its manager has not disabled the host: {why}");
+        found.push(Stranger::new(
+            &"placement".into(),
+            host,
+            why,
+            managed::CHECK_MANAGER.to_owned(),
+        ));
+    }
     let more = (all.count as usize).saturating_sub(all.names.len());
     if more > 0 {
         let more = VmName::new(format!("{more} more"));
@@ -110,9 +157,12 @@ pub(crate) fn has_other_of(state: &State, host: &HostName, vm: &VmName) -> bool 
 
 /// Whether a host is an end of a migration of this VM that has not ended.
 pub(crate) fn takes_part(state: &State, host: &HostName, vm: &VmName) -> bool {
-    let attempts = state.store.index().attempts_of_vm(vm);
-    let mut attempts = attempts.filter_map(|id| state.store.migrations().get(&id));
-    attempts.any(|one| one.is_active() && (one.source == *host || one.target == *host))
+    attempts(state, vm).any(|one| one.source == *host || one.target == *host)
+}
+
+fn attempts<'a>(state: &'a State, vm: &'a VmName) -> impl Iterator<Item = &'a MigrationRecord> {
+    let all = state.store.index().attempts_of_vm(vm);
+    all.filter_map(|id| state.store.migrations().get(&id)).filter(|one| one.is_active())
 }
 
 /// The list of VMs has a domain that is shut off, and what is reported of that covers its

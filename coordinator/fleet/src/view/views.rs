@@ -11,7 +11,7 @@ use crate::{
     hosts::capacity,
     ownership::{dead, unanswered},
     records::{EvacuationRecord, HostRecord, MigrationRecord, Moment, OwnerState, Stage},
-    state::{Source, State, Target, Wait},
+    state::{Session, Source, State, Target, Wait},
 };
 
 #[derive(Clone, Debug, PartialEq)]
@@ -78,6 +78,8 @@ pub struct HostView {
     pub listed: Listed,
     /// Its cards whose virtual functions VMs can have.
     pub cards: Vec<Card>,
+    /// Why it takes none of the manager's VMs.
+    pub manager_note: Option<&'static str>,
 }
 
 /// What the inventory says of a host.
@@ -112,6 +114,7 @@ pub struct VmView {
     pub migration: Option<MigrationId>,
     pub qemu_version: String,
     pub machine_type: String,
+    pub is_managed: bool,
 }
 
 pub(crate) fn evacuation(state: &State, id: EvacuationId) -> Option<EvacuationView<'_>> {
@@ -185,7 +188,7 @@ fn counted(state: &State, record: &MigrationRecord, wait: Wait) -> Wait {
 
 /// A move under way waits for a silent agent.
 fn silence(state: &State, record: &MigrationRecord) -> Option<Wait> {
-    if !record.is_ordered() {
+    if !record.is_ordered() || record.managed.is_some() {
         return None;
     }
     if !state.reports.agents.contains_key(&record.source) {
@@ -231,6 +234,8 @@ fn phase(state: &State, record: &MigrationRecord) -> Phase {
         }
         _ if record.cancelled || live.call_off.why().is_some() => Phase::Cancelling,
         (Stage::Preparing { .. }, _) => Phase::Preparing,
+        (Stage::Managed(_), _) if live.session == Session::Unheard => Phase::Preparing,
+        (Stage::Managed(_), _) if live.arrived => Phase::Announcing,
         _ => match live.progress.activity {
             Activity::Copying => Phase::Copying,
             Activity::Verifying => Phase::Verifying,
@@ -242,6 +247,7 @@ fn phase(state: &State, record: &MigrationRecord) -> Phase {
 fn view_host(state: &State, record: &HostRecord) -> HostView {
     let agent = state.reports.agents.get(&record.name);
     HostView {
+        manager_note: super::managed::closure(state, &record.name),
         name: record.name.clone(),
         rack: record.rack.clone(),
         id: record.id,
@@ -275,6 +281,7 @@ pub(crate) fn vm(state: &State, name: &VmName) -> Option<VmView> {
     let record = state.store.vms().get(name)?;
     let listed = state.listed_vm(&record.owner, name);
     Some(VmView {
+        is_managed: state.store.is_managed(name),
         name: name.clone(),
         owner: record.owner.clone(),
         rack: state.rack_of(&record.owner),
@@ -283,7 +290,8 @@ pub(crate) fn vm(state: &State, name: &VmName) -> Option<VmView> {
         standing: record.standing,
         condition: match listed {
             None if dead::is_lost_with_its_host(state, record) => Condition::Dead,
-            listed => condition(listed.map(|vm| vm.run_state)),
+            listed => super::managed::condition(state, name)
+                .unwrap_or_else(|| condition(listed.map(|vm| vm.run_state))),
         },
         migration: state.move_of(name),
         qemu_version: listed.map(|vm| vm.qemu_version.clone()).unwrap_or_default(),

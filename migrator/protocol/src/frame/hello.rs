@@ -1,5 +1,7 @@
 //! The first frame of a connection: version, role and caller.
 
+use std::net::SocketAddr;
+
 use super::{FrameError, Put, Reader};
 
 /// Version of the page protocol. A peer of another version is refused by name, not by accident.
@@ -64,6 +66,8 @@ pub enum Role {
     },
     /// Checkpoints of a protected VM: the caller is its primary.
     Replica { session: u64 },
+    /// A connection of a manager's migration, which was diverted on its way `to` this address.
+    Carried { session: u64, to: SocketAddr },
     /// The answer of the called side: come in.
     Accepted,
 }
@@ -98,6 +102,11 @@ impl Hello {
             Role::Replica { session } => {
                 out.put_u8(15);
                 out.put_u64(*session);
+            }
+            Role::Carried { session, to } => {
+                out.put_u8(16);
+                out.put_u64(*session);
+                out.put_text(&to.to_string());
             }
             Role::Neighbour => out.put_u8(2),
             Role::Accepted => out.put_u8(3),
@@ -151,6 +160,10 @@ impl Hello {
             13 => Role::Lane { migration_id: r.text()?.to_owned() },
             14 => Role::Compare { migration_id: r.text()?.to_owned() },
             15 => Role::Replica { session: r.u64()? },
+            16 => Role::Carried {
+                session: r.u64()?,
+                to: r.text()?.parse().map_err(|_| FrameError::Text)?,
+            },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

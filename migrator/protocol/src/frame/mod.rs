@@ -37,7 +37,7 @@ pub use neighbour::{
 pub use reads::{
     ArenaRegion, LeaseAnswer, LeaseEnd, LeaseReply, MAX_REGIONS, RdmaEnd, RdmaOffer, RdmaReady,
 };
-pub use session::{Ack, FromSource, FromTarget, Lost, MemoryDigest};
+pub use session::{Ack, FromSource, FromTarget, Listener, Lost, MemoryDigest};
 pub use supply::{SupplyView, encode_supply};
 pub use wire::{Put, Reader};
 
@@ -195,6 +195,10 @@ kinds! {
     Checkpointed = 28,
     /// Primary: the sizes of the writable disks.
     Disks = 29,
+    /// Target of a carried connection: the QEMU that listens.
+    Listener = 30,
+    /// Target of a carried connection: so many pieces were written to QEMU.
+    Delivered = 31,
     /// Neighbour: claim digests at this index shard.
     Claim = 32,
     /// Neighbour: answer to a claim.

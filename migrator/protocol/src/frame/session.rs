@@ -59,10 +59,23 @@ pub enum FromTarget {
     Present(Present),
     /// The backup can run the VM from the end of this epoch.
     Checkpointed(u64),
+    Listener(Listener),
+    /// So many pieces of a carried connection were written to QEMU.
+    Delivered(u64),
     /// The VM runs.
     Running,
     /// The move is off.
     Abort(String),
+}
+
+/// The QEMU to which a connection is to be carried.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listener {
+    /// Tells the connections of one migration from those of the next attempt.
+    pub pid: u32,
+    pub name: String,
+    /// Empty if it has none.
+    pub uuid: String,
 }
 
 /// Batches received in order, and those of them that are resolved (in any order).
@@ -203,6 +216,16 @@ impl FromTarget {
                 out.put_u64(*epoch);
                 Kind::Checkpointed
             }
+            Self::Listener(Listener { pid, name, uuid }) => {
+                out.put_u32(*pid);
+                out.put_text(name);
+                out.put_text(uuid);
+                Kind::Listener
+            }
+            Self::Delivered(pieces) => {
+                out.put_u64(*pieces);
+                Kind::Delivered
+            }
             Self::Running => Kind::Running,
             Self::Abort(reason) => {
                 out.put_text(reason);
@@ -234,6 +257,12 @@ impl FromTarget {
             }
             Kind::Present => return Ok(Self::Present(Present::decode(payload)?)),
             Kind::Checkpointed => Self::Checkpointed(r.u64()?),
+            Kind::Listener => Self::Listener(Listener {
+                pid: r.u32()?,
+                name: r.text()?.into(),
+                uuid: r.text()?.into(),
+            }),
+            Kind::Delivered => Self::Delivered(r.u64()?),
             Kind::Running => Self::Running,
             Kind::Abort => Self::Abort(r.text()?.to_owned()),
             got => return Err(FrameError::Unexpected { got }),

@@ -15,7 +15,7 @@ mod parser;
 pub mod return_path;
 mod stored_state;
 pub mod synthetic;
-mod wire;
+pub(crate) mod wire;
 mod writer;
 
 pub use blocks::{Block, Blocks, MAX_BLOCKS, MAX_HEAD, RamHead};

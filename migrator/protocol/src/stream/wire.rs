@@ -41,6 +41,7 @@ pub(crate) const RAM_CONTINUE: u64 = 0x020;
 pub(crate) const RAM_XBZRLE: u64 = 0x040;
 pub(crate) const RAM_HOOK: u64 = 0x080;
 pub(crate) const RAM_COMPRESS_PAGE: u64 = 0x100;
+pub(crate) const RAM_MULTIFD_FLUSH: u64 = 0x200;
 
 /// Why a step of a parser did not complete.
 #[derive(Debug)]

@@ -1,8 +1,9 @@
 //! Properties of the stream parsers for any input. Shared by the fuzz targets and the tests over
 //! damaged captures.
 
+use rackferry_migrator_protocol::carried::{LAYOUT_BYTES, PIECE_BYTES, Reassembly, Splitter};
 use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPath, ReturnPathParser};
-use rackferry_migrator_protocol::stream::{Item, StreamError, StreamParser};
+use rackferry_migrator_protocol::stream::{Item, MAX_LOOKAHEAD, StreamError, StreamParser};
 
 use super::{Loaded, rewrite};
 
@@ -57,4 +58,49 @@ fn messages(data: &[u8], piece: usize) -> (Vec<Message>, bool) {
     let (mut parser, mut messages) = (ReturnPathParser::new(), Vec::new());
     let good = data.chunks(piece).all(|piece| parser.push(piece, &mut messages).is_ok());
     (messages, good)
+}
+
+/// A carried connection: the output equals the input, wherever that is cut and flushed. Returns the
+/// pages that were found, and the bytes of all layouts.
+pub fn carry(data: &[u8], cuts: impl Iterator<Item = (usize, bool)>) -> (usize, usize) {
+    let (mut splitter, mut reassembly) = (Splitter::default(), Reassembly::default());
+    let (mut layout, mut output) = (Vec::new(), Vec::new());
+    let (mut start, mut end, mut pages, mut layouts) = (0, 0, 0, 0);
+    for (more, flush) in cuts {
+        end = data.len().min(end + more).min(start + PIECE_BYTES);
+        let (buf, flush) = (&data[start..end], flush || end == data.len());
+        let cut = splitter.cut(buf, flush, &mut layout);
+        if cut.bytes > 0 {
+            assert!(layout.len() <= LAYOUT_BYTES);
+            reassembly.open(&layout).expect("a valid layout");
+            for item in cut.pages.iter().rev() {
+                let Item::Page { block, page, at } = *item else { panic!("{item:?}") };
+                assert!(matches!(reassembly.take(), Ok(None)), "it is not whole yet");
+                reassembly.fill(block, page, buf[at..].first_chunk().expect("a whole page"));
+            }
+            let piece = reassembly.take().expect("its checksum").expect("it is whole");
+            output.extend_from_slice(&piece.bytes);
+            reassembly.give_back(piece);
+            (pages, layouts) = (pages + cut.pages.len(), layouts + layout.len());
+        }
+        start += cut.consumed;
+        assert!(
+            end - start < MAX_LOOKAHEAD && (!flush || output.len() == end),
+            "bytes are held back"
+        );
+        if end == data.len() {
+            break;
+        }
+    }
+    assert!(output == data && splitter.checksum() == reassembly.checksum());
+    (pages, layouts)
+}
+
+/// The same with cuts that depend on the input, which is also tried as a layout.
+pub fn carried(data: &[u8]) {
+    carry(
+        data,
+        [(piece(data), false), (3, true), (70_000, false), (piece(data), true)].into_iter().cycle(),
+    );
+    let _ = Reassembly::default().open(data);
 }

@@ -156,6 +156,7 @@ impl Applier {
             Kind::Batch => self.batch(payload, contents)?,
             Kind::Supply => self.supply(payload)?,
             _ => match FromSource::decode(kind, payload)? {
+                frame if self.placer.pieces.is_some() => return Ok(Some(frame)),
                 FromSource::Stream { boundary, bytes } => {
                     self.placer.forward(&bytes, boundary);
                     self.flush().await?;
@@ -300,7 +301,7 @@ impl Applier {
                             if view.raw_digests().is_some() {
                                 self.verify(view.seq, digests, pages)?;
                             }
-                            self.rack.store.keep(digests, pages)?;
+                            self.keep(first, digests, pages)?;
                         }
                     }
                     raw += count;
@@ -327,6 +328,19 @@ impl Applier {
         lap(&self.counters.place_ns, start);
         self.note_contents();
         Ok(())
+    }
+
+    /// Keeps copies of contents that lie in no guest's memory, or not yet.
+    fn keep(
+        &mut self,
+        first: PageId,
+        digests: &[Digest],
+        pages: &[[u8; PAGE_SIZE]],
+    ) -> Result<(), ReceiveError> {
+        if let Some(pieces) = &mut self.placer.pieces {
+            pieces.label(first.block, first.page, digests);
+        }
+        Ok(self.rack.store.keep(digests, pages)?)
     }
 
     /// Hashes contents whose digests were sent. What lies in no guest's memory is not hashed again

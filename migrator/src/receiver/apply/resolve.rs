@@ -169,7 +169,7 @@ impl Applier {
     ) -> Result<(), ReceiveError> {
         match self.placer.location(page) {
             Some((memory, page)) => self.entries.entry(memory).or_default().push((digest, page)),
-            None => self.rack.store.keep(&[digest], std::slice::from_ref(content))?,
+            None => self.keep(page, &[digest], std::slice::from_ref(content))?,
         }
         Ok(())
     }

@@ -215,7 +215,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         // A stopped VM waits for no content of another.
         let is_worth_it = !self.reading.is_straight()
             && self.compressibility.as_ref().is_some_and(Compressibility::is_likely)
-            && self.is_link_short();
+            && self.saves_bytes();
         let mut bases = match &mut similar {
             Some(similar) if is_worth_it => {
                 let start = CpuMoment::now();
@@ -379,20 +379,21 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         Ok(())
     }
 
-    /// The link is what the session waits for.
-    fn is_link_short(&self) -> bool {
-        self.shortage
-            .as_ref()
-            .is_none_or(|shortage| shortage.is_short(self.cores.free(), self.flow.target_waits()))
+    /// The link is what the session waits for, or time is to spare.
+    fn saves_bytes(&self) -> bool {
+        self.reading.has_time()
+            || self.shortage.as_ref().is_none_or(|shortage| {
+                shortage.is_short(self.cores.free(), self.flow.target_waits())
+            })
     }
 
     /// Whether a batch is to be compressed.
     fn packing(&mut self, batch: &Batch) -> Packing {
-        let is_link_short = self.is_link_short();
+        let saves_bytes = self.saves_bytes();
         match &mut self.compressibility {
             // What differs in similar pages is mostly zeros, and not sent otherwise.
             Some(_) if batch.similar() > 0 => Packing::Always,
-            Some(known) if batch.sent() > 0 && is_link_short => {
+            Some(known) if batch.sent() > 0 && saves_bytes => {
                 if known.is_tried() {
                     Packing::Worthwhile
                 } else {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::GuestOrder;
+use crate::carrier::{CarrierPeer, Carry};
 use crate::protection::Duty;
 use crate::{Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName};
 
@@ -63,6 +64,9 @@ pub enum Order {
     GroupSuspended(MigrationId),
     /// All its duties for protected VMs. Replaces the list before.
     Duties(Vec<Duty>),
+    /// All carriers of the site. Replaces the list before.
+    Carriers(Arc<[CarrierPeer]>),
+    Carry(Carry),
 }
 
 /// How a VM arrives.

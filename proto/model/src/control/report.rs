@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{GuestReport, Progress, SessionEnd, SpecText};
+use crate::carrier::CarrierReport;
 use crate::protection::ReplicaReport;
 use crate::view::Card;
 use crate::{BootId, Generation, HostName, Installation, MigrationId, RackName, RunState, VmName};
@@ -99,6 +100,8 @@ pub enum Said {
     AwaitsGroup(MigrationId),
     /// All its primaries and backups. Repeated each second.
     Replicas(Vec<ReplicaReport>),
+    /// Repeated; twice a second while it carries anything.
+    Carrier(CarrierReport),
     /// The target waits for the source.
     TargetReady(MigrationId),
     /// The source goes on.

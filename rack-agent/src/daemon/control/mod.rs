@@ -215,6 +215,8 @@ pub fn name_of(order: &Down) -> &'static str {
         Down::RecoveryOrder(_) => "order for a recovery",
         Down::GuestOrder(_) => "order for a guest",
         Down::Duties(_) => "duties",
+        Down::Carriers(_) => "carriers",
+        Down::Carry(_) => "carry",
         Down::GroupSuspended(_) => "group suspended",
     }
 }

@@ -106,6 +106,11 @@ async fn connection(
             agent.protector().called(MigrationId(session), &peer, framed).await;
             Ok(())
         }
+        Role::Carried { session, to } => {
+            Box::pin(agent.carrier().ok_or_else(unexpected)?.receive(rack, session, to, framed))
+                .await;
+            Ok(())
+        }
         Role::Neighbour => {
             welcome_member(&rack, hello.host_id, &peer, &mut framed.1).await?;
             let serving = neighbour(rack, hello.host_id, framed);

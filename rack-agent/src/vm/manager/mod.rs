@@ -18,7 +18,7 @@ mod replace;
 mod replicas;
 mod restarted;
 mod resume;
-mod unmanaged;
+pub(super) mod unmanaged;
 
 pub use adopt::{Adoption, DeadVm};
 pub(crate) use replicas::ReplicaNote;

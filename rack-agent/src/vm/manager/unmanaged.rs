@@ -28,7 +28,7 @@ const TICKS: u64 = 100;
 /// Ticks. QEMUs that only say what they are live for less.
 const SETTLED: u64 = 2 * TICKS;
 /// The names of QEMUs that run whole machines, without what is behind them.
-const QEMUS: [&str; 2] = ["qemu-system-", "qemu-kvm"];
+pub(in crate::vm) const QEMUS: [&str; 2] = ["qemu-system-", "qemu-kvm"];
 
 /// A QEMU of others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,7 +200,7 @@ impl Managed {
 }
 
 /// It is only asked what it can do: by others, or by an agent that has ended since.
-fn runs_no_guest(arguments: &[&[u8]]) -> bool {
+pub(in crate::vm) fn runs_no_guest(arguments: &[&[u8]]) -> bool {
     let is_asked = arguments.windows(2).any(|pair| pair == [b"-qmp".as_slice(), b"stdio"]);
     if is_asked && arguments.contains(&b"-S".as_slice()) {
         return true;
@@ -211,7 +211,7 @@ fn runs_no_guest(arguments: &[&[u8]]) -> bool {
 }
 
 /// The value of an option, which QEMU takes with one hyphen or two.
-fn value(arguments: &[&[u8]], option: &str) -> Option<String> {
+pub(in crate::vm) fn value(arguments: &[&[u8]], option: &str) -> Option<String> {
     let is_it = |argument: &[u8]| {
         argument.strip_prefix(b"--").or(argument.strip_prefix(b"-")) == Some(option.as_bytes())
     };
@@ -220,13 +220,13 @@ fn value(arguments: &[&[u8]], option: &str) -> Option<String> {
 }
 
 /// The name that a domain's VM has on every host: coordinators find copies by it.
-fn as_vm(name: &str, uuid: Option<&str>) -> Option<String> {
+pub(in crate::vm) fn as_vm(name: &str, uuid: Option<&str>) -> Option<String> {
     let uuid = Uuid::parse_str(uuid?).ok()?;
     Some(vm_name(&Domain::new(name.to_owned(), uuid.into_bytes())))
 }
 
 /// What a QEMU is called.
-fn name(pid: u32, arguments: &[&[u8]]) -> String {
+pub(in crate::vm) fn name(pid: u32, arguments: &[&[u8]]) -> String {
     let Some(text) = value(arguments, "name") else { return format!("QEMU {pid}") };
     // A comma in a name is doubled.
     let text = text.replace(",,", "\0");

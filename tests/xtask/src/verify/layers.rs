@@ -9,12 +9,12 @@ use anyhow::Result;
 const LAYERS: [(&str, &str); 2] = [
     (
         "rack-agent/src",
-        "metrics host spec policy vm rack config migration protection recovery daemon",
+        "metrics host spec policy vm rack config migration protection recovery carrier daemon",
     ),
     (
         "coordinator/fleet/src",
         "planted limits records message placement refusal state ownership hosts groups protection recovery scheduling \
-         view planning balance access fleet",
+         view planning balance managed access fleet",
     ),
 ];
 

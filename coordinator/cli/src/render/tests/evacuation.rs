@@ -90,7 +90,7 @@ fn one_whose_migrations_all_fail_says_when_it_tries_again() {
 
 #[test]
 fn every_reason_to_wait_has_words() {
-    for number in 1..=21 {
+    for number in 1..=22 {
         let code = v1::WaitCode::try_from(number).expect("these are all");
         let reason =
             v1::WaitReason { code: code.into(), detail: "host h1".to_owned(), limit: 4, used: 4 };
@@ -100,5 +100,5 @@ fn every_reason_to_wait_has_words() {
         assert!(everywhere || words.contains("h1"), "{code:?}");
         assert!(words.len() > 6, "{code:?}: {words}");
     }
-    assert!(v1::WaitCode::try_from(22).is_err(), "a new one needs words");
+    assert!(v1::WaitCode::try_from(23).is_err(), "a new one needs words");
 }

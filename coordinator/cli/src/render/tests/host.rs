@@ -25,6 +25,7 @@ pub(super) fn hosts() -> Vec<v1::Host> {
         installation_id: String::new(),
         listed: v1::Listed::Unspecified.into(),
         listed_rack: String::new(),
+        manager_note: String::new(),
     };
     let away = v1::Host {
         name: "r1-h2".to_owned(),

@@ -18,6 +18,7 @@ pub(super) fn vms() -> Vec<v1::Vm> {
         qemu_version: "7.2.22".to_owned(),
         machine_type: "pc-q35-7.2".to_owned(),
         migration_id: String::new(),
+        managed: false,
     };
     let moving = v1::Vm {
         name: "db-3".to_owned(),
@@ -52,6 +53,7 @@ fn vm_detail() -> v1::GetVmResponse {
     };
     v1::GetVmResponse {
         vm: Some(v1::Vm {
+            managed: false,
             name: "db-3".to_owned(),
             host: "r1-h1".to_owned(),
             rack: "r1".to_owned(),

@@ -35,6 +35,8 @@ pub struct StreamParser {
     ram: RamReader,
     machine: Option<Box<str>>,
     postcopy_advised: bool,
+    has_return_path: bool,
+    has_paused: bool,
     failed: Option<StreamError>,
 }
 
@@ -74,6 +76,24 @@ impl StreamParser {
     /// A parser at the first byte of a stream.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// A parser that also passes over deltas and barriers. No stream can be rebuilt from its items.
+    pub(crate) fn onlooker() -> Self {
+        Self { ram: RamReader { is_onlooker: true, ..RamReader::default() }, ..Self::default() }
+    }
+
+    pub(crate) fn has_return_path(&self) -> bool {
+        self.has_return_path
+    }
+
+    /// The stream has shown that the source has paused its guest.
+    pub(crate) fn has_paused(&self) -> bool {
+        self.has_paused
+    }
+
+    pub(crate) fn last_page(&self) -> Option<super::PageId> {
+        self.ram.last
     }
 
     /// Reads as much of `buf` as is complete and appends what it finds to `items`. Returns how many
@@ -177,6 +197,7 @@ impl StreamParser {
                 cursor.u8()?;
                 let id = cursor.be32()?;
                 let iterable = self.iterable(id)?;
+                self.has_paused |= kind == SECTION_END;
                 self.state = match iterable {
                     Iterable::Ram => State::Records { end: kind == SECTION_END },
                     Iterable::DirtyBitmap => State::Opaque(Opaque::dirty_bitmap(id)),

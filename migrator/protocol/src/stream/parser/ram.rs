@@ -5,7 +5,7 @@ use crate::stream::error::{Malformed, Refusal};
 use crate::stream::item::{Item, PageId, Sink};
 use crate::stream::wire::{
     Cursor, Halt, PAGE_SIZE, RAM_COMPRESS_PAGE, RAM_CONTINUE, RAM_EOS, RAM_FLAGS, RAM_HOOK,
-    RAM_MEM_SIZE, RAM_PAGE, RAM_XBZRLE, RAM_ZERO, Step,
+    RAM_MEM_SIZE, RAM_MULTIFD_FLUSH, RAM_PAGE, RAM_XBZRLE, RAM_ZERO, Step,
 };
 
 /// State of the memory section. It lives across its parts: a record may continue in the
@@ -13,6 +13,8 @@ use crate::stream::wire::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct RamReader {
     pub(super) started: bool,
+    /// See [`StreamParser::onlooker`](super::StreamParser::onlooker).
+    pub(super) is_onlooker: bool,
     pub(super) blocks: Blocks,
     pub(super) last: Option<PageId>,
 }
@@ -45,6 +47,17 @@ impl RamReader {
                     self.last = Some(PageId { block, page });
                     sink.push(Item::Zero { block, page });
                 }
+                RAM_XBZRLE if self.is_onlooker => {
+                    let page = self.page(word, &mut cursor)?;
+                    let (_encoding, len) = (cursor.u8()?, usize::from(cursor.be16()?));
+                    if len > PAGE_SIZE {
+                        return Err(refuse(RAM_XBZRLE));
+                    }
+                    cursor.take(len)?;
+                    self.last = Some(page);
+                    sink.forward(*at, cursor.at, false);
+                }
+                RAM_MULTIFD_FLUSH if self.is_onlooker => {}
                 _ if word & RAM_FLAGS == RAM_EOS => {
                     *at = cursor.at;
                     return Ok(());

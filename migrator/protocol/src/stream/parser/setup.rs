@@ -5,9 +5,9 @@ use crate::stream::blocks::read_name;
 use crate::stream::error::{Malformed, Refusal};
 use crate::stream::item::{FallbackReason, Sink};
 use crate::stream::wire::{
-    COMMAND_ENABLE_COLO, COMMAND_PACKAGED, COMMAND_POSTCOPY_ADVISE, COMMAND_POSTCOPY_LISTEN,
-    COMMAND_POSTCOPY_RESUME, COMMAND_RECV_BITMAP, Cursor, PAGE_SIZE, SECTION_CONFIGURATION,
-    STREAM_MAGIC, STREAM_VERSION, SUBSECTION, Step,
+    COMMAND_ENABLE_COLO, COMMAND_OPEN_RETURN_PATH, COMMAND_PACKAGED, COMMAND_POSTCOPY_ADVISE,
+    COMMAND_POSTCOPY_LISTEN, COMMAND_POSTCOPY_RESUME, COMMAND_RECV_BITMAP, Cursor, PAGE_SIZE,
+    SECTION_CONFIGURATION, STREAM_MAGIC, STREAM_VERSION, SUBSECTION, Step,
 };
 
 /// Longest machine name.
@@ -102,9 +102,11 @@ impl StreamParser {
         let command = cursor.be16()?;
         let len = cursor.be16()?;
         match command {
+            COMMAND_OPEN_RETURN_PATH => self.has_return_path = true,
             // An empty one only announces dirty bitmaps.
             COMMAND_POSTCOPY_ADVISE => self.postcopy_advised |= len > 0,
             COMMAND_POSTCOPY_LISTEN..=COMMAND_PACKAGED => {
+                self.has_paused = true;
                 return Err(Refusal::Postcopy { command }.into());
             }
             COMMAND_ENABLE_COLO => return Err(Refusal::Colo.into()),

@@ -1,4 +1,5 @@
-//! A frozen agent would freeze its protected VMs, whose writes wait for it. So the kernel kills it.
+//! A frozen agent would freeze its protected VMs, whose writes wait for it, and the paused VMs that
+//! it carries. So the kernel kills it.
 
 use std::convert::Infallible;
 use std::sync::mpsc;

@@ -1,0 +1,265 @@
+//! Asks the manager for a migration, and follows it to its end.
+
+use std::collections::BTreeMap;
+
+use rackferry_model::manager::{
+    ManagedHostState, ManagedMigration, ManagedMigrationState as Its, ManagedVmState,
+    ManagerAnswer, ManagerCall, ManagerError,
+};
+use rackferry_model::{End, MigrationId, WaitCode};
+
+use super::{Answer, SECOND_NS, under_way};
+use crate::limits::WAIT_LIMIT_NS;
+use crate::ownership::reconcile::end_migration;
+use crate::records::{Delegation, MigrationRecord, Moment, Stage};
+use crate::scheduling::managed::vm_gone;
+use crate::state::{Session, State, Wait};
+
+const ASK_EVERY_NS: u64 = SECOND_NS / 2;
+/// While a carrier reports progress, or the manager fails.
+const ASK_RARELY_NS: u64 = 5 * SECOND_NS;
+/// Nova accepts a cancel while it prepares, and may ignore it.
+const CANCEL_EVERY_NS: u64 = 15 * SECOND_NS;
+/// A start call shows in the manager's records within this, or it was lost.
+const SHOWS_WITHIN_NS: u64 = 120 * SECOND_NS;
+/// Nova marks a server as failed only seconds after its migration.
+const ROLLS_BACK_WITHIN_NS: u64 = 20 * SECOND_NS;
+/// Its records and the hosts agree within this after the end.
+const SETTLES_WITHIN_NS: u64 = 120 * SECOND_NS;
+
+#[derive(Debug, Default)]
+struct Followed {
+    is_calling: bool,
+    /// When the last call was answered.
+    answered: Option<Moment>,
+    /// Since when the manager has not answered.
+    silent: Option<Moment>,
+    /// The VM's migrations so far, if it has just been found ready.
+    ready: Option<Vec<String>>,
+    /// The manager's id, if the next call may cancel it.
+    cancellable: Option<String>,
+    cancelled: Option<Moment>,
+    /// What the manager shows of it, whether the VM is busy, and since when.
+    shown: Option<((Option<Its>, bool), Moment)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Delegations(BTreeMap<MigrationId, Followed>);
+
+impl Delegations {
+    pub(super) fn calls(&mut self, state: &mut State) -> Vec<(MigrationId, ManagerCall)> {
+        self.0.retain(|id, _| state.live.contains_key(id));
+        let own = asked_for(state);
+        let call = |record: MigrationRecord| {
+            let followed = self.0.entry(record.id).or_default();
+            let call = followed.call(state, &record)?;
+            followed.is_calling = true;
+            Some((record.id, call))
+        };
+        own.into_iter().filter_map(call).collect()
+    }
+
+    /// Nobody follows them once the settings have no manager.
+    pub(super) fn end_all(state: &mut State) {
+        for record in asked_for(state) {
+            let why =
+                "the coordinator's settings have no [manager], and only that knows the outcome";
+            end_migration(state, record.id, End::Cancelled, why.to_owned());
+        }
+    }
+
+    pub(super) fn answered(
+        &mut self,
+        state: &mut State,
+        id: MigrationId,
+        call: &ManagerCall,
+        answer: Answer,
+    ) {
+        let (Some(followed), Some((record, _))) = (self.0.get_mut(&id), state.active(id)) else {
+            return;
+        };
+        (followed.is_calling, followed.answered) = (false, Some(state.now));
+        followed.silent = answer.is_err().then(|| followed.silent.unwrap_or(state.now));
+        if matches!(call, ManagerCall::Cancel { .. }) && answer.is_ok() {
+            followed.cancelled = Some(state.now);
+        }
+        state.show_wait(id, answer.as_ref().err().map(|error| wait(error.text())));
+        let end = match (call, answer, &record.stage) {
+            (ManagerCall::Start { .. }, Err(ManagerError::Refused(why)), _) => {
+                Some((End::RolledBack, format!("its manager refused: {why}")))
+            }
+            (ManagerCall::Start { .. }, Err(_), _) if planted!(state, AsksManagerAgain) => {
+                state
+                    .store
+                    .change_migration(id, |record| record.stage = Stage::Managed(Delegation::Due));
+                None
+            }
+            (_, Ok(ManagerAnswer::Status(status)), Stage::Managed(Delegation::Asked { known })) => {
+                let is_new = |it: &&ManagedMigration| {
+                    !known.contains(&it.id) || planted!(state, OldManagerRecordCounts)
+                };
+                let its = status.migrations.iter().find(is_new);
+                followed.follow(state, &record, its)
+            }
+            (_, Ok(ManagerAnswer::Status(status)), _) => {
+                followed.ready = is_ready(state, &record)
+                    .then(|| status.migrations.into_iter().map(|it| it.id).collect());
+                vm_gone(state, &record)
+            }
+            _ => None,
+        };
+        match end {
+            Some((End::RolledBack, why)) if record.cancelled => {
+                end_migration(state, id, End::Cancelled, format!("cancelled; {why}"))
+            }
+            Some((end, why)) => end_migration(state, id, end, why),
+            None => {}
+        }
+    }
+}
+
+fn asked_for(state: &State) -> Vec<MigrationRecord> {
+    let own = under_way(state).filter(|(_, it)| !matches!(it, Delegation::Observed(_)));
+    own.map(|(record, _)| record.clone()).collect()
+}
+
+fn wait(why: &str) -> Wait {
+    Wait { code: WaitCode::Manager, detail: why.to_owned(), limit: 0, used: 0 }
+}
+
+/// The manager would take the call: it is not working on the VM, and has lifted the target's cordon.
+fn is_ready(state: &State, record: &MigrationRecord) -> bool {
+    let is_lifting = state.store.hosts().get(&record.target).is_some_and(|host| !host.cordoned)
+        && state
+            .manager
+            .hosts
+            .get(&record.target)
+            .is_some_and(|it| it.state == ManagedHostState::Cordoned && it.failure.is_none());
+    let vm = record.managed.as_ref().and_then(|uuid| state.manager.by_uuid(uuid));
+    let is_idle = vm.is_some_and(|vm| {
+        vm.host == record.source
+            && matches!(vm.state, ManagedVmState::Running | ManagedVmState::Paused)
+    });
+    let evacuation = record.evacuation.and_then(|id| state.store.evacuations().get(&id));
+    is_idle && !is_lifting && !evacuation.is_some_and(|it| it.paused)
+}
+
+impl Followed {
+    fn call(&mut self, state: &mut State, record: &MigrationRecord) -> Option<ManagerCall> {
+        let (id, uuid, now) =
+            (record.id, record.managed.clone().filter(|_| !self.is_calling)?, state.now);
+        let (since, why) = match record.stage {
+            Stage::Managed(Delegation::Due) => (record.started, "it could not begin for an hour"),
+            _ => (
+                self.silent,
+                "its manager has not answered for an hour, and only it knows the outcome",
+            ),
+        };
+        if since.is_some_and(|since| now.since(since) > WAIT_LIMIT_NS) {
+            end_migration(state, id, End::RolledBack, why.to_owned());
+            return None;
+        }
+        // Without a list the manager's names of hosts are not known.
+        if let Some(why) = state.manager.silence().filter(|_| state.manager.hosts.is_empty()) {
+            state.show_wait(id, Some(wait(why)));
+            self.silent.get_or_insert(now);
+            return None;
+        }
+        if let Some(known) = self.ready.take() {
+            let name = |host| state.manager.hosts.get(host).map_or(host, |it| &it.name).clone();
+            let (source, target) = (name(&record.source), name(&record.target));
+            // The call leaves only when this is committed.
+            state.store.change_migration(id, |record| {
+                record.stage = Stage::Managed(Delegation::Asked { known })
+            });
+            return Some(ManagerCall::Start { uuid, source, target });
+        }
+        let is_due = self.cancelled.is_none_or(|at| now.since(at) >= CANCEL_EVERY_NS);
+        if let Some(migration) = self.cancellable.take_if(|_| record.cancelled && is_due) {
+            return Some(ManagerCall::Cancel { uuid, migration });
+        }
+        let is_carried = state
+            .live
+            .get(&id)
+            .is_some_and(|live| live.session == Session::Heard && live.told.is_some());
+        let pause = if self.silent.is_some() || is_carried { ASK_RARELY_NS } else { ASK_EVERY_NS };
+        self.answered
+            .is_none_or(|at| now.since(at) >= pause)
+            .then_some(ManagerCall::Status { uuid })
+    }
+
+    /// The end, if the manager's record of the migration and of the VM show one.
+    fn follow(
+        &mut self,
+        state: &mut State,
+        record: &MigrationRecord,
+        its: Option<&ManagedMigration>,
+    ) -> Option<(End, String)> {
+        let (MigrationRecord { id, source, target, .. }, uuid) = (record, record.managed.as_ref()?);
+        let shown = its.map(|it| it.state);
+        state.live.get_mut(id)?.is_vetoed = shown == Some(Its::Vetoed);
+        self.cancellable = its
+            .filter(|it| matches!(it.state, Its::Waiting | Its::Running))
+            .map(|it| it.id.clone());
+        if shown == Some(Its::Running) {
+            state.live.get_mut(id)?.session.hear();
+            state.touch(*id);
+        }
+        let Some(vm) = state.manager.by_uuid(uuid) else {
+            return Some((End::Ended, format!("its manager no longer lists it on {source}")));
+        };
+        let (is_busy, is_here) =
+            (vm.state == ManagedVmState::Busy, state.has_qemu(source, uuid) == Some(true));
+        let is_unheard = state.has_qemu(source, uuid).is_none()
+            && state.silent_for(source) < Some(state.limits.host_silence_timeout_ns);
+        let has_left = vm.host != *source && !is_busy && !is_here && !is_unheard;
+        if self.shown.take_if(|(before, _)| *before != (shown, is_busy)).is_some() {
+            self.cancelled = None;
+        }
+        let lasts = state.now.since(self.shown.get_or_insert(((shown, is_busy), state.now)).1);
+        let is_late = lasts > SETTLES_WITHIN_NS;
+        let why = match shown {
+            Some(Its::Completed) if planted!(state, ManagerBelieved) => {
+                return Some((End::Moved, String::new()));
+            }
+            _ if has_left && vm.host == *target => return Some((End::Moved, String::new())),
+            _ if has_left => {
+                return Some((End::Ended, format!("its manager has it on {} now", vm.host)));
+            }
+            None if lasts > if is_busy { WAIT_LIMIT_NS } else { SHOWS_WITHIN_NS } => {
+                "its manager has no record of the request".to_owned()
+            }
+            Some(Its::Waiting) if lasts > WAIT_LIMIT_NS => {
+                "its manager has not begun for an hour, and still may".to_owned()
+            }
+            Some(Its::Waiting | Its::Running) if is_late && !is_busy => {
+                "its manager has abandoned it".to_owned()
+            }
+            Some(Its::Vetoed) if !is_busy || is_late => {
+                format!("its manager did not accept {target}")
+            }
+            Some(Its::Failed)
+                if vm.state == ManagedVmState::Blocked
+                    || !is_busy && lasts > ROLLS_BACK_WITHIN_NS
+                    || is_late =>
+            {
+                "its manager did not complete it".to_owned()
+            }
+            Some(Its::Completed) if is_late => {
+                let qemu = if is_here { "a" } else { "no" };
+                format!(
+                    "its manager reports it as completed and the VM on {}, and {source} has {qemu} QEMU of it; correct the manager's record",
+                    vm.host
+                )
+            }
+            _ => return None,
+        };
+        let more = [
+            its.map(|it| it.reason.clone()),
+            state.live.get(id)?.reason.clone(),
+            state.manager.why_stuck(vm),
+        ];
+        let more = more.into_iter().flatten().filter(|text| !text.is_empty());
+        Some((End::RolledBack, more.fold(why, |all, text| format!("{all}; {text}"))))
+    }
+}

@@ -1,0 +1,120 @@
+//! Migrations that a manager makes (decision 73). The manager owns their VMs: the log has only the
+//! intention, and the fleet follows what the manager and the agents report.
+//!
+//! Invariants:
+//! 1. One attempt makes at most one start call, whichever coordinator leads.
+//! 2. An attempt ends as moved only if the manager has its VM at the target, and the source's agent,
+//!    if it is connected, sees no QEMU of it.
+
+mod carriers;
+mod delegation;
+mod listing;
+
+use rackferry_model::carrier::CarrierReport;
+use rackferry_model::manager::{ManagerAnswer, ManagerCall, ManagerError};
+use rackferry_model::{HostName, MigrationId};
+
+use self::{carriers::Carriers, delegation::Delegations, listing::Lister};
+use crate::records::{Delegation, MigrationRecord, Stage, Store};
+use crate::scheduling::Scheduling;
+use crate::state::State;
+
+const SECOND_NS: u64 = 1_000_000_000;
+
+type Answer = Result<ManagerAnswer, ManagerError>;
+
+/// A call to the manager. Each must be answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ManagerTask {
+    pub call: ManagerCall,
+    pub migration: Option<MigrationId>,
+    /// When the leader began that has made it.
+    leader: crate::records::Moment,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Managed {
+    /// Every coordinator reads the records of such migrations.
+    is_readable: bool,
+    lister: Lister,
+    delegations: Delegations,
+    carriers: Carriers,
+}
+
+impl Managed {
+    pub(crate) fn new(store: &Store) -> Self {
+        Self {
+            is_readable: store.migrations().values().any(|it| it.managed.is_some()),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) const fn set_readable(&mut self, by_all: bool) {
+        self.is_readable |= by_all;
+    }
+
+    pub(crate) fn tasks(&mut self, state: &mut State) -> Vec<ManagerTask> {
+        if !self.is_readable {
+            let why = "a coordinator is of an earlier version, or does not answer";
+            state.manager.listed = Some(Err(why.to_owned()));
+            return Vec::new();
+        }
+        let (leader, mut tasks) = (state.reports.began, Vec::new());
+        tasks.extend(self.lister.calls(state).into_iter().map(|call| ManagerTask {
+            call,
+            migration: None,
+            leader,
+        }));
+        let calls = self.delegations.calls(state).into_iter();
+        tasks.extend(calls.map(|(id, call)| ManagerTask { call, migration: Some(id), leader }));
+        tasks
+    }
+
+    pub(crate) fn answered(&mut self, state: &mut State, task: &ManagerTask, answer: Answer) {
+        match task.migration {
+            _ if task.leader != state.reports.began => {}
+            Some(id) => {
+                if let (ManagerCall::Status { uuid }, Ok(ManagerAnswer::Status(status))) =
+                    (&task.call, &answer)
+                {
+                    self.lister.see_vm(state, uuid, status.vm.clone());
+                }
+                self.delegations.answered(state, id, &task.call, answer);
+            }
+            None => self.lister.answered(state, &task.call, answer),
+        }
+    }
+
+    pub(crate) fn carrier_reported(
+        &mut self,
+        state: &mut State,
+        scheduling: &mut Scheduling,
+        host: &HostName,
+        mut report: CarrierReport,
+    ) {
+        if !self.is_readable {
+            report.vms.clear();
+        }
+        if self.carriers.reported(state, scheduling, host, report) {
+            self.lister.hurry();
+        }
+    }
+
+    pub(crate) fn tick(&mut self, state: &mut State) {
+        if self.is_readable {
+            self.carriers.tick(state);
+        }
+        if state.limits.manager_per_host == 0 {
+            Delegations::end_all(state);
+        }
+    }
+}
+
+fn under_way(state: &State) -> impl Iterator<Item = (&MigrationRecord, &Delegation)> {
+    state.store.index().begun().filter_map(|id| match state.store.migrations().get(&id)? {
+        record @ MigrationRecord { stage: Stage::Managed(delegation), .. } => {
+            Some((record, delegation))
+        }
+        _ => None,
+    })
+}

@@ -1,0 +1,43 @@
+//! When a migration that a manager makes may begin.
+
+use rackferry_model::{End, WaitCode, manager::ManagedVmState};
+
+use super::queue::Blocker;
+use crate::{
+    hosts::capacity,
+    records::MigrationRecord,
+    state::{State, Wait},
+};
+
+/// A manager queues what it cannot begin, in an order of its own.
+pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<(), (Wait, Blocker)> {
+    let (source, vm) = (&migration.source, state.manager.vms().get(&migration.vm));
+    let busy = vm.filter(|vm| vm.state == ManagedVmState::Busy).map(|_| "it is working on the VM");
+    let down = state.manager.down.get(source).map(|_| "it reports the source as down");
+    if let Some(why) = state.manager.silence().or(down).or(busy) {
+        let wait = Wait { code: WaitCode::Manager, detail: why.to_owned(), limit: 0, used: 0 };
+        return Err((wait, Blocker::Host(source.clone())));
+    }
+    let (limit, used) = (state.limits.manager_per_host, capacity::busy_from(state, source));
+    if used >= limit && !planted!(state, ManagerLimitOverlooked) {
+        return Err((
+            Wait::full(WaitCode::SourceBusy, source, limit, used),
+            Blocker::Manager(source.clone()),
+        ));
+    }
+    Ok(())
+}
+
+/// Why the manager is not to be asked any more.
+pub(crate) fn vm_gone(state: &State, migration: &MigrationRecord) -> Option<(End, String)> {
+    match state.manager.by_uuid(migration.managed.as_ref()?) {
+        _ if state.manager.silence().is_some() => None,
+        None => {
+            Some((End::Ended, format!("its manager no longer lists it on {}", migration.source)))
+        }
+        Some(vm) if vm.host != migration.source => {
+            Some((End::Ended, format!("its manager has it on {} now", vm.host)))
+        }
+        Some(vm) => Some((End::RolledBack, state.manager.why_stuck(vm)?)),
+    }
+}

@@ -1,0 +1,152 @@
+//! What the site's manager has reported. None of it is persisted: the manager owns its VMs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rackferry_model::manager::{ManagedHostState, ManagedVm, ManagedVmState};
+use rackferry_model::{Crossing, HostName, VmName};
+
+use super::{Signal, State};
+use crate::records::{EvacuationRecord, Moment, OwnerState, VmRecord};
+
+#[derive(Debug, Default)]
+pub(crate) struct Manager {
+    /// Of the last call for its list; none before the first.
+    pub(crate) listed: Option<Result<(), String>>,
+    /// When the last list was asked for. None if a host was disabled or enabled since.
+    pub(crate) listed_at: Option<Moment>,
+    /// By the names of their agents.
+    pub(crate) hosts: BTreeMap<HostName, KnownHost>,
+    /// Hosts with agents that take none of its VMs.
+    pub(crate) closed: BTreeSet<HostName>,
+    /// Those of them that it does not reach. Its lists may lack their VMs.
+    pub(crate) down: BTreeSet<HostName>,
+    /// Its hosts that no agent has the name of.
+    pub(crate) without_agent: Vec<HostName>,
+    /// Of migrations that it began by itself, each with the end of the last one.
+    pub(crate) crossings: BTreeMap<Crossing, Moment>,
+    /// With the names of their hosts' agents.
+    vms: BTreeMap<VmName, ManagedVm>,
+    names: BTreeMap<String, VmName>,
+}
+
+#[derive(Debug)]
+pub(crate) struct KnownHost {
+    /// The manager's name of it.
+    pub(crate) name: HostName,
+    pub(crate) state: ManagedHostState,
+    pub(crate) arriving: Vec<VmName>,
+    /// Why its cordon could not be passed on.
+    pub(crate) failure: Option<String>,
+}
+
+impl Manager {
+    /// Why nothing is known of its VMs now.
+    pub(crate) fn silence(&self) -> Option<&str> {
+        match &self.listed {
+            None => Some("it has not listed its VMs yet"),
+            Some(listed) => listed.as_ref().err().map(String::as_str),
+        }
+    }
+
+    pub(crate) fn vms(&self) -> &BTreeMap<VmName, ManagedVm> {
+        &self.vms
+    }
+
+    pub(crate) fn by_uuid(&self, uuid: &str) -> Option<&ManagedVm> {
+        self.vms.get(self.names.get(uuid)?)
+    }
+
+    /// Why a VM cannot move, if it cannot.
+    pub(crate) fn obstacle(&self, vm: &ManagedVm) -> Option<&'static str> {
+        match vm.state {
+            _ if self.silence().is_some() => Some("its manager does not answer"),
+            ManagedVmState::Running | ManagedVmState::Paused | ManagedVmState::Busy => None,
+            ManagedVmState::Off => Some("it is not running"),
+            ManagedVmState::Blocked => Some("its manager cannot migrate it"),
+        }
+    }
+
+    /// The same, with the manager's advice.
+    pub(crate) fn why_stuck(&self, vm: &ManagedVm) -> Option<String> {
+        let (why, advice) = (self.obstacle(vm)?, self.silence().unwrap_or(&vm.advice));
+        Some(if advice.is_empty() { why.to_owned() } else { format!("{why}: {advice}") })
+    }
+}
+
+impl State {
+    /// Why the VMs of the site's manager are not known, if it has one.
+    pub(crate) fn manager_silence(&self) -> Option<&str> {
+        self.manager.silence().filter(|_| self.limits.manager_per_host > 0)
+    }
+
+    /// The manager may have placed VMs on the sources of an evacuation that its list lacks.
+    pub(crate) fn needs_newer_list(&self, evacuation: &EvacuationRecord) -> bool {
+        let is_open = evacuation.ended.is_none() && self.manager.silence().is_none();
+        is_open && self.manager.listed_at <= Some(evacuation.created)
+    }
+
+    /// A cordoned host on which the manager still places VMs.
+    pub(crate) fn not_yet_disabled(&self, host: &HostName) -> Option<&KnownHost> {
+        let known =
+            self.manager.hosts.get(host).filter(|it| it.state == ManagedHostState::Enabled)?;
+        (self.manager.silence().is_none() && self.store.hosts().get(host)?.cordoned)
+            .then_some(known)
+    }
+
+    pub(crate) fn managed_on(&self, host: &HostName) -> impl Iterator<Item = &ManagedVm> {
+        let names = (!self.manager.vms.is_empty()).then(|| self.store.index().vms_of_host(host));
+        names.into_iter().flatten().filter_map(|name| self.manager.vms.get(name))
+    }
+
+    /// Whether a host's agent sees a QEMU with this UUID; none if that is not known.
+    pub(crate) fn has_qemu(&self, host: &HostName, uuid: &str) -> Option<bool> {
+        let strangers = self.reports.agents.get(host)?.strangers.as_ref()?;
+        Some(strangers.uuids.values().any(|its| its.eq_ignore_ascii_case(uuid)))
+    }
+
+    /// Does nothing if an agent owns a VM of its name.
+    pub(crate) fn put_managed(&mut self, vm: ManagedVm) {
+        let is_own = self.store.vms().contains_key(&vm.name) && !self.store.is_managed(&vm.name);
+        if is_own || self.manager.vms.get(&vm.name) == Some(&vm) {
+            return;
+        }
+        self.forget_managed(&vm.uuid);
+        self.drop_managed(&vm.name);
+        self.store.put_managed(VmRecord {
+            name: vm.name.clone(),
+            memory_bytes: vm.memory_bytes,
+            owner: vm.host.clone(),
+            generation: Default::default(),
+            standing: OwnerState::Stable,
+            spec: None,
+            found_in: None,
+            starting_on: None,
+            uuid: Some(vm.uuid.clone()),
+            saved: None,
+        });
+        self.managed_changed(&vm, Signal::RoomTaken(vm.host.clone()));
+        self.manager.names.insert(vm.uuid.clone(), vm.name.clone());
+        self.manager.vms.insert(vm.name.clone(), vm);
+    }
+
+    pub(crate) fn forget_managed(&mut self, uuid: &str) {
+        if let Some(name) = self.manager.names.get(uuid).cloned() {
+            self.drop_managed(&name);
+        }
+    }
+
+    pub(crate) fn drop_managed(&mut self, name: &VmName) {
+        let Some(vm) = self.manager.vms.remove(name) else { return };
+        self.manager.names.remove(&vm.uuid);
+        self.store.remove_vm(name);
+        self.managed_changed(&vm, Signal::RoomFreed(vm.host.clone()));
+    }
+
+    fn managed_changed(&mut self, vm: &ManagedVm, room: Signal) {
+        self.unpublished.vm(&vm.name);
+        self.unpublished.host(&vm.host);
+        self.outbox.publish = true;
+        self.raise(Signal::VmChanged(vm.name.clone()));
+        self.raise(room);
+    }
+}

@@ -1,0 +1,93 @@
+//! Problems of the site's manager, and of carriers.
+
+use rackferry_model::manager::{ManagedHostState, ManagedVmState};
+use rackferry_model::{Condition, HostName, ProblemCode, VmName};
+
+use super::problems::{Problem, about};
+use crate::state::State;
+
+pub(super) const CHECK_MANAGER: &str =
+    "check the manager, its credential, and [manager] in coordinator.toml";
+
+pub(super) fn condition(state: &State, vm: &VmName) -> Option<Condition> {
+    let vm = state.manager.vms().get(vm)?;
+    Some(match vm.state {
+        _ if state.manager.silence().is_some() || state.manager.down.contains(&vm.host) => {
+            Condition::Unknown
+        }
+        ManagedVmState::Running | ManagedVmState::Busy => Condition::Running,
+        ManagedVmState::Paused => Condition::Paused,
+        ManagedVmState::Off => Condition::Dead,
+        ManagedVmState::Blocked => Condition::Unknown,
+    })
+}
+
+/// Why a host takes none of the manager's VMs, apart from a cordon.
+pub(crate) fn closure(state: &State, host: &HostName) -> Option<&'static str> {
+    match state.manager.hosts.get(host).map(|it| it.state) {
+        _ if state.limits.manager_per_host == 0 => None,
+        _ if state.manager.silence().is_some() => Some("the manager does not answer"),
+        Some(ManagedHostState::Enabled | ManagedHostState::Cordoned) => None,
+        Some(ManagedHostState::Disabled) => Some("it is disabled in the manager"),
+        Some(ManagedHostState::Down) => Some("the manager reports it as down"),
+        None => Some("the manager does not list it"),
+    }
+}
+
+pub(super) fn problems(state: &State) -> Vec<Problem> {
+    let mut found = Vec::new();
+    for (host, carrier) in
+        state.reports.agents.iter().filter_map(|(host, it)| Some((host, it.carrier.as_ref()?)))
+    {
+        let cause = match carrier.trouble.as_str() {
+            "" if carrier.addresses.is_empty() => "no migration is diverted to it: its agent is stopping, or it has none of carrier.addresses".to_owned(),
+            "" => continue,
+            trouble => format!("it diverts no migration: {trouble}"),
+        };
+        found.push(about(
+            ProblemCode::Carrier,
+            host,
+            cause,
+            "if its agent is stopping, wait; otherwise correct that, and restart it".to_owned(),
+        ));
+    }
+    let problem = |host, cause, fix: &str| about(ProblemCode::Manager, host, cause, fix.to_owned());
+    let nowhere = HostName::new("");
+    if let Some(why) = state.manager_silence() {
+        found.push(problem(
+            &nowhere,
+            format!("the manager's VMs are not known: {why}"),
+            CHECK_MANAGER,
+        ));
+        return found;
+    }
+    for host in &state.manager.without_agent {
+        let fix = "install an agent there, and set its host to this name";
+        found.push(problem(
+            host,
+            "the manager has this host, and no agent has its name".to_owned(),
+            fix,
+        ));
+    }
+    for (host, why) in
+        state.manager.hosts.iter().filter_map(|(host, it)| Some((host, it.failure.as_ref()?)))
+    {
+        found.push(problem(
+            host,
+            format!("the manager does not follow its cordon: {why}"),
+            CHECK_MANAGER,
+        ));
+    }
+    for vm in state.manager.vms().values().filter(|vm| vm.state == ManagedVmState::Blocked) {
+        let hosts = state
+            .reports
+            .agents
+            .iter()
+            .filter(|(host, _)| state.has_qemu(host, &vm.uuid) == Some(true));
+        let hosts: Vec<&str> = hosts.map(|(host, _)| host.as_str()).collect();
+        let seen = if hosts.is_empty() { "no host".to_owned() } else { hosts.join(" and ") };
+        let cause = format!("its manager cannot migrate it; agents see its QEMU on {seen}");
+        found.push(Problem { vm: Some(vm.name.clone()), ..problem(&vm.host, cause, &vm.advice) });
+    }
+    found
+}

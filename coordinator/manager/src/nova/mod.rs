@@ -1,0 +1,210 @@
+//! OpenStack Nova as the manager. A server's id is its VM's name: display names are not unique.
+
+mod cloud;
+mod records;
+mod session;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rackferry_model::HostName;
+use rackferry_model::manager::ManagerError::{Refused, Unknown};
+use rackferry_model::manager::{
+    Listing, ManagedHostState, ManagedMigration, ManagedMigrationState, VmStatus,
+};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use ureq::http::Response;
+
+use crate::{MIGRATIONS, Manager, Result};
+pub use cloud::Sources;
+use records::{CORDONED, Migration, Server, Service};
+use session::{Session, message};
+
+pub struct Nova {
+    sources: Sources,
+    session: Mutex<Option<Arc<Session>>>,
+}
+
+impl Nova {
+    /// The files are read at each login, so a new credential needs no restart.
+    pub fn new(sources: Sources) -> Self {
+        Self { sources, session: Mutex::default() }
+    }
+
+    fn session(&self, expired: Option<&Arc<Session>>) -> Result<Arc<Session>> {
+        let mut known = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+        let session =
+            match known.take().filter(|it| expired.is_none_or(|expired| !Arc::ptr_eq(it, expired)))
+            {
+                Some(session) => session,
+                None => self
+                    .sources
+                    .cloud()
+                    .and_then(|cloud| Session::log_in(&cloud))
+                    .map_err(Refused)?
+                    .into(),
+            };
+        Ok(known.insert(session).clone())
+    }
+
+    /// Nova has not seen a request that is answered with 401, so that alone is repeated.
+    fn exchange(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Response<Value>> {
+        let session = self.session(None)?;
+        let answer = match session.request(method, path, body) {
+            Ok(answer) if answer.status() == 401 => {
+                self.session(Some(&session))?.request(method, path, body)
+            }
+            answer => answer,
+        };
+        if answer.as_ref().map_or(true, |it| it.status() == 403) {
+            // The endpoint or the credential may have been corrected.
+            self.session.lock().unwrap_or_else(PoisonError::into_inner).take();
+        }
+        answer.map_err(Unknown)
+    }
+
+    fn request(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
+        accepted(method, path, self.exchange(method, path, body)?)
+    }
+
+    fn get<T: DeserializeOwned>(&self, path: &str, key: &str) -> Result<T> {
+        part(&mut self.request("GET", path, None)?, key)
+    }
+
+    fn services(&self) -> Result<Vec<Service>> {
+        self.get("/os-services?binary=nova-compute", "services")
+    }
+
+    /// Nova's links may name an address behind a proxy, so pages are asked for by marker.
+    fn servers(&self) -> Result<BTreeMap<String, Server>> {
+        let (mut all, mut marker) = (BTreeMap::new(), String::new());
+        loop {
+            let mut page =
+                self.request("GET", &format!("/servers/detail?all_tenants=1{marker}"), None)?;
+            let (servers, before) = (part::<Vec<Server>>(&mut page, "servers")?, all.len());
+            let last = servers.last().map(|last| last.id.clone());
+            all.extend(servers.into_iter().map(|server| (server.id.clone(), server)));
+            match last.filter(|_| page["servers_links"][0].is_object()) {
+                None => return Ok(all),
+                Some(_) if all.len() == before => {
+                    return Err(Unknown("Nova repeats a page of its servers".into()));
+                }
+                Some(last) => marker = format!("&marker={last}"),
+            }
+        }
+    }
+
+    /// The reason is in no field of the migration, but in an event of the request.
+    fn failure(&self, uuid: &str) -> Result<String> {
+        let path = format!("/servers/{uuid}/os-instance-actions");
+        let actions: Vec<Value> =
+            self.get(&format!("{path}?limit={MIGRATIONS}"), "instanceActions")?;
+        let latest = actions.iter().find(|it| it["action"] == "live-migration");
+        let Some(request) = latest.and_then(|it| it["request_id"].as_str()) else {
+            return Ok(String::new());
+        };
+        let action: Value = self.get(&format!("{path}/{request}"), "instanceAction")?;
+        let details = action["events"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find_map(|event| event["details"].as_str());
+        Ok(format!("{} (see Nova's logs for {request})", details.unwrap_or_default().trim()))
+    }
+}
+
+fn accepted(method: &str, path: &str, answer: Response<Value>) -> Result<Value> {
+    let advice = match answer.status().as_u16() {
+        200..300 => return Ok(answer.into_body()),
+        401 => {
+            "; check the credential's access rules, and service_type in Nova's [keystone_authtoken]"
+        }
+        403 => "; the credential needs the admin role",
+        406 => "; Rackferry needs Nova 21 (Ussuri) or later",
+        _ => "",
+    };
+    let why = format!(
+        "Nova answers {method} {} with {}{advice}",
+        path.split('?').next().unwrap_or(path),
+        message(&answer)
+    );
+    Err(if answer.status().is_client_error() { Refused(why) } else { Unknown(why) })
+}
+
+fn part<T: DeserializeOwned>(body: &mut Value, key: &str) -> Result<T> {
+    let part = body.get_mut(key).map(Value::take).unwrap_or_default();
+    serde_json::from_value(part)
+        .map_err(|error| Unknown(format!("Nova's answer has no valid {key}: {error}")))
+}
+
+impl Manager for Nova {
+    fn list(&self) -> Result<Listing> {
+        let mut hosts: Vec<_> = self.services()?.iter().map(Service::host).collect();
+        let servers = self.servers()?;
+        for id in servers.values().filter(|it| it.may_be_moving()).map(|it| it.id.as_str()) {
+            let latest: Vec<Migration> =
+                self.get(&format!("/os-migrations?instance_uuid={id}&limit=1"), "migrations")?;
+            let target = latest.into_iter().find_map(Migration::target);
+            if let Some(host) =
+                hosts.iter_mut().find(|it| Some(it.name.as_str()) == target.as_deref())
+            {
+                host.arriving.push(id.into());
+            }
+        }
+        Ok(Listing { hosts, vms: servers.into_values().filter_map(Server::vm).collect() })
+    }
+
+    fn disable(&self, host: &HostName, disabled: bool) -> Result<()> {
+        let service = self.services()?.into_iter().find(|it| it.host == host.as_str());
+        let service =
+            service.ok_or_else(|| Refused(format!("Nova has no compute service on {host}")))?;
+        let body = match (service.state(), disabled) {
+            (ManagedHostState::Disabled, _) => {
+                return Err(Refused("an operator has disabled it in Nova".into()));
+            }
+            (_, true) => json!({ "status": "disabled", "disabled_reason": CORDONED }),
+            (_, false) => json!({ "status": "enabled" }),
+        };
+        self.request("PUT", &format!("/os-services/{}", service.id), Some(&body)).map(drop)
+    }
+
+    fn start(&self, uuid: &str, _source: &HostName, target: &HostName) -> Result<()> {
+        let body = json!({ "os-migrateLive": { "host": target, "block_migration": "auto" } });
+        self.request("POST", &format!("/servers/{uuid}/action"), Some(&body)).map(drop)
+    }
+
+    fn status(&self, uuid: &str) -> Result<VmStatus> {
+        let path = format!(
+            "/os-migrations?instance_uuid={uuid}&migration_type=live-migration&limit={MIGRATIONS}"
+        );
+        let mut migrations: Vec<Migration> = self.get(&path, "migrations")?;
+        migrations.sort_by_key(|migration| migration.id);
+        let mut migrations: Vec<ManagedMigration> =
+            migrations.into_iter().map(Into::into).collect();
+        let path = format!("/servers/{uuid}");
+        let answer = self.exchange("GET", &path, None)?;
+        if answer.status() == 404 && answer.body().get("itemNotFound").is_some() {
+            return Ok(VmStatus { vm: None, migrations });
+        }
+        let server: Server = part(&mut accepted("GET", &path, answer)?, "server")?;
+        if server.is_hidden() {
+            return Err(Unknown(format!(
+                "Nova does not show the host of {uuid}: is its cell down?"
+            )));
+        }
+        let has_failed = |it: &&mut ManagedMigration| {
+            matches!(it.state, ManagedMigrationState::Vetoed | ManagedMigrationState::Failed)
+        };
+        if let Some(last) = migrations.last_mut().filter(has_failed) {
+            last.reason = self
+                .failure(uuid)
+                .unwrap_or_else(|error| format!("its reason is not known: {}", error.text()));
+        }
+        Ok(VmStatus { vm: server.vm(), migrations })
+    }
+
+    fn cancel(&self, uuid: &str, migration: &str) -> Result<()> {
+        self.request("DELETE", &format!("/servers/{uuid}/migrations/{migration}"), None).map(drop)
+    }
+}

@@ -1,0 +1,81 @@
+//! Makes the fleet's calls to the site's manager: `[manager]` in the settings.
+
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rackferry_manager::nova::{Nova, Sources};
+use rackferry_manager::{Manager, Program};
+use rackferry_model::manager::ManagerError;
+use serde::Deserialize;
+use tokio::{sync::Notify, task::spawn_blocking, time::timeout};
+
+use crate::driver::Handle;
+
+const EVERY: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(tag = "driver", rename_all = "snake_case", deny_unknown_fields)]
+pub enum Settings {
+    Nova {
+        cloud: Option<String>,
+        /// In the place of `OS_CLIENT_CONFIG_FILE`.
+        clouds_file: Option<String>,
+        migrations_per_host: Option<NonZeroU32>,
+    },
+    Program {
+        #[serde(deserialize_with = "rackferry_hook::absolute")]
+        program: PathBuf,
+        migrations_per_host: Option<NonZeroU32>,
+    },
+}
+
+impl Settings {
+    pub fn migrations_per_host(&self) -> u32 {
+        let (Self::Nova { migrations_per_host, .. } | Self::Program { migrations_per_host, .. }) =
+            self;
+        migrations_per_host.map_or(1, Into::into)
+    }
+}
+
+/// Runs as long as the coordinator. Cancel safe.
+pub async fn look_after(handle: Handle, settings: Option<Settings>) {
+    let manager: Arc<dyn Manager> = match settings {
+        None => return,
+        Some(Settings::Nova { cloud, clouds_file, .. }) => {
+            let mut sources = Sources::of_process(cloud);
+            sources
+                .variables
+                .extend(clouds_file.map(|file| ("OS_CLIENT_CONFIG_FILE".to_owned(), file)));
+            Arc::new(Nova::new(sources))
+        }
+        Some(Settings::Program { program, .. }) => {
+            Arc::new(Program { path: program, runtime: tokio::runtime::Handle::current() })
+        }
+    };
+    let (shown, answered) = (handle.changes(), Arc::new(Notify::new()));
+    loop {
+        let _ = timeout(EVERY, answered.notified()).await;
+        if shown.borrow().is_none() {
+            continue;
+        }
+        // What is lost with the leadership, the next leader finds out.
+        for task in handle.manager_tasks().await.unwrap_or_default() {
+            let (handle, manager, answered) = (handle.clone(), manager.clone(), answered.clone());
+            tokio::spawn(async move {
+                let call = task.call.clone();
+                let answer =
+                    spawn_blocking(move || rackferry_manager::call(&*manager, &call)).await;
+                let answer =
+                    answer.unwrap_or_else(|error| Err(ManagerError::Unknown(error.to_string())));
+                if let Err(error) = &answer {
+                    tracing::warn!(call = ?task.call, error = error.text(), "a call to the manager has failed");
+                }
+                if handle.manager_answered(task, answer).await.is_ok() {
+                    answered.notify_one();
+                }
+            });
+        }
+    }
+}

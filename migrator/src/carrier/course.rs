@@ -1,0 +1,133 @@
+//! What the connections of one migration have shown together.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::carried::{Splitter, Traits};
+use rackferry_migrator_protocol::stream::{Blocks, PageId};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::pacing::Pacing;
+use crate::memory::guest_blocks;
+
+/// All is zero for streams that QEMU encrypts.
+#[derive(Clone, Debug, Default)]
+pub struct Seen {
+    pub memory_bytes: u64,
+    /// Of the first pass.
+    pub remaining_bytes: u64,
+    /// Passes that have ended. Short ones may be missed.
+    pub passes: u32,
+    pub has_paused: bool,
+    /// Why a broken connection could lose this VM.
+    pub risk: Option<&'static str>,
+    /// Why pages were copied without a look.
+    pub unparsed: Option<String>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    seen: Seen,
+    blocks: Blocks,
+    /// For each block: its bytes of main memory, and those of later blocks.
+    ahead: Vec<(u64, u64)>,
+    pacing: Pacing,
+}
+
+/// Where one connection is.
+#[derive(Debug, Default)]
+pub(super) struct Position {
+    page: Option<PageId>,
+    passes: u32,
+}
+
+#[derive(Debug)]
+pub struct Course {
+    state: Mutex<State>,
+    began: Instant,
+    paused: watch::Sender<bool>,
+}
+
+impl Default for Course {
+    fn default() -> Self {
+        Self { state: Mutex::default(), began: Instant::now(), paused: watch::Sender::default() }
+    }
+}
+
+impl Course {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn seen(&self) -> Seen {
+        self.state().seen.clone()
+    }
+
+    /// Waits until the guest is paused. Cancel safe.
+    pub(super) async fn paused(&self) {
+        // The sender is `self`.
+        let _ = self.paused.subscribe().wait_for(|paused| *paused).await;
+    }
+
+    /// When pages may be read again.
+    pub(super) fn due(&self) -> Instant {
+        self.began + self.state().pacing.due
+    }
+
+    /// A connection has read so many bytes.
+    pub(super) fn note(
+        &self,
+        splitter: &Splitter,
+        at: &mut Position,
+        bytes: usize,
+        link_rate: f64,
+    ) {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        if let Some(traits) = splitter.traits() {
+            if state.blocks.is_empty() {
+                state.begin(traits);
+            }
+            if traits.has_paused && !std::mem::replace(&mut state.seen.has_paused, true) {
+                self.paused.send_replace(true);
+            }
+        }
+        if state.seen.unparsed.is_none() && !state.seen.has_paused {
+            state.seen.unparsed = splitter.lost().map(str::to_owned);
+        }
+        let Some((name, page)) = splitter.last_page() else { return };
+        let Some(block) = state.blocks.find(name) else { return };
+        at.passes += u32::from(at.page.replace(PageId { block, page }) > at.page);
+        state.seen.passes = state.seen.passes.max(at.passes);
+        if state.seen.passes > 0 || state.seen.has_paused {
+            state.pacing = Pacing::default();
+        } else {
+            let (own, later) = state.ahead[usize::from(block)];
+            let remaining = later + own.saturating_sub((u64::from(page) + 1) * PAGE_SIZE as u64);
+            state.pacing.read(self.began.elapsed(), bytes, remaining, link_rate);
+        }
+        state.seen.remaining_bytes = state.pacing.remaining;
+    }
+}
+
+impl State {
+    fn begin(&mut self, traits: Traits<'_>) {
+        self.blocks = traits.blocks.clone();
+        self.ahead = vec![(0, 0); self.blocks.len()];
+        for (index, block) in guest_blocks(&self.blocks, u64::MAX) {
+            self.ahead[usize::from(index)].0 = block.used_length;
+        }
+        for (own, later) in self.ahead.iter_mut().rev() {
+            *later = self.seen.memory_bytes;
+            self.seen.memory_bytes += *own;
+        }
+        self.pacing.remaining = self.seen.memory_bytes;
+        self.seen.remaining_bytes = self.seen.memory_bytes;
+        self.seen.risk = match traits {
+            Traits { allows_postcopy: true, .. } => Some("allows post-copy"),
+            Traits { has_return_path: false, .. } => Some("has no return path"),
+            _ => None,
+        };
+    }
+}

@@ -1,0 +1,45 @@
+//! Carries a connection between two QEMUs byte for byte, with known pages as references
+//! (decision 71). It knows no manager, and decides nothing about the VM: any failure ends as a
+//! broken connection.
+
+mod course;
+mod locate;
+mod pacing;
+mod packing;
+mod queue;
+mod source;
+mod target;
+
+use rackferry_migrator_protocol::carried::PieceError;
+use thiserror::Error;
+use tokio::io::AsyncWriteExt;
+use tokio::net::tcp::WriteHalf;
+
+use crate::receiver::apply::ReceiveError;
+pub use course::{Course, Seen};
+pub use source::Outbound;
+pub use target::Inbound;
+
+#[derive(Debug, Error)]
+pub enum CarryError {
+    #[error("the connection to QEMU: {0}")]
+    Qemu(std::io::Error),
+    #[error("the connection to the other agent: {0}")]
+    Peer(String),
+    #[error("compression: {0}")]
+    Packing(std::io::Error),
+    #[error(transparent)]
+    Piece(#[from] PieceError),
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
+}
+
+/// Passes on the end of one direction. QEMU may have closed both already.
+async fn end(qemu: &mut WriteHalf<'_>) -> Result<(), CarryError> {
+    match qemu.shutdown().await {
+        Err(error) if error.kind() != std::io::ErrorKind::NotConnected => {
+            Err(CarryError::Qemu(error))
+        }
+        _ => Ok(()),
+    }
+}

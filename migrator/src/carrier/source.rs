@@ -1,0 +1,283 @@
+//! The source's end of a carried connection.
+
+use std::convert::Infallible;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BufMut;
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::carried::{QUEUE_BYTES, Splitter};
+use rackferry_migrator_protocol::frame::FromTarget;
+use rackferry_migrator_protocol::session::open::{Hurry, OPEN_LIMIT};
+use rackferry_migrator_protocol::stream::Item;
+use rackferry_model::Compress;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::CarryError::{self, Packing, Peer, Qemu};
+use super::course::{Course, Position};
+use super::packing::Packer;
+use super::queue::Queue;
+use crate::conn::Framed;
+use crate::limits::{CARRIED_STALL, SESSION_EVENTS, STREAMING};
+use crate::pace::Pace;
+use crate::sender::pump::{Feeder, Parsed};
+use crate::sender::{Heard, Route, Sender};
+use crate::stats::{Counters, CpuMoment, add, lap};
+use crate::uplink::STOP_MAX;
+
+/// What looks like half a record is held back no longer: its sender may wait for an answer.
+const HOLD: Duration = Duration::from_millis(50);
+/// In the first pass a piece may take so long to fill.
+const GATHER: Duration = Duration::from_millis(25);
+/// In the first pass the queue may have this part of what remains.
+const QUEUED_PART: u64 = 8;
+/// Bytes per second that a link is taken to have at least.
+const SLOWEST: f64 = 1e6;
+/// Above so many bytes per second, compression would slow down a copied disk.
+const FAST: f64 = 100e6;
+
+pub struct Outbound {
+    sender: Sender,
+    pieces: mpsc::Sender<Parsed>,
+    heard: mpsc::Receiver<Heard>,
+    pace: Arc<Pace>,
+    compresses: bool,
+}
+
+impl Outbound {
+    pub fn start(framed: Framed, route: Route) -> Self {
+        let (pace, compresses) = (route.pace.clone(), route.compress != Compress::Off);
+        let (tell, heard) = mpsc::channel(SESSION_EVENTS);
+        let (sender, pieces) = Sender::start(framed, route, tell);
+        Self { sender, pieces, heard, pace, compresses }
+    }
+
+    pub fn counters(&self) -> Arc<Counters> {
+        self.sender.counters.clone()
+    }
+
+    /// Runs until both directions have ended. Returns the checksum of what QEMU has sent.
+    pub async fn run(self, qemu: &mut TcpStream, course: &Course) -> Result<u64, CarryError> {
+        let Self { sender, pieces, heard, pace, compresses } = self;
+        let ((read, write), queue) = (qemu.split(), watch::Sender::default());
+        let shared = Shared { sender: &sender, course, queue: &queue };
+        let (feeder, packer) = (sender.feeder(), Packer::new().map_err(Packing)?);
+        let (splitter, position, buf, layout) = Default::default();
+        let mut reader = Reader {
+            shared,
+            read,
+            pace,
+            compresses,
+            feeder,
+            pieces,
+            packer,
+            splitter,
+            position,
+            buf,
+            layout,
+        };
+        let ended = watch::Sender::new(false);
+        let both = async {
+            reader.run().await?;
+            // Their senders outlive this.
+            let _ = queue.subscribe().wait_for(Queue::is_empty).await;
+            let _ = ended.subscribe().wait_for(|ended| *ended).await;
+            Ok(reader.splitter.checksum())
+        };
+        tokio::select! {
+            biased;
+            result = both => result,
+            Err(error) = shared.hear(heard, write, &ended) => Err(error),
+            Err(error) = shared.watch_pause() => Err(error),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Shared<'a> {
+    sender: &'a Sender,
+    course: &'a Course,
+    queue: &'a watch::Sender<Queue>,
+}
+
+impl Shared<'_> {
+    async fn hear(
+        self,
+        mut heard: mpsc::Receiver<Heard>,
+        mut qemu: WriteHalf<'_>,
+        ended: &watch::Sender<bool>,
+    ) -> Result<Infallible, CarryError> {
+        loop {
+            match heard.recv().await {
+                Some(Heard::Frame(FromTarget::Delivered(count))) => {
+                    self.queue.send_modify(|queue| queue.deliver(count, Instant::now()));
+                }
+                Some(Heard::Frame(FromTarget::ReturnPath(bytes))) if bytes.is_empty() => {
+                    super::end(&mut qemu).await?;
+                    ended.send_replace(true);
+                }
+                Some(Heard::Frame(FromTarget::ReturnPath(bytes))) => {
+                    qemu.write_all(&bytes).await.map_err(Qemu)?
+                }
+                Some(Heard::Lost(why) | Heard::Frame(FromTarget::Abort(why))) => {
+                    return Err(Peer(why));
+                }
+                _ => return Err(Peer("an unexpected frame".into())),
+            }
+        }
+    }
+
+    /// A paused guest goes first, and does not wait for ever.
+    async fn watch_pause(self) -> Result<Infallible, CarryError> {
+        self.course.paused().await;
+        self.sender.hurry().await;
+        let idle = async {
+            sleep(OPEN_LIMIT).await;
+            let _ = self.queue.subscribe().wait_for(Queue::is_empty).await;
+        };
+        let _ = timeout(STOP_MAX, idle).await;
+        self.sender.priority.end();
+        loop {
+            let before =
+                Some(self.queue.borrow()).filter(|it| !it.is_empty()).map(|it| it.delivered);
+            sleep(CARRIED_STALL).await;
+            // Without the connection such a VM would be lost.
+            if before == Some(self.queue.borrow().delivered) && self.course.seen().risk.is_none() {
+                return Err(Peer("the guest is paused, and nothing is delivered".into()));
+            }
+        }
+    }
+}
+
+struct Reader<'a> {
+    shared: Shared<'a>,
+    read: ReadHalf<'a>,
+    pace: Arc<Pace>,
+    compresses: bool,
+    feeder: Feeder,
+    pieces: mpsc::Sender<Parsed>,
+    packer: Packer,
+    splitter: Splitter,
+    position: Position,
+    buf: Vec<u8>,
+    layout: Vec<u8>,
+}
+
+impl Reader<'_> {
+    async fn run(&mut self) -> Result<(), CarryError> {
+        loop {
+            let (room, gather) = self.turn().await;
+            let before = self.buf.len();
+            let is_open = self.fill(before + room, gather).await.map_err(Qemu)?;
+            self.cut(!is_open || self.buf.len() == before).await?;
+            if !is_open {
+                // An empty frame is the end.
+                self.shared.queue.send_modify(|queue| queue.push(0, Instant::now()));
+                self.send(vec![Item::Bytes { range: 0..0, boundary: false }], 0..0).await;
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until QEMU may be read. Returns how much, and how long that may take.
+    async fn turn(&self) -> (usize, Duration) {
+        let Shared { sender, course, queue } = self.shared;
+        let (has_pages, mut changes) = (self.splitter.last_page().is_some(), queue.subscribe());
+        let is_early = has_pages && course.due() > Instant::now();
+        sender.reading.set_has_time(is_early);
+        if is_early {
+            let _ = timeout_at(course.due(), course.paused()).await;
+        }
+        loop {
+            let seen = course.seen();
+            let (allowed, gather) = match seen.remaining_bytes {
+                _ if !has_pages => (0, Duration::ZERO),
+                _ if seen.has_paused => (QUEUE_BYTES, Duration::ZERO),
+                0 => (0, Duration::ZERO),
+                bytes => ((bytes / QUEUED_PART) as usize, GATHER),
+            };
+            if let Some(room) = changes.borrow_and_update().room(allowed) {
+                return (room, gather);
+            }
+            let is_late = timeout(HOLD, changes.changed()).await.is_err();
+            // The guest may be paused already, and must not wait for a neighbour of its target.
+            if is_late && has_pages && seen.remaining_bytes == 0 {
+                sender.flow.hurry(Hurry::StopsSoon);
+                sender.supply_due().await;
+            }
+        }
+    }
+
+    /// Reads until the buffer has `end` bytes, or QEMU has no more. False at the end.
+    async fn fill(&mut self, end: usize, gather: Duration) -> std::io::Result<bool> {
+        let (before, start) = (self.buf.len(), Instant::now());
+        self.buf.reserve(end - before);
+        while self.buf.len() < end {
+            let (room, cpu) = (end - self.buf.len(), CpuMoment::now());
+            let read = self.read.try_read_buf(&mut (&mut self.buf).limit(room));
+            lap(&self.shared.sender.counters.read_ns, cpu);
+            match read {
+                Ok(0) => return Ok(false),
+                Ok(_) => continue,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+            let patience = match self.buf.len() - before {
+                0 if self.splitter.holds_back(&self.buf) => HOLD,
+                0 => {
+                    self.read.readable().await?;
+                    continue;
+                }
+                STREAMING.. if !gather.is_zero() => gather,
+                _ => break,
+            };
+            let Ok(readable) = timeout_at(start + patience, self.read.readable()).await else {
+                break;
+            };
+            readable?;
+        }
+        Ok(true)
+    }
+
+    async fn cut(&mut self, flush: bool) -> Result<(), CarryError> {
+        let (Shared { sender, course, queue }, cpu) = (self.shared, CpuMoment::now());
+        let mut cut = self.splitter.cut(&self.buf, flush, &mut self.layout);
+        lap(&sender.counters.parse_ns, cpu);
+        if cut.bytes == 0 {
+            self.buf.drain(..cut.consumed);
+            return Ok(());
+        }
+        add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
+        queue.send_modify(|queue| queue.push(cut.bytes, Instant::now()));
+        let link_rate = self.pace.held(sender.flow.link().2).max(SLOWEST);
+        course.note(&self.splitter, &mut self.position, cut.bytes, link_rate);
+
+        let is_short = cut.zeros > 0 || self.pace.get().is_some() || queue.borrow().rate < FAST;
+        let end = self.buf.len();
+        self.packer
+            .pack(&self.layout, self.compresses && is_short, &mut self.buf)
+            .map_err(Packing)?;
+        cut.pages.insert(0, Item::Bytes { range: end..self.buf.len(), boundary: false });
+        self.send(cut.pages, cut.consumed..end).await;
+        Ok(())
+    }
+
+    /// Hands the buffer to the sender, and begins the next one with its `rest`.
+    async fn send(&mut self, items: Vec<Item>, rest: std::ops::Range<usize>) {
+        let swap = |empty: &mut Vec<u8>| {
+            empty.extend_from_slice(&self.buf[rest]);
+            std::mem::swap(empty, &mut self.buf);
+            Ok::<_, Infallible>(items)
+        };
+        let Ok(piece) = self.feeder.piece(swap).await;
+        if self.pieces.send(piece).await.is_err() {
+            // What the target has sent before must still reach QEMU. The failure follows it.
+            std::future::pending().await
+        }
+    }
+}

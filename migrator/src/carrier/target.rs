@@ -1,0 +1,140 @@
+//! The target's end of a carried connection.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rackferry_migrator_protocol::carried::{Piece, Reassembly};
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::CarryError::{self, Packing, Peer, Qemu};
+use super::locate::Locator;
+use super::packing::Unpacker;
+use crate::conn::Framed;
+use crate::rack::Rack;
+use crate::receiver::{Placed, Ready, Receiver, lane::Awaited};
+use crate::stats::Counters;
+
+const RETURN_BYTES: usize = 64 << 10;
+/// The source closes first, within this: a reset could overtake the last frames.
+const LINGER: Duration = Duration::from_secs(5);
+
+pub struct Inbound {
+    receiver: Receiver,
+    locator: Option<Locator>,
+    unpacker: Unpacker,
+    /// The piece that QEMU is reading, and how much of it was written.
+    writing: Option<(Piece, usize)>,
+    delivered: u64,
+    /// The source has sent its last piece.
+    is_complete: bool,
+}
+
+impl Inbound {
+    /// `placed` is the memory of the QEMU, which is only read.
+    pub fn start(framed: Framed, rack: Arc<Rack>, session: u64, placed: Option<Placed>) -> Self {
+        let locator = placed.map(|placed| Locator::new(rack.clone(), placed));
+        let mut receiver = Receiver::start(framed, Awaited::None, rack, session, None);
+        receiver.applier.placer.pieces = Some(Reassembly::default());
+        Self {
+            receiver,
+            locator,
+            unpacker: Unpacker::default(),
+            writing: None,
+            delivered: 0,
+            is_complete: false,
+        }
+    }
+
+    pub fn counters(&self) -> Arc<Counters> {
+        self.receiver.counters.clone()
+    }
+
+    /// Its pages were not found in QEMU's memory, and serve no other VM.
+    pub fn is_unlocated(&self) -> bool {
+        self.locator.as_ref().is_some_and(Locator::has_failed)
+    }
+
+    /// Runs until both directions have ended. Returns the checksum of what QEMU was sent.
+    pub async fn run(&mut self, mut qemu: TcpStream) -> Result<u64, CarryError> {
+        let result = self.carry(&mut qemu).await;
+        self.locator.iter_mut().for_each(|locator| locator.enter(true));
+        drop(qemu);
+        if let Err(error) = &result {
+            self.receiver.send(&FromTarget::Abort(error.to_string())).await;
+        }
+        if matches!(result, Ok(()) | Err(Qemu(_))) {
+            let closed =
+                async { while !matches!(self.receiver.ready(true).await, Ready::Lost(_)) {} };
+            let _ = timeout(LINGER, closed).await;
+        }
+        result.map(|()| self.pieces().checksum())
+    }
+
+    fn pieces(&mut self) -> &mut Reassembly {
+        self.receiver.applier.placer.pieces.get_or_insert_default()
+    }
+
+    async fn carry(&mut self, qemu: &mut TcpStream) -> Result<(), CarryError> {
+        let ((mut read, mut write), mut back) = (qemu.split(), vec![0; RETURN_BYTES]);
+        let (mut reads, mut writes) = (true, true);
+        // If QEMU takes no more, what it has sent before must still be forwarded.
+        let mut result = Ok(());
+        while reads || writes {
+            let rest = self.writing.as_ref().map_or(&[][..], |(piece, done)| &piece.bytes[*done..]);
+            tokio::select! {
+                biased;
+                count = read.read(&mut back), if reads => {
+                    let bytes = back[..count.map_err(Qemu)?].to_vec();
+                    reads = !bytes.is_empty();
+                    self.receiver.send(&FromTarget::ReturnPath(bytes)).await;
+                }
+                count = write.write(rest), if writes && self.writing.is_some() => match count {
+                    Ok(count) => self.wrote(count).await,
+                    Err(error) => (result, writes) = (Err(Qemu(error)), false),
+                },
+                ready = self.receiver.ready(true) => self.receive(ready).await?,
+            }
+            if self.writing.is_none() {
+                self.writing = self.pieces().take()?.map(|piece| (piece, 0));
+            }
+            if writes && self.is_complete && self.writing.is_none() && self.pieces().is_empty() {
+                super::end(&mut write).await?;
+                self.confirm().await;
+                writes = false;
+            }
+        }
+        result
+    }
+
+    async fn receive(&mut self, ready: Ready) -> Result<(), CarryError> {
+        match self.receiver.handle(ready).await? {
+            None => {}
+            Some(FromSource::Stream { bytes, .. }) if bytes.is_empty() => self.is_complete = true,
+            Some(FromSource::Stream { bytes, .. }) => {
+                let layout = self.unpacker.unpack(&bytes).map_err(Packing)?;
+                self.receiver.applier.placer.pieces.get_or_insert_default().open(layout)?;
+            }
+            Some(_) => return Err(Peer("an unexpected frame".into())),
+        }
+        Ok(self.receiver.answer().await?)
+    }
+
+    async fn wrote(&mut self, count: usize) {
+        let whole = self.writing.take_if(|(piece, done)| {
+            *done += count;
+            *done == piece.bytes.len()
+        });
+        let Some((piece, _)) = whole else { return };
+        self.confirm().await;
+        self.locator.iter_mut().for_each(|locator| locator.delivered(&piece));
+        self.pieces().give_back(piece);
+    }
+
+    async fn confirm(&mut self) {
+        self.delivered += 1;
+        self.receiver.send(&FromTarget::Delivered(self.delivered)).await;
+    }
+}

@@ -1,0 +1,64 @@
+//! What carriers and coordinators tell each other about migrations that a manager makes.
+
+use std::net::IpAddr;
+
+use crate::control::{Member, Progress};
+use crate::{Crossing, HostName, MigrationId, MoveOptions, Outcome, RackName, VmName};
+
+/// The most addresses of one carrier.
+pub const CARRIER_ADDRESSES: usize = 32;
+/// The most migrations in a report.
+pub const CARRIED_VMS: usize = 128;
+/// Set in the sessions and crossings that carriers choose. No coordinator counts so far.
+pub const CARRIED: u64 = 1 << 62;
+
+/// The crossing of the migrations to a rack that a manager begins by itself.
+pub fn crossing_to(rack: &RackName) -> Crossing {
+    let hash = |hash: u32, byte| hash.wrapping_mul(16_777_619) ^ u32::from(byte);
+    Crossing(CARRIED | u64::from(rack.as_str().bytes().fold(0, hash)))
+}
+
+/// A host to which migrations are diverted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CarrierPeer {
+    pub member: Member,
+    pub rack: RackName,
+    pub addresses: Vec<IpAddr>,
+}
+
+/// Answers the first report of a carried migration.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Carry {
+    pub session: u64,
+    pub migration: MigrationId,
+    pub crossing: Crossing,
+    pub options: MoveOptions,
+    /// Bytes per second; none: no limit.
+    pub rate: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct CarrierReport {
+    /// Where migrations to this host may go. Empty: it accepts none.
+    pub addresses: Vec<IpAddr>,
+    /// Why it diverts nothing; empty if it does.
+    pub trouble: String,
+    /// Those that leave this host, or just have.
+    pub vms: Vec<CarriedVm>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct CarriedVm {
+    pub session: u64,
+    /// From [`Carry`].
+    pub migration: Option<MigrationId>,
+    pub name: VmName,
+    /// Empty if it has none.
+    pub uuid: String,
+    pub target: HostName,
+    pub memory_bytes: u64,
+    pub progress: Progress,
+    pub outcome: Option<Outcome>,
+    /// Why a connection broke.
+    pub reason: String,
+}

@@ -1,0 +1,132 @@
+//! Calls to the manager of a site's VMs, and its answers. The serde form is the JSON of a driver
+//! that is a program.
+
+use serde::Deserialize;
+
+use crate::{HostName, VmName};
+
+/// Hosts have the manager's names for them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ManagerCall {
+    List,
+    /// Keeps new VMs off a host, or ends that.
+    Disable {
+        host: HostName,
+        disabled: bool,
+    },
+    /// Never repeated for one attempt.
+    Start {
+        uuid: String,
+        source: HostName,
+        target: HostName,
+    },
+    Status {
+        uuid: String,
+    },
+    Cancel {
+        uuid: String,
+        migration: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ManagerAnswer {
+    Listing(Listing),
+    Status(VmStatus),
+    Done,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ManagerError {
+    /// Nothing was done.
+    Refused(String),
+    /// It may have been done.
+    Unknown(String),
+}
+
+impl ManagerError {
+    pub fn text(&self) -> &str {
+        let (Self::Refused(text) | Self::Unknown(text)) = self;
+        text
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct Listing {
+    pub hosts: Vec<ManagedHost>,
+    pub vms: Vec<ManagedVm>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct ManagedHost {
+    pub name: HostName,
+    pub state: ManagedHostState,
+    /// VMs that the manager is moving there.
+    #[serde(default)]
+    pub arriving: Vec<VmName>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ManagedHostState {
+    Enabled,
+    /// Disabled by Rackferry.
+    Cordoned,
+    /// Disabled by others.
+    Disabled,
+    Down,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct ManagedVm {
+    pub name: VmName,
+    /// That of its QEMU.
+    pub uuid: String,
+    pub host: HostName,
+    pub memory_bytes: u64,
+    pub state: ManagedVmState,
+    /// What to do if it cannot move.
+    #[serde(default)]
+    pub advice: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ManagedVmState {
+    Running,
+    Paused,
+    /// Its manager is working on it.
+    Busy,
+    /// It has no QEMU.
+    Off,
+    /// It cannot move until an operator acts.
+    Blocked,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct VmStatus {
+    /// None if it is gone. Must not be older than the list of migrations.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub vm: Option<ManagedVm>,
+    /// Its latest live migrations, the oldest first.
+    pub migrations: Vec<ManagedMigration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct ManagedMigration {
+    pub id: String,
+    pub state: ManagedMigrationState,
+    #[serde(default)]
+    pub reason: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ManagedMigrationState {
+    Waiting,
+    Running,
+    Completed,
+    /// Its target was not accepted, and the VM not touched.
+    Vetoed,
+    Failed,
+}

@@ -1,0 +1,131 @@
+//! The nftables rules that divert migrations.
+//!
+//! The table `rackferry_carrier` belongs to a child `nft`, which ends with the agent, and diverts
+//! only while its lease is renewed. The table `rackferry` stays: without any NAT chain the kernel
+//! would not translate the last packets of a dead agent, and a paused QEMU would wait for ever.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use crate::config::{CarrierSettings, Undiverted};
+
+/// Of the agent's own connections to migration ports.
+pub(super) const MARK: u32 = 0x52;
+const LEASE_SECONDS: u64 = 3;
+const ANSWER: Duration = Duration::from_secs(10);
+const OWN: &str = "inet rackferry_carrier";
+const LASTING: &str = "inet rackferry";
+const NAT: &str = "{ type nat hook output priority -100; }";
+/// In the state folder, while the lasting table may exist.
+const NOTE: &str = "carrier";
+
+pub(super) struct Rules {
+    nft: Child,
+    output: Lines<BufReader<Receiver>>,
+    lasting: String,
+    peers: BTreeSet<IpAddr>,
+}
+
+impl Rules {
+    /// Diverts nothing yet. `listeners` are the ports for IPv4 and IPv6.
+    pub async fn install(
+        settings: &CarrierSettings,
+        listeners: [Option<u16>; 2],
+        state: &Path,
+    ) -> Result<Self> {
+        tokio::fs::write(state.join(NOTE), "").await?;
+        let (output, input) = std::io::pipe()?;
+        let mut nft = Command::new("nft");
+        // It would write a history.
+        nft.arg("--interactive").env("HOME", "/dev/null").process_group(0).kill_on_drop(true);
+        let nft = nft.stdin(Stdio::piped()).stdout(input.try_clone()?).stderr(input).spawn();
+        let nft = nft.context("cannot run nft; install the package nftables")?;
+        let ports = format!("tcp dport {{ {}-{} }}", settings.ports.start(), settings.ports.end());
+        let mut lasting = format!(
+            "add table {LASTING}; add chain {LASTING} anchor {NAT}; \
+             add chain {LASTING} guard {{ type filter hook output priority 0; }}; flush chain {LASTING} guard"
+        );
+        if settings.undiverted == Undiverted::Reject {
+            lasting += &format!(
+                "; add rule {LASTING} guard {ports} tcp flags & (syn | ack) == syn oifname != lo \
+                 ct status & dnat == 0 reject with tcp reset"
+            );
+        }
+        let output = BufReader::new(Receiver::from_owned_fd(output.into())?).lines();
+        let mut own = format!(
+            "{lasting}; add table {OWN} {{ flags owner; }}; add chain {OWN} divert {NAT}; \
+             add set {OWN} lease {{ type inet_proto; flags timeout; }}"
+        );
+        for ((family, version), port) in [("ip", 4), ("ip6", 6)].into_iter().zip(listeners) {
+            own += &format!("; add set {OWN} peers{version} {{ type ipv{version}_addr; }}");
+            own.extend(port.map(|port| {
+                format!(
+                    "; add rule {OWN} divert meta l4proto @lease meta mark != {MARK} \
+                     {family} daddr @peers{version} {ports} redirect to :{port}"
+                )
+            }));
+        }
+        let mut rules = Self { nft, output, lasting, peers: BTreeSet::new() };
+        rules.run(&own).await.map(|()| rules)
+    }
+
+    /// Diverts migrations to these addresses for a few seconds. It also restores the lasting table,
+    /// which a reload of the firewall removes.
+    pub async fn renew(&mut self, peers: BTreeSet<IpAddr>) -> Result<()> {
+        let mut line = format!(
+            "{}; flush set {OWN} lease; add element {OWN} lease {{ tcp timeout {LEASE_SECONDS}s }}",
+            self.lasting
+        );
+        for version in [4, 6].into_iter().filter(|_| peers != self.peers) {
+            let some = peers.iter().filter(|peer| peer.is_ipv4() == (version == 4));
+            let some: Vec<String> = some.map(ToString::to_string).collect();
+            line += &format!("; flush set {OWN} peers{version}");
+            if !some.is_empty() {
+                line += &format!("; add element {OWN} peers{version} {{ {} }}", some.join(", "));
+            }
+        }
+        self.peers = peers;
+        self.run(&line).await
+    }
+
+    /// One line is one transaction. `nft` confirms nothing, so a question follows it.
+    async fn run(&mut self, line: &str) -> Result<()> {
+        let exchange = async {
+            let input = self.nft.stdin.as_mut().context("nft has no input")?;
+            input.write_all(format!("{line}\ndescribe meta mark\n").as_bytes()).await?;
+            while let Some(said) = self.output.next_line().await? {
+                ensure!(
+                    !said.contains("Error"),
+                    "nft: {said}; it needs CAP_NET_ADMIN, Linux 5.13 and nftables 0.9.9"
+                );
+                if said.contains("meta expression") {
+                    return Ok(());
+                }
+            }
+            bail!("nft has ended")
+        };
+        timeout(ANSWER, exchange).await.context("nft does not answer")?
+    }
+
+    /// Removes what an earlier agent with a carrier has left.
+    pub async fn remove(state: &Path) -> Result<()> {
+        if state.join(NOTE).exists() {
+            let output = Command::new("nft")
+                .arg(format!("add table {LASTING}; delete table {LASTING}"))
+                .output()
+                .await?;
+            ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr));
+            tokio::fs::remove_file(state.join(NOTE)).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,135 @@
+//! The carrier's periodic work: its rules, its reports, and the QEMUs whose memory it reads.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use rackferry_model::carrier::{CARRIED_VMS, CARRIER_ADDRESSES, CarrierReport};
+use rackferry_model::control::Said;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::rules::Rules;
+use super::shared::{CONNECTIONS, Shared};
+use super::sockets;
+use crate::config::{Divert, Undiverted};
+use crate::metrics;
+use crate::vm::foreign::ForeignQemu;
+
+const RENEW_EVERY: Duration = Duration::from_secs(1);
+const REPORT_EVERY: Duration = Duration::from_millis(500);
+const IDLE: Duration = Duration::from_secs(5);
+
+pub(super) async fn keep_rules(shared: Arc<Shared>, listeners: [Option<u16>; 2]) {
+    loop {
+        let Err(error) = renew(&shared, listeners).await;
+        let why = format!("{error:#}");
+        if shared.state().no_rules.replace(why.clone()).as_ref() != Some(&why) {
+            metrics::fallback("not_diverting", "", why);
+            shared.changed.notify_one();
+        }
+        sleep(IDLE).await;
+    }
+}
+
+async fn renew(shared: &Shared, listeners: [Option<u16>; 2]) -> Result<Infallible> {
+    let mut rules =
+        Rules::install(&shared.settings, listeners, &shared.mover.config.state_dir).await?;
+    loop {
+        rules.renew(diverted(shared)).await?;
+        if shared.state().no_rules.take().is_some() {
+            shared.changed.notify_one();
+        }
+        let _ = timeout(RENEW_EVERY, shared.redirected.notified()).await;
+    }
+}
+
+fn diverted(shared: &Shared) -> BTreeSet<IpAddr> {
+    let (state, config) = (shared.state(), &shared.mover.config);
+    // The rest is for further connections of running migrations.
+    let has_room = shared.accepted.len() < CONNECTIONS / 2;
+    let takes_more = has_room && state.risk.is_none() && !shared.connections.is_closed();
+    // Within a rack there is nothing to save, but the site may want encryption.
+    let within_rack = shared.settings.undiverted == Undiverted::Reject;
+    let others =
+        state.peers.iter().filter(|peer| takes_more && peer.member.host.as_str() != config.host);
+    others
+        .filter(|peer| within_rack || peer.rack.as_str() != config.rack)
+        .chain(state.targets())
+        .flat_map(|peer| peer.addresses.clone())
+        .collect()
+}
+
+pub(super) async fn report(shared: Arc<Shared>) {
+    loop {
+        notice_risk(&shared);
+        let addresses = addresses(&shared);
+        let report = {
+            let state = shared.state();
+            let latest = &state.passages[state.passages.len().saturating_sub(CARRIED_VMS)..];
+            let trouble = state.risk.clone().or(state.no_rules.clone()).unwrap_or_default();
+            CarrierReport {
+                addresses,
+                trouble,
+                vms: latest.iter().map(|passage| passage.report()).collect(),
+            }
+        };
+        let pause = if report.vms.is_empty() { IDLE } else { REPORT_EVERY };
+        shared.mover.inputs.say(Said::Carrier(report)).await;
+        let _ = timeout(pause, shared.changed.notified()).await;
+    }
+}
+
+fn notice_risk(shared: &Shared) {
+    let mut state = shared.state();
+    let found = state
+        .passages
+        .iter()
+        .find_map(|it| Some((it.listener.name.clone(), it.course.seen().risk?)));
+    if let (Some((vm, risk)), None, Divert::PreCopy) = (found, &state.risk, shared.settings.divert)
+    {
+        let why = format!(
+            "the migration of {vm} {risk}, so a failed agent could lose such a VM; change that in \
+             the manager, or set carrier.divert = \"all\""
+        );
+        metrics::fallback("not_diverting", &vm, &why);
+        state.risk = Some(why);
+        shared.redirected.notify_one();
+    }
+}
+
+fn addresses(shared: &Shared) -> Vec<IpAddr> {
+    let wanted = &shared.settings.addresses;
+    let own = sockets::own_addresses()
+        .inspect_err(|error| warn!(%error, "cannot list this host's addresses"));
+    let own = own.into_iter().flatten().filter(|ip| wanted.is_empty() || wanted.contains(ip));
+    own.take(if shared.connections.is_closed() { 0 } else { CARRIER_ADDRESSES }).collect()
+}
+
+/// Lets scans read the guests that run here. A QEMU that is seen twice has made its memory.
+pub(super) async fn offer_memories(shared: Arc<Shared>) {
+    let mut seen = BTreeSet::new();
+    loop {
+        let (mover, before) = (shared.mover.clone(), std::mem::take(&mut seen));
+        let look = move || {
+            let all = ForeignQemu::all()?;
+            let pids = all.iter().map(ForeignQemu::pid).collect();
+            for qemu in all
+                .into_iter()
+                .filter(|it| before.contains(&it.pid()) && mover.vms.get(&it.name).is_err())
+            {
+                mover.memories.of_foreign(qemu, None);
+            }
+            anyhow::Ok(pids)
+        };
+        match spawn_blocking(look).await.map_err(Into::into).flatten() {
+            Ok(pids) => seen = pids,
+            Err(error) => warn!(%error, "cannot list the QEMUs of this host"),
+        }
+        sleep(IDLE).await;
+    }
+}

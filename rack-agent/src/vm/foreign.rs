@@ -1,0 +1,151 @@
+//! QEMUs that a manager runs in this host's network, found by their sockets. All of it blocks.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::os::fd::{OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::{fs, io};
+
+use procfs::net::{TcpNetEntry, TcpState};
+use procfs::process::{FDTarget, Process, all_processes};
+use procfs::{ProcError, ProcResult};
+use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
+use rackferry_model::name::is_received_name;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use uuid::Uuid;
+
+use super::manager::unmanaged::{QEMUS, as_vm, name, runs_no_guest, value};
+
+#[derive(Debug)]
+pub struct ForeignQemu {
+    /// Its VM's name at the coordinator: the UUID if it is Nova's.
+    pub name: String,
+    /// Empty if it has none.
+    pub uuid: String,
+    was_incoming: bool,
+    process: Process,
+    pidfd: OwnedFd,
+}
+
+impl ForeignQemu {
+    pub fn all() -> ProcResult<Vec<Self>> {
+        // Processes end at any time.
+        Ok(all_processes()?.flatten().filter_map(Self::of).collect())
+    }
+
+    fn of(process: Process) -> Option<Self> {
+        let program = process.exe().ok()?;
+        let program = program.file_name()?.as_bytes();
+        QEMUS.iter().find(|name| program.starts_with(name.as_bytes()))?;
+        let (pid, pidfd) =
+            (process.pid, pidfd_open(Pid::from_raw(process.pid)?, PidfdFlags::empty()).ok()?);
+        let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
+        let is_here = fs::read_link(format!("/proc/{pid}/ns/net")).ok()
+            == fs::read_link("/proc/self/ns/net").ok();
+        let uuid =
+            value(&arguments, "uuid").and_then(|it| Some(Uuid::parse_str(&it).ok()?.to_string()));
+        let is_of_nova = String::from_utf8_lossy(&command).contains(",product=OpenStack");
+        let own = name(pid.cast_unsigned(), &arguments);
+        let name = uuid
+            .clone()
+            .filter(|_| is_of_nova)
+            .or_else(|| as_vm(&own, uuid.as_deref()))
+            .unwrap_or(own);
+        let name = if is_received_name(&name) { name } else { format!("QEMU {pid}") };
+        let (uuid, was_incoming) =
+            (uuid.unwrap_or_default(), value(&arguments, "incoming").is_some());
+        (is_here && !runs_no_guest(&arguments)).then_some(Self {
+            name,
+            uuid,
+            was_incoming,
+            process,
+            pidfd,
+        })
+    }
+
+    /// The target of a migration that listens at this address.
+    pub fn listening(at: SocketAddr) -> ProcResult<Option<Self>> {
+        let listens = |it: &TcpNetEntry| {
+            let is_any =
+                it.local_address.ip().is_unspecified() && it.local_address.port() == at.port();
+            it.state == TcpState::Listen && (is_any || is_same(it.local_address, at))
+        };
+        let inodes = sockets()?.into_iter().filter(listens).map(|it| it.inode).collect();
+        Ok(Self::all()?
+            .into_iter()
+            .find(|qemu| qemu.was_incoming && !qemu.descriptors(&inodes).is_empty()))
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.pid.cast_unsigned()
+    }
+
+    fn descriptors(&self, inodes: &BTreeSet<u64>) -> Vec<RawFd> {
+        let all = self.process.fd().into_iter().flatten().flatten();
+        all.filter(|it| matches!(it.target, FDTarget::Socket(inode) if inodes.contains(&inode)))
+            .map(|it| it.fd)
+            .collect()
+    }
+
+    /// Its sockets to this address then take only so many unsent bytes.
+    pub fn limit_unsent(&self, callers: &Callers, bytes: u32) -> io::Result<()> {
+        self.descriptors(&callers.all).into_iter().try_for_each(|number| {
+            let socket = pidfd_getfd(&self.pidfd, number, PidfdGetfdFlags::empty())?;
+            socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes)
+        })
+    }
+
+    pub fn memory(&self) -> anyhow::Result<GuestMemory> {
+        Ok(GuestMemory::Process(ProcessMemory::open_all(self.pid(), self.pidfd.try_clone()?)?))
+    }
+
+    pub async fn ended(&self) -> io::Result<()> {
+        super::process::watched(self.pidfd.try_clone()?)?.readable().await.map(drop)
+    }
+}
+
+/// The sockets that are connected to an address. Their own ports identify nothing: NAT may rewrite
+/// them.
+#[derive(Debug)]
+pub struct Callers {
+    all: BTreeSet<u64>,
+    unprivileged: BTreeSet<u64>,
+}
+
+impl Callers {
+    pub fn to(address: SocketAddr) -> ProcResult<Self> {
+        let mut sockets = sockets()?;
+        sockets.retain(|it| it.inode != 0 && is_same(it.remote_address, address));
+        let unprivileged = sockets.iter().filter(|it| it.uid != 0).map(|it| it.inode).collect();
+        Ok(Self { all: sockets.iter().map(|it| it.inode).collect(), unprivileged })
+    }
+
+    /// None while libvirt has not handed its connection over.
+    pub fn qemu(&self) -> ProcResult<Option<ForeignQemu>> {
+        Ok(ForeignQemu::all()?.into_iter().find(|qemu| !qemu.descriptors(&self.all).is_empty()))
+    }
+
+    /// Each is root's, or belongs to the QEMU with this UUID.
+    pub fn are_of(&self, uuid: &str) -> ProcResult<bool> {
+        let has_all = |qemu: ForeignQemu| {
+            qemu.uuid == uuid
+                && qemu.descriptors(&self.unprivileged).len() >= self.unprivileged.len()
+        };
+        Ok(!self.all.is_empty()
+            && (self.unprivileged.is_empty() || self.qemu()?.is_some_and(has_all)))
+    }
+}
+
+fn is_same(one: SocketAddr, other: SocketAddr) -> bool {
+    one.port() == other.port() && one.ip().to_canonical() == other.ip()
+}
+
+fn sockets() -> ProcResult<Vec<TcpNetEntry>> {
+    let mut all = procfs::net::tcp()?;
+    match procfs::net::tcp6() {
+        Err(ProcError::NotFound(_)) => {}
+        more => all.extend(more?),
+    }
+    Ok(all)
+}
