@@ -12,7 +12,7 @@
 //!   QEMUs; [`net`]: what connects them.
 //! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what
 //!   runs in the VMs.
-//! * [`protection`]: a second world per seed, with a protected VM.
+//! * [`protection`]: a second world per seed, with a protected VM; [`manager`]: a third one.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
@@ -26,6 +26,7 @@ pub mod invariants;
 pub mod jobs;
 pub mod leader;
 pub mod machine;
+pub mod manager;
 pub mod net;
 pub mod operator;
 pub mod plan;
@@ -134,5 +135,6 @@ fn live(seed: u64, bug: Option<Bug>, traced: bool) -> Report {
     world.live();
     let World { violation, coverage, mut trace, .. } = world;
     let violation = violation.or_else(|| protection::play(seed, bug, &mut trace).err());
+    let violation = violation.or_else(|| manager::play(seed, bug, &mut trace).err());
     Report { seed, violation, coverage, trace: trace.into_lines() }
 }

@@ -1,0 +1,248 @@
+//! A third world, for every fourth seed: the production fleet empties a rack of a manager.
+
+mod cloud;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rackferry_fleet::{
+    BootId, Change, Connection, Effect, End, EvacuationId, EvacuationRequest, EvacuationState,
+    Event, Fleet, Hello, Key, Limits, ManagerTask, MigrationId, MigrationRecord, Moment, Record,
+    Said, Stage,
+};
+use rackferry_model::manager::{ManagedVmState, ManagerAnswer, ManagerCall, ManagerError};
+
+use crate::Bug;
+use crate::dice::Dice;
+use crate::invariants::Violation;
+use crate::trace::Trace;
+use crate::world::START;
+use cloud::{Cloud, HOSTS};
+
+const STEP_NS: u64 = 2_000_000_000;
+const FAULTY_STEPS: u32 = 60;
+const HEALED_STEPS: u32 = 1000;
+
+struct World<'a> {
+    dice: Dice,
+    trace: &'a mut Trace,
+    now: Moment,
+    fleet: Fleet,
+    log: BTreeMap<Key, Record>,
+    cloud: Cloud,
+    /// Under way: to the manager, or back with its answer. They outlive their leader.
+    calls: Vec<(ManagerTask, Option<Result<ManagerAnswer, ManagerError>>)>,
+    asked: BTreeSet<MigrationId>,
+    evacuation: Option<EvacuationId>,
+    violation: Option<Violation>,
+}
+
+pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
+    if !seed.is_multiple_of(4) {
+        return Ok(());
+    }
+    let (dice, now, cloud) = (Dice::new(seed), Moment(START), Cloud::with(4));
+    let (fleet, (log, calls, asked, evacuation, violation)) =
+        (Fleet::new(Limits::default(), [], now), Default::default());
+    let mut world =
+        World { dice, trace, now, fleet, log, cloud, calls, asked, evacuation, violation };
+    world.elect(bug);
+    for _ in 0..FAULTY_STEPS {
+        world.step(true)?;
+        world.strike(bug);
+    }
+    for _ in 0..HEALED_STEPS {
+        world.step(false)?;
+        let is_empty = world.cloud.servers.iter().all(|it| it.qemu.as_str().starts_with('b'));
+        if world.state() == Some(EvacuationState::Done)
+            && is_empty
+            && world.cloud.disabled.len() == 2
+        {
+            return Ok(());
+        }
+    }
+    Err(Violation {
+        invariant: "a manager's rack gets empty",
+        what: format!("{:?}", world.fleet.vms()),
+    })
+}
+
+impl World<'_> {
+    #[cfg_attr(
+        not(feature = "planted-bugs"),
+        expect(unused_variables, reason = "no bug is planted")
+    )]
+    fn elect(&mut self, bug: Option<Bug>) {
+        self.fleet = Fleet::new(
+            Limits { manager_per_host: 1, ..Limits::default() },
+            self.log.values().cloned(),
+            self.now,
+        );
+        self.fleet.know_managers(true);
+        #[cfg(feature = "planted-bugs")]
+        bug.and_then(Bug::in_fleet).into_iter().for_each(|bug| self.fleet.plant(bug));
+        for (number, host) in (1..).zip(HOSTS) {
+            let (page_addr, agent_version, installation, vms) = Default::default();
+            let (rack, boot, memory_bytes) = (host[..1].into(), BootId::new("boot"), 8 << 30);
+            let hello = Hello {
+                host: host.into(),
+                rack,
+                page_addr,
+                memory_bytes,
+                agent_version,
+                boot,
+                installation,
+                vms,
+            };
+            self.handle(Event::Connected(Connection(number), hello));
+        }
+    }
+
+    fn strike(&mut self, bug: Option<Bug>) {
+        let (fault, server) = (self.dice.below(60), self.dice.index(self.cloud.servers.len()));
+        match (fault, self.evacuation) {
+            (0..3, _) => self.elect(bug),
+            (3, _) if self.cloud.servers[server].record.host.as_str().starts_with('a') => {
+                self.cloud.servers[server].migrate(HOSTS[2].into(), None);
+            }
+            (4, Some(id)) => _ = self.turn(|fleet, now, out| fleet.cancel_evacuation(id, now, out)),
+            _ => return,
+        }
+        self.trace.say(self.now.0, || format!("manager: fault {fault}"));
+    }
+
+    fn step(&mut self, is_faulty: bool) -> Result<(), Violation> {
+        self.now.0 += STEP_NS;
+        self.cloud.advance(&mut self.dice, is_faulty);
+        for (number, host) in (1..).zip(HOSTS) {
+            self.handle(Event::Said(Connection(number), Said::Strangers(self.cloud.qemus(host))));
+        }
+        self.handle(Event::Tick);
+        for task in self.turn(Fleet::manager_tasks) {
+            self.check_call(&task);
+            self.calls.push((task, None));
+        }
+        for (task, mut answer) in std::mem::take(&mut self.calls) {
+            let lost = || Err(ManagerError::Unknown("timed out".into()));
+            let [there, back] = [(); 2].map(|()| if is_faulty { self.dice.below(16) } else { 15 });
+            match there {
+                0 => answer = answer.or(Some(lost())),
+                1..4 => {}
+                _ => {
+                    answer = answer.or_else(|| Some(self.cloud.answer(&task.call, task.migration)))
+                }
+            }
+            match answer.take_if(|_| back > 2) {
+                None => self.calls.push((task, answer)),
+                Some(answer) => {
+                    let answer = if back == 3 { lost() } else { answer };
+                    self.trace.say(self.now.0, || format!("{task:?}: {answer:?}"));
+                    self.turn(|fleet, now, out| fleet.manager_answered(&task, answer, now, out));
+                }
+            }
+        }
+        self.operate();
+        self.violation.take().map_or(Ok(()), Err)
+    }
+
+    fn state(&self) -> Option<EvacuationState> {
+        Some(self.fleet.evacuation(self.evacuation?)?.state)
+    }
+
+    /// Until an evacuation is done, the operator mends the manager's records and begins another.
+    fn operate(&mut self) {
+        let state = self.state();
+        if state.is_some_and(|state| !state.is_over()) {
+            return;
+        }
+        let is_empty = self.cloud.servers.iter().all(|it| it.qemu.as_str().starts_with('b'));
+        if state == Some(EvacuationState::Done) {
+            self.check(is_empty, "done means empty", &state);
+            // A cancel that comes too late still lifts the cordons.
+            let view = self.evacuation.and_then(|id| self.fleet.evacuation(id));
+            if view.is_some_and(|view| !view.record.cancelled) {
+                return;
+            }
+        }
+        for server in
+            self.cloud.servers.iter_mut().filter(|it| it.record.state != ManagedVmState::Busy)
+        {
+            (server.record.host, server.record.state) =
+                (server.qemu.clone(), ManagedVmState::Running);
+        }
+        let (sources, targets, (options, evacuation_options)) =
+            (vec!["a".into()], vec!["b".into()], Default::default());
+        let request = EvacuationRequest {
+            request: self.now.0.to_string(),
+            sources,
+            targets,
+            options,
+            evacuation_options,
+        };
+        self.evacuation =
+            self.turn(|fleet, now, out| fleet.create_evacuation(&request, now, out)).ok();
+    }
+
+    fn check_call(&mut self, task: &ManagerTask) {
+        let (ManagerCall::Start { source, .. }, Some(id)) = (&task.call, task.migration) else {
+            return;
+        };
+        let is_first = self.asked.insert(id);
+        self.check(is_first, "a manager is asked once", task);
+        let others = self
+            .fleet
+            .migrations()
+            .filter(|it| it.record.source == *source && it.record.is_ordered())
+            .count();
+        self.check(others == 1, "a manager's limit is kept", task);
+    }
+
+    fn check_end(&mut self, record: &MigrationRecord) {
+        let Stage::Ended { end, .. } = record.stage else { return };
+        let server = self.cloud.server(record.vm.as_str());
+        let (has_left, goes_on) = (
+            server.qemu != record.source,
+            server.under_way().is_some_and(|it| it.attempt == Some(record.id)),
+        );
+        self.check(end != End::Moved || has_left, "moved means moved", record);
+        self.check(has_left || !goes_on, "a manager is followed to the end", record);
+    }
+
+    fn check(&mut self, holds: bool, invariant: &'static str, what: &impl std::fmt::Debug) {
+        if !holds {
+            self.violation
+                .get_or_insert_with(|| Violation { invariant, what: format!("{what:?}") });
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        self.turn(|fleet, now, out| fleet.handle(event, now, out));
+    }
+
+    fn turn<T>(&mut self, turn: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T) -> T {
+        let mut effects = Vec::new();
+        let answer = turn(&mut self.fleet, self.now, &mut effects);
+        for effect in effects {
+            let Effect::Persist(changes) = effect else { continue };
+            changes.into_iter().for_each(|change| self.write(change));
+        }
+        answer
+    }
+
+    fn write(&mut self, change: Change) {
+        self.check(
+            !matches!(change, Change::Put(Record::Vm(_))),
+            "a manager's VM has no owner in the log",
+            &change,
+        );
+        if let Change::Put(Record::Migration(record)) = &change {
+            self.trace.say(self.now.0, || {
+                format!("{} of {} to {}: {:?}", record.id, record.vm, record.target, record.stage)
+            });
+            self.check_end(record);
+        }
+        match change {
+            Change::Put(record) => self.log.insert(record.key(), record),
+            Change::Remove(key) => self.log.remove(&key),
+        };
+    }
+}
