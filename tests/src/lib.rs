@@ -30,6 +30,7 @@ pub mod lab;
 pub mod lab_b;
 pub mod leak;
 pub mod libvirt;
+pub mod nova;
 pub mod procs;
 pub mod released;
 pub mod trials;

@@ -153,7 +153,12 @@ impl Lab {
         logs.collect::<String>().lines().filter(is_one).map(str::to_owned).collect()
     }
 
-    fn spawn_in(&self, namespace: &str, name: &str, command: &mut Command) -> Result<Process> {
+    pub(crate) fn spawn_in(
+        &self,
+        namespace: &str,
+        name: &str,
+        command: &mut Command,
+    ) -> Result<Process> {
         let log = File::options().create(true).append(true).open(self.log_path(name))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         Process::start(&self.prefix, namespace, name, command)

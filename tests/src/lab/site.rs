@@ -103,6 +103,11 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// Every agent carries the migrations of others.
+    pub fn with_carriers() -> Self {
+        Self { agent: ["carrier = { divert = \"pre-copy\" }"; 2], ..Self::default() }
+    }
+
     /// One of our programs.
     pub fn program(&self, name: &str) -> Command {
         Command::new(self.programs.join(name))
@@ -314,6 +319,11 @@ impl<'a> Site<'a> {
     /// Has coordinators that are started from now on take other [`Settings::coordinator`].
     pub fn set_coordinator(&mut self, sections: &'static str) {
         self.settings.coordinator = sections;
+    }
+
+    /// The same for [`Settings::agent`].
+    pub fn set_agents(&mut self, lines: [&'static str; 2]) {
+        self.settings.agent = lines;
     }
 
     /// Ends the agent of a host in order, and starts it again from the folder of programs of now.

@@ -83,6 +83,7 @@ pub const FOLDERS: [(&str, &str); 5] = [
 ];
 /// Where domains of a host find disks that it does not share.
 pub const DISKS: &str = "/var/lib/libvirt/images";
+const WRAPPERS: &str = "bin";
 /// Files of the machine that a host has with another line.
 const FILES: [(&str, &str); 3] =
     [("passwd", "/etc/passwd"), ("group", "/etc/group"), ("hosts", "/etc/hosts")];
@@ -180,7 +181,8 @@ impl<'a> Libvirt<'a> {
                 .join("etc")
                 .join(release.program().with_extension("conf").file_name().context("no daemon")?),
             format!(
-                "host_uuid = \"{uuid}\"\nunix_sock_rw_perms = \"0700\"\nauth_unix_rw = \"none\"\n"
+                "host_uuid = \"{uuid}\"\nunix_sock_rw_perms = \"0700\"\nauth_unix_rw = \"none\"\n\
+                 listen_tls = 0\nlisten_tcp = 1\nauth_tcp = \"none\"\n"
             ),
         )?;
         // docs/libvirt.md gives the reason of each setting.
@@ -231,7 +233,9 @@ impl<'a> Libvirt<'a> {
         let path = std::env::var("PATH").unwrap_or_default();
         let qemu = self.qemu.binary();
         let qemus = qemu.parent().context("a QEMU without a folder")?;
-        command.env("PATH", format!("{}:{path}", qemus.display()));
+        let wrappers = self.folder.join(WRAPPERS);
+        command.env("PATH", format!("{}:{}:{path}", wrappers.display(), qemus.display()));
+        command.args(wrappers.exists().then_some("--listen"));
         command.args(["--pid-file", &text(&self.folder.join("libvirtd.pid"))]);
         let name = format!("libvirtd-{}", self.host.name());
         let mut command = inside(self.lab, &self.host, &command);
@@ -371,6 +375,19 @@ fn folder(lab: &Lab, host: &Host) -> PathBuf {
 pub fn show_cards(lab: &Lab, host: &Host) -> Result<()> {
     fs::create_dir_all(folder(lab, host))?;
     Ok(fs::write(folder(lab, host).join("cards"), "")?)
+}
+
+/// Prepares a host for a manager, before its daemon starts: that then listens on TCP, and its default
+/// QEMU is started by `wrapper`.
+pub(crate) fn open_to_manager(lab: &Lab, host: &Host, wrapper: &Path) -> Result<()> {
+    let folder = folder(lab, host).join(WRAPPERS);
+    fs::create_dir_all(&folder)?;
+    // QEMU's user may not reach the original.
+    let copy = folder.join("wrapper");
+    fs::copy(wrapper, &copy)?;
+    let script = format!("{MARK}={} exec bash {copy:?} {:?} \"$@\"", lab.prefix(), QEMU.binary());
+    rackferry_test_support::write_script(&folder.join("qemu-system-x86_64"), &script);
+    Ok(())
 }
 
 /// A command that finds the libvirt of its host under the usual names.

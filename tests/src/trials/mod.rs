@@ -1,11 +1,13 @@
 //! Long trials: guest memory under writes, VMs under faults, migrations during upgrades.
 
+pub mod carrier;
 pub mod fabric;
 pub mod faults;
 pub mod functions;
 pub mod group;
 pub mod lanes;
 pub mod memory;
+pub mod nova;
 pub mod packages;
 pub mod pauses;
 pub mod protect;

@@ -6,7 +6,8 @@ use std::process::{Child, Command};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::bench::evacuate::demo;
-use rackferry_tests::trials::protect;
+use rackferry_tests::lab::rate::Rate;
+use rackferry_tests::trials::{nova, protect};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::run::{cargo, step, target};
@@ -31,6 +32,12 @@ pub struct Arguments {
     /// Protect a VM instead, and kill its host while a client talks to it.
     #[arg(long, conflicts_with = "libvirt")]
     protect: bool,
+    /// Evacuate servers of OpenStack instead, and compare with Nova alone.
+    #[arg(long, conflicts_with_all = ["libvirt", "protect"])]
+    nova: bool,
+    /// With --nova: the rates of the link between the racks.
+    #[arg(long, value_delimiter = ',', default_value = "100mbit", requires = "nova")]
+    core: Vec<Rate>,
 }
 
 /// Shows one evacuation beside what stock QEMU does. Daemons are built while packages are
@@ -42,8 +49,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.libvirt {
         step("libvirt", setup::for_domains)?;
     }
+    if arguments.nova {
+        step("OpenStack", setup::for_nova)?;
+    }
     step("building the daemons", || building.map_or(Ok(()), finish))?;
     let programs = given.unwrap_or_else(|| target().join("debug"));
+    if arguments.nova {
+        return step("the demo", || nova::compare(programs, &arguments.core));
+    }
     if arguments.protect {
         println!(
             "A client counts a VM's answers over one TCP connection. Then the VM's host dies."

@@ -8,6 +8,7 @@ mod bench_placement;
 mod bench_present;
 mod bench_stream;
 mod bench_trace;
+mod carrier;
 mod demo;
 mod fabric;
 mod faults;
@@ -53,6 +54,8 @@ enum Command {
     /// Run a benchmark.
     #[command(subcommand)]
     Bench(bench::Bench),
+    /// Compare the downtime of carried migrations with that of stock QEMU.
+    Carrier(carrier::Arguments),
     /// Inject faults while real guests move, and check that no VM is lost or runs twice. Needs
     /// root.
     Faults(faults::Arguments),
@@ -99,6 +102,7 @@ fn main() -> Result<()> {
         Command::Test(arguments) => test::run(&arguments),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Bench(bench) => bench::run(&bench),
+        Command::Carrier(arguments) => carrier::run(&arguments),
         Command::Faults(arguments) => faults::run(arguments),
         Command::Fabric(arguments) => fabric::run(arguments),
         Command::Functions(arguments) => functions::run(&arguments),

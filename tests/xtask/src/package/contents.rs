@@ -32,6 +32,11 @@ pub const PACKAGES: [Package; 3] = [
         name: "rackferry-coordinator",
         programs: &["rackferry-coordinator"],
         files: &[
+            (
+                "docs/examples/manager/access-rules.json",
+                "usr/share/doc/rackferry-coordinator/examples/",
+            ),
+            ("docs/examples/manager/virsh-driver", "usr/share/doc/rackferry-coordinator/examples/"),
             ("docs/examples/systemd/rackferry-coordinator.service", "usr/lib/systemd/system/"),
             (
                 "docs/examples/systemd/rackferry.conf",

@@ -11,6 +11,7 @@ mod lab_b;
 mod libvirt;
 mod machines;
 mod nextest;
+mod nova;
 pub mod promtool;
 mod qemu;
 mod stamp;
@@ -67,6 +68,7 @@ pub fn run() -> Result<()> {
 pub fn for_long_tests() -> Result<()> {
     for_other_libvirts()?;
     slurm()?;
+    nova::install()?;
     machines::build()?;
     workloads::build()?;
     lab_b::build()
@@ -117,6 +119,12 @@ pub fn for_domains() -> Result<()> {
     libvirt::install()
 }
 
+/// Installs libvirt and OpenStack.
+pub fn for_nova() -> Result<()> {
+    libvirt::install()?;
+    nova::install()
+}
+
 /// Makes what machines that boot Debian are made of, after all that guests need.
 pub fn for_machines() -> Result<()> {
     for_guests()?;
@@ -153,8 +161,11 @@ pub fn run_lab_b() -> Result<()> {
 const GUESTS: [&str; 5] = ["build-essential", "iproute2", "ipxe-qemu", "seabios", "e2fsprogs"];
 
 /// What single tests run.
-const WITNESSES: [&str; 9] = [
+const WITNESSES: [&str; 11] = [
     "ovmf",
+    // Carriers, and the example of a driver.
+    "nftables",
+    "jq",
     // The example for guests in rack-agent/guest/c.
     "libibverbs-dev",
     // The example balancer in docs/examples.

@@ -16,9 +16,13 @@ use clap::Args;
 use crate::run::{cargo, quiet, root, run as run_command, step};
 use crate::setup::{libraries, promtool, shellcheck};
 
-const SCRIPTS: [&str; 4] = [
+const SCRIPTS: [&str; 8] = [
     ".ci/run",
     "docs/examples/jobs/slurm",
+    "docs/examples/manager/virsh-driver",
+    "tests/nova/control.sh",
+    "tests/nova/install.sh",
+    "tests/nova/qemu.sh",
     "tests/support/isolated.sh",
     "tests/xtask/src/setup/workloads.sh",
 ];

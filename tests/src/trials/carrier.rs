@@ -1,0 +1,157 @@
+//! Migrations that the lab makes as a manager would, through carriers or past them.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use rackferry_test_support::wait_until;
+use serde_json::json;
+
+use crate::lab::netns;
+use crate::lab::rate::Rate;
+use crate::lab::site::{Settings, Site};
+use crate::lab::vm::{Profile, Vm, VmDef};
+use crate::{Host, Lab, Topology};
+
+/// The first of libvirt's ports, and one that carriers leave alone.
+pub const DIVERTED: u16 = 49152;
+const STOCK: u16 = 48000;
+pub const LIMIT: Duration = Duration::from_secs(600);
+
+/// Runs `nft` on a host.
+pub fn nft(host: &Host, command: &str) -> Result<String> {
+    let output = netns::inside(&host.namespace, || Command::new("nft").arg(command).output())??;
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+pub fn diverts(from: &Host, to: &Host) -> bool {
+    nft(from, "list ruleset")
+        .is_ok_and(|all| all.contains(&to.address.to_string()) && all.contains("expires"))
+}
+
+/// Waits until every host diverts migrations to the other rack.
+pub fn wait_diverting(lab: &Lab) {
+    for (one, other) in lab.rack("a").flat_map(|one| lab.rack("b").map(move |other| (one, other))) {
+        wait_until("migrations are diverted", || diverts(one, other) && diverts(other, one));
+    }
+}
+
+/// Both QEMUs of a migration.
+#[derive(Debug)]
+pub struct Move {
+    pub source: Vm,
+    pub target: Vm,
+}
+
+impl Move {
+    pub fn prepare(lab: &Lab, source: Vm, to: &Host, capabilities: &[&str]) -> Result<Self> {
+        let target = lab.start_with(to, &source.def, &["-S", "-incoming", "defer"])?;
+        let mut both = Self { source, target };
+        for Vm { qmp, .. } in [&mut both.source, &mut both.target] {
+            qmp.reset_capabilities()?;
+            qmp.capabilities(&[capabilities, &["events"]].concat())?;
+            qmp.execute("migrate-set-parameters", json!({ "max-bandwidth": 1_u64 << 40 }))?;
+            qmp.forget_events();
+        }
+        Ok(both)
+    }
+
+    pub fn start(&mut self, port: u16) -> Result<()> {
+        self.target
+            .qmp
+            .execute("migrate-incoming", json!({ "uri": format!("tcp:0.0.0.0:{port}") }))?;
+        self.source
+            .qmp
+            .execute(
+                "migrate",
+                json!({ "uri": format!("tcp:{}:{port}", self.target.host.address) }),
+            )
+            .map(drop)
+    }
+
+    /// Fails unless the source's migration reaches this state before its end.
+    pub fn reaches(&mut self, state: &str) -> Result<()> {
+        let qmp = &mut self.source.qmp;
+        let event = qmp.event(LIMIT, |it| {
+            [state, "failed", "completed"].iter().any(|end| it["data"]["status"] == *end)
+        })?;
+        ensure!(
+            event["data"]["status"] == state,
+            "not {state}: {}",
+            qmp.execute("query-migrate", json!({}))?
+        );
+        Ok(())
+    }
+
+    /// Waits for the end, and runs the VM at its target.
+    pub fn finish(mut self, lab: &Lab) -> Result<Vm> {
+        self.reaches("completed")?;
+        self.target.qmp.event(LIMIT, |it| it["data"]["status"] == "completed")?;
+        self.target.qmp.execute("cont", json!({}))?;
+        lab.heartbeats().wait_on_host(&self.target.def.name, &self.target.host.name(), LIMIT)?;
+        Ok(self.target)
+    }
+}
+
+/// The downtime of a guest's last migration by its heartbeat, milliseconds.
+pub fn downtime_ms(lab: &Lab, vm: &str, def: &VmDef) -> Result<u64> {
+    let last = lab
+        .heartbeats()
+        .log(vm)
+        .handovers()
+        .pop()
+        .with_context(|| format!("{vm} has not moved"))?;
+    Ok(last.blackout(def.guest.heartbeat).as_millis() as u64)
+}
+
+pub fn median(mut all: Vec<u64>) -> u64 {
+    all.sort_unstable();
+    all.get(all.len() / 2).copied().unwrap_or_default()
+}
+
+/// The hardest case for the downtime: the target has most pages of a guest, which writes new ones at
+/// a tenth of the link's rate, 8 MiB/s at most.
+pub fn compare(rate: Rate, limit_ms: u32, rounds: usize) -> Result<()> {
+    let lab = Lab::up(&Topology::of(1))?;
+    let site = Site::up(&lab, Settings::with_carriers())?;
+    let (a, b) = (lab.host("a", 1), lab.host("b", 1));
+    let mut def = VmDef::named("busy").memory_mib(160).profile(Profile::Busy);
+    def.guest.rate_kib = (rate.0 / 8 / 1024 / 10).min(8192) as u32;
+    let twin = VmDef { name: "twin".into(), ..def.clone() };
+    let mut vms = lab.boot(&[(a.clone(), def.clone()), (a.clone(), twin)], 2, LIMIT)?;
+    let migrate = |vm, to, port, limit_ms: u32| {
+        let mut both = Move::prepare(&lab, vm, to, &["return-path"])?;
+        both.source.qmp.execute("migrate-set-parameters", json!({ "downtime-limit": limit_ms }))?;
+        let (began, before) = (Instant::now(), lab.core().bytes()?);
+        both.start(port)?;
+        let vm = both.finish(&lab)?;
+        let figures = [
+            downtime_ms(&lab, &vm.def.name, &def)?,
+            began.elapsed().as_millis() as u64,
+            (lab.core().bytes()? - before).total() / 1000,
+        ];
+        anyhow::Ok((vm, figures))
+    };
+    wait_diverting(&lab);
+    let mut twin = migrate(vms.remove(1), b, DIVERTED, 300)?.0;
+    twin.qmp.execute("stop", json!({}))?;
+    let (mut vm, mut measured) = (vms.remove(0), [Vec::new(), Vec::new()]);
+    for (kind, port) in [(0, STOCK), (1, DIVERTED)].repeat(rounds) {
+        lab.core().shape(rate)?;
+        let (moved, figures) = migrate(vm, b, port, limit_ms)?;
+        measured[kind].push(figures);
+        lab.core().unshape()?;
+        vm = migrate(moved, a, STOCK, 300)?.0;
+    }
+    for (kind, all) in ["stock", "carried"].into_iter().zip(measured) {
+        let [pauses, times, bytes] =
+            [0, 1, 2].map(|at| all.iter().map(|one| one[at]).collect::<Vec<_>>());
+        let (pause, time, bytes) = (median(pauses.clone()), median(times), median(bytes));
+        println!(
+            "{rate} {kind:7}  downtime {pause:4} ms of {pauses:?}, time {time} ms, core {bytes} kB"
+        );
+    }
+    lab.heartbeats().check(&[&def.name], LIMIT)?;
+    drop((vm, twin, site));
+    lab.down()
+}

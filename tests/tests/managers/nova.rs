@@ -1,0 +1,158 @@
+//! Real Nova.
+
+use rackferry_test_support::wait_until;
+use rackferry_tests::bench::limit;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::nova::{Cloud, SECRET};
+use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
+use serde_json::{Value, json};
+
+use crate::{in_lab, printed, small};
+
+fn requests(cloud: &Cloud, id: &str) -> usize {
+    cloud.nova(&format!("GET /os-migrations?instance_uuid={id}"), &Value::Null).unwrap()["migrations"].as_array().unwrap().len()
+}
+
+fn disabled(cloud: &Cloud) -> usize {
+    cloud
+        .nova("GET /os-services", &Value::Null)
+        .unwrap()
+        .to_string()
+        .matches("cordoned by Rackferry")
+        .count()
+}
+
+fn rack(cloud: &Cloud, id: &str) -> &'static str {
+    cloud.host_of(id).unwrap().rack
+}
+
+fn plan(site: &Site) -> String {
+    let file = site.lab().folder().join("plan.json");
+    site.cli_json(&["plan", "a", "--to", "b", "--out", file.to_str().unwrap()]).unwrap();
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::remove_file(file).unwrap();
+    text
+}
+
+/// The coordinator dies when Nova has its first request, and Nova moves a server by itself.
+fn evacuate_and_restore(site: &mut Site, cloud: &Cloud, [web, db, _, own]: [&str; 4]) {
+    plan(site);
+    let id =
+        site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap()["id"].take();
+    wait_until("Nova was asked", || requests(cloud, web) > 0);
+    site.kill_coordinators();
+    site.start_coordinators().unwrap();
+    site.wait_connected(4).unwrap();
+    cloud.migrate(own, site.lab().host("b", 2)).unwrap();
+    let done = site.cli_json(&["status", "--watch", id.as_str().unwrap()]).unwrap();
+    cloud.settle(own).unwrap();
+    assert_eq!([db, own].map(|id| cloud.host_of(id).unwrap().name()), ["b-1", "b-2"], "{done:#}");
+    assert_eq!((rack(cloud, web), requests(cloud, web), disabled(cloud)), ("b", 1, 2));
+
+    site.cli_json(&["restore", id.as_str().unwrap(), "--yes"]).unwrap();
+    assert_eq!((rack(cloud, web), rack(cloud, db), disabled(cloud)), ("a", "a", 0));
+}
+
+/// A host to which Nova is moving a server is not empty.
+fn arrive_unasked(site: &Site, cloud: &Cloud, own: &str) {
+    cloud.migrate(own, site.lab().host("a", 2)).unwrap();
+    cloud.settle(own).unwrap();
+    site.cli_json(&["limit", "set", "core0=1Mbit"]).unwrap();
+    cloud.migrate(own, site.lab().host("b", 1)).unwrap();
+    wait_until("it is expected", || {
+        printed(site, &["check", "b-1"]).contains("its manager is moving it here")
+    });
+    assert_eq!(site.cli_code(&["evacuate", "b-1", "--to", "a", "--yes"]).unwrap(), Some(4));
+    site.cli_json(&["limit", "set", "core0=off"]).unwrap();
+    cloud.settle(own).unwrap();
+}
+
+/// Nova leaves the server in ERROR, and the advice mends that.
+fn break_off(site: &mut Site, cloud: &Cloud, web: &str, how: impl FnOnce(&mut Site, &str)) {
+    wait_diverting(site.lab());
+    let id = site.cli_json(&["migrate", web, "--to", "b-1", "--dedup", "off", "--detach"]).unwrap()
+        ["id"]
+        .take();
+    let show =
+        |site: &Site| site.cli_outcome(&["migration", "show", id.as_str().unwrap()]).unwrap();
+    wait_until("pages leave", || show(site)["wire_bytes"].as_u64() > Some(1 << 20));
+    how(site, id.as_str().unwrap());
+    wait_until("it has ended", || show(site)["phase"] == "rolled_back");
+    assert_eq!(rack(cloud, web), "a");
+    if cloud.server(web).unwrap()["status"] == "ERROR" {
+        let advice = format!("openstack server set --state active {web}");
+        assert!(show(site).to_string().contains(&advice), "{:#}", show(site));
+        assert!(printed(site, &["doctor"]).contains("agents see its QEMU on a-1"));
+        assert!(printed(site, &["evacuate", "a", "--to", "b", "--yes"]).contains(&advice));
+        cloud
+            .nova(
+                &format!("POST /servers/{web}/action"),
+                &json!({ "os-resetState": { "state": "active" } }),
+            )
+            .unwrap();
+    }
+    wait_until("it can move", || site.cli_code(&["check", web]).unwrap() == Some(0));
+}
+
+#[test]
+#[ignore = "needs OpenStack, and takes minutes"]
+fn nova_evacuates_vetoes_fails_and_migrates_by_itself() {
+    in_lab(2, |lab| {
+        let cloud = Cloud::up(lab).unwrap();
+        let group = cloud
+            .nova(
+                "POST /os-server-groups",
+                &json!({ "server_group": { "name": "db", "policy": "anti-affinity" } }),
+            )
+            .unwrap();
+        let group = group["server_group"]["id"].as_str();
+        let servers = [
+            ("web", "a", 1, None),
+            ("db-1", "a", 2, group),
+            ("db-2", "b", 2, group),
+            ("own", "b", 1, None),
+        ];
+        let ids = servers.map(|(name, rack, host, group)| {
+            cloud.create(lab.host(rack, host), &small(name), group).unwrap()
+        });
+        let ids @ [web, db, _, own] = ids.each_ref().map(String::as_str);
+        lab.heartbeats().wait_ready(&ids, LIMIT).unwrap();
+        let mut site = Site::up(
+            lab,
+            Settings {
+                log: "info,ureq=trace,ureq_proto::util=trace,rackferry_manager=trace".into(),
+                ..cloud.settings()
+            },
+        )
+        .unwrap();
+        site.wait_listed(&ids).unwrap();
+        wait_diverting(lab);
+
+        let vetoed = printed(&site, &["migrate", db, "--to", "b-2"]);
+        assert!(
+            vetoed.contains("did not accept b-2") && vetoed.contains("No valid host"),
+            "{vetoed}"
+        );
+        evacuate_and_restore(&mut site, &cloud, ids);
+        limit::import(&site).unwrap();
+        arrive_unasked(&site, &cloud, own);
+        wait_until("it is on record", || {
+            printed(&site, &["events"]).contains("from a-2 to b-1: moved")
+        });
+
+        site.cli_json(&["limit", "set", "core0=4Mbit"]).unwrap();
+        break_off(&mut site, &cloud, web, |site, id| drop(site.cli(&["cancel", id]).unwrap()));
+        break_off(&mut site, &cloud, web, |site, _| {
+            site.kill_agent("a-1").unwrap();
+            site.start_agent("a-1").unwrap();
+        });
+        let shown = [printed(&site, &["events"]), plan(&site), lab.printed("coordinator-1")];
+        assert!(!shown.concat().contains(SECRET) && !shown.concat().contains("ureq"));
+
+        drop(site);
+        cloud.migrate(web, lab.host("b", 1)).unwrap();
+        cloud.settle(web).unwrap();
+        assert_eq!(rack(&cloud, web), "b");
+        lab.heartbeats().check(&ids, LIMIT).unwrap();
+    });
+}
