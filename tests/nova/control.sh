@@ -2,6 +2,8 @@
 # The control plane of a cloud. Arguments: where install.sh has put it, and the lab's folder with
 # its settings. It writes the file `ready` there, and runs until a service ends.
 set -euo pipefail
+# Process titles would overwrite the variable by which the lab finds and ends its processes.
+export SPT_NOENV=1
 installed=$1
 cd "$2"
 address=192.168.0.1
