@@ -26,7 +26,7 @@ use rackferry_migrator::rack::Rack;
 use rackferry_model::control::Order;
 use sd_notify::NotifyState;
 use tokio::time::timeout;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use crate::config::Undiverted;
 use crate::host::watchdog;
@@ -57,7 +57,7 @@ impl Carrier {
         let old =
             sockets::listen(Ipv4Addr::LOCALHOST.into()).context("the carrier cannot listen")?;
         let new = sockets::listen(Ipv6Addr::LOCALHOST.into())
-            .inspect_err(|error| debug!(%error, "no IPv6"));
+            .inspect_err(|error| warn!(%error, "migrations over IPv6 are not diverted"));
         let ports = [Some(old), new.ok()].map(|listener| {
             let port = listener.as_ref()?.local_addr().ok()?.port();
             tokio::spawn(outbound::accept(shared.clone(), listener?));
