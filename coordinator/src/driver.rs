@@ -170,6 +170,10 @@ impl Handle {
         self.turn(move |fleet, now, out| fleet.recovery_answered(&task, answer, now, out)).await
     }
 
+    pub async fn want_listing(&self) -> Result<(), Away> {
+        self.turn(Fleet::want_listing).await
+    }
+
     /// Each must be answered. Not cancel safe.
     pub async fn manager_tasks(&self) -> Result<Vec<ManagerTask>, Away> {
         self.turn(Fleet::manager_tasks).await

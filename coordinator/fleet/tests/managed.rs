@@ -373,3 +373,30 @@ fn a_carried_migration_is_recorded_once_whichever_coordinator_leads() {
         .for_each(|_| desk.say(source, carrier(&[], vec![carried(Some(1), Some(Outcome::Moved))])));
     assert_eq!((desk.phase(1), desk.fleet.migrations().count()), (Phase::Done, 1));
 }
+
+#[test]
+fn the_next_migration_is_requested_when_a_stream_has_arrived() {
+    for (outcome, starts) in [(Outcome::Moved, 2), (Outcome::RolledBack, 1)] {
+        let mut site = Site::new(3, (Its::Running, Vm::Busy));
+        site.evacuate(10);
+        assert_eq!(site.starts, 1);
+        site.desk.say(Connection(1), carrier(&[], vec![carried(Some(1), Some(outcome))]));
+        site.pass(10);
+        assert_eq!(site.starts, starts);
+    }
+}
+
+#[test]
+fn a_plan_waits_for_a_new_list_unless_the_manager_fails() {
+    let mut site = Site::new(1, WORKS);
+    site.vms.push(ManagedVm { name: "new".into(), uuid: "new".into(), ..site.vms[0].clone() });
+    site.desk.fleet.want_listing(site.desk.now, &mut Vec::new());
+    assert!(site.desk.fleet.awaits_listing());
+    site.pass(1);
+    assert!(!site.desk.fleet.awaits_listing() && site.is_reported_empty());
+
+    site.fails = |_| true;
+    site.pass(11);
+    site.desk.fleet.want_listing(site.desk.now, &mut Vec::new());
+    assert!(!site.desk.fleet.awaits_listing());
+}

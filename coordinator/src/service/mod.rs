@@ -210,12 +210,30 @@ fn answer<T>(answer: Result<T, Refusal>) -> Result<T, Status> {
 const AGENTS_RETURN: Duration = Duration::from_secs(5);
 /// How often the coordinator looks whether the agents are back.
 const RETURN_LOOK: Duration = Duration::from_millis(100);
+/// A plan waits so long for a new list of the manager.
+const LISTED_WITHIN: Duration = Duration::from_secs(8);
 
 /// Returns once no agent is expected back, or the wait is over: what is planned before would leave
 /// hosts out.
 async fn agents_back(handle: &Handle) -> Result<(), Away> {
     let within = AGENTS_RETURN.as_nanos() as u64;
     while handle.ask(move |fleet, now| fleet.awaits_agents(now, within)).await? {
+        tokio::time::sleep(RETURN_LOOK).await;
+    }
+    Ok(())
+}
+
+/// Waits for a new list of the manager's VMs, so that a plan has those that were just created.
+async fn listed_anew(handle: &Handle) -> Result<(), Away> {
+    let deadline = tokio::time::Instant::now() + LISTED_WITHIN;
+    handle.want_listing().await?;
+    while handle.ask(|fleet, _| fleet.awaits_listing()).await? {
+        if tokio::time::Instant::now() > deadline {
+            tracing::warn!(
+                "the manager has not listed its VMs in time; the plan uses its last list"
+            );
+            break;
+        }
         tokio::time::sleep(RETURN_LOOK).await;
     }
     Ok(())

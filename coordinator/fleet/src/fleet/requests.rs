@@ -193,6 +193,15 @@ impl Fleet {
         self.managed.set_readable(all_do);
     }
 
+    /// Requests a new list of the manager's VMs, unless lists are slow or fail.
+    pub fn want_listing(&mut self, now: Moment, out: &mut Vec<Effect>) {
+        self.request(now, out, |it| it.managed.want_listing(&it.state));
+    }
+
+    pub const fn awaits_listing(&self) -> bool {
+        self.managed.awaits_listing()
+    }
+
     /// The calls that are due. They may be made only when `out` is committed.
     pub fn manager_tasks(&mut self, now: Moment, out: &mut Vec<Effect>) -> Vec<ManagerTask> {
         self.request(now, out, |it| it.managed.tasks(&mut it.state))

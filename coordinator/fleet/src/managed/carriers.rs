@@ -67,6 +67,9 @@ impl Carriers {
             }
             if has_changed {
                 state.raise(Signal::ActivityChanged);
+                if session == Session::Ended {
+                    scheduling.stream_ended(host);
+                }
             }
             state.touch(id);
             if record.memory_bytes == 0 && vm.memory_bytes > 0 {

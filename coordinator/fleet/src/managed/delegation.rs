@@ -16,6 +16,8 @@ use crate::scheduling::managed::vm_gone;
 use crate::state::{Session, State, Wait};
 
 const ASK_EVERY_NS: u64 = SECOND_NS / 2;
+/// Until a carrier reports the stream: calls slow down the manager's own preparation.
+const ASK_CALMLY_NS: u64 = 2 * SECOND_NS;
 /// While a carrier reports progress, or the manager fails.
 const ASK_RARELY_NS: u64 = 5 * SECOND_NS;
 /// Nova accepts a cancel while it prepares, and may ignore it.
@@ -144,6 +146,18 @@ fn is_ready(state: &State, record: &MigrationRecord) -> bool {
     is_idle && !is_lifting && !evacuation.is_some_and(|it| it.paused)
 }
 
+/// Between two status calls.
+fn pause(state: &State, record: &MigrationRecord) -> u64 {
+    let carrier = state.reports.agents.get(&record.source).and_then(|it| it.carrier.as_ref());
+    let is_awaited = carrier.is_some_and(|it| it.trouble.is_empty())
+        && record.stage != Stage::Managed(Delegation::Due);
+    match state.live.get(&record.id) {
+        Some(live) if live.session == Session::Heard && live.told.is_some() => ASK_RARELY_NS,
+        Some(live) if live.session != Session::Ended && is_awaited => ASK_CALMLY_NS,
+        _ => ASK_EVERY_NS,
+    }
+}
+
 impl Followed {
     fn call(&mut self, state: &mut State, record: &MigrationRecord) -> Option<ManagerCall> {
         let (id, uuid, now) =
@@ -178,11 +192,7 @@ impl Followed {
         if let Some(migration) = self.cancellable.take_if(|_| record.cancelled && is_due) {
             return Some(ManagerCall::Cancel { uuid, migration });
         }
-        let is_carried = state
-            .live
-            .get(&id)
-            .is_some_and(|live| live.session == Session::Heard && live.told.is_some());
-        let pause = if self.silent.is_some() || is_carried { ASK_RARELY_NS } else { ASK_EVERY_NS };
+        let pause = if self.silent.is_some() { ASK_RARELY_NS } else { pause(state, record) };
         self.answered
             .is_none_or(|at| now.since(at) >= pause)
             .then_some(ManagerCall::Status { uuid })

@@ -15,6 +15,8 @@ const LIST_EVERY_NS: u64 = 10 * SECOND_NS;
 /// The pause after a list is so many times as long as the list took, up to a limit.
 const REST: u64 = 10;
 const REST_MAX_NS: u64 = 300 * SECOND_NS;
+/// No plan waits for a list that takes longer.
+const QUICK_NS: u64 = 4 * SECOND_NS;
 /// Hosts that are disabled or enabled at a time.
 const SWITCHED: usize = 8;
 
@@ -23,6 +25,10 @@ pub(super) struct Lister {
     due: Option<Moment>,
     /// Of the list that is under way.
     asked: Option<Moment>,
+    /// Since when a plan waits for a list.
+    pub(super) wanted: Option<Moment>,
+    /// The last list came within [`QUICK_NS`].
+    is_quick: bool,
     /// VMs, by UUID, of which something newer than that list is known.
     newer: BTreeSet<String>,
     /// Hosts whose calls are under way. No list is: it could be older than their answers.
@@ -41,6 +47,10 @@ impl Lister {
         self.due = self.due.map(|due| Moment(due.0.saturating_sub(LIST_EVERY_NS)));
     }
 
+    pub(super) fn want(&mut self, now: Moment) {
+        self.wanted = self.is_quick.then_some(now);
+    }
+
     pub(super) fn calls(&mut self, state: &State) -> Vec<ManagerCall> {
         if self.asked.is_some() || !self.switching.is_empty() {
             return Vec::new();
@@ -51,7 +61,8 @@ impl Lister {
         let wrong: Vec<_> =
             wrong.take(if state.manager.silence().is_none() { SWITCHED } else { 0 }).collect();
         let has_new_host = self.hosts != state.store.hosts().len();
-        let is_needed = state.store.evacuations().values().any(|it| state.needs_newer_list(it));
+        let is_needed = self.wanted.is_some()
+            || state.store.evacuations().values().any(|it| state.needs_newer_list(it));
         if wrong.is_empty() && (is_needed || has_new_host || self.due <= Some(state.now)) {
             (self.asked, self.hosts) = (Some(state.now), state.store.hosts().len());
             self.newer.clear();
@@ -84,8 +95,10 @@ impl Lister {
             return;
         }
         state.manager.listed_at = self.asked;
+        self.wanted.take_if(|since| Some(*since) <= self.asked);
         let took =
             self.asked.take().filter(|_| answer.is_ok()).map_or(0, |asked| state.now.since(asked));
+        self.is_quick = answer.is_ok() && took <= QUICK_NS;
         self.due = Some(Moment(state.now.0 + (took * REST).clamp(LIST_EVERY_NS, REST_MAX_NS)));
         let down = state.manager.down.clone();
         let listed = match answer {

@@ -53,6 +53,14 @@ impl Managed {
         self.is_readable |= by_all;
     }
 
+    pub(crate) fn want_listing(&mut self, state: &State) {
+        self.lister.want(state.now);
+    }
+
+    pub(crate) const fn awaits_listing(&self) -> bool {
+        self.lister.wanted.is_some()
+    }
+
     pub(crate) fn tasks(&mut self, state: &mut State) -> Vec<ManagerTask> {
         if !self.is_readable {
             let why = "a coordinator is of an earlier version, or does not answer";

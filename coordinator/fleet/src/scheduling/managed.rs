@@ -1,13 +1,19 @@
 //! When a migration that a manager makes may begin.
 
-use rackferry_model::{End, WaitCode, manager::ManagedVmState};
+use rackferry_model::{End, HostName, WaitCode, manager::ManagedVmState};
 
-use super::queue::Blocker;
+use super::{Scheduling, queue::Blocker};
 use crate::{
     hosts::capacity,
     records::MigrationRecord,
     state::{State, Wait},
 };
+
+impl Scheduling {
+    pub(crate) fn stream_ended(&mut self, source: &HostName) {
+        self.queue.release(&Blocker::Manager(source.clone()));
+    }
+}
 
 /// A manager queues what it cannot begin, in an order of its own.
 pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<(), (Wait, Blocker)> {
@@ -18,7 +24,12 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
         let wait = Wait { code: WaitCode::Manager, detail: why.to_owned(), limit: 0, used: 0 };
         return Err((wait, Blocker::Host(source.clone())));
     }
-    let (limit, used) = (state.limits.manager_per_host, capacity::busy_from(state, source));
+    // The manager checks the next migration while it cleans up after one whose stream has arrived.
+    let is_open = |id: &_| {
+        capacity::counts(state, *id) && !state.live.get(id).is_some_and(|live| live.arrived)
+    };
+    let used = state.store.index().begun_from(source).filter(is_open).count() as u32;
+    let limit = state.limits.manager_per_host;
     if used >= limit && !planted!(state, ManagerLimitOverlooked) {
         return Err((
             Wait::full(WaitCode::SourceBusy, source, limit, used),

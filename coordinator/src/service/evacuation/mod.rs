@@ -94,6 +94,9 @@ impl Evacuations {
         let validate_only = message.validate_only;
         let (request, planned) = convert::evacuation_request(message)?;
         agents_back(&self.handle).await?;
+        if planned.moves.is_empty() {
+            super::listed_anew(&self.handle).await?;
+        }
         if validate_only {
             let uncordoned_hosts = reopened_as(&self.handle, request.targets.clone()).await?;
             let plan = self.plan(request, planned).await?;
