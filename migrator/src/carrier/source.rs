@@ -254,7 +254,7 @@ impl Reader<'_> {
         }
         add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
         queue.send_modify(|queue| queue.push(cut.bytes, Instant::now()));
-        let link_rate = self.pace.held(sender.flow.link().2).max(SLOWEST);
+        let link_rate = self.pace.held(sender.flow.bulk_rate()).max(SLOWEST);
         course.note(&self.splitter, &mut self.position, cut.bytes, link_rate);
 
         let is_short = cut.zeros > 0 || self.pace.get().is_some() || queue.borrow().rate < FAST;

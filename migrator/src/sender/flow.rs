@@ -225,6 +225,11 @@ impl Flow {
         self.with(|s| s.target.part())
     }
 
+    /// See [`Window::bulk_rate`].
+    pub fn bulk_rate(&self) -> f64 {
+        self.with(|s| s.window.bulk_rate())
+    }
+
     /// Bytes under way, the window's limit, and what the link carries for this session in bytes per
     /// second.
     pub fn link(&self) -> (usize, usize, f64) {

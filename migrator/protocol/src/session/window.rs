@@ -14,17 +14,22 @@ pub const MAX_BYTES: usize = 32 << 20;
 /// Wanted time from handing a batch to the socket to its receipt, in microseconds.
 pub const DELAY_GOAL_US: u64 = 40_000;
 
+/// Bytes after which a measurement weighs about a third.
+const FADING_BYTES: f64 = 2e6;
+
 /// Adaptive limit of unreceived bytes.
 #[derive(Debug)]
 pub struct Window {
     limit: usize,
     in_flight: usize,
     rate: f64,
+    /// Sums of bytes, and of rates weighted by them; both fade.
+    weighted: (f64, f64),
 }
 
 impl Default for Window {
     fn default() -> Self {
-        Self { limit: 1 << 20, in_flight: 0, rate: 0.0 }
+        Self { limit: 1 << 20, in_flight: 0, rate: 0.0, weighted: (0.0, 0.0) }
     }
 }
 
@@ -49,6 +54,11 @@ impl Window {
         self.rate
     }
 
+    /// The same, weighted by bytes: small batches of references show the link's delay, not its rate.
+    pub fn bulk_rate(&self) -> f64 {
+        self.weighted.1 / self.weighted.0.max(1.0)
+    }
+
     /// `bytes` were handed to the connection.
     pub fn sent(&mut self, bytes: usize) {
         self.in_flight += bytes;
@@ -61,6 +71,8 @@ impl Window {
         // Everything that was in front of the batch, and the batch, took the delay.
         let sample = queued as f64 / (delay_us.max(50) as f64 / 1e6);
         self.rate = if self.rate == 0.0 { sample } else { self.rate * 0.9 + sample * 0.1 };
+        let (weight, kept) = (bytes as f64, (-(bytes as f64) / FADING_BYTES).exp());
+        self.weighted = (self.weighted.0 * kept + weight, self.weighted.1 * kept + weight * sample);
         if delay_us > 2 * DELAY_GOAL_US {
             self.limit = (self.limit - self.limit / 8).max(MIN_BYTES);
         } else if delay_us < DELAY_GOAL_US && queued * 2 > self.limit {
@@ -108,5 +120,13 @@ mod tests {
             assert!((MIN_BYTES..=MAX_BYTES).contains(&w.limit()));
         }
         assert_eq!(w.in_flight(), 0);
+    }
+
+    #[test]
+    fn references_hardly_lower_the_bulk_rate() {
+        let mut window = Window::default();
+        window.received(1_000_000, 10_000);
+        (0..30).for_each(|_| window.received(4000, 2000));
+        assert!(window.rate() < 10e6 && window.bulk_rate() > 80e6, "{window:?}");
     }
 }
