@@ -191,8 +191,9 @@ impl<'a> Libvirt<'a> {
             format!(
                 "security_driver = \"{}\"\nuser = \"libvirt-qemu\"\ngroup = \"libvirt-qemu\"\n\
                  namespaces = [ ]\ncgroup_controllers = [ ]\nstdio_handler = \"file\"\n\
-                 swtpm_user = \"libvirt-qemu\"\nswtpm_group = \"libvirt-qemu\"\n",
-                security_driver()
+                 swtpm_user = \"libvirt-qemu\"\nswtpm_group = \"libvirt-qemu\"\n{}",
+                security_driver(),
+                if folder.join("etc/tls").exists() { MIGRATE_TLS } else { "" }
             ),
         )?;
         let (daemon, others) = (None, Vec::new());
@@ -387,6 +388,19 @@ pub(crate) fn open_to_manager(lab: &Lab, host: &Host, wrapper: &Path) -> Result<
     fs::copy(wrapper, &copy)?;
     let script = format!("{MARK}={} exec bash {copy:?} {:?} \"$@\"", lab.prefix(), QEMU.binary());
     rackferry_test_support::write_script(&folder.join("qemu-system-x86_64"), &script);
+    Ok(())
+}
+
+const MIGRATE_TLS: &str = "migrate_tls_x509_cert_dir = \"/etc/libvirt/tls\"\n";
+
+/// Gives the QEMUs of all hosts certificates for native TLS.
+pub(crate) fn certify(lab: &Lab, script: &Path) -> Result<()> {
+    for host in lab.hosts() {
+        let mut command = Command::new(script);
+        command.arg(lab.folder().join("qemu-ca")).arg(folder(lab, host).join("etc/tls"));
+        let output = command.arg(host.address.to_string()).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
     Ok(())
 }
 

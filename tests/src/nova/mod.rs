@@ -62,7 +62,8 @@ pub struct Cloud<'a> {
 }
 
 impl<'a> Cloud<'a> {
-    pub fn up(lab: &'a Lab) -> Result<Self> {
+    /// Migrations from the host `encrypting` use native TLS.
+    pub fn up(lab: &'a Lab, encrypting: Option<&str>) -> Result<Self> {
         let (folder, network) = (lab.folder().join("cloud"), topology::management(lab.prefix()));
         fs::create_dir(&folder)?;
         settings::control(&folder)
@@ -84,6 +85,7 @@ impl<'a> Cloud<'a> {
         lab.hosts()
             .iter()
             .try_for_each(|host| libvirt::open_to_manager(lab, host, &file("qemu.sh")))?;
+        libvirt::certify(lab, &file("certify.sh"))?;
         let libvirts = Libvirts::start(lab)?;
         wait("the control plane", || {
             ensure!(
@@ -102,7 +104,9 @@ impl<'a> Cloud<'a> {
             command_line,
         };
         cloud.register()?;
-        lab.hosts().iter().try_for_each(|host| cloud.start_compute(host))?;
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| cloud.start_compute(host, encrypting == Some(&host.name())))?;
         cloud.discover_computes()?;
         Ok(cloud)
     }
@@ -151,13 +155,13 @@ impl<'a> Cloud<'a> {
         command
     }
 
-    fn start_compute(&mut self, host: &Host) -> Result<()> {
+    fn start_compute(&mut self, host: &Host, native_tls: bool) -> Result<()> {
         // Else the first migration to each host would wait for the image.
         let images = self.libvirts.of(host)?.folder().join("lib/nova/instances/_base");
         fs::create_dir_all(&images)?;
         symlink(image::disk(0), images.join(stubs::CACHED_DISK))?;
         let file = self.folder.join(format!("{}.conf", host.name()));
-        fs::write(&file, settings::compute(host, &file))?;
+        fs::write(&file, settings::compute(host, &file, native_tls))?;
         let mut command = libvirt::inside(self.lab, host, &Self::program("nova-compute", &file));
         self.services.push(self.lab.spawn(
             host,

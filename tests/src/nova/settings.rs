@@ -60,7 +60,7 @@ pub(super) fn control(folder: &Path) -> [(&'static str, String); 3] {
 
 /// Nova knows the host with its domain, as at most sites. Its inspection of images takes the
 /// guests' kernel for a disk with a broken partition table.
-pub(super) fn compute(host: &Host, file: &Path) -> String {
+pub(super) fn compute(host: &Host, file: &Path, native_tls: bool) -> String {
     let own = format!(
         "my_ip = {}\nhost = {}.lab\ncompute_driver = libvirt.LibvirtDriver",
         host.management,
@@ -68,6 +68,7 @@ pub(super) fn compute(host: &Host, file: &Path) -> String {
     );
     format!(
         "{}[libvirt]\nvirt_type = qemu\ncpu_mode = none\nlive_migration_inbound_addr = {}\n\
+         live_migration_with_native_tls = {native_tls}\n\
          [workarounds]\ndisable_deep_image_inspection = true\n\
          [nova_sys_admin]\nhelper_command = {}/venv/bin/privsep-helper --config-file {}\n",
         common(STATE, &own),

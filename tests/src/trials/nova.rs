@@ -90,7 +90,7 @@ pub fn compare(programs: PathBuf, rates: &[Rate]) -> Result<()> {
 fn by_nova(programs: PathBuf, rates: &[Rate]) -> Result<Vec<[Figures; 2]>> {
     let lab = Lab::up(&Topology::of(2))?;
     println!("\n== Keystone, Placement and Nova start, with two hosts per rack and {VMS} servers");
-    let cloud = Cloud::up(&lab)?;
+    let cloud = Cloud::up(&lab, None)?;
     let ids = guests(&lab)
         .iter()
         .map(|(host, def)| cloud.create(host, def, None))
@@ -126,10 +126,6 @@ fn by_nova(programs: PathBuf, rates: &[Rate]) -> Result<Vec<[Figures; 2]>> {
         are_in("b")?;
         lab.hosts().iter().try_for_each(|host| site.start_agent(&host.name()))?;
         wait_diverting(&lab);
-        nova::wait("the coordinator has listed them", || {
-            let listed = site.cli_json(&["vm", "list", "--rack", "b"])?;
-            Ok(listed["vms"].as_array().is_some_and(|all| all.len() == VMS))
-        })?;
         figures.push([
             alone,
             measure(&lab, &ids, "rackferry evacuate b --to a", || evacuate(&site, "b", "a"))?,

@@ -53,10 +53,16 @@ fn evacuate_and_restore(site: &mut Site, cloud: &Cloud, [web, db, _, own]: [&str
     assert_eq!((rack(cloud, web), rack(cloud, db), disabled(cloud)), ("a", "a", 0));
 }
 
+/// Such a stream is carried, and nothing in it is recognized.
+fn leave_with_native_tls(site: &Site, cloud: &Cloud, own: &str) {
+    wait_diverting(site.lab());
+    let moved = site.cli_json(&["migrate", own, "--to", "a-2"]).unwrap();
+    assert!(moved["wire_bytes"].as_u64() > Some(32 << 20), "{moved:#}");
+    assert_eq!((moved["duplicate_bytes"].as_u64(), rack(cloud, own)), (Some(0), "a"));
+}
+
 /// A host to which Nova is moving a server is not empty.
 fn arrive_unasked(site: &Site, cloud: &Cloud, own: &str) {
-    cloud.migrate(own, site.lab().host("a", 2)).unwrap();
-    cloud.settle(own).unwrap();
     site.cli_json(&["limit", "set", "core0=1Mbit"]).unwrap();
     cloud.migrate(own, site.lab().host("b", 1)).unwrap();
     wait_until("it is expected", || {
@@ -98,7 +104,7 @@ fn break_off(site: &mut Site, cloud: &Cloud, web: &str, how: impl FnOnce(&mut Si
 #[ignore = "needs OpenStack, and takes minutes"]
 fn nova_evacuates_vetoes_fails_and_migrates_by_itself() {
     in_lab(2, |lab| {
-        let cloud = Cloud::up(lab).unwrap();
+        let cloud = Cloud::up(lab, Some("b-2")).unwrap();
         let group = cloud
             .nova(
                 "POST /os-server-groups",
@@ -135,6 +141,7 @@ fn nova_evacuates_vetoes_fails_and_migrates_by_itself() {
         );
         evacuate_and_restore(&mut site, &cloud, ids);
         limit::import(&site).unwrap();
+        leave_with_native_tls(&site, &cloud, own);
         arrive_unasked(&site, &cloud, own);
         wait_until("it is on record", || {
             printed(&site, &["events"]).contains("from a-2 to b-1: moved")

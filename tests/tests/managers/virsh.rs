@@ -91,3 +91,19 @@ fn migrations_by_hand_are_deduplicated_and_a_driver_evacuates() {
         assert_eq!(lab.fallbacks(), [""; 0]);
     });
 }
+
+#[test]
+#[ignore = "a further lab"]
+fn a_load_balancer_moves_a_managers_vm() {
+    in_lab(2, |lab| {
+        let libvirts = boot(lab);
+        let coordinator = driver(lab, &libvirts);
+        let site = Site::up(lab, Settings { coordinator, ..Settings::with_carriers() }).unwrap();
+        site.wait_listed(&VMS).unwrap();
+        let done = site.cli_json(&["rebalance", "a", "--empty", "1", "--yes"]).unwrap();
+        libvirts.assert_once(&VMS).unwrap();
+        lab.heartbeats().check(&VMS, LIMIT).unwrap();
+        let [one, other] = VMS.map(|vm| lab.heartbeats().host_of(vm).unwrap());
+        assert_eq!(one, other, "{done:#}");
+    });
+}
