@@ -5,12 +5,10 @@ use std::io;
 
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::MAX_BATCH_PAGES;
+use rackferry_migrator_protocol::session::shortage::Effort;
 use zstd::bulk;
 
-/// Level -1 was tried while the link waits for the core: it costs 7 % more bytes and gains no time
-/// that shows. A table of 2^17 places in place of the level's own saves 2 % of the bytes, and takes
-/// a quarter more time where it does not fit the core's cache.
-const LEVEL: i32 = 1;
+const LEVEL: i32 = Effort::Normal.level();
 
 /// Data that shrinks by less than this is sent as it is: decompressing it would cost more than it
 /// saves.
@@ -76,6 +74,7 @@ thread_local! {
 /// Makes `output` one zstd frame of these pages, however large it gets.
 pub fn compress<'a>(
     pages: impl Iterator<Item = &'a [u8; PAGE_SIZE]>,
+    effort: Effort,
     output: &mut Vec<u8>,
 ) -> io::Result<()> {
     COMPRESSOR.with_borrow_mut(|compressor| {
@@ -83,6 +82,7 @@ pub fn compress<'a>(
             Some(compressor) => compressor,
             None => compressor.insert(Compressor::new()?),
         };
+        zstd.set_parameter(zstd::zstd_safe::CParameter::CompressionLevel(effort.level()))?;
         input.clear();
         pages.for_each(|page| input.extend_from_slice(page));
         output.clear();
@@ -189,7 +189,7 @@ mod tests {
     fn pages_come_back_and_a_wrong_count_is_an_error() {
         let (mut frame, mut back) = (vec![1; 5], vec![2; 5]);
         let pages = [[7u8; PAGE_SIZE], [9; PAGE_SIZE]];
-        compress(pages.iter(), &mut frame).expect("zstd");
+        compress(pages.iter(), Effort::Normal, &mut frame).expect("zstd");
         assert!(frame.len() < 200);
         decompress(&frame, 2, &mut back).expect("zstd");
         assert_eq!(back, pages.as_flattened());
@@ -212,7 +212,7 @@ mod tests {
         let mut sizes = Sizes::new().expect("zstd");
         let singly: usize = (8..64).map(|at| sizes.of(&pages, at)).sum();
         let mut batch = Vec::new();
-        compress(pages[8..].iter().copied(), &mut batch).expect("zstd");
+        compress(pages[8..].iter().copied(), Effort::Normal, &mut batch).expect("zstd");
         let together = batch.len();
         assert!(singly.abs_diff(together) * 50 < together, "{singly} {together}");
     }
@@ -226,7 +226,7 @@ mod tests {
         });
         let shrinks = |page: &[u8; PAGE_SIZE]| {
             let mut frame = Vec::new();
-            compress([page].into_iter(), &mut frame).expect("zstd");
+            compress([page].into_iter(), Effort::Normal, &mut frame).expect("zstd");
             is_worth_it(frame.len(), 1)
         };
         let mut compressibility = Compressibility::default();

@@ -6,6 +6,7 @@
 //! [`rack`] is what they know of the rest of their rack.
 
 pub mod carrier;
+pub mod channel;
 pub mod compress;
 pub mod conn;
 pub mod cores;

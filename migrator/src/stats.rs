@@ -50,6 +50,11 @@ impl Totals {
         self.duplicate_bytes.saturating_sub(self.seeded_bytes)
     }
 
+    /// CPU time of the busier task of one connection: no number of cores makes it faster than that.
+    pub fn busiest_task(&self) -> Duration {
+        Duration::from_nanos(self.input_task.max(self.output_task))
+    }
+
     /// Bytes by kind: what is counted in bytes, under its name without the unit.
     pub fn bytes(&self) -> Vec<(&'static str, u64)> {
         // Dashboards of earlier versions ask for deltas, which no source sends any more.
@@ -86,6 +91,10 @@ counters! {
     seeded_bytes,
     /// Everything written to the session's connection, bytes.
     wire_bytes,
+    /// Of them: pages after the first pass.
+    repeated_bytes,
+    /// Of them: what compression would have saved where it was left out for time; an estimate.
+    forgone_bytes,
     /// Contents sent again because the target could not resolve a reference, bytes.
     supplied_bytes,
     /// Bytes placed from this host's own guest memories.
@@ -117,6 +126,10 @@ counters! {
     note_ns,
     /// Contents from this host's guest memories: finding, verifying, placing, nanoseconds of CPU.
     local_ns,
+    /// All that the pump (source) or the frame reader (target) does, nanoseconds of CPU.
+    input_task,
+    /// The same of the emitter, or of the task that places pages.
+    output_task,
 }
 
 /// CPU time of a thread at some moment, nanoseconds. What other work takes from the machine does

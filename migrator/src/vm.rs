@@ -11,6 +11,8 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::net::UnixStream;
 
+use crate::channel::Channel;
+
 /// A VM that leaves.
 pub trait LeavingVm: Debug + Send + Sync {
     /// Has its QEMU send it, if it can leave. It is not stopped before [`LeavingVm::allow_stop`],
@@ -72,6 +74,8 @@ pub struct Perform {
     pub limit_ms: u64,
     /// [`LeavingVm::slow_down`] may follow.
     pub slows_down: bool,
+    /// Multifd channels; 0: all pages are in the main stream.
+    pub channels: u8,
 }
 
 /// A VM that is being sent.
@@ -79,6 +83,7 @@ pub struct Perform {
 pub struct Performing {
     /// The stream itself, and the return path.
     pub main: UnixStream,
+    pub channels: Vec<Channel>,
     /// Guest memory.
     pub memory_bytes: u64,
     /// Before its QEMU stops it, that waits for a word on the return path.

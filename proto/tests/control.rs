@@ -256,3 +256,12 @@ fn names_and_words_of_vms_are_checked() {
     let later = v1::VmState { run_state: 99, ..state("web") };
     assert_eq!(VmReport::try_from(later).unwrap().run_state, RunState::Unknown);
 }
+
+#[test]
+fn older_agents_get_a_compression_mode_that_they_know() {
+    let mut order = start();
+    order.options.compress = rackferry_model::Compress::Always;
+    let message = v1::StartSource::from(order.clone());
+    assert_eq!(message.options.unwrap().compress(), v1::CompressMode::Zstd);
+    assert_eq!(StartSource::try_from(message).unwrap(), order);
+}

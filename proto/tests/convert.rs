@@ -89,14 +89,18 @@ fn evacuation_options() -> impl Strategy<Value = EvacuationOptions<Vec<v1::LinkL
 }
 
 fn counters() -> impl Strategy<Value = Counters> {
-    any::<[u64; 6]>().prop_map(|[logical, zero, duplicate, raw, wire, supplied]| Counters {
-        logical,
-        zero,
-        duplicate,
-        raw,
-        wire,
-        supplied,
-    })
+    any::<[u64; 8]>().prop_map(
+        |[logical, zero, duplicate, raw, wire, supplied, repeated, forgone]| Counters {
+            logical,
+            zero,
+            duplicate,
+            raw,
+            wire,
+            supplied,
+            repeated,
+            forgone,
+        },
+    )
 }
 
 proptest! {

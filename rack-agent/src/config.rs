@@ -75,7 +75,7 @@ pub struct Config {
     /// has arrived.
     #[serde(default)]
     pub allow_unconnected_taps: bool,
-    /// Without effect: settings of earlier versions may have it.
+    /// Pipelines of each leaving VM; if absent, by its size, the free cores and the link.
     pub multifd_channels: Option<u8>,
     /// Marks of the packets that VMs leave with.
     #[serde(default)]

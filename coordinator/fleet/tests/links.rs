@@ -261,3 +261,36 @@ fn logs_of_before_are_read() {
     let record: rackferry_fleet::Record = serde_json::from_str(text).expect("old logs are read");
     assert!(matches!(record, rackferry_fleet::Record::Host(host) if !host.cordoned));
 }
+
+#[test]
+fn a_link_or_a_preference_for_bytes_forces_compression_unless_it_is_off() {
+    use rackferry_fleet::Compress::{Always, Off, Zstd};
+    let cases = [
+        (Zstd, false, false, Zstd),
+        (Zstd, true, false, Always),
+        (Zstd, false, true, Always),
+        (Off, true, true, Off),
+    ];
+    for (asked, by_link, prefer_bytes, expected) in cases {
+        let ((mut desk, _, targets), mut out) = (site(), Vec::new());
+        let compressed = by_link.then(|| "core0".into()).into_iter().collect();
+        desk.fleet.import_inventory(
+            String::new(),
+            Topology { compressed, ..core(MB) },
+            desk.now,
+            &mut out,
+        );
+        let mut request = request("a", "b");
+        (request.options.compress, request.evacuation_options.prefer_bytes) = (asked, prefer_bytes);
+        desk.fleet.create_evacuation(&request, desk.now, &mut out).unwrap();
+        desk.take(out);
+        for target in targets {
+            desk.say(target, Said::TargetReady(MigrationId(1)));
+        }
+        let started = desk.orders.iter().find_map(|(_, order)| match order {
+            Order::StartSource(order) => Some(order.options.compress),
+            _ => None,
+        });
+        assert_eq!(started, Some(expected));
+    }
+}

@@ -70,12 +70,17 @@ impl Guest {
         }
     }
 
+    /// See [`shortage::room`].
+    pub(crate) fn room(&self, link: f64) -> f64 {
+        shortage::room(link, self.new_bytes.expected / self.page_bytes)
+    }
+
     /// The same VM after others to which `part` of its new contents is similar: over a short link
     /// only differences cross. The fewer pages sessions compress for a `link` of so many bytes per
     /// second, the less do they look for that.
     #[must_use]
     pub fn resembling(self, part: f64, link: f64) -> Self {
-        let beyond_whole = shortage::room(link) * self.page_bytes / PAGE_SIZE as f64;
+        let beyond_whole = self.room(link) * self.page_bytes / PAGE_SIZE as f64;
         let sent = ((1.0 - part) * beyond_whole.max(1.0)).min(1.0);
         let similar = self.new_bytes.expected * (1.0 - sent) / self.page_bytes;
         let references = self.references + similar;

@@ -12,7 +12,6 @@ use rackferry_dedup_index::{Estimate, PAGE_SIZE};
 use rackferry_migrator_protocol::session::{
     convergence::{Advice, Convergence, Look},
     predict::{self, Sample},
-    shortage,
 };
 use rackferry_model::{Compress, MoveOptions};
 
@@ -127,7 +126,8 @@ fn run(
 ) -> Run {
     let rates = Rates { link: rates.link.max(1.0), host: rates.host.max(1.0) };
     let guest = guest.enlarged(match options.compress {
-        Compress::Zstd => shortage::room(rates.link),
+        Compress::Zstd => guest.room(rates.link),
+        Compress::Always => 1.0,
         Compress::Off => f64::INFINITY,
     });
     let page = PAGE_SIZE as f64;
@@ -267,8 +267,10 @@ mod tests {
 
     /// Sessions do not look for similar pages where they compress none.
     #[test]
-    fn similar_contents_save_nothing_on_a_fast_link() {
-        let one = guest(Writes::steady(0.0));
+    fn similar_contents_of_a_large_vm_save_nothing_on_a_fast_link() {
+        let small = guest(Writes::steady(0.0));
+        let (pages, references) = (small.pages * 100.0, small.references * 100.0);
+        let one = Guest { pages, references, new_bytes: small.new_bytes * 100.0, ..small };
         let forecast = |part: f64, link: f64| {
             let rates = Rates { link, host: 5e9 };
             forecast(&one.resembling(part, link), rates, &MoveOptions::default())

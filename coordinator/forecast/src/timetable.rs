@@ -38,6 +38,8 @@ pub struct Job {
     pub core_bytes: f64,
     /// Guest memory that its hosts go through, bytes.
     pub guest_bytes: f64,
+    /// The most that it gets through by itself, guest bytes per second.
+    pub rate: f64,
     /// What it takes however fast everything is, seconds.
     pub fixed_seconds: f64,
 }
@@ -123,7 +125,14 @@ fn rates(site: &Site, jobs: &[Job], under_way: &[Active]) -> Vec<f64> {
     }
     let lanes = lanes.into_iter().map(|(lane, members)| (site.lanes[lane], members));
     let hosts = hosts.into_values().map(|members| (site.host_rate, members));
-    let pipes = lanes.chain(hosts).map(|(budget, members)| Pipe { budget: budget as u64, members });
+    let own = under_way.iter().enumerate().map(|(member, one)| (jobs[one.job].rate, member));
+    let own = own
+        .filter(|(rate, _)| *rate < site.host_rate)
+        .map(|(rate, member)| (rate, vec![(member, 1.0)]));
+    let pipes = lanes
+        .chain(hosts)
+        .chain(own)
+        .map(|(budget, members)| Pipe { budget: budget as u64, members });
     let rates = divide(under_way.len(), &pipes.collect::<Vec<_>>());
     rates.into_iter().map(|rate| rate.unwrap_or(0).max(1) as f64).collect()
 }
@@ -203,7 +212,7 @@ mod tests {
 
     fn job(source: usize, target: usize, core_bytes: f64) -> Job {
         let lanes = vec![(0, 1.0)];
-        Job { source, target, lanes, core_bytes, guest_bytes: 1e9, fixed_seconds: 0.0 }
+        Job { source, target, lanes, core_bytes, guest_bytes: 1e9, rate: 1e9, fixed_seconds: 0.0 }
     }
 
     fn site(lane: f64) -> Site {
@@ -265,5 +274,12 @@ mod tests {
             prop_assert!(last <= one_by_one * 1.001 + 0.001, "{last} {one_by_one}");
             prop_assert!(spans.iter().all(|span| span.end > span.start));
         }
+    }
+
+    #[test]
+    fn one_vm_may_be_slower_than_its_host() {
+        let slow = Job { rate: 0.25e9, ..job(0, 1, 0.0) };
+        let spans = timetable(&site(1e9), &[slow.clone(), slow]);
+        assert!(spans.iter().all(|span| (span.end - 4.0).abs() < 0.01), "{spans:?}");
     }
 }

@@ -54,6 +54,7 @@ pub(crate) struct Uplink {
     pub(crate) rate: Text,
     pub(crate) name: Option<Text>,
     pub(crate) cost: Option<Spanned<u32>>,
+    pub(crate) compress: Option<Text>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -87,6 +88,7 @@ pub(crate) struct Link {
     pub(crate) rate: Text,
     pub(crate) name: Option<Text>,
     pub(crate) cost: Option<Spanned<u32>>,
+    pub(crate) compress: Option<Text>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -67,6 +67,8 @@ pub struct Link {
     pub rate: u64,
     /// What it costs to go over it.
     pub cost: u32,
+    /// Migrations over it compress however long that takes.
+    pub compress_always: bool,
 }
 
 /// How VMs are to be moved.

@@ -6,6 +6,8 @@ use crate::{Problem, classes::Classes, state::State};
 
 /// A VM goes first if it brings at least this part of what it shares with others.
 const BRINGS: f64 = 0.5;
+/// So does one that takes this part of the time of the busiest source, even alone.
+const LONG: f64 = 0.5;
 
 /// Which classes have come to which rack.
 pub(crate) struct Brought {
@@ -38,7 +40,7 @@ impl Brought {
 }
 
 /// VMs in the order in which they move: by priority; of each, those that bring much for others
-/// first, then the largest. VMs that are not expected to converge are the last of all.
+/// or would end last first, then the largest. VMs that are not expected to converge are the last of all.
 pub(crate) fn order(problem: &Problem, classes: &Classes, state: &State<'_>) -> Vec<usize> {
     let vms = problem.vms.len();
     let rack_of = |vm: usize| state.place(vm).map_or(0, |place| place.rack);
@@ -51,7 +53,13 @@ pub(crate) fn order(problem: &Problem, classes: &Classes, state: &State<'_>) -> 
     let rank = |vm: usize| (problem.vms[vm].is_last, problem.vms[vm].priority);
     by_shared.sort_by(|a, b| rank(a.0).cmp(&rank(b.0)).then(b.1.total_cmp(&a.1)));
     let mut brought = Brought::new(classes, problem.racks.len());
-    let mut is_first = vec![false; vms];
+    // One that cannot use its whole host leaves that idle if it ends last.
+    let (pace, whole) = (&problem.pace, problem.pace.leaving());
+    let is_long = |vm: usize| {
+        let rate = pace.vm_rates.get(vm).filter(|rate| **rate < pace.host_rate);
+        rate.is_some_and(|rate| problem.vms[vm].demand.memory_bytes as f64 / rate >= whole * LONG)
+    };
+    let mut is_first: Vec<bool> = (0..vms).map(is_long).collect();
     for (vm, all) in by_shared {
         let rack = rack_of(vm);
         let new = shared(vm).filter(|&class| !brought.has(class, rack));

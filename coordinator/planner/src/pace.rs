@@ -14,6 +14,8 @@ const SAME_BYTES: f64 = 1.000_001;
 pub struct Pace {
     /// Memory and disks that a host goes through, bytes per second; 0: not known.
     pub host_rate: f64,
+    /// The most that each VM gets through by itself, bytes per second; empty: as much as its host.
+    pub vm_rates: Vec<f64>,
     /// What a VM takes however fast everything is, seconds.
     pub fixed_seconds: f64,
     /// How many VMs leave a host at a time.

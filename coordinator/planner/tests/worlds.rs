@@ -224,6 +224,7 @@ fn disks_take_the_fast_link() {
     let lane = |link: &str| LinkDirection { link: link.into(), forward: true };
     let route = |to: &str| (("s".into(), to.into()), BTreeMap::from([(lane(to), 1.0)]));
     let survey = Survey {
+        cores: 0,
         failovers: Vec::new(),
         leaving: leaving.collect(),
         rooms: rooms.collect(),
@@ -238,4 +239,16 @@ fn disks_take_the_fast_link() {
     let problem = Problem::new(&survey, &Known(known.collect()), 8e8, |_, _| false);
     let solution = plan(&problem).unwrap();
     assert_eq!(coming(&solution, "slow"), 0, "100 GiB take 2.4 h there: {:?}", loads(&solution));
+}
+
+#[test]
+fn a_vm_that_would_end_last_starts_before_those_that_bring_contents() {
+    let mut vms: Vec<_> = (0..3).map(|number| vm(number, Some(content(&[(1, 100)])))).collect();
+    vms.push(vm(3, None));
+    vms[3].demand.memory_bytes = 64 * GIB;
+    let mut problem = problem(vms, vec![rack("a", &[128], vec![])], &[1e10]);
+    problem.pace.leaving = vec![Load { vms: 4, bytes: 76 * GIB }];
+    assert_ne!(plan(&problem).unwrap().order[0], 3);
+    problem.pace.vm_rates = vec![4e8; 4];
+    assert_eq!(plan(&problem).unwrap().order[0], 3);
 }

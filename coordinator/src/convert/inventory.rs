@@ -65,12 +65,16 @@ fn topology(inventory: &Inventory) -> Topology {
     let hosts = inventory.racks.iter().flat_map(|rack| &rack.hosts);
     let headroom = hosts.filter_map(|host| Some((host.name.as_str().into(), host.mem_headroom?)));
     let hosts = inventory.racks.iter().flat_map(|rack| &rack.hosts);
+    let cpus = hosts.clone().filter_map(|host| Some((host.name.as_str().into(), host.cpus?)));
+    let compressed = inventory.links.iter().filter(|link| link.compress_always);
     let memory = hosts.filter_map(|host| Some((host.name.as_str().into(), host.mem?)));
     Topology {
         racks: racks.collect(),
         links: links.collect(),
         headroom: headroom.collect(),
         memory: memory.collect(),
+        cpus: cpus.collect(),
+        compressed: compressed.map(|link| link.name.as_str().into()).collect(),
         groups: labels(inventory, ANTI_AFFINITY),
         jobs: named(inventory, JOB),
         suspend_groups: named(inventory, SUSPEND_GROUP),

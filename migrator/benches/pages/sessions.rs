@@ -64,7 +64,13 @@ impl LeavingVm for Leaving {
     fn perform(&self, _: Perform) -> BoxFuture<'_, Result<Performing, String>> {
         Box::pin(async {
             let main = connect(&self.folder.join(qemu::STREAM)).await.map_err(|e| e.to_string())?;
-            Ok(Performing { main, memory_bytes: self.bytes, awaits_ack: false, is_stopped: false })
+            Ok(Performing {
+                main,
+                channels: Vec::new(),
+                memory_bytes: self.bytes,
+                awaits_ack: false,
+                is_stopped: false,
+            })
         })
     }
 
@@ -169,6 +175,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
         dscp: Dscp::default(),
     };
     let parts = SourceParts {
+        pipelines: Vec::new(),
         seed: None,
         vm: Arc::new(Leaving { folder, bytes: load.bytes() }),
         memory: Some(Arc::new(memory)),
@@ -213,8 +220,13 @@ pub async fn target(folder: PathBuf, load: Load) -> Figures {
         placed: Some(Placed { memory, id }),
     };
     let vm = Arc::new(Arriving { folder });
-    let parts =
-        TargetParts { vm, rack, precedence: Precedence::default(), lane: Default::default() };
+    let parts = TargetParts {
+        vm,
+        rack,
+        precedence: Precedence::default(),
+        lane: Default::default(),
+        pipelines: Vec::new(),
+    };
     let (_commands, queue) = mpsc::channel(QUEUE);
     let meter = Meter::begin();
     let (died, noted) = (std::future::pending(), async { Ok(()) });

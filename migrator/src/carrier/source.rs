@@ -257,6 +257,9 @@ impl Reader<'_> {
         let link_rate = self.pace.held(sender.flow.bulk_rate()).max(SLOWEST);
         course.note(&self.splitter, &mut self.position, cut.bytes, link_rate);
 
+        if course.seen().passes > 0 {
+            sender.flow.end_first_pass();
+        }
         let is_short = cut.zeros > 0 || self.pace.get().is_some() || queue.borrow().rate < FAST;
         let end = self.buf.len();
         self.packer

@@ -14,6 +14,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
+use crate::channel::Channel;
 use crate::qmp::{
     Accelerator, Event, MigrationInfo, MigrationStatus, Qmp, QmpError, Rest, RunState, SourceCaps,
     SourceFacts, Valve,
@@ -98,28 +99,36 @@ impl LeavingQemu {
             auto_converge: how.slows_down && facts.accelerator == Accelerator::Kvm,
         };
         self.qmp.prepare_source(caps).await?;
+        let (main, channels) = self.connect(how.channels).await?;
         Ok(Performing {
-            main: self.connect().await?,
+            main,
+            channels,
             memory_bytes: facts.memory_bytes,
             awaits_ack: facts.valve == Valve::SwitchoverAck,
             is_stopped,
         })
     }
 
-    /// Starts the migration; the connection that QEMU sends by. One that reaches no socket of the
+    /// Starts the migration; the connections that QEMU sends by. One that reaches no socket of the
     /// agent is given its end.
-    async fn connect(&self) -> Result<UnixStream, QmpError> {
-        let Some(socket) = &self.socket else { return self.qmp.migrate_to_connection().await };
+    async fn connect(&self, channels: u8) -> Result<(UnixStream, Vec<Channel>), QmpError> {
+        let Some(socket) = &self.socket else {
+            return Ok((self.qmp.migrate_to_connection().await?, Vec::new()));
+        };
+        if channels > 0 {
+            self.qmp.use_channels(channels).await?;
+        }
         let failed = |source| QmpError::Connect { path: socket.path.clone(), source };
         let listener = socket.listen().map_err(failed)?;
         if let Err(error) = self.qmp.migrate(&socket.qemu_path).await {
             socket.remove();
             return Err(error);
         }
-        let connected = timeout(CONNECT_LIMIT, listener.accept()).await;
+        let all =
+            async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
+        let connected = timeout(CONNECT_LIMIT, all).await;
         socket.remove();
-        let (stream, _) = connected.unwrap_or_else(|late| Err(late.into())).map_err(failed)?;
-        Ok(stream)
+        connected.unwrap_or_else(|late| Err(late.into())).map_err(failed)
     }
 
     /// Waits until the VM does again what it did before its migration. One that others have stopped

@@ -110,6 +110,12 @@ pub(super) struct SetParameters {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) avail_switchover_bandwidth: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) multifd_channels: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) multifd_compression: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) zero_page_detection: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) throttle_trigger_threshold: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cpu_throttle_initial: Option<u8>,

@@ -15,6 +15,7 @@ use super::{
 pub const MIGRATES_ALREADY: &str = "it is already migrating";
 
 /// Capabilities that change the stream in ways we cannot carry, or are not ours to use: always off.
+/// Only [`Qmp::use_channels`] turns multifd on.
 pub(super) const ALWAYS_OFF: [&str; 16] = [
     "xbzrle",
     "compress",
@@ -166,6 +167,21 @@ impl Qmp {
             cpu_throttle_initial: throttle(THROTTLE_OFF),
             cpu_throttle_increment: throttle(THROTTLE_STEP),
             max_cpu_throttle: throttle(THROTTLE_OFF),
+            ..Default::default()
+        })
+        .await
+        .map(drop)
+    }
+
+    /// After [`Qmp::prepare_source`]: pages leave by so many multifd channels.
+    pub async fn use_channels(&self, count: u8) -> Result<(), QmpError> {
+        self.set_capabilities(&Capabilities::new(), &[("multifd", true)]).await?;
+        self.execute(SetParameters {
+            multifd_channels: Some(count),
+            multifd_compression: Some("none"),
+            // With older machine types the migration thread would look at every page.
+            zero_page_detection: self.version().at_least(9, 0).then_some("multifd"),
+            ..Default::default()
         })
         .await
         .map(drop)

@@ -210,6 +210,11 @@ impl ContentStore {
         }
     }
 
+    /// Contents for which the map had no room.
+    pub fn refused(&self) -> u64 {
+        self.map.refused()
+    }
+
     /// Entries of the map.
     pub fn len(&self) -> usize {
         self.map.len()

@@ -181,6 +181,7 @@ mod tests {
     use super::*;
     use crate::receiver::apply::ReceiveError;
     use crate::sender::stop_tests::connection;
+    use rackferry_migrator_protocol::session::shortage::Effort;
 
     #[tokio::test]
     async fn a_target_waits_while_a_frame_is_on_its_way() {
@@ -245,7 +246,7 @@ mod tests {
         (0..255).for_each(|page| head.raw(0, page));
         let root = Digests::Root(rack.hasher.digest_of_digests(&digests));
         let mut packed = Vec::new();
-        crate::compress::compress(pages.iter(), &mut packed).unwrap();
+        crate::compress::compress(pages.iter(), Effort::Normal, &mut packed).unwrap();
         head.encode(5, true, root, packed.len(), &mut payload);
         payload.extend_from_slice(&packed);
         let mut frame = rackferry_migrator_protocol::frame::header(

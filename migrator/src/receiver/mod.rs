@@ -13,6 +13,7 @@ mod changes;
 mod fetch;
 mod frames;
 mod journal;
+pub(crate) mod junction;
 pub mod lane;
 mod marker;
 mod place;
@@ -31,7 +32,7 @@ use tracing::debug;
 use crate::conn::{FrameWriter, Framed, PageWrite};
 use crate::limits::PENDING_RETRY;
 use crate::rack::{Fetched, Rack};
-use crate::stats::Counters;
+use crate::stats::{Counters, timed};
 use apply::{Applier, ReceiveError};
 use asked::Questions;
 use fetch::Fetches;
@@ -79,6 +80,8 @@ impl Receiver {
         rack.session_opened(session);
         let counters = Arc::<Counters>::default();
         let (frames, read) = Frames::of(reader, lane, rack.clone(), counters.clone());
+        let counted = counters.clone();
+        let read = async move { timed(&counted.input_task, read).await };
         Self {
             applier: Applier::new(session, placed, rack.clone(), counters.clone()),
             fetches: Fetches::new(rack.clone(), counters.clone()),

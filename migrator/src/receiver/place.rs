@@ -13,6 +13,7 @@ use rackferry_text::causes;
 use thiserror::Error;
 
 use super::journal::Journal;
+use super::junction::Junction;
 use super::marker::Marker;
 use crate::memory::{GuestMemory, MemoryError, RAM_BLOCK, guest_blocks};
 
@@ -93,6 +94,10 @@ pub struct Placer {
     has_ended: bool,
     /// From the first checkpoint on.
     journal: Option<Journal>,
+    /// If the session has pipelines.
+    pub junction: Option<Arc<Junction>>,
+    /// Of the pages that are placed next.
+    pub interval: u32,
     /// Of a carried connection: takes all pages.
     pub pieces: Option<Reassembly>,
     /// Bytes for QEMU.
@@ -117,9 +122,60 @@ impl Placer {
             unplaced: None,
             has_ended: false,
             journal: None,
+            junction: None,
+            interval: 0,
             pieces: None,
             out: Vec::new(),
         }
+    }
+
+    /// A placer for a pipeline, once the way of each block is known.
+    pub fn for_pipeline(&self) -> Option<Self> {
+        (!self.blocks.is_empty()).then(|| Self {
+            blocks: self.blocks.clone(),
+            junction: self.junction.clone(),
+            ..Self::new(self.placed.clone())
+        })
+    }
+
+    /// Puts the records of all pipelines into the stream.
+    pub fn collect_records(&mut self) -> Result<(), PlaceError> {
+        let Some(junction) = &self.junction else { return Ok(()) };
+        for (PageId { block, page }, content) in junction.take_records().iter() {
+            let written = match content {
+                Some(content) => self.writer.page(block, page, content, &mut self.out),
+                None => self.writer.zero(block, page, &mut self.out),
+            };
+            match (written, content) {
+                // Within a section of the source, only whole pages are kept for later.
+                (Err(WriteError::NotBetween), None) => {
+                    self.writer.page(block, page, &[0; PAGE_SIZE], &mut self.out)?
+                }
+                (written, _) => written?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls `write` with the runs of these pages that no other pipeline has overtaken.
+    fn newest(
+        &mut self,
+        first: PageId,
+        count: u32,
+        mut write: impl FnMut(&mut Self, PageId, u32) -> Result<(), PlaceError>,
+    ) -> Result<(), PlaceError> {
+        let Some(junction) = self.junction.clone() else { return write(self, first, count) };
+        self.check(first, count)?;
+        junction.newest(first.block, first.page..first.page + count, self.interval, |run| {
+            write(self, PageId { page: run.start, ..first }, run.end - run.start)
+        })
+    }
+
+    /// Nothing is written from now on.
+    fn end(&mut self) -> Result<(), PlaceError> {
+        self.has_ended = true;
+        self.junction.iter().for_each(|junction| junction.end());
+        self.collect_records()
     }
 
     /// Bytes of the source's stream outside RAM.
@@ -259,6 +315,17 @@ impl Placer {
 
     /// Puts the contents of pages where they belong, from `first` on.
     pub fn pages(&mut self, first: PageId, contents: &[[u8; PAGE_SIZE]]) -> Result<(), PlaceError> {
+        self.newest(first, contents.len() as u32, |placer, from, count| {
+            placer
+                .write_pages(from, &contents[(from.page - first.page) as usize..][..count as usize])
+        })
+    }
+
+    fn write_pages(
+        &mut self,
+        first: PageId,
+        contents: &[[u8; PAGE_SIZE]],
+    ) -> Result<(), PlaceError> {
         match (self.way(first, contents.len() as u32)?, &self.placed) {
             (Way::Direct(page), Some(placed)) => {
                 if let Some(journal) = &mut self.journal {
@@ -286,6 +353,10 @@ impl Placer {
 
     /// Makes pages zero, from `first` on.
     pub fn zeros(&mut self, first: PageId, count: u32) -> Result<(), PlaceError> {
+        self.newest(first, count, Self::write_zeros)
+    }
+
+    fn write_zeros(&mut self, first: PageId, count: u32) -> Result<(), PlaceError> {
         match (self.way(first, count)?, &self.placed) {
             (Way::Direct(page), Some(placed)) => {
                 if let Some(journal) = &mut self.journal {
@@ -307,6 +378,10 @@ impl Placer {
     fn record(&mut self, id: PageId, content: Option<&[u8; PAGE_SIZE]>) -> Result<(), WriteError> {
         if let Some(pieces) = &mut self.pieces {
             pieces.fill(id.block, id.page, content.unwrap_or(&[0; PAGE_SIZE]));
+            return Ok(());
+        }
+        if let Some(junction) = &self.junction {
+            junction.record(id, content);
             return Ok(());
         }
         match (&mut self.journal, content) {
@@ -339,7 +414,9 @@ impl Placer {
     fn way(&self, first: PageId, count: u32) -> Result<Way, PlaceError> {
         let PageId { block, page } = first;
         match (self.block(block), page.checked_add(count)) {
-            _ if self.has_ended => Err(PlaceError::Ended),
+            _ if self.has_ended || self.junction.as_ref().is_some_and(|it| it.has_ended()) => {
+                Err(PlaceError::Ended)
+            }
             (Some((way, pages)), Some(end)) if end <= pages => Ok(match way {
                 Way::Direct(start) => Way::Direct(start + page),
                 other => other,
@@ -350,12 +427,13 @@ impl Placer {
 
     /// ram's END: everything is in place, QEMU may load the devices.
     pub fn ram_end(&mut self) -> Result<(), PlaceError> {
-        self.has_ended = true;
+        self.end()?;
         Ok(self.writer.ram_end(&mut self.out)?)
     }
 
     /// From here QEMU loads the source's own records; `last` is the page the source sent last.
     pub fn fallback(&mut self, last: Option<PageId>) -> Result<(), PlaceError> {
+        self.collect_records()?;
         let last_id = last.map(|p| stream::PageId { block: p.block, page: p.page });
         let mut content = [0; PAGE_SIZE];
         let mut known = None;
@@ -366,7 +444,7 @@ impl Placer {
             self.read(id, &mut content)?;
             known = Some(PageContent::Bytes(&content));
         }
-        self.has_ended = true;
+        self.end()?;
         Ok(self.writer.fallback(last_id, known, &mut self.out)?)
     }
 }

@@ -25,6 +25,8 @@ impl Link {
     pub fn new(framed: Framed, route: Route) -> Self {
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
+        // Clients wait for checkpoints: they earn no credit for compression.
+        sender.flow.end_first_pass();
         Self { feeder: sender.feeder(), sender, pieces, heard, pages: 0 }
     }
 

@@ -68,9 +68,8 @@ pub(super) async fn carry(
         tokio::spawn(ask::run(questions, reading.clone(), queue, out, orders));
         queue = asked;
     }
-    let compress = if greeting.similar { Compress::Zstd } else { Compress::Off };
+    let compress = if greeting.similar { Compress::Always } else { Compress::Off };
     let emitter = Emitter::new(near.1, Arc::default(), flow, counters.clone(), claiming, compress)
-        .always()
         .on(Cores::sharing(2))
         .reading(reading, Arc::new(Priority::new(source.clone())));
     let emitter = if greeting.similar {

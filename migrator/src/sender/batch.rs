@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
 use rackferry_migrator_protocol::frame::{BatchHead, Digests, Holder, MAX_BATCH_PAGES};
+use rackferry_migrator_protocol::session::shortage::Effort;
 
 use super::flow::{Kept, KeptPage};
 use super::pump::PageBuf;
 use crate::compress::{compress, is_worth_it};
 use crate::rack::Base;
+use crate::stats::CpuMoment;
 
 /// Whether the contents of a batch are to be compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,9 +20,18 @@ pub enum Packing {
     /// They are sent as they are.
     Off,
     /// If they shrink.
-    Worthwhile,
+    Worthwhile(Effort),
     /// However large they get.
-    Always,
+    Always(Effort),
+}
+
+impl Packing {
+    pub fn effort(self) -> Option<Effort> {
+        match self {
+            Self::Off => None,
+            Self::Worthwhile(effort) | Self::Always(effort) => Some(effort),
+        }
+    }
 }
 
 /// Pages of a piece of QEMU's stream, and what is known of them; its memory is reused for later
@@ -44,8 +55,8 @@ pub struct Batch {
     meta: Vec<u8>,
     /// The contents, compressed, if that is worth it.
     packed: Vec<u8>,
-    /// How long that has taken.
-    packing: Option<Duration>,
+    /// Elapsed and CPU time of that.
+    packing: Option<(Duration, Duration)>,
 }
 
 impl Batch {
@@ -148,11 +159,13 @@ impl Batch {
         is_direct: bool,
     ) -> io::Result<()> {
         let mut packed = std::mem::take(&mut self.packed);
-        if packing != Packing::Off && self.sent() > 0 {
-            let start = Instant::now();
-            compress(self.contents(buf), &mut packed)?;
-            self.packing = Some(start.elapsed());
-            if packing == Packing::Worthwhile && !is_worth_it(packed.len(), self.sent()) {
+        if let Some(effort) = packing.effort()
+            && self.sent() > 0
+        {
+            let (start, cpu) = (Instant::now(), CpuMoment::now());
+            compress(self.contents(buf), effort, &mut packed)?;
+            self.packing = Some((start.elapsed(), cpu.elapsed()));
+            if packing == Packing::Worthwhile(effort) && !is_worth_it(packed.len(), self.sent()) {
                 packed.clear();
             }
         }
@@ -163,9 +176,14 @@ impl Batch {
             Some(_) if is_direct && !self.is_packed() => Digests::Sent(&self.raw_digests),
             Some(hasher) => Digests::Root(hasher.digest_of_digests(&self.raw_digests)),
         };
-        let bytes = if self.is_packed() { self.packed.len() } else { self.sent() * PAGE_SIZE };
+        let bytes = self.content_bytes();
         self.head.encode(self.seq, self.is_packed(), digests, bytes, &mut self.meta);
         Ok(())
+    }
+
+    /// As they are sent.
+    pub fn content_bytes(&self) -> usize {
+        if self.is_packed() { self.packed.len() } else { self.sent() * PAGE_SIZE }
     }
 
     /// Its contents are compressed.
@@ -173,8 +191,8 @@ impl Batch {
         !self.packed.is_empty()
     }
 
-    /// How long it took to compress its contents, if that was tried.
-    pub fn packing(&self) -> Option<Duration> {
+    /// Elapsed and CPU time of its compression, if that was tried.
+    pub fn packing(&self) -> Option<(Duration, Duration)> {
         self.packing
     }
 

@@ -2,11 +2,9 @@
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE, difference};
 use rackferry_migrator_protocol::frame::Holder;
-use rackferry_migrator_protocol::stream::RamHead;
 
 use super::batch::Batch;
 use crate::limits::SIMILAR_WORDS;
-use crate::memory::RAM_BLOCK;
 use crate::rack::Base;
 
 /// The batch at hand, and what has become of the pages before.
@@ -17,21 +15,9 @@ pub struct BatchBuilder {
     seq: u64,
     /// Batches that were sent, for their memory.
     sent: Vec<Batch>,
-    /// The block that is the guest's memory.
-    ram: Option<u16>,
 }
 
 impl BatchBuilder {
-    /// Memory blocks are announced.
-    pub fn ram_starts(&mut self, head: &[u8]) {
-        self.ram = RamHead::parse(head).ok().and_then(|head| head.blocks.find_memory(RAM_BLOCK));
-    }
-
-    /// The memory block that the guest's memory is, once blocks are announced.
-    pub fn ram(&self) -> Option<u16> {
-        self.ram
-    }
-
     /// Adds a page of zeros.
     pub fn zero(&mut self, block: u16, page: u32) {
         self.batch.zero(block, page);

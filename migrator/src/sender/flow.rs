@@ -61,6 +61,10 @@ struct State {
     memory_ended: Option<Instant>,
     /// Pages in the batches that were sent.
     pages: u64,
+    /// Pages that were read, whether sent or not.
+    taken: u64,
+    /// Pages of the first pass, once it has ended.
+    first_pass: Option<u64>,
     broken: bool,
 }
 
@@ -101,6 +105,34 @@ impl Flow {
     /// Another batch may be taken in.
     pub fn has_room(&self) -> bool {
         self.with(|s| s.has_room())
+    }
+
+    /// So many more pages were read.
+    pub fn take(&self, pages: usize) {
+        self.with(|s| s.taken += pages as u64);
+    }
+
+    /// Pages that were read, and are not sent yet.
+    pub fn queued(&self) -> u64 {
+        self.with(|s| s.taken.saturating_sub(s.pages))
+    }
+
+    /// Pages that are read from now on were sent before.
+    pub fn end_first_pass(&self) {
+        self.with(|s| s.first_pass = s.first_pass.or(Some(s.taken)));
+    }
+
+    /// The next batch begins in the first pass.
+    pub fn is_first_pass(&self) -> bool {
+        self.with(|s| s.first_pass.is_none_or(|end| s.pages < end))
+    }
+
+    /// Waits until all pages that were read are in place at the target. False if the connection has
+    /// broken before.
+    pub async fn all_placed(&self) -> bool {
+        let is_done = |s: &State| s.pages >= s.taken && s.unresolved.is_empty();
+        self.until(is_done).await;
+        self.with(|s| is_done(s))
     }
 
     /// Waits until the target has received a batch that was sent.

@@ -48,7 +48,7 @@ use crate::limits::{ASKED_BATCHES, CLAIMED_BATCHES, SESSION_EVENTS};
 use crate::pace::Pace;
 use crate::rack::Rack;
 use crate::reading::Reading;
-use crate::stats::Counters;
+use crate::stats::{Counters, timed};
 use crate::uplink::Priority;
 use ask::Questions;
 use emit::{Emitter, Order};
@@ -60,7 +60,7 @@ use similar::Similar;
 /// How long the last frames may take to leave.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 /// A receiver that fails sends its reason and closes. The reading half reports that within this.
-const READER_FIRST: Duration = Duration::from_millis(200);
+pub(crate) const READER_FIRST: Duration = Duration::from_millis(200);
 
 /// How pages travel.
 pub struct Route {
@@ -134,9 +134,10 @@ impl Sender {
             emitter = emitter.with_lane(posting);
         }
         let lane = serving.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
-        let waiting = flow.clone();
+        let (waiting, counted) = (flow.clone(), counters.clone());
         let emitter = AbortOnDropHandle::new(tokio::spawn(async move {
-            if let Err(error) = emitter.run(queue, orders_queue).await {
+            if let Err(error) = timed(&counted.output_task, emitter.run(queue, orders_queue)).await
+            {
                 waiting.break_off();
                 sleep(READER_FIRST).await;
                 let _ = heard.send(Heard::Lost(error.to_string()).into()).await;
@@ -171,8 +172,13 @@ impl Sender {
 
     /// From now on pages go first on the link, and wait for no claim and no holder.
     pub async fn hurry(&self) {
-        self.reading.go_straight();
         self.priority.begin();
+        self.hurry_along().await;
+    }
+
+    /// The same for a pipeline, whose session holds the priority.
+    pub async fn hurry_along(&self) {
+        self.reading.go_straight();
         self.flow.hurry(Hurry::Stopped);
         self.supply_due().await;
     }

@@ -21,7 +21,7 @@ const NAMED_PAGES: usize = 16;
 /// Pages of a block by which it is told from others of its size.
 const SAMPLED_PAGES: usize = 256;
 
-/// Keeps a digest per page of main memory: 16 bytes, 0.4 % of it.
+/// Keeps a digest per page of main memory: 21 bytes, 0.5 % of it.
 #[derive(Debug)]
 pub struct Recorder {
     hasher: PageHasher,
@@ -38,6 +38,8 @@ struct Sent {
     name: String,
     /// By page; none was not sent yet.
     last: Vec<Option<Digest>>,
+    /// By page: the interval in which that was sent.
+    intervals: Vec<u32>,
 }
 
 impl Recorder {
@@ -54,16 +56,17 @@ impl Recorder {
     /// Takes a piece of the stream in its order. `digests` are those of its `Page` items, or empty.
     pub fn record(&self, buf: &PageBuf, items: &[Item], digests: &[Digest]) {
         let mut sent = self.sent();
-        let mut digests = digests.iter().copied();
+        let (mut digests, mut interval) = (digests.iter().copied(), 0);
         for item in items {
             match item {
                 Item::RamStart { head, .. } => *sent = self.blocks(&buf.bytes()[head.clone()]),
                 Item::Page { block, page, at } => {
                     let known = digests.next();
                     let digest = known.unwrap_or_else(|| self.hasher.digest(buf.page(*at)));
-                    note(&mut sent, *block, *page, digest);
+                    note(&mut sent, *block, *page, interval, digest);
                 }
-                Item::Zero { block, page } => note(&mut sent, *block, *page, self.zero),
+                Item::Zero { block, page } => note(&mut sent, *block, *page, interval, self.zero),
+                Item::Interval(next) => interval = *next,
                 _ => {}
             }
         }
@@ -77,6 +80,7 @@ impl Recorder {
             block: index,
             name: block.name.to_string(),
             last: vec![None; block.pages() as usize],
+            intervals: vec![0; block.pages() as usize],
         })
         .collect()
     }
@@ -175,10 +179,10 @@ impl Recorder {
     }
 }
 
-fn note(sent: &mut [Sent], block: u16, page: u32, digest: Digest) {
-    let block = sent.iter_mut().find(|sent| sent.block == block);
-    if let Some(last) = block.and_then(|block| block.last.get_mut(page as usize)) {
-        *last = Some(digest);
+fn note(sent: &mut [Sent], block: u16, page: u32, interval: u32, digest: Digest) {
+    let Some(block) = sent.iter_mut().find(|sent| sent.block == block) else { return };
+    if let Some(newest) = block.intervals.get_mut(page as usize).filter(|it| **it <= interval) {
+        (*newest, block.last[page as usize]) = (interval, Some(digest));
     }
 }
 
@@ -198,7 +202,12 @@ mod tests {
         let recorder =
             Recorder::new(PageHasher::new(&DomainKey([3; 32])), PAGES * PAGE_SIZE as u64);
         let last = vec![None; PAGES as usize];
-        recorder.sent().push(Sent { block: 2, name: "pc.ram".to_owned(), last });
+        recorder.sent().push(Sent {
+            block: 2,
+            name: "pc.ram".to_owned(),
+            intervals: vec![0; last.len()],
+            last,
+        });
         recorder
     }
 
@@ -212,7 +221,7 @@ mod tests {
         let recorder = recorder();
         let send = |block, number, fill| {
             let digest = recorder.hasher.digest(&page(fill));
-            note(&mut recorder.sent(), block, number, digest);
+            note(&mut recorder.sent(), block, number, 0, digest);
         };
         for (number, fill) in [(7, 1), (7, 2), (300, 5), (999, 9)] {
             send(2, number, fill);
@@ -230,7 +239,7 @@ mod tests {
     #[test]
     fn pages_beyond_the_block_are_left_out() {
         let recorder = recorder();
-        note(&mut recorder.sent(), 2, PAGES as u32, Digest::default());
+        note(&mut recorder.sent(), 2, PAGES as u32, 0, Digest::default());
         assert!(recorder.sent()[0].last.iter().all(Option::is_none));
     }
 }

@@ -5,14 +5,19 @@
 //! | [`run`] | the state machine, QEMU's return path | the machine says `Finish` |
 //! | seeder | nothing | QEMU may begin |
 //! | pump | QEMU's stream | QEMU closes it, or the session ends |
+//! | pumps of pipelines | a multifd channel each | the session ends |
 //! | sampler | nothing | the VM is stopped |
 //!
 //! [`protocol::session::source`]: rackferry_migrator_protocol::session::source
 
 mod dial;
 mod downtime_parts;
+#[cfg(test)]
+mod pipeline_tests;
+mod pipelines;
 mod sampler;
 mod seed;
+mod senders;
 mod spec;
 mod stream;
 mod valve;
@@ -22,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use rackferry_migrator_protocol::frame::{FromSource, FromTarget, Holder};
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_migrator_protocol::session::source::{Effect, Event, Outcome, Phase, Source};
 use rackferry_migrator_protocol::session::stop::{DECISION_TIMEOUT, Share, Stop};
 use tokio::net::unix::OwnedWriteHalf;
@@ -30,16 +35,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
-use crate::dscp::Marks;
 use crate::limits::SESSION_EVENTS;
-use crate::rack::Scope;
-use crate::sender::pump::{Claiming, Parsed};
 use crate::sender::recorder::{Recorder, Recording};
-use crate::sender::similar::{Departing, Similar};
-use crate::sender::{Heard, Route, Sender};
+use crate::sender::{Heard, Sender};
 use dial::{Greeting, dial};
 use downtime_parts::StopParts;
+use senders::Senders;
 
+pub use pipelines::Pipeline;
 pub use rackferry_migrator_protocol::session::source::Command;
 pub use rackferry_model::Dedup;
 pub use sampler::Progress;
@@ -60,7 +63,7 @@ enum Input {
     /// QEMU may begin.
     Begin,
     ReturnPath(Vec<u8>),
-    Progress(Progress),
+    Progress(Box<Progress>),
     ForceSwitchover,
     /// QEMU may use a larger part of the limit.
     LargerShare,
@@ -68,6 +71,9 @@ enum Input {
     Settled,
     /// QEMU's stream cannot be carried on, or a command has failed.
     Trouble(String),
+    /// The same, and the stream was not understood.
+    Unreadable(String),
+    PipelineLost(String),
     /// The move was taken back, and the VM cannot be let run.
     LeftStopped(String),
 }
@@ -76,7 +82,8 @@ struct Session {
     spec: SourceSpec,
     parts: SourceParts,
     machine: Source,
-    sender: Sender,
+    senders: Senders,
+    channels_failed: bool,
     /// In verify mode.
     recording: Recording,
     /// Guest memory, once the migration has begun.
@@ -95,17 +102,12 @@ struct Session {
     began: Instant,
     notices: mpsc::Sender<Notice>,
     inputs: mpsc::Sender<Input>,
-    /// Given to the pump when QEMU's migration starts.
-    parsed: Option<mpsc::Sender<Parsed>>,
     return_path: Option<OwnedWriteHalf>,
     tasks: JoinSet<()>,
     pump: Option<tokio::task::AbortHandle>,
     asked_at: Option<Instant>,
     stopped_at: Option<Instant>,
     stop_parts: StopParts,
-    /// If later VMs find its pages.
-    departing: Option<Departing>,
-    marks: Marks,
     blackout: Option<Duration>,
     digest: Option<[u8; 32]>,
     /// Why the VM does not run although its move was taken back.
@@ -127,16 +129,20 @@ pub async fn run(
     notices: mpsc::Sender<Notice>,
 ) -> SourceReport {
     let has_memory = parts.memory.is_some();
-    let ((framed, marks), greeting) = match dial(&spec, &parts.rack, has_memory).await {
+    let connected = match dial(&spec, &parts.rack, has_memory).await {
         Ok(connected) => connected,
         Err(error) => {
             let why = format!("cannot reach the target at {}: {error}", spec.target_addr);
-            return SourceReport::nothing_happened(Outcome::RolledBack(why));
+            // Pipelines may have taken the target's last places for connections.
+            let channels_failed = error.is_hang_up() && !parts.pipelines.is_empty();
+            return SourceReport {
+                channels_failed,
+                ..SourceReport::nothing_happened(Outcome::RolledBack(why))
+            };
         }
     };
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
-    let (route, departing) = route(&spec, &mut parts, greeting);
-    let (sender, parsed) = Sender::start(framed, route, inputs.clone());
+    let senders = Senders::start(&spec, &mut parts, connected, inputs.clone());
     let verified = parts.memory.as_ref().filter(|_| spec.options.verify);
     let recording = verified
         .map(|memory| Arc::new(Recorder::new(parts.rack.hasher.clone(), memory.guest_bytes())));
@@ -148,7 +154,8 @@ pub async fn run(
         valve_open: false,
         spec,
         parts,
-        sender,
+        senders,
+        channels_failed: false,
         recording,
         memory_bytes: 0,
         awaits_ack: false,
@@ -156,15 +163,12 @@ pub async fn run(
         devices_awaited: None,
         notices,
         inputs,
-        parsed: Some(parsed),
         return_path: None,
         tasks: JoinSet::new(),
         pump: None,
         asked_at: None,
         stopped_at: None,
         stop_parts: StopParts::default(),
-        departing,
-        marks,
         blackout: None,
         digest: None,
         left_stopped: None,
@@ -182,26 +186,6 @@ pub async fn run(
     let (report, sender) = session.finish(outcome.expect("the loop ends with an outcome")).await;
     sender.close().await;
     report
-}
-
-/// How the VM's pages travel. Later VMs find them as bases while the second value lives.
-fn route(
-    spec: &SourceSpec,
-    parts: &mut SourceParts,
-    Greeting { asks, similar }: Greeting,
-) -> (Route, Option<Departing>) {
-    let scope = Scope::of(spec.options.dedup);
-    let (rack, crossing) = (parts.rack.clone(), spec.crossing);
-    let claimant = Holder { host: spec.target_host, session: spec.session };
-    let claiming = scope.map(|scope| Claiming { rack: rack.clone(), scope, crossing, claimant });
-    let departing = parts.memory.clone().filter(|_| similar).and_then(|memory| {
-        Departing::new(rack.clone(), memory, claimant)
-            .inspect_err(|error| warn!(id = %spec.migration_id, %error, "no similar pages"))
-            .ok()
-    });
-    let similar = departing.as_ref().map(|departing| Similar::new(departing, claimant.host));
-    let (pace, compress, lane) = (parts.pace.clone(), spec.options.compress, parts.lane.take());
-    (Route { rack, pace, claiming, compress, asks, similar, lane }, departing)
 }
 
 impl From<Heard> for Input {
@@ -252,9 +236,9 @@ impl Session {
                 // With the valve open a VM that does not converge runs on for long: each reference
                 // would cross twice.
                 if !self.valve_open || self.stopped_at.is_some() {
-                    self.sender.supply_due().await;
+                    self.senders.supply_due().await;
                 }
-                self.looked(progress)?
+                self.looked(*progress)?
             }
             Input::ForceSwitchover => {
                 self.force_switchover();
@@ -269,16 +253,29 @@ impl Session {
                 return None;
             }
             // Whether QEMU has completed, it alone says from there on.
-            Input::Trouble(_) if self.machine.past_no_return() => return None,
+            Input::Trouble(_) | Input::Unreadable(_) if self.machine.past_no_return() => {
+                return None;
+            }
             Input::Trouble(why) => Event::QemuFailed(why),
+            Input::Unreadable(why) => {
+                self.channels_failed = true;
+                Event::QemuFailed(why)
+            }
+            Input::PipelineLost(why) => self.senders.lost(&why)?,
             Input::LeftStopped(why) => {
                 self.left_stopped = Some(why);
                 return None;
             }
         };
+        self.event(event).await
+    }
+
+    async fn event(&mut self, event: Event) -> Option<Outcome> {
         match &event {
             Event::VmStopped if self.stopped_at.is_none() => self.hurry().await,
             Event::Running => self.blackout = self.stopped_at.map(|at| at.elapsed()),
+            // As a QEMU with other barriers would cause them.
+            Event::LoadOverdue | Event::Recorded(_) => self.channels_failed = true,
             Event::Hashed(digest) => self.digest = Some(*digest),
             _ => {}
         }
@@ -287,14 +284,14 @@ impl Session {
         self.machine.handle(event, &mut effects);
         if *self.machine.phase() != before {
             debug!(id = %self.spec.migration_id, from = ?before, to = ?self.machine.phase(), "source");
-            self.stop_parts.left(&before, self.sender.flow.memory_ended());
+            self.stop_parts.left(&before, self.senders.main.flow.memory_ended());
         }
         if !matches!(self.machine.phase(), Phase::AwaitingSlot) {
-            self.sender.reading.brake(Duration::ZERO);
+            self.senders.main.reading.brake(Duration::ZERO);
         }
         if !matches!(self.machine.phase(), Phase::Copying | Phase::AwaitingSlot | Phase::Switching)
         {
-            self.sender.priority.end();
+            self.senders.main.priority.end();
         }
         let mut end = None;
         for effect in effects {
@@ -312,8 +309,7 @@ impl Session {
     async fn hurry(&mut self) {
         self.stopped_at = Some(Instant::now());
         self.stop_parts.begin();
-        self.marks.stopped();
-        self.sender.hurry().await;
+        self.senders.hurry().await;
         self.parts.precedence.begin();
         let hashed = self.parts.memory.as_ref().filter(|_| self.spec.options.verify);
         let timeout = self.stop.load_timeout(hashed.map_or(0, |memory| memory.bytes()));
@@ -324,7 +320,7 @@ impl Session {
         match effect {
             Effect::StartMigrate => self.start_migrate().await?,
             Effect::AskSlot { .. } => {
-                self.sender.reading.brake(BRAKE);
+                self.senders.main.reading.brake(BRAKE);
                 if self.asked_at.is_none_or(|at| at.elapsed() >= ASK_AGAIN) {
                     self.asked_at = Some(Instant::now());
                     let _ = self.notices.send(Notice::AskSlot).await;
@@ -345,8 +341,8 @@ impl Session {
             Effect::AttestStopped => {
                 let _ = self.notices.send(Notice::SourceStopped).await;
             }
-            Effect::SendGo => self.sender.send(FromSource::Go).await,
-            Effect::SendAbort(why) => self.sender.send(FromSource::Abort(why)).await,
+            Effect::SendGo => self.senders.main.send(FromSource::Go).await,
+            Effect::SendAbort(why) => self.senders.main.send(FromSource::Abort(why)).await,
             Effect::CloseStream => self.close_stream(),
             Effect::QuitQemu | Effect::Finish(_) => {}
         }
@@ -363,9 +359,10 @@ impl Session {
     }
 
     async fn finish(mut self, outcome: Outcome) -> (SourceReport, Sender) {
-        self.sender.priority.end();
+        self.senders.main.priority.end();
         self.parts.precedence.end();
-        if let Some(departing) = self.departing.take().filter(|_| outcome == Outcome::Moved) {
+        if let Some(departing) = self.senders.departing.take().filter(|_| outcome == Outcome::Moved)
+        {
             departing.moved();
         }
         if !matches!(outcome, Outcome::Moved) {
@@ -382,16 +379,19 @@ impl Session {
             (outcome, _) => outcome,
         };
         self.tasks.abort_all();
+        let totals = || self.senders.all().map(|sender| sender.counters.totals());
         let report = SourceReport {
             not_converged: self.stop.gave_up() && matches!(outcome, Outcome::RolledBack(_)),
             outcome,
-            totals: self.sender.counters.totals(),
+            totals: totals().sum(),
+            busiest_task: totals().map(|totals| totals.busiest_task()).max().unwrap_or_default(),
+            channels_failed: self.channels_failed && !self.senders.pipelines.is_empty(),
             qemu_downtime_ms,
             blackout: self.blackout,
             digest: self.digest,
         };
         let (outcome, blackout, stop) = (&report.outcome, report.blackout, &self.stop_parts);
         info!(id = %self.spec.migration_id, ?outcome, ?blackout, %stop, "session over");
-        (report, self.sender)
+        (report, self.senders.main)
     }
 }

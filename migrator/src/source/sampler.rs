@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::session::predict::{self, Sample};
 use rackferry_migrator_protocol::session::source::Event;
 use tokio::sync::mpsc;
@@ -52,8 +53,9 @@ pub struct Progress {
 
 pub(super) struct Sampler {
     pub vm: Arc<dyn LeavingVm>,
-    pub flow: Arc<Flow>,
-    pub counters: Arc<Counters>,
+    /// Of the main stream, then of the pipelines.
+    pub flows: Vec<Arc<Flow>>,
+    pub counters: Vec<Arc<Counters>>,
     pub pace: Arc<Pace>,
     pub inputs: mpsc::Sender<Input>,
 }
@@ -64,6 +66,7 @@ struct Trend {
     at: Instant,
     totals: Totals,
     wire_rate: f64,
+    peak_wire_rate: f64,
     wire_ratio: f64,
     local_rate: f64,
     pass1_ratio: f64,
@@ -74,8 +77,9 @@ impl Sampler {
     pub async fn run(self) {
         let mut trend = Trend {
             at: Instant::now(),
-            totals: self.counters.totals(),
+            totals: self.totals(),
             wire_rate: 0.0,
+            peak_wire_rate: 0.0,
             wire_ratio: 1.0,
             local_rate: LOCAL_RATE_START,
             pass1_ratio: 0.0,
@@ -92,25 +96,34 @@ impl Sampler {
                 Some(Sent::Unknown) | None => continue,
             };
             let progress = self.look(&pages, &mut trend);
-            if self.inputs.send(Input::Progress(progress)).await.is_err() {
+            if self.inputs.send(Input::Progress(Box::new(progress))).await.is_err() {
                 return;
             }
         }
     }
 
+    fn totals(&self) -> Totals {
+        self.counters.iter().map(|counters| counters.totals()).sum()
+    }
+
     fn look(&self, pages: &Pages, trend: &mut Trend) -> Progress {
-        let totals = self.counters.totals();
+        let totals = self.totals();
         trend.follow(totals);
-        let (in_flight, _, link_rate) = self.flow.link();
+        let links = self.flows.iter().map(|flow| flow.link());
+        let fastest = links.clone().map(|(.., rate)| rate).fold(trend.peak_wire_rate, f64::max);
+        let (in_flight, link_rate) =
+            links.fold((0, 0.0), |sum, (bytes, _, rate)| (sum.0 + bytes, sum.1 + rate));
+        let queued: u64 = self.flows[1..].iter().map(|flow| flow.queued()).sum();
         let first_pass_done = pages.pass > 1;
         let sent = pages.sent_bytes as f64 / pages.total_bytes.max(1) as f64;
         let ratio = if first_pass_done { 1.0 } else { sent };
         trend.pass1_ratio = trend.pass1_ratio.max(ratio.min(1.0));
         let sample = Sample {
-            remaining_bytes: pages.left_bytes,
+            remaining_bytes: pages.left_bytes + queued * PAGE_SIZE as u64,
             in_flight_bytes: in_flight as u64,
             wire_ratio: trend.wire_ratio,
-            link_rate: self.pace.held(link_rate),
+            // Pipelines that take turns each measure the whole link.
+            link_rate: self.pace.held(fastest.min(link_rate)),
             local_rate: trend.local_rate,
         };
         Progress {
@@ -137,6 +150,7 @@ impl Trend {
         let content = |t: &Totals| t.raw_bytes + t.duplicate_bytes;
         let guest = (content(&totals) - content(&self.totals)) as f64;
         self.wire_rate += (wire / seconds - self.wire_rate) * SMOOTHING;
+        self.peak_wire_rate = self.peak_wire_rate.max(self.wire_rate);
         if guest > 0.0 {
             self.wire_ratio += ((wire / guest).min(1.0) - self.wire_ratio) * SMOOTHING;
             self.local_rate = self.local_rate.max(guest / seconds);

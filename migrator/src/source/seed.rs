@@ -46,11 +46,11 @@ impl fmt::Debug for Seed {
 impl Session {
     /// Seeds the target if it is known which memory is the guest's; [`Input::Begin`] follows.
     pub(super) fn seed(&mut self, Seed(then): Seed) {
-        let (flow, counters) = (self.sender.flow.clone(), self.sender.counters.clone());
-        let feeder = self.sender.feeder();
+        let (flow, counters) = (self.senders.main.flow.clone(), self.senders.main.counters.clone());
+        let feeder = self.senders.main.feeder();
         let reports = Reports::new(counters, self.notices.clone());
         let memory = self.parts.memory.clone().filter(|memory| memory.is_one_block());
-        let (parts, inputs) = (memory.zip(self.parsed.clone()), self.inputs.clone());
+        let (parts, inputs) = (memory.zip(self.senders.queue.clone()), self.inputs.clone());
         self.tasks.spawn(async move {
             let seeded = async {
                 if let Some((memory, out)) = parts {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::MoveOptions;
 
-use super::Progress;
 use super::seed::Seed;
+use super::{Pipeline, Progress};
 use crate::dscp::Dscp;
 use crate::memory::GuestMemory;
 use crate::pace::Pace;
@@ -72,6 +72,10 @@ pub struct SourceReport {
     pub digest: Option<[u8; 32]>,
     /// The session rolled back because its VM does not converge.
     pub not_converged: bool,
+    /// QEMU's multifd channels may be why it rolled back.
+    pub channels_failed: bool,
+    /// See [`Totals::busiest_task`]; the longest of all connections.
+    pub busiest_task: Duration,
 }
 
 /// The parts a session works with.
@@ -91,6 +95,8 @@ pub struct SourceParts {
     pub lane: Option<Lane>,
     /// If the target is seeded first.
     pub seed: Option<Seed>,
+    /// None with seeding.
+    pub pipelines: Vec<Pipeline>,
 }
 
 impl SourceReport {
@@ -103,6 +109,8 @@ impl SourceReport {
             blackout: None,
             digest: None,
             not_converged: false,
+            channels_failed: false,
+            busiest_task: Duration::ZERO,
         }
     }
 }

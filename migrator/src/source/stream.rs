@@ -4,6 +4,7 @@ use rackferry_migrator_protocol::stream::{Item, StoredState};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 
+use super::pipelines::Pumps;
 use crate::qmp::RunState;
 use crate::sender::pump::{Parsed, Pump, PumpError};
 
@@ -14,16 +15,38 @@ use crate::sender::pump::{Parsed, Pump, PumpError};
 pub(super) async fn carry(
     mut pump: Pump<impl AsyncRead + Unpin>,
     out: mpsc::Sender<Parsed>,
+    pipelines: &mut Pumps,
     must_run: bool,
 ) -> Result<Option<RunState>, PumpError> {
     let mut stored = None;
-    while let Some(piece) = pump.next().await? {
+    loop {
+        let piece = tokio::select! {
+            piece = pump.next() => piece?,
+            error = pipelines.failure() => return Err(error),
+        };
+        let Some(mut piece) = piece else { return Ok(None) };
         if must_run && let Some(state) = stopped_state(&mut stored, &piece) {
             return Ok(Some(state));
         }
+        if !pipelines.is_empty() {
+            if !pump.blocks().is_empty() {
+                pipelines.start(pump.blocks());
+            }
+            let is_end = |item: &Item| matches!(item, Item::RamEnd | Item::Fallback { .. });
+            if let Some(end) = piece.items.iter().position(is_end) {
+                if let Item::Fallback { reason, .. } = &piece.items[end] {
+                    return Err(PumpError::Opaque(reason.to_string()));
+                }
+                // What precedes the end must not wait: the pipelines may need its blocks.
+                let (rest, last) = (piece.split_off(end), *pump.interval().borrow());
+                out.send(std::mem::replace(&mut piece, rest))
+                    .await
+                    .map_err(|_| PumpError::Ended)?;
+                pipelines.finish(last).await?;
+            }
+        }
         out.send(piece).await.map_err(|_| PumpError::Ended)?;
     }
-    Ok(None)
 }
 
 fn stopped_state(stored: &mut Option<StoredState>, piece: &Parsed) -> Option<RunState> {
@@ -61,7 +84,7 @@ mod tests {
             let stream = [stream(2), section].concat();
             let pump = Pump::new(&stream[..], Arc::default(), None, Arc::default(), Arc::default());
             let (out, _queue) = mpsc::channel(8);
-            let ended = carry(pump, out, true).await.unwrap();
+            let ended = carry(pump, out, &mut Pumps::default(), true).await.unwrap();
             assert_eq!(ended.as_ref().map(RunState::name), (!ran).then_some(state));
         }
     }

@@ -94,15 +94,21 @@ impl Session {
     /// Lets QEMU stop the VM, once no reference has been open for long: what is, is supplied at
     /// once, and its arrival waited for, but not for ever.
     pub(super) async fn prepare_stop(&mut self) -> Result<(), String> {
-        self.sender.priority.prepare();
-        self.sender.flow.hurry(Hurry::StopsSoon);
-        if self.sender.flow.is_settled() {
+        self.senders.main.priority.prepare();
+        let flows: Vec<_> = self.senders.all().map(|sender| sender.flow.clone()).collect();
+        flows.iter().for_each(|flow| flow.hurry(Hurry::StopsSoon));
+        if flows.iter().all(|flow| flow.is_settled()) {
             return self.open_valve().await;
         }
-        self.sender.supply_due().await;
-        let (flow, inputs) = (self.sender.flow.clone(), self.inputs.clone());
+        self.senders.supply_due().await;
+        let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
-            let _ = tokio::time::timeout(SETTLE_LIMIT, flow.settled()).await;
+            let settled = async {
+                for flow in flows {
+                    flow.settled().await;
+                }
+            };
+            let _ = tokio::time::timeout(SETTLE_LIMIT, settled).await;
             let _ = inputs.send(Input::Settled).await;
         });
         Ok(())

@@ -10,10 +10,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::task::spawn_blocking;
 use tracing::debug;
 
-use super::{Input, Session, sampler, stream};
+use super::{Input, Session, pipelines::Pumps, sampler, stream};
 use crate::memory::{GuestMemory, MemoryError};
 use crate::sender::pump::PumpError;
 use crate::sender::recorder::Recorder;
+use crate::stats::timed;
 use crate::vm::{LeavingVm, Perform, Performing, Stop, Stopped};
 
 impl Session {
@@ -46,19 +47,34 @@ impl Session {
         let how = Perform {
             limit_ms: self.stop.limit_ms().into(),
             slows_down: self.spec.options.disruption != Disruption::None,
+            channels: self.senders.pipelines.len() as u8,
         };
         let vm = self.parts.vm.clone();
-        let Performing { main, memory_bytes, awaits_ack, is_stopped } = vm.perform(how).await?;
+        let Performing { main, channels, memory_bytes, awaits_ack, is_stopped } =
+            vm.perform(how).await.inspect_err(|_| self.channels_failed = true)?;
         (self.memory_bytes, self.awaits_ack) = (memory_bytes, awaits_ack);
         let (read, write) = main.into_split();
         self.return_path = Some(write);
-        let Some(out) = self.parsed.take() else { return Ok(()) };
-        let pump = self.sender.pump(read).recording(self.recording.clone());
+        let Some(out) = self.senders.queue.take() else { return Ok(()) };
+        let pump = self.senders.main.pump(read).recording(self.recording.clone());
+        let pump = if channels.is_empty() { pump } else { pump.with_channels() };
+        let (mut pumps, counters) = (Pumps::default(), self.senders.main.counters.clone());
+        let pipelines = self.senders.pipelines.iter().zip(self.senders.pipeline_queues.drain(..));
+        for (channel, (sender, out)) in channels.into_iter().zip(pipelines) {
+            pumps.add(channel, sender, out, self.recording.clone());
+        }
         let (inputs, asked) = (self.inputs.clone(), vm.clone());
         let stays_stopped = self.stays_stopped.clone();
         self.pump = Some(self.tasks.spawn(async move {
-            let input = match stream::carry(pump, out, !is_stopped).await {
-                Ok(None) => return,
+            let carried = stream::carry(pump, out, &mut pumps, !is_stopped);
+            let input = match timed(&counters.input_task, carried).await {
+                // Not dropped yet: the channels' keepers would start programs during the downtime.
+                Ok(None) => std::future::pending().await,
+                Err(error @ (PumpError::Opaque(_) | PumpError::Stream(_)))
+                    if !error.is_of_qemu() =>
+                {
+                    Input::Unreadable(error.to_string())
+                }
                 Ok(Some(state)) => does_not_move((&state).into(), &stays_stopped),
                 Err(error) => Input::Trouble(explained(&*asked, error).await),
             };
@@ -66,8 +82,8 @@ impl Session {
         }));
         let sampler = sampler::Sampler {
             vm,
-            flow: self.sender.flow.clone(),
-            counters: self.sender.counters.clone(),
+            flows: self.senders.all().map(|sender| sender.flow.clone()).collect(),
+            counters: self.senders.all().map(|sender| sender.counters.clone()).collect(),
             pace: self.parts.pace.clone(),
             inputs: self.inputs.clone(),
         };
@@ -127,7 +143,7 @@ impl Session {
         if let Some(pump) = self.pump.take() {
             pump.abort();
         }
-        self.parsed = None;
+        self.senders.queue = None;
         self.return_path = None;
         let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
         let stays_stopped = self.stays_stopped.clone();

@@ -3,13 +3,16 @@
 //! | task | owns | ends when |
 //! |---|---|---|
 //! | [`run`] | the state machine, the receiver | the machine says `Finish` |
+//! | pipelines | a receiver each | the session ends |
 //! | return path | QEMU's return path | QEMU closes it |
 //!
 //! [`protocol::session::target`]: rackferry_migrator_protocol::session::target
 
+mod pipelines;
 mod vm;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
@@ -25,8 +28,9 @@ use crate::precedence::Precedence;
 use crate::rack::Rack;
 use crate::receiver::apply::ReceiveError;
 use crate::receiver::{Placed, Ready, Receiver, lane};
-use crate::stats::Totals;
+use crate::stats::{Totals, timed};
 use crate::vm::ArrivingVm;
+use pipelines::Pipelines;
 
 /// What a target session is to do.
 #[derive(Debug, Clone)]
@@ -52,6 +56,8 @@ pub struct TargetParts {
     pub precedence: Precedence,
     /// For pages that cross the core link by RDMA.
     pub lane: lane::Awaited,
+    /// Those that the source has opened.
+    pub pipelines: Vec<(Framed, lane::Awaited)>,
 }
 
 /// What the coordinator tells a session.
@@ -83,6 +89,8 @@ pub struct TargetReport {
     pub outcome: TargetOutcome,
     /// Bytes and times.
     pub totals: Totals,
+    /// See [`Totals::busiest_task`]; the longest of all connections.
+    pub busiest_task: Duration,
     /// Digest of the memory before the resume, in verify mode.
     pub digest: Option<[u8; 32]>,
     /// Why QEMU had to load main memory itself, although the session was given that memory.
@@ -102,6 +110,7 @@ struct Session {
     machine: Target,
     inputs: mpsc::Sender<Input>,
     receiver: Receiver,
+    pipelines: Pipelines,
     tasks: JoinSet<()>,
     /// Writes down that the guest may run; taken when that begins.
     about_to_run: Option<BoxFuture<'static, Result<(), String>>>,
@@ -127,14 +136,18 @@ pub async fn run(
     let mut tasks = JoinSet::new();
     let lane = std::mem::take(&mut parts.lane);
     tasks.spawn(tell_end(died, parts.vm.clone(), inputs.clone()));
-    let receiver =
-        Receiver::start(framed, lane, parts.rack.clone(), spec.session, spec.placed.clone());
+    let start = |(framed, lane)| {
+        Receiver::start(framed, lane, parts.rack.clone(), spec.session, spec.placed.clone())
+    };
+    let mut receiver = start((framed, lane));
+    let pipelines = Pipelines::new(&mut receiver, parts.pipelines.drain(..).map(start).collect());
     let mut session = Session {
         machine: Target::new(spec.verify),
         spec,
         parts,
         inputs,
         receiver,
+        pipelines,
         tasks,
         about_to_run: Some(Box::pin(about_to_run)),
         outcome: None,
@@ -143,6 +156,7 @@ pub async fn run(
     if let Err(error) = session.connect_qemu().await {
         session.check(Err(ReceiveError::Qemu(error))).await;
     }
+    let counters = session.receiver.counters.clone();
     while !session.over {
         tokio::select! {
             input = queue.recv() => {
@@ -153,10 +167,15 @@ pub async fn run(
                 Command::Discard(why) => Event::Discard(why),
             }).await,
             ready = session.receiver.ready(!session.machine.holds_back()) => {
-                session.receive(ready).await;
+                timed(&counters.output_task, session.receive(ready)).await;
+                session.pipelines.follow(&session.receiver);
+            }
+            () = session.pipelines.recorded() => {
+                let passed = session.pass_records().await;
+                session.check(passed).await;
             }
         }
-        let answered = session.receiver.answer().await;
+        let answered = timed(&counters.output_task, session.receiver.answer()).await;
         session.check(answered).await;
     }
     session.tell_rack();
@@ -189,6 +208,11 @@ impl Session {
         let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
         self.tasks.spawn(vm::return_path(read, vm, self.spec.has_devices, inputs));
         Ok(())
+    }
+
+    async fn pass_records(&mut self) -> Result<(), ReceiveError> {
+        self.receiver.applier.placer.collect_records()?;
+        self.receiver.applier.flush().await
     }
 
     async fn input(&mut self, input: Input) {
@@ -324,7 +348,16 @@ impl Session {
         let is_discarded = matches!(outcome, TargetOutcome::Discard(_));
         let unplaced =
             self.receiver.applier.placer.unplaced().filter(|_| !is_discarded).map(str::to_owned);
-        let (totals, digest) = (self.receiver.counters.totals(), self.machine.digest());
-        TargetReport { outcome, totals, digest, unplaced }
+        let all =
+            self.pipelines.counters.iter().chain([&self.receiver.counters]).map(|it| it.totals());
+        let busiest_task =
+            all.clone().map(|totals| totals.busiest_task()).max().unwrap_or_default();
+        TargetReport {
+            outcome,
+            totals: all.sum(),
+            busiest_task,
+            digest: self.machine.digest(),
+            unplaced,
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::options::is_default;
 use crate::word::{Word, words};
 
 words! {
@@ -23,6 +24,10 @@ words! {
         Wire = "wire",
         /// References that the target could not resolve, sent again as content.
         Supplied = "supplied",
+        /// Of the wire: pages after the first pass.
+        Repeated = "repeated",
+        /// Of the wire: what compression would have saved where it was left out for time.
+        Forgone = "forgone",
     }
 }
 
@@ -41,6 +46,12 @@ pub struct Counters {
     pub wire: u64,
     /// References that the target could not resolve, sent again as content.
     pub supplied: u64,
+    /// See [`ByteKind::Repeated`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub repeated: u64,
+    /// See [`ByteKind::Forgone`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub forgone: u64,
 }
 
 impl Counters {
@@ -53,6 +64,8 @@ impl Counters {
             ByteKind::Raw => self.raw,
             ByteKind::Wire => self.wire,
             ByteKind::Supplied => self.supplied,
+            ByteKind::Repeated => self.repeated,
+            ByteKind::Forgone => self.forgone,
         }
     }
 
@@ -70,6 +83,8 @@ impl AddAssign for Counters {
         self.raw = self.raw.saturating_add(other.raw);
         self.wire = self.wire.saturating_add(other.wire);
         self.supplied = self.supplied.saturating_add(other.supplied);
+        self.repeated = self.repeated.saturating_add(other.repeated);
+        self.forgone = self.forgone.saturating_add(other.forgone);
     }
 }
 
@@ -84,11 +99,20 @@ mod tests {
             #[serde(flatten, serialize_with = "Counters::in_bytes")]
             counters: Counters,
         }
-        let counters = Counters { logical: 1, zero: 2, duplicate: 3, raw: 4, wire: 5, supplied: 6 };
+        let counters = Counters {
+            logical: 1,
+            zero: 2,
+            duplicate: 3,
+            raw: 4,
+            wire: 5,
+            supplied: 6,
+            repeated: 7,
+            forgone: 8,
+        };
         let text = serde_json::to_string(&Around { counters }).unwrap();
         assert_eq!(
             text,
-            r#"{"logical_bytes":1,"zero_bytes":2,"duplicate_bytes":3,"raw_bytes":4,"wire_bytes":5,"supplied_bytes":6}"#
+            r#"{"logical_bytes":1,"zero_bytes":2,"duplicate_bytes":3,"raw_bytes":4,"wire_bytes":5,"supplied_bytes":6,"repeated_bytes":7,"forgone_bytes":8}"#
         );
     }
 

@@ -29,9 +29,11 @@ words! {
     Compress {
         /// No compression.
         Off = "off",
-        /// Compress with zstd, level 1.
+        /// Compress with zstd, unless that costs much time.
         #[default]
         Zstd = "zstd",
+        /// Compress with zstd, however long that takes.
+        Always = "always",
     }
 
     /// What a VM that does not converge to its limit may be subjected to.
@@ -53,6 +55,7 @@ pub struct MoveOptions {
     /// Where the migration looks for content that need not be sent again.
     pub dedup: Dedup,
     /// How the migration compresses content.
+    #[serde(flatten, with = "stored_compress")]
     pub compress: Compress,
     /// The longest pause the VM accepts, milliseconds.
     #[serde(deserialize_with = "named_or_default")]
@@ -62,6 +65,38 @@ pub struct MoveOptions {
     /// What a VM that does not converge may be subjected to.
     #[serde(default)]
     pub disruption: Disruption,
+}
+
+impl MoveOptions {
+    /// Bytes matter more than time. Compression that was turned off stays off.
+    pub fn prefer_bytes(&mut self) {
+        if self.compress == Compress::Zstd {
+            self.compress = Compress::Always;
+        }
+    }
+}
+
+/// Older coordinators read `always` as `zstd`.
+mod stored_compress {
+    use super::{Compress, Deserialize, Deserializer, Serialize, Serializer, is_default};
+
+    #[derive(Serialize, Deserialize)]
+    struct Stored {
+        compress: Compress,
+        #[serde(default, skip_serializing_if = "is_default")]
+        compress_always: bool,
+    }
+
+    pub fn serialize<S: Serializer>(mode: &Compress, to: S) -> Result<S::Ok, S::Error> {
+        let compress_always = *mode == Compress::Always;
+        let compress = if compress_always { Compress::Zstd } else { *mode };
+        Stored { compress, compress_always }.serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Compress, D::Error> {
+        let Stored { compress, compress_always } = Stored::deserialize(from)?;
+        Ok(if compress_always { Compress::Always } else { compress })
+    }
 }
 
 impl Default for MoveOptions {
@@ -85,6 +120,7 @@ pub struct AskedOptions {
     /// Where migrations look for content that need not be sent again.
     pub dedup: Dedup,
     /// How migrations compress content.
+    #[serde(flatten, with = "stored_compress")]
     pub compress: Compress,
     /// The longest pause that every VM accepts, milliseconds.
     #[serde(serialize_with = "zero_if_open", deserialize_with = "open_if_zero")]
@@ -227,7 +263,7 @@ impl<L> EvacuationOptions<L> {
     }
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -288,5 +324,14 @@ mod tests {
     fn a_percentage_is_of_the_rate() {
         assert_eq!(LinkLimit::Percent(40).of(5_000_000_000), 2_000_000_000);
         assert_eq!(LinkLimit::Rate(7).of(5_000_000_000), 7);
+    }
+
+    #[test]
+    fn older_coordinators_read_always_as_zstd() {
+        let options = MoveOptions { compress: Compress::Always, ..MoveOptions::default() };
+        let mut stored = serde_json::to_value(options).unwrap();
+        assert_eq!(MoveOptions::deserialize(&stored).unwrap(), options);
+        stored.as_object_mut().unwrap().remove("compress_always");
+        assert_eq!(stored, serde_json::to_value(MoveOptions::default()).unwrap());
     }
 }

@@ -128,7 +128,8 @@ evacuation_options! { CreateEvacuationRequest Evacuation }
 
 impl From<Counters> for v1::TransferCounters {
     fn from(counters: Counters) -> Self {
-        let Counters { logical, zero, duplicate, raw, wire, supplied } = counters;
+        let Counters { logical, zero, duplicate, raw, wire, supplied, repeated, forgone } =
+            counters;
         Self {
             logical_bytes: logical,
             zero_bytes: zero,
@@ -136,6 +137,8 @@ impl From<Counters> for v1::TransferCounters {
             raw_bytes: raw,
             wire_bytes: wire,
             supplied_bytes: supplied,
+            repeated_bytes: repeated,
+            forgone_bytes: forgone,
         }
     }
 }
@@ -149,7 +152,9 @@ impl From<v1::TransferCounters> for Counters {
             raw_bytes: raw,
             wire_bytes: wire,
             supplied_bytes: supplied,
+            repeated_bytes: repeated,
+            forgone_bytes: forgone,
         } = message;
-        Self { logical, zero, duplicate, raw, wire, supplied }
+        Self { logical, zero, duplicate, raw, wire, supplied, repeated, forgone }
     }
 }

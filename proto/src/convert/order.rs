@@ -1,7 +1,7 @@
 //! Conversion of a coordinator's orders.
 
 use rackferry_model::{
-    Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName,
+    Compress, Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, VmName,
     control::{Hold, Member, Order, PrepareTarget, StartSource},
 };
 
@@ -141,7 +141,7 @@ impl From<PrepareTarget> for v1::PrepareTarget {
             spec_toml: order.spec_toml,
             cpu_properties: order.cpu_properties,
             memory_bytes: order.memory_bytes,
-            options: Some(order.options.into()),
+            options: Some(known_to_all(order.options).into()),
         }
     }
 }
@@ -166,9 +166,18 @@ impl TryFrom<v1::PrepareTarget> for PrepareTarget {
     }
 }
 
+/// Older agents refuse a mode that they do not know.
+fn known_to_all(options: MoveOptions) -> MoveOptions {
+    match options.compress {
+        Compress::Always => MoveOptions { compress: Compress::Zstd, ..options },
+        _ => options,
+    }
+}
+
 impl From<StartSource> for v1::StartSource {
     fn from(order: StartSource) -> Self {
         Self {
+            compress_always: order.options.compress == Compress::Always,
             migration_id: order.migration.to_string(),
             session: order.migration.0,
             vm: order.vm.to_string(),
@@ -177,7 +186,7 @@ impl From<StartSource> for v1::StartSource {
             target_host_id: order.target.id.0,
             target_host: order.target.host.to_string(),
             target_page_addr: order.target.page_addr,
-            options: Some(order.options.into()),
+            options: Some(known_to_all(order.options).into()),
             bytes_per_second: on_the_wire(order.rate),
             hold: order.hold.map(|Hold { seed }| v1::Hold { seed }),
         }
@@ -188,6 +197,10 @@ impl TryFrom<v1::StartSource> for StartSource {
     type Error = Invalid;
 
     fn try_from(order: v1::StartSource) -> Result<Self, Invalid> {
+        let mut options = MoveOptions::try_from(order.options.unwrap_or_default())?;
+        if order.compress_always {
+            options.prefer_bytes();
+        }
         Ok(Self {
             migration: session(&order.migration_id, order.session)?,
             vm: VmName::new(order.vm),
@@ -199,7 +212,7 @@ impl TryFrom<v1::StartSource> for StartSource {
                 page_addr: order.target_page_addr,
                 receives: true,
             },
-            options: order.options.unwrap_or_default().try_into()?,
+            options,
             rate: rate(order.bytes_per_second),
             hold: order.hold.map(|v1::Hold { seed }| Hold { seed }),
         })

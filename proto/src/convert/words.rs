@@ -26,7 +26,7 @@ macro_rules! words {
 
 words! {
     model::Dedup = v1::DedupMode { Off Host Rack }
-    model::Compress = v1::CompressMode { Off Zstd }
+    model::Compress = v1::CompressMode { Off Zstd Always }
     model::Disruption = v1::Disruption { None Brief Allow }
     model::Outcome = v1::Outcome { Moved RolledBack VmLost Stopped }
     model::End = v1::MigrationEnd { Moved RolledBack Cancelled Lost Ended }

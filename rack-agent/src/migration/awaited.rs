@@ -6,6 +6,8 @@ use std::sync::{Mutex, PoisonError};
 use rackferry_agent_core::{HostName, MigrationId};
 use rackferry_migrator::conn::Peer;
 
+use super::pipelines::Pipelines;
+
 /// Migrations that are kept of each kind: sources of earlier versions never call.
 const AWAITED_MAX: usize = 256;
 
@@ -16,10 +18,11 @@ pub struct Calls {
     pub consoles: Awaited,
     /// With the offer of a domain.
     pub domains: Awaited,
-    /// To compare disks, and then to set up RDMA.
+    /// To compare disks, and then to set up pipelines and RDMA.
     pub lanes: Awaited,
     /// With disks that are copied.
     pub disks: Awaited,
+    pub pipelines: Pipelines,
 }
 
 /// VMs whose sources may call, by migration. Held for look-ups only.

@@ -86,6 +86,8 @@ pub fn counters(t: &Totals) -> Counters {
         raw: t.raw_bytes,
         wire: t.wire_bytes,
         supplied: t.supplied_bytes,
+        repeated: t.repeated_bytes,
+        forgone: t.forgone_bytes,
     }
 }
 

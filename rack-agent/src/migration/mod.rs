@@ -12,4 +12,5 @@ pub(crate) mod group;
 pub(crate) mod hooks;
 pub mod inputs;
 pub(crate) mod moves;
+mod pipelines;
 pub(crate) mod preflight;

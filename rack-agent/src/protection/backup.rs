@@ -65,7 +65,7 @@ async fn stand_by(session: &Session, duty: &Duty) -> Result<bool> {
         _ = session.leaves(&[StandBy]) => return Ok(false),
     }
     let placed = mover.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
-    let lane = mover.peers.rdma().map(|rdma| rdma.take_lane(id)).unwrap_or_default();
+    let lane = mover.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
     let receiver = Receiver::start(framed, lane, rack, id.0, Some(placed));
     let arriving = vm.arriving()?;
     let kept = async {

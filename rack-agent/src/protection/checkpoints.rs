@@ -105,7 +105,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let (backup, rack) = ((duty.peer.page_addr.as_str(), duty.peer.host.as_str()), session.rack()?);
     preflight::compare_read_only(vms, peers, id, vm, backup).await?;
     let lane = match peers.rdma() {
-        Some(rdma) => rdma.open_lane(&rack, id, backup).await,
+        Some(rdma) => rdma.open_lane(&rack, (id, 0), backup).await,
         None => None,
     };
     offer::confirm(&mut framed).await?;

@@ -53,6 +53,7 @@ fn options() -> v1::MigrationOptions {
 
 fn start(target: &Host) -> Down {
     Down::StartSource(v1::StartSource {
+        compress_always: false,
         hold: None,
         migration_id: id(),
         session: 7,

@@ -231,7 +231,40 @@ pub fn transfer(counters: &TransferCounters) -> String {
     text += &line("raw", counters.raw_bytes);
     text += &line("on the wire", counters.wire_bytes);
     text += &format!("  {:<12}{:>11}", "saved", saved(counters).unwrap_or_else(|| "-".to_owned()));
-    text
+    text + &excess(counters)
+}
+
+/// Why more was sent than each new content once. Older agents report too little for that.
+fn excess(counters: &TransferCounters) -> String {
+    let TransferCounters {
+        raw_bytes,
+        wire_bytes,
+        supplied_bytes,
+        repeated_bytes,
+        forgone_bytes,
+        ..
+    } = *counters;
+    let supplied = supplied_bytes as f64 / (raw_bytes as f64 + supplied_bytes as f64).max(1.0);
+    let causes = [
+        (repeated_bytes, "pages that guests wrote during their migration"),
+        (forgone_bytes, "not compressed, to save time; see --compress always"),
+        (
+            supplied_bytes.min((wire_bytes as f64 * supplied) as u64),
+            "duplicates that targets did not get in their rack",
+        ),
+    ];
+    let bound = causes.iter().fold(wire_bytes, |left, (part, _)| left.saturating_sub(*part));
+    if bound == 0 || (repeated_bytes, forgone_bytes) == (0, 0) {
+        return String::new();
+    }
+    let times = wire_bytes as f64 / bound as f64;
+    let head = format!(
+        "\n  {:<12}{:>11}  each new content once, estimated; {times:.2} x that was sent",
+        "bound",
+        bytes(bound)
+    );
+    let shown = causes.iter().filter(|(part, _)| *part > bound / 200);
+    shown.fold(head, |text, (part, why)| format!("{text}\n    +{:>20}  {why}", bytes(*part)))
 }
 
 fn saved(counters: &TransferCounters) -> Option<String> {

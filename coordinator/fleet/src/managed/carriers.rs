@@ -180,13 +180,14 @@ fn admit(state: &mut State, scheduling: &mut Scheduling, record: &MigrationRecor
         live.told = Some(Told { rate: None, since: state.now });
     }
     let rate = scheduling.first_rate(state, record.id);
+    let options = scheduling.options(state, record);
     state.tell(
         &record.source,
         Order::Carry(Carry {
             session,
             migration: record.id,
             crossing: record.crossing,
-            options: record.options,
+            options,
             rate,
         }),
     );

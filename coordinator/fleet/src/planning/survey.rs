@@ -48,6 +48,8 @@ pub struct Survey {
     pub lanes: BTreeMap<LinkDirection, u64>,
     /// How many moves may be under way.
     pub limits: Limits,
+    /// CPUs of the smallest source or target, by the inventory; 0 if that lacks one.
+    pub cores: u32,
 }
 
 /// A VM that moves.
@@ -203,7 +205,9 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     let failovers = leaving.values().filter_map(failover).collect();
     let leaving: Vec<_> = leaving.into_values().filter(|one| failover(one).is_none()).collect();
     let limits = limits_for(state, &leaving);
-    Ok(Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits })
+    let survey =
+        Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits, cores: 0 };
+    Ok(completed(state, survey, request.evacuation_options.prefer_bytes))
 }
 
 /// Bytes of disks that go along with a VM, as its agent last said.
@@ -245,7 +249,25 @@ pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
     let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
     let residents = residents(state, &to, |vm| moving.contains(vm));
     let ((failovers, left_out), limits) = (Default::default(), limits_for(state, &leaving));
-    Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits }
+    let survey =
+        Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits, cores: 0 };
+    completed(state, survey, false)
+}
+
+/// Adds the cores of hosts, and compression that is certain whichever targets are chosen.
+fn completed(state: &State, mut survey: Survey, mut always: bool) -> Survey {
+    if let Some(known) = state.store.inventory() {
+        let sources = survey.leaving.iter().map(|one| &one.source);
+        let hosts = sources.chain(survey.rooms.iter().map(|(_, room)| &room.host));
+        survey.cores =
+            hosts.map(|host| known.topology.cpus.get(host).copied()).min().flatten().unwrap_or(0);
+        always |= !survey.routes.is_empty()
+            && survey.routes.values().all(|route| known.topology.compresses(route));
+    }
+    if always {
+        survey.leaving.iter_mut().for_each(|one| one.manner.options.prefer_bytes());
+    }
+    survey
 }
 
 fn limits_for(state: &State, leaving: &[Leaving]) -> Limits {

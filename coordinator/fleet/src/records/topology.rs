@@ -21,6 +21,11 @@ pub struct Topology {
     /// The memory of hosts, where the inventory says it.
     #[serde(default)]
     pub memory: BTreeMap<HostName, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub cpus: BTreeMap<HostName, u32>,
+    /// Links with `compress: always`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub compressed: BTreeSet<LinkName>,
     /// VMs that must not share a host with another one of the same group.
     #[serde(default)]
     pub groups: BTreeMap<VmName, String>,
@@ -69,6 +74,11 @@ struct Hop<'a> {
 }
 
 impl Topology {
+    /// Migrations on this route always compress.
+    pub fn compresses(&self, route: &Route) -> bool {
+        route.keys().any(|lane| self.compressed.contains(&lane.link))
+    }
+
     /// What moves between two racks cross; nothing if no links join them.
     pub fn route(&self, from: &RackName, to: &RackName) -> Route {
         let hops = self.hops();

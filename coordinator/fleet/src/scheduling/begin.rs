@@ -76,6 +76,7 @@ impl Scheduling {
         let stage = Stage::Started { source_boot, target_boot };
         state.store.change_migration(id, |record| record.stage = stage);
         let rate = self.first_rate(state, id);
+        let options = self.options(state, &migration);
         let hold = moves::hold(state, &migration);
         state.raise(Signal::SourceStarted(migration.vm.clone()));
         let order = Order::StartSource(StartSource {
@@ -84,7 +85,7 @@ impl Scheduling {
             generation: migration.generation,
             crossing: migration.crossing,
             target,
-            options: migration.options,
+            options,
             rate,
             hold,
         });

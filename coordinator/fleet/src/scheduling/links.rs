@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rackferry_model::{
-    EvacuationId, HostName, LinkLimit, LinkName, MigrationId, RackName, WaitCode,
+    EvacuationId, HostName, LinkLimit, LinkName, MigrationId, MoveOptions, RackName, WaitCode,
     control::{Activity, Order},
 };
 
@@ -212,6 +212,21 @@ impl Scheduling {
         let Some(known) = state.store.inventory() else { return };
         let learn = || known.topology.route(from, to);
         self.routes.entry((from.clone(), to.clone())).or_insert_with(learn);
+    }
+
+    /// A migration's options, with the compression that its evacuation or its links ask for.
+    pub(crate) fn options(&mut self, state: &State, migration: &MigrationRecord) -> MoveOptions {
+        let racks = (state.rack_of(&migration.source), state.rack_of(&migration.target));
+        self.learn_route(state, &racks.0, &racks.1);
+        let route = state.store.inventory().zip(self.routes.get(&racks));
+        let evacuation = migration.evacuation.and_then(|id| state.store.evacuations().get(&id));
+        let mut options = migration.options;
+        if evacuation.is_some_and(|it| it.evacuation_options.prefer_bytes)
+            || route.is_some_and(|(known, route)| known.topology.compresses(route))
+        {
+            options.prefer_bytes();
+        }
+        options
     }
 
     fn known_route<'a>(

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use rackferry_dedup_index::Estimate;
 use rackferry_fleet::{LinkName, VmName};
 
-use crate::{FIXED_SECONDS, HOST_RATE, Job, PlanForecast, Site, timetable};
+use crate::{FIXED_SECONDS, Job, PlanForecast, Site, timetable};
 use rest::Rest;
 pub use rest::Transfer;
 use speed::{Meter, Speed};
@@ -128,7 +128,7 @@ impl Countdown {
             bytes: |bytes| bytes.expected,
             fixed_seconds: FIXED_SECONDS,
             core: UNLIMITED,
-            host: host.max(HOST_RATE),
+            host: host.max(self.plan.site.host_rate),
         };
         let quick = Case {
             bytes: |bytes| bytes.low,
@@ -139,7 +139,7 @@ impl Countdown {
         let slow = Case {
             bytes: |bytes| bytes.high,
             fixed_seconds: 2.0 * FIXED_SECONDS,
-            host: host.max(HOST_RATE / HOSTS_OFF),
+            host: host.max(self.plan.site.host_rate / HOSTS_OFF),
             ..usual
         };
         let is_full = |speed: &Speed| {
@@ -179,6 +179,7 @@ impl Countdown {
                 core_bytes,
                 guest_bytes: rest.work.max(core_bytes),
                 fixed_seconds: if rest.is_sending() { 0.0 } else { case.fixed_seconds },
+                rate: job.rate * (case.host / self.plan.site.host_rate).max(1.0),
                 ..*job
             }
         };

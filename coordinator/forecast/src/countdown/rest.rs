@@ -174,6 +174,7 @@ mod tests {
                     lanes: vec![],
                     core_bytes: bytes,
                     guest_bytes: 8e6,
+                    rate: 1e9,
                     fixed_seconds: 0.0,
                 },
                 disk_bytes: 0.0,

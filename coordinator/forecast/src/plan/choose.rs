@@ -6,7 +6,8 @@ use rackferry_fleet::{Dedup, LinkDirection, Plan, Refusal, Survey};
 use rackferry_planner::{Memories, Problem, choose};
 
 use super::{Class, PlanForecast, Thriftiest};
-use crate::{Calibration, FIXED_SECONDS, HOST_RATE, LINK_RATE, diverges};
+use crate::alone::{host_rate, vm_rate};
+use crate::{Calibration, FIXED_SECONDS, LINK_RATE, diverges};
 
 /// The inputs of a plan beside the fleet's survey.
 pub struct Planning<'a, M> {
@@ -67,10 +68,12 @@ impl<M: Memories> Planning<'_, M> {
 
 /// What there is to plan.
 pub fn problem(survey: &Survey, contents: &impl Memories) -> Problem {
-    let mut problem = Problem::new(survey, contents, HOST_RATE, |one, content| {
+    let mut problem = Problem::new(survey, contents, host_rate(survey.cores), |one, content| {
         diverges(one.demand.memory_bytes, content, &one.manner.options)
     });
     problem.pace.fixed_seconds = FIXED_SECONDS;
+    problem.pace.vm_rates =
+        survey.leaving.iter().map(|one| vm_rate(one.demand.memory_bytes, survey.cores)).collect();
     problem
 }
 

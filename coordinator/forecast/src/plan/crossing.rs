@@ -49,13 +49,13 @@ mod tests {
 
     use super::*;
 
-    /// 64 MiB of contents, of which one in 1,024 is sampled.
+    /// 4 GiB of contents, of which one in 1,024 is sampled.
     fn content() -> VmContent {
         let mut builder = SketchBuilder::new(SketchKey::new(&DomainKey([1; 32]), 1), 10);
-        for number in 0..16_u64 {
+        for number in 0..1024_u64 {
             builder.insert(&Digest((u128::from(number + 1) << 64).to_be_bytes()), 2000);
         }
-        let pages = 16 << 10;
+        let pages = 1 << 20;
         VmContent { pages, distinct_pages: pages, sketch: builder.finish(), ..VmContent::default() }
     }
 
@@ -69,7 +69,7 @@ mod tests {
         };
         let demand = Demand {
             vm: "web".into(),
-            memory_bytes: 64 << 20,
+            memory_bytes: 4 << 30,
             group: None,
             avoid: Default::default(),
             devices: Default::default(),
@@ -77,6 +77,7 @@ mod tests {
         let manner =
             Manner { policies: vec![], priority: USUAL_PRIORITY, options: MoveOptions::default() };
         Survey {
+            cores: 0,
             failovers: Vec::new(),
             leaving: vec![Leaving {
                 demand,
@@ -104,7 +105,7 @@ mod tests {
     #[test]
     fn a_rack_that_has_the_contents_costs_references() {
         let [b, c] = bytes(&survey(), Dedup::Rack).unwrap();
-        assert!(b < 1 << 20 && c > 30 << 20, "{b} {c}");
+        assert!(b < 1 << 26 && c > 30 << 26, "{b} {c}");
         assert_eq!(bytes(&survey(), Dedup::Off), None);
     }
 

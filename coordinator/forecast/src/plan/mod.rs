@@ -14,9 +14,10 @@ use rackferry_fleet::{
 };
 use rackferry_planner::{Cost, Problem, Solution};
 
+use crate::alone::{host_rate, vm_rate};
 use crate::{
-    Calibration, Ending, FIXED_SECONDS, Forecast, Guest, HOST_RATE, Job, LINK_RATE, Rates, Site,
-    Span, forecast, largest, timetable,
+    Calibration, Ending, FIXED_SECONDS, Forecast, Guest, Job, LINK_RATE, Rates, Site, Span,
+    forecast, largest, timetable,
 };
 pub use choose::Planning;
 use choose::rate;
@@ -225,6 +226,8 @@ fn guest(
     }
     let (sent, saved) = (cost.sent_bytes.expected, cost.new_bytes.expected * SIMILAR);
     let saved = saved.min(cost.shared_bytes * SIMILAR_MOST).min(sent / 2.0);
+    // Any link counts as short then.
+    let link = if options.compress == Compress::Always { 0.0 } else { link };
     guest.resembling(saved / sent.max(1.0), link)
 }
 
@@ -232,7 +235,9 @@ fn guest(
 fn link_rate(survey: &Survey, (from, to): (&RackName, &RackName), together: f64) -> f64 {
     let route = survey.routes.get(&(from.clone(), to.clone())).into_iter().flatten();
     let known = route.filter(|(lane, _)| survey.lanes.contains_key(lane));
-    known.map(|(lane, part)| rate(survey, lane) / part / together).fold(LINK_RATE, f64::min)
+    let most = LINK_RATE.max(host_rate(survey.cores));
+    let shares = known.map(|(lane, part)| most.min(rate(survey, lane) / part / together));
+    shares.reduce(f64::min).unwrap_or(LINK_RATE)
 }
 
 /// Which ways migrations take, and how many are on them at a time.
@@ -269,6 +274,7 @@ impl Ways {
                 lanes: route.into_iter().flatten().filter_map(lane).collect(),
                 core_bytes: 0.0,
                 guest_bytes: (one.demand.memory_bytes + one.disk_bytes) as f64,
+                rate: vm_rate(one.demand.memory_bytes, survey.cores),
                 fixed_seconds: FIXED_SECONDS,
             }
         });
@@ -280,14 +286,14 @@ impl Ways {
             |(one, target): (&Leaving, _)| link_rate(survey, (&one.rack, racks[target]), together);
         let links = pairs.map(link).collect();
         let rates = lanes.iter().map(|lane| rate(survey, lane)).collect();
-        let site = Site { lanes: rates, host_rate: HOST_RATE, limits: survey.limits };
+        let site = Site { lanes: rates, host_rate: host_rate(survey.cores), limits: survey.limits };
         Self { site, jobs, stays_in_rack, lanes, links, together }
     }
 
     /// What a migration may use while others are under way.
     fn rates(&self, vm: usize) -> Rates {
         let moves = f64::from(self.site.limits.outgoing_per_host.max(1)).min(self.together);
-        Rates { link: self.links[vm], host: HOST_RATE / moves }
+        Rates { link: self.links[vm], host: self.jobs[vm].rate.min(self.site.host_rate / moves) }
     }
 
     /// All migrations together. Sets how long each takes beside the others.

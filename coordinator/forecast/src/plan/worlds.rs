@@ -94,6 +94,7 @@ fn world(seed: u64) -> (Contents, Survey) {
         contents.insert("there".into(), content(0, 99, size << 8, 0).into());
     }
     let survey = Survey {
+        cores: 0,
         failovers: Vec::new(),
         leaving,
         rooms,

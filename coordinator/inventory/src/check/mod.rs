@@ -199,14 +199,20 @@ impl Check {
         let mut links = Vec::new();
         for rack in &file.racks {
             for uplink in &rack.uplinks {
-                let file::Uplink { to, rate, name, cost } = uplink;
+                let file::Uplink { to, rate, name, cost, compress } = uplink;
                 let ends = (&rack.name, to);
-                links.extend(self.link(ends, rate, name.as_ref(), cost.as_ref()));
+                links.extend(self.link(
+                    ends,
+                    rate,
+                    name.as_ref(),
+                    cost.as_ref(),
+                    compress.as_ref(),
+                ));
             }
         }
         for link in &file.links {
-            let file::Link { a, b, rate, name, cost } = link;
-            links.extend(self.link((a, b), rate, name.as_ref(), cost.as_ref()));
+            let file::Link { a, b, rate, name, cost, compress } = link;
+            links.extend(self.link((a, b), rate, name.as_ref(), cost.as_ref(), compress.as_ref()));
         }
         links
     }
@@ -230,6 +236,7 @@ impl Check {
         rate: &Text,
         name: Option<&Text>,
         cost: Option<&Spanned<u32>>,
+        compress: Option<&Text>,
     ) -> Option<Link> {
         for end in [a, b] {
             if !self.nodes.contains(&end.value) {
@@ -251,7 +258,13 @@ impl Check {
         let cost = cost.map_or(1, |cost| self.within(cost, 1, COST_LIMIT, "cost"));
         let (a, b) = (a.value.clone(), b.value.clone());
         let name = name.unwrap_or(&own).value.clone();
-        named.then_some(Link { name, a, b, rate, cost })
+        let is = |text: &Text, word| text.value.eq_ignore_ascii_case(word);
+        if let Some(other) = compress.filter(|text| !is(text, "always") && !is(text, "zstd")) {
+            let what = format!("a link cannot have compress: {}", other.value);
+            self.found(Mistake::of(other, what, "write always, or zstd"));
+        }
+        let compress_always = compress.is_some_and(|text| is(text, "always"));
+        named.then_some(Link { name, a, b, rate, cost, compress_always })
     }
 
     fn policy(&mut self, policy: &file::Policy) -> Policy {

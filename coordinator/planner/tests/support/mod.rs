@@ -134,6 +134,7 @@ impl Fleet {
         let rack = |name: char, number: usize| format!("{name}{number}").as_str().into();
         let ends = (0..self.sources).flat_map(|from| (0..self.racks).map(move |to| (from, to)));
         Pace {
+            vm_rates: Vec::new(),
             host_rate: 8e8,
             lanes: (0..self.racks).map(|to| 1e4 * f64::from(1 << (random >> to & 7))).collect(),
             routes: ends

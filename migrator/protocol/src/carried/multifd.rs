@@ -2,15 +2,9 @@
 
 use std::collections::VecDeque;
 
+use crate::stream::multifd::{GREETING, Packet};
 use crate::stream::wire::{Cursor, Halt, Step};
 use crate::stream::{Item, MAX_BLOCKS, Malformed, PAGE_SIZE, PageId};
-
-pub(super) const MAGIC: u32 = 0x1122_3344;
-const GREETING: usize = 64;
-/// Every packet has room for so many offsets, whatever its header states.
-const OFFSETS: usize = 128;
-/// Other flags mean compression or device state.
-const SYNC: u32 = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct Channel {
@@ -54,27 +48,18 @@ impl Channel {
     }
 
     fn packet(&mut self, cursor: &mut Cursor<'_>) -> Step<()> {
-        let (magic, _version, flags) = (cursor.be32()?, cursor.be32()?, cursor.be32()?);
-        let (_room, pages) = (cursor.be32()?, cursor.be32()? as usize);
-        let (_next_size, _number, zeros) =
-            (cursor.be32()?, cursor.be64()?, cursor.be32()? as usize);
-        if magic != MAGIC
-            || flags & !SYNC != 0
-            || pages + zeros > OFFSETS
-            || self.blocks.len() > MAX_BLOCKS
-        {
-            return Err(Malformed::Magic(magic).into());
+        let Packet { block, pages, zeros, .. } = Packet::read(cursor)?;
+        if self.blocks.len() > MAX_BLOCKS {
+            return Err(Malformed::UnknownBlock.into());
         }
-        let (_unused, name) = (cursor.take(28)?, cursor.take(256)?);
-        let offsets = &cursor.take(8 * OFFSETS)?.as_chunks().0[..pages + zeros];
-        let block = self.block(name.split(|byte| *byte == 0).next().unwrap_or_default());
+        let block = self.block(block);
         let id = |offset: &[u8; 8]| PageId {
             block,
             page: (u64::from_be_bytes(*offset) / PAGE_SIZE as u64) as u32,
         };
-        self.due.extend(offsets[..pages].iter().map(id));
-        self.last = offsets.iter().map(id).max().or(self.last);
-        self.zeros += zeros;
+        self.due.extend(pages.iter().map(id));
+        self.last = pages.iter().chain(zeros).map(id).max().or(self.last);
+        self.zeros += zeros.len();
         Ok(())
     }
 

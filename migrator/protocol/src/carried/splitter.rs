@@ -134,7 +134,7 @@ impl Splitter {
         if let (Parser::Unknown, Some(magic)) = (&self.parser, buf.first_chunk()) {
             self.parser = match u32::from_be_bytes(*magic) {
                 STREAM_MAGIC => Parser::Main(Box::new(StreamParser::onlooker())),
-                multifd::MAGIC => Parser::Multifd(multifd::Channel::default()),
+                crate::stream::multifd::MAGIC => Parser::Multifd(multifd::Channel::default()),
                 _ => Parser::Other,
             };
         }

@@ -57,7 +57,12 @@ pub enum Role {
     Lane {
         /// The migration's name in the control plane.
         migration_id: String,
+        /// 0 for the session's own connection.
+        pipeline: u8,
     },
+    /// A further connection for pages of the session that follows, numbered from 1. Older agents
+    /// refuse it: then the session has none.
+    Pipeline { session: u64, number: u8 },
     /// The comparison of a VM's disks before it moves. Agents that know nothing of it refuse the
     /// connection.
     Compare {
@@ -123,9 +128,19 @@ impl Hello {
                 out.put_u8(12);
                 out.put_text(migration_id);
             }
-            Role::Lane { migration_id } => {
+            Role::Lane { migration_id, pipeline: 0 } => {
                 out.put_u8(13);
                 out.put_text(migration_id);
+            }
+            Role::Lane { migration_id, pipeline } => {
+                out.put_u8(18);
+                out.put_text(migration_id);
+                out.put_u8(*pipeline);
+            }
+            Role::Pipeline { session, number } => {
+                out.put_u8(17);
+                out.put_u64(*session);
+                out.put_u8(*number);
             }
             Role::Compare { migration_id } => {
                 out.put_u8(14);
@@ -157,13 +172,15 @@ impl Hello {
             10 => Role::Console { migration_id: r.text()?.to_owned() },
             11 => Role::Domain { migration_id: r.text()?.to_owned() },
             12 => Role::Disk { migration_id: r.text()?.to_owned() },
-            13 => Role::Lane { migration_id: r.text()?.to_owned() },
+            13 => Role::Lane { migration_id: r.text()?.to_owned(), pipeline: 0 },
             14 => Role::Compare { migration_id: r.text()?.to_owned() },
             15 => Role::Replica { session: r.u64()? },
             16 => Role::Carried {
                 session: r.u64()?,
                 to: r.text()?.parse().map_err(|_| FrameError::Text)?,
             },
+            17 => Role::Pipeline { session: r.u64()?, number: r.u8()? },
+            18 => Role::Lane { migration_id: r.text()?.to_owned(), pipeline: r.u8()? },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

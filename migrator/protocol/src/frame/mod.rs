@@ -223,6 +223,8 @@ kinds! {
     LeaseReply = 51,
     /// Reader: the slots of a lease are not needed any more.
     LeaseEnd = 52,
+    /// The number of QEMU's barriers before the batches that follow.
+    Interval = 64,
 }
 
 /// What frames say of their payloads, agreed upon for a connection.

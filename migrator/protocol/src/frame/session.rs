@@ -19,6 +19,8 @@ pub enum FromSource {
     },
     /// ram's START section up to the end of its block list, to be forwarded unchanged.
     RamStart(Vec<u8>),
+    /// So many of QEMU's barriers lie before the batches that follow. Only with pipelines.
+    Interval(u32),
     /// Nothing after this concerns RAM.
     RamEnd,
     /// Everything after this is QEMU's stream as it is, RAM records included. `last` is the block
@@ -112,6 +114,10 @@ impl FromSource {
                 out.extend_from_slice(head);
                 Kind::RamStart
             }
+            Self::Interval(interval) => {
+                out.put_u32(*interval);
+                Kind::Interval
+            }
             Self::RamEnd => Kind::RamEnd,
             Self::Fallback { last } => {
                 if let Some((block, page)) = last {
@@ -158,6 +164,7 @@ impl FromSource {
                 return Ok(Self::Stream { boundary, bytes: r.rest().to_vec() });
             }
             Kind::RamStart => return Ok(Self::RamStart(payload.to_vec())),
+            Kind::Interval => Self::Interval(r.u32()?),
             Kind::RamEnd => Self::RamEnd,
             Kind::Fallback if payload.is_empty() => Self::Fallback { last: None },
             Kind::Fallback => Self::Fallback { last: Some((r.u16()?, r.u32()?)) },

@@ -11,6 +11,7 @@ pub mod asking;
 pub mod convergence;
 pub mod open;
 pub mod outstanding;
+pub mod pipelines;
 pub mod predict;
 pub mod shortage;
 pub mod source;

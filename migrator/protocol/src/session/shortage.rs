@@ -1,9 +1,7 @@
-//! Whether the link is what a session waits for. Only then is it worth the cores' time to make
-//! pages smaller.
+//! How much CPU time a session spends on compression (decision 56).
 //!
-//! Asked for each batch: it is compressed if the link would take longer for its pages than the free
-//! cores take to compress them. A link that others fill as well takes longer, so their shares are
-//! left to them; so does a session's limit.
+//! A batch is compressed if the link would take longer for its pages than the free cores take to
+//! compress them. Otherwise compression costs time, and is paid from a credit.
 
 use std::time::Duration;
 
@@ -31,6 +29,46 @@ const JUDGED_OVER: Duration = Duration::from_millis(20);
 /// Bytes of a page.
 const PAGE: f64 = 4096.0;
 
+/// CPU seconds that a session may spend on compression at once, however fast its link is.
+const CREDIT: f64 = 2.0;
+/// Part of its own time by which that is refilled.
+const SHARE: f64 = 0.25;
+/// Below so much credit the fast level is used: it saves more bytes per CPU second.
+const LOW_CREDIT: f64 = 0.25;
+/// A link that takes so many times as long as compression leaves time for higher levels.
+const VERY_SHORT: f64 = 3.0;
+
+/// How hard a batch is compressed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effort {
+    Fast,
+    Normal,
+    High,
+    Highest,
+}
+
+impl Effort {
+    /// Of zstd.
+    pub const fn level(self) -> i32 {
+        match self {
+            Self::Fast => -4,
+            Self::Normal => 1,
+            Self::High => 3,
+            Self::Highest => 6,
+        }
+    }
+
+    /// Its time over that of [`Effort::Normal`].
+    pub const fn cost(self) -> f64 {
+        match self {
+            Self::Fast => 0.65,
+            Self::Normal => 1.0,
+            Self::High => 1.5,
+            Self::Highest => 4.0,
+        }
+    }
+}
+
 /// Compares the link with the cores of this host.
 #[derive(Debug)]
 pub struct Shortage {
@@ -38,7 +76,9 @@ pub struct Shortage {
     packing: f64,
     /// Seconds that the link was waited for, for each page's worth of bytes.
     waiting: f64,
-    /// Measurements of that.
+    /// CPU seconds left for compression that the link does not ask for.
+    credit: f64,
+    /// Measurements of the link.
     measured: u32,
     /// Since the last one.
     sent: usize,
@@ -47,11 +87,40 @@ pub struct Shortage {
 
 impl Default for Shortage {
     fn default() -> Self {
-        Self { packing: PACKING, waiting: 0.0, measured: 0, sent: 0, waited: Duration::ZERO }
+        Self {
+            packing: PACKING,
+            waiting: 0.0,
+            credit: CREDIT,
+            measured: 0,
+            sent: 0,
+            waited: Duration::ZERO,
+        }
     }
 }
 
 impl Shortage {
+    /// Time has passed beside so many free cores. One of them is left to QEMU and the kernel.
+    pub fn earn(&mut self, passed: Duration, cores: usize) {
+        let rate = SHARE + cores.saturating_sub(1) as f64;
+        self.credit = CREDIT.min(self.credit + passed.as_secs_f64() * rate);
+    }
+
+    pub fn spend(&mut self, cpu: Duration) {
+        self.credit = (self.credit - cpu.as_secs_f64()).max(-LOW_CREDIT);
+    }
+
+    /// None: the next batch is sent as it is.
+    pub fn effort(&self, cores: usize, target_waits: Option<f64>) -> Option<Effort> {
+        let has_time = self.measured > FIRST && self.waiting >= self.packing * VERY_SHORT;
+        match (self.is_short(cores, target_waits), cores) {
+            (true, 4..) if has_time => Some(Effort::Highest),
+            (true, 2..) if has_time => Some(Effort::High),
+            (true, _) => Some(Effort::Normal),
+            _ if self.credit > LOW_CREDIT => Some(Effort::Normal),
+            _ => (self.credit > 0.0).then_some(Effort::Fast),
+        }
+    }
+
     /// So many pages were compressed by a core.
     pub fn packed(&mut self, pages: usize, took: Duration) {
         let packing = took.as_secs_f64() / pages.max(1) as f64;
@@ -87,11 +156,11 @@ impl Shortage {
     }
 }
 
-/// How many times the bytes of compressed pages a link of so many bytes per second has room for, by
-/// what is expected of hosts. 1 if it is short; on faster ones sessions compress fewer pages, but
-/// send none more slowly for that.
-pub fn room(rate: f64) -> f64 {
-    (rate * PACKING / PAGE).max(1.0)
+/// How many times the bytes of its compressed `pages` a session is expected to send over a link of so
+/// many bytes per second. 1 if the link is short, or the credit covers them.
+pub fn room(rate: f64, pages: f64) -> f64 {
+    let uncovered = 1.0 - (CREDIT / PACKING / pages.max(1.0)).min(1.0);
+    1.0 + (rate * PACKING / PAGE - 1.0).max(0.0) * uncovered
 }
 
 /// How much of its time a target waits, by what it says.
@@ -153,7 +222,7 @@ mod tests {
             assert!(part > 0.85, "{part} at {rate} bytes per second, {pages} pages a batch");
         }
         assert!(compressed(1e9, 256, Some(0.5)) < 0.05);
-        assert!(room(125e6) == 1.0 && room(1e9) > 4.0);
+        assert!(room(125e6, 1e7) == 1.0 && room(1e9, 1e7) > 4.0 && room(1e9, 1e4) == 1.0);
     }
 
     #[test]
@@ -204,5 +273,33 @@ mod tests {
             packed < 100,
             "{packed} of 400 MiB were compressed for a link that nobody waits for"
         );
+    }
+
+    #[test]
+    fn on_a_free_link_compression_takes_its_credit_and_then_a_quarter_of_the_time() {
+        let (mut shortage, mut efforts) = (Shortage::default(), Vec::new());
+        let (mut whole, mut spent) = (Duration::ZERO, Duration::ZERO);
+        for _ in 0..100_000 {
+            let effort = shortage.effort(1, Some(0.5));
+            let cpu = Duration::from_millis(4).mul_f64(effort.map_or(0.0, Effort::cost));
+            let passed = cpu + Duration::from_millis(1);
+            shortage.spend(cpu);
+            shortage.earn(passed, 1);
+            shortage.sent(BATCH * 4096, Duration::ZERO);
+            (whole, spent) = (whole + passed, spent + cpu);
+            efforts.push(effort);
+        }
+        assert!(efforts[..500].iter().all(|effort| *effort == Some(Effort::Normal)));
+        efforts.dedup();
+        assert_eq!(efforts[..3], [Some(Effort::Normal), Some(Effort::Fast), None]);
+        assert!((0.25..0.27).contains(&spent.div_duration_f64(whole)));
+    }
+
+    #[test]
+    fn idle_cores_compress_harder_for_a_slow_link() {
+        let mut shortage = Shortage::default();
+        (0..50).for_each(|_| shortage.sent(BATCH * 4096, Duration::from_millis(100)));
+        let efforts = [0, 2, 8].map(|cores| shortage.effort(cores, None));
+        assert_eq!(efforts, [Effort::Normal, Effort::High, Effort::Highest].map(Some));
     }
 }

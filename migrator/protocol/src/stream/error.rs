@@ -65,6 +65,9 @@ pub enum Refusal {
     /// Pages are sent compressed by the source.
     #[error("pages compressed by QEMU; switch the capability compress off at the source")]
     Compress,
+    /// A multifd packet that is compressed, or has device state.
+    #[error("a multifd packet with the flags {0:#x}; set multifd_channels = 0 at the source")]
+    MultifdFlags(u32),
     /// The stream was made for RDMA.
     #[error("RDMA hooks; migrate to a unix: address, not to rdma:")]
     RdmaHook,

@@ -37,6 +37,9 @@ pub enum Item {
     },
     /// A START, PART or END of the memory section is over, except for its footer.
     SectionEnd,
+    /// With multifd: so many barriers lie before the pages that follow. QEMU sends a page at most once
+    /// between two barriers, by any channel. The items of each call begin with this.
+    Interval(u32),
     /// Guest memory is complete. All that follows is [`Item::Bytes`].
     RamEnd,
     /// Something unknown came up. All that follows is [`Item::Bytes`], to be forwarded unchanged,
@@ -48,6 +51,19 @@ pub enum Item {
         /// without naming it, see [`StreamWriter::fallback`](super::StreamWriter::fallback).
         last: Option<PageId>,
     },
+}
+
+impl Item {
+    /// The page that it fills, with content or zeros.
+    #[inline]
+    pub fn page(&self) -> Option<PageId> {
+        match *self {
+            Self::Page { block, page, .. } | Self::Zero { block, page } => {
+                Some(PageId { block, page })
+            }
+            _ => None,
+        }
+    }
 }
 
 /// A page of guest memory.

@@ -11,6 +11,7 @@
 mod blocks;
 mod error;
 mod item;
+pub(crate) mod multifd;
 mod parser;
 pub mod return_path;
 mod stored_state;
@@ -21,6 +22,7 @@ mod writer;
 pub use blocks::{Block, Blocks, MAX_BLOCKS, MAX_HEAD, RamHead};
 pub use error::{Malformed, Refusal, StreamError};
 pub use item::{FallbackReason, Item, PageId};
+pub use multifd::ChannelParser;
 pub use parser::{MAX_LOOKAHEAD, MAX_RECORD, StreamParser};
 pub use stored_state::StoredState;
 pub use wire::PAGE_SIZE;

@@ -135,6 +135,7 @@ impl Loaded {
                     self.pages.insert((name(*block), *page), content);
                 }
                 Item::SectionEnd => self.sections += 1,
+                Item::Interval(_) => {}
                 Item::RamEnd => self.ended = true,
                 Item::Fallback { .. } => {}
             }
@@ -206,7 +207,7 @@ pub fn write(writer: &mut StreamWriter, item: &Item, buf: &[u8], out: &mut Vec<u
             writer.page(*block, *page, content, out).expect("a known page");
         }
         Item::Zero { block, page } => writer.zero(*block, *page, out).expect("a known page"),
-        Item::SectionEnd => {}
+        Item::SectionEnd | Item::Interval(_) => {}
         Item::RamEnd => writer.ram_end(out).expect("memory was open"),
         Item::Fallback { last, .. } => {
             let content = last.map(|_| PageContent::Zero);

@@ -100,7 +100,12 @@ pub struct Applier {
     wanted_here: Vec<Digest>,
     entries: HashMap<u32, Vec<(Digest, u32)>>,
     /// References that wait, whether the source was asked or not: it may supply them unasked.
-    open: HashMap<ReferenceId, Digest>,
+    /// Each with the interval of its batch.
+    open: HashMap<ReferenceId, (Digest, u32)>,
+    /// Of the next batch.
+    interval: u32,
+    /// Contents that the host's map had refused when the session began.
+    refused: u64,
     lost: Vec<Lost>,
     next_seq: u64,
     resolved: Vec<u64>,
@@ -121,6 +126,8 @@ impl Applier {
     ) -> Self {
         Self {
             session,
+            interval: 0,
+            refused: rack.store.refused(),
             placer: Placer::new(placed),
             rack,
             counters,
@@ -157,6 +164,7 @@ impl Applier {
             Kind::Supply => self.supply(payload)?,
             _ => match FromSource::decode(kind, payload)? {
                 frame if self.placer.pieces.is_some() => return Ok(Some(frame)),
+                FromSource::Interval(interval) => self.interval = interval,
                 FromSource::Stream { boundary, bytes } => {
                     self.placer.forward(&bytes, boundary);
                     self.flush().await?;
@@ -230,6 +238,7 @@ impl Applier {
             return Err(ReceiveError::Order { got: view.seq, expected: self.next_seq });
         }
         self.next_seq += 1;
+        self.placer.interval = self.interval;
         self.ack_due = true;
         add(&self.counters.batches, 1);
         contents.unpack(&view, &self.rack.hasher, &self.counters)?;

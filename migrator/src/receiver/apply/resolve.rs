@@ -94,6 +94,8 @@ impl Applier {
         add(&self.counters.local_bytes, reader.pages().len() * PAGE_SIZE);
         self.make_whole(references, reader)?;
         self.place_found(references, reader.found(), reader.pages())?;
+        // Another pipeline may yet bring a content; a full map would never show that.
+        let may_follow = self.interval > 0 && self.rack.store.refused() == self.refused;
         for ((page, reference, digest, holder), state) in references.iter().zip(reader.states()) {
             if *state == Found::Here {
                 self.settle(*page, *reference);
@@ -101,11 +103,11 @@ impl Applier {
             }
             let waited_for = self.wanted.holder(digest).is_some();
             self.wanted.add(*digest, *holder, *page, *reference);
-            self.open.insert(*reference, *digest);
+            self.open.insert(*reference, (*digest, self.interval));
             // What this session brought itself has come before its references, as content or as a
             // reference that waits still: else it is gone.
             let gone = *state == Found::Gone && holder.host == self.rack.own_host;
-            let is_own = holder.session == self.session && !waited_for;
+            let is_own = holder.session == self.session && !waited_for && !may_follow;
             if gone || (is_own && !self.changes.will_make(digest)) {
                 self.ask_source(*digest);
             }
@@ -220,7 +222,9 @@ impl Applier {
     ) -> Result<(), ReceiveError> {
         let mut is_noted = false;
         for (page, reference) in self.wanted.take(&digest) {
-            self.open.remove(&reference);
+            if let Some((_, interval)) = self.open.remove(&reference) {
+                self.placer.interval = interval;
+            }
             if self.changes.has(&reference) {
                 self.place_similar(page, reference, *content)?;
             } else if self.outstanding.is_newest(page, reference) {
@@ -245,7 +249,7 @@ impl Applier {
         let (pages, _) = data.as_chunks::<PAGE_SIZE>();
         for (lost, content) in view.entries().zip(pages) {
             let reference = ReferenceId { seq: lost.seq, index: lost.index };
-            let Some(digest) = self.open.get(&reference).copied() else { continue };
+            let Some((digest, _)) = self.open.get(&reference).copied() else { continue };
             if self.rack.hasher.digest(content) != digest {
                 return Err(ReceiveError::Digest { seq: lost.seq });
             }

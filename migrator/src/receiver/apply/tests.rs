@@ -1,12 +1,15 @@
 //! Output to QEMU and its order.
 
 use rackferry_dedup_index::DomainKey;
-use rackferry_migrator_protocol::frame::{BatchHead, Digests};
+use rackferry_migrator_protocol::frame::{BatchHead, Digests, FETCH_PRESENT};
 use tokio::net::UnixStream;
+
+use rackferry_migrator_protocol::session::shortage::Effort;
 
 use super::*;
 use crate::compress::compress;
 use crate::memory::GuestMemory;
+use crate::rack::Fetched;
 
 const BYTES: u64 = 1 << 20;
 
@@ -96,7 +99,7 @@ async fn a_delta_makes_a_whole_page() {
     ] {
         let (mut head, mut payload, mut packed) = (BatchHead::default(), Vec::new(), Vec::new());
         add(&mut head, 0, 5);
-        compress([&data].into_iter(), &mut packed).unwrap();
+        compress([&data].into_iter(), Effort::Normal, &mut packed).unwrap();
         let hasher = &applier.rack.hasher;
         let root = Digests::Root(hasher.digest_of_digests(&[hasher.digest(&page)]));
         head.encode(seq, true, root, packed.len(), &mut payload);
@@ -106,4 +109,60 @@ async fn a_delta_makes_a_whole_page() {
         applier.placer.read(PageId { block: 0, page: 5 }, &mut there).unwrap();
         assert!(there == page, "batch {seq}");
     }
+}
+
+/// A batch without contents.
+async fn batch_in(interval: u32, applier: &mut Applier, fill: impl FnOnce(&mut BatchHead)) {
+    take(applier, FromSource::Interval(interval)).await;
+    let (mut head, mut payload) = (BatchHead::default(), Vec::new());
+    fill(&mut head);
+    head.encode(applier.next_seq, false, Digests::None, 0, &mut payload);
+    applier.frame(Kind::Batch, &payload, &mut Contents::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_late_reference_keeps_the_interval_of_its_batch() {
+    let (mut slow, _qemu) = receiving().await;
+    slow.placer.junction = Some(Arc::default());
+    let mut other = slow.placer.for_pipeline().unwrap();
+    let (digest, holder) =
+        (slow.rack.hasher.digest(&[2; PAGE_SIZE]), Holder { host: 2, session: 9 });
+    batch_in(2, &mut slow, |head| {
+        (0..3).for_each(|page| assert!(head.reference(0, page, digest, holder)));
+    })
+    .await;
+    batch_in(4, &mut slow, |head| head.zero(0, 9)).await;
+    let id = |page| PageId { block: 0, page };
+    other.interval = 1;
+    other.pages(id(0), &[[1; PAGE_SIZE]]).unwrap();
+    other.interval = 3;
+    other.zeros(id(1), 1).unwrap();
+    other.pages(id(2), &[[3; PAGE_SIZE]; 2]).unwrap();
+
+    let (wanted, states) = (vec![digest], vec![FETCH_PRESENT]);
+    slow.fetched(&Fetched { wanted, states, pages: vec![2; PAGE_SIZE] }).await.unwrap();
+    slow.all_resolved().unwrap();
+    batch_in(4, &mut slow, |head| head.zero(0, 3)).await;
+    for (page, fill) in (0..).zip([2, 0, 3, 0]) {
+        let mut there = [9; PAGE_SIZE];
+        other.read(id(page), &mut there).unwrap();
+        assert!(there == [fill; PAGE_SIZE], "page {page} has {}", there[0]);
+    }
+}
+
+#[test]
+fn the_newest_records_of_pipelines_precede_the_end_of_memory() {
+    let mut main = Placer::new(None);
+    main.junction = Some(Arc::default());
+    main.ram_start(&head(BYTES)).unwrap();
+    let (mut pipeline, id) = (main.for_pipeline().unwrap(), PageId { block: 0, page: 5 });
+    for interval in [2_u8, 1] {
+        pipeline.interval = interval.into();
+        pipeline.pages(id, &[[interval; PAGE_SIZE]]).unwrap();
+    }
+    main.ram_end().unwrap();
+    let find = |fill: u8| main.out.windows(PAGE_SIZE).position(|it| it == [fill; PAGE_SIZE]);
+    assert_eq!(find(1), None);
+    assert!(has_end(&main.out[find(2).unwrap()..]));
+    assert!(matches!(pipeline.zeros(id, 1), Err(PlaceError::Ended)));
 }

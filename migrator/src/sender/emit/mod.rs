@@ -1,5 +1,6 @@
 //! Emitter: turns claimed batches into frames on the core link.
 
+mod compression;
 mod supply;
 
 use std::io;
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::frame::{FromSource, Holder, Kind, Lost};
-use rackferry_migrator_protocol::session::shortage::Shortage;
+use rackferry_migrator_protocol::session::shortage::Effort;
 use rackferry_migrator_protocol::stream::Item;
 use rackferry_model::Compress;
 use tokio::io::AsyncWrite;
@@ -23,7 +24,6 @@ use super::lane::Posting;
 use super::pump::{Claiming, PageBuf, Parsed};
 use super::seeded::Seeded;
 use super::similar::Similar;
-use crate::compress::Compressibility;
 use crate::conn::{ConnError, FrameWriter};
 use crate::cores::{Cores, InOrder, Work};
 use crate::limits::{PACKED_BATCHES, READ_BYTES, WORTH_A_CORE};
@@ -32,6 +32,7 @@ use crate::rack::PendingClaims;
 use crate::reading::Reading;
 use crate::stats::{Counters, CpuMoment, add, lap, timed};
 use crate::uplink::Priority;
+use compression::Compression;
 
 /// QEMU writes its device state in one go: if nothing has followed for so long, all is sent.
 pub(super) const ALL_SENT: Duration = Duration::from_millis(5);
@@ -53,10 +54,9 @@ pub struct Emitter<W> {
     flow: Arc<Flow>,
     counters: Arc<Counters>,
     claiming: Option<Claiming>,
-    /// None without compression.
-    compressibility: Option<Compressibility>,
-    /// None if pages are compressed whatever waits, or not at all.
-    shortage: Option<Shortage>,
+    compression: Compression,
+    /// The last that the target was sent.
+    interval: u32,
     cores: Cores,
     reading: Arc<Reading>,
     priority: Option<Arc<Priority>>,
@@ -90,15 +90,13 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let writer = writer.around(|inner| Paced::new(inner, pace, counters.clone()));
         let (reading, scratch) = (Arc::default(), BatchBuilder::default());
         let (priority, memory_ended, similar) = (None, false, None);
-        let compressibility = (compress != Compress::Off).then(Compressibility::default);
-        let shortage = (compress == Compress::Zstd).then(Shortage::default);
         Self {
             writer,
             flow,
             counters,
             claiming,
-            compressibility,
-            shortage,
+            compression: Compression::new(compress),
+            interval: 0,
             cores: Cores::sharing(0),
             reading,
             priority,
@@ -117,12 +115,6 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let yielding = priority.yielding();
         let writer = self.writer.around(|paced| paced.yielding(yielding, reading.clone()));
         Self { writer, reading, priority: Some(priority), ..self }
-    }
-
-    /// Pages are compressed whatever the link does.
-    #[cfg(test)]
-    pub fn always(self) -> Self {
-        Self { shortage: None, ..self }
     }
 
     /// Batches are packed on these cores, several at a time, while they are free.
@@ -200,34 +192,36 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         parsed: Parsed,
         orders: &mut mpsc::Receiver<Order>,
     ) -> Result<(), ConnError> {
-        let Parsed { buf, items, digests, claims, asked } = parsed;
+        let Parsed { buf, items, digests, claims, asked, ram } = parsed;
         let mut answers = match claims {
             // All of it is sent, and nothing waits for a shard or a holder.
             Some(_) if self.reading.is_straight() => Vec::new(),
             Some(claims) => self.holders(claims, asked, orders).await?,
             None => Vec::new(),
         };
-        self.find_ram(&items, &buf);
         if let Some(Claiming { claimant, .. }) = &self.claiming {
-            self.seeded.apply((self.scratch.ram(), &items), &digests, &mut answers, *claimant);
+            self.seeded.apply((ram, &items), &digests, &mut answers, *claimant);
         }
         let mut similar = self.similar.take();
         // A stopped VM waits for no content of another.
         let is_worth_it = !self.reading.is_straight()
-            && self.compressibility.as_ref().is_some_and(Compressibility::is_likely)
-            && self.saves_bytes();
+            && self.compression.known.is_likely()
+            && self.effort().is_some();
         let mut bases = match &mut similar {
             Some(similar) if is_worth_it => {
                 let start = CpuMoment::now();
-                let bases = similar.bases(&buf, (self.scratch.ram(), &items), &digests, &answers);
+                let bases = similar.bases(&buf, (ram, &items), &digests, &answers);
                 lap(&self.counters.similar_ns, start);
                 bases
             }
             _ => Vec::new(),
         }
         .into_iter();
-        let mut next = 0;
+        let (mut next, mut interval, mut zeros) = (0, self.interval, 0);
         for item in items {
+            if interval != self.interval && item.page().is_some() {
+                self.begin_interval(interval, &buf).await?;
+            }
             match item {
                 Item::Page { block, page, at } => {
                     let holder = answers.get(next).copied().flatten();
@@ -241,9 +235,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                     }
                 }
                 Item::Zero { block, page } => {
-                    add(&self.counters.zero_bytes, PAGE_SIZE);
+                    zeros += 1;
                     self.scratch.zero(block, page);
                 }
+                Item::Interval(next) => interval = next,
                 Item::SectionEnd => {}
                 other => {
                     self.flush(&buf).await?;
@@ -252,18 +247,17 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 }
             }
         }
+        add(&self.counters.zero_bytes, zeros * PAGE_SIZE);
         drop(bases);
         self.similar = similar;
         self.flush(&buf).await
     }
 
-    /// The first pages come in the same piece as the list of blocks.
-    fn find_ram(&mut self, items: &[Item], buf: &PageBuf) {
-        for item in items {
-            if let Item::RamStart { head, .. } = item {
-                self.scratch.ram_starts(&buf.bytes()[head.clone()]);
-            }
-        }
+    async fn begin_interval(&mut self, interval: u32, buf: &Arc<PageBuf>) -> Result<(), ConnError> {
+        self.flush(buf).await?;
+        self.write_all().await?;
+        self.interval = interval;
+        self.frame(&FromSource::Interval(interval)).await
     }
 
     /// Who has or brings the contents of a piece; no word of any if the VM stops meanwhile.
@@ -358,7 +352,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         add(&counters.raw_bytes, batch.sent() * PAGE_SIZE);
         add(&counters.similar_bytes, batch.similar() * PAGE_SIZE);
         add(&counters.duplicate_bytes, batch.references() * PAGE_SIZE);
-        let packing = self.packing(&batch);
+        let effort = self.effort();
+        let packing = self.compression.packing(&batch, effort);
         let rack = self.claiming.as_ref().map(|claiming| claiming.rack.clone());
         let is_much = packing != Packing::Off && batch.sent() >= WORTH_A_CORE;
         // TLS does not vouch for pages that are read by RDMA: the target hashes them.
@@ -379,29 +374,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         Ok(())
     }
 
-    /// The link is what the session waits for, or time is to spare.
-    fn saves_bytes(&self) -> bool {
-        self.reading.has_time()
-            || self.shortage.as_ref().is_none_or(|shortage| {
-                shortage.is_short(self.cores.free(), self.flow.target_waits())
-            })
-    }
-
-    /// Whether a batch is to be compressed.
-    fn packing(&mut self, batch: &Batch) -> Packing {
-        let saves_bytes = self.saves_bytes();
-        match &mut self.compressibility {
-            // What differs in similar pages is mostly zeros, and not sent otherwise.
-            Some(_) if batch.similar() > 0 => Packing::Always,
-            Some(known) if batch.sent() > 0 && saves_bytes => {
-                if known.is_tried() {
-                    Packing::Worthwhile
-                } else {
-                    Packing::Off
-                }
-            }
-            _ => Packing::Off,
-        }
+    fn effort(&mut self) -> Option<Effort> {
+        self.compression.effort(self.cores.free(), &self.flow, &self.reading)
     }
 
     /// Sends all batches that are being packed.
@@ -416,15 +390,15 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
     async fn write_packed(&mut self, packed: Option<io::Result<Packed>>) -> Result<(), ConnError> {
         let Some(packed) = packed else { return Ok(()) };
         let Packed { mut batch, buf, packing } = packed?;
-        if let (Some(known), Packing::Worthwhile) = (&mut self.compressibility, packing) {
-            known.note(batch.is_packed());
-        }
-        if let (Some(shortage), Some(took)) = (&mut self.shortage, batch.packing()) {
-            shortage.packed(batch.sent(), took);
-        }
+        let forgone = self.compression.packed(&batch, packing);
         let (seq, kept) = batch.kept(&buf);
         let parts = batch.payload(&buf);
         let bytes = parts.iter().map(|part| part.len()).sum();
+        if self.flow.is_first_pass() {
+            add(&self.counters.forgone_bytes, forgone);
+        } else {
+            add(&self.counters.repeated_bytes, bytes);
+        }
         self.flow.sent(seq, bytes, (batch.sent() + batch.references(), batch.zeros()), kept);
         let before = self.writer.get_ref().waited();
         let sending = async {
@@ -434,9 +408,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             }
         };
         timed(&self.counters.send_ns, sending).await?;
-        if let Some(shortage) = &mut self.shortage {
-            shortage.sent(bytes, self.writer.get_ref().waited() - before);
-        }
+        self.compression.sent(bytes, self.writer.get_ref().waited() - before);
         add(&self.counters.batches, 1);
         self.scratch.give_back(batch);
         Ok(())

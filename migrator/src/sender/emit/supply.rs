@@ -4,7 +4,7 @@ use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator_protocol::frame::{Holder, Kind, Lost, MAX_BATCH_PAGES, encode_supply};
 use tokio::io::AsyncWrite;
 
-use super::Emitter;
+use super::{Effort, Emitter};
 use crate::compress::{compress, is_worth_it};
 use crate::conn::ConnError;
 use crate::sender::flow::{Kept, KeptPage};
@@ -42,12 +42,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let pages: Vec<[u8; PAGE_SIZE]> = kept.iter().map(|(_, k, p)| k.content(p)).collect();
         let mut packed = Vec::new();
         let mut is_packed = false;
-        if let Some(known) = &mut self.compressibility
-            && known.is_tried()
-        {
-            compress(pages.iter(), &mut packed)?;
+        if self.compression.is_on() && self.compression.known.is_tried() {
+            compress(pages.iter(), Effort::Normal, &mut packed)?;
             is_packed = is_worth_it(packed.len(), pages.len());
-            known.note(is_packed);
+            self.compression.known.note(is_packed);
         }
         let lost: Vec<Lost> = kept.iter().map(|(l, ..)| *l).collect();
         let (mut meta, raw_len) = (Vec::new(), lost.len() * PAGE_SIZE);

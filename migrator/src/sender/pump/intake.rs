@@ -108,7 +108,9 @@ impl Intake {
 
     /// Hashes the pages of a piece.
     pub(super) fn hash(&self, buf: Arc<PageBuf>, items: Vec<Item>) -> Parsed {
-        let mut parsed = Parsed { buf, items, digests: Vec::new(), claims: None, asked: None };
+        self.flow.take(items.iter().filter_map(Item::page).count());
+        let mut parsed =
+            Parsed { buf, items, digests: Vec::new(), claims: None, asked: None, ram: None };
         if let Some(claiming) = &self.claiming {
             let start = CpuMoment::now();
             let pages: Vec<&[u8; PAGE_SIZE]> = parsed

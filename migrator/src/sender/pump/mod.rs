@@ -3,23 +3,29 @@
 mod buf;
 mod feeder;
 mod intake;
+mod position;
 
 use std::sync::Arc;
 
 use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::frame::Holder;
-use rackferry_migrator_protocol::stream::{Item, MAX_LOOKAHEAD, StreamError, StreamParser};
+use rackferry_migrator_protocol::stream::{
+    Blocks, ChannelParser, Item, MAX_LOOKAHEAD, StreamError, StreamParser,
+};
 use thiserror::Error;
 use tokio::io::AsyncRead;
+use tokio::sync::watch;
 
 use super::ask::Asked;
 use super::flow::Flow;
 use super::recorder::Recording;
 use crate::limits::READ_BYTES;
+use crate::memory::RAM_BLOCK;
 use crate::rack::{PendingClaims, Rack, Scope};
 use crate::reading::Reading;
 use crate::stats::{Counters, CpuMoment, lap};
 use intake::Intake;
+use position::Position;
 
 pub use buf::PageBuf;
 pub use feeder::Feeder;
@@ -37,6 +43,16 @@ pub struct Parsed {
     pub claims: Option<PendingClaims>,
     /// What the target was asked about them, if its answer is waited for.
     pub asked: Option<Asked>,
+    /// The block that is the guest's memory, if that is known.
+    pub ram: Option<u16>,
+}
+
+impl Parsed {
+    /// Makes a piece of the items from `at` on, among which is no page.
+    pub fn split_off(&mut self, at: usize) -> Self {
+        let (buf, items) = (self.buf.clone(), self.items.split_off(at));
+        Self { buf, items, digests: Vec::new(), claims: None, asked: None, ram: self.ram }
+    }
 }
 
 /// Why the stream of the source QEMU cannot be carried on.
@@ -48,6 +64,9 @@ pub enum PumpError {
     /// QEMU sent something that cannot be carried.
     #[error("QEMU's migration stream: {0}")]
     Stream(#[from] StreamError),
+    /// The rest of the stream could only be passed on as it is.
+    #[error("QEMU's migration stream cannot be carried by several connections: {0}")]
+    Opaque(String),
     /// The session's sender is gone.
     #[error("the session ended")]
     Ended,
@@ -94,6 +113,12 @@ pub struct Pump<R> {
     socket: R,
     intake: Intake,
     parser: StreamParser,
+    /// In the place of that for a multifd channel.
+    channel: Option<ChannelParser>,
+    ram: Option<u16>,
+    position: Position,
+    /// All pages before this interval are counted in the flow.
+    interval: watch::Sender<u32>,
     /// What the last piece left over.
     carry: Vec<u8>,
     /// Pages since the last end of a section.
@@ -120,10 +145,34 @@ impl<R: AsyncRead + Unpin> Pump<R> {
             socket,
             intake: Intake { flow, claiming, counters, reading, recording, pool },
             parser: StreamParser::new(),
+            channel: None,
+            ram: None,
+            position: Position::default(),
+            interval: watch::Sender::default(),
             carry: Vec::with_capacity(MAX_LOOKAHEAD),
             section_pages: 0,
             idle: false,
         }
+    }
+
+    /// The stream has multifd channels beside it.
+    pub fn with_channels(self) -> Self {
+        Self { parser: StreamParser::with_channels(), ..self }
+    }
+
+    /// It reads a multifd channel of a stream with these blocks.
+    pub fn of_channel(self, blocks: &Blocks) -> Self {
+        let channel = Some(ChannelParser::new(blocks.clone()));
+        Self { channel, ram: blocks.find_memory(RAM_BLOCK), ..self }
+    }
+
+    pub fn blocks(&self) -> &Blocks {
+        self.parser.blocks()
+    }
+
+    /// How many barriers it has passed.
+    pub fn interval(&self) -> watch::Receiver<u32> {
+        self.interval.subscribe()
     }
 
     /// Records what the stream carries, for verify mode.
@@ -146,8 +195,15 @@ impl<R: AsyncRead + Unpin> Pump<R> {
         loop {
             let Some((buf, items)) = self.read().await? else { return Ok(None) };
             items.iter().for_each(|item| self.note(item));
-            if items.iter().any(|item| *item != Item::SectionEnd) {
-                let mut parsed = self.intake.hash(buf, items);
+            let is_empty =
+                items.iter().all(|item| matches!(item, Item::SectionEnd | Item::Interval(_)));
+            if self.position.has_wrapped {
+                self.intake.flow.end_first_pass();
+            }
+            let parsed = (!is_empty).then(|| self.intake.hash(buf, items));
+            self.interval.send_replace(self.position.interval);
+            if let Some(mut parsed) = parsed {
+                parsed.ram = self.ram;
                 self.intake.claim(&mut parsed).await;
                 return Ok(Some(parsed));
             }
@@ -160,11 +216,17 @@ impl<R: AsyncRead + Unpin> Pump<R> {
         let mut buf = self.intake.pool.take(&self.carry);
         let room = self.room().await;
         if !self.intake.fill(&mut self.socket, &mut buf.bytes, room).await? {
-            return Ok(self.parser.finish().map(|()| None)?);
+            if self.channel.is_none() {
+                self.parser.finish()?;
+            }
+            return Ok(None);
         }
         let start = CpuMoment::now();
         let mut items = Vec::new();
-        let used = self.parser.parse(&buf.bytes, &mut items)?;
+        let used = match &mut self.channel {
+            Some(channel) => channel.parse(&buf.bytes, &mut items)?,
+            None => self.parser.parse(&buf.bytes, &mut items)?,
+        };
         lap(&self.intake.counters.parse_ns, start);
         self.carry.clear();
         self.carry.extend_from_slice(&buf.bytes[used..]);
@@ -173,7 +235,9 @@ impl<R: AsyncRead + Unpin> Pump<R> {
 
     /// Where QEMU is in its passes.
     fn note(&mut self, item: &Item) {
+        self.position.note(item);
         match item {
+            Item::RamStart { .. } => self.ram = self.blocks().find_memory(RAM_BLOCK),
             Item::Page { .. } | Item::Zero { .. } => self.section_pages += 1,
             Item::SectionEnd => {
                 self.idle = std::mem::take(&mut self.section_pages) <= SMALL_PASS;
@@ -184,6 +248,10 @@ impl<R: AsyncRead + Unpin> Pump<R> {
 
     /// How much to read, after the pause that the brake wants.
     async fn room(&mut self) -> usize {
+        if self.channel.is_some() {
+            // On a slow link the queues of all pipelines would add up to a long pause.
+            return READ_BYTES.min(self.intake.flow.link().1);
+        }
         let reading = &self.intake.reading;
         if reading.is_braked() {
             if std::mem::take(&mut self.idle) {

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use super::{
-    AGAIN, AUTO_CONVERGE, Disks, ENDING, Offer, PERSIST_DEST, UNDEFINE_SOURCE, UNSAFE, flags, look,
-    text, uri,
+    AGAIN, AUTO_CONVERGE, Disks, ENDING, Offer, PARALLEL, PERSIST_DEST, UNDEFINE_SOURCE, UNSAFE,
+    flags, look, text, uri,
 };
 use crate::client::{Client, Error};
 use crate::phases::{Copy, Source, SourceEvent, Step, after_confirm};
@@ -29,6 +29,7 @@ pub struct Departure {
     domain: Domain,
     flags: u32,
     disks: Disks,
+    channels: u8,
     rules: Source,
     shut: Arc<AtomicBool>,
     /// QEMU waits for an acknowledgement if the target's libvirt does so, too.
@@ -74,13 +75,19 @@ impl Departure {
 
     fn new(client: Client, domain: Domain, flags: u32, rules: Source) -> Self {
         let (disks, shut, awaits_ack, unconfirmed) = Default::default();
-        Self { client, domain, flags, disks, rules, shut, awaits_ack, unconfirmed }
+        Self { client, domain, flags, disks, channels: 0, rules, shut, awaits_ack, unconfirmed }
     }
 
     /// The target has defined the domain: the last cookie, which is sent while the domain is
     /// stopped, needs no definition.
     pub fn is_defined_at_target(&mut self) {
         self.flags &= !PERSIST_DEST;
+    }
+
+    /// QEMU sends pages by so many multifd channels. The target's libvirt does not learn of them: its
+    /// QEMU gets one stream.
+    pub fn use_channels(&mut self, channels: u8) {
+        self.channels = channels;
     }
 
     /// The definition stays here when the copy is removed: the target may have none.
@@ -127,7 +134,12 @@ impl Departure {
             let steps = ["auto_converge.initial", "auto_converge.increment"];
             parameters.extend(steps.map(|name| (name.to_owned(), Value::Int(THROTTLE_LEAST))));
         }
-        let call = call::perform(&self.domain, &parameters, cookie, self.flags);
+        let mut flags = self.flags;
+        if self.channels > 0 {
+            flags |= PARALLEL;
+            parameters.push(("parallel.connections".to_owned(), Value::Int(self.channels.into())));
+        }
+        let call = call::perform(&self.domain, &parameters, cookie, flags);
         let performed = self.client.call(call).await;
         if self.shut.load(Ordering::SeqCst) {
             self.rules.handle(SourceEvent::Shut);

@@ -29,6 +29,7 @@ const PAUSED: u32 = 32;
 const CHANGE_PROTECTION: u32 = 256;
 const UNSAFE: u32 = 512;
 const AUTO_CONVERGE: u32 = 1 << 13;
+const PARALLEL: u32 = 1 << 17;
 
 /// Pause between two checks of a domain that is about to change.
 const AGAIN: Duration = Duration::from_millis(100);

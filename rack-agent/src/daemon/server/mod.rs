@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_agent_core::{HostName, MigrationId};
+use rackferry_agent_core::MigrationId;
 use rackferry_dedup_index::Digest;
 use rackferry_migrator::conn::{
     self, ConnError, FrameReader, FrameWriter, Framed, PageRead, PageWrite, Peer,
@@ -15,6 +15,7 @@ use rackferry_migrator_protocol::frame::{
     ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead,
     FetchRequest, Forget, FrameError, HoldBack, Kind, Revoke, Role,
 };
+use rackferry_migrator_protocol::session::pipelines;
 use rackferry_tls::Identity;
 use rackferry_tls::admission::Ticket;
 use tokio::net::{TcpListener, TcpStream};
@@ -94,11 +95,7 @@ async fn connection(
             let Some(migration) = id else {
                 return Err(unexpected());
             };
-            let caller = match peer {
-                Peer::Known(peer) => Some(HostName::new(peer.name)),
-                Peer::Unnamed(_) => None,
-            };
-            let framed = Box::new(framed);
+            let (caller, framed) = (peer.name(), Box::new(framed));
             agent.inputs().send(Input::Called { migration, generation, caller, framed }).await;
             Ok(())
         }
@@ -139,16 +136,35 @@ async fn connection(
         Role::Compare { migration_id } => {
             preflight::answer_disks(vms, &calls.lanes, id(migration_id)?, &peer, framed, own).await
         }
-        Role::Lane { migration_id } => {
-            let id = migration_id.parse().ok().filter(|id| calls.lanes.take(*id, &peer).is_some());
-            let (Some(id), Some(rdma)) = (id, agent.peers().rdma()) else {
-                return Err(unexpected());
-            };
-            rdma.accept_lane(&rack, id, framed).await;
-            Ok(())
+        Role::Lane { migration_id, pipeline } => {
+            accept_lane(&agent, &rack, (id(migration_id)?, pipeline), &peer, framed)
+                .await
+                .ok_or_else(unexpected)
+        }
+        Role::Pipeline { session, number } => {
+            calls.lanes.awaited(MigrationId(session), &peer).ok_or_else(unexpected)?;
+            calls.pipelines.park((MigrationId(session), number), framed, own).await
         }
         Role::Accepted => Err(unexpected()),
     }
+}
+
+/// None if it is not awaited. The lane of the session's own connection is the last call.
+async fn accept_lane(
+    agent: &Agent,
+    rack: &Rack,
+    (id, pipeline): (MigrationId, u8),
+    peer: &Peer,
+    framed: Framed,
+) -> Option<()> {
+    let lanes = &agent.mover().calls.lanes;
+    match pipeline {
+        0 => lanes.take(id, peer)?,
+        1..=pipelines::MOST => lanes.awaited(id, peer)?,
+        _ => return None,
+    };
+    agent.peers().rdma()?.accept_lane(rack, (id, pipeline), framed).await;
+    Some(())
 }
 
 /// Lets a rack neighbour in, if it is the one that it says it is.

@@ -18,7 +18,7 @@ const PAGE: [u8; PAGE_SIZE] = [9; PAGE_SIZE];
 fn member(host_id: u32, receives: bool) -> Member {
     Member {
         id: HostId(host_id),
-        host: HostName::new(format!("h{host_id}")),
+        host: rackferry_model::HostName::new(format!("h{host_id}")),
         page_addr: "127.0.0.1:1".into(),
         receives,
     }

@@ -35,13 +35,16 @@ const SET_UP: Duration = Duration::from_secs(5);
 /// both.
 const UNUSED: Duration = Duration::from_secs(30);
 
+/// A migration and one of its pipelines; 0 is the session's own connection.
+type Key = (MigrationId, u8);
+
 /// RdmaLanes whose sessions have not begun. Held for look-ups only.
 #[derive(Debug, Default)]
-pub(super) struct RdmaLanes(Mutex<HashMap<MigrationId, oneshot::Receiver<Incoming>>>);
+pub(super) struct RdmaLanes(Mutex<HashMap<Key, oneshot::Receiver<Incoming>>>);
 
 impl RdmaLanes {
     /// The lane of a session that begins.
-    pub(super) fn take(&self, id: MigrationId) -> Awaited {
+    pub(super) fn take(&self, id: Key) -> Awaited {
         self.all().remove(&id).map_or(Awaited::None, Awaited::Coming)
     }
 
@@ -49,7 +52,7 @@ impl RdmaLanes {
     pub(super) async fn accept(
         &self,
         opened: Arc<Opened>,
-        (id, own_host): (MigrationId, u32),
+        (id, own_host): (Key, u32),
         mut control: Framed,
     ) {
         let (set_up, coming) = oneshot::channel();
@@ -59,12 +62,12 @@ impl RdmaLanes {
         match answered.context("the source does not answer").flatten() {
             Ok((setup, ready)) => {
                 // The source posts batches from now on. Without a queue pair it sends them again.
-                let ring = connect(&opened, id, setup, ready);
-                let ring = ring.inspect_err(|error| not_set_up(id, error)).ok();
+                let ring = connect(&opened, id.0, setup, ready);
+                let ring = ring.inspect_err(|error| not_set_up(id.0, error)).ok();
                 let _ = set_up.send(Incoming { ring, control });
             }
             Err(error) => {
-                not_set_up(id, &error);
+                not_set_up(id.0, &error);
                 drop((set_up, control));
             }
         }
@@ -74,7 +77,7 @@ impl RdmaLanes {
         self.all().remove(&id);
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<MigrationId, oneshot::Receiver<Incoming>>> {
+    fn all(&self) -> MutexGuard<'_, HashMap<Key, oneshot::Receiver<Incoming>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -109,21 +112,21 @@ fn connect(
 pub(super) async fn open(
     opened: Option<Arc<Opened>>,
     rack: &Rack,
-    id: MigrationId,
+    id: Key,
     target: (&str, &str),
 ) -> Option<Outgoing> {
     let lane = async { call(opened.context("this host has no device")?, rack, id, target).await };
     let lane = timeout(SET_UP, lane).await.context("the target does not answer").flatten();
-    lane.inspect_err(|error| not_set_up(id, error)).ok()
+    lane.inspect_err(|error| not_set_up(id.0, error)).ok()
 }
 
 async fn call(
     opened: Arc<Opened>,
     rack: &Rack,
-    id: MigrationId,
+    (id, pipeline): Key,
     (addr, host): (&str, &str),
 ) -> anyhow::Result<Outgoing> {
-    let role = Role::Lane { migration_id: id.to_string() };
+    let role = Role::Lane { migration_id: id.to_string(), pipeline };
     let hello = Hello { host_id: rack.own_host, role };
     let called = conn::dial(addr, host, &hello, rack.tls.as_ref()).await;
     let (mut reader, mut writer) = called.map_err(|error: ConnError| match error.is_hang_up() {

@@ -96,7 +96,7 @@ impl Rdma {
     pub async fn open_lane(
         &self,
         rack: &Rack,
-        id: MigrationId,
+        id: (MigrationId, u8),
         target: (&str, &str),
     ) -> Option<Lane> {
         self.lanes.as_ref()?;
@@ -105,14 +105,14 @@ impl Rdma {
 
     /// Sets up the lane that the source of a migration has called for. Without RDMA over the core
     /// link it closes the connection.
-    pub async fn accept_lane(&self, rack: &Rack, id: MigrationId, control: Framed) {
+    pub async fn accept_lane(&self, rack: &Rack, id: (MigrationId, u8), control: Framed) {
         if let (Some(lanes), Some(opened)) = (&self.lanes, self.opened()) {
             lanes.accept(opened, (id, rack.own_host), control).await;
         }
     }
 
     /// The lane of a target session that begins.
-    pub fn take_lane(&self, id: MigrationId) -> Awaited {
+    pub fn take_lane(&self, id: (MigrationId, u8)) -> Awaited {
         self.lanes.as_ref().map(|lanes| lanes.take(id)).unwrap_or_default()
     }
 

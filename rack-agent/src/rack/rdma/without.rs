@@ -32,17 +32,17 @@ impl Rdma {
     }
 
     /// Cannot be called.
-    pub async fn open_lane(&self, _: &Rack, _: MigrationId, _: (&str, &str)) -> Option<Lane> {
+    pub async fn open_lane(&self, _: &Rack, _: (MigrationId, u8), _: (&str, &str)) -> Option<Lane> {
         match *self {}
     }
 
     /// Cannot be called.
-    pub async fn accept_lane(&self, _: &Rack, _: MigrationId, _: Framed) {
+    pub async fn accept_lane(&self, _: &Rack, _: (MigrationId, u8), _: Framed) {
         match *self {}
     }
 
     /// Cannot be called.
-    pub fn take_lane(&self, _: MigrationId) -> Awaited {
+    pub fn take_lane(&self, _: (MigrationId, u8)) -> Awaited {
         match *self {}
     }
 

@@ -98,6 +98,8 @@ pub struct Vm {
     shutdown: Mutex<Option<String>>,
     /// It was to run here, and nobody can tell whether it did.
     in_doubt: AtomicBool,
+    /// Its last migration may have failed because of its multifd channels.
+    channels_failed: AtomicBool,
     /// Its pauses are for checkpoints, so it counts as running.
     is_replicated: AtomicBool,
     /// Held while devices are plugged in or released.
@@ -145,6 +147,7 @@ impl Vm {
             let_run: Arc::new(AtomicBool::new(parts.let_run)),
             shutdown: Mutex::default(),
             in_doubt: AtomicBool::new(false),
+            channels_failed: AtomicBool::new(false),
             is_replicated: AtomicBool::new(false),
             devices_change: tokio::sync::Mutex::default(),
             without_devices: AtomicBool::new(false),
@@ -252,6 +255,16 @@ impl Vm {
     fn reaches_agent(&self) -> bool {
         let same_user = |process: &QemuProcess| process.other_uid().is_none();
         !self.status().attached || self.process().is_some_and(same_user)
+    }
+
+    /// Its QEMU can send by multifd channels. Devices would put their state there, too.
+    pub fn takes_channels(&self) -> bool {
+        (self.spec().is_domain() || self.reaches_agent()) && self.spec().migrating_devices() == 0
+    }
+
+    /// Returns what was noted before.
+    pub fn note_channels_failed(&self, have_failed: bool) -> bool {
+        self.channels_failed.swap(have_failed, Ordering::Relaxed)
     }
 
     /// Writes down how its QEMU migrates as its operator has set it, before a move sets other

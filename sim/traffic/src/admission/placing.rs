@@ -36,9 +36,11 @@ pub(super) fn plan(
     survey.lanes = lanes.into_iter().filter_map(rate).collect();
     let sketches = Sketches::new(population);
     let host_rate = scenario.hosts.per_host as f64;
-    let problem = Problem::new(&survey, &sketches, host_rate, |one, content| {
+    let mut problem = Problem::new(&survey, &sketches, host_rate, |one, content| {
         diverges(one.demand.memory_bytes, content, &one.manner.options)
     });
+    problem.pace.vm_rates =
+        survey.leaving.iter().map(|one| scenario.hosts.vm_rate(one.demand.memory_bytes)).collect();
     let solution = match (scenario.moves.placement, dedup) {
         (Placement::Content, Dedup::Rack) => rackferry_planner::plan(&problem),
         _ => rackferry_planner::plan_by_memory(&problem),

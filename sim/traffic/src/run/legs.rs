@@ -149,7 +149,7 @@ impl Run<'_> {
         session.flow.weight = 1.0 / wire.max(THIN);
         let allowed = session.allowed.filter(|_| wire > 0.0 && !session.path.is_empty());
         let allowed = allowed.map_or(f64::INFINITY, |allowed| allowed as f64 / wire);
-        let most = if session.cut { 0.0 } else { self.scenario.hosts.per_move as f64 };
+        let most = if session.cut { 0.0 } else { session.most };
         session.flow.cap = allowed.min(most);
         self.changed = true;
     }
@@ -247,7 +247,7 @@ impl Run<'_> {
             in_flight_bytes: if spare < sent * FULL { (sent * QUEUE) as u64 } else { 0 },
             wire_ratio: self.ratio(vm).own as f64 / 100.0,
             link_rate,
-            local_rate: self.scenario.hosts.per_move as f64,
+            local_rate: session.most,
         }
     }
 

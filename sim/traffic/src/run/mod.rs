@@ -107,6 +107,16 @@ impl<'a> Run<'a> {
             let from = population.hosts[vm.host as usize].rack;
             Way { source: vm.host, from, target: vm.host, to: from }
         };
+        // Plain precopy has one connection.
+        let is_parallel =
+            strategy.zstd || strategy.control == crate::strategy::Control::Coordinator;
+        let most = |vm: &crate::population::Vm| {
+            scenario.hosts.vm_rate(if is_parallel {
+                vm.memory.zero + vm.memory.filled()
+            } else {
+                0
+            })
+        };
         let mut timers = BTreeSet::new();
         for (number, failure) in scenario.failures.iter().enumerate() {
             timers.insert((failure.at_ns, Timer::Link(number, false)));
@@ -119,7 +129,7 @@ impl<'a> Run<'a> {
         Self {
             tenants: tenants::flows(&scenario.tenants, &network, &lanes),
             measures: Measures::new(lanes.len()),
-            sessions: population.vms.iter().map(|vm| Session::new(way(vm))).collect(),
+            sessions: population.vms.iter().map(|vm| Session::new(way(vm), most(vm))).collect(),
             chance: Xoshiro256PlusPlus::seed_from_u64(!seed),
             scenario,
             strategy,
@@ -236,7 +246,7 @@ impl<'a> Run<'a> {
                 session.flow.uses.iter().find(|(resource, part)| *part > 0.0 && full(*resource));
             *match short.map(|(resource, _)| self.network.kind(*resource)) {
                 // What the coordinator allots is a part of a link.
-                None if session.flow.cap < self.scenario.hosts.per_move as f64 => &mut held.links,
+                None if session.flow.cap < session.most => &mut held.links,
                 None => &mut held.single_moves,
                 Some(Part::Link) => &mut held.links,
                 Some(Part::Card) => &mut held.cards,

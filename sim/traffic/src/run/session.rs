@@ -61,6 +61,8 @@ pub struct Session {
     pub phase: Phase,
     /// From where to where.
     pub way: Way,
+    /// Bytes of guest memory per second that its pipelines get through.
+    pub most: f64,
     /// The lanes it takes.
     pub path: Path,
     /// No links that are up join its racks.
@@ -111,11 +113,12 @@ pub enum Verdict {
 
 impl Session {
     /// One that waits.
-    pub fn new(way: Way) -> Self {
+    pub fn new(way: Way, most: f64) -> Self {
         let flow = Flow { uses: Vec::new(), weight: 1.0, cap: f64::INFINITY, priority: 1 };
         Self {
             phase: Phase::Waiting,
             way,
+            most,
             path: Path::new(),
             cut: false,
             flow,

@@ -74,6 +74,7 @@ pub(super) struct Moves {
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Hosts {
+    pub(super) cores: Option<u16>,
     pub(super) per_move: Option<Text>,
     pub(super) per_host: Option<Text>,
     pub(super) prepare: Option<Text>,

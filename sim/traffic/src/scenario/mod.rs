@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use rackferry_fleet::LinkLimit;
 use rackferry_forecast::Writes;
 use rackferry_inventory::{Host, Inventory, Mistakes, Rack};
+use rackferry_migrator_protocol::session::pipelines;
 use rackferry_model::simulation::Accepted;
 
 pub use rackferry_fleet::Limits;
@@ -134,7 +135,9 @@ pub enum Placement {
 /// What hosts get through, whatever the links carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Processing {
-    /// Bytes of guest memory per second for one VM.
+    /// Of each host; 0: every VM has one pipeline.
+    pub cores: u32,
+    /// Bytes of guest memory per second for one pipeline.
     pub per_move: u64,
     /// For all VMs of a host together.
     pub per_host: u64,
@@ -145,10 +148,22 @@ pub struct Processing {
 }
 
 impl Processing {
+    /// The same with so many cores, unless that is 0.
+    #[must_use]
+    pub fn with_cores(self, cores: u32) -> Self {
+        let per_host = self.per_move.saturating_mul(pipelines::of_host(cores).into());
+        if cores == 0 { self } else { Self { cores, per_host, ..self } }
+    }
+
+    /// Bytes of guest memory per second for a VM of this size.
+    pub fn vm_rate(&self, memory_bytes: u64) -> f64 {
+        self.per_move as f64 * f64::from(pipelines::of_vm(memory_bytes, self.cores, f64::INFINITY))
+    }
+
     /// Hosts that go through so much guest memory per second for one VM.
     pub const fn of_speed(per_move: u64) -> Self {
         let per_host = per_move.saturating_mul(4);
-        Self { per_move, per_host, prepare_ns: 1_000_000_000, stop_ns: 20_000_000 }
+        Self { cores: 0, per_move, per_host, prepare_ns: 1_000_000_000, stop_ns: 20_000_000 }
     }
 }
 

@@ -51,7 +51,7 @@ impl Scenario {
                 "The memory of {unknown} VMs has not been scanned yet: they are assumed to be idle and of one image."
             ));
         }
-        let hosts = planned.host_speed.map_or_else(Processing::default, Processing::of_speed);
+        let hosts = planned.host_speed.map_or_else(|| by_cores(&site), Processing::of_speed);
         if planned.host_speed.is_none() {
             assumed.push(format!(
                 "Hosts copy {} of guest memory per second for one VM; measure your hosts with a single migration.",
@@ -66,7 +66,7 @@ impl Scenario {
         };
         let strategy = Strategy {
             dedup: options.dedup,
-            zstd: options.compress == Compress::Zstd,
+            zstd: options.compress != Compress::Off,
             ..Strategy::rackferry()
         };
         let link_limits = lowest(&site, &link_limits);
@@ -153,6 +153,12 @@ fn joins(site: &Inventory, moves: &[SimulatedMove]) -> bool {
         })
 }
 
+/// Hosts as large as the smallest, if the inventory has the CPUs of all.
+fn by_cores(site: &Inventory) -> Processing {
+    let cpus = site.racks.iter().flat_map(|rack| &rack.hosts).map(|host| host.cpus).min();
+    Processing::default().with_cores(cpus.flatten().unwrap_or(0))
+}
+
 /// The racks and hosts of the moves, and a switch that joins them.
 fn made_up(moves: &[SimulatedMove]) -> Inventory {
     let mut racks: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
@@ -182,6 +188,7 @@ fn made_up(moves: &[SimulatedMove]) -> Inventory {
         b: CORE.to_owned(),
         rate: LINK_RATE as u64,
         cost: 1,
+        compress_always: false,
     };
     Inventory {
         links: racks.keys().map(link).collect(),

@@ -54,6 +54,7 @@ fn moved() -> v1::Migration {
             raw_bytes: GIB >> 3,
             wire_bytes: GIB >> 4,
             supplied_bytes: 4096,
+            ..Default::default()
         }),
         ..one("web-1", v1::Phase::Done)
     }
@@ -134,4 +135,18 @@ fn incomplete() -> v1::Evacuation {
         totals: Some(totals),
         ..running()
     }
+}
+
+#[test]
+fn a_result_explains_what_was_sent_beyond_the_bound() {
+    let (wire_bytes, repeated_bytes, forgone_bytes) = (150 << 20, 10 << 20, 40 << 20);
+    let counters = rackferry_proto::v1::TransferCounters {
+        wire_bytes,
+        repeated_bytes,
+        forgone_bytes,
+        ..Default::default()
+    };
+    let text = super::evacuation::transfer(&counters);
+    assert!(text.contains("1.50 x") && text.contains("MiB  not compressed"), "{text}");
+    assert!(!text.contains("duplicates that"), "{text}");
 }

@@ -78,6 +78,11 @@ impl StreamParser {
         Self::default()
     }
 
+    /// The same for a QEMU that also sends by multifd channels.
+    pub fn with_channels() -> Self {
+        Self { ram: RamReader { interval: Some(0), ..RamReader::default() }, ..Self::default() }
+    }
+
     /// A parser that also passes over deltas and barriers. No stream can be rebuilt from its items.
     pub(crate) fn onlooker() -> Self {
         Self { ram: RamReader { is_onlooker: true, ..RamReader::default() }, ..Self::default() }
@@ -103,6 +108,7 @@ impl StreamParser {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
+        items.extend(self.ram.interval.map(Item::Interval));
         let mut sink = Sink::new(items);
         let mut at = 0;
         loop {

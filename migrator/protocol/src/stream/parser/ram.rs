@@ -3,6 +3,7 @@
 use crate::stream::blocks::Blocks;
 use crate::stream::error::{Malformed, Refusal};
 use crate::stream::item::{Item, PageId, Sink};
+use crate::stream::multifd::pass_barrier;
 use crate::stream::wire::{
     Cursor, Halt, PAGE_SIZE, RAM_COMPRESS_PAGE, RAM_CONTINUE, RAM_EOS, RAM_FLAGS, RAM_HOOK,
     RAM_MEM_SIZE, RAM_MULTIFD_FLUSH, RAM_PAGE, RAM_XBZRLE, RAM_ZERO, Step,
@@ -15,6 +16,10 @@ pub(super) struct RamReader {
     pub(super) started: bool,
     /// See [`StreamParser::onlooker`](super::StreamParser::onlooker).
     pub(super) is_onlooker: bool,
+    /// Barriers so far; none without multifd.
+    pub(super) interval: Option<u32>,
+    /// Barriers have records of their own, from machine type 8.1 on. Before, each section ends in one.
+    pub(super) has_flushes: bool,
     pub(super) blocks: Blocks,
     pub(super) last: Option<PageId>,
 }
@@ -58,7 +63,14 @@ impl RamReader {
                     sink.forward(*at, cursor.at, false);
                 }
                 RAM_MULTIFD_FLUSH if self.is_onlooker => {}
+                RAM_MULTIFD_FLUSH if self.interval.is_some() => {
+                    self.has_flushes = true;
+                    self.barrier(sink)?;
+                }
                 _ if word & RAM_FLAGS == RAM_EOS => {
+                    if !self.has_flushes {
+                        self.barrier(sink)?;
+                    }
                     *at = cursor.at;
                     return Ok(());
                 }
@@ -66,6 +78,13 @@ impl RamReader {
             }
             *at = cursor.at;
         }
+    }
+
+    fn barrier(&mut self, sink: &mut Sink<'_>) -> Step<()> {
+        if let Some(interval) = &mut self.interval {
+            sink.push(pass_barrier(interval)?);
+        }
+        Ok(())
     }
 
     /// The page a record is about; reads the block's name where there is one.

@@ -70,7 +70,7 @@ impl Kept {
 /// Why the domain stays.
 pub async fn copy(
     way: Way,
-    (vm, leaving): (&Vm, &Leaving),
+    (vm, leaving, channels): (&Vm, &Leaving, u8),
     bytes: u64,
     commands: &mut mpsc::Receiver<Command>,
 ) -> Result<Kept> {
@@ -82,7 +82,7 @@ pub async fn copy(
         tokio::join!(way.carry_all(listener), stops);
     }));
     info!(%id, bytes, "disks are being copied");
-    let mut copied = pin!(leaving.copy_disks(carried.abort_handle()));
+    let mut copied = pin!(leaving.copy_disks(carried.abort_handle(), channels));
     let (all, mut sent, mut early) = (bytes + vm.spec().memory_bytes(), 0, None);
     let why = loop {
         tokio::select! {

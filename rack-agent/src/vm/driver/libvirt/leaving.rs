@@ -12,6 +12,7 @@ use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Call, Domain, Lifecycle, Parameter, Value};
+use rackferry_migrator::channel::Channel;
 use rackferry_migrator::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -105,7 +106,7 @@ struct Held {
     /// Until Perform.
     departs: Option<Departs>,
     /// The stream that has followed the disks, until its session begins.
-    stream: Option<UnixStream>,
+    stream: Option<(UnixStream, Vec<Channel>)>,
     /// The task that keeps the disks equal.
     disks: Option<AbortHandle>,
     /// From [`Stage::Sent`] until Confirm.
@@ -156,9 +157,9 @@ impl Leaving {
     }
 
     /// Has libvirt copy the disks; ends when they are equal. `disks`: the task that carries them.
-    pub async fn copy_disks(&self, disks: AbortHandle) -> Result<(), String> {
+    pub async fn copy_disks(&self, disks: AbortHandle, channels: u8) -> Result<(), String> {
         lock(&self.held).disks = Some(disks);
-        let stream = self.connect().await?;
+        let stream = self.connect(channels).await?;
         lock(&self.held).stream = Some(stream);
         Ok(())
     }
@@ -172,18 +173,22 @@ impl Leaving {
         lock(&self.held).stopped.take()
     }
 
-    /// Begins Perform; the connection that QEMU sends memory by.
-    async fn connect(&self) -> Result<UnixStream, String> {
+    /// Begins Perform; the connections that QEMU sends memory by.
+    async fn connect(&self, channels: u8) -> Result<(UnixStream, Vec<Channel>), String> {
         let socket = sockets::departure(&self.domain);
         let failed = |error| format!("cannot use {}: {error}", socket.display());
         let listener = sockets::listen(&self.domain, &socket).map_err(failed)?;
         self.link.call(self.pause_limit(HOLDING_MS)).await.map_err(|error| error.to_string())?;
-        let departs = lock(&self.held).departs.take().ok_or("its migration has begun already")?;
+        let mut departs =
+            lock(&self.held).departs.take().ok_or("its migration has begun already")?;
+        departs.departure.use_channels(channels);
         self.stage.send_replace(Stage::Sending);
         let places = (self.stage.clone(), self.held.clone(), self.dir.clone());
         tokio::spawn(perform(departs, socket.clone(), places));
+        let all =
+            async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
         let connected = tokio::select! {
-            connected = listener.accept() => connected.map(|(stream, _)| stream).map_err(failed),
+            connected = all => connected.map_err(failed),
             (why, _) = self.failure() => Err(why),
         };
         remove_if_there(&socket).map_err(failed)?;
@@ -307,19 +312,19 @@ async fn perform(
 }
 
 impl LeavingVm for Leaving {
-    fn perform(&self, _: Perform) -> BoxFuture<'_, Result<Performing, String>> {
+    fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>> {
         Box::pin(async move {
             let stream = lock(&self.held).stream.take();
-            let main = match stream {
+            let (main, channels) = match stream {
                 Some(stream) => stream,
                 None => {
-                    let connected = timeout(CONNECT_LIMIT, self.connect()).await;
+                    let connected = timeout(CONNECT_LIMIT, self.connect(how.channels)).await;
                     connected.map_err(|_| "libvirt has not begun to send the domain")??
                 }
             };
             let (memory_bytes, awaits_ack) = (self.memory_bytes, self.awaits_ack);
             // libvirt decides whether it runs afterwards, by its state at the beginning.
-            Ok(Performing { main, memory_bytes, awaits_ack, is_stopped: true })
+            Ok(Performing { main, channels, memory_bytes, awaits_ack, is_stopped: true })
         })
     }
 

@@ -244,8 +244,10 @@ impl Check<'_> {
     fn hosts(&mut self, file: &file::Hosts) -> Processing {
         let known = Processing::default();
         let per_move = self.value(file.per_move.as_ref(), known.per_move, unit::rate).max(1);
-        let per_host = Processing::of_speed(per_move).per_host;
+        let cores = file.cores.map_or(0, u32::from);
+        let per_host = Processing::of_speed(per_move).with_cores(cores).per_host;
         Processing {
+            cores,
             per_move,
             per_host: self.value(file.per_host.as_ref(), per_host, unit::rate).max(1),
             prepare_ns: self.nanoseconds(file.prepare.as_ref(), 1000),

@@ -91,6 +91,7 @@ impl Check<'_> {
             b: format!("s{spine}"),
             rate,
             cost: 1,
+            compress_always: false,
         };
         Inventory {
             racks: (1..=racks)

@@ -1,132 +1,46 @@
-//! Slow operations of migrations: preparation, both sessions, actions on VMs. Each reports its
-//! result.
+//! A VM leaves: what comes before its source session, the session, and its result.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use rackferry_agent_core::{
-    Act, Event, Mark, MigrationId, Preparation, Refusal, SourceWord, TargetEnd, What, preparation,
-};
-use rackferry_migrator::conn::{self, Framed};
+use rackferry_agent_core::{Event, Mark, MigrationId, SourceWord};
 use rackferry_migrator::pace::Pace;
-use rackferry_migrator::precedence::Precedence;
-use rackferry_migrator::source::{self, Notice, Seed, SourceParts, SourceSpec};
-use rackferry_migrator::target::{self, TargetOutcome, TargetParts, TargetSpec};
+use rackferry_migrator::sender::lane::Lane;
+use rackferry_migrator::source::{self, Notice, Pipeline, Seed, SourceParts, SourceSpec};
 use rackferry_migrator::vm::LeavingVm;
-use rackferry_migrator_protocol::session::source::Outcome;
+use rackferry_migrator_protocol::session::{pipelines, source::Outcome};
 use rackferry_model::VmName;
-use rackferry_model::control::{PrepareTarget, Progress, Said, SessionEnd, StartSource};
+use rackferry_model::control::{Progress, Said, SessionEnd, StartSource};
 use rackferry_proto::convert::Invalid;
 use rackferry_text::causes;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
-use super::awaited::Calls;
-use super::domains::{self, disks};
-use super::hooks::{Begun, Hooks, Note};
-use super::inputs::{Inputs, SESSION_QUEUE};
-use super::preflight::{self, Preflight};
-use super::{console, convert};
-use crate::config::Config;
+use super::{Mover, here, precedence};
 use crate::metrics::{self, Meter};
-use crate::rack::{Memories, Peers};
+use crate::migration::domains::{self, disks};
+use crate::migration::hooks::{Begun, Note};
+use crate::migration::inputs::{Inputs, SESSION_QUEUE};
+use crate::migration::{console, convert, preflight};
+use crate::rack::Peers;
 use crate::spec::VmSpec;
 use crate::vm::domains::functions;
-use crate::vm::{Side, Vm, VmError, VmManager, VmState, Writing};
+use crate::vm::{Side, Vm, VmManager, VmState};
 
 /// A QEMU that lives answers within this.
 const ANSWER_LIMIT: Duration = Duration::from_millis(300);
+
+/// A target at its limit of connections notices within this that pipelines were closed.
+const PLACES_FREED: Duration = Duration::from_millis(300);
 
 /// A QEMU that shuts down is gone within this.
 const END_LIMIT: Duration = Duration::from_secs(1);
 
 /// The coordinator hears so often of a VM whose guest releases its devices.
 const WAITS_EVERY: Duration = Duration::from_secs(1);
-
-/// The parts that a migration goes through. Clones share them.
-#[derive(Clone, Debug)]
-pub struct Mover {
-    pub config: Arc<Config>,
-    pub vms: VmManager,
-    pub peers: Peers,
-    pub memories: Arc<Memories>,
-    pub hooks: Arc<Hooks>,
-    pub preflight: Arc<Preflight>,
-    pub calls: Arc<Calls>,
-    pub inputs: Inputs,
-}
-
-/// Makes memory and an incoming QEMU ready.
-pub async fn prepare(mover: &Mover, order: &PrepareTarget) -> Event {
-    let id = order.migration;
-    let prepared = prepare_vm(mover, order).await.map_err(|error| {
-        let why = here(mover, &format!("{error:#}"));
-        warn!(%id, why, "target not prepared");
-        metrics::migration_ended(Side::Target, "not_begun");
-        why
-    });
-    Event::Prepared(id, prepared)
-}
-
-async fn prepare_vm(mover: &Mover, order: &PrepareTarget) -> anyhow::Result<()> {
-    let spec = VmSpec::parse(&order.spec_toml)?;
-    if let Ok(vm) = mover.vms.get(order.vm.as_str())
-        && preparation(Some(&vm.facts().await), order.migration) == Preparation::Ready
-    {
-        return Ok(());
-    }
-    let _begun = begins_to_arrive(mover, order, &spec).await?;
-    admit(mover, &spec, &order.cpu_properties).await?;
-    let (id, generation) = (order.migration, order.generation.0);
-    mover.calls.lanes.expect(id, order.vm.as_str(), order.source.clone());
-    if spec.is_domain() {
-        mover.vms.expect(spec, id, generation).await?;
-        mover.calls.domains.expect(id, order.vm.as_str(), order.source.clone());
-        return Ok(());
-    }
-    let vm = mover.vms.prepare_incoming(spec, id, generation).await?;
-    mover.memories.watch_memory(&vm);
-    Ok(())
-}
-
-/// Checks that a VM can run here, and makes room for it. QEMU would fail too, with a message that
-/// does not help the operator.
-pub async fn admit(mover: &Mover, spec: &VmSpec, cpu_properties: &[String]) -> anyhow::Result<()> {
-    if let Some(blocker) = preflight::blockers(&mover.preflight, spec).await.first() {
-        anyhow::bail!("{}: {}", blocker.cause, blocker.fix);
-    }
-    if let Some(lack) = preflight::cpu_lacks(&mover.preflight, spec, cpu_properties).await {
-        anyhow::bail!("{}: {}", lack.cause, lack.fix);
-    }
-    mover.memories.make_room(spec.memory_bytes());
-    Ok(())
-}
-
-/// Has the site make its networks and storage ready for a VM. Of a domain nothing is known yet that
-/// it could use.
-async fn begins_to_arrive(
-    mover: &Mover,
-    order: &PrepareTarget,
-    spec: &VmSpec,
-) -> anyhow::Result<Begun> {
-    if spec.is_domain() || mover.hooks.program().is_none() {
-        return Ok(Begun::default());
-    }
-    if let Some(refusal) = preflight::refusals(&mover.preflight, spec).await.first() {
-        anyhow::bail!("{}: {}", refusal.cause, refusal.fix);
-    }
-    let (migration, generation) = (order.migration, order.generation.0);
-    let note = Note {
-        vm: order.vm.to_string(),
-        migration: Mark { migration, generation, side: Side::Target },
-        other: order.source.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
-        description: order.spec_toml.clone(),
-    };
-    mover.hooks.begin(&mover.vms, note).await.map_err(anyhow::Error::msg)
-}
 
 /// Tells the site that a VM is to leave.
 async fn begins_to_leave(mover: &Mover, order: &StartSource, vm: &Vm) -> anyhow::Result<Begun> {
@@ -143,128 +57,6 @@ async fn begins_to_leave(mover: &Mover, order: &StartSource, vm: &Vm) -> anyhow:
     mover.hooks.begin(&mover.vms, note).await.map_err(anyhow::Error::msg)
 }
 
-/// Does something to a VM, if the rules allow it.
-pub async fn act(mover: &Mover, act: Act) -> Event {
-    let vms = &mover.vms;
-    let mut leaves = None;
-    if matches!(act.what, What::Discard | What::Release)
-        && let Some(name) = vms.concerned(&act)
-    {
-        mover.memories.memory_gone(&name);
-        if act.what == What::Release {
-            leaves = mover.memories.outliving(&name).await.map(|memory| (name, memory));
-        }
-    }
-    let acted = vms.act(&act).await;
-    // Unless the settings say otherwise, nothing keeps the bytes of a VM that is gone, except for
-    // the VMs that follow it.
-    if let (Ok(true), Some((name, memory))) = (&acted, leaves) {
-        mover.memories.keep_left(&name, memory);
-    }
-    match &acted {
-        // Orders may come more than once, and late: what this one asks for is done, or not wanted
-        // any more.
-        Err(error @ VmError::Refused(Refusal::OtherMigration(..))) => {
-            debug!(id = %act.migration, error = %causes(&error), "a late order to {}", act.what);
-        }
-        Err(error) => warn!(id = %act.migration, error = %causes(&error), "could not {}", act.what),
-        Ok(_) => {}
-    }
-    if matches!(act.what, What::Leave { .. }) && !matches!(acted, Ok(true)) {
-        metrics::migration_ended(Side::Source, "not_begun");
-    }
-    Event::Acted(act, acted.map_err(|error| here(mover, &causes(&error))))
-}
-
-/// A reason as other hosts can show it: the same path may be on each of them.
-fn here(mover: &Mover, why: &str) -> String {
-    format!("on {}: {why}", mover.config.host)
-}
-
-/// Removes what is left of a dead VM, as the coordinator says.
-pub async fn forget(vms: &VmManager, vm: &str) {
-    match vms.forget(vm).await {
-        Ok(()) => info!(vm, "forgotten"),
-        Err(error) => warn!(vm, error = %causes(&error), "not forgotten"),
-    }
-}
-
-/// The source of an expected VM has called: a target session, from its first frame to its last.
-pub async fn receive(
-    mover: &Mover,
-    order: PrepareTarget,
-    framed: Framed,
-    queue: mpsc::Receiver<target::Command>,
-) -> Event {
-    let (id, session) = (order.migration, order.migration.0);
-    let found = mover.vms.get(order.vm.as_str()).and_then(|vm| Ok((vm.arriving()?, vm)));
-    let (rack, (arriving, vm)) = match (mover.peers.rack(), found) {
-        (Some(rack), Ok(found)) => (rack.clone(), found),
-        (_, vm) => {
-            warn!(%id, error = ?vm.err(), "the VM to receive is gone");
-            return Event::TargetOver(id, TargetEnd::NotBegun);
-        }
-    };
-    let _moving = mover.memories.begins_to_move();
-    let (reader, mut writer) = framed;
-    rack.session_opened(session);
-    if conn::accept(&mut writer, rack.own_host).await.is_err() {
-        rack.session_closed(session);
-        return Event::TargetOver(id, TargetEnd::NotBegun);
-    }
-    let spec = TargetSpec {
-        session,
-        migration_id: id.to_string(),
-        verify: order.options.verify,
-        placed: mover.memories.placed(&rack, &vm, session),
-        has_devices: vm.spec().migrating_devices() > 0,
-    };
-    // Its source may call as soon as the VM runs.
-    mover.calls.consoles.expect(id, vm.name(), order.source);
-    let precedence = precedence(&vm);
-    let lane = mover.peers.rdma().map(|rdma| rdma.take_lane(id)).unwrap_or_default();
-    let parts = TargetParts { vm: arriving, rack, precedence, lane };
-    let watched = vm.clone();
-    let died = async move { watched.died().await };
-    let (written, host) = (vm.clone(), mover.clone());
-    let about_to_run = async move {
-        written.note(VmState::Loaded);
-        let failed = |error: VmError| here(&host, &causes(&error));
-        written.ready_to_boot().await.map_err(failed)?;
-        written.write(Writing::AboutToRun).await.map_err(failed)
-    };
-    let mut meter = Meter::new(Side::Target);
-    let report = target::run(spec, parts, (reader, writer), died, about_to_run, queue).await;
-    meter.read(&report.totals);
-    if let Some(why) = &report.unplaced {
-        metrics::fallback("memory_as_records", vm.name(), why);
-    }
-    if matches!(report.outcome, TargetOutcome::Stuck(_)) {
-        vm.doubt(true);
-    }
-    if report.outcome == TargetOutcome::Running {
-        vm.note(VmState::Running);
-        mover.memories.forget_left(vm.name());
-        vm.give_settings_back().await;
-    }
-    metrics::migration_ended(Side::Target, target_word(&report.outcome));
-    info!(%id, figures = ?report.totals.fields(), "received");
-    Event::TargetOver(id, convert::target_end(report.outcome))
-}
-
-fn precedence(vm: &Vm) -> Precedence {
-    Precedence::of(vm.process().map(|process| process.id().pid))
-}
-
-fn target_word(outcome: &TargetOutcome) -> &'static str {
-    match outcome {
-        TargetOutcome::Running => "running",
-        TargetOutcome::Discard(_) => "discarded",
-        TargetOutcome::LeftLoaded => "left_loaded",
-        TargetOutcome::Stuck(_) => "stuck",
-    }
-}
-
 /// A VM whose source session can begin.
 struct Ready {
     vm: Arc<dyn LeavingVm>,
@@ -272,6 +64,51 @@ struct Ready {
     shut: Arc<AtomicBool>,
     /// What keeps its disks equal.
     disks: Option<disks::Kept>,
+    pipelines: Vec<Pipeline>,
+    /// Theirs, until the session ends.
+    cores: Option<OwnedSemaphorePermit>,
+}
+
+async fn open_pipelines(
+    mover: &Mover,
+    order: &StartSource,
+    vm: &Vm,
+) -> (Vec<Pipeline>, Option<OwnedSemaphorePermit>) {
+    if vm.note_channels_failed(false) {
+        metrics::fallback("one_connection", vm.name(), "its last migration failed with several");
+        return Default::default();
+    }
+    let is_possible = vm.takes_channels() && !is_seeded(order, vm.spec());
+    let Some(rack) = mover.peers.rack().filter(|_| is_possible) else { return Default::default() };
+    let (id, target) =
+        (order.migration, (order.target.page_addr.as_str(), order.target.host.as_str()));
+    let (count, cores) = match mover.config.multifd_channels {
+        Some(count) => (count.min(pipelines::MOST), None),
+        None => mover.calls.pipelines.reserve(vm.spec().memory_bytes(), target.0, order.rate),
+    };
+    match Pipeline::open(rack, id.0, target, mover.config.dscp, count).await {
+        Ok(pipelines) => (pipelines, cores),
+        Err(error) => {
+            let why = format!("{} accepts no pipelines; is its agent older? {error}", target.1);
+            metrics::fallback("one_connection", vm.name(), why);
+            sleep(PLACES_FREED).await;
+            Default::default()
+        }
+    }
+}
+
+/// Gives the pipelines their lanes; returns that of the session's own connection.
+async fn open_lanes(
+    peers: &Peers,
+    id: MigrationId,
+    target: (&str, &str),
+    pipelines: &mut [Pipeline],
+) -> Option<Lane> {
+    let (rdma, rack) = (peers.rdma()?, peers.rack()?);
+    for (pipeline, number) in pipelines.iter_mut().zip(1..) {
+        pipeline.lane = Some(rdma.open_lane(rack, (id, number), target).await?);
+    }
+    rdma.open_lane(rack, (id, 0), target).await
 }
 
 /// Does what comes before a source session. Of a domain libvirt is asked, and its disks are copied.
@@ -295,7 +132,10 @@ async fn get_ready(
     }
     let compared = preflight::compare_disks(&mover.vms, &mover.peers, order.migration, vm, target);
     obeying(&mover.inputs, order.migration, vm, compared, queue).await?;
-    let mut ready = Ready { vm: vm.leaving()?, shut: Arc::default(), disks: None };
+    let (pipelines, cores) = open_pipelines(mover, order, vm).await;
+    let channels = pipelines.len() as u8;
+    let mut ready =
+        Ready { vm: vm.leaving()?, shut: Arc::default(), disks: None, pipelines, cores };
     if let Some((leaving, disk_bytes)) = offered {
         ready.shut = leaving.shut();
         if let Some(bytes) = disk_bytes {
@@ -308,7 +148,9 @@ async fn get_ready(
                 target,
                 pace.clone(),
             );
-            ready.disks = Some(disks::copy(way, (vm, &leaving), bytes, queue).await?);
+            let copied = disks::copy(way, (vm, &leaving, channels), bytes, queue).await;
+            vm.note_channels_failed(channels > 0 && copied.is_err());
+            ready.disks = Some(copied?);
         }
     }
     Ok(ready)
@@ -374,8 +216,8 @@ async fn obeying(
 
 /// libvirt starts the QEMU of a target only for a domain that has released its devices. A guest
 /// that is shut down needs no memory.
-fn can_seed(spec: &VmSpec) -> bool {
-    !spec.is_domain() && !spec.moves_off()
+fn is_seeded(order: &StartSource, spec: &VmSpec) -> bool {
+    order.hold.is_some_and(|hold| hold.seed) && !spec.is_domain() && !spec.moves_off()
 }
 
 /// The session seeds its target, and has the devices released afterwards.
@@ -401,12 +243,12 @@ pub async fn send(
     };
     let target = (order.target.page_addr.as_str(), order.target.host.as_str());
     let release = release(mover.clone(), id, vm.clone(), order.hold.map(|_| suspended));
-    let (first, seed) = match order.hold.is_some_and(|hold| hold.seed && can_seed(vm.spec())) {
+    let (first, seed) = match is_seeded(&order, vm.spec()) {
         true => (None, Some(seed(mover, release))),
         false => (Some(release), None),
     };
     let ready = get_ready(mover, &order, &vm, (&pace, first), &mut queue).await;
-    let Ready { vm: leaving, shut, disks } = match ready {
+    let Ready { vm: leaving, shut, disks, mut pipelines, cores: _cores } = match ready {
         Ok(ready) => ready,
         Err(error) => {
             stays(&vm).await;
@@ -414,26 +256,14 @@ pub async fn send(
             return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
         }
     };
-    let spec = SourceSpec {
-        session: id.0,
-        migration_id: id.to_string(),
-        generation: order.generation.0,
-        crossing: order.crossing.0,
-        target_host: order.target.id.0,
-        target_name: order.target.host.to_string(),
-        target_addr: order.target.page_addr.clone(),
-        options: order.options,
-        dscp: mover.config.dscp,
-        has_devices: vm.spec().migrating_devices() > 0,
-    };
+    let spec = source_spec(mover, &order, &vm);
     let _moving = mover.memories.begins_to_move();
     let precedence = precedence(&vm);
-    let lane = match mover.peers.rdma() {
-        Some(rdma) => rdma.open_lane(&rack, id, target).await,
-        None => None,
-    };
+    let lane = open_lanes(&mover.peers, id, target, &mut pipelines).await;
+    let channels = pipelines.len();
     let memory = vm.memory();
-    let parts = SourceParts { vm: leaving, memory, rack, pace, precedence, shut, lane, seed };
+    let parts =
+        SourceParts { vm: leaving, memory, rack, pace, precedence, shut, lane, seed, pipelines };
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
     let watched = vm.clone();
     let session = source::run(spec, parts, async move { watched.died().await }, queue, notices);
@@ -450,11 +280,28 @@ pub async fn send(
     if matches!(report.outcome, Outcome::RolledBack(_)) {
         stays(&vm).await;
     }
+    vm.note_channels_failed(report.channels_failed);
     report.outcome = explained(report.outcome, &vm).await;
     meter.read(&report.totals);
     metrics::migration_ended(Side::Source, source_word(&report.outcome));
-    info!(%id, figures = ?report.totals.fields(), "sent");
+    info!(%id, channels, busiest_ns = report.busiest_task.as_nanos(), figures = ?report.totals.fields(), "sent");
     source_over(id, &vm, convert::source_end(report))
+}
+
+fn source_spec(mover: &Mover, order: &StartSource, vm: &Vm) -> SourceSpec {
+    let id = order.migration;
+    SourceSpec {
+        session: id.0,
+        migration_id: id.to_string(),
+        generation: order.generation.0,
+        crossing: order.crossing.0,
+        target_host: order.target.id.0,
+        target_name: order.target.host.to_string(),
+        target_addr: order.target.page_addr.clone(),
+        options: order.options,
+        dscp: mover.config.dscp,
+        has_devices: vm.spec().migrating_devices() > 0,
+    }
 }
 
 fn source_over(id: MigrationId, vm: &Vm, end: SessionEnd) -> Event {

@@ -1,0 +1,129 @@
+//! QEMU's multifd channels: a greeting, then packets of pages.
+
+use std::collections::VecDeque;
+
+use super::error::{Malformed, Refusal, StreamError};
+use super::wire::{Cursor, Halt, PAGE_SIZE, RAM_FLAGS, Step};
+use super::{Blocks, Item, PageId};
+
+pub(crate) const MAGIC: u32 = 0x1122_3344;
+pub(crate) const GREETING: usize = 64;
+const VERSION: u32 = 1;
+/// Every packet has room for so many offsets, whatever its header states.
+const OFFSETS: usize = 128;
+/// Other flags mean compression or device state.
+const SYNC: u32 = 1;
+
+/// The header of a packet. The contents of its `pages` follow it.
+pub(crate) struct Packet<'a> {
+    pub block: &'a [u8],
+    pub pages: &'a [[u8; 8]],
+    pub zeros: &'a [[u8; 8]],
+    /// A barrier follows its pages.
+    ends_interval: bool,
+}
+
+impl<'a> Packet<'a> {
+    pub fn read(cursor: &mut Cursor<'a>) -> Step<Self> {
+        let flags = match (cursor.be32()?, cursor.be32()?, cursor.be32()?) {
+            (MAGIC, VERSION, flags @ (0 | SYNC)) => flags,
+            (MAGIC, VERSION, flags) => return Err(Refusal::MultifdFlags(flags).into()),
+            (MAGIC, version, _) => return Err(Malformed::Version(version).into()),
+            (magic, ..) => return Err(Malformed::Magic(magic).into()),
+        };
+        let (_room, pages) = (cursor.be32()?, cursor.be32()? as usize);
+        // QEMU 7.2 leaves a stale size in packets without pages.
+        let (_size, _number, zeros) = (cursor.be32()?, cursor.be64()?, cursor.be32()? as usize);
+        let (_unused, name) = (cursor.take(28)?, cursor.take(256)?);
+        let too_many = Malformed::Length { what: "packet", len: pages as u64 + zeros as u64 };
+        let offsets = cursor.take(8 * OFFSETS)?.as_chunks().0.get(..pages.saturating_add(zeros));
+        let (pages, zeros) = offsets.ok_or(too_many)?.split_at(pages);
+        let block = name.split(|byte| *byte == 0).next().unwrap_or_default();
+        Ok(Self { block, pages, zeros, ends_interval: flags == SYNC })
+    }
+}
+
+pub(super) fn pass_barrier(interval: &mut u32) -> Step<Item> {
+    let too_many = Refusal::TooMany { what: "barriers", limit: u32::MAX as usize };
+    *interval = interval.checked_add(1).ok_or(too_many)?;
+    Ok(Item::Interval(*interval))
+}
+
+/// Takes one channel apart, as its bytes arrive.
+#[derive(Debug, Default)]
+pub struct ChannelParser {
+    blocks: Blocks,
+    offset: u64,
+    is_greeted: bool,
+    interval: u32,
+    /// Pages of the present packet whose contents are yet to come.
+    due: VecDeque<PageId>,
+    ends_interval: bool,
+}
+
+impl ChannelParser {
+    /// `blocks` are those of the main stream.
+    pub fn new(blocks: Blocks) -> Self {
+        Self { blocks, ..Self::default() }
+    }
+
+    /// As [`StreamParser::parse`](super::StreamParser::parse). Not to be called after an error.
+    pub fn parse(&mut self, buf: &[u8], items: &mut Vec<Item>) -> Result<usize, StreamError> {
+        let (mut cursor, own) = (Cursor::new(buf, 0), items.len());
+        items.push(Item::Interval(self.interval));
+        let used = loop {
+            let at = cursor.at;
+            match self.step(&mut cursor, items) {
+                Ok(()) => {}
+                Err(Halt::More) => break at,
+                Err(Halt::Stop(problem)) => {
+                    return Err(StreamError::at(problem, self.offset + at as u64));
+                }
+            }
+        };
+        // QEMU's search for zeros shuffles a packet; neighbours are cheaper to send and to place.
+        for pages in items[own..].split_mut(|item| item.page().is_none()) {
+            pages.sort_by_key(Item::page);
+        }
+        self.offset += used as u64;
+        Ok(used)
+    }
+
+    fn step(&mut self, cursor: &mut Cursor<'_>, items: &mut Vec<Item>) -> Step<()> {
+        let at = cursor.at;
+        if !self.is_greeted {
+            cursor.take(GREETING)?;
+            self.is_greeted = true;
+        } else if let Some(&PageId { block, page }) = self.due.front() {
+            cursor.take(PAGE_SIZE)?;
+            items.push(Item::Page { block, page, at });
+            self.due.pop_front();
+        } else if std::mem::take(&mut self.ends_interval) {
+            items.push(pass_barrier(&mut self.interval)?);
+        } else {
+            self.packet(&Packet::read(cursor)?, items)?;
+        }
+        Ok(())
+    }
+
+    fn packet(&mut self, packet: &Packet<'_>, items: &mut Vec<Item>) -> Step<()> {
+        self.ends_interval = packet.ends_interval;
+        if packet.pages.is_empty() && packet.zeros.is_empty() {
+            return Ok(());
+        }
+        let block = self.blocks.find(packet.block).ok_or(Malformed::UnknownBlock)?;
+        let page = |offset: &[u8; 8]| {
+            let offset = u64::from_be_bytes(*offset);
+            let page = u32::try_from(offset / PAGE_SIZE as u64).ok();
+            page.filter(|page| offset & RAM_FLAGS == 0 && self.blocks.contains(block, *page))
+                .ok_or(Malformed::PageOutsideBlock { block, offset })
+        };
+        for offset in packet.pages {
+            self.due.push_back(PageId { block, page: page(offset)? });
+        }
+        for offset in packet.zeros {
+            items.push(Item::Zero { block, page: page(offset)? });
+        }
+        Ok(())
+    }
+}

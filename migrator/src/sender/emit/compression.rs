@@ -1,0 +1,85 @@
+//! Which batches of a connection are compressed, and what it has cost that others were not.
+
+use std::time::{Duration, Instant};
+
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_migrator_protocol::session::shortage::{Effort, Shortage};
+use rackferry_model::Compress;
+
+use crate::compress::Compressibility;
+use crate::reading::Reading;
+use crate::sender::batch::{Batch, Packing};
+use crate::sender::flow::Flow;
+
+/// Part of the latest batch in the expected ratio.
+const SMOOTHING: f64 = 0.1;
+/// Above so many bytes per second, the last pages of a paused VM arrive sooner as they are.
+const FAST_LINK: f64 = 500e6;
+
+pub(super) struct Compression {
+    mode: Compress,
+    pub known: Compressibility,
+    shortage: Shortage,
+    /// Until when credit was earned.
+    earned: Instant,
+    /// Part of their bytes that the last compressed batches have saved.
+    saving: f64,
+}
+
+impl Compression {
+    pub fn new(mode: Compress) -> Self {
+        let (known, shortage) = Default::default();
+        Self { mode, known, shortage, earned: Instant::now(), saving: 0.0 }
+    }
+
+    pub fn is_on(&self) -> bool {
+        self.mode != Compress::Off
+    }
+
+    /// For the next batch, beside so many free `cores`.
+    pub fn effort(&mut self, cores: usize, flow: &Flow, reading: &Reading) -> Option<Effort> {
+        let passed = std::mem::replace(&mut self.earned, Instant::now()).elapsed();
+        // Later passes must outrun the guest.
+        if flow.is_first_pass() {
+            self.shortage.earn(passed, cores);
+        }
+        let is_forced = self.mode == Compress::Always || reading.has_time();
+        match self.shortage.effort(cores, flow.target_waits()) {
+            _ if !self.is_on() => None,
+            _ if !is_forced && reading.is_straight() && flow.bulk_rate() > FAST_LINK => None,
+            None | Some(Effort::Fast) if is_forced => Some(Effort::Normal),
+            Some(Effort::High | Effort::Highest) if reading.is_straight() => Some(Effort::Normal),
+            effort => effort,
+        }
+    }
+
+    pub fn packing(&mut self, batch: &Batch, effort: Option<Effort>) -> Packing {
+        match effort {
+            // What differs in similar pages is mostly zeros, and not sent otherwise.
+            _ if batch.similar() > 0 => Packing::Always(effort.unwrap_or(Effort::Fast)),
+            Some(effort) if batch.sent() > 0 && self.known.is_tried() => {
+                Packing::Worthwhile(effort)
+            }
+            _ => Packing::Off,
+        }
+    }
+
+    /// Returns the bytes that compression would probably have saved, if it was left out for time.
+    pub fn packed(&mut self, batch: &Batch, packing: Packing) -> usize {
+        let whole = (batch.sent() * PAGE_SIZE) as f64;
+        let Some((effort, (took, cpu))) = packing.effort().zip(batch.packing()) else {
+            return if self.known.is_likely() { (whole * self.saving) as usize } else { 0 };
+        };
+        self.shortage.packed(batch.sent(), took.div_f64(effort.cost()));
+        self.shortage.spend(cpu);
+        self.saving += (1.0 - batch.content_bytes() as f64 / whole - self.saving) * SMOOTHING;
+        if packing == Packing::Worthwhile(effort) {
+            self.known.note(batch.is_packed());
+        }
+        0
+    }
+
+    pub fn sent(&mut self, bytes: usize, waited: Duration) {
+        self.shortage.sent(bytes, waited);
+    }
+}
