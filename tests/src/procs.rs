@@ -228,7 +228,8 @@ pub(crate) fn cpu_of_threads(pid: u32) -> Vec<(u32, Duration)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let threads = threads.filter_map(|thread| {
         let number = thread.file_name().to_str()?.parse().ok()?;
-        Some((number, cpu_of(&format!("/proc/{pid}/task/{number}/stat")).ok()?))
+        let times = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        Some((number, Duration::from_nanos(times.split(' ').next()?.parse().ok()?)))
     });
     threads.collect()
 }

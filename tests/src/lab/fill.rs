@@ -17,6 +17,11 @@ const SPARED: u64 = 16 << 20;
 /// Fills the guest memory of `bytes` that QEMU `pid` has, except for what its firmware works with.
 /// Below `common` bytes all VMs get the same content, from there on one that is nowhere else.
 pub fn fill(pid: u32, bytes: u64, common: u64) -> Result<()> {
+    fill_part(pid, (bytes, bytes), common)
+}
+
+/// The same for the start of a memory; `bytes` are its size, and how much of it.
+pub fn fill_part(pid: u32, bytes: (u64, u64), common: u64) -> Result<()> {
     let (mut everywhere, mut own) = (1, u64::from(pid) << 32);
     fill_with(pid, bytes, |offset, piece| {
         let state = if offset < common { &mut everywhere } else { &mut own };
@@ -28,7 +33,7 @@ pub fn fill(pid: u32, bytes: u64, common: u64) -> Result<()> {
 }
 
 /// The same with the files of a disk image, which compress as real data does.
-pub fn fill_from(pid: u32, bytes: u64, image: &Path) -> Result<()> {
+pub fn fill_from(pid: u32, bytes: (u64, u64), image: &Path) -> Result<()> {
     let image = File::open(image).context("cannot open the image")?;
     let pieces = image.metadata()?.len() / PIECE;
     fill_with(pid, bytes, |offset, piece| {
@@ -49,12 +54,12 @@ pub fn write(pid: u32, bytes: u64, address: u64, data: &[u8]) -> Result<()> {
 
 fn fill_with(
     pid: u32,
-    bytes: u64,
+    (bytes, used): (u64, u64),
     mut make: impl FnMut(u64, &mut [u8]) -> Result<()>,
 ) -> Result<()> {
     let ram = Ram::of(pid, bytes)?;
     let mut piece = vec![0u8; PIECE as usize];
-    for offset in (SPARED..bytes - SPARED).step_by(PIECE as usize) {
+    for offset in (SPARED..used.min(bytes - SPARED)).step_by(PIECE as usize) {
         if offset.abs_diff(SPLIT) >= SPARED {
             make(offset, &mut piece)?;
             ram.write(offset, &piece)?;
@@ -64,7 +69,7 @@ fn fill_with(
 }
 
 /// Splitmix64.
-fn random(state: &mut u64) -> u64 {
+pub(crate) fn random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -103,6 +103,14 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// VMs leave each rack by so many pipelines.
+    pub fn with_pipelines(counts: [u8; 2]) -> Self {
+        Self {
+            agent: counts.map(|count| &*format!("multifd_channels = {count}").leak()),
+            ..Self::default()
+        }
+    }
+
     /// Every agent carries the migrations of others.
     pub fn with_carriers() -> Self {
         Self { agent: ["carrier = { divert = \"pre-copy\" }"; 2], ..Self::default() }

@@ -16,6 +16,7 @@ use crate::lab::site::{Settings, Site};
 use crate::lab::topology::{RACKS, Topology};
 use crate::lab::vm::{Profile, VmDef};
 use crate::libvirt::{self, Libvirts};
+use crate::trials::connections::Disturbed;
 use crate::trials::faults::check::check;
 use crate::{Host, Lab};
 
@@ -53,6 +54,8 @@ pub struct Options {
     pub rdma: Option<String>,
     /// The VMs are domains of libvirt.
     pub libvirt: bool,
+    /// Of VMs that leave each rack. Single connections are then stalled and cut.
+    pub pipelines: Option<[u8; 2]>,
     /// Further options of `rackferry evacuate`.
     pub evacuate: Vec<String>,
     /// Where the logs go if a memory differed.
@@ -74,6 +77,7 @@ pub struct Report {
     pub pauses_ms: Vec<u64>,
     /// Moves rolled back because the memories differed: what was said.
     pub differences: Vec<String>,
+    pub disturbed: Disturbed,
     /// All of it, without booting.
     pub whole: Duration,
 }
@@ -98,7 +102,7 @@ pub fn run(options: &Options, say: &mut dyn FnMut(String)) -> Result<Report> {
         log: "info,rackferry_migrator=debug,rackferry_agent::rack::rdma=debug".into(),
         rdma: options.rdma.clone(),
         libvirt: options.libvirt,
-        ..Settings::default()
+        ..options.pipelines.map_or_else(Settings::default, Settings::with_pipelines)
     };
     let libvirt = options.libvirt.then(|| Libvirts::start(&lab)).transpose()?;
     let site = Site::up(&lab, settings)?;
@@ -145,7 +149,16 @@ fn moves(
         let mut order = vec!["evacuate", from, "--to", to, "--no-cordon", "--verify", "--yes"];
         order.extend(options.evacuate.iter().map(String::as_str));
         let start = Instant::now();
-        let end = site.cli_outcome(&order)?;
+        let evacuate = || site.cli_outcome(&order);
+        let end = match options.pipelines {
+            Some(_) => report.disturbed.beside(
+                site.lab(),
+                from,
+                report.runs.is_multiple_of(3),
+                evacuate,
+            )?,
+            None => evacuate()?,
+        };
         report.runs += 1;
         report.add(&end)?;
         let differences = said_since(site.lab(), &mut read);

@@ -1,6 +1,7 @@
 //! Long trials: guest memory under writes, VMs under faults, migrations during upgrades.
 
 pub mod carrier;
+pub mod connections;
 pub mod fabric;
 pub mod faults;
 pub mod functions;

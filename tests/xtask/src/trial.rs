@@ -45,6 +45,10 @@ pub struct Arguments {
     /// The VMs are domains of libvirt.
     #[arg(long)]
     libvirt: bool,
+    /// Pipelines of VMs that leave the first and the second rack. Single connections are then stalled
+    /// and cut at random.
+    #[arg(long, num_args = 2)]
+    pipelines: Vec<u8>,
     /// More options of `rackferry evacuate`.
     #[arg(last = true)]
     evacuate: Vec<String>,
@@ -67,6 +71,7 @@ pub fn run(arguments: Arguments) -> Result<()> {
         accel: arguments.accel,
         rdma: arguments.rdma,
         libvirt: arguments.libvirt,
+        pipelines: arguments.pipelines.first_chunk().copied(),
         evacuate: arguments.evacuate,
         logs: target().join("trial"),
     };
@@ -85,6 +90,9 @@ pub fn run(arguments: Arguments) -> Result<()> {
         report.stayed,
         report.differences.len()
     );
+    if options.pipelines.is_some() {
+        println!("{} connections stalled, {} cut", report.disturbed.stalls, report.disturbed.cuts);
+    }
     let logs = options.logs.display();
     ensure!(report.differences.is_empty(), "guest memory was not whole; logs in {logs}");
     Ok(())

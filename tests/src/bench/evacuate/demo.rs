@@ -23,7 +23,7 @@ fn plan(beside: Method) -> Plan {
         hosts: 2,
         vms_per_host: 2,
         memory_mib: 256,
-        core: Rate::gbit(1),
+        core: Rate(250_000_000),
         profile: Profile::Idle,
         busy_kib: BUSY_KIB,
         moves: MOVES,
@@ -38,7 +38,9 @@ fn plan(beside: Method) -> Plan {
 pub fn run(programs: PathBuf, domains: bool, say: impl Fn(&str)) -> Result<String> {
     let beside = if domains { Method::Virsh } else { Method::Oc };
     let plan = plan(beside);
-    say("two racks, a and b, of two hosts each; 1 Gbit/s between the racks");
+    say(
+        "two racks, a and b, of two hosts each; their core link is oversubscribed: 250 Mbit/s for all hosts",
+    );
     let lab = Lab::up(&Topology::of(plan.hosts))?;
     lab.core().shape(plan.core)?;
     if domains {

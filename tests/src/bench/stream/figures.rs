@@ -17,6 +17,12 @@ pub fn stages(log: &str, side: &str) -> Result<Vec<(String, f64)>> {
     Ok(stages.collect())
 }
 
+/// CPU seconds of the busiest task of the last session.
+pub fn busiest(log: &str) -> Result<f64> {
+    let (_, rest) = log.rsplit_once("busiest_ns=").context("no session in the log")?;
+    Ok(rest.split(' ').next().unwrap_or_default().parse::<f64>()? / 1e9)
+}
+
 /// `figures=[("raw_bytes", 1), ("read_ns", 2)]`
 fn parse(line: &str) -> Option<Vec<(&str, u64)>> {
     let (_, list) = line.split_once(MARK)?;

@@ -16,23 +16,22 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::image::{Qemu, disk};
-use crate::lab::fill::{fill, fill_from};
+use crate::lab::fill::{fill_from, fill_part};
 use crate::lab::qmp::Qmp;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology::{Host, Topology};
-use crate::lab::vm::MACHINE;
 use crate::lab::{Lab, certificates};
 use crate::procs::Process;
 use watch::Watch;
 
 const VM: &str = "stream";
 /// The firmware has given up looking for a disk by then.
-const FIRMWARE: Duration = Duration::from_secs(4);
+const FIRMWARE: Duration = Duration::from_secs(1);
 const MONITOR_WAIT: Duration = Duration::from_secs(30);
 const MOVE_WAIT: Duration = Duration::from_secs(300);
 const PORT: u16 = 20_100;
-/// More gain nothing on two cores.
-const CHANNELS: u8 = 2;
+const STOCK: &str = "stock QEMU";
+const OURS: &str = "Rackferry";
 
 /// What is measured.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +41,11 @@ pub struct Options {
     pub qemu: Qemu,
     /// What the guest has in memory.
     pub content: Content,
+    /// MiB of it that are not zero; all if none.
+    pub used_mib: Option<u32>,
+    pub tls: bool,
+    /// Migrations of each kind.
+    pub rounds: usize,
 }
 
 /// What the guest has in memory.
@@ -65,12 +69,18 @@ impl FromStr for Content {
     }
 }
 
-impl Content {
-    fn fill(self, pid: u32, bytes: u64) -> Result<()> {
-        match self {
-            Self::Noise => fill(pid, bytes, 0),
-            Self::Files => fill_from(pid, bytes, &disk(0)),
+impl Options {
+    fn fill(self, pid: u32) -> Result<()> {
+        let used = self.used_mib.map_or(bytes(self), |mib| u64::from(mib) << 20);
+        match self.content {
+            Content::Noise => fill_part(pid, (bytes(self), used), 0),
+            Content::Files => fill_from(pid, (bytes(self), used), &disk(0)),
         }
+    }
+
+    fn machine(self) -> &'static str {
+        // Older types search for zeros in the migration thread.
+        if self.qemu == Qemu::V7_2 { "pc-q35-7.2" } else { "pc-q35-10.0" }
     }
 }
 
@@ -79,61 +89,86 @@ impl Content {
 pub struct Run {
     /// The program that moved the VM, and how.
     pub name: String,
+    /// For pages; with more than one, QEMU uses multifd.
+    pub connections: u8,
+    pub core_bytes: u64,
     /// Guest memory, GiB.
     pub gib: f64,
-    /// From order to end, seconds; with Rackferry the start of the target QEMU is in it.
+    /// From order to end, seconds, with the start of the target QEMU.
     pub whole_s: f64,
     /// GiB of guest memory per second while the middle 90 % of the bytes crossed the core link.
     pub gib_per_s: f64,
     /// CPU seconds per GiB of each process.
     pub cpu_s_per_gib: Vec<(String, f64)>,
-    /// The same of the busiest thread of each process: on many cores, a VM leaves no faster than
-    /// that.
+    /// The same of the busiest serial stage of each process, a thread of QEMU or a task of an agent:
+    /// on many cores, a VM leaves no faster than that.
     pub busiest_thread_s_per_gib: Vec<(String, f64)>,
     /// CPU seconds per GiB of each stage, as the agents count them; empty for stock QEMU.
     pub stages: Vec<(String, f64)>,
 }
 
 impl Run {
+    /// CPU seconds per GiB of the busiest stage of all processes.
+    pub fn busiest(&self) -> f64 {
+        self.busiest_thread_s_per_gib.iter().map(|(_, seconds)| *seconds).fold(0.0, f64::max)
+    }
+
     /// CPU seconds per GiB of all processes.
     pub fn cpu(&self) -> f64 {
         self.cpu_s_per_gib.iter().map(|(_, seconds)| seconds).sum()
     }
 }
 
-/// Moves the VM by stock QEMU and by Rackferry in each of its ways, over TLS and without; plain
-/// precopy is the first.
-pub fn run(options: Options) -> Result<Vec<Run>> {
+/// Moves the VM by stock QEMU and by Rackferry in turn, with each number of `connections`.
+pub fn run(options: Options, connections: &[u8]) -> Result<Vec<Run>> {
     let lab = Lab::up(&Topology::of(1))?;
     lab.core().unshape()?;
-    let ways = [(0, false), (0, true), (CHANNELS, false), (CHANNELS, true)];
-    let mut runs =
-        ways.map(|way| stock(&lab, options, way)).into_iter().collect::<Result<Vec<_>>>()?;
-    runs.extend(ours(&lab, options)?);
+    let (mut ends, mut runs) = ([lab.host("a", 1), lab.host("b", 1)], Vec::new());
+    for &connections in connections {
+        let channels = if connections > 1 { connections } else { 0 };
+        let settings = Settings {
+            guest_memory_mib: u64::from(options.memory_mib) + 64,
+            qemu: [options.qemu; 2],
+            tls: options.tls,
+            // They would run beside stock QEMU.
+            scan: ["cpu_percent = 0"; 2],
+            ..Settings::with_pipelines([channels; 2])
+        };
+        let site = Site::up(&lab, settings)?;
+        if runs.is_empty() {
+            site.start_spec(ends[0], VM, &spec(options))?;
+            std::thread::sleep(FIRMWARE);
+            options.fill(watch::qemus(&lab)?.pop().context("the agent started no QEMU")?.0)?;
+        }
+        site.wait_listed(&[VM])?;
+        for _ in 0..options.rounds {
+            runs.push(Run { connections, ..stock(&lab, options, channels)? });
+            runs.push(Run { connections, ..ours(&site, options, ends)? });
+            ends.reverse();
+        }
+    }
     Ok(runs)
 }
 
-/// Two pages more than whole MiB, as all VMs of the lab have ([`crate::lab::vm::VmDef::spec`] says
-/// why).
+/// Whole MiB. With another size an emulating QEMU collects dirty pages one by one, which would keep
+/// its migration thread busier than anything that is to be measured.
 fn bytes(options: Options) -> u64 {
-    (u64::from(options.memory_mib) << 20) + 8192
+    u64::from(options.memory_mib) << 20
 }
 
 /// `channels`: connections for pages beside the main one.
-fn stock(lab: &Lab, options: Options, (channels, tls): (u8, bool)) -> Result<Run> {
+fn stock(lab: &Lab, options: Options, channels: u8) -> Result<Run> {
     let (from, to) = (lab.host("a", 1), lab.host("b", 1));
-    let memory = format!("memory-backend-memfd,id=pc.ram,share=on,size={}", bytes(options));
-    let (source, mut source_qmp) = qemu(lab, from, options, &["-object", &memory])?;
+    let (source, mut source_qmp) = qemu(lab, from, options, &[])?;
     std::thread::sleep(FIRMWARE);
-    options.content.fill(source.id(), bytes(options))?;
-    // The target's memory is as plain as QEMU makes it, which is the fastest to fill.
-    let plain = "memory-backend-ram,id=pc.ram,size=".to_owned() + &bytes(options).to_string();
-    let (target, mut target_qmp) =
-        qemu(lab, to, options, &["-object", &plain, "-incoming", "defer"])?;
+    options.fill(source.id())?;
+    let launch = Instant::now();
+    let (target, mut target_qmp) = qemu(lab, to, options, &["-incoming", "defer"])?;
+    let launch = launch.elapsed();
     for (qmp, endpoint) in [(&mut source_qmp, "client"), (&mut target_qmp, "server")] {
         qmp.capabilities(&["events"])?;
         qmp.execute("migrate-set-parameters", json!({ "max-bandwidth": 0 }))?;
-        certificates::encrypt(qmp, lab, endpoint, tls)?;
+        certificates::encrypt(qmp, lab, endpoint, options.tls)?;
         if channels > 0 {
             qmp.capabilities(&["multifd"])?;
             qmp.execute("migrate-set-parameters", json!({ "multifd-channels": channels }))?;
@@ -149,11 +184,9 @@ fn stock(lab: &Lab, options: Options, (channels, tls): (u8, bool)) -> Result<Run
         event["event"] == "MIGRATION" && ["completed", "failed"].contains(&status)
     })?;
     ensure!(end["data"]["status"] == "completed", "stock QEMU: {end}");
-    let whole = start.elapsed();
-    let how = if channels > 0 { "multifd" } else { "precopy" };
-    let link = if tls { "TLS" } else { "plain TCP" };
-    let name = format!("stock QEMU, {how}, {link}");
-    Ok(watch.end()?.run(&name, whole, bytes(options), Vec::new()))
+    target_qmp.event(MOVE_WAIT, |event| event["data"]["status"] == "completed")?;
+    let whole = launch + start.elapsed();
+    Ok(watch.end()?.run(STOCK, whole, bytes(options), Vec::new()))
 }
 
 fn qemu(lab: &Lab, host: &Host, options: Options, further: &[&str]) -> Result<(Process, Qmp)> {
@@ -165,7 +198,7 @@ fn qemu(lab: &Lab, host: &Host, options: Options, further: &[&str]) -> Result<(P
     }
     command
         .args(["-nodefaults", "-no-user-config", "-display", "none"])
-        .args(["-machine", &format!("{MACHINE},accel=tcg,memory-backend=pc.ram")])
+        .args(["-machine", &format!("{},accel=tcg", options.machine())])
         .args(["-m", &format!("{}K", bytes(options) >> 10)])
         .args(["-qmp", &format!("unix:{},server=on,wait=off", monitor.display())])
         .args(further);
@@ -175,40 +208,7 @@ fn qemu(lab: &Lab, host: &Host, options: Options, further: &[&str]) -> Result<(P
     Ok((process, qmp))
 }
 
-/// In each way over TLS, then again without it: the same VM, to and fro.
-fn ours(lab: &Lab, options: Options) -> Result<Vec<Run>> {
-    let mut ends = [lab.host("a", 1), lab.host("b", 1)];
-    let mut runs = Vec::new();
-    for tls in [true, false] {
-        let settings = Settings {
-            guest_memory_mib: u64::from(options.memory_mib) + 64,
-            qemu: [options.qemu; 2],
-            tls,
-            ..Settings::default()
-        };
-        let site = Site::up(lab, settings)?;
-        if tls {
-            site.start_spec(ends[0], VM, &spec(options))?;
-            std::thread::sleep(FIRMWARE);
-            let (pid, _) = watch::qemus(lab)?.pop().context("the agent started no QEMU")?;
-            options.content.fill(pid, bytes(options))?;
-        }
-        site.wait_listed(&[VM])?;
-        // To and fro: each move starts with all content at one side only.
-        for (dedup, compress) in [("off", "off"), ("rack", "zstd"), ("rack", "off")] {
-            runs.push(one(&site, options, ends, (dedup, compress, tls))?);
-            ends.reverse();
-        }
-    }
-    Ok(runs)
-}
-
-fn one(
-    site: &Site<'_>,
-    options: Options,
-    [from, to]: [&Host; 2],
-    (dedup, compress, tls): (&str, &str, bool),
-) -> Result<Run> {
+fn ours(site: &Site<'_>, options: Options, [from, to]: [&Host; 2]) -> Result<Run> {
     let lab = site.lab();
     let agents: Vec<(&str, u32)> = site
         .agents()
@@ -219,42 +219,85 @@ fn one(
         .collect();
     let watch = Watch::start(lab, &agents)?;
     let start = Instant::now();
-    let (to_name, how) = (to.name(), ["--dedup", dedup, "--compress", compress]);
-    site.cli_json(&[&["migrate", VM, "--to", &to_name][..], &how].concat())?;
+    site.cli_json(&["migrate", VM, "--to", &to.name()])?;
     let whole = start.elapsed();
     let watched = watch.end()?;
-    let mut stages = figures::stages(&lab.printed(&format!("agent-{}", from.name())), "source")?;
-    stages.extend(figures::stages(&lab.printed(&format!("agent-{}", to.name())), "target")?);
-    let link = if tls { "TLS" } else { "plain TCP" };
-    let name = format!("rackferry, dedup {dedup}, compress {compress}, {link}");
-    Ok(watched.run(&name, whole, bytes(options), stages))
+    let [source, target] = [from, to].map(|host| lab.printed(&format!("agent-{}", host.name())));
+    let stages =
+        [figures::stages(&source, "source")?, figures::stages(&target, "target")?].concat();
+    let mut run = watched.run(OURS, whole, bytes(options), stages);
+    // A task that hops between threads is one stage.
+    for (process, seconds) in &mut run.busiest_thread_s_per_gib {
+        match process.as_str() {
+            "source agent" => *seconds = figures::busiest(&source)? / run.gib,
+            "target agent" => *seconds = figures::busiest(&target)? / run.gib,
+            _ => {}
+        }
+    }
+    Ok(run)
 }
 
 fn spec(options: Options) -> String {
-    let kib = bytes(options) >> 10;
+    let (kib, machine) = (bytes(options) >> 10, options.machine());
     format!(
-        "name = \"{VM}\"\nmemory = \"{kib}KiB\"\nmachine = \"{MACHINE}\"\naccel = \"tcg\"\nserial = \"none\"\n"
+        "name = \"{VM}\"\nmemory = \"{kib}KiB\"\nmachine = \"{machine}\"\naccel = \"tcg\"\nserial = \"none\"\n"
     )
 }
 
-/// The figures as a table for people.
+/// Medians of the figures as a table for people.
 pub fn table(runs: &[Run]) -> String {
-    let stock = runs.first().map_or(f64::NAN, |run| run.gib_per_s);
-    let mut out = String::from("GiB/s  of stock  CPU s/GiB  whole s\n");
-    for run in runs {
-        let (rate, ratio, cpu) = (run.gib_per_s, run.gib_per_s / stock, run.cpu());
-        out += &format!("{rate:5.2}  {ratio:8.2}  {cpu:9.2}  {:7.1}  {}\n", run.whole_s, run.name);
-        let busiest = run.busiest_thread_s_per_gib.iter().map(|(_, seconds)| seconds);
-        for ((process, seconds), busiest) in run.cpu_s_per_gib.iter().zip(busiest) {
-            out += &format!(
-                "{:17}{seconds:9.2}           {process}, its busiest thread {busiest:.2}\n",
-                ""
+    let median = |name, connections, figure: &dyn Fn(&Run) -> f64| {
+        let own = runs.iter().filter(|run| run.name == name && run.connections == connections);
+        let mut all: Vec<f64> = own.map(figure).collect();
+        all.sort_by(f64::total_cmp);
+        all.get(all.len() / 2).copied().unwrap_or(f64::NAN)
+    };
+    let of = |all: &[(String, f64)], name: &str| {
+        all.iter().find(|it| it.0 == name).map_or(0.0, |it| it.1)
+    };
+    let figures: [&dyn Fn(&Run) -> f64; 5] = [
+        &|run| run.gib_per_s,
+        &|run| run.whole_s,
+        &|run| run.core_bytes as f64 / 1e9,
+        &Run::cpu,
+        &Run::busiest,
+    ];
+    let row = |cells: [f64; 5], name: &str| {
+        format!("{}  {name}\n", cells.map(|it| format!("{it:9.2}")).concat())
+    };
+    let mut out = String::from(
+        "    GiB/s  whole s  core GB      CPU  busiest  (CPU and its busiest serial stage: s/GiB)\n",
+    );
+    for alike in runs.chunk_by(|a, b| a.connections == b.connections) {
+        let count = alike[0].connections;
+        for (name, sample) in [STOCK, OURS].into_iter().zip(alike) {
+            out += &row(
+                figures.map(|it| median(name, count, it)),
+                &format!("{name}, connections: {count}"),
             );
+            for (process, _) in &sample.cpu_s_per_gib {
+                let all = median(name, count, &|run| of(&run.cpu_s_per_gib, process));
+                let busiest =
+                    median(name, count, &|run| of(&run.busiest_thread_s_per_gib, process));
+                let side = process.strip_suffix("agent").unwrap_or(process);
+                let stages = sample.stages.iter().filter_map(|(stage, _)| {
+                    Some(format!(
+                        ", {} {:.2}",
+                        stage.strip_prefix(side)?,
+                        median(name, count, &|run| of(&run.stages, stage))
+                    ))
+                });
+                out += &format!(
+                    "{all:36.2}{busiest:9.2}    {process}{}\n",
+                    stages.collect::<String>()
+                );
+            }
         }
-        let stages: Vec<String> =
-            run.stages.iter().map(|(stage, s)| format!("{stage} {s:.2}")).collect();
-        if !stages.is_empty() {
-            out += &format!("{:37}of these {}\n", "", stages.join(", "));
+        let over =
+            |name, other| figures.map(|it| median(OURS, count, it) / median(name, other, it));
+        out += &row(over(STOCK, count), "Rackferry over stock QEMU");
+        if count > 1 && runs.iter().any(|run| run.connections == 1) {
+            out += &row(over(OURS, 1), "over Rackferry with one connection");
         }
     }
     out
@@ -265,18 +308,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_names_every_run_and_compares_it_with_the_first() {
-        let run = |name: &str, rate| Run {
+    fn a_table_compares_medians() {
+        let run = |name: &str, rate: f64| Run {
             name: name.into(),
+            connections: 8,
+            core_bytes: 1,
             gib: 4.0,
             whole_s: 4.0,
             gib_per_s: rate,
-            cpu_s_per_gib: vec![("agent".into(), 0.5)],
-            busiest_thread_s_per_gib: vec![("agent".into(), 0.25)],
-            stages: vec![("hash".into(), 0.1)],
+            cpu_s_per_gib: vec![("source agent".into(), 0.5)],
+            busiest_thread_s_per_gib: vec![("source agent".into(), 0.25 / rate)],
+            stages: vec![("source hash".into(), 0.1)],
         };
-        let table = table(&[run("stock", 2.0), run("ours", 1.0)]);
-        assert!(table.contains(" 1.00      0.50       0.50      4.0  ours"), "{table}");
-        assert!(table.contains("0.50           agent, its busiest thread 0.25\n"), "{table}");
+        let table = table(&[9.0, 1.0, 0.1].map(|rate| [run(STOCK, 2.0), run(OURS, rate)]).concat());
+        assert!(
+            table.contains("0.50     1.00     1.00     1.00     2.00  Rackferry over"),
+            "{table}"
+        );
+        assert!(table.contains("0.25    source agent, hash 0.10\n"), "{table}");
     }
 }

@@ -14,7 +14,7 @@ use crate::lab::shape::Core;
 use crate::procs;
 
 /// Short beside a move; a process that ends takes at most so much CPU time with it unseen.
-const INTERVAL: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(25);
 const GIB: f64 = (1u64 << 30) as f64;
 /// Start and end of a move, where other things than pages take the time, are left out of the rate.
 const FROM: f64 = 0.05;
@@ -61,8 +61,9 @@ impl Watch {
             named,
             seen: Watched::default(),
         };
-        for (pid, _) in qemus(lab)? {
-            eye.named.entry(pid).or_insert_with(|| "source QEMU".to_owned());
+        if !eye.named.values().any(|name| name == "source QEMU") {
+            eye.named
+                .extend(qemus(lab)?.into_iter().map(|(pid, _)| (pid, "source QEMU".to_owned())));
         }
         let over = Arc::<AtomicBool>::default();
         let told = over.clone();
@@ -94,7 +95,7 @@ struct Eye {
 impl Eye {
     fn look(&mut self, at: Duration, first: bool) -> Result<()> {
         self.seen.crossed.push((at, self.core.bytes()?.total()));
-        if !first {
+        if !first && !self.named.values().any(|name| name == "target QEMU") {
             for (pid, name) in procs::marked(&self.prefix)? {
                 if name.starts_with("qemu-system") {
                     let pid = pid.as_raw_nonzero().get() as u32;
@@ -133,6 +134,12 @@ impl Watched {
             gib,
             whole_s: whole.as_secs_f64(),
             gib_per_s: gib * self.rate(),
+            connections: 0,
+            core_bytes: self
+                .crossed
+                .last()
+                .zip(self.crossed.first())
+                .map_or(0, |(last, first)| last.1 - first.1),
             cpu_s_per_gib: cpu.collect(),
             busiest_thread_s_per_gib: busiest.collect(),
             stages: stages.into_iter().map(|(stage, seconds)| (stage, seconds / gib)).collect(),
