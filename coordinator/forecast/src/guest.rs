@@ -80,7 +80,8 @@ impl Guest {
     /// second, the less do they look for that.
     #[must_use]
     pub fn resembling(self, part: f64, link: f64) -> Self {
-        let beyond_whole = self.room(link) * self.page_bytes / PAGE_SIZE as f64;
+        let fewest = Self { new_bytes: self.new_bytes * (1.0 - part), ..self };
+        let beyond_whole = fewest.room(link) * self.page_bytes / PAGE_SIZE as f64;
         let sent = ((1.0 - part) * beyond_whole.max(1.0)).min(1.0);
         let similar = self.new_bytes.expected * (1.0 - sent) / self.page_bytes;
         let references = self.references + similar;
