@@ -150,8 +150,7 @@ pub fn run(options: Options, connections: &[u8]) -> Result<Vec<Run>> {
     Ok(runs)
 }
 
-/// Whole MiB. With another size an emulating QEMU collects dirty pages one by one, which would keep
-/// its migration thread busier than anything that is to be measured.
+/// Whole MiB. With another size QEMU's migration thread collects dirty pages one by one.
 fn bytes(options: Options) -> u64 {
     u64::from(options.memory_mib) << 20
 }
