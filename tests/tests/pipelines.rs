@@ -19,6 +19,8 @@ fn with_guest(settings: Settings, test: impl FnOnce(&mut Site)) {
     let libvirts = settings.libvirt.then(|| Libvirts::start(&lab).unwrap());
     let mut def = VmDef::named("db").memory_mib(128).profile(Profile::Hot);
     (def.guest.wss_mib, def.guest.rate_kib) = (2, 2048);
+    // With other sizes that QEMU loses writes under emulation (decision 15).
+    def.uneven = settings.qemu[0] == Qemu::V7_2;
     let mut site = Site::up(&lab, settings).unwrap();
     libvirt::boot(libvirts.as_ref(), &site, &[(lab.host("a", 1).clone(), def)], 1, LIMIT).unwrap();
     test(&mut site);
