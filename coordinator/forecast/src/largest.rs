@@ -15,7 +15,8 @@ pub fn largest(figures: impl IntoIterator<Item = Estimate>) -> Estimate {
     let known: Vec<(f64, f64, f64)> = figures
         .map(|one| {
             let width = |ratio: f64| ratio.ln().max(f64::EPSILON);
-            let low = one.low.max(f64::MIN_POSITIVE);
+            // It is 0 for the downtime of a VM that may not converge.
+            let low = one.low.max(one.expected / 100.0);
             (one.expected.ln(), width(one.expected / low), width(one.high / one.expected))
         })
         .collect();
@@ -71,5 +72,11 @@ mod tests {
         assert!(thousand.low > ten.expected && thousand.expected > 2.0 * ten.expected);
         let with_another = largest([STOP, Estimate::exact(1000.0)]);
         assert!((with_another.expected - 1000.0).abs() < 1.0, "{with_another:?}");
+    }
+
+    #[test]
+    fn an_interval_may_begin_at_zero() {
+        let all = largest([Estimate { expected: 100.0, low: 0.0, high: 400.0 }]);
+        assert!((all.expected - 100.0).abs() < 1.0 && all.low < 2.0, "{all:?}");
     }
 }
