@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::ask::Asked;
 use super::flow::Flow;
 use super::recorder::Recording;
-use crate::limits::READ_BYTES;
+use crate::limits::{EMPTY_MEMORY, GATHER, READ_BYTES};
 use crate::memory::RAM_BLOCK;
 use crate::rack::{PendingClaims, Rack, Scope};
 use crate::reading::Reading;
@@ -125,6 +125,8 @@ pub struct Pump<R> {
     section_pages: usize,
     /// A small pass has ended since the last pause.
     idle: bool,
+    /// Zero pages since the last page with content.
+    zeros: usize,
 }
 
 /// Items, and the buffer that they lie in.
@@ -152,6 +154,7 @@ impl<R: AsyncRead + Unpin> Pump<R> {
             carry: Vec::with_capacity(MAX_LOOKAHEAD),
             section_pages: 0,
             idle: false,
+            zeros: 0,
         }
     }
 
@@ -238,7 +241,11 @@ impl<R: AsyncRead + Unpin> Pump<R> {
         self.position.note(item);
         match item {
             Item::RamStart { .. } => self.ram = self.blocks().find_memory(RAM_BLOCK),
-            Item::Page { .. } | Item::Zero { .. } => self.section_pages += 1,
+            Item::Page { .. } => (self.section_pages, self.zeros) = (self.section_pages + 1, 0),
+            Item::Zero { .. } => {
+                self.section_pages += 1;
+                self.zeros += 1;
+            }
             Item::SectionEnd => {
                 self.idle = std::mem::take(&mut self.section_pages) <= SMALL_PASS;
             }
@@ -249,6 +256,13 @@ impl<R: AsyncRead + Unpin> Pump<R> {
     /// How much to read, after the pause that the brake wants.
     async fn room(&mut self) -> usize {
         if self.channel.is_some() {
+            if self.zeros >= EMPTY_MEMORY && !self.position.has_wrapped {
+                // Else each packet of zeros, 1 KiB long, would be a batch of its own.
+                tokio::select! {
+                    () = self.intake.reading.straight() => {}
+                    () = tokio::time::sleep(GATHER) => {}
+                }
+            }
             // On a slow link the queues of all pipelines would add up to a long pause.
             return READ_BYTES.min(self.intake.flow.link().1);
         }
