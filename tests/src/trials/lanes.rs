@@ -114,14 +114,16 @@ pub fn compare(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
     Ok(())
 }
 
-/// Moves a VM back and forth with all its memory compared, once for each fault.
+/// Moves a VM back and forth with all its memory compared, once for each fault. It leaves by two
+/// pipelines, and returns by one connection.
 ///
 /// # Errors
 /// It stays, its memory differs, or its pages take another way than they should.
 pub fn faults(options: &Options, say: &mut dyn FnMut(Figures)) -> Result<()> {
     ensure!(Path::new("/sys/class/net").join(LINK).exists(), "faults need Lab B's own device");
     let options = Options { vms_per_host: 1, ..options.clone() };
-    with_site(&options, settings(&options, true), |site| {
+    let agent = Settings::with_pipelines([2, 0]).agent;
+    with_site(&options, Settings { agent, ..settings(&options, true) }, |site| {
         limit::import(site)?;
         let mut racks = ["a", "b"];
         for fault in [

@@ -46,6 +46,16 @@ fn make(folder: &Path) -> String {
 
 #[test]
 fn disks_that_are_not_shared_go_along_with_a_domain() {
+    copies_disks(Settings::default());
+}
+
+#[test]
+#[ignore = "a further lab"]
+fn disks_are_copied_beside_pipelines() {
+    copies_disks(Settings::with_pipelines([4; 2]));
+}
+
+fn copies_disks(settings: Settings) {
     if !libvirt::is_here("disks_that_are_not_shared_go_along_with_a_domain") {
         return;
     }
@@ -53,7 +63,7 @@ fn disks_that_are_not_shared_go_along_with_a_domain() {
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
-    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
+    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..settings };
     let site = Site::up(&lab, settings).unwrap();
     let [from, to] = [here.disks().unwrap(), there.disks().unwrap()];
     here.start_domain_with(&def, &make(&from)).unwrap();

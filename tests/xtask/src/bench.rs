@@ -123,8 +123,8 @@ pub struct Evacuate {
     /// QEMU version: 7.2 or 10.0.
     #[arg(long, default_value = "10.0")]
     qemu: Qemu,
-    /// Run only these methods: rack, host, off (Rackferry by dedup mode), oc, multifd (stock QEMU),
-    /// oc-tls, multifd-tls (the same over TLS).
+    /// Run only these methods: rack, host, off (Rackferry by dedup mode), bytes (--prefer bytes), oc,
+    /// multifd (stock QEMU), oc-tls, multifd-tls (the same over TLS). A method may be repeated.
     #[arg(long, value_delimiter = ',')]
     only: Vec<Method>,
     /// Write the figures as JSON.

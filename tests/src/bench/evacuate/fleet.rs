@@ -151,7 +151,9 @@ impl<'a> Fleet<'a> {
         self.settle()?;
         let (from, to) = self.racks()?;
         let dedup = method.dedup().context("not a method of Rackferry's")?;
-        let order = ["evacuate", from, "--to", to, "--no-cordon", "--dedup", dedup, "--yes"];
+        let prefer = if method == Method::Bytes { "--prefer=bytes" } else { "--prefer=time" };
+        let order =
+            ["evacuate", from, "--to", to, "--no-cordon", "--dedup", dedup, prefer, "--yes"];
         let marks = stops::marks(self.lab);
         let sampler = Sampler::start(self.lab.prefix())?;
         let (before, start) = (self.lab.core().bytes()?, Instant::now());

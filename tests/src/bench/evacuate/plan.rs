@@ -33,6 +33,8 @@ pub const BUSY_KIB: u32 = 1024;
 pub enum Method {
     /// Rackferry, each content once per rack.
     Rack,
+    /// The same with `--prefer bytes`.
+    Bytes,
     /// Rackferry, each content once per host.
     Host,
     /// Rackferry without dedup, compressed.
@@ -52,14 +54,14 @@ pub enum Method {
 }
 
 impl Method {
-    /// Every method for VMs of agents, in the order they run.
+    /// The default methods for VMs of agents, in the order they run.
     pub const ALL: [Self; 7] =
         [Self::Rack, Self::Host, Self::Off, Self::Oc, Self::OcTls, Self::Multifd, Self::MultifdTls];
 
     /// Rackferry's dedup mode, if it is Rackferry.
     pub fn dedup(self) -> Option<&'static str> {
         match self {
-            Self::Rack => Some("rack"),
+            Self::Rack | Self::Bytes => Some("rack"),
             Self::Host => Some("host"),
             Self::Off => Some("off"),
             Self::Oc | Self::OcTls | Self::Multifd | Self::MultifdTls | Self::Virsh => None,
@@ -73,7 +75,7 @@ impl Method {
             Self::Multifd | Self::MultifdTls => {
                 Some(Stock::MultifdZstd { channels: MULTIFD_CHANNELS })
             }
-            Self::Rack | Self::Host | Self::Off | Self::Virsh => None,
+            Self::Rack | Self::Bytes | Self::Host | Self::Off | Self::Virsh => None,
         }
     }
 
@@ -87,6 +89,7 @@ impl fmt::Display for Method {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Rack => "Rackferry rack",
+            Self::Bytes => "Rackferry, bytes first",
             Self::Host => "Rackferry host",
             Self::Off => "Rackferry no dedup",
             Self::Oc => "stock precopy",
@@ -104,6 +107,7 @@ impl FromStr for Method {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         Ok(match name {
             "rack" => Self::Rack,
+            "bytes" => Self::Bytes,
             "host" => Self::Host,
             "off" => Self::Off,
             "oc" => Self::Oc,
@@ -111,7 +115,7 @@ impl FromStr for Method {
             "oc-tls" => Self::OcTls,
             "multifd-tls" => Self::MultifdTls,
             _ => anyhow::bail!(
-                "unknown method {name}: take rack, host, off, oc, oc-tls, multifd or multifd-tls"
+                "unknown method {name}: take rack, bytes, host, off, oc, oc-tls, multifd or multifd-tls"
             ),
         })
     }
@@ -167,6 +171,9 @@ impl Plan {
                 def.disk = number % DISKS;
             }
             def.guest.rate_kib = self.busy_kib;
+            // It takes two seconds at least to rewrite its working set.
+            def.guest.wss_mib =
+                def.guest.wss_mib.max((self.busy_kib / 512).min(self.memory_mib / 4));
             def.memory_mib(self.memory_mib).profile(self.profile)
         };
         (0..self.vms()).map(def).collect()
