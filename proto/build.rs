@@ -3,7 +3,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "rackferry/v1/agent.proto",
     "rackferry/v1/balance.proto",
     "rackferry/v1/check.proto",
@@ -15,6 +15,7 @@ const FILES: [&str; 12] = [
     "rackferry/v1/migration.proto",
     "rackferry/v1/protection.proto",
     "rackferry/v1/raft.proto",
+    "rackferry/v1/site.proto",
     "rackferry/v1/trace.proto",
 ];
 

@@ -148,9 +148,7 @@ impl<'a> Leadership<'a> {
         let key = key.map_err(Vacated::Failed)?;
         let incarnation = node.applied.incarnation();
         let mut records = node.applied.records();
-        if seat.setup.limits.jobs {
-            records.iter_mut().for_each(convert::add_jobs);
-        }
+        records.iter_mut().for_each(convert::add_labels);
         tracing::info!(term, records = records.len(), "leading");
         let clocks = clock::read();
         let begun = Mark::take_up(node.applied.heard(), &records, &clocks);

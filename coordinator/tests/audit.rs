@@ -103,7 +103,7 @@ async fn what_a_role_may_not_is_an_event_and_what_it_may_read_is_none() {
     let eve = site.channel(&site.issue(Role::Viewer, "eve")).await;
     let begun = latest(&eve).await;
     for _ in 0..5 {
-        let request = CordonHostsRequest { places: vec!["r".to_owned()] };
+        let request = CordonHostsRequest { places: vec!["r".to_owned()], ..Default::default() };
         let refused = InventoryServiceClient::new(eve.clone()).cordon_hosts(request).await;
         assert_eq!(reason_of(&refused.unwrap_err()), Some(Reason::NotPermitted));
     }
@@ -196,7 +196,10 @@ async fn events_come_in_pages_and_end_where_they_are_asked_to() {
     for n in 0..7 {
         let places = vec!["a".to_owned()];
         if n % 2 == 0 {
-            inventory.cordon_hosts(CordonHostsRequest { places }).await.unwrap();
+            inventory
+                .cordon_hosts(CordonHostsRequest { places, ..Default::default() })
+                .await
+                .unwrap();
         } else {
             inventory.uncordon_hosts(UncordonHostsRequest { places }).await.unwrap();
         }

@@ -58,7 +58,10 @@ impl Three {
                 InventoryServiceClient::new(crate::common::channel(self.ports[leader]).await);
             let places = vec!["a".to_owned()];
             let done = if cordoned {
-                client.cordon_hosts(CordonHostsRequest { places }).await.map(|_| ())
+                client
+                    .cordon_hosts(CordonHostsRequest { places, ..Default::default() })
+                    .await
+                    .map(|_| ())
             } else {
                 client.uncordon_hosts(UncordonHostsRequest { places }).await.map(|_| ())
             };

@@ -155,7 +155,10 @@ async fn beside<T>(channel: Channel, work: impl Future<Output = T>) -> (T, Vec<D
             let places = vec!["spare".to_owned()];
             let begin = Instant::now();
             if times.len() % 2 == 0 {
-                client.cordon_hosts(CordonHostsRequest { places }).await.unwrap();
+                client
+                    .cordon_hosts(CordonHostsRequest { places, ..Default::default() })
+                    .await
+                    .unwrap();
             } else {
                 client.uncordon_hosts(UncordonHostsRequest { places }).await.unwrap();
             }

@@ -86,7 +86,11 @@ async fn what_is_held_back_says_so_and_sources_hear_their_rate() {
     let strangers = shown(&mut client).await.strangers;
     assert_eq!(strangers.iter().map(|host| host.name.as_str()).collect::<Vec<_>>(), ["b9"]);
     let places = vec!["b9".to_owned()];
-    let cordoned = client.cordon_hosts(CordonHostsRequest { places }).await.unwrap().into_inner();
+    let cordoned = client
+        .cordon_hosts(CordonHostsRequest { places, ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
     assert!(cordoned.hosts.iter().all(|host| host.cordoned && host.name == "b9"));
 
     let evacuation = create(&coordinator, request("")).await;

@@ -16,3 +16,6 @@ pub mod v1 {
 
 /// Descriptors of every file, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/rackferry.bin"));
+
+/// Rises when requests get fields that a coordinator must not ignore.
+pub const API_LEVEL: u32 = 1;

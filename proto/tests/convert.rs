@@ -84,6 +84,8 @@ fn evacuation_options() -> impl Strategy<Value = EvacuationOptions<Vec<v1::LinkL
             no_cordon,
             prefer_bytes,
             job_window_ms,
+            selector: format!("tier={deadline_ms}"),
+            max_failures: job_window_ms as u32,
         }
     })
 }

@@ -5,11 +5,14 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 use rackferry_text::manual::Manual;
 
+/// What the service reads.
+pub const SETTINGS: &str = "/etc/rackferry/agent.toml";
+
 #[derive(Debug, Parser)]
 #[command(version = rackferry_agent::VERSION, about = "The Rackferry agent: runs and moves the VMs of its host")]
 pub struct Args {
     /// Settings file (TOML).
-    #[arg(long, global = true, default_value = "/etc/rackferry/agent.toml")]
+    #[arg(long, global = true, default_value = SETTINGS)]
     pub config: PathBuf,
     #[command(subcommand)]
     pub command: Option<Command>,
@@ -27,9 +30,32 @@ pub enum Command {
         #[arg(long, env = "RACKFERRY_TOKEN", hide_env_values = true)]
         token: String,
     },
+    /// Add this host to a site: write its settings, join, and start the agent. `rackferry setup`
+    /// prints the whole command.
+    Setup(Setup),
     /// Completions and man pages.
     #[command(flatten)]
     Manual(Manual),
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Setup {
+    /// A coordinator of the site.
+    #[arg(value_name = "HOST:PORT")]
+    pub coordinator: String,
+    /// Token; safer in the environment, because other users can see command lines.
+    #[arg(long, env = "RACKFERRY_TOKEN", hide_env_values = true)]
+    pub token: String,
+    /// Name of this host in the site; default: its host name without the domain.
+    #[arg(long)]
+    pub host: Option<String>,
+    /// Its rack; default: r12 for a host r12-h01, otherwise it is asked for.
+    #[arg(long)]
+    pub rack: Option<String>,
+    /// Its address in the network that VMs move through; default: the one that reaches the
+    /// coordinator.
+    #[arg(long)]
+    pub address: Option<std::net::IpAddr>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -3,6 +3,7 @@
 
 mod args;
 mod order;
+mod setup;
 
 use std::process::ExitCode;
 use std::thread::available_parallelism;
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
             Some(Command::Join { token }) => {
                 runtime.block_on(enrol::join(&config()?, &token.parse()?))
             }
+            Some(Command::Setup(asked)) => runtime.block_on(setup::run(asked, &args.config)),
             Some(Command::Manual(manual)) => Ok(manual.show(Args::command(), "")?),
         }
     });

@@ -1,7 +1,6 @@
 //! Failures of commands, and their exit codes.
 
-use rackferry_model::ProblemCode;
-use rackferry_proto::{Reason, convert::word, reason_of, v1};
+use rackferry_model::{ProblemCode, Reason, view};
 use rackferry_text::causes;
 use rackferry_tls::authority::AuthorityError;
 use thiserror::Error;
@@ -12,50 +11,33 @@ pub use rackferry_model::ResultCode as Code;
 use crate::plan_file::PlanFileError;
 
 /// Whether VMs can move.
-pub fn of_checks(vms: &[v1::VmCheck]) -> Code {
+pub fn of_checks(vms: &[view::VmCheck]) -> Code {
     if vms.iter().all(|vm| vm.can_move) { Code::Done } else { Code::NotFeasible }
 }
 
 /// Whether the site has problems.
-pub fn of_problems(problems: &[v1::Problem]) -> Code {
+pub fn of_problems(problems: &[view::Problem]) -> Code {
     // A problem of a later version is one, too.
-    let code = |problem: &v1::Problem| word(problem.code).unwrap_or(ProblemCode::Leftover);
+    let code = |problem: &view::Problem| problem.code.0.unwrap_or(ProblemCode::Leftover);
     ProblemCode::result(problems.iter().map(code))
 }
 
 /// Whether a VM is stopped, or it is uncertain which host may run it.
-pub fn needs_operator(problem: &v1::Problem) -> bool {
-    word(problem.code).is_some_and(ProblemCode::needs_operator)
+pub fn needs_operator(problem: &view::Problem) -> bool {
+    problem.code.0.is_some_and(ProblemCode::needs_operator)
 }
 
 /// Why a command did not do what it should.
 #[derive(Debug, Error)]
 pub enum Failure {
-    /// There is no connection.
-    #[error(
-        "cannot reach the coordinator at {address}: check that rackferry-coordinator runs there, or name another address with \
-         --coordinator or RACKFERRY_COORDINATOR"
-    )]
-    Unreachable {
-        /// Where it should be.
-        address: String,
-        #[source]
-        source: tonic::transport::Error,
-    },
-    /// There are coordinators, and none of them leads.
-    #[error("no coordinator is the leader at the moment; asked {0}")]
-    NoLeader(String),
-    /// The address is none.
-    #[error("{0:?} is not a coordinator's address; write HOST:PORT")]
-    Address(String),
-    /// The coordinator refused.
-    #[error("{}", .0.message())]
-    Refused(Box<Status>),
-    /// The answer has a hole.
-    #[error(
-        "the coordinator's answer lacks {0}: it may have another version; see rackferry cluster status"
-    )]
-    Answer(&'static str),
+    #[error(transparent)]
+    Client(#[from] rackferry_client::Error),
+    /// What is wrong with the arguments, and what to do.
+    #[error("{0}")]
+    Usage(String),
+    /// A step of `setup` or `dashboard` has failed on this machine.
+    #[error("{0}")]
+    Local(String),
     /// A file of loads has a mistake.
     #[error("{}: {why}", path.display())]
     Loads {
@@ -117,9 +99,6 @@ pub enum Failure {
          RACKFERRY_TLS. For a site without TLS use --tls off"
     )]
     NoCertificate(String),
-    /// We speak without TLS, and were not understood.
-    #[error("the coordinator at {0} does not answer without TLS: remove --tls off")]
-    NoTls(String),
     /// A certificate, a key or the CA is no good, or cannot be made.
     #[error("certificates")]
     Certificates(#[from] AuthorityError),
@@ -130,7 +109,7 @@ pub enum Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        Self::Refused(Box::new(status))
+        Self::Client(status.into())
     }
 }
 
@@ -138,13 +117,11 @@ impl Failure {
     /// The exit code.
     pub fn code(&self) -> Code {
         match self {
-            Self::Unreachable { .. }
-            | Self::NoLeader(_)
-            | Self::NoCertificate(_)
-            | Self::NoTls(_) => Code::Unreachable,
+            Self::Client(error) => error.code(),
+            Self::NoCertificate(_) => Code::Unreachable,
             Self::Certificates(AuthorityError::Exists(_) | AuthorityError::Name(_)) => Code::Usage,
             Self::Certificates(AuthorityError::File(_)) => Code::Unreachable,
-            Self::Address(_)
+            Self::Usage(_)
             | Self::Name(_)
             | Self::Evacuation(_)
             | Self::Migration(_)
@@ -154,11 +131,7 @@ impl Failure {
             | Self::File { .. }
             | Self::Loads { .. }
             | Self::Write { .. } => Code::Usage,
-            Self::Refused(status) => match self.reason() {
-                Some(reason) => reason.result(),
-                None => code_of_grpc(status.code()),
-            },
-            Self::Answer(_)
+            Self::Local(_)
             | Self::Simulation(_)
             | Self::NoSimulator
             | Self::Io(_)
@@ -170,7 +143,7 @@ impl Failure {
     /// The coordinator's reason, if it gave one.
     pub fn reason(&self) -> Option<Reason> {
         match self {
-            Self::Refused(status) => reason_of(status),
+            Self::Client(error) => error.reason(),
             _ => None,
         }
     }
@@ -181,19 +154,9 @@ impl Failure {
     }
 }
 
-fn code_of_grpc(code: tonic::Code) -> Code {
-    match code {
-        tonic::Code::Unavailable | tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
-            Code::Unreachable
-        }
-        tonic::Code::DeadlineExceeded => Code::StillRunning,
-        _ => Code::Unexpected,
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use rackferry_proto::refuse;
+    use rackferry_proto::{refuse, v1};
 
     use super::*;
 
@@ -246,14 +209,14 @@ mod tests {
 
     #[test]
     fn a_vm_that_cannot_move_has_its_code() {
-        let vm = |can_move| v1::VmCheck { can_move, ..Default::default() };
+        let vm = |can_move| v1::VmCheck { can_move, ..Default::default() }.into();
         assert_eq!(of_checks(&[vm(true), vm(false)]), Code::NotFeasible);
         assert_eq!(of_checks(&[vm(true)]), Code::Done);
     }
 
     #[test]
     fn problems_have_their_codes() {
-        let of = |code: i32| v1::Problem { code, ..v1::Problem::default() };
+        let of = |code: i32| view::Problem::from(v1::Problem { code, ..v1::Problem::default() });
         let leftover = of(v1::ProblemCode::Leftover.into());
         let later = of(1000);
         assert_eq!(of_problems(&[]), Code::Done);

@@ -1,10 +1,12 @@
-//! Parser of bandwidth limits on the command line: `LINK=RATE|PERCENT|off`.
+//! Bandwidth limits as people write them: `LINK=RATE|PERCENT|off`.
 
 use std::str::FromStr;
 
+use rackferry_client::{Client, Error, view::Link};
 use rackferry_proto::v1::{self, link_limit::Limit};
 use rackferry_text::unit;
-use thiserror::Error;
+
+const ALL: &str = "all";
 
 /// What moves may put on a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +16,7 @@ pub struct LinkLimit {
 }
 
 /// The text is no limit.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a limit such as core0=200Mbit, core0=40% or core0=off")]
 pub struct NotALimit;
 
@@ -36,6 +38,20 @@ impl FromStr for LinkLimit {
         };
         Ok(Self { link: link.to_owned(), limit })
     }
+}
+
+/// Sets limits. `all` stands for every link that is not named, unless one has that name.
+pub async fn set(client: &Client, mut limits: Vec<LinkLimit>) -> Result<Vec<Link>, Error> {
+    if let Some(at) = limits.iter().position(|it| it.link == ALL) {
+        let mut links = client.links().await?;
+        links.retain(|link| link.in_inventory);
+        if !links.is_empty() && links.iter().all(|link| link.name != ALL) {
+            let limit = limits.remove(at).limit;
+            links.retain(|link| limits.iter().all(|named| named.link != link.name));
+            limits.extend(links.into_iter().map(|link| LinkLimit { link: link.name, limit }));
+        }
+    }
+    client.set_limits(limits.into_iter().map(Into::into).collect()).await
 }
 
 impl From<LinkLimit> for v1::LinkLimit {

@@ -2,9 +2,8 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod args;
-mod client;
 mod command;
-mod ending;
+mod dashboard;
 mod exit;
 mod limit;
 mod loads;

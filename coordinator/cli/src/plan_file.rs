@@ -98,7 +98,7 @@ impl Plan {
     pub fn new(
         mut request: v1::CreateEvacuationRequest,
         options: AskedOptions,
-        answer: &v1::Evacuation,
+        answer: &view::Evacuation,
     ) -> Self {
         let mut asked = request.take_evacuation_options();
         let limits = mem::take(&mut asked.link_limits).into_iter().map(Into::into).collect();
@@ -111,8 +111,8 @@ impl Plan {
             targets: request.targets,
             options,
             evacuation_options: asked.with_limits(limits),
-            moves: answer.migrations.iter().cloned().map(Into::into).collect(),
-            left_out: answer.left_out.iter().cloned().map(Into::into).collect(),
+            moves: answer.vms.iter().map(Into::into).collect(),
+            left_out: answer.left_out.clone(),
         }
     }
 
@@ -239,7 +239,7 @@ mod tests {
     }
 
     fn plan() -> Plan {
-        Plan::new(request(), options(), &answer())
+        Plan::new(request(), options(), &answer().into())
     }
 
     fn written() -> String {
@@ -268,7 +268,7 @@ mod tests {
             exclude: vec!["db-1".to_owned()],
             ..request()
         };
-        let back = Plan::new(request, options(), &answer()).request();
+        let back = Plan::new(request, options(), &answer().into()).request();
         assert!(back.no_cordon);
         assert!(!back.skip_blocked && back.exclude.is_empty(), "the moves are chosen");
     }
@@ -325,7 +325,7 @@ mod tests {
         later["more"] = 1.into();
         let why = Plan::parse(file(&later).as_bytes()).unwrap_err();
         assert!(matches!(why, PlanError::Format(_)), "an option that is not known counts: {why}");
-        let nothing = file(&Plan::new(request(), options(), &v1::Evacuation::default()));
+        let nothing = file(&Plan::new(request(), options(), &v1::Evacuation::default().into()));
         assert!(matches!(Plan::parse(nothing.as_bytes()), Err(PlanError::Empty)));
     }
 

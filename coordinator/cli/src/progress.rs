@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use rackferry_proto::v1::{Evacuation, Migration, MoveBatch, Phase};
+use rackferry_model::{
+    Phase,
+    view::{Batch, Evacuation, Migration},
+};
 
 use crate::{
     render,
@@ -50,8 +53,8 @@ impl Progress {
 
     /// Shows an evacuation as it stands.
     pub fn show(&mut self, evacuation: &Evacuation) {
-        let totals = evacuation.totals.unwrap_or_default();
-        let sent = totals.counters.unwrap_or_default().wire_bytes;
+        let totals = evacuation.totals;
+        let sent = totals.counters.wire;
         let failed = totals.failed + totals.uncertain;
         let done = format!(
             "{}/{} VMs, {} queued, {failed} failed, sent {}",
@@ -60,26 +63,26 @@ impl Progress {
             totals.queued,
             bytes(sent)
         );
-        self.tell(&evacuation.id, &done, &waits::of(&evacuation.migrations));
-        raise(&self.whole, delivered(&evacuation.migrations));
-        self.show_moving(&evacuation.migrations);
+        self.tell(&evacuation.id, &done, &waits::of(&evacuation.vms));
+        raise(&self.whole, delivered(&evacuation.vms));
+        self.show_moving(&evacuation.vms);
     }
 
     /// Shows a single move as it stands.
     pub fn show_one(&mut self, migration: &Migration) {
-        let phase = render::word::phase(migration.phase());
+        let phase = migration.phase.to_string();
         self.tell(&migration.id, &phase, &waits::of(std::slice::from_ref(migration)));
         self.whole.set_message(message(migration));
         raise(&self.whole, delivered(std::slice::from_ref(migration)));
     }
 
     /// Shows a batch of moves as it stands.
-    pub fn show_batch(&mut self, batch: &MoveBatch) {
+    pub fn show_batch(&mut self, batch: &Batch) {
         let migrations: Vec<Migration> =
             batch.moves.iter().filter_map(|one| one.migration.clone()).collect();
-        let done = migrations.iter().filter(|one| one.phase() == Phase::Done).count();
+        let done = migrations.iter().filter(|one| one.phase == Phase::Done).count();
         let done = format!("{done}/{} VMs", migrations.len());
-        self.tell(&batch.id, &done, &waits::of(&migrations));
+        self.tell(batch.id.as_deref().unwrap_or_default(), &done, &waits::of(&migrations));
         raise(&self.whole, delivered(&migrations));
         self.show_moving(&migrations);
     }
@@ -137,11 +140,11 @@ fn raise(bar: &ProgressBar, ratio: f64) {
 }
 
 fn moves(one: &Migration) -> bool {
-    one.started_unix_ms > 0 && one.ended_unix_ms == 0
+    one.started_unix_ms.is_some() && one.ended_unix_ms.is_none()
 }
 
 fn message(one: &Migration) -> String {
-    let mut text = render::word::phase(one.phase());
+    let mut text = one.phase.to_string();
     if one.round > 1 {
         text.push_str(&format!(", round {}, {} left", one.round, bytes(one.remaining_bytes)));
     }
@@ -160,15 +163,18 @@ fn delivered(migrations: &[Migration]) -> f64 {
 }
 
 fn share(one: &Migration) -> f64 {
-    if one.phase() == Phase::Done { 1.0 } else { one.pass1_ratio.clamp(0.0, 1.0) }
+    if one.phase == Phase::Done { 1.0 } else { one.pass1_ratio.clamp(0.0, 1.0) }
 }
 
 #[cfg(test)]
 mod tests {
+    use rackferry_proto::v1;
+
     use super::*;
 
     fn migration(memory_bytes: u64, pass1_ratio: f64, phase: Phase) -> Migration {
-        Migration { memory_bytes, pass1_ratio, phase: phase.into(), ..Default::default() }
+        let phase = v1::Phase::from(phase).into();
+        v1::Migration { memory_bytes, pass1_ratio, phase, ..Default::default() }.into()
     }
 
     #[test]

@@ -1,12 +1,9 @@
 //! Bytes and times as text.
 
-use std::{
-    str::FromStr,
-    sync::atomic::{AtomicI64, Ordering},
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{str::FromStr, time::Duration};
 
 use rackferry_text::unit::{self, NotA};
+use time::OffsetDateTime;
 
 /// Milliseconds, as in `300ms` and `2s`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,25 +18,13 @@ impl FromStr for Millis {
     }
 }
 
-/// By how much the clock of the coordinator that leads is ahead of this machine's, milliseconds.
-static AHEAD_MS: AtomicI64 = AtomicI64::new(0);
-
-/// Takes the time from the coordinator that leads; 0 if it is of an earlier version and does not
-/// say it.
-pub fn go_by(clock_unix_ms: u64) {
-    if clock_unix_ms > 0 {
-        AHEAD_MS.store(clock_unix_ms.wrapping_sub(own_unix_ms()).cast_signed(), Ordering::Relaxed);
-    }
-}
-
-/// The time now, as answers have times: by the clock of the coordinator that leads.
-pub fn now_unix_ms() -> u64 {
-    own_unix_ms().saturating_add_signed(AHEAD_MS.load(Ordering::Relaxed))
-}
-
-fn own_unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    in_millis(now)
+/// `2026-01-31T08:00:00Z`: what `--since` takes.
+pub fn utc(unix_ms: u64) -> String {
+    let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
+    let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return "-".to_owned() };
+    let (year, month, day) = (at.year(), u8::from(at.month()), at.day());
+    let (hour, minute, second) = (at.hour(), at.minute(), at.second());
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
 /// A time in milliseconds, as messages have it.
@@ -82,19 +67,6 @@ pub fn saved_percent(whole: u64, part: u64) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn ages_go_by_the_clock_of_the_coordinator() {
-        for away in [-3_600_000, 7_200_000] {
-            let there = own_unix_ms().saturating_add_signed(away);
-            go_by(there);
-            assert!((there..there + 60_000).contains(&now_unix_ms()));
-        }
-        // An earlier version does not say it.
-        go_by(0);
-        assert!(now_unix_ms() > own_unix_ms() + 7_000_000);
-        go_by(own_unix_ms());
-    }
 
     #[test]
     fn bytes_are_shown() {

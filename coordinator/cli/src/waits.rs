@@ -5,7 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rackferry_proto::v1::{Migration, WaitCode, WaitReason};
+use rackferry_model::{
+    WaitCode,
+    view::{Migration, WaitReason},
+};
 
 use crate::render;
 
@@ -18,7 +21,7 @@ const QUIET: Duration = Duration::from_secs(30);
 /// for their turn alone.
 pub fn of(migrations: &[Migration]) -> String {
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
-    let waits = migrations.iter().filter(|one| one.ended_unix_ms == 0);
+    let waits = migrations.iter().filter(|one| one.ended_unix_ms.is_none());
     for reason in waits.filter_map(|one| one.wait_reason.as_ref()).filter(|one| !is_turn(one)) {
         *reasons.entry(render::evacuation::wait(reason)).or_default() += 1;
     }
@@ -32,15 +35,17 @@ pub fn of(migrations: &[Migration]) -> String {
 }
 
 /// It waits for others of its kind, and they go on.
-fn is_turn(reason: &WaitReason) -> bool {
+pub fn is_turn(reason: &WaitReason) -> bool {
     matches!(
-        reason.code(),
-        WaitCode::FleetBusy
-            | WaitCode::SourceBusy
-            | WaitCode::TargetBusy
-            | WaitCode::LinkFull
-            | WaitCode::SwitchoverSlot
-            | WaitCode::AfterMove
+        reason.code.0,
+        Some(
+            WaitCode::FleetBusy
+                | WaitCode::SourceBusy
+                | WaitCode::TargetBusy
+                | WaitCode::LinkFull
+                | WaitCode::SwitchoverSlot
+                | WaitCode::AfterMove
+        )
     )
 }
 
@@ -68,12 +73,14 @@ impl Lines {
 
 #[cfg(test)]
 mod tests {
+    use rackferry_proto::v1::{self, WaitCode, WaitReason};
+
     use super::*;
 
     fn waiting(code: WaitCode, detail: &str) -> Migration {
         let reason =
             WaitReason { code: code.into(), detail: detail.to_owned(), ..Default::default() };
-        Migration { wait_reason: Some(reason), ..Migration::default() }
+        v1::Migration { wait_reason: Some(reason), ..Default::default() }.into()
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl ClusterService for Fake {
         _: Request<GetClusterRequest>,
     ) -> Result<Response<GetClusterResponse>, Status> {
         let (cluster, clock_unix_ms) = (Some(self.cluster()), self.clock_unix_ms);
-        Ok(Response::new(GetClusterResponse { cluster, clock_unix_ms }))
+        Ok(Response::new(GetClusterResponse { cluster, clock_unix_ms, api_level: 0 }))
     }
 
     async fn add_node(

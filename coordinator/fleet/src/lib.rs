@@ -82,13 +82,13 @@ pub use planted::PlantedBug;
 pub use protection::ProtectRequest;
 pub use records::{
     Act, Aside, BatchMove, BatchRecord, BatchRequest, Calendar, Caller, Change, Checked, Clocks,
-    DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests, EvacuationRecord,
-    EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key, LimitRecord, Link,
-    LinkDirection, Mark, MigrationRecord, MigrationResult, Moment, MovePolicy, Numbers, OwnerState,
-    Pair, PairFailure, PairStage, ProtectionRecord, RecentMove, RecentRecord, Record, Recovery,
-    RecoveryStage, Rejected, Remains, Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage,
-    StayingVm, SuspensionRecord, SuspensionStage, TokenRecord, Topology, Verdict, VmRecord,
-    WallClock, Way, Wish,
+    CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests,
+    EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key,
+    LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult, Moment, MovePolicy,
+    Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures, ProtectionRecord,
+    RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains, Revision, Route,
+    SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm, SuspensionRecord, SuspensionStage,
+    TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};
@@ -103,7 +103,7 @@ pub use view::{
     batches::{BatchMoveView, BatchView},
     figures::{Figures, HostState, LinkFigures},
     problems::Problem,
-    published::Published,
+    published::{Changes, Published},
     unrecorded::Stranger,
     views::{EvacuationView, HostView, Listed, MigrationView, VmView},
     vm::{CopyView, VmDetail},

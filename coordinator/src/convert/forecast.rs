@@ -1,7 +1,7 @@
 //! Conversion of forecasts.
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE};
-use rackferry_fleet::{Manner, RackName, VmName};
+use rackferry_fleet::{Manner, PlannedFigures, RackName, VmName};
 use rackferry_forecast::{
     Ending, PlanForecast, RackSharing, Sharing, TimeLeft, VmForecast, Writes,
 };
@@ -14,7 +14,7 @@ pub fn with_forecast(mut plan: v1::Evacuation, forecast: &PlanForecast) -> v1::E
     }
     for one in &mut plan.migrations {
         let vm = forecast.vms.get(&VmName::from(one.vm.as_str()));
-        one.forecast = vm.map(migration);
+        one.forecast = vm.map(vm_forecast);
         one.policies = vm.and_then(|vm| policies(&vm.manner));
     }
     plan.forecast = Some(evacuation(forecast, Some(forecast.all.seconds)));
@@ -55,7 +55,7 @@ pub fn with_rest(
 /// Adds to a batch of moves what its accepted ones were forecast to take.
 pub fn with_forecasts(mut batch: v1::MoveBatch, forecast: &PlanForecast) -> v1::MoveBatch {
     for one in batch.moves.iter_mut().filter(|one| one.verdict() == v1::MoveVerdict::Accepted) {
-        one.forecast = forecast.vms.get(&VmName::from(one.vm.as_str())).map(migration);
+        one.forecast = forecast.vms.get(&VmName::from(one.vm.as_str())).map(vm_forecast);
     }
     batch
 }
@@ -91,6 +91,28 @@ pub fn rack_sharing(sharing: RackSharing) -> v1::GetRackResponse {
     }
 }
 
+/// What the log keeps of a forecast.
+pub fn kept_figures(forecast: &PlanForecast) -> Option<PlannedFigures> {
+    let kept = |it: Estimate, unit: f64| [it.expected, it.low, it.high].map(|n| (n * unit) as u64);
+    (!forecast.vms.is_empty()).then(|| PlannedFigures {
+        core_bytes: kept(forecast.all.core_bytes, 1.0),
+        duration_ms: kept(forecast.all.seconds, 1e3),
+        longest_stop_ms: kept(forecast.all.stop_ms, 1.0),
+    })
+}
+
+pub(super) fn planned(kept: PlannedFigures) -> v1::PlannedFigures {
+    let shown = |figures: [u64; 3], unit: f64| {
+        let [expected, low, high] = figures.map(|n| n as f64 / unit);
+        Some(v1::Estimate { expected, low, high })
+    };
+    v1::PlannedFigures {
+        core_bytes: shown(kept.core_bytes, 1.0),
+        seconds: shown(kept.duration_ms, 1e3),
+        longest_stop_ms: shown(kept.longest_stop_ms, 1.0),
+    }
+}
+
 fn estimate(one: Estimate) -> Option<v1::Estimate> {
     let Estimate { expected, low, high } = one;
     Some(v1::Estimate { expected, low, high })
@@ -118,7 +140,7 @@ fn evacuation(forecast: &PlanForecast, seconds: Option<Estimate>) -> v1::Evacuat
     }
 }
 
-fn migration(one: &VmForecast) -> v1::MigrationForecast {
+pub fn vm_forecast(one: &VmForecast) -> v1::MigrationForecast {
     let forecast = v1::MigrationForecast {
         core_bytes: estimate(one.forecast.core_bytes),
         seconds: estimate(one.forecast.seconds),

@@ -1,11 +1,11 @@
 //! Conversion of the inventory, links and their limits.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_fleet::{
     Fleet, LaneView, Link, LinkView, Listed, MovePolicy, Record, Topology, VmName,
 };
-use rackferry_inventory::{Inventory, JOB, Policy, SUSPEND_GROUP, VmLabels};
+use rackferry_inventory::{Inventory, JOB, Labels, Policy, SUSPEND_GROUP, VmLabels};
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
 use rackferry_proto::{Reason, refuse, v1};
 use tonic::Status;
@@ -15,14 +15,19 @@ use super::{limit::limit, view::host};
 /// The label whose value is a group of VMs that never share a host.
 const ANTI_AFFINITY: &str = "anti_affinity";
 
-/// Adds the jobs to an inventory that a version has imported which did not know them.
-pub fn add_jobs(record: &mut Record) {
-    if let Record::Inventory(known) = record
-        && known.topology.jobs.is_empty()
-        && let Ok(inventory) = rackferry_inventory::read("inventory", &known.text)
-    {
-        known.topology.jobs = named(&inventory, JOB);
-    }
+/// Adds what the log lacks to an inventory: the labels, and the jobs if an older version wrote it.
+pub fn add_labels(record: &mut Record) {
+    let Record::Inventory(known) = record else { return };
+    let Ok(inventory) = rackferry_inventory::read("inventory", &known.text) else {
+        tracing::warn!("the stored inventory has mistakes, so VMs have no labels: import it again");
+        return;
+    };
+    known.topology.jobs = named(&inventory, JOB);
+    known.topology.labels = all_labels(&inventory);
+}
+
+fn all_labels(inventory: &Inventory) -> BTreeMap<VmName, Arc<Labels>> {
+    inventory.vms.iter().map(|vm| (vm.name.as_str().into(), vm.labels.clone())).collect()
 }
 
 /// An empty label is none.
@@ -76,6 +81,7 @@ fn topology(inventory: &Inventory) -> Topology {
         cpus: cpus.collect(),
         compressed: compressed.map(|link| link.name.as_str().into()).collect(),
         groups: labels(inventory, ANTI_AFFINITY),
+        labels: all_labels(inventory),
         jobs: named(inventory, JOB),
         suspend_groups: named(inventory, SUSPEND_GROUP),
         policies: inventory.policies.iter().map(|one| policy(one, &inventory.vms)).collect(),
@@ -161,7 +167,11 @@ fn link(view: LinkView) -> v1::LinkStatus {
 }
 
 fn lane(view: LaneView) -> v1::LaneStatus {
-    v1::LaneStatus { moves: view.moves, allotted_bytes_per_second: view.allotted }
+    v1::LaneStatus {
+        moves: view.moves,
+        allotted_bytes_per_second: view.allotted,
+        sent_bytes_per_second: Some(view.sent),
+    }
 }
 
 #[cfg(test)]
@@ -222,8 +232,9 @@ policies:
         let text = "version: 1\nvms: [{name: web, labels: {job: train}}]\n".to_owned();
         let (topology, imported) = (Topology::default(), Moment(7));
         let mut record = Record::Inventory(Box::new(InventoryRecord { text, topology, imported }));
-        add_jobs(&mut record);
+        add_labels(&mut record);
         let Record::Inventory(known) = record else { panic!("it is another record") };
         assert_eq!(known.topology.jobs, BTreeMap::from([("web".into(), "train".to_owned())]));
+        assert_eq!(known.topology.labels[&"web".into()]["job"], "train");
     }
 }

@@ -18,9 +18,11 @@ pub use balance::{Goal, batch, batch_request, rebalance_request, weighed};
 pub use content::vm_content;
 pub use event::event;
 pub use expelled::{denial, expelled};
-pub use forecast::{memory, rack_sharing, with_forecast, with_forecasts, with_rest};
+pub use forecast::{
+    kept_figures, memory, rack_sharing, vm_forecast, with_forecast, with_forecasts, with_rest,
+};
 pub use incoming::{check_report, said};
-pub use inventory::{add_jobs, import, inventory, links, summary_of};
+pub use inventory::{add_labels, import, inventory, links, summary_of};
 pub use outgoing::order;
 pub use request::{
     REASON_LIMIT, check_request, evacuation_request, link_limits, migration_request, places,

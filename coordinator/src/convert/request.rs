@@ -6,6 +6,7 @@ use rackferry_fleet::{
     AskedOptions, EvacuationId, EvacuationOptions, EvacuationRequest, LinkLimit, LinkName,
     MigrationRequest, Move, Plan, ProtectRequest, Refusal, RestoreRequest, StayingVm, VmName,
 };
+use rackferry_model::label;
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
 use rackferry_model::protection::BUDGET_PERCENT;
 use rackferry_proto::{
@@ -61,7 +62,11 @@ pub fn evacuation_request(
     let request = EvacuationRequest {
         request: text(message.request_id, "request_id", 0)?,
         sources: places(message.sources, "sources")?,
-        targets: places(message.targets, "targets")?,
+        targets: if message.targets.is_empty() {
+            Vec::new()
+        } else {
+            places(message.targets, "targets")?
+        },
         options: options(message.options)?,
         evacuation_options,
     };
@@ -75,6 +80,9 @@ fn evacuation_options(
     let malformed = |name: &VmName| !(1..=RECEIVED_NAME_LIMIT).contains(&name.as_str().len());
     if options.exclude.len() > MOVES_LIMIT || options.exclude.iter().any(malformed) {
         return Err(Invalid("exclude"));
+    }
+    if !options.selector.is_empty() && !label::is_selector(&options.selector) {
+        return Err(Invalid(label::NOT_A_SELECTOR));
     }
     let limits = link_limits(mem::take(&mut options.link_limits))?.into_iter();
     let limits = limits.filter_map(|(link, limit)| limit.map(|limit| (link, limit)));
@@ -228,7 +236,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         Refusal::UnknownBatch(_) => Reason::UnknownBatch,
         Refusal::BasisChanged(_) => Reason::BasisChanged,
         Refusal::OlderCoordinator => Reason::OlderCoordinator,
-        Refusal::Cordoned(_) | Refusal::Misplaced(_) => Reason::HostCordoned,
+        Refusal::Cordoned(_) | Refusal::Misplaced(_) | Refusal::NoTargets => Reason::HostCordoned,
         Refusal::Ended(_) => Reason::EvacuationEnded,
         Refusal::PlanChanged(_) => Reason::PlanChanged,
         Refusal::Running(_) => Reason::EvacuationRunning,

@@ -80,6 +80,7 @@ pub fn evacuation(view: &EvacuationView<'_>, calendar: &Calendar) -> v1::Evacuat
         result_code: result as u32,
         deadline_unix_ms: clock.unix_ms_or_0(record.deadline),
         overdue: view.overdue,
+        planned: record.planned.map(super::forecast::planned),
         restores: record.restores.map(|id| id.to_string()).unwrap_or_default(),
         left_out: record.left_out.iter().cloned().map(staying).collect(),
         remaining: record.remains.vms.iter().cloned().map(staying).collect(),
@@ -188,6 +189,11 @@ pub fn host(view: HostView) -> v1::Host {
         outgoing: view.outgoing,
         incoming: view.incoming,
         cordoned: view.cordoned,
+        cordon: view.cordon.map(|it| v1::Cordon {
+            by: it.by.unwrap_or_default(),
+            reason: it.reason.unwrap_or_default(),
+            since_unix_ms: it.since_unix_ms.unwrap_or_default(),
+        }),
         listed: listed.into(),
         listed_rack,
         declared_dead: view.declared_dead,
@@ -252,6 +258,7 @@ pub fn vm(view: VmView) -> v1::Vm {
     let condition = v1::VmCondition::from(view.condition);
     v1::Vm {
         managed: view.is_managed,
+        labels: view.labels.as_deref().cloned().into_iter().flatten().collect(),
         name: view.name.to_string(),
         host: view.owner.to_string(),
         rack: view.rack.to_string(),

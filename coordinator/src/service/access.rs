@@ -54,6 +54,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
             "PlanRebalance" | "GetMoveBatch" | "ListMoveBatches" | "WatchMoveBatch",
         )
         | ("ProtectionService", "ListProtections" | "GetRecovery")
+        | ("SiteService", "WatchSite")
         | ("ClusterService", "GetCluster")
         | ("EventService", "ListEvents" | "WatchEvents")
         | ("EnrolmentService", "ListExpelledCertificates") => LOOK,

@@ -236,7 +236,11 @@ impl ClusterService for Clusters {
         _: Request<GetClusterRequest>,
     ) -> Result<Response<GetClusterResponse>, Status> {
         let clock_unix_ms = clock::unix_ms();
-        Ok(Response::new(GetClusterResponse { cluster: Some(self.view()), clock_unix_ms }))
+        Ok(Response::new(GetClusterResponse {
+            cluster: Some(self.view()),
+            clock_unix_ms,
+            api_level: rackferry_proto::API_LEVEL,
+        }))
     }
 
     async fn add_node(

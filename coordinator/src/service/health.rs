@@ -9,7 +9,8 @@ use rackferry_proto::v1::{
     inventory_service_server::SERVICE_NAME as INVENTORY, join_service_server::SERVICE_NAME as JOIN,
     migration_service_server::SERVICE_NAME as MIGRATION,
     protection_service_server::SERVICE_NAME as PROTECTION,
-    raft_service_server::SERVICE_NAME as RAFT, trace_service_server::SERVICE_NAME as TRACE,
+    raft_service_server::SERVICE_NAME as RAFT, site_service_server::SERVICE_NAME as SITE,
+    trace_service_server::SERVICE_NAME as TRACE,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -25,9 +26,9 @@ use crate::{
 
 /// Services that the leader alone answers; the others name it. The empty name stands for the whole
 /// coordinator.
-const OF_THE_LEADER: [&str; 12] = [
+const OF_THE_LEADER: [&str; 13] = [
     "", AGENT, BALANCE, CHECK, ENROLMENT, EVACUATION, EVENT, INVENTORY, JOIN, MIGRATION,
-    PROTECTION, TRACE,
+    PROTECTION, SITE, TRACE,
 ];
 /// Services that every coordinator answers, also without a leader.
 const OF_ALL: [&str; 4] = [CLUSTER, RAFT, HEALTH, REFLECTION];

@@ -2,6 +2,8 @@
 
 use rackferry_fleet::{Act, Done, Fleet, HostName, Installation, RackName, Refusal, VmName};
 use rackferry_forecast::{RackSharing, Sharing};
+use rackferry_model::name::is_received_name;
+use rackferry_proto::convert::Invalid;
 use rackferry_proto::v1::{
     AcceptVmSpecRequest, AcceptVmSpecResponse, CordonHostsRequest, CordonHostsResponse,
     DeclareHostDeadRequest, DeclareHostDeadResponse, ForgetHostRequest, ForgetHostResponse,
@@ -45,19 +47,33 @@ impl Inventory {
         Self { handle, contents, jobs, tls, cluster }
     }
 
+    pub async fn problems(&self) -> Result<ListProblemsResponse, Status> {
+        let mut problems = doctor::problems(&self.handle, self.tls.as_ref()).await?;
+        problems.extend(self.jobs.problem());
+        let voters = Voters::of(&self.cluster.0.borrow(), &self.cluster.1);
+        problems.extend(voters.silent().map(doctor::coordinator_away));
+        Ok(ListProblemsResponse { problems })
+    }
+
     async fn cordon(
         &self,
         places: Vec<String>,
         cordoned: bool,
+        reason: String,
         act: Act,
     ) -> Result<Vec<Host>, Status> {
         let places = convert::places(places, "places")?;
+        if !reason.is_empty() && !is_received_name(&reason) {
+            return Err(Invalid("reason: write one line of at most 255 bytes").into());
+        }
+        let by = act.by.name.clone();
         let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-            let cordoned = fleet.cordon(&places, cordoned, now, out)?;
-            let hosts = cordoned.iter().filter_map(|host| fleet.host(host));
+            let named = fleet.cordon_as((&by, &reason), &places, cordoned, now, out)?;
+            let hosts = named.iter().filter_map(|host| fleet.host(host));
             let hosts: Vec<Host> = hosts.map(convert::host).collect();
-            let count = hosts.len();
-            Ok(Done::new(hosts, format!("{count} hosts")))
+            let count = hosts.iter().filter(|host| cordoned || !host.cordoned).count();
+            let colon = if reason.is_empty() { "" } else { ": " };
+            Ok(Done::new(hosts, format!("{count} hosts{colon}{reason}")))
         };
         answer(self.handle.act(act, turn).await?)
     }
@@ -201,7 +217,7 @@ impl InventoryService for Inventory {
         request: Request<CordonHostsRequest>,
     ) -> Result<Response<CordonHostsResponse>, Status> {
         recorded(&self.handle, request, |message, act| async move {
-            let hosts = self.cordon(message.places, true, act).await?;
+            let hosts = self.cordon(message.places, true, message.reason, act).await?;
             Ok(CordonHostsResponse { hosts })
         })
         .await
@@ -212,7 +228,7 @@ impl InventoryService for Inventory {
         request: Request<UncordonHostsRequest>,
     ) -> Result<Response<UncordonHostsResponse>, Status> {
         recorded(&self.handle, request, |message, act| async move {
-            let hosts = self.cordon(message.places, false, act).await?;
+            let hosts = self.cordon(message.places, false, String::new(), act).await?;
             Ok(UncordonHostsResponse { hosts })
         })
         .await
@@ -288,11 +304,7 @@ impl InventoryService for Inventory {
         &self,
         _: Request<ListProblemsRequest>,
     ) -> Result<Response<ListProblemsResponse>, Status> {
-        let mut problems = doctor::problems(&self.handle, self.tls.as_ref()).await?;
-        problems.extend(self.jobs.problem());
-        let voters = Voters::of(&self.cluster.0.borrow(), &self.cluster.1);
-        problems.extend(voters.silent().map(doctor::coordinator_away));
-        Ok(Response::new(ListProblemsResponse { problems }))
+        self.problems().await.map(Response::new)
     }
 
     async fn repair_problems(

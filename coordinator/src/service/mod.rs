@@ -18,10 +18,11 @@ mod migration;
 mod page;
 mod protection;
 mod raft;
+mod site;
 mod trace;
 mod watch;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use rackferry_fleet::Refusal;
 use rackferry_proto::{
@@ -34,20 +35,20 @@ use rackferry_proto::{
         event_service_server::EventServiceServer, inventory_service_server::InventoryServiceServer,
         join_service_server::JoinServiceServer, migration_service_server::MigrationServiceServer,
         protection_service_server::ProtectionServiceServer, raft_service_server::RaftServiceServer,
-        trace_service_server::TraceServiceServer,
+        site_service_server::SiteServiceServer, trace_service_server::TraceServiceServer,
     },
 };
 use rackferry_tls::{Admission, Tls, grpc};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, transport::Server};
+use tonic::{Status, service::Routes, transport::Server};
 use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
 
 use crate::{
     convert,
     driver::Handle,
-    forecaster::{Contents, Forecaster},
+    forecaster::Forecaster,
     gate::Away,
     jobs::Jobs,
     raft::{Applied, Identity, MESSAGE_LIMIT, Metrics, Network, NodeId, Raft},
@@ -96,26 +97,13 @@ pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyho
     let health = health::Health::of(&raft, reporter).await;
     tokio::spawn(health.keep(shutdown.clone()));
     let refusals = handle.refusals().clone();
-    let contents = forecaster.contents().clone();
-    let agents = agent::Agents::new(handle.clone(), contents.clone(), shutdown.clone());
-    let agents = AgentServiceServer::new(agents);
-    let batches = balance::Batches::new(handle.clone(), forecaster.beside(), shutdown.clone());
-    let batches = BalanceServiceServer::new(batches);
-    let evacuations =
-        evacuation::Evacuations::new(handle.clone(), forecaster, jobs.clone(), shutdown.clone());
-    let evacuations = EvacuationServiceServer::new(evacuations);
-    let migrations =
-        MigrationServiceServer::new(migration::Migrations::new(handle.clone(), shutdown.clone()));
-    let checks = CheckServiceServer::new(check::Checks::new(handle.clone(), jobs.clone()));
-    let traces = TraceServiceServer::new(trace::Traces::new(handle.clone(), contents.clone()));
-    let inventory =
-        inventories(handle.clone(), contents, jobs, tls.clone(), (raft.metrics(), network.clone()));
+    let members = (raft.metrics(), network.clone());
+    let of_fleet = of_fleet(&handle, forecaster, jobs, tls.clone(), members, &shutdown);
     let enrolment =
         enrolment::Enrolments::new(handle.clone(), tls.clone(), raft.metrics(), network.clone());
     let enrolments = EnrolmentServiceServer::new(enrolment.clone());
-    let events = EventServiceServer::new(event::Events::new(handle.clone(), shutdown.clone()));
     let cluster = ClusterServiceServer::new(cluster::Clusters::new(
-        handle.clone(),
+        handle,
         raft.clone(),
         network,
         backups::Backups::new(applied, identity.clone()),
@@ -135,18 +123,10 @@ pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyho
         .layer(access::Guarded::new(refusals))
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE_ANSWER))
+        .add_routes(of_fleet)
         .add_service(health_service)
         .add_service(reflection()?)
-        .add_service(agents)
-        .add_service(evacuations)
-        .add_service(migrations)
-        .add_service(ProtectionServiceServer::new(protection::Protections(handle)))
-        .add_service(batches)
-        .add_service(inventory)
-        .add_service(checks)
         .add_service(cluster)
-        .add_service(events)
-        .add_service(traces)
         .add_service(enrolments)
         .add_service(log)
         .serve_with_incoming_shutdown(
@@ -168,15 +148,36 @@ async fn kept_open(shutdown: CancellationToken) {
     tokio::time::sleep(GRACE).await;
 }
 
-fn inventories(
-    handle: Handle,
-    contents: Contents,
+/// The services that read and change the fleet.
+fn of_fleet(
+    handle: &Handle,
+    forecaster: Forecaster,
     jobs: Jobs,
     tls: Option<Tls>,
     cluster: (tokio::sync::watch::Receiver<Metrics>, Network),
-) -> InventoryServiceServer<inventory::Inventory> {
-    InventoryServiceServer::new(inventory::Inventory::new(handle, contents, jobs, tls, cluster))
-        .max_decoding_message_size(rackferry_inventory::SIZE_LIMIT + ROOM)
+    shutdown: &CancellationToken,
+) -> Routes {
+    let (handle, shutdown) = (|| handle.clone(), || shutdown.clone());
+    let contents = forecaster.contents().clone();
+    let agents = agent::Agents::new(handle(), contents.clone(), shutdown());
+    let batches = balance::Batches::new(handle(), forecaster.beside(), shutdown());
+    let evacuations =
+        evacuation::Evacuations::new(handle(), forecaster.clone(), jobs.clone(), shutdown());
+    let inventory =
+        Arc::new(inventory::Inventory::new(handle(), contents.clone(), jobs.clone(), tls, cluster));
+    let inventories = InventoryServiceServer::from_arc(inventory.clone())
+        .max_decoding_message_size(rackferry_inventory::SIZE_LIMIT + ROOM);
+    let sites = site::Sites { handle: handle(), forecaster, inventory, shutdown: shutdown() };
+    Routes::new(AgentServiceServer::new(agents))
+        .add_service(EvacuationServiceServer::new(evacuations))
+        .add_service(MigrationServiceServer::new(migration::Migrations::new(handle(), shutdown())))
+        .add_service(ProtectionServiceServer::new(protection::Protections(handle())))
+        .add_service(BalanceServiceServer::new(batches))
+        .add_service(inventories)
+        .add_service(CheckServiceServer::new(check::Checks::new(handle(), jobs)))
+        .add_service(EventServiceServer::new(event::Events::new(handle(), shutdown())))
+        .add_service(TraceServiceServer::new(trace::Traces::new(handle(), contents)))
+        .add_service(SiteServiceServer::new(sites))
 }
 
 /// What the services are like, for clients that ask at run time.

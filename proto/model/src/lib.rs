@@ -5,6 +5,7 @@
 //!
 //! * [`id`]: numbers that must not be mixed up, and how they are written.
 //! * [`name`]: names of hosts, racks, VMs and links, and their limits.
+//! * [`label`]: labels of VMs, and selectors.
 //! * [`options`]: how VMs are moved, and how racks are emptied.
 //! * [`state`]: how far migrations and evacuations are, and what VMs do.
 //! * [`control`]: what coordinators and agents tell each other.
@@ -29,6 +30,7 @@ pub mod control;
 pub mod counters;
 pub mod finding;
 pub mod id;
+pub mod label;
 pub mod manager;
 pub mod metric;
 pub mod name;

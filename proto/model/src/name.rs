@@ -11,6 +11,9 @@ pub const RECEIVED_NAME_LIMIT: usize = 255;
 /// The longest name in a file that people write (inventory, VM spec), in bytes.
 pub const WRITTEN_NAME_LIMIT: usize = 63;
 
+/// In place of a host's name: a token for all new hosts.
+pub const ANY_HOST: &str = "*";
+
 /// Whether a name is taken from another program: 1 to 255 bytes, no control characters.
 pub fn is_received_name(text: &str) -> bool {
     (1..=RECEIVED_NAME_LIMIT).contains(&text.len()) && !text.chars().any(char::is_control)

@@ -214,6 +214,8 @@ impl LinkLimit {
 /// `L` holds the limits of links: a map in the coordinator and its log, a list in messages and in
 /// what people read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", schemars(bound = "L: schemars::JsonSchema + Default"))]
 pub struct EvacuationOptions<L = BTreeMap<LinkName, LinkLimit>> {
     /// How much the evacuation's migrations together may put on links.
     #[serde(default)]
@@ -237,6 +239,12 @@ pub struct EvacuationOptions<L = BTreeMap<LinkName, LinkLimit>> {
     /// Milliseconds for which VMs wait until their job is idle; 0 = the default, 24 h.
     #[serde(default, skip_serializing_if = "is_default")]
     pub job_window_ms: u64,
+    /// Only VMs whose labels it selects move; empty = all.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub selector: String,
+    /// No migration starts once so many have failed; 0 = no limit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_failures: u32,
 }
 
 impl<L> EvacuationOptions<L> {
@@ -250,6 +258,8 @@ impl<L> EvacuationOptions<L> {
             no_cordon,
             prefer_bytes,
             job_window_ms,
+            selector,
+            max_failures,
         } = self;
         EvacuationOptions {
             link_limits,
@@ -259,6 +269,8 @@ impl<L> EvacuationOptions<L> {
             no_cordon,
             prefer_bytes,
             job_window_ms,
+            selector,
+            max_failures,
         }
     }
 }

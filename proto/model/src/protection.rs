@@ -121,6 +121,7 @@ pub struct ReplicaReport {
 
 /// Measured by the primary, since its backup was made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReplicaFigures {
     pub checkpoints: u64,
     /// Sum of all pauses.
@@ -134,6 +135,7 @@ pub struct ReplicaFigures {
 
 /// A protected VM as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Protection {
     pub vm: VmName,
     pub mode: Received<ProtectionMode>,

@@ -1,6 +1,6 @@
 //! Conversion of batches of moves to the model's views.
 
-use rackferry_model::view;
+use rackferry_model::{BatchState, view};
 
 use super::{
     view::{all, received, result, text, time},
@@ -14,7 +14,10 @@ impl From<v1::MoveBatch> for view::Batch {
             id: text(one.id),
             origin: one.origin,
             state: received(one.state),
-            result_code: Some(result(one.ended_unix_ms, one.result_code)),
+            result_code: Some(result(
+                word(one.state).is_none_or(BatchState::is_over),
+                one.result_code,
+            )),
             created_unix_ms: time(one.created_unix_ms),
             ended_unix_ms: time(one.ended_unix_ms),
             moves: all(one.moves),
@@ -55,6 +58,7 @@ impl From<v1::MoveRejection> for view::MoveRejection {
 impl From<v1::PlanRebalanceResponse> for view::Rebalance {
     fn from(one: v1::PlanRebalanceResponse) -> Self {
         Self {
+            cpus_known: !one.cpus_assumed && one.before.is_some_and(|it| it.cpus.is_some()),
             moves: all(one.batch.unwrap_or_default().moves),
             hosts: all(one.hosts),
             before: one.before.unwrap_or_default().into(),

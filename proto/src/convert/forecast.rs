@@ -24,6 +24,9 @@ impl From<v1::EvacuationForecast> for view::EvacuationForecast {
                 bytes: link.bytes,
                 seconds: link.seconds,
             }),
+            fewer_bytes: one.fewer_bytes.map(|v1::FewerBytes { saved_bytes, more_seconds }| {
+                view::FewerBytes { saved_bytes, more_seconds }
+            }),
             busy_jobs: one.busy_jobs,
             vms_unknown: one.vms_unknown,
             vms_diverging: one.vms_diverging,
@@ -47,5 +50,14 @@ impl From<v1::MigrationForecast> for view::MigrationForecast {
             diverges: one.diverges,
             contents,
         }
+    }
+}
+
+impl From<v1::PlannedFigures> for view::PlannedFigures {
+    fn from(one: v1::PlannedFigures) -> Self {
+        let [core_bytes, seconds, longest_stop_ms] =
+            [one.core_bytes, one.seconds, one.longest_stop_ms]
+                .map(|it| it.unwrap_or_default().into());
+        Self { core_bytes, seconds, longest_stop_ms }
     }
 }

@@ -20,6 +20,7 @@ use rackferry_model::{MigrationId, name::is_received_name};
 use thiserror::Error;
 
 pub use report::{STRANGERS_NAMED, cards, devices, host_report, message};
+pub use view::all;
 
 /// A message is malformed: the field, and behind a colon what is wrong with it, if that is more
 /// than its form.

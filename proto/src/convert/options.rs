@@ -90,6 +90,8 @@ macro_rules! evacuation_options {
                     no_cordon: mem::take(&mut self.no_cordon),
                     prefer_bytes: mem::take(&mut self.prefer_bytes),
                     job_window_ms: mem::take(&mut self.job_window_ms),
+                    selector: mem::take(&mut self.selector),
+                    max_failures: mem::take(&mut self.max_failures),
                 }
             }
 
@@ -107,6 +109,8 @@ macro_rules! evacuation_options {
                     no_cordon,
                     prefer_bytes,
                     job_window_ms,
+                    selector,
+                    max_failures,
                 } = options;
                 let exclude = exclude.iter().map(ToString::to_string).collect();
                 Self {
@@ -117,6 +121,8 @@ macro_rules! evacuation_options {
                     no_cordon,
                     prefer_bytes,
                     job_window_ms,
+                    selector,
+                    max_failures,
                     ..self
                 }
             }

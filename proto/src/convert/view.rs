@@ -3,7 +3,7 @@
 
 use std::mem;
 
-use rackferry_model::{ResultCode, view};
+use rackferry_model::{EvacuationState, ResultCode, view};
 
 use super::{FromNumber, word};
 use crate::v1::{self, link_limit};
@@ -23,8 +23,8 @@ pub(super) fn time(unix_ms: u64) -> Option<u64> {
 }
 
 /// How something ended, or that it goes on.
-pub(super) fn result(ended_unix_ms: u64, code: u32) -> ResultCode {
-    if ended_unix_ms > 0 { ResultCode::from_number(code) } else { ResultCode::StillRunning }
+pub(super) fn result(is_over: bool, code: u32) -> ResultCode {
+    if is_over { ResultCode::from_number(code) } else { ResultCode::StillRunning }
 }
 
 /// Neither unknown nor without bound.
@@ -32,7 +32,8 @@ fn bounded(ms: u32) -> Option<u32> {
     (ms > 0 && ms < u32::MAX).then_some(ms)
 }
 
-pub(super) fn all<T, U: From<T>>(messages: Vec<T>) -> Vec<U> {
+/// The views of messages.
+pub fn all<T, U: From<T>>(messages: Vec<T>) -> Vec<U> {
     messages.into_iter().map(U::from).collect()
 }
 
@@ -83,6 +84,8 @@ impl From<v1::Migration> for view::Migration {
             not_before_unix_ms: time(one.not_before_unix_ms),
             forced: one.forced,
             end: word(one.end),
+            policies: one.policies.map(Into::into),
+            managed: one.managed,
             forecast: one.forecast.map(Into::into),
             counters: one.counters.unwrap_or_default().into(),
         }
@@ -112,7 +115,10 @@ impl From<v1::Evacuation> for view::Evacuation {
             sources: one.sources,
             targets: one.targets,
             state: received(one.state),
-            result_code: Some(result(one.ended_unix_ms, one.result_code)),
+            result_code: Some(result(
+                word(one.state).is_none_or(EvacuationState::is_over),
+                one.result_code,
+            )),
             created_unix_ms: one.created_unix_ms,
             ended_unix_ms: time(one.ended_unix_ms),
             deadline_unix_ms: time(one.deadline_unix_ms),
@@ -124,6 +130,7 @@ impl From<v1::Evacuation> for view::Evacuation {
             silent_hosts: one.silent_hosts,
             definitions: all(one.definitions),
             staying: Vec::new(),
+            planned: one.planned.map(Into::into),
             totals: one.totals.unwrap_or_default().into(),
             forecast: one.forecast.map(Into::into),
             vms: all(one.migrations),
@@ -196,6 +203,8 @@ impl From<v1::Vm> for view::Vm {
             migration_id: text(vm.migration_id),
             qemu_version: vm.qemu_version,
             machine_type: vm.machine_type,
+            labels: vm.labels.into_iter().collect(),
+            managed: vm.managed,
         }
     }
 }
@@ -219,6 +228,13 @@ impl From<v1::Host> for view::Host {
             listed: word(host.listed),
             listed_rack: text(host.listed_rack),
             cards: super::cards(&host.cards),
+            cordon: host.cordon.map(|it| view::Cordon {
+                by: text(it.by),
+                reason: text(it.reason),
+                since_unix_ms: time(it.since_unix_ms),
+            }),
+            manager_note: text(host.manager_note),
+            installation_id: host.installation_id,
         }
     }
 }
@@ -244,8 +260,8 @@ impl From<view::Limit> for v1::LinkLimit {
 
 impl From<v1::LaneStatus> for view::Lane {
     fn from(lane: v1::LaneStatus) -> Self {
-        let v1::LaneStatus { moves, allotted_bytes_per_second } = lane;
-        Self { moves, allotted_bytes_per_second }
+        let v1::LaneStatus { moves, allotted_bytes_per_second, sent_bytes_per_second } = lane;
+        Self { moves, allotted_bytes_per_second, sent_bytes_per_second }
     }
 }
 
@@ -450,13 +466,6 @@ impl From<v1::VmCheck> for view::VmCheck {
     fn from(vm: v1::VmCheck) -> Self {
         let v1::VmCheck { vm, host, findings, targets, can_move } = vm;
         Self { vm, host, can_move, findings: all(findings), targets: all(targets) }
-    }
-}
-
-impl From<v1::Migration> for view::PlannedMove {
-    fn from(one: v1::Migration) -> Self {
-        let v1::Migration { vm, source_host, target_host, memory_bytes, .. } = one;
-        Self { vm, source_host, target_host, memory_bytes }
     }
 }
 

@@ -8,6 +8,7 @@
 //! * [`list`]: lists of names, and ranges in names.
 //! * `manual`: completions and man pages of a program, with the feature of that name.
 //! * [`mod@print`]: lines for a reader that may have gone.
+//! * [`program`]: the output of a command.
 //! * [`mod@toml`]: mistakes in TOML, and what to write.
 //! * [`causes()`]: an error with all its causes.
 
@@ -17,6 +18,7 @@ pub mod list;
 #[cfg(feature = "manual")]
 pub mod manual;
 pub mod print;
+pub mod program;
 pub mod setting;
 #[cfg(feature = "settings")]
 pub mod settings;

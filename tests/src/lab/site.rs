@@ -504,13 +504,17 @@ impl<'a> Site<'a> {
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
+        self.command_as("admin", arguments)
+    }
+
+    pub(crate) fn command_as(&self, holder: &str, arguments: &[&str]) -> Command {
         let mut command = self.settings.program("rackferry");
         // One that waits for an evacuation ends with the lab, too.
         command
             .env(MARK, self.lab.prefix())
             .args(["--coordinator", &self.coordinators.addresses()])
             .arg("--tls")
-            .arg(self.certificates("admin").unwrap_or_else(|| "off".into()))
+            .arg(self.certificates(holder).unwrap_or_else(|| "off".into()))
             .args(arguments);
         command
     }

@@ -2,6 +2,7 @@
 
 pub mod carrier;
 pub mod connections;
+pub mod dashboard;
 pub mod fabric;
 pub mod faults;
 pub mod functions;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::bench::evacuate::demo;
 use rackferry_tests::lab::rate::Rate;
-use rackferry_tests::trials::{nova, protect};
+use rackferry_tests::trials::{dashboard, nova, protect};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::run::{cargo, step, target};
@@ -35,6 +35,9 @@ pub struct Arguments {
     /// Evacuate servers of OpenStack instead, and compare with Nova alone.
     #[arg(long, conflicts_with_all = ["libvirt", "protect"])]
     nova: bool,
+    /// Keep a site up instead, with its dashboard, until Ctrl-C.
+    #[arg(long, conflicts_with_all = ["libvirt", "protect", "nova"])]
+    dashboard: bool,
     /// With --nova: the rates of the link between the racks.
     #[arg(long, value_delimiter = ',', default_value = "100mbit", requires = "nova")]
     core: Vec<Rate>,
@@ -56,6 +59,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let programs = given.unwrap_or_else(|| target().join("debug"));
     if arguments.nova {
         return step("the demo", || nova::compare(programs, &arguments.core));
+    }
+    if arguments.dashboard {
+        return dashboard::demo(programs);
     }
     if arguments.protect {
         println!(

@@ -1,9 +1,19 @@
-//! Arguments of init, issue, certificate and token.
+//! Arguments of setup, init, issue, certificate and token.
 
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
 use rackferry_text::unit;
+
+#[derive(Debug, clap::Args)]
+pub struct Setup {
+    /// Name or address by which hosts reach this one; default: that of its default route.
+    #[arg(long, value_name = "HOST")]
+    pub address: Option<String>,
+    /// Folder for the site's CA.
+    #[arg(long, value_name = "DIR", default_value = "/root/site")]
+    pub ca: PathBuf,
+}
 
 /// Create the CA of a new site and its first certificates.
 #[derive(Debug, clap::Args)]
@@ -87,7 +97,7 @@ pub enum Certificate {
 pub enum Token {
     /// Create a token for `rackferry-agent join` on a host; it works once.
     Create {
-        /// Host, as `host` in its agent's settings names it.
+        /// Host, as `host` in its agent's settings names it; '*' admits all new hosts until it expires.
         host: String,
         /// Time until the token expires.
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = unit::duration)]

@@ -1,4 +1,4 @@
-//! Arguments of evacuate, plan, apply, restore, status, cancel, pause and resume.
+//! Arguments of evacuate, plan, apply, restore, status, report, cancel, pause and resume.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -7,7 +7,7 @@ use rackferry_model::{EvacuationOptions, VmName};
 use rackferry_proto::v1;
 use rackferry_text::{list::Names, unit};
 
-use super::{Follow, How, WaitFor};
+use super::{Follow, How, WaitFor, vm::selector};
 use crate::limit::LinkLimit;
 use crate::units::in_millis;
 
@@ -92,8 +92,8 @@ pub struct What {
     /// Racks or hosts to empty; r12-h[01-20] stands for 20 hosts.
     #[arg(required = true, value_name = "RACK|HOST")]
     pub sources: Vec<Names>,
-    /// Racks or hosts to move to.
-    #[arg(long, required = true, value_name = "RACK|HOST,...")]
+    /// Racks or hosts to move to; default: all other racks, without their cordoned hosts.
+    #[arg(long, value_name = "RACK|HOST,...")]
     pub to: Vec<Names>,
     /// Bandwidth limits for this evacuation, in addition to those of the links: core0=10Gbit or
     /// core0=40%.
@@ -107,6 +107,12 @@ pub struct What {
     /// Leave this VM in place; repeatable (exit code 4).
     #[arg(long, value_name = "VM")]
     pub exclude: Vec<Names>,
+    /// Move only VMs with these labels of the inventory: tier=web,zone!=a (exit code 4 if others stay).
+    #[arg(long, short = 'l', value_name = "LABEL=VALUE,...", value_parser = selector)]
+    pub selector: Option<String>,
+    /// Start no more migrations once N have failed, retries included (exit code 4).
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_failures: Option<u32>,
     /// Move the other VMs if some cannot move, and list those at the end (exit code 4).
     #[arg(long)]
     pub skip_blocked: bool,
@@ -140,6 +146,8 @@ impl What {
             deadline_ms: self.deadline.map_or(0, in_millis),
             exclude: Names::all(self.exclude).into_iter().map(VmName::new).collect(),
             skip_blocked: self.skip_blocked,
+            selector: self.selector.unwrap_or_default(),
+            max_failures: self.max_failures.unwrap_or_default(),
             no_cordon: self.no_cordon,
             prefer_bytes: self.prefer == Prefer::Bytes,
             // 0 is the default: who wants no wait gets the shortest.
@@ -171,4 +179,19 @@ pub struct Cancel {
 pub struct Evacuation {
     /// The evacuation: evac-N.
     pub evacuation: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Report {
+    /// The evacuation: evac-N; default: the latest.
+    pub evacuation: Option<String>,
+    /// Also write one self-contained HTML file.
+    #[arg(long, value_name = "FILE")]
+    pub html: Option<PathBuf>,
+    /// Also write a CSV file with a row per VM.
+    #[arg(long, value_name = "FILE")]
+    pub csv: Option<PathBuf>,
+    /// Overwrite files even if they are not reports.
+    #[arg(long)]
+    pub force: bool,
 }

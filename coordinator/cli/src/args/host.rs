@@ -12,6 +12,11 @@ pub enum Host {
         #[arg(long, default_value = "", hide_default_value = true)]
         rack: String,
     },
+    /// Show a host: its cordon, VMs and problems.
+    Show {
+        /// The host.
+        host: String,
+    },
     /// Declare a host dead for good, so that its VMs can be started elsewhere.
     ///
     /// Power the host off first: a VM that still runs there would run twice. The dead host's agent
@@ -36,4 +41,13 @@ pub struct Places {
     /// Racks or hosts.
     #[arg(required = true, value_name = "RACK|HOST")]
     pub places: Vec<Names>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Cordon {
+    #[command(flatten)]
+    pub places: Places,
+    /// Why; `host list` and `host show` print it.
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
 }

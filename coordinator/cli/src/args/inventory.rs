@@ -28,7 +28,7 @@ pub enum Inventory {
 pub enum Limit {
     /// Set limits; running migrations follow at once.
     Set {
-        /// Limit in each direction: core0=200Mbit, core0=40% (of the link's rate) or core0=off.
+        /// Limit in each direction: core0=200Mbit, core0=40% (of the link's rate) or core0=off; all=40% sets every link.
         #[arg(required = true, value_delimiter = ',', value_name = "LINK=RATE|PERCENT|off")]
         limits: Vec<LinkLimit>,
     },

@@ -5,6 +5,7 @@ mod behind;
 mod certificate;
 mod check;
 mod cluster;
+mod dashboard;
 mod evacuation;
 mod events;
 mod host;
@@ -19,13 +20,14 @@ mod vm;
 use std::ffi::OsString;
 
 pub use balance::{Batch, Rebalance};
-pub use certificate::{Certificate, Init, Issue, IssuedRole, Token};
+pub use certificate::{Certificate, Init, Issue, IssuedRole, Setup, Token};
 pub use check::{Check, Doctor};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, error::ErrorKind};
 pub use cluster::Cluster;
-pub use evacuation::{Apply, Cancel, Evacuate, Evacuation, Plan, Restore, Status};
-pub use events::{Events, Since};
-pub use host::{Host, Places};
+pub use dashboard::Dashboard;
+pub use evacuation::{Apply, Cancel, Evacuate, Evacuation, Plan, Report, Restore, Status};
+pub use events::{Events, Search};
+pub use host::{Cordon, Host, Places};
 pub use how::{Follow, How, WaitFor};
 pub use inventory::{Inventory, Limit};
 pub use migration::{ForceSwitchover, Migrate, Migration};
@@ -33,7 +35,7 @@ pub use protection::{Failover, Protect, Protection, Recover, Unprotect};
 pub use rack::Rack;
 use rackferry_text::manual::Manual;
 pub use trace::Trace;
-pub use vm::Vm;
+pub use vm::{SomeVms, Vm};
 
 /// This program's version. Packages say of which commit it is.
 const VERSION: &str = match option_env!("RACKFERRY_VERSION") {
@@ -129,6 +131,10 @@ pub enum Command {
     Doctor(Doctor),
     /// Show evacuations.
     Status(Status),
+    /// Print the result of an evacuation with its dates, or write it as HTML or CSV.
+    Report(Report),
+    /// Watch and steer the site in a browser.
+    Dashboard(Dashboard),
     /// List or show migrations.
     #[command(subcommand)]
     Migration(Migration),
@@ -148,8 +154,8 @@ pub enum Command {
     #[command(subcommand)]
     Limit(Limit),
     /// Cordon hosts: they accept no more VMs.
-    Cordon(Places),
-    /// Uncordon hosts: they accept VMs again.
+    Cordon(Cordon),
+    /// Uncordon hosts: they accept VMs again. A host with a reason of its own must be named.
     Uncordon(Places),
     /// Import, show or check the inventory of racks, hosts and links.
     #[command(subcommand)]
@@ -157,7 +163,7 @@ pub enum Command {
     /// List or show VMs, show or accept their specs, or forget dead VMs.
     #[command(subcommand)]
     Vm(Vm),
-    /// List hosts, declare them dead, or forget them.
+    /// List or show hosts, declare them dead, or forget them.
     #[command(subcommand)]
     Host(Host),
     /// Show how much memory content the VMs of a rack share.
@@ -171,6 +177,8 @@ pub enum Command {
     /// Show or change the cluster of coordinators.
     #[command(subcommand)]
     Cluster(Cluster),
+    /// Make this host the coordinator of a new site, and print the line that adds a host to it.
+    Setup(Setup),
     /// Create the CA of a new site and its first certificates.
     Init(Init),
     /// Issue a certificate to a person or a coordinator; needs the folder of the CA.

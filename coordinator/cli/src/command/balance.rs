@@ -1,24 +1,19 @@
 //! Commands `rebalance` and `batch`.
 
+use rackferry_client::{ending, rpc, view, watch};
 use rackferry_proto::{
     Reason,
-    v1::{
-        CancelMoveBatchRequest, GetMoveBatchRequest, ListMoveBatchesRequest, MoveBatch,
-        PlanRebalanceRequest, PlanRebalanceResponse, RebalanceObjective, SubmitMovesRequest,
-    },
+    v1::{PlanRebalanceRequest, PlanRebalanceResponse, RebalanceObjective, SubmitMovesRequest},
 };
 use rackferry_text::{list::Names, print};
 
 use super::{
     Context, confirm,
-    follow::{BatchWork, Next, follow},
-    list::all_vms,
+    follow::{Next, follow},
     request_id,
 };
 use crate::{
     args::{Batch, Follow, Rebalance},
-    client::Client,
-    ending,
     exit::{Code, Failure},
     loads,
     progress::Progress,
@@ -32,7 +27,7 @@ pub async fn rebalance(context: &Context, args: Rebalance) -> Result<Code, Failu
     let loads = match &args.loads {
         Some(path) => {
             let loads = loads::read(path)?;
-            let vms = all_vms(context, String::new(), String::new()).await?;
+            let vms = context.client.vms("", "").await?;
             loads::compare(path, &loads, &vms.into_iter().map(|vm| vm.name).collect())?;
             loads
         }
@@ -53,13 +48,14 @@ pub async fn rebalance(context: &Context, args: Rebalance) -> Result<Code, Failu
         ..PlanRebalanceRequest::default()
     };
     let Some(plan) = plan(context, ask).await? else { return Ok(Code::Done) };
+    let shown = view::Rebalance::from(plan.clone());
     if args.dry_run {
-        context.print(|| render::balance::plan(&plan), || render::json::rebalance(&plan));
+        context.print(|| render::balance::plan(&shown), || render::json::rebalance(&shown));
         return Ok(Code::Done);
     }
     if !args.yes {
-        print::note(render::balance::plan(&plan));
-        confirm::agree()?;
+        print::note(render::balance::plan(&shown));
+        confirm::ask("Start?")?;
     }
     let request = SubmitMovesRequest {
         origin: ORIGIN.to_owned(),
@@ -69,9 +65,7 @@ pub async fn rebalance(context: &Context, args: Rebalance) -> Result<Code, Failu
         basis_revision: plan.basis_revision,
         ..SubmitMovesRequest::default()
     };
-    let submit = async |client: Client| client.balance().submit_moves(request.clone()).await;
-    let batch = context.call(submit).await?.into_inner().batch;
-    let batch = batch.ok_or(Failure::Answer("batch"))?;
+    let batch = context.client.submit_moves(request).await?;
     wait(context, batch, &args.wait.follow).await
 }
 
@@ -80,27 +74,29 @@ async fn plan(
     context: &Context,
     ask: PlanRebalanceRequest,
 ) -> Result<Option<PlanRebalanceResponse>, Failure> {
-    let plan = async |client: Client| client.balance().plan_rebalance(ask.clone()).await;
-    match context.call(plan).await {
-        Ok(answer) => Ok(Some(answer.into_inner())),
+    match rpc!(context.client, balance.plan_rebalance, ask).await {
+        Ok(answer) => Ok(Some(answer)),
         Err(failure) if failure.reason() == Some(Reason::NoBenefit) => {
-            let text = failure.text();
+            let text = failure.to_string();
             context.print(
                 || format!("Nothing to do: {text}."),
-                || render::json::rebalance(&PlanRebalanceResponse::default()),
+                || render::json::rebalance(&PlanRebalanceResponse::default().into()),
             );
             Ok(None)
         }
-        Err(failure) => Err(failure),
+        Err(failure) => Err(failure.into()),
     }
 }
 
 /// Waits for the end of a batch, if that is wanted and something has started.
-async fn wait(context: &Context, batch: MoveBatch, how: &Follow) -> Result<Code, Failure> {
-    let is_over = batch.id.is_empty() || ending::is_over_batch(&batch);
+async fn wait(context: &Context, batch: view::Batch, how: &Follow) -> Result<Code, Failure> {
+    let is_over = batch.id.is_none() || ending::is_over_batch(&batch);
     if how.detach || is_over {
         let code = if is_over { ending::of_batch(&batch) } else { Code::Done };
-        context.print(|| render::balance::started(&batch), || render::json::batch(&batch, code));
+        context.print(
+            || render::balance::started(&batch, context.client.now_unix_ms()),
+            || render::json::batch(&batch, code),
+        );
         return Ok(code);
     }
     to_the_end(context, batch, how.timeout).await
@@ -108,12 +104,12 @@ async fn wait(context: &Context, batch: MoveBatch, how: &Follow) -> Result<Code,
 
 async fn to_the_end(
     context: &Context,
-    batch: MoveBatch,
+    batch: view::Batch,
     timeout: Option<std::time::Duration>,
 ) -> Result<Code, Failure> {
     let mut progress = Progress::new(context.shown());
-    let work = BatchWork(&batch.id);
-    let last = follow(context, &work, timeout, |snapshot: &MoveBatch| {
+    let work = watch::Batch(batch.id.clone().unwrap_or_default());
+    let last = follow(context, work, timeout, async |snapshot: &view::Batch| {
         progress.show_batch(snapshot);
         if ending::is_over_batch(snapshot) {
             return Next::Ends;
@@ -125,7 +121,10 @@ async fn to_the_end(
     progress.finish();
     let batch = last.unwrap_or(batch);
     let code = ending::of_batch(&batch);
-    context.print(|| render::balance::detail(&batch), || render::json::batch(&batch, code));
+    context.print(
+        || render::balance::detail(&batch, context.client.now_unix_ms()),
+        || render::json::batch(&batch, code),
+    );
     Ok(code)
 }
 
@@ -133,15 +132,15 @@ pub async fn batch(context: &Context, args: Batch) -> Result<Code, Failure> {
     match args {
         Batch::List { all, origin } => list(context, !all, origin).await,
         Batch::Show { id, watch } => {
-            let request = GetMoveBatchRequest { id };
-            let get = async |client: Client| client.balance().get_move_batch(request.clone()).await;
-            let batch = context.call(get).await?.into_inner().batch;
-            let batch = batch.ok_or(Failure::Answer("batch"))?;
+            let batch = context.client.batch(&id).await?;
             if watch {
                 return to_the_end(context, batch, None).await;
             }
             let code = ending::of_batch(&batch);
-            context.print(|| render::balance::detail(&batch), || render::json::batch(&batch, code));
+            context.print(
+                || render::balance::detail(&batch, context.client.now_unix_ms()),
+                || render::json::batch(&batch, code),
+            );
             Ok(code)
         }
         Batch::Cancel { id, vm } => cancel(context, id, vm).await,
@@ -149,24 +148,17 @@ pub async fn batch(context: &Context, args: Batch) -> Result<Code, Failure> {
 }
 
 async fn list(context: &Context, active_only: bool, origin: String) -> Result<Code, Failure> {
-    let request = ListMoveBatchesRequest { active_only, origin, ..Default::default() };
-    let page = async |client: Client, page_token| {
-        let request = ListMoveBatchesRequest { page_token, ..request.clone() };
-        let page = client.balance().list_move_batches(request).await?.into_inner();
-        Ok((page.batches, page.next_page_token))
-    };
-    let batches = context.pages(page).await?;
+    let batches = context.client.batches(active_only, &origin).await?;
     context.print(|| render::balance::list(&batches), || render::json::batches(&batches));
     Ok(Code::Done)
 }
 
 /// Cancels a batch, or the moves of some of its VMs.
 pub async fn cancel(context: &Context, id: String, vms: Vec<String>) -> Result<Code, Failure> {
-    let request = CancelMoveBatchRequest { id, vms };
-    let cancel = async |client: Client| client.balance().cancel_move_batch(request.clone()).await;
-    let batch = context.call(cancel).await?.into_inner().batch;
-    let batch = batch.ok_or(Failure::Answer("batch"))?;
-    context
-        .print(|| render::balance::cancelled(&batch), || render::json::batch(&batch, Code::Done));
+    let batch = context.client.cancel_batch(&id, vms).await?;
+    context.print(
+        || render::balance::cancelled(&batch, context.client.now_unix_ms()),
+        || render::json::batch(&batch, Code::Done),
+    );
     Ok(Code::Done)
 }

@@ -1,5 +1,6 @@
 //! Command `certificate`: expel, readmit, list.
 
+use rackferry_client::{Error, rpc};
 use rackferry_proto::v1::{
     ExpelCertificateRequest, ListExpelledCertificatesRequest, ReadmitCertificateRequest,
 };
@@ -8,10 +9,8 @@ use rackferry_text::print;
 use super::{Context, confirm};
 use crate::{
     args::Certificate,
-    client::Client,
     exit::{Code, Failure},
     render,
-    units::now_unix_ms,
 };
 
 pub async fn run(context: &Context, args: Certificate) -> Result<Code, Failure> {
@@ -30,30 +29,24 @@ pub async fn run(context: &Context, args: Certificate) -> Result<Code, Failure> 
             }
             let serial = serial.unwrap_or_default();
             let request = ExpelCertificateRequest { name, serial, force };
-            let expel =
-                async |client: Client| client.enrolment().expel_certificate(request.clone()).await;
-            let answer = context.call(expel).await?.into_inner();
-            let expelled = answer.certificate.ok_or(Failure::Answer("certificate"))?;
+            let answer = rpc!(context.client, enrolment.expel_certificate, request).await?;
+            let expelled = answer.certificate.ok_or(Error::Answer("certificate"))?;
             let text = || format!("{} is expelled", render::expelled::name(&expelled));
             context.print(text, || render::json::expelled(std::slice::from_ref(&expelled)));
         }
         Certificate::Readmit { name, serial } => {
             let serial = serial.unwrap_or_default();
             let request = ReadmitCertificateRequest { name, serial };
-            let readmit = async |client: Client| {
-                client.enrolment().readmit_certificate(request.clone()).await
-            };
-            context.call(readmit).await?;
+            rpc!(context.client, enrolment.readmit_certificate, request.clone()).await?;
             let text = || format!("{} is readmitted", request.name);
             context.print(text, || render::json::expelled(&[]));
         }
         Certificate::List => {
-            let list = async |client: Client| {
-                let request = ListExpelledCertificatesRequest {};
-                client.enrolment().list_expelled_certificates(request).await
-            };
-            let all = context.call(list).await?.into_inner().certificates;
-            let table = || render::expelled::list(&all, now_unix_ms());
+            let request = ListExpelledCertificatesRequest {};
+            let all = rpc!(context.client, enrolment.list_expelled_certificates, request)
+                .await?
+                .certificates;
+            let table = || render::expelled::list(&all, context.client.now_unix_ms());
             context.print(table, || render::json::expelled(&all));
         }
     }

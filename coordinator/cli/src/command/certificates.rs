@@ -16,9 +16,9 @@ use crate::{
 };
 
 /// Whom the first coordinator's certificate names, and its folder.
-const COORDINATOR: &str = "coordinator";
+pub const COORDINATOR: &str = "coordinator";
 /// The name in the first admin's certificate, and its folder.
-const ADMIN: &str = "admin";
+pub const ADMIN: &str = "admin";
 
 /// The roles of clients.
 const PEOPLE: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
@@ -28,15 +28,16 @@ pub fn own(tls: Option<&str>) -> Result<Option<Tls>, Failure> {
     let dir = match tls {
         Some("off") => return Ok(None),
         Some(dir) => PathBuf::from(dir),
-        None => {
-            let home = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default();
-            home.join(".config/rackferry")
-        }
+        None => usual_folder(),
     };
     if !dir.exists() {
         return Err(Failure::NoCertificate(dir.display().to_string()));
     }
     Ok(Some(Tls::open(&dir, &PEOPLE).map_err(AuthorityError::from)?))
+}
+
+pub fn usual_folder() -> PathBuf {
+    std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default().join(".config/rackferry")
 }
 
 /// Makes a site.
@@ -87,7 +88,7 @@ pub fn issue(args: &Issue, output: Output) -> Result<Code, Failure> {
 }
 
 /// A coordinator gets the CA's key too, so that hosts can join whichever leads.
-fn issue_coordinator(
+pub fn issue_coordinator(
     authority: &Authority,
     dir: &Path,
     name: &str,

@@ -1,12 +1,12 @@
 //! Command `check`.
 
+use rackferry_client::rpc;
 use rackferry_proto::v1::{CheckVmsRequest, CheckVmsResponse};
 use rackferry_text::list::Names;
 
 use super::Context;
 use crate::{
     args::Check,
-    client::Client,
     exit::{self, Code, Failure},
     render,
 };
@@ -17,8 +17,9 @@ pub async fn run(context: &Context, check: Check) -> Result<Code, Failure> {
         targets: Names::all(check.to),
         verify: check.verify,
     };
-    let ask = async |client: Client| client.checks().check_vms(request.clone()).await;
-    let CheckVmsResponse { vms, unmanaged } = context.call(ask).await?.into_inner();
+    let CheckVmsResponse { vms, unmanaged } =
+        rpc!(context.client, checks.check_vms, request).await?;
+    let [vms, unmanaged] = [vms, unmanaged].map(rackferry_proto::convert::all);
     let all = || render::check::vms(&[&vms[..], &unmanaged[..]].concat());
     context.print(all, || render::json::checks(&vms, &unmanaged));
     Ok(exit::of_checks(&vms))

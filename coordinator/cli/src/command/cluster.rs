@@ -7,8 +7,9 @@ use std::{
     path::Path,
 };
 
+use rackferry_client::{Error, rpc};
 use rackferry_proto::v1::{
-    self, AddNodeRequest, BackupClusterRequest, BackupClusterResponse, GetClusterRequest,
+    AddNodeRequest, BackupClusterRequest, BackupClusterResponse, GetClusterRequest,
     RemoveNodeRequest,
 };
 use tonic::Streaming;
@@ -23,33 +24,26 @@ use crate::{
 pub async fn run(context: &Context, args: Cluster) -> Result<Code, Failure> {
     let cluster = match args {
         Cluster::Status => {
-            context.client.cluster().get_cluster(GetClusterRequest {}).await?.into_inner().cluster
+            rpc!(context.client, cluster.get_cluster, GetClusterRequest {}).await?.cluster
         }
         Cluster::Add { id, addr } => {
             let request = AddNodeRequest { id, addr };
-            let add = async |client: crate::client::Client| {
-                client.cluster().add_node(request.clone()).await
-            };
-            context.call(add).await?.into_inner().cluster
+            rpc!(context.client, cluster.add_node, request).await?.cluster
         }
         Cluster::Backup { file } => return backup(context, &file).await,
         Cluster::Remove { id } => {
             let request = RemoveNodeRequest { id };
-            let remove =
-                async |client: crate::client::Client| client.cluster().remove_node(request).await;
-            context.call(remove).await?.into_inner().cluster
+            rpc!(context.client, cluster.remove_node, request).await?.cluster
         }
     };
-    show(context, &cluster.ok_or(Failure::Answer("cluster"))?);
+    let cluster = cluster.ok_or(Error::Answer("cluster"))?.into();
+    context.print(|| render::cluster::status(&cluster), || render::json::cluster(&cluster));
     Ok(Code::Done)
 }
 
 /// Writes what the leader sends; a file that is not whole does not stay.
 async fn backup(context: &Context, file: &Path) -> Result<Code, Failure> {
-    let ask = async |client: crate::client::Client| {
-        client.cluster().backup_cluster(BackupClusterRequest {}).await
-    };
-    let parts = context.call(ask).await?.into_inner();
+    let parts = rpc!(context.client, cluster.backup_cluster, BackupClusterRequest {}).await?;
     // Never in place of another one, and never for others to read.
     let mut options = OpenOptions::new();
     let mut out = options
@@ -90,8 +84,4 @@ async fn write(
     }
     out.sync_all()?;
     Ok(bytes)
-}
-
-fn show(context: &Context, cluster: &v1::Cluster) {
-    context.print(|| render::cluster::status(cluster), || render::json::cluster(cluster));
 }

@@ -15,6 +15,7 @@ pub fn check(command: &Command, output: Output) -> Result<(), Failure> {
         Command::Host(Host::DeclareDead { yes, .. }) => ("host declare-dead", *yes),
         Command::Certificate(Certificate::Expel { yes, .. }) => ("certificate expel", *yes),
         Command::Vm(Vm::AcceptSpec { yes, .. }) => ("vm accept-spec", *yes),
+        Command::Vm(Vm::Forget { vms, yes }) => ("vm forget", *yes || !vms.names.is_empty()),
         _ => return Ok(()),
     };
     if yes || can_ask(output) { Ok(()) } else { Err(Failure::NotConfirmed(name)) }
@@ -30,14 +31,8 @@ pub fn type_name(name: &str) -> Result<(), Failure> {
     answered(&format!("Type {name} to continue: "), |answer| answer == name)
 }
 
-/// Asks whether to start.
-pub fn agree() -> Result<(), Failure> {
-    answered("Start? [y/N] ", |answer| matches!(answer, "y" | "Y" | "yes"))
-}
-
-/// Asks whether what was shown is right.
-pub fn accept() -> Result<(), Failure> {
-    answered("Accept? [y/N] ", |answer| matches!(answer, "y" | "Y" | "yes"))
+pub fn ask(question: &str) -> Result<(), Failure> {
+    answered(&format!("{question} [y/N] "), |answer| matches!(answer, "y" | "Y" | "yes"))
 }
 
 fn answered(prompt: &str, agrees: impl FnOnce(&str) -> bool) -> Result<(), Failure> {

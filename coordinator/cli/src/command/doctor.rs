@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use rackferry_proto::v1::{ListProblemsRequest, Problem, RepairProblemsRequest};
+use rackferry_model::view::Problem;
 
 use super::Context;
 use crate::{
     args::Doctor,
-    client::Client,
     exit::{self, Code, Failure},
     render,
 };
@@ -18,12 +17,12 @@ const GONE_WITHIN: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(300);
 
 pub async fn run(context: &Context, args: Doctor) -> Result<Code, Failure> {
-    let repaired = if args.repair { repair(context).await? } else { Vec::new() };
-    let mut problems = list(context).await?;
+    let repaired = if args.repair { context.client.repair().await? } else { Vec::new() };
+    let mut problems = context.client.problems().await?;
     let begin = Instant::now();
     while repaired.iter().any(|one| is_among(one, &problems)) && begin.elapsed() < GONE_WITHIN {
         tokio::time::sleep(LOOK).await;
-        problems = list(context).await?;
+        problems = context.client.problems().await?;
     }
     context.print(
         || render::doctor::problems(&problems, &repaired),
@@ -36,16 +35,4 @@ fn is_among(one: &Problem, problems: &[Problem]) -> bool {
     let is_same =
         |other: &Problem| (one.code, &one.host, &one.vm) == (other.code, &other.host, &other.vm);
     problems.iter().any(is_same)
-}
-
-async fn list(context: &Context) -> Result<Vec<Problem>, Failure> {
-    let list =
-        async |client: Client| client.inventory().list_problems(ListProblemsRequest {}).await;
-    Ok(context.call(list).await?.into_inner().problems)
-}
-
-async fn repair(context: &Context) -> Result<Vec<Problem>, Failure> {
-    let repair =
-        async |client: Client| client.inventory().repair_problems(RepairProblemsRequest {}).await;
-    Ok(context.call(repair).await?.into_inner().repaired)
 }

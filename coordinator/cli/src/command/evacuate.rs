@@ -1,16 +1,15 @@
 //! Command `evacuate`: show the plan, ask, start, wait.
 
-use rackferry_model::view;
+use rackferry_model::view::{Evacuation, Plan, PlannedMove, Staying, VmCheck};
 use rackferry_proto::{
     Reason,
-    v1::{CreateEvacuationRequest, CreateEvacuationResponse, Evacuation, StayingVm, VmCheck},
+    v1::{self, CreateEvacuationRequest},
 };
 use rackferry_text::print;
 
 use super::{Context, confirm, request_id, watch};
 use crate::{
     args::{Evacuate, Follow},
-    client::Client,
     exit::{Code, Failure},
     render,
 };
@@ -50,14 +49,14 @@ pub async fn run(context: &Context, args: Evacuate) -> Result<Code, Failure> {
 /// Shows what would be done, and asks. What starts is what was shown.
 async fn agree(context: &Context, request: &CreateEvacuationRequest) -> Result<Answer, Failure> {
     let ask = CreateEvacuationRequest { validate_only: true, ..request.clone() };
-    let plan = match call(context, ask).await {
+    let plan = match context.client.evacuate(ask).await {
         // Hosts without VMs are only cordoned.
         Err(failure) if failure.reason() == Some(Reason::NothingToMove) => {
             return Ok(Answer::Start(Box::new(request.clone())));
         }
         plan => plan?,
     };
-    let evacuation = plan.evacuation.ok_or(Failure::Answer("evacuation"))?;
+    let evacuation = plan.evacuation;
     super::tell_uncordoned(&plan.uncordoned_hosts, true);
     let warnings = render::plan::warnings(&plan.warned);
     print::note(render::plan::screen(&evacuation, &plan.blocked, &[]) + &warnings);
@@ -65,11 +64,11 @@ async fn agree(context: &Context, request: &CreateEvacuationRequest) -> Result<A
         tell_without(&evacuation, &plan.blocked);
         return Ok(Answer::Blocked);
     }
-    confirm::agree()?;
-    let moves = evacuation.migrations.into_iter().map(view::PlannedMove::from);
+    confirm::ask("Start?")?;
+    let moves = evacuation.vms.iter().map(PlannedMove::from);
     Ok(Answer::Start(Box::new(CreateEvacuationRequest {
         moves: moves.map(Into::into).collect(),
-        left_out: evacuation.left_out,
+        left_out: evacuation.left_out.into_iter().map(Into::into).collect(),
         ..request.clone()
     })))
 }
@@ -81,9 +80,7 @@ async fn say_how(context: &Context, request: CreateEvacuationRequest, failure: &
         return;
     }
     let ask = CreateEvacuationRequest { validate_only: true, ..request };
-    if let Ok(CreateEvacuationResponse { evacuation: Some(plan), blocked, .. }) =
-        call(context, ask).await
-    {
+    if let Ok(Plan { evacuation: plan, blocked, .. }) = context.client.evacuate(ask).await {
         tell_without(&plan, &blocked);
     }
 }
@@ -103,7 +100,7 @@ pub async fn start(
     how: &Follow,
 ) -> Result<Code, Failure> {
     let Some(answer) = create(context, request).await? else { return Ok(Code::Done) };
-    let evacuation = answer.evacuation.ok_or(Failure::Answer("evacuation"))?;
+    let evacuation = answer.evacuation;
     follow(context, &evacuation, &[], how).await
 }
 
@@ -111,7 +108,7 @@ pub async fn start(
 pub async fn follow(
     context: &Context,
     evacuation: &Evacuation,
-    staying: &[StayingVm],
+    staying: &[Staying],
     how: &Follow,
 ) -> Result<Code, Failure> {
     if how.detach {
@@ -124,33 +121,24 @@ pub async fn follow(
     watch::to_the_deadline(context, &evacuation.id, staying, how.timeout).await
 }
 
-async fn call(
-    context: &Context,
-    request: CreateEvacuationRequest,
-) -> Result<CreateEvacuationResponse, Failure> {
-    let create =
-        async |client: Client| client.evacuations().create_evacuation(request.clone()).await;
-    Ok(context.call(create).await?.into_inner())
-}
-
 /// Nothing to move is as good as done.
 pub async fn create(
     context: &Context,
     request: CreateEvacuationRequest,
-) -> Result<Option<CreateEvacuationResponse>, Failure> {
+) -> Result<Option<Plan>, Failure> {
     let is_plan = request.validate_only;
-    match call(context, request).await {
+    match context.client.evacuate(request).await {
         Ok(answer) => {
             super::tell_uncordoned(&answer.uncordoned_hosts, is_plan);
             Ok(Some(answer))
         }
         Err(failure) => {
             if failure.reason() != Some(Reason::NothingToMove) {
-                return Err(failure);
+                return Err(failure.into());
             }
             context.print(
                 || "Nothing to move.".to_owned(),
-                || render::json::evacuation(&Evacuation::default(), &[], Code::Done),
+                || render::json::evacuation(&v1::Evacuation::default().into(), &[], Code::Done),
             );
             Ok(None)
         }

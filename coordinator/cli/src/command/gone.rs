@@ -1,17 +1,19 @@
 //! Commands `host declare-dead`, `host forget` and `vm forget`.
 
+use rackferry_client::{Error, rpc};
+use rackferry_model::Condition;
 use rackferry_proto::v1::{DeclareHostDeadRequest, ForgetHostRequest, ForgetVmRequest};
 use rackferry_text::print;
 
-use super::{Context, confirm, list};
+use super::{Context, confirm, some_vms};
 use crate::{
-    client::Client,
+    args::SomeVms,
     exit::{Code, Failure},
     render,
 };
 
 pub async fn declare_dead(context: &Context, host: String, yes: bool) -> Result<Code, Failure> {
-    let hosts = list::all_hosts(context, String::new()).await?;
+    let hosts = context.client.hosts("").await?;
     let known = hosts.iter().find(|known| known.name == host);
     // Said again, it must not be taken for the installation that has taken the place.
     let installation_id = known.map(|known| known.installation_id.clone()).unwrap_or_default();
@@ -35,10 +37,8 @@ pub async fn declare_dead(context: &Context, host: String, yes: bool) -> Result<
         confirm::type_name(&host)?;
     }
     let request = DeclareHostDeadRequest { host, installation_id };
-    let declare =
-        async |client: Client| client.inventory().declare_host_dead(request.clone()).await;
-    let answer = context.call(declare).await?.into_inner();
-    let host = answer.host.ok_or(Failure::Answer("host"))?;
+    let answer = rpc!(context.client, inventory.declare_host_dead, request).await?;
+    let host = answer.host.ok_or(Error::Answer("host"))?.into();
     let hosts = std::slice::from_ref(&host);
     let new = renamed.map(|new| new.name.as_str());
     context.print(|| render::site::declared_dead(&host, new), || render::json::hosts(hosts));
@@ -47,16 +47,29 @@ pub async fn declare_dead(context: &Context, host: String, yes: bool) -> Result<
 
 pub async fn forget_host(context: &Context, host: String) -> Result<Code, Failure> {
     let request = ForgetHostRequest { host };
-    let forget = async |client: Client| client.inventory().forget_host(request.clone()).await;
-    context.call(forget).await?;
+    rpc!(context.client, inventory.forget_host, request.clone()).await?;
     context.print(|| render::site::forgotten(&request.host), || render::json::hosts(&[]));
     Ok(Code::Done)
 }
 
-pub async fn forget_vm(context: &Context, vm: String) -> Result<Code, Failure> {
-    let request = ForgetVmRequest { vm };
-    let forget = async |client: Client| client.inventory().forget_vm(request.clone()).await;
-    context.call(forget).await?;
-    context.print(|| render::site::forgotten(&request.vm), || render::json::vms(&[]));
+pub async fn forget_vms(context: &Context, asked: SomeVms, yes: bool) -> Result<Code, Failure> {
+    let dead = async |host: &str| {
+        let vms = context.client.vms("", host).await?.into_iter();
+        Ok(vms.filter(|vm| vm.condition == Condition::Dead).map(|vm| vm.name).collect())
+    };
+    let names = some_vms::names(context, &asked, dead).await?;
+    if !yes && asked.names.is_empty() && !names.is_empty() {
+        names.iter().for_each(print::note);
+        confirm::ask("Forget these dead VMs, and their specs?")?;
+    }
+    let forget = async |vm: &str| {
+        rpc!(context.client, inventory.forget_vm, ForgetVmRequest { vm: vm.to_owned() }).await?;
+        Ok(render::site::forgotten(vm))
+    };
+    let Some(vm) = some_vms::only(&asked, &names) else {
+        return some_vms::each(context, &names, forget).await;
+    };
+    let text = forget(vm).await?;
+    context.print(|| text, || render::json::vms(&[]));
     Ok(Code::Done)
 }

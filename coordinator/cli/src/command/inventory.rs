@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
+use rackferry_client::{Error, rpc, v1::ImportInventoryRequest, view::Summary};
 use rackferry_inventory::{Mistakes, SIZE_LIMIT, read};
-use rackferry_proto::v1::{GetInventoryRequest, ImportInventoryRequest, InventorySummary};
 use rackferry_text::file;
 
 use super::Context;
 use crate::{
     args::{Inventory, Output},
-    client::Client,
     exit::{Code, Failure},
     render,
 };
@@ -34,9 +33,8 @@ async fn import(context: &Context, path: &Path) -> Result<Code, Failure> {
     // What is wrong with it need not travel.
     let (name, text, _) = load(path)?;
     let request = ImportInventoryRequest { name, text };
-    let import = async |client: Client| client.inventory().import_inventory(request.clone()).await;
-    let answer = context.call(import).await?.into_inner();
-    let summary = answer.summary.ok_or(Failure::Answer("summary"))?;
+    let answer = rpc!(context.client, inventory.import_inventory, request).await?;
+    let summary = answer.summary.ok_or(Error::Answer("summary"))?.into();
     context.print(
         || render::site::imported(answer.changed, &summary),
         || render::json::imported(answer.changed, &summary),
@@ -45,14 +43,13 @@ async fn import(context: &Context, path: &Path) -> Result<Code, Failure> {
 }
 
 async fn show(context: &Context) -> Result<Code, Failure> {
-    let get = async |client: Client| client.inventory().get_inventory(GetInventoryRequest {}).await;
-    let inventory = context.call(get).await?.into_inner();
+    let inventory = context.client.inventory().await?;
     context.print(|| render::site::inventory(&inventory), || render::json::inventory(&inventory));
     Ok(Code::Done)
 }
 
 /// A file without mistakes: its name, its text, and how much is in it.
-fn load(path: &Path) -> Result<(String, String, InventorySummary), Failure> {
+fn load(path: &Path) -> Result<(String, String, Summary), Failure> {
     let text = file::read(path, SIZE_LIMIT as u64)
         .map_err(|source| Failure::File { path: path.to_owned(), source })?;
     let name = path.display().to_string();
@@ -62,7 +59,7 @@ fn load(path: &Path) -> Result<(String, String, InventorySummary), Failure> {
         let warnings = Mistakes::new(&name, inventory.warnings);
         rackferry_text::print::note(format!("warning: {warnings}"));
     }
-    let summary = InventorySummary {
+    let summary = Summary {
         racks: inventory.racks.len() as u32,
         hosts: inventory.racks.iter().map(|rack| rack.hosts.len() as u32).sum(),
         spines: inventory.spines.len() as u32,

@@ -1,49 +1,47 @@
-//! Commands `vm list` and `host list`.
+//! Commands `vm list`, `host list` and `host show`.
 
-use rackferry_proto::v1::{Host, ListHostsRequest, ListVmsRequest, Vm};
+use rackferry_model::label::selects;
 use rackferry_text::print;
 
 use super::Context;
 use crate::{
-    client::Client,
     exit::{Code, Failure},
     render,
 };
 
-pub async fn vms(context: &Context, rack: String, host: String) -> Result<Code, Failure> {
-    let vms = all_vms(context, rack, host).await?;
-    let hosts = if vms.is_empty() { all_hosts(context, String::new()).await? } else { Vec::new() };
-    if !hosts.is_empty() && hosts.iter().all(|host| !host.manager_note.is_empty()) {
+pub async fn vms(
+    context: &Context,
+    rack: &str,
+    host: &str,
+    selector: &str,
+) -> Result<Code, Failure> {
+    if !selector.is_empty() {
+        context.client.require(1, "selectors")?;
+    }
+    let mut vms = context.client.vms(rack, host).await?;
+    let hosts = if vms.is_empty() { context.client.hosts("").await? } else { Vec::new() };
+    if !hosts.is_empty() && hosts.iter().all(|host| host.manager_note.is_some()) {
         print::note("warning: VMs of the manager may be missing; see rackferry doctor");
     }
+    vms.retain(|vm| selects(selector, &vm.labels));
     context.print(|| render::inventory::vms(&vms), || render::json::vms(&vms));
     Ok(Code::Done)
 }
 
-/// Every VM of a rack or a host, or of all if both are empty.
-pub async fn all_vms(context: &Context, rack: String, host: String) -> Result<Vec<Vm>, Failure> {
-    let request = ListVmsRequest { rack, host, ..ListVmsRequest::default() };
-    let page = async |client: Client, page_token| {
-        let request = ListVmsRequest { page_token, ..request.clone() };
-        let page = client.inventory().list_vms(request).await?.into_inner();
-        Ok((page.vms, page.next_page_token))
-    };
-    context.pages(page).await
-}
-
 pub async fn hosts(context: &Context, rack: String) -> Result<Code, Failure> {
-    let hosts = all_hosts(context, rack).await?;
+    let hosts = context.client.hosts(&rack).await?;
     context.print(|| render::inventory::hosts(&hosts), || render::json::hosts(&hosts));
     Ok(Code::Done)
 }
 
-/// Every host of a rack, or of all if it is empty.
-pub async fn all_hosts(context: &Context, rack: String) -> Result<Vec<Host>, Failure> {
-    let request = ListHostsRequest { rack, ..ListHostsRequest::default() };
-    let page = async |client: Client, page_token| {
-        let request = ListHostsRequest { page_token, ..request.clone() };
-        let page = client.inventory().list_hosts(request).await?.into_inner();
-        Ok((page.hosts, page.next_page_token))
-    };
-    context.pages(page).await
+pub async fn host(context: &Context, name: &str) -> Result<Code, Failure> {
+    let host = context.client.host(name).await?;
+    let vms = context.client.vms("", name).await?;
+    let mut problems = context.client.problems().await?;
+    problems.retain(|problem| problem.host.as_deref() == Some(name));
+    context.print(
+        || render::inventory::host(&host, &vms, &problems),
+        || render::json::host(&host, &vms, &problems),
+    );
+    Ok(crate::exit::of_problems(&problems))
 }

@@ -5,7 +5,6 @@ use rackferry_proto::v1::CreateMigrationRequest;
 use super::{Context, request_id, watch_one};
 use crate::{
     args::Migrate,
-    client::Client,
     exit::{Code, Failure},
     render,
 };
@@ -17,10 +16,8 @@ pub async fn run(context: &Context, args: Migrate) -> Result<Code, Failure> {
         options: Some(args.how.options().into()),
         request_id: request_id(args.wait.request_id),
     };
-    let create = async |client: Client| client.migrations().create_migration(request.clone()).await;
-    let answer = context.call(create).await?.into_inner();
-    super::tell_uncordoned(&answer.uncordoned_hosts, false);
-    let migration = answer.migration.ok_or(Failure::Answer("migration"))?;
+    let (migration, uncordoned) = context.client.migrate(request).await?;
+    super::tell_uncordoned(&uncordoned, false);
     if args.wait.follow.detach {
         context.print(
             || render::migration::detached(&migration),

@@ -1,16 +1,13 @@
 //! Commands `migration list` and `migration show`.
 
+use rackferry_client::ending;
 use rackferry_model::MigrationId;
-use rackferry_proto::v1::{GetMigrationRequest, ListMigrationsRequest};
 
 use super::{Context, watch_one};
 use crate::{
     args::Migration,
-    client::Client,
-    ending,
     exit::{Code, Failure},
     render,
-    units::now_unix_ms,
 };
 
 pub async fn run(context: &Context, args: Migration) -> Result<Code, Failure> {
@@ -21,14 +18,9 @@ pub async fn run(context: &Context, args: Migration) -> Result<Code, Failure> {
 }
 
 async fn list(context: &Context, all: bool) -> Result<Code, Failure> {
-    let page = async |client: Client, page_token| {
-        let request = ListMigrationsRequest { active_only: !all, page_token, ..Default::default() };
-        let page = client.migrations().list_migrations(request).await?.into_inner();
-        Ok((page.migrations, page.next_page_token))
-    };
-    let migrations = context.pages(page).await?;
+    let migrations = context.client.migrations(!all).await?;
     context.print(
-        || render::migration::list(&migrations, now_unix_ms()),
+        || render::migration::list(&migrations, context.client.now_unix_ms()),
         || render::json::migrations(&migrations),
     );
     Ok(Code::Done)
@@ -38,16 +30,13 @@ async fn show(context: &Context, id: String, watch: bool) -> Result<Code, Failur
     if id.parse::<MigrationId>().is_err() {
         return Err(Failure::Migration(id));
     }
-    let request = GetMigrationRequest { id };
-    let get = async |client: Client| client.migrations().get_migration(request.clone()).await;
-    let answer = context.call(get).await?;
-    let migration = answer.into_inner().migration.ok_or(Failure::Answer("migration"))?;
+    let migration = context.client.migration(&id).await?;
     if watch {
         return watch_one::to_the_end(context, migration, None).await;
     }
     let code = ending::of_migration(&migration);
     context.print(
-        || render::migration::detail(&migration, now_unix_ms()),
+        || render::migration::detail(&migration, context.client.now_unix_ms()),
         || render::json::migration(&migration, code),
     );
     Ok(code)

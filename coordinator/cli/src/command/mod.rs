@@ -24,8 +24,11 @@ mod plan;
 mod protection;
 mod rack;
 mod recover;
+mod report;
 mod restore;
+mod setup;
 mod simulate;
+mod some_vms;
 mod spec;
 mod status;
 mod token;
@@ -34,16 +37,15 @@ mod vm;
 mod watch;
 mod watch_one;
 
-use rackferry_proto::{Reason, reason_of};
+use rackferry_client::{Client, Coordinators, Error};
 use rackferry_text::{
     list::{Names, items},
     print,
 };
-use tonic::Status;
 
 use crate::{
     args::{Args, Cluster, Command, Host, Inventory, Output, Protection, Rack, Trace, Vm},
-    client::{Client, Coordinators},
+    dashboard,
     exit::{Code, Failure},
     progress::Shown,
     render,
@@ -53,7 +55,6 @@ use crate::{
 pub struct Context {
     /// The coordinator.
     pub client: Client,
-    pub coordinators: Coordinators,
     /// How to print.
     pub output: Output,
 }
@@ -65,6 +66,7 @@ pub async fn run(args: Args) -> Result<Code, Failure> {
     match &command {
         Command::Inventory(Inventory::Check { file }) => return inventory::check(file, output),
         Command::Init(init) => return certificates::init(init, output),
+        Command::Setup(args) => return setup::run(args, output).await,
         Command::Issue(issue) => return certificates::issue(issue, output),
         Command::Manual(command) => return manual::show(command),
         _ => {}
@@ -73,113 +75,73 @@ pub async fn run(args: Args) -> Result<Code, Failure> {
     let addresses: Vec<_> =
         coordinator.iter().flat_map(|one| items(one)).map(str::to_owned).collect();
     if addresses.is_empty() {
-        return Err(Failure::Address("nothing".to_owned()));
+        return Err(Error::Address("nothing".to_owned()).into());
     }
     let coordinators = Coordinators { addresses, tls: certificates::own(tls.as_deref())? };
     // The cluster can be shown without a leader, too.
     let client = match command {
-        Command::Cluster(Cluster::Status) => Client::connect_any(&coordinators).await?,
-        _ => Client::connect(&coordinators).await?,
+        Command::Cluster(Cluster::Status) => Client::connect_any(coordinators).await?,
+        _ => Client::connect(coordinators).await?,
     };
-    let context = Context { client, coordinators, output };
+    Box::pin(connected(&Context { client, output }, command)).await
+}
+
+async fn connected(context: &Context, command: Command) -> Result<Code, Failure> {
     match command {
-        Command::Evacuate(evacuate) => evacuate::run(&context, evacuate).await,
-        Command::Plan(plan) => plan::plan(&context, plan).await,
-        Command::Apply(apply) => plan::apply(&context, apply).await,
-        Command::Restore(restore) => restore::run(&context, restore).await,
-        Command::Rebalance(args) => balance::rebalance(&context, args).await,
-        Command::Batch(args) => balance::batch(&context, args).await,
-        Command::Migrate(migrate) => migrate::run(&context, migrate).await,
-        Command::Protect(args) => protection::protect(&context, args).await,
-        Command::Unprotect(args) => protection::unprotect(&context, args).await,
-        Command::Failover(args) => protection::fail_over(&context, args).await,
-        Command::Recover(args) => recover::run(&context, args).await,
-        Command::Protection(Protection::List) => protection::list(&context).await,
-        Command::Check(check) => check::run(&context, check).await,
-        Command::Doctor(doctor) => doctor::run(&context, doctor).await,
-        Command::Status(status) => status::run(&context, status).await,
-        Command::Migration(migration) => migration::run(&context, migration).await,
-        Command::Cancel(cancel) => cancel::run(&context, cancel).await,
-        Command::ForceSwitchover(args) => force::run(&context, args.migration).await,
-        Command::Pause(args) => hold::pause(&context, args.evacuation, true).await,
-        Command::Resume(args) => hold::pause(&context, args.evacuation, false).await,
-        Command::Cordon(args) => hold::cordon(&context, Names::all(args.places), true).await,
-        Command::Uncordon(args) => hold::cordon(&context, Names::all(args.places), false).await,
-        Command::Limit(limit) => limit::run(&context, limit).await,
-        Command::Inventory(inventory) => inventory::run(&context, inventory).await,
-        Command::Vm(Vm::Show { vm }) => vm::show(&context, vm).await,
-        Command::Vm(Vm::Forget { vm }) => gone::forget_vm(&context, vm).await,
-        Command::Vm(Vm::Spec { vm }) => spec::show(&context, vm).await,
-        Command::Vm(Vm::AcceptSpec { vm, yes }) => spec::accept(&context, vm, yes).await,
+        Command::Evacuate(evacuate) => evacuate::run(context, evacuate).await,
+        Command::Plan(plan) => plan::plan(context, plan).await,
+        Command::Apply(apply) => plan::apply(context, apply).await,
+        Command::Restore(restore) => restore::run(context, restore).await,
+        Command::Rebalance(args) => balance::rebalance(context, args).await,
+        Command::Batch(args) => balance::batch(context, args).await,
+        Command::Migrate(migrate) => migrate::run(context, migrate).await,
+        Command::Protect(args) => protection::protect(context, args).await,
+        Command::Unprotect(args) => protection::unprotect(context, args).await,
+        Command::Failover(args) => protection::fail_over(context, args).await,
+        Command::Recover(args) => recover::run(context, args).await,
+        Command::Protection(Protection::List) => protection::list(context).await,
+        Command::Check(check) => check::run(context, check).await,
+        Command::Doctor(doctor) => doctor::run(context, doctor).await,
+        Command::Status(status) => status::run(context, status).await,
+        Command::Report(args) => report::run(context, args).await,
+        Command::Dashboard(args) => dashboard::run(&context.client, args, context.output).await,
+        Command::Host(Host::Show { host }) => list::host(context, &host).await,
+        Command::Migration(migration) => migration::run(context, migration).await,
+        Command::Cancel(cancel) => cancel::run(context, cancel).await,
+        Command::ForceSwitchover(args) => force::run(context, args.migration).await,
+        Command::Pause(args) => hold::pause(context, args.evacuation, true).await,
+        Command::Resume(args) => hold::pause(context, args.evacuation, false).await,
+        Command::Cordon(args) => hold::cordon(context, args).await,
+        Command::Uncordon(args) => hold::uncordon(context, args).await,
+        Command::Limit(limit) => limit::run(context, limit).await,
+        Command::Inventory(inventory) => inventory::run(context, inventory).await,
+        Command::Vm(Vm::Show { vm }) => vm::show(context, vm).await,
+        Command::Vm(Vm::Forget { vms, yes }) => gone::forget_vms(context, vms, yes).await,
+        Command::Vm(Vm::Spec { vm }) => spec::show(context, vm).await,
+        Command::Vm(Vm::AcceptSpec { vms, yes }) => spec::accept(context, vms, yes).await,
         Command::Host(Host::DeclareDead { host, yes }) => {
-            gone::declare_dead(&context, host, yes).await
+            gone::declare_dead(context, host, yes).await
         }
-        Command::Host(Host::Forget { host }) => gone::forget_host(&context, host).await,
-        Command::Vm(Vm::List { rack, host }) => list::vms(&context, rack, host).await,
-        Command::Host(Host::List { rack }) => list::hosts(&context, rack).await,
+        Command::Host(Host::Forget { host }) => gone::forget_host(context, host).await,
+        Command::Vm(Vm::List { rack, host, selector }) => {
+            list::vms(context, &rack, &host, &selector.unwrap_or_default()).await
+        }
+        Command::Host(Host::List { rack }) => list::hosts(context, rack).await,
         Command::Trace(Trace::Record { places, out, force }) => {
-            trace::record(&context, Names::all(places), &out, force).await
+            trace::record(context, Names::all(places), &out, force).await
         }
-        Command::Rack(Rack::Show { rack }) => rack::show(&context, rack).await,
-        Command::Events(args) => events::run(&context, args).await,
-        Command::Cluster(cluster) => cluster::run(&context, cluster).await,
-        Command::Token(token) => token::run(&context, token).await,
-        Command::Certificate(args) => certificate::run(&context, args).await,
-        Command::Init(_) | Command::Issue(_) | Command::Manual(_) => {
+        Command::Rack(Rack::Show { rack }) => rack::show(context, rack).await,
+        Command::Events(args) => events::run(context, args).await,
+        Command::Cluster(cluster) => cluster::run(context, cluster).await,
+        Command::Token(token) => token::run(context, token).await,
+        Command::Certificate(args) => certificate::run(context, args).await,
+        Command::Setup(_) | Command::Init(_) | Command::Issue(_) | Command::Manual(_) => {
             unreachable!("done without a coordinator")
         }
     }
 }
 
-/// How often a call is made again at another leader.
-const LEADERS: u32 = 3;
-
 impl Context {
-    /// Calls the leader; if it leads no more, the next one. What is called says the same when it is
-    /// called again.
-    pub async fn call<T>(
-        &self,
-        call: impl AsyncFn(Client) -> Result<T, Status>,
-    ) -> Result<T, Failure> {
-        let mut client = self.client.clone();
-        for _ in 0..LEADERS {
-            match call(client).await {
-                Err(status) if self.leads_no_more(&status) => {}
-                answer => return Ok(answer?),
-            }
-            client = Client::connect(&self.coordinators).await?;
-        }
-        Ok(call(client).await?)
-    }
-
-    /// Every row of a list that comes in pages: `call` asks for the page behind a token, and gives
-    /// its rows and the next token, empty after the last.
-    pub async fn pages<T>(
-        &self,
-        call: impl AsyncFn(Client, String) -> Result<(Vec<T>, String), Status>,
-    ) -> Result<Vec<T>, Failure> {
-        let (mut rows, mut token) = (Vec::new(), String::new());
-        loop {
-            let page = async |client: Client| call(client, token.clone()).await;
-            let (more, next) = self.call(page).await?;
-            rows.extend(more);
-            if next.is_empty() {
-                return Ok(rows);
-            }
-            token = next;
-        }
-    }
-
-    /// A coordinator that says so, or that is gone while there are others.
-    fn leads_no_more(&self, status: &Status) -> bool {
-        match reason_of(status) {
-            Some(reason) => reason == Reason::NotLeader,
-            None => {
-                self.coordinators.addresses.len() > 1 && status.code() == tonic::Code::Unavailable
-            }
-        }
-    }
-
     /// Prints the one or the other. Returns whether somebody may read more.
     pub fn print(&self, table: impl FnOnce() -> String, json: impl FnOnce() -> String) -> bool {
         print(self.output, table, json)

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use rackferry_proto::v1::{CreateEvacuationRequest, Evacuation};
+use rackferry_client::{v1::CreateEvacuationRequest, view::Evacuation};
 
 use super::{Context, evacuate, request_id, simulate};
 use crate::{
@@ -18,11 +18,11 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
     let request = args.what.request(id);
     let ask = CreateEvacuationRequest { validate_only: true, ..request.clone() };
     let Some(answer) = evacuate::create(context, ask).await? else { return Ok(Code::Done) };
-    let evacuation = answer.evacuation.ok_or(Failure::Answer("evacuation"))?;
+    let evacuation = answer.evacuation;
     let (blocked, warned) = (answer.blocked, answer.warned);
     // Without migrations of its own the evacuation only waits for those of balancers that are under
     // way.
-    let waits = blocked.is_empty() && evacuation.migrations.is_empty();
+    let waits = blocked.is_empty() && evacuation.vms.is_empty();
     let simulated = if args.simulate && blocked.is_empty() && !waits {
         Some(simulate::run(context, &request, options, &evacuation, args.host_speed).await?)
     } else {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use rackferry_client::rpc;
 use rackferry_model::protection::{Protection, ProtectionState};
 use rackferry_proto::{Reason, refuse, v1};
 use rackferry_text::{list::Names, print};
@@ -9,7 +10,6 @@ use rackferry_text::{list::Names, print};
 use super::Context;
 use crate::{
     args::{Failover, Follow, Protect, Unprotect},
-    client::Client,
     exit::{Code, Failure},
     render,
 };
@@ -24,7 +24,7 @@ pub async fn protect(context: &Context, args: Protect) -> Result<Code, Failure> 
         mode: mode.map(v1::ProtectionMode::from).unwrap_or_default().into(),
         budget_percent: budget.unwrap_or(0),
     };
-    let before = fetch(context, &vm).await?.pop();
+    let before = context.client.protections(&vm).await?.pop();
     submit(context, request).await?;
     let (view, code) = wait_while(context, &vm, ProtectionState::Seeding, &follow).await?;
     if view.reason.is_empty() {
@@ -53,11 +53,10 @@ pub async fn unprotect(context: &Context, args: Unprotect) -> Result<Code, Failu
 pub async fn fail_over(context: &Context, args: Failover) -> Result<Code, Failure> {
     let Failover { vm, force, follow } = args;
     // Without a backup the coordinator explains what is wrong.
-    let backup = fetch(context, &vm).await?.pop().and_then(|view| view.backup_host);
+    let backup = context.client.protections(&vm).await?.pop().and_then(|view| view.backup_host);
     let backup_host = backup.map(|host| host.to_string()).unwrap_or_default();
     let request = v1::FailOverVmRequest { vm: vm.clone(), backup_host, force };
-    let call = async |client: Client| client.protections().fail_over_vm(request.clone()).await;
-    context.call(call).await?;
+    rpc!(context.client, protections.fail_over_vm, request.clone()).await?;
     let (view, code) = wait_while(context, &vm, ProtectionState::FailingOver, &follow).await?;
     if view.state.0 != Some(ProtectionState::FailingOver) {
         if view.host.as_str() != request.backup_host {
@@ -69,24 +68,18 @@ pub async fn fail_over(context: &Context, args: Failover) -> Result<Code, Failur
 }
 
 pub async fn list(context: &Context) -> Result<Code, Failure> {
-    Ok(show(context, &fetch(context, "").await?, Code::Done))
+    Ok(show(context, &context.client.protections("").await?, Code::Done))
 }
 
 async fn submit(context: &Context, request: v1::ProtectVmRequest) -> Result<(), Failure> {
-    let call = async |client: Client| client.protections().protect_vm(request.clone()).await;
-    context.call(call).await.map(drop)
+    rpc!(context.client, protections.protect_vm, request).await?;
+    Ok(())
 }
 
 async fn remove(context: &Context, vm: &str, force: bool) -> Result<(), Failure> {
     let request = v1::UnprotectVmRequest { vm: vm.to_owned(), force };
-    let call = async |client: Client| client.protections().unprotect_vm(request.clone()).await;
-    context.call(call).await.map(drop)
-}
-
-pub(super) async fn fetch(context: &Context, vm: &str) -> Result<Vec<Protection>, Failure> {
-    let request = v1::ListProtectionsRequest { vm: vm.to_owned() };
-    let call = async |client: Client| client.protections().list_protections(request.clone()).await;
-    Ok(context.call(call).await?.into_inner().protections.into_iter().map(Into::into).collect())
+    rpc!(context.client, protections.unprotect_vm, request).await?;
+    Ok(())
 }
 
 /// Also ends at the first failure, which a retry would hide.
@@ -99,7 +92,7 @@ async fn wait_while(
     let began = Instant::now();
     loop {
         let gone = || refused(format!("VM {vm} was unprotected or removed meanwhile"));
-        let view = fetch(context, vm).await?.pop().ok_or_else(gone)?;
+        let view = context.client.protections(vm).await?.pop().ok_or_else(gone)?;
         if follow.detach || view.state.0 != Some(state) || !view.reason.is_empty() {
             return Ok((view, Code::Done));
         }

@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
+use rackferry_client::rpc;
 use rackferry_proto::{Reason, refuse, v1};
 use rackferry_text::list::Names;
 
 use super::{Context, protection::POLL};
 use crate::{
     args::Recover,
-    client::Client,
     exit::{Code, Failure},
     render,
 };
@@ -16,13 +16,11 @@ use crate::{
 pub async fn run(context: &Context, args: Recover) -> Result<Code, Failure> {
     let (Recover { host, to, force, follow }, began) = (args, Instant::now());
     let request = v1::RecoverHostRequest { host: host.clone(), targets: Names::all(to), force };
-    let call = async |client: Client| client.protections().recover_host(request.clone()).await;
-    context.call(call).await?;
+    rpc!(context.client, protections.recover_host, request).await?;
     let request = v1::GetRecoveryRequest { host: host.clone() };
-    let get = async |client: Client| client.protections().get_recovery(request.clone()).await;
     loop {
         let v1::GetRecoveryResponse { over, not_fenced, restarts } =
-            context.call(get).await?.into_inner();
+            rpc!(context.client, protections.get_recovery, request.clone()).await?;
         if !not_fenced.is_empty() {
             let why = format!("{host} is not fenced, so nothing was restarted: {not_fenced}");
             return Err(refuse(Reason::VmMayRun, why).into());

@@ -1,13 +1,12 @@
 //! Command `restore`.
 
 use rackferry_model::EvacuationId;
-use rackferry_proto::v1::{RestoreEvacuationRequest, RestoreEvacuationResponse};
+use rackferry_proto::v1::RestoreEvacuationRequest;
 use rackferry_text::print;
 
 use super::{Context, confirm, evacuate, request_id};
 use crate::{
     args::Restore,
-    client::Client,
     exit::{Code, Failure},
     render,
 };
@@ -25,27 +24,18 @@ pub async fn run(context: &Context, args: Restore) -> Result<Code, Failure> {
     let asks = !args.yes && confirm::can_ask(context.output);
     if asks {
         let plan = RestoreEvacuationRequest { validate_only: true, ..request.clone() };
-        let plan = restore(context, plan).await?;
-        let evacuation = plan.evacuation.ok_or(Failure::Answer("evacuation"))?;
-        print::note(render::plan::screen(&evacuation, &plan.blocked, &plan.staying));
+        let plan = context.client.restore(plan).await?;
+        let evacuation = plan.evacuation;
+        print::note(render::plan::screen(&evacuation, &plan.blocked, &evacuation.staying));
         if !plan.blocked.is_empty() {
             return Ok(Code::NotFeasible);
         }
-        confirm::agree()?;
+        confirm::ask("Start?")?;
     }
-    let answer = restore(context, request).await?;
-    let evacuation = answer.evacuation.ok_or(Failure::Answer("evacuation"))?;
-    if !asks && !answer.staying.is_empty() {
-        print::note(render::plan::staying(&answer.staying));
+    let answer = context.client.restore(request).await?;
+    let evacuation = answer.evacuation;
+    if !asks && !evacuation.staying.is_empty() {
+        print::note(render::plan::staying(&evacuation.staying));
     }
-    evacuate::follow(context, &evacuation, &answer.staying, &args.wait.follow).await
-}
-
-async fn restore(
-    context: &Context,
-    request: RestoreEvacuationRequest,
-) -> Result<RestoreEvacuationResponse, Failure> {
-    let restore =
-        async |client: Client| client.evacuations().restore_evacuation(request.clone()).await;
-    Ok(context.call(restore).await?.into_inner())
+    evacuate::follow(context, &evacuation, &evacuation.staying, &args.wait.follow).await
 }

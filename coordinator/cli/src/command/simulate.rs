@@ -5,15 +5,13 @@ use std::{env, io, path::PathBuf, process::Stdio};
 use rackferry_model::{
     AskedOptions, LinkLimit,
     simulation::{Accepted, MovesAtOnce, SimulatedMove, SimulatedPlan},
+    view::{Evacuation, Limit, Migration},
 };
-use rackferry_proto::{
-    convert::word,
-    v1::{self, CreateEvacuationRequest, Evacuation, GetInventoryRequest},
-};
+use rackferry_proto::v1::CreateEvacuationRequest;
 use tokio::{io::AsyncWriteExt, process::Command};
 
 use super::{Context, trace};
-use crate::{client::Client, exit::Failure, render::trace::Simulated};
+use crate::{exit::Failure, render::trace::Simulated};
 
 /// The simulator.
 const PROGRAM: &str = "rackferry-sim";
@@ -29,14 +27,14 @@ pub async fn run(
 ) -> Result<Simulated, Failure> {
     let (places, targets) = (request.sources.clone(), request.targets.clone());
     let (trace, limits) = trace::get(context, places, targets).await?;
-    let get = async |client: Client| client.inventory().get_inventory(GetInventoryRequest {}).await;
-    let inventory = context.call(get).await?.into_inner();
-    let of_links = inventory.links.iter().filter_map(|link| link.limit.as_ref());
-    let link_limits = of_links.chain(&request.link_limits).filter_map(limit);
+    let inventory = context.client.inventory().await?;
+    let of_links = inventory.links.iter().filter_map(|link| link.limit.clone());
+    let link_limits =
+        of_links.chain(request.link_limits.iter().cloned().map(Limit::from)).filter_map(limit);
     simulate(&SimulatedPlan {
         sources: request.sources.clone(),
         targets: request.targets.clone(),
-        moves: plan.migrations.iter().map(planned).collect(),
+        moves: plan.vms.iter().map(planned).collect(),
         trace,
         link_limits: link_limits.collect(),
         inventory: inventory.text,
@@ -83,22 +81,19 @@ fn beside() -> Option<PathBuf> {
     path.exists().then_some(path)
 }
 
-fn planned(one: &v1::Migration) -> SimulatedMove {
+fn planned(one: &Migration) -> SimulatedMove {
     SimulatedMove {
         vm: one.vm.clone(),
         source: (one.source_host.clone(), one.source_rack.clone()),
         target: (one.target_host.clone(), one.target_rack.clone()),
         by_policy: one.policies.as_ref().map(|policies| Accepted {
             max_downtime_ms: policies.max_downtime_ms,
-            disruption: word(policies.disruption).unwrap_or_default(),
+            disruption: policies.disruption.0.unwrap_or_default(),
         }),
     }
 }
 
-fn limit(of: &v1::LinkLimit) -> Option<(String, LinkLimit)> {
-    let limit = match of.limit.as_ref()? {
-        v1::link_limit::Limit::BytesPerSecond(rate) => LinkLimit::Rate(*rate),
-        v1::link_limit::Limit::Percent(percent) => LinkLimit::Percent((*percent).min(100) as u8),
-    };
-    Some((of.link.clone(), limit))
+fn limit(of: Limit) -> Option<(String, LinkLimit)> {
+    let percent = of.percent.map(|percent| LinkLimit::Percent(percent.min(100) as u8));
+    Some((of.link, percent.or(of.bytes_per_second.map(LinkLimit::Rate))?))
 }

@@ -1,39 +1,57 @@
 //! Commands `vm spec` and `vm accept-spec`.
 
-use rackferry_proto::v1::{AcceptVmSpecRequest, GetVmRequest, GetVmResponse};
+use std::collections::BTreeMap;
+
+use rackferry_client::{rpc, v1::AcceptVmSpecRequest};
+use rackferry_model::ProblemCode;
 use rackferry_text::print;
 
-use super::{Context, confirm};
+use super::{Context, confirm, some_vms};
 use crate::{
-    client::Client,
+    args::SomeVms,
     exit::{Code, Failure},
     render,
 };
 
 pub async fn show(context: &Context, vm: String) -> Result<Code, Failure> {
-    let detail = get(context, vm).await?;
+    let detail = context.client.vm(&vm).await?;
     context.print(|| render::spec::file(&detail), || render::spec::json(&detail));
     Ok(Code::Done)
 }
 
-pub async fn accept(context: &Context, vm: String, yes: bool) -> Result<Code, Failure> {
-    let detail = get(context, vm.clone()).await?;
-    if !yes && let Some(difference) = render::spec::difference(&detail) {
-        print::note(difference);
-        confirm::accept()?;
+pub async fn accept(context: &Context, asked: SomeVms, yes: bool) -> Result<Code, Failure> {
+    let changed = async |host: &str| {
+        let mut problems = context.client.problems().await?;
+        problems.retain(|it| {
+            it.code == ProblemCode::VmSpecChanged
+                && (host.is_empty() || it.host.as_deref() == Some(host))
+        });
+        Ok(problems.into_iter().filter_map(|it| it.vm).collect())
+    };
+    let names = some_vms::names(context, &asked, changed).await?;
+    let mut shown = BTreeMap::new();
+    for vm in &names {
+        shown.insert(vm.as_str(), context.client.vm(vm).await?);
     }
-    // What was shown: if the agent says something else by now, nothing is accepted.
-    let spec_toml = detail.specs.clone().unwrap_or_default().reported_toml;
-    let request = AcceptVmSpecRequest { vm: vm.clone(), spec_toml };
-    let accept = async |client: Client| client.inventory().accept_vm_spec(request.clone()).await;
-    context.call(accept).await?;
-    let now = get(context, vm).await?;
-    context.print(|| render::spec::accepted(&now), || render::spec::json(&now));
+    let differences: Vec<_> = shown
+        .iter()
+        .filter_map(|(vm, it)| Some(format!("{vm}: {}", render::spec::difference(it)?)))
+        .collect();
+    if !yes && !differences.is_empty() {
+        print::note(differences.join("\n\n"));
+        confirm::ask("Accept?")?;
+    }
+    let accept = async |vm: &str| {
+        // If the agent reports something else by now, nothing is accepted.
+        let spec_toml = shown[vm].specs.reported_toml.clone().unwrap_or_default();
+        let request = AcceptVmSpecRequest { vm: vm.to_owned(), spec_toml };
+        rpc!(context.client, inventory.accept_vm_spec, request).await?;
+        Ok(render::spec::accepted(&shown[vm]))
+    };
+    let Some(vm) = some_vms::only(&asked, &names) else {
+        return some_vms::each(context, &names, accept).await;
+    };
+    let (text, now) = (accept(vm).await?, context.client.vm(vm).await?);
+    context.print(|| text, || render::spec::json(&now));
     Ok(Code::Done)
-}
-
-async fn get(context: &Context, vm: String) -> Result<GetVmResponse, Failure> {
-    let request = GetVmRequest { vm };
-    let get = async |client: Client| client.inventory().get_vm(request.clone()).await;
-    Ok(context.call(get).await?.into_inner())
 }

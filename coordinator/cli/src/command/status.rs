@@ -1,15 +1,12 @@
 //! Command `status`.
 
-use rackferry_proto::v1::{GetEvacuationRequest, ListEvacuationsRequest};
+use rackferry_client::ending;
 
-use super::{Context, protection, watch};
+use super::{Context, watch};
 use crate::{
     args::Status,
-    client::Client,
-    ending,
     exit::{Code, Failure},
     render,
-    units::now_unix_ms,
 };
 
 pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
@@ -17,25 +14,17 @@ pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
     if args.watch {
         return watch::to_the_end(context, &id, &[], None).await;
     }
-    let request = GetEvacuationRequest { id };
-    let get = async |client: Client| client.evacuations().get_evacuation(request.clone()).await;
-    let answer = context.call(get).await?;
-    let evacuation = answer.into_inner().evacuation.ok_or(Failure::Answer("evacuation"))?;
+    let evacuation = context.client.evacuation(&id).await?;
     let code = ending::of_evacuation(&evacuation);
     context.print(
-        || render::evacuation::detail(&evacuation, now_unix_ms()),
+        || render::evacuation::detail(&evacuation, context.client.now_unix_ms()),
         || render::json::evacuation(&evacuation, &[], code),
     );
     Ok(code)
 }
 
 async fn all(context: &Context, watch_latest: bool) -> Result<Code, Failure> {
-    let page = async |client: Client, page_token| {
-        let request = ListEvacuationsRequest { page_token, ..ListEvacuationsRequest::default() };
-        let page = client.evacuations().list_evacuations(request).await?.into_inner();
-        Ok((page.evacuations, page.next_page_token))
-    };
-    let evacuations = context.pages(page).await?;
+    let evacuations = context.client.evacuations().await?;
     if watch_latest {
         let active = evacuations.iter().rev().find(|one| !ending::is_over(one));
         if let Some(latest) = active {
@@ -43,7 +32,7 @@ async fn all(context: &Context, watch_latest: bool) -> Result<Code, Failure> {
         }
     }
     // Earlier coordinators refuse the call.
-    let protected = protection::fetch(context, "").await.unwrap_or_default();
+    let protected = context.client.protections("").await.unwrap_or_default();
     context.print(
         || render::evacuation::list(&evacuations) + &render::protection::summary(&protected),
         || render::json::evacuations(&evacuations),

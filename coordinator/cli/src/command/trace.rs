@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use rackferry_client::{Error, rpc};
 use rackferry_model::trace::{self, Trace, TracedContent, VERSION};
 use rackferry_proto::v1::{
     GetTraceRequest, GetTraceResponse, MoveLimits, SharedContents, TracedVm,
@@ -11,7 +12,6 @@ use serde::Serialize;
 
 use super::Context;
 use crate::{
-    client::Client,
     exit::{Code, Failure},
     render,
 };
@@ -41,8 +41,8 @@ pub async fn get(
     targets: Vec<String>,
 ) -> Result<(Trace, MoveLimits), Failure> {
     let request = GetTraceRequest { places, targets };
-    let get = async |client: Client| client.traces().get_trace(request.clone()).await;
-    let GetTraceResponse { vms, shared, limits } = context.call(get).await?.into_inner();
+    let GetTraceResponse { vms, shared, limits } =
+        rpc!(context.client, traces.get_trace, request).await?;
     let shared = shared.into_iter().map(|one: SharedContents| trace::SharedContents {
         bytes: one.bytes,
         compressed_bytes: (one.compressed_bytes > 0).then_some(one.compressed_bytes),
@@ -54,7 +54,7 @@ pub async fn get(
         vms: vms.into_iter().map(vm).collect(),
         shared: shared.collect(),
     };
-    Ok((trace, limits.ok_or(Failure::Answer("limits"))?))
+    Ok((trace, limits.ok_or(Error::Answer("limits"))?))
 }
 
 fn vm(one: TracedVm) -> trace::TracedVm {

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use rackferry_proto::v1::{Evacuation, EvacuationState, StayingVm};
+use rackferry_client::{
+    ending, v1,
+    view::{Evacuation, Staying},
+    watch,
+};
 
 use super::{
     Context,
-    follow::{EvacuationWork, Next, follow},
+    follow::{Next, follow},
 };
 use crate::{
-    ending,
     exit::{Code, Failure},
     progress::Progress,
     render,
@@ -19,7 +22,7 @@ use crate::{
 pub async fn to_the_end(
     context: &Context,
     id: &str,
-    staying: &[StayingVm],
+    staying: &[Staying],
     timeout: Option<Duration>,
 ) -> Result<Code, Failure> {
     show(context, id, staying, timeout, false).await
@@ -29,7 +32,7 @@ pub async fn to_the_end(
 pub async fn to_the_deadline(
     context: &Context,
     id: &str,
-    staying: &[StayingVm],
+    staying: &[Staying],
     timeout: Option<Duration>,
 ) -> Result<Code, Failure> {
     show(context, id, staying, timeout, true).await
@@ -38,13 +41,13 @@ pub async fn to_the_deadline(
 async fn show(
     context: &Context,
     id: &str,
-    staying: &[StayingVm],
+    staying: &[Staying],
     timeout: Option<Duration>,
     to_the_deadline: bool,
 ) -> Result<Code, Failure> {
     let mut progress = Progress::new(context.shown());
-    let work = EvacuationWork(id);
-    let last = follow(context, &work, timeout, |snapshot| {
+    let work = watch::Evacuation(id.to_owned());
+    let last = follow(context, work, timeout, async |snapshot| {
         progress.show(snapshot);
         if ending::is_over(snapshot) || to_the_deadline && snapshot.overdue {
             return Next::Ends;
@@ -77,6 +80,6 @@ async fn show(
 
 /// An evacuation of which no snapshot came in time.
 fn unseen(id: &str) -> Evacuation {
-    let state = EvacuationState::Running.into();
-    Evacuation { id: id.to_owned(), state, ..Evacuation::default() }
+    let state = v1::EvacuationState::Running.into();
+    v1::Evacuation { id: id.to_owned(), state, ..Default::default() }.into()
 }

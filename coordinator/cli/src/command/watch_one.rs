@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use rackferry_proto::v1::Migration;
+use rackferry_client::{ending, view::Migration, watch};
 
 use super::{
     Context,
-    follow::{MigrationWork, Next, follow},
+    follow::{Next, follow},
 };
 use crate::{
-    ending,
     exit::{Code, Failure},
     progress::Progress,
     render,
@@ -23,10 +22,10 @@ pub async fn to_the_end(
     timeout: Option<Duration>,
 ) -> Result<Code, Failure> {
     let mut progress = Progress::new(context.shown());
-    let work = MigrationWork(&migration.id);
-    let last = follow(context, &work, timeout, |snapshot| {
+    let work = watch::Migration(migration.id.clone());
+    let last = follow(context, work, timeout, async |snapshot| {
         progress.show_one(snapshot);
-        if snapshot.ended_unix_ms > 0 {
+        if snapshot.ended_unix_ms.is_some() {
             return Next::Ends;
         }
         context.print_snapshot(|| render::json::migration(snapshot, Code::StillRunning));
@@ -37,7 +36,7 @@ pub async fn to_the_end(
     let migration = last.unwrap_or(migration);
     let code = ending::of_migration(&migration);
     let text = || {
-        if migration.ended_unix_ms > 0 {
+        if migration.ended_unix_ms.is_some() {
             render::migration::outcome(&migration)
         } else if ending::is_stuck_one(&migration) {
             render::migration::stuck_alone(&migration)

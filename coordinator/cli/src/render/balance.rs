@@ -1,25 +1,28 @@
 //! Tables of batches and of balancing plans.
 
-use rackferry_proto::v1::{
-    BatchMove, BatchState, HostLoad, MoveBatch, MoveOutcome, MoveRejection, MoveVerdict,
-    PlanRebalanceResponse,
+use rackferry_model::{
+    BatchState, MoveOutcome, MoveVerdict,
+    view::{Batch, BatchMove, HostLoad, MoveRejection, Rebalance},
 };
 
-use super::{evacuation, follow::goes_on, table, word};
-use crate::units::{bytes, millis, now_unix_ms};
+use super::{evacuation, follow::goes_on, table};
+use crate::units::{bytes, millis};
 
 /// What would be moved, and what hosts are loaded with before and after.
-pub fn plan(plan: &PlanRebalanceResponse) -> String {
-    let moves = plan.batch.as_ref().map(|batch| &batch.moves[..]).unwrap_or_default();
+pub fn plan(plan: &Rebalance) -> String {
+    let moves = &plan.moves;
     let rows = moves.iter().map(|one| {
-        let (from, to) = (one.source_host.clone(), one.target_host.clone());
+        let (from, to) = (
+            one.source_host.clone().unwrap_or_default(),
+            one.target_host.clone().unwrap_or_default(),
+        );
         let core = core_bytes(one).map_or_else(|| "-".to_owned(), bytes);
         vec![one.vm.clone(), from, to, bytes(one.memory_bytes), core]
     });
     let columns = ["vm", "from", "to", "memory", "core links"];
     let moves_text = table(&columns, &["memory", "core links"], rows);
     // What is assumed of processors compares hosts; it is no figure to show.
-    let cpus = |before: Option<f64>, after| change(before.filter(|_| !plan.cpus_assumed), after);
+    let cpus = |before: Option<f64>, after| change(before.filter(|_| plan.cpus_known), after);
     let hosts = plan.hosts.iter().map(|host| {
         let HostLoad { host, memory_before, memory_after, cpus_before, cpus_after } = host;
         let memory = change(Some(*memory_before), Some(*memory_after));
@@ -28,14 +31,14 @@ pub fn plan(plan: &PlanRebalanceResponse) -> String {
     let hosts = table(&["host", "memory", "cpus"], &["memory", "cpus"], hosts);
     let memory: u64 = moves.iter().map(|one| one.memory_bytes).sum();
     let core: u64 = moves.iter().filter_map(core_bytes).sum();
-    let (before, after) = (plan.before.unwrap_or_default(), plan.after.unwrap_or_default());
+    let (before, after) = (plan.before, plan.after);
     format!(
         "{moves_text}\n\n{hosts}\n\nPlan: {} VMs, {}, about {} over core links\n  standard deviation of hosts' loads: memory {}, cpus {}",
         moves.len(),
         bytes(memory),
         bytes(core),
         change(Some(before.memory), Some(after.memory)),
-        cpus(before.cpus, after.cpus)
+        cpus(Some(before.cpus), Some(after.cpus))
     )
 }
 
@@ -49,7 +52,7 @@ fn change(before: Option<f64>, after: Option<f64>) -> String {
 
 /// What a migration is forecast to put on links between racks.
 fn core_bytes(one: &BatchMove) -> Option<u64> {
-    Some(one.forecast.as_ref()?.core_bytes?.expected as u64)
+    Some(one.forecast.as_ref()?.core_bytes.expected as u64)
 }
 
 fn percent(part: f64) -> String {
@@ -57,22 +60,22 @@ fn percent(part: f64) -> String {
 }
 
 /// What has become of a request for moves.
-pub fn started(batch: &MoveBatch) -> String {
-    if batch.id.is_empty() {
-        return format!("{}\nNothing was started.", moves(batch));
-    }
-    format!("{}\n{}", detail(batch), goes_on(&batch.id))
+pub fn started(batch: &Batch, now_unix_ms: u64) -> String {
+    let Some(id) = &batch.id else {
+        return format!("{}\nNothing was started.", moves(batch, now_unix_ms));
+    };
+    format!("{}\n{}", detail(batch, now_unix_ms), goes_on(id))
 }
 
 /// A batch with every move.
-pub fn detail(batch: &MoveBatch) -> String {
+pub fn detail(batch: &Batch, now_unix_ms: u64) -> String {
     let BatchMoves { all, done } = count(batch);
     format!(
         "{}  {}  {}  {done} of {all} VMs moved\n{}",
-        batch.id,
+        batch.id.as_deref().unwrap_or_default(),
         batch.origin,
-        word::batch_state(batch.state()),
-        moves(batch)
+        batch.state,
+        moves(batch, now_unix_ms)
     )
 }
 
@@ -81,37 +84,40 @@ struct BatchMoves {
     done: usize,
 }
 
-fn count(batch: &MoveBatch) -> BatchMoves {
-    let done = batch.moves.iter().filter(|one| one.outcome() == MoveOutcome::Moved).count();
+fn count(batch: &Batch) -> BatchMoves {
+    let done = batch.moves.iter().filter(|one| one.outcome == Some(MoveOutcome::Moved)).count();
     BatchMoves { all: batch.moves.len(), done }
 }
 
-fn moves(batch: &MoveBatch) -> String {
+fn moves(batch: &Batch, now_unix_ms: u64) -> String {
     let rows = batch.moves.iter().map(|one| {
-        let target = match one.via_host.as_str() {
-            "" => one.target_host.clone(),
-            via => format!("{} by way of {via}", one.target_host),
-        };
-        vec![one.vm.clone(), one.source_host.clone(), target, how(one), why(one)]
+        let via = one.via_host.as_ref().map(|via| format!(" by way of {via}"));
+        let target = one.target_host.clone().unwrap_or_default() + &via.unwrap_or_default();
+        vec![
+            one.vm.clone(),
+            one.source_host.clone().unwrap_or_default(),
+            target,
+            how(one),
+            why(one, now_unix_ms),
+        ]
     });
     table(&["vm", "from", "to", "state", "wait or reason"], &[], rows)
 }
 
 /// The verdict, or how an accepted move stands.
 fn how(one: &BatchMove) -> String {
-    match (one.verdict(), one.outcome()) {
-        (MoveVerdict::Accepted, MoveOutcome::Pending) => {
-            one.migration.as_ref().map_or_else(String::new, |one| word::phase(one.phase()))
+    match one.outcome.filter(|_| one.verdict == MoveVerdict::Accepted) {
+        Some(MoveOutcome::Pending) => {
+            one.migration.as_ref().map_or_else(String::new, |one| one.phase.to_string())
         }
-        (MoveVerdict::Accepted, MoveOutcome::Unspecified) => word::verdict(one.verdict()),
-        (MoveVerdict::Accepted, outcome) => word::outcome(outcome),
-        (verdict, _) => word::verdict(verdict),
+        Some(outcome) => outcome.to_string(),
+        None => one.verdict.to_string(),
     }
 }
 
-fn why(one: &BatchMove) -> String {
+fn why(one: &BatchMove, now_unix_ms: u64) -> String {
     match (&one.rejection, &one.migration) {
-        (Some(why), _) => rejection(why, now_unix_ms()),
+        (Some(why), _) => rejection(why, now_unix_ms),
         (None, Some(migration)) if one.reason.is_empty() => evacuation::wait_or_reason(migration),
         (None, _) => one.reason.clone(),
     }
@@ -119,26 +125,26 @@ fn why(one: &BatchMove) -> String {
 
 /// Why a move does not start, and for how long.
 pub fn rejection(why: &MoveRejection, now_unix_ms: u64) -> String {
-    let mut text = format!("{}: {}", word::rejection(why.reason()), why.detail);
-    if why.until_unix_ms > now_unix_ms {
-        text += &format!("; for {} more", millis(why.until_unix_ms - now_unix_ms));
+    let mut text = format!("{}: {}", why.reason, why.detail);
+    if let Some(until) = why.until_unix_ms.filter(|until| *until > now_unix_ms) {
+        text += &format!("; for {} more", millis(until - now_unix_ms));
     }
     text
 }
 
 /// Batches, the latest last.
-pub fn list(batches: &[MoveBatch]) -> String {
+pub fn list(batches: &[Batch]) -> String {
     if batches.is_empty() {
         return "No batches of moves.".to_owned();
     }
     let rows = batches.iter().map(|batch| {
         let BatchMoves { all, done } = count(batch);
-        let rejected = |one: &&BatchMove| one.verdict() == MoveVerdict::Rejected;
+        let rejected = |one: &&BatchMove| one.verdict == MoveVerdict::Rejected;
         let rejected = batch.moves.iter().filter(rejected).count();
         vec![
-            batch.id.clone(),
+            batch.id.clone().unwrap_or_default(),
             batch.origin.clone(),
-            word::batch_state(batch.state()),
+            batch.state.to_string(),
             all.to_string(),
             done.to_string(),
             rejected.to_string(),
@@ -149,9 +155,9 @@ pub fn list(batches: &[MoveBatch]) -> String {
 }
 
 /// What becomes of a cancelled batch.
-pub fn cancelled(batch: &MoveBatch) -> String {
-    let text = detail(batch);
-    if batch.state() == BatchState::Cancelling {
+pub fn cancelled(batch: &Batch, now_unix_ms: u64) -> String {
+    let text = detail(batch, now_unix_ms);
+    if batch.state == BatchState::Cancelling {
         text + "\nMigrations that have committed will finish."
     } else {
         text

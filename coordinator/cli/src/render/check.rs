@@ -1,6 +1,9 @@
 //! Tables of preflight findings.
 
-use rackferry_proto::v1::{Finding, Severity, VmCheck};
+use rackferry_model::{
+    Severity,
+    view::{Finding, VmCheck},
+};
 
 use super::table;
 
@@ -24,7 +27,7 @@ pub fn vms(vms: &[VmCheck]) -> String {
         let there = vm.targets.iter().flat_map(|t| t.findings.iter().map(|f| (&t.host, f)));
         for (host, finding) in here.chain(there) {
             let Finding { cause, fix, .. } = finding;
-            let word = if finding.severity() == Severity::Blocks { "" } else { "warning: " };
+            let word = if finding.severity == Severity::Blocks { "" } else { "warning: " };
             text += &format!("\n\n{} on {host}: {word}{cause}\n  fix: {fix}", vm.vm);
         }
     }
@@ -32,5 +35,5 @@ pub fn vms(vms: &[VmCheck]) -> String {
 }
 
 fn free(findings: &[Finding]) -> bool {
-    !findings.iter().any(|finding| finding.severity() == Severity::Blocks)
+    !findings.iter().any(|finding| finding.severity == Severity::Blocks)
 }

@@ -1,8 +1,8 @@
 //! Table of coordinators.
 
-use rackferry_proto::v1::Cluster;
+use rackferry_model::view::Cluster;
 
-use super::{table, word};
+use super::table;
 
 /// The coordinators, the leader, and how far the others are behind.
 pub fn status(cluster: &Cluster) -> String {
@@ -12,12 +12,12 @@ pub fn status(cluster: &Cluster) -> String {
             Some(matched) => cluster.last_log_index.saturating_sub(matched).to_string(),
             None => "-".to_owned(),
         };
-        vec![node.id.to_string(), node.addr.clone(), word::role(node.role()), behind]
+        vec![node.id.to_string(), node.addr.clone(), node.role.to_string(), behind]
     });
     let table = table(&["id", "address", "role", "behind"], &["id", "behind"], rows);
     let leader = match cluster.leader_id {
-        0 => "No coordinator is the leader".to_owned(),
-        id => format!("Coordinator {id} leads"),
+        None => "No coordinator is the leader".to_owned(),
+        Some(id) => format!("Coordinator {id} leads"),
     };
     format!(
         "{leader}, according to coordinator {}: term {}, log up to {}, applied up to {}, snapshot up to {}.\n\n{table}",

@@ -1,8 +1,7 @@
 //! Table of the site's problems.
 
-use rackferry_proto::v1::Problem;
+use rackferry_model::view::Problem;
 
-use super::word;
 use crate::exit::needs_operator;
 
 /// What was removed, then a paragraph for each problem, then how many there are.
@@ -31,15 +30,14 @@ pub fn list(problems: &[Problem]) -> String {
     let mut text = String::new();
     for one in problems {
         let urgent = if needs_operator(one) { "OPERATOR NEEDED: " } else { "" };
-        let Problem { cause, fix, .. } = one;
-        let code = word::problem(one.code());
+        let Problem { code, cause, fix, .. } = one;
         text += &format!("{urgent}{code}: {}: {cause}\n  fix: {fix}\n", place(one));
     }
     text
 }
 
 fn place(one: &Problem) -> String {
-    match (one.vm.as_str(), one.host.as_str()) {
+    match (one.vm.as_deref().unwrap_or_default(), one.host.as_deref().unwrap_or_default()) {
         ("", "") => "coordinator".to_owned(),
         ("", host) => host.to_owned(),
         (vm, host) => format!("{vm} on {host}"),

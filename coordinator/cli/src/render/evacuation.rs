@@ -1,8 +1,9 @@
 //! Tables of evacuations.
 
-use rackferry_proto::v1::{
-    Evacuation, EvacuationState, EvacuationTotals, LinkLimit, Migration, MigrationEnd, Phase,
-    TransferCounters, WaitCode, WaitReason,
+use rackferry_client::ending::{is_over, is_stuck_one};
+use rackferry_model::{
+    Counters, End, EvacuationState, Phase, WaitCode,
+    view::{Evacuation, Limit, Migration, WaitReason},
 };
 
 use super::{
@@ -11,16 +12,13 @@ use super::{
     forecast,
     left::{definitions, left_out, remaining, sources_stay_cordoned},
     migration::{COLUMNS, NUMBERS, blackout, cells, stuck as stuck_one},
-    table, word,
+    table,
 };
-use crate::{
-    ending::{is_over, is_stuck_one},
-    units::{bytes, millis, saved_percent},
-};
+use crate::units::{bytes, millis, saved_percent};
 
 /// Its deadline has passed.
 pub fn overdue(evacuation: &Evacuation) -> String {
-    let totals = totals_of(evacuation);
+    let totals = evacuation.totals;
     format!(
         "{}: deadline passed, {} of {} VMs moved. {}",
         evacuation.id,
@@ -32,28 +30,36 @@ pub fn overdue(evacuation: &Evacuation) -> String {
 
 /// Only VMs that may need an operator are left.
 pub fn stuck(evacuation: &Evacuation) -> String {
-    let totals = totals_of(evacuation);
+    let totals = evacuation.totals;
     let mut text = format!(
         "{}: {} of {} VMs moved; an operator is needed:",
         evacuation.id, totals.done, totals.vms
     );
-    for one in evacuation.migrations.iter().filter(|one| is_stuck_one(one)) {
+    for one in evacuation.vms.iter().filter(|one| is_stuck_one(one)) {
         text += &format!("\n  {}", stuck_one(one));
     }
     text + &format!("\nFor advice: rackferry doctor\n{}", goes_on(&evacuation.id))
 }
 
+pub fn targets(evacuation: &Evacuation, between: &str) -> String {
+    if evacuation.targets.is_empty() {
+        "anywhere".to_owned()
+    } else {
+        evacuation.targets.join(between)
+    }
+}
+
 /// Its state, and whether it is late.
-fn state(evacuation: &Evacuation) -> String {
+pub fn state(evacuation: &Evacuation) -> String {
     let late = if evacuation.overdue { ", deadline passed" } else { "" };
     let held = if hold(evacuation).is_some() { ", on hold" } else { "" };
-    format!("{}{held}{late}", word::state(evacuation.state()))
+    format!("{}{held}{late}", evacuation.state)
 }
 
 /// Why it tries one migration at a time, if it does.
 fn hold(evacuation: &Evacuation) -> Option<&str> {
-    let mut waits = evacuation.migrations.iter().filter_map(|one| one.wait_reason.as_ref());
-    let wait = waits.find(|wait| wait.code() == WaitCode::EvacuationOnHold)?;
+    let mut waits = evacuation.vms.iter().filter_map(|one| one.wait_reason.as_ref());
+    let wait = waits.find(|wait| wait.code == WaitCode::EvacuationOnHold)?;
     Some(&wait.detail)
 }
 
@@ -66,13 +72,13 @@ fn held_line(evacuation: &Evacuation) -> String {
 
 /// What becomes of a cancelled evacuation.
 pub fn cancelled(evacuation: &Evacuation) -> String {
-    let totals = totals_of(evacuation);
+    let totals = evacuation.totals;
     let left = totals.vms - totals.done.min(totals.vms);
-    let ended = is_over(evacuation) && evacuation.state() != EvacuationState::Cancelled;
+    let ended = is_over(evacuation) && evacuation.state != EvacuationState::Cancelled;
     if ended {
-        return format!("{} has ended before: {}", evacuation.id, word::state(evacuation.state()));
+        return format!("{} has ended before: {}", evacuation.id, evacuation.state);
     }
-    let is_managed = evacuation.migrations.iter().any(|one| one.managed && one.ended_unix_ms == 0);
+    let is_managed = evacuation.vms.iter().any(|one| one.managed && one.ended_unix_ms.is_none());
     let warning = if is_managed {
         "\nA manager may mark a VM as failed whose migration is cancelled; check with: rackferry doctor"
     } else {
@@ -80,26 +86,22 @@ pub fn cancelled(evacuation: &Evacuation) -> String {
     };
     format!(
         "{} {}: {} of {} VMs moved, {left} stay on their hosts, except those already switching over{warning}",
-        evacuation.id,
-        word::state(evacuation.state()),
-        totals.done,
-        totals.vms,
+        evacuation.id, evacuation.state, totals.done, totals.vms,
     )
 }
 
 /// What pausing or resuming an evacuation has made of it.
 pub fn held(evacuation: &Evacuation) -> String {
-    let totals = totals_of(evacuation);
+    let totals = evacuation.totals;
     let (id, under_way) = (&evacuation.id, totals.copying + totals.switching);
-    match evacuation.state() {
-        EvacuationState::Paused => format!(
+    match evacuation.state.0 {
+        Some(EvacuationState::Paused) => format!(
             "{id} paused: {under_way} running migrations will finish, {} wait; to continue: rackferry resume {id}",
             totals.queued
         ),
-        state => format!(
+        _ => format!(
             "{id} {}: {under_way} migrations running, {} queued",
-            word::state(state),
-            totals.queued
+            evacuation.state, totals.queued
         ),
     }
 }
@@ -110,11 +112,11 @@ pub fn list(evacuations: &[Evacuation]) -> String {
         return "No evacuations.".to_owned();
     }
     let rows = evacuations.iter().map(|one| {
-        let totals = totals_of(one);
+        let totals = one.totals;
         vec![
             one.id.clone(),
             one.sources.join(","),
-            one.targets.join(","),
+            targets(one, ","),
             state(one),
             format!("{}/{}", totals.done, totals.vms),
             (totals.failed + totals.uncertain).to_string(),
@@ -130,7 +132,7 @@ pub fn list(evacuations: &[Evacuation]) -> String {
 
 /// One evacuation as it stands.
 pub fn detail(evacuation: &Evacuation, now_unix_ms: u64) -> String {
-    let rows = evacuation.migrations.iter().map(|one| {
+    let rows = evacuation.vms.iter().map(|one| {
         let mut row = cells(one, now_unix_ms);
         row.push(dash(one.round, one.round.to_string()));
         row.push(ratio(one));
@@ -151,8 +153,8 @@ pub fn wait_or_reason(one: &Migration) -> String {
 
 /// The lines above the table.
 pub fn summary(evacuation: &Evacuation) -> String {
-    let totals = totals_of(evacuation);
-    let counters = totals.counters.unwrap_or_default();
+    let totals = evacuation.totals;
+    let counters = totals.counters;
     let mut vms = format!(
         "done {} · copying {} · switching {} · queued {} · failed {}",
         totals.done, totals.copying, totals.switching, totals.queued, totals.failed
@@ -164,20 +166,20 @@ pub fn summary(evacuation: &Evacuation) -> String {
         "{}  {} -> {}  {}\n{}  VMs     {vms}\n  memory  {} of {} moved · sent {}{}\n{}{}",
         evacuation.id,
         evacuation.sources.join(","),
-        evacuation.targets.join(","),
+        targets(evacuation, ","),
         state(evacuation),
         held_line(evacuation),
         bytes(totals.memory_done_bytes),
         bytes(totals.memory_bytes),
-        bytes(counters.wire_bytes),
+        bytes(counters.wire),
         saved(&counters).map(|percent| format!(" · saved {percent}")).unwrap_or_default(),
         forecast::rest(evacuation),
-        limits(&evacuation.link_limits),
+        limits(&evacuation.evacuation_options.link_limits),
     )
 }
 
 /// The line with limits of its own, if it has any.
-fn limits(limits: &[LinkLimit]) -> String {
+fn limits(limits: &[Limit]) -> String {
     let each = limits.iter().map(|limit| format!("{} {}", limit.link, super::site::limit(limit)));
     let each: Vec<String> = each.collect();
     if each.is_empty() { String::new() } else { format!("  limits  {}\n", each.join(" · ")) }
@@ -185,37 +187,47 @@ fn limits(limits: &[LinkLimit]) -> String {
 
 /// One evacuation at its end.
 pub fn outcome(evacuation: &Evacuation) -> String {
-    if evacuation.migrations.is_empty() && evacuation.state() == EvacuationState::Done {
+    if evacuation.vms.is_empty() && evacuation.state == EvacuationState::Done {
         let moved = definitions(evacuation);
         let moved = if moved.is_empty() { "Nothing to move." } else { moved.trim_start() };
         return format!("{moved}{}", sources_stay_cordoned(evacuation));
     }
-    let rows = evacuation.migrations.iter().map(|one| {
-        let moved = one.phase() == Phase::Done;
-        vec![
-            one.vm.clone(),
-            one.source_host.clone(),
-            one.target_host.clone(),
-            outcome_of(one),
-            time(one),
-            if moved { blackout(one.blackout_ms) } else { "-".to_owned() },
-            bytes(one.counters.unwrap_or_default().wire_bytes),
-            one.reason.clone(),
-        ]
-    });
-    let header = ["vm", "from", "to", "outcome", "time", "blackout", "sent", "reason"];
-    let numbers = ["time", "blackout", "sent"];
-    let totals = totals_of(evacuation);
-    let duration = evacuation.ended_unix_ms.saturating_sub(evacuation.created_unix_ms);
+    let table = table(&OUTCOME, &OUTCOME_NUMBERS, evacuation.vms.iter().map(outcome_cells));
+    format!("{table}\n\n{}", result(evacuation))
+}
+
+pub const OUTCOME: [&str; 8] =
+    ["vm", "from", "to", "outcome", "time", "blackout", "sent", "reason"];
+pub const OUTCOME_NUMBERS: [&str; 3] = ["time", "blackout", "sent"];
+
+/// The cells of [`OUTCOME`].
+pub fn outcome_cells(one: &Migration) -> Vec<String> {
+    let moved = one.phase == Phase::Done;
+    vec![
+        one.vm.clone(),
+        one.source_host.clone(),
+        one.target_host.clone(),
+        outcome_of(one),
+        time(one),
+        if moved { blackout(one.figures.blackout_ms) } else { "-".to_owned() },
+        bytes(one.counters.wire),
+        one.reason.clone(),
+    ]
+}
+
+/// What follows that table.
+pub fn result(evacuation: &Evacuation) -> String {
+    let totals = evacuation.totals;
+    let duration =
+        evacuation.ended_unix_ms.unwrap_or_default().saturating_sub(evacuation.created_unix_ms);
     format!(
-        "{}\n\n{} {}: {} of {} VMs moved in {}\n{}{}{}{}",
-        table(&header, &numbers, rows),
+        "{} {}: {} of {} VMs moved in {}\n{}{}{}{}",
         evacuation.id,
         state(evacuation),
         totals.done,
         totals.vms,
         millis(duration),
-        transfer(&totals.counters.unwrap_or_default()),
+        transfer(&totals.counters),
         definitions(evacuation) + &left_out(evacuation),
         remaining(evacuation),
         sources_stay_cordoned(evacuation),
@@ -223,41 +235,34 @@ pub fn outcome(evacuation: &Evacuation) -> String {
 }
 
 /// What went over the link, and what did not have to.
-pub fn transfer(counters: &TransferCounters) -> String {
+pub fn transfer(counters: &Counters) -> String {
     let line = |name: &str, value: u64| format!("  {name:<12}{:>11}\n", bytes(value));
-    let mut text = line("logical", counters.logical_bytes);
-    text += &line("zero", counters.zero_bytes);
-    text += &line("duplicate", counters.duplicate_bytes);
-    text += &line("raw", counters.raw_bytes);
-    text += &line("on the wire", counters.wire_bytes);
+    let mut text = line("logical", counters.logical);
+    text += &line("zero", counters.zero);
+    text += &line("duplicate", counters.duplicate);
+    text += &line("raw", counters.raw);
+    text += &line("on the wire", counters.wire);
     text += &format!("  {:<12}{:>11}", "saved", saved(counters).unwrap_or_else(|| "-".to_owned()));
     text + &excess(counters)
 }
 
 /// Why more was sent than each new content once. Older agents report too little for that.
-fn excess(counters: &TransferCounters) -> String {
-    let TransferCounters {
-        raw_bytes,
-        wire_bytes,
-        supplied_bytes,
-        repeated_bytes,
-        forgone_bytes,
-        ..
-    } = *counters;
-    let supplied = supplied_bytes as f64 / (raw_bytes as f64 + supplied_bytes as f64).max(1.0);
+fn excess(counters: &Counters) -> String {
+    let Counters { raw, wire, supplied, repeated, forgone, .. } = *counters;
+    let share = supplied as f64 / (raw as f64 + supplied as f64).max(1.0);
     let causes = [
-        (repeated_bytes, "pages that guests wrote during their migration"),
-        (forgone_bytes, "not compressed, to save time; see --compress always"),
+        (repeated, "pages that guests wrote during their migration"),
+        (forgone, "not compressed, to save time; see --compress always"),
         (
-            supplied_bytes.min((wire_bytes as f64 * supplied) as u64),
+            supplied.min((wire as f64 * share) as u64),
             "duplicates that targets did not get in their rack",
         ),
     ];
-    let bound = causes.iter().fold(wire_bytes, |left, (part, _)| left.saturating_sub(*part));
-    if bound == 0 || (repeated_bytes, forgone_bytes) == (0, 0) {
+    let bound = causes.iter().fold(wire, |left, (part, _)| left.saturating_sub(*part));
+    if bound == 0 || (repeated, forgone) == (0, 0) {
         return String::new();
     }
-    let times = wire_bytes as f64 / bound as f64;
+    let times = wire as f64 / bound as f64;
     let head = format!(
         "\n  {:<12}{:>11}  each new content once, estimated; {times:.2} x that was sent",
         "bound",
@@ -267,28 +272,29 @@ fn excess(counters: &TransferCounters) -> String {
     shown.fold(head, |text, (part, why)| format!("{text}\n    +{:>20}  {why}", bytes(*part)))
 }
 
-fn saved(counters: &TransferCounters) -> Option<String> {
-    let percent = saved_percent(counters.logical_bytes, counters.wire_bytes)?;
+pub fn saved(counters: &Counters) -> Option<String> {
+    let percent = saved_percent(counters.logical, counters.wire)?;
     Some(format!("{percent:.1} %"))
 }
 
 /// What became of a VM: where it runs now is what people want to know.
 pub fn outcome_of(one: &Migration) -> String {
-    match one.phase() {
-        Phase::Done if one.end() == MigrationEnd::Ended => "ended".to_owned(),
-        Phase::Done => "moved".to_owned(),
-        Phase::RolledBack => format!("stays on {}", one.source_host),
-        Phase::Failed => "lost".to_owned(),
-        phase => word::phase(phase),
+    match one.phase.0 {
+        Some(Phase::Done) if one.end == Some(End::Ended) => "ended".to_owned(),
+        Some(Phase::Done) => "moved".to_owned(),
+        Some(Phase::RolledBack) => format!("stays on {}", one.source_host),
+        Some(Phase::Failed) => "lost".to_owned(),
+        _ => one.phase.to_string(),
     }
 }
 
 /// How long it took from the first order.
 pub fn time(one: &Migration) -> String {
-    if one.started_unix_ms == 0 || one.ended_unix_ms == 0 {
-        return "-".to_owned();
-    }
-    millis(one.ended_unix_ms.saturating_sub(one.started_unix_ms))
+    duration_ms(one).map_or_else(|| "-".to_owned(), millis)
+}
+
+pub fn duration_ms(one: &Migration) -> Option<u64> {
+    Some(one.ended_unix_ms?.saturating_sub(one.started_unix_ms?))
 }
 
 /// How much of the first pass is over.
@@ -309,7 +315,8 @@ fn ratio(one: &Migration) -> String {
 /// Why it waits, with the numbers.
 pub fn wait(reason: &WaitReason) -> String {
     let WaitReason { detail, limit, used, .. } = reason;
-    match reason.code() {
+    let Some(code) = reason.code.0 else { return detail.clone() };
+    match code {
         WaitCode::SourceBusy => format!("{detail}: {used} of {limit} outgoing migrations running"),
         WaitCode::FleetBusy => format!("{used} of {limit} migrations running"),
         WaitCode::TargetBusy => format!("{detail}: {used} of {limit} incoming migrations running"),
@@ -338,10 +345,5 @@ pub fn wait(reason: &WaitReason) -> String {
         WaitCode::Manager => format!("manager: {detail}"),
         WaitCode::Failover => format!("failover to {detail}"),
         WaitCode::CardBusy => format!("cards of {detail} busy ({used}/{limit})"),
-        WaitCode::Unspecified => detail.clone(),
     }
-}
-
-fn totals_of(evacuation: &Evacuation) -> EvacuationTotals {
-    evacuation.totals.unwrap_or_default()
 }

@@ -1,9 +1,9 @@
 //! Table of events.
 
-use rackferry_proto::v1::{Event, EventOutcome};
-use time::OffsetDateTime;
+use rackferry_model::{EventOutcome, view::Event};
 
-use super::{table, word};
+use super::table;
+use crate::units::utc;
 
 /// All of them, the latest last.
 pub fn list(events: &[Event]) -> String {
@@ -23,24 +23,15 @@ fn cells(event: &Event) -> [String; 6] {
     [
         utc(event.last_unix_ms),
         who(event),
-        some(&event.address),
+        some(event.address.as_deref()),
         event.action.clone(),
-        some(&event.subject),
+        some(event.subject.as_deref()),
         outcome(event),
     ]
 }
 
-/// `2026-01-31T08:00:00Z`: what `--since` takes.
-fn utc(unix_ms: u64) -> String {
-    let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
-    let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return "-".to_owned() };
-    let (year, month, day) = (at.year(), u8::from(at.month()), at.day());
-    let (hour, minute, second) = (at.hour(), at.minute(), at.second());
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
-}
-
 fn who(event: &Event) -> String {
-    match (event.role.as_str(), event.name.as_str()) {
+    match (event.role.as_str(), event.name.as_deref().unwrap_or_default()) {
         ("none", _) => "-".to_owned(),
         (role, "") => role.to_owned(),
         (role, name) => format!("{role} {name}"),
@@ -54,15 +45,18 @@ fn plain(text: &str) -> String {
     first.chars().filter(|one| !one.is_control()).collect::<String>() + more
 }
 
-fn some(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { plain(text) }
+fn some(text: Option<&str>) -> String {
+    text.map_or_else(|| "-".to_owned(), plain)
 }
 
 fn outcome(event: &Event) -> String {
-    let (word, detail) = (word::event(event.outcome()), plain(&event.detail));
-    let mut text = match (event.outcome(), detail.as_str()) {
-        (EventOutcome::Happened, detail) if !detail.is_empty() => detail.to_owned(),
-        (EventOutcome::Refused, detail) => format!("{word}: {}: {detail}", event.reason),
+    let (word, detail) =
+        (event.outcome.to_string(), plain(event.detail.as_deref().unwrap_or_default()));
+    let mut text = match (event.outcome.0, detail.as_str()) {
+        (Some(EventOutcome::Happened), detail) if !detail.is_empty() => detail.to_owned(),
+        (Some(EventOutcome::Refused), detail) => {
+            format!("{word}: {}: {detail}", event.reason.as_deref().unwrap_or_default())
+        }
         (_, "") => word,
         (_, detail) if detail.starts_with("as ") => format!("{word} {detail}"),
         (_, detail) => format!("{word}: {detail}"),

@@ -1,9 +1,8 @@
 //! Forecasts of evacuations as text.
 
-use rackferry_model::Disruption;
-use rackferry_proto::{
-    convert::word,
-    v1::{Estimate, Evacuation, EvacuationForecast, EvacuationState, FewerBytes, Migration},
+use rackferry_model::{
+    EvacuationState,
+    view::{Estimate, Evacuation, EvacuationForecast, FewerBytes, Migration},
 };
 
 use crate::units::{bytes, millis};
@@ -13,7 +12,7 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
     let mut text = String::new();
     let mut line = |name: &str, value: String| text += &format!("\n  {name:<14} {value}");
     let size = |value: f64| bytes(value.max(0.0) as u64);
-    let mut core = with_interval(forecast.core_bytes, size);
+    let mut core = with_interval(Some(forecast.core_bytes), size);
     if let Some(saved) = forecast.saved_bytes.filter(|saved| *saved > 0) {
         core += &format!("; {} more if VMs were placed by free memory", bytes(saved));
     }
@@ -24,7 +23,7 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         let (saved, more) = (bytes(saved_bytes), time(more_seconds));
         line("fewer bytes", format!("{saved} less in about {more} more: --prefer bytes"));
     }
-    line("longest stop", with_interval(forecast.longest_stop_ms, |ms| millis(ms as u64)));
+    line("longest stop", with_interval(Some(forecast.longest_stop_ms), |ms| millis(ms as u64)));
     if let Some(link) = &forecast.busiest_link {
         line(
             "busiest link",
@@ -59,16 +58,17 @@ pub fn deadline(forecast: &EvacuationForecast, deadline_ms: u64) -> String {
 
 /// The line of an evacuation that goes on; empty if nothing is forecast.
 pub fn rest(evacuation: &Evacuation) -> String {
-    let Some(forecast) = &evacuation.forecast else { return String::new() };
-    let left = match (forecast.seconds, jobs(forecast)) {
+    time_left(evacuation).map(|left| format!("  left    {left}\n")).unwrap_or_default()
+}
+
+pub fn time_left(evacuation: &Evacuation) -> Option<String> {
+    let forecast = evacuation.forecast.as_ref()?;
+    Some(match (forecast.seconds, jobs(forecast)) {
         (_, Some(jobs)) => format!("unknown: waiting for {jobs}"),
-        (None, None) if evacuation.state() == EvacuationState::Paused => {
-            "unknown: paused".to_owned()
-        }
+        (None, None) if evacuation.state == EvacuationState::Paused => "unknown: paused".to_owned(),
         (None, None) => "unknown: migrations are blocked, or no progress is measured".to_owned(),
         (left, None) => with_interval(left, time),
-    };
-    format!("  left    {left}\n")
+    })
 }
 
 fn jobs(forecast: &EvacuationForecast) -> Option<String> {
@@ -81,18 +81,18 @@ fn jobs(forecast: &EvacuationForecast) -> Option<String> {
 
 /// What the planner has weighed, and why every VM goes where it goes.
 pub fn explain(plan: &Evacuation) -> String {
-    let weighed = if plan.prefer_bytes {
+    let weighed = if plan.evacuation_options.prefer_bytes {
         "bytes between racks first, then time"
     } else {
         "time first, then bytes between racks"
     };
     let line = |one: &Migration| {
-        let seconds = one.forecast.as_ref().and_then(|forecast| forecast.seconds);
+        let seconds = one.forecast.as_ref().map(|it| it.seconds).filter(|it| it.expected > 0.0);
         let takes = seconds.map(|seconds| format!("; takes about {}", time(seconds.expected)));
         let (why, takes) = (why(one), takes.unwrap_or_default());
         format!("\n  {} -> {}: {why}{takes}{}", one.vm, one.target_host, how(one))
     };
-    let lines: String = plan.migrations.iter().map(line).collect();
+    let lines: String = plan.vms.iter().map(line).collect();
     format!("\n  weighed: {weighed}{lines}")
 }
 
@@ -103,7 +103,7 @@ fn how(one: &Migration) -> String {
         [name] => ("policy", name.clone()),
         names => ("policies", names.join(", ")),
     };
-    let disruption = word::<Disruption>(policies.disruption).unwrap_or_default();
+    let disruption = policies.disruption.0.unwrap_or_default();
     format!(
         "\n    {kind} {names}: priority {}, stop of at most {}, disruption {disruption}",
         policies.priority,
@@ -112,7 +112,7 @@ fn how(one: &Migration) -> String {
 }
 
 fn why(one: &Migration) -> String {
-    let Some(forecast) = one.forecast.as_ref().filter(|forecast| forecast.known) else {
+    let Some(forecast) = one.forecast.as_ref().and_then(|it| it.contents.as_ref()) else {
         return "placed by free memory: its memory content is not known yet".to_owned();
     };
     if one.source_rack == one.target_rack {
@@ -126,9 +126,9 @@ fn why(one: &Migration) -> String {
     if forecast.served_bytes > 0 {
         text += &format!(", {} already in that rack", bytes(forecast.served_bytes));
     }
-    let (next, extra) = (&forecast.next_best_rack, forecast.next_best_extra_bytes);
+    let Some(next) = &forecast.next_best_rack else { return text };
+    let extra = forecast.next_best_extra_bytes;
     match extra {
-        _ if next.is_empty() => {}
         0 => text += &format!("; {next} is equally good"),
         1.. => text += &format!("; {} more to {next}", bytes(extra.unsigned_abs())),
         _ => {
@@ -141,12 +141,12 @@ fn why(one: &Migration) -> String {
     text
 }
 
-fn time(seconds: f64) -> String {
+pub fn time(seconds: f64) -> String {
     millis((seconds.max(0.0) * 1e3) as u64)
 }
 
 /// A figure and its interval, if that says anything.
-fn with_interval(one: Option<Estimate>, show: impl Fn(f64) -> String) -> String {
+pub fn with_interval(one: Option<Estimate>, show: impl Fn(f64) -> String) -> String {
     let Some(Estimate { expected, low, high }) = one else { return "unknown".to_owned() };
     let (expected, low, high) = (show(expected), show(low), show(high));
     if low == high {

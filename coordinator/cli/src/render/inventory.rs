@@ -1,9 +1,12 @@
 //! Tables of hosts and VMs.
 
-use rackferry_proto::v1::{Card, Host, Listed, Ownership, Vm};
+use rackferry_model::{
+    Listed, Ownership,
+    view::{Card, Host, Problem, Vm},
+};
 
-use super::{table, word};
-use crate::units::bytes;
+use super::{doctor, fields, table};
+use crate::units::{bytes, utc};
 
 /// VMs and their owners.
 pub fn vms(vms: &[Vm]) -> String {
@@ -11,22 +14,52 @@ pub fn vms(vms: &[Vm]) -> String {
         return "No VMs.".to_owned();
     }
     let rows = vms.iter().map(|vm| {
-        let moving = match vm.ownership() {
-            Ownership::Stable => vm.migration_id.clone(),
-            ownership => format!("{} {}", vm.migration_id, word::ownership(ownership)),
-        };
+        let id = vm.migration_id.clone().unwrap_or_default();
+        let moving =
+            if vm.ownership == Ownership::Stable { id } else { format!("{id} {}", vm.ownership) };
         vec![
             vm.name.clone(),
             vm.host.clone(),
             vm.rack.clone(),
-            word::condition(vm.condition()),
+            vm.condition.to_string(),
             bytes(vm.memory_bytes),
             vm.generation.to_string(),
             moving,
+            labels(vm),
         ]
     });
-    let header = ["vm", "host", "rack", "state", "memory", "generation", "move"];
+    let labelled = if vms.iter().all(|vm| vm.labels.is_empty()) { "" } else { "labels" };
+    let header = ["vm", "host", "rack", "state", "memory", "generation", "move", labelled];
     table(&header, &["memory", "generation"], rows)
+}
+
+pub fn labels(vm: &Vm) -> String {
+    vm.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+}
+
+/// One host with its VMs and problems.
+pub fn host(host: &Host, owned: &[Vm], problems: &[Problem]) -> String {
+    let free = if host.connected {
+        format!(", {} free", bytes(host.memory_free_bytes))
+    } else {
+        String::new()
+    };
+    let cordon = host.cordon.as_ref();
+    let about = fields([
+        ("address", host.page_addr.clone()),
+        ("version", host.agent_version.clone()),
+        ("memory", bytes(host.memory_bytes) + &free),
+        ("migrations", format!("{} outgoing, {} incoming", host.outgoing, host.incoming)),
+        ("note", note(host)),
+        ("cordoned by", cordon.and_then(|it| it.by.clone()).unwrap_or_default()),
+        ("since", cordon.and_then(|it| it.since_unix_ms).map(utc).unwrap_or_default()),
+    ]);
+    let agent = if host.connected { "connected" } else { "away" };
+    let mut parts =
+        vec![format!("Host {}  rack {}  agent {agent}{about}", host.name, host.rack), vms(owned)];
+    parts.extend(cards(std::slice::from_ref(host)));
+    parts.push(doctor::list(problems));
+    parts.join("\n\n").trim_end().to_owned()
 }
 
 /// Hosts and whether their agents are connected.
@@ -79,22 +112,21 @@ fn cards(hosts: &[Host]) -> Option<String> {
 
 /// What else is to be known of a host.
 fn note(host: &Host) -> String {
-    let mut notes = Vec::new();
-    if !host.manager_note.is_empty() {
-        notes.push(host.manager_note.clone());
-    }
+    let mut notes = Vec::from_iter(host.manager_note.clone());
     if host.declared_dead {
         notes.push("declared dead".to_owned());
     }
     if host.cordoned {
-        notes.push("cordoned".to_owned());
+        let reason = host.cordon.as_ref().and_then(|cordon| cordon.reason.as_ref());
+        notes.push(reason.map_or_else(|| "cordoned".to_owned(), |why| format!("cordoned: {why}")));
     }
-    match host.listed() {
-        Listed::Unspecified | Listed::Yes => {}
-        Listed::No => notes.push("not in inventory".to_owned()),
-        Listed::Elsewhere => {
-            notes.push(format!("in rack {} according to the inventory", host.listed_rack))
-        }
+    match host.listed {
+        None | Some(Listed::Yes) => {}
+        Some(Listed::No) => notes.push("not in inventory".to_owned()),
+        Some(Listed::Elsewhere) => notes.push(format!(
+            "in rack {} according to the inventory",
+            host.listed_rack.as_deref().unwrap_or_default()
+        )),
     }
     notes.join(", ")
 }

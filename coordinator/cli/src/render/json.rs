@@ -30,17 +30,9 @@ pub fn resulting(result_code: Code, value: impl Serialize) -> String {
     text(&Resulting { result_code, value })
 }
 
-/// Views of messages under their name.
-fn list<T, V>(name: &'static str, all: &[T]) -> BTreeMap<&'static str, Vec<V>>
-where
-    T: Clone,
-    V: From<T>,
-{
-    BTreeMap::from([(name, views(all))])
-}
-
-fn views<T: Clone, V: From<T>>(all: &[T]) -> Vec<V> {
-    all.iter().cloned().map(V::from).collect()
+/// A list under its name.
+pub fn list(name: &str, all: &[impl Serialize]) -> String {
+    resulting(Code::Done, BTreeMap::from([(name, all)]))
 }
 
 /// A value as one line. Strings in JSON hold no ends of lines.
@@ -49,36 +41,36 @@ pub fn line(text: &str) -> String {
 }
 
 /// One evacuation as an answer. `staying` were left out of it.
-pub fn evacuation(one: &v1::Evacuation, staying: &[v1::StayingVm], code: Code) -> String {
+pub fn evacuation(one: &view::Evacuation, staying: &[view::Staying], code: Code) -> String {
     resulting(code, evacuation_view(one, staying))
 }
 
 /// Without its own result: the command's stands beside it.
-fn evacuation_view(one: &v1::Evacuation, staying: &[v1::StayingVm]) -> view::Evacuation {
-    view::Evacuation { staying: views(staying), result_code: None, ..one.clone().into() }
+fn evacuation_view(one: &view::Evacuation, staying: &[view::Staying]) -> view::Evacuation {
+    view::Evacuation { staying: staying.to_vec(), result_code: None, ..one.clone() }
 }
 
-pub fn evacuations(all: &[v1::Evacuation]) -> String {
-    resulting(Code::Done, list::<_, view::Evacuation>("evacuations", all))
+pub fn evacuations(all: &[view::Evacuation]) -> String {
+    list("evacuations", all)
 }
 
 /// One migration as an answer.
-pub fn migration(one: &v1::Migration, code: Code) -> String {
-    resulting(code, view::Migration::from(one.clone()))
+pub fn migration(one: &view::Migration, code: Code) -> String {
+    resulting(code, one)
 }
 
-pub fn migrations(all: &[v1::Migration]) -> String {
-    resulting(Code::Done, list::<_, view::Migration>("migrations", all))
+pub fn migrations(all: &[view::Migration]) -> String {
+    list("migrations", all)
 }
 
 /// An evacuation that was started and is not waited for.
-pub fn detached_evacuation(one: &v1::Evacuation, staying: &[v1::StayingVm]) -> String {
+pub fn detached_evacuation(one: &view::Evacuation, staying: &[view::Staying]) -> String {
     detached(&one.id, evacuation_view(one, staying))
 }
 
 /// A migration that was started and is not waited for.
-pub fn detached_migration(one: &v1::Migration) -> String {
-    detached(&one.id, view::Migration::from(one.clone()))
+pub fn detached_migration(one: &view::Migration) -> String {
+    detached(&one.id, one)
 }
 
 fn detached(id: &str, value: impl Serialize) -> String {
@@ -92,105 +84,112 @@ fn detached(id: &str, value: impl Serialize) -> String {
 }
 
 /// One batch of moves as an answer.
-pub fn batch(one: &v1::MoveBatch, code: Code) -> String {
+pub fn batch(one: &view::Batch, code: Code) -> String {
     // The command's result stands in the place of its own.
-    resulting(code, view::Batch { result_code: None, ..one.clone().into() })
+    resulting(code, view::Batch { result_code: None, ..one.clone() })
 }
 
-pub fn batches(all: &[v1::MoveBatch]) -> String {
-    resulting(Code::Done, list::<_, view::Batch>("batches", all))
+pub fn batches(all: &[view::Batch]) -> String {
+    list("batches", all)
 }
 
 /// Moves that would even out loads.
-pub fn rebalance(plan: &v1::PlanRebalanceResponse) -> String {
-    resulting(Code::Done, view::Rebalance::from(plan.clone()))
+pub fn rebalance(plan: &view::Rebalance) -> String {
+    resulting(Code::Done, plan)
 }
 
-pub fn events(all: &[v1::Event]) -> String {
-    resulting(Code::Done, list::<_, view::Event>("events", all))
+pub fn events(all: &[view::Event]) -> String {
+    list("events", all)
 }
 
 /// One event as it comes: there is no result yet.
-pub fn event(one: &v1::Event) -> String {
-    text(&view::Event::from(one.clone()))
+pub fn event(one: &view::Event) -> String {
+    text(one)
 }
 
 /// The coordinators.
-pub fn cluster(cluster: &v1::Cluster) -> String {
-    resulting(Code::Done, view::Cluster::from(cluster.clone()))
+pub fn cluster(cluster: &view::Cluster) -> String {
+    resulting(Code::Done, cluster)
 }
 
-pub fn vms(all: &[v1::Vm]) -> String {
-    resulting(Code::Done, list::<_, view::Vm>("vms", all))
+pub fn vms(all: &[view::Vm]) -> String {
+    list("vms", all)
 }
 
 /// One VM with every copy of it.
-pub fn vm(detail: &v1::GetVmResponse) -> String {
-    resulting(exit::of_problems(&detail.problems), view::VmDetail::from(detail.clone()))
+pub fn vm(detail: &view::VmDetail) -> String {
+    resulting(exit::of_problems(&detail.problems), detail)
 }
 
 /// What the VMs of a rack have in common.
-pub fn rack(detail: &v1::GetRackResponse) -> String {
-    resulting(Code::Done, view::RackDetail::from(detail.clone()))
+pub fn rack(detail: &view::RackDetail) -> String {
+    resulting(Code::Done, detail)
 }
 
-pub fn hosts(all: &[v1::Host]) -> String {
-    resulting(Code::Done, list::<_, view::Host>("hosts", all))
+pub fn hosts(all: &[view::Host]) -> String {
+    list("hosts", all)
+}
+
+/// One host with its VMs and problems.
+pub fn host(host: &view::Host, vms: &[view::Vm], problems: &[view::Problem]) -> String {
+    resulting(
+        exit::of_problems(problems),
+        serde_json::json!({"host": host, "vms": vms, "problems": problems}),
+    )
 }
 
 /// Links with their limits and their use.
-pub fn links(all: &[v1::LinkStatus]) -> String {
-    resulting(Code::Done, list::<_, view::Link>("links", all))
+pub fn links(all: &[view::Link]) -> String {
+    list("links", all)
 }
 
 /// The inventory, and hosts that differ from it.
-pub fn inventory(inventory: &v1::GetInventoryResponse) -> String {
-    resulting(Code::Done, view::Inventory::from(inventory.clone()))
+pub fn inventory(inventory: &view::Inventory) -> String {
+    resulting(Code::Done, inventory)
 }
 
 /// What an import has done.
-pub fn imported(changed: bool, summary: &v1::InventorySummary) -> String {
+pub fn imported(changed: bool, summary: &view::Summary) -> String {
     #[derive(Serialize)]
     struct Imported {
         changed: bool,
         summary: view::Summary,
     }
-    resulting(Code::Done, Imported { changed, summary: (*summary).into() })
+    resulting(Code::Done, Imported { changed, summary: *summary })
 }
 
 /// A file without mistakes.
-pub fn checked(summary: &v1::InventorySummary) -> String {
-    let summary = view::Summary::from(*summary);
+pub fn checked(summary: &view::Summary) -> String {
     resulting(Code::Done, BTreeMap::from([("summary", summary)]))
 }
 
 /// Problems of the site, and what was removed.
-pub fn problems(all: &[v1::Problem], repaired: &[v1::Problem]) -> String {
+pub fn problems(all: &[view::Problem], repaired: &[view::Problem]) -> String {
     #[derive(Serialize)]
     struct All {
         problems: Vec<view::Problem>,
         repaired: Vec<view::Problem>,
     }
-    let value = All { problems: views(all), repaired: views(repaired) };
+    let value = All { problems: all.to_vec(), repaired: repaired.to_vec() };
     resulting(exit::of_problems(all), value)
 }
 
 /// What keeps VMs from moving. `unmanaged`: QEMUs that no agent manages.
-pub fn checks(vms: &[v1::VmCheck], unmanaged: &[v1::VmCheck]) -> String {
+pub fn checks(vms: &[view::VmCheck], unmanaged: &[view::VmCheck]) -> String {
     #[derive(Serialize)]
     struct Checks {
         vms: Vec<view::VmCheck>,
         #[serde(skip_serializing_if = "Vec::is_empty")]
         unmanaged: Vec<view::VmCheck>,
     }
-    let value = Checks { vms: views(vms), unmanaged: views(unmanaged) };
+    let value = Checks { vms: vms.to_vec(), unmanaged: unmanaged.to_vec() };
     resulting(exit::of_checks(vms), value)
 }
 
 /// What would be done, and where that is written.
 pub fn plan(
-    plan: &v1::Evacuation,
-    [blocked, warned]: [&[v1::VmCheck]; 2],
+    plan: &view::Evacuation,
+    [blocked, warned]: [&[view::VmCheck]; 2],
     simulated: Option<&Simulated>,
     file: Option<&str>,
     code: Code,
@@ -233,10 +232,10 @@ pub fn plan(
         #[serde(skip_serializing_if = "Option::is_none")]
         simulation: Option<Simulation<'a>>,
     }
-    let planned = |one: &v1::Migration| Move {
-        planned: one.clone().into(),
-        forecast: one.forecast.clone().map(Into::into),
-        policies: one.policies.clone().map(Into::into),
+    let planned = |one: &view::Migration| Move {
+        planned: one.into(),
+        forecast: one.forecast.clone(),
+        policies: one.policies.clone(),
     };
     let movable = movable(plan, blocked);
     let hosts = by_target(&movable).into_iter();
@@ -247,11 +246,11 @@ pub fn plan(
         targets: &plan.targets,
         moves: movable.iter().map(|&one| planned(one)).collect(),
         hosts: hosts.collect(),
-        blocked: views(blocked),
-        warned: views(warned),
-        left_out: views(&plan.left_out),
-        definitions: plan.definitions.iter().cloned().map(Into::into).collect(),
-        forecast: plan.forecast.clone().map(Into::into),
+        blocked: blocked.to_vec(),
+        warned: warned.to_vec(),
+        left_out: plan.left_out.to_vec(),
+        definitions: plan.definitions.clone(),
+        forecast: plan.forecast.clone(),
         simulation: simulated.map(|one| Simulation { answer: &one.answer, assumed: &one.assumed }),
     };
     resulting(code, value)
@@ -312,7 +311,7 @@ pub fn expelled(all: &[v1::ExpelledCertificate]) -> String {
             Self { name, serial: (!serial.is_empty()).then_some(serial), by, expelled_unix_ms }
         }
     }
-    resulting(Code::Done, list::<_, Certificate>("expelled", all))
+    list("expelled", &Vec::from_iter(all.iter().cloned().map(Certificate::from)))
 }
 
 /// Why a command failed.

@@ -1,6 +1,9 @@
 //! Table of the VMs that an evacuation leaves on its sources.
 
-use rackferry_proto::v1::{Evacuation, EvacuationState, StayingVm};
+use rackferry_model::{
+    EvacuationState,
+    view::{Evacuation, Staying},
+};
 
 use super::plan::{shut_off, stays};
 
@@ -15,7 +18,7 @@ pub fn definitions(evacuation: &Evacuation) -> String {
 /// VMs that it does not move, if there are any. At its end those are left out that are named with
 /// all that remains.
 pub fn left_out(evacuation: &Evacuation) -> String {
-    let remains = |one: &&StayingVm| evacuation.remaining.iter().any(|other| other.vm == one.vm);
+    let remains = |one: &&Staying| evacuation.remaining.iter().any(|other| other.vm == one.vm);
     let vms: Vec<_> = evacuation.left_out.iter().filter(|one| !remains(one)).collect();
     let each: String = vms.iter().map(|one| stays(one)).collect();
     if vms.is_empty() { each } else { format!("\n\nLeft out, {} VMs:{each}", vms.len()) }
@@ -26,7 +29,7 @@ pub fn left_out(evacuation: &Evacuation) -> String {
 pub fn remaining(evacuation: &Evacuation) -> String {
     let Evacuation { remaining, silent_hosts, .. } = evacuation;
     let none = remaining.is_empty() && silent_hosts.is_empty();
-    if none || evacuation.state() == EvacuationState::Cancelled {
+    if none || evacuation.state == EvacuationState::Cancelled {
         return String::new();
     }
     let mut text = format!("\n\nThe sources may not be empty, {} VMs:", remaining.len());
@@ -39,8 +42,8 @@ pub fn remaining(evacuation: &Evacuation) -> String {
 
 /// What lets the sources take VMs again.
 pub fn sources_stay_cordoned(evacuation: &Evacuation) -> String {
-    let cordons = !evacuation.no_cordon && evacuation.restores.is_empty();
-    if !cordons || evacuation.state() == EvacuationState::Cancelled {
+    let cordons = !evacuation.evacuation_options.no_cordon && evacuation.restores.is_none();
+    if !cordons || evacuation.state == EvacuationState::Cancelled {
         return String::new();
     }
     let sources = evacuation.sources.join(" ");

@@ -1,12 +1,11 @@
 //! Tables of single migrations.
 
-use rackferry_model::view;
-use rackferry_proto::v1::{Migration, MigrationEnd, Phase};
+use rackferry_model::{End, Phase, view::Migration};
 
 use super::{
-    dash, evacuation,
+    dash, evacuation, fields,
     follow::{command, goes_on},
-    table, word,
+    table,
 };
 use crate::units::{bytes, millis};
 
@@ -23,7 +22,7 @@ pub fn cells(one: &Migration, now_unix_ms: u64) -> Vec<String> {
         one.vm.clone(),
         one.source_host.clone(),
         one.target_host.clone(),
-        word::phase(one.phase()),
+        one.phase.to_string(),
         one.attempt.to_string(),
         age(one, now_unix_ms),
         evacuation::pass1(one),
@@ -40,7 +39,7 @@ pub fn list(migrations: &[Migration], now_unix_ms: u64) -> String {
     }
     let rows = migrations.iter().map(|one| {
         let mut row = cells(one, now_unix_ms);
-        row.push(dash(one.evacuation_id.as_str(), one.evacuation_id.clone()));
+        row.push(one.evacuation_id.clone().unwrap_or_else(|| "-".to_owned()));
         row.push(evacuation::wait_or_reason(one));
         row
     });
@@ -56,28 +55,20 @@ pub fn detail(one: &Migration, now_unix_ms: u64) -> String {
         one.vm,
         place(&one.source_host, &one.source_rack),
         place(&one.target_host, &one.target_rack),
-        word::phase(one.phase())
+        one.phase
     );
-    let mut line = |name: &str, value: String| {
-        if !value.is_empty() {
-            text += &format!("\n  {name:<11} {value}");
-        }
-    };
-    line("evacuation", one.evacuation_id.clone());
-    line("attempt", one.attempt.to_string());
-    line("age", age(one, now_unix_ms));
-    line("memory", bytes(one.memory_bytes));
-    line("pass", pass(one));
-    line("rate", rates(one));
-    line("stop", stop(one));
-    line("waits", one.wait_reason.as_ref().map(evacuation::wait).unwrap_or_default());
-    line("reason", one.reason.clone());
-    match one.counters {
-        Some(counters) if counters.logical_bytes > 0 => {
-            text + "\n" + &evacuation::transfer(&counters)
-        }
-        _ => text,
-    }
+    text += &fields([
+        ("evacuation", one.evacuation_id.clone().unwrap_or_default()),
+        ("attempt", one.attempt.to_string()),
+        ("age", age(one, now_unix_ms)),
+        ("memory", bytes(one.memory_bytes)),
+        ("pass", pass(one)),
+        ("rate", rates(one)),
+        ("stop", stop(one)),
+        ("waits", one.wait_reason.as_ref().map(evacuation::wait).unwrap_or_default()),
+        ("reason", one.reason.clone()),
+    ]);
+    if one.counters.logical > 0 { text + "\n" + &evacuation::transfer(&one.counters) } else { text }
 }
 
 /// What was started while the command does not wait.
@@ -99,14 +90,14 @@ fn place(host: &str, rack: &str) -> String {
 
 /// Since it was asked for, to its end or until now.
 fn age(one: &Migration, now_unix_ms: u64) -> String {
-    let end = if one.ended_unix_ms > 0 { one.ended_unix_ms } else { now_unix_ms };
+    let end = one.ended_unix_ms.unwrap_or(now_unix_ms);
     // Clocks differ.
     millis(end.saturating_sub(one.created_unix_ms))
 }
 
 /// Blank if it is not known.
 fn eta(one: &Migration) -> String {
-    view::Migration::from(one.clone()).eta_ms.map(millis).unwrap_or_default()
+    one.eta_ms.map(millis).unwrap_or_default()
 }
 
 fn rate(bytes_per_second: u64) -> String {
@@ -135,24 +126,23 @@ fn rates(one: &Migration) -> String {
 
 /// How long the VM would be stopped now, and how long it may be.
 fn stop(one: &Migration) -> String {
-    let view = view::Migration::from(one.clone());
     let part = |name: &str, ms: Option<u32>| ms.map(|ms| format!("{name} {ms} ms"));
-    let parts = [part("forecast", view.predicted_stop_ms), part("limit", view.stop_limit_ms)];
+    let parts = [part("forecast", one.predicted_stop_ms), part("limit", one.stop_limit_ms)];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 /// A move at its end.
 pub fn outcome(one: &Migration) -> String {
-    let transfer = evacuation::transfer(&one.counters.unwrap_or_default());
-    match one.phase() {
-        Phase::Done if one.end() != MigrationEnd::Ended => format!(
+    let transfer = evacuation::transfer(&one.counters);
+    match one.phase.0 {
+        Some(Phase::Done) if one.end != Some(End::Ended) => format!(
             "{}: VM {} moved from {} to {} in {}, blackout {}\n{transfer}",
             one.id,
             one.vm,
             one.source_host,
             one.target_host,
             evacuation::time(one),
-            blackout(one.blackout_ms),
+            blackout(one.figures.blackout_ms),
         ),
         _ => format!("{}: VM {} {}: {}", one.id, one.vm, evacuation::outcome_of(one), one.reason),
     }
@@ -162,7 +152,7 @@ pub fn outcome(one: &Migration) -> String {
 pub fn stuck(one: &Migration) -> String {
     let why = one.wait_reason.as_ref().map(evacuation::wait);
     let why = why.map_or_else(String::new, |why| format!(": {why}"));
-    format!("{}: VM {} is {}{why}", one.id, one.vm, word::phase(one.phase()))
+    format!("{}: VM {} is {}{why}", one.id, one.vm, one.phase)
 }
 
 /// The same of a migration that is watched alone.
@@ -173,7 +163,7 @@ pub fn stuck_alone(one: &Migration) -> String {
 /// What becomes of a move whose VM is to be stopped.
 pub fn forced(one: &Migration) -> String {
     let (id, vm) = (&one.id, &one.vm);
-    if one.ended_unix_ms > 0 {
+    if one.ended_unix_ms.is_some() {
         return format!("{id} is over: VM {vm} {}", evacuation::outcome_of(one));
     }
     format!("{id}: VM {vm} will be paused once all its memory has been copied, until it has moved")
@@ -181,9 +171,9 @@ pub fn forced(one: &Migration) -> String {
 
 /// What becomes of a cancelled move.
 pub fn cancelled(one: &Migration) -> String {
-    let phase = word::phase(one.phase());
-    match one.phase() {
-        Phase::Switching | Phase::Announcing => {
+    let phase = one.phase;
+    match one.phase.0 {
+        Some(Phase::Switching | Phase::Announcing) => {
             format!("{}: VM {} is {phase} and continues to {}", one.id, one.vm, one.target_host)
         }
         _ => format!("{}: VM {} {phase}", one.id, one.vm),

@@ -17,11 +17,11 @@ pub mod plan;
 pub mod protection;
 pub mod rack;
 pub mod recovery;
+pub mod report;
 pub mod site;
 pub mod spec;
 pub mod trace;
 pub mod vm;
-pub mod word;
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 
@@ -42,6 +42,12 @@ fn table(header: &[&str], numbers: &[&str], rows: impl IntoIterator<Item = Vec<S
         }
     }
     table.trim_fmt()
+}
+
+/// A line for each name that has a value.
+fn fields(all: impl IntoIterator<Item = (&'static str, String)>) -> String {
+    let known = all.into_iter().filter(|(_, value)| !value.is_empty());
+    known.map(|(name, value)| format!("\n  {name:<11} {value}")).collect()
 }
 
 /// Zero is nothing to show.

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_proto::v1::{Evacuation, Finding, Migration, Severity, StayingVm, VmCheck};
+use rackferry_model::{
+    Severity,
+    view::{Evacuation, Finding, Migration, Staying, VmCheck},
+};
 
 use super::{forecast, table};
 use crate::units::bytes;
@@ -11,7 +14,7 @@ use crate::units::bytes;
 const NAMED: usize = 5;
 
 /// Every move, then the counts, and last what does not move: a terminal shows the end.
-pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[StayingVm]) -> String {
+pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> String {
     let moves = movable(plan, blocked);
     let rows = moves.iter().map(|one| {
         vec![
@@ -25,16 +28,16 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[StayingVm]) -> 
     if !moves.is_empty() {
         text = table(&["vm", "from", "to", "memory"], &["memory"], rows) + "\n\n";
     }
-    let what = match plan.restores.as_str() {
-        "" => "evacuate".to_owned(),
-        id => format!("move back the VMs of {id}:"),
+    let what = match plan.restores.as_deref() {
+        None => "evacuate".to_owned(),
+        Some(id) => format!("move back the VMs of {id}:"),
     };
     // As a whole or not at all.
     let (feasible, will) = match blocked {
         [] => ("feasible", "will move    "),
         _ => ("NOT FEASIBLE", "could move   "),
     };
-    let (from, to) = (plan.sources.join(", "), plan.targets.join(", "));
+    let (from, to) = (plan.sources.join(", "), super::evacuation::targets(plan, ", "));
     text += &format!("Plan: {what} {from} -> {to}  {feasible}\n");
     let all = moves.iter().map(|one| one.memory_bytes);
     text += &format!("  {will}  {}", count(moves.len(), all.sum()));
@@ -46,9 +49,9 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[StayingVm]) -> 
     }
     if let Some(all) = &plan.forecast {
         text += &forecast::plan(all);
-        text += &forecast::deadline(all, plan.deadline_ms);
+        text += &forecast::deadline(all, plan.evacuation_options.deadline_ms);
     }
-    if blocked.is_empty() && !plan.no_cordon && plan.restores.is_empty() {
+    if blocked.is_empty() && !plan.evacuation_options.no_cordon && plan.restores.is_none() {
         text += &format!("\n  will cordon    {from}");
     }
     let left = blocked.len() + staying.len() + plan.left_out.len();
@@ -84,7 +87,7 @@ pub fn without_blocked(plan: &Evacuation, blocked: &[VmCheck]) -> String {
 }
 
 /// VMs that are not brought back.
-pub fn staying(vms: &[StayingVm]) -> String {
+pub fn staying(vms: &[Staying]) -> String {
     let each: String = vms.iter().map(stays).collect();
     format!("{} VMs are not moved back:{each}", vms.len())
 }
@@ -94,7 +97,7 @@ pub fn warnings(warned: &[VmCheck]) -> String {
     let mut all: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
     for vm in warned {
         let there = vm.targets.iter().flat_map(|target| &target.findings);
-        let warnings = vm.findings.iter().chain(there).filter(|f| f.severity() == Severity::Warns);
+        let warnings = vm.findings.iter().chain(there).filter(|f| f.severity == Severity::Warns);
         for Finding { cause, fix, .. } in warnings {
             let vms = all.entry((cause, fix)).or_default();
             if vms.last() != Some(&vm.vm.as_str()) {
@@ -128,7 +131,7 @@ pub fn uncordoned(hosts: &[String], is_plan: bool) -> String {
 /// The moves of those that nothing blocks.
 pub fn movable<'a>(plan: &'a Evacuation, blocked: &[VmCheck]) -> Vec<&'a Migration> {
     let names: BTreeSet<&str> = blocked.iter().map(|vm| vm.vm.as_str()).collect();
-    plan.migrations.iter().filter(|one| !names.contains(one.vm.as_str())).collect()
+    plan.vms.iter().filter(|one| !names.contains(one.vm.as_str())).collect()
 }
 
 /// How many VMs each target gets, and their memory.
@@ -147,15 +150,15 @@ fn count(vms: usize, memory: u64) -> String {
 }
 
 /// A line for a VM that stays.
-pub fn stays(one: &StayingVm) -> String {
-    let at = if one.host.is_empty() { String::new() } else { format!(" on {}", one.host) };
+pub fn stays(one: &Staying) -> String {
+    let at = one.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
     format!("\n    {}{at}: {}", one.vm, one.reason)
 }
 
 fn obstacles(vm: &VmCheck) -> String {
     let here = vm.findings.iter().map(|finding| (&vm.host, finding));
     let there = vm.targets.iter().flat_map(|t| t.findings.iter().map(|f| (&t.host, f)));
-    let blocks = here.chain(there).filter(|(_, f)| f.severity() == Severity::Blocks);
+    let blocks = here.chain(there).filter(|(_, f)| f.severity == Severity::Blocks);
     let line = |(host, finding): (&String, &Finding)| {
         let Finding { cause, fix, .. } = finding;
         format!("\n    {} on {host}: {cause}\n      fix: {fix}", vm.vm)

@@ -1,6 +1,6 @@
 //! Table of the memory content that a rack's VMs share.
 
-use rackferry_proto::v1::GetRackResponse;
+use rackferry_model::view::RackDetail;
 
 use crate::units::{bytes, saved_percent};
 
@@ -8,7 +8,7 @@ use crate::units::{bytes, saved_percent};
 const NAMED: usize = 10;
 
 /// What a rack's VMs have in common, in plain words.
-pub fn detail(rack: &GetRackResponse) -> String {
+pub fn detail(rack: &RackDetail) -> String {
     let mut text = format!(
         "Rack {}  {} hosts, {} VMs with {} of memory",
         rack.rack,

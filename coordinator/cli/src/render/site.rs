@@ -1,20 +1,17 @@
 //! Tables of the inventory, of links and their limits.
 
-use rackferry_proto::v1::{
-    GetInventoryResponse, Host, InventorySummary, LaneStatus, LinkLimit, LinkStatus,
-    link_limit::Limit,
-};
+use rackferry_model::view::{Host, Inventory, Lane, Limit, Link, Summary};
 use rackferry_text::unit::show_rate;
 
 use super::{inventory::hosts, table};
 
 /// Links, what they may carry, and what moves cross them.
-pub fn links(links: &[LinkStatus]) -> String {
+pub fn links(links: &[Link]) -> String {
     if links.is_empty() {
         return "No links. Import an inventory with: rackferry inventory import FILE".to_owned();
     }
     let rows = links.iter().map(|link| {
-        let known = !link.a.is_empty();
+        let known = link.in_inventory;
         let way =
             |from: &str, to: &str| if known { format!("{from} -> {to}") } else { "-".to_owned() };
         vec![
@@ -22,8 +19,8 @@ pub fn links(links: &[LinkStatus]) -> String {
             way(&link.a, &link.b),
             if known { show_rate(link.bytes_per_second) } else { "not in inventory".to_owned() },
             link.limit.as_ref().map_or_else(|| "off".to_owned(), |of| shown(of, link)),
-            used(link.forth.as_ref()),
-            used(link.back.as_ref()),
+            used(link.forth),
+            used(link.back),
         ]
     });
     let header = ["link", "forth", "rate", "limit", "moves forth", "moves back"];
@@ -31,36 +28,28 @@ pub fn links(links: &[LinkStatus]) -> String {
 }
 
 /// A limit, and what it comes to.
-fn shown(of: &LinkLimit, link: &LinkStatus) -> String {
-    match of.limit {
-        Some(Limit::Percent(percent)) if !link.a.is_empty() => {
-            let rate = link.bytes_per_second / 100 * u64::from(percent);
-            format!("{} ({percent} %)", show_rate(rate))
-        }
+fn shown(of: &Limit, link: &Link) -> String {
+    match of.percent.zip(link.allowed()) {
+        Some((percent, rate)) if link.in_inventory => format!("{} ({percent} %)", show_rate(rate)),
         _ => limit(of),
     }
 }
 
-pub fn limit(limit: &LinkLimit) -> String {
-    match limit.limit {
-        None => "off".to_owned(),
-        Some(Limit::Percent(percent)) => format!("{percent} %"),
-        Some(Limit::BytesPerSecond(rate)) => show_rate(rate),
-    }
+pub fn limit(limit: &Limit) -> String {
+    let percent = limit.percent.map(|percent| format!("{percent} %"));
+    percent.or(limit.bytes_per_second.map(show_rate)).unwrap_or_else(|| "off".to_owned())
 }
 
-fn used(lane: Option<&LaneStatus>) -> String {
-    match lane.copied().unwrap_or_default() {
-        LaneStatus { moves: 0, .. } => "-".to_owned(),
-        LaneStatus { moves, allotted_bytes_per_second: 0 } => moves.to_string(),
-        LaneStatus { moves, allotted_bytes_per_second: rate } => {
-            format!("{moves} at {}", show_rate(rate))
-        }
+fn used(lane: Lane) -> String {
+    match (lane.moves, lane.allotted_bytes_per_second) {
+        (0, _) => "-".to_owned(),
+        (moves, 0) => moves.to_string(),
+        (moves, rate) => format!("{moves} at {}", show_rate(rate)),
     }
 }
 
 /// The inventory, and what is not as it says.
-pub fn inventory(inventory: &GetInventoryResponse) -> String {
+pub fn inventory(inventory: &Inventory) -> String {
     let Some(summary) = inventory.summary.as_ref().filter(|_| !inventory.text.is_empty()) else {
         return "No inventory. Import one with: rackferry inventory import FILE".to_owned();
     };
@@ -78,18 +67,18 @@ pub fn inventory(inventory: &GetInventoryResponse) -> String {
 }
 
 /// What an import has done.
-pub fn imported(changed: bool, summary: &InventorySummary) -> String {
+pub fn imported(changed: bool, summary: &Summary) -> String {
     let word = if changed { "imported" } else { "unchanged" };
     format!("{word}: {}", counts(summary))
 }
 
 /// A file without mistakes.
-pub fn checked(name: &str, summary: &InventorySummary) -> String {
+pub fn checked(name: &str, summary: &Summary) -> String {
     format!("{name}: no mistakes; {}", counts(summary))
 }
 
-fn counts(summary: &InventorySummary) -> String {
-    let InventorySummary { racks, hosts, spines, links, policies, vms } = summary;
+fn counts(summary: &Summary) -> String {
+    let Summary { racks, hosts, spines, links, policies, vms } = summary;
     format!(
         "{racks} racks, {hosts} hosts, {spines} spines, {links} links, {policies} policies, labels of {vms} VMs"
     )
@@ -118,6 +107,14 @@ pub fn forgotten(name: &str) -> String {
 
 /// Hosts that were cordoned, or opened again.
 pub fn cordoned(hosts: &[Host], cordoned: bool) -> String {
-    let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
-    format!("{}: {}", if cordoned { "cordoned" } else { "open" }, names.join(", "))
+    let (kept, changed): (Vec<_>, Vec<_>) =
+        hosts.iter().partition(|host| host.cordoned && !cordoned);
+    let names: Vec<&str> = changed.iter().map(|host| host.name.as_str()).collect();
+    let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    let mut text = format!("{}: {names}", if cordoned { "cordoned" } else { "open" });
+    for Host { name, cordon, .. } in kept {
+        let why = cordon.as_ref().and_then(|it| it.reason.as_deref()).unwrap_or_default();
+        text += &format!("\n{name} stays cordoned ({why}); to open it: rackferry uncordon {name}");
+    }
+    text
 }

@@ -1,7 +1,6 @@
 //! A VM's registered spec, and its differences from the spec that the owner's agent reports.
 
-use rackferry_model::view;
-use rackferry_proto::v1::{GetVmResponse, VmSpecs};
+use rackferry_model::view::{VmDetail, VmSpecs};
 use serde::Serialize;
 use similar::{ChangeTag, TextDiff};
 
@@ -10,19 +9,20 @@ use crate::exit::Code;
 
 /// The registered spec, line by line; none if no agent has reported one yet.
 fn registered(specs: &VmSpecs) -> Option<String> {
-    let lines: Vec<_> = specs.registered_toml.trim_end().lines().map(printable).collect();
+    let lines: Vec<_> = specs.registered_toml.as_ref()?.trim_end().lines().map(printable).collect();
     (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 /// What the agent reports against what is registered, if it reports another spec. The order of
 /// lines counts: below which table a key stands is part of what it says.
-pub fn difference(detail: &GetVmResponse) -> Option<String> {
-    let VmSpecs { registered_toml, reported_toml } = specs(detail);
-    if !view::VmSpecs::from(specs(detail)).differ {
+pub fn difference(detail: &VmDetail) -> Option<String> {
+    let VmSpecs { registered_toml, reported_toml, differ } = &detail.specs;
+    let [old, new] = [registered_toml, reported_toml].map(|it| it.as_deref().unwrap_or_default());
+    if !differ {
         return None;
     }
-    let mut text = format!("{} reports another spec (- registered, + reported):", host(detail));
-    for change in TextDiff::from_lines(&registered_toml, &reported_toml).iter_all_changes() {
+    let mut text = format!("{} reports another spec (- registered, + reported):", detail.vm.host);
+    for change in TextDiff::from_lines(old, new).iter_all_changes() {
         let sign = match change.tag() {
             ChangeTag::Delete => '-',
             ChangeTag::Insert => '+',
@@ -34,8 +34,8 @@ pub fn difference(detail: &GetVmResponse) -> Option<String> {
 }
 
 /// The registered spec, as a file to start the VM from; a difference is behind it, as comments.
-pub fn file(detail: &GetVmResponse) -> String {
-    let registered = registered(&specs(detail));
+pub fn file(detail: &VmDetail) -> String {
+    let registered = registered(&detail.specs);
     let mut text = registered.unwrap_or_else(|| "# no spec is registered yet".to_owned());
     if let Some(difference) = difference(detail) {
         let lines: Vec<_> = difference.lines().map(|line| format!("# {line}")).collect();
@@ -46,8 +46,8 @@ pub fn file(detail: &GetVmResponse) -> String {
 
 /// The registered spec and a difference, as a part of what is shown of a VM; empty if there is
 /// neither.
-pub fn part(detail: &GetVmResponse) -> String {
-    let registered = registered(&specs(detail));
+pub fn part(detail: &VmDetail) -> String {
+    let registered = registered(&detail.specs);
     let registered = registered.map(|text| format!("registered spec:\n{text}"));
     let parts = registered.into_iter().chain(difference(detail));
     let parts: Vec<_> = parts.map(|part| part.replace('\n', "\n  ")).collect();
@@ -64,42 +64,34 @@ fn printable(line: &str) -> String {
 }
 
 /// A spec that was accepted.
-pub fn accepted(detail: &GetVmResponse) -> String {
-    let name = detail.vm.as_ref().map_or("", |vm| &vm.name);
-    format!("the spec that {} reports is now the registered spec of VM {name}", host(detail))
-}
-
-fn specs(detail: &GetVmResponse) -> VmSpecs {
-    detail.specs.clone().unwrap_or_default()
-}
-
-fn host(detail: &GetVmResponse) -> &str {
-    detail.vm.as_ref().map_or("", |vm| &vm.host)
+pub fn accepted(detail: &VmDetail) -> String {
+    let name = &detail.vm.name;
+    format!("the spec that {} reports is now the registered spec of VM {name}", detail.vm.host)
 }
 
 /// The same for programs.
-pub fn json(detail: &GetVmResponse) -> String {
+pub fn json(detail: &VmDetail) -> String {
     #[derive(Serialize)]
     struct Specs<'a> {
         name: &'a str,
         host: &'a str,
         #[serde(flatten)]
-        specs: view::VmSpecs,
+        specs: &'a VmSpecs,
     }
-    let name = detail.vm.as_ref().map_or("", |vm| &vm.name);
-    resulting(Code::Done, Specs { name, host: host(detail), specs: specs(detail).into() })
+    let name = &detail.vm.name;
+    resulting(Code::Done, Specs { name, host: &detail.vm.host, specs: &detail.specs })
 }
 
 #[cfg(test)]
 mod tests {
-    use rackferry_proto::v1::Vm;
+    use rackferry_proto::v1::{GetVmResponse, Vm, VmSpecs};
 
     use super::*;
 
-    fn detail(registered: &str, reported: &str) -> GetVmResponse {
+    fn detail(registered: &str, reported: &str) -> VmDetail {
         let specs = VmSpecs { registered_toml: registered.into(), reported_toml: reported.into() };
         let vm = Vm { name: "web".to_owned(), host: "a1".to_owned(), ..Vm::default() };
-        GetVmResponse { vm: Some(vm), specs: Some(specs), ..GetVmResponse::default() }
+        GetVmResponse { vm: Some(vm), specs: Some(specs), ..GetVmResponse::default() }.into()
     }
 
     #[test]

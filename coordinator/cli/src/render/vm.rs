@@ -1,30 +1,26 @@
 //! Table of one VM.
 
-use rackferry_proto::v1::{GetVmResponse, Ownership, Vm, VmCopy, VmMemory};
+use rackferry_model::{
+    Ownership,
+    view::{Vm, VmCopy, VmDetail, VmMemory},
+};
 
-use super::{dash, doctor, migration, spec, table, word};
+use super::{dash, doctor, fields, inventory, migration, spec, table};
 use crate::units::{bytes, millis};
 
 /// A VM, its copies, its migration, its spec, its problems.
-pub fn detail(detail: &GetVmResponse, now_unix_ms: u64) -> String {
-    let vm = detail.vm.clone().unwrap_or_default();
-    let mut text = format!("VM {}  {}  {}", vm.name, owner(&vm), word::condition(vm.condition()));
-    let mut line = |name: &str, value: String| {
-        if !value.is_empty() {
-            text += &format!("\n  {name:<11} {value}");
-        }
-    };
-    line("memory", bytes(vm.memory_bytes));
-    line("machine", vm.machine_type.clone());
-    if !vm.managed {
-        line("generation", vm.generation.to_string());
-    }
-    line("job", detail.job.clone());
-    line("group", group(&detail.suspend_group, &detail.group_stage));
-    line(
-        "contents",
-        detail.memory.as_ref().map_or_else(String::new, |one| contents(one, now_unix_ms)),
-    );
+pub fn detail(detail: &VmDetail, now_unix_ms: u64) -> String {
+    let vm = &detail.vm;
+    let mut text = format!("VM {}  {}  {}", vm.name, owner(vm), vm.condition);
+    text += &fields([
+        ("memory", bytes(vm.memory_bytes)),
+        ("machine", vm.machine_type.clone()),
+        ("generation", if vm.managed { String::new() } else { vm.generation.to_string() }),
+        ("labels", inventory::labels(vm)),
+        ("job", detail.job.clone()),
+        ("group", group(&detail.suspend_group, &detail.group_stage)),
+        ("contents", detail.memory.map(|one| contents(&one, now_unix_ms)).unwrap_or_default()),
+    ]);
     let rows = detail.copies.iter().map(|copy| row(copy, now_unix_ms));
     let header = ["copy on", "rack", "role", "state", "for", "generation", "memory", "qemu"];
     if !vm.managed {
@@ -68,26 +64,23 @@ fn contents(memory: &VmMemory, now_unix_ms: u64) -> String {
 fn owner(vm: &Vm) -> String {
     let manager = if vm.managed { "its manager, on " } else { "" };
     let owner = format!("owned by {manager}{} ({})", vm.host, vm.rack);
-    match vm.ownership() {
-        Ownership::Stable => owner,
-        ownership => format!("{owner}, {}", word::ownership(ownership)),
-    }
+    if vm.ownership == Ownership::Stable { owner } else { format!("{owner}, {}", vm.ownership) }
 }
 
 fn row(copy: &VmCopy, now_unix_ms: u64) -> Vec<String> {
-    let state = match (copy.connected, copy.run_state()) {
+    let state = match (copy.connected, copy.run_state) {
         (false, _) => "agent away".to_owned(),
-        (true, rackferry_proto::v1::RunState::Unspecified) => "none".to_owned(),
-        (true, state) => word::run_state(state),
+        (true, None) => "none".to_owned(),
+        (true, Some(state)) => state.to_string(),
     };
     vec![
         copy.host.clone(),
         copy.rack.clone(),
-        word::copy_role(copy.role()),
+        copy.role.to_string(),
         state,
         // Clocks differ.
         millis(now_unix_ms.saturating_sub(copy.since_unix_ms)),
-        dash(copy.generation, copy.generation.to_string()),
+        dash(copy.generation, copy.generation.unwrap_or_default().to_string()),
         dash(copy.memory_bytes, bytes(copy.memory_bytes)),
         dash(copy.qemu_version.as_str(), copy.qemu_version.clone()),
     ]

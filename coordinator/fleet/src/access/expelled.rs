@@ -20,9 +20,11 @@ pub(crate) fn expel(state: &mut State, record: ExpelledRecord) -> Result<(), Ref
     if !known {
         state.note(false, notice(&record));
         // What was meant to let it in must not outlive this.
-        let host = record.name.as_str().into();
-        if record.serial.is_none() && state.store.tokens().contains_key(&host) {
-            state.store.remove_token(&host);
+        let own = record.serial.is_none().then_some(record.name.as_str());
+        for host in own.into_iter().chain([rackferry_model::name::ANY_HOST]).map(Into::into) {
+            if state.store.tokens().contains_key(&host) {
+                state.store.remove_token(&host);
+            }
         }
         state.store.put(Record::Expelled(record));
     }

@@ -1,6 +1,6 @@
-//! Join tokens: each admits one host once; the log stores only a digest.
+//! Join tokens: each admits one host once, or every new host; the log stores only a digest.
 
-use rackferry_model::HostName;
+use rackferry_model::{HostName, name::ANY_HOST};
 
 use crate::{
     records::{Moment, Record, TokenRecord},
@@ -34,15 +34,22 @@ pub(crate) fn check_token(
     now: Moment,
 ) -> Result<(), Refusal> {
     state.check_not_expelled(host.as_str())?;
-    let token = state.store.tokens().get(host);
-    let good = token.is_some_and(|token| token.digest == digest && now < token.expires);
+    let is_for = |host: &HostName| {
+        let token = state.store.tokens().get(host);
+        token.is_some_and(|token| token.digest == digest && now < token.expires)
+    };
+    // Many hosts know the shared token: none may get the name of another.
+    let is_new = !state.store.hosts().contains_key(host);
+    let good = host.as_str() != ANY_HOST && (is_for(host) || is_new && is_for(&ANY_HOST.into()));
     if good { Ok(()) } else { Err(Refusal::Token) }
 }
 
 /// Uses the token of a host up, if this is it.
 pub(crate) fn use_token(state: &mut State, host: &HostName, digest: &str) -> Result<(), Refusal> {
     check_token(state, host, digest, state.now)?;
-    state.store.remove_token(host);
+    if state.store.tokens().get(host).is_some_and(|token| token.digest == digest) {
+        state.store.remove_token(host);
+    }
     Ok(())
 }
 
@@ -107,5 +114,26 @@ mod tests {
             Err(Refusal::Token),
             "it is gone"
         );
+    }
+
+    #[test]
+    fn the_shared_token_admits_only_new_hosts_until_one_is_expelled() {
+        let known = crate::HostRecord::new("old".into(), crate::HostId(1), "r".into(), 1);
+        let records = [Record::Token(token(ANY_HOST, "d")), Record::Host(known)];
+        let (mut fleet, out) = (Fleet::new(Limits::default(), records, NOW), &mut Vec::new());
+        for (host, digest, admitted) in [
+            ("h1", "d", true),
+            ("*", "d", false),
+            ("old", "d", false),
+            ("h2", "x", false),
+            ("h2", "d", true),
+        ] {
+            assert_eq!(fleet.use_token(&host.into(), digest, NOW, out).is_ok(), admitted, "{host}");
+        }
+        assert!(fleet.check_token(&"h3".into(), "d", Moment(2000)).is_err());
+        let expelled =
+            crate::ExpelledRecord { name: "h1".into(), serial: None, by: "a".into(), at: NOW };
+        fleet.expel(expelled, NOW, out).unwrap();
+        assert!(fleet.check_token(&"h3".into(), "d", NOW).is_err());
     }
 }

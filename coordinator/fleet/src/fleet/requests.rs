@@ -25,7 +25,7 @@ use crate::{
     protection::ProtectRequest,
     records::{
         BatchRequest, Checked, Clocks, DefinitionMove, DefinitionStage, ExpelledRecord, Moment,
-        StayingVm, TokenRecord, Topology,
+        PlannedFigures, StayingVm, TokenRecord, Topology,
     },
     recovery::{self, RecoveryAnswer, RecoveryTask},
     refusal::Refusal,
@@ -224,7 +224,34 @@ impl Fleet {
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> Result<Vec<HostName>, Refusal> {
-        self.request(now, out, |fleet| fleet.scheduling.cordon(&mut fleet.state, places, cordoned))
+        self.cordon_as(("", ""), places, cordoned, now, out)
+    }
+
+    /// The same, with the caller's name and reason.
+    pub fn cordon_as(
+        &mut self,
+        note: (&str, &str),
+        places: &[String],
+        cordoned: bool,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) -> Result<Vec<HostName>, Refusal> {
+        self.request(now, out, |it| it.scheduling.cordon(&mut it.state, places, cordoned, note))
+    }
+
+    /// Keeps the first forecast of an evacuation for its report.
+    pub fn keep_planned(
+        &mut self,
+        id: EvacuationId,
+        planned: PlannedFigures,
+        now: Moment,
+        out: &mut Vec<Effect>,
+    ) {
+        self.request(now, out, |it| {
+            it.state
+                .store
+                .change_evacuation(id, |record| record.planned = record.planned.or(Some(planned)));
+        });
     }
 
     pub fn overlooked(&mut self) -> Vec<MigrationId> {

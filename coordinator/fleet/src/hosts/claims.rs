@@ -23,7 +23,7 @@ pub(crate) fn resolve_targets(state: &State, places: &[String]) -> Result<Vec<Ho
 }
 
 /// The inventory has a host in another rack than its agent says.
-fn is_misplaced(state: &State, host: &HostName) -> bool {
+pub(crate) fn is_misplaced(state: &State, host: &HostName) -> bool {
     let listed = state.inventory().and_then(|known| known.topology.rack_of(host));
     listed.is_some_and(|rack| *rack != state.rack_of(host))
 }

@@ -4,9 +4,9 @@ use rackferry_model::{Action, End, EvacuationId, HostName};
 
 use super::{Planning, definitions, policy, remains, yielding};
 use crate::{
-    ownership::leftovers,
-    protection::moves::is_backup_leaving,
-    records::EvacuationRecord,
+    ownership::{leftovers, reconcile},
+    protection::moves::{is_backup_leaving, is_under_way},
+    records::{DefinitionStage, EvacuationRecord, Stage},
     scheduling::Scheduling,
     state::{Signal, State},
     view::views,
@@ -35,7 +35,12 @@ impl Planning {
             {
                 failed.options = policy::manner(state, &failed.vm, record.options).options;
             }
-            scheduling.retry(state, &failed, evacuation, *not_converged);
+            if !has_failed_enough(state, evacuation) {
+                scheduling.retry(state, &failed, evacuation, *not_converged);
+            }
+        }
+        if matches!(end, End::RolledBack | End::Lost) && has_failed_enough(state, evacuation) {
+            give_up_queued(state, evacuation);
         }
     }
 
@@ -69,7 +74,7 @@ impl Planning {
             return false;
         }
         let late = definitions::definitions_since(state, record);
-        if !late.is_empty() {
+        if !late.is_empty() && !has_failed_enough(state, id) {
             state.store.change_evacuation(id, |record| record.definitions.extend(late));
             self.may_close(Some(id));
             return false;
@@ -90,6 +95,32 @@ impl Planning {
         sources.iter().for_each(|host| scheduling.look_at_bound_for(state, host));
         sources.iter().any(|host| state.store.index().reaching(host).next().is_some())
     }
+}
+
+/// `max_failures` attempts have failed. They are counted in the log, so a new leader agrees.
+fn has_failed_enough(state: &State, id: EvacuationId) -> bool {
+    let Some(record) = state.store.evacuations().get(&id) else { return false };
+    let attempts = record.vms.values().flatten().filter_map(|id| state.store.migrations().get(id));
+    let failed = attempts
+        .filter(|one| matches!(one.stage, Stage::Ended { end: End::RolledBack | End::Lost, .. }));
+    let limit = record.evacuation_options.max_failures as usize;
+    limit > 0 && failed.count() >= limit
+}
+
+/// Running migrations finish, and the sources stay cordoned.
+fn give_up_queued(state: &mut State, id: EvacuationId) {
+    let why = format!("{id} has reached its limit of failures (--max-failures)");
+    for one in state.store.index().moves_of_evacuation(id).collect::<Vec<_>>() {
+        let record = state.store.migrations().get(&one);
+        if record.is_some_and(|it| it.stage == Stage::Queued && !is_under_way(state, it)) {
+            reconcile::end_migration(state, one, End::Cancelled, why.clone());
+        }
+    }
+    state.store.change_evacuation(id, |record| {
+        for one in record.definitions.iter_mut().filter(|it| it.stage == DefinitionStage::Waiting) {
+            one.stage = DefinitionStage::Stays { why: why.clone() };
+        }
+    });
 }
 
 /// An agent of a source is away, and not for so long that it is given up, has not said

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use rackferry_model::{Connection, EvacuationId, HostName, VmName};
+use rackferry_model::{Connection, EvacuationId, EvacuationOptions, HostName, VmName};
 
 use super::{
     evacuate::{self, EvacuationRequest},
     remains,
+    selection::why_unwanted,
 };
 use crate::{
     hosts::{capacity, cordoned},
@@ -65,15 +66,18 @@ pub(super) fn definition_moves(state: &State) -> impl Iterator<Item = &Definitio
 pub(super) fn definitions_on(
     state: &State,
     hosts: &[HostName],
-    exclude: &BTreeSet<VmName>,
+    options: &EvacuationOptions,
+    left_out: &[StayingVm],
 ) -> Vec<DefinitionMove> {
+    let left_out: BTreeSet<_> = left_out.iter().map(|one| &one.vm).collect();
+    let stays = |vm: &VmName| left_out.contains(vm) || why_unwanted(state, options, vm).is_some();
     let moving = definition_moves(state);
     let moving = moving.filter(|one| one.is_on_its_way() || one.stage == DefinitionStage::Waiting);
     let moving: BTreeSet<_> = moving.map(|one| &one.uuid).collect();
     let mut found = Vec::new();
     for host in hosts.iter().filter(|host| moves_definitions(state, host)) {
         let off = unrecorded::only_definitions(state, host).into_iter();
-        let off = off.filter(|(vm, uuid)| !exclude.contains(vm) && !moving.contains(uuid));
+        let off = off.filter(|(vm, uuid)| !stays(vm) && !moving.contains(uuid));
         found.extend(off.map(|(vm, uuid)| DefinitionMove {
             vm,
             uuid,
@@ -90,9 +94,8 @@ pub(super) fn definitions_on(
 /// tried once.
 pub(super) fn definitions_since(state: &State, record: &EvacuationRecord) -> Vec<DefinitionMove> {
     let tried: BTreeSet<_> = record.definitions.iter().map(|one| &one.uuid).collect();
-    let mut exclude = record.evacuation_options.exclude.clone();
-    exclude.extend(record.left_out.iter().map(|one| one.vm.clone()));
-    let mut all = definitions_on(state, &record.source_hosts, &exclude);
+    let mut all =
+        definitions_on(state, &record.source_hosts, &record.evacuation_options, &record.left_out);
     all.retain(|one| !record.cancelled && !tried.contains(&one.uuid));
     all
 }
@@ -105,7 +108,7 @@ pub(super) fn definitions_back(
 ) -> (Vec<DefinitionMove>, Vec<StayingVm>) {
     let moved = || record.definitions.iter().filter(|one| one.stage == DefinitionStage::Moved);
     let hosts: BTreeSet<_> = moved().filter_map(|one| one.target.clone()).collect();
-    let there = definitions_on(state, &Vec::from_iter(hosts), &BTreeSet::new());
+    let there = definitions_on(state, &Vec::from_iter(hosts), &EvacuationOptions::default(), &[]);
     let (mut back, mut staying) = (Vec::new(), Vec::new());
     for one in moved() {
         let is_it = |now: &&DefinitionMove| {
@@ -204,13 +207,18 @@ pub(crate) fn plan_definitions(
     request: &EvacuationRequest,
 ) -> Result<Vec<DefinitionTask>, Refusal> {
     let (sources, targets) = evacuate::plan_hosts(state, request)?;
-    let moves = definitions_on(state, &sources, &request.evacuation_options.exclude);
+    let moves = definitions_on(state, &sources, &request.evacuation_options, &[]);
     Ok(definition_tasks(state, moves, &targets))
 }
 
 /// The definitions that could leave hosts and racks. A place that is a VM has none.
 pub(crate) fn definitions_at(state: &State, places: &[String]) -> Vec<DefinitionMove> {
-    definitions_on(state, &Vec::from_iter(remains::hosts_among(state, places)), &BTreeSet::new())
+    definitions_on(
+        state,
+        &Vec::from_iter(remains::hosts_among(state, places)),
+        &EvacuationOptions::default(),
+        &[],
+    )
 }
 
 /// The moves that have steps to do, each with its evacuation and its number in that.

@@ -12,7 +12,7 @@ use super::{
     movable::{held_by_job, movable_alone},
     planned,
     policy::{self, turns},
-    prune, remains, survey, yielding,
+    prune, remains, selection, survey, yielding,
 };
 use crate::{
     hosts::{capacity, claims, cordoned, places},
@@ -34,7 +34,7 @@ pub struct EvacuationRequest {
     pub request: String,
     /// Racks or hosts.
     pub sources: Vec<String>,
-    /// Racks or hosts.
+    /// Racks or hosts; none: all other racks.
     pub targets: Vec<String>,
     /// How to move.
     pub options: AskedOptions,
@@ -129,9 +129,9 @@ impl Planning {
         plan: &Plan,
     ) -> Result<EvacuationId, Refusal> {
         let (source_hosts, target_hosts) = planned::compare(state, request, plan)?;
-        let mut exclude = request.evacuation_options.exclude.clone();
-        exclude.extend(plan.left_out.iter().map(|one| one.vm.clone()));
-        let definitions = definitions::definitions_on(state, &source_hosts, &exclude);
+        let options = &request.evacuation_options;
+        let definitions =
+            definitions::definitions_on(state, &source_hosts, options, &plan.left_out);
         if plan.moves.is_empty()
             && definitions.is_empty()
             && !remains::moves_backups(state, request, &source_hosts)
@@ -184,6 +184,7 @@ impl Planning {
             restores,
             left_out: plan.left_out,
             remains: Default::default(),
+            planned: None,
         })));
         let mut vms = BTreeMap::new();
         for step in &plan.moves {
@@ -475,6 +476,10 @@ pub(super) fn plan_hosts(
 ) -> Result<(Vec<HostName>, Vec<HostName>), Refusal> {
     links::check_links(state, request.evacuation_options.link_limits.keys())?;
     let source_hosts = places::resolve(state, &request.sources)?;
+    if request.targets.is_empty() {
+        let target_hosts = selection::default_targets(state, &source_hosts)?;
+        return Ok((source_hosts, target_hosts));
+    }
     let mut target_hosts = claims::resolve_targets(state, &request.targets)?;
     let running = state.store.index().running();
     let running = running.filter_map(|id| state.store.evacuations().get(&id));

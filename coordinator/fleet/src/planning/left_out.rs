@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{EvacuationOptions, HostName, RackName, VmName};
+use rackferry_model::{HostName, RackName, VmName};
 
 use super::{
     evacuate::{EvacuationRequest, Move},
     movable::{DEAD, movable},
     policy,
+    selection::why_unwanted,
     survey::{self, Leaving},
     yielding,
 };
@@ -88,14 +89,14 @@ pub(super) fn sort_out(
     source_hosts: &[HostName],
     sorted: &mut Sorted,
 ) {
-    let EvacuationOptions { exclude, skip_blocked, .. } = &request.evacuation_options;
+    let options = &request.evacuation_options;
     for vm in state.owned_by(source_hosts) {
         let mut stays = |why: String| {
             let staying = StayingVm { vm: vm.name.clone(), host: Some(vm.owner.clone()), why };
             sorted.left_out.insert(vm.name.clone(), staying);
         };
-        if exclude.contains(&vm.name) {
-            stays("excluded".to_owned());
+        if let Some(why) = why_unwanted(state, options, &vm.name) {
+            stays(why.to_owned());
             continue;
         }
         match movable(state, &vm.name) {
@@ -125,7 +126,7 @@ pub(super) fn sort_out(
                     }
                     Err(refusal) => refusal,
                 };
-                if *skip_blocked {
+                if options.skip_blocked {
                     stays(why_stuck(&cause));
                 } else {
                     sorted.blocked.insert(vm.name.clone(), cause);

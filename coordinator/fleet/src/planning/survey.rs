@@ -174,11 +174,11 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     sorted.refuse()?;
     let Sorted { leaving, racks, left_out, .. } = sorted;
     let left_out: Vec<StayingVm> = left_out.into_values().collect();
-    let exclude = &request.evacuation_options.exclude;
+    let options = &request.evacuation_options;
     if leaving.is_empty()
         && !remains::moves_backups(state, &request, &source_hosts)
         && !yielding::would_adopt(state, &source_hosts)
-        && definitions::definitions_on(state, &source_hosts, exclude).is_empty()
+        && definitions::definitions_on(state, &source_hosts, options, &[]).is_empty()
     {
         return Err(if left_out.is_empty() {
             evacuate::nothing_to_move(state, &request.sources, &source_hosts)

@@ -49,7 +49,7 @@ pub(super) fn supersede(state: &mut State, vm: &VmName, by: &str) {
 /// own.
 pub(super) fn make_way(state: &mut State, evacuation: EvacuationId) {
     let Some(record) = state.store.evacuations().get(&evacuation) else { return };
-    let (hosts, exclude) = (record.source_hosts.clone(), record.evacuation_options.exclude.clone());
+    let (hosts, options) = (record.source_hosts.clone(), record.evacuation_options.clone());
     let index = state.store.index();
     let reaching: Vec<MigrationId> = hosts.iter().flat_map(|host| index.reaching(host)).collect();
     let leaving: Vec<MigrationId> = hosts.iter().flat_map(|host| index.begun_from(host)).collect();
@@ -63,7 +63,9 @@ pub(super) fn make_way(state: &mut State, evacuation: EvacuationId) {
     }
     for id in leaving {
         let vm = state.store.migrations().get(&id).map(|one| &one.vm);
-        if can_be_adopted(state, id) && vm.is_some_and(|vm| !exclude.contains(vm)) {
+        if can_be_adopted(state, id)
+            && vm.is_some_and(|vm| super::selection::why_unwanted(state, &options, vm).is_none())
+        {
             take_over(state, id, evacuation);
         }
     }

@@ -7,7 +7,8 @@ use rackferry_model::{BatchId, Crossing, EvacuationId, HostName, MigrationId, Ra
 
 use super::{
     batch::BatchRecord,
-    record::{EvacuationRecord, HostRecord, MigrationRecord, Stage, VmRecord},
+    host::HostRecord,
+    record::{EvacuationRecord, MigrationRecord, Stage, VmRecord},
 };
 
 /// Moves at one end, those that wait behind those that have begun.

@@ -5,6 +5,7 @@ mod batch;
 mod definition;
 mod delegation;
 mod event;
+mod host;
 mod index;
 mod name;
 mod protection;
@@ -24,13 +25,14 @@ pub use batch::{
 pub use definition::{DefinitionMove, DefinitionStage, Digests};
 pub use delegation::Delegation;
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
+pub use host::{CordonNote, HostRecord};
 pub use name::Moment;
 pub use protection::{Pair, PairFailure, PairStage, ProtectionRecord};
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{
-    Change, EvacuationRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key,
-    LimitRecord, MigrationRecord, MigrationResult, Numbers, OwnerState, Record, Stage, TokenRecord,
-    VmRecord,
+    Change, EvacuationRecord, ExpelledRecord, InventoryRecord, JobStage, Key, LimitRecord,
+    MigrationRecord, MigrationResult, Numbers, OwnerState, PlannedFigures, Record, Stage,
+    TokenRecord, VmRecord,
 };
 pub use recovery::{Recovery, RecoveryStage, Restart, SavedDefinition};
 pub use remains::{Remains, StayingVm};

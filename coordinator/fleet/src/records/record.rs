@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use rackferry_model::{
     AskedOptions, BatchId, BootId, Counters, Crossing, End, EvacuationId, EvacuationOptions,
-    EventId, Generation, HostId, HostName, Installation, LinkLimit, LinkName, MigrationId,
-    MoveOptions, RackName, VmName,
+    EventId, Generation, HostId, HostName, LinkLimit, LinkName, MigrationId, MoveOptions, VmName,
     control::{SessionFigures, SpecText},
 };
 use serde::{Deserialize, Serialize};
@@ -19,10 +18,11 @@ use super::{
     definition::DefinitionMove,
     delegation::Delegation,
     event::EventRecord,
+    host::HostRecord,
     name::Moment,
     protection::ProtectionRecord,
     recent::RecentRecord,
-    recovery::{Recovery, SavedDefinition},
+    recovery::SavedDefinition,
     remains::{Remains, StayingVm},
     suspension::SuspensionRecord,
     time::{Calendar, Mark},
@@ -218,55 +218,6 @@ numbered! {
     BatchId, batch;
     Crossing, crossing;
     Generation, generation;
-}
-
-/// A host that has been connected at least once.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostRecord {
-    pub name: HostName,
-    /// Its number in page frames.
-    pub id: HostId,
-    /// The rack it was last in.
-    pub rack: RackName,
-    /// Its whole memory.
-    pub memory_bytes: u64,
-    /// It takes no more VMs.
-    #[serde(default)]
-    pub cordoned: bool,
-    /// The evacuation that has cordoned it; none: an operator.
-    #[serde(default)]
-    pub cordoned_by: Option<EvacuationId>,
-    /// The installation of an agent that speaks for it; none until one has said which it is.
-    #[serde(default)]
-    pub installation: Option<Installation>,
-    /// An operator has declared it dead for good.
-    #[serde(default)]
-    pub declared_dead: bool,
-    /// What it owned with generations up to this one may have run on an installation that is dead:
-    /// that a later one does not list it proves nothing.
-    #[serde(default)]
-    pub lost_up_to: Generation,
-    /// The last one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery: Option<Arc<Recovery>>,
-}
-
-impl HostRecord {
-    /// A host that has just been heard of.
-    pub fn new(name: HostName, id: HostId, rack: RackName, memory_bytes: u64) -> Self {
-        Self {
-            name,
-            id,
-            rack,
-            memory_bytes,
-            cordoned: false,
-            cordoned_by: None,
-            installation: None,
-            declared_dead: false,
-            recovery: None,
-            lost_up_to: Generation::default(),
-        }
-    }
 }
 
 /// A VM and its ownership.
@@ -467,6 +418,17 @@ pub struct EvacuationRecord {
     /// What was on its sources when it ended.
     #[serde(default)]
     pub remains: Remains,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub planned: Option<PlannedFigures>,
+}
+
+/// The forecast with which an evacuation started: expected, low and high. Integers, as JSON cannot
+/// hold every float.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedFigures {
+    pub core_bytes: [u64; 3],
+    pub duration_ms: [u64; 3],
+    pub longest_stop_ms: [u64; 3],
 }
 
 /// The inventory as it was imported.

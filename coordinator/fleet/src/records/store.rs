@@ -10,12 +10,13 @@ use rackferry_model::{
 use super::{
     batch::BatchRecord,
     event::History,
+    host::HostRecord,
     index::{Index, Place},
     name::Moment,
     protection::{Pair, ProtectionRecord},
     recent::RecentRecord,
     record::{
-        Change, EvacuationRecord, ExpelledRecord, HostRecord, InventoryRecord, Key, LimitRecord,
+        Change, EvacuationRecord, ExpelledRecord, InventoryRecord, Key, LimitRecord,
         MigrationRecord, Numbered, Numbers, Record, TokenRecord, VmRecord,
     },
     suspension::SuspensionRecord,

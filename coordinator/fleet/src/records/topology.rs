@@ -3,9 +3,10 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
+    sync::Arc,
 };
 
-use rackferry_model::{Disruption, HostName, LinkName, RackName, VmName};
+use rackferry_model::{Disruption, HostName, LinkName, RackName, VmName, label::Labels};
 use serde::{Deserialize, Serialize};
 
 /// Racks with their hosts, and links.
@@ -38,6 +39,9 @@ pub struct Topology {
     /// How VMs are to be moved, in the order of the inventory.
     #[serde(default)]
     pub policies: Vec<MovePolicy>,
+    /// Not stored, as ranges make them far larger than the inventory: each leader reads them anew.
+    #[serde(skip)]
+    pub labels: BTreeMap<VmName, Arc<Labels>>,
 }
 
 /// A link between racks, spines, or a rack and a spine.

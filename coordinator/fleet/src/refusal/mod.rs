@@ -54,6 +54,10 @@ pub enum Refusal {
     /// Hosts that would have to take VMs are cordoned.
     #[error("these hosts are cordoned: {}; rackferry uncordon lets them accept VMs", join(.0))]
     Cordoned(Vec<HostName>),
+    #[error(
+        "no host of another rack accepts VMs; see rackferry host list, then uncordon hosts or name targets with --to"
+    )]
+    NoTargets,
     /// Hosts count themselves to racks that the inventory does not have them in.
     #[error(
         "these hosts report another rack than the inventory has: {}; correct the inventory or `rack` in the agent's \
@@ -149,7 +153,7 @@ pub enum Refusal {
     NothingToMove,
     /// The token was used, has expired, was replaced, or never was.
     #[error(
-        "the token is not valid: it was used, has expired, was replaced by a newer one, or belongs to another host"
+        "the token is not valid: it was used, has expired, was replaced by a newer one, belongs to another host, or admits only new hosts"
     )]
     Token,
     /// The name is expelled from the site.

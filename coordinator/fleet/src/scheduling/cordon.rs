@@ -12,13 +12,14 @@ use rackferry_model::{Action, EvacuationId, HostName};
 use super::Scheduling;
 use crate::{
     hosts::{cordoned, places},
+    records::CordonNote,
     refusal::Refusal,
     state::State,
 };
 
 impl Scheduling {
     /// Cordons the hosts of racks and hosts, or ends that; returns them. To say it again changes
-    /// nothing.
+    /// nothing. A host with a reason of its own changes only if it is named.
     ///
     /// # Errors
     /// If a place is not known; then nothing happens.
@@ -27,14 +28,30 @@ impl Scheduling {
         state: &mut State,
         places: &[String],
         cordoned: bool,
+        (by, reason): (&str, &str),
     ) -> Result<Vec<HostName>, Refusal> {
         let hosts = places::resolve(state, places)?;
+        let named: BTreeSet<HostName> =
+            places.iter().map(|place| places::spelled(state, place).into()).collect();
         for host in &hosts {
+            let old = state.store.hosts().get(host).and_then(|record| record.cordon_note.clone());
+            if old.as_ref().is_some_and(|note| note.is_own) && !named.contains(host) {
+                continue;
+            }
             if cordoned::is_cordoned(state, host) != cordoned {
                 self.set_cordon(state, host, cordoned, None);
-            } else if cordoned::cordoned_by(state, host).is_some() {
+            }
+            let is_own = !reason.is_empty() && named.contains(host);
+            let is_news = old.is_none_or(|old| {
+                !reason.is_empty() && (&*old.reason, old.is_own) != (reason, is_own)
+            });
+            if cordoned && is_news {
+                let note =
+                    CordonNote { by: by.into(), reason: reason.into(), since: state.now, is_own };
                 // From here on it is the operator's.
-                state.store.change_host(host, |record| record.cordoned_by = None);
+                state.store.change_host(host, |record| {
+                    (record.cordoned_by, record.cordon_note) = (None, Some(Box::new(note)));
+                });
             }
         }
         Ok(hosts)
@@ -104,6 +121,7 @@ impl Scheduling {
         state.store.change_host(host, |record| {
             record.cordoned = cordoned;
             record.cordoned_by = by;
+            record.cordon_note = None;
         });
         if cordoned {
             self.look_at_reaching(state, host);

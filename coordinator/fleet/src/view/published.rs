@@ -75,7 +75,41 @@ pub struct Published {
     events: Rows<EventId, EventRecord>,
 }
 
+/// What differs from an earlier state.
+#[derive(Debug)]
+pub struct Changes<'a> {
+    pub hosts: Vec<&'a HostView>,
+    pub vms: Vec<&'a VmView>,
+    pub migrations: Vec<MigrationView<'a>>,
+    /// Also all that run.
+    pub evacuations: Vec<EvacuationView<'a>>,
+    pub removed_hosts: Vec<&'a HostName>,
+    pub removed_vms: Vec<&'a VmName>,
+    pub removed_migrations: Vec<&'a MigrationId>,
+    pub removed_evacuations: Vec<&'a EvacuationId>,
+}
+
 impl Published {
+    /// `before` is an earlier state of the same term, or the default.
+    pub fn changes<'a>(&'a self, before: &'a Self) -> Changes<'a> {
+        let is_news = |record: &&Arc<EvacuationRecord>| {
+            record.ended.is_none()
+                || before.evacuations.get(&record.id).is_none_or(|old| !Arc::ptr_eq(old, record))
+        };
+        let evacuations = self.evacuations.values().filter(is_news);
+        let known = before.evacuations.keys();
+        Changes {
+            hosts: self.hosts.since(before.revision.number).collect(),
+            vms: self.vms.since(before.revision.number).collect(),
+            migrations: self.migrations_since(before.revision),
+            evacuations: evacuations.filter_map(|record| self.evacuation(record.id)).collect(),
+            removed_hosts: self.hosts.removed(&before.hosts).collect(),
+            removed_vms: self.vms.removed(&before.vms).collect(),
+            removed_migrations: self.migrations.removed(&before.migrations).collect(),
+            removed_evacuations: known.filter(|id| !self.evacuations.contains_key(id)).collect(),
+        }
+    }
+
     /// Which state it is.
     pub const fn revision(&self) -> Revision {
         self.revision

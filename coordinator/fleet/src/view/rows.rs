@@ -132,6 +132,14 @@ impl<K: Part, V: PartialEq> Rows<K, V> {
         rows.filter(move |row| row.0 > revision).map(|row| &*row.1)
     }
 
+    /// Keys that an earlier state has, and this one has not. Costs the parts that have changed.
+    pub(crate) fn removed<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a K> {
+        let is_shared =
+            |number, old| self.parts.get(number).is_some_and(|new| Arc::ptr_eq(new, old));
+        let changed = before.parts.iter().filter(move |&(number, old)| !is_shared(number, old));
+        changed.flat_map(|(_, part)| part.rows.keys()).filter(|key| self.get(key).is_none())
+    }
+
     /// Every row, by key.
     pub(crate) fn sorted(&self) -> Vec<(&K, &V)> {
         let rows = self.parts.values().flat_map(|part| &part.rows);

@@ -1,10 +1,13 @@
 //! Views for clients as plain values, made on request.
 
+use std::sync::Arc;
+
 use rackferry_model::{
     BootId, Condition, Connection, Counters, End, EvacuationId, EvacuationState, Generation,
     HostId, HostName, Installation, MigrationId, Phase, RackName, RunState, VmName, WaitCode,
     control::{Activity, Progress},
-    view::{Card, Totals},
+    label::Labels,
+    view::{Card, Cordon, Totals},
 };
 
 use crate::{
@@ -70,6 +73,7 @@ pub struct HostView {
     pub incoming: u32,
     /// It takes no VMs.
     pub cordoned: bool,
+    pub cordon: Option<Cordon>,
     /// It was declared dead.
     pub declared_dead: bool,
     /// The installation that speaks for it.
@@ -115,6 +119,7 @@ pub struct VmView {
     pub qemu_version: String,
     pub machine_type: String,
     pub is_managed: bool,
+    pub labels: Option<Arc<Labels>>,
 }
 
 pub(crate) fn evacuation(state: &State, id: EvacuationId) -> Option<EvacuationView<'_>> {
@@ -261,11 +266,24 @@ fn view_host(state: &State, record: &HostRecord) -> HostView {
         outgoing: capacity::busy_from(state, &record.name),
         incoming: capacity::busy_to(state, &record.name),
         cordoned: record.cordoned,
+        cordon: cordon(state, record).filter(|_| record.cordoned),
         declared_dead: record.declared_dead,
         installation: record.installation.clone(),
         listed: listed_as(state, record),
         cards: agent.map(|agent| agent.cards.clone()).unwrap_or_default(),
     }
+}
+
+fn cordon(state: &State, record: &HostRecord) -> Option<Cordon> {
+    let (by, reason, since) = match (record.cordoned_by, &record.cordon_note) {
+        (Some(id), _) => {
+            (id.to_string(), String::new(), state.store.evacuations().get(&id).map(|it| it.created))
+        }
+        (None, Some(note)) => (note.by.clone(), note.reason.clone(), Some(note.since)),
+        (None, None) => return None,
+    };
+    let [by, reason] = [by, reason].map(|text| Some(text).filter(|text| !text.is_empty()));
+    Some(Cordon { by, reason, since_unix_ms: since.map(|at| state.store.calendar().unix_ms(at)) })
 }
 
 pub(crate) fn listed_as(state: &State, record: &HostRecord) -> Listed {
@@ -282,6 +300,7 @@ pub(crate) fn vm(state: &State, name: &VmName) -> Option<VmView> {
     let listed = state.listed_vm(&record.owner, name);
     Some(VmView {
         is_managed: state.store.is_managed(name),
+        labels: state.inventory().and_then(|known| known.topology.labels.get(name)).cloned(),
         name: name.clone(),
         owner: record.owner.clone(),
         rack: state.rack_of(&record.owner),

@@ -77,7 +77,8 @@ impl Mutation for CreateEvacuationRequest {
 
     fn subject(&self) -> String {
         let planned = if self.moves.is_empty() { "" } else { ", as planned" };
-        format!("{} to {}{planned}", self.sources.join(", "), self.targets.join(", "))
+        let to = if self.targets.is_empty() { "" } else { " to " };
+        format!("{}{to}{}{planned}", self.sources.join(", "), self.targets.join(", "))
     }
 
     fn is_question(&self) -> bool {

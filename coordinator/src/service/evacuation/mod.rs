@@ -261,7 +261,7 @@ impl EvacuationService for Evacuations {
 }
 
 /// Adds what is left of it to an evacuation that goes on, if that was forecast.
-fn with_rest(
+pub(super) fn with_rest(
     forecaster: &Forecaster,
     published: &Published,
     id: EvacuationId,

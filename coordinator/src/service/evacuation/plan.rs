@@ -228,7 +228,9 @@ impl Evacuations {
         };
         let excluded: Vec<_> = left.vms.extract_if(.., is_excluded).collect();
         plan.left_out.extend(
-            excluded.into_iter().map(|one| StayingVm { why: "excluded".to_owned(), ..one }),
+            excluded
+                .into_iter()
+                .map(|one| StayingVm { why: StayingVm::EXCLUDED.to_owned(), ..one }),
         );
         let blocks = |vm: &StayingVm| blocked.iter().any(|one| one.vm == vm.vm.as_str());
         let remains = left.vms.into_iter().filter(|vm| !blocks(vm)).map(convert::staying).collect();
@@ -266,12 +268,11 @@ impl Evacuations {
             Err(Refusal::NoneMovable(left_out)) => (Plan { moves: Vec::new(), left_out }, None),
             Err(_) => return Err(convert::refusal(refusal)),
         };
-        let exclude = &request.evacuation_options.exclude;
-        let stuck = plan.left_out.iter().map(|one| one.vm.clone());
-        let stuck = stuck.filter(|vm| !exclude.contains(vm)).collect();
+        let stuck = plan.left_out.iter().filter(|one| !one.is_unwanted());
+        let stuck = stuck.map(|one| one.vm.clone()).collect();
         let stuck = preflight::stuck(&self.handle, stuck).await?;
         let mut checked = self.check(&others, plan, forecast).await?;
-        checked.plan.left_out.retain(|one| exclude.contains(&one.vm));
+        checked.plan.left_out.retain(StayingVm::is_unwanted);
         checked.blocked.splice(..0, stuck);
         Ok(checked)
     }
@@ -296,9 +297,13 @@ impl Evacuations {
         } else {
             preflight::refuse_if(&blocked)?;
         }
+        let figures = forecast.as_ref().and_then(convert::kept_figures);
         let start = move |fleet: &mut Fleet, now, out: &mut _| {
             let plan = if last { fleet.without_changed(&request, plan) } else { plan };
             let id = fleet.start_evacuation(&request, &plan, now, out)?;
+            if let Some(figures) = figures {
+                fleet.keep_planned(id, figures, now, out);
+            }
             Ok(Done::new(id, format!("as {id}")))
         };
         let id = self.handle.act(act, start).await??;
@@ -335,8 +340,12 @@ impl Evacuations {
         } else {
             preflight::before(&self.handle, plan.moves, &request.options).await?;
         }
+        let figures = forecast.as_ref().and_then(convert::kept_figures);
         let start = move |fleet: &mut Fleet, now, out: &mut _| {
             let id = fleet.apply_evacuation(&request, &planned, now, out)?;
+            if let Some(figures) = figures {
+                fleet.keep_planned(id, figures, now, out);
+            }
             Ok(Done::new(id, format!("as {id}")))
         };
         let id = answer(self.handle.act(act, start).await?)?;

@@ -94,6 +94,7 @@ impl SessionEnd {
 /// log's, and that of the command line; logs of earlier versions lack later figures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SessionFigures {
     /// QEMU's own figure.
     pub qemu_downtime_ms: u32,

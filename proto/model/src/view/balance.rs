@@ -72,6 +72,9 @@ pub struct Rebalance {
     pub before: LoadSpread,
     /// How uneven loads would be.
     pub after: LoadSpread,
+    /// Otherwise the loads of processors only rank hosts.
+    #[serde(skip)]
+    pub cpus_known: bool,
 }
 
 /// What is used of a host, 0 to 1.

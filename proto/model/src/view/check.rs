@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Received;
+use super::{Evacuation, Migration, Received};
 use crate::{FindingCode, Severity};
 
 /// Something that keeps a VM from moving, or that its user should know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Finding {
     /// How serious it is.
     pub severity: Received<Severity>,
@@ -19,6 +20,7 @@ pub struct Finding {
 
 /// What was found at a target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TargetCheck {
     /// The target.
     pub host: String,
@@ -28,6 +30,7 @@ pub struct TargetCheck {
 
 /// What was found about a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VmCheck {
     pub vm: String,
     /// Its owner.
@@ -43,10 +46,36 @@ pub struct VmCheck {
 /// A planned migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedMove {
     pub vm: String,
     pub source_host: String,
     pub target_host: String,
     /// Guest memory.
     pub memory_bytes: u64,
+}
+
+impl From<&Migration> for PlannedMove {
+    fn from(one: &Migration) -> Self {
+        Self {
+            vm: one.vm.clone(),
+            source_host: one.source_host.clone(),
+            target_host: one.target_host.clone(),
+            memory_bytes: one.memory_bytes,
+        }
+    }
+}
+
+/// The answer to a request for an evacuation.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Plan {
+    /// Without an id, unless it has started.
+    pub evacuation: Evacuation,
+    /// VMs that cannot move.
+    pub blocked: Vec<VmCheck>,
+    /// VMs that can move, with warnings.
+    pub warned: Vec<VmCheck>,
+    /// Targets that an earlier evacuation has cordoned, and that accept VMs again.
+    pub uncordoned_hosts: Vec<String>,
 }

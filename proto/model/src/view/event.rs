@@ -7,6 +7,7 @@ use crate::EventOutcome;
 
 /// An event: what was done or has happened, and what became of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Event {
     pub id: String,
     /// When it was first.

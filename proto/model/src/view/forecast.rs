@@ -4,6 +4,7 @@ use serde::Serialize;
 
 /// A figure, and the interval that holds for 80 of 100.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Estimate {
     /// The best guess.
     pub expected: f64,
@@ -15,6 +16,7 @@ pub struct Estimate {
 
 /// What an evacuation will take.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct EvacuationForecast {
     /// Between racks.
     pub core_bytes: Estimate,
@@ -35,10 +37,29 @@ pub struct EvacuationForecast {
     pub vms_diverging: u32,
     /// Jobs that it must wait for; `seconds` does not include that wait.
     pub busy_jobs: u32,
+    #[serde(skip)]
+    pub fewer_bytes: Option<FewerBytes>,
+}
+
+/// A plan that sends less and takes longer.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct FewerBytes {
+    pub saved_bytes: u64,
+    pub more_seconds: f64,
+}
+
+/// The forecast with which an evacuation started.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PlannedFigures {
+    pub core_bytes: Estimate,
+    pub seconds: Estimate,
+    pub longest_stop_ms: Estimate,
 }
 
 /// What a link has to carry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LinkForecast {
     pub link: String,
     /// In its busier direction.
@@ -49,6 +70,7 @@ pub struct LinkForecast {
 
 /// What a migration will take, and why its VM goes where it goes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MigrationForecast {
     /// Between racks.
     pub core_bytes: Estimate,
@@ -64,6 +86,7 @@ pub struct MigrationForecast {
 
 /// What of a VM's contents crosses, compressed bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ContentForecast {
     /// Contents that it is the first to bring to the rack.
     pub new_bytes: u64,

@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{EvacuationForecast, Limit, MigrationForecast, Received};
+use super::{EvacuationForecast, Limit, MigrationForecast, PlannedFigures, Received};
 use crate::{
     Counters, Disruption, End, EvacuationOptions, EvacuationState, Phase, ResultCode, WaitCode,
     control::SessionFigures,
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Migration {
     /// `mig-N`.
     pub id: String,
@@ -73,6 +74,12 @@ pub struct Migration {
     /// What it will take, in a plan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forecast: Option<MigrationForecast>,
+    /// In a plan.
+    #[serde(skip)]
+    pub policies: Option<AppliedPolicies>,
+    /// The site's manager makes it.
+    #[serde(skip)]
+    pub managed: bool,
     /// What it transferred.
     #[serde(flatten, serialize_with = "Counters::in_bytes")]
     pub counters: Counters,
@@ -92,6 +99,7 @@ pub struct AppliedPolicies {
 
 /// Why something waits, with the numbers that decide it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WaitReason {
     pub code: Received<WaitCode>,
     /// The host, the link, the evacuation.
@@ -103,12 +111,13 @@ pub struct WaitReason {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Evacuation {
     /// `evac-N`.
     pub id: String,
     /// Racks or hosts, as asked.
     pub sources: Vec<String>,
-    /// Racks or hosts, as asked.
+    /// Racks or hosts, as asked; empty: all other racks.
     pub targets: Vec<String>,
     /// How far it is.
     pub state: Received<EvacuationState>,
@@ -143,6 +152,8 @@ pub struct Evacuation {
     /// What it will take, or what is left of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forecast: Option<EvacuationForecast>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub planned: Option<PlannedFigures>,
     /// All together.
     pub totals: Totals,
     /// The latest attempt of every VM.
@@ -151,6 +162,7 @@ pub struct Evacuation {
 
 /// The move of a domain that is shut off.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MovedDefinition {
     /// The domain.
     pub vm: String,
@@ -163,6 +175,7 @@ pub struct MovedDefinition {
 /// A VM that stays where it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Staying {
     pub vm: String,
     pub host: Option<String>,
@@ -172,6 +185,7 @@ pub struct Staying {
 
 /// VMs of an evacuation by what became of them, and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Totals {
     pub vms: u32,
     /// Not begun.

@@ -5,6 +5,8 @@ mod check;
 mod event;
 mod forecast;
 mod migration;
+#[cfg(feature = "schema")]
+mod schema;
 mod site;
 
 use std::fmt;
@@ -12,22 +14,29 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 
 pub use balance::{Batch, BatchMove, HostLoad, LoadSpread, MoveRejection, Rebalance};
-pub use check::{Finding, PlannedMove, TargetCheck, VmCheck};
+pub use check::{Finding, Plan, PlannedMove, TargetCheck, VmCheck};
 pub use event::Event;
 pub use forecast::{
-    ContentForecast, Estimate, EvacuationForecast, LinkForecast, MigrationForecast,
+    ContentForecast, Estimate, EvacuationForecast, FewerBytes, LinkForecast, MigrationForecast,
+    PlannedFigures,
 };
 pub use migration::{
     AppliedPolicies, Evacuation, Migration, MovedDefinition, Staying, Totals, WaitReason,
 };
 pub use site::{
-    Card, Cluster, Host, Inventory, Lane, Limit, Link, Node, Problem, Rack, RackDetail, ServedPart,
-    Summary, Vm, VmCopy, VmDetail, VmMemory, VmSpecs,
+    Card, Cluster, Cordon, Host, Inventory, Lane, Limit, Link, Node, Problem, Rack, RackDetail,
+    ServedPart, Summary, Vm, VmCopy, VmDetail, VmMemory, VmSpecs,
 };
 
 /// A word as it was received: none if it is of a later version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received<T>(pub Option<T>);
+
+impl<T: PartialEq> PartialEq<T> for Received<T> {
+    fn eq(&self, word: &T) -> bool {
+        self.0.as_ref() == Some(word)
+    }
+}
 
 impl<T: fmt::Display> fmt::Display for Received<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

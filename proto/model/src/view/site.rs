@@ -3,9 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Migration, Received};
-use crate::{Condition, CopyRole, Listed, NodeRole, Ownership, ProblemCode, RunState};
+use crate::{
+    Condition, CopyRole, Listed, NodeRole, Ownership, ProblemCode, RunState, label::Labels,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Vm {
     pub name: String,
     /// Its owner.
@@ -24,6 +27,12 @@ pub struct Vm {
     pub migration_id: Option<String>,
     pub qemu_version: String,
     pub machine_type: String,
+    /// From the inventory.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
+    /// The site's manager owns it.
+    #[serde(skip)]
+    pub managed: bool,
 }
 
 /// A copy of a VM, or the place where one should be.
@@ -137,6 +146,7 @@ pub struct VmSpecs {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Host {
     pub name: String,
     pub rack: String,
@@ -168,11 +178,29 @@ pub struct Host {
     /// Its cards whose virtual functions VMs can have.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cards: Vec<Card>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cordon: Option<Cordon>,
+    /// Why it takes no VM of the site's manager.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub manager_note: Option<String>,
+    #[serde(skip)]
+    pub installation_id: String,
+}
+
+/// Who has cordoned a host, and why.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Cordon {
+    /// The name in the caller's certificate, or an evacuation.
+    pub by: Option<String>,
+    pub reason: Option<String>,
+    pub since_unix_ms: Option<u64>,
 }
 
 /// A physical function, with those of its virtual functions that are of one kind. Texts are empty
 /// where the kernel gives none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Card {
     /// The kind, which names their network.
     pub kind: String,
@@ -197,6 +225,7 @@ pub struct Card {
 /// A limit of a link: one of the two, or neither.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Limit {
     pub link: String,
     /// In each direction.
@@ -207,14 +236,19 @@ pub struct Limit {
 
 /// One direction of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Lane {
     /// Migrations that cross it.
     pub moves: u32,
     /// What their sources may send.
     pub allotted_bytes_per_second: u64,
+    /// What they do send.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sent_bytes_per_second: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Link {
     pub name: String,
     /// A rack or a spine.
@@ -232,6 +266,17 @@ pub struct Link {
     pub forth: Lane,
     /// From b to a.
     pub back: Lane,
+}
+
+impl Link {
+    /// Its limit in bytes per second.
+    pub fn allowed(&self) -> Option<u64> {
+        let limit = self.limit.as_ref()?;
+        limit
+            .percent
+            .map(|percent| self.bytes_per_second / 100 * u64::from(percent))
+            .or(limit.bytes_per_second)
+    }
 }
 
 /// How much is in an inventory.
@@ -306,6 +351,7 @@ pub struct Cluster {
 
 /// A problem of the site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Problem {
     pub code: Received<ProblemCode>,
     /// The host it is about.

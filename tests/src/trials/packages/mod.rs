@@ -1,6 +1,7 @@
 //! The packages on machines that boot Debian: a site is made by the commands of docs/install.md,
 //! evacuates, upgrades while VMs move, reboots, and is removed.
 
+mod domains;
 mod page;
 
 use std::fs::{self, File};
@@ -54,8 +55,16 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<()> {
     copy_packages(&options.new, &storage.join("new"))?;
     say("three machines boot");
     let mut site = Site::boot(&lab, options.accel)?;
-    say("a site is made as docs/install.md says");
+    say(&format!(
+        "from the packages to an empty rack of domains: {} commands",
+        domains::run(&site)?
+    ));
+    site.remove()?;
+    say("a site is made by hand, as docs/install.md says");
     site.install("old")?;
+    for machine in site.hosts.iter().chain([&site.desk]) {
+        site.follow(machine, "Wait for the clock")?;
+    }
     site.found()?;
     VMS.iter().try_for_each(|vm| site.start_vm(vm))?;
     site.wait_guests(0)?;
@@ -67,6 +76,9 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<()> {
     site.hosts[0].reboot()?;
     site.wait_connected()?;
     say("everything is removed");
+    for vm in VMS {
+        site.hosts[1].run(&format!("rackferry-agent vm destroy {vm} --yes"))?;
+    }
     site.remove()?;
     site.page.check_used()
 }
@@ -274,9 +286,6 @@ impl<'a> Site<'a> {
     }
 
     fn remove(&self) -> Result<()> {
-        for vm in VMS {
-            self.hosts[1].run(&format!("rackferry-agent vm destroy {vm} --yes"))?;
-        }
         for host in &self.hosts {
             self.follow(host, "Remove a host")?;
         }

@@ -14,7 +14,8 @@ use crate::run::quiet;
 
 /// What a host has before Rackferry is installed: also what our packages depend on and
 /// docs/install.md installs, since machines of the lab reach no mirror.
-const PACKAGES: &str = "systemd,systemd-sysv,udev,dbus,iproute2,qemu-system-x86,molly-guard";
+const PACKAGES: &str =
+    "systemd,systemd-sysv,udev,dbus,iproute2,qemu-system-x86,molly-guard,libvirt-daemon-system";
 const MIRROR: &str = "http://deb.debian.org/debian";
 
 /// Fetches the tools and builds the root. Nothing is installed on this machine.

@@ -79,12 +79,12 @@ fn slurm() -> Result<()> {
     apt::install(&["slurmctld", "slurmd", "slurm-client"])
 }
 
-/// Installs the linter of shell scripts.
-pub fn shellcheck() -> Result<()> {
-    if quiet(std::process::Command::new("shellcheck").arg("--version")).is_ok() {
+/// Installs a program for lints from the package of its name, unless the machine has it.
+pub fn linter(name: &str) -> Result<()> {
+    if quiet(std::process::Command::new(name).arg("--version")).is_ok() {
         return Ok(());
     }
-    apt::install(&["shellcheck"]).context("install shellcheck, or run as root on Debian 12")
+    apt::install(&[name]).with_context(|| format!("install {name}, or run as root on Debian 12"))
 }
 
 /// Runs the steps that a lab with guests needs.
@@ -161,7 +161,7 @@ pub fn run_lab_b() -> Result<()> {
 const GUESTS: [&str; 5] = ["build-essential", "iproute2", "ipxe-qemu", "seabios", "e2fsprogs"];
 
 /// What single tests run.
-const WITNESSES: [&str; 11] = [
+const WITNESSES: [&str; 13] = [
     "ovmf",
     // Carriers, and the example of a driver.
     "nftables",
@@ -177,6 +177,9 @@ const WITNESSES: [&str; 11] = [
     // SimGrid's.
     "chromium",
     "libsimgrid-dev",
+    // The dashboard, and its JSON.
+    "chromium-driver",
+    "python3-jsonschema",
     // Our packages are installed for a test, with their units and users.
     "systemd",
 ];

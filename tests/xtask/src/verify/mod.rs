@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use crate::run::{cargo, quiet, root, run as run_command, step};
-use crate::setup::{libraries, promtool, shellcheck};
+use crate::setup::{libraries, linter, promtool};
 
 const SCRIPTS: [&str; 8] = [
     ".ci/run",
@@ -46,13 +46,25 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.docs {
         return Ok(());
     }
-    shellcheck()?;
+    linter("shellcheck")?;
     run_command(Command::new("shellcheck").args(SCRIPTS).current_dir(root()))?;
+    step("the dashboard's scripts", page)?;
     lints()?;
     let doc = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
     step("rustdoc", || run_command(cargo(doc).env("RUSTDOCFLAGS", "-D warnings")))?;
     if arguments.deny {
         run_command(&mut cargo(["deny", "--workspace", "check"]))?;
+    }
+    Ok(())
+}
+
+/// tsc, with the types of docs/openapi.json, and eslint.
+fn page() -> Result<()> {
+    linter("npm")?;
+    for arguments in [&["ci", "--ignore-scripts", "--no-audit"][..], &["run", "check"]] {
+        quiet(
+            Command::new("npm").args(arguments).current_dir(root().join("coordinator/cli/page")),
+        )?;
     }
     Ok(())
 }

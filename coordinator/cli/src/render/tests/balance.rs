@@ -3,7 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
-use super::{GIB, NOW, moved, queued};
+use super::{GIB, NOW, moved, queued, view, views};
 use crate::{
     exit::Code,
     render::{balance, json},
@@ -56,17 +56,17 @@ fn batch() -> v1::MoveBatch {
 
 #[test]
 fn batches() {
-    assert_snapshot!("batch", balance::detail(&batch()));
-    assert_snapshot!("batch_list", balance::list(&[batch()]));
-    assert_snapshot!("json_batch", json::batch(&batch(), Code::StillRunning));
+    assert_snapshot!("batch", balance::detail(&view(&batch()), NOW));
+    assert_snapshot!("batch_list", balance::list(&views(&[batch()])));
+    assert_snapshot!("json_batch", json::batch(&view(&batch()), Code::StillRunning));
     assert_eq!(balance::list(&[]), "No batches of moves.");
     let nothing = v1::MoveBatch { id: String::new(), ..batch() };
-    assert!(balance::started(&nothing).ends_with("Nothing was started."));
+    assert!(balance::started(&view(&nothing), NOW).ends_with("Nothing was started."));
 }
 
 #[test]
 fn a_rejection_says_for_how_long() {
-    let text = balance::rejection(&cooling(), NOW);
+    let text = balance::rejection(&view(&cooling()), NOW);
     assert_eq!(text, "vm_cooling: spread-cpu moved it from r1-h1 to r1-h2; for 2:05 more");
 }
 
@@ -99,14 +99,14 @@ fn rebalance() {
         after: Some(v1::LoadSpread { memory: 0.05, cpus: Some(0.025) }),
         ..v1::PlanRebalanceResponse::default()
     };
-    assert_snapshot!("rebalance", balance::plan(&plan));
-    assert_snapshot!("json_rebalance", json::rebalance(&plan));
+    assert_snapshot!("rebalance", balance::plan(&view(&plan)));
+    assert_snapshot!("json_rebalance", json::rebalance(&view(&plan)));
     let assumed = v1::PlanRebalanceResponse { cpus_assumed: true, ..plan.clone() };
-    assert!(balance::plan(&assumed).ends_with("cpus not known"));
-    assert_eq!(json::rebalance(&assumed), json::rebalance(&plan));
+    assert!(balance::plan(&view(&assumed)).ends_with("cpus not known"));
+    assert_eq!(json::rebalance(&view(&assumed)), json::rebalance(&view(&plan)));
     let host = v1::HostLoad { cpus_before: None, cpus_after: None, ..load("r1-h1", 0.8, 0.6) };
     let spread = |memory| Some(v1::LoadSpread { memory, cpus: None });
     let (hosts, before, after) = (vec![host], spread(0.25), spread(0.05));
-    let text = balance::plan(&v1::PlanRebalanceResponse { hosts, before, after, ..plan });
+    let text = balance::plan(&view(&v1::PlanRebalanceResponse { hosts, before, after, ..plan }));
     assert!(text.ends_with("memory 25 % -> 5 %, cpus not known"), "{text}");
 }

@@ -3,6 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
+use super::views;
 use crate::render::{check, json};
 
 pub(super) fn checks() -> Vec<v1::VmCheck> {
@@ -52,7 +53,7 @@ pub(super) fn checks() -> Vec<v1::VmCheck> {
 #[test]
 fn a_qemu_that_no_agent_manages_is_named_and_does_not_change_the_result() {
     let all = checks();
-    let text = json::checks(&all[..1], &all[1..]);
+    let text = json::checks(&views(&all[..1]), &views(&all[1..]));
     let answer: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
         (&answer["result_code"], &answer["unmanaged"][0]["vm"]),
@@ -62,7 +63,7 @@ fn a_qemu_that_no_agent_manages_is_named_and_does_not_change_the_result() {
 
 #[test]
 fn what_keeps_vms_from_moving() {
-    assert_snapshot!("checks", check::vms(&checks()));
-    assert_snapshot!("json_checks", json::checks(&checks(), &[]));
+    assert_snapshot!("checks", check::vms(&views(&checks())));
+    assert_snapshot!("json_checks", json::checks(&views(&checks()), &[]));
     assert_snapshot!("no_checks", check::vms(&[]));
 }

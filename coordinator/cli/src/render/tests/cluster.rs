@@ -3,6 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
+use super::view;
 use crate::render::{cluster, json};
 
 fn coordinators() -> v1::Cluster {
@@ -32,8 +33,8 @@ fn coordinators() -> v1::Cluster {
 
 #[test]
 fn the_coordinators() {
-    assert_snapshot!("cluster", cluster::status(&coordinators()));
-    assert_snapshot!("json_cluster", json::cluster(&coordinators()));
+    assert_snapshot!("cluster", cluster::status(&view(&coordinators())));
+    assert_snapshot!("json_cluster", json::cluster(&view(&coordinators())));
     let leaderless = v1::Cluster { leader_id: 0, ..coordinators() };
-    assert!(cluster::status(&leaderless).starts_with("No coordinator is the leader"));
+    assert!(cluster::status(&view(&leaderless)).starts_with("No coordinator is the leader"));
 }

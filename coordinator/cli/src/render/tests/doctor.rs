@@ -3,6 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
+use super::views;
 use crate::render::{doctor, json};
 
 #[test]
@@ -46,8 +47,8 @@ fn what_is_not_as_it_should_be() {
             "make it a new one",
         ),
     ];
-    assert_snapshot!("doctor", doctor::problems(&all, &[]));
-    assert_snapshot!("doctor_repaired", doctor::problems(&[], &all[1..2]));
-    assert_snapshot!("json_doctor", json::problems(&all, &all[1..2]));
+    assert_snapshot!("doctor", doctor::problems(&views(&all), &[]));
+    assert_snapshot!("doctor_repaired", doctor::problems(&[], &views(&all[1..2])));
+    assert_snapshot!("json_doctor", json::problems(&views(&all), &views(&all[1..2])));
     assert_eq!(doctor::problems(&[], &[]), "No problems.");
 }

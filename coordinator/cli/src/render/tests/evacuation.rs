@@ -3,7 +3,9 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
-use super::{NOW, copying, host::hosts, incomplete, moved, one, plan::way_back, running};
+use super::{
+    NOW, copying, host::hosts, incomplete, moved, one, plan::way_back, running, view, views,
+};
 use crate::{
     exit::Code,
     render::{evacuation, follow, json, site},
@@ -11,39 +13,39 @@ use crate::{
 
 #[test]
 fn evacuations() {
-    assert_snapshot!("detail", evacuation::detail(&running(), NOW));
-    assert_snapshot!("outcome", evacuation::outcome(&incomplete()));
+    assert_snapshot!("detail", evacuation::detail(&view(&running()), NOW));
+    assert_snapshot!("outcome", evacuation::outcome(&view(&incomplete())));
     let left_out = v1::Evacuation { left_out: way_back().1, ..incomplete() };
-    assert_snapshot!("outcome_left_out", evacuation::outcome(&left_out));
-    let text = evacuation::detail(&left_out, NOW);
+    assert_snapshot!("outcome_left_out", evacuation::outcome(&view(&left_out)));
+    let text = evacuation::detail(&view(&left_out), NOW);
     let line =
         "Left out, 2 VMs:\n    db-3 on r2-h1: the agent of r1-h2 is not connected\n    ci-88:";
     assert!(text.contains(line), "{text}");
     let mut remaining = v1::Evacuation { remaining: way_back().1[..1].into(), ..left_out };
     remaining.silent_hosts = vec!["r1-h2".to_owned()];
-    assert_snapshot!("outcome_remaining", evacuation::outcome(&remaining));
+    assert_snapshot!("outcome_remaining", evacuation::outcome(&view(&remaining)));
     let cancelled =
         v1::Evacuation { state: v1::EvacuationState::Cancelled.into(), ..remaining.clone() };
-    assert!(!evacuation::outcome(&cancelled).contains("cordon"));
+    assert!(!evacuation::outcome(&view(&cancelled)).contains("cordon"));
     let open = v1::Evacuation { no_cordon: true, ..remaining };
-    assert!(!evacuation::outcome(&open).contains("cordon"));
-    assert_snapshot!("list", evacuation::list(&[incomplete(), running()]));
-    assert_snapshot!("cancelled", evacuation::cancelled(&running()));
+    assert!(!evacuation::outcome(&view(&open)).contains("cordon"));
+    assert_snapshot!("list", evacuation::list(&views(&[incomplete(), running()])));
+    assert_snapshot!("cancelled", evacuation::cancelled(&view(&running())));
     assert_snapshot!("detached", follow::goes_on("evac-1"));
     let late = v1::Evacuation { overdue: true, ..running() };
-    assert_snapshot!("overdue", evacuation::overdue(&late));
-    assert_snapshot!("late", evacuation::list(&[late]));
+    assert_snapshot!("overdue", evacuation::overdue(&view(&late)));
+    assert_snapshot!("late", evacuation::list(&views(&[late])));
     assert_eq!(evacuation::list(&[]), "No evacuations.");
 }
 
 #[test]
 fn what_goes_on_has_a_result_code_too() {
     let value = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
-    let of_it = value(json::evacuation(&running(), &[], Code::StillRunning));
+    let of_it = value(json::evacuation(&view(&running()), &[], Code::StillRunning));
     assert!(of_it["id"] == "evac-1" && of_it["result_code"] == 6, "{of_it}");
-    let of_it = value(json::migration(&copying(), Code::StillRunning));
+    let of_it = value(json::migration(&view(&copying()), Code::StillRunning));
     assert!(of_it["id"] == "mig-db-3" && of_it["result_code"] == 6, "{of_it}");
-    let listed = value(json::evacuations(&[incomplete(), running()]));
+    let listed = value(json::evacuations(&views(&[incomplete(), running()])));
     assert_eq!(listed["evacuations"][0]["result_code"], 4);
     assert_eq!(listed["evacuations"][1]["result_code"], 6);
 }
@@ -59,19 +61,19 @@ fn an_operator_is_called() {
         ..one("db-3", v1::Phase::OwnerUnknown)
     };
     let left = v1::Evacuation { migrations: vec![moved(), stuck], ..running() };
-    assert_snapshot!("stuck", evacuation::stuck(&left));
+    assert_snapshot!("stuck", evacuation::stuck(&view(&left)));
     let mut evacuation = running();
     evacuation.totals.as_mut().unwrap().uncertain = 1;
-    assert!(evacuation::summary(&evacuation).contains("OPERATOR NEEDED 1"));
+    assert!(evacuation::summary(&view(&evacuation)).contains("OPERATOR NEEDED 1"));
 }
 
 #[test]
 fn held_back() {
     let paused = v1::Evacuation { state: v1::EvacuationState::Paused.into(), ..running() };
-    assert_snapshot!("paused", evacuation::held(&paused));
-    assert_snapshot!("resumed", evacuation::held(&running()));
-    assert_eq!(site::cordoned(&hosts()[..2], true), "cordoned: r1-h1, r1-h2");
-    assert_eq!(site::cordoned(&hosts()[..1], false), "open: r1-h1");
+    assert_snapshot!("paused", evacuation::held(&view(&paused)));
+    assert_snapshot!("resumed", evacuation::held(&view(&running())));
+    assert_eq!(site::cordoned(&views(&hosts()[..2]), true), "cordoned: r1-h1, r1-h2");
+    assert_eq!(site::cordoned(&views(&hosts()[..1]), false), "open: r1-h1");
 }
 
 #[test]
@@ -85,7 +87,7 @@ fn one_whose_migrations_all_fail_says_when_it_tries_again() {
         ..one("db-3", v1::Phase::Queued)
     };
     let held = v1::Evacuation { migrations: vec![waits], ..running() };
-    assert_snapshot!("on_hold", evacuation::detail(&held, NOW));
+    assert_snapshot!("on_hold", evacuation::detail(&view(&held), NOW));
 }
 
 #[test]
@@ -94,7 +96,7 @@ fn every_reason_to_wait_has_words() {
         let code = v1::WaitCode::try_from(number).expect("these are all");
         let reason =
             v1::WaitReason { code: code.into(), detail: "host h1".to_owned(), limit: 4, used: 4 };
-        let words = evacuation::wait(&reason);
+        let words = evacuation::wait(&view(&reason));
         // It is about no single host.
         let everywhere = code == v1::WaitCode::FleetBusy;
         assert!(everywhere || words.contains("h1"), "{code:?}");

@@ -3,6 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
+use super::{view, views};
 use crate::render::{event, json};
 
 fn events() -> Vec<v1::Event> {
@@ -52,9 +53,9 @@ fn events() -> Vec<v1::Event> {
 
 #[test]
 fn the_record_of_who_did_what() {
-    assert_snapshot!("events", event::list(&events()));
+    assert_snapshot!("events", event::list(&views(&events())));
     assert_snapshot!("events_none", event::list(&[]));
-    assert_snapshot!("event_line", event::line(&events()[2]));
-    assert_snapshot!("json_events", json::events(&events()[..3]));
-    assert_snapshot!("json_event", json::line(&json::event(&events()[0])));
+    assert_snapshot!("event_line", event::line(&view(&events()[2])));
+    assert_snapshot!("json_events", json::events(&views(&events()[..3])));
+    assert_snapshot!("json_event", json::line(&json::event(&view(&events()[0]))));
 }

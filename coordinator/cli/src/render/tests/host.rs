@@ -3,12 +3,13 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
-use super::GIB;
+use super::{GIB, views};
 use crate::render::inventory;
 
 pub(super) fn hosts() -> Vec<v1::Host> {
     let host = v1::Host {
         cards: Vec::new(),
+        cordon: None,
         name: "r1-h1".to_owned(),
         rack: "r1".to_owned(),
         host_id: 1,
@@ -50,5 +51,5 @@ pub(super) fn hosts() -> Vec<v1::Host> {
 
 #[test]
 fn lists() {
-    assert_snapshot!("hosts", inventory::hosts(&hosts()));
+    assert_snapshot!("hosts", inventory::hosts(&views(&hosts())));
 }

@@ -11,6 +11,7 @@ mod json;
 mod migration;
 mod plan;
 mod rack;
+mod report;
 mod site;
 mod vm;
 
@@ -20,6 +21,14 @@ const GIB: u64 = 1 << 30;
 
 /// When the screens are looked at: 75 s after everything was asked for.
 const NOW: u64 = 1_075_000;
+
+fn view<T: Clone, V: From<T>>(message: &T) -> V {
+    message.clone().into()
+}
+
+fn views<T: Clone, V: From<T>>(messages: &[T]) -> Vec<V> {
+    messages.iter().map(view).collect()
+}
 
 fn one(vm: &str, phase: v1::Phase) -> v1::Migration {
     v1::Migration {
@@ -146,7 +155,7 @@ fn a_result_explains_what_was_sent_beyond_the_bound() {
         forgone_bytes,
         ..Default::default()
     };
-    let text = super::evacuation::transfer(&counters);
+    let text = super::evacuation::transfer(&view(&counters));
     assert!(text.contains("1.50 x") && text.contains("MiB  not compressed"), "{text}");
     assert!(!text.contains("duplicates that"), "{text}");
 }

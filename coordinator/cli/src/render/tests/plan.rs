@@ -3,7 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
-use super::{check::checks, one, running};
+use super::{check::checks, one, running, view, views};
 use crate::{
     exit::Code,
     render::{
@@ -34,27 +34,33 @@ pub(super) fn way_back() -> (v1::Evacuation, Vec<v1::StayingVm>) {
 
 #[test]
 fn plans() {
-    assert_snapshot!("plan", plan::screen(&running(), &[], &[]));
+    assert_snapshot!("plan", plan::screen(&view(&running()), &[], &[]));
     let gpu = one("gpu-1", v1::Phase::Queued);
     let with_gpu =
         v1::Evacuation { migrations: vec![gpu, one("web-1", v1::Phase::Queued)], ..running() };
     let checks = checks();
     let blocked = &checks[1..];
-    assert_snapshot!("plan_blocked", plan::screen(&with_gpu, blocked, &[]));
+    assert_snapshot!("plan_blocked", plan::screen(&view(&with_gpu), &views(blocked), &[]));
     let nothing = v1::Evacuation { migrations: vec![], ..running() };
-    assert!(plan::screen(&nothing, blocked, &[]).starts_with("Plan: evacuate r1 -> r2, r3  NOT"));
+    assert!(
+        plan::screen(&view(&nothing), &views(blocked), &[])
+            .starts_with("Plan: evacuate r1 -> r2, r3  NOT")
+    );
     let (way, staying) = way_back();
     let left_out = v1::Evacuation { left_out: staying.clone(), ..running() };
-    assert_snapshot!("plan_left_out", plan::screen(&left_out, &[], &[]));
-    assert_snapshot!("plan_restore", plan::screen(&way, &[], &staying));
-    assert_snapshot!("staying", plan::staying(&staying));
+    assert_snapshot!("plan_left_out", plan::screen(&view(&left_out), &[], &[]));
+    assert_snapshot!("plan_restore", plan::screen(&view(&way), &[], &views(&staying)));
+    assert_snapshot!("staying", plan::staying(&views(&staying)));
     let file = Some("plan-7f3a.json");
-    assert_snapshot!("json_plan", json::plan(&running(), [&[], &[]], None, file, Code::Done));
+    assert_snapshot!(
+        "json_plan",
+        json::plan(&view(&running()), [&[], &[]], None, file, Code::Done)
+    );
     assert_snapshot!(
         "json_plan_blocked",
-        json::plan(&with_gpu, [blocked, &[]], None, None, Code::NotFeasible)
+        json::plan(&view(&with_gpu), [&views(blocked), &[]], None, None, Code::NotFeasible)
     );
-    assert_snapshot!("json_restore", json::evacuation(&way, &staying, Code::Done));
+    assert_snapshot!("json_restore", json::evacuation(&view(&way), &views(&staying), Code::Done));
 }
 
 #[test]
@@ -71,7 +77,7 @@ fn a_warning_is_told_once_for_all_vms_that_it_is_about() {
         ..v1::VmCheck::default()
     });
     assert_eq!(
-        plan::warnings(&warned.collect::<Vec<_>>()),
+        plan::warnings(&views(&warned.collect::<Vec<_>>())),
         "\n  warning: its QEMU loses writes\n    for web-1, web-2, web-3, web-4, web-5 and 2 more; fix: move it with --verify"
     );
     assert_eq!(plan::warnings(&[]), "");
@@ -131,18 +137,24 @@ fn forecast() -> v1::Evacuation {
 #[test]
 fn forecasts() {
     let plan = forecast();
-    let text = plan::screen(&plan, &[], &[]) + &crate::render::forecast::explain(&plan);
+    let text =
+        plan::screen(&view(&plan), &[], &[]) + &crate::render::forecast::explain(&view(&plan));
     assert_snapshot!("plan_forecast", text);
-    assert_snapshot!("json_plan_forecast", json::plan(&plan, [&[], &[]], None, None, Code::Done));
-    let with =
-        |deadline_ms| plan::screen(&v1::Evacuation { deadline_ms, ..plan.clone() }, &[], &[]);
+    assert_snapshot!(
+        "json_plan_forecast",
+        json::plan(&view(&plan), [&[], &[]], None, None, Code::Done)
+    );
+    let with = |deadline_ms| {
+        plan::screen(&view(&v1::Evacuation { deadline_ms, ..plan.clone() }), &[], &[])
+    };
     assert!(with(60_000).contains("it takes longer than") && !with(100_000).contains("DEADLINE"));
     assert!(
-        crate::render::evacuation::summary(&plan).contains("left    about 1:30 (1:12 to 1:57)")
+        crate::render::evacuation::summary(&view(&plan))
+            .contains("left    about 1:30 (1:12 to 1:57)")
     );
     let forecast = v1::EvacuationForecast { seconds: None, ..plan.forecast.clone().unwrap() };
     let late = v1::Evacuation { forecast: Some(forecast), ..plan };
-    let late = crate::render::evacuation::summary(&late);
+    let late = crate::render::evacuation::summary(&view(&late));
     assert!(late.contains("left    unknown: migrations are blocked"), "{late}");
 }
 
@@ -150,8 +162,10 @@ fn forecasts() {
 fn the_wait_for_jobs_is_not_hidden_in_a_time() {
     let mut plan = forecast();
     plan.forecast.as_mut().unwrap().busy_jobs = 4;
-    assert!(plan::screen(&plan, &[], &[]).contains("1:57), plus the wait for 4 jobs"));
-    assert!(crate::render::evacuation::summary(&plan).contains("unknown: waiting for 4 jobs"));
+    assert!(plan::screen(&view(&plan), &[], &[]).contains("1:57), plus the wait for 4 jobs"));
+    assert!(
+        crate::render::evacuation::summary(&view(&plan)).contains("unknown: waiting for 4 jobs")
+    );
 }
 
 #[test]
@@ -166,7 +180,7 @@ fn simulations() {
         trace::simulated(&simulated),
         "\n\nSimulation: Yes. r1 is empty after 42 s, within the 1 min allowed.\nAssumed:\n  Links have no other traffic."
     );
-    let json = json::plan(&running(), [&[], &[]], Some(&simulated), None, Code::Done);
+    let json = json::plan(&view(&running()), [&[], &[]], Some(&simulated), None, Code::Done);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let simulation = &json["simulation"];
     assert_eq!((&simulation["verdict"], &simulation["seconds"]), (&"yes".into(), &41.5.into()));

@@ -3,7 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1::{GetRackResponse, ServedPart};
 
-use super::GIB;
+use super::{GIB, view};
 use crate::render::{json, rack};
 
 #[test]
@@ -19,9 +19,9 @@ fn racks() {
         together_bytes: 450 * GIB,
         elsewhere: vec![part("r13", 300 * GIB), part("r14", 9 * GIB)],
     };
-    assert_snapshot!("rack", rack::detail(&known));
-    assert_snapshot!("json_rack", json::rack(&known));
+    assert_snapshot!("rack", rack::detail(&view(&known)));
+    assert_snapshot!("json_rack", json::rack(&view(&known)));
     let unknown =
         GetRackResponse { rack: "r12".to_owned(), hosts: 1, vms: 3, ..Default::default() };
-    assert_snapshot!("rack_unknown", rack::detail(&unknown));
+    assert_snapshot!("rack_unknown", rack::detail(&view(&unknown)));
 }

@@ -3,7 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
-use super::{host::hosts, running};
+use super::{host::hosts, running, view, views};
 use crate::render::{evacuation, json, site};
 
 pub(super) fn links() -> Vec<v1::LinkStatus> {
@@ -16,7 +16,11 @@ pub(super) fn links() -> Vec<v1::LinkStatus> {
         bytes_per_second: 125_000_000,
         cost: 1,
         limit: limit(Limit::Percent(40)),
-        forth: Some(v1::LaneStatus { moves: 3, allotted_bytes_per_second: 49_999_998 }),
+        forth: Some(v1::LaneStatus {
+            moves: 3,
+            allotted_bytes_per_second: 49_999_998,
+            sent_bytes_per_second: None,
+        }),
         back: Some(v1::LaneStatus::default()),
     };
     let free = v1::LinkStatus { name: "core1".to_owned(), limit: None, ..core.clone() };
@@ -30,15 +34,15 @@ pub(super) fn links() -> Vec<v1::LinkStatus> {
 
 #[test]
 fn links_and_limits() {
-    assert_snapshot!("links", site::links(&links()));
-    assert_snapshot!("json_links", json::links(&links()));
+    assert_snapshot!("links", site::links(&views(&links())));
+    assert_snapshot!("json_links", json::links(&views(&links())));
     assert_eq!(
         site::links(&[]),
         "No links. Import an inventory with: rackferry inventory import FILE"
     );
     let limited =
         v1::Evacuation { link_limits: vec![links()[0].limit.clone().unwrap()], ..running() };
-    assert!(evacuation::summary(&limited).contains("limits  core0 40 %"));
+    assert!(evacuation::summary(&view(&limited)).contains("limits  core0 40 %"));
 }
 
 #[test]
@@ -58,15 +62,15 @@ fn the_inventory() {
         links: links(),
         strangers: vec![hosts()[2].clone(), hosts()[3].clone()],
     };
-    assert_snapshot!("inventory", site::inventory(&inventory));
-    assert_snapshot!("json_inventory", json::inventory(&inventory));
+    assert_snapshot!("inventory", site::inventory(&view(&inventory)));
+    assert_snapshot!("json_inventory", json::inventory(&view(&inventory)));
     let none = v1::GetInventoryResponse::default();
     assert_eq!(
-        site::inventory(&none),
+        site::inventory(&view(&none)),
         "No inventory. Import one with: rackferry inventory import FILE"
     );
-    assert_snapshot!("imported", site::imported(true, &summary));
-    assert_snapshot!("json_imported", json::imported(true, &summary));
-    assert!(site::imported(false, &summary).starts_with("unchanged"));
-    assert!(site::checked("f.yaml", &summary).starts_with("f.yaml: no mistakes"));
+    assert_snapshot!("imported", site::imported(true, &view(&summary)));
+    assert_snapshot!("json_imported", json::imported(true, &view(&summary)));
+    assert!(site::imported(false, &view(&summary)).starts_with("unchanged"));
+    assert!(site::checked("f.yaml", &view(&summary)).starts_with("f.yaml: no mistakes"));
 }

@@ -3,7 +3,7 @@
 use insta::assert_snapshot;
 use rackferry_proto::v1;
 
-use super::{GIB, copying};
+use super::{GIB, copying, view, views};
 use crate::render::{inventory, json, vm};
 
 pub(super) fn vms() -> Vec<v1::Vm> {
@@ -19,6 +19,7 @@ pub(super) fn vms() -> Vec<v1::Vm> {
         machine_type: "pc-q35-7.2".to_owned(),
         migration_id: String::new(),
         managed: false,
+        labels: Default::default(),
     };
     let moving = v1::Vm {
         name: "db-3".to_owned(),
@@ -54,6 +55,7 @@ fn vm_detail() -> v1::GetVmResponse {
     v1::GetVmResponse {
         vm: Some(v1::Vm {
             managed: false,
+            labels: Default::default(),
             name: "db-3".to_owned(),
             host: "r1-h1".to_owned(),
             rack: "r1".to_owned(),
@@ -104,7 +106,7 @@ fn vm_detail() -> v1::GetVmResponse {
 
 #[test]
 fn one_vm() {
-    let text = vm::detail(&vm_detail(), 1_064_000);
+    let text = vm::detail(&view(&vm_detail()), 1_064_000);
     let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let row = |host: &str| {
         let row = text.lines().find(|line| line.starts_with(host));
@@ -121,7 +123,7 @@ fn one_vm() {
     assert!(text.contains(specs), "{text}");
     assert!(text.ends_with("fix: on r2-h1: systemctl start rackferry-agent"), "{text}");
 
-    let value: serde_json::Value = serde_json::from_str(&json::vm(&vm_detail())).unwrap();
+    let value: serde_json::Value = serde_json::from_str(&json::vm(&view(&vm_detail()))).unwrap();
     assert_eq!(value["result_code"], 4);
     assert_eq!(value["copies"][0]["role"], "source");
     assert_eq!(value["copies"][1]["run_state"], serde_json::Value::Null);
@@ -134,13 +136,14 @@ fn one_vm() {
 
 #[test]
 fn lists() {
-    assert_snapshot!("vms", inventory::vms(&vms()));
+    assert_snapshot!("vms", inventory::vms(&views(&vms())));
 }
 
 #[test]
 fn a_vm_shows_its_job_and_the_stage_of_its_group() {
     let [job, suspend_group, group_stage] = ["train", "ranks", "move"].map(str::to_owned);
-    let text = vm::detail(&v1::GetVmResponse { job, suspend_group, group_stage, ..vm_detail() }, 0);
+    let text =
+        vm::detail(&view(&v1::GetVmResponse { job, suspend_group, group_stage, ..vm_detail() }), 0);
     let lines = "  job         train\n  group       ranks, which is suspended: move\n";
     assert!(text.contains(lines), "{text}");
 }

@@ -1,12 +1,13 @@
 //! The HTML report: one page that needs neither the network nor other files.
 
-mod chart;
+mod area;
 mod tables;
 mod topology;
 
 use std::fmt::Write;
 
-use chart::{Area, Line, Lines, escape};
+use area::Area;
+use rackferry_charts::{Line, card, document, downtimes, escape, progress};
 
 use super::{
     units::{bytes, percent, rate, stop, time},
@@ -31,11 +32,7 @@ pub struct Origin<'a> {
     pub digests: Vec<(String, String)>,
 }
 
-/// What every page begins with, white space left out.
-pub const BEGINNING: &str = concat!(
-    "<!doctypehtml><htmllang=\"en\"><head><metacharset=\"utf-8\">",
-    "<metaname=\"viewport\"content=\"width=device-width\"><title>"
-);
+pub use rackferry_charts::BEGINNING;
 
 /// Links that are drawn by themselves at most.
 const LINKS: usize = 9;
@@ -43,13 +40,7 @@ const LINKS: usize = 9;
 pub fn page(scenario: &Scenario, study: &Study, origin: &Origin<'_>) -> String {
     let words = words::of(scenario, study);
     let name = escape(&study.name);
-    let mut html = format!(
-        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
-         <meta name=\"viewport\" content=\"width=device-width\"><title>{}: {name}</title>\
-         <style>{}</style></head><body><main>",
-        words.verdict,
-        include_str!("page.css")
-    );
+    let mut html = String::new();
     head(study, &words, &name, &mut html);
     cards(scenario, study, &mut html);
     if let Some(run) = study.runs.first() {
@@ -61,7 +52,7 @@ pub fn page(scenario: &Scenario, study: &Study, origin: &Origin<'_>) -> String {
     tables::failures(scenario, study, &mut html);
     tables::contents(study, &mut html);
     end(scenario, origin, &mut html);
-    html + "</main></body></html>\n"
+    document(&format!("{}: {}", words.verdict, study.name), &html)
 }
 
 fn head(study: &Study, words: &Words, name: &str, html: &mut String) {
@@ -76,16 +67,6 @@ fn head(study: &Study, words: &Words, name: &str, html: &mut String) {
         words.verdict,
         escape(&words.headline)
     );
-}
-
-fn card(value: &str, label: &str, meter: Option<f64>, note: &str) -> String {
-    let meter = meter.map_or_else(String::new, |part| {
-        let percent = part.clamp(0.0, 1.0) * 100.0;
-        format!("<div class=\"meter\"><i style=\"width:{percent:.0}%\"></i></div>")
-    });
-    format!(
-        "<div class=\"card\"><span>{label}</span><b>{value}</b>{meter}<span>{note}</span></div>"
-    )
 }
 
 fn cards(scenario: &Scenario, study: &Study, html: &mut String) {
@@ -161,11 +142,6 @@ fn links(scenario: &Scenario, run: &Outcome, html: &mut String) {
 /// VMs moved over time, and stops, for all strategies.
 fn courses(study: &Study, html: &mut String) {
     let runs: Vec<&Outcome> = study.runs.iter().take(1).chain(&study.others).collect();
-    let line = |(number, run): (usize, &&Outcome), points: Vec<(f64, f64)>| Line {
-        name: run.strategy.to_owned(),
-        colour: format!("--s{}", number % 7),
-        points,
-    };
     let answer = study.answer.seconds;
     let longest = runs.iter().map(|run| run.seconds).fold(answer, f64::max);
     // One slow tool, or a deadline far off, would squeeze all others into a corner.
@@ -174,67 +150,18 @@ fn courses(study: &Study, html: &mut String) {
     let beyond = deadline.filter(|at| *at > right).map_or_else(String::new, |at| {
         format!(" The deadline, {}, is beyond the chart.", time(at))
     });
-    let minutes = [0.25, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 240.0, 720.0, 1440.0];
-    let step = minutes
-        .into_iter()
-        .map(|minutes| minutes * 60.0)
-        .find(|step| right / step <= 5.5)
-        .unwrap_or(right);
-    let emptied = Lines {
-        title: "moved VMs over time",
-        right,
-        logarithmic: false,
-        ticks: (0..=(right / step) as u32)
-            .map(|n| {
-                (f64::from(n) * step, if n == 0 { "0".into() } else { time(f64::from(n) * step) })
-            })
-            .collect(),
-        mark: deadline.filter(|at| *at <= right).map(|at| (at, "deadline".to_owned())),
-        lines: runs.iter().enumerate().map(|one| line(one, course(one.1, right))).collect(),
-    };
-    let ticks = [1.0, 10.0, 100.0, 1e3, 1e4].map(|ms| (ms, stop(ms)));
-    let stops = Lines {
-        title: "VMs by length of their pause",
-        right: 1e4,
-        logarithmic: true,
-        ticks: ticks.into(),
-        mark: None,
-        lines: runs
-            .iter()
-            .enumerate()
-            .map(|one| line(one, distribution(&one.1.stops_ms)))
-            .collect(),
-    };
+    let moved = (0..)
+        .zip(&runs)
+        .map(|(n, run)| Line::progress(run.strategy, n, &run.moved_at, run.vms, right));
+    let stops = (0..).zip(&runs).map(|(n, run)| Line::distribution(run.strategy, n, &run.stops_ms));
     let _ = write!(
         html,
         "<h2>Progress and pauses</h2><div class=\"pair\"><figure>{}<figcaption>Share of VMs that run on their targets, \
          over time.{beyond}</figcaption></figure><figure>{}<figcaption>Share of VMs whose pause is at most this \
          long.</figcaption></figure></div>",
-        emptied.draw(),
-        stops.draw()
+        progress(moved.collect(), right, deadline.map(|at| (at, "deadline"))),
+        downtimes(stops.collect())
     );
-}
-
-/// Points of a course at most.
-const POINTS: usize = 160;
-
-fn course(run: &Outcome, right: f64) -> Vec<(f64, f64)> {
-    let each = run.moved_at.len().div_ceil(POINTS).max(1);
-    let mut points = vec![(0.0, 0.0)];
-    let moved = run.moved_at.iter().enumerate();
-    let last = run.moved_at.len().saturating_sub(1);
-    let some = moved.filter(|(n, _)| n % each == 0 || *n == last);
-    points.extend(some.map(|(n, at)| (*at, (n + 1) as f64 / run.vms.max(1) as f64)));
-    let within = points.iter().rev().find(|(at, _)| *at <= right).map_or(0.0, |(_, part)| *part);
-    points.retain(|(at, _)| *at <= right);
-    points.push((right, within));
-    points
-}
-
-fn distribution(stops_ms: &[f64]) -> Vec<(f64, f64)> {
-    (0..=100)
-        .map(|percent| (crate::run::percentile(stops_ms, percent), percent as f64 / 100.0))
-        .collect()
 }
 
 /// What was taken for granted, and how to make the page again.

@@ -4,10 +4,9 @@ use std::fmt::Write;
 
 use rackferry_fleet::LinkLimit;
 
-use super::{
-    super::units::{bytes, lost, percent, rate, stop, time},
-    chart::escape,
-};
+use rackferry_charts::escape;
+
+use super::super::units::{bytes, lost, percent, rate, stop, time};
 use crate::{scenario::Scenario, strategy::Strategy, study::Study};
 
 fn shown(seconds: Option<f64>) -> String {

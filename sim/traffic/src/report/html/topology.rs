@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, fmt::Write};
 
 use serde_json::json;
 
-use super::chart::escape;
+use rackferry_charts::escape;
+
 use crate::{run::Outcome, scenario::Scenario};
 
 /// Places in a column at most; those with the least traffic are left out.

@@ -1,6 +1,6 @@
 //! The connection to the coordinator that leads.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rackferry_proto::reason_of;
 use rackferry_proto::v1::{
@@ -10,12 +10,13 @@ use rackferry_proto::v1::{
     evacuation_service_client::EvacuationServiceClient, event_service_client::EventServiceClient,
     inventory_service_client::InventoryServiceClient,
     migration_service_client::MigrationServiceClient,
-    protection_service_client::ProtectionServiceClient, trace_service_client::TraceServiceClient,
+    protection_service_client::ProtectionServiceClient, site_service_client::SiteServiceClient,
+    trace_service_client::TraceServiceClient,
 };
 use rackferry_tls::{Tls, grpc};
 use tonic::{Code, transport::Channel};
 
-use crate::{exit::Failure, units};
+use crate::Error;
 
 /// How long connecting may take.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -39,44 +40,47 @@ pub struct Coordinators {
 
 /// A connected coordinator.
 #[derive(Clone)]
-pub struct Client {
+pub struct Connection {
     channel: Channel,
+    /// By how much its clock is ahead of this machine's.
+    ahead_ms: i64,
+    pub(crate) api_level: u32,
 }
 
 /// What is found at an address.
 enum Found {
     /// The leader, or a coordinator that knows of no others.
-    Leader(Client),
+    Leader(Connection),
     /// A coordinator that names the leader; empty if it knows none.
-    Follower(Client, String),
+    Follower(Connection, String),
 }
 
-impl Client {
+impl Connection {
     /// Connects to the coordinator that leads, whichever of the addresses answers. Cancel safe.
     ///
     /// # Errors
     /// If an address is none, no coordinator answers, or none leads for too long.
-    pub async fn connect(known: &Coordinators) -> Result<Self, Failure> {
+    pub(crate) async fn connect(known: &Coordinators) -> Result<Self, Error> {
         let begin = Instant::now();
         loop {
             if let (Some(leader), _) = Self::look(known).await? {
                 return Ok(leader);
             }
             if begin.elapsed() > FIND_WITHIN {
-                return Err(Failure::NoLeader(known.addresses.join(", ")));
+                return Err(Error::NoLeader(known.addresses.join(", ")));
             }
             tokio::time::sleep(RETRY).await;
         }
     }
 
     /// Connects to the leader, or to another coordinator that answers. Cancel safe.
-    pub async fn connect_any(known: &Coordinators) -> Result<Self, Failure> {
+    pub(crate) async fn connect_any(known: &Coordinators) -> Result<Self, Error> {
         let (leader, other) = Self::look(known).await?;
-        leader.or(other).ok_or_else(|| Failure::NoLeader(known.addresses.join(", ")))
+        leader.or(other).ok_or_else(|| Error::NoLeader(known.addresses.join(", ")))
     }
 
     /// One round of the addresses: the leader, and another coordinator.
-    async fn look(known: &Coordinators) -> Result<(Option<Self>, Option<Self>), Failure> {
+    async fn look(known: &Coordinators) -> Result<(Option<Self>, Option<Self>), Error> {
         let (mut other, mut failure) = (None, None);
         for address in &known.addresses {
             match Self::ask(address, known).await {
@@ -89,7 +93,7 @@ impl Client {
                         return Ok((Some(leader), other));
                     }
                 }
-                Err(error @ Failure::Address(_)) => return Err(error),
+                Err(error @ Error::Address(_)) => return Err(error),
                 Err(error) => failure = Some(error),
             }
         }
@@ -99,8 +103,8 @@ impl Client {
         }
     }
 
-    async fn ask(address: &str, known: &Coordinators) -> Result<Found, Failure> {
-        let client = Self::dial(address, known.tls.as_ref()).await?;
+    async fn ask(address: &str, known: &Coordinators) -> Result<Found, Error> {
+        let mut client = Self::dial(address, known.tls.as_ref()).await?;
         let mut cluster = client.cluster();
         let asked = cluster.get_cluster(GetClusterRequest {});
         let answer = match tokio::time::timeout(ANSWER_WITHIN, asked).await {
@@ -111,29 +115,42 @@ impl Client {
             }
             // It hung up at the first words.
             Ok(Err(status)) if known.tls.is_none() && reason_of(&status).is_none() => {
-                return Err(Failure::NoTls(address.to_owned()));
+                return Err(Error::NoTls(address.to_owned()));
             }
             Ok(Err(status)) => return Err(status.into()),
             Err(_) => return Err(tonic::Status::unavailable(format!("{address} is silent")).into()),
         };
-        let cluster = answer.cluster.ok_or(Failure::Answer("cluster"))?;
+        let cluster = answer.cluster.ok_or(Error::Answer("cluster"))?;
         let v1::Cluster { node_id, leader_id, leader_addr, .. } = cluster;
         if node_id == leader_id {
-            units::go_by(answer.clock_unix_ms);
+            client.api_level = answer.api_level;
+            if answer.clock_unix_ms > 0 {
+                client.ahead_ms =
+                    answer.clock_unix_ms.wrapping_sub(client.now_unix_ms()).cast_signed();
+            }
             return Ok(Found::Leader(client));
         }
         Ok(Found::Follower(client, leader_addr))
     }
 
-    async fn dial(address: &str, tls: Option<&Tls>) -> Result<Self, Failure> {
+    async fn dial(address: &str, tls: Option<&Tls>) -> Result<Self, Error> {
         let endpoint = grpc::endpoint(address)
-            .map_err(|_| Failure::Address(address.to_owned()))?
+            .map_err(|_| Error::Address(address.to_owned()))?
             .connect_timeout(CONNECT_WITHIN)
             .http2_keep_alive_interval(KEEPALIVE);
         let channel = grpc::connect(&endpoint, tls)
             .await
-            .map_err(|source| Failure::Unreachable { address: address.to_owned(), source })?;
-        Ok(Self { channel })
+            .map_err(|source| Error::Unreachable { address: address.to_owned(), source })?;
+        Ok(Self { channel, ahead_ms: 0, api_level: 0 })
+    }
+
+    pub(crate) fn now_unix_ms(&self) -> u64 {
+        let own = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        (own as u64).saturating_add_signed(self.ahead_ms)
+    }
+
+    pub fn site(&self) -> SiteServiceClient<Channel> {
+        SiteServiceClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_LIMIT)
     }
 
     pub fn evacuations(&self) -> EvacuationServiceClient<Channel> {

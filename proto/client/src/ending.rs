@@ -1,34 +1,31 @@
 //! Exit codes of evacuations, migrations and batches, running or ended.
 
-use rackferry_model::{BatchState, EvacuationState, Phase};
-use rackferry_proto::{
-    convert::word,
-    v1::{BatchMove, Evacuation, Migration, MoveBatch, MoveOutcome},
+use rackferry_model::{
+    BatchState, EvacuationState, MoveOutcome, Phase, ResultCode as Code,
+    view::{Batch, BatchMove, Evacuation, Migration},
 };
-
-use crate::exit::Code;
 
 /// Whether an evacuation has ended.
 pub fn is_over(evacuation: &Evacuation) -> bool {
-    word(evacuation.state).is_none_or(EvacuationState::is_over)
+    evacuation.state.0.is_none_or(EvacuationState::is_over)
 }
 
 /// Whether all that is left of an evacuation is stuck: waiting longer may never end.
 pub fn is_stuck(evacuation: &Evacuation) -> bool {
-    let over = |one: &&Migration| word(one.phase).is_some_and(Phase::is_over);
-    let mut left = evacuation.migrations.iter().filter(|one| !over(one)).peekable();
+    let over = |one: &&Migration| one.phase.0.is_some_and(Phase::is_over);
+    let mut left = evacuation.vms.iter().filter(|one| !over(one)).peekable();
     !is_over(evacuation) && left.peek().is_some() && left.all(is_stuck_one)
 }
 
 /// Whether a migration waits for a silent agent, with its VM stopped or its owner uncertain.
 pub fn is_stuck_one(migration: &Migration) -> bool {
-    word(migration.phase).is_some_and(Phase::is_stuck)
+    migration.phase.0.is_some_and(Phase::is_stuck)
 }
 
 /// How an evacuation ended, or how it stands.
 pub fn of_evacuation(evacuation: &Evacuation) -> Code {
     if is_over(evacuation) {
-        return Code::from_number(evacuation.result_code);
+        return evacuation.result_code.unwrap_or(Code::Unexpected);
     }
     // Coordinators of earlier versions say 0 of what goes on.
     if is_stuck(evacuation) { Code::OperatorNeeded } else { Code::StillRunning }
@@ -36,26 +33,26 @@ pub fn of_evacuation(evacuation: &Evacuation) -> Code {
 
 /// How a single migration ended, or how it stands.
 pub fn of_migration(migration: &Migration) -> Code {
-    let phase: Option<Phase> = word(migration.phase);
-    phase.map_or(Code::StillRunning, |phase| phase.result(word(migration.end)))
+    let phase: Option<Phase> = migration.phase.0;
+    phase.map_or(Code::StillRunning, |phase| phase.result(migration.end))
 }
 
 /// Whether a batch of moves has ended.
-pub fn is_over_batch(batch: &MoveBatch) -> bool {
-    word(batch.state).is_none_or(BatchState::is_over)
+pub fn is_over_batch(batch: &Batch) -> bool {
+    batch.state.0.is_none_or(BatchState::is_over)
 }
 
 /// Whether all that is left of a batch is stuck: waiting longer may never end.
-pub fn is_stuck_batch(batch: &MoveBatch) -> bool {
-    let open = |one: &&BatchMove| one.outcome() == MoveOutcome::Pending;
+pub fn is_stuck_batch(batch: &Batch) -> bool {
+    let open = |one: &&BatchMove| one.outcome == Some(MoveOutcome::Pending);
     let mut left = batch.moves.iter().filter(open).peekable();
     left.peek().is_some() && left.all(|one| one.migration.as_ref().is_some_and(is_stuck_one))
 }
 
 /// How a batch ended, or how it stands; of one that was not started, what its verdicts come to.
-pub fn of_batch(batch: &MoveBatch) -> Code {
+pub fn of_batch(batch: &Batch) -> Code {
     if is_over_batch(batch) {
-        return Code::from_number(batch.result_code);
+        return batch.result_code.unwrap_or(Code::Unexpected);
     }
     if is_stuck_batch(batch) { Code::OperatorNeeded } else { Code::StillRunning }
 }
@@ -71,9 +68,9 @@ mod tests {
         result_code: u32,
         phases: &[v1::Phase],
     ) -> Evacuation {
-        let one = |&phase: &v1::Phase| Migration { phase: phase.into(), ..Default::default() };
+        let one = |&phase: &v1::Phase| v1::Migration { phase: phase.into(), ..Default::default() };
         let migrations = phases.iter().map(one).collect();
-        Evacuation { state: state.into(), result_code, migrations, ..Default::default() }
+        v1::Evacuation { state: state.into(), result_code, migrations, ..Default::default() }.into()
     }
 
     #[test]
@@ -111,7 +108,10 @@ mod tests {
     #[test]
     fn a_migration_ends_with_its_code() {
         let ended = |phase: v1::Phase, end: v1::MigrationEnd| {
-            of_migration(&Migration { phase: phase.into(), end: end.into(), ..Default::default() })
+            of_migration(
+                &v1::Migration { phase: phase.into(), end: end.into(), ..Default::default() }
+                    .into(),
+            )
         };
         let back = v1::Phase::RolledBack;
         assert_eq!(ended(v1::Phase::Done, v1::MigrationEnd::Moved), Code::Done);

@@ -1,0 +1,163 @@
+// What the operator can do, and the questions before it.
+
+import { call, post } from "./api.js";
+import { box, byId, h } from "./dom.js";
+import { count } from "./format.js";
+
+/** @import { Schemas } from "./api.js" */
+/** @import { Child } from "./dom.js" */
+
+const NOTICE_MS = 8000;
+
+/** @type {Schemas["Session"]} */
+export const session = { caller: null, may_operate: false };
+
+/** @param {unknown} error */
+const explain = (error) => (error instanceof Error ? error.message : String(error));
+
+/** @param {string} text */
+function notify(text) {
+  const node = document.createTextNode(text);
+  byId("notice").replaceChildren(node);
+  setTimeout(() => node.remove(), NOTICE_MS);
+}
+
+/** @param {string} label @param {string} subject @param {(subject: string) => unknown} act */
+export function button(label, subject, act) {
+  const onclick = () => Promise.resolve(act(subject)).catch((error) => notify(explain(error)));
+  const ariaLabel = `${label.replace("…", "")} ${subject}`.trim();
+  return h("button", { id: encodeURIComponent(ariaLabel), ariaLabel, onclick }, label);
+}
+
+/** A button that viewers do not get. @param {Parameters<typeof button>} parts */
+export const action = (...parts) => session.may_operate && button(...parts);
+
+/** @param {string} label @param {string} name @param {Partial<Pick<HTMLInputElement, "value" | "required" | "placeholder" | "type" | "min">>} more */
+const field = (label, name, more = {}) => h("label", {}, label, h("input", { name, ...more }));
+
+/** @param {string} label @param {string} name */
+const choice = (label, name) => h("label", {}, h("input", { name, type: "checkbox" }), ` ${label}`);
+
+/**
+ * Opens a dialog. It stays open if `submit` fails or returns false. Without fields the focus is on
+ * "Back", so that Enter declines, as it does in the terminal.
+ * @param {string} title
+ * @param {Child[]} content
+ * @param {string | null} verb
+ * @param {(value: (name: string) => string) => Promise<unknown>} submit
+ */
+function ask(title, content, verb, submit) {
+  const alert = h("p", { role: "alert", className: "no" });
+  const confirm = h("button", { className: "primary", hidden: !verb }, verb);
+  const back = h("button", { type: "button", onclick: () => dialog.close() }, "Back");
+  const form = h("form", { autocomplete: "off" }, h("h2", {}, title), content, alert, box("row", back, confirm));
+  const dialog = h("dialog", { ariaLabel: title, onclose: () => dialog.remove() }, form);
+  back.autofocus = !form.querySelector("input");
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    [confirm.disabled, alert.textContent] = [true, ""];
+    try {
+      if ((await submit((name) => String(new FormData(form).get(name) ?? "").trim())) !== false) dialog.close();
+    } catch (error) {
+      if (dialog.open) alert.textContent = explain(error);
+      else notify(explain(error));
+    }
+    confirm.disabled = false;
+  };
+  document.body.append(dialog);
+  dialog.showModal();
+  return dialog;
+}
+
+/** @param {string} source */
+export function evacuate(source) {
+  const fields = [
+    field("Racks or hosts to empty", "sources", { value: source, required: true }),
+    field("Move to", "targets", { placeholder: "all other racks" }),
+    field("Only VMs with these labels", "selector", { placeholder: "tier=web,zone!=a" }),
+    field("Stop after so many failures", "failures", { type: "number", min: "1", placeholder: "no limit" }),
+    choice("Leave VMs behind that cannot move", "skip"),
+    h("details", {}, h("summary", {}, "More options"),
+      field("VMs to leave in place", "exclude"),
+      field("Downtime to aim for, ms", "downtime", { type: "number", min: "1", placeholder: "by policy, else 300" }),
+      choice("Send the fewest bytes, even if that takes longer", "bytes"),
+      choice("Compare all memory before a VM resumes", "verify"),
+      choice("Do not cordon the sources", "open")),
+  ];
+  const options = ask("Plan an evacuation", fields, "Show the plan", async (value) => {
+    const [sources, targets, exclude] = ["sources", "targets", "exclude"].map((name) => [value(name)].filter(Boolean));
+    /** @type {Partial<Schemas["Evacuate"]>} */
+    const request = {
+      sources, targets, exclude,
+      selector: value("selector") || null,
+      max_failures: Number(value("failures")),
+      max_downtime_ms: Number(value("downtime")) || null,
+      skip_blocked: Boolean(value("skip")),
+      prefer_bytes: Boolean(value("bytes")),
+      verify: Boolean(value("verify")),
+      no_cordon: Boolean(value("open")),
+    };
+    /** @type {Schemas["Planned"]} */
+    const { text, start } = await post("/plans", request);
+    if (!options.open) return true;
+    const plan = h("pre", { tabIndex: 0 }, text);
+    ask(start ? "Start this evacuation?" : "Some VMs cannot move", [plan], start && "Start", async () => {
+      const { id } = await post("/evacuations", start ?? {});
+      if (id) location.hash = `#/evacuations/${id}`;
+      else notify("There was no VM to move.");
+      options.close();
+    });
+    // The forecast and what cannot move follow the list of VMs.
+    plan.scrollTop = plan.scrollHeight;
+    return false;
+  });
+}
+
+/** @param {string} id */
+export const pause = (id) => post(`/evacuations/${id}/pause`).then(() => notify(`${id} is paused. Running migrations finish.`));
+
+/** @param {string} id */
+export const resume = (id) => post(`/evacuations/${id}/resume`);
+
+/** @param {string} id */
+export function cancel(id) {
+  const effect = "VMs that have not switched over stay on their hosts, and the cordon of this evacuation is lifted.";
+  ask(`Cancel ${id}?`, [h("p", {}, effect)], "Cancel the evacuation", () => post(`/evacuations/${id}/cancel`));
+}
+
+/** @param {string} place */
+export function cordon(place) {
+  const content = [h("p", {}, "It accepts no more VMs. Those that it has keep running."), field("Reason", "reason")];
+  ask(`Cordon ${place}`, content, "Cordon", (value) => post("/cordon", { places: [place], reason: value("reason") }));
+}
+
+/** @param {string} place */
+export async function uncordon(place) {
+  /** @type {Schemas["Host"][]} */
+  const hosts = await post("/uncordon", { places: [place] });
+  const kept = hosts.filter((host) => host.cordoned).map((host) => ` ${host.name} stays cordoned: ${host.cordon?.reason}.`);
+  notify(`Uncordoned ${count(hosts.length - kept.length, "host")}.${kept.join("")}`);
+}
+
+/** @param {string} link */
+export function limit(link) {
+  const input = field("What migrations may use, from now on", "limit", { required: true, placeholder: "40%, 10Gbit or off" });
+  const title = link === "all" ? "Limit all links" : `Limit ${link}`;
+  ask(title, [input], "Set the limit", (value) => post("/limits", { limits: [`${link}=${value("limit")}`] }));
+}
+
+/** @param {string} vm */
+export function migrate(vm) {
+  ask(`Migrate ${vm}`, [field("Target host", "host", { required: true })], "Migrate", async (value) => {
+    /** @type {Schemas["StartedMigration"]} */
+    const { id, uncordoned_hosts: opened } = await post("/migrations", { vm, target_host: value("host") });
+    notify(`${id} moves ${vm} to ${value("host")}${opened.length ? ", which is no longer cordoned" : ""}.`);
+  });
+}
+
+/** A link could not carry the token. @param {string} id @param {"html" | "csv"} format */
+export async function download(id, format) {
+  const href = URL.createObjectURL(await (await call(`/evacuations/${id}/report/${format}`)).blob());
+  h("a", { href, download: `${id}.${format}` }).click();
+  URL.revokeObjectURL(href);
+}

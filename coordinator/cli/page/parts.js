@@ -1,0 +1,176 @@
+// The cards and tables that screens are made of.
+
+import { action, cancel, cordon, evacuate, limit, migrate, pause, resume, uncordon } from "./actions.js";
+import { box, chart, h } from "./dom.js";
+import { bytes, count, date, duration, rate, saved } from "./format.js";
+
+/** @import { Schemas } from "./api.js" */
+/** @import { Child } from "./dom.js" */
+
+const KINDS = {
+  good: ["done", "moved", "protected", "connected", "live"],
+  busy: ["running", "preparing", "copying", "verifying", "switching", "announcing", "seeding", "failing_over"],
+  held: ["paused", "cancelling", "cancelled", "cordoned", "unknown"],
+  bad: ["incomplete", "rolled_back", "failed", "paused_recoverable", "owner_unknown", "dead", "away", "unprotected", "refused"],
+};
+
+/** @param {string} word @param {string} text */
+export function state(word, text = word.replaceAll("_", " ")) {
+  const kind = Object.entries(KINDS).find(([, words]) => words.includes(word))?.[0] ?? "";
+  return h("span", { className: `state ${kind}` }, text);
+}
+
+/** @param {string} kind @param {string} name */
+export const link = (kind, name) => h("a", { href: `#/${kind}/${encodeURIComponent(name)}` }, name);
+
+/** @param {...(Child | Child[])} text */
+export const note = (...text) => h("figure", {}, h("p", { className: "note" }, ...text));
+
+/** @param {string} title @param {Child[]} tools @param {...(Child | Child[])} content */
+export const section = (title, tools, ...content) => h("section", {}, box("row", h("h2", {}, title), tools), ...content);
+
+/** @param {string} label @param {Child} value @param {Child} remark */
+export const tile = (label, value, remark) => box("card", h("span", {}, label), h("b", {}, value), h("span", {}, remark));
+
+/**
+ * @template Row
+ * @param {Row[]} rows
+ * @param {string} empty
+ * @param {[name: string, cell: (row: Row) => Child | Child[], kind?: "number" | "long"][]} columns
+ */
+export function table(rows, empty, columns) {
+  if (!rows.length) return note(empty);
+  const head = columns.map(([name, , className = ""]) => h("th", { scope: "col", className }, name));
+  // Phones show a cell's title in place of the heading.
+  const body = rows.map((row) => h("tr", {}, columns.map(([title, cell, className = ""]) => h("td", { className, title }, cell(row)))));
+  return h("figure", {}, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
+}
+
+/** @param {Schemas["EvacuationRow"]} one */
+export const route = (one) => `${one.sources.join(", ")} → ${one.targets.join(", ") || "anywhere"}`;
+
+/** @param {Schemas["EvacuationRow"]} one */
+export function evacuation(one) {
+  const { id, totals, ended_unix_ms: ended } = one;
+  const canSteer = one.state === "running" || one.state === "paused";
+  const [moving, leftBehind] = [totals.copying + totals.switching, totals.failed];
+  const time = ended ? `took ${duration(ended - one.created_unix_ms)}` : `time left: ${one.time_left ?? "unknown"}`;
+  return h("figure", {},
+    box("row",
+      h("h3", {}, link("evacuations", id), ` ${route(one)} `, state(one.state)),
+      canSteer && [one.state === "paused" ? action("Resume", id, resume) : action("Pause", id, pause), action("Cancel…", id, cancel)]),
+    h("progress", { value: one.progress, ariaLabel: "memory moved" }),
+    box("row", h("strong", {}, totals.done, ` of ${count(totals.vms, "VM")} moved`), h("strong", {}, time)),
+    h("p", { className: "note" },
+      !ended && `${moving} moving · ${totals.queued} queued · `, leftBehind > 0 && `${leftBehind} not moved · `,
+      `sent ${bytes(totals.wire_bytes)}, saved ${saved(totals)} · started ${date(one.created_unix_ms)}`),
+    totals.uncertain > 0 && h("p", {}, state("failed", `operator needed for ${count(totals.uncertain, "VM")}`)),
+    one.overdue && h("p", {}, state("failed", "deadline passed")),
+    one.state === "done" && !one.restores && h("p", {}, "The sources were empty at its end."),
+    one.state === "incomplete" && h("p", { className: "no" }, "VMs may be left on the sources: do not switch them off yet."));
+}
+
+/** @param {Schemas["MigrationRow"]} one */
+const way = (one) => [link("hosts", one.source_host), " → ", link("hosts", one.target_host)];
+
+/** @param {Schemas["MigrationRow"]} one */
+function phase(one) {
+  const pass = one.round > 1 ? `pass ${one.round}, ${bytes(one.remaining_bytes)} left` : `${Math.floor(one.pass1_ratio * 100)} %`;
+  const diverges = one.round > 1 && one.dirty_bytes_per_second > one.send_bytes_per_second;
+  const progress = one.phase === "copying" && [` ${pass}`, diverges && h("small", {}, "writes faster than it is copied")];
+  return [state(one.phase, one.outcome), progress, one.attempt > 1 && h("small", {}, `attempt ${one.attempt}`)].flat();
+}
+
+/** @param {Schemas["MigrationRow"][]} rows */
+export const moving = (rows) => table(rows, "No VM is moving.", [
+  ["VM", (one) => one.vm], ["State", phase], ["Hosts", way], ["Rate", (one) => rate(one.send_bytes_per_second), "number"],
+]);
+
+/** @param {string} actual @param {string | null | undefined} planned */
+const beside = (actual, planned) => [actual, planned && h("small", {}, `plan ${planned}`)];
+
+/** @param {Schemas["MigrationRow"][]} rows */
+export const migrations = (rows) => table(rows, "No migration.", [
+  ["VM", (one) => one.vm], ["State", phase], ["Hosts", way], ["Memory", (one) => bytes(one.memory_bytes), "number"],
+  ["Time", ({ started_unix_ms: start, ended_unix_ms: end, forecast }) =>
+    beside(duration(start && end && end - start), forecast && duration(forecast.seconds.expected * 1000)), "number"],
+  ["Downtime", (one) => beside(duration(one.blackout_ms || null), one.forecast && duration(one.forecast.stop_ms.expected)), "number"],
+  ["Sent", (one) => beside(bytes(one.wire_bytes || null), one.forecast && bytes(one.forecast.core_bytes.expected)), "number"],
+  ["Wait or reason", (one) => one.why, "long"],
+]);
+
+/** @param {Schemas["Wait"][]} rows */
+export const waits = (rows) => table(rows, "No VM is waiting.", [
+  ["Reason", (one) => (one.is_turn ? one.reason : h("strong", { className: "perhaps" }, one.reason)), "long"],
+  ["VMs", (one) => [one.vms.join(", "), one.count > one.vms.length && ` and ${one.count - one.vms.length} more`], "long"],
+]);
+
+/** @param {Schemas["Vm"][]} rows */
+export const vms = (rows) => table(rows, "No VM.", [
+  ["VM", (vm) => vm.name], ["State", (vm) => [state(vm.condition), vm.migration_id && ` ${vm.migration_id}`]],
+  ["Host", (vm) => link("hosts", vm.host)], ["Rack", (vm) => vm.rack], ["Memory", (vm) => bytes(vm.memory_bytes), "number"],
+  ["Labels", (vm) => Object.entries(vm.labels ?? {}).map((label) => label.join("=")).join(", "), "long"],
+  ["", (vm) => action("Migrate…", vm.name, migrate), "number"],
+]);
+
+/** @param {Schemas["Protection"][]} rows */
+export const protections = (rows) => table(rows, "No VM is protected.", [
+  ["VM", (one) => one.vm], ["State", (one) => state(one.state)], ["Age of backup", (one) => duration(one.checkpoint_age_ms), "number"],
+  ["Mode", (one) => one.mode], ["Host", (one) => link("hosts", one.host)],
+  ["Backup", (one) => one.backup_host && link("hosts", one.backup_host)], ["Reason", (one) => one.reason, "long"],
+]);
+
+/** @param {Schemas["Event"][]} rows */
+export const events = (rows) => table(rows, "No event.", [
+  ["Time", (one) => date(one.last_unix_ms)], ["Caller", (one) => one.name ?? one.role], ["Action", (one) => one.action],
+  ["Subject", (one) => one.subject, "long"],
+  ["Outcome", (one) => [one.outcome === "refused" && state("refused"), ` ${one.detail ?? ""}`, one.count > 1 && ` (${one.count} times)`], "long"],
+]);
+
+/** @param {Schemas["Problem"][]} rows */
+export const problems = (rows) => (rows.length ? rows.map((one) => h("figure", { className: "problem" },
+  h("p", {}, h("strong", {}, one.vm && `${one.vm} on `, one.host ? link("hosts", one.host) : "Coordinator"), `: ${one.cause}`),
+  h("p", { className: "note" }, `Fix: ${one.fix}`))) : note("No problem."));
+
+/** @param {Schemas["LinkRow"][]} rows */
+export function links(rows) {
+  if (!rows.length) return note("No link. They come from the inventory: rackferry inventory import FILE");
+  return box("pair", rows.map((one) => {
+    const sent = Math.max(one.forth.sent_bytes_per_second ?? 0, one.back.sent_bytes_per_second ?? 0);
+    const allowed = one.allowed_bytes_per_second ? `limit ${rate(one.allowed_bytes_per_second)}` : "no limit";
+    return h("figure", {},
+      box("row", h("h3", {}, one.name, h("small", {}, ` ${one.a} ↔ ${one.b}`)), action("Limit…", one.name, limit)),
+      h("p", { className: "note" }, `migrations ${rate(sent)} · ${allowed} · capacity ${rate(one.bytes_per_second)}`),
+      chart(one.chart_html));
+  }));
+}
+
+/** @param {string} place @param {Schemas["Host"][]} hosts */
+export const placeActions = (place, hosts) => [
+  action("Evacuate…", place, evacuate),
+  action("Cordon…", place, cordon),
+  hosts.some((host) => host.cordoned) && action("Uncordon", place, uncordon),
+];
+
+/** @param {Schemas["Host"]} host */
+function hostCell(host) {
+  const flags = [!host.connected && "away", host.cordoned && "cordoned"].filter(Boolean).join(" ");
+  const moves = `${host.outgoing ? ` ↑${host.outgoing}` : ""}${host.incoming ? ` ↓${host.incoming}` : ""}`;
+  const cell = Object.assign(link("hosts", host.name), { className: `host ${flags} ${host.vms ? "" : "empty"}` });
+  cell.append(h("small", {}, `${count(host.vms, "VM")}${moves} ${flags}`));
+  return cell;
+}
+
+/** @param {Schemas["Host"][]} all */
+export function racks(all) {
+  if (!all.length) return note("No host. rackferry setup prints the line that adds one.");
+  const names = [...new Set(all.map((host) => host.rack))].sort(new Intl.Collator("en", { numeric: true }).compare);
+  return box("racks", names.map((rack) => {
+    const hosts = all.filter((host) => host.rack === rack);
+    const free = hosts.reduce((sum, host) => sum + (host.connected ? host.memory_free_bytes : 0), 0);
+    return box("card rack",
+      box("row", h("h3", {}, rack), placeActions(rack, hosts)),
+      h("span", {}, `${count(hosts.reduce((sum, host) => sum + host.vms, 0), "VM")} · ${bytes(free)} free`),
+      box("hosts", hosts.map(hostCell)));
+  }));
+}

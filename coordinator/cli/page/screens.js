@@ -1,0 +1,152 @@
+// A screen fetches its data, and returns a function that draws it.
+
+import { action, button, download, limit } from "./actions.js";
+import { get } from "./api.js";
+import { box, chart, h } from "./dom.js";
+import { bytes, count, date, duration, saved } from "./format.js";
+import * as parts from "./parts.js";
+
+/** @import { Schemas } from "./api.js" */
+/** @import { Child } from "./dom.js" */
+/** @typedef {Record<string, string>} Query */
+/** @typedef {(query: Query, name: string) => Promise<() => Child[]>} Screen */
+
+const { section, tile } = parts;
+const ROWS = 100;
+const CHARTS = 12;
+
+/** The present address with another query. @param {Query} changes */
+function withQuery(changes) {
+  const [path, query] = location.hash.split("?");
+  const entries = Object.entries({ ...Object.fromEntries(new URLSearchParams(query)), ...changes });
+  return `${path}?${new URLSearchParams(entries.filter(([, value]) => value))}`;
+}
+
+/** @param {Query} query @param {string} name @param {string} label @param {"oninput" | "onchange"} when */
+function filter(query, name, label, when = "oninput") {
+  const input = h("input", { id: name, type: "search", placeholder: label, ariaLabel: label, defaultValue: query[name] ?? "" });
+  input[when] = () => location.replace(withQuery({ [name]: input.value.trim(), offset: "" }));
+  return input;
+}
+
+/** @param {Query} query @param {number} total @param {number} size */
+function pager(query, total, size = ROWS) {
+  const at = Number(query.offset ?? 0);
+  return (total > size || at > 0) && box("row",
+    h("small", {}, at + 1, " to ", Math.min(at + size, total), " of ", total),
+    at > 0 && h("a", { href: withQuery({ offset: String(Math.max(at - size, 0)) }) }, "Previous"),
+    at + size < total && h("a", { href: withQuery({ offset: String(at + size) }) }, "Next"));
+}
+
+/** @param {{total: number, rows: unknown[]}} list @param {string} path */
+const more = (list, path) => list.total > list.rows.length && h("a", { href: `#/${path}` }, "All ", list.total);
+
+/** @type {Screen} */
+async function overview() {
+  /** @type {[Schemas["Overview"], Schemas["LinkRowRows"]]} */
+  const [site, links] = await Promise.all([get("/site"), get("/links", { limit: "2" })]);
+  const { hosts, problems, moving, waits, protections } = site;
+  const away = hosts.filter((host) => !host.connected).length;
+  const detail = site.evacuations.length === 1 ? `evacuations/${site.evacuations[0].id}` : "evacuations";
+  return () => [
+    box("cards",
+      tile("Hosts", hosts.length, `${away} away, ${hosts.filter((host) => host.cordoned).length} cordoned`),
+      tile("VMs", hosts.reduce((sum, host) => sum + host.vms, 0), `${moving.total} moving, ${protections.total} protected`),
+      tile("Bytes saved", saved(site), `${bytes(site.wire_bytes)} sent for ${bytes(site.logical_bytes)}`),
+      tile("Problems", problems?.total ?? "–", problems ? h("a", { href: "#/problems" }, "causes and fixes") : "checking")),
+    site.evacuations.length > 0 && section("Evacuations", [], site.evacuations.map(parts.evacuation)),
+    problems && problems.total > 0 && section("Problems", [more(problems, "problems")], parts.problems(problems.rows)),
+    box("pair",
+      box("",
+        section("Moving", [more(moving, detail)], parts.moving(moving.rows)),
+        section("Waiting", [more(waits, detail)], parts.waits(waits.rows))),
+      section("Links", [more(links, "links")], parts.links(links.rows))),
+    section("Racks", [], parts.racks(hosts)),
+    protections.total > 0 && section("Protected VMs", [more(protections, "protections")], parts.protections(protections.rows)),
+    section("Events", [h("a", { href: "#/events" }, "Search")], parts.events(site.events)),
+  ];
+}
+
+/** @type {Screen} */
+async function host(query, name) {
+  /** @type {Schemas["HostDetail"]} */
+  const { host, vms, problems } = await get(`/hosts/${encodeURIComponent(name)}`, query);
+  const { cordon } = host;
+  const agent = host.connected ? "connected" : "away";
+  return () => [
+    box("row", h("h1", {}, `${name} `, parts.state(host.declared_dead ? "dead" : agent)), parts.placeActions(name, [host])),
+    host.cordoned && h("figure", { className: "problem" },
+      h("p", {}, h("strong", {}, "Cordoned"), cordon?.reason && `: ${cordon.reason}`),
+      cordon && h("p", { className: "note" }, cordon.by && `by ${cordon.by} `, `since ${date(cordon.since_unix_ms)}`)),
+    box("cards",
+      tile("Rack", host.rack, host.manager_note ?? host.page_addr),
+      tile("Free memory", bytes(host.connected ? host.memory_free_bytes : null), `of ${bytes(host.memory_bytes)}`),
+      tile("VMs", host.vms, `${host.outgoing} leaving, ${host.incoming} arriving`),
+      tile("Agent", host.agent_version || "–", h("a", { href: `#/events?${new URLSearchParams({ host: name })}` }, "events of this host"))),
+    problems.length > 0 && section("Problems", [], parts.problems(problems)),
+    section("VMs", [], parts.vms(vms.rows), pager(query, vms.total)),
+  ];
+}
+
+/** @type {Screen} */
+async function evacuation(query, id) {
+  /** @type {Schemas["EvacuationDetail"]} */
+  const { evacuation, compared, charts_html, migrations, staying } = await get(`/evacuations/${encodeURIComponent(id)}`, query);
+  const { silent_hosts: silent, definitions = [] } = evacuation;
+  return () => [
+    parts.evacuation(evacuation),
+    section("Beside the plan",
+      [button("Report", id, () => download(id, "html")), button("CSV", id, () => download(id, "csv"))],
+      box("cards", compared.map((one) => tile(one.name, one.actual, `plan: ${one.planned}`))),
+      chart(charts_html)),
+    section("Migrations", [filter(query, "search", "VM or host")], parts.migrations(migrations.rows)),
+    definitions.length > 0 && parts.note(`${count(definitions.length, "domain")} moved while shut off.`),
+    silent.length > 0 && parts.note(`The VMs of these hosts were unknown at the end: ${silent.join(", ")}`),
+    staying.total > 0 && section("Left on the sources", [], parts.table(staying.rows, "", [
+      ["VM", (one) => one.vm], ["Host", (one) => one.host], ["Reason", (one) => one.reason, "long"],
+    ])),
+    pager(query, Math.max(migrations.total, staying.total)),
+  ];
+}
+
+/** @param {Schemas["EvacuationRow"][]} rows */
+const evacuations = (rows) => parts.table(rows, "No evacuation.", [
+  ["Id", (one) => parts.link("evacuations", one.id)], ["State", (one) => parts.state(one.state)], ["Hosts", parts.route, "long"],
+  ["Started", (one) => date(one.created_unix_ms)],
+  ["Time", (one) => duration(one.ended_unix_ms && one.ended_unix_ms - one.created_unix_ms), "number"],
+  ["Moved", (one) => `${one.totals.done} of ${one.totals.vms}`, "number"], ["Sent", (one) => bytes(one.totals.wire_bytes), "number"],
+]);
+
+/** @type {Screen} */
+async function events(query) {
+  const rows = await get("/events", query);
+  const labels = { host: "Host", vm: "VM", caller: "Caller", since: "Since: 1h, 2026-01-31", until: "Until" };
+  return () => [section("The latest events", [],
+    box("filters", Object.entries(labels).map(([name, label]) => filter(query, name, label, "onchange"))),
+    parts.events(rows))];
+}
+
+/**
+ * @param {string} title
+ * @param {string} path
+ * @param {(rows: any[]) => Child | Child[]} draw
+ * @param {{hint?: string, size?: number, tool?: () => Child}} options
+ * @returns {Screen}
+ */
+const list = (title, path, draw, { hint = "Search", size = ROWS, tool } = {}) => async (query) => {
+  const { rows, total } = await get(path, { ...query, limit: String(size) });
+  return () => [section(title, [filter(query, "search", hint), tool?.()], draw(rows), pager(query, total, size))];
+};
+
+/** By the path after `#/`; a name follows a slash. @type {Map<string, Screen>} */
+export const SCREENS = new Map([
+  ["", overview],
+  ["hosts/", host],
+  ["evacuations/", evacuation],
+  ["evacuations", list("Evacuations", "/evacuations", evacuations)],
+  ["vms", list("VMs", "/vms", parts.vms, { hint: "Name, host, label=value" })],
+  ["links", list("Links", "/links", parts.links, { size: CHARTS, tool: () => action("Limit all…", "links", () => limit("all")) })],
+  ["problems", list("Problems", "/problems", parts.problems)],
+  ["protections", list("Protected VMs", "/protections", parts.protections)],
+  ["events", events],
+]);

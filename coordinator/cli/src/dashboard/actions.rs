@@ -1,0 +1,217 @@
+//! Requests that change the site. The coordinator checks the role, and logs the caller.
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use rackferry_client::v1;
+use rackferry_model::{
+    AskedOptions, Reason, label,
+    view::{self, Evacuation, Host, Link, Migration, PlannedMove, Staying},
+};
+use rackferry_text::list::Names;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    mirror::Mirror,
+    refusal::{Answer, Refusal},
+};
+use crate::{limit, render};
+
+/// The options of `rackferry evacuate`. Racks and hosts may have ranges.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct Evacuate {
+    sources: Vec<String>,
+    /// Empty: all other racks.
+    targets: Vec<String>,
+    selector: Option<String>,
+    exclude: Vec<String>,
+    /// 0: no limit.
+    max_failures: u32,
+    max_downtime_ms: Option<u32>,
+    skip_blocked: bool,
+    no_cordon: bool,
+    prefer_bytes: bool,
+    verify: bool,
+    /// The same id starts nothing twice.
+    request_id: Option<String>,
+    /// From a plan: exactly these start, or none.
+    moves: Vec<PlannedMove>,
+    left_out: Vec<Staying>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Planned {
+    #[serde(flatten)]
+    plan: view::Plan,
+    /// As `rackferry evacuate` shows it before it asks.
+    text: String,
+    /// What starts this plan; none if VMs are blocked.
+    start: Option<Evacuate>,
+}
+
+/// It has no id if there was nothing to move.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Started{T}"))]
+pub struct Started<T> {
+    #[serde(flatten)]
+    work: T,
+    /// Targets that an earlier evacuation has cordoned, and that accept VMs again.
+    uncordoned_hosts: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Cordon {
+    /// Racks or hosts.
+    places: Vec<String>,
+    /// Of a cordon.
+    #[serde(default)]
+    reason: String,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Limits {
+    /// As for `rackferry limit set`: `core0=40%`, `all=10Gbit`, `core0=off`.
+    limits: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Migrate {
+    vm: String,
+    target_host: String,
+    request_id: Option<String>,
+}
+
+fn places(texts: &[String]) -> Result<Vec<String>, Refusal> {
+    let read =
+        |text: &String| text.parse().map_err(|why| Refusal::usage(format!("{text:?}: {why}")));
+    Ok(Names::all(texts.iter().map(read).collect::<Result<_, _>>()?))
+}
+
+fn new_id() -> String {
+    uuid::Uuid::new_v4().to_string()
+}
+
+impl Evacuate {
+    fn request(self, validate_only: bool) -> Result<v1::CreateEvacuationRequest, Refusal> {
+        let Self {
+            max_failures,
+            max_downtime_ms,
+            skip_blocked,
+            no_cordon,
+            prefer_bytes,
+            verify,
+            ..
+        } = self;
+        if self.selector.as_deref().is_some_and(|text| !label::is_selector(text)) {
+            return Err(Refusal::usage(label::NOT_A_SELECTOR));
+        }
+        Ok(v1::CreateEvacuationRequest {
+            sources: places(&self.sources)?,
+            targets: places(&self.targets)?,
+            exclude: places(&self.exclude)?,
+            options: Some(AskedOptions { max_downtime_ms, verify, ..Default::default() }.into()),
+            request_id: self.request_id.unwrap_or_else(new_id),
+            moves: self.moves.into_iter().map(Into::into).collect(),
+            left_out: self.left_out.into_iter().map(Into::into).collect(),
+            selector: self.selector.unwrap_or_default(),
+            validate_only,
+            max_failures,
+            skip_blocked,
+            no_cordon,
+            prefer_bytes,
+            ..Default::default()
+        })
+    }
+}
+
+/// None if the sources have no VMs. A start cordons them all the same.
+async fn unless_empty(
+    mirror: &Mirror,
+    request: v1::CreateEvacuationRequest,
+) -> Result<Option<view::Plan>, Refusal> {
+    match mirror.client.evacuate(request).await {
+        Err(error) if error.reason() == Some(Reason::NothingToMove) => Ok(None),
+        plan => Ok(Some(plan?)),
+    }
+}
+
+fn empty_plan() -> view::Plan {
+    let (blocked, warned, uncordoned_hosts) = Default::default();
+    view::Plan { evacuation: v1::Evacuation::default().into(), blocked, warned, uncordoned_hosts }
+}
+
+pub async fn plan(mirror: State<Mirror>, Json(mut asked): Json<Evacuate>) -> Answer<Planned> {
+    asked.request_id.get_or_insert_with(new_id);
+    let Some(plan) = unless_empty(&mirror, asked.clone().request(true)?).await? else {
+        let effect = if asked.no_cordon { "" } else { " The start only cordons them." };
+        let text = format!("The hosts have no VM to move.{effect}");
+        return Ok(Json(Planned { plan: empty_plan(), text, start: Some(asked) }));
+    };
+    let view::Plan { evacuation, blocked, warned, uncordoned_hosts } = &plan;
+    let mut text = render::plan::screen(evacuation, blocked, &[]) + &render::plan::warnings(warned);
+    if !uncordoned_hosts.is_empty() {
+        text += &format!("\n{}", render::plan::uncordoned(uncordoned_hosts, true));
+    }
+    let (moves, left_out) =
+        (evacuation.vms.iter().map(Into::into).collect(), evacuation.left_out.clone());
+    let start = blocked.is_empty().then_some(Evacuate { moves, left_out, ..asked });
+    Ok(Json(Planned { plan, text, start }))
+}
+
+pub async fn evacuate(
+    mirror: State<Mirror>,
+    Json(asked): Json<Evacuate>,
+) -> Answer<Started<Evacuation>> {
+    let plan = unless_empty(&mirror, asked.request(false)?).await?.unwrap_or_else(empty_plan);
+    Ok(Json(Started { work: plan.evacuation, uncordoned_hosts: plan.uncordoned_hosts }))
+}
+
+pub async fn pause(mirror: State<Mirror>, id: Path<String>) -> Answer<Evacuation> {
+    Ok(Json(mirror.client.pause(&id).await?))
+}
+
+pub async fn resume(mirror: State<Mirror>, id: Path<String>) -> Answer<Evacuation> {
+    Ok(Json(mirror.client.resume(&id).await?))
+}
+
+pub async fn cancel(mirror: State<Mirror>, id: Path<String>) -> Answer<Evacuation> {
+    Ok(Json(mirror.client.cancel_evacuation(&id).await?))
+}
+
+pub async fn cordon(mirror: State<Mirror>, Json(asked): Json<Cordon>) -> Answer<Vec<Host>> {
+    Ok(Json(mirror.client.cordon(places(&asked.places)?, asked.reason).await?))
+}
+
+pub async fn uncordon(mirror: State<Mirror>, Json(asked): Json<Cordon>) -> Answer<Vec<Host>> {
+    Ok(Json(mirror.client.uncordon(places(&asked.places)?).await?))
+}
+
+pub async fn limits(mirror: State<Mirror>, Json(asked): Json<Limits>) -> Answer<Vec<Link>> {
+    let limits = asked
+        .limits
+        .iter()
+        .map(|text| text.parse().map_err(Refusal::usage))
+        .collect::<Result<_, _>>()?;
+    Ok(Json(limit::set(&mirror.client, limits).await?))
+}
+
+pub async fn migrate(
+    mirror: State<Mirror>,
+    Json(asked): Json<Migrate>,
+) -> Answer<Started<Migration>> {
+    let Migrate { vm, target_host, request_id } = asked;
+    let request_id = request_id.unwrap_or_else(new_id);
+    let request = v1::CreateMigrationRequest { vm, target_host, request_id, options: None };
+    let (work, uncordoned_hosts) = mirror.client.migrate(request).await?;
+    Ok(Json(Started { work, uncordoned_hosts }))
+}

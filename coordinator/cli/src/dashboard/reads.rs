@@ -1,0 +1,141 @@
+//! Requests that change nothing.
+
+use std::sync::Arc;
+
+use axum::{
+    Json,
+    extract::{Path, Query, State},
+    http::{StatusCode, header::CONTENT_TYPE},
+    response::{IntoResponse, Response},
+};
+use rackferry_client::{EventFilter, Role, Tls};
+use rackferry_model::{
+    protection::Protection,
+    view::{Event, Link, Problem, Vm},
+};
+use serde::Serialize;
+
+use super::{
+    mirror::Mirror,
+    refusal::{Answer, Refusal},
+    views::{self, EvacuationDetail, EvacuationRow, HostDetail, Overview, Rows, Window},
+};
+use crate::{args::Search, render::report};
+
+const EVENTS: u32 = 200;
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Session {
+    /// Role and name of the certificate; none without TLS.
+    caller: Option<String>,
+    /// The coordinator checks this for each action.
+    may_operate: bool,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct LinkRow {
+    #[serde(flatten)]
+    link: Link,
+    allowed_bytes_per_second: Option<u64>,
+    chart_html: String,
+}
+
+pub async fn session(mirror: State<Mirror>) -> Json<Session> {
+    let holder = mirror.client.coordinators().tls.as_ref().map(Tls::holder);
+    Json(Session {
+        may_operate: holder.as_ref().is_none_or(|it| it.role != Role::Viewer),
+        caller: holder.map(|it| it.to_string()),
+    })
+}
+
+pub async fn site(mirror: State<Mirror>) -> Answer<Overview> {
+    Ok(Json(views::overview(&*mirror.site()?)))
+}
+
+pub async fn vms(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Arc<Vm>>> {
+    Ok(Json(views::vms(mirror.site()?.vms.values(), &window)))
+}
+
+pub async fn protections(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Protection>> {
+    Ok(Json(views::protections(&*mirror.site()?, &window)))
+}
+
+pub async fn problems(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Problem>> {
+    let unchecked =
+        || Refusal::new(StatusCode::CONFLICT, "the first check for problems is still running");
+    views::problems(&*mirror.site()?, &window).map(Json).ok_or_else(unchecked)
+}
+
+pub async fn host(
+    mirror: State<Mirror>,
+    name: Path<String>,
+    window: Query<Window>,
+) -> Answer<HostDetail> {
+    views::host(&*mirror.site()?, &name, &window)
+        .map(Json)
+        .ok_or_else(|| Refusal::unknown("host", &name))
+}
+
+pub async fn links(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<LinkRow>> {
+    let (site, loads) = (mirror.site()?, mirror.loads.borrow());
+    let found = site.links.iter().filter(|it| window.finds(&[&it.name, &it.a, &it.b]));
+    let mut links: Vec<_> = found
+        .map(|link| (link.forth.moves + link.back.moves > 0, loads.peak(link), link))
+        .collect();
+    links.sort_by(|a, b| b.0.cmp(&a.0).then(b.1.total_cmp(&a.1)));
+    Ok(Json(window.cut(links, |(.., link)| LinkRow {
+        link: link.clone(),
+        allowed_bytes_per_second: link.allowed(),
+        chart_html: loads.chart(link),
+    })))
+}
+
+pub async fn evacuations(
+    mirror: State<Mirror>,
+    window: Query<Window>,
+) -> Answer<Rows<EvacuationRow>> {
+    Ok(Json(views::evacuations(&*mirror.site()?, &window)))
+}
+
+pub async fn evacuation(
+    mirror: State<Mirror>,
+    id: Path<String>,
+    window: Query<Window>,
+) -> Answer<EvacuationDetail> {
+    let mut site = mirror.site()?;
+    if !site.evacuations.contains_key(id.as_str()) {
+        // It may have started since the last answer of the watch.
+        let (mut new, site) = (mirror.client.evacuation(&id).await?, Arc::make_mut(&mut site));
+        site.migrations.extend(new.vms.drain(..).map(|one| (one.id.as_str().into(), one.into())));
+        site.evacuations.insert(id.as_str().into(), new.into());
+    }
+    Ok(Json(views::evacuation(
+        &site,
+        &site.evacuations[id.as_str()],
+        &window,
+        mirror.client.now_unix_ms(),
+    )))
+}
+
+pub async fn report(
+    mirror: State<Mirror>,
+    Path((id, format)): Path<(String, String)>,
+) -> Result<Response, Refusal> {
+    let evacuation = mirror.client.evacuation(&id).await?;
+    let text = match format.as_str() {
+        "html" => report::html(&evacuation, mirror.client.now_unix_ms()),
+        "csv" => report::csv(&evacuation),
+        _ => return Err(Refusal::usage("a report is html or csv")),
+    };
+    Ok(([(CONTENT_TYPE, format!("text/{format}; charset=utf-8"))], text).into_response())
+}
+
+pub async fn events(mirror: State<Mirror>, Query(search): Query<Search>) -> Answer<Vec<Event>> {
+    let (site, query) =
+        (mirror.site()?, search.query(mirror.client.now_unix_ms()).map_err(Refusal::usage)?);
+    let filter =
+        EventFilter::new(query, site.hosts.values(), site.migrations.values().map(|one| &**one));
+    Ok(Json(mirror.client.events(&filter, EVENTS).await?.0.into_iter().rev().collect()))
+}

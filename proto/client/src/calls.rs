@@ -1,0 +1,234 @@
+//! The calls that return views.
+
+use rackferry_model::{protection::Protection, view};
+use rackferry_proto::{Reason, convert::all, refuse, v1};
+
+use crate::{Client, Connection, Error, rpc};
+
+/// All rows of a list that comes in pages.
+macro_rules! pages {
+    ($client:expr, $service:ident.$method:ident, $request:expr, $rows:ident) => {{
+        let (mut request, mut rows) = ($request, Vec::new());
+        loop {
+            let page = rpc!($client, $service.$method, request.clone()).await?;
+            rows.extend(page.$rows);
+            if page.next_page_token.is_empty() {
+                break Ok(all(rows));
+            }
+            request.page_token = page.next_page_token;
+        }
+    }};
+}
+
+fn one<T, V: From<T>>(message: Option<T>, field: &'static str) -> Result<V, Error> {
+    message.map(V::from).ok_or(Error::Answer(field))
+}
+
+/// The site. An empty name in a filter stands for all.
+impl Client {
+    pub async fn hosts(&self, rack: &str) -> Result<Vec<view::Host>, Error> {
+        let request = v1::ListHostsRequest { rack: rack.into(), ..Default::default() };
+        pages!(self, inventory.list_hosts, request, hosts)
+    }
+
+    pub async fn vms(&self, rack: &str, host: &str) -> Result<Vec<view::Vm>, Error> {
+        let request =
+            v1::ListVmsRequest { rack: rack.into(), host: host.into(), ..Default::default() };
+        pages!(self, inventory.list_vms, request, vms)
+    }
+
+    pub async fn host(&self, name: &str) -> Result<view::Host, Error> {
+        let found = self.hosts("").await?.into_iter().find(|host| host.name == name);
+        let unknown = || {
+            refuse(Reason::UnknownHost, format!("there is no host {name}; see rackferry host list"))
+        };
+        Ok(found.ok_or_else(unknown)?)
+    }
+
+    pub async fn vm(&self, vm: &str) -> Result<view::VmDetail, Error> {
+        let request = v1::GetVmRequest { vm: vm.into() };
+        Ok(rpc!(self, inventory.get_vm, request).await?.into())
+    }
+
+    pub async fn rack(&self, rack: &str) -> Result<view::RackDetail, Error> {
+        let request = v1::GetRackRequest { rack: rack.into() };
+        Ok(rpc!(self, inventory.get_rack, request).await?.into())
+    }
+
+    pub async fn inventory(&self) -> Result<view::Inventory, Error> {
+        let request = v1::GetInventoryRequest {};
+        Ok(rpc!(self, inventory.get_inventory, request).await?.into())
+    }
+
+    pub async fn links(&self) -> Result<Vec<view::Link>, Error> {
+        let request = v1::ListLinksRequest {};
+        Ok(all(rpc!(self, inventory.list_links, request).await?.links))
+    }
+
+    pub async fn set_limits(&self, limits: Vec<v1::LinkLimit>) -> Result<Vec<view::Link>, Error> {
+        let request = v1::SetLinkLimitsRequest { limits };
+        Ok(all(rpc!(self, inventory.set_link_limits, request).await?.links))
+    }
+
+    pub async fn cordon(
+        &self,
+        places: Vec<String>,
+        reason: String,
+    ) -> Result<Vec<view::Host>, Error> {
+        let needs = ((!reason.is_empty()).into(), "cordons with a reason");
+        let send =
+            |to: Connection, request| async move { to.inventory().cordon_hosts(request).await };
+        Ok(all(self
+            .call_needing(needs, v1::CordonHostsRequest { places, reason }, send)
+            .await?
+            .hosts))
+    }
+
+    /// Also returns the hosts that stay cordoned for a reason of their own.
+    pub async fn uncordon(&self, places: Vec<String>) -> Result<Vec<view::Host>, Error> {
+        let request = v1::UncordonHostsRequest { places };
+        Ok(all(rpc!(self, inventory.uncordon_hosts, request).await?.hosts))
+    }
+
+    pub async fn problems(&self) -> Result<Vec<view::Problem>, Error> {
+        let request = v1::ListProblemsRequest {};
+        Ok(all(rpc!(self, inventory.list_problems, request).await?.problems))
+    }
+
+    /// Removes leftovers, and returns them.
+    pub async fn repair(&self) -> Result<Vec<view::Problem>, Error> {
+        let request = v1::RepairProblemsRequest {};
+        Ok(all(rpc!(self, inventory.repair_problems, request).await?.repaired))
+    }
+
+    pub async fn protections(&self, vm: &str) -> Result<Vec<Protection>, Error> {
+        let request = v1::ListProtectionsRequest { vm: vm.into() };
+        Ok(all(rpc!(self, protections.list_protections, request).await?.protections))
+    }
+}
+
+/// Evacuations.
+impl Client {
+    /// With `validate_only` nothing starts.
+    pub async fn evacuate(
+        &self,
+        request: v1::CreateEvacuationRequest,
+    ) -> Result<view::Plan, Error> {
+        let is_new =
+            request.targets.is_empty() || !request.selector.is_empty() || request.max_failures > 0;
+        let needs =
+            (is_new.into(), "selectors, limits of failures and evacuations without targets");
+        let send = |to: Connection, request| async move {
+            to.evacuations().create_evacuation(request).await
+        };
+        let answer = Box::pin(self.call_needing(needs, request, send)).await?;
+        Ok(view::Plan {
+            evacuation: one(answer.evacuation, "evacuation")?,
+            blocked: all(answer.blocked),
+            warned: all(answer.warned),
+            uncordoned_hosts: answer.uncordoned_hosts,
+        })
+    }
+
+    pub async fn restore(
+        &self,
+        request: v1::RestoreEvacuationRequest,
+    ) -> Result<view::Plan, Error> {
+        let answer = rpc!(self, evacuations.restore_evacuation, request).await?;
+        Ok(view::Plan {
+            evacuation: view::Evacuation {
+                staying: all(answer.staying),
+                ..one(answer.evacuation, "evacuation")?
+            },
+            blocked: all(answer.blocked),
+            warned: Vec::new(),
+            uncordoned_hosts: Vec::new(),
+        })
+    }
+
+    /// The oldest first.
+    pub async fn evacuations(&self) -> Result<Vec<view::Evacuation>, Error> {
+        let request = v1::ListEvacuationsRequest::default();
+        pages!(self, evacuations.list_evacuations, request, evacuations)
+    }
+
+    pub async fn evacuation(&self, id: &str) -> Result<view::Evacuation, Error> {
+        let request = v1::GetEvacuationRequest { id: id.into() };
+        one(rpc!(self, evacuations.get_evacuation, request).await?.evacuation, "evacuation")
+    }
+
+    pub async fn pause(&self, id: &str) -> Result<view::Evacuation, Error> {
+        let request = v1::PauseEvacuationRequest { id: id.into() };
+        one(rpc!(self, evacuations.pause_evacuation, request).await?.evacuation, "evacuation")
+    }
+
+    pub async fn resume(&self, id: &str) -> Result<view::Evacuation, Error> {
+        let request = v1::ResumeEvacuationRequest { id: id.into() };
+        one(rpc!(self, evacuations.resume_evacuation, request).await?.evacuation, "evacuation")
+    }
+
+    pub async fn cancel_evacuation(&self, id: &str) -> Result<view::Evacuation, Error> {
+        let request = v1::CancelEvacuationRequest { id: id.into() };
+        one(rpc!(self, evacuations.cancel_evacuation, request).await?.evacuation, "evacuation")
+    }
+}
+
+/// Single migrations, and batches of moves.
+impl Client {
+    /// Also returns the target, if this has lifted the cordon of an earlier evacuation.
+    pub async fn migrate(
+        &self,
+        request: v1::CreateMigrationRequest,
+    ) -> Result<(view::Migration, Vec<String>), Error> {
+        let answer = rpc!(self, migrations.create_migration, request).await?;
+        Ok((one(answer.migration, "migration")?, answer.uncordoned_hosts))
+    }
+
+    pub async fn migrations(&self, active_only: bool) -> Result<Vec<view::Migration>, Error> {
+        let request = v1::ListMigrationsRequest { active_only, ..Default::default() };
+        pages!(self, migrations.list_migrations, request, migrations)
+    }
+
+    pub async fn migration(&self, id: &str) -> Result<view::Migration, Error> {
+        let request = v1::GetMigrationRequest { id: id.into() };
+        one(rpc!(self, migrations.get_migration, request).await?.migration, "migration")
+    }
+
+    pub async fn cancel_migration(&self, id: &str) -> Result<view::Migration, Error> {
+        let request = v1::CancelMigrationRequest { id: id.into() };
+        one(rpc!(self, migrations.cancel_migration, request).await?.migration, "migration")
+    }
+
+    pub async fn force_switchover(&self, id: &str) -> Result<view::Migration, Error> {
+        let request = v1::ForceSwitchoverRequest { id: id.into() };
+        one(rpc!(self, migrations.force_switchover, request).await?.migration, "migration")
+    }
+
+    pub async fn submit_moves(
+        &self,
+        request: v1::SubmitMovesRequest,
+    ) -> Result<view::Batch, Error> {
+        one(rpc!(self, balance.submit_moves, request).await?.batch, "batch")
+    }
+
+    pub async fn batches(
+        &self,
+        active_only: bool,
+        origin: &str,
+    ) -> Result<Vec<view::Batch>, Error> {
+        let request =
+            v1::ListMoveBatchesRequest { active_only, origin: origin.into(), ..Default::default() };
+        pages!(self, balance.list_move_batches, request, batches)
+    }
+
+    pub async fn batch(&self, id: &str) -> Result<view::Batch, Error> {
+        let request = v1::GetMoveBatchRequest { id: id.into() };
+        one(rpc!(self, balance.get_move_batch, request).await?.batch, "batch")
+    }
+
+    /// Cancels the moves of these VMs; of all, if none is named.
+    pub async fn cancel_batch(&self, id: &str, vms: Vec<String>) -> Result<view::Batch, Error> {
+        let request = v1::CancelMoveBatchRequest { id: id.into(), vms };
+        one(rpc!(self, balance.cancel_move_batch, request).await?.batch, "batch")
+    }
+}

@@ -1,0 +1,152 @@
+//! The dashboard in a real browser, with real VMs.
+#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
+
+mod api;
+mod browser;
+mod large;
+
+use std::time::Duration;
+
+use browser::{Browser, ENTER};
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::lab::{netns, topology};
+use rackferry_tests::trials::dashboard;
+use rackferry_tests::{Lab, Topology, runs_here};
+
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+/// The test continues in its management network.
+fn lab(hosts: u8) -> Lab {
+    let lab = Lab::up(&Topology::of(hosts)).unwrap();
+    netns::enter(&netns::path(&topology::management(lab.prefix()))).unwrap();
+    lab
+}
+
+fn evacuate(page: &Browser) {
+    page.click("Evacuate a");
+    page.look("options");
+    page.keys(ENTER);
+    page.sees("Start this evacuation?");
+    page.sees("core links");
+    page.look("plan");
+    page.click("Start");
+    page.sees("Beside the plan");
+    page.sees("copying");
+}
+
+fn limit(page: &Browser, to: &str, shown: &str) {
+    page.click("Overview");
+    page.click("Limit core0");
+    page.keys(&format!("{to}{ENTER}"));
+    page.sees(shown);
+}
+
+fn printed(site: &Site<'_>, line: &str) -> String {
+    String::from_utf8(site.cli(&Vec::from_iter(line.split(' '))).unwrap().stdout).unwrap()
+}
+
+#[test]
+fn an_evacuation_runs_from_the_page() {
+    if !runs_here("an_evacuation_runs_from_the_page") {
+        return;
+    }
+    let (lab, names) = (lab(2), ["web-1", "web-2", "db-1"]);
+    let site = Site::up(&lab, Settings::default()).unwrap();
+    dashboard::populate(&site, &names, 128).unwrap();
+    let (process, address) = dashboard::start(&site, "admin").unwrap();
+    let page = Browser::open(&lab, &address.url);
+    page.click("a-2");
+    page.click("Cordon a-2");
+    page.keys(&format!("{MARKUP}{ENTER}"));
+    page.sees(&format!("Cordoned: {MARKUP}"));
+    page.look("host");
+    limit(&page, "10Mbit", "limit 10 Mbit/s");
+    evacuate(&page);
+    page.click("Pause evac-1");
+    page.sees("evac-1 is paused (");
+    page.click("Cancel evac-1");
+    page.keys(ENTER);
+    limit(&page, "30Mbit", "limit 30 Mbit/s");
+    page.sees("1 of 3 VMs moved");
+    site.cli_json(&["limit", "set", "core0=10Mbit"]).unwrap();
+    page.click("Resume evac-1");
+    page.sees("copying");
+    page.look("overview");
+    limit(&page, "off", "no limit");
+    page.click("evac-1");
+    page.sees("The sources were empty");
+    page.sees("plan: about");
+    page.look("evacuation");
+    page.click("Overview");
+    page.click("Uncordon a");
+    page.sees(&format!("a-2 stays cordoned: {MARKUP}"));
+    page.click("Events");
+    page.fill("host", &format!("a-2{ENTER}"));
+    page.sees(&format!("1 hosts: {MARKUP}"));
+    page.look("events");
+    assert_eq!(page.eval("document.images.length"), 0);
+    assert!(page.errors().is_empty());
+    drop(process);
+    page.sees("The dashboard does not answer");
+
+    assert!(printed(&site, "host show a-2").contains("cordoned by admin"));
+    let events = printed(&site, "events --host a-1 --caller admin --since 2020-01-01");
+    assert!(
+        events.contains("as evac-1") && !events.contains(MARKUP) && !events.contains("limit-set"),
+        "{events}"
+    );
+    assert_eq!(printed(&site, "events --until 2020-01-01"), "No events.\n");
+    assert_eq!(printed(&site, "vm list --selector tier!=web").lines().count(), 2);
+    let html = lab.folder().join("report.html");
+    assert!(
+        printed(&site, &format!("report --html {}", html.display())).contains("3 of 3 VMs moved")
+    );
+    page.visit(&format!("file://{}", html.display()));
+    page.sees("done: 3 of 3 VMs moved");
+    page.look("report");
+    lab.heartbeats().check(&names, Duration::from_secs(120)).unwrap();
+}
+
+#[test]
+fn the_page_outlives_its_coordinator_and_serves_scripts() {
+    if !runs_here("the_page_outlives_its_coordinator_and_serves_scripts") {
+        return;
+    }
+    let (lab, names) = (lab(1), ["web-1", "db-1"]);
+    let mut site = Site::up(&lab, Settings::default()).unwrap();
+    dashboard::populate(&site, &names, 128).unwrap();
+    let (_process, address) = dashboard::start(&site, "admin").unwrap();
+    api::serves_scripts(&site, &address);
+    let page = Browser::open(&lab, &address.url);
+    evacuate(&page);
+    site.kill_coordinators();
+    page.sees("No coordinator answers");
+    page.look("outage");
+    site.start_coordinators().unwrap();
+    limit(&page, "off", "no limit");
+    page.click("evac-3");
+    page.sees("The sources were empty");
+    page.sees("plan: about");
+    page.click("VMs");
+    page.sees("tier=db");
+    assert!(!page.text().contains("No coordinator") && page.errors().is_empty());
+    lab.heartbeats().check(&names, Duration::from_secs(120)).unwrap();
+
+    for (vm, dead) in [("web-1", 1), ("db-1", 2)] {
+        let (pid, _) = lab.monitor(lab.host("b", 1), vm).unwrap();
+        rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+        rackferry_test_support::wait_until("it is dead", || {
+            printed(&site, "vm list").matches("dead").count() == dead
+        });
+    }
+    page.click("Overview");
+    page.sees("Fix: ");
+    page.look("problems");
+    assert_eq!(site.cli_code(&["vm", "forget", "--all"]).unwrap(), Some(2));
+    assert!(
+        printed(&site, "vm forget db-[0-1]").ends_with("db-1 is forgotten\nDone for 1 of 2 VMs.\n")
+    );
+    assert!(printed(&site, "vm forget --host b-1 --yes").contains("web-1 is forgotten"));
+    page.click("VMs");
+    page.sees("No VM.");
+}
