@@ -114,6 +114,16 @@ export function evacuate(source) {
 }
 
 /** @param {string} id */
+export async function restore(id) {
+  const [path, request_id] = [`/evacuations/${id}/restore`, crypto.randomUUID()];
+  /** @type {Schemas["Planned"]} */
+  const { text, blocked } = await post(path, { validate_only: true });
+  ask(`Bring the VMs of ${id} back?`, [h("pre", { tabIndex: 0 }, text)], blocked.length ? null : "Start", async () => {
+    location.hash = `#/evacuations/${(await post(path, { request_id })).evacuation.id}`;
+  });
+}
+
+/** @param {string} id */
 export const pause = (id) => post(`/evacuations/${id}/pause`).then(() => notify(`${id} is paused. Running migrations finish.`));
 
 /** @param {string} id */
@@ -143,15 +153,20 @@ export async function uncordon(place) {
 export function limit(link) {
   const input = field("What migrations may use, from now on", "limit", { required: true, placeholder: "40%, 10Gbit or off" });
   const title = link === "all" ? "Limit all links" : `Limit ${link}`;
-  ask(title, [input], "Set the limit", (value) => post("/limits", { limits: [`${link}=${value("limit")}`] }));
+  ask(title, [input], "Set the limit", (value) => {
+    // Error messages show the command line's form, LINK=LIMIT.
+    const typed = value("limit");
+    return post("/limits", { limits: [typed.includes("=") ? typed : `${link}=${typed}`] });
+  });
 }
 
 /** @param {string} vm */
 export function migrate(vm) {
   ask(`Migrate ${vm}`, [field("Target host", "host", { required: true })], "Migrate", async (value) => {
     /** @type {Schemas["StartedMigration"]} */
-    const { id, uncordoned_hosts: opened } = await post("/migrations", { vm, target_host: value("host") });
-    notify(`${id} moves ${vm} to ${value("host")}${opened.length ? ", which is no longer cordoned" : ""}.`);
+    const { uncordoned_hosts: opened } = await post("/migrations", { vm, target_host: value("host") });
+    if (opened.length) notify(`${opened.join(", ")} is no longer cordoned.`);
+    location.hash = `#/vms/${encodeURIComponent(vm)}`;
   });
 }
 

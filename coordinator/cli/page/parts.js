@@ -1,6 +1,6 @@
 // The cards and tables that screens are made of.
 
-import { action, cancel, cordon, evacuate, limit, migrate, pause, resume, uncordon } from "./actions.js";
+import { action, cancel, cordon, evacuate, limit, migrate, pause, restore, resume, uncordon } from "./actions.js";
 import { box, chart, h } from "./dom.js";
 import { bytes, count, date, duration, rate, saved } from "./format.js";
 
@@ -47,7 +47,7 @@ export function table(rows, empty, columns) {
 }
 
 /** @param {Schemas["EvacuationRow"]} one */
-export const route = (one) => `${one.sources.join(", ")} → ${one.targets.join(", ") || "anywhere"}`;
+export const route = (one) => `${one.sources.join(", ")} → ${one.targets.join(", ") || "anywhere"}${one.restores ? `, undoes ${one.restores}` : ""}`;
 
 /** @param {Schemas["EvacuationRow"]} one */
 export function evacuation(one) {
@@ -58,6 +58,7 @@ export function evacuation(one) {
   return h("figure", {},
     box("row",
       h("h3", {}, link("evacuations", id), ` ${route(one)} `, state(one.state)),
+      Boolean(ended) && totals.done > 0 && !one.restores && action("Bring back…", id, restore),
       canSteer && [one.state === "paused" ? action("Resume", id, resume) : action("Pause", id, pause), action("Cancel…", id, cancel)]),
     h("progress", { value: one.progress, ariaLabel: "memory moved" }),
     box("row", h("strong", {}, totals.done, ` of ${count(totals.vms, "VM")} moved`), h("strong", {}, time)),
@@ -67,7 +68,7 @@ export function evacuation(one) {
     totals.uncertain > 0 && h("p", {}, state("failed", `operator needed for ${count(totals.uncertain, "VM")}`)),
     one.overdue && h("p", {}, state("failed", "deadline passed")),
     one.state === "done" && !one.restores && h("p", {}, "The sources were empty at its end."),
-    one.state === "incomplete" && h("p", { className: "no" }, "VMs may be left on the sources: do not switch them off yet."));
+    Boolean(ended) && one.state !== "done" && !one.restores && h("p", { className: "no" }, "VMs may be left on the sources: do not switch them off yet."));
 }
 
 /** @param {Schemas["MigrationRow"]} one */
@@ -83,18 +84,20 @@ function phase(one) {
 
 /** @param {Schemas["MigrationRow"][]} rows */
 export const moving = (rows) => table(rows, "No VM is moving.", [
-  ["VM", (one) => one.vm], ["State", phase], ["Hosts", way], ["Rate", (one) => rate(one.send_bytes_per_second), "number"],
+  ["VM", (one) => link("vms", one.vm)], ["State", phase], ["Hosts", way], ["Rate", (one) => rate(one.send_bytes_per_second), "number"],
 ]);
 
 /** @param {string} actual @param {string | null | undefined} planned */
 const beside = (actual, planned) => [actual, planned && h("small", {}, `plan ${planned}`)];
 
 /** @param {Schemas["MigrationRow"][]} rows */
-export const migrations = (rows) => table(rows, "No migration.", [
-  ["VM", (one) => one.vm], ["State", phase], ["Hosts", way], ["Memory", (one) => bytes(one.memory_bytes), "number"],
+export const migrations = (rows, hasOneVm = false) => table(rows, "No migration.", [
+  hasOneVm ? ["Requested", (one) => [date(one.created_unix_ms), h("small", {}, `${one.id} `, one.evacuation_id && link("evacuations", one.evacuation_id))]]
+    : ["VM", (one) => link("vms", one.vm)],
+  ["State", phase], ["Hosts", way], ["Memory", (one) => bytes(one.memory_bytes), "number"],
   ["Time", ({ started_unix_ms: start, ended_unix_ms: end, forecast }) =>
     beside(duration(start && end && end - start), forecast && duration(forecast.seconds.expected * 1000)), "number"],
-  ["Downtime", (one) => beside(duration(one.blackout_ms || null), one.forecast && duration(one.forecast.stop_ms.expected)), "number"],
+  ["Downtime", (one) => beside(duration(one.blackout_ms || null), one.forecast && duration(one.forecast.stop_ms.expected || null)), "number"],
   ["Sent", (one) => beside(bytes(one.wire_bytes || null), one.forecast && bytes(one.forecast.core_bytes.expected)), "number"],
   ["Wait or reason", (one) => one.why, "long"],
 ]);
@@ -107,7 +110,7 @@ export const waits = (rows) => table(rows, "No VM is waiting.", [
 
 /** @param {Schemas["Vm"][]} rows */
 export const vms = (rows) => table(rows, "No VM.", [
-  ["VM", (vm) => vm.name], ["State", (vm) => [state(vm.condition), vm.migration_id && ` ${vm.migration_id}`]],
+  ["VM", (vm) => link("vms", vm.name)], ["State", (vm) => [state(vm.condition), vm.migration_id && ` ${vm.migration_id}`]],
   ["Host", (vm) => link("hosts", vm.host)], ["Rack", (vm) => vm.rack], ["Memory", (vm) => bytes(vm.memory_bytes), "number"],
   ["Labels", (vm) => Object.entries(vm.labels ?? {}).map((label) => label.join("=")).join(", "), "long"],
   ["", (vm) => action("Migrate…", vm.name, migrate), "number"],
@@ -115,7 +118,7 @@ export const vms = (rows) => table(rows, "No VM.", [
 
 /** @param {Schemas["Protection"][]} rows */
 export const protections = (rows) => table(rows, "No VM is protected.", [
-  ["VM", (one) => one.vm], ["State", (one) => state(one.state)], ["Age of backup", (one) => duration(one.checkpoint_age_ms), "number"],
+  ["VM", (one) => link("vms", one.vm)], ["State", (one) => state(one.state)], ["Age of backup", (one) => duration(one.checkpoint_age_ms), "number"],
   ["Mode", (one) => one.mode], ["Host", (one) => link("hosts", one.host)],
   ["Backup", (one) => one.backup_host && link("hosts", one.backup_host)], ["Reason", (one) => one.reason, "long"],
 ]);
@@ -124,7 +127,7 @@ export const protections = (rows) => table(rows, "No VM is protected.", [
 export const events = (rows) => table(rows, "No event.", [
   ["Time", (one) => date(one.last_unix_ms)], ["Caller", (one) => one.name ?? one.role], ["Action", (one) => one.action],
   ["Subject", (one) => one.subject, "long"],
-  ["Outcome", (one) => [one.outcome === "refused" && state("refused"), ` ${one.detail ?? ""}`, one.count > 1 && ` (${one.count} times)`], "long"],
+  ["Outcome", (one) => [one.outcome === "refused" && state("refused"), ` ${one.detail ?? one.outcome}`, one.count > 1 && ` (${one.count} times)`], "long"],
 ]);
 
 /** @param {Schemas["Problem"][]} rows */
@@ -157,7 +160,7 @@ function hostCell(host) {
   const flags = [!host.connected && "away", host.cordoned && "cordoned"].filter(Boolean).join(" ");
   const moves = `${host.outgoing ? ` ↑${host.outgoing}` : ""}${host.incoming ? ` ↓${host.incoming}` : ""}`;
   const cell = Object.assign(link("hosts", host.name), { className: `host ${flags} ${host.vms ? "" : "empty"}` });
-  cell.append(h("small", {}, `${count(host.vms, "VM")}${moves} ${flags}`));
+  cell.append(h("small", {}, `${count(host.vms, "VM")}${moves}`), h("small", {}, flags));
   return cell;
 }
 

@@ -89,6 +89,18 @@ async function host(query, name) {
 }
 
 /** @type {Screen} */
+async function vm(query, name) {
+  /** @type {Schemas["VmHistory"]} */
+  const { vm, migrations, problems } = await get(`/vms/${encodeURIComponent(name)}`, query);
+  return () => [
+    box("row", h("h1", {}, name), h("a", { href: `#/events?${new URLSearchParams({ vm: name })}` }, "events of this VM")),
+    vm ? parts.vms([vm]) : parts.note("It is no longer on record."),
+    problems.length > 0 && section("Problems", [], parts.problems(problems)),
+    section("Migrations", [], parts.migrations(migrations.rows, true), pager(query, migrations.total)),
+  ];
+}
+
+/** @type {Screen} */
 async function evacuation(query, id) {
   /** @type {Schemas["EvacuationDetail"]} */
   const { evacuation, compared, charts_html, migrations, staying } = await get(`/evacuations/${encodeURIComponent(id)}`, query);
@@ -142,6 +154,7 @@ const list = (title, path, draw, { hint = "Search", size = ROWS, tool } = {}) =>
 export const SCREENS = new Map([
   ["", overview],
   ["hosts/", host],
+  ["vms/", vm],
   ["evacuations/", evacuation],
   ["evacuations", list("Evacuations", "/evacuations", evacuations)],
   ["vms", list("VMs", "/vms", parts.vms, { hint: "Name, host, label=value" })],

@@ -87,6 +87,7 @@ fn after_its_last_failure_an_evacuation_starts_nothing_and_keeps_its_cordon() {
     let view = desk.fleet.evacuation(id).expect("known");
     assert_eq!((view.state, view.totals.done), (EvacuationState::Incomplete, 1));
     assert!(view.migrations[4].reason.contains("--max-failures"));
+    assert!(view.migrations[0].reason.contains("mig-1 to b1 failed"));
     assert_eq!(desk.fleet.migrations().filter(|one| one.record.started.is_some()).count(), 3);
     assert_eq!(cordoned(&desk), ["a1"]);
 }

@@ -217,7 +217,8 @@ impl InventoryService for Inventory {
         request: Request<CordonHostsRequest>,
     ) -> Result<Response<CordonHostsResponse>, Status> {
         recorded(&self.handle, request, |message, act| async move {
-            let hosts = self.cordon(message.places, true, message.reason, act).await?;
+            let hosts =
+                self.cordon(message.places, true, message.reason.trim().to_owned(), act).await?;
             Ok(CordonHostsResponse { hosts })
         })
         .await

@@ -32,7 +32,9 @@ pub fn start(site: &Site<'_>, holder: &str) -> Result<(Process, Address)> {
     let mut command = site.command_as(holder, &["dashboard", "--output", "json"]);
     let mut process = lab.spawn_in(&topology::management(lab.prefix()), &name, &mut command)?;
     loop {
-        if let Ok(address) = serde_json::from_str(&lab.printed(&name)) {
+        if let Some(address) =
+            lab.printed(&name).lines().find_map(|it| serde_json::from_str(it).ok())
+        {
             return Ok((process, address));
         }
         ensure!(process.ended()?.is_none() && began.elapsed() < WAIT, "{}", lab.printed(&name));

@@ -35,8 +35,11 @@ struct Script<'a> {
 
 impl Script<'_> {
     fn call(&mut self, path: &str, body: Option<Value>, status: u16) -> Value {
-        let filled =
-            path.replace("{id}", "evac-1").replace("{name}", "a-1").replace("{format}", "csv");
+        let filled = path
+            .replace("{id}", "evac-1")
+            .replace("{vm}", "db-1")
+            .replace("{name}", "a-1")
+            .replace("{format}", "csv");
         let (url, token) =
             (format!("{}{filled}", self.address.api), format!("Bearer {}", self.address.token));
         assert_eq!(http(&url, &[], body.clone()).0, 401, "{path}");
@@ -50,8 +53,8 @@ impl Script<'_> {
             (path.split('?').next().unwrap(), if body.is_some() { "post" } else { "get" });
         let operation = &self.description["paths"][path][method];
         let schema = |of: &Value| of.pointer("/content/application~1json/schema").cloned();
+        self.served.insert(format!("{method} {path}"));
         if status == 200 {
-            self.served.insert(format!("{method} {path}"));
             self.seen.extend(schema(&operation["requestBody"]).zip(body));
             self.seen.extend(schema(&operation["responses"]["200"]).zip(Some(answer.clone())));
         } else {
@@ -135,6 +138,7 @@ pub fn serves_scripts(site: &Site<'_>, address: &Address) {
     });
     script.read_all();
     assert_eq!(script.call("/vms?search=tier%3Ddb", None, 200)["rows"][0]["name"], "db-1");
+    script.post("/evacuations/{id}/restore", json!({"validate_only": true}), 409);
     for action in ["pause", "resume", "cancel"] {
         script.post(&format!("/evacuations/{{id}}/{action}"), json!({}), 200);
     }

@@ -127,13 +127,20 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     page.click("evac-3");
     page.sees("The sources were empty");
     page.sees("plan: about");
+    page.click("Bring back evac-3");
+    page.click("Start");
+    page.sees("evac-4");
+    page.sees("2 of 2 VMs moved");
     page.click("VMs");
     page.sees("tier=db");
+    page.click("db-1");
+    page.sees("cancelled");
+    page.look("vm");
     assert!(!page.text().contains("No coordinator") && page.errors().is_empty());
     lab.heartbeats().check(&names, Duration::from_secs(120)).unwrap();
 
     for (vm, dead) in [("web-1", 1), ("db-1", 2)] {
-        let (pid, _) = lab.monitor(lab.host("b", 1), vm).unwrap();
+        let (pid, _) = lab.monitor(lab.host("a", 1), vm).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
         rackferry_test_support::wait_until("it is dead", || {
             printed(&site, "vm list").matches("dead").count() == dead
@@ -146,7 +153,7 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     assert!(
         printed(&site, "vm forget db-[0-1]").ends_with("db-1 is forgotten\nDone for 1 of 2 VMs.\n")
     );
-    assert!(printed(&site, "vm forget --host b-1 --yes").contains("web-1 is forgotten"));
+    assert!(printed(&site, "vm forget --host a-1 --yes").contains("web-1 is forgotten"));
     page.click("VMs");
     page.sees("No VM.");
 }

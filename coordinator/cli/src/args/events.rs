@@ -41,7 +41,7 @@ pub struct Search {
     /// Only events of this host, its rack, and its migrations and evacuations.
     #[arg(long)]
     host: Option<String>,
-    /// Only events of this VM, and its migrations and evacuations.
+    /// Only events of this VM and its evacuations; `migration list --vm` has its attempts.
     #[arg(long)]
     vm: Option<String>,
     /// Only requests by this name, role or address.
@@ -64,6 +64,9 @@ impl Search {
         };
         let until = until.map(|until| time(until, DAY_MS - 1)).transpose();
         let until_unix_ms = until.map_err(|id| format!("until: write a time, not {id}"))?;
+        if until_unix_ms.is_some_and(|until| until < since_unix_ms) {
+            return Err("until is earlier than since".to_owned());
+        }
         Ok(EventQuery { since_unix_ms, until_unix_ms, after, host, vm, caller })
     }
 }
@@ -99,7 +102,7 @@ impl FromStr for Since {
         if let Ok(ago) = unit::duration(text) {
             return Ok(Self::Ago(ago));
         }
-        let text = text.trim().replacen(' ', "T", 1);
+        let text = text.trim().trim_end_matches(" UTC").replacen(' ', "T", 1);
         let completed = |rest: &str| {
             let time = OffsetDateTime::parse(&format!("{text}{rest}"), &Rfc3339).ok()?;
             u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok()
@@ -127,7 +130,7 @@ mod tests {
         assert_eq!("event-7".parse(), Ok(Since::Event(EventId(7))));
         assert_eq!("1970-01-02T00:00:01Z".parse(), Ok(Since::Time(86_401_000)));
         assert_eq!("1970-01-02T02:00:01+02:00".parse(), Ok(Since::Time(86_401_000)));
-        assert_eq!("1970-01-02 00:01".parse(), Ok(Since::Time(86_460_000)));
+        assert_eq!("1970-01-02 00:01 UTC".parse(), Ok(Since::Time(86_460_000)));
         assert_eq!("1970-01-02".parse(), Ok(Since::Day(DAY_MS)));
         for bad in ["", "yesterday", "evac-7", "1960-01-01T00:00:00Z", "2026-02-31"] {
             assert_eq!(bad.parse::<Since>(), Err(NotSince), "{bad}");

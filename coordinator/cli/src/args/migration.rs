@@ -12,6 +12,9 @@ pub enum Migration {
         /// Include finished migrations.
         #[arg(long)]
         all: bool,
+        /// Only those of this VM, including finished ones.
+        #[arg(long)]
+        vm: Option<String>,
     },
     /// Show a migration (exit code 6: still running).
     Show {

@@ -41,7 +41,7 @@ pub enum Vm {
         #[command(flatten)]
         vms: SomeVms,
         /// Do not ask; needed without a terminal, and with JSON.
-        #[arg(long)]
+        #[arg(long, short)]
         yes: bool,
     },
 }

@@ -17,6 +17,15 @@ pub async fn run(context: &Context, args: Events) -> Result<Code, Failure> {
     let query = args.search.query(context.client.now_unix_ms()).map_err(Failure::Usage)?;
     let mut filter = context.client.event_filter(query.clone()).await?;
     let (events, latest) = context.client.events(&filter, args.limit).await?;
+    // A name that was forgotten may still have events; one without any may be mistyped.
+    if events.is_empty() && !args.follow {
+        if let Some(host) = &query.host {
+            context.client.host(host).await?;
+        }
+        if let Some(vm) = &query.vm {
+            context.client.vm(vm).await?;
+        }
+    }
     // True while somebody reads.
     let print_each = |filter: &EventFilter, events: &[Event]| {
         let mut wanted = events.iter().filter(|event| filter.admits(event));

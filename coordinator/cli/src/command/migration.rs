@@ -12,13 +12,17 @@ use crate::{
 
 pub async fn run(context: &Context, args: Migration) -> Result<Code, Failure> {
     match args {
-        Migration::List { all } => list(context, all).await,
+        Migration::List { all, vm } => list(context, all, vm).await,
         Migration::Show { id, watch } => show(context, id, watch).await,
     }
 }
 
-async fn list(context: &Context, all: bool) -> Result<Code, Failure> {
-    let migrations = context.client.migrations(!all).await?;
+async fn list(context: &Context, all: bool, vm: Option<String>) -> Result<Code, Failure> {
+    let mut migrations = context.client.migrations(!all && vm.is_none()).await?;
+    migrations.retain(|one| vm.as_ref().is_none_or(|vm| one.vm == *vm));
+    if let Some(vm) = vm.filter(|_| migrations.is_empty()) {
+        context.client.vm(&vm).await?;
+    }
     context.print(
         || render::migration::list(&migrations, context.client.now_unix_ms()),
         || render::json::migrations(&migrations),

@@ -29,9 +29,12 @@ pub async fn accept(context: &Context, asked: SomeVms, yes: bool) -> Result<Code
         Ok(problems.into_iter().filter_map(|it| it.vm).collect())
     };
     let names = some_vms::names(context, &asked, changed).await?;
-    let mut shown = BTreeMap::new();
+    let (mut shown, mut unknown) = (BTreeMap::new(), BTreeMap::new());
     for vm in &names {
-        shown.insert(vm.as_str(), context.client.vm(vm).await?);
+        match context.client.vm(vm).await {
+            Err(error) if error.code() == Code::Usage => drop(unknown.insert(vm.as_str(), error)),
+            detail => drop(shown.insert(vm.as_str(), detail?)),
+        }
     }
     let differences: Vec<_> = shown
         .iter()
@@ -41,7 +44,8 @@ pub async fn accept(context: &Context, asked: SomeVms, yes: bool) -> Result<Code
         print::note(differences.join("\n\n"));
         confirm::ask("Accept?")?;
     }
-    let accept = async |vm: &str| {
+    let mut accept = async |vm: &str| {
+        unknown.remove(vm).map_or(Ok(()), Err)?;
         // If the agent reports something else by now, nothing is accepted.
         let spec_toml = shown[vm].specs.reported_toml.clone().unwrap_or_default();
         let request = AcceptVmSpecRequest { vm: vm.to_owned(), spec_toml };

@@ -49,7 +49,7 @@ pub struct Planned {
     plan: view::Plan,
     /// As `rackferry evacuate` shows it before it asks.
     text: String,
-    /// What starts this plan; none if VMs are blocked.
+    /// What starts this plan; none if VMs are blocked, or are to be brought back.
     start: Option<Evacuate>,
 }
 
@@ -88,6 +88,15 @@ pub struct Limits {
 pub struct Migrate {
     vm: String,
     target_host: String,
+    request_id: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct Restore {
+    /// Only plan.
+    validate_only: bool,
     request_id: Option<String>,
 }
 
@@ -174,6 +183,18 @@ pub async fn evacuate(
 ) -> Answer<Started<Evacuation>> {
     let plan = unless_empty(&mirror, asked.request(false)?).await?.unwrap_or_else(empty_plan);
     Ok(Json(Started { work: plan.evacuation, uncordoned_hosts: plan.uncordoned_hosts }))
+}
+
+pub async fn restore(
+    mirror: State<Mirror>,
+    Path(id): Path<String>,
+    Json(Restore { validate_only, request_id }): Json<Restore>,
+) -> Answer<Planned> {
+    let request_id = request_id.unwrap_or_else(new_id);
+    let request = v1::RestoreEvacuationRequest { id, request_id, validate_only, options: None };
+    let plan = mirror.client.restore(request).await?;
+    let text = render::plan::screen(&plan.evacuation, &plan.blocked, &plan.evacuation.staying);
+    Ok(Json(Planned { plan, text, start: None }))
 }
 
 pub async fn pause(mirror: State<Mirror>, id: Path<String>) -> Answer<Evacuation> {

@@ -11,7 +11,7 @@ mod refusal;
 mod routes;
 mod views;
 
-use std::{env, io::Write, net::Ipv4Addr, process::Stdio};
+use std::{env, io::Write, net::Ipv4Addr, os::unix::fs::MetadataExt, process::Stdio};
 
 use rackferry_client::Client;
 use rackferry_text::print;
@@ -46,6 +46,9 @@ pub async fn run(client: &Client, args: Dashboard, output: Output) -> Result<Cod
         Output::Table => format!("The dashboard is at {url}\nWhoever has this address acts with your certificate. Ctrl-C ends it."),
         _ => json!({"result_code": Code::StillRunning, "url": url, "api": format!("http://{address}{}", routes::API), "token": token}).to_string(),
     });
+    if std::fs::metadata("/dev/stdout").is_ok_and(|it| it.is_file() && it.mode() & 0o044 != 0) {
+        print::note("warning: other users may read the token in this output file; use umask 077");
+    }
     let _redirect = (!args.no_open && output == Output::Table).then(|| {
         open(&url).map_err(|why| {
             let port = address.port();

@@ -18,7 +18,7 @@ use serde::Serialize;
 use super::{
     mirror::Mirror,
     refusal::{Answer, Refusal},
-    views::{self, EvacuationDetail, EvacuationRow, HostDetail, Overview, Rows, Window},
+    views::{self, EvacuationDetail, EvacuationRow, HostDetail, Overview, Rows, VmHistory, Window},
 };
 use crate::{args::Search, render::report};
 
@@ -56,6 +56,16 @@ pub async fn site(mirror: State<Mirror>) -> Answer<Overview> {
 
 pub async fn vms(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Arc<Vm>>> {
     Ok(Json(views::vms(mirror.site()?.vms.values(), &window)))
+}
+
+pub async fn vm(
+    mirror: State<Mirror>,
+    name: Path<String>,
+    window: Query<Window>,
+) -> Answer<VmHistory> {
+    views::vm(&*mirror.site()?, &name, &window)
+        .map(Json)
+        .ok_or_else(|| Refusal::unknown("VM", &name))
 }
 
 pub async fn protections(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Protection>> {

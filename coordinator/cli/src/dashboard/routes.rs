@@ -54,6 +54,7 @@ endpoints! {
     get "/site" reads::site, "Hosts, and the first rows of everything else";
     get "/hosts/{name}" reads::host, "A host with its VMs and problems";
     get "/vms" reads::vms, "VMs, by name";
+    get "/vms/{vm}" reads::vm, "A VM with its migrations and problems";
     get "/links" reads::links, "Links, the busiest first";
     get "/problems" reads::problems, "Problems, the most urgent first";
     get "/protections" reads::protections, "Protected VMs, those without a backup first";
@@ -66,6 +67,7 @@ endpoints! {
     post "/evacuations/{id}/pause" actions::pause, "Lets running migrations finish, and starts none";
     post "/evacuations/{id}/resume" actions::resume, "Resumes an evacuation";
     post "/evacuations/{id}/cancel" actions::cancel, "Cancels an evacuation";
+    post "/evacuations/{id}/restore" actions::restore, "Brings its VMs back";
     post "/migrations" actions::migrate, "Starts the migration of one VM";
     post "/cordon" actions::cordon, "Cordons racks or hosts";
     post "/uncordon" actions::uncordon, "Uncordons racks or hosts";

@@ -121,7 +121,8 @@ pub struct EvacuationDetail {
     evacuation: EvacuationRow,
     compared: [report::Compared; 3],
     charts_html: String,
-    /// The latest attempts: first what needs attention, then what runs, waits and has moved.
+    /// The latest attempts: first what needs attention, then what runs, waits and has moved,
+    /// each by downtime.
     migrations: Rows<MigrationRow>,
     staying: Rows<Staying>,
 }
@@ -131,6 +132,16 @@ pub struct EvacuationDetail {
 pub struct HostDetail {
     host: Host,
     vms: Rows<Arc<Vm>>,
+    problems: Vec<Problem>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct VmHistory {
+    /// None if it is no longer on record.
+    vm: Option<Arc<Vm>>,
+    /// All attempts, the latest first.
+    migrations: Rows<MigrationRow>,
     problems: Vec<Problem>,
 }
 
@@ -219,6 +230,18 @@ pub fn host(site: &Site, name: &str, window: &Window) -> Option<HostDetail> {
     })
 }
 
+pub fn vm(site: &Site, name: &str, window: &Window) -> Option<VmHistory> {
+    let problems = site.problems.as_deref().unwrap_or_default().iter();
+    let mut all: Vec<_> = site.migrations.values().filter(|one| one.vm == name).collect();
+    all.sort_by_key(|&one| Reverse((one.id.len(), &one.id)));
+    let vm = site.vms.get(name).cloned();
+    (vm.is_some() || !all.is_empty()).then(|| VmHistory {
+        vm,
+        migrations: window.cut(all, |one| migration_row(one)),
+        problems: problems.filter(|it| it.vm.as_deref() == Some(name)).cloned().collect(),
+    })
+}
+
 /// Those that run come first.
 fn latest_first(site: &Site) -> Vec<&Evacuation> {
     let mut all: Vec<_> = site.evacuations.values().map(|one| &**one).collect();
@@ -270,6 +293,7 @@ pub fn evacuation(
     let mut latest: Vec<_> = attempts(site, &head.id).collect();
     latest.sort_by_key(|&one| (&one.vm, Reverse((one.id.len(), &one.id))));
     latest.dedup_by_key(|&mut one| &one.vm);
+    latest.sort_by_key(|one| Reverse(one.figures.blackout_ms));
     latest.sort_by_key(|one| match one.phase.0 {
         Some(Phase::Done) => 4,
         Some(Phase::Queued) if one.wait_reason.as_ref().is_none_or(waits::is_turn) => 3,

@@ -53,8 +53,17 @@ pub fn compared(one: &Evacuation, now_unix_ms: u64) -> [Compared; 3] {
         ),
         row("Longest downtime", longest, |it| it.longest_stop_ms, |it| millis(it as u64)),
     ];
+    if let Some(slowest) =
+        one.vms.iter().filter(|vm| downtime_ms(vm).is_some()).max_by_key(|vm| downtime_ms(vm))
+    {
+        rows[2].actual += &format!(" ({})", slowest.vm);
+    }
     if one.planned.is_some() {
         rows[1].planned += " between racks";
+    }
+    // No VM was expected to converge.
+    if one.planned.is_some_and(|it| it.longest_stop_ms.expected == 0.0) {
+        rows[2].planned = "unknown".to_owned();
     }
     rows
 }
@@ -102,7 +111,7 @@ pub fn text(one: &Evacuation, now_unix_ms: u64) -> String {
     let rows =
         compared(one, now_unix_ms).map(|it| vec![it.name.to_lowercase(), it.actual, it.planned]);
     let rest = if one.ended_unix_ms.is_some() {
-        evacuation::outcome(one)
+        format!("At its end:\n\n{}", evacuation::outcome(one))
     } else {
         evacuation::detail(one, now_unix_ms)
     };
@@ -125,7 +134,7 @@ pub fn html(one: &Evacuation, now_unix_ms: u64) -> String {
     let cards = compared(one, now_unix_ms)
         .map(|it| card(&it.actual, it.name, None, &format!("planned: {}", it.planned)));
     let result = if one.ended_unix_ms.is_some() {
-        evacuation::result(one)
+        format!("At its end:\n\n{}", evacuation::result(one))
     } else {
         evacuation::summary(one)
     };

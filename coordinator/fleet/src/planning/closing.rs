@@ -1,6 +1,6 @@
 //! End of evacuations: after the last migration and the final reports of the sources.
 
-use rackferry_model::{Action, End, EvacuationId, HostName};
+use rackferry_model::{Action, End, EvacuationId, HostName, VmName};
 
 use super::{Planning, definitions, policy, remains, yielding};
 use crate::{
@@ -112,8 +112,11 @@ fn give_up_queued(state: &mut State, id: EvacuationId) {
     let why = format!("{id} has reached its limit of failures (--max-failures)");
     for one in state.store.index().moves_of_evacuation(id).collect::<Vec<_>>() {
         let record = state.store.migrations().get(&one);
-        if record.is_some_and(|it| it.stage == Stage::Queued && !is_under_way(state, it)) {
-            reconcile::end_migration(state, one, End::Cancelled, why.clone());
+        if let Some(record) =
+            record.filter(|it| it.stage == Stage::Queued && !is_under_way(state, it))
+        {
+            let why = why.clone() + &last_failure(state, id, &record.vm).unwrap_or_default();
+            reconcile::end_migration(state, one, End::Cancelled, why);
         }
     }
     state.store.change_evacuation(id, |record| {
@@ -121,6 +124,14 @@ fn give_up_queued(state: &mut State, id: EvacuationId) {
             one.stage = DefinitionStage::Stays { why: why.clone() };
         }
     });
+}
+
+/// Results show only a VM's latest attempt, which would hide the failure before it.
+fn last_failure(state: &State, id: EvacuationId, vm: &VmName) -> Option<String> {
+    let before = state.store.evacuations().get(&id)?.vms.get(vm)?.iter().nth_back(1)?;
+    let failed = state.store.migrations().get(before)?;
+    let Stage::Ended { reason, .. } = &failed.stage else { return None };
+    Some(format!("; {before} to {} failed: {reason}", failed.target))
 }
 
 /// An agent of a source is away, and not for so long that it is given up, has not said

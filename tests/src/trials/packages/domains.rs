@@ -17,10 +17,11 @@ pub fn run(site: &Site<'_>) -> Result<usize> {
     site.hosts.iter().try_for_each(|host| host.run(IN_A_CONTAINER).map(drop))?;
     // Debian's QEMU loses writes under emulation, so that needs --verify.
     let (kind, verify) = if site.accel == Accel::Tcg { ("qemu", " --verify") } else { ("kvm", "") };
+    // libvirt takes the machines' common folder for a local one, so the disk is read-only.
     source.run(&format!(
         r#"truncate -s 1M /srv/db.img
 echo "<domain type='{kind}'><name>db</name><memory>65536</memory><os><type machine='q35'>hvm</type></os>
-<devices><disk><driver name='qemu' type='raw'/><source file='/srv/db.img'/><target dev='vda'/></disk></devices></domain>" >db.xml
+<devices><disk><driver name='qemu' type='raw'/><source file='/srv/db.img'/><target dev='vda'/><readonly/></disk></devices></domain>" >db.xml
 virsh define db.xml; virsh start db"#
     ))?;
     site.install("old")?;
