@@ -65,7 +65,10 @@ pub async fn leaves(vms: &VmManager, vm: &Vm, names: Vec<String>) -> (Vec<v1::Fi
         Ok(Err(error)) => return (vec![refused(&error)], String::new()),
         Err(_) => {
             let cause = "libvirt is busy with it";
-            let fix = format!("wait until that is over: virsh domjobinfo {}", vm.name());
+            let fix = format!(
+                "wait until that is over: virsh domjobinfo {}; if it has no job, add this host's name to its /etc/hosts",
+                vm.name()
+            );
             return (vec![blocks(FindingCode::QemuBlocks, cause, fix)], String::new());
         }
     };

@@ -6,9 +6,10 @@ use super::{ADDRESS, Site};
 use crate::lab::accel::Accel;
 
 const COMMANDS_MAX: usize = 8;
-/// A container has no device nodes to give, nor a UUID of its own.
+/// A container has no device nodes to give, no UUID of its own, and no installer has entered its name.
 const IN_A_CONTAINER: &str = r#"printf 'namespaces = []\ncgroup_controllers = []\nremember_owner = 0\nmax_core = 0\n' >>/etc/libvirt/qemu.conf
 echo "host_uuid = \"$(cat /proc/sys/kernel/random/uuid)\"" >>/etc/libvirt/libvirtd.conf
+echo "127.0.1.1 $(hostname)" >>/etc/hosts
 systemctl restart libvirtd"#;
 
 /// Returns how many commands the reader has typed.
