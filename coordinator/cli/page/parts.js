@@ -46,8 +46,11 @@ export function table(rows, empty, columns) {
   return h("figure", {}, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
 }
 
+/** @param {string[]} names */
+const some = (names) => (names.length > 5 ? `${names.slice(0, 4).join(", ")} and ${names.length - 4} more` : names.join(", "));
+
 /** @param {Schemas["EvacuationRow"]} one */
-export const route = (one) => `${one.sources.join(", ")} → ${one.targets.join(", ") || "anywhere"}${one.restores ? `, undoes ${one.restores}` : ""}`;
+export const route = (one) => `${some(one.sources)} → ${some(one.targets) || "anywhere"}${one.restores ? `, undoes ${one.restores}` : ""}`;
 
 /** @param {Schemas["EvacuationRow"]} one */
 export function evacuation(one) {
