@@ -81,7 +81,7 @@ export function evacuate(source) {
       field("VMs to leave in place", "exclude"),
       field("Downtime to aim for, ms", "downtime", { type: "number", min: "1", placeholder: "by policy, else 300" }),
       choice("Send the fewest bytes, even if that takes longer", "bytes"),
-      choice("Compare all memory before a VM resumes", "verify"),
+      choice("Compare all memory while a VM is paused (adds downtime that the forecast omits)", "verify"),
       choice("Do not cordon the sources", "open")),
   ];
   const options = ask("Plan an evacuation", fields, "Show the plan", async (value) => {

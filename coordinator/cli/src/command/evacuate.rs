@@ -64,6 +64,7 @@ async fn agree(context: &Context, request: &CreateEvacuationRequest) -> Result<A
         tell_without(&evacuation, &plan.blocked);
         return Ok(Answer::Blocked);
     }
+    warn_of_verify(request);
     confirm::ask("Start?")?;
     let moves = evacuation.vms.iter().map(PlannedMove::from);
     Ok(Answer::Start(Box::new(CreateEvacuationRequest {
@@ -71,6 +72,14 @@ async fn agree(context: &Context, request: &CreateEvacuationRequest) -> Result<A
         left_out: evacuation.left_out.into_iter().map(Into::into).collect(),
         ..request.clone()
     })))
+}
+
+fn warn_of_verify(request: &CreateEvacuationRequest) {
+    if request.options.as_ref().is_some_and(|options| options.verify) {
+        print::note(
+            "warning: --verify pauses each VM while all its memory is read; the forecast omits that",
+        );
+    }
 }
 
 /// Says how the other VMs could move, if some keep them all.
@@ -127,6 +136,9 @@ pub async fn create(
     request: CreateEvacuationRequest,
 ) -> Result<Option<Plan>, Failure> {
     let is_plan = request.validate_only;
+    if is_plan {
+        warn_of_verify(&request);
+    }
     match context.client.evacuate(request).await {
         Ok(answer) => {
             super::tell_uncordoned(&answer.uncordoned_hosts, is_plan);

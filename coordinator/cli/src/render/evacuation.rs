@@ -264,7 +264,7 @@ fn excess(counters: &Counters) -> String {
     }
     let times = wire as f64 / bound as f64;
     let head = format!(
-        "\n  {:<12}{:>11}  each new content once, estimated; {times:.2} x that was sent",
+        "\n  {:<12}{:>11}  the least with these options, estimated; {times:.2} x that was sent",
         "bound",
         bytes(bound)
     );
