@@ -383,7 +383,7 @@ async fn an_uncertain_owner_is_8_after_a_while() {
 
 #[tokio::test]
 async fn wrong_usage_is_2() {
-    let output = rackferry("127.0.0.1:1", &["evacuate", "r1"]).await;
+    let output = rackferry("127.0.0.1:1", &["evacuate", "--to", "r1"]).await;
     assert_eq!(output.status.code(), Some(2));
     let output = rackferry(&serve(Acts::Never).await, &["cancel", "nonsense"]).await;
     assert_eq!(output.status.code(), Some(2));
