@@ -26,7 +26,8 @@ pub fn http(url: &str, headers: &[(&str, &str)], body: Option<Value>) -> (u16, V
 }
 
 /// Keeps all requests and answers with their schemas.
-struct Script<'a> {
+pub struct Script<'a> {
+    evacuation: &'a str,
     address: &'a Address,
     description: Value,
     seen: Vec<(Value, Value)>,
@@ -36,7 +37,7 @@ struct Script<'a> {
 impl Script<'_> {
     fn call(&mut self, path: &str, body: Option<Value>, status: u16) -> Value {
         let filled = path
-            .replace("{id}", "evac-1")
+            .replace("{id}", self.evacuation)
             .replace("{vm}", "db-1")
             .replace("{name}", "a-1")
             .replace("{format}", "csv");
@@ -53,8 +54,8 @@ impl Script<'_> {
             (path.split('?').next().unwrap(), if body.is_some() { "post" } else { "get" });
         let operation = &self.description["paths"][path][method];
         let schema = |of: &Value| of.pointer("/content/application~1json/schema").cloned();
-        self.served.insert(format!("{method} {path}"));
         if status == 200 {
+            self.served.insert(format!("{method} {path}"));
             self.seen.extend(schema(&operation["requestBody"]).zip(body));
             self.seen.extend(schema(&operation["responses"]["200"]).zip(Some(answer.clone())));
         } else {
@@ -118,9 +119,15 @@ impl Script<'_> {
 }
 
 /// Leaves two evacuations ended, and the VMs where they were.
-pub fn serves_scripts(site: &Site<'_>, address: &Address) {
+pub fn serves_scripts<'a>(site: &Site<'_>, address: &'a Address) -> Script<'a> {
     let description = http(&format!("{}/openapi.json", address.api), &[], None).1;
-    let mut script = Script { address, description, seen: Vec::new(), served: BTreeSet::new() };
+    let mut script = Script {
+        evacuation: "evac-1",
+        address,
+        description,
+        seen: Vec::new(),
+        served: BTreeSet::new(),
+    };
     script.post("/limits", json!({"limits": ["all=1Mbit"]}), 200);
     script.post("/limits", json!({"limits": ["core0=fast"]}), 400);
     script.post("/plans", json!({"source": "a"}), 422);
@@ -154,7 +161,13 @@ pub fn serves_scripts(site: &Site<'_>, address: &Address) {
     script.post("/plans", json!({"sources": ["a"]}), 409);
     script.post("/cordon", json!({"places": ["b"], "reason": "new switch"}), 200);
     script.post("/uncordon", json!({"places": ["b"]}), 200);
+    script
+}
 
+/// The rest of the script, once `evac-3` has moved the VMs.
+pub fn finish(site: &Site<'_>, mut script: Script<'_>) {
+    script.evacuation = "evac-3";
+    script.post("/evacuations/{id}/restore", json!({"validate_only": true}), 200);
     let ca = site.lab().folder().join("tls");
     site.cli_json(&["issue", "viewer", "viewer", "--ca", ca.to_str().unwrap()]).unwrap();
     let (_process, address) = dashboard::start(site, "viewer").unwrap();

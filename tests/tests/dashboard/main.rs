@@ -116,7 +116,7 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     let mut site = Site::up(&lab, Settings::default()).unwrap();
     dashboard::populate(&site, &names, 128).unwrap();
     let (_process, address) = dashboard::start(&site, "admin").unwrap();
-    api::serves_scripts(&site, &address);
+    let script = api::serves_scripts(&site, &address);
     let page = Browser::open(&lab, &address.url);
     evacuate(&page);
     site.kill_coordinators();
@@ -127,6 +127,7 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     page.click("evac-3");
     page.sees("The sources were empty");
     page.sees("plan: about");
+    api::finish(&site, script);
     page.click("Bring back evac-3");
     page.click("Start");
     page.sees("evac-4");
