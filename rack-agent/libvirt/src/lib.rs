@@ -8,6 +8,7 @@
 //! * [`domain`]: what is read from a domain's XML. No I/O.
 //! * [`identity`]: which domain an XML describes. No I/O.
 //! * [`needs`]: what a domain needs of the host that it comes to. No I/O.
+//! * [`passwords`]: XML without the passwords of displays. No I/O.
 
 /// Is this bug planted? One line at its place; nothing in a build without the feature
 /// `planted-bugs`.
@@ -31,6 +32,7 @@ pub mod functions;
 pub mod identity;
 pub mod moves;
 pub mod needs;
+pub mod passwords;
 pub mod phases;
 #[cfg(feature = "planted-bugs")]
 mod planted;

@@ -9,6 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::{StreamExt, stream};
 use prost::Message;
 use rackferry_libvirt::domain::{Description, Obstacle};
+use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::call;
 use rackferry_model::protection::PACKED_BYTES;
 use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
@@ -73,8 +74,12 @@ async fn read(vms: &VmManager, vm: &Vm) -> Result<Definition> {
     if let Some((driver, libvirt)) = vm.domain().zip(vms.libvirt()) {
         let (client, domain) = (libvirt.connect().await?, driver.domain());
         definition = off::read(&client, vms.storage(), domain).await?;
-        // Its keys do not belong in the log.
+        // Secrets do not belong in the log, nor a digest by which they could be guessed.
         definition.tpm_files.clear();
+        definition.xml = passwords::withhold(&definition.xml);
+        definition.xml_digest.clear();
+        let has_cookies = passwords::has_cookies(&definition.xml);
+        ensure!(!has_cookies, obstacle("the cookies of its disk are on its host alone"));
         let described = Description::read(&definition.xml)?;
         ensure!(!described.has_tpm, obstacle("the state of its TPM is on its host alone"));
         definition.transient = !client.call(call::is_persistent(domain)).await?;
