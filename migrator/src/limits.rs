@@ -116,7 +116,7 @@ pub const DEVICE_STATE_BYTES: usize = 64 << 20;
 /// A guest's disk writes wait while its backup keeps so many bytes of them for a checkpoint.
 pub const KEPT_WRITE_BYTES: usize = 256 << 20;
 
-/// Replication ends if a disk write of the guest waits for so long.
+/// Replication ends if a disk write of the guest waits, and the backup makes no progress for so long.
 pub const WRITE_STALL: Duration = Duration::from_secs(3);
 
 /// Replication ends if the backup makes no progress for so long.

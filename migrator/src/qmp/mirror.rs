@@ -42,6 +42,13 @@ struct Node {
 #[serde(rename_all = "kebab-case")]
 struct Image {
     virtual_size: u64,
+    #[serde(default)]
+    snapshots: Vec<Snapshot>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Snapshot {
+    name: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -56,7 +63,9 @@ pub struct WritableDisk {
     /// The guest's device.
     pub device: String,
     pub bytes: u64,
-    node: String,
+    pub node: String,
+    /// Internal ones, which a mirror does not copy.
+    pub snapshots: Vec<String>,
 }
 
 impl Qmp {
@@ -64,7 +73,8 @@ impl Qmp {
     pub async fn writable_disks(&self) -> Result<Vec<WritableDisk>, QmpError> {
         let writable = |Drive { qdev, inserted }| {
             let Node { node_name: node, image, .. } = inserted.filter(|node| !node.ro)?;
-            Some(WritableDisk { device: qdev?, bytes: image.virtual_size, node })
+            let snapshots = image.snapshots.into_iter().map(|it| it.name).collect();
+            Some(WritableDisk { device: qdev?, bytes: image.virtual_size, node, snapshots })
         };
         let drives = self.execute(QueryBlock(json!({}))).await?;
         let mut disks: Vec<_> = drives.into_iter().filter_map(writable).collect();

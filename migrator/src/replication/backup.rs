@@ -2,11 +2,11 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
-use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget};
 use rackferry_text::causes;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::disks::Replicas;
 use super::error::ReplicationError::{Peer, Unusable};
@@ -82,21 +82,26 @@ impl Backup {
     }
 
     async fn commit(&mut self, epoch: u64) -> Result<()> {
-        let applier = &mut self.receiver.applier;
-        applier.all_resolved()?;
+        self.receiver.applier.all_resolved()?;
+        let stepped = self.disks.stepped.clone();
+        let writes = reporting(&mut self.receiver, &stepped, self.disks.save(epoch)).await?;
         self.checkpoint = None;
+        let applier = &mut self.receiver.applier;
         applier.placer.checkpoint()?;
         applier.flush().await?;
-        self.disks.apply(epoch).await?;
+        reporting(&mut self.receiver, &stepped, self.disks.apply(&writes)).await?;
         // Pages can be placed in a QEMU that hangs or has refused its stream.
         if let Some(qmp) = &self.disks.qmp
             && qmp.migration_status().await?.status().is_final()
         {
             return Err(Unusable("its QEMU has stopped loading".into()));
         }
-        self.checkpoint = Some((epoch, std::mem::take(&mut self.devices)));
-        self.checkpoints.send_replace(self.began.take().unwrap_or_else(Instant::now));
+        // The journal has the writes, so held packets need not wait for the second flush.
         self.receiver.send(&FromTarget::Checkpointed(epoch)).await;
+        let taken = self.began.take().unwrap_or_else(Instant::now);
+        self.disks.settle(SystemTime::now() - taken.elapsed()).await?;
+        self.checkpoint = Some((epoch, std::mem::take(&mut self.devices)));
+        self.checkpoints.send_replace(taken);
         Ok(())
     }
 
@@ -112,5 +117,21 @@ impl Backup {
         applier.flush().await?;
         self.vm.loaded().await.map_err(Unusable)?;
         Ok(epoch)
+    }
+}
+
+/// Waits for `work`, and shows the primary with each of its steps that this backup is only slow.
+async fn reporting<T>(
+    receiver: &mut Receiver,
+    stepped: &Notify,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return done,
+            () = stepped.notified() => receiver.send(&FromTarget::Ack(Ack::default())).await,
+        }
     }
 }

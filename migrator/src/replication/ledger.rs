@@ -99,6 +99,16 @@ impl Ledger {
         }
     }
 
+    /// Pages that were written since the last pause.
+    pub fn written(&self) -> u64 {
+        self.written.len()
+    }
+
+    /// Pages of the epoch that are no longer owed.
+    pub fn settled(&self) -> u64 {
+        self.epoch.range_cardinality(..self.next)
+    }
+
     pub fn copied(&self) -> usize {
         self.copies.len()
     }

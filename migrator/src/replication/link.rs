@@ -2,10 +2,10 @@
 
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
 use super::error::ReplicationError::{self, Peer, Refused};
 use super::error::Result;
+use super::progress::Progress;
 use super::tracker::Tracker;
 use crate::conn::Framed;
 use crate::limits::{BACKUP_SILENCE, READ_BYTES, SESSION_EVENTS};
@@ -14,6 +14,7 @@ use crate::sender::{Heard, Route, Sender};
 
 pub(super) struct Link {
     pub sender: Sender,
+    pub progress: Progress,
     feeder: Feeder,
     pieces: mpsc::Sender<Parsed>,
     heard: mpsc::Receiver<Heard>,
@@ -27,7 +28,14 @@ impl Link {
         let (sender, pieces) = Sender::start(framed, route, tell);
         // Clients wait for checkpoints: they earn no credit for compression.
         sender.flow.end_first_pass();
-        Self { feeder: sender.feeder(), sender, pieces, heard, pages: 0 }
+        Self {
+            progress: Progress::of(&sender),
+            feeder: sender.feeder(),
+            sender,
+            pieces,
+            heard,
+            pages: 0,
+        }
     }
 
     pub async fn open(&mut self, opening: &[u8]) -> Result<()> {
@@ -39,7 +47,7 @@ impl Link {
     }
 
     async fn send(&mut self, piece: Parsed) -> Result<()> {
-        match watching(&mut self.heard, self.pieces.send(piece)).await? {
+        match watching(&mut self.heard, &self.progress, self.pieces.send(piece)).await? {
             Ok(()) => Ok(()),
             Err(_) => Err(failure(self.heard.recv().await)),
         }
@@ -50,14 +58,14 @@ impl Link {
         let before = self.pages;
         loop {
             let piece = self.feeder.piece(|buffer| tracker.read(buffer));
-            let piece = watching(&mut self.heard, piece).await??;
+            let piece = watching(&mut self.heard, &self.progress, piece).await??;
             if piece.items.is_empty() {
                 break;
             }
             self.pages += piece.items.len() as u64;
             self.send(piece).await?;
         }
-        watching(&mut self.heard, self.sender.flow.placed(self.pages)).await?;
+        watching(&mut self.heard, &self.progress, self.sender.flow.placed(self.pages)).await?;
         // That wait also ends when only the way back breaks.
         if self.sender.flow.is_broken() {
             return Err(failure(self.heard.recv().await));
@@ -65,7 +73,14 @@ impl Link {
         Ok(self.pages - before)
     }
 
-    pub async fn checkpoint(&mut self, epoch: u64, devices: &[u8]) -> Result<()> {
+    /// `writes` ends when the epoch's disk writes are sent.
+    pub async fn checkpoint(
+        &mut self,
+        epoch: u64,
+        writes: impl Future<Output = ()>,
+        devices: &[u8],
+    ) -> Result<()> {
+        watching(&mut self.heard, &self.progress, writes).await?;
         let exchange = async {
             for part in devices.chunks(READ_BYTES) {
                 self.sender.send(FromSource::Devices(part.to_vec())).await;
@@ -73,7 +88,7 @@ impl Link {
             self.sender.send(FromSource::Checkpoint(epoch)).await;
             self.heard.recv().await
         };
-        match timeout(BACKUP_SILENCE, exchange).await.ok().flatten() {
+        match self.progress.watch(BACKUP_SILENCE, exchange).await.flatten() {
             Some(Heard::Frame(FromTarget::Checkpointed(theirs))) if theirs == epoch => Ok(()),
             other => Err(failure(other)),
         }
@@ -88,12 +103,13 @@ impl Link {
 /// Waits for `work`, unless the backup fails or stays silent.
 async fn watching<T>(
     heard: &mut mpsc::Receiver<Heard>,
+    progress: &Progress,
     work: impl Future<Output = T>,
 ) -> Result<T> {
     tokio::select! {
         biased;
         heard = heard.recv() => Err(failure(heard)),
-        done = timeout(BACKUP_SILENCE, work) => done.map_err(|_| failure(None)),
+        done = progress.watch(BACKUP_SILENCE, work) => done.ok_or_else(|| failure(None)),
     }
 }
 

@@ -6,9 +6,13 @@
 //! **Invariant:** memory, devices and disks that the [`Backup`] loads are those of one pause, and
 //! that pause is no older than the last checkpoint which the primary has reported.
 //!
+//! **Invariant:** from its first checkpoint on, a backup's images and journal durably hold the
+//! disks of one pause, no older than the last checkpoint that it has confirmed.
+//!
 //! Neither side decides when an epoch ends, or which copy may run.
 
 mod backup;
+mod brake;
 mod disks;
 mod error;
 mod layout;
@@ -16,12 +20,14 @@ mod ledger;
 mod link;
 mod output;
 mod primary;
+mod progress;
 mod qemu;
 mod tracker;
 
 pub use backup::Backup;
-pub use disks::Replicas;
+pub use disks::{Files, Image, Replicas, redo};
 pub use error::ReplicationError;
 pub use ledger::Spoiled;
 pub use output::OutputGate;
 pub use primary::{Epoch, Outcome, Primary, Settings};
+pub use progress::Progress;

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rackferry_dedup_index::PAGE_SIZE;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::warn;
 
+use super::brake;
 use super::disks::Mirrors;
 use super::error::ReplicationError::{self, Refused};
 use super::error::Result;
 use super::ledger::Spoiled;
 use super::link::Link;
+use super::progress::Progress;
 use super::qemu::{Hardware, StateFile, blocking, can_pause, may_save, paused};
 use super::tracker::Tracker;
 use crate::conn::Framed;
@@ -21,8 +23,8 @@ use crate::sender::Route;
 use crate::socket::StreamSocket;
 use crate::stats::Totals;
 
-/// Between two checks whether the disks are copied.
-const DISKS_POLL: Duration = Duration::from_millis(50);
+/// Between two checks whether the disks are copied, or the guest has written enough.
+const POLL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
@@ -73,6 +75,8 @@ pub struct Primary {
     epoch: u64,
     /// A balloon has spoiled the last epoch, and could spoil every other.
     copies_in_pause: bool,
+    /// Pages after which an epoch should end, by the pace of the last one.
+    allowance: u64,
 }
 
 impl Primary {
@@ -95,9 +99,17 @@ impl Primary {
         let tracker = Arc::new(hardware.track(&qmp, pidfd).await?);
         qmp.take_all_back().await?;
         let (devices, link) = (StateFile::new(&qmp).await?, Link::new(framed, route));
-        let (watched, epoch, copies_in_pause) = (None, 0, false);
-        let mut primary =
-            Self { qmp, settings, hardware, devices, link, watched, epoch, copies_in_pause };
+        let mut primary = Self {
+            qmp,
+            settings,
+            hardware,
+            devices,
+            link,
+            watched: None,
+            epoch: 0,
+            copies_in_pause: false,
+            allowance: u64::MAX,
+        };
         let Err(error) = primary.first_copy(tracker, socket).await else { return Ok(primary) };
         if let Err(error) = primary.end().await {
             warn!(%error, "cannot clean up after a replication that did not start");
@@ -112,9 +124,10 @@ impl Primary {
             paused(qmp, async { Ok(()) }).await?;
         }
         self.link.open(&self.hardware.opening(&qmp.machine_type().await?)).await?;
-        let mut mirrors = Mirrors::start(qmp, socket, self.link.sender.orders()).await?;
+        let orders = self.link.sender.orders();
+        let mut mirrors = Mirrors::start(qmp, socket, orders, &self.link.progress).await?;
         while !mirrors.are_ready(qmp).await.map_err(|error| self.link.explain(error))? {
-            sleep(DISKS_POLL).await;
+            sleep(POLL).await;
         }
         self.link.send_pages(&tracker).await?;
         self.watched = Some((tracker, mirrors));
@@ -177,8 +190,23 @@ impl Primary {
         } else {
             paused(qmp, cut).await?;
         }
-        let (pause, devices) = (began.elapsed(), self.devices.take()?);
+        let (pause, progress) = (began.elapsed(), self.progress());
+        tokio::select! {
+            outcome = self.send_epoch(tracker, mirrors, pause) => outcome,
+            never = brake::apply(tracker, &progress, limit) => match never {},
+        }
+    }
+
+    async fn send_epoch(
+        &mut self,
+        tracker: &Tracker,
+        mirrors: &mut Mirrors,
+        pause: Duration,
+    ) -> Result<Outcome> {
+        let (qmp, began) = (&self.qmp, Instant::now());
+        let devices = self.devices.take()?;
         let pages = self.link.send_pages(tracker).await?;
+        self.allowance = brake::allowance(pages.max(1), began.elapsed());
         self.hardware.is_unchanged(qmp).await?;
         if !mirrors.are_ready(qmp).await? {
             return Err(ReplicationError::Changed("disk mirrors"));
@@ -189,16 +217,30 @@ impl Primary {
         if let Some(why) = spoiled {
             return Ok(Outcome::Spoiled(epoch, why));
         }
-        self.link.checkpoint(self.epoch, &devices).await?;
+        self.link.checkpoint(self.epoch, mirrors.passed_on(), &devices).await?;
         mirrors.checkpointed();
         Ok(Outcome::Checkpoint(epoch))
     }
 
-    /// Waits for at most `length`: less if the guest's disk writes need a checkpoint. Cancel safe.
+    /// Waits for at most `length`: less if the guest has written enough for a checkpoint. Cancel
+    /// safe.
     pub async fn wait(&self, length: Duration) {
-        if let Some((_, mirrors)) = &self.watched {
-            let _ = timeout(length, mirrors.half_full()).await;
+        let Some((tracker, mirrors)) = &self.watched else { return };
+        let has_pages = async {
+            sleep(POLL).await;
+            while tracker.pages_written() < self.allowance {
+                sleep(POLL).await;
+            }
+        };
+        tokio::select! {
+            () = sleep(length) => {}
+            () = mirrors.half_full() => {}
+            () = has_pages => {}
         }
+    }
+
+    pub fn progress(&self) -> Progress {
+        self.link.progress.clone()
     }
 
     pub fn totals(&self) -> Totals {

@@ -67,7 +67,14 @@ impl Hardware {
         let blocks = blocks.ok_or_else(|| Refused("QEMU does not list its RAM blocks".into()))?;
         let mut devices = qmp.peripherals().await?;
         devices.sort();
-        let disks = qmp.writable_disks().await?.into_iter().map(|it| (it.device, it.bytes));
+        let disks = qmp.writable_disks().await?;
+        if let Some(name) = disks.iter().flat_map(|disk| &disk.snapshots).next() {
+            return Err(Refused(format!(
+                "a failover would lose the internal snapshot {name:?} of its disk; shut it down, \
+                 and delete that: qemu-img snapshot -d"
+            )));
+        }
+        let disks = disks.into_iter().map(|it| (it.device, it.bytes));
         Ok(Self { pid, blocks, devices, disks: disks.collect() })
     }
 

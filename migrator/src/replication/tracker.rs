@@ -1,5 +1,6 @@
 //! Write-protects QEMU's memory, and serves its faults on a thread that waits for no network.
 
+use std::collections::VecDeque;
 use std::io::{self, PipeReader, PipeWriter};
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -25,6 +26,8 @@ const GAP: u32 = 256;
 const STRIDE: u32 = 1 << 14;
 /// The kernel refuses changes of protection during a discard, which ends within this.
 const DISCARD_LIMIT: Duration = Duration::from_secs(5);
+/// Between two writes to new pages under the brake: 1 MB/s.
+const BRAKED: Duration = Duration::from_millis(4);
 const TRACK: &str = "track writes to guest memory";
 
 /// Dropping it ends the protection.
@@ -47,6 +50,9 @@ struct Shared {
 struct State {
     ledger: Ledger,
     failure: Option<ReplicationError>,
+    /// Beyond so many written pages the guest is slowed down.
+    brake: Option<u64>,
+    last_braked: Instant,
 }
 
 impl Tracker {
@@ -66,7 +72,8 @@ impl Tracker {
         })?;
         let mut ledger = Ledger::new(pages);
         ledger.cut(0);
-        let state = Mutex::new(State { ledger, failure: None });
+        let state =
+            Mutex::new(State { ledger, failure: None, brake: None, last_braked: Instant::now() });
         let (shared, owned) = (Arc::new(Shared { layout, memory, state }), Arc::new(faults));
         let (served, faults) = (shared.clone(), Arc::downgrade(&owned));
         let (ended, end) = io::pipe().map_err(cannot(TRACK))?;
@@ -120,6 +127,20 @@ impl Tracker {
         self.state().map(|state| (state.ledger.copied(), state.ledger.spoiled()))
     }
 
+    /// Slows the guest down once it has written so many pages since the last pause. None: never.
+    pub fn brake(&self, pages: Option<u64>) {
+        self.shared.lock().brake = pages;
+    }
+
+    pub fn pages_written(&self) -> u64 {
+        self.shared.lock().ledger.written()
+    }
+
+    /// Of this epoch, by [`Tracker::read`].
+    pub fn pages_read(&self) -> u64 {
+        self.shared.lock().ledger.settled()
+    }
+
     fn protect(&self, pages: Range<u32>) -> Result<()> {
         let faults = self.faults()?;
         if !faults.protects_untouched() {
@@ -164,7 +185,7 @@ impl Shared {
     }
 
     fn serve(&self, faults: &Userfault, ended: &PipeReader) {
-        let mut waiting = Vec::new();
+        let mut waiting = VecDeque::new();
         loop {
             let mut fds =
                 [faults.as_fd(), ended.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
@@ -174,9 +195,7 @@ impl Shared {
             let mut state = self.lock();
             state.failure = match polled {
                 Ok(_) if fds[1].any() == Some(true) => return,
-                Ok(_) | Err(Errno::EINTR) => {
-                    self.handle(faults, &mut state.ledger, &mut waiting).err()
-                }
+                Ok(_) | Err(Errno::EINTR) => self.handle(faults, &mut state, &mut waiting).err(),
                 Err(error) => Some(cannot(TRACK)(error)),
             };
             if state.failure.is_some() {
@@ -185,13 +204,14 @@ impl Shared {
         }
     }
 
-    /// `waiting` keeps the pages whose writers cannot be released during a discard.
+    /// `waiting` keeps the pages whose writers are braked, or cannot be released during a discard.
     fn handle(
         &self,
         faults: &Userfault,
-        ledger: &mut Ledger,
-        waiting: &mut Vec<u32>,
+        state: &mut State,
+        waiting: &mut VecDeque<u32>,
     ) -> Result<()> {
+        let ledger = &mut state.ledger;
         for event in faults.events().map_err(cannot(TRACK))? {
             match event {
                 Event::Write(at) => waiting.extend(self.layout.pages_at(at..at + 1).flatten()),
@@ -199,7 +219,13 @@ impl Shared {
                 Event::Unmap => return Err(ReplicationError::Changed("memory")),
             }
         }
-        while let Some(&page) = waiting.last() {
+        while let Some(&page) = waiting.front() {
+            if state.brake.is_some_and(|pages| ledger.written() >= pages) {
+                if state.last_braked.elapsed() < BRAKED {
+                    return Ok(());
+                }
+                state.last_braked = Instant::now();
+            }
             if let Some(copy) = ledger.write(page) {
                 self.memory.read_pages(page.into(), copy)?;
             }
@@ -208,7 +234,7 @@ impl Shared {
                     return Ok(());
                 }
             }
-            waiting.pop();
+            waiting.pop_front();
         }
         Ok(())
     }

@@ -66,6 +66,7 @@ struct State {
     /// Pages of the first pass, once it has ended.
     first_pass: Option<u64>,
     broken: bool,
+    acks: u64,
 }
 
 impl State {
@@ -180,6 +181,7 @@ impl Flow {
     /// The target has received and resolved batches.
     pub fn acked(&self, ack: &Ack) {
         self.with(|s| {
+            s.acks += 1;
             while let Some((_, bytes, zeros, at)) =
                 s.unreceived.pop_front_if(|b| b.0 < ack.received)
             {
@@ -195,6 +197,11 @@ impl Flow {
             }
         });
         self.changed.notify_waiters();
+    }
+
+    /// How many acknowledgements have arrived.
+    pub fn acks(&self) -> u64 {
+        self.with(|s| s.acks)
     }
 
     /// All of memory is in place at the target.

@@ -5,8 +5,10 @@ use std::future::pending;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
+use rackferry_migrator::limits::WRITE_STALL;
 use rackferry_migrator::qmp::RunState;
 use rackferry_migrator::replication::{Outcome, Primary, Spoiled};
 use rackferry_tests::image;
@@ -14,7 +16,7 @@ use rackferry_text::causes;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::Signal;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::pair::{Hosts, Standby, checkpoint, complete};
 use crate::qemu::{Contents, LIMIT, MIB, Machine, Qemu};
@@ -183,6 +185,48 @@ async fn a_backup_that_does_not_read_cannot_block_the_guests_disk() {
         (backup.load().await.unwrap(), qemu.differences(&contents).await),
         (last.number, (0, 0))
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_link_slows_the_guests_disk_and_ends_nothing() {
+    if !runs_here() {
+        return;
+    }
+    let hosts = Hosts::new();
+    let (vm, mut primary, standby) = protected(&hosts, &Machine::default()).await;
+    hosts.pace.set(SLOW);
+    // More than the queues hold.
+    let writes = async {
+        for round in 0..8 {
+            vm.write_disk(&format!("-P {round} 0 4M")).await;
+        }
+    };
+    tokio::join!(writes, async {
+        sleep(2 * WRITE_STALL).await;
+        hosts.pace.set(0);
+    });
+    checkpoint(&mut primary, &vm, &standby).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guest_is_braked_while_a_slow_link_carries_its_epoch() {
+    if !runs_here() {
+        return;
+    }
+    let hosts = Hosts::new();
+    let (vm, mut primary, standby) = protected(&hosts, &Machine::default()).await;
+    vm.write(PAGES, 1).await;
+    hosts.pace.set(SLOW);
+    let (outcome, ()) = tokio::join!(primary.epoch(async {}), async {
+        sleep(Duration::from_secs(3)).await;
+        // Under the brake these take half a minute, and without it far less than a second.
+        let mut writes = pin!(vm.write(PAGES, 2));
+        assert!(timeout(Duration::from_secs(2), &mut writes).await.is_err());
+        hosts.pace.set(0);
+        writes.await;
+    });
+    complete(outcome);
+    checkpoint(&mut primary, &vm, &standby).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,18 +5,23 @@ use std::io;
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite, FromSource};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::FIRST_EPOCH;
 use super::nbd::Server;
 use crate::limits::{KEPT_WRITE_BYTES, WRITE_STALL};
 use crate::qmp::Qmp;
 use crate::replication::error::{ReplicationError, Result, cannot};
+use crate::replication::progress::Progress;
 use crate::sender::emit::Order;
 use crate::socket::StreamSocket;
 
 /// Of one frame.
 const PART_BYTES: usize = 256 << 10;
+/// Outside of pauses a write waits while so many bytes wait for the link.
+const QUEUED_BYTES: u64 = 1 << 20;
+/// More than [`KEPT_WRITE_BYTES`] can be made of.
+const QUEUED_WRITES: usize = 1 << 15;
 const MIRROR: &str = "mirror a disk";
 
 /// The writes that the backup keeps in memory.
@@ -27,14 +32,23 @@ struct Backlog {
     open: usize,
     /// Bytes of earlier epochs since the last checkpoint.
     closed: usize,
-    /// Since when a pause waits for the writes in flight. They must not wait for its checkpoint,
-    /// and share one deadline.
-    drains: Option<Instant>,
+    /// Bytes of all writes that were taken, and of those that were passed to the sender.
+    taken: u64,
+    passed: u64,
+    /// `taken` at the last pause.
+    cut: u64,
+    /// A pause waits for the writes in flight, so they wait neither for the link nor for its
+    /// checkpoint.
+    drains: bool,
 }
 
 impl Backlog {
     fn has_room(&self) -> bool {
-        self.drains.is_some() || self.open + self.closed < KEPT_WRITE_BYTES
+        let queued = self.taken - self.passed;
+        match self.drains {
+            true => queued < KEPT_WRITE_BYTES as u64,
+            false => queued < QUEUED_BYTES && self.open + self.closed < KEPT_WRITE_BYTES,
+        }
     }
 }
 
@@ -42,6 +56,7 @@ impl Backlog {
 pub struct Mirrors {
     backlog: watch::Sender<Backlog>,
     servers: JoinSet<io::Result<()>>,
+    _forwarder: AbortOnDropHandle<()>,
 }
 
 impl Mirrors {
@@ -49,26 +64,31 @@ impl Mirrors {
         qmp: &Qmp,
         socket: &StreamSocket,
         orders: mpsc::Sender<Order>,
+        progress: &Progress,
     ) -> Result<Self> {
         qmp.end_mirrors().await?;
         let disks = qmp.writable_disks().await?;
         let sizes = FromSource::Disks(disks.iter().map(|disk| disk.bytes).collect());
-        send(&orders, sizes).await.map_err(cannot(MIRROR))?;
+        orders.send(Order::Frame(sizes)).await.map_err(lost).map_err(cannot(MIRROR))?;
         let backlog = watch::Sender::new(Backlog { epoch: FIRST_EPOCH, ..Backlog::default() });
+        let (queue, queued) = mpsc::channel(QUEUED_WRITES);
+        let forwarder =
+            AbortOnDropHandle::new(tokio::spawn(forward(queued, backlog.clone(), orders)));
         let mut servers = JoinSet::new();
         for (number, disk) in (0..).zip(&disks) {
             let listener = socket.listen().map_err(cannot(MIRROR))?;
-            let (bytes, backlog, orders) = (disk.bytes, backlog.clone(), orders.clone());
+            let (bytes, backlog) = (disk.bytes, backlog.clone());
+            let (queue, progress) = (queue.clone(), progress.clone());
             servers.spawn(async move {
                 let (stream, _) = listener.accept().await?;
                 drop(listener);
-                serve(Server::greet(stream, bytes).await?, number, backlog, orders).await
+                serve(Server::greet(stream, bytes).await?, number, backlog, queue, progress).await
             });
             let started = qmp.mirror(number, disk, &socket.qemu_path).await;
             socket.remove();
             started?;
         }
-        Ok(Self { backlog, servers })
+        Ok(Self { backlog, servers, _forwarder: forwarder })
     }
 
     /// Whether all disks are copied. An error if a write may have been missed.
@@ -90,14 +110,22 @@ impl Mirrors {
 
     /// The VM is about to be paused.
     pub fn drain(&self) {
-        self.backlog.send_modify(|backlog| backlog.drains = Some(Instant::now()));
+        self.backlog.send_modify(|backlog| backlog.drains = true);
     }
 
     /// The VM is paused at the end of this epoch.
     pub fn cut(&self, epoch: u64) {
         self.backlog.send_modify(|it| {
-            *it = Backlog { epoch: epoch + 1, open: 0, closed: it.closed + it.open, drains: None };
+            let closed = it.closed + it.open;
+            *it =
+                Backlog { epoch: epoch + 1, open: 0, closed, cut: it.taken, drains: false, ..*it };
         });
+    }
+
+    /// Waits until a frame that is sent now follows all writes up to the last pause.
+    pub async fn passed_on(&self) {
+        // The sender is `self`, so it cannot be gone.
+        let _ = self.backlog.subscribe().wait_for(|it| it.passed >= it.cut).await;
     }
 
     /// The backup has applied all writes up to the last pause.
@@ -116,27 +144,40 @@ async fn serve(
     mut server: Server,
     disk: u16,
     backlog: watch::Sender<Backlog>,
-    orders: mpsc::Sender<Order>,
+    queue: mpsc::Sender<DiskWrite>,
+    progress: Progress,
 ) -> io::Result<()> {
     let mut room = backlog.subscribe();
     while let Some((offset, data)) = server.next().await? {
-        let deadline = room.borrow().drains.unwrap_or_else(Instant::now) + WRITE_STALL;
-        let pass_on = async {
-            let epoch = room.wait_for(Backlog::has_room).await.map_err(io::Error::other)?.epoch;
-            for (offset, data) in (offset..).step_by(PART_BYTES).zip(parts(data)) {
-                if epoch > FIRST_EPOCH {
-                    backlog.send_modify(|backlog| backlog.open += data.cost());
-                }
-                send(&orders, FromSource::DiskWrite(DiskWrite { epoch, disk, offset, data }))
-                    .await?;
-            }
-            io::Result::Ok(())
-        };
-        let too_slow = |_| io::Error::other("the backup does not keep up with the writes");
-        timeout_at(deadline, pass_on).await.map_err(too_slow)??;
+        let has_room = async { room.wait_for(Backlog::has_room).await.map(|it| it.epoch) };
+        let too_slow = || io::Error::other("the backup does not keep up with the writes");
+        let epoch = progress.watch(WRITE_STALL, has_room).await.ok_or_else(too_slow)?;
+        let epoch = epoch.map_err(io::Error::other)?;
+        for (offset, data) in (offset..).step_by(PART_BYTES).zip(parts(data)) {
+            backlog.send_modify(|backlog| {
+                backlog.taken += data.cost() as u64;
+                backlog.open += if epoch > FIRST_EPOCH { data.cost() } else { 0 };
+            });
+            queue.send(DiskWrite { epoch, disk, offset, data }).await.map_err(lost)?;
+        }
         server.confirm().await?;
     }
     Ok(())
+}
+
+/// Ends with the connection, whose loss the link reports.
+async fn forward(
+    mut queued: mpsc::Receiver<DiskWrite>,
+    backlog: watch::Sender<Backlog>,
+    orders: mpsc::Sender<Order>,
+) {
+    while let Some(write) = queued.recv().await {
+        let cost = write.data.cost() as u64;
+        if orders.send(Order::Frame(FromSource::DiskWrite(write))).await.is_err() {
+            return;
+        }
+        backlog.send_modify(|backlog| backlog.passed += cost);
+    }
 }
 
 fn parts(data: DiskData) -> Vec<DiskData> {
@@ -148,7 +189,6 @@ fn parts(data: DiskData) -> Vec<DiskData> {
     }
 }
 
-async fn send(orders: &mpsc::Sender<Order>, frame: FromSource) -> io::Result<()> {
-    let sent = orders.send(Order::Frame(frame)).await;
-    sent.map_err(|_| io::Error::other("connection to the backup lost"))
+fn lost<T>(_: mpsc::error::SendError<T>) -> io::Error {
+    io::Error::other("connection to the backup lost")
 }

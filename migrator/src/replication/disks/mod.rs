@@ -4,12 +4,18 @@
 //! all writes. So the writes of an epoch are queued before its checkpoint. The backup keeps them
 //! until that comes.
 
+mod files;
+mod journal;
 mod mirrors;
 mod nbd;
 mod replicas;
 
+pub use files::Files;
+pub use journal::{Image, redo};
 pub(super) use mirrors::Mirrors;
 pub use replicas::Replicas;
 
 /// Its writes, and the first copy with them, overwrite no checkpoint: the backup need not keep them.
 const FIRST_EPOCH: u64 = 1;
+/// A backup flushes after so many bytes, so that no flush is taken for a failure.
+const STEP_BYTES: usize = 32 << 20;

@@ -2,15 +2,19 @@
 
 use std::os::unix::net::UnixListener;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::SystemTime;
 use std::{fs, io};
 
 use futures::future::OptionFuture;
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite};
 use roaring::RoaringBitmap;
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::FIRST_EPOCH;
 use super::nbd::Client;
+use super::{FIRST_EPOCH, Files, Image, STEP_BYTES, journal};
 use crate::limits::{BACKUP_SILENCE, KEPT_WRITE_BYTES};
 use crate::qmp::Qmp;
 use crate::replication::error::ReplicationError::{Peer, Unusable};
@@ -22,6 +26,7 @@ const WRITE: &str = "write the backup's disks";
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// A backup's writable disks. They are overwritten, so they must not be the primary's.
+#[derive(Default)]
 pub struct Replicas {
     /// With their sizes.
     disks: Vec<Option<(Client, u64)>>,
@@ -32,6 +37,11 @@ pub struct Replicas {
     kept_bytes: usize,
     /// If the images began blank: the chunks of each that the first copy has written to.
     filled: Vec<RoaringBitmap>,
+    files: Option<Arc<Files>>,
+    /// Bytes that were stored since the last flush.
+    unflushed: usize,
+    /// Notified whenever a part of a large checkpoint is durable.
+    pub(in crate::replication) stepped: Arc<Notify>,
 }
 
 impl Replicas {
@@ -58,7 +68,12 @@ impl Replicas {
                 |name| in_time(async move { Client::open(socket.connect().await?, name).await });
             disks.push(OptionFuture::from(name.as_deref().map(open)).await.transpose()?);
         }
-        Ok(Self { disks, qmp: None, kept: Vec::new(), kept_bytes: 0, filled: Vec::new() })
+        Ok(Self { disks, ..Self::default() })
+    }
+
+    /// Without its files, a backup checks no space and keeps no journal.
+    pub fn set_files(&mut self, files: Files) {
+        self.files = Some(Arc::new(files));
     }
 
     /// Keeps images sparse that read as zeros.
@@ -83,7 +98,13 @@ impl Replicas {
             if filled.is_some_and(|filled| !changes(filled, write.offset, &write.data)) {
                 return Ok(());
             }
-            return store(&mut self.disks, &write).await;
+            if self.unflushed == 0 {
+                // The estimate before the copy cannot know what others write.
+                let disk = write.disk;
+                let grows = move |it: &Image| if it.disk == disk { STEP_BYTES as u64 } else { 0 };
+                self.with_files(move |files| files.check_room(grows, 0)).await?;
+            }
+            return self.store(&write).await;
         }
         self.kept_bytes += write.data.cost();
         self.kept.push(write);
@@ -94,23 +115,89 @@ impl Replicas {
         Ok(())
     }
 
-    /// Stores the writes up to the end of an epoch.
-    pub(crate) async fn apply(&mut self, epoch: u64) -> Result<()> {
-        for write in self.kept.extract_if(.., |write| write.epoch <= epoch) {
-            self.kept_bytes -= write.data.cost();
-            store(&mut self.disks, &write).await?;
+    /// Makes the writes up to the end of an epoch durable, and returns them. The images stay at the
+    /// last checkpoint.
+    pub(crate) async fn save(&mut self, epoch: u64) -> Result<Arc<[DiskWrite]>> {
+        self.flush().await?;
+        let writes: Arc<[_]> = self.kept.extract_if(.., |write| write.epoch <= epoch).collect();
+        self.kept_bytes -= writes.iter().map(|write| write.data.cost()).sum::<usize>();
+        if writes.is_empty() {
+            return Ok(writes);
+        }
+        let (saved, stepped) = (writes.clone(), self.stepped.clone());
+        let save = move |files: &Files| {
+            let costs = |disk: Option<u16>| {
+                let own = saved.iter().filter(|write| disk.is_none_or(|disk| disk == write.disk));
+                own.map(|write| write.data.cost() as u64).sum()
+            };
+            files.check_room(|image| costs(Some(image.disk)), costs(None))?;
+            match files.is_encrypted {
+                true => Ok(()),
+                false => journal::save(&files.journal, &saved, || stepped.notify_one()),
+            }
+        };
+        self.with_files(save).await?;
+        Ok(writes)
+    }
+
+    /// Stores what [`Replicas::save`] has returned.
+    pub(crate) async fn apply(&mut self, writes: &[DiskWrite]) -> Result<()> {
+        let is_encrypted = self.files.as_ref().is_some_and(|files| files.is_encrypted);
+        for write in writes {
+            self.store(write).await?;
+            if is_encrypted {
+                self.flush().await?;
+            }
         }
         Ok(())
     }
 
-    /// Drops the writes since the last checkpoint, makes the others durable, and leaves the disks
-    /// to the guest.
-    pub(crate) async fn close(mut self) -> Result<()> {
+    /// Makes the images durable as of the checkpoint that was taken then.
+    pub(crate) async fn settle(&mut self, taken: SystemTime) -> Result<()> {
+        self.flush().await?;
+        let clear = move |files: &Files| {
+            files.check_names()?;
+            journal::clear(&files.journal, taken)
+        };
+        self.with_files(clear).await
+    }
+
+    /// Drops the writes since the last checkpoint, and leaves the disks to the guest.
+    pub(crate) async fn close(self) -> Result<()> {
+        self.with_files(Files::check_names).await?;
+        let Some(qmp) = &self.qmp else { return Ok(()) };
+        Ok(qmp.end_exports().await?)
+    }
+
+    async fn store(&mut self, write: &DiskWrite) -> Result<()> {
+        let unknown = || Peer(format!("the primary wrote to unknown disk {}", write.disk));
+        let disk = self.disks.get_mut(usize::from(write.disk)).ok_or_else(unknown)?;
+        let Some((client, _)) = disk else { return Ok(()) };
+        in_time(client.write(write.offset, &write.data)).await?;
+        self.unflushed += write.data.cost();
+        if self.unflushed >= STEP_BYTES { self.flush().await } else { Ok(()) }
+    }
+
+    /// This also writes the tables of a qcow2 image, which QEMU keeps in memory.
+    async fn flush(&mut self) -> Result<()> {
+        if self.unflushed == 0 {
+            return Ok(());
+        }
         for (client, _) in self.disks.iter_mut().flatten() {
             in_time(client.flush()).await?;
         }
-        let Some(qmp) = &self.qmp else { return Ok(()) };
-        Ok(qmp.end_exports().await?)
+        self.with_files(Files::sync).await?;
+        self.unflushed = 0;
+        self.stepped.notify_one();
+        Ok(())
+    }
+
+    async fn with_files(
+        &self,
+        work: impl FnOnce(&Files) -> io::Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let Some(files) = self.files.clone() else { return Ok(()) };
+        in_time(async { spawn_blocking(move || work(&files)).await? }).await
     }
 }
 
@@ -125,13 +212,6 @@ fn changes(filled: &mut RoaringBitmap, offset: u64, data: &DiskData) -> bool {
             true
         }
     }
-}
-
-async fn store(disks: &mut [Option<(Client, u64)>], write: &DiskWrite) -> Result<()> {
-    let unknown = || Peer(format!("the primary wrote to unknown disk {}", write.disk));
-    let disk = disks.get_mut(usize::from(write.disk)).ok_or_else(unknown)?;
-    let Some((client, _)) = disk else { return Ok(()) };
-    in_time(client.write(write.offset, &write.data)).await
 }
 
 async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> Result<T> {
