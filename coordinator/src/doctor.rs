@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use rackferry_fleet::{Connection, Fleet, HostName};
+use rackferry_model::protection::DISK_ERROR;
 use rackferry_proto::v1::{CheckReport, CheckSource, Problem, ProblemCode};
 use rackferry_tls::{Authorities, Tls};
 use tonic::Status;
@@ -82,8 +83,8 @@ async fn connected(handle: &Handle) -> Result<Vec<(HostName, Connection)>, Away>
     Ok(hosts.filter_map(|host| Some((host.name.clone(), host.connection?))).collect())
 }
 
-/// An agent's clock, its CAs and the devices that its VMs lack: it reports them when it is asked
-/// about no VM.
+/// An agent's clock and CAs, and its VMs' missing devices and disk errors: it reports them when it
+/// is asked about no VM.
 async fn host_problems(
     handle: &Handle,
     host: HostName,
@@ -109,7 +110,13 @@ async fn host_problems(
         let fix = "mend the device, which the agent tries to attach again and again; or migrate the VM, which gives it another one";
         Problem { vm, ..problem(ProblemCode::DeviceMissing, cause, fix.to_owned()) }
     });
-    clock.into_iter().chain(authority).chain(missing).collect()
+    let paused = report.disk_errors.into_iter().map(|vm| {
+        let fix = format!(
+            "free space on its storage, or repair that; then on {host}: rackferry-agent vm resume {vm}"
+        );
+        Problem { vm, ..problem(ProblemCode::Halted, DISK_ERROR.to_owned(), fix) }
+    });
+    clock.into_iter().chain(authority).chain(missing).chain(paused).collect()
 }
 
 /// Why the CA that is being replaced is still needed for a host, and what to do.

@@ -57,14 +57,16 @@ async fn carry_out(handle: &Handle, program: Option<&Path>, task: &RecoveryTask)
             let digests = vms.into_iter().map(|(vm, digest)| (vm.to_string(), digest)).collect();
             RecoveryOrder { digests, ..about(v1::RecoveryStep::Save, "", None) }
         }
-        RecoveryStep::Start {
-            vm, uuid, spec: spec_toml, packed, is_repeated: repeated, ..
-        } => RecoveryOrder {
-            spec_toml,
-            packed,
-            repeated,
-            ..about(v1::RecoveryStep::Start, vm.as_str(), uuid)
-        },
+        RecoveryStep::Start { vm, uuid, spec, packed, copy, is_repeated, .. } => {
+            let step = copy.map_or(v1::RecoveryStep::Start, |_| v1::RecoveryStep::StartCopy);
+            RecoveryOrder {
+                spec_toml: spec,
+                packed,
+                repeated: is_repeated,
+                session: copy.unwrap_or_default().0,
+                ..about(step, vm.as_str(), uuid)
+            }
+        }
         RecoveryStep::Remove { vm, uuid } => about(v1::RecoveryStep::Remove, vm.as_str(), uuid),
     };
     let report = async { handle.check(task.connection?, Question::Recovery(order)).await };
@@ -74,6 +76,7 @@ async fn carry_out(handle: &Handle, program: Option<&Path>, task: &RecoveryTask)
         Some(mut report) => match report.findings.pop() {
             None => RecoveryAnswer::Done,
             Some(it) if it.code() == FindingCode::Silent => RecoveryAnswer::Unknown(cut(it.cause)),
+            Some(it) if report.locked => RecoveryAnswer::Locked(cut(it.cause)),
             Some(it) => RecoveryAnswer::Refused(cut(it.cause)),
         },
     }

@@ -98,6 +98,18 @@ fn images_are_copied_and_none_is_overwritten() {
     wait_until("the backup has cleaned up", || Ok(fs::read_dir(&b)?.count() == 1)).unwrap();
     shell("grep -qx theirs $B/disk; rm $B/disk");
 
+    site.destroy_vm(lab.host("a", 1), "db").unwrap();
+    let start_after = |script| {
+        shell(script);
+        site.start_spec(lab.host("a", 1), "db", &spec).unwrap();
+        site.wait_listed(&["db"]).unwrap();
+    };
+    start_after("qemu-img snapshot -c before-upgrade disk");
+    let refused = site.cli_json(&["protect", "db"]).unwrap_err().to_string();
+    assert!(refused.contains("before-upgrade"), "{refused}");
+    site.destroy_vm(lab.host("a", 1), "db").unwrap();
+    start_after("qemu-img snapshot -d before-upgrade disk");
+
     site.cli_json(&["protect", "db"]).unwrap();
     site.cli_json(&["migrate", "db", "--to", "b-1"]).unwrap();
     let state =

@@ -83,12 +83,12 @@ pub use protection::ProtectRequest;
 pub use records::{
     Act, Aside, BatchMove, BatchRecord, BatchRequest, Calendar, Caller, Change, Checked, Clocks,
     CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests,
-    EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key,
-    LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult, Moment, MovePolicy,
-    Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures, ProtectionRecord,
-    RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains, Revision, Route,
-    SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm, SuspensionRecord, SuspensionStage,
-    TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish,
+    EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, KeptCopy,
+    Key, LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult, Moment,
+    MovePolicy, Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures,
+    ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains,
+    Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm, SuspensionRecord,
+    SuspensionStage, TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};

@@ -90,6 +90,12 @@ pub enum PlantedBug {
     PrimaryNotFenced,
     /// A planned failover does not wait for the last checkpoint.
     LoadsBeforeHandOver,
+    /// A backup that is given up counts for nothing, though it may be the last copy.
+    BackupDiscarded,
+    /// A backup without a checkpoint takes the place of the newest usable copy.
+    KeepsUnseededCopy,
+    /// A host whose VM has booted from a kept copy continues it when it returns.
+    OwnerOfCopyNotFenced,
     /// A manager is asked to start again if its answer was lost.
     AsksManagerAgain,
     /// An earlier migration of the manager counts as the one that was asked for.

@@ -7,10 +7,10 @@ use rackferry_fleet::{
     Topology, VmReport,
 };
 use rackferry_model::protection::{
-    Duty,
+    DISK_ERROR, Duty,
     ProtectionMode::{self, Full, Standby},
     ReplicaReport,
-    ReplicaState::{self, Died, Done, Failed, HandedOver, Loaded, Ready},
+    ReplicaState::{self, Died, Done, Failed, HandedOver, Hung, Loaded, Ready},
 };
 
 pub fn db(state: RunState) -> Vec<VmReport> {
@@ -40,11 +40,11 @@ fn protect(desk: &mut Desk, mode: ProtectionMode, to: &[&str]) -> Result<bool, R
     ask(desk, |fleet, now, out| fleet.protect(request, now, out))
 }
 
-fn fail_over(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
+pub fn fail_over(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
     ask(desk, |fleet, now, out| fleet.fail_over(&"db".into(), &"b1".into(), force, now, out))
 }
 
-fn unprotect(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
+pub fn unprotect(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
     ask(desk, |fleet, now, out| fleet.unprotect(&"db".into(), force, now, out))
 }
 
@@ -53,7 +53,7 @@ fn declare_a1_dead(desk: &mut Desk) {
     ask(desk, |fleet, now, out| fleet.declare_dead(&host, None, now, out)).expect("allowed");
 }
 
-fn pair(desk: &Desk) -> Option<Pair> {
+pub fn pair(desk: &Desk) -> Option<Pair> {
     match desk.log.get(&Key::Protection("db".into()))? {
         Record::Protection(record) => record.pair.clone(),
         _ => None,
@@ -71,7 +71,7 @@ pub fn say(desk: &mut Desk, by: Connection, state: ReplicaState, age_ms: u64) {
     say_of(desk, by, session, state, age_ms);
 }
 
-fn duties(desk: &Desk, of: Connection) -> Option<&Vec<Duty>> {
+pub fn duties(desk: &Desk, of: Connection) -> Option<&Vec<Duty>> {
     desk.orders.iter().rev().find_map(|(to, order)| match order {
         Order::Duties(list) if *to == of => Some(list),
         _ => None,
@@ -92,18 +92,28 @@ pub fn refused<T: std::fmt::Debug>(answer: Result<T, Refusal>, words: &str) {
 /// `db` runs on a1, and b1 is empty.
 fn site() -> (Desk, Connection, Connection) {
     let mut desk = Desk::new();
-    desk.fleet.know_protections(true);
-    let (a1, b1) = (join(&mut desk, "a1", db(RunState::Running)), join(&mut desk, "b1", vec![]));
+    let (a1, b1) = join_both(&mut desk);
     (desk, a1, b1)
 }
 
+fn join_both(desk: &mut Desk) -> (Connection, Connection) {
+    desk.fleet.know_protections(true);
+    (join(desk, "a1", db(RunState::Running)), join(desk, "b1", vec![]))
+}
+
 pub fn protected(mode: ProtectionMode) -> (Desk, Connection, Connection) {
-    let (mut desk, a1, b1) = site();
-    protect(&mut desk, mode, &[]).expect("allowed");
-    say(&mut desk, a1, Ready, 0);
-    say(&mut desk, b1, Ready, 0);
-    assert_eq!(pair(&desk).expect("it has a backup").stage, PairStage::Protected);
+    let mut desk = Desk::new();
+    let (a1, b1) = protect_in(&mut desk, mode);
     (desk, a1, b1)
+}
+
+pub fn protect_in(desk: &mut Desk, mode: ProtectionMode) -> (Connection, Connection) {
+    let (a1, b1) = join_both(desk);
+    protect(desk, mode, &[]).expect("allowed");
+    say(desk, a1, Ready, 0);
+    say(desk, b1, Ready, 0);
+    assert_eq!(pair(desk).expect("it has a backup").stage, PairStage::Protected);
+    (a1, b1)
 }
 
 fn lose_primary(desk: &mut Desk, a1: Connection, b1: Connection) {
@@ -291,7 +301,7 @@ fn after_a_failover_a_vm_is_unprotected_until_its_new_backup_is_ready() {
 }
 
 /// Plays both agents through a planned failover.
-fn hand_over(desk: &mut Desk, from: Connection, to: Connection) {
+pub fn hand_over(desk: &mut Desk, from: Connection, to: Connection) {
     say(desk, from, Ready, 0);
     say(desk, to, Ready, 0);
     let Pair { session, stage, .. } = pair(desk).expect("it has a backup");
@@ -360,4 +370,37 @@ fn an_evacuation_does_not_wait_for_ever_for_a_silent_backup() {
     }
     let record = desk.log.get(&Key::Evacuation(id));
     assert!(matches!(record, Some(Record::Evacuation(it)) if it.ended.is_some()));
+}
+
+#[test]
+fn after_a_refusal_the_next_host_is_tried_before_a_failure_is_shown() {
+    let (mut desk, _, b1) = site();
+    let c1 = join(&mut desk, "c1", vec![]);
+    protect(&mut desk, Standby, &[]).unwrap();
+    say(&mut desk, b1, Failed, 0);
+    assert_eq!(pair(&desk).unwrap().backup.as_str(), "c1");
+    assert_eq!(desk.fleet.protections(None)[0].reason, "");
+    say(&mut desk, c1, Failed, 0);
+    assert_eq!(pair(&desk), None);
+    assert!(desk.fleet.protections(None)[0].reason.starts_with("on c1"));
+}
+
+#[test]
+fn a_vm_that_a_disk_error_has_paused_fails_over() {
+    for mode in [Standby, Full] {
+        let (mut desk, a1, b1) = protected(mode);
+        desk.report(a1, db(RunState::Paused));
+        let (session, reason) = (pair(&desk).unwrap().session, DISK_ERROR.into());
+        let figures = Default::default();
+        let report =
+            ReplicaReport { vm: "db".into(), session, state: Hung, reason, age_ms: 0, figures };
+        desk.say(a1, Said::Replicas(vec![report]));
+        assert_eq!(problems(&desk), [ProblemCode::Halted]);
+        say(&mut desk, b1, Ready, 4000);
+        if mode == Standby {
+            refused(fail_over(&mut desk, false), "paused by a disk error");
+            fail_over(&mut desk, true).unwrap();
+        }
+        assert_eq!(pair(&desk).unwrap().stage, PairStage::Loading);
+    }
 }

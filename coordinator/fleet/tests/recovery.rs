@@ -2,15 +2,17 @@
 
 use rackferry_fleet::{
     Connection, Event, Fleet, Limits,
-    RecoveryAnswer::{self, Done, Refused, Saved, Unknown},
+    RecoveryAnswer::{self, Done, Locked, Refused, Saved, Unknown},
     RecoveryLimits, RecoveryStep, RecoveryTask, Refusal,
     RunState::{Dead, Running},
     Said, SavedDefinition,
 };
-use rackferry_model::protection::{ProtectionMode, ReplicaState, RestartState};
+use rackferry_model::protection::{ProtectionMode, ReplicaState, ReplicaTask, RestartState};
 
 use crate::common::{Desk, SECOND, domain, shut_off, vm};
-use crate::protection::{ask, db, join, protected, refused, say};
+use crate::protection::{
+    ask, db, duties, fail_over, hand_over, join, pair, protected, refused, say, unprotect,
+};
 
 fn answer(desk: &mut Desk, task: &RecoveryTask, answer: RecoveryAnswer) {
     ask(desk, |fleet, now, out| fleet.recovery_answered(task, answer, now, out));
@@ -266,4 +268,111 @@ fn a_domain_that_is_shut_off_on_its_new_host_is_removed_where_autostart_has_boot
     desk.report(b1, vec![]);
     join(&mut desk, "a1", running());
     assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Remove { .. }));
+}
+
+fn reason(desk: &Desk, host: &str) -> String {
+    desk.fleet.recovery(&host.into()).expect("it is recovered").restarts[&"db".into()]
+        .reason
+        .clone()
+}
+
+fn advice(desk: &Desk) -> String {
+    let all = desk.fleet.problems("0.1.0").into_iter().filter(|one| one.vm.is_some());
+    all.map(|one| format!("{}: {}", one.cause, one.fix)).collect()
+}
+
+#[test]
+fn a_start_waits_for_the_lease_of_a_lock() {
+    let (mut desk, _) = site(POLICY);
+    recover(&mut desk, true).unwrap();
+    for _ in 0..20 {
+        obey(&mut desk, "b1", Locked("in use".into()));
+        assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Waiting));
+        desk.pass(6 * SECOND);
+    }
+    assert!(advice(&desk).contains("a disk is locked"), "{}", advice(&desk));
+    desk.pass(600 * SECOND);
+    obey(&mut desk, "b1", Locked("in use".into()));
+    assert!(state(&desk) == RestartState::Failed && reason(&desk, "a1").contains("still locked"));
+}
+
+/// a1 has died with `db`, and then the agent of its backup on b1 was restarted.
+fn both_lost() -> (Desk, Connection) {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
+    desk.handle(Event::Disconnected(a1));
+    desk.pass(9 * SECOND);
+    say(&mut desk, b1, ReplicaState::Failed, 10_000);
+    assert_eq!(pair(&desk), None);
+    (desk, b1)
+}
+
+#[test]
+fn a_vm_boots_from_the_disks_of_a_lost_backup_and_its_old_host_is_fenced() {
+    let (mut desk, _) = both_lost();
+    assert!(advice(&desk).contains("on b1, which is 10 s old: if a1 is lost"), "{}", advice(&desk));
+    refused(fail_over(&mut desk, true), "rackferry recover a1 --force");
+    refused(unprotect(&mut desk, false), "rackferry recover a1 --force");
+    desk.restart();
+    let b1 = join(&mut desk, "b1", vec![]);
+    join(&mut desk, "c1", vec![]);
+    recover(&mut desk, true).unwrap();
+    assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { copy: Some(_), .. }));
+    unprotect(&mut desk, true).unwrap();
+    desk.report(b1, db(Running));
+    assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Started));
+    assert!(reason(&desk, "a1").starts_with("booted from the copy"));
+    desk.pass(SECOND);
+    let a1 = join(&mut desk, "a1", db(Dead));
+    assert_eq!(duties(&desk, a1).unwrap()[0].task, ReplicaTask::Remove);
+}
+
+#[test]
+fn no_other_host_is_ordered_to_start_a_copy() {
+    let (mut desk, _) = both_lost();
+    join(&mut desk, "c1", vec![]);
+    recover(&mut desk, true).unwrap();
+    obey(&mut desk, "b1", Refused("it was deleted".into()));
+    assert_eq!((task(&mut desk), reason(&desk, "a1").as_str()), (None, "on b1: it was deleted"));
+}
+
+#[test]
+fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_before_the_next_backup() {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Full);
+    fail_over(&mut desk, false).unwrap();
+    hand_over(&mut desk, a1, b1);
+    desk.handle(Event::Disconnected(b1));
+    ask(&mut desk, |fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+    desk.pass(SECOND);
+    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Start { copy: Some(_), .. }));
+}
+
+#[test]
+fn only_an_operator_falls_back_to_a_copy_that_the_vm_has_long_outlived() {
+    for (outlived, is_automatic) in [(1, true), (600, false)] {
+        let mut desk = Desk::with(Limits { recovery: POLICY, ..Limits::default() });
+        let (a1, b1) = crate::protection::protect_in(&mut desk, ProtectionMode::Full);
+        say(&mut desk, b1, ReplicaState::Failed, 0);
+        desk.cordon("b1", true);
+        desk.pass(outlived * SECOND);
+        assert_eq!(task(&mut desk), None);
+        desk.handle(Event::Disconnected(a1));
+        desk.pass(61 * SECOND);
+        obey(&mut desk, "a1", Done);
+        if !is_automatic {
+            assert_eq!((task(&mut desk), state(&desk)), (None, RestartState::Failed));
+            assert!(reason(&desk, "a1").contains("are newer"));
+            recover(&mut desk, false).unwrap();
+        }
+        assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { copy: Some(_), .. }));
+    }
+}
+
+#[test]
+fn records_of_fb0f86e1_are_read_and_written_unchanged() {
+    let protection = r#"{"vm":"db","is_wanted":true,"mode":"full","budget_percent":5,"places":[],"pair":null,"fenced":{"a1":3},"failure":{"why":"x","hosts":["b1"],"at":9}}"#;
+    let read: rackferry_fleet::ProtectionRecord = serde_json::from_str(protection).unwrap();
+    assert_eq!(serde_json::to_string(&read).unwrap(), protection);
+    let recovery = r#"{"since":9,"stage":"fenced","places":[],"restarts":{"db":{"uuid":null,"state":"started","host":"b1","refused_by":[],"reason":""}}}"#;
+    let read: rackferry_fleet::Recovery = serde_json::from_str(recovery).unwrap();
+    assert_eq!(serde_json::to_string(&read).unwrap(), recovery);
 }

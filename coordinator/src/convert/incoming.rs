@@ -37,6 +37,8 @@ pub fn check_report(mut report: v1::CheckReport) -> v1::CheckReport {
             .map(|(key, text)| (readable(key, TEXT_LIMIT), readable(text, TEXT_LIMIT)))
             .collect();
     }
+    let paused = std::mem::take(&mut report.disk_errors).into_iter().take(DISKS_LIMIT);
+    report.disk_errors = paused.map(|vm| readable(vm, TEXT_LIMIT)).collect();
     report.disks.truncate(DISKS_LIMIT);
     report.targets.truncate(TARGETS_LIMIT);
     if report.domain_xml.len() > DOMAIN_LIMIT {

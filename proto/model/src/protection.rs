@@ -11,6 +11,8 @@ pub const DEFAULT_BUDGET_PERCENT: u32 = 5;
 pub const BUDGET_PERCENT: std::ops::RangeInclusive<u32> = 1..=50;
 /// Of the definition that is saved for the restart of a VM.
 pub const PACKED_BYTES: usize = 128 << 10;
+/// The reason of a primary that is [`ReplicaState::Hung`] although its QEMU answers.
+pub const DISK_ERROR: &str = "a disk error has paused it";
 
 words! {
     #[derive(Default)]
@@ -74,7 +76,7 @@ words! {
         Ready = "ready",
         /// Primary: it stays paused at its last checkpoint.
         HandedOver = "handed_over",
-        /// Primary: its QEMU does not answer.
+        /// Primary: its QEMU does not answer, or a disk error has paused it.
         Hung = "hung",
         /// Primary: its QEMU has died.
         Died = "died",

@@ -12,8 +12,9 @@ use rackferry_text::causes;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::offer;
 use super::session::Session;
+use super::{offer, taps};
+use crate::metrics;
 use crate::vm::VmState;
 
 const PRIMARY_FIRST: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
         None if vms.summary(name).await.is_some_and(|vm| vm.run_state == VmState::Loaded) => {
             Ok(true)
         }
-        None => Err(anyhow!("its agent was restarted")),
+        None => session.recall_checkpoint().and(Err(anyhow!("its agent was restarted"))),
     };
     match loaded {
         Ok(true) => session.set_state(ReplicaState::Loaded, ""),
@@ -42,6 +43,13 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
     let wanted = session.leaves(&[StandBy, Load]).await;
     if wanted.task != Some(Run) {
         return session.remove_copy().await;
+    }
+    if let Ok(vm) = vms.get(name)
+        && vm.status().standing.is_backup()
+        && !vm.is_dead()
+        && let Err(error) = taps::empty(&vm).await
+    {
+        metrics::fallback("taps_not_emptied", name, format!("{error:#}"));
     }
     session.insist(|| async { Ok(vms.run_backup(name, wanted.generation.0).await?) }).await;
     session.set_state(ReplicaState::Done, "");
@@ -93,7 +101,7 @@ async fn follow(session: &Session, backup: &mut Backup) -> Result<()> {
     let mut checkpoints = backup.checkpoints();
     let reporting = async {
         checkpoints.changed().await?;
-        session.change_note(|note| note.is_complete = true).await?;
+        session.mover.vms.note_complete(session.vm.as_str()).await?;
         loop {
             session.checkpointed(ReplicaFigures::default(), *checkpoints.borrow());
             session.set_state(ReplicaState::Ready, "");

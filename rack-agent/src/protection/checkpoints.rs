@@ -1,7 +1,9 @@
 //! A primary's checkpoints, from the first copy to a hand-over.
 
 use std::convert::Infallible;
+use std::fs::File;
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -15,8 +17,9 @@ use rackferry_migrator::sender::Route;
 use rackferry_migrator::sender::pump::Claiming;
 use rackferry_model::Compress;
 use rackferry_model::protection::{
-    Duty, ProtectionMode, ReplicaFigures, ReplicaState, ReplicaTask,
+    DISK_ERROR, Duty, ProtectionMode, ReplicaFigures, ReplicaState, ReplicaTask,
 };
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::domain::{self, Configuration};
@@ -29,10 +32,16 @@ use crate::migration::preflight;
 use crate::vm::driver::libvirt::sockets::mirror_socket;
 use crate::vm::{ReplicaNote, Vm};
 
-/// Longest that clients wait for a checkpoint: in full mode, and in a planned failover.
+/// Longest that clients wait for a backup that makes no progress: in full mode, and in a planned
+/// failover.
 const HOLD_LIMIT: Duration = Duration::from_secs(10);
 /// So many spoiled epochs in a row end the replication.
 const ATTEMPTS: usize = 20;
+/// A flush that ends within this has left little for the pause.
+const QUICK_FLUSH: Duration = Duration::from_millis(10);
+const FLUSHES: usize = 4;
+/// The guest's writes fill the backup's memory meanwhile.
+const FLUSH_LIMIT: Duration = Duration::from_secs(2);
 /// Between two checks of a VM that others have paused.
 const PAUSED_POLL: Duration = Duration::from_millis(500);
 
@@ -63,8 +72,12 @@ async fn replicate(
     let configuration = OptionFuture::from(configuration).await.transpose()?;
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
+    let mut images = Vec::new();
+    for path in session.note()?.into_iter().flat_map(|note| note.images) {
+        images.push(vms.open_image(vm.name(), &path).await?);
+    }
     let (figures, last) = (ReplicaFigures::default(), Instant::now());
-    let mut stream = Stream { session, vm, primary, gate, figures, last };
+    let mut stream = Stream { session, vm, primary, images: images.into(), gate, figures, last };
     // What the guest wrote during the first copy leaves before any packet waits.
     stream.checkpoint().await?;
     if duty.mode == ProtectionMode::Full {
@@ -101,6 +114,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
         let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
         (images, disks, None, vm.departure_socket())
     };
+    let noted = handover.as_ref().map(domain::noted);
     let mut framed = offer::make(session, duty, disks, handover).await?;
     let (backup, rack) = ((duty.peer.page_addr.as_str(), duty.peer.host.as_str()), session.rack()?);
     preflight::compare_read_only(vms, peers, id, vm, backup).await?;
@@ -118,9 +132,11 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
         images,
         is_complete: true,
         is_pausing: true,
+        domain: noted,
         ..ReplicaNote::default()
     };
     session.set_note(Some(note)).await?;
+    vms.note_complete(vm.name()).await?;
     let qemu = (process.id().pid, process.pidfd()?);
     Ok(Primary::start(qmp.clone(), qemu, &socket, (framed, route), Settings::default()).await?)
 }
@@ -135,6 +151,7 @@ struct Stream<'a> {
     session: &'a Session,
     vm: &'a Vm,
     primary: Primary,
+    images: Arc<[File]>,
     gate: &'a mut Option<OutputGate>,
     figures: ReplicaFigures,
     /// When the last checkpoint was confirmed.
@@ -170,7 +187,10 @@ impl Stream<'_> {
     async fn checkpoint(&mut self) -> Result<Duration> {
         let limit = if self.gate.is_some() { HOLD_LIMIT } else { Duration::MAX };
         loop {
-            let pause = timeout(limit, self.complete_epoch()).await.map_err(|_| too_slow())??;
+            self.flush().await;
+            let progress = self.primary.progress();
+            let pause =
+                progress.watch(limit, self.complete_epoch()).await.ok_or_else(too_slow)??;
             let Some(pause) = pause else {
                 self.resumed().await?;
                 continue;
@@ -185,6 +205,24 @@ impl Stream<'_> {
             self.count();
             return Ok(pause);
         }
+    }
+
+    /// QEMU flushes the images in each pause, so they are flushed while the guest still runs. QEMU
+    /// gets any error too, and acts on it.
+    async fn flush(&self) {
+        let images = self.images.clone();
+        let flush = move || {
+            for _ in 0..FLUSHES {
+                let began = Instant::now();
+                if images.iter().any(|image| image.sync_data().is_err())
+                    || began.elapsed() < QUICK_FLUSH
+                {
+                    return;
+                }
+            }
+        };
+        // The pause does the rest.
+        let _ = timeout(FLUSH_LIMIT, spawn_blocking(flush)).await;
     }
 
     /// None if others have paused the VM.
@@ -205,12 +243,15 @@ impl Stream<'_> {
     async fn resumed(&self) -> Result<()> {
         set_pausing(self.session, self.vm, false).await?;
         loop {
-            sleep(PAUSED_POLL).await;
-            ensure!(self.session.wanted().task != Some(ReplicaTask::HandOver), "it is paused");
             let qmp = self.vm.monitor().context("it has no monitor")?;
-            if qmp.run_state().await? == RunState::Running {
-                return set_pausing(self.session, self.vm, true).await;
+            let hands_over = self.session.wanted().task == Some(ReplicaTask::HandOver);
+            match qmp.run_state().await? {
+                RunState::Running => return set_pausing(self.session, self.vm, true).await,
+                // Its backup may take over from the last checkpoint.
+                RunState::IoError => self.session.set_state(ReplicaState::Hung, DISK_ERROR),
+                _ => ensure!(!hands_over, "it is paused"),
             }
+            sleep(PAUSED_POLL).await;
         }
     }
 
@@ -226,8 +267,9 @@ impl Stream<'_> {
     }
 
     async fn hand_over(mut self) -> Result<()> {
+        let progress = self.primary.progress();
         let last =
-            timeout(HOLD_LIMIT, self.primary.last_epoch()).await.map_err(|_| too_slow())??;
+            progress.watch(HOLD_LIMIT, self.primary.last_epoch()).await.ok_or_else(too_slow)??;
         ensure!(matches!(last, Outcome::Checkpoint(_)), "its last checkpoint is not complete");
         // Before the coordinator learns of it: the next agent must not resume the VM.
         self.session.change_note(|note| note.is_handed_over = true).await?;
@@ -237,5 +279,5 @@ impl Stream<'_> {
 }
 
 fn too_slow() -> anyhow::Error {
-    anyhow!("the backup confirmed no checkpoint within {} s", HOLD_LIMIT.as_secs())
+    anyhow!("the backup has made no progress for {} s", HOLD_LIMIT.as_secs())
 }

@@ -8,20 +8,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use rackferry_libvirt::disks::drives;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Offer, may_leave};
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::Replicas;
+use rackferry_migrator::replication::{Image, Replicas};
 use rackferry_model::protection::ProtectionMode;
 use rackferry_proto::v1;
 use tokio::time::sleep;
 
+use super::offer;
 use super::session::Session;
 use crate::spec::VmSpec;
 use crate::vm::domains::copied::Survey;
 use crate::vm::driver::libvirt::{Handover, images, qemu_conf, sockets};
-use crate::vm::{CopiedDisk, ReplicaNote, Vm, VmManager, disk_socket};
+use crate::vm::{CopiedDisk, NotedDomain, ReplicaNote, Vm, VmManager, disk_socket};
 
 const COMPARE_EVERY: Duration = Duration::from_secs(2);
 /// The guest changes these lines, and its checkpoints have what they say.
@@ -140,6 +142,12 @@ pub async fn offer(
     ))
 }
 
+/// What a copy needs to boot the domain later.
+pub fn noted(Handover { offer, autostart, definition, .. }: &Handover) -> NotedDomain {
+    let xml = definition.as_ref().map_or(&offer.xml, |definition| &definition.xml).clone();
+    NotedDomain { xml, autostart: *autostart, transient: definition.is_none() }
+}
+
 /// None of the flash for UEFI variables.
 fn export(device: &str) -> Option<String> {
     let alias = device.strip_prefix("/machine/peripheral/").unwrap_or(device).split('/').next();
@@ -156,14 +164,29 @@ pub async fn prepare(
     // Finish is part of loading, and must not let it run.
     handover.offer = Offer { paused: true, ..handover.offer };
     let is_blank = handover.copied.iter().all(|disk| disk.base.is_none() && disk.luks.is_none());
-    let vm = session.mover.vms.prepare_backup(spec, handover).await?;
-    session.change_note(|note| note.images = images::made(vm.dir())).await?;
-    let socket = sockets::mirror_socket(vm.domain().context("it is no domain")?.domain())?;
+    let (vms, copied) = (&session.mover.vms, handover.copied.clone());
+    let vm = vms.prepare_backup(spec, handover).await?;
+    let paths = images::made(vm.dir());
+    session.change_note(|note| note.images.clone_from(&paths)).await?;
+    let domain = vm.domain().context("it is no domain")?.domain();
+    let socket = sockets::mirror_socket(domain)?;
     let name = |disk: &v1::DiskPlace| Some(disk.path.clone()).filter(|name| !name.is_empty());
     let names: Vec<_> = exports.iter().map(name).collect();
     let mut disks = Replicas::connect(&socket, &names).await?;
     if is_blank {
         disks.assume_blank();
     }
+    let client = vms.libvirt().context("no libvirt")?.connect().await?;
+    let drives = drives(&client.call(call::live_xml(domain)).await?)?;
+    let mut images = Vec::new();
+    for (copy, path) in copied.iter().zip(paths) {
+        let drive = drives.iter().find(|drive| drive.name == copy.name);
+        let name = drive.and_then(|drive| export(drive.alias.as_deref()?));
+        let disk = names.iter().position(|it| it.is_some() && *it == name);
+        let disk = disk.with_context(|| format!("the primary does not mirror {}", copy.name))?;
+        images.push((Image { disk: disk as u16, path, format: copy.format.clone() }, copy.used));
+    }
+    let is_encrypted = copied.iter().any(|disk| disk.luks.is_some());
+    offer::guard(session, &mut disks, images, is_encrypted).await?;
     Ok((vm, disks))
 }

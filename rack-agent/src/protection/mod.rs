@@ -9,6 +9,7 @@ mod domain;
 mod offer;
 mod primary;
 mod session;
+mod taps;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_model::control::Said;
-use rackferry_model::protection::{Duty, ReplicaState};
+use rackferry_model::protection::{Duty, ReplicaState, ReplicaTask};
 use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -146,7 +147,12 @@ impl Sessions {
         }
         for session in self.by_vm.values() {
             session.pace.set(orders.rates.get(&session.id).copied().flatten().unwrap_or(0));
-            session.set_duty(duties.iter().find(|duty| duty.session == session.id));
+            // A host that was dead may not know the last pair of a VM that has booted elsewhere.
+            let is_its = |duty: &&Duty| {
+                duty.session == session.id
+                    || duty.vm == session.vm && duty.task == ReplicaTask::Remove
+            };
+            session.set_duty(duties.iter().find(is_its));
         }
     }
 

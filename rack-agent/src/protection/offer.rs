@@ -1,6 +1,7 @@
 //! The start of a pair. The primary checks its VM and sends the sizes of its disks; only then does
 //! the backup create images and a QEMU.
 
+use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,17 +11,18 @@ use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
 use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::Replicas;
+use rackferry_migrator::replication::{Image, Replicas};
 use rackferry_migrator_protocol::frame::{Hello, Kind, Role};
 use rackferry_model::protection::Duty;
 use rackferry_proto::v1;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::domain;
 use super::session::Session;
 use crate::host::storage::{Storage, StorageError, blank, image};
 use crate::migration::{domains, moves, preflight};
-use crate::spec::{Disk, DiskFormat, VmSpec};
+use crate::spec::{DiskFormat, VmSpec};
 use crate::vm::driver::libvirt::Handover;
 use crate::vm::{LocalRole, ReplicaNote, Vm, VmManager};
 
@@ -28,24 +30,28 @@ use crate::vm::{LocalRole, ReplicaNote, Vm, VmManager};
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-fn writable(spec: &VmSpec) -> impl Iterator<Item = &Disk> {
-    spec.flash().iter().chain(spec.disks()).filter(|disk| !disk.readonly)
-}
-
 /// The writable disks of a VM, if a backup can have copies of them.
 pub async fn disks(storage: &Storage, vm: &Vm, qmp: &Qmp) -> Result<Vec<v1::DiskPlace>> {
     ensure!(
-        qmp.writable_disks().await?.len() == writable(vm.spec()).count(),
+        qmp.writable_disks().await?.len() == vm.spec().writable().count(),
         "it writes to a disk that is not in a [[disk]] or [uefi] section of its spec"
     );
     let mut disks = Vec::new();
-    for disk in writable(vm.spec()) {
+    for disk in vm.spec().writable() {
         let mut place = local_file(storage, &disk.path).await?;
+        let mut copied = vec![disk.path.clone()];
         if disk.format() == DiskFormat::Qcow2 {
+            copied.extend(
+                storage.chain(&disk.path).await.with_context(|| place.path.clone())?.images,
+            );
             let read = |path: &Path| blank::qcow2_bytes(&image::open(path)?);
             let bytes = storage.ask_within(READ_WITHIN, &disk.path, read).await;
             place.bytes = bytes.with_context(|| place.path.clone())?;
         }
+        for path in &copied {
+            place.takes += storage.taken(path).await.with_context(|| path.display().to_string())?;
+        }
+        place.takes = place.takes.min(place.bytes);
         disks.push(place);
     }
     Ok(disks)
@@ -123,7 +129,8 @@ async fn prepare(
     if let Some(refusal) = preflight::refusals(&mover.preflight, &spec).await.first() {
         bail!("{}: {}", refusal.cause, refusal.fix);
     }
-    let note = ReplicaNote { session: session.id, is_backup: true, ..ReplicaNote::default() };
+    let domain = handover.as_ref().map(domain::noted);
+    let note = ReplicaNote { session: session.id, is_backup: true, domain, ..Default::default() };
     session.set_note(Some(note)).await?;
     if handover.is_none() {
         create_images(vms, &spec, offered).await?;
@@ -134,14 +141,44 @@ async fn prepare(
     }
     let vm = vms.prepare(spec, LocalRole::BACKUP).await?;
     let (qmp, socket) = (vm.qmp().context("it has no monitor")?, vm.dir().path().join("nbd.sock"));
+    let mut images = Vec::new();
+    for (disk, written) in (0..).zip(qmp.writable_disks().await?) {
+        let of_spec = vm.spec().disk_of_node(&written.node);
+        let of_spec = of_spec.with_context(|| format!("its spec has no disk {}", written.node))?;
+        let format = if of_spec.format() == DiskFormat::Qcow2 { "qcow2" } else { "raw" };
+        let takes = offered.iter().find(|it| of_spec.path == Path::new(&it.path));
+        let image = Image { disk, path: of_spec.path.clone(), format: format.to_owned() };
+        images.push((image, takes.map_or(0, |it| it.takes)));
+    }
     let mut disks = Replicas::export(qmp, &socket).await?;
     disks.assume_blank();
+    guard(session, &mut disks, images, false).await?;
     Ok((vm, disks))
+}
+
+/// Checks that the new images have room for so many bytes each, makes them durable, and gives the
+/// backup its journal.
+pub async fn guard(
+    session: &Session,
+    disks: &mut Replicas,
+    images: Vec<(Image, u64)>,
+    is_encrypted: bool,
+) -> Result<()> {
+    let takes: HashMap<_, _> = images.iter().map(|(image, takes)| (image.disk, *takes)).collect();
+    let images = images.into_iter().map(|(image, _)| image).collect();
+    let files = session.mover.vms.open_images(session.vm.as_str(), images, is_encrypted).await?;
+    let Some(files) = files else { return Ok(()) };
+    let check = move || {
+        files.check_room(|image| takes[&image.disk], 0)?;
+        files.sync().map(|()| files)
+    };
+    disks.set_files(spawn_blocking(check).await??);
+    Ok(())
 }
 
 /// Paths come from the registered spec, and only sizes from the primary.
 async fn create_images(vms: &VmManager, spec: &VmSpec, offered: &[v1::DiskPlace]) -> Result<()> {
-    for disk in writable(spec) {
+    for disk in spec.writable() {
         let shown = disk.path.display();
         match vms.storage().place(&disk.path).await {
             Err(StorageError::Failed(error)) if error.kind() == ErrorKind::NotFound => {}

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow};
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::replication::{OutputGate, Primary};
 use rackferry_model::protection::ReplicaTask::{HandOver, Remove, Replicate};
-use rackferry_model::protection::{Duty, ReplicaState};
+use rackferry_model::protection::{DISK_ERROR, Duty, ReplicaState};
 use tokio::time::timeout;
 
 use super::checkpoints;
@@ -38,6 +38,10 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
     if wanted.task == Some(Remove) {
         drop(gate);
         session.remove_copy().await;
+        if wanted.session != session.id {
+            // The session of that duty reports the removal.
+            return;
+        }
         // Else the last list would show a second copy.
         session.mover.inputs.reported().await;
         session.set_state(ReplicaState::Done, "");
@@ -59,6 +63,7 @@ async fn report_failure(session: &Session, why: &str) -> ! {
     loop {
         let vm = vms.summary(name).await.filter(|vm| !vm.powered_off);
         let has_quit = vms.get(name).is_ok_and(|vm| vm.has_quit());
+        let run_state = run_state(session).await;
         let note = session.note();
         let is_destroyed = matches!(&note, Ok(Some(note)) if note.is_destroyed);
         match vm.map(|vm| vm.run_state).filter(|_| !has_quit && !is_destroyed) {
@@ -67,7 +72,11 @@ async fn report_failure(session: &Session, why: &str) -> ! {
             Some(VmState::Dead) => session.set_state(ReplicaState::Died, "its QEMU died"),
             Some(VmState::Unknown) => session.set_state(ReplicaState::Hung, why),
             // libvirt reports a domain as running for a moment after its QEMU has died.
-            Some(_) if !answers(session).await => session.set_state(ReplicaState::Hung, why),
+            Some(_) if run_state.is_none() => session.set_state(ReplicaState::Hung, why),
+            // The backup may have the only disk that works.
+            Some(_) if run_state == Some(RunState::IoError) => {
+                session.set_state(ReplicaState::Hung, DISK_ERROR)
+            }
             Some(_) => {
                 session.set_state(ReplicaState::Failed, why);
                 if matches!(note, Ok(Some(note)) if !note.is_handed_over)
@@ -82,9 +91,12 @@ async fn report_failure(session: &Session, why: &str) -> ! {
     }
 }
 
-async fn answers(session: &Session) -> bool {
-    let Ok(qmp) = monitor(session) else { return false };
-    qmp.within(CHECK_EVERY).run_state().await.is_ok()
+/// None if its QEMU does not answer. A domain that is in no pair is not asked: that would taint it.
+async fn run_state(session: &Session) -> Option<RunState> {
+    if matches!(session.note(), Ok(None)) {
+        return None;
+    }
+    monitor(session).ok()?.within(CHECK_EVERY).run_state().await.ok()
 }
 
 /// Resumes a VM whose last checkpoint was cut short.

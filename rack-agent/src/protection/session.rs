@@ -1,6 +1,7 @@
 //! What a primary or backup shares with the task that keeps all of them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -26,6 +27,7 @@ pub struct Wanted {
     pub task: Option<ReplicaTask>,
     pub budget_percent: u32,
     pub generation: Generation,
+    pub session: MigrationId,
 }
 
 pub struct Session {
@@ -37,6 +39,8 @@ pub struct Session {
     wanted: watch::Sender<Wanted>,
     /// With the time of the last checkpoint.
     report: watch::Sender<(ReplicaReport, Instant)>,
+    /// Milliseconds by which the last checkpoint is older than this session.
+    recalled: AtomicU64,
     changed: Arc<Notify>,
     call: (mpsc::Sender<Framed>, Mutex<mpsc::Receiver<Framed>>),
 }
@@ -60,14 +64,26 @@ impl Session {
         let (report, (calls, callers)) =
             (watch::Sender::new((report, Instant::now())), mpsc::channel(1));
         let (pace, call) = (Arc::default(), (calls, Mutex::new(callers)));
-        Self { mover, vm, id, is_backup, pace, wanted, report, changed, call }
+        Self {
+            mover,
+            vm,
+            id,
+            is_backup,
+            pace,
+            wanted,
+            report,
+            recalled: AtomicU64::new(0),
+            changed,
+            call,
+        }
     }
 
     pub fn set_duty(&self, duty: Option<&Duty>) {
-        let wanted = |&Duty { task, budget_percent, generation, .. }: &Duty| Wanted {
+        let wanted = |&Duty { task, budget_percent, generation, session, .. }: &Duty| Wanted {
             task: Some(task),
             budget_percent,
             generation,
+            session,
         };
         self.wanted.send_replace(duty.map(wanted).unwrap_or_default());
     }
@@ -96,7 +112,8 @@ impl Session {
 
     pub fn report(&self) -> ReplicaReport {
         let (report, checkpoint) = self.report.borrow().clone();
-        ReplicaReport { age_ms: checkpoint.elapsed().as_millis() as u64, ..report }
+        let age_ms = checkpoint.elapsed().as_millis() as u64 + self.recalled.load(Relaxed);
+        ReplicaReport { age_ms, ..report }
     }
 
     pub fn set_state(&self, state: ReplicaState, reason: &str) {
@@ -109,6 +126,15 @@ impl Session {
 
     pub fn checkpointed(&self, figures: ReplicaFigures, taken: Instant) {
         self.report.send_modify(|(report, at)| (report.figures, *at) = (figures, taken));
+    }
+
+    /// For a backup that an earlier agent has begun. Its journal has the time of its checkpoint.
+    pub fn recall_checkpoint(&self) -> Result<()> {
+        if let Some(journal) = self.note()?.and_then(|note| note.journal()) {
+            let age = journal.metadata()?.modified()?.elapsed().unwrap_or_default();
+            self.recalled.store(age.as_millis() as u64, Relaxed);
+        }
+        Ok(())
     }
 
     pub fn rack(&self) -> Result<Arc<Rack>> {

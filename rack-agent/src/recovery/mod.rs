@@ -24,9 +24,11 @@ pub async fn obey(mover: Mover, order: v1::RecoveryOrder) -> v1::CheckReport {
     let _turn = TURN.lock().await;
     let done = match step {
         RecoveryStep::Start => Box::pin(start::start(&mover, &order)).await,
+        RecoveryStep::StartCopy => Box::pin(start::start_copy(&mover, &order)).await,
         RecoveryStep::Remove => mover.vms.remove_restarted(&order.vm, &order.uuid).await,
         _ => Err(anyhow!("this agent does not know the step: update it")),
     };
+    report.locked = done.as_ref().is_err_and(start::is_locked);
     report.findings.extend(done.err().map(|error: Error| {
         let (why, may_run) = (format!("{error:#}"), error.is::<start::MayRun>());
         warn!(vm = order.vm, step = step.as_str_name(), why, "a step of a recovery has failed");

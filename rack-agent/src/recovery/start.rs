@@ -5,18 +5,21 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use rackferry_libvirt::client::Client;
+use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
 use rackferry_proto::v1::{self, Severity};
 use tokio::time::sleep;
 use tracing::info;
+use uuid::Uuid;
 
 use super::saved::unpack;
 use crate::migration::moves::{self, Mover};
 use crate::migration::preflight;
 use crate::spec::VmSpec;
 use crate::vm::driver::libvirt::{identity, off};
-use crate::vm::{Role, VmManager, VmState};
+use crate::vm::{MigrationId, NotedDomain, Role, VmManager, VmState};
 
 /// Until a domain that runs is managed.
 const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
@@ -25,19 +28,91 @@ const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
 #[error("the order is repeated")]
 pub struct MayRun;
 
+/// From disks that this host shares with the dead one.
 pub async fn start(mover: &Mover, order: &v1::RecoveryOrder) -> Result<()> {
-    let listed = mover.vms.summary(&order.vm).await.filter(|vm| vm.run_state != VmState::Dead);
-    match listed {
-        Some(vm)
-            if vm.standing.role != Role::Run
-                || vm.uuid.as_deref().unwrap_or_default() != order.uuid =>
-        {
-            bail!("another VM of its name is here")
-        }
-        Some(_) if order.uuid.is_empty() || order.packed.is_empty() => return Ok(()),
-        _ => {}
+    if runs(mover, order).await? && (order.uuid.is_empty() || order.packed.is_empty()) {
+        return Ok(());
     }
-    let definition = unpack(&order.packed).context("its saved definition is unreadable")?;
+    let mut definition = unpack(&order.packed).context("its saved definition is unreadable")?;
+    if let Some(xml) = passwords::renew(&definition.xml, &new_password()) {
+        info!(vm = order.vm, "its display gets a new password");
+        definition.xml = xml;
+    }
+    start_from(mover, order, definition).await
+}
+
+/// From the disks that a pair has left on this host.
+pub async fn start_copy(mover: &Mover, order: &v1::RecoveryOrder) -> Result<()> {
+    let (vms, name) = (&mover.vms, order.vm.as_str());
+    if vms.is_paired(name) && !vms.standing(name).is_some_and(|it| it.role == Role::Run) {
+        return Err(anyhow!("its backup is still being removed").context(MayRun));
+    }
+    let runs = runs(mover, order).await?;
+    let note = match vms.kept_copy(name, MigrationId(order.session)) {
+        Err(_) if runs => return Ok(()),
+        note => note?,
+    };
+    let started = async {
+        let definition = match note.domain.clone() {
+            Some(NotedDomain { xml, autostart, transient }) => {
+                v1::Definition { xml, autostart, transient, ..Default::default() }
+            }
+            None if runs => return Ok(()),
+            None => {
+                let spec = VmSpec::parse(&order.spec_toml)?;
+                let lacking = spec.writable().find(|disk| !note.images.contains(&disk.path));
+                if let Some(disk) = lacking {
+                    bail!("the copy is older than its disk {}", disk.path.display());
+                }
+                v1::Definition::default()
+            }
+        };
+        vms.bring_back(name, &note).await?;
+        start_from(mover, order, definition).await
+    };
+    match started.await {
+        Ok(()) => vms.forget_kept(name).await.context(MayRun),
+        Err(error) if runs => Err(error.context(MayRun)),
+        Err(error) if error.is::<MayRun>() => Err(error),
+        Err(error) => match vms.put_aside(name, &note).await {
+            Ok(()) => Err(error),
+            Err(also) => Err(error.context(format!("{also:#}"))),
+        },
+    }
+}
+
+/// Whether the error is a lock on a disk, which a dead host may hold until its lease ends.
+pub fn is_locked(error: &anyhow::Error) -> bool {
+    /// Of QEMU, virtlockd and sanlock.
+    const WORDS: [&str; 4] = [
+        "Is another process using the image",
+        "Failed to lock byte",
+        "Lockspace resource",
+        "Failed to acquire lock",
+    ];
+    let text = format!("{error:#}");
+    !error.is::<MayRun>() && WORDS.iter().any(|words| text.contains(words))
+}
+
+/// VNC takes eight characters.
+fn new_password() -> String {
+    BASE64_STANDARD.encode(&Uuid::new_v4().as_bytes()[..6])
+}
+
+/// Whether an earlier order has started the VM.
+async fn runs(mover: &Mover, order: &v1::RecoveryOrder) -> Result<bool> {
+    let listed = mover.vms.summary(&order.vm).await.filter(|vm| vm.run_state != VmState::Dead);
+    let Some(vm) = listed else { return Ok(false) };
+    let is_it = vm.standing.role == Role::Run && vm.uuid.unwrap_or_default() == order.uuid;
+    ensure!(is_it, "another VM of its name is here");
+    Ok(true)
+}
+
+async fn start_from(
+    mover: &Mover,
+    order: &v1::RecoveryOrder,
+    definition: v1::Definition,
+) -> Result<()> {
     if order.uuid.is_empty() {
         let spec = VmSpec::parse(&order.spec_toml)?;
         ensure!(spec.name() == order.vm && !spec.is_domain(), "its spec is of another VM");
@@ -154,4 +229,19 @@ async fn take_back(
     ensure!(matches!(state, None | Some(DomainState::Off(_))), MayRun);
     let Some(definitions) = vms.definitions().filter(|_| !was_defined) else { return Ok(()) };
     definitions.undefine(&identity::vm_name(domain), client, domain, state.is_some()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_is_distinguished_from_other_failures() {
+        let of_qemu = "Failed to get \"write\" lock\nIs another process using the image [/a]?";
+        assert!(is_locked(&anyhow!(of_qemu).context("its QEMU has ended at once")));
+        assert!(is_locked(&anyhow!("resource busy: Lockspace resource '/a' is locked")));
+        assert!(!is_locked(&anyhow!(of_qemu).context(MayRun)), "it may be its own lock");
+        assert!(!is_locked(&anyhow!("cannot open tap0: Device or resource busy")));
+        assert!(!is_locked(&anyhow!("Could not open '/a': No such file or directory")));
+    }
 }

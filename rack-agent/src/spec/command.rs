@@ -95,6 +95,19 @@ impl VmSpec {
         argv.0
     }
 
+    /// Its flash and disks that the guest can write.
+    pub fn writable(&self) -> impl Iterator<Item = &Disk> {
+        self.flash.iter().chain(&self.fields.disks).filter(|disk| !disk.readonly)
+    }
+
+    /// The disk behind a block node of a QEMU that an agent has started.
+    #[must_use]
+    pub fn disk_of_node(&self, node: &str) -> Option<&Disk> {
+        let number = |kind| node.strip_prefix(kind)?.parse::<usize>().ok();
+        let flash = number("flash").and_then(|n| self.flash.get(n));
+        flash.or_else(|| self.fields.disks.get(number("disk")?))
+    }
+
     /// The disks that QEMU, started by an agent, knows by the numbers of descriptor sets.
     #[must_use]
     pub fn fd_sets(&self) -> FdSets {

@@ -28,8 +28,8 @@ pub use driver::libvirt::{
 pub use error::{DriverError, VmError};
 pub(crate) use machine::devices::{RELEASE_LIMIT, is_of_host};
 pub use machine::{Vm, VmSummary};
-pub(crate) use manager::ReplicaNote;
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager};
+pub(crate) use manager::{NotedDomain, ReplicaNote};
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{
     Act, LocalRole, Mark, MigrationId, Role, Side, VmState, What, Writing,

@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 60] = [
+const BUGS: [(Bug, u64); 63] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -70,6 +70,9 @@ const BUGS: [(Bug, u64); 60] = [
     (Bug::InFleet(Fleet::FailsOverUnseeded), 10),
     (Bug::InFleet(Fleet::PrimaryNotFenced), 0),
     (Bug::InFleet(Fleet::LoadsBeforeHandOver), 1),
+    (Bug::InFleet(Fleet::KeepsUnseededCopy), 0),
+    (Bug::InFleet(Fleet::BackupDiscarded), 0),
+    (Bug::InFleet(Fleet::OwnerOfCopyNotFenced), 0),
     (Bug::InFleet(Fleet::AsksManagerAgain), 8),
     (Bug::InFleet(Fleet::OldManagerRecordCounts), 12),
     (Bug::InFleet(Fleet::ManagerBelieved), 8),

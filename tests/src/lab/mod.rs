@@ -17,6 +17,7 @@ mod shares;
 pub mod site;
 pub mod topology;
 pub mod vm;
+pub mod volume;
 
 use std::collections::VecDeque;
 use std::fs::{self, File};

@@ -8,6 +8,7 @@ mod cpu;
 mod disks;
 mod hook;
 mod kinds;
+mod last_copy;
 mod luks;
 mod off;
 mod power;

@@ -90,7 +90,8 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     // Without a lock on its image, as on storage that has none.
     let web = xml(&lab).replace(libvirt::DISKS, lab.folder().to_str().unwrap());
     site.kill_agent("a-1").unwrap();
-    hosts[0].start_xml(NAME, &web.replace("</disk>", "<shareable/></disk>")).unwrap();
+    let more = "<shareable/></disk><graphics type='vnc' passwd='hunter2'/>";
+    hosts[0].start_xml(NAME, &web.replace("</disk>", more)).unwrap();
     hosts[0].virsh(&["autostart", NAME]).unwrap();
     hosts[0].start_xml("local", &xml(&lab).replace(">web<", ">local<")).unwrap();
     site.start_agent("a-1").unwrap();
@@ -113,6 +114,9 @@ fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
     let states: Vec<&Value> = (0..3).map(|at| &restarts[at]["state"]).collect();
     assert_eq!(states, ["failed", "started", "started"], "{restarts:#}");
     assert!(running(&hosts)[1] && autostarts(&hosts[1]) && definition(&hosts[1]) == was);
+    let secure = hosts[1].virsh(&["dumpxml", "--security-info", NAME]).unwrap();
+    let has = |text| secure.contains(text);
+    assert!(has(" passwd=") && !has("hunter2") && !has("withheld"), "{secure}");
     assert_eq!(lab.fallbacks(), [""; 0]);
 
     hosts[0].boot_again().unwrap();

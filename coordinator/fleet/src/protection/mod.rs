@@ -5,6 +5,7 @@
 //! duties, which is a function of the committed records.
 
 mod duties;
+pub(crate) mod kept;
 pub(crate) mod moves;
 mod place;
 mod requests;
@@ -73,6 +74,7 @@ impl Protector {
         for vm in std::mem::take(&mut self.due) {
             let Some(mut record) = state.store.protections().get(&vm).cloned() else { continue };
             record.is_wanted &= state.store.vms().contains_key(&vm);
+            kept::follow_owner(state, &mut record);
             record.fenced.retain(|host, session| {
                 let replica = state.replica(host, &vm, *session);
                 replica.is_none_or(|one| one.state != ReplicaState::Done)
@@ -98,7 +100,7 @@ impl Protector {
             state.raise(Signal::RackChanged(host.clone()));
             self.outdated.insert(host);
         }
-        if record.is_wanted || record.hosts().next().is_some() {
+        if record.is_wanted || record.kept.is_some() || record.hosts().next().is_some() {
             state.store.put(Record::Protection(Box::new(record)));
         } else {
             state.store.remove_protection(&record.vm);
@@ -134,9 +136,15 @@ fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
                 pair.stage != PairStage::Seeding && state.now.since(pair.since) > LASTED_NS;
             let earlier = record.failure.take().filter(|_| !has_lasted);
             let mut hosts = earlier.map(|failure| failure.hosts).unwrap_or_default();
-            hosts.insert(0, pair.backup);
+            hosts.insert(0, pair.backup.clone());
             hosts.truncate(DOUBLINGS);
-            (record.pair, record.failure) = (None, Some(PairFailure { why, hosts, at: state.now }));
+            let is_refusal =
+                pair.stage == PairStage::Seeding && verdict::is_refused(state, &record.vm, &pair);
+            kept::give_up(state, record);
+            record.failure = Some(PairFailure { why, hosts, at: state.now });
+            if is_refusal {
+                place::try_next(state, record);
+            }
         }
     }
 }
@@ -157,6 +165,7 @@ fn take_over(state: &mut State, record: &mut ProtectionRecord, pair: &Pair) {
     }
     record.failure = None;
     let age = state.replica(backup, &record.vm, pair.session).map_or(0, |report| report.age_ms);
+    record.kept = Some(kept::of_primary(state, pair, age));
     let subject = format!("VM {}", record.vm);
     let detail = format!("from {primary} to {backup}, with a checkpoint {age} ms old");
     state.note(false, format!("{subject} failed over {detail}"));

@@ -3,7 +3,7 @@
 
 use rackferry_model::{Action, End, HostName, VmName, WaitCode, protection::ReplicaState};
 
-use super::{place, verdict::Side};
+use super::{kept, place, verdict::Side};
 use crate::{
     hosts::cordoned,
     ownership::reconcile::end_migration,
@@ -112,7 +112,8 @@ fn may_replace(state: &State, record: &ProtectionRecord) -> bool {
 }
 
 fn replace(state: &mut State, record: &mut ProtectionRecord, backup: HostName, why: &str) {
-    let old = record.pair.replace(place::pair_with(state, &record.vm, backup));
+    let old = kept::give_up(state, record);
+    record.pair = Some(place::pair_with(state, &record.vm, backup));
     if old.is_some_and(|old| old.stage == PairStage::Protected) {
         state.happened(Action::BackupLost, format!("VM {}", record.vm), why);
     }

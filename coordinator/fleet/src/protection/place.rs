@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use rackferry_model::{HostName, RunState, VmName};
 
-use super::duties::can_protect;
+use super::{DOUBLINGS, duties::can_protect};
 use crate::{
     hosts::{anti_affinity, capacity, cordoned, places},
     ownership::spec,
@@ -148,5 +148,17 @@ pub(super) fn retry(state: &mut State, record: &mut ProtectionRecord) {
             let first = || PairFailure { why: String::new(), hosts: Vec::new(), at: state.now };
             record.failure.get_or_insert_with(first).why = why;
         }
+    }
+}
+
+/// After a refusal, tries a host that has not refused yet. Only an agent knows its free space.
+pub(super) fn try_next(state: &mut State, record: &mut ProtectionRecord) {
+    let failure = record.failure.as_ref().filter(|it| it.hosts.len() < DOUBLINGS);
+    let Some(failure) = failure.filter(|_| record.is_wanted) else { return };
+    let mut hosts = allowed(state, record);
+    hosts.retain(|host| !failure.hosts.contains(host));
+    if let Ok(backup) = choose(state, record, &hosts) {
+        record.pair = Some(pair_with(state, &record.vm, backup));
+        record.failure.iter_mut().for_each(|failure| failure.why.clear());
     }
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use rackferry_model::{
     HostName, RunState, VmName,
-    protection::{DEFAULT_BUDGET_PERCENT, ProtectionMode, ReplicaState},
+    protection::{DEFAULT_BUDGET_PERCENT, DISK_ERROR, ProtectionMode, ReplicaState},
 };
 
-use super::{Protector, place, verdict::Side};
+use super::{Protector, kept, place, verdict::Side};
 use crate::{
     hosts::places,
     records::{Pair, PairStage, ProtectionRecord},
@@ -51,6 +51,7 @@ impl Protector {
             return Err(refused("it is failing over; try again in a moment".into()));
         }
         let fenced = old.as_ref().map_or_else(BTreeMap::new, |old| old.fenced.clone());
+        let kept = old.as_ref().and_then(|old| old.kept.clone());
         let old = old.as_ref().filter(|old| old.is_wanted);
         let mut record = ProtectionRecord {
             vm: vm.clone(),
@@ -60,21 +61,20 @@ impl Protector {
                 .or(old.map(|old| old.budget_percent))
                 .unwrap_or(DEFAULT_BUDGET_PERCENT),
             places: old.filter(|_| places.is_empty()).map_or(places, |old| old.places.clone()),
-            pair: None,
+            pair: pair.clone(),
             fenced,
             failure: None,
+            kept,
         };
         let fits = |pair: &Pair| {
             old.is_some_and(|old| old.mode == record.mode)
                 && place::allowed(state, &record).contains(&pair.backup)
         };
-        record.pair = Some(match pair.filter(fits) {
-            Some(pair) => pair,
-            None => {
-                may_discard(state, &vm, state.store.pair(&vm))?;
-                place::new_pair(state, &record).map_err(refused)?
-            }
-        });
+        if !pair.as_ref().is_some_and(fits) {
+            may_discard(state, &vm, pair.as_ref())?;
+            kept::give_up(state, &mut record);
+            record.pair = Some(place::new_pair(state, &record).map_err(refused)?);
+        }
         self.save(state, record);
         Ok(old.is_none())
     }
@@ -89,6 +89,17 @@ impl Protector {
         record.is_wanted = false;
         let pair = record.pair.take_if(|pair| pair.stage != PairStage::TakenOver);
         may_discard(state, vm, pair.as_ref().filter(|_| !force))?;
+        if let Some(kept) = kept::usable(state, vm).filter(|_| !force && pair.is_none())
+            && state.silent_for(&kept.owner).is_some()
+        {
+            let why = format!(
+                "may have no more than {}; {}; to give it up: rackferry unprotect --force {vm}",
+                kept::describe(state, kept),
+                kept::advice(kept)
+            );
+            return Err(Refusal::Protection(vm.clone(), why));
+        }
+        kept::follow_owner(state, &mut record);
         self.save(state, record);
         Ok(())
     }
@@ -108,8 +119,13 @@ impl Protector {
         if state.store.vms().get(vm).is_some_and(|vm| vm.owner == *to) {
             return Ok(());
         }
-        let not_ready =
-            || refused("has no backup that is ready; see rackferry protection list".into());
+        let not_ready = || {
+            let advice =
+                kept::usable(state, vm).map_or("see rackferry protection list".into(), |it| {
+                    format!("it can boot from {}: {}", kept::describe(state, it), kept::advice(it))
+                });
+            refused(format!("has no backup that is ready; {advice}"))
+        };
         let pair = record.pair.as_mut().filter(|pair| pair.backup == *to).ok_or_else(not_ready)?;
         let [primary, backup] = Side::both(state, vm, pair);
         let host = &pair.primary;
@@ -128,6 +144,15 @@ impl Protector {
             (_, Some(ReplicaState::Ready | ReplicaState::HandedOver)) => PairStage::HandingOver,
             (_, Some(ReplicaState::Died)) => PairStage::Loading,
             _ if is_safe || force => PairStage::Loading,
+            _ if state
+                .replica(host, vm, pair.session)
+                .is_some_and(|it| it.reason == DISK_ERROR) =>
+            {
+                return Err(refused(format!(
+                    "is paused by a disk error on {host}; repair that and resume it, or add \
+                     --force to lose what it has done since its last checkpoint"
+                )));
+            }
             _ => {
                 return Err(refused(format!(
                     "does not answer on {host}, but may still run there; power {host} off or \

@@ -18,12 +18,12 @@ use crate::{
 };
 
 /// Agents report each second, and full mode takes at least one checkpoint per second.
-const SILENT_MS: u64 = 3_000;
+pub(crate) const SILENT_MS: u64 = 3_000;
 /// In standby mode an older checkpoint is a problem, and only an operator falls back to it.
 pub(crate) const OUTDATED_MS: u64 = 15_000;
 /// Longest wait for a silent host in seeding, and for a backup whose primary stays paused.
 const PATIENCE_MS: u64 = 30_000;
-const MS_NS: u64 = 1_000_000;
+pub(super) const MS_NS: u64 = 1_000_000;
 
 pub(super) enum Verdict {
     Wait,
@@ -120,4 +120,12 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
         _ if is_full && backup.is_missed_by(&primary) => alone(&pair.backup, "does not answer"),
         _ => Verdict::Wait,
     }
+}
+
+/// Whether a pair has failed because of its backup's host, so that another host may do.
+pub(super) fn is_refused(state: &State, vm: &VmName, pair: &Pair) -> bool {
+    let report = |host| state.replica(host, vm, pair.session).filter(|it| it.state == Failed);
+    let refusal = format!("{} refuses", pair.backup);
+    report(&pair.backup).is_some()
+        || report(&pair.primary).is_some_and(|it| it.reason.starts_with(&refusal))
 }

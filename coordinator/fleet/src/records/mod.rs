@@ -27,7 +27,7 @@ pub use delegation::Delegation;
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use host::{CordonNote, HostRecord};
 pub use name::Moment;
-pub use protection::{Pair, PairFailure, PairStage, ProtectionRecord};
+pub use protection::{KeptCopy, Pair, PairFailure, PairStage, ProtectionRecord};
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{
     Change, EvacuationRecord, ExpelledRecord, InventoryRecord, JobStage, Key, LimitRecord,

@@ -23,6 +23,19 @@ pub struct ProtectionRecord {
     /// that were declared dead: they may come back.
     pub fenced: BTreeMap<HostName, MigrationId>,
     pub failure: Option<PairFailure>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept: Option<KeptCopy>,
+}
+
+/// The disks that a backup or a replaced primary has left.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptCopy {
+    pub host: HostName,
+    /// The VM's host, which has newer disks.
+    pub owner: HostName,
+    pub session: MigrationId,
+    /// When the disks were as the copy has them, approximately.
+    pub at: Moment,
 }
 
 /// A primary and its backup. It ends in one of two ways: it is removed before
@@ -56,6 +69,7 @@ pub enum PairStage {
 /// Why the VM was last left without a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairFailure {
+    /// Empty while further hosts are tried.
     pub why: String,
     /// The backup's host of each failure in a row, the last ones.
     pub hosts: Vec<HostName>,

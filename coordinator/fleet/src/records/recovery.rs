@@ -25,6 +25,9 @@ pub struct Recovery {
     /// Racks and hosts; empty: any.
     pub places: Vec<String>,
     pub restarts: BTreeMap<VmName, Restart>,
+    /// No operator has asked for it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_automatic: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +49,9 @@ pub struct Restart {
     pub host: Option<HostName>,
     pub refused_by: Vec<HostName>,
     pub reason: String,
+    /// Describes the kept copy that it boots from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<String>,
 }
 
 impl Restart {

@@ -8,7 +8,10 @@ use super::{RecoveryAnswer, change, of};
 use crate::{
     hosts::{cordoned, places},
     ownership::dead,
-    records::{HostRecord, MINUTE_NS, Moment, Recovery, RecoveryStage, Restart, VmRecord},
+    protection::kept,
+    records::{
+        HostRecord, KeptCopy, MINUTE_NS, Moment, Recovery, RecoveryStage, Restart, VmRecord,
+    },
     refusal::Refusal,
     state::State,
 };
@@ -33,17 +36,18 @@ pub(crate) fn recover(
     if !is_dead && !state.limits.recovery.fences {
         return Err(Refusal::NotFenced(host.clone()));
     }
-    begin(state, host, places);
+    begin(state, host, places, false);
     if is_dead { fenced(state, host) } else { Ok(()) }
 }
 
-fn begin(state: &mut State, host: &HostName, places: Vec<String>) {
+fn begin(state: &mut State, host: &HostName, places: Vec<String>, is_automatic: bool) {
     let earlier = of(state, host);
     let is_fencing = |it: &&Recovery| it.stage == RecoveryStage::Fencing;
     let since = earlier.filter(is_fencing).map_or(state.now, |it| it.since);
     let mut restarts = earlier.map(|it| it.restarts.clone()).unwrap_or_default();
     restarts.retain(|_, restart| restart.host.is_some());
-    let recovery = Recovery { since, stage: RecoveryStage::Fencing, places, restarts };
+    let recovery =
+        Recovery { since, stage: RecoveryStage::Fencing, places, restarts, is_automatic };
     state.store.change_host(host, |host| host.recovery = Some(Arc::new(recovery)));
 }
 
@@ -69,6 +73,7 @@ fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
                 host,
                 refused_by,
                 reason,
+                copy: None,
             });
         }
     });
@@ -89,6 +94,13 @@ pub(super) fn answered(state: &mut State, host: &HostName, since: Moment, answer
     if let (Err(why), true) = (done, is_due) {
         change(state, host, |recovery| recovery.stage = RecoveryStage::NotFenced(why));
     }
+}
+
+/// Whether a copy is about as new as its owner's disks. Only an operator falls back to an older
+/// one, as those may come back with their host.
+pub(super) fn is_recent(state: &State, kept: &KeptCopy) -> bool {
+    let silent = state.silent_for(&kept.owner).unwrap_or(0);
+    state.now.since(kept.at) <= silent.saturating_add(MINUTE_NS)
 }
 
 /// Under a new leader the agent may just not have found it yet.
@@ -123,7 +135,11 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
         *outage = now;
     }
     let is_past = |at| now.since(at) > limits.after_ns;
-    let gains = |vm: &VmRecord| vm.is_restartable() || state.store.pair(&vm.name).is_some();
+    let gains = |vm: &VmRecord| {
+        vm.is_restartable()
+            || state.store.pair(&vm.name).is_some()
+            || kept::usable(state, &vm.name).is_some_and(|it| is_recent(state, it))
+    };
     let is_due = |host: &&HostRecord| {
         is_past(*outage)
             && state.silent_for(&host.name) > Some(limits.after_ns)
@@ -133,6 +149,6 @@ pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
     let due: Vec<_> = hosts().filter(is_missed).filter(is_due).map(|it| it.name.clone()).collect();
     for host in due {
         state.happened(Action::Recover, host.as_str(), "by policy");
-        begin(state, &host, Vec::new());
+        begin(state, &host, Vec::new(), true);
     }
 }

@@ -10,7 +10,7 @@ mod saved;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use rackferry_model::{Connection, HostName, VmName};
+use rackferry_model::{Connection, HostName, MigrationId, VmName};
 
 use crate::{
     ownership::Ownership,
@@ -41,6 +41,8 @@ pub enum RecoveryStep {
         from: HostName,
         spec: String,
         packed: String,
+        /// It boots from the disks that this pair has left on the host.
+        copy: Option<MigrationId>,
         is_repeated: bool,
     },
     Remove {
@@ -55,6 +57,8 @@ pub enum RecoveryAnswer {
     Saved(BTreeMap<VmName, SavedDefinition>),
     /// Nothing was done.
     Refused(String),
+    /// The same, because a disk is locked.
+    Locked(String),
     Unknown(String),
 }
 
@@ -67,6 +71,8 @@ pub(crate) struct Recoverer {
     saving: BTreeSet<HostName>,
     /// When a removal has last failed there.
     rests: BTreeMap<HostName, Moment>,
+    /// When a start has last found a disk of this VM locked.
+    locked: BTreeMap<VmName, Moment>,
     outage: Moment,
 }
 
@@ -80,6 +86,7 @@ impl Recoverer {
     ) -> Vec<RecoveryTask> {
         fencing::apply_policy(state, &mut self.outage);
         self.rests.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
+        self.locked.retain(|_, at| state.now.since(*at) < restarts::REST_NS);
         let mut tasks = self.saver.tasks(state, &mut self.saving);
         let before: BTreeSet<_> = self.open.keys().cloned().collect();
         let hosts = state.store.hosts().values();
@@ -124,6 +131,9 @@ impl Recoverer {
             _ if self.open.get(host) != Some(task) => return,
             RecoveryStep::Fence(since) => fencing::answered(state, host, *since, answer),
             RecoveryStep::Start { vm, from, .. } => {
+                if matches!(answer, RecoveryAnswer::Locked(_)) {
+                    self.locked.insert(vm.clone(), state.now);
+                }
                 restarts::answered(state, ownership, (vm, from), host, answer)
             }
             RecoveryStep::Remove { vm, .. } => self.removed(state, host, vm, answer),

@@ -7,19 +7,21 @@ use rackferry_model::{
     protection::RestartState::{Failed, Started, Starting, Waiting},
 };
 
-use super::{Recoverer, RecoveryAnswer, RecoveryStep, change, of};
+use super::{Recoverer, RecoveryAnswer, RecoveryStep, change, fencing::is_recent, of};
 use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
-    protection::{Protector, can_protect},
-    records::{MigrationRecord, Recovery, Restart, VmRecord, shorten},
+    protection::{Protector, can_protect, kept},
+    records::{KeptCopy, MINUTE_NS, MigrationRecord, Recovery, Restart, VmRecord, shorten},
     state::State,
 };
 
-/// Before a removal that has failed is repeated.
+/// Before a removal that has failed is repeated, or a start that has found a lock.
 pub(super) const REST_NS: u64 = 5_000_000_000;
 /// A VM that so many hosts have refused is given up.
 const ATTEMPTS: usize = 8;
+/// A dead client keeps its locks for 90 s with NFS 4, and for 5 min with CephFS.
+const LEASE_NS: u64 = 6 * MINUTE_NS;
 /// A new leader waits so long for agents, which may be the only ones with room.
 const AGENTS_BACK_NS: u64 = 10_000_000_000;
 
@@ -39,8 +41,11 @@ impl Recoverer {
                 end(state, dead, name, Err("it was forgotten".into()));
                 continue;
             };
-            let is_open =
-                |host: &&HostName| is_alive(state, host) && [dead, *host].contains(&&vm.owner);
+            // A copy is forgotten once the VM has booted from it.
+            let is_open = |host: &&HostName| {
+                is_alive(state, host)
+                    && (vm.owner == *dead || vm.owner == **host && restart.copy.is_none())
+            };
             if let Some(host) = restart.host.as_ref().filter(is_open) {
                 let is_elsewhere = alive_beside(state, name, &[host]).is_some();
                 if is_gone(state, host) || is_elsewhere {
@@ -63,7 +68,8 @@ impl Recoverer {
                     explain(state, dead, name, why.to_string());
                 }
             } else if state.move_of(name).is_none()
-                && let Err(why) = self.place(state, ownership, &vm, restart, &recovery.places)
+                && !self.locked.contains_key(name)
+                && let Err(why) = self.place(state, ownership, &vm, restart, recovery)
             {
                 end(state, dead, name, Err(why));
             }
@@ -76,13 +82,19 @@ impl Recoverer {
         ownership: &mut Ownership,
         vm: &VmRecord,
         restart: &Restart,
-        places: &[String],
+        recovery: &Recovery,
     ) -> Result<(), String> {
-        let saved = vm.saved.as_ref().ok_or("its agent had not saved its definition")?;
-        if saved.packed.is_empty() {
-            return Err(format!("on {}: {}", vm.owner, saved.obstacle));
-        }
-        let Some(host) = self.choose(state, vm, restart, places)? else { return Ok(()) };
+        let host = match kept::usable(state, &vm.name) {
+            Some(kept) => self.host_of_copy(state, vm, kept, restart, recovery)?,
+            None => {
+                let saved = vm.saved.as_ref().ok_or("its agent had not saved its definition")?;
+                if saved.packed.is_empty() {
+                    return Err(format!("on {}: {}", vm.owner, saved.obstacle));
+                }
+                self.choose(state, vm, restart, &recovery.places)?
+            }
+        };
+        let Some(host) = host else { return Ok(()) };
         if let Some(lost) = &restart.host {
             ownership.give_up_start(state, &vm.name, lost);
         }
@@ -90,8 +102,36 @@ impl Recoverer {
             return Err(format!("on {}: {}", other.host, other.advice));
         }
         self.start(state, vm, (&vm.owner, &host), false);
-        update(state, &vm.owner, &vm.name, |it| (it.state, it.host) = (Starting, Some(host)));
+        let from = kept::usable(state, &vm.name).map(|it| kept::describe(state, it));
+        update(state, &vm.owner, &vm.name, |it| {
+            (it.state, it.host) = (Starting, Some(host));
+            it.copy = from;
+        });
         Ok(())
+    }
+
+    /// A protected VM has local disks, so only this host can boot it. None if it has to wait.
+    fn host_of_copy(
+        &self,
+        state: &State,
+        vm: &VmRecord,
+        kept: &KeptCopy,
+        restart: &Restart,
+        recovery: &Recovery,
+    ) -> Result<Option<HostName>, String> {
+        let (host, copy) = (&kept.host, kept::describe(state, kept));
+        if restart.refused_by.contains(host) {
+            return Err(restart.reason.clone());
+        } else if is_gone(state, host) {
+            return Err(format!("it needs {copy}, but {host} is silent"));
+        } else if recovery.is_automatic && !is_recent(state, kept) {
+            let dead = &vm.owner;
+            return Err(format!(
+                "its disks on {dead} are newer than {copy}; to boot from that: rackferry recover {dead}"
+            ));
+        }
+        let is_busy = self.open.contains_key(host) || state.store.is_fenced(host, &vm.name);
+        Ok((can_protect(state, host) && !is_busy).then(|| host.clone()))
     }
 
     /// The idle host with the most free memory; none if it has to wait for one.
@@ -140,11 +180,12 @@ impl Recoverer {
         if can_protect(state, host) {
             let spec = vm.spec.clone().map(String::from).unwrap_or_default();
             let packed = vm.saved.as_ref().map(|saved| saved.packed.clone()).unwrap_or_default();
+            let copy = kept::usable(state, &vm.name).map(|kept| kept.session);
             let (vm, uuid, from) = (vm.name.clone(), vm.uuid.clone(), dead.clone());
             self.order(
                 state,
                 host,
-                RecoveryStep::Start { vm, uuid, from, spec, packed, is_repeated },
+                RecoveryStep::Start { vm, uuid, from, spec, packed, copy, is_repeated },
             );
         }
     }
@@ -222,8 +263,23 @@ pub(super) fn answered(
     }
     let is_owner = state.store.vms().get(vm).is_some_and(|vm| vm.owner == *host);
     let has_died = state.listed_vm(host, vm).is_some_and(|vm| vm.run_state == RunState::Dead);
+    let is_leased = of(state, dead).is_some_and(|it| state.now.since(it.since) < LEASE_NS);
     match answer {
         RecoveryAnswer::Unknown(why) => explain(state, dead, vm, why),
+        RecoveryAnswer::Locked(why) if is_leased => {
+            ownership.give_up_start(state, vm, host);
+            let why = format!(
+                "a disk is locked, perhaps by {dead} until its lease ends; on {host}: {why}"
+            );
+            update(state, dead, vm, |it| (it.state, it.host, it.reason) = (Waiting, None, why));
+        }
+        RecoveryAnswer::Locked(why) => {
+            ownership.give_up_start(state, vm, host);
+            let why = format!(
+                "a disk is still locked; release the lock, and recover again; on {host}: {why}"
+            );
+            end(state, dead, vm, Err(why));
+        }
         RecoveryAnswer::Refused(why) => {
             ownership.give_up_start(state, vm, host);
             update(state, dead, vm, |it| {
@@ -249,7 +305,15 @@ fn explain(state: &mut State, dead: &HostName, vm: &VmName, why: String) {
 
 fn end(state: &mut State, dead: &HostName, vm: &VmName, outcome: Result<HostName, String>) {
     let (detail, fields) = match outcome {
-        Ok(host) => (format!("from {dead} on {host}"), (Started, Some(host), String::new())),
+        Ok(host) => {
+            let restart = of(state, dead).and_then(|it| it.restarts.get(vm));
+            let copy = restart
+                .filter(|it| it.host.as_ref() == Some(&host))
+                .and_then(|it| it.copy.as_ref());
+            let reason = copy.map(|copy| format!("booted from {copy}")).unwrap_or_default();
+            let detail = format!("from {dead} on {host} {reason}").trim_end().to_owned();
+            (detail, (Started, Some(host), reason))
+        }
         Err(why) => (format!("failed: {why}"), (Failed, None, why)),
     };
     state.note(fields.0 == Failed, format!("restart of VM {vm} {detail}"));

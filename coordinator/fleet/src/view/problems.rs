@@ -12,7 +12,9 @@ use super::{
 };
 use crate::{
     ownership::{adopt, astray, dead, installation, leftovers, reconcile, spec, unmanaged},
+    protection::kept,
     records::{MigrationRecord, OwnerState, VmRecord, shorten},
+    recovery,
     state::{Agent, Source, State},
 };
 
@@ -135,7 +137,12 @@ fn or_recover(state: &State, host: &HostName) -> String {
 }
 
 fn recover_first(state: &State, vm: &VmRecord) -> String {
-    let can = vm.is_restartable() && state.is_declared_dead(&vm.owner);
+    let restart = recovery::of(state, &vm.owner).and_then(|it| it.restarts.get(&vm.name));
+    if let Some(restart) = restart.filter(|it| !it.is_over() && !it.reason.is_empty()) {
+        return format!("wait: its restart is retried ({}); or ", restart.reason);
+    }
+    let has_disks = vm.is_restartable() || kept::usable(state, &vm.name).is_some();
+    let can = has_disks && state.is_declared_dead(&vm.owner);
     if can { format!("rackferry recover {}; or ", vm.owner) } else { String::new() }
 }
 

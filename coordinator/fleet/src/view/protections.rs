@@ -1,14 +1,17 @@
 //! Protected VMs, and their problems.
 
 use rackferry_model::{
-    ProblemCode,
-    protection::{Protection, ProtectionState, ReplicaState},
+    HostName, ProblemCode, VmName,
+    protection::{DISK_ERROR, Protection, ProtectionState, ReplicaState},
     view::Received,
 };
 
 use super::problems::{Problem, about};
 use crate::{
-    protection::verdict::{OUTDATED_MS, Side},
+    protection::{
+        kept,
+        verdict::{OUTDATED_MS, SILENT_MS, Side},
+    },
     records::{Pair, PairStage, ProtectionRecord},
     state::State,
 };
@@ -51,6 +54,7 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
     let (code, cause, fix) = match record.pair.as_ref().filter(|it| it.stage != PairStage::Seeding)
     {
         Some(pair) => of_pair(state, record, pair)?,
+        None if is_silent(state, &host) => without_primary(state, &vm, &host),
         None if reason.is_empty() => (
             ProblemCode::Unprotected,
             "its backup is not ready yet".into(),
@@ -65,6 +69,25 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
     Some(Problem { vm: Some(vm), ..about(code, &host, cause, fix) })
 }
 
+/// An agent reports its primaries each second, so it may be missed before its connection is.
+fn is_silent(state: &State, host: &HostName) -> bool {
+    state.reports.agents.get(host).is_none_or(|agent| {
+        let is_late = |at| state.now.since(at) / 1_000_000 > SILENT_MS;
+        agent.replicas.as_ref().is_some_and(|(all, at)| !all.is_empty() && is_late(*at))
+    })
+}
+
+fn without_primary(state: &State, vm: &VmName, host: &HostName) -> (ProblemCode, String, String) {
+    let cause = format!("its host {host} does not report, and it has no backup");
+    let (cause, fix) = match kept::usable(state, vm) {
+        Some(it) => {
+            (format!("{cause}; it can boot from {}", kept::describe(state, it)), kept::advice(it))
+        }
+        None => (format!("{cause}; its only disks are there"), super::advice::start_agent(host)),
+    };
+    (ProblemCode::Unprotected, cause, fix)
+}
+
 fn of_pair(
     state: &State,
     record: &ProtectionRecord,
@@ -74,20 +97,31 @@ fn of_pair(
     let [primary, backup] = Side::both(state, vm, pair);
     let age = format!("its backup on {other} is {} s old", backup.age_ms / 1000);
     let is_dead = primary.state == Some(ReplicaState::Died);
+    let has_disk_error =
+        state.replica(host, vm, pair.session).is_some_and(|it| it.reason == DISK_ERROR);
+    let own_disks = format!(
+        "; or, to boot it from its newer disks on {host}: rackferry unprotect --force {vm}"
+    );
     let is_moving = matches!(pair.stage, PairStage::Loading | PairStage::TakenOver);
     Some(if backup.state.is_none() {
         let code =
             if is_dead || is_moving { ProblemCode::Halted } else { ProblemCode::Unprotected };
-        (
-            code,
-            format!("its backup's host {other} does not report"),
-            super::advice::start_agent(other),
-        )
+        let mut fix = super::advice::start_agent(other);
+        if is_dead && !is_moving && !is_silent(state, host) {
+            fix += &own_disks;
+        }
+        (code, format!("its backup's host {other} does not report"), fix)
     } else if is_moving {
         return None;
     } else if is_dead {
-        let fix = format!("to continue from the backup: rackferry failover {vm}");
+        let mut fix = format!("to continue from the backup: rackferry failover {vm}");
+        if !is_silent(state, host) {
+            fix += &own_disks;
+        }
         (ProblemCode::VmDown, format!("it is down, and {age}"), fix)
+    } else if primary.state.is_some() && has_disk_error {
+        let fix = format!("to continue from the backup: rackferry failover --force {vm}");
+        (ProblemCode::Halted, format!("{DISK_ERROR}, and {age}"), fix)
     } else if backup.age_ms <= OUTDATED_MS {
         return None;
     } else if primary.state == Some(ReplicaState::Ready) {

@@ -46,6 +46,8 @@ pub struct Base {
 pub struct Drive {
     /// What libvirt calls it: `vda`.
     pub name: String,
+    /// QEMU's name of its device. Only a running domain has it.
+    pub alias: Option<String>,
     /// Its image.
     pub source: Source,
     /// QEMU's name of its format.
@@ -90,6 +92,7 @@ struct Devices {
 #[derive(Deserialize)]
 struct Disk {
     target: Target,
+    alias: Option<Alias>,
     #[serde(default)]
     driver: Driver,
     #[serde(default)]
@@ -104,6 +107,12 @@ struct Disk {
 #[derive(Deserialize)]
 struct Target {
     #[serde(rename = "@dev")]
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Alias {
+    #[serde(rename = "@name")]
     name: String,
 }
 
@@ -160,6 +169,7 @@ impl Disk {
     fn drive(self) -> Option<Drive> {
         Some(Drive {
             name: self.target.name,
+            alias: self.alias.map(|alias| alias.name),
             encrypted: self.encryption.is_some() || self.source.encryption.is_some(),
             source: self.source.source()?,
             format: self.driver.format.unwrap_or_else(|| "raw".to_owned()),

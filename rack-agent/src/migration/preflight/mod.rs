@@ -111,7 +111,9 @@ pub async fn check_source(preflight: &Preflight, order: v1::CheckSource) -> v1::
     let (authority, authorities) = (authorities.own, authorities.trusted);
     let devices_missing =
         if vm.is_empty() { devices::missing(&preflight.vms) } else { Default::default() };
-    answer(check, v1::CheckReport { authorities, authority, targets, devices_missing, ..found })
+    let disk_errors = if vm.is_empty() { preflight.vms.disk_errors().await } else { Vec::new() };
+    let report = v1::CheckReport { authorities, authority, targets, devices_missing, ..found };
+    answer(check, v1::CheckReport { disk_errors, ..report })
 }
 
 /// Answers whether a VM could run here.

@@ -34,6 +34,17 @@ impl Vm {
             && !may_crash(qmp.version(), pid)
     }
 
+    /// Whether an error of one of its disks has paused it, such as a full file system.
+    pub async fn has_disk_error(&self) -> bool {
+        match (self.qmp(), self.domain()) {
+            (Some(qmp), _) => {
+                matches!(qmp.within(OBSERVE_LIMIT).run_state().await, Ok(RunState::IoError))
+            }
+            (None, Some(driver)) => driver.has_disk_error().await,
+            (None, None) => false,
+        }
+    }
+
     /// Notes that it stays paused in the migration that it takes part in.
     pub async fn note_paused(self: &Arc<Self>) -> Result<(), VmError> {
         let migration = self.status().standing.mark.map(|mark| mark.migration.to_string());

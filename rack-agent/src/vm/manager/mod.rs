@@ -13,6 +13,7 @@ mod disks;
 mod domain;
 mod elsewhere;
 mod end;
+mod kept;
 mod left;
 mod replace;
 mod replicas;
@@ -21,7 +22,7 @@ mod resume;
 pub(super) mod unmanaged;
 
 pub use adopt::{Adoption, DeadVm};
-pub(crate) use replicas::ReplicaNote;
+pub(crate) use replicas::{NotedDomain, ReplicaNote};
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -238,7 +239,13 @@ impl VmManager {
         list
     }
 
-    /// The same of one VM.
+    /// The VMs that an error of a disk has paused. Cancel safe.
+    pub(crate) async fn disk_errors(&self) -> Vec<String> {
+        let check = async |vm: Arc<Vm>| vm.has_disk_error().await.then(|| vm.name().to_owned());
+        join_all(self.all().into_iter().map(check)).await.into_iter().flatten().collect()
+    }
+
+    /// What [`VmManager::list`] has of one VM.
     pub(crate) async fn summary(&self, name: &str) -> Option<VmSummary> {
         match self.inner.get(name) {
             Some(vm) => Some(vm.summary().await),

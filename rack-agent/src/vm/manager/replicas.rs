@@ -6,15 +6,18 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rackferry_agent_core::{Step, Writing};
-use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, renameat, unlinkat};
+use rackferry_migrator::replication::{Files, Image};
+use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use serde::{Deserialize, Serialize};
 
 use super::{Inner, VmManager};
 use crate::host::storage::blank;
+use crate::metrics;
 use crate::spec::{Disk, DiskFormat};
 use crate::vm::driver::libvirt::images;
 use crate::vm::error::blocking;
@@ -23,12 +26,8 @@ use crate::vm::{MigrationId, VmError, VmState};
 
 const FOLDER: &str = "replicas";
 const NOTE: &str = ".json";
-/// Appended to the names of outdated images. They differ, because a replaced primary may have the
-/// only copy of its last writes.
-const OF_PRIMARY: &str = ".rackferry-stale";
-const OF_BACKUP: &str = ".rackferry-backup";
 /// Freeing a large image takes a while.
-const IMAGE_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const IMAGE_LIMIT: Duration = Duration::from_secs(60);
 
 /// What the next agent needs to know. Without it, the VM of this name is in no pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +44,22 @@ pub(crate) struct ReplicaNote {
     pub is_handed_over: bool,
     /// An operator has ended it, which is no reason for a failover.
     pub is_destroyed: bool,
+    /// Of `images`, once they are complete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inodes: Vec<u64>,
+    /// Of a backup: the images as its journal numbers them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<Image>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<NotedDomain>,
+}
+
+/// What a domain needs to boot from the images.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NotedDomain {
+    pub xml: String,
+    pub autostart: bool,
+    pub transient: bool,
 }
 
 impl VmManager {
@@ -103,8 +118,7 @@ impl VmManager {
     ) -> Result<(), VmError> {
         let is_qcow2 = disk.format() == DiskFormat::Qcow2;
         let create = move |folder: &fs::File, file: &Path| {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            let image = fs::File::from(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?);
+            let image = open(folder, file, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
             let made =
                 if is_qcow2 { blank::write_qcow2(&image, bytes) } else { image.set_len(bytes) };
             if made.is_err() {
@@ -117,6 +131,53 @@ impl VmManager {
             note.iter_mut().for_each(|note| note.images.push(disk.path.clone()))
         };
         self.change_replica_note(name, add).await
+    }
+
+    /// Notes which disks the images of a backup are, opens them, and creates its journal. None if
+    /// it has no disks. Not cancel safe.
+    pub(crate) async fn open_images(
+        &self,
+        name: &str,
+        disks: Vec<Image>,
+        is_encrypted: bool,
+    ) -> Result<Option<Files>, VmError> {
+        let noted = |note: &mut Option<ReplicaNote>| {
+            note.iter_mut().for_each(|note| note.disks.clone_from(&disks))
+        };
+        self.change_replica_note(name, noted).await?;
+        let journal = self.replica_note(name)?.and_then(|note| note.journal());
+        let Some((journal, last)) = journal.zip(disks.last()) else { return Ok(None) };
+        let create = move |folder: &fs::File, _: &Path| {
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+            open(folder, journal.file_name().unwrap_or_default().as_ref(), flags)
+        };
+        let journal = self.inner.in_folder(name, &last.path, create).await?;
+        let mut images = Vec::new();
+        for image in disks {
+            let file = self.open_image(name, &image.path).await?;
+            images.push((image, file));
+        }
+        Ok(Some(Files { images, journal, is_encrypted }))
+    }
+
+    pub(crate) async fn open_image(&self, name: &str, path: &Path) -> Result<fs::File, VmError> {
+        self.inner.in_folder(name, path, |folder, file| open(folder, file, OFlags::RDONLY)).await
+    }
+
+    /// From now on the images of a copy hold whole disks, and are never deleted. Cancel safe.
+    pub(crate) async fn note_complete(&self, name: &str) -> Result<(), VmError> {
+        let dir = self.inner.state.vm(name);
+        images::keep(&dir).map_err(at(dir.path()))?;
+        let mut inodes = Vec::new();
+        for path in self.replica_note(name)?.into_iter().flat_map(|note| note.images) {
+            inodes.push(self.open_image(name, &path).await?.metadata().map_err(at(&path))?.ino());
+        }
+        let complete = |note: &mut Option<ReplicaNote>| {
+            if let Some(note) = note {
+                (note.is_complete, note.inodes) = (true, inodes);
+            }
+        };
+        self.change_replica_note(name, complete).await
     }
 
     /// Ends the copy of a pair that the log has decided against. May be repeated. Not cancel safe.
@@ -143,17 +204,16 @@ impl VmManager {
             Some((_, taken)) => inner.step_of(taken, Step::Kill).await?,
             None => inner.withdraw_definition(name).await?,
         }
+        if note.is_complete {
+            return inner.keep(name, &note).await;
+        }
+        inner.remove_journal(name, &note).await?;
         for path in &note.images {
-            let set_aside = move |folder: &fs::File, file: &Path| {
-                let mut stale = file.as_os_str().to_owned();
-                stale.push(if note.is_backup { OF_BACKUP } else { OF_PRIMARY });
-                let done = match note.is_complete {
-                    true => renameat(folder, file, folder, stale),
-                    false => unlinkat(folder, file, AtFlags::empty()),
-                };
-                unless_missing(done.map_err(Into::into)).map(drop)
+            let remove = |folder: &fs::File, file: &Path| {
+                let removed = unlinkat(folder, file, AtFlags::empty());
+                unless_missing(removed.map_err(Into::into)).map(drop)
             };
-            inner.in_folder(name, path, set_aside).await?;
+            inner.in_folder(name, path, remove).await?;
         }
         inner.remove_replica_note(name).await
     }
@@ -164,6 +224,12 @@ impl VmManager {
         if let Some((_busy, taken)) = inner.take(name).await?
             && let Some(vm) = self.summary(name).await.filter(|vm| vm.standing.is_backup())
         {
+            // A redo would undo the guest's writes. Only a copy that is set aside gets one.
+            if let Some(note) = inner.replica_note(name)?
+                && let Err(error) = inner.remove_journal(name, &note).await
+            {
+                metrics::fallback("journal_stays", name, rackferry_text::causes(&error));
+            }
             if vm.run_state != VmState::Dead {
                 inner.step_of(&taken, Step::Cont).await?;
                 inner.step_of(&taken, Step::Announce).await?;
@@ -183,14 +249,12 @@ impl Inner {
     }
 
     /// None for names that would lead out of the folder.
-    fn replica_path(&self, name: &str) -> Option<PathBuf> {
+    pub(super) fn replica_path(&self, name: &str) -> Option<PathBuf> {
         (!name.contains('/')).then(|| self.replicas().join(format!("{name}{NOTE}")))
     }
 
     pub(super) fn replica_note(&self, name: &str) -> Result<Option<ReplicaNote>, VmError> {
-        let Some(path) = self.replica_path(name) else { return Ok(None) };
-        let note = fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?));
-        unless_missing(note).map_err(at(&path))
+        self.replica_path(name).map_or(Ok(None), |path| read_note(&path))
     }
 
     /// The VM is a primary or a backup, or may be.
@@ -226,17 +290,18 @@ impl Inner {
     }
 
     /// Changes the folder of an image durably, as far as the policy allows.
-    async fn in_folder(
+    pub(super) async fn in_folder<T: Send + 'static>(
         &self,
         name: &str,
         path: &Path,
-        change: impl FnOnce(&fs::File, &Path) -> io::Result<()> + Send + 'static,
-    ) -> Result<(), VmError> {
+        change: impl FnOnce(&fs::File, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VmError> {
         let policy = self.config.policy.clone();
         let work = move |path: &Path| {
             let (folder, file) = policy.open_folder(path)?;
-            change(&folder, file.as_ref())?;
-            Ok(fsync(openat(&folder, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)?)
+            let changed = change(&folder, file.as_ref())?;
+            fsync(open(&folder, ".".as_ref(), OFlags::RDONLY)?)?;
+            Ok(changed)
         };
         let failed =
             |source| VmError::Open { name: name.to_owned(), path: path.to_owned(), source };
@@ -244,9 +309,31 @@ impl Inner {
     }
 }
 
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+pub(super) fn read_note(path: &Path) -> Result<Option<ReplicaNote>, VmError> {
+    let note = fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?));
+    unless_missing(note).map_err(at(path))
+}
+
+pub(super) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_of_fb0f86e1_is_read_and_written_unchanged() {
+        let text = r#"{"session":7,"is_backup":true,"images":["/srv/db.img"],"is_complete":true,"is_pausing":false,"is_handed_over":false,"is_destroyed":false}"#;
+        let note: ReplicaNote = serde_json::from_str(text).unwrap();
+        assert_eq!((note.journal(), serde_json::to_string(&note).unwrap().as_str()), (None, text));
     }
 }

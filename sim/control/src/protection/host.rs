@@ -1,6 +1,9 @@
 //! A model of a host with a primary or a backup, and what clients see of it.
 
-use rackferry_fleet::{BootId, Connection, Hello, HostName, Moment, RunState, Said, VmReport};
+use rackferry_fleet::{
+    BootId, Connection, Hello, HostName, MigrationId, Moment, RecoveryAnswer, RunState, Said,
+    VmReport,
+};
 use rackferry_model::protection::ReplicaState::{
     self, Died, Done, Failed, HandedOver, Loaded, Ready, Seeding,
 };
@@ -43,6 +46,16 @@ struct Replica {
     state: ReplicaState,
     checkpoint: Option<u64>,
     checkpointed: Moment,
+    /// Of a backup: what its disks have. That outlives its agent and its QEMU.
+    disks: Option<Disks>,
+}
+
+/// A usable copy of the VM's disks.
+#[derive(Clone, Copy, Debug)]
+pub struct Disks {
+    pub session: MigrationId,
+    pub at: Moment,
+    count: u64,
 }
 
 pub struct Stream {
@@ -61,6 +74,11 @@ pub struct Host {
     pub duties: Option<Vec<Duty>>,
     pub vm: Option<Vm>,
     replica: Option<Replica>,
+    kept: Option<Disks>,
+    /// It is fenced, and stays off until its recovery is over.
+    pub is_off: bool,
+    /// It has booted while a pair held the VM's autostart.
+    pub missed_autostart: bool,
 }
 
 impl Clients {
@@ -89,11 +107,42 @@ impl Host {
             duties,
             vm,
             replica,
+            kept: None,
+            is_off: false,
+            missed_autostart: false,
         }
     }
 
     pub fn repair(&mut self) {
-        [self.has_agent, self.reaches_coordinator, self.reaches_peers] = [true; 3];
+        [self.has_agent, self.reaches_coordinator, self.reaches_peers] = [!self.is_off; 3];
+    }
+
+    /// The newest copy that the VM could boot from here, other than its own disks.
+    pub fn copy(&self) -> Option<Disks> {
+        match &self.replica {
+            // A replaced primary that has not been removed yet.
+            Some(it) if it.is_primary() && self.vm.is_some() => {
+                Some(Disks { session: it.duty.session, at: Moment(u64::MAX), count: 0 })
+            }
+            replica => replica.as_ref().and_then(|it| it.disks).or(self.kept),
+        }
+    }
+
+    pub fn start_copy(&mut self, session: MigrationId, clients: &mut Clients) -> RecoveryAnswer {
+        if self.vm.as_ref().is_some_and(|vm| !vm.is_dead) {
+            return RecoveryAnswer::Done;
+        } else if self.replica.is_some() {
+            return RecoveryAnswer::Unknown("it is still being removed".into());
+        }
+        let Some(kept) = self.kept.take_if(|kept| kept.session >= session) else {
+            return RecoveryAnswer::Refused("no copy".into());
+        };
+        self.vm = Some(clients.next_life(kept.count));
+        RecoveryAnswer::Done
+    }
+
+    pub fn remove_restarted(&mut self) {
+        self.vm.take_if(|_| self.replica.is_none());
     }
 
     pub fn kill_agent(&mut self) {
@@ -121,17 +170,34 @@ impl Host {
     pub fn obey(&mut self, now: Moment, clients: &mut Clients) -> Result<(), Violation> {
         let Some(duty) = self.duties.as_ref().map(|all| all.first()) else { return Ok(()) };
         let is_over = |it: &mut Replica| duty.is_none_or(|duty| duty.session != it.duty.session);
-        if let (Some(_), Some(vm)) = (self.replica.take_if(is_over), &mut self.vm) {
-            (vm.is_paused, vm.released) = (false, None);
+        if let Some(ended) = self.replica.take_if(is_over) {
+            self.kept = ended.disks.or(self.kept);
+            let is_removed = duty.is_some_and(|duty| duty.task == Remove);
+            if let Some(vm) = self.vm.as_mut().filter(|_| !is_removed) {
+                (vm.is_paused, vm.released) = (false, None);
+                if ended.is_primary() && vm.is_dead && self.missed_autostart {
+                    *vm = clients.next_life(vm.count);
+                }
+            }
         }
+        self.missed_autostart &= self.replica.is_some();
         let Some(duty) = duty else { return Ok(()) };
-        let new =
-            || Replica { duty: duty.clone(), state: Seeding, checkpoint: None, checkpointed: now };
+        let new = || Replica {
+            duty: duty.clone(),
+            state: Seeding,
+            checkpoint: None,
+            checkpointed: now,
+            disks: None,
+        };
         let replica = self.replica.get_or_insert_with(new);
         replica.duty.task = duty.task;
         match (duty.task, replica.state) {
             (_, Done) => {}
-            (Remove, _) => (self.vm, replica.state) = (None, Done),
+            (Remove, _) => {
+                let disks = |vm: Vm| Disks { session: duty.session, at: now, count: vm.count };
+                self.kept = self.vm.take().map(disks).or(self.kept);
+                replica.state = Done;
+            }
             (Load, Ready) => replica.state = Loaded,
             (Load, Seeding) => replica.state = Failed,
             (Run, _) => {
@@ -144,6 +210,7 @@ impl Host {
                     return Err(Violation { invariant: "no answer lost", what });
                 }
                 let vm = clients.next_life(replica.checkpoint.unwrap_or(0));
+                replica.disks = None;
                 (self.vm, replica.state) =
                     (Some(Vm { is_dead: replica.state != Loaded, ..vm }), Done);
             }
@@ -245,6 +312,7 @@ pub fn replicate(hosts: &mut [Host], at: usize, now: Moment, dice: &mut Dice) {
     };
     let Some(backup) = far.replica.as_mut().filter(is_active).filter(listens) else { return };
     (backup.state, backup.checkpoint, backup.checkpointed) = (Ready, Some(vm.count), now);
+    backup.disks = Some(Disks { session: backup.duty.session, at: now, count: vm.count });
     if dice.chance(200) {
         return;
     }

@@ -4,6 +4,7 @@
 //! watch a counter in the guest.
 
 mod host;
+mod recovery;
 
 use std::collections::BTreeMap;
 
@@ -34,6 +35,8 @@ struct World<'a> {
     clients: Clients,
     connections: u64,
     mode: ProtectionMode,
+    /// The time of the newest copy of the disks that the log has relied on.
+    newest: Option<Moment>,
 }
 
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
@@ -42,13 +45,14 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
     let (mut hosts, clients) = (["a", "b", "c"].map(Host::new), Clients::default());
     hosts[0].vm = Some(Vm::default());
     let fleet = leader(&log, now, bug);
-    let mut world = World { dice, trace, now, fleet, log, hosts, clients, connections: 0, mode };
+    let mut world =
+        World { dice, trace, now, fleet, log, hosts, clients, connections: 0, mode, newest: None };
     for _ in 0..FAULTY_STEPS {
         world.strike(bug);
         world.step()?;
     }
-    world.hosts.iter_mut().for_each(Host::repair);
     for _ in 0..HEALED_STEPS {
+        world.hosts.iter_mut().for_each(Host::repair);
         let answers = world.clients.answers;
         world.revive();
         world.step()?;
@@ -81,6 +85,8 @@ impl World<'_> {
             self.hosts[at].run(&mut self.clients)?;
         }
         self.handle(Event::Tick);
+        self.restart();
+        self.check_copies()?;
         if self.view().is_none() {
             let (mode, places) = (Some(self.mode), Vec::new());
             let request = ProtectRequest { vm: VM.into(), places, mode, budget_percent: None };
@@ -133,6 +139,7 @@ impl World<'_> {
             9..12 => self.fail_over(),
             12..16 => self.revive(),
             16..28 => host.repair(),
+            28 => self.recover(at),
             _ => return,
         }
         self.trace.say(self.now.0, || format!("protection: fault {fault} at host {at}"));

@@ -161,8 +161,10 @@ pub fn run_lab_b() -> Result<()> {
 const GUESTS: [&str; 5] = ["build-essential", "iproute2", "ipxe-qemu", "seabios", "e2fsprogs"];
 
 /// What single tests run.
-const WITNESSES: [&str; 13] = [
+const WITNESSES: [&str; 14] = [
     "ovmf",
+    // Power cuts that lose what was not flushed.
+    "xfsprogs",
     // Carriers, and the example of a driver.
     "nftables",
     "jq",

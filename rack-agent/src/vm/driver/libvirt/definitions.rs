@@ -32,6 +32,8 @@ use crate::vm::write_durably;
 const FOLDER: &str = "definitions";
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
 const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
+/// libvirt creates it when it starts those.
+const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
 /// libvirt knows within this that a QEMU has died.
 const NOTICED_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -53,6 +55,9 @@ struct Held {
     autostart: bool,
     /// The boot of this host in which that was turned off.
     boot: String,
+    /// When libvirt had last started the domains with autostart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    autostarted: Option<SystemTime>,
     /// What is left of the definition when the VM is on the other host.
     leaves: Leaves,
     owners: Owners,
@@ -241,7 +246,7 @@ impl<'a> Definitions<'a> {
             if standing.is_some() && client.call(call::is_persistent(&domain)).await? {
                 set_autostart(&client, &domain, true).await?;
             }
-            if matches!(standing, Some(DomainState::Off(_))) && held.boot != boot_id()? {
+            if matches!(standing, Some(DomainState::Off(_))) && held.has_missed_autostart()? {
                 // Once: it may take long, and fail as it would have at the boot.
                 self.release(name).await?;
                 tokio::spawn(start(client, domain));
@@ -350,8 +355,28 @@ impl<'a> Definitions<'a> {
 impl Held {
     fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
         let (domain, boot) = (Saved::of(domain), boot_id()?);
-        Ok(Self { domain, autostart, boot, leaves, owners: Owners::default(), defined: None })
+        let owners = Owners::default();
+        Ok(Self {
+            domain,
+            autostart,
+            boot,
+            autostarted: autostarted(),
+            leaves,
+            owners,
+            defined: None,
+        })
     }
+
+    /// A libvirt in a container also starts its domains anew without a boot.
+    fn has_missed_autostart(&self) -> io::Result<bool> {
+        let has_restarted =
+            self.autostarted.zip(autostarted()).is_some_and(|(then, now)| then != now);
+        Ok(has_restarted || self.boot != boot_id()?)
+    }
+}
+
+fn autostarted() -> Option<SystemTime> {
+    fs::metadata(AUTOSTARTED).and_then(|about| about.modified()).ok()
 }
 
 fn file_of_libvirt(domain: &Domain) -> PathBuf {
@@ -378,7 +403,10 @@ async fn ended(client: &Client, domain: &Domain) -> Result<Option<DomainState>> 
 
 async fn start(client: Client, domain: Domain) {
     match client.call(call::start(&domain)).await {
-        Ok(()) => info!(domain = domain.name, "started, as its host has booted during its move"),
+        Ok(()) => info!(
+            domain = domain.name,
+            "started, as its host has booted while its autostart was held"
+        ),
         Err(error) => warn!(domain = domain.name, %error, "the domain's autostart has failed"),
     }
 }

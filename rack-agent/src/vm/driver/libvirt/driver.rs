@@ -123,6 +123,13 @@ impl DomainDriver {
             && !may_crash(self.version, self.pid)
     }
 
+    /// Whether an error of one of its disks has paused it.
+    pub async fn has_disk_error(&self) -> bool {
+        const IO_ERROR: i32 = 5;
+        let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
+        matches!(state, Ok(Ok(DomainState::Paused(Reason::Other(IO_ERROR)))))
+    }
+
     /// Its target is prepared.
     pub fn departs(&self, departs: Departs) -> Arc<Leaving> {
         let about = (self.domain.clone(), self.dir.clone(), self.memory_bytes);

@@ -1,0 +1,74 @@
+//! The newest copy of a VM's disks that no pair uses any more (decision 77).
+
+use rackferry_model::{HostName, VmName, protection::ReplicaState};
+
+use super::verdict::{MS_NS, Side};
+use crate::{
+    records::{KeptCopy, Moment, Pair, PairStage, ProtectionRecord},
+    state::State,
+};
+
+/// Ends a pair whose backup will not run, and records what that leaves.
+pub(super) fn give_up(state: &State, record: &mut ProtectionRecord) -> Option<Pair> {
+    let pair = record.pair.take()?;
+    let [primary, backup] = Side::both(state, &record.vm, &pair);
+    let is_usable = match pair.stage {
+        PairStage::Seeding => {
+            backup.state == Some(ReplicaState::Ready) || planted!(state, KeepsUnseededCopy)
+        }
+        // Its images are the VM's.
+        PairStage::TakenOver => false,
+        _ => !planted!(state, BackupDiscarded),
+    };
+    if is_usable && !state.is_declared_dead(&pair.backup) {
+        let age_ms = primary.age_ms.max(backup.age_ms);
+        record.kept = Some(copy(state, &pair, [&pair.backup, &pair.primary], age_ms));
+    }
+    Some(pair)
+}
+
+/// What the primary of a pair leaves at a failover.
+pub(super) fn of_primary(state: &State, pair: &Pair, age_ms: u64) -> KeptCopy {
+    copy(state, pair, [&pair.primary, &pair.backup], age_ms)
+}
+
+fn copy(state: &State, pair: &Pair, [host, owner]: [&HostName; 2], age_ms: u64) -> KeptCopy {
+    let at = Moment(state.now.0.saturating_sub(age_ms.saturating_mul(MS_NS)));
+    KeptCopy { host: host.clone(), owner: owner.clone(), session: pair.session, at }
+}
+
+/// Forgets a copy that is of no more use. If the VM has booted from it, its former owner is fenced
+/// like a replaced primary.
+pub(super) fn follow_owner(state: &State, record: &mut ProtectionRecord) {
+    let Some(kept) = record.kept.take() else { return };
+    let Some(vm) = state.store.vms().get(&record.vm) else { return };
+    if vm.owner == kept.host {
+        if !planted!(state, OwnerOfCopyNotFenced) {
+            record.fenced.insert(kept.owner, kept.session);
+        }
+    } else if vm.owner == kept.owner
+        && (record.is_wanted || vm.starting_on.as_ref() == Some(&kept.host))
+    {
+        record.kept = Some(kept);
+    }
+}
+
+/// The copy that a VM would boot from, unless its host is known to be dead.
+pub(crate) fn usable<'a>(state: &'a State, vm: &VmName) -> Option<&'a KeptCopy> {
+    let kept = state.store.protections().get(vm)?.kept.as_ref()?;
+    state.store.hosts().get(&kept.host).is_some_and(|host| !host.declared_dead).then_some(kept)
+}
+
+pub(crate) fn describe(state: &State, kept: &KeptCopy) -> String {
+    let age = match state.now.since(kept.at) / MS_NS / 1000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    };
+    format!("the copy of its disks on {}, which is {age} old", kept.host)
+}
+
+pub(crate) fn advice(kept: &KeptCopy) -> String {
+    let owner = &kept.owner;
+    format!("if {owner} is lost, power it off, then: rackferry recover {owner} --force")
+}

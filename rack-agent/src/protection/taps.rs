@@ -1,0 +1,39 @@
+//! A backup's QEMU does not read its taps, so they keep the first frames that they were sent. The
+//! guest has received those on the primary.
+
+use std::fs;
+use std::io;
+
+use anyhow::{Context, Result};
+use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
+use tokio::task::spawn_blocking;
+
+use crate::vm::Vm;
+
+/// More than a tap's queue holds. A flood must not delay the failover.
+const FRAMES_MAX: usize = 1 << 16;
+
+/// Discards the frames that wait in the VM's taps and macvtaps.
+pub async fn empty(vm: &Vm) -> Result<()> {
+    let process = vm.process().context("its process is not known")?;
+    let (pid, pidfd) = (process.id().pid, process.pidfd()?);
+    let empty = move || {
+        for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+            let entry = entry?;
+            let is_tap = fs::read_link(entry.path()).is_ok_and(|it| {
+                it.ends_with("net/tun") || it.to_string_lossy().starts_with("/dev/tap")
+            });
+            let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
+            let Some(number) = number.filter(|_| is_tap) else { continue };
+            let tap = pidfd_getfd(&pidfd, number, PidfdGetfdFlags::empty())?;
+            if fcntl_getfl(&tap)?.contains(OFlags::NONBLOCK) {
+                // A short read discards the rest of its frame. An empty or unused queue fails.
+                let mut frame = [0; 128];
+                (0..FRAMES_MAX).find(|_| rustix::io::read(&tap, &mut frame).is_err());
+            }
+        }
+        io::Result::Ok(())
+    };
+    Ok(spawn_blocking(empty).await??)
+}

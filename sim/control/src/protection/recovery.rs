@@ -1,0 +1,79 @@
+//! Hosts that are fenced and recovered, and the copies of the disks that this needs.
+
+use rackferry_fleet::{
+    Event, Fleet, HostName, Key, PairStage, Record, RecoveryAnswer, RecoveryStep,
+};
+
+use super::World;
+use super::host::VM;
+use crate::invariants::Violation;
+
+impl World<'_> {
+    /// An operator powers a host off, and recovers it.
+    pub(super) fn recover(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        let (name, stream) = (host.name.clone(), host.stream.take());
+        host.kill_agent();
+        host.kill_qemus(&mut self.clients);
+        (host.is_off, host.missed_autostart) = (true, true);
+        stream.into_iter().for_each(|stream| self.handle(Event::Disconnected(stream.connection)));
+        let is_refused =
+            self.turn(|fleet, now, out| fleet.recover(&name, Vec::new(), true, now, out).is_err());
+        // The coordinator has not noticed the end of an earlier connection.
+        self.hosts[at].is_off = !is_refused;
+    }
+
+    /// Carries out the tasks of recoveries.
+    pub(super) fn restart(&mut self) {
+        for task in self.turn(Fleet::recovery_tasks) {
+            let host = self.hosts.iter_mut().find(|host| host.name == task.host);
+            let host = host.filter(|host| host.stream.is_some() && host.reaches_coordinator);
+            let answer = match (&task.step, host) {
+                (_, None) => RecoveryAnswer::Unknown("its agent does not answer".into()),
+                (RecoveryStep::Start { copy: Some(session), .. }, Some(host)) => {
+                    host.start_copy(*session, &mut self.clients)
+                }
+                (RecoveryStep::Remove { .. }, Some(host)) => {
+                    host.remove_restarted();
+                    RecoveryAnswer::Done
+                }
+                _ => RecoveryAnswer::Refused("its disks are local".into()),
+            };
+            self.turn(|fleet, now, out| fleet.recovery_answered(&task, answer, now, out));
+        }
+        for host in &mut self.hosts {
+            host.is_off &= self.fleet.recovery(&host.name).is_some_and(|it| !it.is_over());
+        }
+    }
+
+    /// If the VM's host were lost now, the log would lead to a copy that exists, and that is no
+    /// older than any that it has relied on.
+    pub(super) fn check_copies(&mut self) -> Result<(), Violation> {
+        let record = match self.log.get(&Key::Protection(VM.into())) {
+            Some(Record::Protection(record)) if record.is_wanted => record,
+            _ => {
+                self.newest = None;
+                return Ok(());
+            }
+        };
+        let is_relied_on = |stage| !matches!(stage, PairStage::Seeding | PairStage::TakenOver);
+        let pair = record.pair.as_ref().filter(|pair| is_relied_on(pair.stage));
+        let named = pair.map(|pair| &pair.backup).or(record.kept.as_ref().map(|it| &it.host));
+        let copy = |name: &HostName| self.hosts.iter().find(|host| host.name == *name)?.copy();
+        let found = named.and_then(copy).map(|copy| copy.at);
+        // The copy is lost with its host, or the VM boots from it.
+        if self.hosts.iter().any(|host| self.is_declared_dead(&host.name)) {
+            self.newest = None;
+        } else if found < self.newest {
+            let what = format!("the log names {named:?} with {found:?}, not {:?}", self.newest);
+            return Err(Violation { invariant: "newest usable copy never deleted", what });
+        } else if pair.is_some() {
+            self.newest = found;
+        }
+        Ok(())
+    }
+
+    fn is_declared_dead(&self, host: &HostName) -> bool {
+        matches!(self.log.get(&Key::Host(host.clone())), Some(Record::Host(it)) if it.declared_dead)
+    }
+}
