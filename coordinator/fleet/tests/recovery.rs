@@ -301,7 +301,7 @@ fn both_lost() -> (Desk, Connection) {
     let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
     desk.handle(Event::Disconnected(a1));
     desk.pass(9 * SECOND);
-    say(&mut desk, b1, ReplicaState::Failed, 10_000);
+    say(&mut desk, b1, ReplicaState::Failed, 8000);
     assert_eq!(pair(&desk), None);
     (desk, b1)
 }
@@ -309,7 +309,7 @@ fn both_lost() -> (Desk, Connection) {
 #[test]
 fn a_vm_boots_from_the_disks_of_a_lost_backup_and_its_old_host_is_fenced() {
     let (mut desk, _) = both_lost();
-    assert!(advice(&desk).contains("on b1, which is 10 s old: if a1 is lost"), "{}", advice(&desk));
+    assert!(advice(&desk).contains("on b1, which is 8 s old: if a1 is lost"), "{}", advice(&desk));
     refused(fail_over(&mut desk, true), "rackferry recover a1 --force");
     refused(unprotect(&mut desk, false), "rackferry recover a1 --force");
     desk.restart();
