@@ -2,8 +2,8 @@
 
 use crate::common::{Agent, Coordinator, create, free_port, request, vm};
 use rackferry_proto::v1::{
-    AppliedPolicies, CreateEvacuationRequest, Disruption, ImportInventoryRequest, MigrationOptions,
-    PrepareTarget, RunState, connect_response as down,
+    AppliedPolicies, CreateEvacuationRequest, Disruption, ImportInventoryRequest, ListVmsRequest,
+    MigrationOptions, PrepareTarget, RunState, connect_response as down,
     evacuation_service_client::EvacuationServiceClient,
     inventory_service_client::InventoryServiceClient,
 };
@@ -80,4 +80,34 @@ async fn an_inventory_that_asks_for_post_copy_is_imported() {
     let coordinator = Coordinator::start(dir.path(), free_port()).await;
     let text = INVENTORY.replace("priority: 10", "post_copy: true");
     import(&coordinator, &text).await.unwrap();
+}
+
+#[tokio::test]
+async fn selectors_and_filters_are_compared_with_the_site() {
+    let dir = tempfile::tempdir().unwrap();
+    let (coordinator, _agents) = site(&dir).await;
+    let client = EvacuationServiceClient::new(coordinator.channel().await);
+    let ask = async |selector: &str, validate_only| {
+        let selector = selector.to_owned();
+        let ask = CreateEvacuationRequest { selector, validate_only, ..request("p") };
+        client.clone().create_evacuation(ask).await.map(tonic::Response::into_inner)
+    };
+    for mistake in ["workload!=\"db\"", "worklaod!=db", "workload!=DB"] {
+        for validate_only in [true, false] {
+            let refused = ask(mistake, validate_only).await.unwrap_err();
+            assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused:?}");
+        }
+    }
+    let none = ask("gpu", true).await.unwrap_err();
+    assert!(none.message().contains("no VM has the label gpu"), "{none:?}");
+    let started = ask("workload!=db,!pinned", false).await.unwrap();
+    assert!(matches!(&started.warnings[..], [one] if one.contains("pinned")), "{started:?}");
+    import(&coordinator, &INVENTORY.replace("workload: db}}", "Workload: db}}")).await.unwrap();
+    assert!(ask("workload!=db,!pinned", false).await.is_ok(), "it has begun before");
+
+    let mut inventory = InventoryServiceClient::new(coordinator.channel().await);
+    for (host, warnings) in [("b1", 0), ("b01", 1)] {
+        let list = ListVmsRequest { host: host.to_owned(), ..Default::default() };
+        assert_eq!(inventory.list_vms(list).await.unwrap().into_inner().warnings.len(), warnings);
+    }
 }

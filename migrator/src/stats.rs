@@ -5,7 +5,13 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use rackferry_dedup_index::PAGE_SIZE;
 use rustix::time::{ClockId, clock_gettime};
+
+/// What a page takes in QEMU's stream, with its address.
+pub(crate) const PAGE_RECORD: usize = PAGE_SIZE + 8;
+/// The same of a zero page.
+pub(crate) const ZERO_RECORD: usize = 9;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
@@ -50,6 +56,16 @@ impl Totals {
         self.duplicate_bytes.saturating_sub(self.seeded_bytes)
     }
 
+    /// What stock QEMU would have sent by now. It seeds nothing.
+    pub const fn stock_bytes(&self) -> u64 {
+        self.as_stream.saturating_sub(self.seeded_bytes / PAGE_SIZE as u64 * PAGE_RECORD as u64)
+    }
+
+    /// Bytes that equal and similar pages have saved.
+    pub const fn deduplication_bytes(&self) -> u64 {
+        self.referred.saturating_sub(self.seeded_bytes + self.supplied_bytes)
+    }
+
     /// CPU time of the busier task of one connection: no number of cores makes it faster than that.
     pub fn busiest_task(&self) -> Duration {
         Duration::from_nanos(self.input_task.max(self.output_task))
@@ -58,7 +74,8 @@ impl Totals {
     /// Bytes by kind: what is counted in bytes, under its name without the unit.
     pub fn bytes(&self) -> Vec<(&'static str, u64)> {
         // Dashboards of earlier versions ask for deltas, which no source sends any more.
-        let mut bytes = vec![("logical", self.logical_bytes()), ("delta", 0)];
+        let mut bytes =
+            vec![("logical", self.logical_bytes()), ("delta", 0), ("stock", self.stock_bytes())];
         bytes.extend(self.counted_in("_bytes"));
         bytes
     }
@@ -91,10 +108,19 @@ counters! {
     seeded_bytes,
     /// Everything written to the session's connection, bytes.
     wire_bytes,
+    /// Of them: copied disks.
+    disk_bytes,
     /// Of them: pages after the first pass.
     repeated_bytes,
     /// Of them: what compression would have saved where it was left out for time; an estimate.
     forgone_bytes,
+    /// By which compression has shrunk the pages that were written, bytes.
+    compression_bytes,
+    /// The length in QEMU's stream of what was written, seeded pages included. Unlike pages by
+    /// kind, it does not run ahead of a slow link.
+    as_stream,
+    /// Bytes of contents that written references and similar pages have left out.
+    referred,
     /// Contents sent again because the target could not resolve a reference, bytes.
     supplied_bytes,
     /// Bytes placed from this host's own guest memories.

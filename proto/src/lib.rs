@@ -17,5 +17,6 @@ pub mod v1 {
 /// Descriptors of every file, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/rackferry.bin"));
 
-/// Rises when requests get fields that a coordinator must not ignore.
-pub const API_LEVEL: u32 = 1;
+/// Rises when requests get fields that a coordinator must not ignore, or when it takes over a
+/// check from its clients.
+pub const API_LEVEL: u32 = 2;

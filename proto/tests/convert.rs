@@ -91,8 +91,15 @@ fn evacuation_options() -> impl Strategy<Value = EvacuationOptions<Vec<v1::LinkL
 }
 
 fn counters() -> impl Strategy<Value = Counters> {
-    any::<[u64; 8]>().prop_map(
-        |[logical, zero, duplicate, raw, wire, supplied, repeated, forgone]| Counters {
+    any::<([u64; 8], [u64; 5])>().prop_map(
+        |([logical, zero, duplicate, raw, wire, supplied, repeated, forgone], saving)| Counters {
+            saving: rackferry_model::Saving {
+                stock_bytes: saving[0],
+                memory_wire_bytes: saving[1],
+                disk_wire_bytes: saving[2],
+                deduplication_bytes: saving[3],
+                compression_bytes: saving[4],
+            },
             logical,
             zero,
             duplicate,

@@ -92,6 +92,8 @@ fn a_rack_waits_for_a_busy_job_while_another_empties() {
         let waits = site.cli_outcome(&["status", &id]).unwrap();
         let reasons = ["mpi-1", "mpi-2"].map(|name| vm(&waits, name)["wait_reason"].clone());
         assert!(reasons.iter().all(|reason| reason["code"] == "job_busy"), "{waits:#}");
+        let left = &waits["forecast"];
+        assert!(left["seconds"]["expected"].is_number() && left["vms_waiting"] == 2, "{waits:#}");
         let is_answer = |detail: &str| detail.starts_with("mpi: busy until 14:30; the window");
         if reasons.iter().all(|reason| reason["detail"].as_str().is_some_and(is_answer)) {
             break;

@@ -97,7 +97,7 @@ fn the_end_lies_within_the_interval_in_nine_of_ten_samples() {
     let id = evacuate(&site, "b", "a");
     let forecast = || site.cli_outcome(&["status", &id]).unwrap()["forecast"].clone();
     let waiting = forecast();
-    assert!(waiting["busy_jobs"] == 1 && waiting["seconds"].is_null(), "{waiting:#}");
+    assert!(waiting["busy_jobs"] == 1 && waiting["seconds"].is_object(), "{waiting:#}");
     site.cli_json(&["limit", "set", "core0=10Mbit"]).unwrap();
     fs::remove_file(busy).unwrap();
     wait_until("the job is idle", || forecast()["busy_jobs"] == 0);

@@ -79,6 +79,7 @@ export function evacuate(source) {
     choice("Leave VMs behind that cannot move", "skip"),
     h("details", {}, h("summary", {}, "More options"),
       field("VMs to leave in place", "exclude"),
+      field("Limits of links for this evacuation", "limits", { placeholder: "core0=10Gbit, core1=40%" }),
       field("Downtime to aim for, ms", "downtime", { type: "number", min: "1", placeholder: "by policy, else 300" }),
       choice("Send the fewest bytes, even if that takes longer", "bytes"),
       choice("Compare all memory while a VM is paused (adds downtime that the forecast omits)", "verify"),
@@ -90,6 +91,7 @@ export function evacuate(source) {
     const request = {
       sources, targets, exclude,
       selector: value("selector") || null,
+      link_limits: value("limits") ? value("limits").split(",") : [],
       max_failures: Number(value("failures")),
       max_downtime_ms: Number(value("downtime")) || null,
       skip_blocked: Boolean(value("skip")),

@@ -30,5 +30,8 @@ export const date = (unixMs) => (unixMs ? `${new Date(unixMs).toISOString().slic
 /** @param {number} number @param {string} noun */
 export const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
-/** @param {{logical_bytes: number, wire_bytes: number}} sent */
-export const saved = (sent) => (sent.logical_bytes ? `${Math.round(100 * (1 - sent.wire_bytes / sent.logical_bytes))} %` : "–");
+/** Against stock QEMU. @param {{stock_bytes: number, memory_wire_bytes: number} | null} saving */
+export const saved = (saving) => (saving?.stock_bytes ? `${Math.round(100 * (1 - saving.memory_wire_bytes / saving.stock_bytes))} %` : "–");
+
+/** @param {{deduplication_bytes: number, compression_bytes: number}} saving */
+export const savedBy = (saving) => `${bytes(saving.deduplication_bytes)} by deduplication, ${bytes(saving.compression_bytes)} by compression`;

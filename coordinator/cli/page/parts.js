@@ -2,7 +2,7 @@
 
 import { action, cancel, cordon, evacuate, limit, migrate, pause, restore, resume, uncordon } from "./actions.js";
 import { box, chart, h } from "./dom.js";
-import { bytes, count, date, duration, rate, saved } from "./format.js";
+import { bytes, count, date, duration, rate, saved, savedBy } from "./format.js";
 
 /** @import { Schemas } from "./api.js" */
 /** @import { Child } from "./dom.js" */
@@ -55,6 +55,7 @@ export const route = (one) => `${some(one.sources)} → ${some(one.targets) || "
 /** @param {Schemas["EvacuationRow"]} one */
 export function evacuation(one) {
   const { id, totals, ended_unix_ms: ended } = one;
+  const { saving } = totals;
   const canSteer = one.state === "running" || one.state === "paused";
   const [moving, leftBehind] = [totals.copying + totals.switching, totals.failed];
   const time = ended ? `took ${duration(ended - one.created_unix_ms)}` : `time left: ${one.time_left ?? "unknown"}`;
@@ -67,7 +68,9 @@ export function evacuation(one) {
     box("row", h("strong", {}, totals.done, ` of ${count(totals.vms, "VM")} moved`), h("strong", {}, time)),
     h("p", { className: "note" },
       !ended && `${moving} moving · ${totals.queued} queued · `, leftBehind > 0 && `${leftBehind} not moved · `,
-      `sent ${bytes(totals.wire_bytes)}, saved ${saved(totals)} · started ${date(one.created_unix_ms)}`),
+      `sent ${bytes(totals.wire_bytes)} · started ${date(one.created_unix_ms)}`),
+    saving && h("p", { className: "note" }, `Memory: saved ${saved(saving)} against stock QEMU; ${savedBy(saving)}`),
+    saving && saving.disk_wire_bytes > 0 && h("p", { className: "note" }, `Disks: ${bytes(saving.disk_wire_bytes)} copied as they are`),
     totals.uncertain > 0 && h("p", {}, state("failed", `operator needed for ${count(totals.uncertain, "VM")}`)),
     one.overdue && h("p", {}, state("failed", "deadline passed")),
     one.state === "done" && !one.restores && h("p", {}, "The sources were empty at its end."),
@@ -147,6 +150,7 @@ export function links(rows) {
     return h("figure", {},
       box("row", h("h3", {}, one.name, h("small", {}, ` ${one.a} ↔ ${one.b}`)), action("Limit…", one.name, limit)),
       h("p", { className: "note" }, `migrations ${rate(sent)} · ${allowed} · capacity ${rate(one.bytes_per_second)}`),
+      one.limit_note && h("p", { className: "note" }, one.limit_note),
       chart(one.chart_html));
   }));
 }

@@ -3,7 +3,7 @@
 import { action, button, download, limit } from "./actions.js";
 import { get } from "./api.js";
 import { box, chart, h } from "./dom.js";
-import { bytes, count, date, duration, saved } from "./format.js";
+import { bytes, count, date, duration, saved, savedBy } from "./format.js";
 import * as parts from "./parts.js";
 
 /** @import { Schemas } from "./api.js" */
@@ -52,7 +52,7 @@ async function overview() {
     box("cards",
       tile("Hosts", hosts.length, `${away} away, ${hosts.filter((host) => host.cordoned).length} cordoned`),
       tile("VMs", hosts.reduce((sum, host) => sum + host.vms, 0), `${moving.total} moving, ${protections.total} protected`),
-      tile("Bytes saved", saved(site), `${bytes(site.wire_bytes)} sent for ${bytes(site.logical_bytes)}`),
+      tile("Saved against stock QEMU", saved(site.saving), site.saving.stock_bytes ? savedBy(site.saving) : "nothing counted yet"),
       tile("Problems", problems?.total ?? "–", problems ? h("a", { href: "#/problems" }, "causes and fixes") : "checking")),
     site.evacuations.length > 0 && section("Evacuations", [], site.evacuations.map(parts.evacuation)),
     problems && problems.total > 0 && section("Problems", [more(problems, "problems")], parts.problems(problems.rows)),
@@ -146,8 +146,10 @@ async function events(query) {
  * @returns {Screen}
  */
 const list = (title, path, draw, { hint = "Search", size = ROWS, tool } = {}) => async (query) => {
-  const { rows, total } = await get(path, { ...query, limit: String(size) });
-  return () => [section(title, [filter(query, "search", hint), tool?.()], draw(rows), pager(query, total, size))];
+  /** @type {{rows: unknown[], total: number, warnings?: string[]}} */
+  const { rows, total, warnings = [] } = await get(path, { ...query, limit: String(size) });
+  return () => [section(title, [filter(query, "search", hint), tool?.()],
+    h("p", { className: "no", hidden: !warnings.length }, warnings.join(". ")), draw(rows), pager(query, total, size))];
 };
 
 /** By the path after `#/`; a name follows a slash. @type {Map<string, Screen>} */

@@ -40,8 +40,15 @@ impl FromStr for LinkLimit {
     }
 }
 
-/// Sets limits. `all` stands for every link that is not named, unless one has that name.
-pub async fn set(client: &Client, mut limits: Vec<LinkLimit>) -> Result<Vec<Link>, Error> {
+pub async fn set(client: &Client, limits: Vec<LinkLimit>) -> Result<Vec<Link>, Error> {
+    client.set_limits(of_each_link(client, limits).await?).await
+}
+
+/// `all` stands for every link that is not named, unless one has that name.
+pub async fn of_each_link(
+    client: &Client,
+    mut limits: Vec<LinkLimit>,
+) -> Result<Vec<v1::LinkLimit>, Error> {
     if let Some(at) = limits.iter().position(|it| it.link == ALL) {
         let mut links = client.links().await?;
         links.retain(|link| link.in_inventory);
@@ -51,7 +58,7 @@ pub async fn set(client: &Client, mut limits: Vec<LinkLimit>) -> Result<Vec<Link
             limits.extend(links.into_iter().map(|link| LinkLimit { link: link.name, limit }));
         }
     }
-    client.set_limits(limits.into_iter().map(Into::into).collect()).await
+    Ok(limits.into_iter().map(Into::into).collect())
 }
 
 impl From<LinkLimit> for v1::LinkLimit {

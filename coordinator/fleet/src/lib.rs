@@ -95,7 +95,7 @@ pub use refusal::{Difference, Refusal};
 pub use scheduling::{
     fair,
     jobs::{JOB_CALLS, JobCall, JobOrder, JobState, job_window},
-    links::{LaneView, LinkView},
+    links::{LaneView, LimitInForce, LinkView},
     shares,
 };
 pub use state::{Done, Refused, Wait};

@@ -201,6 +201,30 @@ fn an_evacuation_may_have_a_limit_of_its_own() {
 }
 
 #[test]
+fn the_limit_in_force_is_the_lower_of_the_links_and_those_of_its_evacuations() {
+    let (mut desk, _, targets) = site();
+    let in_force = |desk: &Desk| {
+        let limit = desk.fleet.links().remove(0).in_force?;
+        Some((limit.bytes_per_second / MB, limit.evacuations))
+    };
+    assert_eq!(in_force(&desk), None);
+    let (mut asked, mut out) = (request("a1", "b"), Vec::new());
+    asked.evacuation_options.link_limits = [("core0".into(), LinkLimit::Percent(16))].into();
+    let id = desk.fleet.create_evacuation(&asked, desk.now, &mut out).expect("it is possible");
+    desk.take(out);
+    assert_eq!(in_force(&desk), Some((16, vec![id])));
+    core0(&mut desk, 10 * MB);
+    assert_eq!(in_force(&desk), Some((10, vec![])));
+    core0(&mut desk, 50 * MB);
+    assert_eq!(in_force(&desk), Some((16, vec![id])));
+
+    desk.evacuate("a2", "b");
+    start_all(&mut desk, targets);
+    assert_eq!(in_force(&desk), Some((50, vec![])), "the other evacuation may use the rest");
+    assert_eq!(desk.fleet.links()[0].evacuation_limits, [(id, 16 * MB)].into());
+}
+
+#[test]
 fn an_unknown_link_has_no_limit() {
     let (mut desk, ..) = site();
     let refused = Err(Refusal::UnknownLink("core9".into()));

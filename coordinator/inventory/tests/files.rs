@@ -122,6 +122,11 @@ fn nothing_and_too_much_are_refused() {
     assert!(mistakes(&" ".repeat(SIZE_LIMIT + 1)).starts_with("site.yaml:1:1: the file has"));
     let vms: String = (0..30).map(|n| format!("  - {{name: \"v{n}-[1-4000]\"}}\n")).collect();
     assert!(mistakes(&format!("version: 1\nvms:\n{vms}")).contains("more than 100000"));
+    // Names that are refused count as well: each would be a mistake in memory.
+    let same = "  - {name: \"v[1-4000]\"}\n".repeat(3000);
+    assert!(mistakes(&format!("version: 1\nvms:\n{same}")).len() < 1 << 25);
+    let long = format!("version: 1\nvms: [{{name: \"{}[1-4000]\"}}]", "v".repeat(1000));
+    assert!(mistakes(&long).contains("longer than 255 bytes"));
     let empty = read("site.yaml", "version: 1").expect("a site without anything is one");
     assert_eq!(empty, Inventory::default());
 }

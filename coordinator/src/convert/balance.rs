@@ -19,6 +19,7 @@ use super::{
 
 /// The most moves of a batch.
 const MOVES_LIMIT: usize = 1000;
+const TOO_MANY_MOVES: Invalid = Invalid("more than 1000 moves: split the batch");
 /// The most VMs or hosts whose loads are named: as many as fit into a message.
 const LOADS_LIMIT: usize = 200_000;
 /// The moves of a plan, if none are asked for.
@@ -27,6 +28,7 @@ const PLANNED_MOVES: usize = 10;
 const MIN_GAIN: f64 = 0.1;
 /// The most targets of a move, and the most moves that it waits for.
 const TARGETS_LIMIT: usize = 100;
+const TOO_MANY_NAMES: Invalid = Invalid("moves: more than 100 names in targets or after");
 /// No VM keeps more processors busy, and no host has more. Sums of them stay numbers.
 const CPUS_MAX: f64 = 1e6;
 
@@ -89,7 +91,7 @@ pub fn rebalance_request(
         return Err(Invalid("objective"));
     }
     if message.loads.len() > LOADS_LIMIT || message.cpus.len() > LOADS_LIMIT {
-        return Err(Invalid("loads"));
+        return Err(Invalid("loads, cpus: more than 200000 entries"));
     }
     if !(0.0..=1.0).contains(&message.min_gain) {
         return Err(Invalid("min_gain"));
@@ -137,12 +139,15 @@ fn amounts<K: for<'a> From<&'a str> + Ord>(
 }
 
 fn wishes(moves: Vec<v1::MoveWish>) -> Result<Vec<Wish>, BadMoves> {
-    if moves.is_empty() || moves.len() > MOVES_LIMIT {
+    if moves.len() > MOVES_LIMIT {
+        return Err(TOO_MANY_MOVES.into());
+    }
+    if moves.is_empty() {
         return Err(Invalid("moves").into());
     }
     let names = |names: Vec<String>, field| -> Result<Vec<String>, Invalid> {
         if names.len() > TARGETS_LIMIT {
-            return Err(Invalid(field));
+            return Err(TOO_MANY_NAMES);
         }
         names.into_iter().map(|one| name(one, field)).collect()
     };
@@ -312,8 +317,8 @@ mod tests {
         let nowhere = v1::MoveWish { targets: vec![], ..wish("web", &[]) };
         assert_eq!(refused(of(vec![nowhere])), Invalid("moves.targets"));
         let many = (0..=MOVES_LIMIT).map(|n| wish(&n.to_string(), &[])).collect();
-        assert_eq!(refused(of(many)), Invalid("moves"));
-        assert_eq!(refused(of(vec![wish("web", &["web"; 101])])), Invalid("moves.after"));
+        assert_eq!(refused(of(many)), TOO_MANY_MOVES);
+        assert_eq!(refused(of(vec![wish("web", &["web"; 101])])), TOO_MANY_NAMES);
     }
 
     /// They are shown to other people, in terminals.

@@ -32,11 +32,12 @@ fn policies(manner: &Manner) -> Option<v1::AppliedPolicies> {
     })
 }
 
-/// Adds the time left to a running evacuation that waits for so many jobs.
+/// Adds the time left to a running evacuation of which so many VMs wait, some for so many jobs.
 pub fn with_rest(
     mut shown: v1::Evacuation,
     forecast: &PlanForecast,
     left: Option<TimeLeft>,
+    vms_waiting: u32,
     busy_jobs: u32,
 ) -> v1::Evacuation {
     // Without moves of its own it waits for those that it has taken over.
@@ -44,7 +45,8 @@ pub fn with_rest(
         return shown;
     }
     let seconds = left.as_ref().map(|left| left.all);
-    shown.forecast = Some(v1::EvacuationForecast { busy_jobs, ..evacuation(forecast, seconds) });
+    shown.forecast =
+        Some(v1::EvacuationForecast { vms_waiting, busy_jobs, ..evacuation(forecast, seconds) });
     for one in &mut shown.migrations {
         let left = left.as_ref().and_then(|left| left.vms.get(&VmName::from(one.vm.as_str())));
         one.eta_ms = left.map(|seconds| (seconds * 1e3) as u64);
@@ -131,6 +133,9 @@ fn evacuation(forecast: &PlanForecast, seconds: Option<Estimate>) -> v1::Evacuat
             seconds: busiest.seconds,
         }),
         busy_jobs: 0,
+        vms_waiting: 0,
+        stock_bytes: forecast.filled_bytes().map(|bytes| bytes as u64),
+        disk_bytes: forecast.disk_bytes() as u64,
         vms_unknown: forecast.unknown,
         vms_diverging: forecast.diverging,
         fewer_bytes: forecast.thriftiest.map(|one| v1::FewerBytes {

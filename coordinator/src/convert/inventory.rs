@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_fleet::{
-    Fleet, LaneView, Link, LinkView, Listed, MovePolicy, Record, Topology, VmName,
+    EvacuationId, Fleet, LaneView, Link, LinkView, Listed, MovePolicy, Record, Topology, VmName,
 };
 use rackferry_inventory::{Inventory, JOB, Labels, Policy, SUSPEND_GROUP, VmLabels};
 use rackferry_model::name::RECEIVED_NAME_LIMIT;
@@ -151,7 +151,16 @@ pub fn links(fleet: &Fleet) -> Vec<v1::LinkStatus> {
 fn link(view: LinkView) -> v1::LinkStatus {
     let limit = view.limit.map(|of| limit(&view.name, of));
     let [forth, back] = view.lanes.map(|lane| Some(self::lane(lane)));
+    let of_evacuation = |(id, bytes_per_second): (EvacuationId, u64)| v1::EvacuationLimit {
+        evacuation: id.to_string(),
+        bytes_per_second,
+    };
     let status = v1::LinkStatus {
+        in_force: view.in_force.map(|limit| v1::LimitInForce {
+            bytes_per_second: limit.bytes_per_second,
+            evacuations: limit.evacuations.iter().map(ToString::to_string).collect(),
+        }),
+        evacuation_limits: view.evacuation_limits.into_iter().map(of_evacuation).collect(),
         name: view.name.to_string(),
         limit,
         forth,

@@ -7,7 +7,7 @@ use rackferry_fleet::{
     MigrationRequest, Move, Plan, ProtectRequest, Refusal, RestoreRequest, StayingVm, VmName,
 };
 use rackferry_model::label;
-use rackferry_model::name::RECEIVED_NAME_LIMIT;
+use rackferry_model::name::{PLACES_LIMIT, RECEIVED_NAME_LIMIT, VMS_LIMIT};
 use rackferry_model::protection::BUDGET_PERCENT;
 use rackferry_proto::{
     Reason,
@@ -17,10 +17,9 @@ use rackferry_proto::{
 use thiserror::Error;
 use tonic::Status;
 
-/// The most racks or hosts in a request.
-const PLACES_LIMIT: usize = 1000;
-/// The most moves in a plan: as many as fit into a message.
-const MOVES_LIMIT: usize = 20_000;
+const TOO_MANY_PLACES: Invalid =
+    Invalid("more than 1000 racks or hosts: name whole racks, or split the request");
+const TOO_MANY_VMS: Invalid = Invalid("more than 20000 VMs: split the request");
 /// The longest reason for which a VM stays, bytes.
 pub const REASON_LIMIT: usize = 1000;
 
@@ -78,7 +77,10 @@ fn evacuation_options(
     mut options: EvacuationOptions<Vec<v1::LinkLimit>>,
 ) -> Result<EvacuationOptions, Invalid> {
     let malformed = |name: &VmName| !(1..=RECEIVED_NAME_LIMIT).contains(&name.as_str().len());
-    if options.exclude.len() > MOVES_LIMIT || options.exclude.iter().any(malformed) {
+    if options.exclude.len() > VMS_LIMIT {
+        return Err(TOO_MANY_VMS);
+    }
+    if options.exclude.iter().any(malformed) {
         return Err(Invalid("exclude"));
     }
     if !options.selector.is_empty() && !label::is_selector(&options.selector) {
@@ -90,8 +92,8 @@ fn evacuation_options(
 }
 
 fn left_out(vms: Vec<v1::StayingVm>) -> Result<Vec<StayingVm>, Invalid> {
-    if vms.len() > MOVES_LIMIT {
-        return Err(Invalid("left_out"));
+    if vms.len() > VMS_LIMIT {
+        return Err(TOO_MANY_VMS);
     }
     let staying = |one: v1::StayingVm| {
         if one.reason.len() > REASON_LIMIT {
@@ -112,8 +114,8 @@ fn left_out(vms: Vec<v1::StayingVm>) -> Result<Vec<StayingVm>, Invalid> {
 /// # Errors
 /// If a name or a size is missing, a VM is named twice, or there are too many.
 pub fn planned_moves(moves: Vec<v1::PlannedMove>) -> Result<Vec<Move>, BadMoves> {
-    if moves.len() > MOVES_LIMIT {
-        return Err(Invalid("moves").into());
+    if moves.len() > VMS_LIMIT {
+        return Err(TOO_MANY_VMS.into());
     }
     let move_of = |step: v1::PlannedMove| {
         let v1::PlannedMove { vm, source_host, target_host, memory_bytes } = step;
@@ -148,7 +150,7 @@ pub fn link_limits(
 ) -> Result<Vec<(LinkName, Option<LinkLimit>)>, Invalid> {
     use v1::link_limit::Limit;
     if limits.len() > PLACES_LIMIT {
-        return Err(Invalid("limits"));
+        return Err(Invalid("more than 1000 limits: split the request"));
     }
     let limit_of = |limit: v1::LinkLimit| {
         let link = text(limit.link, "limits.link", 1)?;
@@ -214,7 +216,10 @@ pub(super) fn text(text: String, field: &'static str, shortest: usize) -> Result
 
 /// Checks names of racks and hosts.
 pub fn places(places: Vec<String>, field: &'static str) -> Result<Vec<String>, Invalid> {
-    if places.is_empty() || places.len() > PLACES_LIMIT {
+    if places.len() > PLACES_LIMIT {
+        return Err(TOO_MANY_PLACES);
+    }
+    if places.is_empty() {
         return Err(Invalid(field));
     }
     places.into_iter().map(|place| text(place, field, 1)).collect()
@@ -285,6 +290,13 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_of_too_much_names_the_limit() {
+        let refused = places(vec!["h".to_owned(); PLACES_LIMIT + 1], "places").unwrap_err();
+        assert!(refused.to_string().contains(&format!(" {PLACES_LIMIT} ")), "{refused}");
+        assert!(TOO_MANY_VMS.to_string().contains(&format!(" {VMS_LIMIT} ")));
+    }
+
+    #[test]
     fn a_plan_names_each_vm_once_and_completely() {
         let step = v1::PlannedMove {
             vm: "web".to_owned(),
@@ -306,7 +318,7 @@ mod tests {
         ] {
             assert_eq!(of(&bad), Err(Invalid(field).into()));
         }
-        assert_eq!(planned_moves(vec![step; MOVES_LIMIT + 1]), Err(Invalid("moves").into()));
+        assert_eq!(planned_moves(vec![step; VMS_LIMIT + 1]), Err(TOO_MANY_VMS.into()));
     }
 
     #[test]

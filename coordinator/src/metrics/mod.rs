@@ -37,6 +37,7 @@ const VMS: &str = "rackferry_coordinator_vms";
 const PROBLEMS: &str = "rackferry_coordinator_problems";
 const LINK_MIGRATIONS: &str = "rackferry_coordinator_link_migrations";
 const LINK_LIMIT: &str = "rackferry_coordinator_link_limit_bytes_per_second";
+const LINK_ALLOWED: &str = "rackferry_coordinator_link_allowed_bytes_per_second";
 const LINK_RESERVED: &str = "rackferry_coordinator_link_reserved_bytes_per_second";
 const LINK_SENT: &str = "rackferry_coordinator_link_sent_bytes_per_second";
 
@@ -44,7 +45,7 @@ const VERDICTS: &str = "rackferry_coordinator_move_verdicts_total";
 const FORECAST_ERROR: &str = "rackferry_forecast_error_ratio";
 
 /// Every metric.
-const METRICS: [Metric; 22] = [
+const METRICS: [Metric; 23] = [
     Metric::histogram(TURN_SECONDS, "Duration of a leader's turn in seconds, including its commit"),
     Metric::histogram(COMMIT_SECONDS, "Time to commit and apply the changes of a turn, in seconds"),
     Metric::gauge(QUEUE_DEPTH, "Waiting entries by queue"),
@@ -61,6 +62,10 @@ const METRICS: [Metric; 22] = [
     Metric::gauge(
         LINK_LIMIT,
         "Limit of a link for migrations in each direction, bytes per second; 0: no limit",
+    ),
+    Metric::gauge(
+        LINK_ALLOWED,
+        "Limit in force on a link, its own or that of evacuations, bytes per second; 0: no limit",
     ),
     Metric::gauge(
         LINK_RESERVED,

@@ -9,8 +9,8 @@ use rackferry_model::Word;
 use rackferry_tls::{Admission, Tls};
 
 use super::{
-    CORDONED, ENDED, HOSTS, LEADS, LINK_LIMIT, LINK_MIGRATIONS, LINK_RESERVED, LINK_SENT, LOG_LAG,
-    MIGRATIONS, PROBLEMS, QUEUE_DEPTH, TERM, VMS,
+    CORDONED, ENDED, HOSTS, LEADS, LINK_ALLOWED, LINK_LIMIT, LINK_MIGRATIONS, LINK_RESERVED,
+    LINK_SENT, LOG_LAG, MIGRATIONS, PROBLEMS, QUEUE_DEPTH, TERM, VMS,
 };
 use crate::{
     doctor,
@@ -114,6 +114,8 @@ impl Shown {
             let link = view.name.to_string();
             gone.remove(&link);
             gauge!(LINK_LIMIT, "link" => link.clone()).set(limit.unwrap_or_default() as f64);
+            let allowed = view.in_force.as_ref().map_or(0, |limit| limit.bytes_per_second);
+            gauge!(LINK_ALLOWED, "link" => link.clone()).set(allowed as f64);
             for (direction, lane) in ["forth", "back"].into_iter().zip(view.lanes) {
                 let labels = [("link", link.clone()), ("direction", direction.to_owned())];
                 gauge!(LINK_MIGRATIONS, &labels).set(lane.moves);
@@ -124,6 +126,7 @@ impl Shown {
         }
         for link in gone {
             gauge!(LINK_LIMIT, "link" => link.clone()).set(0.0);
+            gauge!(LINK_ALLOWED, "link" => link.clone()).set(0.0);
             for direction in ["forth", "back"] {
                 let labels = [("link", link.clone()), ("direction", direction.to_owned())];
                 for metric in [LINK_MIGRATIONS, LINK_RESERVED, LINK_SENT] {

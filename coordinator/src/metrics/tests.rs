@@ -25,6 +25,8 @@ fn figures() -> Figures {
         link: None,
         limit: None,
         lanes: [lane, LaneView::default()],
+        evacuation_limits: Default::default(),
+        in_force: None,
     };
     Figures {
         phases: [(Phase::Copying, 2)].into(),

@@ -1,8 +1,10 @@
 //! The gRPC service for hosts, VMs and links.
 
-use rackferry_fleet::{Act, Done, Fleet, HostName, Installation, RackName, Refusal, VmName};
+use rackferry_fleet::{
+    Act, Done, Fleet, HostName, Installation, Published, RackName, Refusal, VmName,
+};
 use rackferry_forecast::{RackSharing, Sharing};
-use rackferry_model::name::is_received_name;
+use rackferry_model::name::{is_received_name, unknown_filters};
 use rackferry_proto::convert::Invalid;
 use rackferry_proto::v1::{
     AcceptVmSpecRequest, AcceptVmSpecResponse, CordonHostsRequest, CordonHostsResponse,
@@ -79,6 +81,11 @@ impl Inventory {
     }
 }
 
+fn warnings(published: &Published, rack: &str, host: &str) -> Vec<String> {
+    let hosts = published.hosts();
+    unknown_filters(hosts.iter().map(|it| (it.name.as_str(), it.rack.as_str())), rack, host)
+}
+
 #[tonic::async_trait]
 impl InventoryService for Inventory {
     async fn list_hosts(
@@ -88,12 +95,13 @@ impl InventoryService for Inventory {
         let ListHostsRequest { rack, page_size, page_token } = request.into_inner();
         let page = Page::new(page_size, &page_token, |token| Some(HostName::from(token)))?;
         let published = self.handle.published().await?;
+        let warnings = warnings(&published, &rack, "");
         let hosts = published.hosts().into_iter();
         let hosts = hosts.filter(|host| rack.is_empty() || host.rack.as_str() == rack);
         let revision = published.revision().to_string();
         let (hosts, next_page_token) = page.cut(hosts, |host| host.name.clone(), |_| 1);
         let hosts = hosts.into_iter().cloned().map(convert::host).collect();
-        Ok(Response::new(ListHostsResponse { hosts, next_page_token, revision }))
+        Ok(Response::new(ListHostsResponse { hosts, next_page_token, revision, warnings }))
     }
 
     async fn list_vms(
@@ -103,6 +111,7 @@ impl InventoryService for Inventory {
         let ListVmsRequest { rack, host, page_size, page_token } = request.into_inner();
         let page = Page::new(page_size, &page_token, |token| Some(VmName::from(token)))?;
         let published = self.handle.published().await?;
+        let warnings = warnings(&published, &rack, &host);
         let vms = published.vms().into_iter();
         let vms = vms
             .filter(|vm| rack.is_empty() || vm.rack.as_str() == rack)
@@ -110,7 +119,7 @@ impl InventoryService for Inventory {
         let revision = published.revision().to_string();
         let (vms, next_page_token) = page.cut(vms, |vm| vm.name.clone(), |_| 1);
         let vms = vms.into_iter().cloned().map(convert::vm).collect();
-        Ok(Response::new(ListVmsResponse { vms, next_page_token, revision }))
+        Ok(Response::new(ListVmsResponse { vms, next_page_token, revision, warnings }))
     }
 
     async fn get_vm(

@@ -115,7 +115,11 @@ impl MigrationService for Migrations {
         let (migrations, next_page_token) = page.cut(all, |view| view.record.id, |_| 1);
         let shown = |view| convert::migration(view, published.calendar());
         let migrations = migrations.iter().map(shown).collect();
-        Ok(Response::new(ListMigrationsResponse { migrations, next_page_token }))
+        let known = evacuation_id.parse().ok().and_then(|id| published.evacuation_record(id));
+        let is_unknown = !evacuation_id.is_empty() && known.is_none();
+        let warnings =
+            Vec::from_iter(is_unknown.then(|| format!("there is no evacuation {evacuation_id}")));
+        Ok(Response::new(ListMigrationsResponse { migrations, next_page_token, warnings }))
     }
 
     async fn watch_migrations(
@@ -126,7 +130,7 @@ impl MigrationService for Migrations {
             request.into_inner();
         let known = known_revision(changes_only, &since)?;
         if ids.len() > IDS_LIMIT {
-            return Err(refuse(Reason::InvalidArgument, "ids is missing or malformed"));
+            return Err(refuse(Reason::InvalidArgument, format!("more than {IDS_LIMIT} ids")));
         }
         let evacuation = match evacuation_id.as_str() {
             "" => None,

@@ -66,9 +66,14 @@ impl ProtectionService for Protections {
         request: Request<ListProtectionsRequest>,
     ) -> Result<Response<ListProtectionsResponse>, Status> {
         let vm = Some(request.into_inner().vm).filter(|vm| !vm.is_empty()).map(VmName::new);
-        let all = self.0.ask(move |fleet, _| fleet.protections(vm.as_ref())).await?;
-        let protections = all.into_iter().map(Into::into).collect();
-        Ok(Response::new(ListProtectionsResponse { protections }))
+        let list = move |fleet: &Fleet, _| {
+            let unknown = vm.iter().filter(|vm| fleet.vm(vm).is_none());
+            ListProtectionsResponse {
+                protections: fleet.protections(vm.as_ref()).into_iter().map(Into::into).collect(),
+                warnings: unknown.map(|vm| format!("there is no VM {vm}")).collect(),
+            }
+        };
+        Ok(Response::new(self.0.ask(list).await?))
     }
 
     async fn recover_host(

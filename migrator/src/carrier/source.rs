@@ -27,7 +27,7 @@ use crate::limits::{CARRIED_STALL, SESSION_EVENTS, STREAMING};
 use crate::pace::Pace;
 use crate::sender::pump::{Feeder, Parsed};
 use crate::sender::{Heard, Route, Sender};
-use crate::stats::{Counters, CpuMoment, add, lap};
+use crate::stats::{Counters, CpuMoment, PAGE_RECORD, add, lap};
 use crate::uplink::STOP_MAX;
 
 /// What looks like half a record is held back no longer: its sender may wait for an answer.
@@ -265,6 +265,9 @@ impl Reader<'_> {
         self.packer
             .pack(&self.layout, self.compresses && is_short, &mut self.buf)
             .map_err(Packing)?;
+        // The sender counts the pages and the packed layout, which is shorter than what it stands for.
+        let counted = cut.pages.len() * PAGE_RECORD + self.buf.len() - end;
+        add(&sender.counters.as_stream, cut.bytes.saturating_sub(counted));
         cut.pages.insert(0, Item::Bytes { range: end..self.buf.len(), boundary: false });
         self.send(cut.pages, cut.consumed..end).await;
         Ok(())

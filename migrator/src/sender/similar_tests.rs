@@ -92,6 +92,10 @@ async fn of_pages_that_resemble_those_of_the_vm_before_little_crosses() {
     assert!(totals.similar_bytes > BYTES * 95 / 100, "{totals:?}");
     assert!(totals.wire_bytes < BYTES / 5, "{totals:?}");
     assert_eq!(totals.supplied_bytes, 0);
+    assert!((BYTES..BYTES * 101 / 100).contains(&totals.stock_bytes()), "{totals:?}");
+    let saved = totals.deduplication_bytes() + totals.compression_bytes;
+    assert!(saved.abs_diff(totals.stock_bytes() - totals.wire_bytes) < BYTES / 50, "{totals:?}");
+    assert!(totals.compression_bytes < BYTES / 20, "{totals:?}");
 }
 
 #[tokio::test]

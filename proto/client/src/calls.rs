@@ -1,6 +1,6 @@
 //! The calls that return views.
 
-use rackferry_model::{protection::Protection, view};
+use rackferry_model::{label, protection::Protection, view};
 use rackferry_proto::{Reason, convert::all, refuse, v1};
 
 use crate::{Client, Connection, Error, rpc};
@@ -114,6 +114,13 @@ impl Client {
         &self,
         request: v1::CreateEvacuationRequest,
     ) -> Result<view::Plan, Error> {
+        // An earlier leader takes any selector that is well formed.
+        let mut warnings = Vec::new();
+        if !request.selector.is_empty() && self.connection().api_level == 1 {
+            let vms = self.vms("", "").await?;
+            warnings = label::judge(&request.selector, vms.iter().map(|vm| &vm.labels))
+                .map_err(|why| refuse(Reason::InvalidArgument, why))?;
+        }
         let is_new =
             request.targets.is_empty() || !request.selector.is_empty() || request.max_failures > 0;
         let needs =
@@ -127,6 +134,7 @@ impl Client {
             blocked: all(answer.blocked),
             warned: all(answer.warned),
             uncordoned_hosts: answer.uncordoned_hosts,
+            warnings: [warnings, answer.warnings].concat(),
         })
     }
 
@@ -143,6 +151,7 @@ impl Client {
             blocked: all(answer.blocked),
             warned: Vec::new(),
             uncordoned_hosts: Vec::new(),
+            warnings: Vec::new(),
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::ops::AddAssign;
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 
 use crate::options::is_default;
 use crate::word::{Word, words};
@@ -52,9 +52,45 @@ pub struct Counters {
     /// See [`ByteKind::Forgone`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub forgone: u64,
+    /// Earlier agents count none of it: read it by [`Counters::known_saving`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub saving: Saving,
+}
+
+/// What was sent, beside what stock QEMU's pre-copy sends for the same pages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Saving {
+    /// What stock QEMU sends: 9 bytes for a zero page, other pages whole. Without disks.
+    pub stock_bytes: u64,
+    /// Of the wire: memory and the state of devices.
+    pub memory_wire_bytes: u64,
+    /// Of the wire: copied disks.
+    pub disk_wire_bytes: u64,
+    /// Not sent because the target's rack had equal or similar pages.
+    pub deduplication_bytes: u64,
+    /// By which compression shrank the other pages.
+    pub compression_bytes: u64,
+}
+
+impl AddAssign for Saving {
+    fn add_assign(&mut self, other: Self) {
+        let add = |sum: &mut u64, more| *sum = sum.saturating_add(more);
+        add(&mut self.stock_bytes, other.stock_bytes);
+        add(&mut self.memory_wire_bytes, other.memory_wire_bytes);
+        add(&mut self.disk_wire_bytes, other.disk_wire_bytes);
+        add(&mut self.deduplication_bytes, other.deduplication_bytes);
+        add(&mut self.compression_bytes, other.compression_bytes);
+    }
 }
 
 impl Counters {
+    /// None if nothing was sent, or if an earlier agent has sent some of it.
+    pub fn known_saving(&self) -> Option<Saving> {
+        let counted = self.saving.memory_wire_bytes.saturating_add(self.saving.disk_wire_bytes);
+        (self.wire > 0 && counted == self.wire).then_some(self.saving)
+    }
+
     /// The counter of a kind.
     pub const fn of(&self, kind: ByteKind) -> u64 {
         match kind {
@@ -69,9 +105,14 @@ impl Counters {
         }
     }
 
-    /// Writes `logical_bytes`, `zero_bytes` and so on into the object around.
+    /// Writes `logical_bytes`, `zero_bytes` and so on, and `saving`, into the object around.
     pub fn in_bytes<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(ByteKind::ALL.iter().map(|&kind| (format!("{kind}_bytes"), self.of(kind))))
+        let mut map = to.serialize_map(None)?;
+        for &kind in ByteKind::ALL {
+            map.serialize_entry(&format!("{kind}_bytes"), &self.of(kind))?;
+        }
+        map.serialize_entry("saving", &self.known_saving())?;
+        map.end()
     }
 }
 
@@ -85,6 +126,7 @@ impl AddAssign for Counters {
         self.supplied = self.supplied.saturating_add(other.supplied);
         self.repeated = self.repeated.saturating_add(other.repeated);
         self.forgone = self.forgone.saturating_add(other.forgone);
+        self.saving += other.saving;
     }
 }
 
@@ -108,12 +150,30 @@ mod tests {
             supplied: 6,
             repeated: 7,
             forgone: 8,
+            saving: Saving::default(),
         };
         let text = serde_json::to_string(&Around { counters }).unwrap();
         assert_eq!(
             text,
-            r#"{"logical_bytes":1,"zero_bytes":2,"duplicate_bytes":3,"raw_bytes":4,"wire_bytes":5,"supplied_bytes":6,"repeated_bytes":7,"forgone_bytes":8}"#
+            r#"{"logical_bytes":1,"zero_bytes":2,"duplicate_bytes":3,"raw_bytes":4,"wire_bytes":5,"supplied_bytes":6,"repeated_bytes":7,"forgone_bytes":8,"saving":null}"#
         );
+    }
+
+    #[test]
+    fn a_sum_with_bytes_of_an_earlier_agent_has_no_saving() {
+        let saving = Saving {
+            stock_bytes: 9,
+            memory_wire_bytes: 2,
+            disk_wire_bytes: 3,
+            ..Saving::default()
+        };
+        let mut sum = Counters { wire: 5, saving, ..Counters::default() };
+        sum += sum;
+        sum += Counters::default();
+        assert_eq!(sum.known_saving().map(|it| it.stock_bytes), Some(18));
+        let stored = r#"{"logical":8,"zero":0,"duplicate":0,"raw":8,"wire":1,"supplied":0}"#;
+        sum += serde_json::from_str(stored).unwrap();
+        assert_eq!(sum.known_saving(), None);
     }
 
     #[test]

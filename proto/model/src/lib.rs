@@ -48,7 +48,7 @@ pub use action::Action;
 pub use balance::{
     BatchAdmission, BatchPriority, BatchState, MoveOutcome, MoveVerdict, OnFailure, RejectionReason,
 };
-pub use counters::{ByteKind, Counters};
+pub use counters::{ByteKind, Counters, Saving};
 pub use finding::{FindingCode, ProblemCode, Severity};
 pub use id::{
     BatchId, Connection, Crossing, EvacuationId, EventId, Generation, HostId, MigrationId, NotAnId,

@@ -11,6 +11,12 @@ pub const RECEIVED_NAME_LIMIT: usize = 255;
 /// The longest name in a file that people write (inventory, VM spec), in bytes.
 pub const WRITTEN_NAME_LIMIT: usize = 63;
 
+/// The most racks, hosts or links that a request names.
+pub const PLACES_LIMIT: usize = 1000;
+
+/// The most VMs that a request moves or excludes: as many as fit into a message.
+pub const VMS_LIMIT: usize = 20_000;
+
 /// In place of a host's name: a token for all new hosts.
 pub const ANY_HOST: &str = "*";
 
@@ -26,6 +32,33 @@ pub fn is_written_name(text: &str) -> bool {
     (1..=WRITTEN_NAME_LIMIT).contains(&text.len())
         && text.chars().all(inner)
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+}
+
+/// Why no host of the site passes the filters of a list. `site` has each host with its rack; an
+/// empty filter is none.
+pub fn unknown_filters<'a>(
+    site: impl Iterator<Item = (&'a str, &'a str)> + Clone,
+    rack: &str,
+    host: &str,
+) -> Vec<String> {
+    let is_rack = |name: &str| site.clone().any(|(_, rack)| rack == name);
+    let rack_of = |name: &str| site.clone().find(|(host, _)| *host == name).map(|(_, rack)| rack);
+    let mut warnings = Vec::new();
+    if !rack.is_empty() && !is_rack(rack) {
+        let hint = if rack_of(rack).is_some() { ", only a host" } else { "" };
+        warnings.push(format!("there is no rack {rack}{hint}; see rackferry host list"));
+    }
+    match rack_of(host) {
+        None if !host.is_empty() => {
+            let hint = if is_rack(host) { ", only a rack" } else { "" };
+            warnings.push(format!("there is no host {host}{hint}; see rackferry host list"));
+        }
+        Some(own) if own != rack && is_rack(rack) => {
+            warnings.push(format!("host {host} is in rack {own}, not in {rack}"));
+        }
+        _ => {}
+    }
+    warnings
 }
 
 // Shared text: plans, orders and records of large fleets name the same hosts and VMs over and over.
@@ -97,6 +130,17 @@ mod tests {
         for bad in ["", "a\nb", &"x".repeat(RECEIVED_NAME_LIMIT + 1)] {
             assert!(!is_received_name(bad), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn filters_that_no_host_passes_are_named() {
+        let of = |rack, host| unknown_filters([("a1", "a"), ("b1", "b")].into_iter(), rack, host);
+        assert!([of("", ""), of("a", ""), of("", "b1"), of("a", "a1")].concat().is_empty());
+        assert!(of("A", "")[0].starts_with("there is no rack A;"));
+        assert!(of("a1", "")[0].starts_with("there is no rack a1, only a host"));
+        assert!(of("", "a")[0].starts_with("there is no host a, only a rack"));
+        assert_eq!(of("a", "b1"), ["host b1 is in rack b, not in a"]);
+        assert_eq!(of("z", "z1").len(), 2);
     }
 
     #[test]

@@ -28,6 +28,9 @@ impl From<v1::EvacuationForecast> for view::EvacuationForecast {
                 view::FewerBytes { saved_bytes, more_seconds }
             }),
             busy_jobs: one.busy_jobs,
+            vms_waiting: one.vms_waiting,
+            stock_bytes: one.stock_bytes,
+            disk_bytes: one.disk_bytes,
             vms_unknown: one.vms_unknown,
             vms_diverging: one.vms_diverging,
         }

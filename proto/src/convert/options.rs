@@ -3,7 +3,7 @@
 use std::mem;
 
 use rackferry_model::{
-    AskedOptions, Counters, EvacuationOptions, MoveOptions, VmName,
+    AskedOptions, Counters, EvacuationOptions, MoveOptions, Saving, VmName,
     options::max_downtime_or_default,
 };
 
@@ -134,7 +134,7 @@ evacuation_options! { CreateEvacuationRequest Evacuation }
 
 impl From<Counters> for v1::TransferCounters {
     fn from(counters: Counters) -> Self {
-        let Counters { logical, zero, duplicate, raw, wire, supplied, repeated, forgone } =
+        let Counters { logical, zero, duplicate, raw, wire, supplied, repeated, forgone, saving } =
             counters;
         Self {
             logical_bytes: logical,
@@ -145,6 +145,13 @@ impl From<Counters> for v1::TransferCounters {
             supplied_bytes: supplied,
             repeated_bytes: repeated,
             forgone_bytes: forgone,
+            saving: (saving != Saving::default()).then_some(v1::Saving {
+                stock_bytes: saving.stock_bytes,
+                memory_wire_bytes: saving.memory_wire_bytes,
+                disk_wire_bytes: saving.disk_wire_bytes,
+                deduplication_bytes: saving.deduplication_bytes,
+                compression_bytes: saving.compression_bytes,
+            }),
         }
     }
 }
@@ -160,7 +167,15 @@ impl From<v1::TransferCounters> for Counters {
             supplied_bytes: supplied,
             repeated_bytes: repeated,
             forgone_bytes: forgone,
+            saving,
         } = message;
-        Self { logical, zero, duplicate, raw, wire, supplied, repeated, forgone }
+        let saving = saving.map_or_else(Saving::default, |saving| Saving {
+            stock_bytes: saving.stock_bytes,
+            memory_wire_bytes: saving.memory_wire_bytes,
+            disk_wire_bytes: saving.disk_wire_bytes,
+            deduplication_bytes: saving.deduplication_bytes,
+            compression_bytes: saving.compression_bytes,
+        });
+        Self { logical, zero, duplicate, raw, wire, supplied, repeated, forgone, saving }
     }
 }

@@ -265,6 +265,12 @@ impl From<v1::LaneStatus> for view::Lane {
     }
 }
 
+impl From<v1::EvacuationLimit> for view::EvacuationLimit {
+    fn from(v1::EvacuationLimit { evacuation, bytes_per_second }: v1::EvacuationLimit) -> Self {
+        Self { evacuation, bytes_per_second }
+    }
+}
+
 impl From<v1::LinkStatus> for view::Link {
     fn from(link: v1::LinkStatus) -> Self {
         Self {
@@ -275,6 +281,10 @@ impl From<v1::LinkStatus> for view::Link {
             bytes_per_second: link.bytes_per_second,
             cost: link.cost,
             limit: link.limit.map(Into::into),
+            in_force: link.in_force.map(|v1::LimitInForce { bytes_per_second, evacuations }| {
+                view::LimitInForce { bytes_per_second, evacuations }
+            }),
+            evacuation_limits: all(link.evacuation_limits),
             forth: link.forth.unwrap_or_default().into(),
             back: link.back.unwrap_or_default().into(),
         }

@@ -7,36 +7,50 @@ use thiserror::Error;
 
 /// The most names one range may stand for.
 const RANGE_LIMIT: u64 = 4096;
+/// The most bytes around a range: they are repeated in each of its names.
+const AROUND_LIMIT: usize = 255;
 
 /// The text is no list of names; says what is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{0}")]
 pub struct NoList(String);
 
-/// The names of a list, ranges expanded: at least one.
+/// A list of at least one name. Its ranges are counted, but not yet expanded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Names(Vec<String>);
+pub struct Names {
+    text: String,
+    count: usize,
+}
 
 impl FromStr for Names {
     type Err = NoList;
 
     fn from_str(text: &str) -> Result<Self, NoList> {
-        let mut names = Vec::new();
-        for item in items(text) {
-            names.extend(expand(item).map_err(NoList)?);
-        }
-        if names.is_empty() {
-            Err(NoList("it contains no name".to_owned()))
-        } else {
-            Ok(Self(names))
+        match items(text).map(count).sum::<Result<usize, _>>().map_err(NoList)? {
+            0 => Err(NoList("it contains no name".to_owned())),
+            count => Ok(Self { text: text.to_owned(), count }),
         }
     }
 }
 
 impl Names {
-    /// All names of several lists, in their order.
+    /// Refuses lists that stand for more than `limit` names together.
+    pub fn at_most<'a>(
+        lists: impl IntoIterator<Item = &'a Self>,
+        limit: usize,
+    ) -> Result<(), NoList> {
+        match lists.into_iter().map(|list| list.count).sum::<usize>() {
+            count if count > limit => Err(NoList(format!(
+                "{count} names are more than the limit of {limit}; split the request"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// All names of several lists, in their order. Check [`Names::at_most`] first.
     pub fn all(lists: Vec<Self>) -> Vec<String> {
-        lists.into_iter().flat_map(|Self(names)| names).collect()
+        let items = lists.iter().flat_map(|list| items(&list.text));
+        items.flat_map(|item| expand(item).expect("the list was read before")).collect()
     }
 }
 
@@ -53,31 +67,63 @@ pub fn items(text: &str) -> impl Iterator<Item = &str> {
 
 /// Every name that a text stands for: itself, if there is no range in it.
 pub fn expand(text: &str) -> Result<Vec<String>, String> {
+    let Some(Range { before, parts, after }) = range(text)? else {
+        return Ok(vec![text.to_owned()]);
+    };
+    let names =
+        |Part { from, to, width }| (from..=to).map(move |n| format!("{before}{n:0width$}{after}"));
+    Ok(parts.into_iter().flat_map(names).collect())
+}
+
+/// How many names [`expand`] would make.
+pub fn count(text: &str) -> Result<usize, String> {
+    Ok(range(text)?.map_or(1, |range| range.parts.iter().map(Part::count).sum::<u64>() as usize))
+}
+
+struct Range<'a> {
+    before: &'a str,
+    parts: Vec<Part>,
+    after: &'a str,
+}
+
+struct Part {
+    from: u64,
+    to: u64,
+    width: usize,
+}
+
+impl Part {
+    const fn count(&self) -> u64 {
+        self.to - self.from + 1
+    }
+}
+
+fn range(text: &str) -> Result<Option<Range<'_>>, String> {
     let Some((before, rest)) = text.split_once('[') else {
-        return if text.contains(']') {
-            Err("a ] without a [".to_owned())
-        } else {
-            Ok(vec![text.to_owned()])
-        };
+        return if text.contains(']') { Err("a ] without a [".to_owned()) } else { Ok(None) };
     };
     let (inside, after) = rest.split_once(']').ok_or("a [ without a ]")?;
     if after.contains(['[', ']']) || inside.contains('[') {
         return Err("only one range per name is supported".to_owned());
     }
-    let mut names = Vec::new();
+    if before.len() + after.len() > AROUND_LIMIT {
+        return Err(format!("a name is longer than {AROUND_LIMIT} bytes"));
+    }
+    let (mut parts, mut count) = (Vec::new(), 0);
     for part in inside.split(',').map(str::trim) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (from, to) = (number(first)?, number(last)?);
         if from > to {
             return Err(format!("the range {part} runs backwards"));
         }
-        if to - from >= RANGE_LIMIT || names.len() as u64 + (to - from) >= RANGE_LIMIT {
+        let part = Part { from, to, width: first.len() };
+        count += part.count();
+        if count > RANGE_LIMIT {
             return Err(format!("more than {RANGE_LIMIT} names in a range"));
         }
-        let width = first.len();
-        names.extend((from..=to).map(|n| format!("{before}{n:0width$}{after}")));
+        parts.push(part);
     }
-    Ok(names)
+    Ok(Some(Range { before, parts, after }))
 }
 
 fn number(text: &str) -> Result<u64, String> {
@@ -112,6 +158,20 @@ mod tests {
         assert_eq!(read("a,h[3-1]").unwrap_err().to_string(), "the range 3-1 runs backwards");
         let addresses: Vec<_> = items("[::1]:7400, a:7400").collect();
         assert_eq!(addresses, ["[::1]:7400", "a:7400"]);
+    }
+
+    #[test]
+    fn names_are_counted_without_being_made() {
+        let many: Names = "h[1-4096] ".repeat(100_000).parse().unwrap();
+        let refused = Names::at_most([&many], 1000).unwrap_err().to_string();
+        assert!(
+            refused.starts_with("409600000 names are more than the limit of 1000"),
+            "{refused}"
+        );
+        let half: Names = "h[1-498,7],x".parse().unwrap();
+        assert!(Names::at_most([&half, &half], 1000).is_ok());
+        assert!(Names::at_most([&half, &half], 999).is_err());
+        assert!(expand(&format!("{}[1-2]", "x".repeat(256))).is_err());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use rackferry_migrator::source::{Notice, Progress, SourceReport};
 use rackferry_migrator::stats::Totals;
 use rackferry_migrator::target::{self, TargetOutcome};
 use rackferry_model::control::{self, Activity, SessionEnd, SessionFigures, VmReport};
-use rackferry_model::{Counters, VmName};
+use rackferry_model::{Counters, Saving, VmName};
 
 use crate::vm::VmSummary;
 
@@ -88,6 +88,13 @@ pub fn counters(t: &Totals) -> Counters {
         supplied: t.supplied_bytes,
         repeated: t.repeated_bytes,
         forgone: t.forgone_bytes,
+        saving: Saving {
+            stock_bytes: t.stock_bytes(),
+            memory_wire_bytes: t.wire_bytes - t.disk_bytes,
+            disk_wire_bytes: t.disk_bytes,
+            deduplication_bytes: t.deduplication_bytes(),
+            compression_bytes: t.compression_bytes,
+        },
     }
 }
 

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::{
     admission::Impossible,
-    run::{Outcome, percentile, run},
+    run::{Outcome, Saving, percentile, run},
     scenario::Scenario,
     strategy::Strategy,
 };
@@ -201,6 +201,8 @@ pub struct Answer {
     pub left_behind: usize,
     /// Bytes on links between racks: median.
     pub core_bytes: f64,
+    /// Against stock QEMU, in the run that has those bytes.
+    pub saving: Saving,
     /// The link that comes nearest to what it may carry.
     pub busiest_link: String,
     /// The largest part that tenants lose on any link, in any run.
@@ -268,6 +270,8 @@ fn answer(deadline_ns: Option<u64>, runs: &[Outcome]) -> Answer {
     let good = runs.iter().filter(done).count();
     let seconds = sorted(&|run| run.seconds);
     let most = |of: &dyn Fn(&Outcome) -> f64| sorted(of).last().copied().unwrap_or(0.0);
+    let core_bytes = percentile(&sorted(&|run| run.bytes.total() as f64), 50);
+    let median = runs.iter().min_by_key(|run| run.bytes.total().abs_diff(core_bytes as u64));
     Answer {
         verdict: match good {
             all if all == runs.len() => Verdict::Yes,
@@ -280,7 +284,8 @@ fn answer(deadline_ns: Option<u64>, runs: &[Outcome]) -> Answer {
         seconds_high: percentile(&seconds, 90),
         vms: runs.first().map_or(0, |run| run.vms),
         left_behind: runs.iter().map(|run| run.vms - run.moved).max().unwrap_or(0),
-        core_bytes: percentile(&sorted(&|run| run.bytes.total() as f64), 50),
+        core_bytes,
+        saving: median.map(|run| run.saving).unwrap_or_default(),
         busiest_link: runs
             .first()
             .and_then(Outcome::busiest)

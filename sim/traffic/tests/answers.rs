@@ -41,6 +41,19 @@ fn outcome(scenario: &Scenario, strategy: &str, seed: u64) -> Outcome {
 }
 
 #[test]
+fn the_saving_is_counted_against_precopy() {
+    let scenario = scenario("");
+    let [ours, stock] = ["rackferry", "precopy"].map(|name| outcome(&scenario, name, 7));
+    let near = |a: u64, b: u64| a.abs_diff(b) < b / 100;
+    assert!(near(stock.saving.stock_bytes, stock.bytes.total()), "{:?}", stock.saving);
+    assert_eq!((stock.saving.deduplication_bytes, stock.saving.compression_bytes), (0, 0));
+    let saving = ours.saving;
+    assert!(saving.deduplication_bytes > 0 && saving.compression_bytes > 0, "{saving:?}");
+    let all = ours.bytes.total() + saving.deduplication_bytes + saving.compression_bytes;
+    assert!(near(all, saving.stock_bytes), "{saving:?}");
+}
+
+#[test]
 fn the_same_seed_gives_the_same_result() {
     let scenario = scenario("");
     for strategy in Strategy::all() {

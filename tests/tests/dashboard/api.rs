@@ -132,6 +132,13 @@ pub fn serves_scripts<'a>(site: &Site<'_>, address: &'a Address) -> Script<'a> {
     script.post("/limits", json!({"limits": ["core0=fast"]}), 400);
     script.post("/plans", json!({"source": "a"}), 422);
     script.post("/plans", json!({"sources": ["a"], "selector": ""}), 400);
+    script.post("/plans", json!({"sources": ["a"], "selector": "teir!=db"}), 400);
+    script.post("/cordon", json!({"places": vec!["h[1-4096]"; 100]}), 400);
+    let limited = json!({"sources": ["a"], "selector": "!frozen", "link_limits": ["all=16Mbit"]});
+    let text = script.post("/plans", limited, 200)["text"].to_string();
+    assert!(text.contains("core0 16") && text.contains("no VM has the label frozen"), "{text}");
+    assert!(script.call("/vms?search=tier!=DB", None, 200)["warnings"].is_array());
+    script.call("/events?host=a-01", None, 404);
     let start =
         script.post("/plans", json!({"sources": ["a"], "selector": "tier=db"}), 200)["start"]
             .take();

@@ -22,7 +22,9 @@ use std::ffi::OsString;
 pub use balance::{Batch, Rebalance};
 pub use certificate::{Certificate, Init, Issue, IssuedRole, Setup, Token};
 pub use check::{Check, Doctor};
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, error::ErrorKind};
+use clap::{
+    ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, error::ErrorKind,
+};
 pub use cluster::Cluster;
 pub use dashboard::Dashboard;
 pub use evacuation::{Apply, Cancel, Evacuate, Evacuation, Plan, Report, Restore, Status};
@@ -33,7 +35,8 @@ pub use inventory::{Inventory, Limit};
 pub use migration::{ForceSwitchover, Migrate, Migration};
 pub use protection::{Failover, Protect, Protection, Recover, Unprotect};
 pub use rack::Rack;
-use rackferry_text::manual::Manual;
+use rackferry_model::name::{PLACES_LIMIT, VMS_LIMIT};
+use rackferry_text::{list::Names, manual::Manual};
 pub use trace::Trace;
 pub use vm::{SomeVms, Vm};
 
@@ -77,9 +80,22 @@ impl Args {
         let matches = command.try_get_matches_from_mut(line)?;
         match matches.subcommand().and_then(|(_, of_command)| behind::misplaced(of_command)) {
             Some(why) => Err(command.error(ErrorKind::ArgumentConflict, why)),
-            None => Self::from_arg_matches(&matches),
+            None => match too_many(&matches) {
+                Some(why) => Err(command.error(ErrorKind::TooManyValues, why)),
+                None => Self::from_arg_matches(&matches),
+            },
         }
     }
+}
+
+/// Counts the names of every argument, before a command expands its ranges.
+fn too_many(matches: &ArgMatches) -> Option<String> {
+    let of_argument = |id: &clap::Id| {
+        let lists = matches.try_get_many::<Names>(id.as_str()).ok()??;
+        let limit = if id == "exclude" { VMS_LIMIT } else { PLACES_LIMIT };
+        Some(Names::at_most(lists, limit).err()?.to_string())
+    };
+    matches.ids().find_map(of_argument).or_else(|| too_many(matches.subcommand()?.1))
 }
 
 /// Output format.
@@ -208,6 +224,21 @@ mod tests {
     #[test]
     fn every_command_line_in_the_manual_is_read() {
         rackferry_manual::is_read_by::<Args>(&["rackferry"]);
+    }
+
+    #[test]
+    fn too_many_names_are_refused_with_the_limit() {
+        for (line, limit) in [
+            ("cordon h[1-600] g[1-600]", 1000),
+            ("evacuate a --to h[1-1001]", 1000),
+            ("trace record h[1-1001]", 1000),
+            ("recover h --to h[1-1001]", 1000),
+            ("plan a --exclude a[1-4096],b[1-4096],c[1-4096],d[1-4096],e[1-4096]", 20_000),
+        ] {
+            let refused = Args::read(format!("rackferry {line}").split(' ')).expect_err(line);
+            assert!(refused.to_string().contains(&format!("limit of {limit};")), "{refused}");
+        }
+        assert!(Args::read("rackferry plan h[1-1000] --exclude v[1-4096]".split(' ')).is_ok());
     }
 
     #[test]

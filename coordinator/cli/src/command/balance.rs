@@ -149,6 +149,12 @@ pub async fn batch(context: &Context, args: Batch) -> Result<Code, Failure> {
 
 async fn list(context: &Context, active_only: bool, origin: String) -> Result<Code, Failure> {
     let batches = context.client.batches(active_only, &origin).await?;
+    if batches.is_empty()
+        && !origin.is_empty()
+        && context.client.batches(false, &origin).await?.is_empty()
+    {
+        super::warn([format!("no batch has the origin {origin}")]);
+    }
     context.print(|| render::balance::list(&batches), || render::json::batches(&batches));
     Ok(Code::Done)
 }

@@ -60,6 +60,7 @@ async fn agree(context: &Context, request: &CreateEvacuationRequest) -> Result<A
     super::tell_uncordoned(&plan.uncordoned_hosts, true);
     let warnings = render::plan::warnings(&plan.warned);
     print::note(render::plan::screen(&evacuation, &plan.blocked, &[]) + &warnings);
+    super::warn(&plan.warnings);
     if !plan.blocked.is_empty() {
         tell_without(&evacuation, &plan.blocked);
         return Ok(Answer::Blocked);
@@ -142,6 +143,7 @@ pub async fn create(
     match context.client.evacuate(request).await {
         Ok(answer) => {
             super::tell_uncordoned(&answer.uncordoned_hosts, is_plan);
+            super::warn(&answer.warnings);
             Ok(Some(answer))
         }
         Err(failure) => {

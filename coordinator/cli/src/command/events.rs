@@ -1,6 +1,6 @@
 //! Command `events`: the event log.
 
-use rackferry_client::{EventFilter, view::Event, watch};
+use rackferry_client::{EventFilter, EventQuery, view::Event, watch};
 use rackferry_text::print;
 
 use super::{
@@ -18,13 +18,15 @@ pub async fn run(context: &Context, args: Events) -> Result<Code, Failure> {
     let mut filter = context.client.event_filter(query.clone()).await?;
     let (events, latest) = context.client.events(&filter, args.limit).await?;
     // A name that was forgotten may still have events; one without any may be mistyped.
-    if events.is_empty() && !args.follow {
-        if let Some(host) = &query.host {
-            context.client.host(host).await?;
+    if events.is_empty() {
+        match are_known(context, &query).await {
+            // It may be about to appear.
+            Err(unknown) if args.follow => super::warn([unknown.text()]),
+            known => known?,
         }
-        if let Some(vm) = &query.vm {
-            context.client.vm(vm).await?;
-        }
+        super::warn(
+            query.caller.iter().map(|caller| format!("no matching event has the caller {caller}")),
+        );
     }
     // True while somebody reads.
     let print_each = |filter: &EventFilter, events: &[Event]| {
@@ -45,4 +47,14 @@ pub async fn run(context: &Context, args: Events) -> Result<Code, Failure> {
         .await?;
     }
     Ok(Code::Done)
+}
+
+async fn are_known(context: &Context, query: &EventQuery) -> Result<(), Failure> {
+    if let Some(host) = &query.host {
+        context.client.host(host).await?;
+    }
+    if let Some(vm) = &query.vm {
+        context.client.vm(vm).await?;
+    }
+    Ok(())
 }

@@ -1,9 +1,12 @@
 //! Commands `vm list`, `host list` and `host show`.
 
-use rackferry_model::label::selects;
-use rackferry_text::print;
+use rackferry_model::{
+    label::{doubts, selects},
+    name::unknown_filters,
+    view::Host,
+};
 
-use super::Context;
+use super::{Context, warn};
 use crate::{
     exit::{Code, Failure},
     render,
@@ -19,9 +22,16 @@ pub async fn vms(
         context.client.require(1, "selectors")?;
     }
     let mut vms = context.client.vms(rack, host).await?;
-    let hosts = if vms.is_empty() { context.client.hosts("").await? } else { Vec::new() };
-    if !hosts.is_empty() && hosts.iter().all(|host| host.manager_note.is_some()) {
-        print::note("warning: VMs of the manager may be missing; see rackferry doctor");
+    if vms.is_empty() {
+        let hosts = warn_of_unknown(context, rack, host).await?;
+        if !hosts.is_empty() && hosts.iter().all(|host| host.manager_note.is_some()) {
+            warn(["VMs of the manager may be missing; see rackferry doctor"]);
+        }
+    }
+    if !selector.is_empty() {
+        let is_all = rack.is_empty() && host.is_empty();
+        let site = if is_all { &vms } else { &context.client.vms("", "").await? };
+        warn(doubts(selector, site.iter().map(|vm| &vm.labels)));
     }
     vms.retain(|vm| selects(selector, &vm.labels));
     context.print(|| render::inventory::vms(&vms), || render::json::vms(&vms));
@@ -30,8 +40,18 @@ pub async fn vms(
 
 pub async fn hosts(context: &Context, rack: String) -> Result<Code, Failure> {
     let hosts = context.client.hosts(&rack).await?;
+    if hosts.is_empty() {
+        warn_of_unknown(context, &rack, "").await?;
+    }
     context.print(|| render::inventory::hosts(&hosts), || render::json::hosts(&hosts));
     Ok(Code::Done)
+}
+
+/// A mistyped name must not look like an empty place. Returns all hosts.
+async fn warn_of_unknown(context: &Context, rack: &str, host: &str) -> Result<Vec<Host>, Failure> {
+    let hosts = context.client.hosts("").await?;
+    warn(unknown_filters(hosts.iter().map(|it| (&*it.name, &*it.rack)), rack, host));
+    Ok(hosts)
 }
 
 pub async fn host(context: &Context, name: &str) -> Result<Code, Failure> {

@@ -174,6 +174,10 @@ fn print(output: Output, table: impl FnOnce() -> String, json: impl FnOnce() -> 
     })
 }
 
+fn warn(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
+    warnings.into_iter().for_each(|one| print::note(format_args!("warning: {one}")));
+}
+
 /// Names targets whose cordon ends because they are targets.
 fn tell_uncordoned(hosts: &[String], is_plan: bool) {
     if !hosts.is_empty() {

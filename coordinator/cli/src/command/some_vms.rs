@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use rackferry_text::{list::expand, print};
+use rackferry_model::name::VMS_LIMIT;
+use rackferry_text::{
+    list::{count, expand},
+    print,
+};
 use serde_json::json;
 
 use super::Context;
@@ -26,6 +30,12 @@ pub async fn names(
             .await?
             .into_iter()
             .collect());
+    }
+    let all: usize = asked.names.iter().map(|name| count(name).unwrap_or(1)).sum();
+    if all > VMS_LIMIT {
+        let why =
+            format!("{all} names are more than the limit of {VMS_LIMIT}; use --all or --host");
+        return Err(Failure::Usage(why));
     }
     let mut names = BTreeSet::new();
     for name in &asked.names {

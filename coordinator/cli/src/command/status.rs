@@ -16,8 +16,12 @@ pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
     }
     let evacuation = context.client.evacuation(&id).await?;
     let code = ending::of_evacuation(&evacuation);
+    let mut lower = String::new();
+    if !evacuation.evacuation_options.link_limits.is_empty() && !ending::is_over(&evacuation) {
+        lower = render::site::lower_limits(&context.client.links().await?, &evacuation.id);
+    }
     context.print(
-        || render::evacuation::detail(&evacuation, context.client.now_unix_ms()),
+        || render::evacuation::detail(&evacuation, context.client.now_unix_ms()) + &lower,
         || render::json::evacuation(&evacuation, &[], code),
     );
     Ok(code)

@@ -7,9 +7,10 @@ use axum::{
 use rackferry_client::v1;
 use rackferry_model::{
     AskedOptions, Reason, label,
+    name::{PLACES_LIMIT, VMS_LIMIT},
     view::{self, Evacuation, Host, Link, Migration, PlannedMove, Staying},
 };
-use rackferry_text::list::Names;
+use rackferry_text::list::{Names, NoList};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -28,6 +29,8 @@ pub struct Evacuate {
     targets: Vec<String>,
     selector: Option<String>,
     exclude: Vec<String>,
+    /// In addition to those of the links; written as for `/limits`.
+    link_limits: Vec<String>,
     /// 0: no limit.
     max_failures: u32,
     max_downtime_ms: Option<u32>,
@@ -61,6 +64,9 @@ pub struct Started<T> {
     work: T,
     /// Targets that an earlier evacuation has cordoned, and that accept VMs again.
     uncordoned_hosts: Vec<String>,
+    /// Terms of the selector that name what no VM has.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -100,10 +106,22 @@ pub struct Restore {
     request_id: Option<String>,
 }
 
-fn places(texts: &[String]) -> Result<Vec<String>, Refusal> {
-    let read =
-        |text: &String| text.parse().map_err(|why| Refusal::usage(format!("{text:?}: {why}")));
-    Ok(Names::all(texts.iter().map(read).collect::<Result<_, _>>()?))
+/// The names in a field of a request.
+fn names(field: &str, texts: &[String], limit: usize) -> Result<Vec<String>, Refusal> {
+    let refuse = |why: NoList| Refusal::usage(format!("{field}: {why}"));
+    let lists: Vec<Names> =
+        texts.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(refuse)?;
+    Names::at_most(&lists, limit).map_err(refuse)?;
+    Ok(Names::all(lists))
+}
+
+fn link_limits(texts: &[String]) -> Result<Vec<limit::LinkLimit>, Refusal> {
+    if texts.len() > PLACES_LIMIT {
+        return Err(Refusal::usage(format!(
+            "more than {PLACES_LIMIT} limits; all=LIMIT sets every link"
+        )));
+    }
+    texts.iter().map(|text| text.parse().map_err(Refusal::usage)).collect()
 }
 
 fn new_id() -> String {
@@ -111,7 +129,11 @@ fn new_id() -> String {
 }
 
 impl Evacuate {
-    fn request(self, validate_only: bool) -> Result<v1::CreateEvacuationRequest, Refusal> {
+    async fn request(
+        self,
+        mirror: &Mirror,
+        validate_only: bool,
+    ) -> Result<v1::CreateEvacuationRequest, Refusal> {
         let Self {
             max_failures,
             max_downtime_ms,
@@ -125,9 +147,11 @@ impl Evacuate {
             return Err(Refusal::usage(label::NOT_A_SELECTOR));
         }
         Ok(v1::CreateEvacuationRequest {
-            sources: places(&self.sources)?,
-            targets: places(&self.targets)?,
-            exclude: places(&self.exclude)?,
+            sources: names("sources", &self.sources, PLACES_LIMIT)?,
+            targets: names("targets", &self.targets, PLACES_LIMIT)?,
+            exclude: names("exclude", &self.exclude, VMS_LIMIT)?,
+            link_limits: limit::of_each_link(&mirror.client, link_limits(&self.link_limits)?)
+                .await?,
             options: Some(AskedOptions { max_downtime_ms, verify, ..Default::default() }.into()),
             request_id: self.request_id.unwrap_or_else(new_id),
             moves: self.moves.into_iter().map(Into::into).collect(),
@@ -155,22 +179,30 @@ async fn unless_empty(
 }
 
 fn empty_plan() -> view::Plan {
-    let (blocked, warned, uncordoned_hosts) = Default::default();
-    view::Plan { evacuation: v1::Evacuation::default().into(), blocked, warned, uncordoned_hosts }
+    let (blocked, warned, uncordoned_hosts, warnings) = Default::default();
+    view::Plan {
+        evacuation: v1::Evacuation::default().into(),
+        blocked,
+        warned,
+        uncordoned_hosts,
+        warnings,
+    }
 }
 
 pub async fn plan(mirror: State<Mirror>, Json(mut asked): Json<Evacuate>) -> Answer<Planned> {
     asked.request_id.get_or_insert_with(new_id);
-    let Some(plan) = unless_empty(&mirror, asked.clone().request(true)?).await? else {
+    let Some(plan) = unless_empty(&mirror, asked.clone().request(&mirror, true).await?).await?
+    else {
         let effect = if asked.no_cordon { "" } else { " The start only cordons them." };
         let text = format!("The hosts have no VM to move.{effect}");
         return Ok(Json(Planned { plan: empty_plan(), text, start: Some(asked) }));
     };
-    let view::Plan { evacuation, blocked, warned, uncordoned_hosts } = &plan;
+    let view::Plan { evacuation, blocked, warned, uncordoned_hosts, warnings } = &plan;
     let mut text = render::plan::screen(evacuation, blocked, &[]) + &render::plan::warnings(warned);
     if !uncordoned_hosts.is_empty() {
         text += &format!("\n{}", render::plan::uncordoned(uncordoned_hosts, true));
     }
+    text.extend(warnings.iter().map(|warning| format!("\nwarning: {warning}")));
     let (moves, left_out) =
         (evacuation.vms.iter().map(Into::into).collect(), evacuation.left_out.clone());
     let start = blocked.is_empty().then_some(Evacuate { moves, left_out, ..asked });
@@ -181,8 +213,14 @@ pub async fn evacuate(
     mirror: State<Mirror>,
     Json(asked): Json<Evacuate>,
 ) -> Answer<Started<Evacuation>> {
-    let plan = unless_empty(&mirror, asked.request(false)?).await?.unwrap_or_else(empty_plan);
-    Ok(Json(Started { work: plan.evacuation, uncordoned_hosts: plan.uncordoned_hosts }))
+    let plan = unless_empty(&mirror, asked.request(&mirror, false).await?)
+        .await?
+        .unwrap_or_else(empty_plan);
+    Ok(Json(Started {
+        work: plan.evacuation,
+        uncordoned_hosts: plan.uncordoned_hosts,
+        warnings: plan.warnings,
+    }))
 }
 
 pub async fn restore(
@@ -210,20 +248,17 @@ pub async fn cancel(mirror: State<Mirror>, id: Path<String>) -> Answer<Evacuatio
 }
 
 pub async fn cordon(mirror: State<Mirror>, Json(asked): Json<Cordon>) -> Answer<Vec<Host>> {
-    Ok(Json(mirror.client.cordon(places(&asked.places)?, asked.reason).await?))
+    Ok(Json(
+        mirror.client.cordon(names("places", &asked.places, PLACES_LIMIT)?, asked.reason).await?,
+    ))
 }
 
 pub async fn uncordon(mirror: State<Mirror>, Json(asked): Json<Cordon>) -> Answer<Vec<Host>> {
-    Ok(Json(mirror.client.uncordon(places(&asked.places)?).await?))
+    Ok(Json(mirror.client.uncordon(names("places", &asked.places, PLACES_LIMIT)?).await?))
 }
 
 pub async fn limits(mirror: State<Mirror>, Json(asked): Json<Limits>) -> Answer<Vec<Link>> {
-    let limits = asked
-        .limits
-        .iter()
-        .map(|text| text.parse().map_err(Refusal::usage))
-        .collect::<Result<_, _>>()?;
-    Ok(Json(limit::set(&mirror.client, limits).await?))
+    Ok(Json(limit::set(&mirror.client, link_limits(&asked.limits)?).await?))
 }
 
 pub async fn migrate(
@@ -234,5 +269,5 @@ pub async fn migrate(
     let request_id = request_id.unwrap_or_else(new_id);
     let request = v1::CreateMigrationRequest { vm, target_host, request_id, options: None };
     let (work, uncordoned_hosts) = mirror.client.migrate(request).await?;
-    Ok(Json(Started { work, uncordoned_hosts }))
+    Ok(Json(Started { work, uncordoned_hosts, warnings: Vec::new() }))
 }

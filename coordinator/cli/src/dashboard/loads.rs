@@ -25,8 +25,11 @@ impl Loads {
             if samples.back().is_some_and(|(at, _)| now - at > GAP) {
                 samples.push_back((now, [f64::NAN; 3]));
             }
-            let rates =
-                [link.forth.sent_bytes_per_second, link.back.sent_bytes_per_second, link.allowed()];
+            let rates = [
+                link.forth.sent_bytes_per_second,
+                link.back.sent_bytes_per_second,
+                link.allowed_now(),
+            ];
             samples.push_back((now, rates.map(|rate| rate.map_or(f64::NAN, |it| it as f64))));
             (link.name.clone(), samples)
         };

@@ -20,7 +20,10 @@ use super::{
     refusal::{Answer, Refusal},
     views::{self, EvacuationDetail, EvacuationRow, HostDetail, Overview, Rows, VmHistory, Window},
 };
-use crate::{args::Search, render::report};
+use crate::{
+    args::Search,
+    render::{report, site},
+};
 
 const EVENTS: u32 = 200;
 
@@ -38,7 +41,10 @@ pub struct Session {
 pub struct LinkRow {
     #[serde(flatten)]
     link: Link,
+    /// The limit in force.
     allowed_bytes_per_second: Option<u64>,
+    /// Where it comes from, and the other limits; empty if the link has only its own.
+    limit_note: String,
     chart_html: String,
 }
 
@@ -55,7 +61,7 @@ pub async fn site(mirror: State<Mirror>) -> Answer<Overview> {
 }
 
 pub async fn vms(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Arc<Vm>>> {
-    Ok(Json(views::vms(mirror.site()?.vms.values(), &window)))
+    Ok(Json(views::vms(&*mirror.site()?, None, &window)))
 }
 
 pub async fn vm(
@@ -97,7 +103,8 @@ pub async fn links(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<
     links.sort_by(|a, b| b.0.cmp(&a.0).then(b.1.total_cmp(&a.1)));
     Ok(Json(window.cut(links, |(.., link)| LinkRow {
         link: link.clone(),
-        allowed_bytes_per_second: link.allowed(),
+        allowed_bytes_per_second: link.allowed_now(),
+        limit_note: site::other_limits(link),
         chart_html: loads.chart(link),
     })))
 }
@@ -145,7 +152,16 @@ pub async fn report(
 pub async fn events(mirror: State<Mirror>, Query(search): Query<Search>) -> Answer<Vec<Event>> {
     let (site, query) =
         (mirror.site()?, search.query(mirror.client.now_unix_ms()).map_err(Refusal::usage)?);
+    let host = query.host.as_deref().filter(|name| !site.hosts.contains_key(*name));
+    let vm = query.vm.as_deref().filter(|name| !site.vms.contains_key(*name));
+    let unknown = host.map(|name| Refusal::unknown("host", name));
+    let unknown = unknown.or(vm.map(|name| Refusal::unknown("VM", name)));
     let filter =
         EventFilter::new(query, site.hosts.values(), site.migrations.values().map(|one| &**one));
-    Ok(Json(mirror.client.events(&filter, EVENTS).await?.0.into_iter().rev().collect()))
+    let (events, _) = mirror.client.events(&filter, EVENTS).await?;
+    match unknown {
+        // A name that was forgotten may still have events; one without any may be mistyped.
+        Some(unknown) if events.is_empty() => Err(unknown),
+        _ => Ok(Json(events.into_iter().rev().collect())),
+    }
 }

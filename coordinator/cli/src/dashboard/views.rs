@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use rackferry_client::{Site, ending};
 use rackferry_model::{
-    Phase,
+    Phase, Saving, label,
     protection::{Protection, ProtectionState},
     view::{Evacuation, Event, Host, Migration, Problem, Staying, Vm},
 };
@@ -40,6 +40,9 @@ pub struct Rows<T> {
     /// Of all pages.
     total: usize,
     rows: Vec<T>,
+    /// Selectors in the search that name what no VM has.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 impl Window {
@@ -47,7 +50,7 @@ impl Window {
         let all: Vec<T> = all.into_iter().collect();
         let total = all.len();
         let rows = all.into_iter().skip(self.offset.unwrap_or(0)).take(self.limit.unwrap_or(ROWS));
-        Rows { total, rows: rows.map(show).collect() }
+        Rows { total, rows: rows.map(show).collect(), warnings: Vec::new() }
     }
 
     fn words(&self) -> impl Iterator<Item = &str> {
@@ -76,6 +79,8 @@ pub struct Overview {
     /// Of all migrations in the history.
     logical_bytes: u64,
     wire_bytes: u64,
+    /// Of those migrations that have counted it.
+    saving: Saving,
     protections: Rows<Protection>,
     /// None until they were checked.
     problems: Option<Rows<Problem>>,
@@ -150,6 +155,8 @@ pub fn overview(site: &Site) -> Overview {
     let all = latest_first(site);
     let running = all.iter().filter(|one| !ending::is_over(one)).count();
     let counters = site.migrations.values().map(|one| one.counters);
+    let mut saving = Saving::default();
+    counters.clone().filter_map(|it| it.known_saving()).for_each(|one| saving += one);
     Overview {
         hosts: site.hosts.values().cloned().collect(),
         evacuations: all
@@ -162,6 +169,7 @@ pub fn overview(site: &Site) -> Overview {
         waits: GLANCE.cut(grouped(active()), |wait| wait),
         logical_bytes: counters.clone().map(|it| it.logical).fold(0, u64::saturating_add),
         wire_bytes: counters.map(|it| it.wire).fold(0, u64::saturating_add),
+        saving,
         protections: protections(site, &GLANCE),
         problems: problems(site, &GLANCE),
         events: GLANCE.cut(site.events.iter().rev(), Clone::clone).rows,
@@ -212,20 +220,28 @@ pub fn problems(site: &Site, window: &Window) -> Option<Rows<Problem>> {
     Some(window.cut(site.problems.as_ref()?.iter().filter(is_found), Clone::clone))
 }
 
-pub fn vms<'a>(all: impl Iterator<Item = &'a Arc<Vm>>, window: &Window) -> Rows<Arc<Vm>> {
+/// Of a host, or of all.
+pub fn vms(site: &Site, host: Option<&str>, window: &Window) -> Rows<Arc<Vm>> {
     let has = |vm: &Vm, word: &str| {
         let condition = vm.condition.0.map_or("", rackferry_model::Word::as_str);
-        rackferry_model::label::selects(word, &vm.labels)
-            || occurs(word, &[&vm.name, &vm.host, &vm.rack, condition])
+        label::selects(word, &vm.labels) || occurs(word, &[&vm.name, &vm.host, &vm.rack, condition])
     };
-    window.cut(all.filter(|vm| window.words().all(|word| has(vm, word))), Clone::clone)
+    let all = site.vms.values().filter(|vm| host.is_none_or(|host| vm.host == host));
+    let found = all.filter(|vm| window.words().all(|word| has(vm, word)));
+    let selector =
+        Vec::from_iter(window.words().filter(|word| word.contains(['=', '!']))).join(",");
+    let doubts = label::doubts(&selector, site.vms.values().map(|vm| &vm.labels));
+    Rows {
+        warnings: doubts.iter().map(ToString::to_string).collect(),
+        ..window.cut(found, Clone::clone)
+    }
 }
 
 pub fn host(site: &Site, name: &str, window: &Window) -> Option<HostDetail> {
     let problems = site.problems.as_deref().unwrap_or_default().iter();
     Some(HostDetail {
         host: site.hosts.get(name)?.clone(),
-        vms: vms(site.vms.values().filter(|vm| vm.host == name), window),
+        vms: vms(site, Some(name), window),
         problems: problems.filter(|it| it.host.as_deref() == Some(name)).cloned().collect(),
     })
 }

@@ -2,7 +2,7 @@
 
 use rackferry_client::ending::{is_over, is_stuck_one};
 use rackferry_model::{
-    Counters, End, EvacuationState, Phase, WaitCode,
+    Counters, End, EvacuationState, Phase, Saving, WaitCode,
     view::{Evacuation, Limit, Migration, WaitReason},
 };
 
@@ -172,17 +172,19 @@ pub fn summary(evacuation: &Evacuation) -> String {
         bytes(totals.memory_done_bytes),
         bytes(totals.memory_bytes),
         bytes(counters.wire),
-        saved(&counters).map(|percent| format!(" · saved {percent}")).unwrap_or_default(),
+        counters.known_saving().as_ref().map(saving_so_far).unwrap_or_default(),
         forecast::rest(evacuation),
-        limits(&evacuation.evacuation_options.link_limits),
+        limits(&evacuation.evacuation_options.link_limits)
+            .map(|limits| format!("  limits  {limits}\n"))
+            .unwrap_or_default(),
     )
 }
 
-/// The line with limits of its own, if it has any.
-fn limits(limits: &[Limit]) -> String {
+/// Limits of its own, if it has any.
+pub fn limits(limits: &[Limit]) -> Option<String> {
     let each = limits.iter().map(|limit| format!("{} {}", limit.link, super::site::limit(limit)));
     let each: Vec<String> = each.collect();
-    if each.is_empty() { String::new() } else { format!("  limits  {}\n", each.join(" · ")) }
+    (!each.is_empty()).then(|| format!("{}, or a link's own if that is lower", each.join(" · ")))
 }
 
 /// One evacuation at its end.
@@ -242,8 +244,51 @@ pub fn transfer(counters: &Counters) -> String {
     text += &line("duplicate", counters.duplicate);
     text += &line("raw", counters.raw);
     text += &line("on the wire", counters.wire);
-    text += &format!("  {:<12}{:>11}", "saved", saved(counters).unwrap_or_else(|| "-".to_owned()));
-    text + &excess(counters)
+    text + &against_stock(counters) + &excess(counters)
+}
+
+fn against_stock(counters: &Counters) -> String {
+    let line = |name: &str, value: &str, note: &str| {
+        format!("  {name:<12}{value:>11}  {note}").trim_end().to_owned()
+    };
+    let Some(saving) = counters.known_saving() else {
+        let why = if counters.wire > 0 { "not counted by an earlier version" } else { "" };
+        return line("saved", "-", why);
+    };
+    let mut lines = Vec::new();
+    if saving.disk_wire_bytes > 0 {
+        let note = "of that, copied as they are and left out below";
+        lines.push(line("disks", &bytes(saving.disk_wire_bytes), note));
+    }
+    let note = "would send for this memory, without compression";
+    lines.push(line("stock QEMU", &bytes(saving.stock_bytes), note));
+    lines.push(line("saved", saved(&saving).as_deref().unwrap_or("-"), &causes(&saving)));
+    lines.join("\n")
+}
+
+/// Lines below that about memory.
+fn saving_so_far(saving: &Saving) -> String {
+    let mut text = String::new();
+    if let Some(percent) = saved(saving) {
+        text += &format!("\n  saved   {percent} against stock QEMU: {}", causes(saving));
+    }
+    if saving.disk_wire_bytes > 0 {
+        let disks = bytes(saving.disk_wire_bytes);
+        text += &format!("\n  disks   {disks} of what was sent, copied as they are");
+    }
+    text
+}
+
+fn causes(saving: &Saving) -> String {
+    let Saving { stock_bytes, memory_wire_bytes, deduplication_bytes, compression_bytes, .. } =
+        *saving;
+    let (equal, compressed) = (bytes(deduplication_bytes), bytes(compression_bytes));
+    let text = format!("{equal} by deduplication, {compressed} by compression");
+    let parts = [memory_wire_bytes, deduplication_bytes, compression_bytes];
+    match parts.into_iter().fold(stock_bytes, u64::saturating_sub) {
+        rest if rest > stock_bytes / 100 => format!("{text}, {} of page headers", bytes(rest)),
+        _ => text,
+    }
 }
 
 /// Why more was sent than each new content once. Older agents report too little for that.
@@ -272,9 +317,9 @@ fn excess(counters: &Counters) -> String {
     shown.fold(head, |text, (part, why)| format!("{text}\n    +{:>20}  {why}", bytes(*part)))
 }
 
-pub fn saved(counters: &Counters) -> Option<String> {
-    let percent = saved_percent(counters.logical, counters.wire)?;
-    Some(format!("{percent:.1} %"))
+fn saved(saving: &Saving) -> Option<String> {
+    let percent = saved_percent(saving.stock_bytes, saving.memory_wire_bytes)?;
+    Some(format!("{percent:.1} %").replace("-0.0", "0.0"))
 }
 
 /// What became of a VM: where it runs now is what people want to know.

@@ -17,6 +17,15 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         core += &format!("; {} more if VMs were placed by free memory", bytes(saved));
     }
     line("core links", core);
+    if forecast.disk_bytes > 0 {
+        line("disks", format!("{} of that, copied as they are", bytes(forecast.disk_bytes)));
+    }
+    if let Some(stock) = forecast.stock_bytes.filter(|stock| *stock > 0) {
+        line(
+            "stock QEMU",
+            format!("at least {} for the memory, without compression", bytes(stock)),
+        );
+    }
     let wait = jobs(forecast).map(|jobs| format!(", plus the wait for {jobs}"));
     line("time", with_interval(forecast.seconds, time) + &wait.unwrap_or_default());
     if let Some(FewerBytes { saved_bytes, more_seconds }) = forecast.fewer_bytes {
@@ -63,11 +72,18 @@ pub fn rest(evacuation: &Evacuation) -> String {
 
 pub fn time_left(evacuation: &Evacuation) -> Option<String> {
     let forecast = evacuation.forecast.as_ref()?;
-    Some(match (forecast.seconds, jobs(forecast)) {
-        (_, Some(jobs)) => format!("unknown: waiting for {jobs}"),
-        (None, None) if evacuation.state == EvacuationState::Paused => "unknown: paused".to_owned(),
-        (None, None) => "unknown: migrations are blocked, or no progress is measured".to_owned(),
-        (left, None) => with_interval(left, time),
+    let is_paused = evacuation.state == EvacuationState::Paused;
+    let wait = match forecast.vms_waiting {
+        _ if forecast.busy_jobs > 0 => jobs(forecast).map(|jobs| format!("waiting for {jobs}")),
+        0 if forecast.seconds.is_some() => None,
+        _ if is_paused => Some("paused".to_owned()),
+        0 => Some("migrations are blocked, or no progress is measured".to_owned()),
+        _ => Some("migrations are blocked".to_owned()),
+    };
+    Some(match (wait, forecast.seconds) {
+        (None, left) => with_interval(left, time),
+        (Some(wait), None) => format!("unknown: {wait}"),
+        (Some(wait), Some(left)) => format!("unknown: {wait}; then about {}", time(left.expected)),
     })
 }
 

@@ -47,6 +47,9 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
     if !plan.definitions.is_empty() {
         text += &format!("\n  shut off       {} domains{}", plan.definitions.len(), shut_off(plan));
     }
+    if let Some(limits) = super::evacuation::limits(&plan.evacuation_options.link_limits) {
+        text += &format!("\n  limits         {limits}");
+    }
     if let Some(all) = &plan.forecast {
         text += &forecast::plan(all);
         text += &forecast::deadline(all, plan.evacuation_options.deadline_ms);

@@ -18,13 +18,49 @@ pub fn links(links: &[Link]) -> String {
             link.name.clone(),
             way(&link.a, &link.b),
             if known { show_rate(link.bytes_per_second) } else { "not in inventory".to_owned() },
-            link.limit.as_ref().map_or_else(|| "off".to_owned(), |of| shown(of, link)),
+            match link.in_force.as_ref().filter(|limit| !limit.evacuations.is_empty()) {
+                Some(limit) => show_rate(limit.bytes_per_second),
+                None => own_limit(link),
+            },
             used(link.forth),
             used(link.back),
         ]
     });
     let header = ["link", "forth", "rate", "limit", "moves forth", "moves back"];
-    table(&header, &["rate", "limit", "moves forth", "moves back"], rows)
+    let table = table(&header, &["rate", "limit", "moves forth", "moves back"], rows);
+    let shared = links.iter().filter(|link| !link.evacuation_limits.is_empty());
+    shared.fold(table, |text, link| format!("{text}\n{}: {}", link.name, other_limits(link)))
+}
+
+fn own_limit(link: &Link) -> String {
+    link.limit.as_ref().map_or_else(|| "off".to_owned(), |of| shown(of, link))
+}
+
+/// Where the limit in force comes from, and all limits; empty if no evacuation has one.
+pub fn other_limits(link: &Link) -> String {
+    if link.evacuation_limits.is_empty() {
+        return String::new();
+    }
+    let origin = match link.in_force.as_ref().map(|limit| limit.evacuations.join(" and ")) {
+        None => "other migrations have no limit".to_owned(),
+        Some(evacuations) if evacuations.is_empty() => "the link's own limit applies".to_owned(),
+        Some(evacuations) => format!("limited by --link-limit of {evacuations}"),
+    };
+    let each = link.evacuation_limits.iter();
+    let each = each.map(|one| format!("{} {}", one.evacuation, show_rate(one.bytes_per_second)));
+    format!("{origin} ({}; the link's own: {})", Vec::from_iter(each).join(", "), own_limit(link))
+}
+
+/// A line for each link whose own limit is below that of an evacuation.
+pub fn lower_limits(links: &[Link], evacuation: &str) -> String {
+    let lower = links.iter().filter(|link| {
+        let asked = link.evacuation_limits.iter().find(|one| one.evacuation == evacuation);
+        asked.zip(link.allowed()).is_some_and(|(asked, own)| own < asked.bytes_per_second)
+    });
+    let line = |link: &Link| {
+        format!("\nThe own limit of {} is lower, and in force: {}", link.name, own_limit(link))
+    };
+    lower.map(line).collect()
 }
 
 /// A limit, and what it comes to.

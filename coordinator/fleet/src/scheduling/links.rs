@@ -1,6 +1,6 @@
 //! Bandwidth of links: limits, crossing migrations, and the rate of each source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{
     EvacuationId, HostName, LinkLimit, LinkName, MigrationId, MoveOptions, RackName, WaitCode,
@@ -50,6 +50,47 @@ pub struct LinkView {
     pub limit: Option<LinkLimit>,
     /// From a to b, and back.
     pub lanes: [LaneView; 2],
+    /// Limits of evacuations that have not ended, bytes per second.
+    pub evacuation_limits: BTreeMap<EvacuationId, u64>,
+    pub in_force: Option<LimitInForce>,
+}
+
+/// What the moves on a link may send now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LimitInForce {
+    /// In each direction.
+    pub bytes_per_second: u64,
+    /// It is the sum of their limits; empty: it is the link's own.
+    pub evacuations: Vec<EvacuationId>,
+}
+
+impl LinkView {
+    /// `users` has the owners of the moves in each direction. Limits of evacuations bound a link
+    /// only while no other move crosses it; between their moves they hold all the same.
+    fn limit_in_force(&self, users: Option<&[BTreeSet<Owner>; 2]>) -> Option<LimitInForce> {
+        let rate = self.link.as_ref()?.rate;
+        let sum = |owners: &BTreeSet<Owner>| {
+            let mut sum = LimitInForce { bytes_per_second: 0, evacuations: Vec::new() };
+            for owner in owners {
+                let limit = *self.evacuation_limits.get(owner.as_ref()?)?;
+                sum.bytes_per_second = sum.bytes_per_second.saturating_add(limit);
+                sum.evacuations.extend(*owner);
+            }
+            (!owners.is_empty()).then_some(sum)
+        };
+        let of_evacuations = match users {
+            None => sum(&self.evacuation_limits.keys().copied().map(Some).collect()),
+            Some(lanes) => {
+                let sums: Option<Vec<_>> =
+                    lanes.iter().filter(|owners| !owners.is_empty()).map(sum).collect();
+                sums.into_iter().flatten().max_by_key(|sum| sum.bytes_per_second)
+            }
+        };
+        let own = self
+            .limit
+            .map(|own| LimitInForce { bytes_per_second: own.of(rate), evacuations: Vec::new() });
+        own.into_iter().chain(of_evacuations).min_by_key(|limit| limit.bytes_per_second)
+    }
 }
 
 /// A link in one direction, for people.
@@ -129,9 +170,13 @@ impl Scheduling {
             .chain(lost.map(|name| (name.clone(), None)))
             .map(|(name, link)| {
                 let limit = state.store.limits().get(&name).copied();
-                LinkView { name, link, limit, lanes: Default::default() }
+                let own = |id| Some((id, budget(state, Some(id), &name)?));
+                let evacuation_limits = state.store.index().running().filter_map(own).collect();
+                let lanes = Default::default();
+                LinkView { name, link, limit, lanes, evacuation_limits, in_force: None }
             })
             .collect();
+        let mut users: BTreeMap<&LinkName, [BTreeSet<Owner>; 2]> = BTreeMap::new();
         let crossing = crossing_links(state);
         for migration in crossing.iter().filter_map(|id| state.store.migrations().get(id)) {
             let live = state.live.get(&migration.id);
@@ -139,12 +184,17 @@ impl Scheduling {
             let sent = live.map_or(0, |live| live.progress.send_bytes_per_second);
             for (lane, part) in self.known_route(state, &migration.source, &migration.target) {
                 if let Some(view) = views.iter_mut().find(|view| view.name == lane.link) {
-                    let view = &mut view.lanes[usize::from(!lane.forward)];
+                    let direction = usize::from(!lane.forward);
+                    users.entry(&lane.link).or_default()[direction].insert(migration.evacuation);
+                    let view = &mut view.lanes[direction];
                     view.moves += 1;
                     view.allotted += (told as f64 * part) as u64;
                     view.sent += (sent as f64 * part) as u64;
                 }
             }
+        }
+        for view in &mut views {
+            view.in_force = view.limit_in_force(users.get(&view.name));
         }
         views
     }

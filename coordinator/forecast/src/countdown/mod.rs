@@ -83,8 +83,8 @@ impl Countdown {
         }
     }
 
-    /// Takes the state of all migrations at `now` seconds. The time left is unknown if one is
-    /// blocked or was not planned, or if none makes progress.
+    /// Takes the state of all migrations at `now` seconds. The time left is unknown if one was
+    /// not planned, or if none makes progress. One that is blocked counts as if it were queued.
     pub fn observe(&mut self, now: f64, all: &BTreeMap<&VmName, Transfer>) -> Option<TimeLeft> {
         let plan = &self.plan;
         let rest = |vm| Rest::new(&plan.vms[vm], all.get(vm).unwrap_or(&Transfer::Over(0)));
@@ -92,12 +92,11 @@ impl Countdown {
         self.meter.sample(now, &rests, self.lanes.len());
         let speed = self.meter.speed();
         let is_forecast = |(vm, transfer): (&&VmName, &Transfer)| match transfer {
-            Transfer::Blocked => false,
             Transfer::Over(_) => true,
-            Transfer::Queued | Transfer::Sending(_) => plan.vms.contains_key(*vm),
+            _ => plan.vms.contains_key(*vm),
         };
-        // Without an inventory only a measurement gives the rate of the links.
-        let has_speed = speed.as_ref().map_or(!self.lanes.is_empty(), |speed| speed.host >= 1.0);
+        // Until a speed is measured, that of the plan holds.
+        let has_speed = speed.as_ref().is_none_or(|speed| speed.host >= 1.0);
         if !has_speed || !all.iter().all(is_forecast) {
             return None;
         }

@@ -75,6 +75,22 @@ pub struct PlanForecast {
     pub(crate) order: Vec<VmName>,
 }
 
+impl PlanForecast {
+    /// The memory that crosses between racks and is not zero; none if some of it is not known.
+    pub fn filled_bytes(&self) -> Option<f64> {
+        self.crossing().map(|vm| vm.cost.as_ref().map(|_| vm.filled_bytes)).sum()
+    }
+
+    /// Disks that are copied between racks.
+    pub fn disk_bytes(&self) -> f64 {
+        self.crossing().map(|vm| vm.disk_bytes).sum()
+    }
+
+    fn crossing(&self) -> impl Iterator<Item = &VmForecast> {
+        self.vms.values().filter(|vm| vm.before.core_bytes.expected > 0.0)
+    }
+}
+
 /// What a VM will take.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VmForecast {

@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use rackferry_text::unit;
 
-use super::{COUNT_LIMIT, Check, Kind};
+use super::{Check, Kind};
 use crate::{
     Host, Rack,
     file::{self, Defaults, File, Text},
@@ -17,18 +17,11 @@ const CPUS_LIMIT: u32 = 8192;
 impl Check {
     pub(super) fn racks(&mut self, file: &File) -> Vec<Rack> {
         let mut racks = Vec::new();
-        let mut count = 0;
         for rack in &file.racks {
             let mut hosts = Vec::new();
             for host in &rack.hosts {
                 let template = self.template(host, &hosts, &racks);
-                let new = self.hosts(host, template.as_ref(), &file.defaults);
-                count += new.len();
-                hosts.extend(new);
-                if count > COUNT_LIMIT {
-                    self.too_many(&host.name, "hosts");
-                    return racks;
-                }
+                hosts.extend(self.hosts(host, template.as_ref(), &file.defaults));
             }
             racks.push(Rack { name: rack.name.value.clone(), hosts });
         }
@@ -102,7 +95,7 @@ impl Check {
     /// One address for each host of a line; none if it says nothing.
     fn addresses(&mut self, text: Option<&Text>, hosts: usize) -> Vec<IpAddr> {
         let Some(text) = text else { return Vec::new() };
-        let each = self.range(text);
+        let each = self.range(text, Kind::Address);
         if each.len() != hosts && !each.is_empty() && hosts > 0 {
             let what = format!("{} addresses for {hosts} hosts", each.len());
             let advice =

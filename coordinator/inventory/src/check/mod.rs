@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rackferry_model::control::GROUP_VMS_MAX;
 use rackferry_model::name::{WRITTEN_NAME_LIMIT, is_written_name};
 use rackferry_text::{
-    list::expand,
+    list::{count, expand},
     unit::{self, NotA},
 };
 use serde_saphyr::{Location, Spanned};
@@ -66,10 +66,6 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
         inventory
             .vms
             .extend(names.into_iter().map(|name| VmLabels { name, labels: labels.clone() }));
-        if inventory.vms.len() > COUNT_LIMIT {
-            check.too_many(&vm.name, "labelled VMs");
-            break;
-        }
     }
     inventory.warnings = check.warnings;
     if check.mistakes.is_empty() { Ok(inventory) } else { Err(check.mistakes) }
@@ -91,6 +87,8 @@ struct Check {
     mistakes: Vec<Mistake>,
     warnings: Vec<Mistake>,
     taken: BTreeMap<(Kind, String), Location>,
+    /// Names that ranges stand for, valid or not.
+    counted: BTreeMap<Kind, usize>,
     /// Racks and spines: the ends of links.
     nodes: BTreeSet<String>,
     default_labels: Arc<Labels>,
@@ -99,11 +97,6 @@ struct Check {
 impl Check {
     fn found(&mut self, mistake: Mistake) {
         self.mistakes.push(mistake);
-    }
-
-    fn too_many(&mut self, place: &Text, what: &str) {
-        let what = format!("more than {COUNT_LIMIT} {what}");
-        self.found(Mistake::of(place, what, "split the site into smaller ones"));
     }
 
     /// Names of jobs and groups become arguments of the site's programs.
@@ -155,13 +148,28 @@ impl Check {
 
     /// Takes every name of a range.
     fn names(&mut self, range: &Text, kind: Kind) -> Vec<String> {
-        let mut names = self.range(range);
+        let mut names = self.range(range, kind);
         names.retain(|name| self.take(range, name.clone(), kind));
         names
     }
 
-    /// The names of a range, as they are.
-    fn range(&mut self, range: &Text) -> Vec<String> {
+    /// The names of a range, as they are; none once the file has too many of their kind.
+    fn range(&mut self, range: &Text, kind: Kind) -> Vec<String> {
+        let (limit, what) = match kind {
+            Kind::Vm => (COUNT_LIMIT, "labelled VMs"),
+            Kind::Address => (2 * COUNT_LIMIT, "addresses"),
+            Kind::Place | Kind::Link | Kind::Policy => (COUNT_LIMIT, "hosts"),
+        };
+        let counted = self.counted.entry(kind).or_default();
+        let before = *counted;
+        *counted += count(&range.value).unwrap_or(0);
+        if *counted > limit {
+            if before <= limit {
+                let what = format!("more than {limit} {what}");
+                self.found(Mistake::of(range, what, "split the site into smaller ones"));
+            }
+            return Vec::new();
+        }
         expand(&range.value).unwrap_or_else(|what| {
             self.found(Mistake::of(range, what, "write ranges like r12-h[02-20]"));
             Vec::new()

@@ -250,7 +250,11 @@ impl BalanceService for Batches {
             with_forecasts(&self.forecaster, view.record.id, batch)
         };
         let batches = views.map(shown).collect();
-        Ok(Response::new(ListMoveBatchesResponse { batches, next_page_token }))
+        let is_unknown = !origin.is_empty()
+            && published.batches_after(BatchId(0)).all(|record| record.request.origin != origin);
+        let warnings =
+            Vec::from_iter(is_unknown.then(|| format!("no batch has the origin {origin}")));
+        Ok(Response::new(ListMoveBatchesResponse { batches, next_page_token, warnings }))
     }
 
     async fn watch_move_batch(

@@ -8,11 +8,13 @@ use std::{
 };
 
 use rackferry_fleet::{
-    Act, Done, EvacuationId, Fleet, Published, Refusal, RestoreRequest, Revision, WaitCode,
+    Act, Done, EvacuationId, EvacuationRequest, Fleet, Plan, Published, Refusal, RestoreRequest,
+    Revision, WaitCode,
 };
 use rackferry_forecast::Transfer;
+use rackferry_model::label;
 use rackferry_proto::{
-    Reason, refuse,
+    Reason, reason_of, refuse,
     v1::{
         CancelEvacuationRequest, CancelEvacuationResponse, CreateEvacuationRequest,
         CreateEvacuationResponse, Evacuation, EvacuationState, GetEvacuationRequest,
@@ -93,6 +95,44 @@ impl Evacuations {
     ) -> Result<CreateEvacuationResponse, Status> {
         let validate_only = message.validate_only;
         let (request, planned) = convert::evacuation_request(message)?;
+        let warnings = self.judge_selector(request.clone()).await?;
+        match Box::pin(self.plan_or_start(request, planned, validate_only, act)).await {
+            Ok(answer) => Ok(CreateEvacuationResponse { warnings, ..answer }),
+            // They may be why no VM would move.
+            Err(refusal)
+                if !warnings.is_empty() && reason_of(&refusal) == Some(Reason::VmNotMovable) =>
+            {
+                let why = format!("{}; {}", warnings.join("; "), refusal.message());
+                Err(refuse(Reason::VmNotMovable, why))
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Warnings about its selector. A request that has begun before is not judged again.
+    async fn judge_selector(&self, request: EvacuationRequest) -> Result<Vec<String>, Status> {
+        let selector = request.evacuation_options.selector.clone();
+        if selector.is_empty() {
+            return Ok(Vec::new());
+        }
+        let labels = move |fleet: &Fleet, _| {
+            let all = fleet.inventory().into_iter().flat_map(|it| it.topology.labels.values());
+            matches!(fleet.begun(&request), Ok(None)).then(|| Vec::from_iter(all.cloned()))
+        };
+        let Some(labels) = self.handle.ask(labels).await? else { return Ok(Vec::new()) };
+        let judge = move || label::judge(&selector, labels.iter().map(|labels| &**labels));
+        let judged = tokio::task::spawn_blocking(judge).await;
+        let judged = judged.map_err(|error| Status::internal(format!("selector: {error}")))?;
+        judged.map_err(|why| refuse(Reason::InvalidArgument, why))
+    }
+
+    async fn plan_or_start(
+        &self,
+        request: EvacuationRequest,
+        planned: Plan,
+        validate_only: bool,
+        act: Act,
+    ) -> Result<CreateEvacuationResponse, Status> {
         agents_back(&self.handle).await?;
         if planned.moves.is_empty() {
             super::listed_anew(&self.handle).await?;
@@ -270,13 +310,12 @@ pub(super) fn with_rest(
     let (Some(forecast), Some(view)) = (forecaster.forecast(id), published.evacuation(id)) else {
         return evacuation;
     };
-    // The countdown learns of a wait only with its next sample.
     let blocked = view.migrations.iter().filter(|one| Transfer::from(*one) == Transfer::Blocked);
-    let left = forecaster.time_left(id).filter(|_| blocked.clone().next().is_none());
+    let waiting = blocked.clone().count() as u32;
     let busy =
         blocked.filter(|one| one.wait.as_ref().is_some_and(|wait| wait.code == WaitCode::JobBusy));
     let jobs: BTreeSet<_> = busy.map(|one| &one.record.job).collect();
-    convert::with_rest(evacuation, &forecast, left, jobs.len() as u32)
+    convert::with_rest(evacuation, &forecast, forecaster.time_left(id), waiting, jobs.len() as u32)
 }
 
 /// An evacuation, of its moves only those that have changed if a state is known that this one

@@ -30,7 +30,7 @@ use crate::limits::{PACKED_BATCHES, READ_BYTES, WORTH_A_CORE};
 use crate::pace::{Pace, Paced};
 use crate::rack::PendingClaims;
 use crate::reading::Reading;
-use crate::stats::{Counters, CpuMoment, add, lap, timed};
+use crate::stats::{Counters, CpuMoment, PAGE_RECORD, ZERO_RECORD, add, lap, timed};
 use crate::uplink::Priority;
 use compression::Compression;
 
@@ -303,7 +303,9 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         match item {
             Item::Bytes { range, boundary } => {
                 let parts: [&[u8]; 2] = [&[boundary.into()], &buf.bytes()[range]];
-                self.write(Kind::Stream, &parts).await
+                self.write(Kind::Stream, &parts).await?;
+                add(&self.counters.as_stream, parts[1].len());
+                Ok(())
             }
             Item::RamStart { head, .. } => self.write(Kind::RamStart, &[&buf.bytes()[head]]).await,
             Item::RamEnd => {
@@ -391,6 +393,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let Some(packed) = packed else { return Ok(()) };
         let Packed { mut batch, buf, packing } = packed?;
         let forgone = self.compression.packed(&batch, packing);
+        // Before `kept` takes the similar pages out of the batch.
+        let (pages, own) = (batch.sent() + batch.references(), batch.sent() - batch.similar());
+        let compressed = (own * PAGE_SIZE).saturating_sub(batch.content_bytes());
+        let referred = (pages * PAGE_SIZE).saturating_sub(batch.content_bytes() + compressed);
         let (seq, kept) = batch.kept(&buf);
         let parts = batch.payload(&buf);
         let bytes = parts.iter().map(|part| part.len()).sum();
@@ -410,6 +416,9 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         timed(&self.counters.send_ns, sending).await?;
         self.compression.sent(bytes, self.writer.get_ref().waited() - before);
         add(&self.counters.batches, 1);
+        add(&self.counters.as_stream, pages * PAGE_RECORD + batch.zeros() * ZERO_RECORD);
+        add(&self.counters.compression_bytes, compressed);
+        add(&self.counters.referred, referred);
         self.scratch.give_back(batch);
         Ok(())
     }

@@ -53,6 +53,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         encode_supply(&lost, is_packed, data.len(), &mut meta);
         self.writer.send(Kind::Supply, &[&meta, data]).await?;
         add(&self.counters.supplied_bytes, raw_len);
+        add(&self.counters.compression_bytes, raw_len.saturating_sub(data.len()));
         Ok(())
     }
 }

@@ -78,4 +78,6 @@ pub struct Plan {
     pub warned: Vec<VmCheck>,
     /// Targets that an earlier evacuation has cordoned, and that accept VMs again.
     pub uncordoned_hosts: Vec<String>,
+    /// Terms of the selector that name what no VM has.
+    pub warnings: Vec<String>,
 }

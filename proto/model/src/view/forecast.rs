@@ -20,8 +20,8 @@ pub struct Estimate {
 pub struct EvacuationForecast {
     /// Between racks.
     pub core_bytes: Estimate,
-    /// From its start to its end, or from now on while it runs; none if migrations are blocked or
-    /// make no progress.
+    /// From its start to its end, or from now on while it runs; without the waits of `busy_jobs`
+    /// and `vms_waiting`. None if migrations make no progress.
     pub seconds: Option<Estimate>,
     /// Of any of its VMs.
     pub longest_stop_ms: Estimate,
@@ -37,6 +37,14 @@ pub struct EvacuationForecast {
     pub vms_diverging: u32,
     /// Jobs that it must wait for; `seconds` does not include that wait.
     pub busy_jobs: u32,
+    /// While it runs: VMs that wait for a job, an operator, an agent or a retry. Nobody knows how
+    /// long, so the end may be any time later than `seconds` says.
+    pub vms_waiting: u32,
+    /// What stock QEMU would send between racks for one pass over the memory, without zero pages;
+    /// none if contents are not known.
+    pub stock_bytes: Option<u64>,
+    /// Of `core_bytes`: copied disks.
+    pub disk_bytes: u64,
     #[serde(skip)]
     pub fewer_bytes: Option<FewerBytes>,
 }

@@ -24,8 +24,8 @@ pub use migration::{
     AppliedPolicies, Evacuation, Migration, MovedDefinition, Staying, Totals, WaitReason,
 };
 pub use site::{
-    Card, Cluster, Cordon, Host, Inventory, Lane, Limit, Link, Node, Problem, Rack, RackDetail,
-    ServedPart, Summary, Vm, VmCopy, VmDetail, VmMemory, VmSpecs,
+    Card, Cluster, Cordon, EvacuationLimit, Host, Inventory, Lane, Limit, LimitInForce, Link, Node,
+    Problem, Rack, RackDetail, ServedPart, Summary, Vm, VmCopy, VmDetail, VmMemory, VmSpecs,
 };
 
 /// A word as it was received: none if it is of a later version.

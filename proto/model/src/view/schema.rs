@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 
 use super::Received;
-use crate::{ByteKind, Counters, End, HostName, Listed, ResultCode, VmName, Word};
+use crate::{ByteKind, Counters, End, HostName, Listed, ResultCode, Saving, VmName, Word};
 
 impl<T: Word> JsonSchema for Received<T> {
     fn schema_name() -> Cow<'static, str> {
@@ -24,11 +24,12 @@ impl JsonSchema for Counters {
         "Counters".into()
     }
 
-    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         let about =
             |kind: &ByteKind| json_schema!({"type": "integer", "description": kind.about()});
-        let all: BTreeMap<_, _> =
+        let mut all: BTreeMap<_, _> =
             ByteKind::ALL.iter().map(|kind| (format!("{kind}_bytes"), about(kind))).collect();
+        all.insert("saving".to_owned(), generator.subschema_for::<Option<Saving>>());
         json_schema!({"type": "object", "properties": all, "required": Vec::from_iter(all.keys())})
     }
 }

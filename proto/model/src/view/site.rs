@@ -261,15 +261,44 @@ pub struct Link {
     pub bytes_per_second: u64,
     /// What a route over it costs.
     pub cost: u32,
+    /// Its own, for all migrations together.
     pub limit: Option<Limit>,
+    /// The lower of its own limit and those of the evacuations that use it.
+    pub in_force: Option<LimitInForce>,
+    /// Of evacuations that have not ended.
+    pub evacuation_limits: Vec<EvacuationLimit>,
     /// From a to b.
     pub forth: Lane,
     /// From b to a.
     pub back: Lane,
 }
 
+/// What the migrations on a link may send now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LimitInForce {
+    /// In each direction.
+    pub bytes_per_second: u64,
+    /// It is the sum of their limits; empty: it is the link's own.
+    pub evacuations: Vec<String>,
+}
+
+/// What the migrations of one evacuation may send over a link.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct EvacuationLimit {
+    pub evacuation: String,
+    /// In each direction.
+    pub bytes_per_second: u64,
+}
+
 impl Link {
-    /// Its limit in bytes per second.
+    /// The limit in force, in bytes per second. Earlier coordinators report only the link's own.
+    pub fn allowed_now(&self) -> Option<u64> {
+        self.in_force.as_ref().map(|limit| limit.bytes_per_second).or_else(|| self.allowed())
+    }
+
+    /// Its own limit in bytes per second.
     pub fn allowed(&self) -> Option<u64> {
         let limit = self.limit.as_ref()?;
         limit

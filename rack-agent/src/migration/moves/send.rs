@@ -273,7 +273,8 @@ pub async fn send(
         tokio::join!(session, pass_notices(&mover.inputs, id, &vm, notice_queue));
     // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and
     // libvirt for that.
-    report.totals.wire_bytes += disks.map_or(0, |disks| disks.wire_bytes());
+    report.totals.disk_bytes = disks.map_or(0, |disks| disks.wire_bytes());
+    report.totals.wire_bytes += report.totals.disk_bytes;
     if report.outcome == Outcome::Moved {
         console::follow(&mover.peers, &mover.config.state_dir, id, &vm, target).await;
     }

@@ -104,6 +104,15 @@ fn more(scenario: &Scenario, study: &Study) -> Vec<String> {
         bytes(answer.core_bytes),
         bytes(floor)
     ));
+    let saving = answer.saving;
+    if saving.deduplication_bytes + saving.compression_bytes > 0 {
+        more.push(format!(
+            "Stock QEMU would send {} for the same pages: deduplication saves {}, compression {}.",
+            bytes(saving.stock_bytes as f64),
+            bytes(saving.deduplication_bytes as f64),
+            bytes(saving.compression_bytes as f64)
+        ));
+    }
     if study.runs.len() > 1 {
         more.push(format!(
             "Eight of ten runs take between {} and {} ({} runs, each with other random VMs).",

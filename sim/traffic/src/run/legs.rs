@@ -94,7 +94,21 @@ impl Run<'_> {
         let (content, other) = self.wire(vm, &part);
         let sent = Bytes { content, references: other, ..Bytes::default() };
         let units = part.content + part.referred + part.zero / ZEROS_FASTER;
+        self.compare(vm, &part, content);
         self.begin(vm, units, sent, part.fetched);
+    }
+
+    /// Notes what stock QEMU would send for a part whose contents take `sent` bytes.
+    fn compare(&mut self, vm: VmNumber, part: &Part, sent: u64) {
+        let (way, overhead) = (self.sessions[vm as usize].way, &self.scenario.overhead);
+        if way.from == way.to {
+            return;
+        }
+        let framed = |bytes: u64| bytes + bytes * overhead.headers / 1000;
+        let (filled, saving) = (part.content + part.referred, &mut self.measures.saving);
+        saving.stock_bytes += framed(filled + (part.zero + filled) / PAGE * overhead.record);
+        saving.deduplication_bytes += framed(part.referred);
+        saving.compression_bytes += framed(part.content.saturating_sub(sent));
     }
 
     /// What a part of a first pass puts on the wire: content, and everything else.
@@ -119,6 +133,7 @@ impl Run<'_> {
         self.sessions[vm as usize].phase = phase;
         self.sessions[vm as usize].synced = self.now;
         let sent_again = left * self.ratio(vm).own / 100;
+        self.compare(vm, &Part { content: left, ..Part::default() }, sent_again);
         self.begin(vm, left, Bytes { sent_again, ..Bytes::default() }, 0);
     }
 

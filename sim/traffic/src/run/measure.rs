@@ -32,6 +32,18 @@ impl Bytes {
     }
 }
 
+/// What stock QEMU's pre-copy would put on links between racks for the same pages, and why less is
+/// sent. Bytes, with the headers of the network.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Saving {
+    /// Of a zero page only its record.
+    pub stock_bytes: u64,
+    /// Pages that are sent as references.
+    pub deduplication_bytes: u64,
+    /// By which compression shrinks the other pages.
+    pub compression_bytes: u64,
+}
+
 /// What kept VMs that were sending from being faster, as parts of the time that they sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct HeldBy {
@@ -105,6 +117,8 @@ pub struct Outcome {
     pub gave_up: u32,
     /// Bytes on links between racks.
     pub bytes: Bytes,
+    /// Against stock QEMU.
+    pub saving: Saving,
     /// What kept it from being faster.
     pub held_by: HeldBy,
     /// What no way of moving could do without.
@@ -173,6 +187,7 @@ struct OnLane {
 /// Collects while a run goes on.
 pub(super) struct Measures {
     pub(super) bytes: Bytes,
+    pub(super) saving: Saving,
     pub(super) gave_up: u32,
     /// VMs that send now, by what holds them back.
     pub(super) held: HeldBy,
@@ -187,6 +202,7 @@ impl Measures {
     pub(super) fn new(lanes: usize) -> Self {
         Self {
             bytes: Bytes::default(),
+            saving: Saving::default(),
             gave_up: 0,
             held: HeldBy::default(),
             held_by: HeldBy::default(),
@@ -262,6 +278,7 @@ impl Run<'_> {
             gave_up: measures.gave_up,
             held_by,
             bytes: measures.bytes,
+            saving: measures.saving,
             floor,
             stops_ms,
             moved_at: measures.moved_at,

@@ -15,7 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use rand_xoshiro::{Xoshiro256PlusPlus, rand_core::SeedableRng};
 
-pub use measure::{Bytes, HeldBy, LaneUse, Outcome, percentile};
+pub use measure::{Bytes, HeldBy, LaneUse, Outcome, Saving, percentile};
 
 use crate::{
     admission::{self, Admission, Impossible, Order, Said, VmNumber},

@@ -103,10 +103,11 @@ fn outcome(report: &Report, beside: Method) -> Result<String> {
     if let Some(saved) = report.saved(ours, beside) {
         write!(
             text,
-            "Rackferry sent {:.0} % less: each distinct page crossed once, for all VMs of the rack; {} of\n\
-             pages went as references that the target rack resolved by itself.",
+            "Rackferry sent {:.0} % less: deduplication saved {}, and compression {}.\n\
+             These guests cache the same files. Guests with data of their own share less: docs/performance.md.",
             saved * 100.0,
-            bytes(ours.transfer.map_or(0, |sent| sent.duplicate))
+            bytes(ours.transfer.map_or(0, |sent| sent.deduplication)),
+            bytes(ours.transfer.map_or(0, |sent| sent.compression))
         )?;
     }
     Ok(text)

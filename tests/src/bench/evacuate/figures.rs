@@ -191,6 +191,10 @@ pub struct Transfer {
     pub supplied: u64,
     /// Written to the connections of the moves.
     pub wire: u64,
+    /// Saved by equal and similar pages.
+    pub deduplication: u64,
+    /// Saved by compressing the others.
+    pub compression: u64,
 }
 
 impl Transfer {
@@ -204,6 +208,8 @@ impl Transfer {
             raw: bytes("raw"),
             supplied: bytes("supplied"),
             wire: bytes("wire"),
+            deduplication: totals["saving"]["deduplication_bytes"].as_u64().unwrap_or(0),
+            compression: totals["saving"]["compression_bytes"].as_u64().unwrap_or(0),
         }
     }
 }

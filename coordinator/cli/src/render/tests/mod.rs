@@ -63,6 +63,13 @@ fn moved() -> v1::Migration {
             raw_bytes: GIB >> 3,
             wire_bytes: GIB >> 4,
             supplied_bytes: 4096,
+            saving: Some(v1::Saving {
+                stock_bytes: GIB + (4 << 20),
+                memory_wire_bytes: GIB >> 4,
+                disk_wire_bytes: 0,
+                deduplication_bytes: GIB - (GIB >> 3),
+                compression_bytes: GIB >> 4,
+            }),
             ..Default::default()
         }),
         ..one("web-1", v1::Phase::Done)
@@ -158,4 +165,36 @@ fn a_result_explains_what_was_sent_beyond_the_bound() {
     let text = super::evacuation::transfer(&view(&counters));
     assert!(text.contains("1.50 x") && text.contains("MiB  not compressed"), "{text}");
     assert!(!text.contains("duplicates that"), "{text}");
+}
+
+#[test]
+fn neither_zero_pages_nor_disks_count_as_saved() {
+    let shown = |saving| {
+        let counters = v1::TransferCounters {
+            logical_bytes: 4 * GIB,
+            zero_bytes: 4 * GIB - (64 << 20),
+            wire_bytes: GIB + (64 << 20),
+            saving,
+            ..Default::default()
+        };
+        let totals = Some(v1::EvacuationTotals { counters: Some(counters), ..Default::default() });
+        let status = super::evacuation::summary(&view(&v1::Evacuation { totals, ..running() }));
+        [super::evacuation::transfer(&view(&counters)), status]
+    };
+    let saving = v1::Saving {
+        stock_bytes: 73 << 20,
+        memory_wire_bytes: 64 << 20,
+        disk_wire_bytes: GIB,
+        ..Default::default()
+    };
+    for text in shown(Some(saving)) {
+        assert!(text.contains(" 12.3 %") && text.contains("9.0 MiB of page headers"), "{text}");
+        assert!(
+            text.lines().any(|it| it.starts_with("  disks") && it.contains("1.0 GiB")),
+            "{text}"
+        );
+    }
+    for of_earlier_agent in shown(None) {
+        assert!(!of_earlier_agent.contains('%'), "{of_earlier_agent}");
+    }
 }

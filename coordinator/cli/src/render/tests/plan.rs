@@ -126,6 +126,9 @@ fn forecast() -> v1::Evacuation {
                 seconds: 80.0,
             }),
             busy_jobs: 0,
+            vms_waiting: 0,
+            stock_bytes: Some(3_000_000_000),
+            disk_bytes: 100_000_000,
             vms_unknown: 1,
             vms_diverging: 1,
             fewer_bytes: Some(v1::FewerBytes { saved_bytes: 300_000_000, more_seconds: 40.0 }),
@@ -164,8 +167,12 @@ fn the_wait_for_jobs_is_not_hidden_in_a_time() {
     plan.forecast.as_mut().unwrap().busy_jobs = 4;
     assert!(plan::screen(&view(&plan), &[], &[]).contains("1:57), plus the wait for 4 jobs"));
     assert!(
-        crate::render::evacuation::summary(&view(&plan)).contains("unknown: waiting for 4 jobs")
+        crate::render::evacuation::summary(&view(&plan))
+            .contains("unknown: waiting for 4 jobs; then about")
     );
+    let left = plan.forecast.as_mut().unwrap();
+    (left.busy_jobs, left.vms_waiting) = (0, 1);
+    assert!(crate::render::evacuation::summary(&view(&plan)).contains("unknown: migrations are"));
 }
 
 #[test]

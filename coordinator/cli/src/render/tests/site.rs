@@ -22,6 +22,7 @@ pub(super) fn links() -> Vec<v1::LinkStatus> {
             sent_bytes_per_second: None,
         }),
         back: Some(v1::LaneStatus::default()),
+        ..v1::LinkStatus::default()
     };
     let free = v1::LinkStatus { name: "core1".to_owned(), limit: None, ..core.clone() };
     let gone = v1::LinkStatus {
@@ -73,4 +74,24 @@ fn the_inventory() {
     assert_snapshot!("json_imported", json::imported(true, &view(&summary)));
     assert!(site::imported(false, &view(&summary)).starts_with("unchanged"));
     assert!(site::checked("f.yaml", &view(&summary)).starts_with("f.yaml: no mistakes"));
+}
+
+#[test]
+fn the_limit_in_force_is_shown_with_its_origin() {
+    let with = |asked, in_force, evacuations| -> [rackferry_model::view::Link; 1] {
+        let evacuation = "evac-1".to_owned();
+        [v1::LinkStatus {
+            in_force: Some(v1::LimitInForce { bytes_per_second: in_force, evacuations }),
+            evacuation_limits: vec![v1::EvacuationLimit { evacuation, bytes_per_second: asked }],
+            ..links().remove(0)
+        }
+        .into()]
+    };
+    let held = with(2_000_000, 2_000_000, vec!["evac-1".to_owned()]);
+    let text = crate::render::site::links(&held);
+    assert!(text.lines().nth(1).is_some_and(|row| row.contains(" 16")), "{text}");
+    assert!(text.contains("core0: limited by --link-limit of evac-1"), "{text}");
+    assert_eq!(crate::render::site::lower_limits(&held, "evac-1"), "");
+    let lower = crate::render::site::lower_limits(&with(100_000_000, 50_000_000, vec![]), "evac-1");
+    assert!(lower.contains("core0 is lower, and in force: 400"), "{lower}");
 }
