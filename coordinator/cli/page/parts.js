@@ -67,6 +67,7 @@ export function evacuation(one) {
     box("row", h("strong", {}, totals.done, ` of ${count(totals.vms, "VM")} moved`), h("strong", {}, time)),
     h("p", { className: "note" },
       !ended && `${moving} moving · ${totals.queued} queued · `, leftBehind > 0 && `${leftBehind} not moved · `,
+      totals.ended > 0 && `${totals.ended} ended · `,
       `sent ${bytes(totals.wire_bytes)}, saved ${saved(totals)} · started ${date(one.created_unix_ms)}`),
     totals.uncertain > 0 && h("p", {}, state("failed", `operator needed for ${count(totals.uncertain, "VM")}`)),
     one.overdue && h("p", {}, state("failed", "deadline passed")),

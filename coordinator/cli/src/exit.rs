@@ -10,9 +10,9 @@ pub use rackferry_model::ResultCode as Code;
 
 use crate::plan_file::PlanFileError;
 
-/// Whether VMs can move.
-pub fn of_checks(vms: &[view::VmCheck]) -> Code {
-    if vms.iter().all(|vm| vm.can_move) { Code::Done } else { Code::NotFeasible }
+/// Whether all can move that is on the places, or may be.
+pub fn of_checks(vms: &[view::VmCheck], unmanaged: &[view::VmCheck]) -> Code {
+    if vms.iter().chain(unmanaged).all(|vm| vm.can_move) { Code::Done } else { Code::NotFeasible }
 }
 
 /// Whether the site has problems.
@@ -210,8 +210,9 @@ mod tests {
     #[test]
     fn a_vm_that_cannot_move_has_its_code() {
         let vm = |can_move| v1::VmCheck { can_move, ..Default::default() }.into();
-        assert_eq!(of_checks(&[vm(true), vm(false)]), Code::NotFeasible);
-        assert_eq!(of_checks(&[vm(true)]), Code::Done);
+        assert_eq!(of_checks(&[vm(true), vm(false)], &[]), Code::NotFeasible);
+        assert_eq!(of_checks(&[vm(true)], &[vm(false)]), Code::NotFeasible);
+        assert_eq!(of_checks(&[vm(true)], &[]), Code::Done);
     }
 
     #[test]

@@ -80,7 +80,8 @@ impl Progress {
     pub fn show_batch(&mut self, batch: &Batch) {
         let migrations: Vec<Migration> =
             batch.moves.iter().filter_map(|one| one.migration.clone()).collect();
-        let done = migrations.iter().filter(|one| one.phase == Phase::Done).count();
+        let done =
+            migrations.iter().filter(|one| crate::render::evacuation::has_moved(one)).count();
         let done = format!("{done}/{} VMs", migrations.len());
         self.tell(batch.id.as_deref().unwrap_or_default(), &done, &waits::of(&migrations));
         raise(&self.whole, delivered(&migrations));

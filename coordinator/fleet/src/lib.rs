@@ -81,8 +81,8 @@ pub use planning::{
 pub use planted::PlantedBug;
 pub use protection::ProtectRequest;
 pub use records::{
-    Act, Aside, BatchMove, BatchRecord, BatchRequest, Calendar, Caller, Change, Checked, Clocks,
-    CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests,
+    Act, Aside, BatchMove, BatchRecord, BatchRequest, Before, Calendar, Caller, Change, Checked,
+    Clocks, CordonNote, DETAIL_LIMIT, DefinitionMove, DefinitionStage, Delegation, Digests,
     EvacuationRecord, EventRecord, ExpelledRecord, HostRecord, InventoryRecord, JobStage, Key,
     LimitRecord, Link, LinkDirection, Mark, MigrationRecord, MigrationResult, Moment, MovePolicy,
     Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures, ProtectionRecord,

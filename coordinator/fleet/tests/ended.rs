@@ -31,6 +31,8 @@ fn has_ended(desk: &Desk, id: EvacuationId, left: bool) {
     let evacuation = desk.fleet.evacuation(id).expect("known");
     let state = if left { EvacuationState::Incomplete } else { EvacuationState::Done };
     assert_eq!(evacuation.state, state);
+    let totals = evacuation.totals;
+    assert_eq!((totals.done, totals.ended, totals.memory_done_bytes), (0, 1, 0));
     assert!(desk.notices.iter().all(|notice| !notice.urgent), "{:?}", desk.notices);
 }
 

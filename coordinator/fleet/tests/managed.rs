@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use rackferry_fleet::{
-    Condition, Connection, EvacuationId, EvacuationState, Limits, MigrationId, Order, Outcome,
-    Phase, Said,
+    Checked, Condition, Connection, EvacuationId, EvacuationRequest, EvacuationState, Event,
+    Limits, MigrationId, Order, Outcome, Phase, Said, Strangers,
 };
 use rackferry_model::carrier::{CarriedVm, CarrierReport};
 use rackferry_model::manager::{
@@ -12,6 +12,7 @@ use rackferry_model::manager::{
     ManagedVm, ManagedVmState as Vm, ManagerAnswer, ManagerCall, ManagerError, VmStatus,
 };
 
+use crate::balance::{wanted, wish};
 use crate::common::{Desk, MIB, SECOND, progress, request, unmanaged};
 
 struct Site {
@@ -24,6 +25,9 @@ struct Site {
     fails: fn(&ManagerCall) -> bool,
     /// It vetoes targets whose names do not begin with this.
     accepted: &'static str,
+    /// In the place of `result`, for a start call with this number; whether its VM leaves.
+    mishap: fn(usize) -> Option<(Its, Vm, bool)>,
+    refuses: fn(&str) -> Option<ManagerError>,
     starts: usize,
     cancels: usize,
 }
@@ -34,7 +38,12 @@ impl Site {
         desk.fleet.know_managers(true);
         let hosts = ["a1", "b1", "b2", "b3"].map(|host| {
             desk.connect(host, &host[..1], "boot", vec![]);
-            ManagedHost { name: host.into(), state: ManagedHostState::Enabled, arriving: vec![] }
+            ManagedHost {
+                name: host.into(),
+                state: ManagedHostState::Enabled,
+                arriving: vec![],
+                leaving: vec![],
+            }
         });
         let vm = |n| ManagedVm {
             name: format!("v{n}").as_str().into(),
@@ -52,6 +61,8 @@ impl Site {
             result,
             fails: |_| false,
             accepted: "",
+            mishap: |_| None,
+            refuses: |_| None,
             starts: 0,
             cancels: 0,
         };
@@ -91,6 +102,7 @@ impl Site {
             }
             ManagerCall::Start { uuid, target, .. } => {
                 self.starts += 1;
+                (self.refuses)(uuid).map_or(Ok(()), Err)?;
                 let vm = self.vms.iter_mut().find(|vm| vm.uuid == *uuid).unwrap();
                 let (id, state) = (
                     self.starts.to_string(),
@@ -100,8 +112,10 @@ impl Site {
                         Its::Vetoed
                     },
                 );
-                vm.state = self.result.1;
-                if state == Its::Completed {
+                let usual = (state, self.result.1, state == Its::Completed);
+                let (state, vm_state, leaves) = (self.mishap)(self.starts).unwrap_or(usual);
+                vm.state = vm_state;
+                if leaves {
                     vm.host = target.clone();
                 }
                 let its = ManagedMigration { id, state, reason: String::new() };
@@ -120,6 +134,16 @@ impl Site {
 
     fn has_ended(&self, id: EvacuationId) -> bool {
         self.desk.fleet.evacuation(id).unwrap().record.ended.is_some()
+    }
+
+    /// Its state, and how many VMs are done, failed and uncertain.
+    fn outcome(&self, id: EvacuationId) -> (EvacuationState, [u32; 3]) {
+        let view = self.desk.fleet.evacuation(id).unwrap();
+        (view.state, [view.totals.done, view.totals.failed, view.totals.uncertain])
+    }
+
+    fn reason(&self, id: u64) -> &str {
+        self.desk.fleet.migration(MigrationId(id)).unwrap().reason
     }
 
     fn pause(&mut self, id: EvacuationId, paused: bool) {
@@ -284,7 +308,7 @@ fn a_rack_is_not_empty_by_a_list_from_before_its_evacuation() {
 
 fn carrier(addresses: &[&str], vms: Vec<CarriedVm>) -> Said {
     let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-    Said::Carrier(CarrierReport { addresses, trouble: String::new(), vms })
+    Said::Carrier(CarrierReport { addresses, vms, ..CarrierReport::default() })
 }
 
 fn carried(migration: Option<u64>, outcome: Option<Outcome>) -> CarriedVm {
@@ -399,4 +423,189 @@ fn a_plan_waits_for_a_new_list_unless_the_manager_fails() {
     site.pass(11);
     site.desk.fleet.want_listing(site.desk.now, &mut Vec::new());
     assert!(!site.desk.fleet.awaits_listing());
+}
+
+const BREAKS_ON_TARGET: Option<(Its, Vm, bool)> = Some((Its::Failed, Vm::Blocked, true));
+const BREAKS_BEFORE_START: Option<(Its, Vm, bool)> = Some((Its::Vetoed, Vm::Blocked, false));
+
+#[test]
+fn vms_that_break_on_their_targets_have_not_moved_and_hold_the_rest_until_it_is_resumed() {
+    let mut site = Site { mishap: |_| BREAKS_ON_TARGET, ..Site::new(6, WORKS) };
+    let id = site.evacuate(1800);
+    assert_eq!((site.starts, site.outcome(id)), (2, (EvacuationState::Running, [0, 0, 2])));
+    assert!(site.reason(1).contains("mend it"), "{}", site.reason(1));
+
+    site.desk.restart();
+    site.desk.fleet.know_managers(true);
+    for host in ["a1", "b1", "b2", "b3"] {
+        site.desk.connect(host, &host[..1], "boot", vec![]);
+    }
+    site.pass(900);
+    assert_eq!(site.starts, 2, "a new leader holds, too");
+
+    site.mishap = |_| None;
+    site.pause(id, false);
+    site.pass(120);
+    assert_eq!(site.outcome(id), (EvacuationState::Incomplete, [4, 0, 2]));
+}
+
+#[test]
+fn a_hold_that_nobody_resumes_ends_the_evacuation() {
+    let mut site = Site { mishap: |_| BREAKS_ON_TARGET, ..Site::new(6, WORKS) };
+    let id = site.evacuate(2 * 3600);
+    assert_eq!((site.starts, site.outcome(id)), (2, (EvacuationState::Incomplete, [0, 4, 2])));
+}
+
+#[test]
+fn successes_in_between_do_not_excuse_harm() {
+    let mut site = Site::new(10, WORKS);
+    site.mishap = |start| BREAKS_ON_TARGET.filter(|_| start % 2 == 1);
+    site.evacuate(600);
+    assert_eq!(site.starts, 3);
+}
+
+#[test]
+fn vms_that_break_before_their_start_are_no_vetoes() {
+    let mut site = Site { mishap: |_| BREAKS_BEFORE_START, ..Site::new(6, WORKS) };
+    let id = site.evacuate(100);
+    assert_eq!(site.starts, 2);
+    assert!(site.reason(1).contains("failed before the migration began"), "{}", site.reason(1));
+    // Their guests run, so the evacuation tries again by itself.
+    site.mishap = |_| None;
+    site.pass(120);
+    assert_eq!(site.outcome(id), (EvacuationState::Incomplete, [4, 2, 0]));
+}
+
+#[test]
+fn a_migration_from_before_the_harm_does_not_end_its_hold() {
+    let mut site = Site::new(6, WORKS);
+    site.vms[0].host = "b3".into();
+    site.pass(11);
+    site.mishap = |start| {
+        if start <= 2 { Some((Its::Running, Vm::Busy, false)) } else { BREAKS_BEFORE_START }
+    };
+    let request =
+        EvacuationRequest { sources: vec!["a".into(), "b3".into()], ..request("a", "b1") };
+    let mut out = Vec::new();
+    let id = site.desk.fleet.create_evacuation(&request, site.desk.now, &mut out).unwrap();
+    site.desk.take(out);
+    for vm in [1, 0] {
+        site.pass(20);
+        (site.vms[vm].host, site.vms[vm].state) = ("b1".into(), Vm::Running);
+        site.migrations.get_mut(&format!("u{vm}")).unwrap()[0].state = Its::Completed;
+    }
+    site.pass(40);
+    assert_eq!((site.starts, site.outcome(id).1), (4, [2, 2, 0]));
+}
+
+#[test]
+fn a_vm_that_breaks_before_its_evacuation_ends_has_not_moved() {
+    for (state, outcome) in [
+        (Vm::Blocked, (EvacuationState::Incomplete, [1, 0, 1])),
+        // Its user may do this.
+        (Vm::Off, (EvacuationState::Done, [2, 0, 0])),
+        (Vm::Pinned, (EvacuationState::Done, [2, 0, 0])),
+    ] {
+        let mut site = Site::new(2, WORKS);
+        let id = site.evacuate(0);
+        while site.starts < 2 {
+            site.pass(1);
+        }
+        site.vms[0].state = state;
+        site.pass(30);
+        assert_eq!(site.outcome(id), outcome, "{state:?}");
+    }
+}
+
+#[test]
+fn a_vm_whose_qemu_does_not_arrive_is_lost_whatever_its_manager_reports() {
+    for (arrives, totals) in [(true, [1, 0, 0]), (false, [0, 0, 1])] {
+        let mut site = Site { accepted: "b1", ..Site::new(1, WORKS) };
+        let qemu = || Said::Strangers(unmanaged("instance-1", "u0"));
+        site.desk.say(Connection(1), qemu());
+        let id = site.desk.evacuate("a", "b1");
+        site.pass(10);
+        site.desk.say(Connection(1), Said::Strangers(Strangers::default()));
+        site.desk.say(
+            Connection(2),
+            if arrives { qemu() } else { Said::Strangers(Strangers::default()) },
+        );
+        site.pass(60);
+        assert_eq!(site.outcome(id).1, totals);
+        assert_eq!(format!("{:?}", site.desk.fleet.problems("")).contains("no QEMU"), !arrives);
+    }
+}
+
+#[test]
+fn a_vm_that_is_deleted_on_its_way_has_not_moved() {
+    let mut site = Site::new(1, (Its::Running, Vm::Busy));
+    let id = site.evacuate(10);
+    site.vms.clear();
+    site.pass(10);
+    assert_eq!(site.outcome(id), (EvacuationState::Done, [0, 0, 0]));
+}
+
+#[test]
+fn a_refusal_is_no_outage_and_a_lasting_one_is_not_repeated() {
+    let lasting: fn(&str) -> _ =
+        |uuid| (uuid == "u0").then(|| ManagerError::Unmovable("SEV".into()));
+    let passing: fn(&str) -> _ =
+        |uuid| (uuid == "u0").then(|| ManagerError::Refused("locked".into()));
+    for (refuses, starts) in [(lasting, 3), (passing, 7)] {
+        let mut site = Site { refuses, ..Site::new(3, WORKS) };
+        let id = site.evacuate(100);
+        assert_eq!(
+            (site.starts, site.outcome(id)),
+            (starts, (EvacuationState::Incomplete, [2, 1, 0]))
+        );
+    }
+}
+
+#[test]
+fn a_batch_stops_when_its_manager_harms_vms() {
+    let mut site = Site { mishap: |_| BREAKS_BEFORE_START, ..Site::new(6, WORKS) };
+    let request = wanted("balancer", (0..6).map(|n| wish(&format!("v{n}"), &["b1"])).collect());
+    let passed = site.vms.iter().map(|vm| (vm.name.clone(), "b1".into())).collect();
+    let (checked, mut out) = (Checked { passed, ..Checked::default() }, Vec::new());
+    site.desk.fleet.submit_moves(&request, &checked, site.desk.now, &mut out).unwrap();
+    site.desk.take(out);
+    site.pass(600);
+    assert_eq!(site.starts, 2);
+}
+
+#[test]
+fn a_host_is_not_empty_while_its_manager_keeps_data_there_or_does_not_reach_it() {
+    let changes: [fn(&mut ManagedHost); 2] =
+        [|host| host.leaving.push("v9".into()), |host| host.state = ManagedHostState::Down];
+    for change in changes {
+        let mut site = Site::new(0, WORKS);
+        change(&mut site.hosts[0]);
+        site.pass(11);
+        assert_eq!(site.desk.fleet.strangers_on(&["a".into()]).len(), 1);
+        assert!(!site.is_reported_empty());
+    }
+}
+
+#[test]
+fn a_check_names_what_it_cannot_know() {
+    let mut site = Site::new(0, WORKS);
+    let unknown = |site: &Site| site.desk.fleet.strangers_on(&["a".into()]).len();
+    assert_eq!(unknown(&site), 0);
+    site.fails = |_| true;
+    site.pass(11);
+    assert_eq!(unknown(&site), 1, "the manager's list");
+    site.fails = |_| false;
+    site.pass(11);
+    site.desk.handle(Event::Disconnected(Connection(1)));
+    assert_eq!(unknown(&site), 1, "the agent's list");
+}
+
+#[test]
+fn addresses_that_are_not_diverted_are_a_problem() {
+    let Site { mut desk, .. } = Site::new(0, WORKS);
+    let addresses = vec!["10.1.0.1".parse().unwrap()];
+    let report = CarrierReport { addresses, omitted_addresses: 9, ..CarrierReport::default() };
+    desk.say(Connection(2), Said::Carrier(report));
+    let problems = format!("{:?}", desk.fleet.problems(""));
+    assert!(problems.contains("9 of its addresses are not carried"), "{problems}");
 }

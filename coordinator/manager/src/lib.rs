@@ -16,7 +16,7 @@ pub use program::Program;
 /// The most bytes of one answer.
 const ANSWER_BYTES: u64 = 64 << 20;
 /// Texts of a manager become part of records.
-const TEXT_CHARS: usize = 400;
+const TEXT_CHARS: usize = 600;
 /// A VM's latest migrations are part of a record, too.
 const MIGRATIONS: usize = 20;
 const MEMORY_BYTES: u64 = 1 << 46;
@@ -49,6 +49,7 @@ pub fn call(manager: &dyn Manager, call: &ManagerCall) -> Result<ManagerAnswer> 
     };
     answer.map_err(|error| match error {
         ManagerError::Refused(why) => ManagerError::Refused(line(&why)),
+        ManagerError::Unmovable(why) => ManagerError::Unmovable(line(&why)),
         ManagerError::Unknown(why) => ManagerError::Unknown(line(&why)),
     })
 }
@@ -79,7 +80,7 @@ fn checked_listing(mut listing: Listing) -> Result<ManagerAnswer> {
     listing
         .hosts
         .iter()
-        .flat_map(|host| &host.arriving)
+        .flat_map(|host| host.arriving.iter().chain(&host.leaving))
         .try_for_each(|vm| check_name(vm.as_str()))?;
     listing.vms.iter_mut().try_for_each(check_vm)?;
     let (mut names, mut uuids) = (BTreeSet::new(), BTreeSet::new());

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use rackferry_hook::Call;
 use rackferry_model::HostName;
-use rackferry_model::manager::ManagerError::{Refused, Unknown};
+use rackferry_model::manager::ManagerError::{Refused, Unknown, Unmovable};
 use rackferry_model::manager::{Listing, VmStatus};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -24,6 +24,8 @@ pub struct Program {
 #[derive(Deserialize)]
 struct Verdict {
     refused: Option<String>,
+    #[serde(default)]
+    lasting: bool,
 }
 
 impl Program {
@@ -46,7 +48,9 @@ impl Program {
             file.rewind()?;
             file.read_to_end(&mut bytes)?;
             let text = rackferry_text::file::decode(bytes).map_err(io::Error::other)?;
-            Ok(match serde_json::from_str::<Verdict>(&text)?.refused {
+            let Verdict { refused, lasting } = serde_json::from_str(&text)?;
+            Ok(match refused {
+                Some(why) if lasting => Err(Unmovable(why)),
                 Some(why) => Err(Refused(why)),
                 None => Ok(serde_json::from_str(&text)?),
             })

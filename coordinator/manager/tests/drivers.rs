@@ -161,6 +161,25 @@ fn only_a_start_with_an_expired_token_is_repeated() {
 }
 
 #[test]
+fn a_refusal_is_lasting_only_if_the_server_is_its_cause() {
+    let answers = [
+        (400, "Operation 'live-migration' not supported for SEV-enabled instance (u).", true),
+        (400, "vTPM live migration is not supported by old nova-compute services.", true),
+        (409, "Feature not supported with instances that have shares.", true),
+        (403, "Forbidden with instances that have accelerators.", true),
+        (400, "Compute host b could not be found.", false),
+        (409, "Cannot 'os-migrateLive' instance u while it is in task_state rebooting", false),
+        (403, "Policy doesn't allow this to be performed.", false),
+        (503, "not supported", false),
+    ];
+    for (status, message, is_lasting) in answers {
+        let stub = Stub::new(move |_| http::json(status, &json!({ "it": { "message": message } })));
+        let error = start(&stub.nova(&[("clouds.yaml", CLOUDS)], "")).unwrap_err();
+        assert_eq!(matches!(error, ManagerError::Unmovable(_)), is_lasting, "{error:?}");
+    }
+}
+
+#[test]
 fn a_server_is_gone_only_if_nova_says_so() {
     let answers = [
         (404, r#"{"itemNotFound": {}}"#, true),
@@ -192,6 +211,7 @@ fn a_program_is_believed_only_if_its_answer_is_whole() {
         (&status, r#"echo '{"migrations": []}'"#.into(), "missing field `vm`"),
         (&list, format!(r#"echo '{{"hosts": [], "vms": [{vm}, {vm}]}}'"#), "twice"),
         (&list, r#"printf %s '{"refused": "no\u001b[2J"}'"#.into(), r#"Refused("no [2J")"#),
+        (&list, r#"echo '{"refused": "no", "lasting": true}'"#.into(), r#"Unmovable("no")"#),
         (&list, "true".into(), "driver list` prints is invalid"),
         (&list, "echo '{}'; echo no route >&2; exit 1".into(), "says: no route"),
     ];

@@ -6,7 +6,7 @@ use rackferry_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{agents_back, answer};
+use super::{agents_back, answer, listed_anew};
 use crate::{
     convert, definitions,
     driver::Handle,
@@ -46,6 +46,7 @@ impl CheckService for Checks {
         let verify = request.verify;
         let (places, targets) = convert::check_request(request)?;
         agents_back(&self.handle).await?;
+        listed_anew(&self.handle).await?;
         let wishes = self.handle.ask(move |fleet, _| {
             let targets = fleet.places(&targets)?;
             let names = fleet.candidate_names(&places)?;

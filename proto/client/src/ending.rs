@@ -1,7 +1,7 @@
 //! Exit codes of evacuations, migrations and batches, running or ended.
 
 use rackferry_model::{
-    BatchState, EvacuationState, MoveOutcome, Phase, ResultCode as Code,
+    BatchState, EvacuationState, MoveOutcome, Phase, ResultCode as Code, WaitCode,
     view::{Batch, BatchMove, Evacuation, Migration},
 };
 
@@ -14,7 +14,15 @@ pub fn is_over(evacuation: &Evacuation) -> bool {
 pub fn is_stuck(evacuation: &Evacuation) -> bool {
     let over = |one: &&Migration| one.phase.0.is_some_and(Phase::is_over);
     let mut left = evacuation.vms.iter().filter(|one| !over(one)).peekable();
-    !is_over(evacuation) && left.peek().is_some() && left.all(is_stuck_one)
+    !is_over(evacuation)
+        && left.peek().is_some()
+        && left.all(|one| is_stuck_one(one) || awaits_resume(one))
+}
+
+/// Whether a migration's evacuation is on hold, and tries none by itself because VMs were lost.
+pub fn awaits_resume(migration: &Migration) -> bool {
+    let wait = migration.wait_reason.as_ref();
+    wait.is_some_and(|wait| wait.code == WaitCode::EvacuationOnHold && wait.limit > 0)
 }
 
 /// Whether a migration waits for a silent agent, with its VM stopped or its owner uncertain.
@@ -102,6 +110,17 @@ mod tests {
             for state in [v1::EvacuationState::Running, v1::EvacuationState::Cancelling] {
                 assert_eq!(of_evacuation(&evacuation(state, 0, phases)), code, "{phases:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_hold_needs_an_operator_only_if_nothing_else_ends_it() {
+        for (limit, code) in [(0, Code::StillRunning), (2, Code::OperatorNeeded)] {
+            let mut held = evacuation(v1::EvacuationState::Running, 0, &[v1::Phase::Queued]);
+            let on_hold = v1::WaitCode::EvacuationOnHold.into();
+            let wait = v1::WaitReason { code: on_hold, limit, ..Default::default() };
+            held.vms[0].wait_reason = Some(wait.into());
+            assert_eq!(of_evacuation(&held), code);
         }
     }
 

@@ -41,6 +41,8 @@ pub struct Carry {
 pub struct CarrierReport {
     /// Where migrations to this host may go. Empty: it accepts none.
     pub addresses: Vec<IpAddr>,
+    /// How many more it has than [`CARRIER_ADDRESSES`]. Migrations to those are not diverted.
+    pub omitted_addresses: u32,
     /// Why it diverts nothing; empty if it does.
     pub trouble: String,
     /// Those that leave this host, or just have.

@@ -40,13 +40,15 @@ pub enum ManagerAnswer {
 pub enum ManagerError {
     /// Nothing was done.
     Refused(String),
+    /// Nothing was done, and another request to migrate this VM would be refused, too.
+    Unmovable(String),
     /// It may have been done.
     Unknown(String),
 }
 
 impl ManagerError {
     pub fn text(&self) -> &str {
-        let (Self::Refused(text) | Self::Unknown(text)) = self;
+        let (Self::Refused(text) | Self::Unmovable(text) | Self::Unknown(text)) = self;
         text
     }
 }
@@ -64,6 +66,9 @@ pub struct ManagedHost {
     /// VMs that the manager is moving there.
     #[serde(default)]
     pub arriving: Vec<VmName>,
+    /// VMs that it has on other hosts, and whose data it still keeps there.
+    #[serde(default)]
+    pub leaving: Vec<VmName>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -99,7 +104,9 @@ pub enum ManagedVmState {
     Busy,
     /// It has no QEMU.
     Off,
-    /// It cannot move until an operator acts.
+    /// It is well, but its user has put it into a state in which it cannot move.
+    Pinned,
+    /// Something is wrong with it, and it cannot move until an operator acts.
     Blocked,
 }
 

@@ -15,7 +15,7 @@ words! {
     /// Where a migration looks for content that need not be sent again.
     #[derive(Default)]
     Dedup {
-        /// None: send every page.
+        /// None: send every page. Other VMs can still refer to them, so this separates no tenants.
         Off = "off",
         /// VMs on the same host.
         Host = "host",

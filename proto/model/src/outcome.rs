@@ -24,7 +24,7 @@ words! {
         RolledBack = "rolled_back",
         /// The VM stayed with its source because a client cancelled the migration.
         Cancelled = "cancelled",
-        /// The VM's QEMU is gone.
+        /// The VM's QEMU is gone, or the VM has left its source and its manager reports it as broken.
         Lost = "lost",
         /// The VM's guest powered itself off: there is nothing left to move, and nothing is lost.
         Ended = "ended",

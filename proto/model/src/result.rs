@@ -49,7 +49,7 @@ impl ResultCode {
     /// The meaning of the code, for the man page and for docs/evacuate.md; Markdown without blocks.
     pub const fn meaning(self) -> &'static str {
         match self {
-            Self::Done => "done; after an evacuation, the sources are empty",
+            Self::Done => "done; after an evacuation, the sources are empty and no VM was harmed",
             Self::Unexpected => "unexpected error",
             Self::Usage => {
                 "wrong usage: bad arguments, missing `--yes` without a terminal, unknown name, invalid inventory file, \
@@ -58,7 +58,7 @@ impl ResultCode {
             Self::NotFeasible => {
                 "not possible now: VM busy or not movable, agent not connected, too little memory, target cordoned, \
                  evacuation ended or not yet ended, another change of the cluster running, site changed since the \
-                 plan; `check`, `plan`: a VM cannot move"
+                 plan; `check`, `plan`: a VM cannot move; `check`: the VMs of a host are unknown"
             }
             Self::Incomplete => {
                 "incomplete: the sources may not be empty (VMs left behind, left out or newly started, or an agent not \
@@ -73,7 +73,8 @@ impl ResultCode {
                  missing, invalid or lacks the role"
             }
             Self::OperatorNeeded => {
-                "operator needed: a VM is lost or paused, or its owner is uncertain"
+                "operator needed: a VM is lost or paused, its owner is uncertain, or its manager has broken it after \
+                 it left its source"
             }
         }
     }

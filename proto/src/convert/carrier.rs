@@ -89,6 +89,7 @@ impl From<CarrierReport> for v1::CarrierReport {
         };
         Self {
             addresses: texts(&report.addresses),
+            omitted_addresses: report.omitted_addresses,
             trouble: report.trouble,
             vms: report.vms.into_iter().map(vm).collect(),
         }
@@ -115,6 +116,11 @@ impl TryFrom<v1::CarrierReport> for CarrierReport {
             })
         };
         let vms = report.vms.into_iter().take(CARRIED_VMS).map(vm).collect::<Result<_, _>>()?;
-        Ok(Self { addresses: addresses(&report.addresses)?, trouble: line(&report.trouble), vms })
+        Ok(Self {
+            addresses: addresses(&report.addresses)?,
+            omitted_addresses: report.omitted_addresses,
+            trouble: line(&report.trouble),
+            vms,
+        })
     }
 }

@@ -65,15 +65,24 @@ fn diverted(shared: &Shared) -> BTreeSet<IpAddr> {
 }
 
 pub(super) async fn report(shared: Arc<Shared>) {
+    let mut omitted_before = 0;
     loop {
         notice_risk(&shared);
-        let addresses = addresses(&shared);
+        let mut addresses = addresses(&shared);
+        let omitted = keep_likeliest(&mut addresses, shared.mover.config.page_addr().ip());
+        if std::mem::replace(&mut omitted_before, omitted) < omitted {
+            let why = format!(
+                "migrations to {omitted} of this host's addresses are not carried; set carrier.addresses"
+            );
+            metrics::fallback("addresses_omitted", "", why);
+        }
         let report = {
             let state = shared.state();
             let latest = &state.passages[state.passages.len().saturating_sub(CARRIED_VMS)..];
             let trouble = state.risk.clone().or(state.no_rules.clone()).unwrap_or_default();
             CarrierReport {
                 addresses,
+                omitted_addresses: omitted as u32,
                 trouble,
                 vms: latest.iter().map(|passage| passage.report()).collect(),
             }
@@ -107,7 +116,18 @@ fn addresses(shared: &Shared) -> Vec<IpAddr> {
     let own = sockets::own_addresses()
         .inspect_err(|error| warn!(%error, "cannot list this host's addresses"));
     let own = own.into_iter().flatten().filter(|ip| wanted.is_empty() || wanted.contains(ip));
-    own.take(if shared.connections.is_closed() { 0 } else { CARRIER_ADDRESSES }).collect()
+    own.filter(|_| !shared.connections.is_closed()).collect()
+}
+
+/// Keeps as many addresses as a report has room for, and returns how many more there were. Agents
+/// listen in the network of migrations, so those stay that are nearest to the agent's own.
+fn keep_likeliest(addresses: &mut Vec<IpAddr>, own: IpAddr) -> usize {
+    let bits = |ip| match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    };
+    addresses.sort_by_key(|ip| bits(*ip) ^ bits(own));
+    addresses.drain(CARRIER_ADDRESSES.min(addresses.len())..).count()
 }
 
 /// Lets scans read the guests that run here. A QEMU that is seen twice has made its memory.
@@ -131,5 +151,20 @@ pub(super) async fn offer_memories(shared: Arc<Shared>) {
             Err(error) => warn!(%error, "cannot list the QEMUs of this host"),
         }
         sleep(IDLE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_too_many_addresses_those_of_the_agents_network_stay() {
+        let [own, beside] = [[10, 9, 0, 3], [10, 9, 0, 200]].map(IpAddr::from);
+        let lower = (1..=40).map(|number| IpAddr::from([10, 1, 0, number]));
+        let mut addresses: Vec<_> = lower.chain([own, beside]).collect();
+        assert_eq!(keep_likeliest(&mut addresses, own), 42 - CARRIER_ADDRESSES);
+        assert_eq!((addresses.len(), &addresses[..2]), (CARRIER_ADDRESSES, &[own, beside][..]));
+        assert_eq!(keep_likeliest(&mut addresses, own), 0);
     }
 }

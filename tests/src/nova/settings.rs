@@ -42,7 +42,7 @@ pub(super) fn control(folder: &Path) -> [(&'static str, String); 3] {
         .map(|it| format!("[{it}]\nkey_repository = {folder}/keys\n"));
     let keystone = "[oslo_messaging_notifications]\ndriver = noop\ntransport_url = fake://\n[identity]\npassword_hash_rounds = 4\n";
     let nova = [
-        common(&folder, &format!("my_ip = {MANAGEMENT}")),
+        common(&folder, &format!("my_ip = {MANAGEMENT}\nreclaim_instance_interval = 3600")),
         client("keystone_authtoken", "service_type = compute"),
         database("api_database", "api"),
         database("database", "cell1"),

@@ -1,9 +1,12 @@
 //! Real Nova.
 
+use std::process::Command;
+
 use rackferry_test_support::wait_until;
 use rackferry_tests::bench::limit;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::nova::{Cloud, SECRET};
+use rackferry_tests::lab::{netns, topology};
+use rackferry_tests::nova::{Cloud, SECRET, wait};
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
 use serde_json::{Value, json};
 
@@ -24,6 +27,11 @@ fn disabled(cloud: &Cloud) -> usize {
 
 fn rack(cloud: &Cloud, id: &str) -> &'static str {
     cloud.host_of(id).unwrap().rack
+}
+
+fn reset(cloud: &Cloud, id: &str) {
+    let request = json!({ "os-resetState": { "state": "active" } });
+    cloud.nova(&format!("POST /servers/{id}/action"), &request).unwrap();
 }
 
 fn plan(site: &Site) -> String {
@@ -90,12 +98,7 @@ fn break_off(site: &mut Site, cloud: &Cloud, web: &str, how: impl FnOnce(&mut Si
         assert!(show(site).to_string().contains(&advice), "{:#}", show(site));
         assert!(printed(site, &["doctor"]).contains("agents see its QEMU on a-1"));
         assert!(printed(site, &["evacuate", "a", "--to", "b", "--yes"]).contains(&advice));
-        cloud
-            .nova(
-                &format!("POST /servers/{web}/action"),
-                &json!({ "os-resetState": { "state": "active" } }),
-            )
-            .unwrap();
+        reset(cloud, web);
     }
     wait_until("it can move", || site.cli_code(&["check", web]).unwrap() == Some(0));
 }
@@ -161,5 +164,107 @@ fn nova_evacuates_vetoes_fails_and_migrates_by_itself() {
         cloud.settle(web).unwrap();
         assert_eq!(rack(&cloud, web), "b");
         lab.heartbeats().check(&ids, LIMIT).unwrap();
+    });
+}
+
+/// Refuses connections from a namespace of the lab to a port, while the work lasts.
+fn without_port(namespace: &str, port: u16, work: impl FnOnce()) {
+    let nft = |line: &str| {
+        let status = netns::inside(namespace, || Command::new("nft").arg(line).status());
+        assert!(status.unwrap().unwrap().success(), "{line}");
+    };
+    nft(&format!(
+        "add table ip fault; add chain ip fault out {{ type filter hook output priority 0; }}; \
+         add rule ip fault out tcp dport {port} reject with tcp reset"
+    ));
+    work();
+    nft("delete table ip fault");
+}
+
+fn status(site: &Site, id: &str) -> Value {
+    site.cli_outcome(&["status", id]).unwrap()
+}
+
+/// Waits until so many VMs of an evacuation are like this.
+fn wait_for_vms(site: &Site, id: &str, count: usize, is_it: impl Fn(&Value) -> bool) {
+    let found =
+        || status(site, id)["vms"].as_array().unwrap().iter().filter(|vm| is_it(vm)).count();
+    wait("the VMs of the evacuation", || Ok(found() >= count)).unwrap();
+}
+
+/// The hosts of the servers in ERROR, by id.
+fn in_error<'a>(cloud: &Cloud, ids: &'a [String]) -> Vec<(&'a str, Value)> {
+    let servers = ids.iter().map(|id| (id.as_str(), cloud.server(id).unwrap()));
+    let broken = servers.filter(|(_, server)| server["status"] == "ERROR");
+    broken.map(|(id, server)| (id, server["OS-EXT-SRV-ATTR:host"].clone())).collect()
+}
+
+/// The conductor sets ERROR before it has a target.
+fn evacuate_without_placement(site: &Site, cloud: &Cloud, ids: &[String]) {
+    without_port(&topology::management(site.lab().prefix()), 8778, || {
+        site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
+        wait_for_vms(site, "evac-1", 2, |vm| vm["phase"] == "rolled_back");
+        let shown = printed(site, &["status", "evac-1"]);
+        println!("{shown}");
+        assert!(shown.contains("on hold") && !shown.contains("did not accept"), "{shown}");
+        site.cli(&["cancel", "evac-1"]).unwrap();
+    });
+    let broken = in_error(cloud, ids);
+    assert!(broken.len() == 2 && broken.iter().all(|(_, host)| host == "a-1.lab"), "{broken:?}");
+    broken.iter().for_each(|(id, _)| reset(cloud, id));
+    wait("they can move", || Ok(site.cli_code(&["check", "a"])? == Some(0))).unwrap();
+}
+
+/// The target cannot reach Neutron after the copy, and Nova sets ERROR there.
+fn evacuate_without_neutron(site: &Site, cloud: &Cloud, ids: &[String]) {
+    let order = |words: &[&str]| drop(site.cli_json(words).unwrap());
+    order(&["limit", "set", "core0=1Mbit"]);
+    order(&["evacuate", "a", "--to", "b", "--yes", "--detach"]);
+    for harmed in 1..=2 {
+        order(&["limit", "set", "core0=1Mbit"]);
+        order(&["resume", "evac-2"]);
+        let copies = |vm: &Value| vm["phase"] == "copying" && vm["wire_bytes"].as_u64() > Some(0);
+        wait_for_vms(site, "evac-2", 1, copies);
+        // The next one must not be asked for while Neutron is away.
+        if harmed == 1 {
+            order(&["pause", "evac-2"]);
+        } else {
+            order(&["cordon", "b"]);
+        }
+        without_port(&site.lab().host("b", 1).namespace, 9292, || {
+            order(&["limit", "set", "core0=off"]);
+            wait_for_vms(site, "evac-2", harmed, |vm| vm["phase"] == "failed");
+        });
+    }
+    let held = site.cli(&["status", "--watch", "evac-2"]).unwrap();
+    let shown = String::from_utf8(held.stdout).unwrap();
+    println!("{shown}");
+    assert_eq!(held.status.code(), Some(8), "{shown}");
+    let broken = in_error(cloud, ids);
+    assert!(broken.len() == 2 && broken.iter().all(|(_, host)| host == "b-1.lab"), "{broken:?}");
+    for text in ["0 of 3 VMs moved", "on hold", "ports", broken[0].0, broken[1].0] {
+        assert!(shown.contains(text), "{text}: {shown}");
+    }
+}
+
+#[test]
+#[ignore = "needs OpenStack, and takes minutes"]
+fn servers_that_nova_puts_into_error_have_not_moved_and_hold_the_rest() {
+    in_lab(1, |lab| {
+        let cloud = Cloud::up(lab, None).unwrap();
+        let ids = ["one", "two", "three"]
+            .map(|name| cloud.create(lab.host("a", 1), &small(name), None).unwrap());
+        let site = Site::up(lab, cloud.settings()).unwrap();
+        site.wait_listed(&ids.each_ref().map(String::as_str)).unwrap();
+        wait_diverting(lab);
+        limit::import(&site).unwrap();
+        evacuate_without_placement(&site, &cloud, &ids);
+        evacuate_without_neutron(&site, &cloud, &ids);
+
+        let left = ids.iter().find(|id| cloud.server(id).unwrap()["status"] == "ACTIVE").unwrap();
+        cloud.nova(&format!("DELETE /servers/{left}"), &Value::Null).unwrap();
+        let is_deleted = || Ok(cloud.server(left)?["status"] == "SOFT_DELETED");
+        wait("it is deleted", is_deleted).unwrap();
+        wait_until("its disks count", || printed(&site, &["check", "a"]).contains("SOFT_DELETED"));
     });
 }

@@ -22,5 +22,5 @@ pub async fn run(context: &Context, check: Check) -> Result<Code, Failure> {
     let [vms, unmanaged] = [vms, unmanaged].map(rackferry_proto::convert::all);
     let all = || render::check::vms(&[&vms[..], &unmanaged[..]].concat());
     context.print(all, || render::json::checks(&vms, &unmanaged));
-    Ok(exit::of_checks(&vms))
+    Ok(exit::of_checks(&vms, &unmanaged))
 }

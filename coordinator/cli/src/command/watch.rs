@@ -69,9 +69,9 @@ async fn show(
         } else if ending::is_stuck(&evacuation) {
             render::evacuation::stuck(&evacuation)
         } else if to_the_deadline && evacuation.overdue {
-            render::evacuation::overdue(&evacuation)
+            render::evacuation::troubles(&evacuation) + &render::evacuation::overdue(&evacuation)
         } else {
-            render::follow::goes_on(&evacuation.id)
+            render::evacuation::troubles(&evacuation) + &render::follow::goes_on(&evacuation.id)
         }
     };
     context.print(text, || render::json::evacuation(&evacuation, staying, code));

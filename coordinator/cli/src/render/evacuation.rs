@@ -1,6 +1,6 @@
 //! Tables of evacuations.
 
-use rackferry_client::ending::{is_over, is_stuck_one};
+use rackferry_client::ending::{awaits_resume, is_over, is_stuck_one};
 use rackferry_model::{
     Counters, End, EvacuationState, Phase, WaitCode,
     view::{Evacuation, Limit, Migration, WaitReason},
@@ -10,7 +10,7 @@ use super::{
     dash,
     follow::goes_on,
     forecast,
-    left::{definitions, left_out, remaining, sources_stay_cordoned},
+    left::{besides_moved, definitions, left_out, remaining, sources_stay_cordoned},
     migration::{COLUMNS, NUMBERS, blackout, cells, stuck as stuck_one},
     table,
 };
@@ -38,7 +38,18 @@ pub fn stuck(evacuation: &Evacuation) -> String {
     for one in evacuation.vms.iter().filter(|one| is_stuck_one(one)) {
         text += &format!("\n  {}", stuck_one(one));
     }
-    text + &format!("\nFor advice: rackferry doctor\n{}", goes_on(&evacuation.id))
+    let (troubles, goes_on) = (troubles(evacuation), goes_on(&evacuation.id));
+    format!("{text}\n{troubles}For advice: rackferry doctor\n{goes_on}")
+}
+
+/// Lines for a command that stops waiting: VMs that have failed for good, and a hold.
+pub fn troubles(evacuation: &Evacuation) -> String {
+    let failed = evacuation.vms.iter();
+    let failed = failed.filter(|one| one.phase == Phase::Failed || one.phase == Phase::RolledBack);
+    let line = |one: &Migration| {
+        format!("  {}: VM {} {}: {}\n", one.id, one.vm, outcome_of(one), one.reason)
+    };
+    failed.map(line).chain([held_line(evacuation)]).collect()
 }
 
 pub fn targets(evacuation: &Evacuation, between: &str) -> String {
@@ -67,13 +78,16 @@ fn hold(evacuation: &Evacuation) -> Option<&str> {
 fn held_line(evacuation: &Evacuation) -> String {
     let Some(why) = hold(evacuation) else { return String::new() };
     let id = &evacuation.id;
+    if evacuation.vms.iter().any(awaits_resume) {
+        return format!("  {why}; remove the cause within an hour, then: rackferry resume {id}\n");
+    }
     format!("  {why}; it tries again within 10 minutes, or at once: rackferry resume {id}\n")
 }
 
 /// What becomes of a cancelled evacuation.
 pub fn cancelled(evacuation: &Evacuation) -> String {
     let totals = evacuation.totals;
-    let left = totals.vms - totals.done.min(totals.vms);
+    let left = totals.vms.saturating_sub(totals.done + totals.ended + totals.uncertain);
     let ended = is_over(evacuation) && evacuation.state != EvacuationState::Cancelled;
     if ended {
         return format!("{} has ended before: {}", evacuation.id, evacuation.state);
@@ -159,6 +173,9 @@ pub fn summary(evacuation: &Evacuation) -> String {
         "done {} · copying {} · switching {} · queued {} · failed {}",
         totals.done, totals.copying, totals.switching, totals.queued, totals.failed
     );
+    if totals.ended > 0 {
+        vms.push_str(&format!(" · ended {}", totals.ended));
+    }
     if totals.uncertain > 0 {
         vms.push_str(&format!(" · OPERATOR NEEDED {}", totals.uncertain));
     }
@@ -202,7 +219,7 @@ pub const OUTCOME_NUMBERS: [&str; 3] = ["time", "blackout", "sent"];
 
 /// The cells of [`OUTCOME`].
 pub fn outcome_cells(one: &Migration) -> Vec<String> {
-    let moved = one.phase == Phase::Done;
+    let moved = has_moved(one);
     vec![
         one.vm.clone(),
         one.source_host.clone(),
@@ -221,12 +238,13 @@ pub fn result(evacuation: &Evacuation) -> String {
     let duration =
         evacuation.ended_unix_ms.unwrap_or_default().saturating_sub(evacuation.created_unix_ms);
     format!(
-        "{} {}: {} of {} VMs moved in {}\n{}{}{}{}",
+        "{} {}: {} of {} VMs moved in {}{}\n{}{}{}{}",
         evacuation.id,
         state(evacuation),
         totals.done,
         totals.vms,
         millis(duration),
+        besides_moved(evacuation),
         transfer(&totals.counters),
         definitions(evacuation) + &left_out(evacuation),
         remaining(evacuation),
@@ -277,12 +295,19 @@ pub fn saved(counters: &Counters) -> Option<String> {
     Some(format!("{percent:.1} %"))
 }
 
+/// A migration is also done if its VM has ended on the way.
+pub fn has_moved(one: &Migration) -> bool {
+    one.phase == Phase::Done && one.end != Some(End::Ended)
+}
+
 /// What became of a VM: where it runs now is what people want to know.
 pub fn outcome_of(one: &Migration) -> String {
     match one.phase.0 {
         Some(Phase::Done) if one.end == Some(End::Ended) => "ended".to_owned(),
         Some(Phase::Done) => "moved".to_owned(),
         Some(Phase::RolledBack) => format!("stays on {}", one.source_host),
+        // Its guest may run.
+        Some(Phase::Failed) if one.managed => "needs an operator".to_owned(),
         Some(Phase::Failed) => "lost".to_owned(),
         _ => one.phase.to_string(),
     }

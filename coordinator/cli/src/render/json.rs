@@ -183,7 +183,7 @@ pub fn checks(vms: &[view::VmCheck], unmanaged: &[view::VmCheck]) -> String {
         unmanaged: Vec<view::VmCheck>,
     }
     let value = Checks { vms: vms.to_vec(), unmanaged: unmanaged.to_vec() };
-    resulting(exit::of_checks(vms), value)
+    resulting(exit::of_checks(vms, unmanaged), value)
 }
 
 /// What would be done, and where that is written.

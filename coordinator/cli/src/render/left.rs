@@ -1,11 +1,42 @@
 //! Table of the VMs that an evacuation leaves on its sources.
 
+use std::collections::BTreeSet;
+
 use rackferry_model::{
-    EvacuationState,
+    End, EvacuationState,
     view::{Evacuation, Staying},
 };
 
 use super::plan::{shut_off, stays};
+
+/// So many of each kind are named in a headline.
+const NAMED: usize = 3;
+
+/// The rest of a result's headline: what has not moved, and what is left.
+pub fn besides_moved(evacuation: &Evacuation) -> String {
+    let Evacuation { vms, remaining, left_out, silent_hosts, .. } = evacuation;
+    let left: BTreeSet<&str> = remaining.iter().chain(left_out).map(|one| &*one.vm).collect();
+    let with = |end: End| vms.iter().filter(move |one| one.end == Some(end)).map(|one| &*one.vm);
+    let elsewhere = |vm: &&str| !left.contains(vm);
+    let not_moved = with(End::RolledBack).chain(with(End::Cancelled));
+    let is_restore = evacuation.restores.is_some();
+    let parts = [
+        ("operator needed", with(End::Lost).collect()),
+        (if is_restore { "not brought back" } else { "left on the sources" }, left.clone()),
+        ("not moved", not_moved.filter(elsewhere).collect()),
+        ("ended, or moved by others", with(End::Ended).filter(elsewhere).collect()),
+        ("hosts with unknown VMs", silent_hosts.iter().map(String::as_str).collect()),
+    ];
+    let part = |(what, names): (&str, BTreeSet<&str>)| {
+        let named = Vec::from_iter(names.iter().copied().take(NAMED)).join(", ");
+        match names.len() {
+            0 => String::new(),
+            1..=NAMED => format!("; {what}: {named}"),
+            all => format!("; {what}: {named} and {} more", all - NAMED),
+        }
+    };
+    parts.map(part).concat()
+}
 
 /// Domains that are shut off, and whose definitions have moved.
 pub fn definitions(evacuation: &Evacuation) -> String {

@@ -78,7 +78,7 @@ fn downtime_ms(one: &Migration) -> Option<u32> {
 
 /// Progress and downtimes, as HTML.
 pub fn charts(one: &Evacuation, now_unix_ms: u64) -> String {
-    let moved = one.vms.iter().filter(|vm| vm.phase == Phase::Done);
+    let moved = one.vms.iter().filter(|vm| evacuation::has_moved(vm));
     let mut ends: Vec<_> = moved.filter_map(|vm| Some(seconds(one, vm.ended_unix_ms?))).collect();
     let mut stops: Vec<_> = one.vms.iter().filter_map(downtime_ms).map(f64::from).collect();
     ends.sort_by(f64::total_cmp);
@@ -139,12 +139,13 @@ pub fn html(one: &Evacuation, now_unix_ms: u64) -> String {
         evacuation::summary(one)
     };
     let body = format!(
-        "<h1>{}</h1><p class=\"headline\">{}: {} of {} VMs moved<br><small>{}</small></p><div class=\"cards\">{}</div>{}\
+        "<h1>{}</h1><p class=\"headline\">{}: {} of {} VMs moved{}<br><small>{}</small></p><div class=\"cards\">{}</div>{}\
          <h2>Result</h2><pre>{}</pre><h2>VMs</h2><figure><table>{}{}</table></figure>",
         escape(&heading(one)),
         evacuation::state(one),
         one.totals.done,
         one.totals.vms,
+        escape(&super::left::besides_moved(one)),
         dates(one).map(|(what, when)| format!("{what} {when}")).join(", "),
         cards.concat(),
         charts(one, now_unix_ms),

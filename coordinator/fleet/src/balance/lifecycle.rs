@@ -11,7 +11,7 @@ use crate::{
         Stage, Verdict, Way,
     },
     scheduling::{Scheduling, batch_order, queue::Blocker, retry},
-    state::{Signal, State},
+    state::{HARMED, Signal, State},
 };
 
 /// How often it is looked for moves that are too old.
@@ -78,7 +78,9 @@ fn go_on(state: &mut State, scheduling: &mut Scheduling, id: BatchId) -> bool {
     let batch = state.store.batches().get(&id).cloned().unwrap_or(batch);
     skip_what_cannot_come(state, scheduling, &batch);
     let failed = batch.moves.iter().any(|one| has_failed(state, one.migrations.last().copied()));
-    if failed && batch.request.on_failure != OnFailure::Continue && !batch.stopped {
+    let migrations = batch.migrations().filter_map(|id| state.store.migrations().get(&id));
+    let harms = migrations.filter_map(|one| state.harm(one)).count() >= HARMED;
+    if failed && (batch.request.on_failure != OnFailure::Continue || harms) && !batch.stopped {
         stop_batch(state, scheduling, &batch);
     }
     let batch = state.store.batches().get(&id).cloned().unwrap_or(batch);

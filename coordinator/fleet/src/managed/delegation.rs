@@ -8,12 +8,13 @@ use rackferry_model::manager::{
 };
 use rackferry_model::{End, MigrationId, WaitCode};
 
+use super::verdict::{Seen, Shown, Verdict};
 use super::{Answer, SECOND_NS, under_way};
 use crate::limits::WAIT_LIMIT_NS;
 use crate::ownership::reconcile::end_migration;
-use crate::records::{Delegation, MigrationRecord, Moment, Stage};
+use crate::records::{Before, Delegation, MigrationRecord, Moment, Stage};
 use crate::scheduling::managed::vm_gone;
-use crate::state::{Session, State, Wait};
+use crate::state::{Session, Setback, State, Wait};
 
 const ASK_EVERY_NS: u64 = SECOND_NS / 2;
 /// Until a carrier reports the stream: calls slow down the manager's own preparation.
@@ -22,12 +23,6 @@ const ASK_CALMLY_NS: u64 = 2 * SECOND_NS;
 const ASK_RARELY_NS: u64 = 5 * SECOND_NS;
 /// Nova accepts a cancel while it prepares, and may ignore it.
 const CANCEL_EVERY_NS: u64 = 15 * SECOND_NS;
-/// A start call shows in the manager's records within this, or it was lost.
-const SHOWS_WITHIN_NS: u64 = 120 * SECOND_NS;
-/// Nova marks a server as failed only seconds after its migration.
-const ROLLS_BACK_WITHIN_NS: u64 = 20 * SECOND_NS;
-/// Its records and the hosts agree within this after the end.
-const SETTLES_WITHIN_NS: u64 = 120 * SECOND_NS;
 
 #[derive(Debug, Default)]
 struct Followed {
@@ -41,8 +36,8 @@ struct Followed {
     /// The manager's id, if the next call may cancel it.
     cancellable: Option<String>,
     cancelled: Option<Moment>,
-    /// What the manager shows of it, whether the VM is busy, and since when.
-    shown: Option<((Option<Its>, bool), Moment)>,
+    /// What the manager shows of it, and since when.
+    shown: Option<(Shown, Moment)>,
 }
 
 #[derive(Debug, Default)]
@@ -88,7 +83,13 @@ impl Delegations {
         state.show_wait(id, answer.as_ref().err().map(|error| wait(error.text())));
         let end = match (call, answer, &record.stage) {
             (ManagerCall::Start { .. }, Err(ManagerError::Refused(why)), _) => {
-                Some((End::RolledBack, format!("its manager refused: {why}")))
+                Some(Verdict::stays(Setback::Veto, format!("its manager refused: {why}")))
+            }
+            (ManagerCall::Start { .. }, Err(ManagerError::Unmovable(why)), _) => {
+                Some(Verdict::stays(
+                    Setback::Lasting,
+                    format!("its manager cannot migrate it live: {why}"),
+                ))
             }
             (ManagerCall::Start { .. }, Err(_), _) if planted!(state, AsksManagerAgain) => {
                 state
@@ -96,26 +97,37 @@ impl Delegations {
                     .change_migration(id, |record| record.stage = Stage::Managed(Delegation::Due));
                 None
             }
-            (_, Ok(ManagerAnswer::Status(status)), Stage::Managed(Delegation::Asked { known })) => {
+            (
+                _,
+                Ok(ManagerAnswer::Status(status)),
+                Stage::Managed(Delegation::Asked { known, before }),
+            ) => {
                 let is_new = |it: &&ManagedMigration| {
                     !known.contains(&it.id) || planted!(state, OldManagerRecordCounts)
                 };
-                let its = status.migrations.iter().find(is_new);
-                followed.follow(state, &record, its)
+                let new: Vec<_> = status.migrations.iter().filter(is_new).collect();
+                followed.follow(state, &record, *before, &new)
             }
             (_, Ok(ManagerAnswer::Status(status)), _) => {
                 followed.ready = is_ready(state, &record)
                     .then(|| status.migrations.into_iter().map(|it| it.id).collect());
-                vm_gone(state, &record)
+                vm_gone(state, &record).map(|(end, why)| Verdict {
+                    end,
+                    why,
+                    setback: Setback::Lasting,
+                })
             }
             _ => None,
         };
-        match end {
-            Some((End::RolledBack, why)) if record.cancelled => {
-                end_migration(state, id, End::Cancelled, format!("cancelled; {why}"))
-            }
-            Some((end, why)) => end_migration(state, id, end, why),
-            None => {}
+        let (Some(Verdict { end, why, setback }), Some(live)) = (end, state.live.get_mut(&id))
+        else {
+            return;
+        };
+        live.setback = setback;
+        if end == End::RolledBack && record.cancelled {
+            end_migration(state, id, End::Cancelled, format!("cancelled; {why}"));
+        } else {
+            end_migration(state, id, end, why);
         }
     }
 }
@@ -182,9 +194,16 @@ impl Followed {
         if let Some(known) = self.ready.take() {
             let name = |host| state.manager.hosts.get(host).map_or(host, |it| &it.name).clone();
             let (source, target) = (name(&record.source), name(&record.target));
+            let before = Before {
+                ran: state
+                    .manager
+                    .by_uuid(&uuid)
+                    .is_some_and(|vm| vm.state == ManagedVmState::Running),
+                had_qemu: state.has_qemu(&record.source, &uuid) == Some(true),
+            };
             // The call leaves only when this is committed.
             state.store.change_migration(id, |record| {
-                record.stage = Stage::Managed(Delegation::Asked { known })
+                record.stage = Stage::Managed(Delegation::Asked { known, before })
             });
             return Some(ManagerCall::Start { uuid, source, target });
         }
@@ -198,78 +217,60 @@ impl Followed {
             .then_some(ManagerCall::Status { uuid })
     }
 
-    /// The end, if the manager's record of the migration and of the VM show one.
+    /// The end, if the manager's records and the agents show one. `new` are its migrations since
+    /// the request, of which the first is the answer to it.
     fn follow(
         &mut self,
         state: &mut State,
         record: &MigrationRecord,
-        its: Option<&ManagedMigration>,
-    ) -> Option<(End, String)> {
+        before: Before,
+        new: &[&ManagedMigration],
+    ) -> Option<Verdict> {
         let (MigrationRecord { id, source, target, .. }, uuid) = (record, record.managed.as_ref()?);
-        let shown = its.map(|it| it.state);
-        state.live.get_mut(id)?.is_vetoed = shown == Some(Its::Vetoed);
-        self.cancellable = its
+        self.cancellable = new
+            .first()
             .filter(|it| matches!(it.state, Its::Waiting | Its::Running))
             .map(|it| it.id.clone());
-        if shown == Some(Its::Running) {
+        if new.first().is_some_and(|it| it.state == Its::Running) {
             state.live.get_mut(id)?.session.hear();
             state.touch(*id);
         }
         let Some(vm) = state.manager.by_uuid(uuid) else {
-            return Some((End::Ended, format!("its manager no longer lists it on {source}")));
+            return Some(Verdict::ended(format!("its manager no longer lists it on {source}")));
         };
-        let (is_busy, is_here) =
-            (vm.state == ManagedVmState::Busy, state.has_qemu(source, uuid) == Some(true));
-        let is_unheard = state.has_qemu(source, uuid).is_none()
-            && state.silent_for(source) < Some(state.limits.host_silence_timeout_ns);
-        let has_left = vm.host != *source && !is_busy && !is_here && !is_unheard;
-        if self.shown.take_if(|(before, _)| *before != (shown, is_busy)).is_some() {
+        let is_away = vm.host != *source;
+        // After a failure others may have moved it.
+        let its = if is_away { new.last() } else { new.first() };
+        let shown = Shown { migration: its.map(|it| it.state), vm: vm.state, is_away };
+        if shown.migration == Some(Its::Completed) && planted!(state, ManagerBelieved) {
+            return Some(Verdict::moved());
+        }
+        if self.shown.take_if(|(earlier, _)| *earlier != shown).is_some() {
             self.cancelled = None;
         }
-        let lasts = state.now.since(self.shown.get_or_insert(((shown, is_busy), state.now)).1);
-        let is_late = lasts > SETTLES_WITHIN_NS;
-        let why = match shown {
-            Some(Its::Completed) if planted!(state, ManagerBelieved) => {
-                return Some((End::Moved, String::new()));
-            }
-            _ if has_left && vm.host == *target => return Some((End::Moved, String::new())),
-            _ if has_left => {
-                return Some((End::Ended, format!("its manager has it on {} now", vm.host)));
-            }
-            None if lasts > if is_busy { WAIT_LIMIT_NS } else { SHOWS_WITHIN_NS } => {
-                "its manager has no record of the request".to_owned()
-            }
-            Some(Its::Waiting) if lasts > WAIT_LIMIT_NS => {
-                "its manager has not begun for an hour, and still may".to_owned()
-            }
-            Some(Its::Waiting | Its::Running) if is_late && !is_busy => {
-                "its manager has abandoned it".to_owned()
-            }
-            Some(Its::Vetoed) if !is_busy || is_late => {
-                format!("its manager did not accept {target}")
-            }
-            Some(Its::Failed)
-                if vm.state == ManagedVmState::Blocked
-                    || !is_busy && lasts > ROLLS_BACK_WITHIN_NS
-                    || is_late =>
-            {
-                "its manager did not complete it".to_owned()
-            }
-            Some(Its::Completed) if is_late => {
-                let qemu = if is_here { "a" } else { "no" };
-                format!(
-                    "its manager reports it as completed and the VM on {}, and {source} has {qemu} QEMU of it; correct the manager's record",
-                    vm.host
-                )
-            }
-            _ => return None,
+        let at_source = state.has_qemu(source, uuid);
+        let seen = Seen {
+            source,
+            target,
+            host: &vm.host,
+            before,
+            shown,
+            lasts_ns: state.now.since(self.shown.get_or_insert((shown, state.now)).1),
+            at_source,
+            is_source_awaited: at_source.is_none()
+                && state.silent_for(source) < Some(state.limits.host_silence_timeout_ns),
+            lacks_qemu: before.had_qemu && state.lacks_qemu(&vm.host, uuid),
         };
-        let more = [
-            its.map(|it| it.reason.clone()),
-            state.live.get(id)?.reason.clone(),
-            state.manager.why_stuck(vm),
-        ];
-        let more = more.into_iter().flatten().filter(|text| !text.is_empty());
-        Some((End::RolledBack, more.fold(why, |all, text| format!("{all}; {text}"))))
+        let (verdict, is_suspect) = (seen.verdict(), is_away && seen.ailment().is_some());
+        let (reason, advice) = (its.map(|it| it.reason.clone()), state.manager.why_stuck(vm));
+        let live = state.live.get_mut(id)?;
+        live.is_suspect = is_suspect;
+        let mut verdict = verdict?;
+        if matches!(verdict.end, End::RolledBack | End::Lost) {
+            let more = [reason, live.reason.clone(), advice].into_iter().flatten();
+            more.filter(|text| !text.is_empty())
+                .for_each(|text| verdict.why += &format!("; {text}"));
+        }
+        Some(verdict)
     }
 }

@@ -148,7 +148,7 @@ impl Lister {
         self.names = pair(hosts.iter().map(|host| &host.name), state.store.hosts().keys());
         let mut before = std::mem::take(&mut state.manager.hosts);
         state.manager.without_agent.clear();
-        for ManagedHost { name, state: its, arriving } in hosts {
+        for ManagedHost { name, state: its, arriving, leaving } in hosts {
             let Some(ours) = self.names.get(&name) else {
                 state.manager.without_agent.push(name);
                 continue;
@@ -157,7 +157,7 @@ impl Lister {
             state
                 .manager
                 .hosts
-                .insert(ours.clone(), KnownHost { name, state: its, arriving, failure });
+                .insert(ours.clone(), KnownHost { name, state: its, arriving, leaving, failure });
         }
         let down = state.manager.hosts.iter().filter(|(_, it)| it.state == ManagedHostState::Down);
         state.manager.down = down.map(|(host, _)| host.clone()).collect();

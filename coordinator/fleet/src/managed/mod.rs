@@ -5,10 +5,12 @@
 //! 1. One attempt makes at most one start call, whichever coordinator leads.
 //! 2. An attempt ends as moved only if the manager has its VM at the target, and the source's agent,
 //!    if it is connected, sees no QEMU of it.
+//! 3. A VM that has left its source and is not well ends as lost, never as moved.
 
 mod carriers;
 mod delegation;
 mod listing;
+mod verdict;
 
 use rackferry_model::carrier::CarrierReport;
 use rackferry_model::manager::{ManagerAnswer, ManagerCall, ManagerError};
@@ -89,7 +91,10 @@ impl Managed {
                 }
                 self.delegations.answered(state, id, &task.call, answer);
             }
-            None => self.lister.answered(state, &task.call, answer),
+            None => {
+                self.lister.answered(state, &task.call, answer);
+                verdict::revise(state);
+            }
         }
     }
 

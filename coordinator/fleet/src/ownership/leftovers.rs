@@ -54,7 +54,7 @@ pub(crate) fn removes_domains(state: &State, host: &HostName, agent: &Agent) -> 
 pub(crate) fn is_loss(state: &State, id: MigrationId) -> bool {
     let Some(migration) = state.store.migrations().get(&id) else { return false };
     let lost = matches!(migration.stage, Stage::Ended { end: End::Lost, .. });
-    let vm = state.store.vms().get(&migration.vm).filter(|_| lost);
+    let vm = state.store.vms().get(&migration.vm).filter(|_| lost && migration.managed.is_none());
     vm.is_some_and(|vm| {
         vm.generation <= migration.generation && !adopt::runs_at_owner(state, &vm.name)
     })

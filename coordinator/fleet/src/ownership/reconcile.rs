@@ -343,7 +343,7 @@ pub(crate) fn end_migration(state: &mut State, id: MigrationId, end: End, reason
     let live = state.live.remove(&id);
 
     let not_converged = live.as_ref().is_some_and(|live| live.not_converged);
-    let is_vetoed = live.as_ref().is_some_and(|live| live.is_vetoed);
+    let setback = live.as_ref().map(|live| live.setback).unwrap_or_default();
     let was_uncertain = live.as_ref().is_some_and(|live| live.conflict);
     state.store.change_migration(id, |record| {
         if let Some(live) = live
@@ -358,11 +358,11 @@ pub(crate) fn end_migration(state: &mut State, id: MigrationId, end: End, reason
     if end == End::Lost || was_uncertain {
         tell_of_end(state, &record, was_uncertain);
     }
-    state.raise(Signal::Ended { migration: Box::new(record), end, not_converged, is_vetoed });
+    state.raise(Signal::Ended { migration: Box::new(record), end, not_converged, setback });
 }
 
 /// Operators ask what became of a VM that is lost, or was uncertain.
-fn tell_of_end(state: &mut State, record: &MigrationRecord, was_uncertain: bool) {
+pub(crate) fn tell_of_end(state: &mut State, record: &MigrationRecord, was_uncertain: bool) {
     let Stage::Ended { end, reason, .. } = &record.stage else { return };
     let action = if was_uncertain { Action::OwnerSettled } else { Action::VmLost };
     let dash = if reason.is_empty() { "" } else { ": " };

@@ -63,13 +63,19 @@ pub struct ManagedCandidate {
 fn managed(state: &State, name: &VmName) -> Option<ManagedCandidate> {
     let vm = state.manager.vms().get(name)?;
     let advice = || state.manager.silence().unwrap_or(&vm.advice).to_owned();
+    let down = state.manager.down.get(&vm.host).map(|_| {
+        (
+            "its manager reports its host as down".to_owned(),
+            "start the manager's service there".to_owned(),
+        )
+    });
     let idle = state.reports.agents.iter().filter(|(host, agent)| {
         agent.carrier.as_ref().is_none_or(|it| {
             if **host == vm.host { !it.trouble.is_empty() } else { it.addresses.is_empty() }
         })
     });
     Some(ManagedCandidate {
-        obstacle: state.manager.obstacle(vm).map(|why| (why.to_owned(), advice())),
+        obstacle: state.manager.obstacle(vm).map(|why| (why.to_owned(), advice())).or(down),
         closed: state
             .manager
             .closed

@@ -1,6 +1,6 @@
 //! End of evacuations: after the last migration and the final reports of the sources.
 
-use rackferry_model::{Action, End, EvacuationId, HostName, VmName};
+use rackferry_model::{Action, End, EvacuationId, EvacuationState, HostName, VmName};
 
 use super::{Planning, definitions, policy, remains, yielding};
 use crate::{
@@ -8,26 +8,28 @@ use crate::{
     protection::moves::{is_backup_leaving, is_under_way},
     records::{DefinitionStage, EvacuationRecord, Stage},
     scheduling::Scheduling,
-    state::{Signal, State},
+    state::{Setback, Signal, State},
     view::views,
 };
 
 impl Planning {
     /// A migration of an evacuation has ended: another attempt may follow, or the evacuation's end.
     pub(crate) fn hear(&mut self, state: &mut State, scheduling: &mut Scheduling, signal: &Signal) {
-        let Signal::Ended { migration, end, not_converged, .. } = signal else { return };
+        let Signal::Ended { migration, end, not_converged, setback } = signal else { return };
         let Some(evacuation) = migration.evacuation else { return };
         self.may_close(Some(evacuation));
+        let is_left = *end == End::RolledBack && *setback == Setback::Lasting;
         if migration.batch.is_some() {
             yielding::follow_adopted(
                 state,
                 scheduling,
                 migration,
-                *end,
+                // Neither gets another attempt.
+                if is_left { End::Cancelled } else { *end },
                 evacuation,
                 *not_converged,
             );
-        } else if *end == End::RolledBack {
+        } else if *end == End::RolledBack && !is_left {
             let mut failed = migration.clone();
             // A client's options were for the one attempt that it asked for.
             if failed.request.is_some()
@@ -162,6 +164,9 @@ fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
 fn tell_of_evacuation(state: &mut State, id: EvacuationId) {
     let Some(view) = views::evacuation(state, id) else { return };
     let (done, vms) = (view.totals.done, view.totals.vms);
-    let detail = format!("{}: {done} of {vms} VMs moved", view.state);
+    let mut detail = format!("{}: {done} of {vms} VMs moved", view.state);
+    if view.state == EvacuationState::Incomplete && !view.record.remains.is_empty() {
+        detail += "; the sources may not be empty";
+    }
     state.happened(Action::EvacuationEnded, id.to_string(), &detail);
 }

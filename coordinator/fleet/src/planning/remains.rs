@@ -27,10 +27,13 @@ const NAMED: usize = 64;
 /// What hosts, and those of racks, have beside the VMs on record. A place that is a VM has
 /// nothing.
 pub(crate) fn strangers_on(state: &State, places: &[String]) -> Vec<Stranger> {
-    hosts_among(state, places)
-        .iter()
-        .flat_map(|host| unrecorded::strangers_of(state, host))
-        .collect()
+    let is_vm = |place: &String| state.store.vms().contains_key(&VmName::from(place.as_str()));
+    let places: Vec<String> = places.iter().filter(|place| !is_vm(place)).cloned().collect();
+    let of_host = |host: &HostName| {
+        let is_known = state.reports.agents.contains_key(host) || state.is_declared_dead(host);
+        if is_known { unrecorded::strangers_of(state, host) } else { vec![Stranger::unknown(host)] }
+    };
+    hosts_to_empty(state, &places, &[]).iter().flat_map(of_host).collect()
 }
 
 /// The hosts that places name, alone or by their racks.

@@ -24,9 +24,11 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
         let wait = Wait { code: WaitCode::Manager, detail: why.to_owned(), limit: 0, used: 0 };
         return Err((wait, Blocker::Host(source.clone())));
     }
-    // The manager checks the next migration while it cleans up after one whose stream has arrived.
+    // The manager checks the next migration while it cleans up after one whose stream has arrived,
+    // unless that may have harmed its VM.
     let is_open = |id: &_| {
-        capacity::counts(state, *id) && !state.live.get(id).is_some_and(|live| live.arrived)
+        capacity::counts(state, *id)
+            && !state.live.get(id).is_some_and(|live| live.arrived && !live.is_suspect)
     };
     let used = state.store.index().begun_from(source).filter(is_open).count() as u32;
     let limit = state.limits.manager_per_host;

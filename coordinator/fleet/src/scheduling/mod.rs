@@ -26,7 +26,7 @@ use rackferry_model::{BatchPriority, Connection, EvacuationId, HostName, Migrati
 
 use self::{
     jobs::Jobs,
-    outage::Outages,
+    outage::{Harmed, Outages},
     queue::{Blocker, Class, Queue},
     slots::Slots,
     wait_limits::WaitLimits,
@@ -53,6 +53,7 @@ pub(crate) struct Scheduling {
     overdue: BTreeSet<EvacuationId>,
     /// Evacuations of which every move fails.
     outages: Outages,
+    harmed: Harmed,
     /// Moves that wait for what Rackferry cannot bring about.
     wait_limits: WaitLimits,
     /// What the site's program is asked about jobs.
@@ -97,6 +98,7 @@ impl Scheduling {
             routes: BTreeMap::new(),
             overdue: BTreeSet::new(),
             outages: Outages::new(),
+            harmed: Harmed::new(),
             wait_limits: WaitLimits::default(),
             jobs: Jobs::new(store, now),
         }
@@ -149,5 +151,6 @@ impl Scheduling {
     /// An evacuation has ended.
     pub(crate) fn forget_evacuation(&mut self, id: EvacuationId) {
         self.outages.remove(&id);
+        self.harmed.remove(&id);
     }
 }

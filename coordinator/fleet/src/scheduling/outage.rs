@@ -1,24 +1,24 @@
 //! Outages: if every migration of an evacuation fails, a link or the targets are to blame. The
 //! evacuation then tries one migration at a time instead of using up the attempts of all VMs. The
 //! first success ends that; a new leader forgets it.
+//!
+//! An evacuation also holds if its manager harms VMs, whatever succeeds in between. If they are
+//! lost, it tries no further one by itself. A new leader finds that in the manager's first list.
 
 use std::collections::BTreeMap;
 
-use rackferry_model::manager::ManagedVmState;
-use rackferry_model::{End, EvacuationId, Generation, MigrationId, WaitCode};
+use rackferry_model::{End, EvacuationId, Generation, MigrationId, VmName, WaitCode};
 
 use super::{Scheduling, retry::PAUSE_MAX_NS};
 use crate::{
     hosts::capacity,
     limits::WAIT_LIMIT_NS,
-    records::{MigrationRecord, Moment, Stage},
-    state::{State, Wait},
+    records::{MigrationRecord, Moment, Stage, shorten},
+    state::{HARMED, Harm, State, Wait},
 };
 
 /// The attempt of a VM whose failure makes the evacuation hold, if no other VM has moved meanwhile.
 const ATTEMPT: u32 = 3;
-/// So does a manager that leaves so many VMs in need of an operator: they get no further attempt.
-const BLOCKED: u32 = 2;
 /// The first hold, in pauses before a VM's second attempt.
 const FIRST: u64 = 60;
 /// How much longer each further hold is.
@@ -27,13 +27,20 @@ const LONGER: u64 = 4;
 /// Evacuations of which no move has succeeded since one has failed.
 pub(crate) type Outages = BTreeMap<EvacuationId, Outage>;
 
+/// The VMs of each evacuation that its manager has harmed.
+pub(crate) type Harmed = BTreeMap<EvacuationId, BTreeMap<VmName, Harm>>;
+
 /// What failed of an evacuation since its last success.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Outage {
     /// When it began to hold.
     since: Moment,
     holds: u32,
-    blocked: u32,
+    /// Only an operator ends it.
+    awaits_resume: bool,
+    /// Moves with generations up to this one began before the last harm: their success does not
+    /// show that its cause is gone.
+    before_harm: Option<Generation>,
     /// Moves that began with generations up to this one tell nothing new.
     known: Generation,
     /// No move begins before.
@@ -54,49 +61,76 @@ impl Scheduling {
             return;
         };
         match end {
-            End::Moved => self.end_outage(state, id),
+            End::Moved => {
+                let holds =
+                    |it: &Outage| it.awaits_resume || Some(ended.generation) <= it.before_harm;
+                if !self.outages.get(&id).is_some_and(holds) {
+                    self.end_outage(state, id);
+                }
+            }
             // A VM that writes too fast or is vetoed fails by itself, and one that never began
             // tells nothing.
             End::RolledBack if ended.started.is_some() && !is_its_own => {
-                self.note_failure(state, id, ended, reason);
+                let outage = self.outages.entry(id).or_default();
+                let is_news = ended.generation > outage.known && !outage.awaits_resume;
+                if is_news && (outage.holds > 0 || ended.attempt >= ATTEMPT) {
+                    self.hold(state, id, reason.clone());
+                    state.note(
+                        true,
+                        format!("{id} is on hold because all its migrations fail: {reason}"),
+                    );
+                }
             }
             _ => {}
         }
     }
 
-    fn note_failure(
-        &mut self,
-        state: &mut State,
-        id: EvacuationId,
-        failed: &MigrationRecord,
-        reason: &str,
-    ) {
-        let (now, last) = (state.now, state.store.last_generation());
-        let first = state.limits.retry_pause_ns.saturating_mul(FIRST);
-        let outage = self.outages.entry(id).or_insert_with(|| Outage {
-            since: now,
-            holds: 0,
-            blocked: 0,
-            known: Generation::default(),
-            until: now,
-            reason: String::new(),
-        });
-        let managed = state.manager.vms().get(&failed.vm);
-        outage.blocked += u32::from(managed.is_some_and(|vm| vm.state == ManagedVmState::Blocked));
-        let is_news = failed.generation > outage.known;
-        if !is_news || (outage.holds == 0 && failed.attempt < ATTEMPT && outage.blocked < BLOCKED) {
+    /// A VM has changed, or its migration has ended. A manager may show harm before or after that.
+    pub(super) fn watch_harm(&mut self, state: &mut State, vm: &VmName) {
+        let begun = |id| state.store.migrations().get(&id).filter(|one| one.started.is_some());
+        let Some(last) = state.store.index().attempts_of_vm(vm).rev().find_map(begun) else {
+            return;
+        };
+        let is_running =
+            |id: &_| state.store.evacuations().get(id).is_some_and(|it| it.ended.is_none());
+        let Some((id, harm)) = last.evacuation.filter(is_running).zip(state.harm(last)) else {
+            return;
+        };
+        let harmed = self.harmed.entry(id).or_default();
+        if harmed.get(vm) >= Some(&harm) {
             return;
         }
-        if outage.holds == 0 {
-            outage.since = now;
+        harmed.insert(vm.clone(), harm);
+        if harmed.len() < HARMED {
+            return;
         }
-        reason.clone_into(&mut outage.reason);
+        let names = shorten(&Vec::from_iter(harmed.keys()));
+        let reason =
+            format!("its manager has harmed {} VMs (rackferry doctor): {names}", harmed.len());
+        let outage = self.outages.entry(id).or_default();
+        outage.awaits_resume |= harm == Harm::Lost;
+        outage.before_harm = Some(state.store.last_generation());
+        outage.reason.clone_from(&reason);
+        if outage.holds == 0 || last.generation > outage.known {
+            state.note(true, format!("{id} is on hold: {reason}"));
+            self.hold(state, id, reason);
+        } else {
+            self.look_at_evacuation(state, id);
+        }
+    }
+
+    /// Begins to hold, or holds for longer.
+    fn hold(&mut self, state: &State, id: EvacuationId, reason: String) {
+        let first = state.limits.retry_pause_ns.saturating_mul(FIRST);
+        let outage = self.outages.entry(id).or_default();
+        if outage.holds == 0 {
+            outage.since = state.now;
+        }
+        outage.reason = reason;
         let pause = first.saturating_mul(LONGER.saturating_pow(outage.holds));
-        outage.until = Moment(now.0.saturating_add(pause.min(PAUSE_MAX_NS.max(first))));
+        outage.until = Moment(state.now.0.saturating_add(pause.min(PAUSE_MAX_NS.max(first))));
         outage.holds += 1;
-        outage.known = last;
-        let text = format!("{id} is on hold because all its migrations fail: {reason}");
-        state.note(true, text);
+        outage.known = state.store.last_generation();
         self.look_at_evacuation(state, id);
     }
 
@@ -122,9 +156,15 @@ impl Scheduling {
         state: &State,
         id: EvacuationId,
     ) -> Option<(Wait, Moment)> {
-        let outage = self.outages.get(&id).filter(|outage| state.now < outage.until)?;
+        let outage = self.outages.get(&id).filter(|it| it.awaits_resume || state.now < it.until)?;
         let detail = format!("{id} is on hold: {}", outage.reason);
         let wait = Wait { code: WaitCode::EvacuationOnHold, detail, limit: 0, used: 0 };
+        if outage.awaits_resume {
+            let used = self.harmed.get(&id).map_or(0, BTreeMap::len) as u32;
+            // It is looked at now and then, to be given up after an hour.
+            let again = Moment(state.now.0.saturating_add(PAUSE_MAX_NS));
+            return Some((Wait { limit: HARMED as u32, used, ..wait }, again));
+        }
         Some((wait, outage.until))
     }
 
@@ -138,8 +178,11 @@ impl Scheduling {
         let goes_on = || {
             state.store.index().begun().any(|one| is_of_it(&one) && capacity::counts(state, one))
         };
-        (state.now.since(outage.since) > WAIT_LIMIT_NS && !goes_on())
-            .then(|| format!("all migrations of {id} have failed for an hour: {}", outage.reason))
+        let why = || match outage.awaits_resume {
+            true => format!("{id} was not resumed for an hour: {}", outage.reason),
+            false => format!("all migrations of {id} have failed for an hour: {}", outage.reason),
+        };
+        (state.now.since(outage.since) > WAIT_LIMIT_NS && !goes_on()).then(why)
     }
 
     /// Queued moves of an evacuation are looked at again.

@@ -3,14 +3,17 @@
 use rackferry_model::{HostName, RunState, control::Order};
 
 use super::Scheduling;
-use crate::state::{Signal, State};
+use crate::state::{Setback, Signal, State};
 
 impl Scheduling {
     pub(crate) fn hear(&mut self, state: &mut State, signal: &Signal) {
         match signal {
             Signal::RoomFreed(host) => self.free_room(host),
             Signal::RoomTaken(host) => self.tighten(state, host),
-            Signal::VmChanged(vm) => self.look_at_vm(state, vm),
+            Signal::VmChanged(vm) => {
+                self.look_at_vm(state, vm);
+                self.watch_harm(state, vm);
+            }
             Signal::Listed { host, hello } => self.host_listed(state, host, *hello),
             Signal::AgentLeft(host) => self.agent_left(state, host),
             Signal::HostDied(host) => {
@@ -40,10 +43,11 @@ impl Scheduling {
                 self.slots.free(migration.id);
                 self.free_ends(state, &migration.source, &migration.target);
             }
-            Signal::Ended { migration, not_converged, is_vetoed, .. } => {
+            Signal::Ended { migration, not_converged, setback, .. } => {
                 self.forget(migration.id);
                 self.free_ends(state, &migration.source, &migration.target);
-                self.watch_outage(state, migration, *not_converged || *is_vetoed);
+                self.watch_harm(state, &migration.vm);
+                self.watch_outage(state, migration, *not_converged || *setback != Setback::Failure);
             }
         }
     }

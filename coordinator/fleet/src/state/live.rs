@@ -23,8 +23,9 @@ pub(crate) struct Live {
     pub(crate) force_told: bool,
     /// The source gave up because the VM does not converge.
     pub(crate) not_converged: bool,
-    /// Its manager has not accepted the target.
-    pub(crate) is_vetoed: bool,
+    pub(crate) setback: Setback,
+    /// Its manager has the VM on another host, where it is not known to be well.
+    pub(crate) is_suspect: bool,
     /// A list has shown that the source's session is over, before its last message has come.
     pub(crate) end_is_due: bool,
     /// Its guest powered itself off, where it ran last.
@@ -41,6 +42,18 @@ pub(crate) struct Live {
     /// Since then the VM has moved and its old copy is gone, but the last message of an agent is
     /// missing.
     pub(crate) awaits_last_message: Option<Moment>,
+}
+
+/// Why a manager has not moved a VM.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Setback {
+    /// It has tried and failed, as in an outage.
+    #[default]
+    Failure,
+    /// It has not accepted this request or this target.
+    Veto,
+    /// Another attempt would not help.
+    Lasting,
 }
 
 /// What the source has said of its session.

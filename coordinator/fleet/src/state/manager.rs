@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::manager::{ManagedHostState, ManagedVm, ManagedVmState};
-use rackferry_model::{Crossing, HostName, VmName};
+use rackferry_model::{Crossing, End, HostName, VmName};
 
 use super::{Signal, State};
-use crate::records::{EvacuationRecord, Moment, OwnerState, VmRecord};
+use crate::records::{EvacuationRecord, MigrationRecord, Moment, OwnerState, Stage, VmRecord};
 
 #[derive(Debug, Default)]
 pub(crate) struct Manager {
@@ -35,8 +35,21 @@ pub(crate) struct KnownHost {
     pub(crate) name: HostName,
     pub(crate) state: ManagedHostState,
     pub(crate) arriving: Vec<VmName>,
+    pub(crate) leaving: Vec<VmName>,
     /// Why its cordon could not be passed on.
     pub(crate) failure: Option<String>,
+}
+
+/// A manager that harms so many VMs of an evacuation or a batch gets no further request at once.
+pub(crate) const HARMED: usize = 2;
+
+/// What a manager's migration has done to its VM. The worse is the greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Harm {
+    /// It needs an operator, though its guest may run as before.
+    Blocked,
+    /// Its guest may be down, or cut off.
+    Lost,
 }
 
 impl Manager {
@@ -62,7 +75,9 @@ impl Manager {
             _ if self.silence().is_some() => Some("its manager does not answer"),
             ManagedVmState::Running | ManagedVmState::Paused | ManagedVmState::Busy => None,
             ManagedVmState::Off => Some("it is not running"),
-            ManagedVmState::Blocked => Some("its manager cannot migrate it"),
+            ManagedVmState::Pinned | ManagedVmState::Blocked => {
+                Some("its manager cannot migrate it")
+            }
         }
     }
 
@@ -79,10 +94,33 @@ impl State {
         self.manager.silence().filter(|_| self.limits.manager_per_host > 0)
     }
 
-    /// The manager may have placed VMs on the sources of an evacuation that its list lacks.
+    /// The manager's list is older than an evacuation, or than the end of its last migration. It
+    /// may lack VMs that have come to the sources, or that have broken on their targets.
     pub(crate) fn needs_newer_list(&self, evacuation: &EvacuationRecord) -> bool {
         let is_open = evacuation.ended.is_none() && self.manager.silence().is_none();
-        is_open && self.manager.listed_at <= Some(evacuation.created)
+        let is_since = |at: Moment| self.manager.listed_at > Some(at);
+        let is_idle = || self.store.index().moves_of_evacuation(evacuation.id).next().is_none();
+        let has_ended_since =
+            |one: &MigrationRecord| matches!(one.stage, Stage::Ended { at, .. } if !is_since(at));
+        is_open
+            && (!is_since(evacuation.created)
+                || is_idle() && self.last_attempts(evacuation).any(has_ended_since))
+    }
+
+    pub(crate) fn last_attempts<'a>(
+        &'a self,
+        evacuation: &'a EvacuationRecord,
+    ) -> impl Iterator<Item = &'a MigrationRecord> {
+        evacuation.vms.values().filter_map(|ids| self.store.migrations().get(ids.last()?))
+    }
+
+    /// What has become of a VM since a manager was asked for this migration, if it is not well.
+    pub(crate) fn harm(&self, migration: &MigrationRecord) -> Option<Harm> {
+        let uuid = migration.managed.as_ref().filter(|_| migration.started.is_some())?;
+        if matches!(migration.stage, Stage::Ended { end: End::Lost, .. }) {
+            return Some(Harm::Lost);
+        }
+        (self.manager.by_uuid(uuid)?.state == ManagedVmState::Blocked).then_some(Harm::Blocked)
     }
 
     /// A cordoned host on which the manager still places VMs.
@@ -102,6 +140,13 @@ impl State {
     pub(crate) fn has_qemu(&self, host: &HostName, uuid: &str) -> Option<bool> {
         let strangers = self.reports.agents.get(host)?.strangers.as_ref()?;
         Some(strangers.uuids.values().any(|its| its.eq_ignore_ascii_case(uuid)))
+    }
+
+    /// A host's agent names all its QEMUs, and none has this UUID.
+    pub(crate) fn lacks_qemu(&self, host: &HostName, uuid: &str) -> bool {
+        let all = self.reports.agents.get(host).and_then(|agent| agent.strangers.as_ref());
+        all.is_some_and(|all| all.names.len() >= all.count as usize)
+            && self.has_qemu(host, uuid) == Some(false)
     }
 
     /// Does nothing if an agent owns a VM of its name.

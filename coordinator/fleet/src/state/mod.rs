@@ -24,8 +24,8 @@ use crate::{
 pub use audit::{Done, Refused};
 pub use live::{Source, Target, Wait};
 
-pub(crate) use live::{Live, Session, Told};
-pub(crate) use manager::{KnownHost, Manager};
+pub(crate) use live::{Live, Session, Setback, Told};
+pub(crate) use manager::{HARMED, Harm, KnownHost, Manager};
 pub(crate) use reports::Agent;
 pub(crate) use signal::Signal;
 pub(crate) use unpublished::Unpublished;

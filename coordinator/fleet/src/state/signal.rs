@@ -2,6 +2,7 @@
 
 use rackferry_model::{End, HostName, MigrationId, VmName};
 
+use super::Setback;
 use crate::records::MigrationRecord;
 
 /// Something has happened in this turn. More may have happened by the time it is heard.
@@ -45,6 +46,6 @@ pub(crate) enum Signal {
         migration: Box<MigrationRecord>,
         end: End,
         not_converged: bool,
-        is_vetoed: bool,
+        setback: Setback,
     },
 }

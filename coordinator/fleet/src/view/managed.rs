@@ -1,10 +1,11 @@
 //! Problems of the site's manager, and of carriers.
 
-use rackferry_model::manager::{ManagedHostState, ManagedVmState};
+use rackferry_model::carrier::CARRIER_ADDRESSES;
+use rackferry_model::manager::{ManagedHostState, ManagedVm, ManagedVmState};
 use rackferry_model::{Condition, HostName, ProblemCode, VmName};
 
 use super::problems::{Problem, about};
-use crate::state::State;
+use crate::state::{Harm, State};
 
 pub(super) const CHECK_MANAGER: &str =
     "check the manager, its credential, and [manager] in coordinator.toml";
@@ -18,7 +19,7 @@ pub(super) fn condition(state: &State, vm: &VmName) -> Option<Condition> {
         ManagedVmState::Running | ManagedVmState::Busy => Condition::Running,
         ManagedVmState::Paused => Condition::Paused,
         ManagedVmState::Off => Condition::Dead,
-        ManagedVmState::Blocked => Condition::Unknown,
+        ManagedVmState::Pinned | ManagedVmState::Blocked => Condition::Unknown,
     })
 }
 
@@ -34,13 +35,19 @@ pub(crate) fn closure(state: &State, host: &HostName) -> Option<&'static str> {
     }
 }
 
-pub(super) fn problems(state: &State) -> Vec<Problem> {
+fn carrier_problems(state: &State) -> Vec<Problem> {
     let mut found = Vec::new();
     for (host, carrier) in
         state.reports.agents.iter().filter_map(|(host, it)| Some((host, it.carrier.as_ref()?)))
     {
         let cause = match carrier.trouble.as_str() {
             "" if carrier.addresses.is_empty() => "no migration is diverted to it: its agent is stopping, or it has none of carrier.addresses".to_owned(),
+            "" if carrier.omitted_addresses > 0 => {
+                let cause = format!("migrations to {} of its addresses are not carried, and may travel in clear: only {CARRIER_ADDRESSES} are diverted", carrier.omitted_addresses);
+                let fix = "list those to which migrations go in carrier.addresses, and restart its agent";
+                found.push(about(ProblemCode::Carrier, host, cause, fix.to_owned()));
+                continue;
+            }
             "" => continue,
             trouble => format!("it diverts no migration: {trouble}"),
         };
@@ -51,6 +58,11 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
             "if its agent is stopping, wait; otherwise correct that, and restart it".to_owned(),
         ));
     }
+    found
+}
+
+pub(super) fn problems(state: &State) -> Vec<Problem> {
+    let mut found = carrier_problems(state);
     let problem = |host, cause, fix: &str| about(ProblemCode::Manager, host, cause, fix.to_owned());
     let nowhere = HostName::new("");
     if let Some(why) = state.manager_silence() {
@@ -78,7 +90,9 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
             CHECK_MANAGER,
         ));
     }
-    for vm in state.manager.vms().values().filter(|vm| vm.state == ManagedVmState::Blocked) {
+    let is_stuck =
+        |vm: &&ManagedVm| matches!(vm.state, ManagedVmState::Pinned | ManagedVmState::Blocked);
+    for vm in state.manager.vms().values().filter(is_stuck) {
         let hosts = state
             .reports
             .agents
@@ -89,5 +103,21 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
         let cause = format!("its manager cannot migrate it; agents see its QEMU on {seen}");
         found.push(Problem { vm: Some(vm.name.clone()), ..problem(&vm.host, cause, &vm.advice) });
     }
+    for vm in state.manager.vms().values().filter(|vm| has_vanished(state, vm)) {
+        let cause = "its manager reports it as running, but it has no QEMU since its migration";
+        let fix = "if no other host runs it, restart it through its manager";
+        found.push(Problem {
+            vm: Some(vm.name.clone()),
+            ..problem(&vm.host, cause.to_owned(), fix)
+        });
+    }
     found
+}
+
+fn has_vanished(state: &State, vm: &ManagedVm) -> bool {
+    let last = state.store.index().attempts_of_vm(&vm.name).next_back();
+    let last = last.and_then(|id| state.store.migrations().get(&id));
+    last.is_some_and(|one| state.harm(one) == Some(Harm::Lost))
+        && matches!(vm.state, ManagedVmState::Running | ManagedVmState::Paused)
+        && state.lacks_qemu(&vm.host, &vm.uuid)
 }

@@ -39,6 +39,12 @@ impl Stranger {
         Self { staying, fix, problem: None, is_only_definition: false }
     }
 
+    /// Stands for what may be on a host whose agent is not connected.
+    pub(crate) fn unknown(host: &HostName) -> Self {
+        let why = "its agent is not connected, so they are not known";
+        Self::new(&"its VMs".into(), host, why, "start the agent".to_owned())
+    }
+
     fn namesake(record: &VmRecord, host: &HostName) -> Self {
         let VmRecord { name, owner, .. } = record;
         let why = format!("another domain of this name, with another UUID, is on {owner}");
@@ -53,6 +59,7 @@ pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
     let namesakes = state.reports.namesakes.iter().filter(|(_, at)| *at == host);
     let namesakes = namesakes.filter_map(|(vm, _)| state.store.vms().get(vm));
     let mut found: Vec<_> = namesakes.map(|vm| Stranger::namesake(vm, host)).collect();
+    found.extend(kept_by_manager(state, host));
     let Some(all) = &agent.strangers else { return found };
     for name in &all.names {
         match all.uuids.get(name).and_then(|uuid| state.manager.by_uuid(uuid)) {
@@ -70,10 +77,6 @@ pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
             None if state.manager_silence().is_some() && all.managers.contains_key(name) => {}
             None => found.push(running(state, host, all, &name.as_str().into())),
         }
-    }
-    if let Some(why) = state.manager_silence() {
-        let (what, why) = ("list of the manager".into(), format!("it is not known: {why}"));
-        found.push(Stranger::new(&what, host, why, managed::CHECK_MANAGER.to_owned()));
     }
     let arriving = state.manager.hosts.get(host).into_iter().flat_map(|it| &it.arriving);
     for vm in arriving.filter(|vm| {
@@ -117,6 +120,24 @@ pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
         advice::add_uuid(fix, vm, all.uuids.get(vm.as_str()).or(all.off_uuids.get(vm.as_str())));
     }
     found
+}
+
+/// What the manager has on a host beside the VMs that it lists there, or may have.
+fn kept_by_manager(state: &State, host: &HostName) -> Vec<Stranger> {
+    let down = state.manager.down.get(host).map(|_| "it reports the host as down");
+    if let Some(why) = state.manager_silence().or(down) {
+        let (what, why) = ("list of the manager".into(), format!("it is not known: {why}"));
+        return vec![Stranger::new(&what, host, why, managed::CHECK_MANAGER.to_owned())];
+    }
+    let leaving = state.manager.hosts.get(host).into_iter().flat_map(|it| &it.leaving);
+    let kept = |vm| {
+        let why = "its manager has not finished moving it, and keeps its data here";
+        let advice = state.manager.vms().get(vm).map(|it| it.advice.as_str());
+        let fix =
+            advice.filter(|it| !it.is_empty()).unwrap_or("wait for that, or confirm it there");
+        Stranger::new(vm, host, why, fix.to_owned())
+    };
+    leaving.map(kept).collect()
 }
 
 /// The domains that are shut off on a host and nowhere else, with their UUIDs. None that is on

@@ -336,11 +336,13 @@ pub(crate) fn evacuation_view<'a>(
         }
     }
     let is_empty = record.left_out.is_empty() && record.remains.is_empty();
+    // A VM that has ended need not move, unless it was to come back.
+    let settled = totals.done + if record.restores.is_none() { totals.ended } else { 0 };
     let state = match (record.ended, record.cancelled) {
         (None, false) if record.paused => EvacuationState::Paused,
         (None, false) => EvacuationState::Running,
         (None, true) => EvacuationState::Cancelling,
-        (Some(_), _) if totals.done == totals.vms && is_empty => EvacuationState::Done,
+        (Some(_), _) if settled == totals.vms && is_empty => EvacuationState::Done,
         (Some(_), true) => EvacuationState::Cancelled,
         (Some(_), false) => EvacuationState::Incomplete,
     };
@@ -377,6 +379,7 @@ fn count(totals: &mut Totals, view: &MigrationView<'_>) {
             &mut totals.copying
         }
         Phase::Switching | Phase::Announcing => &mut totals.switching,
+        Phase::Done if !view.record.has_moved() => &mut totals.ended,
         Phase::Done => {
             totals.memory_done_bytes += view.record.memory_bytes;
             &mut totals.done

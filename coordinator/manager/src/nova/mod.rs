@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rackferry_model::HostName;
-use rackferry_model::manager::ManagerError::{Refused, Unknown};
+use rackferry_model::manager::ManagerError::{Refused, Unknown, Unmovable};
 use rackferry_model::manager::{
     Listing, ManagedHostState, ManagedMigration, ManagedMigrationState, VmStatus,
 };
@@ -18,7 +18,7 @@ use ureq::http::Response;
 
 use crate::{MIGRATIONS, Manager, Result};
 pub use cloud::Sources;
-use records::{CORDONED, Migration, Server, Service};
+use records::{CORDONED, Migration, Server, Service, is_lasting_refusal};
 use session::{Session, message};
 
 pub struct Nova {
@@ -80,8 +80,9 @@ impl Nova {
     fn servers(&self) -> Result<BTreeMap<String, Server>> {
         let (mut all, mut marker) = (BTreeMap::new(), String::new());
         loop {
-            let mut page =
-                self.request("GET", &format!("/servers/detail?all_tenants=1{marker}"), None)?;
+            // Those that can be restored still have their disks on their hosts.
+            let path = format!("/servers/detail?all_tenants=1&soft_deleted=1{marker}");
+            let mut page = self.request("GET", &path, None)?;
             let (servers, before) = (part::<Vec<Server>>(&mut page, "servers")?, all.len());
             let last = servers.last().map(|last| last.id.clone());
             all.extend(servers.into_iter().map(|server| (server.id.clone(), server)));
@@ -142,14 +143,11 @@ impl Manager for Nova {
     fn list(&self) -> Result<Listing> {
         let mut hosts: Vec<_> = self.services()?.iter().map(Service::host).collect();
         let servers = self.servers()?;
-        for id in servers.values().filter(|it| it.may_be_moving()).map(|it| it.id.as_str()) {
-            let latest: Vec<Migration> =
-                self.get(&format!("/os-migrations?instance_uuid={id}&limit=1"), "migrations")?;
-            let target = latest.into_iter().find_map(Migration::target);
-            if let Some(host) =
-                hosts.iter_mut().find(|it| Some(it.name.as_str()) == target.as_deref())
-            {
-                host.arriving.push(id.into());
+        for server in servers.values().filter(|it| it.may_have_two_hosts()) {
+            let path = format!("/os-migrations?instance_uuid={}&limit=1", server.id);
+            let latest: Vec<Migration> = self.get(&path, "migrations")?;
+            for migration in latest {
+                migration.occupy(server, &mut hosts);
             }
         }
         Ok(Listing { hosts, vms: servers.into_values().filter_map(Server::vm).collect() })
@@ -171,7 +169,13 @@ impl Manager for Nova {
 
     fn start(&self, uuid: &str, _source: &HostName, target: &HostName) -> Result<()> {
         let body = json!({ "os-migrateLive": { "host": target, "block_migration": "auto" } });
-        self.request("POST", &format!("/servers/{uuid}/action"), Some(&body)).map(drop)
+        let path = format!("/servers/{uuid}/action");
+        let answer = self.exchange("POST", &path, Some(&body))?;
+        let is_lasting = is_lasting_refusal(answer.status().as_u16(), &message(&answer), target);
+        match accepted("POST", &path, answer) {
+            Err(Refused(why)) if is_lasting => Err(Unmovable(why)),
+            answer => answer.map(drop),
+        }
     }
 
     fn status(&self, uuid: &str) -> Result<VmStatus> {

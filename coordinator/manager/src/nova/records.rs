@@ -1,5 +1,6 @@
 //! Nova's records, and what they mean.
 
+use rackferry_model::HostName;
 use rackferry_model::manager::{
     ManagedHost, ManagedHostState, ManagedMigration, ManagedMigrationState, ManagedVm,
     ManagedVmState,
@@ -33,7 +34,12 @@ impl Service {
     }
 
     pub fn host(&self) -> ManagedHost {
-        ManagedHost { name: self.host.as_str().into(), state: self.state(), arriving: Vec::new() }
+        ManagedHost {
+            name: self.host.as_str().into(),
+            state: self.state(),
+            arriving: Vec::new(),
+            leaving: Vec::new(),
+        }
     }
 }
 
@@ -45,6 +51,9 @@ pub(super) struct Server {
     host: Option<String>,
     #[serde(rename = "OS-EXT-STS:task_state")]
     task: Option<String>,
+    /// What libvirt showed last.
+    #[serde(rename = "OS-EXT-STS:power_state")]
+    power: Option<u8>,
     #[serde(default)]
     flavor: Flavor,
 }
@@ -55,40 +64,55 @@ struct Flavor {
     ram: Option<u32>,
 }
 
+/// Of `nova/compute/power_state.py`.
+mod power {
+    pub const RUNNING: u8 = 1;
+    pub const PAUSED: u8 = 3;
+    pub const SHUTDOWN: u8 = 4;
+}
+
 impl Server {
     /// It runs somewhere, and Nova does not show where: its cell is down, or a policy hides that.
     pub fn is_hidden(&self) -> bool {
-        self.host.is_none() && ["UNKNOWN", "ACTIVE", "MIGRATING"].contains(&self.status.as_str())
+        let runs = ["UNKNOWN", "ACTIVE", "PAUSED", "MIGRATING"].contains(&self.status.as_str());
+        self.host.is_none() && runs
     }
 
-    pub fn may_be_moving(&self) -> bool {
-        ["MIGRATING", "RESIZE", "REBUILD"].contains(&self.status.as_str())
+    /// The source of a resize or cold migration keeps the old disks until that is confirmed.
+    pub fn may_have_two_hosts(&self) -> bool {
+        let moves = ["MIGRATING", "RESIZE", "VERIFY_RESIZE", "REVERT_RESIZE", "REBUILD"];
+        moves.contains(&self.status.as_str())
     }
 
-    /// None if it is on no host.
+    /// None if it is on no host. Decides each status of `_STATE_MAP` in
+    /// `nova/api/openstack/common.py`.
     pub fn vm(self) -> Option<ManagedVm> {
-        use ManagedVmState::{Blocked, Busy, Off, Paused, Running};
-        let Self { id, status, host, task, flavor } = self;
+        use ManagedVmState::{Blocked, Busy, Off, Paused, Pinned, Running};
+        let Self { id, status, host, task, power, flavor } = self;
         let host = host?;
         let run =
             |command: &str| format!("it is {status} in Nova; run: openstack server {command} {id}");
         let (state, advice) = match status.as_str() {
-            "ERROR" => (
-                Blocked,
-                format!(
-                    "it is in ERROR in Nova; if its QEMU is only on {host} (rackferry doctor), run: openstack server set --state active {id}"
-                ),
-            ),
+            "DELETED" | "SHELVED_OFFLOADED" => return None,
+            "ERROR" => (Blocked, after_error(&id, &host)),
+            // REBOOT, HARD_REBOOT, PASSWORD, REBUILD, MIGRATING, RESIZE and REVERT_RESIZE have one.
             _ if task.is_some() => (Busy, String::new()),
-            "ACTIVE" => (Running, String::new()),
-            "PAUSED" => (Paused, String::new()),
             "BUILD" => (Busy, String::new()),
+            // Nova leaves the status as it is if it finds a domain paused, or does not find it.
+            "ACTIVE" | "PAUSED" => match power {
+                None | Some(power::RUNNING) if status == "ACTIVE" => (Running, String::new()),
+                None | Some(power::RUNNING | power::PAUSED) => (Paused, String::new()),
+                Some(power::SHUTDOWN) => (Off, format!("its guest has shut down; {}", run("show"))),
+                Some(_) => {
+                    (Blocked, format!("its guest does not run, but {}", run("reboot --hard")))
+                }
+            },
             "SHUTOFF" => (Off, run("migrate")),
             "SUSPENDED" => (Off, run("resume")),
             "SHELVED" => (Off, run("shelve --offload")),
             "SOFT_DELETED" => (Off, run("delete --force")),
-            "VERIFY_RESIZE" => (Blocked, run("resize confirm")),
-            "RESCUE" => (Blocked, run("unrescue")),
+            "VERIFY_RESIZE" => (Pinned, run("resize confirm")),
+            "RESCUE" => (Pinned, run("unrescue")),
             _ => (Blocked, run("show")),
         };
         let memory_bytes = u64::from(flavor.ram.unwrap_or(0)) << 20;
@@ -103,32 +127,175 @@ impl Server {
     }
 }
 
+/// After a failure behind the copy Nova records the target as the host, whatever became of the
+/// guest and its ports (`_post_live_migration_update_host` in `nova/compute/manager.py`).
+fn after_error(id: &str, host: &str) -> String {
+    format!(
+        "it is in ERROR in Nova. If it has just arrived on {host}, its ports may still be bound to \
+         its old host: activate their bindings in Neutron first, which a reset does not do. Then, \
+         if its QEMU is only on {host} (rackferry doctor), run: openstack server set --state active \
+         {id}; if it has none: openstack server reboot --hard {id}"
+    )
+}
+
+/// Whether Nova would refuse every live migration of a server, as for SEV, a vTPM, accelerators or
+/// shares (the decorators of `live_migrate` in `nova/compute/api.py`).
+pub(super) fn is_lasting_refusal(status: u16, message: &str, target: &HostName) -> bool {
+    match status {
+        // It does not find a host of another cell.
+        400 => !message.contains(&format!("host {target}")),
+        403 | 409 => message.contains("not supported") || message.contains("accelerators"),
+        _ => false,
+    }
+}
+
 #[derive(Deserialize)]
 pub(super) struct Migration {
     pub id: u64,
     status: String,
+    source_compute: Option<String>,
     dest_node: Option<String>,
     dest_compute: Option<String>,
 }
 
 impl Migration {
-    /// Of any kind of migration that has not ended.
-    pub fn target(self) -> Option<String> {
-        let ends = ["completed", "confirmed", "reverted", "done", "error", "failed", "cancelled"];
-        self.dest_compute.filter(|_| !ends.contains(&self.status.as_str()))
+    /// Decides each status of every kind of migration.
+    fn state(&self) -> ManagedMigrationState {
+        use ManagedMigrationState::{Completed, Failed, Running, Vetoed, Waiting};
+        match self.status.as_str() {
+            "accepted" | "queued" | "preparing" | "pre-migrating" => Waiting,
+            "completed" | "confirmed" | "done" => Completed,
+            // The conductor records the node when scheduler and checks have accepted it. If they
+            // have failed instead of refusing, it also puts the server into ERROR.
+            "error" if self.dest_node.is_none() => Vetoed,
+            "error" | "failed" | "cancelled" | "reverted" => Failed,
+            // running, migrating, post-migrating, finished, confirming, reverting
+            _ => Running,
+        }
+    }
+
+    /// Until it has ended, its server needs the hosts at both ends.
+    pub fn occupy(&self, server: &Server, hosts: &mut [ManagedHost]) {
+        if !matches!(self.state(), ManagedMigrationState::Waiting | ManagedMigrationState::Running)
+        {
+            return;
+        }
+        for host in hosts {
+            let name = Some(host.name.as_str());
+            if name == self.dest_compute.as_deref() {
+                host.arriving.push(server.id.as_str().into());
+            } else if name == self.source_compute.as_deref() && name != server.host.as_deref() {
+                host.leaving.push(server.id.as_str().into());
+            }
+        }
     }
 }
 
 impl From<Migration> for ManagedMigration {
-    fn from(Migration { id, status, dest_node, .. }: Migration) -> Self {
-        let state = match status.as_str() {
-            "accepted" | "queued" | "preparing" => ManagedMigrationState::Waiting,
-            "completed" => ManagedMigrationState::Completed,
-            // The conductor records the node when scheduler and checks have accepted it.
-            "error" if dest_node.is_none() => ManagedMigrationState::Vetoed,
-            "error" | "failed" | "cancelled" => ManagedMigrationState::Failed,
-            _ => ManagedMigrationState::Running,
-        };
-        Self { id: id.to_string(), state, reason: String::new() }
+    fn from(migration: Migration) -> Self {
+        Self { id: migration.id.to_string(), state: migration.state(), reason: String::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn server(status: &str, task: Option<&str>, power: u8) -> Server {
+        let server = json!({
+            "id": "u", "status": status, "OS-EXT-SRV-ATTR:host": "b",
+            "OS-EXT-STS:task_state": task, "OS-EXT-STS:power_state": power,
+        });
+        from_value(server).unwrap()
+    }
+
+    fn migration(status: &str, dest_node: Option<&str>) -> Migration {
+        let migration = json!({
+            "id": 1, "status": status, "source_compute": "a", "dest_compute": "b", "dest_node": dest_node,
+        });
+        from_value(migration).unwrap()
+    }
+
+    #[test]
+    fn each_status_of_a_server_is_decided() {
+        use ManagedVmState::{Blocked, Busy, Off, Paused, Pinned, Running};
+        let table = [
+            ("ACTIVE", None, 1, Some(Running)),
+            ("ACTIVE", None, 3, Some(Paused)),
+            ("ACTIVE", None, 4, Some(Off)),
+            ("ACTIVE", None, 0, Some(Blocked)),
+            ("ACTIVE", None, 6, Some(Blocked)),
+            ("ACTIVE", None, 7, Some(Blocked)),
+            ("ACTIVE", Some("image_uploading"), 1, Some(Busy)),
+            ("ACTIVE", Some("deleting"), 1, Some(Busy)),
+            ("PAUSED", None, 3, Some(Paused)),
+            ("PAUSED", None, 1, Some(Paused)),
+            ("PAUSED", None, 0, Some(Blocked)),
+            ("BUILD", None, 0, Some(Busy)),
+            ("REBOOT", Some("rebooting"), 1, Some(Busy)),
+            ("HARD_REBOOT", Some("rebooting_hard"), 1, Some(Busy)),
+            ("PASSWORD", Some("updating_password"), 1, Some(Busy)),
+            ("REBUILD", Some("rebuilding"), 4, Some(Busy)),
+            ("MIGRATING", Some("migrating"), 3, Some(Busy)),
+            ("RESIZE", Some("resize_finish"), 4, Some(Busy)),
+            ("REVERT_RESIZE", Some("resize_reverting"), 1, Some(Busy)),
+            ("VERIFY_RESIZE", None, 1, Some(Pinned)),
+            ("RESCUE", None, 1, Some(Pinned)),
+            ("SHUTOFF", None, 4, Some(Off)),
+            ("SHUTOFF", Some("powering-on"), 4, Some(Busy)),
+            ("SUSPENDED", None, 4, Some(Off)),
+            ("SHELVED", None, 4, Some(Off)),
+            ("SOFT_DELETED", None, 4, Some(Off)),
+            ("SHELVED_OFFLOADED", None, 4, None),
+            ("DELETED", None, 0, None),
+            ("ERROR", None, 1, Some(Blocked)),
+            ("ERROR", Some("migrating"), 1, Some(Blocked)),
+            ("UNKNOWN", None, 1, Some(Blocked)),
+            ("OF_A_LATER_NOVA", None, 1, Some(Blocked)),
+        ];
+        for (status, task, power, state) in table {
+            let vm = server(status, task, power).vm();
+            assert_eq!(vm.as_ref().map(|vm| vm.state), state, "{status} {task:?} {power}");
+            let has_advice = vm.is_some_and(|vm| vm.advice.contains("openstack server"));
+            assert_eq!(has_advice, matches!(state, Some(Off | Pinned | Blocked)), "{status}");
+        }
+    }
+
+    #[test]
+    fn each_status_of_a_migration_is_decided() {
+        use ManagedMigrationState::{Completed, Failed, Running, Vetoed, Waiting};
+        let table = [
+            ("accepted queued preparing pre-migrating", Waiting),
+            ("running migrating post-migrating finished confirming reverting", Running),
+            ("completed confirmed done", Completed),
+            ("error failed cancelled reverted", Failed),
+        ];
+        let server = server("VERIFY_RESIZE", None, 1);
+        assert!(server.may_have_two_hosts());
+        for (statuses, state) in table {
+            for status in statuses.split(' ') {
+                let migration = migration(status, Some("b"));
+                assert_eq!(migration.state(), state, "{status}");
+                let service = |host| json!({ "host": host, "status": "enabled" });
+                let mut hosts =
+                    ["a", "b"].map(|host| from_value::<Service>(service(host)).unwrap().host());
+                migration.occupy(&server, &mut hosts);
+                let open = usize::from(matches!(state, Waiting | Running));
+                assert_eq!(
+                    [hosts[0].leaving.len(), hosts[1].arriving.len()],
+                    [open; 2],
+                    "{status}"
+                );
+            }
+        }
+        assert_eq!(migration("error", None).state(), Vetoed);
+    }
+
+    #[test]
+    fn the_advice_after_an_error_names_the_ports_and_is_not_cut() {
+        let advice = after_error(&"u".repeat(36), &"h".repeat(100));
+        assert!(advice.contains("ports") && advice.len() <= crate::TEXT_CHARS, "{advice}");
     }
 }

@@ -196,6 +196,8 @@ pub struct Totals {
     pub switching: u32,
     /// Moved.
     pub done: u32,
+    /// Powered off, deleted, or moved by others.
+    pub ended: u32,
     /// Stayed with their sources.
     pub failed: u32,
     /// Paused, lost, or of uncertain ownership.

@@ -69,6 +69,11 @@ impl Server {
             (Some(State::Running), 0..3) => State::Failed,
             // It lies about the migration, or about the host as well.
             (Some(State::Running), 3) => State::Completed,
+            // It fails when the guest has left.
+            (Some(State::Running), 5) => {
+                (self.record.host, self.qemu) = (request.target.clone(), request.target.clone());
+                State::Failed
+            }
             (Some(State::Running), _) => {
                 self.record.host = request.target.clone();
                 if fault != 4 {
@@ -138,7 +143,7 @@ impl Cloud {
                     } else {
                         ManagedHostState::Enabled
                     };
-                    ManagedHost { name, state, arriving: Vec::new() }
+                    ManagedHost { name, state, arriving: Vec::new(), leaving: Vec::new() }
                 });
                 let vms = self.servers.iter().map(Server::shown).collect();
                 return Ok(ManagerAnswer::Listing(Listing { hosts: hosts.into(), vms }));

@@ -151,6 +151,10 @@ impl World<'_> {
     /// Until an evacuation is done, the operator mends the manager's records and begins another.
     fn operate(&mut self) {
         let state = self.state();
+        if let Some(id) = self.evacuation.filter(|_| self.dice.chance(20)) {
+            // Lost VMs hold an evacuation until it is resumed.
+            _ = self.turn(|fleet, now, out| fleet.pause_evacuation(id, false, now, out));
+        }
         if state.is_some_and(|state| !state.is_over()) {
             return;
         }
@@ -203,7 +207,8 @@ impl World<'_> {
             server.qemu != record.source,
             server.under_way().is_some_and(|it| it.attempt == Some(record.id)),
         );
-        self.check(end != End::Moved || has_left, "moved means moved", record);
+        let is_broken = server.record.state == ManagedVmState::Blocked;
+        self.check(end != End::Moved || has_left && !is_broken, "moved means moved", record);
         self.check(has_left || !goes_on, "a manager is followed to the end", record);
     }
 

@@ -39,6 +39,29 @@ fn evacuations() {
 }
 
 #[test]
+fn a_headline_says_what_has_not_moved() {
+    let ended =
+        |vm, phase, end: v1::MigrationEnd| v1::Migration { end: end.into(), ..one(vm, phase) };
+    let stays = |vm: &str| v1::StayingVm { vm: vm.into(), ..v1::StayingVm::default() };
+    let evacuation = v1::Evacuation {
+        migrations: vec![
+            ended("off", v1::Phase::Done, v1::MigrationEnd::Ended),
+            ended("deleted", v1::Phase::Done, v1::MigrationEnd::Ended),
+            ended("broken", v1::Phase::Failed, v1::MigrationEnd::Lost),
+        ],
+        remaining: ["off", "p", "q", "r", "s"].map(stays).into(),
+        silent_hosts: vec!["h".into()],
+        ..incomplete()
+    };
+    let result = evacuation::result(&view(&evacuation));
+    assert_eq!(
+        result.lines().next().unwrap().split_once("; ").unwrap().1,
+        "operator needed: broken; left on the sources: off, p, q and 2 more; \
+         ended, or moved by others: deleted; hosts with unknown VMs: h"
+    );
+}
+
+#[test]
 fn what_goes_on_has_a_result_code_too() {
     let value = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
     let of_it = value(json::evacuation(&view(&running()), &[], Code::StillRunning));
