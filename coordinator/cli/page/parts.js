@@ -68,6 +68,7 @@ export function evacuation(one) {
     box("row", h("strong", {}, totals.done, ` of ${count(totals.vms, "VM")} moved`), h("strong", {}, time)),
     h("p", { className: "note" },
       !ended && `${moving} moving · ${totals.queued} queued · `, leftBehind > 0 && `${leftBehind} not moved · `,
+      totals.ended > 0 && `${totals.ended} ended · `,
       `sent ${bytes(totals.wire_bytes)} · started ${date(one.created_unix_ms)}`),
     saving && h("p", { className: "note" }, `Memory: saved ${saved(saving)} against stock QEMU; ${savedBy(saving)}`),
     saving && saving.disk_wire_bytes > 0 && h("p", { className: "note" }, `Disks: ${bytes(saving.disk_wire_bytes)} copied as they are`),

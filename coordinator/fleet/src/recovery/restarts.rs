@@ -210,7 +210,12 @@ impl Recoverer {
                 // A domain that is shut off on its new host is on no record.
                 None => restart.state == Started && restart.uuid.is_some(),
             };
-            if is_outdated {
+            // An agent leaves the copy of a pair to its duty, which may remove only a part of it.
+            let is_fenced = state.store.is_fenced(host, name)
+                || kept::usable(state, name).is_some_and(|kept| kept.owner == *host);
+            if is_outdated && is_fenced {
+                continue;
+            } else if is_outdated {
                 self.order(
                     state,
                     host,

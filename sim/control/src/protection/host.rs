@@ -169,10 +169,14 @@ impl Host {
 
     pub fn obey(&mut self, now: Moment, clients: &mut Clients) -> Result<(), Violation> {
         let Some(duty) = self.duties.as_ref().map(|all| all.first()) else { return Ok(()) };
-        let is_over = |it: &mut Replica| duty.is_none_or(|duty| duty.session != it.duty.session);
+        let is_removed = duty.is_some_and(|duty| duty.task == Remove);
+        // Only a primary knows its disks.
+        let knows_disks = self.replica.as_ref().is_some_and(Replica::is_primary);
+        let is_over = |it: &mut Replica| {
+            duty.is_none_or(|duty| duty.session != it.duty.session) || is_removed && !knows_disks
+        };
         if let Some(ended) = self.replica.take_if(is_over) {
             self.kept = ended.disks.or(self.kept);
-            let is_removed = duty.is_some_and(|duty| duty.task == Remove);
             if let Some(vm) = self.vm.as_mut().filter(|_| !is_removed) {
                 (vm.is_paused, vm.released) = (false, None);
                 if ended.is_primary() && vm.is_dead && self.missed_autostart {
@@ -195,7 +199,7 @@ impl Host {
             (_, Done) => {}
             (Remove, _) => {
                 let disks = |vm: Vm| Disks { session: duty.session, at: now, count: vm.count };
-                self.kept = self.vm.take().map(disks).or(self.kept);
+                self.kept = self.vm.take_if(|_| knows_disks).map(disks).or(self.kept);
                 replica.state = Done;
             }
             (Load, Ready) => replica.state = Loaded,
