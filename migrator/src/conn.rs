@@ -125,18 +125,19 @@ pub struct FrameWriter<W> {
     inner: W,
     checksums: Checksums,
     is_direct: bool,
+    verifies_by_page: bool,
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Frames into `inner`.
     pub fn new(inner: W, checksums: Checksums) -> Self {
-        Self { inner, checksums, is_direct: false }
+        Self { inner, checksums, is_direct: false, verifies_by_page: false }
     }
 
     /// The same frames into something around its inside.
     pub fn around<X>(self, around: impl FnOnce(W) -> X) -> FrameWriter<X> {
-        let Self { inner, checksums, is_direct } = self;
-        FrameWriter { inner: around(inner), checksums, is_direct }
+        let Self { inner, checksums, is_direct, verifies_by_page } = self;
+        FrameWriter { inner: around(inner), checksums, is_direct, verifies_by_page }
     }
 
     /// What the frames are written to.
@@ -159,6 +160,11 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// See [`FrameWriter::direct`].
     pub fn is_direct(&self) -> bool {
         self.is_direct
+    }
+
+    /// In verify mode the peer hashes the digests of pages, not their bytes.
+    pub fn verifies_by_page(&self) -> bool {
+        self.verifies_by_page
     }
 
     /// Sends one frame whose payload is the concatenation of `parts`; returns the bytes written.
@@ -217,7 +223,7 @@ fn secured(stream: Secured) -> Framed {
     let checksums = if version == 1 { Checksums::Xxh3 } else { Checksums::None };
     let (read, write) = tokio::io::split(stream);
     let (reader, writer) = framed(Either::Right(read), Either::Right(write), checksums);
-    (reader, writer.direct(version >= 3))
+    (reader, FrameWriter { verifies_by_page: version >= 5, ..writer.direct(version >= 3) })
 }
 
 /// The caller's side of a socket: over TLS with the agent of `host` and no other peer, or plain.

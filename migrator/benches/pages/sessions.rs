@@ -160,6 +160,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
     pace.set(load.limit * 125_000);
     let spec = SourceSpec {
         has_devices: false,
+        free_pages: Default::default(),
         session: SESSION,
         migration_id: "m-2".into(),
         generation: 1,
@@ -177,6 +178,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
     let parts = SourceParts {
         pipelines: Vec::new(),
         seed: None,
+        last_look: None,
         vm: Arc::new(Leaving { folder, bytes: load.bytes() }),
         memory: Some(Arc::new(memory)),
         rack,

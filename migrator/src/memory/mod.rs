@@ -19,6 +19,7 @@ use std::sync::Arc;
 use rackferry_dedup_index::is_zero;
 
 pub(crate) use blocks::guest_blocks;
+pub(crate) use digest::HASH_THREADS;
 pub use digest::MemoryDigest;
 pub use file::{HugePages, MemoryFile, Preallocate};
 pub use process::ProcessMemory;

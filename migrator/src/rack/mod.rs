@@ -37,11 +37,8 @@ pub use store::{ContentStore, Found, StoreReader};
 
 use crate::cores::Cores;
 use crate::limits::{CLAIM_TIMEOUT, FETCH_TIMEOUT};
-use crate::memory::{GuestMemory, MemoryError};
+use crate::memory::{GuestMemory, HASH_THREADS, MemoryError};
 use crate::uplink::Uplink;
-
-/// Threads that hash one guest's memory in verify mode.
-const HASH_THREADS: usize = 2;
 
 #[derive(Debug)]
 struct View {
@@ -191,8 +188,8 @@ impl Rack {
         self.incoming.contains(&session)
     }
 
-    /// One digest over the pages of a guest's RAM blocks, for verify mode. Blocks; the guest must
-    /// be stopped.
+    /// One digest over the bytes of a guest's RAM blocks, for verify mode with a peer that does not
+    /// hash by page. Blocks; the guest must be stopped.
     pub fn digest_blocks(
         &self,
         memory: &GuestMemory,

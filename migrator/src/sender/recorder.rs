@@ -1,9 +1,11 @@
 //! Records the last content of every page in QEMU's stream, for verify mode. It shows which of
 //! QEMU's mappings each RAM block is; and if source and target differ, whether QEMU never sent a
-//! page's last content or the content changed on its way.
+//! page's last content or the content changed on its way. It also knows what the target has of
+//! pages that the guest has given back, which QEMU does not send again.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
 use rackferry_migrator_protocol::session::source::Unsent;
@@ -21,21 +23,37 @@ const NAMED_PAGES: usize = 16;
 /// Pages of a block by which it is told from others of its size.
 const SAMPLED_PAGES: usize = 256;
 
+/// What a guest tells its host of pages that it does not use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FreePages {
+    /// Nothing, unless a balloon takes them.
+    #[default]
+    Kept,
+    /// Free page reporting: QEMU discards them at any time.
+    Reported,
+    /// Free page hinting: QEMU leaves them out of its stream, whatever they hold.
+    Hinted,
+}
+
 /// Keeps a digest per page of main memory: 21 bytes, 0.5 % of it.
 #[derive(Debug)]
 pub struct Recorder {
     hasher: PageHasher,
     zero: Digest,
     guest_bytes: u64,
+    /// The blocks of main memory first.
     sent: Mutex<Vec<Sent>>,
+    /// Which pages [`Recorder::expected`] has taken as given back.
+    given_back: OnceLock<FreePages>,
 }
 
-/// A block of main memory.
+/// A block of main memory, or one of the same size that must be told from it.
 #[derive(Debug)]
 struct Sent {
     /// Its index in the stream.
     block: u16,
     name: String,
+    is_main: bool,
     /// By page; none was not sent yet.
     last: Vec<Option<Digest>>,
     /// By page: the interval in which that was sent.
@@ -46,7 +64,7 @@ impl Recorder {
     /// A recorder before the first byte of the stream of a guest with so much memory.
     pub fn new(hasher: PageHasher, guest_bytes: u64) -> Self {
         let zero = hasher.digest(&[0; PAGE_SIZE]);
-        Self { hasher, zero, guest_bytes, sent: Mutex::default() }
+        Self { hasher, zero, guest_bytes, sent: Mutex::default(), given_back: OnceLock::new() }
     }
 
     fn sent(&self) -> MutexGuard<'_, Vec<Sent>> {
@@ -75,10 +93,16 @@ impl Recorder {
     fn blocks(&self, head: &[u8]) -> Vec<Sent> {
         // The parser has read the same head: it is well formed.
         let Ok(head) = RamHead::parse(head) else { return Vec::new() };
-        let main = guest_blocks(&head.blocks, self.guest_bytes).into_iter();
-        main.map(|(index, block)| Sent {
+        let main = guest_blocks(&head.blocks, self.guest_bytes);
+        let is_main = |index: u16| main.iter().any(|(known, _)| *known == index);
+        let twins = (0..).zip(&head.blocks).filter(|(index, block)| {
+            !is_main(*index) && main.iter().any(|(_, main)| main.used_length == block.used_length)
+        });
+        let all = main.iter().copied().chain(twins);
+        all.map(|(index, block)| Sent {
             block: index,
             name: block.name.to_string(),
+            is_main: is_main(index),
             last: vec![None; block.pages() as usize],
             intervals: vec![0; block.pages() as usize],
         })
@@ -101,23 +125,73 @@ impl Recorder {
             free.retain(|pages| !found.contains(&Some(pages.clone())));
             found.push(self.most_like(block, memory, free)?);
         }
-        // Blocks of zeros look alike. If the mappings that are left are all theirs, it does not
-        // matter which is which.
+        // Blocks of zeros look alike, so it does not matter which is which. A mapping that is not
+        // blank has writes that QEMU has lost: main memory takes it first, so that they are found.
         let mut blocks = Vec::new();
-        for (at, block) in sent.iter().enumerate() {
+        for (at, block) in sent.iter().enumerate().filter(|(_, block)| block.is_main) {
             if found[at].is_none() {
                 let mut free = mappings(block);
                 free.retain(|pages| !found.contains(&Some(pages.clone())));
                 let is_open = |(other, found): &(&Sent, &Option<_>)| {
-                    found.is_none() && other.last.len() == block.last.len()
+                    other.is_main && found.is_none() && other.last.len() == block.last.len()
                 };
                 let open = sent.iter().zip(&found).filter(is_open).count();
-                found[at] = (free.len() == open).then(|| free.remove(0));
+                while free.len() > open && memory.is_blank(free[0].clone())? {
+                    free.remove(0);
+                }
+                found[at] = free.into_iter().next();
             }
             let unknown = || MemoryError::Unidentified { block: block.name.clone() };
             blocks.push(found[at].clone().ok_or_else(unknown)?);
         }
         Ok(blocks)
+    }
+
+    /// The digest that the target's memory must have: that of the stopped VM's, but with what was
+    /// sent last in the pages that its guest has given back. Blocks.
+    pub fn expected(
+        &self,
+        memory: &GuestMemory,
+        mut free_pages: FreePages,
+    ) -> Result<[u8; 32], MemoryError> {
+        let blocks = self.main_memory(memory)?;
+        let sent = self.sent();
+        let (has_discarded, has_cleared) = (AtomicBool::new(false), AtomicBool::new(false));
+        let digest = |free_pages| {
+            memory.digest_by_page(&blocks, &self.hasher, |block, first, digests| {
+                let Some(sent) = sent.get(block) else { return };
+                for (page, now) in (first..).zip(digests) {
+                    let last = sent.last[page as usize].unwrap_or(self.zero);
+                    if *now == last {
+                        continue;
+                    }
+                    if self.is_given_back(free_pages, memory, blocks[block].start + page, *now) {
+                        *now = last;
+                        has_discarded.store(true, Ordering::Relaxed);
+                    } else if *now == self.zero {
+                        has_cleared.store(true, Ordering::Relaxed);
+                    }
+                }
+            })
+        };
+        let mut expected = digest(free_pages)?;
+        if has_discarded.load(Ordering::Relaxed) && has_cleared.load(Ordering::Relaxed) {
+            // A balloon is at work, and transparent huge pages have filled some of its holes.
+            free_pages = FreePages::Reported;
+            expected = digest(free_pages)?;
+        }
+        self.given_back.get_or_init(|| free_pages);
+        Ok(expected)
+    }
+
+    /// Whether a page that is not as it was sent is one that the guest has given back.
+    fn is_given_back(&self, how: FreePages, memory: &GuestMemory, page: u64, now: Digest) -> bool {
+        match how {
+            // A page that the guest has written to is stored, even if it wrote zeros.
+            FreePages::Kept => now == self.zero && memory.is_hole(page..page + 1),
+            FreePages::Reported => now == self.zero,
+            FreePages::Hinted => true,
+        }
     }
 
     /// The mapping that has most of some pages that were sent and are not zero; none if none has
@@ -167,8 +241,11 @@ impl Recorder {
                 let (pages, _) = bytes.as_chunks::<PAGE_SIZE>();
                 digests.clear();
                 self.hasher.digest_batch(&pages.iter().collect::<Vec<_>>(), &mut digests);
-                for now in &digests {
-                    if *now != last.next().copied().flatten().unwrap_or(self.zero) {
+                for (page, now) in (first..).zip(&digests) {
+                    let is_given_back = |how: &_| self.is_given_back(*how, memory, page, *now);
+                    if *now != last.next().copied().flatten().unwrap_or(self.zero)
+                        && !self.given_back.get().is_some_and(is_given_back)
+                    {
                         unsent.add(number, NAMED_PAGES);
                     }
                     number += 1;
@@ -205,6 +282,7 @@ mod tests {
         recorder.sent().push(Sent {
             block: 2,
             name: "pc.ram".to_owned(),
+            is_main: true,
             intervals: vec![0; last.len()],
             last,
         });
@@ -241,5 +319,85 @@ mod tests {
         let recorder = recorder();
         note(&mut recorder.sent(), 2, PAGES as u32, 0, Digest::default());
         assert!(recorder.sent()[0].last.iter().all(Option::is_none));
+    }
+
+    /// Sends pages 300 and 301 to a target, lets `change` at the source, and compares both.
+    fn verifies(free_pages: FreePages, change: impl Fn(&GuestMemory, &GuestMemory)) -> bool {
+        let memory = || GuestMemory::create("recorder-test", PAGES * PAGE_SIZE as u64, None);
+        let (source, target, recorder) = (memory().unwrap(), memory().unwrap(), recorder());
+        for number in [300, 301] {
+            note(&mut recorder.sent(), 2, number, 0, recorder.hasher.digest(&page(5)));
+            source.write_page(number.into(), &page(5)).unwrap();
+            target.write_page(number.into(), &page(5)).unwrap();
+        }
+        change(&source, &target);
+        let all = [target.one_block().unwrap()];
+        let theirs = target.digest_by_page(&all, &recorder.hasher, |_, _, _| {}).unwrap();
+        recorder.expected(&source, free_pages).unwrap() == theirs
+    }
+
+    #[test]
+    fn only_pages_that_the_guest_has_given_back_may_differ() {
+        use FreePages::{Hinted, Kept, Reported};
+        let with = |change: &dyn Fn(&GuestMemory, &GuestMemory)| {
+            [Kept, Reported, Hinted].map(|free_pages| verifies(free_pages, change))
+        };
+        let discard = |memory: &GuestMemory| {
+            memory.file().unwrap().discard_from(301 * PAGE_SIZE as u64).unwrap();
+        };
+        let write = |memory: &GuestMemory, at, fill| memory.write_page(at, &page(fill)).unwrap();
+        assert_eq!(with(&|_, _| {}), [true; 3]);
+        assert_eq!(with(&|source, _| discard(source)), [true; 3]);
+        assert_eq!(with(&|source, _| write(source, 300, 0)), [false, true, true], "lost zeros");
+        let refilled = with(&|source, _| {
+            discard(source);
+            write(source, 300, 0);
+        });
+        assert_eq!(refilled, [true; 3]);
+        let lost = with(&|source, _| {
+            discard(source);
+            write(source, 300, 6);
+        });
+        assert_eq!(lost, [false, false, true], "a lost write beside a discarded page");
+        let damaged = with(&|source, target| {
+            discard(source);
+            write(target, 301, 6);
+        });
+        assert_eq!(damaged, [false; 3], "the target must have what was sent");
+    }
+
+    #[test]
+    fn empty_cells_are_told_from_video_memory_of_their_size() {
+        use rustix::process::{PidfdFlags, getpid, pidfd_open};
+        // No other test has mappings of this size.
+        const BYTES: usize = 1237 * PAGE_SIZE;
+        let mapped = [0; 3].map(|_| {
+            let map = memmap2::MmapMut::map_anon(BYTES + PAGE_SIZE).unwrap();
+            map.advise_range(memmap2::Advice::DontFork, 0, BYTES).unwrap();
+            map
+        });
+        let places =
+            mapped.each_ref().map(|map| map.as_ptr() as u64).map(|at| at..at + BYTES as u64);
+        let pidfd = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
+        let memory = crate::memory::ProcessMemory::open_blocks(std::process::id(), pidfd, &places);
+        let (memory, recorder) = (GuestMemory::Process(memory.unwrap()), recorder());
+        let block = |block, is_main| Sent {
+            block,
+            name: String::new(),
+            is_main,
+            last: vec![None; 1237],
+            intervals: vec![0; 1237],
+        };
+        *recorder.sent() = vec![block(0, true), block(1, true), block(2, false)];
+        assert_eq!(recorder.unsent(&memory).unwrap().pages, 0);
+        for video in 0..3 {
+            let cell = (video + 1) % 3;
+            memory.zero_pages(0..memory.pages()).unwrap();
+            memory.write_page(video * 1237, &page(1)).unwrap();
+            note(&mut recorder.sent(), 2, 0, 0, recorder.hasher.digest(&page(1)));
+            assert_eq!(recorder.unsent(&memory).unwrap().pages, 0);
+            memory.write_page(cell * 1237 + 9, &page(2)).unwrap();
+            assert_eq!(recorder.unsent(&memory).unwrap().pages, 1, "a lost write is found");
+        }
     }
 }

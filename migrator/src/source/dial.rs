@@ -82,6 +82,7 @@ mod tests {
         });
         let spec = SourceSpec {
             has_devices: false,
+            free_pages: Default::default(),
             session: 1,
             migration_id: "mig-1".into(),
             generation: 1,

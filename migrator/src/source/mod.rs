@@ -47,7 +47,7 @@ pub use rackferry_migrator_protocol::session::source::Command;
 pub use rackferry_model::Dedup;
 pub use sampler::Progress;
 pub use seed::Seed;
-pub use spec::{Notice, SourceParts, SourceReport, SourceSpec};
+pub use spec::{LastLook, Notice, SourceParts, SourceReport, SourceSpec};
 
 /// SHUT(0): the target has loaded everything.
 const SHUT_OK: [u8; 8] = [0, 1, 0, 4, 0, 0, 0, 0];
@@ -86,6 +86,7 @@ struct Session {
     channels_failed: bool,
     /// In verify mode.
     recording: Recording,
+    verifies_by_page: bool,
     /// Guest memory, once the migration has begun.
     memory_bytes: u64,
     /// QEMU waits for a word before it stops the VM.
@@ -142,6 +143,8 @@ pub async fn run(
         }
     };
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
+    let (((_, writer), _), _) = &connected;
+    let verifies_by_page = writer.verifies_by_page();
     let senders = Senders::start(&spec, &mut parts, connected, inputs.clone());
     let verified = parts.memory.as_ref().filter(|_| spec.options.verify);
     let recording = verified
@@ -157,6 +160,7 @@ pub async fn run(
         senders,
         channels_failed: false,
         recording,
+        verifies_by_page,
         memory_bytes: 0,
         awaits_ack: false,
         is_acked: false,
@@ -222,6 +226,10 @@ impl Session {
     /// Handles one input; Some when the session is over.
     async fn handle(&mut self, input: Input) -> Option<Outcome> {
         let event = match input {
+            Input::Event(loaded @ Event::Loaded { .. }) => match self.parts.last_look.take() {
+                Some(LastLook(look)) => look.await.map_or_else(Event::Cancel, |()| loaded),
+                None => loaded,
+            },
             Input::Event(event) => event,
             Input::Begin => {
                 self.began = Instant::now();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::MoveOptions;
 
@@ -15,6 +16,7 @@ use crate::pace::Pace;
 use crate::precedence::Precedence;
 use crate::rack::Rack;
 use crate::sender::lane::Lane;
+use crate::sender::recorder::FreePages;
 use crate::stats::Totals;
 use crate::vm::LeavingVm;
 
@@ -42,6 +44,18 @@ pub struct SourceSpec {
     /// Devices migrate with the VM: it is not stopped before the target's QEMU has loaded their
     /// first data.
     pub has_devices: bool,
+    /// For verify mode.
+    pub free_pages: FreePages,
+}
+
+/// A check between the target's word that it has loaded the VM and the request for the commit: an
+/// error rolls the migration back. The VM is paused meanwhile.
+pub struct LastLook(pub BoxFuture<'static, Result<(), String>>);
+
+impl std::fmt::Debug for LastLook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("LastLook")
+    }
 }
 
 /// What a session tells the coordinator.
@@ -97,6 +111,7 @@ pub struct SourceParts {
     pub seed: Option<Seed>,
     /// None with seeding.
     pub pipelines: Vec<Pipeline>,
+    pub last_look: Option<LastLook>,
 }
 
 impl SourceReport {

@@ -94,8 +94,12 @@ impl Session {
     /// Hashes the memory of this side.
     pub(super) fn hash_memory(&mut self) {
         let rack = self.parts.rack.clone();
+        let (by_page, free_pages) = (self.verifies_by_page, self.spec.free_pages);
         self.look_at_memory(move |memory, recorder| {
-            Ok(Event::Hashed(rack.digest_blocks(memory, &recorder.main_memory(memory)?)?))
+            Ok(Event::Hashed(match by_page {
+                true => recorder.expected(memory, free_pages)?,
+                false => rack.digest_blocks(memory, &recorder.main_memory(memory)?)?,
+            }))
         });
     }
 

@@ -114,6 +114,7 @@ struct Session {
     tasks: JoinSet<()>,
     /// Writes down that the guest may run; taken when that begins.
     about_to_run: Option<BoxFuture<'static, Result<(), String>>>,
+    verifies_by_page: bool,
     outcome: Option<TargetOutcome>,
     over: bool,
 }
@@ -139,6 +140,7 @@ pub async fn run(
     let start = |(framed, lane)| {
         Receiver::start(framed, lane, parts.rack.clone(), spec.session, spec.placed.clone())
     };
+    let verifies_by_page = framed.1.verifies_by_page();
     let mut receiver = start((framed, lane));
     let pipelines = Pipelines::new(&mut receiver, parts.pipelines.drain(..).map(start).collect());
     let mut session = Session {
@@ -150,6 +152,7 @@ pub async fn run(
         pipelines,
         tasks,
         about_to_run: Some(Box::pin(about_to_run)),
+        verifies_by_page,
         outcome: None,
         over: false,
     };
@@ -290,10 +293,15 @@ impl Session {
     fn hash_memory(&mut self) {
         let main = self.receiver.applier.placer.main_memory();
         let (rack, inputs) = (self.parts.rack.clone(), self.inputs.clone());
+        let by_page = self.verifies_by_page;
         self.tasks.spawn(async move {
             let hash = move || {
                 let (memory, blocks) = main?;
-                rack.digest_blocks(&memory, &blocks).map_err(|error| causes(&error))
+                let digest = match by_page {
+                    true => memory.digest_by_page(&blocks, &rack.hasher, |_, _, _| {}),
+                    false => rack.digest_blocks(&memory, &blocks),
+                };
+                digest.map_err(|error| causes(&error))
             };
             let hashed = tokio::task::spawn_blocking(hash).await;
             let event = match hashed.unwrap_or_else(|error| Err(error.to_string())) {

@@ -35,8 +35,13 @@ pub(crate) const JOINING: &[u8] = b"rackferry-join/1";
 
 /// Protocols of pages, the newest first. The oldest has checksums in its frames; TLS finds what was
 /// damaged without them.
-const PAGES: [&[u8]; 4] =
-    [b"rackferry-pages/4", b"rackferry-pages/3", b"rackferry-pages/2", b"rackferry-pages/1"];
+const PAGES: [&[u8]; 5] = [
+    b"rackferry-pages/5",
+    b"rackferry-pages/4",
+    b"rackferry-pages/3",
+    b"rackferry-pages/2",
+    b"rackferry-pages/1",
+];
 
 /// A connection over TLS.
 pub type Stream<IO> = TlsStream<Held<IO>>;
