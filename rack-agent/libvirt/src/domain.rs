@@ -26,8 +26,10 @@ const LABELS: &str = "urn:rackferry:labels";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
     pub name: String,
-    /// Bytes of guest memory.
+    /// Bytes of guest memory, with all that virtio-mem devices can plug.
     pub memory_bytes: u64,
+    /// Bytes of that which are neither plugged nor requested.
+    pub unplugged_bytes: u64,
     pub cpus: u32,
     /// Machine type with version.
     pub machine: String,
@@ -143,6 +145,23 @@ struct Devices {
     interface: Vec<Interface>,
     #[serde(default)]
     channel: Vec<Channel>,
+    #[serde(default)]
+    memory: Vec<Module>,
+}
+
+#[derive(Deserialize)]
+struct Module {
+    #[serde(rename = "@model")]
+    model: String,
+    target: Option<Sizes>,
+}
+
+#[derive(Deserialize)]
+struct Sizes {
+    size: Memory,
+    requested: Option<Memory>,
+    /// Only in the XML of a running domain.
+    current: Option<Memory>,
 }
 
 #[derive(Deserialize)]
@@ -238,6 +257,12 @@ impl Description {
             obstacles: obstacles(&domain, xml),
             networks: interfaces(xml).into_iter().map(|interface| interface.network).collect(),
             has_tpm: !domain.devices.tpm.is_empty(),
+            unplugged_bytes: domain
+                .devices
+                .memory
+                .iter()
+                .map(Module::unplugged)
+                .sum::<Result<_, _>>()?,
             name: domain.name,
             memory_bytes: domain.memory.bytes()?,
             cpus: domain.vcpu.value,
@@ -252,6 +277,12 @@ impl Description {
             disks: domain.devices.disk.into_iter().filter_map(Disk::image).collect(),
         })
     }
+
+    /// Bytes of memory that it has or is to get.
+    #[must_use]
+    pub fn needed_bytes(&self) -> u64 {
+        self.memory_bytes.saturating_sub(self.unplugged_bytes)
+    }
 }
 
 impl Disk {
@@ -263,6 +294,18 @@ impl Disk {
             format: self.driver.and_then(|driver| driver.format).unwrap_or_else(|| "raw".into()),
             readonly: self.readonly.is_some(),
         })
+    }
+}
+
+impl Module {
+    fn unplugged(&self) -> Result<u64, DeError> {
+        let Some(sizes) = self.target.as_ref().filter(|_| self.model == "virtio-mem") else {
+            return Ok(0);
+        };
+        let bytes = |size: &Option<Memory>| size.as_ref().map_or(Ok(0), Memory::bytes);
+        let used = bytes(&sizes.requested)?.max(bytes(&sizes.current)?);
+        // No host has more, and sums of them stay numbers.
+        Ok(sizes.size.bytes()?.saturating_sub(used).min(1 << 46))
     }
 }
 
@@ -432,6 +475,7 @@ mod tests {
         let expected = Description {
             name: "R&D".to_owned(),
             memory_bytes: 192 << 20,
+            unplugged_bytes: 0,
             cpus: 2,
             machine: "pc-q35-7.2".to_owned(),
             kvm: true,
@@ -533,5 +577,20 @@ mod tests {
         ] {
             assert_eq!(of(none), [""; 0], "{none}");
         }
+    }
+
+    #[test]
+    fn virtio_mem_counts_with_what_is_plugged_or_requested() {
+        let unplugged = |model: &str, sizes: &str| {
+            let device = format!(
+                "<memory model='{model}'><target><size unit='MiB'>64</size>{sizes}</target></memory></devices>"
+            );
+            Description::read(&XML.replace("</devices>", &device)).unwrap().unplugged_bytes >> 20
+        };
+        let requested = "<requested unit='MiB'>16</requested>";
+        assert_eq!(unplugged("virtio-mem", requested), 48);
+        assert_eq!(unplugged("virtio-mem", &format!("{requested}<current>8192</current>")), 48);
+        assert_eq!(unplugged("virtio-mem", &format!("{requested}<current>32768</current>")), 32);
+        assert_eq!(unplugged("dimm", ""), 0);
     }
 }

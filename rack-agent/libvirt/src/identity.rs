@@ -60,9 +60,15 @@ pub fn domain(xml: &str) -> Result<Domain, DeError> {
 /// follow a `+`.
 #[must_use]
 pub fn user(xml: &str) -> Option<String> {
+    user_and_group(xml).map(|(user, _)| user)
+}
+
+/// The same with its group, which is written in the same way.
+#[must_use]
+pub fn user_and_group(xml: &str) -> Option<(String, String)> {
     let mut labels = quick_xml::de::from_str::<Head>(xml).ok()?.seclabel.into_iter();
     let label = labels.find(|one| one.kind == "static" && one.model == "dac")?.label?;
-    Some(label.split_once(':')?.0.to_owned())
+    label.split_once(':').map(|(user, group)| (user.to_owned(), group.to_owned()))
 }
 
 /// Whether a domain has other firmware than QEMU's own, and so may have variables.

@@ -165,6 +165,13 @@ pub fn uid_of(pid: u32) -> Option<u32> {
     uids_of(pid).get(1).copied()
 }
 
+/// The user and the group that a process runs as.
+#[must_use]
+pub fn user_of(pid: u32) -> Option<User> {
+    let status = procfs::process::Process::new(pid.try_into().ok()?).ok()?.status().ok()?;
+    Some(User { uid: status.fuid, gid: status.fgid })
+}
+
 /// Real, effective, saved and file system uid. Not from the owner of its folder: a process can hide
 /// that.
 fn uids_of(pid: u32) -> Vec<u32> {

@@ -116,8 +116,8 @@ impl Breach {
             Self::Tap { .. } => "taps",
             Self::Kind { .. } => "extra_args",
             Self::Link { .. } => {
-                return "if the VM needs it, name the file by its real path, and have that in \
-                        paths in this host's policy.toml; otherwise find out who made the link"
+                return "if the VM needs it, add the link's target to paths in this host's \
+                        policy.toml and restart the agent; otherwise find out who made the link"
                     .to_owned();
             }
             Self::Domain => {

@@ -179,9 +179,24 @@ impl Policy {
             }
         });
         // All of them: what is not waited for is not known to hang.
-        let real: HashMap<_, _> = join_all(looks).await.into_iter().collect::<Result<_, _>>()?;
-        let look = |path: &Path| real.get(path).cloned().flatten();
-        Ok(Judge { policy: self, real: &look }.breaches(spec, own))
+        let mut real: HashMap<_, _> =
+            join_all(looks).await.into_iter().collect::<Result<_, _>>()?;
+        let judge = |real: &HashMap<PathBuf, Option<PathBuf>>| {
+            let look = |path: &Path| real.get(path).cloned().flatten();
+            Judge { policy: self, real: &look }.breaches(spec, own)
+        };
+        let breaches = judge(&real);
+        if !breaches.iter().any(|breach| matches!(breach, Breach::Link { .. })) {
+            return Ok(breaches);
+        }
+        // It may lead into another folder that is allowed by the name of a link. One that does not
+        // answer counts by its name.
+        let folders = self
+            .paths
+            .iter()
+            .map(async |folder| (folder.clone(), storage.real(folder).await.ok().flatten()));
+        real.extend(join_all(folders).await);
+        Ok(judge(&real))
     }
 }
 

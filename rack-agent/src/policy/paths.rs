@@ -11,7 +11,7 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 const DEV: &str = "/dev";
 
 /// Where a path leads that lies in one of the folders, or is one of them. Links that can be
-/// followed are: what they lead to, by `real`, has to lie there, too.
+/// followed are: what they lead to, by `real`, has to lie in one of the folders, too.
 pub fn inside(
     folders: &[PathBuf],
     path: &Path,
@@ -24,11 +24,17 @@ pub fn inside(
     // A volume's name is a link to a node elsewhere in /dev.
     let named =
         named.map(|folder| if folder.starts_with(DEV) { Path::new(DEV) } else { folder.as_path() });
-    let roots: Vec<_> = named.map(|root| real(root).unwrap_or_else(|| root.to_owned())).collect();
+    let resolved = |root: &Path| real(root).unwrap_or_else(|| root.to_owned());
+    let roots: Vec<_> = named.map(resolved).collect();
     if roots.is_empty() {
         return None;
     }
-    real(path).filter(|real| roots.iter().any(|root| real.starts_with(root)))
+    // The others last: their storage may not answer.
+    let others = folders.iter().filter(|folder| !path.starts_with(folder));
+    real(path).filter(|real| {
+        roots.iter().chain(others.clone()).any(|root| real.starts_with(root))
+            || others.clone().any(|root| real.starts_with(resolved(root)))
+    })
 }
 
 /// Whether a path has no `..`.
@@ -109,6 +115,12 @@ mod tests {
         ] {
             assert!(!inside(&folders, &root.join(bad)), "{bad}");
         }
+        let both = [vms.clone(), elsewhere];
+        for linked in ["vms/link", "vms/folder/secret", "vms/folder/new"] {
+            assert!(inside(&both, &root.join(linked)), "{linked}");
+        }
+        symlink("/dev/zero", vms.join("device")).unwrap();
+        assert!(!inside(&[vms.clone(), "/dev/null".into()], &vms.join("device")));
         assert!(!inside(&folders, Path::new("vms/a.img")), "relative");
         assert!(!inside(&[], &vms.join("a.img")));
     }

@@ -277,6 +277,12 @@ async fn where_paths_lead_is_looked_up_in_storage() {
     let leads = format!("a symbolic link leads from there to {}", target.display());
     assert!(bad[0].to_string().ends_with(&leads) && !bad[0].is_reached_by_qemu(), "{bad:?}");
     assert_eq!(bad, policy.breach_of_disk(&link, &storage).await.unwrap().as_slice());
+    symlink(&target, temp.path().join("alias")).unwrap();
+    for also in [target.clone(), temp.path().join("alias")] {
+        let policy = Policy { paths: vec![vms.clone(), also], ..Policy::default() };
+        assert_eq!(policy.breaches(&disk(&link), &own, &storage).await.unwrap(), []);
+        policy.open(&link, OFlags::RDONLY, Mode::empty()).unwrap();
+    }
     fs::remove_file(target).unwrap();
     let broken = policy.breaches(&disk(&link), &own, &storage).await.unwrap();
     assert!(broken[0].to_string().contains("broken symbolic link"), "{broken:?}");

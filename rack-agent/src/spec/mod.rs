@@ -84,6 +84,7 @@ pub enum SpecError {
 pub struct VmSpec {
     name: String,
     memory_bytes: u64,
+    needed_bytes: u64,
     huge_pages: Option<HugePages>,
     serial: Serial,
     flash: Vec<Disk>,
@@ -293,6 +294,7 @@ impl VmSpec {
         Ok(Self {
             name: fields.name.get_ref().clone(),
             memory_bytes,
+            needed_bytes: memory_bytes,
             huge_pages,
             serial,
             flash: fields.uefi.as_ref().map_or_else(Vec::new, Uefi::flash),
@@ -323,6 +325,20 @@ impl VmSpec {
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         self.memory_bytes
+    }
+
+    /// Bytes of it that the VM counts with on a host.
+    #[must_use]
+    pub fn needed_bytes(&self) -> u64 {
+        self.needed_bytes
+    }
+
+    /// The same spec of a domain that needs only so many bytes, as the rest is not plugged; 0: not
+    /// known. Its text stays the same, which agents of all versions must agree on.
+    #[must_use]
+    pub fn needing(self, bytes: u64) -> Self {
+        let is_less = self.is_domain() && (1..self.memory_bytes).contains(&bytes);
+        Self { needed_bytes: if is_less { bytes } else { self.memory_bytes }, ..self }
     }
 
     /// Pages behind the guest memory when it is started by us.

@@ -18,20 +18,30 @@ impl VmSpec {
     /// Disks among the further arguments, by absolute path, that the guest writes to. Flash is sent
     /// with its memory.
     pub(crate) fn further_disks(&self) -> Vec<PathBuf> {
+        self.further_images(true)
+    }
+
+    /// Those that it only reads, such as CD-ROMs.
+    pub(crate) fn further_media(&self) -> Vec<PathBuf> {
+        self.further_images(false)
+    }
+
+    fn further_images(&self, written: bool) -> Vec<PathBuf> {
+        let is_flash = |(key, value): &(String, String)| key == "if" && value == "pflash";
         let is_unwritten = |(key, value): &(String, String)| match key.as_str() {
             "readonly" | "read-only" => !matches!(value.as_str(), "off" | "no" | "false"),
             "media" => value == "cdrom",
-            "if" => value == "pflash",
             _ => false,
         };
         let mut found = Vec::new();
         for option in given(self.extra_args()).unwrap_or_default() {
             let text = option.value.unwrap_or_default();
-            if DISKS.contains(&option.name) {
+            if written && DISKS.contains(&option.name) || !written && option.name == "cdrom" {
                 found.push(PathBuf::from(text));
             } else if matches!(option.name, "drive" | "blockdev")
                 && let Some(Argument { pairs, .. }) = Argument::parse(option.name, text)
-                && !pairs.iter().any(is_unwritten)
+                && !pairs.iter().any(is_flash)
+                && pairs.iter().any(is_unwritten) != written
             {
                 let files = pairs.into_iter().filter(|(key, _)| KEYS.contains(&key.as_str()));
                 found.extend(files.map(|(_, file)| PathBuf::from(file)));
@@ -85,5 +95,6 @@ mod tests {
         assert_eq!(spec.named_files(), expected.map(Path::new));
         assert_eq!(spec.needs().named, spec.named_files());
         assert_eq!(spec.further_disks(), [Path::new("/x.img")]);
+        assert_eq!(spec.further_media(), ["/iso/a.iso", "/iso/b,c.iso"].map(Path::new));
     }
 }

@@ -43,6 +43,15 @@ async fn a_comparison_that_breaks_or_is_refused_is_no_pass() {
     assert!(end.reason.contains("it does not expect the VM"), "{end:?}");
     assert_eq!(listed(&source).await[0].0, VmState::Running);
 
+    let (path, aside) = (disk.path(), disk.path().with_extension("old"));
+    std::fs::rename(path, &aside).unwrap();
+    std::fs::copy(&aside, path).unwrap();
+    from.order(attempt(4, target.page_addr.clone())).await;
+    let end = ended(&mut from).await;
+    std::fs::rename(&aside, path).unwrap();
+    assert!(end.reason.contains("is not the file that its QEMU has open"), "{end:?}");
+    assert!(end.reason.contains(&format!("QEMU uses {}", aside.display())), "{end:?}");
+
     begin(&target, vm.spec(), &from, &mut to).await;
     drop(vm);
     let end = complete(&mut from, &mut to).await;

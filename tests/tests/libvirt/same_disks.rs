@@ -55,7 +55,12 @@ fn make_disks(own: &Path, common: &Path) -> String {
     for name in ["top", "thin"] {
         chown(own.join(name), Some(QEMU_USER), Some(QEMU_USER)).unwrap();
     }
+    fs::write(own.join("setup.iso"), vec![6; MIB]).unwrap();
     [
+        format!(
+            "<disk type='file' device='cdrom'><source file='{DISKS}/setup.iso' startupPolicy='requisite'/>
+             <target dev='sda' bus='sata'/></disk>"
+        ),
         disk("vda", "type='qcow2'", &format!("file='{DISKS}/top'"), ""),
         disk("vdb", "type='raw'", "pool='own' volume='thin'", ""),
         disk("vdc", "type='raw'", "pool='common' volume='tools'", "<readonly/>"),
@@ -121,6 +126,7 @@ fn a_vm_gets_the_disks_that_it_had_or_stays() {
     here.start_xml(WEB, &domain(&lab, WEB, &disks)).unwrap();
     site.wait_listed(&[WEB]).unwrap();
     copies_are_refused(&site, &here);
+    a_backup_is_left_alone(&site, &here);
 
     pool(&there, "own", "/var/lib/libvirt/qemu".as_ref());
     refuses(&site, "check", WEB, "policy does not allow disk.path = /var/lib/libvirt/qemu/thin");
@@ -140,12 +146,31 @@ fn a_vm_gets_the_disks_that_it_had_or_stays() {
     fs::remove_file(provided.join("base")).unwrap();
     fs::copy(from.join("base"), to.join("base")).unwrap();
 
-    let (_, text) = said(&site, "check", WEB);
+    the_open_files_move(&site, &from, &there);
+    copies_are_equal(&from, &to);
+}
+
+fn the_open_files_move(site: &Site<'_>, from: &Path, there: &Libvirt<'_>) {
+    // What QEMU has open counts, whatever lies at these paths.
+    for name in ["base", "thin"] {
+        fs::rename(from.join(name), from.join(format!("{name}.open"))).unwrap();
+        fs::write(from.join(name), "another file").unwrap();
+    }
+
+    let (_, text) = said(site, "check", WEB);
+    assert!(text.contains("setup.iso is not here: its drive will be empty"), "{text}");
+    assert!(text.contains("shared images keep the bitmaps since-monday"), "{text}");
     assert!(text.contains("1 MiB of 4 MiB; the copy takes all of that"), "{text}");
-    let (is_done, text) = said(&site, "migrate", WEB);
+    let (is_done, text) = said(site, "migrate", WEB);
     assert!(is_done, "{text}");
     assert_eq!(there.state_of(WEB).as_deref(), Some("running"));
     there.virsh(&["destroy", WEB]).unwrap();
+    for name in ["base", "thin"] {
+        fs::rename(from.join(format!("{name}.open")), from.join(name)).unwrap();
+    }
+}
+
+fn copies_are_equal(from: &Path, to: &Path) {
     assert_eq!(fs::read(from.join("thin")).unwrap(), fs::read(to.join("thin")).unwrap());
     assert!(fs::metadata(to.join("top")).unwrap().blocks() * 512 < 1 << 20, "without its base");
     // Its header names the base as its host sees it.
@@ -153,6 +178,21 @@ fn a_vm_gets_the_disks_that_it_had_or_stays() {
     assert!(header.contains(&format!("backing file: {DISKS}/base\n")), "{header}");
     run("qemu-img", &["rebase", "-u", "-F", "raw", "-b", "base"], &to.join("top"));
     run("qemu-img", &["compare", "-U", from.join("top").to_str().unwrap()], &to.join("top"));
+}
+
+/// It leaves a checkpoint.
+fn a_backup_is_left_alone(site: &Site<'_>, here: &Libvirt<'_>) {
+    let [backup, checkpoint] = ["backup", "checkpoint"].map(|name| site.lab().folder().join(name));
+    let server = "<server transport='unix' socket='/var/lib/libvirt/qemu/backup.sock'/>";
+    let disks = "<disks><disk name='vda'/></disks>";
+    fs::write(&backup, format!("<domainbackup mode='pull'>{server}{disks}</domainbackup>"))
+        .unwrap();
+    let disks = "<disks><disk name='vda' bitmap='since-monday'/></disks>";
+    fs::write(&checkpoint, format!("<domaincheckpoint>{disks}</domaincheckpoint>")).unwrap();
+    let [backup, checkpoint] = [&backup, &checkpoint].map(|path| path.to_str().unwrap());
+    here.virsh(&["backup-begin", WEB, backup, checkpoint]).unwrap();
+    refuses(site, "check", WEB, "libvirt is busy with a backup");
+    here.virsh(&["domjobabort", WEB]).unwrap();
 }
 
 /// A copy would split a disk that another domain has, and would leave one behind that only the

@@ -34,6 +34,9 @@ pub enum Error {
     /// The domain's guest does not run: its operator, a fault or another migration has stopped it.
     #[error("domain {name} does not run")]
     NotRunning { name: String },
+    /// libvirt runs one long job of a domain at a time.
+    #[error("libvirt is busy with {job} of the domain {name}")]
+    Busy { name: String, job: &'static str },
     /// The connection has ended before the answer. The call may have been carried out.
     #[error("the connection to libvirt was lost before it answered {call}: {why}")]
     Lost {

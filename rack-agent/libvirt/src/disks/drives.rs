@@ -41,6 +41,17 @@ pub struct Base {
     pub format: String,
 }
 
+/// What libvirt does if a host lacks the medium of a CD-ROM or floppy drive (`startupPolicy`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Startup {
+    /// It refuses the domain. Other disks count as this: a migration needs them.
+    Mandatory,
+    /// It leaves the drive empty in a migration, and refuses to boot.
+    Requisite,
+    /// It leaves the drive empty.
+    Optional,
+}
+
 /// A disk or CD-ROM of a domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drive {
@@ -56,6 +67,8 @@ pub struct Drive {
     pub shareable: bool,
     /// Its image opens only with a secret.
     pub encrypted: bool,
+    /// Whether libvirt may do without its image.
+    pub startup: Startup,
     /// The nearest one first. None if the XML leaves them to the image's header, as definitions do.
     pub bases: Option<Vec<Base>>,
 }
@@ -89,6 +102,8 @@ struct Devices {
 
 #[derive(Deserialize)]
 struct Disk {
+    #[serde(rename = "@device", default)]
+    device: String,
     target: Target,
     #[serde(default)]
     driver: Driver,
@@ -123,6 +138,8 @@ struct Named {
     pool: Option<String>,
     #[serde(rename = "@volume")]
     volume: Option<String>,
+    #[serde(rename = "@startupPolicy", default)]
+    startup: String,
     encryption: Option<IgnoredAny>,
 }
 
@@ -158,7 +175,13 @@ impl Backing {
 
 impl Disk {
     fn drive(self) -> Option<Drive> {
+        let startup = match (self.device.as_str(), self.source.startup.as_str()) {
+            ("cdrom" | "floppy", "optional") => Startup::Optional,
+            ("cdrom" | "floppy", "requisite") => Startup::Requisite,
+            _ => Startup::Mandatory,
+        };
         Some(Drive {
+            startup,
             name: self.target.name,
             encrypted: self.encryption.is_some() || self.source.encryption.is_some(),
             source: self.source.source()?,
@@ -175,6 +198,26 @@ impl Disk {
 pub fn drives(xml: &str) -> Result<Vec<Drive>, DeError> {
     let domain: Domain = quick_xml::de::from_str(xml)?;
     Ok(domain.devices.disk.into_iter().filter_map(Disk::drive).collect())
+}
+
+/// The names of the bitmaps that a checkpoint has in images, by its XML.
+pub fn bitmaps(checkpoint: &str) -> Result<Vec<String>, DeError> {
+    #[derive(Deserialize)]
+    struct Checkpoint {
+        disks: Tracked,
+    }
+    #[derive(Deserialize)]
+    struct Tracked {
+        #[serde(default)]
+        disk: Vec<Bitmap>,
+    }
+    #[derive(Deserialize)]
+    struct Bitmap {
+        #[serde(rename = "@bitmap")]
+        name: Option<String>,
+    }
+    let Checkpoint { disks } = quick_xml::de::from_str(checkpoint)?;
+    Ok(disks.disk.into_iter().filter_map(|bitmap| bitmap.name).collect())
 }
 
 #[cfg(test)]
@@ -223,5 +266,26 @@ mod tests {
         };
         assert_eq!([takes("type='raw'"), takes("type='raw' discard='unmap'")], [100, 100]);
         assert_eq!(takes("type='qcow2'"), 1);
+    }
+
+    #[test]
+    fn only_a_medium_may_be_missing() {
+        let of = |device: &str, policy: &str| {
+            let xml = format!(
+                "<domain><devices><disk device='{device}'><source file='/a' startupPolicy='{policy}'/>
+                 <target dev='sda'/></disk></devices></domain>"
+            );
+            drives(&xml).unwrap()[0].startup
+        };
+        assert_eq!(of("cdrom", "optional"), Startup::Optional);
+        assert_eq!(of("floppy", "requisite"), Startup::Requisite);
+        assert_eq!([of("cdrom", "mandatory"), of("disk", "optional")], [Startup::Mandatory; 2]);
+    }
+
+    #[test]
+    fn a_checkpoint_names_its_bitmaps() {
+        let xml = "<domaincheckpoint><name>monday</name><disks><disk name='sda' checkpoint='no'/>
+            <disk name='vda' checkpoint='bitmap' bitmap='b1'/></disks></domaincheckpoint>";
+        assert_eq!(bitmaps(xml).unwrap(), ["b1"]);
     }
 }

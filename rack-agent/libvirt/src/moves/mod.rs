@@ -53,11 +53,29 @@ pub struct Offer {
 /// Asks libvirt whether a domain could leave with these disks. Nothing is done, and nothing stays
 /// locked.
 pub async fn may_leave(client: &Client, domain: &Domain, disks: &Disks) -> Result<Offer, Error> {
+    // Begin without change protection gets in the way of such a job: libvirt stays in it for 30 s,
+    // and meanwhile nobody can end the job.
+    let (kind, figures) = client.call(call::job_statistics(domain)).await?;
+    if kind != 0 {
+        return Err(Error::Busy { name: domain.name.clone(), job: job(&figures) });
+    }
     let persistent = client.call(call::is_persistent(domain)).await?;
     let named: Vec<_> = disks.named().collect();
     let flags = flags(persistent) & !CHANGE_PROTECTION | disks.flag();
     let (cookie, xml) = client.call(call::begin(domain, &named, flags)).await?;
     Ok(Offer { xml, cookie, persistent, paused: false })
+}
+
+/// What a job does, by libvirt's `virDomainJobOperation`.
+fn job(figures: &[Parameter]) -> &'static str {
+    match figures.iter().find(|(name, _)| name == "operation").map(|(_, value)| value) {
+        Some(Value::Int(2)) => "a save",
+        Some(Value::Int(4 | 5)) => "a migration",
+        Some(Value::Int(6 | 7 | 10)) => "a snapshot",
+        Some(Value::Int(8)) => "a dump",
+        Some(Value::Int(9)) => "a backup",
+        _ => "a job",
+    }
 }
 
 fn flags(persistent: bool) -> u32 {

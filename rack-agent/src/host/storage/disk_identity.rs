@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use rackferry_proto::v1::{self, DiskUsage};
 
+use super::users::permitted;
+
 /// File systems that one host alone can write to, by the kernel's numbers.
 const OWN_SYSTEMS: [u32; 14] = [
     0xef53,      // ext2 to ext4
@@ -138,7 +140,7 @@ impl Place {
 
 /// Where a disk is. Blocks.
 pub fn place(path: &Path) -> io::Result<Place> {
-    let about = fs::metadata(path)?;
+    let about = permitted(|| fs::metadata(path))?;
     if about.file_type().is_block_device() {
         let place = match device(Path::new("/sys/dev/block"), &about) {
             Device::Named(name) => Place { name, ..Place::default() },
@@ -147,7 +149,8 @@ pub fn place(path: &Path) -> io::Result<Place> {
         return Ok(Place { is_device: true, ..place });
     }
     let (device, inode, bytes) = (about.dev(), about.ino(), about.len());
-    let (name, system) = if OWN_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)) {
+    let kind = permitted(|| Ok(rustix::fs::statfs(path)?))?.f_type;
+    let (name, system) = if OWN_SYSTEMS.contains(&(kind as u32)) {
         // Agents in containers of one machine have the same files.
         let kernel = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         (format!("{} {device}:{inode}", kernel.trim()), "")

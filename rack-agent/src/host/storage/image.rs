@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Mode, OFlags, openat};
 
+use super::users::permitted;
 use crate::host::own_path;
 
 /// Bytes of an image that are read for its header.
@@ -110,15 +111,16 @@ fn beside(image: &Path, name: &Path) -> PathBuf {
 /// Opens a plain file or a block device: a FIFO would hang, and some devices act when they are
 /// opened.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
-    let found = File::from(openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
-    let kind = found.metadata()?.file_type();
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let found = File::from(permitted(|| Ok(openat(CWD, path, flags, Mode::empty())?))?);
+    let kind = permitted(|| found.metadata())?.file_type();
     if !kind.is_file() && !kind.is_block_device() {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             "it is neither a file nor a block device",
         ));
     }
-    File::open(own_path(found.as_raw_fd()))
+    permitted(|| File::open(own_path(found.as_raw_fd())))
 }
 
 fn first(image: &File) -> io::Result<Vec<u8>> {

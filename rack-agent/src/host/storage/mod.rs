@@ -7,6 +7,8 @@ pub(crate) mod blank;
 mod digests;
 pub(crate) mod disk_identity;
 pub mod image;
+pub(crate) mod open_files;
+pub(crate) mod users;
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
@@ -87,11 +89,11 @@ impl Hung {
 /// Where a path leads. What is not there yet lies where its folder is; `None`: it cannot be told.
 /// Blocks.
 pub fn real(path: &Path) -> Option<PathBuf> {
-    match fs::canonicalize(path) {
+    match users::permitted(|| fs::canonicalize(path)) {
         Ok(real) => Some(real),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             // A link to what is not there would be followed by whatever makes it.
-            if fs::symlink_metadata(path).is_ok() {
+            if users::permitted(|| fs::symlink_metadata(path)).is_ok() {
                 return None;
             }
             real(path.parent()?).map(|folder| folder.join(path.file_name().unwrap_or_default()))
@@ -112,7 +114,8 @@ impl Storage {
         Self { limit, threads, free, hung: Arc::default(), digests: Arc::default() }
     }
 
-    /// Opens a file and closes it again. Takes no longer than [`STORAGE_LIMIT`]. Cancel safe.
+    /// Opens a file as the agent itself, and closes it again. Takes no longer than
+    /// [`STORAGE_LIMIT`]. Cancel safe.
     pub async fn open(&self, path: &Path, writable: bool) -> Result<(), StorageError> {
         let open = move |path: &Path| OpenOptions::new().read(true).write(writable).open(path);
         self.ask(path, open).await.map(|_: File| ())
@@ -120,12 +123,16 @@ impl Storage {
 
     /// What tells a file from the one that replaces it. As [`Storage::open`].
     pub async fn identity(&self, path: &Path) -> Result<FileId, StorageError> {
-        self.ask(path, |path| fs::metadata(path).map(|about| FileId::of(&about))).await
+        self.metadata(path).await.map(|about| FileId::of(&about))
     }
 
     /// Bytes that a file takes. As [`Storage::open`].
     pub async fn taken(&self, path: &Path) -> Result<u64, StorageError> {
-        self.ask(path, |path| fs::metadata(path).map(|about| about.blocks() * 512)).await
+        self.metadata(path).await.map(|about| about.blocks() * 512)
+    }
+
+    async fn metadata(&self, path: &Path) -> Result<Metadata, StorageError> {
+        self.ask(path, |path| users::permitted(|| fs::metadata(path))).await
     }
 
     /// Where a path leads, as a policy asks. As [`Storage::open`].

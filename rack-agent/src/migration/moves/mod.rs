@@ -53,7 +53,7 @@ pub async fn prepare(mover: &Mover, order: &PrepareTarget) -> Event {
 }
 
 async fn prepare_vm(mover: &Mover, order: &PrepareTarget) -> anyhow::Result<()> {
-    let spec = VmSpec::parse(&order.spec_toml)?;
+    let spec = VmSpec::parse(&order.spec_toml)?.needing(order.memory_bytes);
     if let Ok(vm) = mover.vms.get(order.vm.as_str())
         && preparation(Some(&vm.facts().await), order.migration) == Preparation::Ready
     {
@@ -82,7 +82,7 @@ pub async fn admit(mover: &Mover, spec: &VmSpec, cpu_properties: &[String]) -> a
     if let Some(lack) = preflight::cpu_lacks(&mover.preflight, spec, cpu_properties).await {
         anyhow::bail!("{}: {}", lack.cause, lack.fix);
     }
-    mover.memories.make_room(spec.memory_bytes());
+    mover.memories.make_room(spec.needed_bytes());
     Ok(())
 }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use rackferry_agent_core::{Event, Mark, MigrationId, SourceWord};
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::sender::lane::Lane;
-use rackferry_migrator::source::{self, Notice, Pipeline, Seed, SourceParts, SourceSpec};
+use rackferry_migrator::sender::recorder::FreePages;
+use rackferry_migrator::source::{self, LastLook, Notice, Pipeline, Seed, SourceParts, SourceSpec};
 use rackferry_migrator::vm::LeavingVm;
 use rackferry_migrator_protocol::session::{pipelines, source::Outcome};
 use rackferry_model::VmName;
@@ -67,6 +68,8 @@ struct Ready {
     pipelines: Vec<Pipeline>,
     /// Theirs, until the session ends.
     cores: Option<OwnedSemaphorePermit>,
+    last_look: LastLook,
+    free_pages: FreePages,
 }
 
 async fn open_pipelines(
@@ -84,7 +87,7 @@ async fn open_pipelines(
         (order.migration, (order.target.page_addr.as_str(), order.target.host.as_str()));
     let (count, cores) = match mover.config.multifd_channels {
         Some(count) => (count.min(pipelines::MOST), None),
-        None => mover.calls.pipelines.reserve(vm.spec().memory_bytes(), target.0, order.rate),
+        None => mover.calls.pipelines.reserve(vm.spec().needed_bytes(), target.0, order.rate),
     };
     match Pipeline::open(rack, id.0, target, mover.config.dscp, count).await {
         Ok(pipelines) => (pipelines, cores),
@@ -131,11 +134,19 @@ async fn get_ready(
         vm.note_paused().await?;
     }
     let compared = preflight::compare_disks(&mover.vms, &mover.peers, order.migration, vm, target);
-    obeying(&mover.inputs, order.migration, vm, compared, queue).await?;
+    let last_look = obeying(&mover.inputs, order.migration, vm, compared, queue).await?;
+    let free_pages = free_pages(mover, order, vm).await?;
     let (pipelines, cores) = open_pipelines(mover, order, vm).await;
     let channels = pipelines.len() as u8;
-    let mut ready =
-        Ready { vm: vm.leaving()?, shut: Arc::default(), disks: None, pipelines, cores };
+    let mut ready = Ready {
+        vm: vm.leaving()?,
+        shut: Arc::default(),
+        disks: None,
+        pipelines,
+        cores,
+        last_look,
+        free_pages,
+    };
     if let Some((leaving, disk_bytes)) = offered {
         ready.shut = leaving.shut();
         if let Some(bytes) = disk_bytes {
@@ -154,6 +165,19 @@ async fn get_ready(
         }
     }
     Ok(ready)
+}
+
+/// What verify mode must know of the guest's free pages.
+async fn free_pages(mover: &Mover, order: &StartSource, vm: &Vm) -> anyhow::Result<FreePages> {
+    if !order.options.verify {
+        return Ok(FreePages::default());
+    }
+    let description = domains::description(&mover.vms, vm).await?;
+    let free_pages = preflight::free_pages(vm.spec().text(), &description);
+    if free_pages == FreePages::Hinted {
+        metrics::fallback("verify_stream_only", vm.name(), "its guest hints free pages");
+    }
+    Ok(free_pages)
 }
 
 /// Undoes what was done to a VM for a move that is rolled back.
@@ -185,23 +209,23 @@ async fn release(
 }
 
 /// Waits for that before there is a session, and obeys the coordinator meanwhile.
-async fn obeying(
+async fn obeying<T>(
     inputs: &Inputs,
     id: MigrationId,
     vm: &Vm,
-    release: impl Future<Output = anyhow::Result<()>>,
+    release: impl Future<Output = anyhow::Result<T>>,
     queue: &mut mpsc::Receiver<source::Command>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<T> {
     let (mut release, mut early) = (pin!(release), None);
     loop {
         tokio::select! {
             released = &mut release => {
-                released?;
+                let released = released?;
                 early.into_iter().for_each(|command| disks::put_back(queue, command));
-                return Ok(());
+                return Ok(released);
             }
             () = sleep(WAITS_EVERY) => {
-                let progress = Progress::none(vm.spec().memory_bytes());
+                let progress = Progress::none(vm.spec().needed_bytes());
                 inputs.happened(Event::SourceSaid(id, SourceWord::Progress(progress))).await;
             }
             command = queue.recv() => match command {
@@ -248,22 +272,33 @@ pub async fn send(
         false => (Some(release), None),
     };
     let ready = get_ready(mover, &order, &vm, (&pace, first), &mut queue).await;
-    let Ready { vm: leaving, shut, disks, mut pipelines, cores: _cores } = match ready {
-        Ok(ready) => ready,
-        Err(error) => {
-            stays(&vm).await;
-            let why = why_not(mover, id, &format!("{error:#}"));
-            return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
-        }
-    };
-    let spec = source_spec(mover, &order, &vm);
+    let Ready { vm: leaving, shut, disks, mut pipelines, cores: _cores, last_look, free_pages } =
+        match ready {
+            Ok(ready) => ready,
+            Err(error) => {
+                stays(&vm).await;
+                let why = why_not(mover, id, &format!("{error:#}"));
+                return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
+            }
+        };
+    let spec = source_spec(mover, &order, &vm, free_pages);
     let _moving = mover.memories.begins_to_move();
     let precedence = precedence(&vm);
     let lane = open_lanes(&mover.peers, id, target, &mut pipelines).await;
     let channels = pipelines.len();
     let memory = vm.memory();
-    let parts =
-        SourceParts { vm: leaving, memory, rack, pace, precedence, shut, lane, seed, pipelines };
+    let parts = SourceParts {
+        vm: leaving,
+        memory,
+        rack,
+        pace,
+        precedence,
+        shut,
+        lane,
+        seed,
+        pipelines,
+        last_look: Some(last_look),
+    };
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
     let watched = vm.clone();
     let session = source::run(spec, parts, async move { watched.died().await }, queue, notices);
@@ -288,7 +323,7 @@ pub async fn send(
     source_over(id, &vm, convert::source_end(report))
 }
 
-fn source_spec(mover: &Mover, order: &StartSource, vm: &Vm) -> SourceSpec {
+fn source_spec(mover: &Mover, order: &StartSource, vm: &Vm, free_pages: FreePages) -> SourceSpec {
     let id = order.migration;
     SourceSpec {
         session: id.0,
@@ -301,6 +336,7 @@ fn source_spec(mover: &Mover, order: &StartSource, vm: &Vm) -> SourceSpec {
         options: order.options,
         dscp: mover.config.dscp,
         has_devices: vm.spec().migrating_devices() > 0,
+        free_pages,
     }
 }
 

@@ -5,17 +5,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use rackferry_libvirt::client::{Client, Error};
+use rackferry_libvirt::disks::bitmaps;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::functions::interfaces;
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::needs::{Cpu, Needs};
-use rackferry_libvirt::wire::call;
+use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{self, FindingCode};
 use rackferry_text::unit::show_size;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::{blocks, files, host, network, warns};
+use super::{SHOWN, blocks, files, host, listed, network, warns};
 use crate::spec::VmSpec;
 use crate::vm::driver::libvirt::{TPMS, qemu_conf, variables_in_the_way};
 use crate::vm::{Vm, VmManager};
@@ -56,7 +57,7 @@ pub async fn leaves(vms: &VmManager, vm: &Vm, names: Vec<String>) -> (Vec<v1::Fi
     let asked = async {
         let client = libvirt.connect().await?;
         let xml = client.call(call::migratable_xml(domain)).await?;
-        let checkpoints = client.call(call::checkpoints(domain)).await.unwrap_or_default();
+        let checkpoints = checkpoints_stay(&client, domain).await.unwrap_or_default();
         let along = Disks { names, ..Disks::default() };
         Ok::<_, Error>((may_leave(&client, domain, &along).await.err(), checkpoints, xml))
     };
@@ -88,9 +89,7 @@ pub async fn leaves(vms: &VmManager, vm: &Vm, names: Vec<String>) -> (Vec<v1::Fi
             "see the agent's log; a move gives it another one",
         ));
     }
-    if checkpoints > 0 {
-        findings.push(checkpoints_stay());
-    }
+    findings.extend(checkpoints);
     match Description::read(&xml) {
         Ok(domain) => {
             let has_tpm = domain.has_tpm;
@@ -107,9 +106,29 @@ pub async fn leaves(vms: &VmManager, vm: &Vm, names: Vec<String>) -> (Vec<v1::Fi
     (findings, xml)
 }
 
-pub(super) fn checkpoints_stay() -> v1::Finding {
+/// Says so if a domain has checkpoints.
+pub(super) async fn checkpoints_stay(
+    client: &Client,
+    domain: &Domain,
+) -> Result<Option<v1::Finding>, Error> {
+    let checkpoints = client.call(call::checkpoints(domain)).await?;
+    let mut names = Vec::new();
+    for (at, checkpoint) in checkpoints.into_iter().enumerate() {
+        // Unless its XML says otherwise, a bitmap has the name of its checkpoint.
+        let xml = match at < SHOWN {
+            true => client.call(call::checkpoint_xml(domain, &checkpoint)).await?,
+            false => String::new(),
+        };
+        names.extend(bitmaps(&xml).unwrap_or_else(|_| vec![checkpoint]));
+        names.dedup();
+    }
     let cause = "its checkpoints stay behind: libvirt does not carry them over";
-    warns(FindingCode::QemuBlocks, cause, "make a full backup after the move")
+    let fix = format!(
+        "make a full backup after the move, with a new checkpoint name: shared images keep the bitmaps {}. To remove \
+         those, delete the checkpoints before the move: virsh checkpoint-delete",
+        listed(&names)
+    );
+    Ok((!names.is_empty()).then(|| warns(FindingCode::QemuBlocks, cause, fix)))
 }
 
 /// Each host's libvirt deletes the state of a TPM that has left, or that has not arrived: the other
@@ -139,7 +158,14 @@ fn unread(error: &dyn std::error::Error) -> v1::Finding {
 fn refused(error: &Error) -> v1::Finding {
     let text = error.to_string();
     let has = |word: &str| text.contains(word);
-    let (code, fix) = if has("napshot") {
+    let (code, fix) = if matches!(error, Error::Busy { .. }) {
+        (
+            FindingCode::QemuBlocks,
+            "wait until that is over (virsh domjobinfo), or end it: virsh domjobabort",
+        )
+    } else if has("block job") {
+        (FindingCode::QemuBlocks, "wait until that is over, or end it: virsh blockjob")
+    } else if has("napshot") {
         (
             FindingCode::QemuBlocks,
             "delete its snapshots, or with --metadata only what libvirt knows of them: virsh snapshot-delete",

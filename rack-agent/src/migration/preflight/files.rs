@@ -1,5 +1,6 @@
 //! Presence and permissions of the files that a QEMU needs.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use futures::future::join_all;
@@ -67,6 +68,10 @@ async fn behind(storage: &Storage, image: &Path, confined: bool) -> Vec<v1::Find
 pub fn out_of_reach(path: &Path, error: &StorageError) -> v1::Finding {
     let cause = format!("{}: {error}", path.display());
     let fix = match error {
+        StorageError::Failed(error) if error.kind() == ErrorKind::PermissionDenied => {
+            "check the owners and modes of it and its folders: a domain needs access as QEMU's user, any other VM as root \
+             (no_root_squash)"
+        }
         StorageError::Failed(_) => "make it available here: both hosts need the same storage",
         StorageError::Hangs | StorageError::Full => {
             "check this host's mounts and its paths to storage (dmesg, mount, multipath -ll)"

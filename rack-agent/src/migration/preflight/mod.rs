@@ -16,6 +16,7 @@ mod reach;
 mod source;
 mod target;
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -38,10 +39,13 @@ use reach::Reach;
 pub(crate) use disks::READS_ON;
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
 pub use domain::shared_tpm;
+pub use source::free_pages;
 pub use target::{blockers, cpu_lacks, refusals};
 
 /// A state that usually passes in a moment blocks a migration only if it lasts this long.
 const PASSES_WITHIN: Duration = Duration::from_secs(3);
+/// Names of a list that a finding shows.
+const SHOWN: usize = 8;
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// What checks look at, and what they remember from one to the next.
@@ -161,6 +165,15 @@ fn finding(severity: Severity, code: FindingCode, cause: String, fix: String) ->
 /// What mends it; a QEMU that is only late needs no mending.
 fn unless_late<'a>(error: &anyhow::Error, fix: &'a str) -> &'a str {
     if error.is::<Late>() { "check again in a minute: the query continues meanwhile" } else { fix }
+}
+
+/// The first of some names, and how many follow.
+fn listed(names: &[impl Borrow<str>]) -> String {
+    let shown = names[..names.len().min(SHOWN)].join(", ");
+    match names.len().saturating_sub(SHOWN) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
 }
 
 fn not_allowed(breach: &Breach) -> v1::Finding {

@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
 use rackferry_libvirt::client::Client;
+use rackferry_libvirt::disks::{Source, Startup, drives};
 use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::identity;
 use rackferry_libvirt::needs::Needs;
@@ -16,7 +17,7 @@ use super::{Preflight, blocks, domain, target, warns};
 use crate::spec::VmSpec;
 use crate::vm::domains::copied::Survey;
 use crate::vm::driver::libvirt::identity::vm_name;
-use crate::vm::driver::libvirt::{off, spec};
+use crate::vm::driver::libvirt::{note_user, off, optional_media, spec};
 use crate::vm::{Vm, VmManager};
 
 fn spec_of(xml: &str) -> Result<(Description, VmSpec)> {
@@ -52,13 +53,16 @@ pub async fn leaves(
         let remedy = "delete them, or with --metadata only what libvirt knows of them: virsh snapshot-delete";
         return stays("it has snapshots", remedy);
     }
-    if client.call(call::checkpoints(domain)).await? > 0 {
-        findings.push(domain::checkpoints_stay());
-    }
-    Ok((findings, disks_of(vms, domain, xml).await?))
+    findings.extend(domain::checkpoints_stay(client, domain).await?);
+    Ok((findings, disks_of(vms, domain, xml, None).await?))
 }
 
-async fn disks_of(vms: &VmManager, domain: &Domain, xml: &str) -> Result<Vec<v1::DiskPlace>> {
+async fn disks_of(
+    vms: &VmManager,
+    domain: &Domain,
+    xml: &str,
+    running: Option<(&Vm, &[Source])>,
+) -> Result<Vec<v1::DiskPlace>> {
     let survey =
         Survey::of_definition(vms, vms.libvirt().context("no libvirt")?, domain, xml).await?;
     if let Some(own) = survey.disks.iter().find(|disk| disk.is_own) {
@@ -69,7 +73,7 @@ async fn disks_of(vms: &VmManager, domain: &Domain, xml: &str) -> Result<Vec<v1:
         });
     }
     let state = Needs::read(xml)?.memory_files.into_iter().chain(off::variables_elsewhere(xml));
-    disks::with_digests(vms, &spec_of(xml)?.1, Some(&survey), state).await
+    disks::with_digests(vms, &spec_of(xml)?.1, Some(&survey), state, running).await
 }
 
 /// The disks that another host needs to boot a VM; `xml` is the definition of a domain.
@@ -77,9 +81,16 @@ pub async fn to_restart(vms: &VmManager, vm: &Vm, xml: &str) -> Result<Vec<v1::D
     let Some(driver) = vm.domain() else {
         let variables = vm.spec().flash().iter().filter(|it| !it.readonly);
         let variables: Vec<_> = variables.map(|it| it.path.clone()).collect();
-        return disks::with_digests(vms, vm.spec(), None, variables.into_iter()).await;
+        let files = vm.spec().needs().files.into_iter().map(|(path, _)| path.to_owned());
+        let open: Vec<_> = files.chain(vm.spec().further_disks()).map(Source::Path).collect();
+        let running = Some((vm, &open[..]));
+        return disks::with_digests(vms, vm.spec(), None, variables.into_iter(), running).await;
     };
-    disks_of(vms, driver.domain(), xml).await
+    let client = vms.libvirt().context("no libvirt")?.connect().await?;
+    let live = client.call(call::live_xml(driver.domain())).await?;
+    let open = drives(&live)?.into_iter().map(|drive| drive.source);
+    let open: Vec<_> = open.chain(identity::nvram(&live).map(Source::Path)).collect();
+    disks_of(vms, driver.domain(), xml, Some((vm, &open))).await
 }
 
 /// What this host lacks for a domain.
@@ -88,19 +99,32 @@ pub async fn arrives(
     definition: &v1::Definition,
 ) -> Result<Vec<v1::Finding>> {
     let (described, spec) = spec_of(&definition.xml)?;
-    let mut findings = target::lacks(preflight, &spec).await;
+    note_user(&definition.xml);
+    let optional = optional_media(&definition.xml, Startup::Optional);
+    let mut findings = target::lacks(preflight, &spec, &optional).await;
     if findings.iter().any(|one| one.severity() == v1::Severity::Blocks) {
         return Ok(findings);
     }
     findings.extend(domain::shared_tpm(&preflight.vms, described.has_tpm).await);
     findings.extend(domain::arrives(&preflight.vms, &definition.xml, true).await);
-    findings.extend(has_disks(&preflight.vms, &definition.disks).await);
+    findings.extend(judge_all(&preflight.vms, &definition.disks, &optional).await);
+    let barred =
+        definition.disks.iter().map(|it| judge::barred(&preflight.vms, it, &definition.xml));
+    findings.extend(join_all(barred).await.into_iter().flatten());
     Ok(findings)
 }
 
 /// Findings about those of the disks that this host lacks.
 pub async fn has_disks(vms: &VmManager, all: &[v1::DiskPlace]) -> Vec<v1::Finding> {
-    let verdicts = all.iter().map(|one| judge::verdict(vms, one, disks::READ_OFF));
+    judge_all(vms, all, &[]).await
+}
+
+async fn judge_all(
+    vms: &VmManager,
+    all: &[v1::DiskPlace],
+    optional: &[Source],
+) -> Vec<v1::Finding> {
+    let verdicts = all.iter().map(|one| judge::verdict(vms, one, optional, disks::READ_OFF));
     Vec::from_iter(join_all(verdicts).await.into_iter().filter_map(|verdict| match verdict {
         Verdict::Same => None,
         Verdict::Open(path) => {

@@ -2,6 +2,7 @@
 
 use rackferry_libvirt::domain::Description;
 use rackferry_migrator::qmp::{MIGRATES_ALREADY, QmpError};
+use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
@@ -64,6 +65,11 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
     findings.extend(of_disks);
     let (obstacles, domain_xml) = domain::leaves(&preflight.vms, &vm, along).await;
     findings.extend(obstacles);
+    if free_pages(vm.spec().text(), &domain_xml) == FreePages::Hinted {
+        let cause =
+            "it hints free pages, which QEMU leaves out: --verify compares only what QEMU sends";
+        findings.push(warns(FindingCode::VmState, cause, "none needed without --verify"));
+    }
     findings.extend(qemu(preflight, &vm, state).await);
     if state == VmState::Running {
         findings.extend(running(preflight, &vm, group).await);
@@ -97,6 +103,21 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
         memory_unreadable: vm.memory().is_none() && state != VmState::Dead,
         device_models: devices::models(&vm).await,
         ..Default::default()
+    }
+}
+
+/// What the balloon of a VM does with free pages, by its spec and the XML of a domain.
+pub fn free_pages(spec: &str, xml: &str) -> FreePages {
+    let has = |property: &str| {
+        let mut values = [spec, xml].into_iter().flat_map(|text| text.split(property).skip(1));
+        values.any(|value| !["=off", "=false", "=no"].iter().any(|off| value.starts_with(off)))
+    };
+    if has("free-page-hint") {
+        FreePages::Hinted
+    } else if has("free-page-reporting") || xml.contains("freePageReporting='on'") {
+        FreePages::Reported
+    } else {
+        FreePages::Kept
     }
 }
 
@@ -166,4 +187,19 @@ async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding
         _ => {}
     }
     findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn balloons_are_told_by_what_they_do_with_free_pages() {
+        let of_spec = |more| free_pages(&format!("['-device', 'virtio-balloon{more}']"), "");
+        assert_eq!(of_spec(",free-page-hint=off"), FreePages::Kept);
+        assert_eq!(of_spec(",free-page-reporting=on"), FreePages::Reported);
+        assert_eq!(of_spec(",free-page-reporting=on,free-page-hint=on"), FreePages::Hinted);
+        let of_xml = |is| free_pages("", &format!("<memballoon freePageReporting='{is}'/>"));
+        assert_eq!([of_xml("on"), of_xml("off")], [FreePages::Reported, FreePages::Kept]);
+    }
 }

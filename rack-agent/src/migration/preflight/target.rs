@@ -2,22 +2,24 @@
 
 use std::fs::OpenOptions;
 use std::future::ready;
+use std::path::Path;
 use std::sync::Arc;
 
+use rackferry_libvirt::disks::{Source, Startup};
+use rackferry_libvirt::domain::Description;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    Preflight, blocks, devices, disks, domain, files, free_space, hook, host, local, network,
-    not_allowed, settled, unless_late, warns,
+    Preflight, blocks, devices, disks, domain, files, free_space, hook, host, listed, local,
+    network, not_allowed, settled, unless_late, warns,
 };
 use crate::host::programs::Program;
 use crate::host::user::{Access, kvm_barrier};
 use crate::policy::{Breach, Unseen};
 use crate::spec::{Needs, VmSpec};
+use crate::vm::driver::libvirt::{note_user, optional_media};
 use crate::vm::{LocalRole, Mark, Role, VmManager};
 
-/// Names of missing CPU features that are shown.
-const SHOWN: usize = 8;
 /// How QEMUs get back all rights.
 const OPT_OUT: &str = "set qemu_uids = \"root\" in the settings of this host's agent";
 const GIVE_MODEL: &str = "give the VM a CPU model that both hosts have";
@@ -31,6 +33,11 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
             return vec![blocks(FindingCode::Spec, error.to_string(), fix)];
         }
     };
+    let xml = order.domain_xml.as_str();
+    let spec = spec.needing(Description::read(xml).map_or(0, |domain| domain.needed_bytes()));
+    if spec.is_domain() {
+        note_user(xml);
+    }
     preflight.down_taps.note(spec.name(), &order.taps);
     let mut findings = Vec::from_iter(name_taken(&preflight.vms, spec.name()).await);
     findings.extend(place(preflight, &spec));
@@ -45,7 +52,8 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
         // Nothing of it is tried: not even its QEMU is asked for its version.
         return findings;
     }
-    let Parts { missing, program } = parts(preflight, &spec).await;
+    let optional = optional_media(xml, Startup::Requisite);
+    let Parts { missing, program } = parts(preflight, &spec, &optional).await;
     let missing = hook::can_mend(&preflight.hooks, missing);
     let runs = !missing.iter().any(is_blocker);
     findings.extend(missing);
@@ -158,7 +166,7 @@ async fn name_taken(vms: &VmManager, name: &str) -> Option<v1::Finding> {
 /// Memory, devices and NUMA nodes.
 fn place(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
     let mut findings = Vec::new();
-    let (need, free) = (spec.memory_bytes(), preflight.vms.memory_free_bytes());
+    let (need, free) = (spec.needed_bytes(), preflight.vms.memory_free_bytes());
     if free < need {
         let cause = format!("needs {} MiB, {} MiB are free", need >> 20, free >> 20);
         findings.push(blocks(
@@ -213,7 +221,10 @@ pub async fn blockers(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> 
     if !refused.is_empty() {
         return refused;
     }
-    let mut blockers = parts(preflight, spec).await.missing;
+    // Only its XML says which disks a domain can do without, and libvirt refuses it without others.
+    let disks = spec.disks().iter().filter(|_| spec.is_domain());
+    let optional: Vec<_> = disks.map(|disk| Source::Path(disk.path.clone())).collect();
+    let mut blockers = parts(preflight, spec, &optional).await.missing;
     // How its taps are connected where it comes from only a check knows.
     blockers.extend(networks(preflight, &spec.needs(), &preflight.down_taps.of(spec.name())).await);
     if spec.is_domain() {
@@ -227,10 +238,14 @@ pub async fn blockers(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> 
 }
 
 /// What keeps a domain that is shut off from starting here later.
-pub(super) async fn lacks(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
+pub(super) async fn lacks(
+    preflight: &Preflight,
+    spec: &VmSpec,
+    optional: &[Source],
+) -> Vec<v1::Finding> {
     let mut findings = judged(&preflight.vms, spec).await;
     if !findings.iter().any(is_blocker) {
-        findings.extend(parts(preflight, spec).await.missing);
+        findings.extend(parts(preflight, spec, optional).await.missing);
     }
     findings
 }
@@ -270,9 +285,17 @@ struct Parts {
     program: Option<Arc<Program>>,
 }
 
-async fn parts(preflight: &Preflight, spec: &VmSpec) -> Parts {
+/// `optional`: images that need not be here.
+async fn parts(preflight: &Preflight, spec: &VmSpec, optional: &[Source]) -> Parts {
     let mut needs = spec.needs();
     local::take_out(&preflight.vms, spec, &mut needs);
+    let is_needed = |path: &Path| !optional.contains(&Source::Path(path.to_owned()));
+    needs.files.retain(|(path, _)| is_needed(path));
+    needs.images.retain(|path| is_needed(path));
+    if spec.is_domain() {
+        // The agent opens nothing for its QEMU.
+        needs.named.extend(needs.files.drain(..).map(|(path, _)| path.to_owned()));
+    }
     let mut findings = Vec::new();
     if spec.is_domain() && preflight.vms.libvirt().is_none() {
         let cause = "it is a domain of libvirt, and the agent here does not manage such";
@@ -369,14 +392,6 @@ fn numbers(version: &str) -> Vec<u32> {
 fn missing<'a>(wanted: &'a [String], there: &[String]) -> Vec<&'a str> {
     let absent = |feature: &&String| there.binary_search(feature).is_err();
     wanted.iter().filter(absent).map(String::as_str).collect()
-}
-
-fn listed(names: &[&str]) -> String {
-    let shown = names[..names.len().min(SHOWN)].join(", ");
-    match names.len().saturating_sub(SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::metrics;
 use crate::vm::driver::libvirt::identity::vm_name;
-use crate::vm::driver::libvirt::{changed_at, has_died};
+use crate::vm::driver::libvirt::{changed_at, has_died, note_user};
 use crate::vm::{Libvirt, Vm, VmManager};
 
 /// Also without an event domains are looked at now and then.
@@ -33,6 +33,7 @@ pub async fn watch(vms: VmManager) {
             Ok(client) => {
                 info!("the domains of this host's libvirt are managed");
                 told = false;
+                note_user("");
                 tokio::select! {
                     () = follow(&vms, &libvirt, &client, &mut refused) => {}
                     () = super::functions::keep(&vms, &client) => {}
@@ -126,7 +127,9 @@ async fn describe_changed(vms: &VmManager, seen: &mut HashMap<String, SystemTime
     loop {
         sleep(CHANGES_EVERY).await;
         let of = |vm: &Vm| Some((vm.name().to_owned(), changed_at(vm.domain()?.domain())?));
-        let now: HashMap<_, _> = vms.all().iter().filter_map(|vm| of(vm)).collect();
+        // One that has arrived may have lost a medium: it is described once its migration is over.
+        let settled = vms.all().into_iter().filter(|vm| vm.status().standing.mark.is_none());
+        let now: HashMap<_, _> = settled.filter_map(|vm| of(&vm)).collect();
         for (name, at) in &now {
             if seen.get(name) != Some(at) {
                 describe_again(vms, name).await;

@@ -1,6 +1,7 @@
 //! One VM of this host with its process, monitor and memory.
 
 pub(super) mod devices;
+mod files;
 mod lost;
 pub(super) mod memory;
 pub(super) mod paused;
@@ -437,7 +438,7 @@ impl Vm {
         VmSummary {
             name: self.name().to_owned(),
             uuid: self.domain().map(|driver| uuid(driver.domain())),
-            memory_bytes: self.spec.memory_bytes(),
+            memory_bytes: self.spec.needed_bytes(),
             run_state,
             standing: self.status().standing,
             may_have_run: self.may_have_run(),

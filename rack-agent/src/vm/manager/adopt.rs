@@ -65,7 +65,7 @@ pub(super) async fn adopt_all(inner: &Arc<Inner>) -> Result<Adoption, VmError> {
         match found {
             Ok(Found::Alive(vm)) => {
                 info!(vm = name, "VM adopted");
-                inner.insert(&name, vm.spec().memory_bytes(), Some(vm));
+                inner.insert(&name, vm.spec().needed_bytes(), Some(vm));
                 adoption.adopted.push(name);
             }
             Ok(Found::Dead(status)) => {
@@ -130,7 +130,7 @@ async fn look_again(inner: Weak<Inner>, name: String, dir: VmDir) {
         match found {
             Ok(Found::Alive(vm)) => {
                 info!(vm = name, "VM adopted at last");
-                return inner.insert(&name, vm.spec().memory_bytes(), Some(vm));
+                return inner.insert(&name, vm.spec().needed_bytes(), Some(vm));
             }
             Ok(Found::Dead(_)) => {
                 warn!(vm = name, log = dir.log_tail(), "QEMU died before it could be adopted");

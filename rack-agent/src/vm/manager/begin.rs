@@ -42,7 +42,7 @@ impl Inner {
         if entry.vm.is_some() || may_run || entry.reserved > 0 {
             return Err(VmError::Exists { name: spec.name().to_owned() });
         }
-        let needed = spec.memory_bytes();
+        let needed = spec.needed_bytes();
         if needed > free && !runs {
             return Err(VmError::NoMemory { name: spec.name().to_owned(), needed, free });
         }
@@ -104,7 +104,7 @@ impl Inner {
             self.insert_left(dead.summary().await);
         }
         status.devices = self.reserve(&spec, status.attached)?;
-        let bytes = spec.memory_bytes();
+        let bytes = spec.needed_bytes();
         let comes = Box::pin(self.bring(spec, status, confined));
         let come = if replaces { self.replace(&name, comes).await } else { comes.await };
         match &come {

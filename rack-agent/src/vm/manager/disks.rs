@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::disks::{Drive, Source, drives};
+use rackferry_libvirt::disks::{Drive, Source, Startup, drives};
 use tokio::task::spawn_blocking;
 
 use super::{Inner, VmManager};
@@ -49,7 +49,11 @@ impl Inner {
             let bases = drive.bases.iter().flatten().filter_map(|base| base.source.as_ref());
             for source in bases.chain([&drive.source]) {
                 if let Source::Volume(volume) = source {
-                    self.allowed(volume.path(&client).await?).await?;
+                    match volume.path(&client).await {
+                        // libvirt leaves the drive empty.
+                        Err(_) if drive.startup != Startup::Mandatory => {}
+                        path => drop(self.allowed(path?).await?),
+                    }
                 }
             }
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use rackferry_agent_core::{Preparation, preparation};
+use rackferry_libvirt::disks::Startup;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::moves::{Arrival, Offer};
 use rackferry_libvirt::wire::Domain;
@@ -76,7 +77,7 @@ impl VmManager {
             }
             now => now?,
         };
-        if vm.spec().text() == now.text() {
+        if vm.spec().text() == now.text() && vm.spec().needed_bytes() == now.needed_bytes() {
             return Ok(false);
         }
         self.detached(async move |inner| inner.renew(now).await).await
@@ -161,12 +162,17 @@ impl Inner {
         let spec = async {
             let client = libvirt.connect().await?;
             let xml = client.call(call::migratable_xml(domain)).await?;
-            let (domain, pools) = (described(&xml)?, libvirt.pools());
+            let (mut now, pools) = (described(&xml)?, libvirt.pools());
+            if now.unplugged_bytes > 0 {
+                // Only this XML says what the guest still has, if less is requested.
+                let live = client.call(call::live_xml(domain)).await?;
+                now.unplugged_bytes = Description::read(&live)?.unplugged_bytes;
+            }
             // A network that is not seen at the moment is still what it was.
             let known = self.get(name).map(|vm| vm.spec().device_kinds()).unwrap_or_default();
             let is_pool =
                 |name: &str| known.contains_key(name) || pools.iter().any(|pool| pool.name == name);
-            anyhow::Ok(libvirt::spec(&domain, is_pool)?)
+            anyhow::Ok(libvirt::spec(&now, is_pool)?)
         };
         spec.await.map_err(of_domain(name))
     }
@@ -184,7 +190,7 @@ impl Inner {
         blocking(move || written.write_spec(&text)).await?;
         let driver = self.domain_driver(&spec, &dir).await?;
         let vm = self.domain((spec, dir), driver, status, state).await?;
-        self.insert(&name, vm.spec().memory_bytes(), Some(vm));
+        self.insert(&name, vm.spec().needed_bytes(), Some(vm));
         info!(vm = name, "the domain has changed");
         Ok(true)
     }
@@ -218,7 +224,7 @@ impl Inner {
         self.insert_left(VmSummary {
             name,
             uuid: None,
-            memory_bytes: spec.memory_bytes(),
+            memory_bytes: spec.needed_bytes(),
             run_state: VmState::Incoming,
             standing: status.standing,
             may_have_run: false,
@@ -238,8 +244,7 @@ impl Inner {
         let failed = of_domain(name);
         let spec = self.state.vm(name).read_spec()?;
         let spec = VmSpec::parse(&spec).map_err(|error| failed(error.into()))?;
-        check(&spec, offer).map_err(failed)?;
-        Ok(spec)
+        check(&spec, offer).map_err(failed)
     }
 
     /// A backup has no migration.
@@ -268,7 +273,7 @@ impl Inner {
         let vm = self.domain((spec, dir), driver, status, VmState::Incoming).await?;
         // It may have been detached here before it left by other means.
         self.attach_again(name).await?;
-        self.insert(name, vm.spec().memory_bytes(), Some(vm.clone()));
+        self.insert(name, vm.spec().needed_bytes(), Some(vm.clone()));
         info!(vm = name, "libvirt waits for a domain");
         Ok((vm, cookie))
     }
@@ -282,6 +287,7 @@ impl Inner {
     ) -> anyhow::Result<(Arc<DomainDriver>, Cookie)> {
         let (name, domain) = (spec.name(), rackferry_libvirt::identity::domain(&offer.xml)?);
         let definitions = self.definitions().context("no libvirt")?;
+        libvirt::note_user(&offer.xml);
         let socket = libvirt::sockets::make_way(&domain, &offer.xml)?;
         note::make(dir)?;
         identity::write(dir, &domain).await?;
@@ -294,7 +300,7 @@ impl Inner {
             Arrival::prepare(client, (&domain, &offer), &socket, &disks).await?;
         definitions.save_owners(name, own).await?;
         let driver = DomainDriver::new(libvirt.connect().await?, domain, spec, dir).await?;
-        driver.arrives(arrival);
+        driver.arrives(arrival, libvirt::optional_media(&offer.xml, Startup::Requisite));
         Ok((Arc::new(driver), cookie))
     }
 
@@ -370,7 +376,7 @@ fn may_change(vm: &Vm) -> bool {
 
 /// Makes sure that a domain has what its registered spec says, and no more: that is what this host
 /// was asked for.
-fn check(spec: &VmSpec, offer: &Offer) -> anyhow::Result<()> {
+fn check(spec: &VmSpec, offer: &Offer) -> anyhow::Result<VmSpec> {
     let kinds = spec.device_kinds();
     let offered = libvirt::spec(&described(&offer.xml)?, |name| kinds.contains_key(name))?;
     anyhow::ensure!(
@@ -378,7 +384,7 @@ fn check(spec: &VmSpec, offer: &Offer) -> anyhow::Result<()> {
         "the domain is not as its registered spec says: see `rackferry vm spec {}`",
         spec.name()
     );
-    Ok(())
+    Ok(offered)
 }
 
 fn status(standing: LocalRole, attached: bool) -> Status {

@@ -360,14 +360,26 @@ pub fn snapshots(domain: &Domain) -> Call<u32> {
     call("DomainSnapshotNum", 187, domain.write().u32(0), |r| r.u32())
 }
 
-/// How many checkpoints of a domain libvirt knows: its next backup begins with the last of them.
+/// The names of a domain's checkpoints: its next backup begins with the last of them.
 #[must_use]
-pub fn checkpoints(domain: &Domain) -> Call<u32> {
-    // 0: their number is wanted, not a list.
-    call("DomainListAllCheckpoints", 413, domain.write().i32(0).u32(0), |r| {
-        let _none = r.list(0, Reader::i32)?;
-        r.u32()
+pub fn checkpoints(domain: &Domain) -> Call<Vec<String>> {
+    // 1: a list is wanted, not its length alone.
+    call("DomainListAllCheckpoints", 413, domain.write().i32(1).u32(0), |r| {
+        let names = r.list(DOMAINS_MAX, |r| {
+            let name = r.string()?;
+            Domain::read(r).map(|_| name)
+        })?;
+        let _number = r.u32()?;
+        Ok(names)
     })
+}
+
+/// The XML of a checkpoint, without that of its domain.
+#[must_use]
+pub fn checkpoint_xml(domain: &Domain, name: &str) -> Call<String> {
+    const NO_DOMAIN: u32 = 2;
+    let checkpoint = none().string(name).string(&domain.name).fixed(&domain.uuid).i32(domain.id);
+    call("DomainCheckpointGetXMLDesc", 412, checkpoint.u32(NO_DOMAIN), |r| r.string())
 }
 
 /// Asks for lifecycle events of all domains; the callback's number.

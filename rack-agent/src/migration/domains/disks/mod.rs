@@ -83,7 +83,7 @@ pub async fn copy(
     }));
     info!(%id, bytes, "disks are being copied");
     let mut copied = pin!(leaving.copy_disks(carried.abort_handle(), channels));
-    let (all, mut sent, mut early) = (bytes + vm.spec().memory_bytes(), 0, None);
+    let (all, mut sent, mut early) = (bytes + vm.spec().needed_bytes(), 0, None);
     let why = loop {
         tokio::select! {
             copied = &mut copied => {

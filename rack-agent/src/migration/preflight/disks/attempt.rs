@@ -5,25 +5,29 @@
 //! contents decide; the source sends those again, with their digests. The list also says whether
 //! the VM stays paused, and the target confirms that.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::join_all;
 use prost::Message;
 use rackferry_migrator::conn::{self, ConnError, Framed, Peer};
+use rackferry_migrator::source::LastLook;
 use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, Role};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode, Severity};
 use tokio::time::timeout;
 use tracing::info;
 
 use super::judge::{self, Verdict};
-use super::{add_digest, is_nameless, list, nameless, of_spec, with_bases};
-use crate::host::storage::READ_WITHIN;
+use super::{add_digest, describe_all, is_nameless, list, nameless, of_spec};
+use crate::host::storage::open_files::FileKey;
+use crate::host::storage::{READ_WITHIN, Storage};
 use crate::metrics;
 use crate::migration::awaited::Awaited;
 use crate::migration::preflight::{blocks, files};
 use crate::rack::Peers;
-use crate::vm::domains::copied::Survey;
+use crate::vm::domains::copied::{Survey, not_open};
+use crate::vm::driver::libvirt::DomainDriver;
 use crate::vm::{MigrationId, Vm, VmManager, is_made};
 
 /// The version of `rackferry-pages` from which agents compare disks.
@@ -31,17 +35,41 @@ const SINCE: usize = 4;
 /// An agent answers within this, unless it has to read images.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Makes sure that the target of an attempt has the VM's disks. Cancel safe.
+/// Makes sure that the target of an attempt has the VM's disks. Returns what checks that they are
+/// still in place. Cancel safe.
 pub async fn compare_disks(
     vms: &VmManager,
     peers: &Peers,
     id: MigrationId,
     vm: &Vm,
     target: (&str, &str),
-) -> Result<()> {
+) -> Result<LastLook> {
     let survey = Survey::of(vms, vm).await?;
-    let disks = list(vms.storage(), vm.spec(), survey.as_ref()).await?;
-    compare(vms, peers, id, vm, target, disks).await
+    let disks = list(vms.storage(), vm, survey.as_ref()).await?;
+    let last_look = last_look(vms.storage().clone(), &disks).await?;
+    compare(vms, peers, id, vm, target, disks).await?;
+    Ok(last_look)
+}
+
+/// The target's QEMU opens a disk again by its path when it begins to write, so one that is
+/// replaced while the VM is copied would be lost as well.
+async fn last_look(storage: Storage, disks: &[v1::DiskPlace]) -> Result<LastLook> {
+    let written = disks.iter().filter(|disk| disk.usage() == DiskUsage::Written && !disk.detached);
+    let paths: Vec<PathBuf> = written.map(|disk| disk.path.clone().into()).collect();
+    let before = keys(&storage, &paths).await?;
+    Ok(LastLook(Box::pin(async move {
+        let now = keys(&storage, &paths).await.map_err(|error| format!("{error:#}"))?;
+        match paths.iter().zip(before.iter().zip(&now)).find(|(_, (before, now))| before != now) {
+            Some((path, _)) => Err(not_open(path, None).to_string()),
+            None => Ok(()),
+        }
+    })))
+}
+
+async fn keys(storage: &Storage, paths: &[PathBuf]) -> Result<Vec<Option<FileKey>>> {
+    let keys = join_all(paths.iter().map(|path| storage.key(path))).await;
+    let named = keys.into_iter().zip(paths);
+    named.map(|(key, path)| key.with_context(|| path.display().to_string())).collect()
 }
 
 /// The same for a backup, which gets copies of the writable disks.
@@ -53,12 +81,11 @@ pub async fn compare_read_only(
     backup: (&str, &str),
 ) -> Result<()> {
     if vm.domain().is_some() {
-        return compare_disks(vms, peers, id, vm, backup).await;
+        return compare_disks(vms, peers, id, vm, backup).await.map(drop);
     }
-    let mut disks = Vec::new();
-    for image in of_spec(vm.spec()).iter().filter(|image| image.usage == DiskUsage::Read) {
-        disks.extend(with_bases(vms.storage(), image).await?);
-    }
+    let mut images = of_spec(vm.spec());
+    images.retain(|image| image.usage == DiskUsage::Read);
+    let disks = describe_all(vms.storage(), Some(vm), images).await?;
     compare(vms, peers, id, vm, backup, disks).await
 }
 
@@ -154,7 +181,7 @@ pub async fn answer(
     // Also a caller that is not expected is greeted: without TLS it would take a hang-up for an
     // earlier agent's.
     conn::accept(&mut writer, own_host).await?;
-    let (mut payload, mut open) = (Vec::new(), Vec::<std::path::PathBuf>::new());
+    let (mut payload, mut open) = (Vec::new(), Vec::<PathBuf>::new());
     for limit in [ANSWERED_WITHIN, READ_WITHIN + ANSWERED_WITHIN] {
         // Both hosts read their images at the same time. What fails here fails again in the
         // verdict.
@@ -201,7 +228,8 @@ pub async fn answer(
 /// In the place of a disk that is copied there must be the file that was made for it.
 async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
     if disk.usage() != DiskUsage::Copied {
-        return judge::verdict(vms, disk, READ_WITHIN).await;
+        let optional = vm.domain().map(DomainDriver::optional_media).unwrap_or_default();
+        return judge::verdict(vms, disk, optional, READ_WITHIN).await;
     }
     let path = match judge::locate(vms, disk).await {
         Ok(path) => path,
@@ -234,5 +262,21 @@ mod tests {
         let may = |disk| may_go_uncompared(&[disk], "b1").is_ok();
         assert!(may(disk(DiskUsage::Written, "")) && may(disk(DiskUsage::Copied, "")));
         assert!(!may(disk(DiskUsage::Written, "vms")) && !may(disk(DiskUsage::BaseOfCopy, "")));
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_is_replaced_during_the_copy_is_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, copy) = (folder.path().join("a.img"), folder.path().join("copy"));
+        std::fs::write(&path, "").unwrap();
+        let (name, usage) = (path.display().to_string(), DiskUsage::Written.into());
+        let disks = [v1::DiskPlace { path: name, usage, ..Default::default() }];
+        let look = async || last_look(Storage::default(), &disks).await.unwrap().0;
+        let (written, replaced) = (look().await, look().await);
+        std::fs::write(&path, "more").unwrap();
+        written.await.unwrap();
+        std::fs::copy(&path, &copy).unwrap();
+        std::fs::rename(&copy, &path).unwrap();
+        assert!(replaced.await.unwrap_err().contains("a.img is not the file"));
     }
 }

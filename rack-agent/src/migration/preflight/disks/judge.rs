@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use rackferry_libvirt::disks::{PoolError, Volume};
+use rackferry_libvirt::disks::{PoolError, Source, Startup, Volume};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use tokio::time::timeout;
 
 use super::DIGESTS_WITHIN;
-use crate::host::storage::StorageError;
 use crate::host::storage::disk_identity::{self, Likeness};
+use crate::host::storage::{STORAGE_LIMIT, StorageError};
 use crate::migration::hooks::Hooks;
 use crate::migration::preflight::{Preflight, blocks, files, hook, local, not_allowed, warns};
 use crate::spec::VmSpec;
 use crate::vm::VmManager;
+use crate::vm::driver::libvirt::{self, optional_media};
 
 /// libvirt finds a volume within this.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
@@ -59,8 +60,15 @@ pub async fn findings(
         }
     }
     findings.extend(local::arrive(preflight, &copies).await);
+    let optional = optional_media(&order.domain_xml, Startup::Requisite);
     let verdicts = others.into_iter().map(async |disk| {
-        finding(&preflight.hooks, disk, verdict(&preflight.vms, disk, DIGESTS_WITHIN).await, known)
+        let mut verdict = verdict(&preflight.vms, disk, &optional, DIGESTS_WITHIN).await;
+        if matches!(verdict, Verdict::Same | Verdict::Open(_))
+            && let Some(barred) = barred(&preflight.vms, disk, &order.domain_xml).await
+        {
+            verdict = Verdict::Missing(barred);
+        }
+        finding(&preflight.hooks, disk, verdict, known)
     });
     findings.extend(join_all(verdicts).await.into_iter().flatten());
     findings
@@ -92,14 +100,27 @@ fn finding(
 }
 
 /// Compares a disk that is not copied. `patience`: how long this host's image may be read, if the
-/// source has sent a digest.
-pub async fn verdict(vms: &VmManager, there: &v1::DiskPlace, patience: Duration) -> Verdict {
+/// source has sent a digest. `optional`: the media that libvirt does without.
+pub async fn verdict(
+    vms: &VmManager,
+    there: &v1::DiskPlace,
+    optional: &[Source],
+    patience: Duration,
+) -> Verdict {
+    let is_optional = optional.iter().any(|source| match source {
+        Source::Path(path) => *path == Path::new(&there.path),
+        Source::Volume(volume) => volume.pool == there.pool && volume.name == there.volume,
+    });
     let path = match locate(vms, there).await {
         Ok(path) => path,
+        Err(Verdict::Missing(_)) if is_optional => return left_out(there),
         Err(verdict) => return verdict,
     };
     let here = match vms.storage().place(&path).await {
         Ok(place) => place.of(&there.path),
+        Err(StorageError::Failed(error)) if is_optional && error.kind() == ErrorKind::NotFound => {
+            return left_out(there);
+        }
         Err(error) => return Verdict::Missing(missing(there, &path, &error)),
     };
     let unread = |error| Verdict::Refused(files::out_of_reach(&path, &error));
@@ -118,6 +139,34 @@ pub async fn verdict(vms: &VmManager, there: &v1::DiskPlace, patience: Duration)
             Ok(Err(error)) => unread(error),
             Err(_) => Verdict::Open(path),
         },
+    }
+}
+
+fn left_out(medium: &v1::DiskPlace) -> Verdict {
+    let cause = format!("{} is not here: its drive will be empty (startupPolicy)", medium.path);
+    Verdict::Missing(warns(
+        FindingCode::File,
+        cause,
+        "make it available here if the guest needs it",
+    ))
+}
+
+/// Says so if the QEMU of the domain that `xml` describes could not open a disk that is here.
+pub async fn barred(vms: &VmManager, disk: &v1::DiskPlace, xml: &str) -> Option<v1::Finding> {
+    if xml.is_empty() || disk.detached {
+        return None;
+    }
+    let path = locate(vms, disk).await.ok()?;
+    let (xml, is_written) = (xml.to_owned(), !disk_identity::is_read(disk));
+    let open = move |path: &Path| libvirt::may_open(&xml, path, is_written);
+    match vms.storage().ask_within(STORAGE_LIMIT, &path, open).await.err()? {
+        StorageError::Failed(error) if error.kind() == ErrorKind::NotFound => None,
+        StorageError::Failed(error) => {
+            let fix =
+                "give QEMU's user access to it and its folders, with the same uid on all hosts";
+            Some(blocks(FindingCode::File, format!("{}: {error}", path.display()), fix))
+        }
+        silent => Some(files::out_of_reach(&path, &silent)),
     }
 }
 

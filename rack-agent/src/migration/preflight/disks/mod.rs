@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result, bail};
 use futures::future::join_all;
-use rackferry_libvirt::disks::Source;
+use rackferry_libvirt::disks::{Source, Startup};
 use rackferry_libvirt::domain::Obstacle;
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use rackferry_text::unit::show_size;
 use tokio::time::timeout;
 
-use super::{blocks, warns};
+use super::{blocks, listed, warns};
+use crate::host::storage::open_files::{Displaced, Named};
 use crate::host::storage::{Storage, StorageError, disk_identity};
 use crate::spec::VmSpec;
-use crate::vm::domains::copied::{Located, Survey};
+use crate::vm::domains::copied::{Located, Survey, not_open};
 use crate::vm::{CopiedDisk, Vm, VmManager};
 
 /// A check waits so long for libvirt and storage to say what disks a VM has.
@@ -46,12 +47,30 @@ struct Image {
     is_chained: bool,
     /// Its header may name a data file.
     is_qcow2: bool,
+    /// The VM's QEMU has it open, and that file counts.
+    is_open: bool,
+    /// Its drive may be empty.
+    is_optional: bool,
 }
 
 impl Image {
     fn at(path: PathBuf, usage: DiskUsage) -> Self {
         let source = Source::Path(path.clone());
-        Self { source, path, usage, is_detached: false, is_chained: false, is_qcow2: false }
+        Self {
+            source,
+            path,
+            usage,
+            is_detached: false,
+            is_chained: false,
+            is_qcow2: false,
+            is_open: true,
+            is_optional: false,
+        }
+    }
+
+    /// A file that its header or its XML names.
+    fn part(&self, path: PathBuf, usage: DiskUsage) -> Self {
+        Self { is_detached: self.is_detached, is_open: self.is_open, ..Self::at(path, usage) }
     }
 }
 
@@ -62,7 +81,7 @@ pub async fn leaves(
     vm: &Vm,
 ) -> (Vec<v1::Finding>, Vec<v1::DiskPlace>, Vec<String>) {
     let mut along = Vec::new();
-    let listed = async {
+    let found = async {
         let survey = Survey::of(vms, vm).await?;
         let all = survey.iter().flat_map(|survey| &survey.disks);
         along.extend(
@@ -72,11 +91,11 @@ pub async fn leaves(
             Some(survey) => survey.copied(vms, vm).await?,
             None => Vec::new(),
         };
-        anyhow::Ok((list(vms.storage(), vm.spec(), survey.as_ref()).await?, survey, copied))
+        anyhow::Ok((list(vms.storage(), vm, survey.as_ref()).await?, survey, copied))
     };
-    let listed = timeout(LISTED_WITHIN, listed).await.context("libvirt or storage is too slow");
-    let (mut disks, survey, copied) = match listed.flatten() {
-        Ok(listed) => listed,
+    let found = timeout(LISTED_WITHIN, found).await.context("libvirt or storage is too slow");
+    let (mut disks, survey, copied) = match found.flatten() {
+        Ok(found) => found,
         Err(error) => return (vec![refused(&error)], Vec::new(), along),
     };
     let mut findings = Vec::new();
@@ -84,6 +103,7 @@ pub async fn leaves(
     for (Located { drive, .. }, copy) in own.zip(&copied) {
         let takes = drive.copy_takes(copy.bytes, copy.used);
         findings.push(is_copied(copy, takes));
+        findings.extend(stays_behind(copy));
         for disk in disks.iter_mut().filter(|disk| Path::new(&disk.path) == copy.path) {
             disk.bytes = takes;
         }
@@ -95,21 +115,28 @@ pub async fn leaves(
     (findings, disks, along)
 }
 
-/// The images of a domain that is shut off and the other files of its `state`, with the digests
-/// that its target may need.
+/// The images that a VM boots from and the other files of its `state`, with the digests that its
+/// target may need. `running`: the VM, unless it is shut off, and which images it has open.
 pub(super) async fn with_digests(
     vms: &VmManager,
     spec: &VmSpec,
     survey: Option<&Survey>,
     state: impl Iterator<Item = PathBuf>,
+    running: Option<(&Vm, &[Source])>,
 ) -> Result<Vec<v1::DiskPlace>> {
     let storage = vms.storage();
-    let mut disks = list(storage, spec, survey).await?;
-    refuse_nameless(&disks)?;
-    for path in state {
-        let image = Image { is_detached: true, ..Image::at(path, DiskUsage::Written) };
-        disks.extend(describe(storage, &image).await?);
+    let state =
+        state.map(|path| Image { is_detached: true, ..Image::at(path, DiskUsage::Written) });
+    let mut images = Vec::new();
+    for mut disk in of_vm(spec, survey).into_iter().chain(state.map(|image| vec![image])) {
+        // A boot may have a newer CD-ROM, but no other base under what was written.
+        let is_open = disk[0].usage != DiskUsage::Read
+            && running.is_some_and(|(_, open)| open.contains(&disk[0].source));
+        disk.iter_mut().for_each(|image| image.is_open = is_open);
+        images.extend(disk);
     }
+    let mut disks = describe_all(storage, running.map(|(vm, _)| vm), images).await?;
+    refuse_nameless(&disks)?;
     let unshared = disks
         .iter_mut()
         .filter(|disk| disk_identity::has_contents(disk) && !disk_identity::is_shared(disk));
@@ -148,30 +175,63 @@ fn is_copied(disk: &CopiedDisk, takes: u64) -> v1::Finding {
     warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
 }
 
+fn stays_behind(disk: &CopiedDisk) -> Option<v1::Finding> {
+    let (path, what) = (disk.path.display(), listed(&disk.left_behind));
+    let cause = format!("the copy of {path} will lack what the guest does not see: {what}");
+    let fix = "keep the old image if you need them, or move the disk to shared storage";
+    (!disk.left_behind.is_empty()).then(|| warns(FindingCode::File, cause, fix))
+}
+
 async fn add_digest(storage: &Storage, disk: &mut v1::DiskPlace) -> Result<()> {
-    let digest = storage.digest(disk.path.as_ref()).await;
+    // See `describe`.
+    let path = if disk.place.starts_with("/proc/") { &disk.place } else { &disk.path };
+    let digest = storage.digest(path.as_ref()).await;
     disk.digest = digest.with_context(|| disk.path.clone())?.to_vec();
     Ok(())
 }
 
-/// All images of a VM, and where they are. `survey`: that of a domain.
-async fn list(
-    storage: &Storage,
-    spec: &VmSpec,
-    survey: Option<&Survey>,
-) -> Result<Vec<v1::DiskPlace>> {
-    let mut images = match survey {
-        Some(survey) => survey.disks.iter().flat_map(of_domain).collect(),
-        None => of_spec(spec),
-    };
-    images.extend(spec.further_disks().into_iter().map(|path| Image::at(path, DiskUsage::Written)));
-    // All of them: what is not waited for is not known to hang.
-    let chains = join_all(images.iter().map(|image| with_bases(storage, image))).await;
-    let disks = chains.into_iter().collect::<Result<Vec<_>>>()?.concat();
-    if spec.is_domain() {
+/// All images of a VM that runs, and where they are. `survey`: that of a domain.
+async fn list(storage: &Storage, vm: &Vm, survey: Option<&Survey>) -> Result<Vec<v1::DiskPlace>> {
+    let disks = describe_all(storage, Some(vm), of_vm(vm.spec(), survey).concat()).await?;
+    if vm.spec().is_domain() {
         refuse_nameless(&disks)?;
     }
     Ok(disks)
+}
+
+/// For each disk its image, and the bases that a domain's XML names.
+fn of_vm(spec: &VmSpec, survey: Option<&Survey>) -> Vec<Vec<Image>> {
+    let named = match survey {
+        Some(survey) => survey.disks.iter().map(of_domain).collect(),
+        None => Vec::from_iter(of_spec(spec).into_iter().map(|image| vec![image])),
+    };
+    let disks = spec.further_disks().into_iter().map(|path| Image::at(path, DiskUsage::Written));
+    // The monitor may have ejected them.
+    let medium = |path| Image { is_optional: true, ..Image::at(path, DiskUsage::Read) };
+    let further = disks.chain(spec.further_media().into_iter().map(medium));
+    named.into_iter().chain(further.map(|image| vec![image])).collect()
+}
+
+/// These images and those that their headers name.
+async fn describe_all(
+    storage: &Storage,
+    vm: Option<&Vm>,
+    images: Vec<Image>,
+) -> Result<Vec<v1::DiskPlace>> {
+    vm.inspect(|vm| vm.note_user());
+    // All of them: what is not waited for is not known to hang.
+    let chains = join_all(images.into_iter().map(|image| with_bases(storage, image))).await;
+    let images = chains.into_iter().collect::<Result<Vec<_>>>()?.concat();
+    let open = images.iter().filter(|image| image.is_open).map(|image| Named {
+        path: &image.path,
+        is_written: matches!(image.usage, DiskUsage::Written | DiskUsage::Copied),
+    });
+    let displaced = match vm {
+        Some(vm) => vm.displaced(storage, &open.collect::<Vec<_>>()).await?,
+        None => Displaced::new(),
+    };
+    let disks = join_all(images.iter().map(|image| describe(storage, image, &displaced))).await;
+    disks.into_iter().filter_map(Result::transpose).collect()
 }
 
 fn refuse_nameless(disks: &[v1::DiskPlace]) -> Result<()> {
@@ -215,53 +275,78 @@ fn of_domain(disk: &Located) -> Vec<Image> {
     };
     let is_qcow2 = drive.format == "qcow2";
     let is_chained = is_qcow2 && drive.bases.is_none();
-    let base = |(source, path)| Image {
-        source,
+    let (is_open, is_optional) = (!is_detached, drive.startup != Startup::Mandatory);
+    let top = Image {
+        source: drive.source,
         path,
-        usage: below,
+        usage,
         is_detached,
-        is_chained: false,
-        is_qcow2: false,
+        is_chained,
+        is_qcow2,
+        is_open,
+        is_optional,
     };
-    let top = Image { source: drive.source, path, usage, is_detached, is_chained, is_qcow2 };
-    [top].into_iter().chain(bases.into_iter().map(base)).collect()
+    let bases = bases.into_iter().map(|(source, path)| Image { source, ..top.part(path, below) });
+    [top.clone()].into_iter().chain(bases).collect()
 }
 
 /// An image and those that its header names.
-async fn with_bases(storage: &Storage, image: &Image) -> Result<Vec<v1::DiskPlace>> {
-    let Some(top) = describe(storage, image).await? else { return Ok(Vec::new()) };
-    let mut disks = vec![top];
+async fn with_bases(storage: &Storage, image: Image) -> Result<Vec<Image>> {
+    let shown = || image.path.display().to_string();
+    let mut images = vec![image.clone()];
+    if !image.is_qcow2 || storage.key(&image.path).await.with_context(shown)?.is_none() {
+        return Ok(images);
+    }
     // A copy has the contents itself.
-    if image.is_qcow2 && image.usage != DiskUsage::Copied {
-        let data = storage.data_file(&image.path).await;
-        if let Some(path) = data.with_context(|| image.path.display().to_string())? {
-            let data = Image { is_detached: image.is_detached, ..Image::at(path, image.usage) };
-            disks.extend(describe(storage, &data).await?);
-        }
+    if image.usage != DiskUsage::Copied {
+        let data = storage.data_file(&image.path).await.with_context(shown)?;
+        images.extend(data.map(|path| image.part(path, image.usage)));
     }
     if image.is_chained {
-        let chain = storage.chain(&image.path).await;
-        for path in chain.with_context(|| image.path.display().to_string())?.images {
-            let base = Image { is_detached: image.is_detached, ..Image::at(path, DiskUsage::Read) };
-            disks.extend(describe(storage, &base).await?);
-        }
+        let chain = storage.chain(&image.path).await.with_context(shown)?;
+        // QEMU still reads a base that was deleted.
+        let gone = chain.broken.map(|(path, _)| path).filter(|_| image.is_open);
+        let bases = chain.images.into_iter().chain(gone);
+        images.extend(bases.map(|path| image.part(path, DiskUsage::Read)));
     }
-    Ok(disks)
+    Ok(images)
 }
 
 /// None of an image that is gone and holds nothing that a move could lose, such as a deleted ISO
-/// file.
-async fn describe(storage: &Storage, image: &Image) -> Result<Option<v1::DiskPlace>> {
-    let may_be_gone = image.is_detached || image.usage == DiskUsage::Read;
+/// file in a definition.
+async fn describe(
+    storage: &Storage,
+    image: &Image,
+    displaced: &Displaced,
+) -> Result<Option<v1::DiskPlace>> {
     let shown = || image.path.display().to_string();
-    let place = match storage.place(&image.path).await {
-        Err(StorageError::Failed(error)) if may_be_gone && error.kind() == ErrorKind::NotFound => {
-            return Ok(None);
-        }
-        place => place.with_context(shown)?,
-    };
     let path = image.path.to_str().context("its name is not UTF-8").with_context(shown)?;
-    let mut disk = v1::DiskPlace { detached: image.is_detached, ..place.of(path) };
+    let is_read = matches!(image.usage, DiskUsage::Read | DiskUsage::BaseOfCopy);
+    let may_be_gone = image.is_detached || image.usage == DiskUsage::Read;
+    let mut disk = match displaced.get(&image.path).filter(|_| image.is_open) {
+        None => match storage.place(&image.path).await {
+            Err(StorageError::Failed(error))
+                if may_be_gone && error.kind() == ErrorKind::NotFound =>
+            {
+                return Ok(None);
+            }
+            place => place.with_context(shown)?.of(path),
+        },
+        // No other host has this place, so contents decide; they are read from there.
+        Some(Some(open)) if image.usage != DiskUsage::Written => v1::DiskPlace {
+            path: path.to_owned(),
+            place: open.link.display().to_string(),
+            bytes: open.bytes,
+            ..Default::default()
+        },
+        Some(None) if is_read && image.is_optional => return Ok(None),
+        Some(None) if is_read => {
+            let remedy = "move that file back, or eject it if it is a CD-ROM";
+            bail!(Obstacle { remedy, ..not_open(&image.path, None) });
+        }
+        Some(open) => bail!(not_open(&image.path, open.as_ref())),
+    };
+    disk.detached = image.is_detached;
     disk.set_usage(image.usage);
     if let Source::Volume(volume) = &image.source {
         (disk.pool, disk.volume) = (volume.pool.clone(), volume.name.clone());
@@ -293,13 +378,14 @@ mod tests {
              [[disk]]\npath = {top:?}\nformat = 'qcow2'\n[[disk]]\npath = {gone:?}\nreadonly = true"
         );
         let (storage, spec) = (Storage::default(), VmSpec::parse(&text).unwrap());
-        let disks = list(&storage, &spec, None).await.unwrap();
+        let list = async || describe_all(&storage, None, of_vm(&spec, None).concat()).await;
+        let disks = list().await.unwrap();
         let listed: Vec<_> =
             disks.iter().map(|disk| (disk.path.clone().into(), disk.usage())).collect();
         let (written, read) = (DiskUsage::Written, DiskUsage::Read);
         assert_eq!(listed, [(top.clone(), written), (at("base"), read), (more, written)]);
         fs::remove_file(top).unwrap();
-        let unknown = list(&storage, &spec, None).await.unwrap_err();
+        let unknown = list().await.unwrap_err();
         assert!(format!("{unknown:#}").contains("top: No such file"), "{unknown:#}");
     }
 }

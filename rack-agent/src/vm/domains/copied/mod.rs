@@ -9,14 +9,16 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, bail};
 use futures::future::join_all;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::disks::{Drive, PoolError, Source, drives};
+use rackferry_libvirt::disks::{Drive, PoolError, Source, Startup, drives};
 use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
 use tokio::time::timeout;
 
 use crate::host::storage::StorageError;
+use crate::host::storage::open_files::{Named, OpenFile};
 use crate::metrics;
+use crate::vm::driver::libvirt::note_user;
 use crate::vm::{CopiedDisk, Libvirt, Vm, VmManager};
 
 /// `qemu-img` has looked at an image within this, or its storage counts as hung.
@@ -62,6 +64,7 @@ impl Survey {
         let Some((libvirt, driver)) = vms.libvirt().zip(vm.domain()) else {
             return Ok(None);
         };
+        vm.note_user();
         let (client, domain) = (libvirt.connect().await?, driver.domain().clone());
         // The XML for other hosts leaves out the bases that libvirt has found in headers.
         let live = drives(&client.call(call::live_xml(&domain)).await?)?;
@@ -70,15 +73,10 @@ impl Survey {
         let all = live.into_iter().map(|drive| (drive, false)).chain(detached);
         let host = (libvirt, &client);
         let all = all.map(|(drive, is_detached)| async move {
-            match locate(vms, host, drive, is_detached).await {
-                // An ISO that was ejected and deleted, say: nothing of it can stay behind.
-                Err(error)
-                    if is_detached && error.downcast_ref().is_some_and(PoolError::is_gone) =>
-                {
-                    None
-                }
-                located => Some(located),
-            }
+            // An ISO that was ejected and deleted, say: nothing of it can stay behind.
+            let may_be_gone = is_detached || drive.startup != Startup::Mandatory;
+            let located = locate(vms, host, drive, is_detached).await;
+            Some(located).filter(|located| !(may_be_gone && is_gone(located)))
         });
         // All of them: what is not waited for is not known to hang.
         let disks: Vec<_> = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
@@ -95,9 +93,14 @@ impl Survey {
         domain: &Domain,
         xml: &str,
     ) -> Result<Self> {
+        note_user(xml);
         let client = libvirt.connect().await?;
-        let all = drives(xml)?.into_iter().map(|one| locate(vms, (libvirt, &client), one, false));
-        let disks = join_all(all).await.into_iter().collect::<Result<_>>()?;
+        let all = drives(xml)?.into_iter().map(async |drive| {
+            let is_optional = drive.startup == Startup::Optional;
+            let located = locate(vms, (libvirt, &client), drive, false).await;
+            Some(located).filter(|located| !(is_optional && is_gone(located)))
+        });
+        let disks = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
         Ok(Self { client, domain: domain.clone(), disks })
     }
 
@@ -110,9 +113,24 @@ impl Survey {
         if let Some(obstacle) = own.iter().find_map(|disk| obstacle(disk)) {
             bail!(obstacle);
         }
-        let looks = join_all(own.iter().map(|disk| look(vms, vm, disk))).await;
+        let running = self.disks.iter().filter(|disk| !disk.is_detached && !own.is_empty());
+        let named =
+            running.map(|disk| Named { path: &disk.path, is_written: !disk.drive.readonly });
+        let displaced = vm.displaced(vms.storage(), &named.collect::<Vec<_>>()).await?;
+        let looks = own.iter().map(async |disk| {
+            // QEMU copies what it has open.
+            let image = match displaced.get(&disk.path) {
+                None => &disk.path,
+                Some(Some(open)) => &open.link,
+                Some(None) => bail!(not_open(&disk.path, None)),
+            };
+            Ok(CopiedDisk { path: disk.path.clone(), ..look(vms, vm, disk, image).await? })
+        });
+        let looks = join_all(looks).await;
         let copied: Vec<_> = looks.into_iter().collect::<Result<_>>()?;
-        if let Some((path, user)) = users::other(vms, self, vm, &copied).await? {
+        let paths = copied.iter().map(|disk| &disk.path);
+        let in_place: Vec<_> = paths.filter(|path| !displaced.contains_key(*path)).collect();
+        if let Some((path, user)) = users::other(vms, self, vm, &in_place).await? {
             bail!(Obstacle {
                 cause: format!(
                     "{} is a disk of {user} as well: a copy would make two disks of it",
@@ -123,6 +141,25 @@ impl Survey {
         }
         Ok(copied)
     }
+}
+
+/// Why a VM stays that writes to another file than its path leads to.
+pub fn not_open(path: &Path, open: Option<&OpenFile>) -> Obstacle {
+    let instead = open.map(|open| format!(", and QEMU uses {}", open.name.display()));
+    Obstacle {
+        cause: format!(
+            "{} is not the file that its QEMU has open: that was replaced, renamed or deleted{}",
+            path.display(),
+            instead.unwrap_or_default()
+        ),
+        remedy: "keep the VM running, as the open file may be the only one with its data; move that \
+                 file back, or copy the disk to a new image: virsh blockcopy --pivot",
+    }
+}
+
+/// Its pool has no such volume.
+fn is_gone(located: &Result<Located>) -> bool {
+    located.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(PoolError::is_gone))
 }
 
 /// Disks of the definition that the running domain does not have, or does not write to.
@@ -173,12 +210,12 @@ fn obstacle(disk: &Located) -> Option<Obstacle> {
     Some(Obstacle { cause, remedy })
 }
 
-async fn look(vms: &VmManager, vm: &Vm, disk: &Located) -> Result<CopiedDisk> {
+async fn look(vms: &VmManager, vm: &Vm, disk: &Located, image: &Path) -> Result<CopiedDisk> {
     let drive = disk.drive.clone();
     let base = disk.bases.first().zip(drive.base());
     let base = base.map(|((_, path), base)| (path.clone(), base.format.clone()));
     let look = move |path: &Path| CopiedDisk::look(&drive, path, base).map_err(io::Error::other);
-    let looked = vms.storage().ask_within(LOOKED_AT_WITHIN, &disk.path, look).await;
+    let looked = vms.storage().ask_within(LOOKED_AT_WITHIN, image, look).await;
     let mut copy = looked.map_err(|error| match error {
         StorageError::Failed(error) => error.into(),
         silent => Error::new(silent).context(disk.path.display().to_string()),

@@ -140,7 +140,9 @@ impl<'a> Definitions<'a> {
         self.keep_copy(name, &xml).await?;
         let variables = match variables::file(live) {
             Some(path) => {
-                let read = self.storage.ask_within(FILES_WITHIN, &path, variables::read).await;
+                let domain = domain.clone();
+                let read = move |path: &Path| variables::read_current(&domain, path);
+                let read = self.storage.ask_within(FILES_WITHIN, &path, read).await;
                 read.with_context(|| format!("cannot read {}", path.display()))?
             }
             None => None,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, StreamExt};
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_libvirt::client::Client;
+use rackferry_libvirt::disks::Source;
 use rackferry_libvirt::moves::{Arrival, Departure};
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
@@ -55,6 +56,8 @@ pub struct DomainDriver {
     has_quit: Arc<AtomicBool>,
     /// One for all callers, so that their commands keep their order.
     monitor: OnceLock<Qmp>,
+    /// Of a domain that arrives: the media that it can do without.
+    optional_media: OnceLock<Vec<Source>>,
 }
 
 /// What a domain does in a migration.
@@ -93,6 +96,7 @@ impl DomainDriver {
             is_confirmed: AtomicBool::new(false),
             has_quit: Arc::default(),
             monitor: OnceLock::new(),
+            optional_media: OnceLock::new(),
         })
     }
 
@@ -132,9 +136,16 @@ impl DomainDriver {
     }
 
     /// libvirt waits for its stream.
-    pub(in crate::vm) fn arrives(&self, arrival: Arrival) {
+    pub(in crate::vm) fn arrives(&self, arrival: Arrival, optional_media: Vec<Source>) {
+        self.optional_media.get_or_init(|| optional_media);
         let arriving = Arriving::new(self.domain.clone(), self.dir.clone(), arrival);
         *self.part() = Part::Arrives(Arc::new(arriving));
+    }
+
+    /// The media that it may arrive without.
+    #[must_use]
+    pub fn optional_media(&self) -> &[Source] {
+        self.optional_media.get().map_or(&[], Vec::as_slice)
     }
 
     /// Of a QEMU that dies during Finish, only libvirt's answer shows that its guest has not run.

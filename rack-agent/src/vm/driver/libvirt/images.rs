@@ -17,6 +17,7 @@ use serde_json::json;
 use tracing::{info, warn};
 
 use super::{OF_QEMU, luks};
+use crate::host::storage::image;
 use crate::policy;
 use crate::vm::{Role, StateDir, VmDir, write_durably};
 
@@ -44,6 +45,9 @@ pub struct CopiedDisk {
     /// If it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub luks: Option<luks::Header>,
+    /// What its image has and a copy has not, such as `snapshot monday`. Only its source knows.
+    #[serde(skip)]
+    pub left_behind: Vec<String>,
 }
 
 /// A file that is to be made for a copy.
@@ -90,6 +94,25 @@ struct Told {
     virtual_size: u64,
     actual_size: u64,
     backing_filename: Option<String>,
+    #[serde(default)]
+    snapshots: Vec<Extra>,
+    format_specific: Option<Specific>,
+}
+
+#[derive(Deserialize)]
+struct Specific {
+    data: Bitmaps,
+}
+
+#[derive(Deserialize)]
+struct Bitmaps {
+    #[serde(default)]
+    bitmaps: Vec<Extra>,
+}
+
+#[derive(Deserialize)]
+struct Extra {
+    name: String,
 }
 
 impl CopiedDisk {
@@ -117,7 +140,7 @@ impl CopiedDisk {
 
     /// Looks at the image of a disk that a guest may be writing to. Blocks.
     pub fn look(drive: &Drive, path: &Path, base: Option<(PathBuf, String)>) -> Result<Self> {
-        let luks = drive.encrypted.then(|| luks::Header::read(&File::open(path)?, &drive.format));
+        let luks = drive.encrypted.then(|| luks::Header::read(&image::open(path)?, &drive.format));
         let luks = luks.transpose().map_err(|why| {
             anyhow!("{} cannot be copied: {why:#}; move it to shared storage", path.display())
         })?;
@@ -126,7 +149,11 @@ impl CopiedDisk {
         let told = run(Command::new(TOOL)
             .args(["info", "--force-share", "--output=json", "-f", format, "--"])
             .arg(path))?;
-        let Told { virtual_size, actual_size, backing_filename } = serde_json::from_slice(&told)?;
+        let Told { virtual_size, actual_size, backing_filename, snapshots, format_specific } =
+            serde_json::from_slice(&told)?;
+        let snapshots = snapshots.into_iter().map(|one| format!("snapshot {}", one.name));
+        let bitmaps = format_specific.into_iter().flat_map(|specific| specific.data.bitmaps);
+        let left_behind = snapshots.chain(bitmaps.map(|one| format!("bitmap {}", one.name)));
         // Without the chain that QEMU runs with, its bases cannot be compared.
         if let Some(base) = backing_filename.filter(|_| drive.bases.is_none()) {
             bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
@@ -146,6 +173,7 @@ impl CopiedDisk {
             used,
             base,
             luks,
+            left_behind: left_behind.collect(),
         })
     }
 }
@@ -411,5 +439,21 @@ mod tests {
         assert!(to_come() < 2 << 30, "a part of it is there");
         state.vm("db").write_status(&status(LocalRole::owned(2))).unwrap();
         assert_eq!(to_come(), 1 << 30, "it has arrived");
+    }
+
+    #[test]
+    fn snapshots_and_bitmaps_of_an_image_are_named() {
+        if Command::new(TOOL).arg("--version").output().is_err() {
+            return rackferry_test_support::skip("no qemu-img");
+        }
+        let temp = tempfile::tempdir().unwrap();
+        for order in ["create -f qcow2 a 1M", "snapshot -c monday a", "bitmap --add a daily"] {
+            run(Command::new(TOOL).args(order.split(' ')).current_dir(temp.path())).unwrap();
+        }
+        let xml = "<domain><devices><disk><driver type='qcow2'/><source file='/a'/>
+                   <target dev='vda'/></disk></devices></domain>";
+        let drive = &rackferry_libvirt::disks::drives(xml).unwrap()[0];
+        let copy = CopiedDisk::look(drive, &temp.path().join("a"), None).unwrap();
+        assert_eq!(copy.left_behind, ["snapshot monday", "bitmap daily"]);
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::Libvirt;
 use crate::host::storage::disk_identity::place;
+use crate::host::storage::users::permitted;
 use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError};
 
 impl Libvirt {
@@ -43,7 +44,8 @@ fn is_own(folder: &Path, path: &Path) -> io::Result<bool> {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             place => place?,
         };
-        let is_beside = fs::metadata(path)?.dev() == fs::metadata(folder)?.dev();
+        let device = |path| permitted(|| fs::metadata(path)).map(|about| about.dev());
+        let is_beside = device(path)? == device(folder)?;
         return Ok(!place.is_device && (is_beside || !place.is_shared()));
     }
     Ok(true)

@@ -15,6 +15,7 @@ mod owners;
 pub mod qemu_conf;
 pub mod sockets;
 mod spec;
+mod user;
 mod variables;
 
 use std::fs;
@@ -23,6 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rackferry_libvirt::client::{Client, Error};
+use rackferry_libvirt::disks::{Source, Startup, drives};
 use rackferry_libvirt::domain::{Description, Obstacle, labels};
 use rackferry_libvirt::functions::Pool;
 use rackferry_libvirt::moves::Offer;
@@ -37,6 +39,7 @@ pub use leaving::{Departs, Leaving};
 pub use owners::Owners;
 pub use sockets::{disk_socket, listen_for_disks, make_folder as make_socket_folder};
 pub use spec::spec;
+pub use user::{may_open, note_user};
 pub use variables::{TPMS, in_the_way as variables_in_the_way};
 
 /// A domain's files are read or written within this, or their storage counts as hung.
@@ -177,6 +180,14 @@ impl Libvirt {
     pub async fn connect(&self) -> Result<Client, Error> {
         Client::connect_here().await
     }
+}
+
+/// The media of a domain that libvirt can do without: those that are `at_least` so dispensable.
+#[must_use]
+pub fn optional_media(xml: &str, at_least: Startup) -> Vec<Source> {
+    // Of XML that is not understood everything is needed.
+    let all = drives(xml).unwrap_or_default().into_iter();
+    all.filter(|drive| drive.startup >= at_least).map(|drive| drive.source).collect()
 }
 
 /// The process id of a domain's QEMU.

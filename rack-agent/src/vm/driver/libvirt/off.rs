@@ -42,7 +42,9 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
     anyhow::ensure!(xml.len() <= XML_BYTES_MAX, "its XML has more than 512 KiB");
     let mut variables = Vec::new();
     if let Some(path) = variables::file_of(domain, &xml) {
-        let read = storage.ask_within(FILES_WITHIN, &path, read_variables).await;
+        let domain = domain.clone();
+        let read = move |path: &Path| read_variables(&domain, path);
+        let read = storage.ask_within(FILES_WITHIN, &path, read).await;
         variables = read.with_context(|| format!("cannot read {}", path.display()))?;
     }
     let folder = Path::new(TPMS).join(uuid(domain));
@@ -64,8 +66,8 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
     })
 }
 
-fn read_variables(path: &Path) -> io::Result<Vec<u8>> {
-    match variables::read(path)? {
+fn read_variables(domain: &Domain, path: &Path) -> io::Result<Vec<u8>> {
+    match variables::read_current(domain, path)? {
         None if path.exists() => Err(io::Error::other("it is no file of at most 2 MiB")),
         read => Ok(read.unwrap_or_default()),
     }

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::FILES_WITHIN;
-use crate::host::storage::{Storage, StorageError};
+use crate::host::storage::users::permitted;
+use crate::host::storage::{Storage, StorageError, real};
 use crate::metrics;
 
 /// The owners of the files that the two hosts of a migration may share.
@@ -62,7 +63,8 @@ struct Owner {
 /// `folder`: that of the process in `/proc`. Blocks.
 fn of_process(folder: &Path, copied: &[PathBuf]) -> io::Result<Vec<Owner>> {
     let user = fs::metadata(folder)?.uid();
-    let copied: Vec<_> = copied.iter().map(fs::canonicalize).collect::<Result<_, _>>()?;
+    // One that was deleted has no owner to keep.
+    let copied: Vec<_> = copied.iter().filter_map(|path| real(path)).collect();
     let mut owners = Vec::new();
     for entry in fs::read_dir(folder.join("fd"))? {
         let open = entry?.path();
@@ -85,11 +87,11 @@ impl Owner {
     /// Gives the file back to its owner; true if another one had it. Blocks.
     fn restore(&self, path: &Path) -> io::Result<bool> {
         // QEMU's user may have put something else in its place.
-        let file =
-            match open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-                file => file?,
-            };
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = match permitted(|| Ok(open(path, flags, Mode::empty())?)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            file => file?,
+        };
         let now = fstat(&file)?;
         if now.st_ino != self.inode || (now.st_uid, now.st_gid) == (self.uid, self.gid) {
             return Ok(false);

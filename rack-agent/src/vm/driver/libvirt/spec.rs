@@ -82,7 +82,7 @@ pub fn spec(domain: &Description, is_pool: impl Fn(&str) -> bool) -> Result<VmSp
             .collect(),
         device: functions.map(|kind| Device { kind, detach: Detach::Running }).collect(),
     };
-    VmSpec::parse(&toml::to_string(&spec)?)
+    Ok(VmSpec::parse(&toml::to_string(&spec)?)?.needing(domain.needed_bytes()))
 }
 
 /// Specs know two formats. libvirt opens the disks of a domain, so its spec need not name any
@@ -120,6 +120,15 @@ mod tests {
             spec(&Description::read(&xml).unwrap(), |_| false).unwrap().text().to_owned()
         };
         assert_eq!(text("<cpu mode='host-passthrough'/>"), text(""));
+    }
+
+    #[test]
+    fn memory_that_is_not_plugged_is_in_the_text_and_is_not_needed() {
+        let whole = Description::read(XML).unwrap();
+        let part = Description { unplugged_bytes: 64 << 20, ..whole.clone() };
+        let [whole, part] = [whole, part].map(|domain| spec(&domain, |_| false).unwrap());
+        assert_eq!((whole.needed_bytes() >> 20, part.needed_bytes() >> 20), (96, 32));
+        assert_eq!(whole.text(), part.text());
     }
 
     #[test]

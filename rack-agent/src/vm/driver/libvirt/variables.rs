@@ -2,7 +2,7 @@
 //! they must be on the target's disk before the commit, for the target may lose power after it.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
@@ -12,6 +12,8 @@ use rackferry_libvirt::wire::{Domain, call};
 
 use super::{OF_QEMU, uuid};
 use crate::host::storage::disk_identity::place;
+use crate::host::storage::users::permitted;
+use crate::host::storage::{image, open_files, real};
 
 /// Where libvirt keeps UEFI variables unless a domain names another place.
 const FOLDER: &str = "/var/lib/libvirt/qemu/nvram";
@@ -67,17 +69,47 @@ pub async fn in_the_way(client: &Client, xml: &str) -> Result<Option<Obstacle>, 
 /// The variables; none if the domain has not made them yet, or if they are too large to be sent.
 /// Blocks.
 pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    match fs::symlink_metadata(path) {
+    permitted(|| match fs::symlink_metadata(path) {
         Ok(about) if about.is_file() && about.len() <= BYTES_MAX => fs::read(path).map(Some),
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(None),
+    })
+}
+
+/// The variables that a domain's QEMU has, if their file was replaced, renamed or deleted under it;
+/// else as [`read`].
+pub(super) fn read_current(domain: &Domain, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let open = match super::pid(domain).map(open_files::of_process) {
+        Some(Err(error)) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        open => open.transpose()?.unwrap_or_default(),
+    };
+    let (file, folder) = (real(path), path.parent().and_then(real));
+    let mut beside =
+        open.iter().filter(|it| it.is_written && it.name.parent() == folder.as_deref());
+    if open.iter().any(|it| Some(&it.name) == file.as_ref()) {
+        return read(path);
+    }
+    match beside.find(|it| it.bytes <= BYTES_MAX) {
+        Some(own) => {
+            let mut content = Vec::new();
+            image::open(&own.link)?.read_to_end(&mut content)?;
+            Ok(Some(content))
+        }
+        None => read(path),
+    }
+}
+
+fn is_shared(path: &Path) -> io::Result<bool> {
+    match place(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        place => Ok(place?.is_shared()),
     }
 }
 
 /// Saves the variables of a domain that arrives, unless their file is the source's. QEMU writes
 /// them again when the guest runs. Blocks.
 pub(super) fn write_unless_shared(path: &Path, content: &[u8]) -> io::Result<()> {
-    if path.exists() && place(path)?.is_shared() { Ok(()) } else { write(path, content) }
+    if is_shared(path)? { Ok(()) } else { write(path, content) }
 }
 
 /// Saves variables, but replaces none on shared storage: they may be newer, or of an earlier stay.
@@ -86,15 +118,17 @@ pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
     if read(path)?.as_deref() == Some(content) {
         return Ok(());
     }
-    if path.exists() && place(path)?.is_shared() {
+    if is_shared(path)? {
         return Err(io::Error::other(
             "shared storage has other variables there; rename that file if it is not the source's own",
         ));
     }
     let user = fs::metadata(OF_QEMU)?;
-    fs::DirBuilder::new().recursive(true).mode(0o755).create(FOLDER)?;
-    rackferry_text::file::replace(path, content, 0o600)?;
-    lchown(path, Some(user.uid()), Some(user.gid()))
+    permitted(|| {
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(FOLDER)?;
+        rackferry_text::file::replace(path, content, 0o600)?;
+        lchown(path, Some(user.uid()), Some(user.gid()))
+    })
 }
 
 /// The folder with the state of a domain's emulated TPM, if it has one.
