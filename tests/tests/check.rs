@@ -64,11 +64,12 @@ fn what_blocks_a_move_is_told_before_it() {
     assert!(list["vms"].as_array().unwrap().iter().all(|vm| vm["ownership"] == "stable"), "{list}");
 
     // The one that can does, until its disk is away: QEMU has it open, the target could not.
-    std::fs::remove_file(&disk).unwrap();
+    let aside = disk.with_extension("old");
+    std::fs::rename(&disk, &aside).unwrap();
     let (code, refused) = ask(&site, &["migrate", "old", "--to", "b-1"]);
     assert_eq!(code, Some(3), "{refused:#}");
     assert!(refused["error"].as_str().unwrap().contains("disk.img"), "{refused:#}");
-    std::fs::write(&disk, vec![0; 1 << 20]).unwrap();
+    std::fs::rename(&aside, &disk).unwrap();
     let (code, moved) = ask(&site, &["migrate", "old", "--to", "b-1"]);
     assert_eq!((code, &moved["phase"]), (Some(0), &"done".into()), "{moved:#}");
 

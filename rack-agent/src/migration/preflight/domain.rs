@@ -92,6 +92,12 @@ pub async fn leaves(vms: &VmManager, vm: &Vm, names: Vec<String>) -> (Vec<v1::Fi
     findings.extend(checkpoints);
     match Description::read(&xml) {
         Ok(domain) => {
+            if !domain.kvm && xml.contains("model='virtio-mem'") {
+                let cause =
+                    "without KVM, QEMU may crash in a migration while its guest uses virtio-mem";
+                let fix = "unplug that memory first: virsh update-memory-device --requested-size 0";
+                findings.push(warns(FindingCode::QemuBlocks, cause, fix));
+            }
             let has_tpm = domain.has_tpm;
             let obstacles = libvirt.obstacles(domain, &xml).into_iter();
             findings.extend(
