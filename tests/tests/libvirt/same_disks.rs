@@ -187,7 +187,7 @@ fn a_backup_is_left_alone(site: &Site<'_>, here: &Libvirt<'_>) {
     let disks = "<disks><disk name='vda'/></disks>";
     fs::write(&backup, format!("<domainbackup mode='pull'>{server}{disks}</domainbackup>"))
         .unwrap();
-    let disks = "<disks><disk name='vda' bitmap='since-monday'/></disks>";
+    let disks = "<name>since-monday</name><disks><disk name='vda'/></disks>";
     fs::write(&checkpoint, format!("<domaincheckpoint>{disks}</domaincheckpoint>")).unwrap();
     let [backup, checkpoint] = [&backup, &checkpoint].map(|path| path.to_str().unwrap());
     here.virsh(&["backup-begin", WEB, backup, checkpoint]).unwrap();

@@ -200,26 +200,6 @@ pub fn drives(xml: &str) -> Result<Vec<Drive>, DeError> {
     Ok(domain.devices.disk.into_iter().filter_map(Disk::drive).collect())
 }
 
-/// The names of the bitmaps that a checkpoint has in images, by its XML.
-pub fn bitmaps(checkpoint: &str) -> Result<Vec<String>, DeError> {
-    #[derive(Deserialize)]
-    struct Checkpoint {
-        disks: Tracked,
-    }
-    #[derive(Deserialize)]
-    struct Tracked {
-        #[serde(default)]
-        disk: Vec<Bitmap>,
-    }
-    #[derive(Deserialize)]
-    struct Bitmap {
-        #[serde(rename = "@bitmap")]
-        name: Option<String>,
-    }
-    let Checkpoint { disks } = quick_xml::de::from_str(checkpoint)?;
-    Ok(disks.disk.into_iter().filter_map(|bitmap| bitmap.name).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -280,12 +260,5 @@ mod tests {
         assert_eq!(of("cdrom", "optional"), Startup::Optional);
         assert_eq!(of("floppy", "requisite"), Startup::Requisite);
         assert_eq!([of("cdrom", "mandatory"), of("disk", "optional")], [Startup::Mandatory; 2]);
-    }
-
-    #[test]
-    fn a_checkpoint_names_its_bitmaps() {
-        let xml = "<domaincheckpoint><name>monday</name><disks><disk name='sda' checkpoint='no'/>
-            <disk name='vda' checkpoint='bitmap' bitmap='b1'/></disks></domaincheckpoint>";
-        assert_eq!(bitmaps(xml).unwrap(), ["b1"]);
     }
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use crate::moves::{text, uri};
 use crate::wire::Parameter;
 
-pub use drives::{Base, Drive, Source, Startup, Volume, bitmaps, drives};
+pub use drives::{Base, Drive, Source, Startup, Volume, drives};
 pub use pools::Error as PoolError;
 
 /// `NON_SHARED_DISK`: QEMU copies all that the guest sees of the disks.

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use rackferry_libvirt::client::{Client, Error};
-use rackferry_libvirt::disks::bitmaps;
 use rackferry_libvirt::domain::Description;
 use rackferry_libvirt::functions::interfaces;
 use rackferry_libvirt::moves::{Disks, may_leave};
@@ -16,7 +15,7 @@ use rackferry_text::unit::show_size;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::{SHOWN, blocks, files, host, listed, network, warns};
+use super::{blocks, files, host, listed, network, warns};
 use crate::spec::VmSpec;
 use crate::vm::driver::libvirt::{TPMS, qemu_conf, variables_in_the_way};
 use crate::vm::{Vm, VmManager};
@@ -117,17 +116,8 @@ pub(super) async fn checkpoints_stay(
     client: &Client,
     domain: &Domain,
 ) -> Result<Option<v1::Finding>, Error> {
-    let checkpoints = client.call(call::checkpoints(domain)).await?;
-    let mut names = Vec::new();
-    for (at, checkpoint) in checkpoints.into_iter().enumerate() {
-        // Unless its XML says otherwise, a bitmap has the name of its checkpoint.
-        let xml = match at < SHOWN {
-            true => client.call(call::checkpoint_xml(domain, &checkpoint)).await?,
-            false => String::new(),
-        };
-        names.extend(bitmaps(&xml).unwrap_or_else(|_| vec![checkpoint]));
-        names.dedup();
-    }
+    // libvirt gives each bitmap the name of its checkpoint.
+    let names = client.call(call::checkpoints(domain)).await?;
     let cause = "its checkpoints stay behind: libvirt does not carry them over";
     let fix = format!(
         "make a full backup after the move, with a new checkpoint name: shared images keep the bitmaps {}. To remove \

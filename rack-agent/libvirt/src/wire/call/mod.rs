@@ -374,14 +374,6 @@ pub fn checkpoints(domain: &Domain) -> Call<Vec<String>> {
     })
 }
 
-/// The XML of a checkpoint, without that of its domain.
-#[must_use]
-pub fn checkpoint_xml(domain: &Domain, name: &str) -> Call<String> {
-    const NO_DOMAIN: u32 = 2;
-    let checkpoint = none().string(name).string(&domain.name).fixed(&domain.uuid).i32(domain.id);
-    call("DomainCheckpointGetXMLDesc", 412, checkpoint.u32(NO_DOMAIN), |r| r.string())
-}
-
 /// Asks for lifecycle events of all domains; the callback's number.
 #[must_use]
 pub fn subscribe() -> Call<i32> {
