@@ -184,7 +184,8 @@ fn copies_are_equal(from: &Path, to: &Path) {
 fn a_backup_is_left_alone(site: &Site<'_>, here: &Libvirt<'_>) {
     let [backup, checkpoint] = ["backup", "checkpoint"].map(|name| site.lab().folder().join(name));
     let server = "<server transport='unix' socket='/var/lib/libvirt/qemu/backup.sock'/>";
-    let disks = "<disks><disk name='vda'/></disks>";
+    let scratch = "<scratch file='/var/lib/libvirt/qemu/scratch'/>";
+    let disks = format!("<disks><disk name='vda' type='file'>{scratch}</disk></disks>");
     fs::write(&backup, format!("<domainbackup mode='pull'>{server}{disks}</domainbackup>"))
         .unwrap();
     let disks = "<name>since-monday</name><disks><disk name='vda'/></disks>";
