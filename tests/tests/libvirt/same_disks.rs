@@ -156,6 +156,8 @@ fn the_open_files_move(site: &Site<'_>, from: &Path, there: &Libvirt<'_>) {
         fs::rename(from.join(name), from.join(format!("{name}.open"))).unwrap();
         fs::write(from.join(name), "another file").unwrap();
     }
+    refuses(site, "check", WEB, "thin is not the file that its QEMU has open");
+    fs::rename(from.join("thin.open"), from.join("thin")).unwrap();
 
     let (_, text) = said(site, "check", WEB);
     assert!(text.contains("setup.iso is not here: its drive will be empty"), "{text}");
@@ -165,9 +167,7 @@ fn the_open_files_move(site: &Site<'_>, from: &Path, there: &Libvirt<'_>) {
     assert!(is_done, "{text}");
     assert_eq!(there.state_of(WEB).as_deref(), Some("running"));
     there.virsh(&["destroy", WEB]).unwrap();
-    for name in ["base", "thin"] {
-        fs::rename(from.join(format!("{name}.open")), from.join(name)).unwrap();
-    }
+    fs::rename(from.join("base.open"), from.join("base")).unwrap();
 }
 
 fn copies_are_equal(from: &Path, to: &Path) {

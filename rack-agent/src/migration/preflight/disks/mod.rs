@@ -333,7 +333,7 @@ async fn describe(
             place => place.with_context(shown)?.of(path),
         },
         // No other host has this place, so contents decide; they are read from there.
-        Some(Some(open)) if image.usage != DiskUsage::Written => v1::DiskPlace {
+        Some(Some(open)) if is_read => v1::DiskPlace {
             path: path.to_owned(),
             place: open.link.display().to_string(),
             bytes: open.bytes,

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{Drive, PoolError, Source, Startup, drives};
 use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::identity::nvram;
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
 use tokio::time::timeout;
@@ -46,6 +47,8 @@ pub struct Located {
 pub struct Survey {
     client: Client,
     domain: Domain,
+    /// The file of UEFI variables that it runs with.
+    variables: Option<PathBuf>,
     /// Those that it runs with come first.
     pub disks: Vec<Located>,
 }
@@ -67,7 +70,8 @@ impl Survey {
         vm.note_user();
         let (client, domain) = (libvirt.connect().await?, driver.domain().clone());
         // The XML for other hosts leaves out the bases that libvirt has found in headers.
-        let live = drives(&client.call(call::live_xml(&domain)).await?)?;
+        let xml = client.call(call::live_xml(&domain)).await?;
+        let (live, variables) = (drives(&xml)?, nvram(&xml));
         let next = drives(&client.call(storage::next_xml(&domain)).await?)?;
         let detached = detached(&live, next).into_iter().map(|drive| (drive, true));
         let all = live.into_iter().map(|drive| (drive, false)).chain(detached);
@@ -83,7 +87,7 @@ impl Survey {
         let volumes = disks.iter().filter(|disk| matches!(disk.drive.source, Source::Volume(_)));
         let volumes = volumes.filter(|disk| disk.is_own).map(|disk| disk.path.clone());
         vms.note_volumes(vm.name(), volumes.collect());
-        Ok(Some(Self { client, domain, disks }))
+        Ok(Some(Self { client, domain, variables, disks }))
     }
 
     /// The disks of a domain that is shut off.
@@ -101,7 +105,7 @@ impl Survey {
             Some(located).filter(|located| !(is_optional && is_gone(located)))
         });
         let disks = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
-        Ok(Self { client, domain: domain.clone(), disks })
+        Ok(Self { client, domain: domain.clone(), variables: None, disks })
     }
 
     /// The disks that go along.
@@ -113,24 +117,16 @@ impl Survey {
         if let Some(obstacle) = own.iter().find_map(|disk| obstacle(disk)) {
             bail!(obstacle);
         }
-        let running = self.disks.iter().filter(|disk| !disk.is_detached && !own.is_empty());
-        let named =
-            running.map(|disk| Named { path: &disk.path, is_written: !disk.drive.readonly });
-        let displaced = vm.displaced(vms.storage(), &named.collect::<Vec<_>>()).await?;
-        let looks = own.iter().map(async |disk| {
-            // QEMU copies what it has open.
-            let image = match displaced.get(&disk.path) {
-                None => &disk.path,
-                Some(Some(open)) => &open.link,
-                Some(None) => bail!(not_open(&disk.path, None)),
-            };
-            Ok(CopiedDisk { path: disk.path.clone(), ..look(vms, vm, disk, image).await? })
-        });
-        let looks = join_all(looks).await;
+        // At the end of a migration QEMU opens what it writes to again by its path, and aborts if
+        // it cannot.
+        let written = own.iter().map(|disk| &disk.path).chain(&self.variables);
+        let written: Vec<_> = written.map(|path| Named { path, is_written: true }).collect();
+        if let Some((path, open)) = vm.displaced(vms.storage(), &written).await?.iter().next() {
+            bail!(not_open(path, open.as_ref()));
+        }
+        let looks = join_all(own.iter().map(|disk| look(vms, vm, disk))).await;
         let copied: Vec<_> = looks.into_iter().collect::<Result<_>>()?;
-        let paths = copied.iter().map(|disk| &disk.path);
-        let in_place: Vec<_> = paths.filter(|path| !displaced.contains_key(*path)).collect();
-        if let Some((path, user)) = users::other(vms, self, vm, &in_place).await? {
+        if let Some((path, user)) = users::other(vms, self, vm, &copied).await? {
             bail!(Obstacle {
                 cause: format!(
                     "{} is a disk of {user} as well: a copy would make two disks of it",
@@ -153,7 +149,7 @@ pub fn not_open(path: &Path, open: Option<&OpenFile>) -> Obstacle {
             instead.unwrap_or_default()
         ),
         remedy: "keep the VM running, as the open file may be the only one with its data; move that \
-                 file back, or copy the disk to a new image: virsh blockcopy --pivot",
+                 file back, or if it was deleted, save the data from inside the guest",
     }
 }
 
@@ -210,12 +206,12 @@ fn obstacle(disk: &Located) -> Option<Obstacle> {
     Some(Obstacle { cause, remedy })
 }
 
-async fn look(vms: &VmManager, vm: &Vm, disk: &Located, image: &Path) -> Result<CopiedDisk> {
+async fn look(vms: &VmManager, vm: &Vm, disk: &Located) -> Result<CopiedDisk> {
     let drive = disk.drive.clone();
     let base = disk.bases.first().zip(drive.base());
     let base = base.map(|((_, path), base)| (path.clone(), base.format.clone()));
     let look = move |path: &Path| CopiedDisk::look(&drive, path, base).map_err(io::Error::other);
-    let looked = vms.storage().ask_within(LOOKED_AT_WITHIN, image, look).await;
+    let looked = vms.storage().ask_within(LOOKED_AT_WITHIN, &disk.path, look).await;
     let mut copy = looked.map_err(|error| match error {
         StorageError::Failed(error) => error.into(),
         silent => Error::new(silent).context(disk.path.display().to_string()),

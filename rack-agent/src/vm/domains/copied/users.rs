@@ -10,7 +10,7 @@ use rackferry_libvirt::wire::call::{self, storage};
 
 use super::Survey;
 use crate::host::storage::StorageError;
-use crate::vm::{Vm, VmManager};
+use crate::vm::{CopiedDisk, Vm, VmManager};
 
 /// Images that are looked up at a time.
 const AT_A_TIME: usize = 4;
@@ -21,13 +21,13 @@ pub async fn other(
     vms: &VmManager,
     survey: &Survey,
     vm: &Vm,
-    copied: &[&PathBuf],
+    copied: &[CopiedDisk],
 ) -> Result<Option<(PathBuf, String)>> {
     let Some(libvirt) = vms.libvirt().filter(|_| !copied.is_empty()) else {
         return Ok(None);
     };
     let mut own = Vec::new();
-    for &path in copied {
+    for CopiedDisk { path, .. } in copied {
         let place = vms.storage().place(path).await.with_context(|| path.display().to_string())?;
         own.push((place.file(), path));
     }
