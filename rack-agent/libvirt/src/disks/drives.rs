@@ -41,6 +41,17 @@ pub struct Base {
     pub format: String,
 }
 
+/// What libvirt does if a host lacks the medium of a CD-ROM or floppy drive (`startupPolicy`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Startup {
+    /// It refuses the domain. Other disks count as this: a migration needs them.
+    Mandatory,
+    /// It leaves the drive empty in a migration, and refuses to boot.
+    Requisite,
+    /// It leaves the drive empty.
+    Optional,
+}
+
 /// A disk or CD-ROM of a domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drive {
@@ -58,6 +69,8 @@ pub struct Drive {
     pub shareable: bool,
     /// Its image opens only with a secret.
     pub encrypted: bool,
+    /// Whether libvirt may do without its image.
+    pub startup: Startup,
     /// The nearest one first. None if the XML leaves them to the image's header, as definitions do.
     pub bases: Option<Vec<Base>>,
 }
@@ -91,6 +104,8 @@ struct Devices {
 
 #[derive(Deserialize)]
 struct Disk {
+    #[serde(rename = "@device", default)]
+    device: String,
     target: Target,
     alias: Option<Alias>,
     #[serde(default)]
@@ -132,6 +147,8 @@ struct Named {
     pool: Option<String>,
     #[serde(rename = "@volume")]
     volume: Option<String>,
+    #[serde(rename = "@startupPolicy", default)]
+    startup: String,
     encryption: Option<IgnoredAny>,
 }
 
@@ -167,7 +184,13 @@ impl Backing {
 
 impl Disk {
     fn drive(self) -> Option<Drive> {
+        let startup = match (self.device.as_str(), self.source.startup.as_str()) {
+            ("cdrom" | "floppy", "optional") => Startup::Optional,
+            ("cdrom" | "floppy", "requisite") => Startup::Requisite,
+            _ => Startup::Mandatory,
+        };
         Some(Drive {
+            startup,
             name: self.target.name,
             alias: self.alias.map(|alias| alias.name),
             encrypted: self.encryption.is_some() || self.source.encryption.is_some(),
@@ -233,5 +256,19 @@ mod tests {
         };
         assert_eq!([takes("type='raw'"), takes("type='raw' discard='unmap'")], [100, 100]);
         assert_eq!(takes("type='qcow2'"), 1);
+    }
+
+    #[test]
+    fn only_a_medium_may_be_missing() {
+        let of = |device: &str, policy: &str| {
+            let xml = format!(
+                "<domain><devices><disk device='{device}'><source file='/a' startupPolicy='{policy}'/>
+                 <target dev='sda'/></disk></devices></domain>"
+            );
+            drives(&xml).unwrap()[0].startup
+        };
+        assert_eq!(of("cdrom", "optional"), Startup::Optional);
+        assert_eq!(of("floppy", "requisite"), Startup::Requisite);
+        assert_eq!([of("cdrom", "mandatory"), of("disk", "optional")], [Startup::Mandatory; 2]);
     }
 }

@@ -9,14 +9,17 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, bail};
 use futures::future::join_all;
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::disks::{Drive, PoolError, Source, drives};
+use rackferry_libvirt::disks::{Drive, PoolError, Source, Startup, drives};
 use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::identity::nvram;
 use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
 use tokio::time::timeout;
 
 use crate::host::storage::StorageError;
+use crate::host::storage::open_files::{Named, OpenFile};
 use crate::metrics;
+use crate::vm::driver::libvirt::note_user;
 use crate::vm::{CopiedDisk, Libvirt, Vm, VmManager};
 
 /// `qemu-img` has looked at an image within this, or its storage counts as hung.
@@ -44,6 +47,8 @@ pub struct Located {
 pub struct Survey {
     client: Client,
     domain: Domain,
+    /// The file of UEFI variables that it runs with.
+    variables: Option<PathBuf>,
     /// Those that it runs with come first.
     pub disks: Vec<Located>,
 }
@@ -62,30 +67,27 @@ impl Survey {
         let Some((libvirt, driver)) = vms.libvirt().zip(vm.domain()) else {
             return Ok(None);
         };
+        vm.note_user();
         let (client, domain) = (libvirt.connect().await?, driver.domain().clone());
         // The XML for other hosts leaves out the bases that libvirt has found in headers.
-        let live = drives(&client.call(call::live_xml(&domain)).await?)?;
+        let xml = client.call(call::live_xml(&domain)).await?;
+        let (live, variables) = (drives(&xml)?, nvram(&xml));
         let next = drives(&client.call(storage::next_xml(&domain)).await?)?;
         let detached = detached(&live, next).into_iter().map(|drive| (drive, true));
         let all = live.into_iter().map(|drive| (drive, false)).chain(detached);
         let host = (libvirt, &client);
         let all = all.map(|(drive, is_detached)| async move {
-            match locate(vms, host, drive, is_detached).await {
-                // An ISO that was ejected and deleted, say: nothing of it can stay behind.
-                Err(error)
-                    if is_detached && error.downcast_ref().is_some_and(PoolError::is_gone) =>
-                {
-                    None
-                }
-                located => Some(located),
-            }
+            // An ISO that was ejected and deleted, say: nothing of it can stay behind.
+            let may_be_gone = is_detached || drive.startup != Startup::Mandatory;
+            let located = locate(vms, host, drive, is_detached).await;
+            Some(located).filter(|located| !(may_be_gone && is_gone(located)))
         });
         // All of them: what is not waited for is not known to hang.
         let disks: Vec<_> = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
         let volumes = disks.iter().filter(|disk| matches!(disk.drive.source, Source::Volume(_)));
         let volumes = volumes.filter(|disk| disk.is_own).map(|disk| disk.path.clone());
         vms.note_volumes(vm.name(), volumes.collect());
-        Ok(Some(Self { client, domain, disks }))
+        Ok(Some(Self { client, domain, variables, disks }))
     }
 
     /// The disks of a domain that is shut off.
@@ -95,10 +97,15 @@ impl Survey {
         domain: &Domain,
         xml: &str,
     ) -> Result<Self> {
+        note_user(xml);
         let client = libvirt.connect().await?;
-        let all = drives(xml)?.into_iter().map(|one| locate(vms, (libvirt, &client), one, false));
-        let disks = join_all(all).await.into_iter().collect::<Result<_>>()?;
-        Ok(Self { client, domain: domain.clone(), disks })
+        let all = drives(xml)?.into_iter().map(async |drive| {
+            let is_optional = drive.startup == Startup::Optional;
+            let located = locate(vms, (libvirt, &client), drive, false).await;
+            Some(located).filter(|located| !(is_optional && is_gone(located)))
+        });
+        let disks = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
+        Ok(Self { client, domain: domain.clone(), variables: None, disks })
     }
 
     /// The disks that go along.
@@ -109,6 +116,13 @@ impl Survey {
         let own: Vec<_> = self.disks.iter().filter(|disk| disk.is_own).collect();
         if let Some(obstacle) = own.iter().find_map(|disk| obstacle(disk)) {
             bail!(obstacle);
+        }
+        // At the end of a migration QEMU opens what it writes to again by its path, and aborts if
+        // it cannot.
+        let written = own.iter().map(|disk| &disk.path).chain(&self.variables);
+        let written: Vec<_> = written.map(|path| Named { path, is_written: true }).collect();
+        if let Some((path, open)) = vm.displaced(vms.storage(), &written).await?.iter().next() {
+            bail!(not_open(path, open.as_ref()));
         }
         let looks = join_all(own.iter().map(|disk| look(vms, vm, disk))).await;
         let copied: Vec<_> = looks.into_iter().collect::<Result<_>>()?;
@@ -123,6 +137,25 @@ impl Survey {
         }
         Ok(copied)
     }
+}
+
+/// Why a VM stays that writes to another file than its path leads to.
+pub fn not_open(path: &Path, open: Option<&OpenFile>) -> Obstacle {
+    let instead = open.map(|open| format!(", and QEMU uses {}", open.name.display()));
+    Obstacle {
+        cause: format!(
+            "{} is not the file that its QEMU has open: that was replaced, renamed or deleted{}",
+            path.display(),
+            instead.unwrap_or_default()
+        ),
+        remedy: "keep the VM running, as the open file may be the only one with its data; move that \
+                 file back, or if it was deleted, save the data from inside the guest",
+    }
+}
+
+/// Its pool has no such volume.
+fn is_gone(located: &Result<Located>) -> bool {
+    located.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(PoolError::is_gone))
 }
 
 /// Disks of the definition that the running domain does not have, or does not write to.
