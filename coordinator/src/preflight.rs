@@ -397,11 +397,12 @@ fn correct_name_taken(candidate: &Candidate, target: &mut TargetCheck) {
 
 /// What Rackferry does not move.
 pub fn stranger(stranger: Stranger) -> VmCheck {
-    let Stranger { staying: StayingVm { vm, host, why }, fix, .. } = stranger;
+    let Stranger { staying: StayingVm { vm, host, why }, fix, is_unknown, .. } = stranger;
+    let code = if is_unknown { FindingCode::Silent } else { FindingCode::VmState };
     VmCheck {
         vm: vm.to_string(),
         host: host.map(|host| host.to_string()).unwrap_or_default(),
-        findings: vec![finding(Severity::Blocks, FindingCode::VmState, why, fix)],
+        findings: vec![finding(Severity::Blocks, code, why, fix)],
         ..VmCheck::default()
     }
 }

@@ -10,9 +10,11 @@ pub use rackferry_model::ResultCode as Code;
 
 use crate::plan_file::PlanFileError;
 
-/// Whether all can move that is on the places, or may be.
+/// Whether all VMs are known, and can move. Unmanaged QEMUs do not count.
 pub fn of_checks(vms: &[view::VmCheck], unmanaged: &[view::VmCheck]) -> Code {
-    if vms.iter().chain(unmanaged).all(|vm| vm.can_move) { Code::Done } else { Code::NotFeasible }
+    let mut findings = unmanaged.iter().flat_map(|vm| &vm.findings);
+    let is_unknown = findings.any(|it| it.code.0 == Some(rackferry_model::FindingCode::Silent));
+    if !is_unknown && vms.iter().all(|vm| vm.can_move) { Code::Done } else { Code::NotFeasible }
 }
 
 /// Whether the site has problems.
@@ -211,7 +213,12 @@ mod tests {
     fn a_vm_that_cannot_move_has_its_code() {
         let vm = |can_move| v1::VmCheck { can_move, ..Default::default() }.into();
         assert_eq!(of_checks(&[vm(true), vm(false)], &[]), Code::NotFeasible);
-        assert_eq!(of_checks(&[vm(true)], &[vm(false)]), Code::NotFeasible);
+        let unmanaged = |code: v1::FindingCode| {
+            let findings = vec![v1::Finding { code: code.into(), ..Default::default() }];
+            [v1::VmCheck { findings, ..Default::default() }.into()]
+        };
+        assert_eq!(of_checks(&[vm(true)], &unmanaged(v1::FindingCode::VmState)), Code::Done);
+        assert_eq!(of_checks(&[], &unmanaged(v1::FindingCode::Silent)), Code::NotFeasible);
         assert_eq!(of_checks(&[vm(true)], &[]), Code::Done);
     }
 

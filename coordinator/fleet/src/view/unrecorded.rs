@@ -27,6 +27,8 @@ pub struct Stranger {
     pub staying: StayingVm,
     /// What to do.
     pub fix: String,
+    /// It stands for VMs that an agent or a manager has not reported.
+    pub is_unknown: bool,
     /// It is a problem also while its host is not to be emptied.
     problem: Option<ProblemCode>,
     /// It is a domain that is shut off, and no other host has it.
@@ -36,13 +38,16 @@ pub struct Stranger {
 impl Stranger {
     fn new(vm: &VmName, host: &HostName, why: impl Into<String>, fix: String) -> Self {
         let staying = StayingVm { vm: vm.clone(), host: Some(host.clone()), why: why.into() };
-        Self { staying, fix, problem: None, is_only_definition: false }
+        Self { staying, fix, is_unknown: false, problem: None, is_only_definition: false }
     }
 
     /// Stands for what may be on a host whose agent is not connected.
     pub(crate) fn unknown(host: &HostName) -> Self {
         let why = "its agent is not connected, so they are not known";
-        Self::new(&"its VMs".into(), host, why, "start the agent".to_owned())
+        Self {
+            is_unknown: true,
+            ..Self::new(&"its VMs".into(), host, why, "start the agent".to_owned())
+        }
     }
 
     fn namesake(record: &VmRecord, host: &HostName) -> Self {
@@ -127,7 +132,8 @@ fn kept_by_manager(state: &State, host: &HostName) -> Vec<Stranger> {
     let down = state.manager.down.get(host).map(|_| "it reports the host as down");
     if let Some(why) = state.manager_silence().or(down) {
         let (what, why) = ("list of the manager".into(), format!("it is not known: {why}"));
-        return vec![Stranger::new(&what, host, why, managed::CHECK_MANAGER.to_owned())];
+        let list = Stranger::new(&what, host, why, managed::CHECK_MANAGER.to_owned());
+        return vec![Stranger { is_unknown: true, ..list }];
     }
     let leaving = state.manager.hosts.get(host).into_iter().flat_map(|it| &it.leaving);
     let kept = |vm| {
