@@ -367,6 +367,25 @@ fn only_an_operator_falls_back_to_a_copy_that_the_vm_has_long_outlived() {
     }
 }
 
+fn recover_b1(desk: &mut Desk) {
+    ask(desk, |fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+}
+
+#[test]
+fn a_vm_boots_from_the_disks_of_a_backup_whose_host_was_recovered_and_has_returned() {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
+    desk.handle(Event::Disconnected(a1));
+    desk.handle(Event::Disconnected(b1));
+    desk.pass(600 * SECOND);
+    recover_b1(&mut desk);
+    desk.pass(SECOND);
+    assert_eq!(pair(&desk), None);
+    join(&mut desk, "b1", vec![]);
+    assert!(advice(&desk).contains("on b1, which is 10 min old"), "{}", advice(&desk));
+    recover(&mut desk, true).unwrap();
+    assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { copy: Some(_), .. }));
+}
+
 #[test]
 fn records_of_fb0f86e1_are_read_and_written_unchanged() {
     let protection = r#"{"vm":"db","is_wanted":true,"mode":"full","budget_percent":5,"places":[],"pair":null,"fenced":{"a1":3},"failure":{"why":"x","hosts":["b1"],"at":9}}"#;
