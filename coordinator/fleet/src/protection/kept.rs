@@ -4,7 +4,8 @@ use rackferry_model::{HostName, VmName, protection::ReplicaState};
 
 use super::verdict::{MS_NS, Side};
 use crate::{
-    records::{KeptCopy, Moment, Pair, PairStage, ProtectionRecord},
+    records::{KeptCopy, Moment, Pair, PairStage, ProtectionRecord, RecoveryStage},
+    recovery,
     state::State,
 };
 
@@ -20,8 +21,12 @@ pub(super) fn give_up(state: &State, record: &mut ProtectionRecord) -> Option<Pa
         PairStage::TakenOver => false,
         _ => !planted!(state, BackupDiscarded),
     };
-    if is_usable && !state.is_declared_dead(&pair.backup) {
-        let age_ms = primary.age_ms.max(backup.age_ms);
+    // A host that was recovered may return with its disks.
+    let may_return =
+        recovery::of(state, &pair.backup).is_some_and(|it| it.stage == RecoveryStage::Fenced);
+    if is_usable && (may_return || !state.is_declared_dead(&pair.backup)) {
+        let silent_ms = state.silent_for(&pair.backup).unwrap_or(0) / MS_NS;
+        let age_ms = primary.age_ms.max(backup.age_ms).max(silent_ms);
         record.kept = Some(copy(state, &pair, [&pair.backup, &pair.primary], age_ms));
     }
     Some(pair)
