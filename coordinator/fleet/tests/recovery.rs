@@ -387,6 +387,16 @@ fn a_vm_boots_from_the_disks_of_a_backup_whose_host_was_recovered_and_has_return
 }
 
 #[test]
+fn a_kept_copy_is_given_up_only_by_force_while_the_next_backup_is_seeded() {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Full);
+    say(&mut desk, b1, ReplicaState::Failed, 0);
+    desk.pass(3 * SECOND);
+    assert!(pair(&desk).is_some());
+    desk.handle(Event::Disconnected(a1));
+    refused(unprotect(&mut desk, false), "rackferry recover a1 --force");
+}
+
+#[test]
 fn records_of_fb0f86e1_are_read_and_written_unchanged() {
     let protection = r#"{"vm":"db","is_wanted":true,"mode":"full","budget_percent":5,"places":[],"pair":null,"fenced":{"a1":3},"failure":{"why":"x","hosts":["b1"],"at":9}}"#;
     let read: rackferry_fleet::ProtectionRecord = serde_json::from_str(protection).unwrap();
