@@ -89,7 +89,8 @@ impl Protector {
         record.is_wanted = false;
         let pair = record.pair.take_if(|pair| pair.stage != PairStage::TakenOver);
         may_discard(state, vm, pair.as_ref().filter(|_| !force))?;
-        if let Some(kept) = kept::usable(state, vm).filter(|_| !force && pair.is_none())
+        let has_backup = pair.is_some_and(|pair| pair.stage != PairStage::Seeding);
+        if let Some(kept) = kept::usable(state, vm).filter(|_| !force && !has_backup)
             && state.silent_for(&kept.owner).is_some()
         {
             let why = format!(
