@@ -396,6 +396,27 @@ fn a_kept_copy_is_given_up_only_by_force_while_the_next_backup_is_seeded() {
     refused(unprotect(&mut desk, false), "rackferry recover a1 --force");
 }
 
+/// b1 owns `db`, but has not listed it yet. a1 has not removed its copy yet.
+fn taken_over() -> (Desk, Connection, Connection) {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Full);
+    fail_over(&mut desk, false).unwrap();
+    say(&mut desk, a1, ReplicaState::HandedOver, 0);
+    say(&mut desk, b1, ReplicaState::Loaded, 0);
+    desk.report(a1, vec![]);
+    (desk, a1, b1)
+}
+
+#[test]
+fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_in_the_failover() {
+    let (mut desk, a1, b1) = taken_over();
+    say(&mut desk, a1, ReplicaState::Done, 0);
+    desk.handle(Event::Disconnected(b1));
+    recover_b1(&mut desk);
+    assert_eq!(task(&mut desk), None, "its pair ends with the next tick");
+    desk.pass(SECOND);
+    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Start { copy: Some(_), .. }));
+}
+
 #[test]
 fn records_of_fb0f86e1_are_read_and_written_unchanged() {
     let protection = r#"{"vm":"db","is_wanted":true,"mode":"full","budget_percent":5,"places":[],"pair":null,"fenced":{"a1":3},"failure":{"why":"x","hosts":["b1"],"at":9}}"#;
