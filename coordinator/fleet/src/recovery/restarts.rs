@@ -12,7 +12,9 @@ use crate::{
     hosts::{capacity, cordoned, places},
     ownership::{Ownership, astray::alive_beside, unmanaged::definitions_of},
     protection::{Protector, can_protect, kept},
-    records::{KeptCopy, MINUTE_NS, MigrationRecord, Recovery, Restart, VmRecord, shorten},
+    records::{
+        KeptCopy, MINUTE_NS, MigrationRecord, PairStage, Recovery, Restart, VmRecord, shorten,
+    },
     state::State,
 };
 
@@ -61,7 +63,10 @@ impl Recoverer {
             } else if vm.owner != *dead {
                 end(state, dead, name, Ok(vm.owner));
             } else if let Some(backup) = state.store.pair(name).map(|pair| pair.backup.clone()) {
-                if is_gone(state, &backup) {
+                // Such a pair ends with the next tick, and a kept copy may remain.
+                let is_ending = state.is_declared_dead(&backup)
+                    || state.store.pair(name).is_some_and(|it| it.stage == PairStage::Seeding);
+                if is_gone(state, &backup) && !is_ending {
                     end(state, dead, name, Err(format!("its backup's host {backup} is silent")));
                 } else if let Err(why) = protector.fail_over(state, name, &backup, true) {
                     // A pair without a checkpoint ends by itself.
