@@ -418,6 +418,18 @@ fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_in_the_failover() {
 }
 
 #[test]
+fn a_recovery_ends_if_a_replaced_primary_cannot_set_its_disks_aside() {
+    let (mut desk, _, b1) = taken_over();
+    desk.report(b1, db(Running));
+    say(&mut desk, b1, ReplicaState::Done, 0);
+    desk.handle(Event::Disconnected(b1));
+    recover_b1(&mut desk);
+    desk.pass(3600 * SECOND);
+    assert_eq!(task(&mut desk), None);
+    assert!(desk.fleet.recovery(&"b1".into()).expect("it is recovered").is_over());
+}
+
+#[test]
 fn records_of_fb0f86e1_are_read_and_written_unchanged() {
     let protection = r#"{"vm":"db","is_wanted":true,"mode":"full","budget_percent":5,"places":[],"pair":null,"fenced":{"a1":3},"failure":{"why":"x","hosts":["b1"],"at":9}}"#;
     let read: rackferry_fleet::ProtectionRecord = serde_json::from_str(protection).unwrap();
