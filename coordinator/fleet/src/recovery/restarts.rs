@@ -135,7 +135,12 @@ impl Recoverer {
                 "its disks on {dead} are newer than {copy}; to boot from that: rackferry recover {dead}"
             ));
         }
-        let is_busy = self.open.contains_key(host) || state.store.is_fenced(host, &vm.name);
+        let is_fenced = state.store.is_fenced(host, &vm.name);
+        // Its disk may have failed, and the dead host cannot return while this waits.
+        if is_fenced && state.now.since(recovery.since) > LEASE_NS {
+            return Err(format!("it needs {copy}, but {host} has not set that aside; see its log"));
+        }
+        let is_busy = self.open.contains_key(host) || is_fenced;
         Ok((can_protect(state, host) && !is_busy).then(|| host.clone()))
     }
 
