@@ -367,6 +367,68 @@ fn only_an_operator_falls_back_to_a_copy_that_the_vm_has_long_outlived() {
     }
 }
 
+fn recover_b1(desk: &mut Desk) {
+    ask(desk, |fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+}
+
+#[test]
+fn a_vm_boots_from_the_disks_of_a_backup_whose_host_was_recovered_and_has_returned() {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Standby);
+    desk.handle(Event::Disconnected(a1));
+    desk.handle(Event::Disconnected(b1));
+    desk.pass(600 * SECOND);
+    recover_b1(&mut desk);
+    desk.pass(SECOND);
+    assert_eq!(pair(&desk), None);
+    join(&mut desk, "b1", vec![]);
+    assert!(advice(&desk).contains("on b1, which is 10 min old"), "{}", advice(&desk));
+    recover(&mut desk, true).unwrap();
+    assert!(matches!(obey(&mut desk, "b1", Done), RecoveryStep::Start { copy: Some(_), .. }));
+}
+
+#[test]
+fn a_kept_copy_is_given_up_only_by_force_while_the_next_backup_is_seeded() {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Full);
+    say(&mut desk, b1, ReplicaState::Failed, 0);
+    desk.pass(3 * SECOND);
+    assert!(pair(&desk).is_some());
+    desk.handle(Event::Disconnected(a1));
+    refused(unprotect(&mut desk, false), "rackferry recover a1 --force");
+}
+
+/// b1 owns `db`, but has not listed it yet. a1 has not removed its copy yet.
+fn taken_over() -> (Desk, Connection, Connection) {
+    let (mut desk, a1, b1) = protected(ProtectionMode::Full);
+    fail_over(&mut desk, false).unwrap();
+    say(&mut desk, a1, ReplicaState::HandedOver, 0);
+    say(&mut desk, b1, ReplicaState::Loaded, 0);
+    desk.report(a1, vec![]);
+    (desk, a1, b1)
+}
+
+#[test]
+fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_in_the_failover() {
+    let (mut desk, a1, b1) = taken_over();
+    say(&mut desk, a1, ReplicaState::Done, 0);
+    desk.handle(Event::Disconnected(b1));
+    recover_b1(&mut desk);
+    assert_eq!(task(&mut desk), None, "its pair ends with the next tick");
+    desk.pass(SECOND);
+    assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Start { copy: Some(_), .. }));
+}
+
+#[test]
+fn a_recovery_ends_if_a_replaced_primary_cannot_set_its_disks_aside() {
+    let (mut desk, _, b1) = taken_over();
+    desk.report(b1, db(Running));
+    say(&mut desk, b1, ReplicaState::Done, 0);
+    desk.handle(Event::Disconnected(b1));
+    recover_b1(&mut desk);
+    desk.pass(3600 * SECOND);
+    assert_eq!(task(&mut desk), None);
+    assert!(desk.fleet.recovery(&"b1".into()).expect("it is recovered").is_over());
+}
+
 #[test]
 fn records_of_fb0f86e1_are_read_and_written_unchanged() {
     let protection = r#"{"vm":"db","is_wanted":true,"mode":"full","budget_percent":5,"places":[],"pair":null,"fenced":{"a1":3},"failure":{"why":"x","hosts":["b1"],"at":9}}"#;
