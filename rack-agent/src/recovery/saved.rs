@@ -74,10 +74,9 @@ async fn read(vms: &VmManager, vm: &Vm) -> Result<Definition> {
     if let Some((driver, libvirt)) = vm.domain().zip(vms.libvirt()) {
         let (client, domain) = (libvirt.connect().await?, driver.domain());
         definition = off::read(&client, vms.storage(), domain).await?;
-        // Secrets do not belong in the log, nor a digest by which they could be guessed.
+        // Secrets do not belong in the log.
         definition.tpm_files.clear();
         definition.xml = passwords::withhold(&definition.xml);
-        definition.xml_digest.clear();
         let has_cookies = passwords::has_cookies(&definition.xml);
         ensure!(!has_cookies, obstacle("the cookies of its disk are on its host alone"));
         let described = Description::read(&definition.xml)?;

@@ -28,6 +28,10 @@ const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
 #[error("the order is repeated")]
 pub struct MayRun;
 
+#[derive(Debug, thiserror::Error)]
+#[error("its backup has not ended yet")]
+struct StillPaired;
+
 /// From disks that this host shares with the dead one.
 pub async fn start(mover: &Mover, order: &v1::RecoveryOrder) -> Result<()> {
     if runs(mover, order).await? && (order.uuid.is_empty() || order.packed.is_empty()) {
@@ -45,7 +49,7 @@ pub async fn start(mover: &Mover, order: &v1::RecoveryOrder) -> Result<()> {
 pub async fn start_copy(mover: &Mover, order: &v1::RecoveryOrder) -> Result<()> {
     let (vms, name) = (&mover.vms, order.vm.as_str());
     if vms.is_paired(name) && !vms.standing(name).is_some_and(|it| it.role == Role::Run) {
-        return Err(anyhow!("its backup is still being removed").context(MayRun));
+        bail!(StillPaired);
     }
     let runs = runs(mover, order).await?;
     let note = match vms.kept_copy(name, MigrationId(order.session)) {
@@ -81,7 +85,8 @@ pub async fn start_copy(mover: &Mover, order: &v1::RecoveryOrder) -> Result<()> 
     }
 }
 
-/// Whether the error is a lock on a disk, which a dead host may hold until its lease ends.
+/// Whether the error is a lock on a disk, which a dead host may hold until its lease ends, or a
+/// backup until its QEMU is gone.
 pub fn is_locked(error: &anyhow::Error) -> bool {
     /// Of QEMU, virtlockd and sanlock.
     const WORDS: [&str; 4] = [
@@ -91,7 +96,8 @@ pub fn is_locked(error: &anyhow::Error) -> bool {
         "Failed to acquire lock",
     ];
     let text = format!("{error:#}");
-    !error.is::<MayRun>() && WORDS.iter().any(|words| text.contains(words))
+    error.is::<StillPaired>()
+        || !error.is::<MayRun>() && WORDS.iter().any(|words| text.contains(words))
 }
 
 /// VNC takes eight characters.

@@ -122,8 +122,8 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// The backup's host first, or it would take over.
-    fn cut_power(&mut self, order: [usize; 2]) {
+    /// The backup's host first, or it would take over. No other host may have a QEMU.
+    fn cut_power<const N: usize>(&mut self, order: [usize; N]) {
         let names = order.map(|host| self.hosts[host].host.name());
         for name in &names {
             self.site.agent(name).unwrap().signal(Signal::STOP).unwrap();
@@ -206,6 +206,12 @@ fn protected_vms_boot_from_their_backups_disks_after_power_cuts() {
     wait_for(|| pair.hosts[1].state_of(NAME).as_deref() == Some("running"));
     wait_for(|| pair.protections()[1]["state"] == "protected");
     assert!(pair.doctor().contains("rackferry-agent vm start"), "{}", pair.doctor());
+
+    pair.cut_power([0, 1]);
+    pair.boot(1);
+    wait_for(|| pair.doctor().contains("unprotect --force web"));
+    pair.site.cli_json(&["unprotect", NAME, "--force"]).unwrap();
+    wait_for(|| pair.hosts[1].state_of(NAME).as_deref() == Some("running"));
     assert_eq!(lab.fallbacks(), [""; 0]);
     drop(pair);
     lab.down().unwrap();
@@ -217,7 +223,7 @@ fn a_full_disk_gets_no_backup_and_its_vms_fail_over() {
         return;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let pair = Pair::up(&lab);
+    let mut pair = Pair::up(&lab);
     let filler = pair.fill(1);
     fs::File::options().write(true).open(&filler).unwrap().set_len(200 << 20).unwrap();
     for vm in VMS {
@@ -228,13 +234,21 @@ fn a_full_disk_gets_no_backup_and_its_vms_fail_over() {
     wait_for(|| fs::read_dir(pair.hosts[1].disks().unwrap()).unwrap().count() == 0);
 
     pair.protect();
+    let older = pair.image(1, "own", ".rackferry-backup");
+    fs::write(&older, "older").unwrap();
+    fs::write(pair.image(1, "other", ""), "other").unwrap();
+    fs::rename(pair.image(1, "other", ""), pair.image(1, "own", "")).unwrap();
+    wait_for(|| pair.image(1, "own", ".rackferry-partial").exists());
+    assert_eq!(fs::read(&older).unwrap(), b"older");
+    pair.checkpointed("a-1");
+
     let send = || {
         let socket = UdpSocket::bind("10.77.0.1:0").unwrap();
         (0..FRAMES).for_each(|_| _ = socket.send_to(b"old", "10.77.0.2:9").unwrap());
     };
     netns::inside(&pair.hosts[1].host.namespace, send).unwrap();
     assert!(pair.frames_read(1) < FRAMES);
-    pair.fill(0);
+    let filler = pair.fill(0);
     pair.wait_until_all(|vm| vm["host"] == "b-1" && vm["reason"] != "");
     // Its guest has no driver for the card.
     assert!(pair.frames_read(1) >= FRAMES, "old frames wait for the guest");
@@ -243,6 +257,12 @@ fn a_full_disk_gets_no_backup_and_its_vms_fail_over() {
 
     pair.fill(1);
     wait_for(|| pair.doctor().matches("a disk error has paused it").count() == 2);
+
+    // They have no backup, so their former host has the last copies.
+    pair.cut_power([1]);
+    fs::remove_file(filler).unwrap();
+    wait_for(|| pair.site.cli_code(&["recover", "b-1", "--force"]).unwrap() == Some(0));
+    pair.wait_until_all(|vm| vm["host"] == "a-1");
     drop(pair);
     lab.down().unwrap();
 }

@@ -5,7 +5,6 @@ use rackferry_model::{HostName, VmName, protection::ReplicaState};
 use super::verdict::{MS_NS, Side};
 use crate::{
     records::{KeptCopy, Moment, Pair, PairStage, ProtectionRecord, RecoveryStage},
-    recovery,
     state::State,
 };
 
@@ -22,8 +21,8 @@ pub(super) fn give_up(state: &State, record: &mut ProtectionRecord) -> Option<Pa
         _ => !planted!(state, BackupDiscarded),
     };
     // A host that was recovered may return with its disks.
-    let may_return =
-        recovery::of(state, &pair.backup).is_some_and(|it| it.stage == RecoveryStage::Fenced);
+    let recovery = state.store.hosts().get(&pair.backup).and_then(|host| host.recovery.as_ref());
+    let may_return = recovery.is_some_and(|it| it.stage == RecoveryStage::Fenced);
     if is_usable && (may_return || !state.is_declared_dead(&pair.backup)) {
         let silent_ms = state.silent_for(&pair.backup).unwrap_or(0) / MS_NS;
         let age_ms = primary.age_ms.max(backup.age_ms).max(silent_ms);

@@ -22,6 +22,8 @@ const FOLDER: &str = "kept";
 /// only copy of its last writes.
 const OF_PRIMARY: &str = ".rackferry-stale";
 const OF_BACKUP: &str = ".rackferry-backup";
+/// Of a copy that has lost an image. It must not replace one that is whole.
+const OF_PART: &str = ".rackferry-partial";
 
 impl VmManager {
     /// The copy that this pair, or a later one, has left.
@@ -85,17 +87,23 @@ impl Inner {
 
     /// Renames the images of a copy whose QEMU is gone, and keeps its note. May be repeated.
     pub(super) async fn keep(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
-        if let Err(error) = self.complete_checkpoint(name, note).await {
+        let is_whole = self.is_whole(name, note).await?;
+        if !is_whole {
+            self.remove_journal(name, note).await?;
+        } else if let Err(error) = self.complete_checkpoint(name, note).await {
             // A restart from this copy tries again.
             metrics::fallback("checkpoint_not_completed", name, format!("{error:#}"));
         }
         for path in &note.images {
-            let suffix = note.suffix();
+            let suffix = if is_whole { note.suffix() } else { OF_PART };
             let rename = move |folder: &File, file: &Path| {
                 let renamed = renameat(folder, file, folder, with_suffix(file, suffix));
                 unless_missing(renamed.map_err(Into::into)).map(drop)
             };
             self.in_folder(name, path, rename).await?;
+        }
+        if !is_whole {
+            return self.remove_replica_note(name).await;
         }
         let (from, to) = (self.replica_path(name).unwrap_or_default(), self.kept_path(name)?);
         let state = self.config.state_dir.clone();
@@ -111,6 +119,21 @@ impl Inner {
             metrics::fallback("copy_not_noted", name, rackferry_text::causes(&error));
         }
         self.remove_replica_note(name).await
+    }
+
+    /// Whether each image is the file that was noted, under its name or renamed already.
+    async fn is_whole(&self, name: &str, note: &ReplicaNote) -> Result<bool, VmError> {
+        for (path, &inode) in note.images.iter().zip(&note.inodes) {
+            let suffix = note.suffix();
+            let find = move |folder: &File, file: &Path| {
+                Ok(has_inode(folder, file, inode)?
+                    || has_inode(folder, &with_suffix(file, suffix), inode)?)
+            };
+            if !self.in_folder(name, path, find).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Stores the rest of the checkpoint that a backup was storing when it ended.

@@ -8,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result};
 use rackferry_libvirt::client::Client;
+use rackferry_libvirt::passwords;
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_proto::v1::{Definition, TpmFile};
 
@@ -56,7 +57,8 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
         hasher.update(blake3::hash(part).as_bytes());
     }
     Ok(Definition {
-        xml_digest: blake3::hash(xml.as_bytes()).to_string(),
+        // It reaches the log, where it would let a short password be guessed.
+        xml_digest: blake3::hash(passwords::withhold(&xml).as_bytes()).to_string(),
         firmware_digest: hasher.finalize().to_string(),
         autostart: client.call(call::autostart(domain)).await?,
         xml,
