@@ -226,10 +226,13 @@ impl Session {
     /// Handles one input; Some when the session is over.
     async fn handle(&mut self, input: Input) -> Option<Outcome> {
         let event = match input {
-            Input::Event(loaded @ Event::Loaded { .. }) => match self.parts.last_look.take() {
-                Some(LastLook(look)) => look.await.map_or_else(Event::Cancel, |()| loaded),
-                None => loaded,
-            },
+            Input::Event(event @ (Event::SlotGranted | Event::Loaded { .. })) => {
+                let look = self.parts.last_look.as_ref().map(|LastLook(look)| look());
+                match look {
+                    Some(look) => look.await.map_or_else(Event::Cancel, |()| event),
+                    None => event,
+                }
+            }
             Input::Event(event) => event,
             Input::Begin => {
                 self.began = Instant::now();

@@ -48,9 +48,9 @@ pub struct SourceSpec {
     pub free_pages: FreePages,
 }
 
-/// A check between the target's word that it has loaded the VM and the request for the commit: an
-/// error rolls the migration back. The VM is paused meanwhile.
-pub struct LastLook(pub BoxFuture<'static, Result<(), String>>);
+/// A check before the VM may be paused, and again before the request for the commit: an error rolls
+/// the migration back.
+pub struct LastLook(pub Box<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>);
 
 impl std::fmt::Debug for LastLook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use futures::future::join_all;
+use futures::future::{FutureExt, join_all};
 use prost::Message;
 use rackferry_migrator::conn::{self, ConnError, Framed, Peer};
 use rackferry_migrator::source::LastLook;
@@ -51,19 +51,28 @@ pub async fn compare_disks(
     Ok(last_look)
 }
 
-/// The target's QEMU opens a disk again by its path when it begins to write, so one that is
-/// replaced while the VM is copied would be lost as well.
+/// The target's QEMU opens a disk again by its path when it begins to write, and a domain's QEMU
+/// when it stops, so one that is replaced while the VM is copied would be lost as well.
 async fn last_look(storage: Storage, disks: &[v1::DiskPlace]) -> Result<LastLook> {
-    let written = disks.iter().filter(|disk| disk.usage() == DiskUsage::Written && !disk.detached);
+    let written = disks.iter().filter(|disk| {
+        matches!(disk.usage(), DiskUsage::Written | DiskUsage::Copied) && !disk.detached
+    });
     let paths: Vec<PathBuf> = written.map(|disk| disk.path.clone().into()).collect();
     let before = keys(&storage, &paths).await?;
-    Ok(LastLook(Box::pin(async move {
-        let now = keys(&storage, &paths).await.map_err(|error| format!("{error:#}"))?;
-        match paths.iter().zip(before.iter().zip(&now)).find(|(_, (before, now))| before != now) {
-            Some((path, _)) => Err(not_open(path, None).to_string()),
-            None => Ok(()),
-        }
-    })))
+    let look = move || unchanged(storage.clone(), paths.clone(), before.clone()).boxed();
+    Ok(LastLook(Box::new(look)))
+}
+
+async fn unchanged(
+    storage: Storage,
+    paths: Vec<PathBuf>,
+    before: Vec<Option<FileKey>>,
+) -> Result<(), String> {
+    let now = keys(&storage, &paths).await.map_err(|error| format!("{error:#}"))?;
+    match paths.iter().zip(before.iter().zip(&now)).find(|(_, (before, now))| before != now) {
+        Some((path, _)) => Err(not_open(path, None).to_string()),
+        None => Ok(()),
+    }
 }
 
 async fn keys(storage: &Storage, paths: &[PathBuf]) -> Result<Vec<Option<FileKey>>> {
@@ -268,15 +277,16 @@ mod tests {
     async fn a_disk_that_is_replaced_during_the_copy_is_found() {
         let folder = tempfile::tempdir().unwrap();
         let (path, copy) = (folder.path().join("a.img"), folder.path().join("copy"));
-        std::fs::write(&path, "").unwrap();
-        let (name, usage) = (path.display().to_string(), DiskUsage::Written.into());
-        let disks = [v1::DiskPlace { path: name, usage, ..Default::default() }];
-        let look = async || last_look(Storage::default(), &disks).await.unwrap().0;
-        let (written, replaced) = (look().await, look().await);
-        std::fs::write(&path, "more").unwrap();
-        written.await.unwrap();
-        std::fs::copy(&path, &copy).unwrap();
-        std::fs::rename(&copy, &path).unwrap();
-        assert!(replaced.await.unwrap_err().contains("a.img is not the file"));
+        for usage in [DiskUsage::Written, DiskUsage::Copied] {
+            std::fs::write(&path, "").unwrap();
+            let (name, usage) = (path.display().to_string(), usage.into());
+            let disks = [v1::DiskPlace { path: name, usage, ..Default::default() }];
+            let LastLook(look) = last_look(Storage::default(), &disks).await.unwrap();
+            std::fs::write(&path, "more").unwrap();
+            look().await.unwrap();
+            std::fs::copy(&path, &copy).unwrap();
+            std::fs::rename(&copy, &path).unwrap();
+            assert!(look().await.unwrap_err().contains("a.img is not the file"));
+        }
     }
 }
