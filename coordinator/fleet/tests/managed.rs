@@ -518,6 +518,22 @@ fn a_vm_that_breaks_before_its_evacuation_ends_has_not_moved() {
 }
 
 #[test]
+fn a_vm_that_leaves_after_its_attempt_was_given_up_and_breaks_is_lost() {
+    let mut site = Site::new(1, (Its::Running, Vm::Running));
+    let id = site.evacuate(10);
+    site.pause(id, true);
+    site.pass(150);
+    assert!(site.reason(1).contains("abandoned"), "{}", site.reason(1));
+    (site.vms[0].host, site.vms[0].state) = ("b1".into(), Vm::Blocked);
+    site.pass(11);
+    if !site.has_ended(id) {
+        site.pause(id, false);
+    }
+    site.pass(60);
+    assert_eq!((site.starts, site.outcome(id)), (1, (EvacuationState::Incomplete, [0, 0, 1])));
+}
+
+#[test]
 fn a_vm_whose_qemu_does_not_arrive_is_lost_whatever_its_manager_reports() {
     for (arrives, totals) in [(true, [1, 0, 0]), (false, [0, 0, 1])] {
         let mut site = Site { accepted: "b1", ..Site::new(1, WORKS) };

@@ -2,7 +2,7 @@
 //! the manager's record of the migration.
 
 use rackferry_model::manager::{ManagedMigrationState as Its, ManagedVmState as Vm};
-use rackferry_model::{End, HostName};
+use rackferry_model::{End, HostName, MigrationId};
 
 use super::SECOND_NS;
 use crate::limits::WAIT_LIMIT_NS;
@@ -170,18 +170,20 @@ impl Seen<'_> {
     }
 }
 
-/// A VM that breaks on its target before its evacuation has ended does not count as moved.
+/// A VM that has left its source after a request of ours, and breaks before its evacuation has
+/// ended, is lost. It may have left late, when its next attempt was queued.
 pub(super) fn revise(state: &mut State) {
     let running = state.store.index().running().filter_map(|id| state.store.evacuations().get(&id));
-    let broken = |one: &MigrationRecord| {
-        let Stage::Ended { end: End::Moved, at, .. } = one.stage else { return None };
-        let vm =
-            state.manager.vms().get(&one.vm).filter(|_| state.harm(one) == Some(Harm::Blocked))?;
-        let reason = format!("it has moved to {}, and broken since; {}", one.target, vm.advice);
+    let broken = |attempts: &Vec<MigrationId>| {
+        let one = state.store.migrations().get(attempts.last()?)?;
+        let Stage::Ended { end: End::Moved | End::Ended, at, .. } = one.stage else { return None };
+        let mut all = attempts.iter().filter_map(|id| state.store.migrations().get(id));
+        let is_harmed = all.any(|it| state.harm(it) == Some(Harm::Blocked));
+        let vm = state.manager.vms().get(&one.vm).filter(|_| is_harmed)?;
+        let reason = format!("it has moved to {}, and broken since; {}", vm.host, vm.advice);
         Some(MigrationRecord { stage: Stage::Ended { end: End::Lost, reason, at }, ..one.clone() })
     };
-    let broken: Vec<_> =
-        running.flat_map(|it| state.last_attempts(it)).filter_map(broken).collect();
+    let broken: Vec<_> = running.flat_map(|it| it.vms.values()).filter_map(broken).collect();
     for revised in broken {
         tell_of_end(state, &revised, false);
         state.store.change_migration(revised.id, |record| *record = revised);

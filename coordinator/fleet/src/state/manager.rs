@@ -107,7 +107,7 @@ impl State {
                 || is_idle() && self.last_attempts(evacuation).any(has_ended_since))
     }
 
-    pub(crate) fn last_attempts<'a>(
+    fn last_attempts<'a>(
         &'a self,
         evacuation: &'a EvacuationRecord,
     ) -> impl Iterator<Item = &'a MigrationRecord> {
