@@ -64,12 +64,12 @@ pub fn run_as<T: Send>(user: User, call: impl FnOnce() -> io::Result<T> + Send) 
     })
 }
 
-/// libvirt gives QEMU the supplementary groups of its user.
+/// libvirt gives QEMU all groups of its user, also the primary one if it runs with another.
 fn groups(user: User) -> io::Result<Vec<rustix::fs::Gid>> {
     let Some(known) = unistd::User::from_uid(Uid::from_raw(user.uid))? else {
         return Ok(Vec::new());
     };
-    let groups = unistd::getgrouplist(&CString::new(known.name)?, Gid::from_raw(user.gid))?;
+    let groups = unistd::getgrouplist(&CString::new(known.name)?, known.gid)?;
     Ok(groups.into_iter().map(|gid| rustix::fs::Gid::from_raw(gid.as_raw())).collect())
 }
 
@@ -107,5 +107,11 @@ mod tests {
         note(User { uid: 64_903, gid: 64_903 });
         assert_eq!(squashed(), [true; 4]);
         fs::write(folder.path().join("by root"), "").unwrap();
+    }
+
+    #[test]
+    fn a_user_keeps_its_primary_group_beside_that_of_qemu() {
+        let all = groups(User { uid: 0, gid: 64_902 }).unwrap();
+        assert!(all.contains(&rustix::fs::Gid::from_raw(0)), "{all:?}");
     }
 }
