@@ -61,6 +61,15 @@ impl Totals {
         self.as_stream.saturating_sub(self.seeded_bytes / PAGE_SIZE as u64 * PAGE_RECORD as u64)
     }
 
+    /// Those of one carried connection. If it copies a disk, it is no part of a saving.
+    #[must_use]
+    pub const fn with_disk_apart(self) -> Self {
+        if self.of_disk == 0 {
+            return self;
+        }
+        Self { disk_bytes: self.wire_bytes, as_stream: 0, ..self }
+    }
+
     /// Bytes that equal and similar pages have saved.
     pub const fn deduplication_bytes(&self) -> u64 {
         self.referred.saturating_sub(self.seeded_bytes + self.supplied_bytes)
@@ -119,6 +128,8 @@ counters! {
     /// The length in QEMU's stream of what was written, seeded pages included. Unlike pages by
     /// kind, it does not run ahead of a slow link.
     as_stream,
+    /// What a carrier has read of a disk's connection.
+    of_disk,
     /// Bytes of contents that written references and similar pages have left out.
     referred,
     /// Contents sent again because the target could not resolve a reference, bytes.

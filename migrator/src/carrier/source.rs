@@ -252,6 +252,9 @@ impl Reader<'_> {
             self.buf.drain(..cut.consumed);
             return Ok(());
         }
+        if self.splitter.is_disk() {
+            add(&sender.counters.of_disk, cut.bytes);
+        }
         add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
         queue.send_modify(|queue| queue.push(cut.bytes, Instant::now()));
         let link_rate = self.pace.held(sender.flow.bulk_rate()).max(SLOWEST);

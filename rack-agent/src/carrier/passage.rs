@@ -224,6 +224,6 @@ impl Passage {
 
 impl State {
     fn totals(&self) -> Totals {
-        self.connections.iter().map(|(_, counters)| counters.totals()).sum()
+        self.connections.iter().map(|(_, counters)| counters.totals().with_disk_apart()).sum()
     }
 }

@@ -129,6 +129,8 @@ fn every_kind(lab: &Lab, qemu: Qemu) {
         });
         let has_pages = moved["logical_bytes"].as_u64().unwrap() >= 128 << 20;
         assert_eq!(has_pages, !["tls", "postcopy-ram"].contains(&kind), "{kind}: {moved:#}");
+        let has_disk = moved["saving"]["disk_wire_bytes"].as_u64().is_some_and(|bytes| bytes > 0);
+        assert_eq!(has_disk, kind == "nbd", "{kind}: {moved:#}");
         lab.heartbeats().check(&["web"], LIMIT).unwrap();
     }
     assert_eq!(lab.fallbacks(), [""; 0]);

@@ -13,7 +13,8 @@ enum Parser {
     Unknown,
     Main(Box<StreamParser>),
     Multifd(multifd::Channel),
-    /// NBD, TLS, or anything else.
+    Nbd,
+    /// TLS, or anything else.
     Other,
 }
 
@@ -121,8 +122,13 @@ impl Splitter {
             Parser::Multifd(channel) => {
                 channel.last.map(|id| (&*channel.blocks[usize::from(id.block)], id.page))
             }
-            Parser::Unknown | Parser::Other => None,
+            Parser::Unknown | Parser::Nbd | Parser::Other => None,
         }
+    }
+
+    /// Whether the connection copies a disk.
+    pub fn is_disk(&self) -> bool {
+        matches!(self.parser, Parser::Nbd)
     }
 
     /// Why pages are no longer found in a connection that has some.
@@ -135,6 +141,8 @@ impl Splitter {
             self.parser = match u32::from_be_bytes(*magic) {
                 STREAM_MAGIC => Parser::Main(Box::new(StreamParser::onlooker())),
                 crate::stream::multifd::MAGIC => Parser::Multifd(multifd::Channel::default()),
+                // A client of NBD begins with two flags.
+                0..=3 => Parser::Nbd,
                 _ => Parser::Other,
             };
         }
@@ -147,7 +155,7 @@ impl Splitter {
             Parser::Multifd(channel) => channel
                 .parse(buf, &mut self.items)
                 .ok_or_else(|| "a multifd packet is compressed, or of an unknown kind".to_owned()),
-            Parser::Other => Ok(buf.len()),
+            Parser::Nbd | Parser::Other => Ok(buf.len()),
         };
         // Only the rest of the buffer can follow it.
         for item in self.items.iter().rev().take(2) {
