@@ -69,6 +69,8 @@ pub struct Drive {
     pub shareable: bool,
     /// Its image opens only with a secret.
     pub encrypted: bool,
+    /// QEMU reaches its volume over the network, and does not open the device.
+    pub is_direct: bool,
     /// Whether libvirt may do without its image.
     pub startup: Startup,
     /// The nearest one first. None if the XML leaves them to the image's header, as definitions do.
@@ -149,6 +151,8 @@ struct Named {
     volume: Option<String>,
     #[serde(rename = "@startupPolicy", default)]
     startup: String,
+    #[serde(rename = "@mode", default)]
+    mode: String,
     encryption: Option<IgnoredAny>,
 }
 
@@ -191,6 +195,7 @@ impl Disk {
         };
         Some(Drive {
             startup,
+            is_direct: self.source.mode == "direct",
             name: self.target.name,
             alias: self.alias.map(|alias| alias.name),
             encrypted: self.encryption.is_some() || self.source.encryption.is_some(),
@@ -270,5 +275,17 @@ mod tests {
         assert_eq!(of("cdrom", "optional"), Startup::Optional);
         assert_eq!(of("floppy", "requisite"), Startup::Requisite);
         assert_eq!([of("cdrom", "mandatory"), of("disk", "optional")], [Startup::Mandatory; 2]);
+    }
+
+    #[test]
+    fn a_volume_of_iscsi_may_be_reached_without_its_device() {
+        let is_direct = |mode: &str| {
+            let xml = format!(
+                "<domain><devices><disk><source pool='san' volume='unit:0:0:1' mode='{mode}'/>
+                 <target dev='vda'/></disk></devices></domain>"
+            );
+            drives(&xml).unwrap()[0].is_direct
+        };
+        assert_eq!([is_direct("direct"), is_direct("host")], [true, false]);
     }
 }

@@ -275,7 +275,8 @@ fn of_domain(disk: &Located) -> Vec<Image> {
     };
     let is_qcow2 = drive.format == "qcow2";
     let is_chained = is_qcow2 && drive.bases.is_none();
-    let (is_open, is_optional) = (!is_detached, drive.startup != Startup::Mandatory);
+    let is_open = !is_detached && !drive.is_direct;
+    let is_optional = drive.startup != Startup::Mandatory;
     let top = Image {
         source: drive.source,
         path,
