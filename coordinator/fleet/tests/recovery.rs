@@ -333,6 +333,7 @@ fn no_other_host_is_ordered_to_start_a_copy() {
     recover(&mut desk, true).unwrap();
     obey(&mut desk, "b1", Refused("it was deleted".into()));
     assert_eq!((task(&mut desk), reason(&desk, "a1").as_str()), (None, "on b1: it was deleted"));
+    assert!(!advice(&desk).contains("can boot"), "{}", advice(&desk));
 }
 
 #[test]
@@ -437,4 +438,17 @@ fn records_of_fb0f86e1_are_read_and_written_unchanged() {
     let recovery = r#"{"since":9,"stage":"fenced","places":[],"restarts":{"db":{"uuid":null,"state":"started","host":"b1","refused_by":[],"reason":""}}}"#;
     let read: rackferry_fleet::Recovery = serde_json::from_str(recovery).unwrap();
     assert_eq!(serde_json::to_string(&read).unwrap(), recovery);
+}
+
+#[test]
+fn a_vm_that_has_booted_from_a_copy_can_go_back_to_the_disks_of_its_old_host() {
+    let (mut desk, b1) = both_lost();
+    recover(&mut desk, true).unwrap();
+    obey(&mut desk, "b1", Done);
+    desk.report(b1, db(Running));
+    assert_eq!(task(&mut desk), None);
+    desk.pass(SECOND);
+    desk.handle(Event::Disconnected(b1));
+    join(&mut desk, "a1", vec![]);
+    assert!(advice(&desk).contains("the copy of its disks on a1"), "{}", advice(&desk));
 }

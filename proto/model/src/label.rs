@@ -132,14 +132,22 @@ fn meant_by_key(typed: &str, known: &Known<'_>) -> Option<String> {
     })
 }
 
-/// Whether a word differs from a known one only in its spelling, or by one keystroke. Members of a
+/// Whether a word differs from a known one only in its spelling or length, or by one keystroke. Members of a
 /// series, such as `db1` and `db2` or `zone-a` and `zone-b`, are different things.
 fn is_slip(typed: &str, known: &str) -> bool {
     let (ours, theirs) = (folded(typed), folded(known));
     if ours.is_empty() || theirs.is_empty() {
         return false;
     }
-    ours == theirs || (is_one_edit(&ours, &theirs) && series(typed) != series(known))
+    let is_near = is_one_edit(&ours, &theirs) && series(typed) != series(known);
+    ours == theirs || is_near || is_short_for(typed, known) || is_short_for(known, typed)
+}
+
+/// As `prod` for `production`, or `role` for `app.io/role`.
+fn is_short_for(short: &str, long: &str) -> bool {
+    let is_rest = |rest: &str| rest.chars().all(char::is_alphabetic);
+    short.len() >= 3 && long.strip_prefix(short).is_some_and(is_rest)
+        || long.rsplit_once('/').is_some_and(|(_, name)| name == short)
 }
 
 /// Without capitals, punctuation and leading zeros.
@@ -247,6 +255,9 @@ mod tests {
             ("shard!=db", "shard=db1"),
             ("shard!=db-01", "shard=db1"),
             ("shard!=dbl", "shard=db1"),
+            ("tier!=webserver", "tier=web"),
+            ("!pin", "pinned"),
+            ("app.io/tier!=db", "tier"),
             ("!db", "tier=db"),
             ("db!=tier", "tier=db"),
             ("zone!=b,!tier:db", "tier=db"),

@@ -29,7 +29,7 @@ const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
 pub struct MayRun;
 
 #[derive(Debug, thiserror::Error)]
-#[error("its backup has not ended yet")]
+#[error("its backup has not ended yet; see that agent's log")]
 struct StillPaired;
 
 /// From disks that this host shares with the dead one.

@@ -42,14 +42,16 @@ fn copy(state: &State, pair: &Pair, [host, owner]: [&HostName; 2], age_ms: u64) 
 }
 
 /// Forgets a copy that is of no more use. If the VM has booted from it, its former owner is fenced
-/// like a replaced primary.
+/// and leaves a copy, like a replaced primary.
 pub(super) fn follow_owner(state: &State, record: &mut ProtectionRecord) {
     let Some(kept) = record.kept.take() else { return };
     let Some(vm) = state.store.vms().get(&record.vm) else { return };
     if vm.owner == kept.host {
         if !planted!(state, OwnerOfCopyNotFenced) {
-            record.fenced.insert(kept.owner, kept.session);
+            record.fenced.insert(kept.owner.clone(), kept.session);
         }
+        let at = Moment(state.now.0.saturating_sub(state.silent_for(&kept.owner).unwrap_or(0)));
+        record.kept = Some(KeptCopy { host: kept.owner, owner: kept.host, at, ..kept });
     } else if vm.owner == kept.owner
         && (record.is_wanted || vm.starting_on.as_ref() == Some(&kept.host))
     {

@@ -283,9 +283,7 @@ pub(super) fn answered(
         RecoveryAnswer::Unknown(why) => explain(state, dead, vm, why),
         RecoveryAnswer::Locked(why) if is_leased => {
             ownership.give_up_start(state, vm, host);
-            let why = format!(
-                "a disk is locked, perhaps by {dead} until its lease ends; on {host}: {why}"
-            );
+            let why = format!("a disk is locked or in use, so this is retried; on {host}: {why}");
             update(state, dead, vm, |it| (it.state, it.host, it.reason) = (Waiting, None, why));
         }
         RecoveryAnswer::Locked(why) => {

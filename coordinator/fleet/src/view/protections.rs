@@ -12,7 +12,8 @@ use crate::{
         kept,
         verdict::{OUTDATED_MS, SILENT_MS, Side},
     },
-    records::{Pair, PairStage, ProtectionRecord},
+    records::{KeptCopy, Pair, PairStage, ProtectionRecord},
+    recovery,
     state::State,
 };
 
@@ -79,7 +80,16 @@ fn is_silent(state: &State, host: &HostName) -> bool {
 
 fn without_primary(state: &State, vm: &VmName, host: &HostName) -> (ProblemCode, String, String) {
     let cause = format!("its host {host} does not report, and it has no backup");
+    let restart = recovery::of(state, host).and_then(|it| it.restarts.get(vm));
+    let refusal = |it: &KeptCopy| restart.filter(|restart| restart.refused_by.contains(&it.host));
     let (cause, fix) = match kept::usable(state, vm) {
+        Some(it) if refusal(it).is_some() => (
+            format!(
+                "{cause}; it has not booted from its copy: {}",
+                restart.map_or("", |it| &it.reason)
+            ),
+            format!("mend that, then: rackferry recover {host}; or bring {host} back"),
+        ),
         Some(it) => {
             (format!("{cause}; it can boot from {}", kept::describe(state, it)), kept::advice(it))
         }

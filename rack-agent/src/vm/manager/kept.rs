@@ -1,16 +1,19 @@
 //! The disks that a pair has left on this host, from which its VM can boot if no newer ones exist
 //! (decision 77). Their note is `kept/NAME.json` in the state directory.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use rackferry_migrator::replication::redo;
-use rustix::fs::{AtFlags, RenameFlags, renameat, renameat_with, statat, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, openat, renameat, renameat_with, unlinkat};
+use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, unless_missing};
+use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes, unless_missing};
 use super::{Inner, VmManager};
 use crate::metrics;
 use crate::vm::error::blocking;
@@ -25,26 +28,46 @@ const OF_BACKUP: &str = ".rackferry-backup";
 /// Of a copy that has lost an image. It must not replace one that is whole.
 const OF_PART: &str = ".rackferry-partial";
 
+/// Identifies an image under any name. File systems reuse inodes, and images do not shrink.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ImageMark {
+    inode: u64,
+    created: Option<SystemTime>,
+    bytes: u64,
+}
+
+impl ImageMark {
+    pub(super) fn of(about: &Metadata) -> Self {
+        Self { inode: about.ino(), created: about.created().ok(), bytes: about.len() }
+    }
+
+    fn is_at(self, folder: &File, file: &Path) -> io::Result<bool> {
+        let found = metadata(folder, file)?.as_ref().map(Self::of);
+        Ok(found.is_some_and(|it| Self { bytes: it.bytes.min(self.bytes), ..it } == self))
+    }
+}
+
 impl VmManager {
     /// The copy that this pair, or a later one, has left.
     pub(crate) fn kept_copy(&self, name: &str, pair: MigrationId) -> Result<ReplicaNote> {
         let note = read_note(&self.inner.kept_path(name)?)?;
-        // Earlier agents have not flushed their backups, and have noted no inodes.
-        let is_usable = |it: &ReplicaNote| it.session >= pair && it.inodes.len() == it.images.len();
+        // Earlier agents have not flushed their backups, and have noted no marks.
+        let is_usable = |it: &ReplicaNote| it.session >= pair && it.marks.len() == it.images.len();
         note.filter(is_usable).context("its agent has no record of a usable copy")
     }
 
     /// Gives the images of a copy their names back. May be repeated. Not cancel safe.
     pub(crate) async fn bring_back(&self, name: &str, note: &ReplicaNote) -> Result<()> {
-        for (path, &inode) in note.images.iter().zip(&note.inodes) {
+        for (path, &mark) in note.images.iter().zip(&note.marks) {
             let suffix = note.suffix();
             let rename = move |folder: &File, file: &Path| {
-                let aside = with_suffix(file, suffix);
-                if has_inode(folder, file, inode)? {
+                let aside = with_suffix(file, &suffix);
+                if mark.is_at(folder, file)? {
                     return Ok(());
                 }
-                if !has_inode(folder, &aside, inode)? {
-                    let why = format!("its copy {} was deleted or replaced", aside.display());
+                if !mark.is_at(folder, &aside)? {
+                    let why =
+                        format!("its copy {} was deleted, replaced or truncated", aside.display());
                     return Err(io::Error::other(why));
                 }
                 Ok(renameat_with(folder, aside, folder, file, RenameFlags::NOREPLACE)?)
@@ -56,11 +79,11 @@ impl VmManager {
 
     /// Undoes [`VmManager::bring_back`] for a VM that has not started. Not cancel safe.
     pub(crate) async fn put_aside(&self, name: &str, note: &ReplicaNote) -> Result<()> {
-        for (path, &inode) in note.images.iter().zip(&note.inodes) {
+        for (path, &mark) in note.images.iter().zip(&note.marks) {
             let suffix = note.suffix();
             let rename = move |folder: &File, file: &Path| {
-                if has_inode(folder, file, inode)? {
-                    let aside = with_suffix(file, suffix);
+                if mark.is_at(folder, file)? {
+                    let aside = with_suffix(file, &suffix);
                     renameat_with(folder, file, folder, aside, RenameFlags::NOREPLACE)?;
                 }
                 Ok(())
@@ -87,6 +110,7 @@ impl Inner {
 
     /// Renames the images of a copy whose QEMU is gone, and keeps its note. May be repeated.
     pub(super) async fn keep(&self, name: &str, note: &ReplicaNote) -> Result<(), VmError> {
+        let note = &self.with_free_suffix(name, note.clone()).await?;
         let is_whole = self.is_whole(name, note).await?;
         if !is_whole {
             self.remove_journal(name, note).await?;
@@ -95,9 +119,9 @@ impl Inner {
             metrics::fallback("checkpoint_not_completed", name, format!("{error:#}"));
         }
         for path in &note.images {
-            let suffix = if is_whole { note.suffix() } else { OF_PART };
+            let suffix = if is_whole { note.suffix() } else { OF_PART.to_owned() };
             let rename = move |folder: &File, file: &Path| {
-                let renamed = renameat(folder, file, folder, with_suffix(file, suffix));
+                let renamed = renameat(folder, file, folder, with_suffix(file, &suffix));
                 unless_missing(renamed.map_err(Into::into)).map(drop)
             };
             self.in_folder(name, path, rename).await?;
@@ -121,13 +145,38 @@ impl Inner {
         self.remove_replica_note(name).await
     }
 
+    /// VMs of different hosts may have disks of the same path, and no copy may replace another VM's.
+    async fn with_free_suffix(
+        &self,
+        name: &str,
+        mut note: ReplicaNote,
+    ) -> Result<ReplicaNote, VmError> {
+        let folder = self.config.state_dir.join(FOLDER);
+        let mut is_taken = false;
+        for (other, kept) in read_notes(&folder)? {
+            let has_path = kept.images.iter().any(|path| note.images.contains(path));
+            is_taken |= other != name && has_path && kept.suffix() == note.suffix();
+        }
+        for path in &note.images {
+            let suffix = note.suffix();
+            let is_folder = move |folder: &File, file: &Path| {
+                Ok(metadata(folder, &with_suffix(file, &suffix))?.is_some_and(|it| it.is_dir()))
+            };
+            is_taken |= self.in_folder(name, path, is_folder).await?;
+        }
+        if is_taken && note.kept_for.is_none() {
+            note.kept_for = Some(name.to_owned());
+            self.write_replica_note(name, note.clone()).await?;
+        }
+        Ok(note)
+    }
+
     /// Whether each image is the file that was noted, under its name or renamed already.
     async fn is_whole(&self, name: &str, note: &ReplicaNote) -> Result<bool, VmError> {
-        for (path, &inode) in note.images.iter().zip(&note.inodes) {
+        for (path, &mark) in note.images.iter().zip(&note.marks) {
             let suffix = note.suffix();
             let find = move |folder: &File, file: &Path| {
-                Ok(has_inode(folder, file, inode)?
-                    || has_inode(folder, &with_suffix(file, suffix), inode)?)
+                Ok(mark.is_at(folder, file)? || mark.is_at(folder, &with_suffix(file, &suffix))?)
             };
             if !self.in_folder(name, path, find).await? {
                 return Ok(false);
@@ -162,8 +211,9 @@ impl Inner {
 }
 
 impl ReplicaNote {
-    fn suffix(&self) -> &'static str {
-        if self.is_backup { OF_BACKUP } else { OF_PRIMARY }
+    fn suffix(&self) -> String {
+        let role = if self.is_backup { OF_BACKUP } else { OF_PRIMARY };
+        self.kept_for.as_ref().map_or_else(|| role.to_owned(), |vm| format!("{role}.{vm}"))
     }
 
     /// Beside the last image. Its name has the session, so that no other copy gets its writes.
@@ -179,7 +229,79 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn has_inode(folder: &File, file: &Path, inode: u64) -> io::Result<bool> {
-    let about = statat(folder, file, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into);
-    Ok(unless_missing(about)?.is_some_and(|about| about.st_ino == inode))
+fn metadata(folder: &File, file: &Path) -> io::Result<Option<Metadata>> {
+    let opened = openat(folder, file, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    unless_missing(opened.map_err(Into::into))?.map(|it| File::from(it).metadata()).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vm::ManagerConfig;
+
+    struct Host {
+        folder: tempfile::TempDir,
+        vms: VmManager,
+    }
+
+    impl Host {
+        async fn new() -> Self {
+            let folder = tempfile::tempdir().unwrap();
+            let config = ManagerConfig {
+                state_dir: folder.path().join("state"),
+                memory_ceiling_bytes: 0,
+                qemu: Default::default(),
+                preallocate: None,
+                policy: Default::default(),
+                qemu_uids: Default::default(),
+                devices: Default::default(),
+            };
+            Self { vms: VmManager::open(config).await.unwrap().0, folder }
+        }
+
+        fn path(&self, suffix: &str) -> PathBuf {
+            self.folder.path().join(format!("disk{suffix}"))
+        }
+
+        /// A complete backup of a VM ends. Its disk has the VM's name.
+        async fn keep(&self, vm: &str) -> ReplicaNote {
+            fs::write(self.path(""), vm).unwrap();
+            let note =
+                ReplicaNote { is_backup: true, images: vec![self.path("")], ..Default::default() };
+            self.vms.change_replica_note(vm, |old| *old = Some(note)).await.unwrap();
+            self.vms.note_complete(vm).await.unwrap();
+            self.vms.remove_replica(vm, MigrationId(0)).await.unwrap();
+            assert!(!self.path("").is_symlink() && !self.path("").exists());
+            self.vms.kept_copy(vm, MigrationId(0)).unwrap()
+        }
+
+        async fn assert_comes_back(&self, vm: &str, note: &ReplicaNote) {
+            self.vms.bring_back(vm, note).await.unwrap();
+            assert_eq!(fs::read_to_string(self.path("")).unwrap(), vm);
+            self.vms.put_aside(vm, note).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_copy_replaces_neither_that_of_another_vm_nor_a_folder() {
+        let host = Host::new().await;
+        let (db, web) = (host.keep("db").await, host.keep("web").await);
+        host.assert_comes_back("db", &db).await;
+        host.assert_comes_back("web", &web).await;
+
+        let host = Host::new().await;
+        fs::create_dir(host.path(OF_BACKUP)).unwrap();
+        host.assert_comes_back("db", &host.keep("db").await).await;
+    }
+
+    #[tokio::test]
+    async fn a_disk_may_be_a_link_but_a_copy_must_be_whole() {
+        let host = Host::new().await;
+        std::os::unix::fs::symlink("disk-real", host.path("")).unwrap();
+        let note = host.keep("db").await;
+        host.assert_comes_back("db", &note).await;
+        fs::write(host.path("-real"), "").unwrap();
+        let why = format!("{:#}", host.vms.bring_back("db", &note).await.unwrap_err());
+        assert!(why.contains("truncated"), "{why}");
+    }
 }

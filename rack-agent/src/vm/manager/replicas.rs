@@ -6,7 +6,6 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use rackferry_migrator::replication::{Files, Image};
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use serde::{Deserialize, Serialize};
 
+use super::kept::ImageMark;
 use super::{Inner, VmManager};
 use crate::host::storage::blank;
 use crate::metrics;
@@ -46,7 +46,10 @@ pub(crate) struct ReplicaNote {
     pub is_destroyed: bool,
     /// Of `images`, once they are complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub inodes: Vec<u64>,
+    pub marks: Vec<ImageMark>,
+    /// The VM's name, if the names of its kept images need it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept_for: Option<String>,
     /// Of a backup: the images as its journal numbers them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<Image>,
@@ -65,16 +68,7 @@ pub(crate) struct NotedDomain {
 impl VmManager {
     /// The notes that an earlier agent has left.
     pub(crate) fn replica_notes(&self) -> Result<Vec<(String, ReplicaNote)>, VmError> {
-        let (folder, mut notes) = (self.inner.replicas(), Vec::new());
-        for entry in
-            unless_missing(fs::read_dir(&folder)).map_err(at(&folder))?.into_iter().flatten()
-        {
-            let file = entry.map_err(at(&folder))?.file_name();
-            if let Some(name) = file.to_str().and_then(|file| file.strip_suffix(NOTE)) {
-                notes.extend(self.replica_note(name)?.map(|note| (name.to_owned(), note)));
-            }
-        }
-        Ok(notes)
+        read_notes(&self.inner.replicas())
     }
 
     pub(crate) fn replica_note(&self, name: &str) -> Result<Option<ReplicaNote>, VmError> {
@@ -161,20 +155,23 @@ impl VmManager {
     }
 
     pub(crate) async fn open_image(&self, name: &str, path: &Path) -> Result<fs::File, VmError> {
-        self.inner.in_folder(name, path, |folder, file| open(folder, file, OFlags::RDONLY)).await
+        let (policy, whole) = (self.inner.config.policy.clone(), path.to_owned());
+        let open = move |_: &fs::File, _: &Path| policy.open(&whole, OFlags::RDONLY, Mode::empty());
+        self.inner.in_folder(name, path, open).await
     }
 
     /// From now on the images of a copy hold whole disks, and are never deleted. Cancel safe.
     pub(crate) async fn note_complete(&self, name: &str) -> Result<(), VmError> {
         let dir = self.inner.state.vm(name);
         images::keep(&dir).map_err(at(dir.path()))?;
-        let mut inodes = Vec::new();
+        let mut marks = Vec::new();
         for path in self.replica_note(name)?.into_iter().flat_map(|note| note.images) {
-            inodes.push(self.open_image(name, &path).await?.metadata().map_err(at(&path))?.ino());
+            let about = self.open_image(name, &path).await?.metadata().map_err(at(&path))?;
+            marks.push(ImageMark::of(&about));
         }
         let complete = |note: &mut Option<ReplicaNote>| {
             if let Some(note) = note {
-                (note.is_complete, note.inodes) = (true, inodes);
+                (note.is_complete, note.marks) = (true, marks);
             }
         };
         self.change_replica_note(name, complete).await
@@ -298,7 +295,13 @@ impl Inner {
     ) -> Result<T, VmError> {
         let policy = self.config.policy.clone();
         let work = move |path: &Path| {
-            let (folder, file) = policy.open_folder(path)?;
+            // A link is renamed itself, so that its name is free. A policy may allow only the file.
+            let flags = OFlags::PATH | OFlags::DIRECTORY;
+            let named = path.parent().and_then(|it| policy.open(it, flags, Mode::empty()).ok());
+            let (folder, file) = match named.zip(path.file_name()) {
+                Some((folder, file)) => (folder, file.to_owned()),
+                None => policy.open_folder(path)?,
+            };
             let changed = change(&folder, file.as_ref())?;
             fsync(open(&folder, ".".as_ref(), OFlags::RDONLY)?)?;
             Ok(changed)
@@ -312,6 +315,18 @@ impl Inner {
 fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// By VM.
+pub(super) fn read_notes(folder: &Path) -> Result<Vec<(String, ReplicaNote)>, VmError> {
+    let mut notes = Vec::new();
+    for entry in unless_missing(fs::read_dir(folder)).map_err(at(folder))?.into_iter().flatten() {
+        let file = entry.map_err(at(folder))?.file_name();
+        if let Some(name) = file.to_str().and_then(|file| file.strip_suffix(NOTE)) {
+            notes.extend(read_note(&folder.join(&file))?.map(|note| (name.to_owned(), note)));
+        }
+    }
+    Ok(notes)
 }
 
 pub(super) fn read_note(path: &Path) -> Result<Option<ReplicaNote>, VmError> {

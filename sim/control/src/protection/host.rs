@@ -142,7 +142,7 @@ impl Host {
     }
 
     pub fn remove_restarted(&mut self) {
-        self.vm.take_if(|_| self.replica.is_none());
+        self.vm.take_if(|_| self.replica.as_ref().is_none_or(|it| it.state == Done));
     }
 
     pub fn kill_agent(&mut self) {

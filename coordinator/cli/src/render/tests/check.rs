@@ -51,13 +51,13 @@ pub(super) fn checks() -> Vec<v1::VmCheck> {
 }
 
 #[test]
-fn a_qemu_that_no_agent_manages_is_named_and_cannot_move() {
+fn a_qemu_that_no_agent_manages_is_named_and_does_not_change_the_result() {
     let all = checks();
     let text = json::checks(&views(&all[..1]), &views(&all[1..]));
     let answer: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
         (&answer["result_code"], &answer["unmanaged"][0]["vm"]),
-        (&3.into(), &"gpu-1".into())
+        (&0.into(), &"gpu-1".into())
     );
 }
 
