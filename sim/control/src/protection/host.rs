@@ -245,7 +245,7 @@ impl Host {
         let replica = self.replica.iter().map(|it| ReplicaReport {
             vm: it.duty.vm.clone(),
             session: it.duty.session,
-            state: if it.is_primary() && is_dead { Died } else { it.state },
+            state: if it.is_primary() && is_dead && it.state != Done { Died } else { it.state },
             reason: String::new(),
             age_ms: now.since(it.checkpointed) / 1_000_000,
             figures: Default::default(),
