@@ -75,7 +75,8 @@ pub async fn start_copy(mover: &Mover, order: &v1::RecoveryOrder) -> Result<()> 
         start_from(mover, order, definition).await
     };
     match started.await {
-        Ok(()) => vms.forget_kept(name).await.context(MayRun),
+        // The note stays: the VM may die before the coordinator learns that it has run.
+        Ok(()) => Ok(()),
         Err(error) if runs => Err(error.context(MayRun)),
         Err(error) if error.is::<MayRun>() => Err(error),
         Err(error) => match vms.put_aside(name, &note).await {

@@ -384,6 +384,10 @@ fn forget_gone(state: &mut State, host: &HostName) {
         .filter(|vm| !expected(state, host, &vm.name))
         // A backup may be all that is left of it, and is listed only once it runs.
         .filter(|vm| state.store.pair(&vm.name).is_none())
+        .filter(|vm| {
+            let kept = state.store.protections().get(&vm.name).and_then(|it| it.kept.as_ref());
+            kept.is_none_or(|kept| !kept.is_last)
+        })
         .map(|vm| vm.name.clone())
         .collect();
     if gone.is_empty() {

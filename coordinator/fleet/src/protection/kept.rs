@@ -33,27 +33,29 @@ pub(super) fn give_up(state: &State, record: &mut ProtectionRecord) -> Option<Pa
 
 /// What the primary of a pair leaves at a failover.
 pub(super) fn of_primary(state: &State, pair: &Pair, age_ms: u64) -> KeptCopy {
-    copy(state, pair, [&pair.primary, &pair.backup], age_ms)
+    KeptCopy { is_last: true, ..copy(state, pair, [&pair.primary, &pair.backup], age_ms) }
 }
 
 fn copy(state: &State, pair: &Pair, [host, owner]: [&HostName; 2], age_ms: u64) -> KeptCopy {
     let at = Moment(state.now.0.saturating_sub(age_ms.saturating_mul(MS_NS)));
-    KeptCopy { host: host.clone(), owner: owner.clone(), session: pair.session, at }
+    KeptCopy { host: host.clone(), owner: owner.clone(), session: pair.session, at, is_last: false }
 }
 
 /// Forgets a copy that is of no more use. If the VM has booted from it, its former owner is fenced
 /// and leaves a copy, like a replaced primary.
 pub(super) fn follow_owner(state: &State, record: &mut ProtectionRecord) {
-    let Some(kept) = record.kept.take() else { return };
+    let Some(mut kept) = record.kept.take() else { return };
+    kept.is_last &= state.listed_vm(&kept.owner, &record.vm).is_none();
     let Some(vm) = state.store.vms().get(&record.vm) else { return };
     if vm.owner == kept.host {
         if !planted!(state, OwnerOfCopyNotFenced) {
             record.fenced.insert(kept.owner.clone(), kept.session);
         }
         let at = Moment(state.now.0.saturating_sub(state.silent_for(&kept.owner).unwrap_or(0)));
-        record.kept = Some(KeptCopy { host: kept.owner, owner: kept.host, at, ..kept });
+        record.kept =
+            Some(KeptCopy { host: kept.owner, owner: kept.host, at, is_last: false, ..kept });
     } else if vm.owner == kept.owner
-        && (record.is_wanted || vm.starting_on.as_ref() == Some(&kept.host))
+        && (record.is_wanted || kept.is_last || vm.starting_on.as_ref() == Some(&kept.host))
     {
         record.kept = Some(kept);
     }

@@ -123,6 +123,7 @@ fn decide(state: &mut State, record: &mut ProtectionRecord, pair: Pair) {
             record.pair = Some(Pair { stage, since: state.now, ..pair });
         }
         Verdict::Complete => {
+            record.kept.iter_mut().for_each(|kept| kept.is_last = false);
             record.pair = None;
             place::retry(state, record);
         }

@@ -91,7 +91,7 @@ impl Protector {
         may_discard(state, vm, pair.as_ref().filter(|_| !force))?;
         let has_backup = pair.is_some_and(|pair| pair.stage != PairStage::Seeding);
         if let Some(kept) = kept::usable(state, vm).filter(|_| !force && !has_backup)
-            && state.silent_for(&kept.owner).is_some()
+            && (kept.is_last && record.pair.is_none() || state.silent_for(&kept.owner).is_some())
         {
             let why = format!(
                 "may have no more than {}; {}; to give it up: rackferry unprotect --force {vm}",
@@ -100,6 +100,7 @@ impl Protector {
             );
             return Err(Refusal::Protection(vm.clone(), why));
         }
+        record.kept.iter_mut().for_each(|kept| kept.is_last &= !force);
         kept::follow_owner(state, &mut record);
         self.save(state, record);
         Ok(())

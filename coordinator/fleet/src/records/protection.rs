@@ -36,6 +36,8 @@ pub struct KeptCopy {
     pub session: MigrationId,
     /// When the disks were as the copy has them, approximately.
     pub at: Moment,
+    /// The owner has not listed the VM since it took over, so it may not have it.
+    pub is_last: bool,
 }
 
 /// A primary and its backup. It ends in one of two ways: it is removed before

@@ -56,6 +56,13 @@ pub(super) fn problem(state: &State, record: &ProtectionRecord) -> Option<Proble
     {
         Some(pair) => of_pair(state, record, pair)?,
         None if is_silent(state, &host) => without_primary(state, &vm, &host),
+        None if record.kept.as_ref().is_some_and(|kept| kept.is_last) => (
+            ProblemCode::VmDown,
+            format!(
+                "{host} died while it took the VM over; only kept copies of its disks are left"
+            ),
+            format!("stop the agent of {host}, then: rackferry recover {host} --force"),
+        ),
         None if reason.is_empty() => (
             ProblemCode::Unprotected,
             "its backup is not ready yet".into(),

@@ -92,12 +92,6 @@ impl VmManager {
         }
         Ok(())
     }
-
-    /// The copy has become the VM.
-    pub(crate) async fn forget_kept(&self, name: &str) -> Result<()> {
-        unless_missing(tokio::fs::remove_file(self.inner.kept_path(name)?).await)?;
-        Ok(())
-    }
 }
 
 impl Inner {

@@ -134,14 +134,19 @@ impl Host {
         } else if self.replica.is_some() {
             return RecoveryAnswer::Unknown("it is still being removed".into());
         }
-        let Some(kept) = self.kept.take_if(|kept| kept.session >= session) else {
+        let Some(kept) = self.kept.filter(|kept| kept.session >= session) else {
             return RecoveryAnswer::Refused("no copy".into());
         };
         self.vm = Some(clients.next_life(kept.count));
         RecoveryAnswer::Done
     }
 
-    pub fn remove_restarted(&mut self) {
+    /// It has a duty, or has not learned yet that it has none.
+    pub fn is_paired(&self) -> bool {
+        self.replica.is_some() || self.duties.as_ref().is_none_or(|all| !all.is_empty())
+    }
+
+    pub fn remove_leftover(&mut self) {
         self.vm.take_if(|_| self.replica.as_ref().is_none_or(|it| it.state == Done));
     }
 

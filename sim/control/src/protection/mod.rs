@@ -55,6 +55,7 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         world.hosts.iter_mut().for_each(Host::repair);
         let answers = world.clients.answers;
         world.revive();
+        world.recover_empty_owner();
         world.step()?;
         let is_protected =
             world.view().is_some_and(|it| it.state.0 == Some(ProtectionState::Protected));
@@ -102,6 +103,11 @@ impl World<'_> {
         if !host.has_agent || !host.reaches_coordinator || self.dice.chance(200) {
             return;
         }
+        self.deliver(at);
+    }
+
+    fn deliver(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
         let events = if let Some(Stream { connection, up, down }) = &mut host.stream {
             host.duties = down.take().or(host.duties.take());
             up.drain(..).map(|said| Event::Said(*connection, said)).collect()
@@ -151,7 +157,7 @@ impl World<'_> {
         }
     }
 
-    /// An operator tries both ways to bring back a dead VM.
+    /// An operator tries both ways to bring back a dead VM, and removes a dead copy that is left over.
     fn revive(&mut self) {
         for at in 0..self.hosts.len() {
             let Host { name, vm: Some(Vm { is_dead: true, .. }), has_agent: true, .. } =
@@ -161,6 +167,9 @@ impl World<'_> {
             };
             let name = name.clone();
             let owns = self.fleet.vm(&VM.into()).is_none_or(|vm| vm.owner == name);
+            if !owns {
+                self.hosts[at].remove_leftover();
+            }
             self.fail_over();
             if owns
                 && self

@@ -5,7 +5,7 @@ use rackferry_fleet::{
 };
 
 use super::World;
-use super::host::VM;
+use super::host::{Host, VM};
 use crate::invariants::Violation;
 
 impl World<'_> {
@@ -23,22 +23,38 @@ impl World<'_> {
         self.hosts[at].is_off = !is_refused;
     }
 
+    /// An operator recovers a host that has returned without the VM that it owns.
+    pub(super) fn recover_empty_owner(&mut self) {
+        let is_idle = |host: &Host| host.vm.is_none() && host.stream.is_some() && !host.is_paired();
+        let owner = self.fleet.vm(&VM.into()).map(|vm| vm.owner.clone());
+        let at = self.hosts.iter().position(|host| Some(&host.name) == owner.as_ref());
+        if let Some(at) = at.filter(|_| self.hosts.iter().all(is_idle)) {
+            self.recover(at);
+        }
+    }
+
     /// Carries out the tasks of recoveries.
     pub(super) fn restart(&mut self) {
         for task in self.turn(Fleet::recovery_tasks) {
-            let host = self.hosts.iter_mut().find(|host| host.name == task.host);
-            let host = host.filter(|host| host.stream.is_some() && host.reaches_coordinator);
-            let answer = match (&task.step, host) {
+            let at = self.hosts.iter().position(|host| {
+                host.name == task.host && host.stream.is_some() && host.reaches_coordinator
+            });
+            let answer = match (&task.step, at.map(|at| &mut self.hosts[at])) {
                 (_, None) => RecoveryAnswer::Unknown("its agent does not answer".into()),
                 (RecoveryStep::Start { copy: Some(session), .. }, Some(host)) => {
                     host.start_copy(*session, &mut self.clients)
                 }
                 (RecoveryStep::Remove { .. }, Some(host)) => {
-                    host.remove_restarted();
+                    host.remove_leftover();
                     RecoveryAnswer::Done
                 }
                 _ => RecoveryAnswer::Refused("its disks are local".into()),
             };
+            // An agent sends its list before its answer.
+            if let Some(at) = at {
+                self.hosts[at].report(self.now);
+                self.deliver(at);
+            }
             self.turn(|fleet, now, out| fleet.recovery_answered(&task, answer, now, out));
         }
         for host in &mut self.hosts {
