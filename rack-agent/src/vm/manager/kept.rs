@@ -246,7 +246,10 @@ mod tests {
                 memory_ceiling_bytes: 0,
                 qemu: Default::default(),
                 preallocate: None,
-                policy: Default::default(),
+                policy: crate::policy::Policy {
+                    paths: vec![folder.path().to_owned()],
+                    ..Default::default()
+                },
                 qemu_uids: Default::default(),
                 devices: Default::default(),
             };
