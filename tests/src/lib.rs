@@ -19,6 +19,7 @@
 //!
 //! * [`lab`]: hosts, links, VMs, and daemons on them.
 //! * [`libvirt`]: libvirt's daemon on hosts of the lab.
+//! * [`real`]: Debian guests with services and data, and their clients.
 //! * [`lab_b`]: an emulated machine that has KVM.
 //! * [`bench`](mod@bench): what is measured, beside stock QEMU.
 //! * [`released`]: what released commits stored and offered.
@@ -32,6 +33,7 @@ pub mod leak;
 pub mod libvirt;
 pub mod nova;
 pub mod procs;
+pub mod real;
 pub mod released;
 pub mod trials;
 

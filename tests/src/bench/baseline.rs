@@ -120,7 +120,7 @@ pub fn evacuate(lab: &Lab, vms: Vec<(Vm, Host)>, options: Options) -> Result<(Ve
 }
 
 /// Does this work on all of these, `most` at a time. The results have their order.
-pub(super) fn at_a_time<I: Send, T: Send>(
+pub fn at_a_time<I: Send, T: Send>(
     all: Vec<I>,
     most: usize,
     work: impl Fn(I) -> T + Sync,

@@ -8,6 +8,7 @@ pub mod forecast;
 pub mod limit;
 pub mod placement;
 pub mod present;
+pub mod real;
 mod scans;
 pub mod stream;
 pub mod trace;

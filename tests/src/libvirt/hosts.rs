@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::Libvirt;
+use super::{Libvirt, QEMU, Release};
 use crate::lab::Lab;
 use crate::lab::site::Site;
 use crate::lab::topology::Host;
@@ -17,7 +17,12 @@ pub struct Libvirts<'a>(Vec<Libvirt<'a>>);
 impl<'a> Libvirts<'a> {
     /// Starts them. Agents that are to manage their domains come later.
     pub fn start(lab: &'a Lab) -> Result<Self> {
-        lab.hosts().iter().map(|host| Libvirt::start(lab, host)).collect::<Result<_>>().map(Self)
+        Self::start_release(lab, Release::default())
+    }
+
+    pub fn start_release(lab: &'a Lab, release: Release) -> Result<Self> {
+        let start = |host| Libvirt::start_with(lab, host, release, QEMU);
+        lab.hosts().iter().map(start).collect::<Result<_>>().map(Self)
     }
 
     /// The daemon of a host.
@@ -37,14 +42,24 @@ impl<'a> Libvirts<'a> {
     /// Moves a domain as libvirt does it, over the network of pages. Its pause by libvirt's own
     /// word, milliseconds.
     pub fn migrate(&self, domain: &str, from: &Host, to: &Host) -> Result<u64> {
-        let target = self.of(to)?;
-        let daemon = target.uri();
+        self.migrate_with(domain, from, to, &[])?;
+        let told = self.of(to)?.virsh(&["domjobinfo", "--completed", domain])?;
+        downtime_ms(&told).with_context(|| format!("no pause in: {told}"))
+    }
+
+    /// Runs `virsh migrate --live` with more options.
+    pub fn migrate_with(
+        &self,
+        domain: &str,
+        from: &Host,
+        to: &Host,
+        options: &[&str],
+    ) -> Result<()> {
+        let daemon = self.of(to)?.uri();
         let stream = format!("tcp://{}", to.address);
         let order = ["migrate", "--live", "--persistent", "--undefinesource", domain];
         let places = ["--desturi", &daemon, "--migrateuri", &stream];
-        self.of(from)?.virsh(&[&order[..], &places].concat())?;
-        let told = target.virsh(&["domjobinfo", "--completed", domain])?;
-        downtime_ms(&told).with_context(|| format!("no pause in: {told}"))
+        self.of(from)?.virsh(&[&order[..], &places, options].concat()).map(drop)
     }
 
     /// Fails unless each of these domains runs on one host, and no other host knows it.

@@ -191,8 +191,10 @@ impl<'a> Libvirt<'a> {
             format!(
                 "security_driver = \"{}\"\nuser = \"libvirt-qemu\"\ngroup = \"libvirt-qemu\"\n\
                  namespaces = [ ]\ncgroup_controllers = [ ]\nstdio_handler = \"file\"\n\
-                 swtpm_user = \"libvirt-qemu\"\nswtpm_group = \"libvirt-qemu\"\n{}",
+                 swtpm_user = \"libvirt-qemu\"\nswtpm_group = \"libvirt-qemu\"\n\
+                 shared_filesystems = [ {:?} ]\n{}",
                 security_driver(),
+                shared(lab)?,
                 if folder.join("etc/tls").exists() { MIGRATE_TLS } else { "" }
             ),
         )?;
@@ -371,6 +373,13 @@ fn folder(lab: &Lab, host: &Host) -> PathBuf {
     lab.folder().join(host.name()).join("libvirt")
 }
 
+/// A folder that [`Release::V11_3`] takes for shared storage.
+pub(crate) fn shared(lab: &Lab) -> Result<PathBuf> {
+    let folder = lab.folder().join("shared-images");
+    fs::create_dir_all(&folder)?;
+    Ok(folder)
+}
+
 /// Lets the programs of a host see the cards of its network namespace: the kernel lists them by who
 /// has mounted `/sys`. To be done before they start.
 pub fn show_cards(lab: &Lab, host: &Host) -> Result<()> {
@@ -394,9 +403,10 @@ pub(crate) fn open_to_manager(lab: &Lab, host: &Host, wrapper: &Path) -> Result<
 const MIGRATE_TLS: &str = "migrate_tls_x509_cert_dir = \"/etc/libvirt/tls\"\n";
 
 /// Gives the QEMUs of all hosts certificates for native TLS.
-pub(crate) fn certify(lab: &Lab, script: &Path) -> Result<()> {
+pub(crate) fn certify(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
-        let mut command = Command::new(script);
+        let mut command = Command::new("bash");
+        command.args(["-c", include_str!("certify.sh"), "certify"]);
         command.arg(lab.folder().join("qemu-ca")).arg(folder(lab, host).join("etc/tls"));
         let output = command.arg(host.address.to_string()).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -85,7 +85,7 @@ impl<'a> Cloud<'a> {
         lab.hosts()
             .iter()
             .try_for_each(|host| libvirt::open_to_manager(lab, host, &file("qemu.sh")))?;
-        libvirt::certify(lab, &file("certify.sh"))?;
+        libvirt::certify(lab)?;
         let libvirts = Libvirts::start(lab)?;
         wait("the control plane", || {
             ensure!(

@@ -1,4 +1,4 @@
-//! Rolling upgrade while real guests move: every daemon is stopped in order and started again from
+//! Rolling upgrade while guests move: every daemon is stopped in order and started again from
 //! another folder of programs, one after the other, as in docs/upgrading.md.
 
 use std::collections::BTreeSet;

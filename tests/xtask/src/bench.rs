@@ -16,7 +16,9 @@ use crate::test;
 
 #[derive(Subcommand)]
 pub enum Bench {
-    /// Compare evacuations by Rackferry and by stock QEMU, with the same VMs and links.
+    /// Evacuate Debian guests with services and data, beside `virsh migrate` and beside forecasts.
+    Real(crate::bench_real::Arguments),
+    /// Compare evacuations by Rackferry and by stock QEMU, with the same synthetic VMs and links.
     Evacuate(Evacuate),
     /// Measure what pages cost agents, beside a copy over TLS: whole sessions without QEMU.
     Pages(Pages),
@@ -140,6 +142,7 @@ pub struct Evacuate {
 
 pub fn run(bench: &Bench) -> Result<()> {
     match bench {
+        Bench::Real(arguments) => crate::bench_real::run(arguments),
         Bench::Evacuate(arguments) => evacuate(arguments),
         Bench::Pages(arguments) => pages(arguments),
         Bench::Stream(arguments) => crate::bench_stream::run(arguments),

@@ -6,6 +6,7 @@ mod bench_libvirt;
 mod bench_limit;
 mod bench_placement;
 mod bench_present;
+mod bench_real;
 mod bench_stream;
 mod bench_trace;
 mod carrier;
@@ -49,14 +50,14 @@ enum Command {
     Quick,
     /// Set the machine up, build the daemons and run all tests, end-to-end tests included.
     Test(test::Arguments),
-    /// Evacuate a rack of real guests on this machine, and compare the traffic with stock QEMU's.
+    /// Evacuate a rack of synthetic guests on this machine, and compare the traffic with stock QEMU's.
     Demo(demo::Arguments),
     /// Run a benchmark.
     #[command(subcommand)]
     Bench(bench::Bench),
     /// Compare the downtime of carried migrations with that of stock QEMU.
     Carrier(carrier::Arguments),
-    /// Inject faults while real guests move, and check that no VM is lost or runs twice. Needs
+    /// Inject faults while guests move, and check that no VM is lost or runs twice. Needs
     /// root.
     Faults(faults::Arguments),
     /// Evacuate a rack to hosts with RDMA, and check how much they read by it; in Lab B. Needs
@@ -84,7 +85,7 @@ enum Command {
     Trial(trial::Arguments),
     /// Count the guest writes that stock QEMU loses when its migrations are slowed down.
     Tracking(tracking::Arguments),
-    /// Upgrade every daemon while real guests move. Needs root.
+    /// Upgrade every daemon while guests move. Needs root.
     Upgrade(upgrade::Arguments),
     /// Record the files and commands of a released commit, for the compatibility test.
     #[command(subcommand)]

@@ -25,7 +25,7 @@ pub struct Arguments {
 /// Sets up, runs every test of the workspace, then the simulation's many seeds; or the tests that
 /// are asked for.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    step("set-up", if arguments.long { setup::for_long_tests } else { setup::run })?;
+    step("set-up", if arguments.long { setup::for_long_tests } else { setup::for_tests })?;
     setup::nextest()?;
     // This builds the daemons, too, with assertions.
     let build = ["test", "--workspace", "--no-run", "--quiet"];

@@ -49,7 +49,9 @@ pub fn run(programs: PathBuf, domains: bool, say: impl Fn(&str)) -> Result<Strin
     let libvirt = domains.then(|| Libvirts::start(&lab)).transpose()?;
     say("a coordinator, and an agent on every host");
     let mut site = Site::up(&lab, Settings { programs, ..plan.settings() })?;
-    say("four VMs in rack a: real QEMU guests with a Debian kernel, 256 MiB each, same image");
+    say(
+        "four VMs in rack a: synthetic guests of 256 MiB that cache the same files, which is the best case",
+    );
     let fleet = Fleet::new(&lab, &plan).of_domains(libvirt);
     let list =
         || fleet.libvirt().map_or(Ok(()), |libvirt| libvirt.list().map(|all| say(all.trim_end())));

@@ -43,7 +43,7 @@ impl Cpu {
 }
 
 /// Watches every process of a lab until it is asked for the sum.
-pub(super) struct Sampler {
+pub struct Sampler {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<Cpu>>,
 }

@@ -22,6 +22,7 @@ mod table;
 pub use figures::{Figures, Pauses, Report, Spread, Transfer, VmFigures};
 pub use fleet::{Call, Fleet};
 pub use measure::Cpu;
+pub(super) use measure::Sampler;
 pub use oracle::Bound;
 pub use plan::{BUSY_KIB, MOVES, Method, Plan, SWITCHOVERS};
 pub use stops::StopPart;

@@ -1,4 +1,4 @@
-//! Faults while real guests move: every run injects one fault at one moment, then checks all
+//! Faults while guests move: every run injects one fault at one moment, then checks all
 //! promises.
 //!
 //! A run evacuates one rack into the other, breaks something, waits until nothing happens any more,

@@ -14,12 +14,14 @@ mod nextest;
 mod nova;
 pub mod promtool;
 mod qemu;
+mod real;
 mod stamp;
 mod workloads;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rackferry_tests::image;
+use rackferry_tests::real::{GUESTS as REAL_GUESTS, SMALL};
 
 use crate::run::quiet;
 pub use guest::{HOST, static_program};
@@ -41,6 +43,9 @@ pub struct Arguments {
     /// default.
     #[arg(long, conflicts_with_all = ["lab_b", "machines", "group"])]
     libvirts: bool,
+    /// Build and save all real guests, for `cargo xtask bench real`; by default only two.
+    #[arg(long, exclusive = true)]
+    real: bool,
 }
 
 /// Runs the steps that are asked for.
@@ -50,11 +55,12 @@ pub fn set_up(arguments: &Arguments) -> Result<()> {
         Arguments { machines: true, .. } => for_machines(),
         Arguments { group: true, .. } => for_groups(),
         Arguments { libvirts: true, .. } => for_other_libvirts(),
-        _ => run(),
+        Arguments { real: true, .. } => for_real_guests(),
+        _ => for_tests(),
     }
 }
 
-/// Runs every step that is not done yet.
+/// Provides the tools, libvirt and the synthetic guests.
 pub fn run() -> Result<()> {
     check_machine()?;
     apt::add_backports()?;
@@ -64,8 +70,22 @@ pub fn run() -> Result<()> {
     promtool::ready().map(drop)
 }
 
+/// Provides what the tests need that are not ignored.
+pub fn for_tests() -> Result<()> {
+    run()?;
+    real::build(&REAL_GUESTS[..SMALL])
+}
+
+/// Builds and saves all real guests.
+pub fn for_real_guests() -> Result<()> {
+    for_hosts()?;
+    libraries()?;
+    real::build(&REAL_GUESTS)
+}
+
 /// Provides what the ignored tests need.
 pub fn for_long_tests() -> Result<()> {
+    for_real_guests()?;
     for_other_libvirts()?;
     slurm()?;
     nova::install()?;

@@ -18,15 +18,20 @@ impl Stamp {
         Self { name, path: image::cache().join(format!("{name}.stamp")) }
     }
 
-    /// Does the step unless it was done for the same input and left what it should leave.
+    /// Whether the step was done for the same input, and left what it should leave.
+    pub fn is_done(&self, input: &str, leaves: &[PathBuf]) -> bool {
+        fs::read_to_string(&self.path).is_ok_and(|last| last == input)
+            && leaves.iter().all(|path| path.exists())
+    }
+
+    /// Does the step unless it is done.
     pub fn step(
         &self,
         input: &str,
         leaves: &[PathBuf],
         step: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let done = fs::read_to_string(&self.path).is_ok_and(|last| last == input);
-        if done && leaves.iter().all(|path| path.exists()) {
+        if self.is_done(input, leaves) {
             return Ok(());
         }
         step().with_context(|| format!("set-up step {}", self.name))?;

@@ -16,13 +16,17 @@ use clap::Args;
 use crate::run::{cargo, quiet, root, run as run_command, step};
 use crate::setup::{libraries, linter, promtool};
 
-const SCRIPTS: [&str; 8] = [
+const SCRIPTS: [&str; 12] = [
     ".ci/run",
     "docs/examples/jobs/slurm",
     "docs/examples/manager/virsh-driver",
     "tests/nova/control.sh",
     "tests/nova/install.sh",
     "tests/nova/qemu.sh",
+    "tests/real/data.sh",
+    "tests/real/files/usr/local/bin/build-jobs",
+    "tests/real/system.sh",
+    "tests/src/libvirt/certify.sh",
     "tests/support/isolated.sh",
     "tests/xtask/src/setup/workloads.sh",
 ];

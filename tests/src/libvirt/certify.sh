@@ -11,4 +11,6 @@ for side in server client; do
     issue -subj "/CN=$3" -CA "$ca/cert.pem" -CAkey "$ca/key.pem" -addext "subjectAltName=IP:$3" \
         -addext basicConstraints=CA:FALSE -keyout "$own/$side-key.pem" -out "$own/$side-cert.pem"
 done
+# Without this file, each target makes parameters of its own, which takes seconds.
+openssl genpkey -genparam -algorithm DH -pkeyopt group:ffdhe2048 -out "$own/dh-params.pem"
 chmod -R a+rX "$own"

@@ -1,0 +1,193 @@
+//! Evacuations of [real guests](crate::real): beside `virsh migrate`, and beside their forecasts.
+
+mod figures;
+mod table;
+
+use std::fs;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+pub use figures::{Figures, Method};
+pub use table::{comparison, forecasts};
+
+use super::baseline::at_a_time;
+use super::evacuate::{MOVES, Sampler};
+use super::limit;
+use crate::image::text;
+use crate::lab::rate::Rate;
+use crate::lab::site::{Settings, Site};
+use crate::real::data::Random;
+use crate::real::{Clients, Disks, Downtimes, GUESTS, Guest, Hosts, Load, Virsh};
+use crate::{Host, Lab, Topology};
+
+/// In each rack.
+const HOSTS: u8 = 2;
+/// Restored guests are slow until QEMU has translated their code again.
+const SETTLE: Duration = Duration::from_secs(5);
+const FORGOTTEN_WAIT: Duration = Duration::from_secs(60);
+
+/// What leaves rack `a`, and how.
+#[derive(Clone, Debug)]
+pub struct Case {
+    pub guests: Vec<Guest>,
+    pub load: Load,
+    pub core: Rate,
+}
+
+impl Case {
+    /// One to four guests, with any load and link.
+    pub fn random(seed: u64) -> Self {
+        let mut random = Random(seed);
+        let mut guests = GUESTS.to_vec();
+        guests.sort_by_cached_key(|_| random.below(u64::MAX));
+        guests.truncate(1 + random.below(4) as usize);
+        let load = [Load::Idle, Load::Loaded][random.below(2) as usize];
+        let core = Rate::mbit([200, 400, 1000, 10_000][random.below(4) as usize]);
+        Self { guests, load, core }
+    }
+
+    fn names(&self) -> Vec<&'static str> {
+        self.guests.iter().map(|guest| guest.name).collect()
+    }
+
+    fn places<'a>(&self, lab: &'a Lab) -> Vec<(Guest, &'a Host)> {
+        let hosts = (1..=HOSTS).cycle().map(|number| lab.host("a", number));
+        self.guests.iter().copied().zip(hosts).collect()
+    }
+}
+
+/// Moves the guests in a new lab. For Rackferry, it runs `assess` first, then sets the site up and
+/// plans at once.
+pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
+    let lab = Lab::up(&Topology::of(HOSTS))?;
+    let hosts = Hosts::start(&lab, disks)?;
+    let running = Running::start(&hosts, case)?;
+    match method {
+        Method::Rackferry => {
+            let assessment = running.assess()?;
+            Ok(Figures { assessment, ..running.evacuate(&hosts.site()?)? })
+        }
+        Method::Multifd => running.virsh(method, Virsh::ZstdTls),
+        Method::Parallel => running.virsh(method, Virsh::Plain),
+    }
+}
+
+/// Plans and evacuates one case after the other at a new site, which learns meanwhile.
+pub fn series(cases: &[Case], progress: impl Fn(&Figures)) -> Result<Vec<Figures>> {
+    let lab = Lab::up(&Topology::of(HOSTS))?;
+    let hosts = Hosts::start(&lab, Disks::Shared)?;
+    let site = hosts.site()?;
+    let one = |case: &Case| {
+        let figures = Running::start(&hosts, case)?.evacuate(&site)?;
+        progress(&figures);
+        case.guests.iter().try_for_each(|guest| hosts.remove(guest))?;
+        let start = Instant::now();
+        while site.cli_json(&["vm", "list"])?["vms"][0].is_object() {
+            ensure!(start.elapsed() < FORGOTTEN_WAIT, "destroyed domains stay listed");
+            thread::sleep(Duration::from_millis(200));
+        }
+        Ok(figures)
+    };
+    cases.iter().map(one).collect()
+}
+
+/// Guests that serve their clients in rack `a`.
+struct Running<'a> {
+    hosts: &'a Hosts<'a>,
+    case: &'a Case,
+    clients: Clients<'a>,
+    downtimes: Downtimes<'a>,
+}
+
+impl<'a> Running<'a> {
+    fn start(hosts: &'a Hosts<'a>, case: &'a Case) -> Result<Self> {
+        let lab = hosts.lab();
+        lab.core().shape(case.core)?;
+        let downtimes = Downtimes::listen(hosts)?;
+        let restore = |(guest, host)| hosts.restore(host, &guest);
+        at_a_time(case.places(lab), HOSTS.into(), restore).into_iter().collect::<Result<()>>()?;
+        let clients = Clients::start(lab, &case.guests, case.load)?;
+        thread::sleep(SETTLE);
+        Ok(Self { hosts, case, clients, downtimes })
+    }
+
+    /// Runs `rackferry assess` on each host, and combines the files.
+    fn assess(&self) -> Result<Value> {
+        let lab = self.hosts.lab();
+        let rackferry = || Settings::default().program("rackferry");
+        let sample = |host: &Host| {
+            let file = lab.folder().join(format!("{}.json", host.name()));
+            let output = self.hosts.run(host, rackferry().args(["assess", "--out"]).arg(&file))?;
+            ensure!(output.status.success(), "rackferry assess: {output:?}");
+            Ok(file)
+        };
+        let files = at_a_time(lab.rack("a").collect(), HOSTS.into(), sample);
+        let mut combine = rackferry();
+        combine.args(["assess", "--output=json", &format!("--link={}", self.case.core)]);
+        let output = combine.args(files.into_iter().collect::<Result<Vec<_>>>()?).output()?;
+        ensure!(output.status.success(), "rackferry assess: {output:?}");
+        Ok(serde_json::from_slice(&output.stdout)?)
+    }
+
+    fn evacuate(self, site: &Site<'_>) -> Result<Figures> {
+        limit::import_with(site, self.case.core)?;
+        site.wait_listed(&self.case.names())?;
+        let file = text(&site.lab().folder().join("plan.json"));
+        // Other QEMUs on this machine make the exit codes 4.
+        let mut plan =
+            site.cli_outcome(&["plan", "a", "--to", "b", "--no-cordon", "--out", &file])?;
+        let count = self.case.guests.len();
+        let apply = || {
+            let outcome = site.cli_outcome(&["apply", &file])?;
+            ensure!(outcome["totals"]["done"] == count, "{outcome:#}");
+            Ok(())
+        };
+        let figures = self.measure(Method::Rackferry, apply).inspect_err(|_| site.show_logs())?;
+        fs::remove_file(&file)?;
+        let fallbacks = site.lab().fallbacks();
+        ensure!(fallbacks.is_empty(), "{fallbacks:#?}");
+        Ok(Figures { forecast: plan["forecast"].take(), ..figures })
+    }
+
+    fn virsh(self, method: Method, how: Virsh) -> Result<Figures> {
+        let hosts = self.hosts;
+        let places = self.case.places(hosts.lab());
+        let migrate = |(guest, from): (Guest, &Host)| {
+            hosts.migrate(&guest, from, hosts.lab().host("b", from.number), how)
+        };
+        self.measure(method, || at_a_time(places, MOVES as usize, migrate).into_iter().collect())
+    }
+
+    fn measure(self, method: Method, evacuate: impl FnOnce() -> Result<()>) -> Result<Figures> {
+        let lab = self.hosts.lab();
+        let sampler = Sampler::start(lab.prefix())?;
+        let before = lab.core().bytes()?;
+        self.clients.begin();
+        let start = Instant::now();
+        evacuate()?;
+        let seconds = start.elapsed().as_secs_f64();
+        let core_bytes = (lab.core().bytes()? - before).total();
+        let cpu = sampler.finish()?;
+        let answers = self.clients.finish()?;
+        let guests = self.case.names();
+        self.hosts.libvirts().assert_once(&guests)?;
+        let downtime =
+            |vm: &&str| self.downtimes.last_ms(vm).with_context(|| format!("{vm} has not moved"));
+        Ok(Figures {
+            method,
+            load: self.case.load,
+            core: self.case.core.to_string(),
+            downtimes_ms: guests.iter().map(downtime).collect::<Result<_>>()?,
+            guests,
+            core_bytes,
+            seconds,
+            answers,
+            cpu,
+            assessment: Value::Null,
+            forecast: Value::Null,
+        })
+    }
+}

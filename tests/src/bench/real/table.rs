@@ -1,0 +1,78 @@
+//! Tables of evacuations of real guests.
+
+use comfy_table::{Table, presets};
+
+use super::{Figures, Method};
+use crate::bench::evacuate::{Spread, bytes};
+
+/// The methods of one case side by side.
+pub fn comparison(all: &[Figures]) -> String {
+    let mut table = Table::new();
+    let name = |one: &Figures| match one.method {
+        Method::Rackferry => "Rackferry",
+        Method::Multifd => "multifd, zstd, TLS",
+        Method::Parallel => "virsh --parallel",
+    };
+    table
+        .load_preset(presets::ASCII_MARKDOWN)
+        .set_header([""].into_iter().chain(all.iter().map(name)));
+    let mut row = |name: &str, cell: &dyn Fn(&Figures) -> String| {
+        table.add_row([name.to_owned()].into_iter().chain(all.iter().map(cell)));
+    };
+    row("core link", &|one| bytes(one.core_bytes));
+    row("time", &|one| format!("{:.1} s", one.seconds));
+    row("downtime, median / longest", &|one| spread(&one.downtimes_ms));
+    row("a client's longest wait, median / longest", &|one| spread(&one.answers.longest_waits_ms));
+    row("clients' errors / answers", &|one| {
+        format!("{} / {}", one.answers.errors.len(), one.answers.checked)
+    });
+    row("CPU time of agents + QEMUs", &|one| {
+        format!("{:.1} + {:.1} s", one.cpu.agents_s, one.cpu.qemu_s)
+    });
+    row("assess: bytes over those sent", &|one| {
+        ratio(all.iter().find_map(|other| one.assessed_over_sent(&other.assessment)))
+    });
+    row("plan: bytes over those sent", &|one| ratio(one.planned_over_sent()));
+    row("plan: time", &planned_time);
+    table.to_string()
+}
+
+/// Evacuations beside their plans, and how often the intervals held.
+pub fn forecasts(all: &[Figures]) -> String {
+    let mut table = Table::new();
+    table.load_preset(presets::ASCII_MARKDOWN);
+    table.set_header(["guests", "load", "link", "planned / sent bytes", "planned time", "time"]);
+    table.add_rows(all.iter().map(|one| {
+        [
+            one.guests.join(" "),
+            format!("{:?}", one.load),
+            one.core.clone(),
+            ratio(one.planned_over_sent()),
+            planned_time(one),
+            format!("{:.1} s", one.seconds),
+        ]
+    }));
+    let times = || all.iter().filter_map(|one| Some((one.planned_seconds()?, one.seconds)));
+    let held = times().filter(|([low, _, high], took)| (low..=high).contains(&took)).count();
+    let width = Spread::of(times().map(|([low, _, high], _)| high / low));
+    format!(
+        "{table}\n{held} of {} times are inside their intervals; upper over lower end: median {:.1}, at most {:.1}",
+        all.len(),
+        width.median,
+        width.max
+    )
+}
+
+fn spread(milliseconds: &[f64]) -> String {
+    let Spread { median, max, .. } = Spread::of(milliseconds.iter().copied());
+    format!("{median:.0} / {max:.0} ms")
+}
+
+fn ratio(ratio: Option<f64>) -> String {
+    ratio.map(|ratio| format!("{ratio:.2}")).unwrap_or_default()
+}
+
+fn planned_time(one: &Figures) -> String {
+    let text = |[low, expected, high]: [f64; 3]| format!("{expected:.1} s ({low:.1} to {high:.1})");
+    one.planned_seconds().map(text).unwrap_or_default()
+}

@@ -1,0 +1,298 @@
+//! Clients outside the real guests. Each keeps one connection and checks every answer.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use serde::Serialize;
+
+use super::data::{Data, FILES, ORDERS, Random, SESSIONS};
+use super::{Guest, Role};
+use crate::lab::{Lab, netns, topology};
+use crate::procs::Process;
+
+const ANSWER_WAIT: Duration = Duration::from_secs(180);
+/// Between the requests of the client that every guest has.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Transactions per second of pgbench. All loads are small: eight emulated guests share two CPUs.
+const TRANSACTIONS: &str = "--rate=10";
+/// True unless a transaction of pgbench was lost in part.
+const BALANCED: &str = "select (select sum(bbalance) from pgbench_branches) = all (select \
+    sum(tbalance) from pgbench_tellers union select coalesce(sum(delta), 0) from pgbench_history);";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Load {
+    /// Five small requests per second.
+    Idle,
+    /// Besides: pgbench, writes to Redis, downloads, or builds.
+    Loaded,
+}
+
+/// What the clients have seen.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Answers {
+    pub checked: u64,
+    /// Wrong answers, lost connections and time-outs. Each ends its client.
+    pub errors: Vec<String>,
+    /// Of each guest, the longest wait for an answer to a small request.
+    pub longest_waits_ms: Vec<f64>,
+}
+
+/// A connection to a guest's service.
+pub(super) struct Client {
+    guest: Guest,
+    data: Data,
+    random: Random,
+    socket: BufReader<File>,
+    /// The last value of the counter that this client raises in the guest.
+    counter: Option<u64>,
+    _psql: Option<Process>,
+}
+
+/// A client program of the guest's own PostgreSQL.
+fn postgres(guest: &Guest, program: &str) -> Command {
+    let mut command = Command::new("chroot");
+    command.arg(guest.level.folder().join("root"));
+    command.arg(format!("/usr/lib/postgresql/15/bin/{program}"));
+    command.args(["--username=postgres", &format!("--host={}", guest.address())]);
+    command.env("PGSSLMODE", "disable").env("PGDATABASE", "postgres");
+    command
+}
+
+impl Client {
+    /// Connects, and checks a first answer.
+    pub fn connect(lab: &Lab, guest: &Guest) -> Result<Self> {
+        let namespace = topology::management(lab.prefix());
+        let tcp = |port| -> Result<OwnedFd> {
+            let stream =
+                netns::inside(&namespace, || TcpStream::connect((guest.address(), port)))??;
+            stream.set_nodelay(true)?;
+            Ok(stream.into())
+        };
+        let mut psql = None;
+        let socket = match guest.role {
+            Role::Redis => tcp(6379)?,
+            Role::Web => tcp(80)?,
+            Role::Build => tcp(7000)?,
+            Role::Postgres => {
+                // Fails sooner than psql while the guest boots.
+                tcp(5432)?;
+                let (ours, theirs) = UnixStream::pair()?;
+                let end = || theirs.try_clone().map(OwnedFd::from);
+                let mut command = postgres(guest, "psql");
+                command.arg("-AqtX").stdin(end()?).stdout(end()?).stderr(end()?);
+                psql = Some(Process::start(lab.prefix(), &namespace, "psql", &mut command)?);
+                ours.into()
+            }
+        };
+        set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_WAIT))?;
+        let mut client = Self {
+            guest: *guest,
+            data: Data::of(guest),
+            random: Random(guest.number.into()),
+            socket: BufReader::new(socket.into()),
+            counter: None,
+            _psql: psql,
+        };
+        client.small_request().with_context(|| guest.name)?;
+        Ok(client)
+    }
+
+    fn line(&mut self) -> Result<String> {
+        let mut line = String::new();
+        let bytes = self.socket.read_line(&mut line).context("no answer")?;
+        ensure!(bytes > 0, "the connection has ended");
+        Ok(line.trim_end().to_owned())
+    }
+
+    /// The first line of the answer.
+    pub fn ask(&mut self, request: &str) -> Result<String> {
+        self.socket.get_mut().write_all(format!("{request}\n").as_bytes())?;
+        self.line()
+    }
+
+    fn counted(&mut self, answer: &str) -> Result<()> {
+        let value = answer.trim_start_matches(':').parse().with_context(|| answer.to_owned())?;
+        self.counter.replace(value).map_or(Ok(()), |last| same(value, last + 1))
+    }
+
+    fn small_request(&mut self) -> Result<()> {
+        match self.guest.role {
+            Role::Postgres => {
+                let id = self.random.below(ORDERS);
+                let answer = self.ask(&format!(
+                    "update requests set n = n + 1 returning n, (select note from orders where id = {id});"
+                ))?;
+                let (counter, note) = answer.split_once('|').with_context(|| answer.clone())?;
+                self.counted(counter)?;
+                same(note, &self.data.order(id))
+            }
+            Role::Redis => {
+                let id = self.random.below(SESSIONS);
+                let counter = self.ask(&format!("INCR requests\nGET session:{id}"))?;
+                self.counted(&counter)?;
+                let session = self.data.session(id);
+                same(self.line()?, format!("${}", session.len()))?;
+                same(self.line()?, session)
+            }
+            Role::Web => self.download(),
+            Role::Build => self.ask("count").and_then(|counter| self.counted(&counter)),
+        }
+    }
+
+    fn download(&mut self) -> Result<()> {
+        let number = self.random.below(FILES);
+        let status = self.ask(&format!("GET /{number} HTTP/1.1\r\nHost: web\r\n\r"))?;
+        same(status.as_str(), "HTTP/1.1 200 OK")?;
+        while !self.line()?.is_empty() {}
+        let file = self.data.file(number);
+        let mut body = vec![0; file.len()];
+        self.socket.read_exact(&mut body)?;
+        ensure!(body == file, "the file {number} differs");
+        Ok(())
+    }
+
+    /// One request of the load, and the pause after it.
+    pub fn load(&mut self) -> Result<Duration> {
+        let pause_ms = match self.guest.role {
+            Role::Postgres => same(self.ask(BALANCED)?.as_str(), "t").map(|()| 1000)?,
+            Role::Redis => self.write_cart().map(|()| 10)?,
+            Role::Web => self.download().map(|()| 40)?,
+            Role::Build => {
+                let number = self.random.below(1 << 30);
+                let printed = self.ask(&format!("build {number}"))?;
+                same(printed, (number * number).to_string()).map(|()| 4000)?
+            }
+        };
+        Ok(Duration::from_millis(pause_ms))
+    }
+
+    /// Appends to one of many values, and compares the whole of it.
+    fn write_cart(&mut self) -> Result<()> {
+        let id = self.random.below(10_000);
+        let item = self.data.order(id);
+        let length = self.ask(&format!("APPEND cart:{id} '{item}'\nGET cart:{id}"))?;
+        same(self.line()?, length.replace(':', "$"))?;
+        let cart = self.line()?;
+        same(&cart, &item.repeat((cart.len() / item.len()).max(1)))
+    }
+}
+
+fn same<T: PartialEq + std::fmt::Debug>(answer: T, expected: T) -> Result<()> {
+    ensure!(answer == expected, "the answer is {answer:?}, not {expected:?}");
+    Ok(())
+}
+
+/// The running clients of some guests.
+pub struct Clients<'a> {
+    lab: &'a Lab,
+    stop: Arc<AtomicBool>,
+    answers: Arc<Mutex<Answers>>,
+    threads: Vec<JoinHandle<()>>,
+    pgbench: Vec<(String, Process)>,
+}
+
+impl<'a> Clients<'a> {
+    pub fn start(lab: &'a Lab, guests: &[Guest], load: Load) -> Result<Self> {
+        let answers = Answers { longest_waits_ms: vec![0.0; guests.len()], ..Answers::default() };
+        let mut clients = Self {
+            lab,
+            stop: Arc::default(),
+            answers: Arc::new(Mutex::new(answers)),
+            threads: Vec::new(),
+            pgbench: Vec::new(),
+        };
+        for (index, guest) in guests.iter().enumerate() {
+            // First: each connection raises the guest's counter.
+            if load == Load::Loaded {
+                clients.repeat(Client::connect(lab, guest)?, None, Client::load);
+            }
+            if load == Load::Loaded && guest.role == Role::Postgres {
+                let name = format!("pgbench-{}", guest.name);
+                let mut command = postgres(guest, "pgbench");
+                command.args(["--no-vacuum", "--time=3600", "--protocol=prepared", TRANSACTIONS]);
+                let namespace = topology::management(lab.prefix());
+                let process = lab.spawn_in(&namespace, &name, &mut command)?;
+                clients.pgbench.push((name, process));
+            }
+            let request = |client: &mut Client| client.small_request().map(|()| PAUSE);
+            clients.repeat(Client::connect(lab, guest)?, Some(index), request);
+        }
+        Ok(clients)
+    }
+
+    /// `timed`: where its waits are recorded.
+    fn repeat(
+        &mut self,
+        mut client: Client,
+        timed: Option<usize>,
+        request: fn(&mut Client) -> Result<Duration>,
+    ) {
+        let stop = self.stop.clone();
+        let answers = self.answers.clone();
+        self.threads.push(thread::spawn(move || {
+            loop {
+                // The last request begins after the migrations, whatever the pause.
+                let is_last = stop.load(Ordering::Relaxed);
+                let start = Instant::now();
+                let result = request(&mut client);
+                let mut answers = answers.lock().unwrap_or_else(PoisonError::into_inner);
+                if let Some(index) = timed {
+                    let longest = &mut answers.longest_waits_ms[index];
+                    *longest = longest.max(start.elapsed().as_secs_f64() * 1e3);
+                }
+                let pause = match result {
+                    Ok(pause) => pause,
+                    Err(why) => {
+                        return answers.errors.push(format!("{}: {why:#}", client.guest.name));
+                    }
+                };
+                answers.checked += 1;
+                drop(answers);
+                if is_last {
+                    return;
+                }
+                thread::park_timeout(pause);
+            }
+        }));
+    }
+
+    /// Counts answers and waits from now on. Errors stay.
+    pub fn begin(&self) {
+        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.checked = 0;
+        answers.longest_waits_ms.fill(0.0);
+    }
+
+    pub fn finish(mut self) -> Result<Answers> {
+        self.stop.store(true, Ordering::Relaxed);
+        self.threads.iter().for_each(|thread| thread.thread().unpark());
+        for thread in self.threads.drain(..) {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        }
+        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for (name, process) in &mut self.pgbench {
+            // It ends at its first error.
+            if process.ended()?.is_some() {
+                answers.errors.push(format!("{name}: {}", self.lab.printed(name)));
+            }
+        }
+        Ok(answers)
+    }
+}
+
+impl Drop for Clients<'_> {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,57 @@
+//! Downtimes by QEMU's own events: one measure for every way to migrate a domain.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use super::Hosts;
+use crate::lab::Lab;
+use crate::procs::Process;
+
+const LOG: &str = "qemu-events";
+
+/// Follows the QEMUs of all hosts, which have one clock.
+pub struct Downtimes<'a> {
+    lab: &'a Lab,
+    _listeners: Vec<Process>,
+}
+
+impl<'a> Downtimes<'a> {
+    pub fn listen(hosts: &Hosts<'a>) -> Result<Self> {
+        let lab = hosts.lab();
+        let listen = |host| {
+            let mut virsh = Command::new("stdbuf");
+            virsh.args(["--output=L", "virsh", "--connect", &hosts.libvirts().of(host)?.uri()]);
+            virsh.args(["qemu-monitor-event", "--loop", "--regex", "--event=^(STOP|RESUME)$"]);
+            lab.spawn(host, LOG, virsh.env("LC_ALL", "C"))
+        };
+        Ok(Self { lab, _listeners: lab.hosts().iter().map(listen).collect::<Result<_>>()? })
+    }
+
+    /// From the last time that a domain stopped until it ran again.
+    pub fn last_ms(&self, domain: &str) -> Option<f64> {
+        last_ms(&self.lab.printed(LOG), domain)
+    }
+}
+
+fn last_ms(events: &str, domain: &str) -> Option<f64> {
+    let of_domain = format!(" for domain '{domain}'");
+    let last = |event: &str| {
+        let time = |line: &str| line.strip_prefix(event)?.split_once(&of_domain)?.0.parse().ok();
+        events.lines().filter_map(time).reduce(f64::max)
+    };
+    Some((last("event RESUME at ")? - last("event STOP at ")?) * 1e3).filter(|ms| *ms > 0.0)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_downtime_lasts_from_the_stop_to_the_next_resume() {
+        let events = "event RESUME at 1.000000 for domain 'a': <null>\n\
+                      event RESUME at 2.000000 for domain 'b': <null>\n\
+                      event STOP at 5.250000 for domain 'a': <null>\n\
+                      event STOP at 5.300000 for domain 'b': <null>\n\
+                      event RESUME at 5.500000 for domain 'a': <null>\n";
+        assert_eq!(["a", "b"].map(|domain| super::last_ms(events, domain)), [Some(250.0), None]);
+    }
+}

@@ -1,0 +1,228 @@
+//! Hosts for real guests: libvirt, storage, and a network between guests and clients.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use super::clients::Client;
+use super::{Guest, MEMORY_MIB, Role};
+use crate::image::text;
+use crate::lab::site::{Settings, Site};
+use crate::lab::topology::{self, Host};
+use crate::lab::vm::MACHINE;
+use crate::lab::{Lab, netns};
+use crate::libvirt::{self, Libvirt, Libvirts, Release};
+use crate::procs::MARK;
+
+const BOOT_WAIT: Duration = Duration::from_secs(1200);
+const DISKS: [(&str, &str); 2] = [("vda", "system.qcow2"), ("vdb", "data.qcow2")];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Disks {
+    Shared,
+    /// Migrations copy the overlay and the data disk. Every host has the base image.
+    Local,
+}
+
+/// How `virsh migrate --parallel` sends memory, over two connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Virsh {
+    Plain,
+    ZstdTls,
+}
+
+/// All hosts of a lab.
+#[derive(Debug)]
+pub struct Hosts<'a> {
+    lab: &'a Lab,
+    libvirts: Libvirts<'a>,
+    disks: Disks,
+}
+
+impl<'a> Hosts<'a> {
+    pub fn start(lab: &'a Lab, disks: Disks) -> Result<Self> {
+        libvirt::certify(lab)?;
+        // 9.0 cannot ask QEMU for zstd.
+        let libvirts = Libvirts::start_release(lab, Release::V11_3)?;
+        // Clients' traffic avoids the core link, whose counters are the measure.
+        let clients = topology::management(lab.prefix());
+        let bridge = "link add guests up type bridge\naddr add 172.16.0.254/24 dev guests\n";
+        netns::ip(Some(&clients), bridge)?;
+        for host in lab.hosts() {
+            // A host that is in service has probed its QEMU long before.
+            libvirts.of(host)?.virsh(&["capabilities"])?;
+            let port = format!("guests-{}", host.port());
+            let link =
+                format!("link add up0 up master guests type veth peer {port} netns {clients}\n");
+            netns::ip(Some(&host.namespace), &link)?;
+            netns::ip(Some(&clients), &format!("link set {port} master guests up\n"))?;
+        }
+        Ok(Self { lab, libvirts, disks })
+    }
+
+    pub fn lab(&self) -> &'a Lab {
+        self.lab
+    }
+
+    pub fn libvirts(&self) -> &Libvirts<'a> {
+        &self.libvirts
+    }
+
+    /// Starts Rackferry with its default settings.
+    pub fn site(&self) -> Result<Site<'a>> {
+        Site::up(self.lab, Settings { libvirt: true, ..Settings::default() })
+    }
+
+    /// Runs a program on a host.
+    pub fn run(&self, host: &Host, command: &Command) -> Result<Output> {
+        let mut command = libvirt::inside(self.lab, host, command);
+        Ok(netns::inside(&host.namespace, || command.output())??)
+    }
+
+    /// Boots a guest from its own disks, and saves it once it serves.
+    pub fn boot_and_save(&self, host: &Host, guest: &Guest) -> Result<()> {
+        let libvirt = self.libvirts.of(host)?;
+        libvirt.start_xml(guest.name, &self.xml(guest, |disk| guest.folder().join(disk)))?;
+        let start = Instant::now();
+        let mut client = loop {
+            match Client::connect(self.lab, guest) {
+                Ok(client) => break client,
+                Err(error) if start.elapsed() > BOOT_WAIT => {
+                    let console = libvirt.folder().join(format!("log/{}.console", guest.name));
+                    return Err(error.context(fs::read_to_string(console)?));
+                }
+                Err(_) => thread::sleep(Duration::from_secs(3)),
+            }
+        };
+        if guest.role == Role::Postgres {
+            let blocks = client.ask("select pg_prewarm('orders');")?;
+            ensure!(blocks.parse::<u32>().is_ok(), "{blocks}");
+        }
+        client.load()?;
+        drop(client);
+        libvirt.virsh(&["save", guest.name, &text(&guest.state())]).map(drop)
+    }
+
+    /// Continues a saved guest, with disks of its own.
+    pub fn restore(&self, host: &Host, guest: &Guest) -> Result<()> {
+        let libvirt = self.libvirts.of(host)?;
+        for (_, disk) in DISKS {
+            let saved = guest.folder().join(disk);
+            let path = self.image(libvirt, guest, disk)?;
+            match self.disks {
+                Disks::Shared => create_image(&path, &["-F", "qcow2", "-b", &text(&saved)])?,
+                Disks::Local => fs::copy(saved, path).map(drop)?,
+            }
+        }
+        let folder = match self.disks {
+            Disks::Shared => libvirt::shared(self.lab)?,
+            Disks::Local => libvirt::DISKS.into(),
+        };
+        let xml = self.lab.folder().join(format!("{}.xml", guest.name));
+        fs::write(&xml, self.xml(guest, |disk| folder.join(format!("{}-{disk}", guest.name))))?;
+        libvirt.virsh(&["define", &text(&xml)])?;
+        libvirt.virsh(&["restore", &text(&guest.state()), "--xml", &text(&xml)]).map(drop)
+    }
+
+    /// Ends a guest wherever it is, and deletes the disks of [`Hosts::restore`].
+    pub fn remove(&self, guest: &Guest) -> Result<()> {
+        for host in self.lab.hosts() {
+            let libvirt = self.libvirts.of(host)?;
+            if libvirt.state_of(guest.name).is_some() {
+                libvirt.virsh(&["undefine", guest.name])?;
+                libvirt.virsh(&["destroy", guest.name])?;
+            }
+        }
+        for host in self.lab.hosts() {
+            for (_, disk) in DISKS {
+                let path = self.image(self.libvirts.of(host)?, guest, disk)?;
+                if path.exists() {
+                    fs::remove_file(path)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Migrates a guest without Rackferry.
+    pub fn migrate(&self, guest: &Guest, from: &Host, to: &Host, how: Virsh) -> Result<()> {
+        let mut options = vec!["--parallel", "--parallel-connections=2"];
+        if how == Virsh::ZstdTls {
+            options.extend(["--compressed", "--comp-methods=zstd", "--tls"]);
+        }
+        if self.disks == Disks::Local {
+            let [system, data] =
+                DISKS.map(|(_, disk)| self.image(self.libvirts.of(to)?, guest, disk));
+            let base = text(&guest.level.folder().join("system.raw"));
+            create_image(&system?, &["-F", "raw", "-b", &base])?;
+            create_image(&data?, &["-o", "size=1G"])?;
+            options.push("--copy-storage-inc");
+        }
+        self.libvirts.migrate_with(guest.name, from, to, &options)
+    }
+
+    /// A restored guest's disk, as it is reached from outside its host.
+    fn image(&self, libvirt: &Libvirt, guest: &Guest, disk: &str) -> Result<PathBuf> {
+        let folder = match self.disks {
+            Disks::Shared => libvirt::shared(self.lab)?,
+            Disks::Local => libvirt.disks()?,
+        };
+        Ok(folder.join(format!("{}-{disk}", guest.name)))
+    }
+
+    fn xml(&self, guest: &Guest, path_of: impl Fn(&str) -> PathBuf) -> String {
+        let Guest { name, number, role, level } = guest;
+        let disks = DISKS.map(|(device, disk)| {
+            format!(
+                "<disk type='file'><driver type='qcow2'/><source file='{}'/><target dev='{device}'/></disk>",
+                path_of(disk).display()
+            )
+        });
+        format!(
+            "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
+  <name>{name}</name>
+  <uuid>c0ffee00-0000-4000-8001-{number:012x}</uuid>
+  <memory unit='MiB'>{MEMORY_MIB}</memory>
+  <os>
+    <type arch='x86_64' machine='{MACHINE}'>hvm</type>
+    <kernel>{boot}/vmlinuz</kernel>
+    <initrd>{boot}/initrd</initrd>
+    <cmdline>root=/dev/vda rw console=ttyS0 no_timer_check mitigations=off net.ifnames=0 \
+ip={address}:::255.255.255.0:{name}:eth0:off systemd.wants={unit}</cmdline>
+  </os>
+  <features><acpi/></features>
+  <devices>
+    <emulator>{emulator}</emulator>
+    {disks}
+    <interface type='bridge'>
+      <mac address='52:54:00:00:01:{number:02x}'/><source bridge='guests'/><model type='virtio'/>
+    </interface>
+    <serial type='file'><source path='/var/log/libvirt/{name}.console'/></serial>
+    <controller type='usb' model='none'/>
+  </devices>
+  <qemu:commandline><qemu:env name='{MARK}' value='{prefix}'/></qemu:commandline>
+</domain>
+",
+            boot = level.folder().display(),
+            address = guest.address(),
+            unit = role.unit(),
+            emulator = libvirt::QEMU.binary().display(),
+            disks = disks.concat(),
+            prefix = self.lab.prefix(),
+        )
+    }
+}
+
+fn create_image(path: &Path, options: &[&str]) -> Result<()> {
+    let output = Command::new("qemu-img")
+        .args(["create", "-f", "qcow2"])
+        .args(options)
+        .arg(path)
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}

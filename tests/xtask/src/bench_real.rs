@@ -1,0 +1,79 @@
+//! `cargo xtask bench real`.
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use rackferry_tests::bench::real::{self, Case, Figures, Method};
+use rackferry_tests::lab::rate::Rate;
+use rackferry_tests::real::{Disks, GUESTS, Load};
+
+use crate::bench::Common;
+use crate::{setup, test};
+
+#[derive(Args)]
+pub struct Arguments {
+    /// Number of guests. The first four have one patch level.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=8))]
+    guests: u8,
+    /// Rate of the core link in each direction.
+    #[arg(long, default_value = "1gbit")]
+    core: Rate,
+    #[arg(long, value_delimiter = ',', default_value = "idle,loaded")]
+    load: Vec<Load>,
+    #[arg(long, default_value = "shared")]
+    disks: Disks,
+    /// Methods to run; one may be repeated.
+    #[arg(long, value_delimiter = ',', default_value = "rackferry,multifd,parallel")]
+    only: Vec<Method>,
+    /// Instead, compare plans with so many evacuations of differing guests, links and loads.
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["guests", "core", "load", "disks", "only"])]
+    forecasts: Option<u64>,
+    /// Seed of the first of these.
+    #[arg(long, default_value_t = 1, requires = "forecasts")]
+    seed: u64,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub fn run(arguments: &Arguments) -> Result<()> {
+    if !arguments.common.as_is {
+        setup::for_real_guests()?;
+        test::build_daemons()?;
+    }
+    let all = match arguments.forecasts {
+        Some(count) => forecasts(arguments, count)?,
+        None => compare(arguments)?,
+    };
+    if arguments.common.json {
+        println!("{}", serde_json::to_string_pretty(&all)?);
+    }
+    let errors: Vec<_> = all.iter().flat_map(|one| &one.answers.errors).collect();
+    ensure!(errors.is_empty(), "clients have seen errors: {errors:#?}");
+    Ok(())
+}
+
+fn compare(arguments: &Arguments) -> Result<Vec<Figures>> {
+    let Arguments { guests, core, disks, .. } = *arguments;
+    let mut all = Vec::new();
+    for &load in &arguments.load {
+        let case = Case { guests: GUESTS[..guests.into()].to_vec(), load, core };
+        let run = |method: &Method| real::run(&case, disks, *method).inspect(progress);
+        let methods = arguments.only.iter().map(run).collect::<Result<Vec<_>>>()?;
+        let title = format!("{guests} real guests, {load:?}, {disks:?} disks, core link {core}");
+        show(arguments, &format!("\n{}\n{}", title.to_lowercase(), real::comparison(&methods)));
+        all.extend(methods);
+    }
+    Ok(all)
+}
+
+fn forecasts(arguments: &Arguments, count: u64) -> Result<Vec<Figures>> {
+    let cases: Vec<_> = (0..count).map(|number| Case::random(arguments.seed + number)).collect();
+    real::series(&cases, progress).inspect(|all| show(arguments, &real::forecasts(all)))
+}
+
+fn progress(one: &Figures) {
+    eprintln!("bench: {:?} moved {} in {:.1} s", one.method, one.guests.join(" "), one.seconds);
+}
+
+fn show(arguments: &Arguments, table: &str) {
+    if arguments.common.json { eprintln!("{table}") } else { println!("{table}") }
+}
