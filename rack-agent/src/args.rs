@@ -1,9 +1,10 @@
 //! Command-line arguments of `rackferry-agent`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use rackferry_text::manual::Manual;
+use rackferry_text::{manual::Manual, unit};
 
 /// What the service reads.
 pub const SETTINGS: &str = "/etc/rackferry/agent.toml";
@@ -33,6 +34,16 @@ pub enum Command {
     /// Add this host to a site: write its settings, join, and start the agent. `rackferry setup`
     /// prints the whole command.
     Setup(Setup),
+    /// Print a sample of this host's VMs as JSON, for `rackferry assess`. It needs no settings, and
+    /// changes nothing.
+    Sample {
+        /// Share of one CPU core to use.
+        #[arg(long, default_value = "25%", value_name = "PERCENT", value_parser = unit::percent)]
+        cpu: u8,
+        /// Stop scanning after this time, and estimate the rest.
+        #[arg(long, default_value = "10min", value_name = "TIME", value_parser = unit::duration)]
+        max_time: Duration,
+    },
     /// Completions and man pages.
     #[command(flatten)]
     Manual(Manual),

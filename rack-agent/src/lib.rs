@@ -11,6 +11,7 @@
 //! | [`rack`] | pages for and from rack neighbours: scans and RDMA |
 //! | [`config`] | the agent's settings |
 //! | [`migration`] | checks, hooks and sessions |
+//! | [`assess`] | the sample of a host that has no site |
 //! | `protection` | primaries and backups of protected VMs |
 //! | [`carrier`] | connections of migrations that a manager makes |
 //! | [`daemon`] | the coordinator's stream, the page server, local commands |
@@ -21,6 +22,7 @@ pub const VERSION: &str = match option_env!("RACKFERRY_VERSION") {
     None => env!("CARGO_PKG_VERSION"),
 };
 
+pub mod assess;
 pub mod carrier;
 pub mod config;
 pub mod daemon;

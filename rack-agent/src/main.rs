@@ -5,6 +5,7 @@ mod args;
 mod order;
 mod setup;
 
+use std::io::Write;
 use std::process::ExitCode;
 use std::thread::available_parallelism;
 
@@ -14,9 +15,9 @@ use clap::{CommandFactory, Parser};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
 use rackferry_agent::daemon::{Agent, local, server, task};
-use rackferry_agent::metrics;
 use rackferry_agent::policy::Policy;
 use rackferry_agent::vm::{Libvirt, ManagerConfig, VmManager};
+use rackferry_agent::{assess, metrics};
 use rackferry_migrator::memory::Preallocate;
 use rackferry_text::{print, settings};
 use rackferry_tls::{Role, setting};
@@ -54,6 +55,16 @@ fn main() -> ExitCode {
                 runtime.block_on(enrol::join(&config()?, &token.parse()?))
             }
             Some(Command::Setup(asked)) => runtime.block_on(setup::run(asked, &args.config)),
+            Some(Command::Sample { cpu, max_time }) => {
+                let secret = std::env::var_os("RACKFERRY_ASSESS_SECRET").unwrap_or_default();
+                let secret = secret.into_encoded_bytes();
+                let options = assess::Options { cpu_percent: cpu.into(), max_time, secret };
+                let sample = runtime.block_on(assess::sample(options));
+                // A thread may still wait for hung storage.
+                runtime.shutdown_background();
+                let text = serde_json::to_string_pretty(&sample?)?;
+                writeln!(std::io::stdout(), "{text}").context("cannot write the sample")
+            }
             Some(Command::Manual(manual)) => Ok(manual.show(Args::command(), "")?),
         }
     });

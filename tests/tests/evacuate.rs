@@ -1,4 +1,4 @@
-//! Evacuations of real guests: every page arrives, no VM is lost, a cancelled migration changes
+//! Evacuations of guests: every page arrives, no VM is lost, a cancelled migration changes
 //! nothing.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 

@@ -1,4 +1,4 @@
-//! Plan files and restored evacuations with real guests; guests that write faster than they are
+//! Plan files and restored evacuations with guests; guests that write faster than they are
 //! copied.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 

@@ -2,6 +2,7 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod args;
+mod assessment;
 mod command;
 mod dashboard;
 mod exit;

@@ -1,6 +1,7 @@
 //! The integration tests of this crate, in one program: each more would be linked anew.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
+mod assess;
 mod certificates;
 mod exit_codes;
 mod files;

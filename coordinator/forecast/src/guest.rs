@@ -2,8 +2,9 @@
 
 use rackferry_dedup_index::{Estimate, PAGE_SIZE, VmContent};
 use rackferry_migrator_protocol::session::shortage;
+use rackferry_model::sample::MemorySample;
 
-use crate::Writes;
+use crate::{Writes, windows};
 
 /// Bytes on the core link of a page that is named and not sent.
 pub const REFERENCE_BYTES: f64 = 20.0;
@@ -15,6 +16,15 @@ const UNKNOWN_SHARE: Estimate = Estimate { expected: 0.25, low: 0.05, high: 0.9 
 const UNKNOWN_WRITES: f64 = 0.002;
 /// Compressed bytes of a page if nothing was sampled.
 const UNKNOWN_PAGE_BYTES: f64 = 1600.0;
+/// By this part of a memory, the zeros of a sample and a scan may differ by chance.
+const SAMPLE_OFF: f64 = 0.05;
+
+fn page_bytes(sample: &MemorySample) -> f64 {
+    match sample.pages - sample.zero_pages {
+        0 => UNKNOWN_PAGE_BYTES,
+        filled => (sample.compressed_bytes as f64 / filled as f64).max(1.0),
+    }
+}
 
 /// What is known of a VM's memory, and what of it the target lacks.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,6 +40,8 @@ pub struct Guest {
     pub page_bytes: f64,
     /// What the guest writes.
     pub writes: Writes,
+    /// Cores of its host that compress its pages.
+    pub compressors: f64,
 }
 
 impl Guest {
@@ -42,6 +54,7 @@ impl Guest {
             new_bytes: UNKNOWN_SHARE * memory_bytes as f64,
             page_bytes: UNKNOWN_PAGE_BYTES,
             writes: Writes::steady(pages * UNKNOWN_WRITES),
+            compressors: 1.0,
         }
     }
 
@@ -67,12 +80,37 @@ impl Guest {
             page_bytes,
             writes: Writes::fit(&content.dirty_windows)
                 .unwrap_or(Writes::steady(pages * UNKNOWN_WRITES)),
+            compressors: 1.0,
         }
+    }
+
+    /// A VM that was sampled and not scanned; `distinct` is the part of its pages that crosses.
+    pub fn sampled(memory_bytes: u64, sample: &MemorySample, distinct: Estimate) -> Self {
+        let unknown = Self::unknown(memory_bytes);
+        Self {
+            references: (sample.pages - sample.zero_pages) as f64 * (1.0 - distinct.expected),
+            new_bytes: distinct * sample.compressed_bytes as f64,
+            page_bytes: page_bytes(sample),
+            writes: Writes::fit(&windows(sample)).unwrap_or(unknown.writes),
+            ..unknown
+        }
+    }
+
+    /// The same VM with the pages that it has filled since the scan of its `content`.
+    #[must_use]
+    pub fn updated(self, content: &VmContent, sample: &MemorySample) -> Self {
+        let filled = content.zero_pages.saturating_sub(sample.zero_pages) as f64;
+        if filled < self.pages * SAMPLE_OFF {
+            return self;
+        }
+        let bytes = filled * page_bytes(sample);
+        let more = Estimate { expected: bytes, low: 0.0, high: bytes };
+        Self { new_bytes: [self.new_bytes, more].into_iter().sum(), ..self }
     }
 
     /// See [`shortage::room`].
     pub(crate) fn room(&self, link: f64) -> f64 {
-        shortage::room(link, self.new_bytes.expected / self.page_bytes)
+        shortage::room(link / self.compressors, self.new_bytes.expected / self.page_bytes)
     }
 
     /// The same VM after others to which `part` of its new contents is similar: over a short link

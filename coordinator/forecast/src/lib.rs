@@ -8,6 +8,7 @@
 //! * [`diverges()`]: whether a VM is not expected to converge even if it moves alone.
 //! * [`timetable()`]: many migrations that share links and hosts: when each begins and ends.
 //! * [`PlanForecast`]: a whole evacuation; [`Planning`] chooses among plans by their forecasts.
+//! * [`Assessment`]: the same for hosts without a site, beside stock QEMU.
 //! * [`Countdown`]: the time left of a running evacuation, from its measured progress.
 //! * [`Sharing`], [`RackSharing`], [`common`]: content that VMs share.
 //! * [`largest()`]: the longest of many stops.
@@ -17,10 +18,12 @@
 //! Intervals ([`Estimate`]) hold for 80 migrations of 100; those of a countdown for 90 samples.
 
 mod alone;
+mod assessment;
 mod calibration;
 mod countdown;
 mod guest;
 mod largest;
+mod measurements;
 mod migration;
 mod plan;
 mod sharing;
@@ -28,12 +31,16 @@ mod timetable;
 mod writes;
 
 pub use alone::{HOST_RATE, LINK_RATE, diverges};
+pub use assessment::{AssessedVm, Assessment, Comparison};
 pub use calibration::{Calibration, Measured};
 pub use countdown::{Countdown, TimeLeft, Transfer};
 pub use guest::{Guest, REFERENCE_BYTES};
 pub use largest::largest;
+pub use measurements::{Measurements, windows};
 pub use migration::{Ending, FIXED_SECONDS, Forecast, Rates, forecast};
-pub use plan::{Busiest, Class, PlanForecast, Planning, Thriftiest, VmForecast, core_bytes};
+pub use plan::{
+    Bottleneck, Busiest, Class, PlanForecast, Planning, Thriftiest, VmForecast, core_bytes,
+};
 pub use rackferry_dedup_index::Estimate;
 pub use sharing::{Common, RackSharing, Sharing, common};
 pub use timetable::{Job, Site, Span, timetable};

@@ -201,6 +201,7 @@ mod tests {
             new_bytes: Estimate { expected: 100e6, low: 90e6, high: 110e6 },
             page_bytes: 1600.0,
             writes,
+            compressors: 1.0,
         }
     }
 

@@ -13,6 +13,7 @@ use rackferry_fleet::{
 
 /// Jobs of a source that are looked at when the first of them cannot begin.
 const LOOKS: usize = 32;
+const NANOSECONDS: f64 = 1e9;
 
 /// What migrations share.
 #[derive(Clone, Debug, PartialEq)]
@@ -21,6 +22,8 @@ pub struct Site {
     pub lanes: Vec<f64>,
     /// What a host gets through, guest bytes per second, of all its migrations together.
     pub host_rate: f64,
+    /// The cores that migrations get of each machine.
+    pub cores: Vec<f64>,
     /// How many may be under way.
     pub limits: Limits,
 }
@@ -38,6 +41,8 @@ pub struct Job {
     pub core_bytes: f64,
     /// Guest memory that its hosts go through, bytes.
     pub guest_bytes: f64,
+    /// Numbers of its hosts' machines, each with the CPU seconds that it takes there.
+    pub cpu: Vec<(usize, f64)>,
     /// The most that it gets through by itself, guest bytes per second.
     pub rate: f64,
     /// What it takes however fast everything is, seconds.
@@ -113,11 +118,16 @@ impl Active {
 fn rates(site: &Site, jobs: &[Job], under_way: &[Active]) -> Vec<f64> {
     let mut lanes: BTreeMap<usize, Vec<(usize, f64)>> = BTreeMap::new();
     let mut hosts: BTreeMap<usize, Vec<(usize, f64)>> = BTreeMap::new();
+    let mut machines: BTreeMap<usize, BTreeMap<usize, f64>> = BTreeMap::new();
     for (member, one) in under_way.iter().enumerate().filter(|(_, one)| one.fixed <= 0.0) {
         let job = &jobs[one.job];
         let wire = job.core_bytes / job.guest_bytes.max(1.0);
         for &(lane, part) in job.lanes.iter().filter(|_| wire > 0.0) {
             lanes.entry(lane).or_default().push((member, wire * part));
+        }
+        for &(machine, seconds) in job.cpu.iter().filter(|(_, seconds)| *seconds > 0.0) {
+            let per_byte = seconds * NANOSECONDS / job.guest_bytes.max(1.0);
+            *machines.entry(machine).or_default().entry(member).or_default() += per_byte;
         }
         for host in [job.source, job.target] {
             hosts.entry(host).or_default().push((member, 1.0));
@@ -125,12 +135,16 @@ fn rates(site: &Site, jobs: &[Job], under_way: &[Active]) -> Vec<f64> {
     }
     let lanes = lanes.into_iter().map(|(lane, members)| (site.lanes[lane], members));
     let hosts = hosts.into_values().map(|members| (site.host_rate, members));
+    let machines = machines
+        .into_iter()
+        .map(|(machine, members)| (site.cores[machine] * NANOSECONDS, Vec::from_iter(members)));
     let own = under_way.iter().enumerate().map(|(member, one)| (jobs[one.job].rate, member));
     let own = own
         .filter(|(rate, _)| *rate < site.host_rate)
         .map(|(rate, member)| (rate, vec![(member, 1.0)]));
     let pipes = lanes
         .chain(hosts)
+        .chain(machines)
         .chain(own)
         .map(|(budget, members)| Pipe { budget: budget as u64, members });
     let rates = divide(under_way.len(), &pipes.collect::<Vec<_>>());
@@ -212,11 +226,20 @@ mod tests {
 
     fn job(source: usize, target: usize, core_bytes: f64) -> Job {
         let lanes = vec![(0, 1.0)];
-        Job { source, target, lanes, core_bytes, guest_bytes: 1e9, rate: 1e9, fixed_seconds: 0.0 }
+        Job {
+            source,
+            target,
+            lanes,
+            core_bytes,
+            guest_bytes: 1e9,
+            cpu: vec![],
+            rate: 1e9,
+            fixed_seconds: 0.0,
+        }
     }
 
     fn site(lane: f64) -> Site {
-        Site { lanes: vec![lane], host_rate: 1e9, limits: Limits::default() }
+        Site { lanes: vec![lane], host_rate: 1e9, cores: vec![2.0], limits: Limits::default() }
     }
 
     fn ends(spans: &[Span]) -> Vec<f64> {
@@ -233,6 +256,13 @@ mod tests {
     fn hosts_are_slow_where_links_are_not() {
         let jobs = [job(0, 10, 1e6), job(0, 11, 1e6), job(1, 12, 1e6)];
         assert_eq!(ends(&timetable(&site(1e10), &jobs)), [2.0, 2.0, 1.0]);
+    }
+
+    #[test]
+    fn migrations_share_the_cores_of_a_machine() {
+        let jobs =
+            [0, 1].map(|host| Job { cpu: vec![(0, 2.0), (0, 3.0)], ..job(host, 10 + host, 1e6) });
+        assert_eq!(ends(&timetable(&site(1e10), &jobs)), [5.0, 5.0]);
     }
 
     #[test]

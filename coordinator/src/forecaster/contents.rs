@@ -1,13 +1,17 @@
-//! Latest memory statistics of each VM, from its agent. Not persisted: they improve plans, and
+//! Latest measurements of each VM and host, from agents. Not persisted: they improve plans, and
 //! nothing depends on them. Agents send them again on every new stream.
 
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use rackferry_dedup_index::VmContent;
-use rackferry_fleet::VmName;
+use rackferry_fleet::{HostName, Leaving, VmName};
+use rackferry_forecast::{Measurements, windows};
+use rackferry_model::sample::{Cpus, MemorySample};
+use tokio::time::{Instant, sleep};
 
 /// Most bytes of all VMs together: 50,000 VMs of 8 GiB take half of it. Beyond it those heard of
 /// longest ago are dropped.
@@ -16,6 +20,9 @@ const BYTES_MAX: usize = 1 << 30;
 const SAMPLE: usize = 9;
 /// Bytes of a VM beside its samples: names, sums, entries of maps.
 const ENTRY: usize = 512;
+/// A plan waits so long at most for agents that are scanning new VMs.
+const SCANS_WAIT: Duration = Duration::from_secs(15);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Contents of VMs, shared by the streams of agents and those who plan.
 #[derive(Clone, Debug, Default)]
@@ -26,18 +33,40 @@ struct State {
     vms: HashMap<VmName, Heard>,
     /// VMs by the turn in which they were last heard of.
     order: BTreeMap<u64, VmName>,
+    /// Of connected agents.
+    hosts: HashMap<HostName, Host>,
     turn: u64,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Heard {
-    turn: u64,
-    content: Arc<VmContent>,
+struct Host {
+    cpus: Option<Cpus>,
+    /// Measurements of new VMs follow within seconds.
+    is_pending: bool,
 }
 
-fn bytes_of(content: &VmContent) -> usize {
-    ENTRY + content.sketch.len() * SAMPLE
+#[derive(Debug, Default)]
+struct Heard {
+    turn: u64,
+    content: Option<Arc<VmContent>>,
+    sample: Option<MemorySample>,
+}
+
+impl Heard {
+    fn bytes(&self) -> usize {
+        ENTRY + self.content.as_ref().map_or(0, |content| content.sketch.len() * SAMPLE)
+    }
+}
+
+impl Measurements for Contents {
+    fn sample(&self, vm: &VmName) -> Option<MemorySample> {
+        self.state().vms.get(vm)?.sample.clone()
+    }
+
+    fn cpus(&self, host: &HostName) -> Option<Cpus> {
+        self.state().hosts.get(host)?.cpus.clone()
+    }
 }
 
 impl rackferry_planner::Memories for Contents {
@@ -49,12 +78,40 @@ impl rackferry_planner::Memories for Contents {
 impl Contents {
     /// Notes what a VM's memory holds.
     pub fn put_vm(&self, vm: VmName, content: VmContent) {
-        self.state().put(vm, content, BYTES_MAX);
+        self.state().put(vm, |heard| heard.content = Some(Arc::new(content)), BYTES_MAX);
+    }
+
+    pub fn put_sample(&self, vm: VmName, sample: MemorySample) {
+        self.state().put(vm, |heard| heard.sample = Some(sample), BYTES_MAX);
+    }
+
+    pub fn put_host(&self, host: &HostName, cpus: Option<Cpus>, is_pending: bool) {
+        self.state().hosts.insert(host.clone(), Host { cpus, is_pending });
+    }
+
+    pub fn forget_host(&self, host: &HostName) {
+        self.state().hosts.remove(host);
+    }
+
+    /// Whether any agent is about to report on new VMs.
+    pub fn is_pending(&self) -> bool {
+        self.state().hosts.values().any(|host| host.is_pending)
+    }
+
+    /// Waits a little while the host of one of these VMs is. Cancel safe.
+    pub async fn wait_for(&self, vms: &[Leaving]) {
+        let deadline = Instant::now() + SCANS_WAIT;
+        let is_pending = |host| self.state().hosts.get(host).is_some_and(|host| host.is_pending);
+        for vm in vms {
+            while is_pending(&vm.source) && Instant::now() < deadline {
+                sleep(LOOK_EVERY).await;
+            }
+        }
     }
 
     /// What a VM's memory holds, if that is known.
     pub fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
-        self.state().vms.get(vm).map(|heard| heard.content.clone())
+        self.state().vms.get(vm)?.content.clone()
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -65,12 +122,18 @@ impl Contents {
 }
 
 impl State {
-    fn put(&mut self, vm: VmName, content: VmContent, bytes_max: usize) {
-        self.remove(&vm);
+    fn put(&mut self, vm: VmName, change: impl FnOnce(&mut Heard), bytes_max: usize) {
         self.turn += 1;
-        self.bytes += bytes_of(&content);
+        let mut heard = Heard { turn: self.turn, ..self.remove(&vm).unwrap_or_default() };
+        change(&mut heard);
+        if let Heard { content: Some(content), sample: Some(sample), .. } = &mut heard
+            && !sample.written.is_empty()
+        {
+            Arc::make_mut(content).dirty_windows = windows(sample);
+        }
+        self.bytes += heard.bytes();
         self.order.insert(self.turn, vm.clone());
-        self.vms.insert(vm, Heard { turn: self.turn, content: Arc::new(content) });
+        self.vms.insert(vm, heard);
         while self.bytes > bytes_max
             && let Some((_, oldest)) = self.order.pop_first()
         {
@@ -78,11 +141,11 @@ impl State {
         }
     }
 
-    fn remove(&mut self, vm: &VmName) {
-        if let Some(heard) = self.vms.remove(vm) {
-            self.order.remove(&heard.turn);
-            self.bytes -= bytes_of(&heard.content);
-        }
+    fn remove(&mut self, vm: &VmName) -> Option<Heard> {
+        let heard = self.vms.remove(vm)?;
+        self.order.remove(&heard.turn);
+        self.bytes -= heard.bytes();
+        Some(heard)
     }
 }
 
@@ -91,16 +154,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_windows_of_a_sample_replace_those_of_scans_before_and_after_it() {
+        let contents = Contents::default();
+        let sample = |written| MemorySample { pages: 10, written, ..MemorySample::default() };
+        let scan = || VmContent {
+            dirty_windows: windows(&sample(vec![(600_000, 9)])),
+            ..Default::default()
+        };
+        let first = || contents.vm(&"a".into()).unwrap().dirty_windows[0].milliseconds;
+        contents.put_sample("a".into(), sample(Vec::new()));
+        contents.put_vm("a".into(), scan());
+        assert_eq!(first(), 600_000);
+        contents.put_sample("a".into(), sample(vec![(1000, 1), (4000, 2)]));
+        assert_eq!(first(), 1000);
+        contents.put_vm("a".into(), scan());
+        assert_eq!(first(), 1000);
+    }
+
+    #[test]
     fn what_was_heard_of_longest_ago_makes_room() {
         let mut state = State::default();
         for vm in ["a", "b", "a", "c"] {
-            state.put(vm.into(), VmContent::default(), 2 * ENTRY);
+            state.put(vm.into(), |_| {}, 2 * ENTRY);
         }
         let mut names: Vec<_> = state.vms.keys().map(VmName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["a", "c"]);
         assert_eq!((state.bytes, state.order.len()), (2 * ENTRY, 2));
-        state.put("huge".into(), VmContent::default(), ENTRY - 1);
+        state.put("huge".into(), |_| {}, ENTRY - 1);
         assert_eq!((state.bytes, state.vms.len(), state.order.len()), (0, 0, 0));
     }
 }

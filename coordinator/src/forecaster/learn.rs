@@ -57,7 +57,7 @@ impl Forecaster {
                 stop_ms: f64::from(stops.max().unwrap_or(0)),
             };
             self.note(
-                Class::Evacuation(record.options.dedup),
+                Class::Evacuation(record.options.dedup, forecast.bottleneck),
                 &forecast.before,
                 &forecast.all,
                 &measured,
@@ -74,22 +74,22 @@ impl Forecaster {
             (None, Some(id)) => self.batch_forecast(id),
             (None, None) => None,
         };
-        let Some(vm) = forecast.as_ref().and_then(|forecast| forecast.vms.get(&record.vm)) else {
-            return;
-        };
+        let Some(forecast) = forecast else { return };
+        let Some(vm) = forecast.vms.get(&record.vm) else { return };
         let measured = Measured {
             core_bytes: record.result.counters.wire as f64,
             seconds: record.started.map_or(0.0, |started| at.since(started) as f64 / 1e9),
             stop_ms: f64::from(record.result.figures.blackout_ms),
         };
-        self.note(Class::Migration(record.options.dedup), &vm.before, &vm.forecast, &measured);
+        let class = Class::Migration(record.options.dedup, forecast.bottleneck);
+        self.note(class, &vm.before, &vm.forecast, &measured);
     }
 
     fn note(&self, class: Class, before: &Forecast, shown: &Forecast, measured: &Measured) {
         self.kept().calibration.observe(class, before, measured);
         let of = match class {
-            Class::Migration(_) => "migration",
-            Class::Evacuation(_) => "evacuation",
+            Class::Migration(..) => "migration",
+            Class::Evacuation(..) => "evacuation",
         };
         metrics::forecast_error(of, shown, measured);
     }

@@ -91,6 +91,7 @@ impl AgentService for Agents {
             drop(orders);
             let says = Says { handle: &handle, contents: &contents, host: &host };
             let why = read(stream, says, details, &link, &shutdown).await;
+            contents.forget_host(&host);
             tracing::info!(%host, why, "agent gone");
             // At the shutdown there is no driver left to tell.
             let _ = handle.disconnect(link.connection).await;
@@ -154,6 +155,18 @@ impl Says<'_> {
         known.is_some_and(|vm| vm.owner == *self.host)
     }
 
+    fn keep(self, samples: rackferry_proto::v1::Samples) -> Result<(), Invalid> {
+        for (vm, sample) in samples.memories {
+            let vm = vm.as_str().into();
+            if self.owns(&vm) {
+                self.contents.put_sample(vm, sample.try_into()?);
+            }
+        }
+        let cpus = samples.cpus.map(TryInto::try_into).transpose()?;
+        self.contents.put_host(self.host, cpus, samples.pending);
+        Ok(())
+    }
+
     /// Passes a word on. Cancel safe: said or not said.
     async fn pass_on(
         self,
@@ -176,7 +189,12 @@ impl Says<'_> {
                 Ok(())
             }
             Message::HostDetails(more) => details.hear(more).map_err(malformed),
-            other => {
+            mut other => {
+                if let Message::HostReport(report) = &mut other
+                    && let Some(samples) = report.samples.take()
+                {
+                    self.keep(samples).map_err(malformed)?;
+                }
                 let said = convert::said(other, details).map_err(malformed)?;
                 self.handle.said(connection, said).await.map_err(gone)
             }

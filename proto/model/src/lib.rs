@@ -19,6 +19,7 @@
 //! * [`view`]: what clients see; its serde form is the JSON of the command line.
 //! * [`metric`]: the rows of the programs' lists of metrics.
 //! * [`finding`]: what keeps VMs from moving, and what is wrong at a site.
+//! * [`sample`]: what hosts measure for forecasts.
 //! * [`trace`], [`simulation`]: what the traffic simulator reads and answers.
 
 mod word;
@@ -39,6 +40,7 @@ pub mod outcome;
 pub mod protection;
 pub mod reason;
 pub mod result;
+pub mod sample;
 pub mod simulation;
 pub mod state;
 pub mod trace;

@@ -13,6 +13,7 @@ mod options;
 mod order;
 mod protection;
 mod report;
+mod sample;
 mod view;
 mod words;
 

@@ -187,6 +187,7 @@ pub fn host_report(
         domain_off_uuids: strangers.off_uuids.into_iter().collect(),
         free_devices: free_devices.into_iter().collect(),
         cards: cards.into_iter().map(Into::into).collect(),
+        samples: None,
     }
 }
 

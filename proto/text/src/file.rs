@@ -89,6 +89,16 @@ fn utf16(bytes: &[u8]) -> Option<Result<String, NotText>> {
 /// whatever its white space. Devices, pipes and empty files take anything, and with `force` every
 /// file does.
 pub fn save(path: &Path, text: &str, kind: &str, force: bool) -> io::Result<()> {
+    may_save(path, kind, force)?;
+    fs::write(path, text)
+}
+
+/// Fails if [`save`] would refuse the file, or lacks its folder.
+pub fn may_save(path: &Path, kind: &str, force: bool) -> io::Result<()> {
+    if path.is_dir() {
+        return Err(ErrorKind::IsADirectory.into());
+    }
+    fs::metadata(path.with_file_name("."))?;
     if !force && fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) {
         let mut there = Vec::new();
         File::open(path)?.take(4096).read_to_end(&mut there)?;
@@ -100,7 +110,7 @@ pub fn save(path: &Path, text: &str, kind: &str, force: bool) -> io::Result<()> 
             return Err(io::Error::new(ErrorKind::AlreadyExists, why));
         }
     }
-    fs::write(path, text)
+    Ok(())
 }
 
 /// Replaces a file as a whole, with this mode from its first byte on: whatever happens, it is the

@@ -108,6 +108,13 @@ impl Rota {
         self.current = self.current.filter(|id| self.memories.iter().any(|m| m.id == *id));
     }
 
+    /// Whether the first pass over some memory is still to end.
+    #[must_use]
+    pub fn has_new(&self) -> bool {
+        let is_under_way = |memory: &Memory| self.current == Some(memory.id);
+        self.memories.iter().any(|memory| memory.pass.number == u32::from(is_under_way(memory)))
+    }
+
     /// What comes next.
     pub fn next(&mut self, now: Moment) -> Turn {
         let under_way = self.memories.iter_mut().find(|memory| Some(memory.id) == self.current);
@@ -213,6 +220,47 @@ impl Share {
     }
 }
 
+/// Keeps work to a share of a core. Work for new VMs, which plans wait for, has a second such share,
+/// and may use [`PASS_EVERY`] of it at once.
+#[derive(Debug)]
+pub struct Budget {
+    share: Share,
+    rests_until: Moment,
+    /// When the second share has paid for the urgent work so far.
+    repaid: Moment,
+}
+
+impl Budget {
+    #[must_use]
+    pub fn new(share: Share) -> Self {
+        Self { share, rests_until: Moment(0), repaid: Moment(0) }
+    }
+
+    /// Whether urgent work runs at full speed, and not just for an instant.
+    #[must_use]
+    pub fn has_credit(&self, now: Moment) -> bool {
+        self.repaid < now.after(PASS_EVERY - PASS_SOON)
+    }
+
+    fn lends(&self, now: Moment, is_urgent: bool) -> bool {
+        is_urgent && self.repaid < now.after(PASS_EVERY)
+    }
+
+    /// Notes CPU time that was used just now.
+    pub fn spend(&mut self, now: Moment, worked: Duration, is_urgent: bool) {
+        let paid =
+            if self.lends(now, is_urgent) { &mut self.repaid } else { &mut self.rests_until };
+        *paid = now.max(*paid).after(self.share.rest_after(worked));
+    }
+
+    /// How long the next work must wait.
+    #[must_use]
+    pub fn rest(&self, now: Moment, is_urgent: bool) -> Duration {
+        let until = if self.lends(now, is_urgent) { now } else { self.rests_until };
+        Duration::from_nanos(until.0.saturating_sub(now.0))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -274,12 +322,34 @@ mod tests {
     }
 
     #[test]
+    fn only_urgent_work_exceeds_the_share_and_only_by_its_credit() {
+        let worked_in = |seconds: u64, is_urgent| {
+            let mut budget = Budget::new(Share::of(1.0).unwrap());
+            let mut now = Moment(0);
+            let mut worked = Duration::ZERO;
+            while now < Moment(seconds * SECOND) {
+                let step = Duration::from_millis(2);
+                worked += step;
+                now = now.after(step);
+                budget.spend(now, step, is_urgent);
+                now = now.after(budget.rest(now, is_urgent));
+            }
+            (worked.as_secs_f64().round(), budget.has_credit(now))
+        };
+        assert_eq!(worked_in(1000, false), (10.0, true));
+        assert_eq!(worked_in(5, true), (5.0, true));
+        assert_eq!(worked_in(1000, true), (26.0, false));
+    }
+
+    #[test]
     fn a_new_memory_comes_next() {
         let mut rota = Rota::default();
         rota.set(&[(1, 10), (2, 10)]);
         assert_eq!(passes(&mut rota, 0, |_| 1).0.len(), 2);
         assert_eq!(rota.next(Moment(SECOND)), Turn::Wait(Moment(0).after(PASS_SOON)));
+        assert!(!rota.has_new());
         rota.set(&[(2, 10), (3, 10)]);
+        assert!(matches!(rota.next(Moment(SECOND)), Turn::Scan(_)) && rota.has_new());
         let (over, _) = passes(&mut rota, 1, |_| 1);
         assert_eq!(over.iter().map(|pass| pass.memory).collect::<Vec<_>>(), [3]);
         rota.set(&[]);

@@ -62,6 +62,16 @@ pub struct Obstacle {
     pub remedy: &'static str,
 }
 
+const BY_MANAGER: &str = "have its manager move it";
+
+impl Obstacle {
+    /// The domain can move, but only by its manager.
+    #[must_use]
+    pub fn is_manager(&self) -> bool {
+        self.remedy == BY_MANAGER
+    }
+}
+
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.cause, self.remedy)
@@ -377,7 +387,7 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
     let managed = MANAGERS.iter().filter(|(mark, _)| namespaces.iter().any(|one| is_of(one, mark)));
     let managed = managed.map(|(_, who)| Obstacle {
         cause: format!("it belongs to {who}, which would start it again where it came from"),
-        remedy: "have its manager move it",
+        remedy: BY_MANAGER,
     });
     has.chain(managed).collect()
 }

@@ -16,6 +16,7 @@ use tracing::{debug, warn};
 use super::expelled::ExpelledList;
 use crate::carrier::Carrier;
 use crate::config::Config;
+use crate::host::cpus::CpuMeter;
 use crate::host::devices::cards::Cards;
 use crate::metrics;
 use crate::migration::convert;
@@ -33,6 +34,7 @@ use crate::vm::{VmManager, domains};
 const MIB: usize = 1 << 20;
 /// A new leader drops the contents of a manager's VMs until it has listed them, within this.
 const MANAGER_LISTED: std::time::Duration = std::time::Duration::from_secs(30);
+const CPUS_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Inner {
@@ -138,8 +140,24 @@ impl Agent {
     pub fn watch_host(&self) -> std::io::Result<()> {
         let Mover { config, vms, peers, memories, .. } = self.mover().clone();
         tokio::spawn(self.clone().sample());
+        tokio::spawn(self.clone().watch_cpus());
         tokio::spawn(domains::watch(vms));
         scan::start(config.scan.cpu_percent, peers, memories, self.inner.contents.clone())
+    }
+
+    async fn watch_cpus(self) {
+        let watch = async {
+            let mut meter = tokio::task::spawn_blocking(CpuMeter::start).await??;
+            loop {
+                let was_moving = self.mover().memories.is_moving();
+                tokio::time::sleep(CPUS_EVERY).await;
+                let cpus = meter.read(was_moving || self.mover().memories.is_moving())?;
+                self.contents().put_cpus(Some(cpus));
+            }
+        };
+        let Err(error): anyhow::Result<std::convert::Infallible> = watch.await;
+        self.contents().put_cpus(None);
+        metrics::fallback("cpus_unmeasured", "", format!("{error:#}"));
     }
 
     async fn sample(self) {

@@ -411,7 +411,8 @@ const ENDED: &str = "its task in the agent ended";
 async fn report(agent: Agent, up: Option<Sender>, mut lists: Lists, list: v1::HostReport) -> Lists {
     // Nothing to send it to: the stream ends.
     let Some(up) = up else { return lists };
-    let report = lists.report(list);
+    let samples = Some(agent.contents().take_samples(&agent.mover().memories.readable()));
+    let report = lists.report(v1::HostReport { samples, ..list });
     let contents = agent.contents().take_untold().into_iter().map(Up::VmContent);
     for message in report.into_iter().chain(contents) {
         // A stream that is gone says so itself.

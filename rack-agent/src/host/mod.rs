@@ -1,5 +1,6 @@
 //! What this host has, whatever VMs run on it: storage, devices, QEMU programs and their users.
 
+pub(crate) mod cpus;
 pub mod devices;
 pub mod programs;
 pub(crate) mod qemu_probe;

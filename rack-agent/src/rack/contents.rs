@@ -3,13 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rackferry_agent_core::scan::Pass;
-use rackferry_dedup_index::{Digest, DirtyWindow, Page, SketchBuilder, VmContent};
+use rackferry_dedup_index::{
+    Digest, DirtyWindow, PAGE_SIZE, Page, PageHasher, SketchBuilder, VmContent, is_zero,
+};
 use rackferry_migrator::compress::Sizes;
-use rackferry_migrator::rack::Rack;
+use rackferry_migrator::memory::{GuestMemory, MemoryError};
+use rackferry_model::sample::{Cpus, MemorySample};
 use rackferry_proto::v1;
 
 /// Contents told with one report of the host: 15 KiB for each guest of 8 GiB.
@@ -17,6 +21,39 @@ const TOLD_AT_ONCE: usize = 8;
 
 /// A pass that has left out more than one page in so many says too little of a memory.
 const LEFT_OUT_PART: u64 = 8;
+
+/// The piece of a memory that was read last.
+#[derive(Default)]
+pub struct Hashed {
+    buffer: Vec<Page>,
+    /// Places of the pages that are not zero, and their digests.
+    pub filled: Vec<usize>,
+    pub digests: Vec<Digest>,
+}
+
+impl Hashed {
+    /// Reads without making the guest's memory larger.
+    pub fn read(
+        &mut self,
+        memory: &GuestMemory,
+        piece: Range<u64>,
+        hasher: &PageHasher,
+        collector: Option<&mut Collector>,
+    ) -> Result<(), MemoryError> {
+        let Self { buffer, filled, digests } = self;
+        buffer.resize((piece.end - piece.start) as usize, [0; PAGE_SIZE]);
+        memory.read_stored(piece.start, buffer.as_flattened_mut())?;
+        filled.clear();
+        filled.extend((0..buffer.len()).filter(|at| !is_zero(&buffer[*at])));
+        let pages: Vec<&Page> = filled.iter().map(|at| &buffer[*at]).collect();
+        digests.clear();
+        hasher.digest_batch(&pages, digests);
+        if let Some(collector) = collector {
+            collector.add(buffer.len() - pages.len(), digests, &pages);
+        }
+        Ok(())
+    }
+}
 
 /// Collects what one pass over a memory finds.
 pub struct Collector {
@@ -29,12 +66,12 @@ pub struct Collector {
 
 impl Collector {
     /// Nothing seen yet of a memory of so many pages.
-    pub fn new(rack: &Rack, pages: u64) -> io::Result<Self> {
-        Ok(Self { pages, sketch: rack.sketch(pages), sizes: Sizes::new()?, zero_pages: 0 })
+    pub fn new(sketch: SketchBuilder, pages: u64) -> io::Result<Self> {
+        Ok(Self { pages, sketch, sizes: Sizes::new()?, zero_pages: 0 })
     }
 
     /// So many zero pages, and these contents.
-    pub fn add(&mut self, zero_pages: usize, digests: &[Digest], pages: &[&Page]) {
+    fn add(&mut self, zero_pages: usize, digests: &[Digest], pages: &[&Page]) {
         self.zero_pages += zero_pages as u64;
         for (at, digest) in digests.iter().enumerate() {
             if self.sketch.samples(digest) {
@@ -67,47 +104,98 @@ impl Collector {
     }
 }
 
-/// The latest contents of each VM.
+/// The latest measurements of the host and of each VM.
 #[derive(Debug, Default)]
-pub struct Contents {
-    latest: Mutex<BTreeMap<String, Latest>>,
+pub struct Contents(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    contents: Latest<VmContent>,
+    samples: Latest<MemorySample>,
+    cpus: Option<Cpus>,
+    /// New VMs are scanned at full speed.
+    is_quick: bool,
 }
 
-#[derive(Debug)]
-struct Latest {
-    content: VmContent,
-    told: bool,
+/// A value of each VM, and whether the coordinator has it.
+#[derive(Debug, Default)]
+struct Latest<T>(BTreeMap<String, (T, bool)>);
+
+impl<T> Latest<T> {
+    fn take_untold(&mut self) -> impl Iterator<Item = (&String, &T)> {
+        self.0.iter_mut().filter(|(_, (_, told))| !told).map(|(vm, (value, told))| {
+            *told = true;
+            (vm, &*value)
+        })
+    }
+
+    fn told(&self, vm: &str) -> Option<&T> {
+        self.0.get(vm).and_then(|(value, told)| told.then_some(value))
+    }
+
+    fn tell_again(&mut self) {
+        self.0.values_mut().for_each(|(_, told)| *told = false);
+    }
 }
 
 impl Contents {
-    fn latest(&self) -> MutexGuard<'_, BTreeMap<String, Latest>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces what is known of a VM.
     pub fn put(&self, vm: &str, content: VmContent) {
-        self.latest().insert(vm.to_owned(), Latest { content, told: false });
+        self.state().contents.0.insert(vm.to_owned(), (content, false));
+    }
+
+    /// Replaces a VM's sample, unless that has more windows.
+    pub fn put_sample(&self, vm: &str, sample: MemorySample) {
+        let samples = &mut self.state().samples.0;
+        if samples.get(vm).is_none_or(|(last, _)| last.written.len() <= sample.written.len()) {
+            samples.insert(vm.to_owned(), (sample, false));
+        }
+    }
+
+    pub fn put_cpus(&self, cpus: Option<Cpus>) {
+        self.state().cpus = cpus;
+    }
+
+    pub fn set_quick(&self, is_quick: bool) {
+        self.state().is_quick = is_quick;
     }
 
     /// Only these VMs run here.
     pub fn retain(&self, runs: impl Fn(&str) -> bool) {
-        self.latest().retain(|vm, _| runs(vm));
+        let mut state = self.state();
+        state.contents.0.retain(|vm, _| runs(vm));
+        state.samples.0.retain(|vm, _| runs(vm));
     }
 
     /// A new stream knows nothing.
     pub fn tell_again(&self) {
-        self.latest().values_mut().for_each(|latest| latest.told = false);
+        let mut state = self.state();
+        state.contents.tell_again();
+        state.samples.tell_again();
     }
 
     /// What is to be told next, a few at a time.
     pub fn take_untold(&self) -> Vec<v1::VmContent> {
-        let mut latest = self.latest();
-        let untold = latest.iter_mut().filter(|(_, latest)| !latest.told).take(TOLD_AT_ONCE);
-        let told = untold.map(|(vm, latest)| {
-            latest.told = true;
-            message(vm, &latest.content)
-        });
-        told.collect()
+        let mut state = self.state();
+        let untold = state.contents.take_untold().take(TOLD_AT_ONCE);
+        untold.map(|(vm, content)| message(vm, content)).collect()
+    }
+
+    /// For the next report of a host that scans these VMs.
+    pub fn take_samples(&self, scanned: &[String]) -> v1::Samples {
+        let mut state = self.state();
+        let untold = state.samples.take_untold();
+        let memories = untold.map(|(vm, sample)| (vm.clone(), sample.clone().into())).collect();
+        let is_known = |vm: &String| {
+            state.contents.told(vm).is_some()
+                && state.samples.told(vm).is_some_and(|sample| !sample.written.is_empty())
+        };
+        let pending = state.is_quick && !scanned.iter().all(is_known);
+        v1::Samples { cpus: state.cpus.clone().map(Into::into), memories, pending }
     }
 }
 
@@ -137,14 +225,15 @@ fn message(vm: &str, content: &VmContent) -> v1::VmContent {
 
 #[cfg(test)]
 mod tests {
-    use rackferry_dedup_index::{DomainKey, PAGE_SIZE};
+    use rackferry_dedup_index::DomainKey;
+    use rackferry_migrator::rack::Rack;
 
     use super::*;
 
     #[test]
     fn a_pass_counts_zeros_duplicates_and_what_has_changed() {
         let rack = Rack::new(1, &DomainKey([7; 32]), 1 << 20, 1 << 20, None);
-        let mut collector = Collector::new(&rack, 100).unwrap();
+        let mut collector = Collector::new(rack.sketch(100), 100).unwrap();
         let pages: Vec<Page> = (0..60u8).map(|n| [1 + n % 40; PAGE_SIZE]).collect();
         let pages: Vec<&Page> = pages.iter().collect();
         let mut digests = Vec::new();
@@ -166,7 +255,7 @@ mod tests {
         let finish = |seen| {
             let since_last = Some(Duration::from_secs(10));
             let pass = Pass { memory: 1, number: 3, seen, changed: 3, since_last };
-            Collector::new(&rack, 4096).unwrap().finish(&pass)
+            Collector::new(rack.sketch(4096), 4096).unwrap().finish(&pass)
         };
         let content = finish(4096 - 512).unwrap();
         assert_eq!((content.pages, content.dirty_windows[0].pages), (4096 - 512, 512 + 3));

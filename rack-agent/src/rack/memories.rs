@@ -185,16 +185,26 @@ impl Memories {
         self.moving.load(Ordering::Relaxed) > 0
     }
 
+    fn running(&self) -> impl Iterator<Item = Arc<Vm>> {
+        self.vms.all().into_iter().filter(|vm| {
+            let facts = vm.last_facts();
+            facts.standing.role == Role::Run && facts.state == VmState::Running
+        })
+    }
+
+    /// The running VMs whose memory scans can read.
+    pub fn readable(&self) -> Vec<String> {
+        let own = self.running().filter(|vm| vm.memory().is_some()).map(|vm| vm.name().to_owned());
+        let foreign = self.foreign.iter().filter(|it| it.placed.is_some());
+        own.chain(foreign.map(|it| it.vm.clone())).collect()
+    }
+
     /// Puts the memories of guests that run here into the content store. All that are there to be
     /// scanned, and the names of VMs whose memory this agent cannot read. Must be called inside a
     /// tokio runtime.
     pub fn offer_memories(self: &Arc<Self>, rack: &Rack) -> (Vec<Offered>, Vec<String>) {
         let (mut offered, mut hidden) = (Vec::new(), Vec::new());
-        for vm in self.vms.all() {
-            let facts = vm.last_facts();
-            if facts.standing.role != Role::Run || facts.state != VmState::Running {
-                continue;
-            }
+        for vm in self.running() {
             let name = vm.name().to_owned();
             let Some(memory) = vm.memory() else {
                 hidden.push(name);

@@ -4,6 +4,7 @@ pub(crate) mod contents;
 mod memories;
 mod peers;
 pub mod rdma;
+pub(crate) mod sample;
 pub(crate) mod scan;
 
 pub(crate) use memories::Memories;

@@ -1,5 +1,5 @@
 //! Scans memories of running guests for contents that arriving VMs, or those of neighbours, can
-//! use.
+//! use, and samples them for forecasts.
 //!
 //! One thread of the lowest priority reads, hashes and notes; [`rackferry_agent_core::scan`] says
 //! what and how fast. It rests while VMs move from or to this host: those need the processor, and
@@ -11,9 +11,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rackferry_agent_core::Moment;
-use rackferry_agent_core::scan::{Pass, Piece, Rota, Share, Turn, ZERO};
-use rackferry_dedup_index::{Digest, PAGE_SIZE, Page, is_zero};
-use rackferry_migrator::memory::{GuestMemory, MemoryError};
+use rackferry_agent_core::scan::{Budget, Pass, Piece, Rota, Share, Turn, ZERO};
+use rackferry_dedup_index::{Digest, PAGE_SIZE};
+use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::stats::CpuMoment;
 use rackferry_migrator_protocol::frame::MAX_CLAIM_DIGESTS;
@@ -21,8 +21,9 @@ use rackferry_text::causes;
 use tokio::runtime::Handle;
 use tracing::{debug, info, warn};
 
-use super::contents::{Collector, Contents};
+use super::contents::{Collector, Contents, Hashed};
 use super::memories::Offered;
+use super::sample::Sampling;
 use super::{Memories, Peers};
 use crate::metrics;
 
@@ -31,6 +32,11 @@ const STEP: Duration = Duration::from_millis(2);
 
 /// Time between two looks at which VMs run and whether any moves.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// A VM is sampled again after this time at the earliest,
+const SAMPLE_AGAIN: Duration = Duration::from_secs(20);
+/// and one VM for so much CPU time of the share: samples then take about a sixth of it.
+const SAMPLE_PER: Duration = Duration::from_millis(400);
 
 /// The niceness of the thread: the lowest priority there is.
 const NICE: i32 = 19;
@@ -44,13 +50,19 @@ pub fn start(
 ) -> std::io::Result<()> {
     let Some(share) = Share::of(cpu_percent) else { return Ok(()) };
     let handle = Handle::current();
+    contents.set_quick(true);
     thread::Builder::new().name("scan".into()).spawn(move || {
-        if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-            warn!(%error, "scans run at the agent's own priority");
-        }
+        lower_priority();
         Scanner::new(peers, guests, contents, handle, share).run();
     })?;
     Ok(())
+}
+
+/// Of the calling thread.
+pub fn lower_priority() {
+    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
+        warn!(%error, "scans run at the agent's own priority");
+    }
 }
 
 /// What is known of a memory that is scanned.
@@ -60,6 +72,9 @@ struct Known {
     refused: bool,
     /// For the coordinator, while a pass goes on.
     collector: Option<Collector>,
+    sampling: Option<Sampling>,
+    /// Samples that were begun, also in vain.
+    samples: u32,
 }
 
 struct Scanner {
@@ -67,22 +82,22 @@ struct Scanner {
     guests: Arc<Memories>,
     contents: Arc<Contents>,
     handle: Handle,
-    share: Share,
+    budget: Budget,
+    /// Between two repeated samples of any VMs.
+    sample_pause: Duration,
+    sampled: Instant,
     rota: Rota,
     memories: Vec<(Offered, Known)>,
     /// VMs whose memory cannot be read, which was said.
     skipped: HashSet<String>,
     began: Instant,
-    buffer: Vec<Page>,
     scratch: Scratch,
 }
 
 /// What was found in one piece; its memory is reused.
 #[derive(Default)]
 struct Scratch {
-    /// Pages that are not zero.
-    filled: Vec<usize>,
-    digests: Vec<Digest>,
+    hashed: Hashed,
     prints: Vec<u8>,
     worth: Vec<bool>,
     entries: Vec<(Digest, u32)>,
@@ -101,12 +116,13 @@ impl Scanner {
             guests,
             contents,
             handle,
-            share,
+            budget: Budget::new(share),
+            sample_pause: share.rest_after(SAMPLE_PER),
+            sampled: Instant::now(),
             rota: Rota::default(),
             memories: Vec::new(),
             skipped: HashSet::new(),
             began: Instant::now(),
-            buffer: Vec::new(),
             scratch: Scratch::default(),
         }
     }
@@ -117,6 +133,7 @@ impl Scanner {
         let _inside = handle.enter();
         loop {
             let looked = Instant::now();
+            self.contents.set_quick(!self.guests.is_moving() && self.budget.has_credit(self.now()));
             if let Some(rack) = self.peers.rack().cloned()
                 && !self.guests.is_moving()
             {
@@ -144,31 +161,81 @@ impl Scanner {
             (memory, known)
         };
         self.memories = offered.into_iter().map(with_known).collect();
-        let runs =
-            |vm: &str| self.memories.iter().any(|(memory, _)| memory.runs && memory.vm == vm);
+        // What is known under the name of a new memory is of an earlier QEMU.
+        let runs = |vm: &str| {
+            self.memories.iter().any(|(memory, known)| known.samples > 0 && memory.vm == vm)
+        };
         self.contents.retain(runs);
         let size = |memory: &Offered| (memory.id, memory.pages as u32);
         let sizes: Vec<_> = self.memories.iter().map(|(memory, _)| size(memory)).collect();
         self.rota.set(&sizes);
     }
 
-    /// Scans until the next look is due, within the share, or until a VM moves.
+    fn now(&self) -> Moment {
+        Moment(self.began.elapsed().as_nanos() as u64)
+    }
+
+    /// Samples and scans until the next look is due, within the budget, or until a VM moves.
     fn work(&mut self, rack: &Rack, until: Instant) {
-        let mut start = CpuMoment::now();
         while Instant::now() < until && !self.guests.is_moving() {
-            let now = Moment(self.began.elapsed().as_nanos() as u64);
-            match self.rota.next(now) {
-                Turn::Scan(piece) => self.scan(rack, &piece),
-                Turn::Over(pass) => self.over(&pass),
-                Turn::Wait(_) | Turn::Nothing => return,
+            self.continue_samples();
+            let is_urgent = self.rota.has_new();
+            let rest = self.budget.rest(self.now(), is_urgent);
+            if !rest.is_zero() {
+                thread::sleep(rest.min(until.saturating_duration_since(Instant::now())));
+                continue;
             }
-            let worked = start.elapsed();
-            if worked >= STEP {
-                thread::sleep(self.share.rest_after(worked));
-                start = CpuMoment::now();
+            let start = CpuMoment::now();
+            let has_more = self.begin_sample() || self.step(rack);
+            self.budget.spend(self.now(), start.elapsed(), is_urgent);
+            if !has_more {
+                return;
             }
         }
-        thread::sleep(self.share.rest_after(start.elapsed()));
+    }
+
+    /// Scans for one [`STEP`]; false if nothing more is due.
+    fn step(&mut self, rack: &Rack) -> bool {
+        let start = CpuMoment::now();
+        while start.elapsed() < STEP {
+            match self.rota.next(self.now()) {
+                Turn::Scan(piece) => self.scan(rack, &piece),
+                Turn::Over(pass) => self.over(&pass),
+                Turn::Wait(_) | Turn::Nothing => return false,
+            }
+        }
+        true
+    }
+
+    /// Samples a new VM, or else the one with the oldest sample; false if none is due.
+    fn begin_sample(&mut self) -> bool {
+        let may_repeat = self.sampled.elapsed() >= self.sample_pause.max(LOOK_EVERY);
+        let began = |known: &Known| known.sampling.as_ref().map(Sampling::began);
+        let is_due = |known: &Known| {
+            known.samples == 0
+                || may_repeat && began(known).is_none_or(|began| began.elapsed() >= SAMPLE_AGAIN)
+        };
+        let due = self.memories.iter_mut().filter(|(memory, known)| memory.runs && is_due(known));
+        let Some((memory, known)) = due.min_by_key(|(_, known)| (known.samples > 0, began(known)))
+        else {
+            return false;
+        };
+        self.sampled = Instant::now();
+        known.samples += 1;
+        known.sampling = publish(&self.contents, memory, Sampling::begin);
+        true
+    }
+
+    /// Their windows do not wait for the budget; scans rest longer instead.
+    fn continue_samples(&mut self) {
+        let now = self.now();
+        for (memory, known) in &mut self.memories {
+            let Some(mut sampling) = known.sampling.take_if(|it| it.is_due()) else { continue };
+            let start = CpuMoment::now();
+            let read = |guest: &GuestMemory| sampling.read_again(guest).map(|()| sampling);
+            known.sampling = publish(&self.contents, memory, read);
+            self.budget.spend(now, start.elapsed(), known.samples == 1);
+        }
     }
 
     fn scan(&mut self, rack: &Rack, piece: &Piece) {
@@ -180,24 +247,18 @@ impl Scanner {
             if std::mem::take(&mut known.refused) {
                 rack.store.forget_scanned(memory.id);
             }
-            let collector = || Collector::new(rack, memory.pages).ok();
+            let collector = || Collector::new(rack.sketch(memory.pages), memory.pages).ok();
             known.collector = memory.runs.then(collector).flatten();
         }
-        let Scratch { filled, digests, prints, worth, entries } = &mut self.scratch;
-        if let Err(error) = read(&guest, piece, &mut self.buffer) {
+        let Scratch { hashed, prints, worth, entries } = &mut self.scratch;
+        let pages = piece.first.into()..u64::from(piece.first + piece.pages);
+        if let Err(error) = hashed.read(&guest, pages, &rack.hasher, known.collector.as_mut()) {
             debug!(vm = memory.vm, error = %causes(&error), "not scanned");
             return;
         }
-        filled.clear();
-        filled.extend((0..self.buffer.len()).filter(|at| !is_zero(&self.buffer[*at])));
-        let pages: Vec<&Page> = filled.iter().map(|at| &self.buffer[*at]).collect();
-        digests.clear();
-        rack.hasher.digest_batch(&pages, digests);
-        if let Some(collector) = &mut known.collector {
-            collector.add(self.buffer.len() - pages.len(), digests, &pages);
-        }
+        let Hashed { filled, digests, .. } = hashed;
         prints.clear();
-        prints.resize(self.buffer.len(), ZERO);
+        prints.resize(piece.pages as usize, ZERO);
         filled.iter().zip(&*digests).for_each(|(at, digest)| prints[*at] = print(digest));
         self.rota.scanned(piece, prints, worth);
         let contents = filled.iter().zip(&*digests).filter(|(at, _)| worth[**at]);
@@ -209,7 +270,7 @@ impl Scanner {
         for some in digests.chunks(MAX_CLAIM_DIGESTS) {
             self.handle.block_on(rack.announce(memory.id, some));
         }
-        metrics::scanned(self.buffer.len() * PAGE_SIZE);
+        metrics::scanned(piece.pages as usize * PAGE_SIZE);
     }
 
     fn over(&mut self, pass: &Pass) {
@@ -228,10 +289,17 @@ impl Scanner {
     }
 }
 
-/// Reads without making the guest's memory larger.
-fn read(memory: &GuestMemory, piece: &Piece, buffer: &mut Vec<Page>) -> Result<(), MemoryError> {
-    buffer.resize(piece.pages as usize, [0; PAGE_SIZE]);
-    memory.read_stored(piece.first.into(), buffer.as_flattened_mut())
+/// Takes one step of a sample, and keeps what is known then for the coordinator.
+fn publish(
+    contents: &Contents,
+    memory: &Offered,
+    step: impl FnOnce(&GuestMemory) -> anyhow::Result<Sampling>,
+) -> Option<Sampling> {
+    // Reads fail when QEMU ends. A plan counts the VMs that it knows nothing of.
+    let failed = |error: &anyhow::Error| debug!(vm = memory.vm, "not sampled: {error:#}");
+    let sampling = step(&*memory.memory.upgrade()?).inspect_err(failed).ok()?;
+    contents.put_sample(&memory.vm, sampling.sample());
+    Some(sampling)
 }
 
 /// A byte of a digest that is not [`ZERO`].

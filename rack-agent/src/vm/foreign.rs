@@ -22,6 +22,11 @@ pub struct ForeignQemu {
     pub name: String,
     /// Empty if it has none.
     pub uuid: String,
+    /// Who runs it without this host's libvirt, if that is known.
+    pub manager: Option<&'static str>,
+    /// A libvirt has started it.
+    pub is_domain: bool,
+    is_here: bool,
     was_incoming: bool,
     process: Process,
     pidfd: OwnedFd,
@@ -29,6 +34,10 @@ pub struct ForeignQemu {
 
 impl ForeignQemu {
     pub fn all() -> ProcResult<Vec<Self>> {
+        Ok(Self::of_all_networks()?.into_iter().filter(Self::is_here).collect())
+    }
+
+    pub fn of_all_networks() -> ProcResult<Vec<Self>> {
         // Processes end at any time.
         Ok(all_processes()?.flatten().filter_map(Self::of).collect())
     }
@@ -55,9 +64,12 @@ impl ForeignQemu {
         let name = if is_received_name(&name) { name } else { format!("QEMU {pid}") };
         let (uuid, was_incoming) =
             (uuid.unwrap_or_default(), value(&arguments, "incoming").is_some());
-        (is_here && !runs_no_guest(&arguments)).then_some(Self {
+        (!runs_no_guest(&arguments)).then_some(Self {
             name,
             uuid,
+            manager: super::foreign_managers::of_command(&command),
+            is_domain: arguments.iter().any(|it| it.starts_with(b"socket,id=charmonitor,")),
+            is_here,
             was_incoming,
             process,
             pidfd,
@@ -75,6 +87,15 @@ impl ForeignQemu {
         Ok(Self::all()?
             .into_iter()
             .find(|qemu| qemu.was_incoming && !qemu.descriptors(&inodes).is_empty()))
+    }
+
+    /// It runs in this network namespace.
+    pub fn is_here(&self) -> bool {
+        self.is_here
+    }
+
+    pub fn swapped_bytes(&self) -> ProcResult<u64> {
+        Ok(self.process.status()?.vmswap.unwrap_or(0) << 10)
     }
 
     pub fn pid(&self) -> u32 {

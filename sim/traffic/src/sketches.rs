@@ -53,6 +53,8 @@ impl Sketches {
     }
 }
 
+impl rackferry_forecast::Measurements for Sketches {}
+
 impl Memories for Sketches {
     fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
         self.0.get(vm).cloned()

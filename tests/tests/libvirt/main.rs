@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod after_copy;
+mod assess;
 mod chosen;
 mod cpu;
 mod disks;
@@ -12,6 +13,7 @@ mod last_copy;
 mod luks;
 mod off;
 mod power;
+mod real;
 mod relay;
 mod same_disks;
 mod survive;

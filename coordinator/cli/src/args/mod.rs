@@ -1,5 +1,6 @@
 //! Command-line arguments of `rackferry`.
 
+mod assess;
 mod balance;
 mod behind;
 mod certificate;
@@ -19,6 +20,7 @@ mod vm;
 
 use std::ffi::OsString;
 
+pub use assess::Assess;
 pub use balance::{Batch, Rebalance};
 pub use certificate::{Certificate, Init, Issue, IssuedRole, Setup, Token};
 pub use check::{Check, Doctor};
@@ -141,6 +143,9 @@ pub enum Command {
     /// List protected VMs.
     #[command(subcommand)]
     Protection(Protection),
+    /// Estimate what evacuating this host would send with stock QEMU and with Rackferry; needs no
+    /// site, and changes nothing (exit code 3: a VM cannot move).
+    Assess(Assess),
     /// Check whether VMs can move, without moving them (exit code 3: a VM cannot move).
     Check(Check),
     /// List the site's problems: leftovers, uncertain owners, agents, clocks, certificates.

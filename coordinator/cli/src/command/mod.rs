@@ -1,5 +1,6 @@
 //! The commands, one module for each group.
 
+mod assess;
 mod balance;
 mod cancel;
 mod certificate;
@@ -65,6 +66,7 @@ pub async fn run(args: Args) -> Result<Code, Failure> {
     // These need no coordinator; certificates are made before there is one.
     match &command {
         Command::Inventory(Inventory::Check { file }) => return inventory::check(file, output),
+        Command::Assess(args) => return assess::run(args, output),
         Command::Init(init) => return certificates::init(init, output),
         Command::Setup(args) => return setup::run(args, output).await,
         Command::Issue(issue) => return certificates::issue(issue, output),
@@ -135,7 +137,11 @@ async fn connected(context: &Context, command: Command) -> Result<Code, Failure>
         Command::Cluster(cluster) => cluster::run(context, cluster).await,
         Command::Token(token) => token::run(context, token).await,
         Command::Certificate(args) => certificate::run(context, args).await,
-        Command::Setup(_) | Command::Init(_) | Command::Issue(_) | Command::Manual(_) => {
+        Command::Assess(_)
+        | Command::Setup(_)
+        | Command::Init(_)
+        | Command::Issue(_)
+        | Command::Manual(_) => {
             unreachable!("done without a coordinator")
         }
     }
@@ -164,6 +170,12 @@ impl Context {
             Output::Table | Output::Json => Shown::Lines,
         }
     }
+}
+
+/// Another of our programs: in the folder of this one, as in packages and builds, or else in `PATH`.
+fn program(name: &str) -> std::path::PathBuf {
+    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
+    beside.filter(|path| path.exists()).unwrap_or_else(|| name.into())
 }
 
 fn print(output: Output, table: impl FnOnce() -> String, json: impl FnOnce() -> String) -> bool {

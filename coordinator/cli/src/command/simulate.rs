@@ -1,6 +1,6 @@
 //! `plan --simulate`: the plan in the traffic simulator, which is a separate program.
 
-use std::{env, io, path::PathBuf, process::Stdio};
+use std::{io, process::Stdio};
 
 use rackferry_model::{
     AskedOptions, LinkLimit,
@@ -54,7 +54,7 @@ pub async fn run(
 
 /// Passes the plan to the simulator and reads its answer.
 async fn simulate(plan: &SimulatedPlan) -> Result<Simulated, Failure> {
-    let program = beside().unwrap_or_else(|| PROGRAM.into());
+    let program = super::program(PROGRAM);
     let mut command = Command::new(&program);
     command.arg("plan").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = command.kill_on_drop(true).spawn().map_err(|why| match why.kind() {
@@ -73,12 +73,6 @@ async fn simulate(plan: &SimulatedPlan) -> Result<Simulated, Failure> {
     }
     serde_json::from_slice(&output.stdout)
         .map_err(|why| Failure::Simulation(format!("unexpected answer of {PROGRAM}: {why}")))
-}
-
-/// The simulator in the folder of this program: where packages and builds have it.
-fn beside() -> Option<PathBuf> {
-    let path = env::current_exe().ok()?.with_file_name(PROGRAM);
-    path.exists().then_some(path)
 }
 
 fn planned(one: &Migration) -> SimulatedMove {

@@ -1,5 +1,6 @@
 //! Output of the coordinator's answers; pure functions.
 
+pub mod assess;
 pub mod balance;
 pub mod check;
 pub mod cluster;

@@ -1,6 +1,7 @@
 //! The time left of a running evacuation: the timetable of the bytes that remain, at measured
 //! speeds (docs/decisions/0066-time-left.md).
 
+mod overhead;
 mod rest;
 mod speed;
 
@@ -9,7 +10,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use rackferry_dedup_index::Estimate;
 use rackferry_fleet::{LinkName, VmName};
 
-use crate::{FIXED_SECONDS, Job, PlanForecast, Site, timetable};
+use crate::{Job, PlanForecast, Site, timetable};
+use overhead::Overhead;
 use rest::Rest;
 pub use rest::Transfer;
 use speed::{Meter, Speed};
@@ -58,6 +60,7 @@ pub struct Countdown {
     /// The present limit of each lane, in bytes per second.
     lanes: Vec<f64>,
     meter: Meter,
+    overhead: Overhead,
 }
 
 /// One assumption about the rest of the evacuation. Rates are in bytes per second.
@@ -65,13 +68,20 @@ pub struct Countdown {
 struct Case {
     bytes: fn(&Estimate) -> f64,
     fixed_seconds: f64,
+    /// Times the planned CPU time.
+    cpu: f64,
     core: f64,
     host: f64,
 }
 
 impl Countdown {
     pub fn new(plan: Arc<PlanForecast>) -> Self {
-        Self { lanes: plan.site.lanes.clone(), plan, meter: Meter::default() }
+        Self {
+            lanes: plan.site.lanes.clone(),
+            plan,
+            meter: Meter::default(),
+            overhead: Overhead::default(),
+        }
     }
 
     /// Takes the present limits of links. Speeds that were measured under others no longer count.
@@ -90,6 +100,7 @@ impl Countdown {
         let rest = |vm| Rest::new(&plan.vms[vm], all.get(vm).unwrap_or(&Transfer::Over(0)));
         let rests: Vec<Rest<'_>> = plan.order.iter().map(rest).collect();
         self.meter.sample(now, &rests, self.lanes.len());
+        self.overhead.sample(now, rests.iter().map(|rest| rest.transfer));
         let speed = self.meter.speed();
         let is_forecast = |(vm, transfer): (&&VmName, &Transfer)| match transfer {
             Transfer::Over(_) => true,
@@ -125,19 +136,23 @@ impl Countdown {
         let host = speed.as_ref().map_or(0.0, |speed| speed.host);
         let usual = Case {
             bytes: |bytes| bytes.expected,
-            fixed_seconds: FIXED_SECONDS,
+            fixed_seconds: self.overhead.seconds(),
+            // Measured speeds include the CPUs.
+            cpu: f64::from(speed.is_none()),
             core: UNLIMITED,
             host: host.max(self.plan.site.host_rate),
         };
         let quick = Case {
             bytes: |bytes| bytes.low,
             fixed_seconds: 0.0,
+            cpu: 0.0,
             host: usual.host * HOSTS_OFF,
             ..usual
         };
         let slow = Case {
             bytes: |bytes| bytes.high,
-            fixed_seconds: 2.0 * FIXED_SECONDS,
+            fixed_seconds: 2.0 * usual.fixed_seconds,
+            cpu: 2.0 * usual.cpu,
             host: host.max(self.plan.site.host_rate / HOSTS_OFF),
             ..usual
         };
@@ -170,10 +185,12 @@ impl Countdown {
         // One more lane stands for the core as a whole.
         let core = (self.lanes.len(), 1.0);
         let lanes = self.lanes.iter().copied().chain([case.core.max(1.0)]).collect();
-        let site = Site { lanes, host_rate: case.host, limits: self.plan.site.limits };
+        let site = Site { lanes, host_rate: case.host, ..self.plan.site.clone() };
         let job = |rest: &&Rest<'_>| {
             let (job, core_bytes) = (&rest.planned.job, (case.bytes)(&rest.wire(bias)));
+            let cpu = case.cpu * (rest.work / rest.planned.filled_bytes.max(1.0)).min(1.0);
             Job {
+                cpu: job.cpu.iter().map(|&(machine, seconds)| (machine, seconds * cpu)).collect(),
                 lanes: job.lanes.iter().copied().chain([core]).collect(),
                 core_bytes,
                 guest_bytes: rest.work.max(core_bytes),

@@ -17,6 +17,8 @@ const BUFFERED: f64 = 32e6;
 pub enum Transfer {
     /// It starts when other migrations make room.
     Queued,
+    /// Its target is being started.
+    Preparing,
     /// It waits for something that no forecast covers: a job, an operator, an agent.
     Blocked,
     Sending(Progress),
@@ -34,7 +36,8 @@ impl From<&MigrationView<'_>> for Transfer {
         match view.phase {
             phase if phase.is_over() => Self::Over(view.record.result.counters.wire),
             phase if phase.is_stuck() || !has_turn => Self::Blocked,
-            Phase::Queued | Phase::Preparing => Self::Queued,
+            Phase::Queued => Self::Queued,
+            Phase::Preparing => Self::Preparing,
             _ => Self::Sending(view.progress),
         }
     }
@@ -63,7 +66,7 @@ impl<'a> Rest<'a> {
     pub fn new(planned: &'a VmForecast, transfer: &'a Transfer) -> Self {
         let on_core = f64::from(planned.before.core_bytes.expected > 0.0);
         let (wire, progress) = match transfer {
-            Transfer::Queued | Transfer::Blocked => (0, Progress::none(0)),
+            Transfer::Queued | Transfer::Preparing | Transfer::Blocked => (0, Progress::none(0)),
             Transfer::Sending(progress) => (progress.counters.wire, *progress),
             Transfer::Over(wire) => (*wire, Progress { pass1_ratio: 1.0, ..Progress::none(0) }),
         };
@@ -174,6 +177,7 @@ mod tests {
                     lanes: vec![],
                     core_bytes: bytes,
                     guest_bytes: 8e6,
+                    cpu: vec![],
                     rate: 1e9,
                     fixed_seconds: 0.0,
                 },

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use rackferry_fleet::{Dedup, LinkDirection, Plan, Refusal, Survey};
 use rackferry_planner::{Memories, Problem, choose};
 
-use super::{Class, PlanForecast, Thriftiest};
+use super::{Class, PlanForecast, Thriftiest, cpus::count_cores};
 use crate::alone::{host_rate, vm_rate};
-use crate::{Calibration, FIXED_SECONDS, LINK_RATE, diverges};
+use crate::{Calibration, FIXED_SECONDS, LINK_RATE, Measurements, diverges};
 
 /// The inputs of a plan beside the fleet's survey.
 pub struct Planning<'a, M> {
@@ -18,13 +18,14 @@ pub struct Planning<'a, M> {
     pub calibration: Calibration<Class>,
 }
 
-impl<M: Memories> Planning<'_, M> {
+impl<M: Measurements> Planning<'_, M> {
     /// The best of the planner's plans.
     pub fn plan(
         &self,
-        survey: Survey,
+        mut survey: Survey,
         prefer_bytes: bool,
     ) -> Result<(Plan, PlanForecast), Refusal> {
+        count_cores(&mut survey, self.memories);
         let problem = Problem { prefer_bytes, ..problem(&survey, self.memories) };
         // Where contents are not looked for in the whole rack, it does not matter which VMs come to
         // it.
@@ -35,8 +36,14 @@ impl<M: Memories> Planning<'_, M> {
         let mut plans = Vec::new();
         for mut solution in solutions {
             survey.gather(&mut solution.hosts);
-            let forecast =
-                PlanForecast::new(&survey, &problem, &solution, self.dedup, &self.calibration);
+            let forecast = PlanForecast::new(
+                &survey,
+                self.memories,
+                &problem,
+                &solution,
+                self.dedup,
+                &self.calibration,
+            );
             plans.push((solution, forecast));
         }
         let takes = |(_, PlanForecast { all, .. }): &(_, PlanForecast)| {
@@ -60,9 +67,17 @@ impl<M: Memories> Planning<'_, M> {
         survey.leaving.retain(|one| targets.contains_key(&one.demand.vm));
         let hosts = survey.leaving.iter().map(|one| targets.get(&one.demand.vm).copied());
         let hosts: Vec<_> = hosts.map(|host| host.cloned()).collect::<Option<_>>()?;
+        count_cores(&mut survey, self.memories);
         let problem = problem(&survey, self.memories);
         let solution = rackferry_planner::assess(&problem, &hosts)?;
-        Some(PlanForecast::new(&survey, &problem, &solution, self.dedup, &self.calibration))
+        Some(PlanForecast::new(
+            &survey,
+            self.memories,
+            &problem,
+            &solution,
+            self.dedup,
+            &self.calibration,
+        ))
     }
 }
 

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use rackferry_fleet::{Dedup, RackName, Survey, VmName};
-use rackferry_planner::{Memories, lacking};
+use rackferry_planner::lacking;
 
-use super::{choose::problem, link_rate};
-use crate::{Guest, HOST_RATE, Rates, forecast};
+use super::{choose::problem, cpus::compressors, link_rate};
+use crate::{Guest, HOST_RATE, Measurements, Rates, forecast};
 
 /// Bytes of each VM for each rack. VMs whose contents are not known are not in it, nor is any if
 /// contents of the rack are not looked for.
 pub fn core_bytes(
     survey: &Survey,
-    contents: &impl Memories,
+    contents: &impl Measurements,
     dedup: Dedup,
 ) -> BTreeMap<VmName, BTreeMap<RackName, u64>> {
     if dedup != Dedup::Rack {
@@ -27,7 +27,8 @@ pub fn core_bytes(
             // Contents are compressed for slow links only.
             let link = link_rate(survey, (&one.rack, rack), together);
             let rates = Rates { link, host: HOST_RATE };
-            let guest = Guest::known(memory_bytes, content, new_bytes);
+            let compressors = compressors(survey, contents, &one.source);
+            let guest = Guest { compressors, ..Guest::known(memory_bytes, content, new_bytes) };
             let memory = forecast(&guest, rates, &one.manner.options).core_bytes.expected as u64;
             memory + one.disk_bytes
         };

@@ -1,48 +1,54 @@
 //! Forecast of an evacuation.
 
 mod choose;
+mod cpus;
 mod crossing;
+mod guests;
 #[cfg(test)]
 mod worlds;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rackferry_dedup_index::Estimate;
 use rackferry_fleet::{
-    Compress, Dedup, HostName, Leaving, LinkDirection, LinkName, Manner, MoveOptions, RackName,
-    Survey, VmName,
+    Dedup, HostName, Leaving, LinkDirection, LinkName, Manner, RackName, Survey, VmName,
 };
-use rackferry_planner::{Cost, Problem, Solution};
+use rackferry_planner::{Cost, Problem, Solution, Vm};
 
 use crate::alone::{host_rate, vm_rate};
 use crate::{
-    Calibration, Ending, FIXED_SECONDS, Forecast, Guest, Job, LINK_RATE, Rates, Site, Span,
+    Calibration, Ending, FIXED_SECONDS, Forecast, Job, LINK_RATE, Measurements, Rates, Site, Span,
     forecast, largest, timetable,
 };
 pub use choose::Planning;
 use choose::rate;
+use cpus::{Machines, Work};
 pub use crossing::core_bytes;
 
 /// A copy sends its memory at the worst again and again; this many times is what is planned with.
 const SENT_MOST: f64 = 20.0;
-/// Of the contents that only one VM has, the part that does not cross if a VM before it has gone
-/// from the same host to the same host, for they are similar: what idle guests of one image save
-/// (docs/decisions/0042-similar-pages.md).
-const SIMILAR: f64 = 0.4;
-/// It is no more than this part of what the VM has in common with others: what is random resembles
-/// nothing.
-const SIMILAR_MOST: f64 = 0.25;
 /// Hosts may be faster or slower than is assumed: so much a time is off by even if all bytes are
 /// known.
 const TIME_OFF: f64 = 1.1;
+/// Where hosts have measured their CPUs, work and fixed times may be so many times more or less.
+const HOSTS_OFF: f64 = 1.5;
+/// A link that is full for this part of the time is the bottleneck.
+const LINK_BOUND: f64 = 0.6;
+
+/// What decides how long an evacuation takes. An error in the one says nothing of the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Bottleneck {
+    Link,
+    Hosts,
+}
 
 /// What is learned about separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     /// Single migrations.
-    Migration(Dedup),
+    Migration(Dedup, Bottleneck),
     /// Whole evacuations.
-    Evacuation(Dedup),
+    Evacuation(Dedup, Bottleneck),
 }
 
 /// What an evacuation will take.
@@ -64,6 +70,7 @@ pub struct PlanForecast {
     pub thriftiest: Option<Thriftiest>,
     /// The lane that takes longest.
     pub busiest: Option<Busiest>,
+    pub bottleneck: Bottleneck,
     /// VMs whose contents are not known.
     pub unknown: u32,
     /// VMs that are not expected to converge.
@@ -130,19 +137,17 @@ impl PlanForecast {
     /// Forecasts what a solution takes.
     pub fn new(
         survey: &Survey,
+        known: &impl Measurements,
         problem: &Problem,
         solution: &Solution,
         dedup: Dedup,
         calibration: &Calibration<Class>,
     ) -> Self {
-        let ways = Ways::new(survey, solution);
+        let ways = Ways::new(survey, known, problem, solution);
         let manners = survey.leaving.iter().map(|one| &one.manner);
-        let follows = follows(survey, solution);
+        let guests = guests::guests(survey, known, problem, solution, &ways.links);
         let forecast = |(vm, manner): (usize, &Manner)| {
-            let options = &manner.options;
-            let rates = ways.rates(vm);
-            let guest = guest(problem, solution, (vm, follows[vm]), options, rates.link);
-            let mut one = forecast(&guest, rates, options);
+            let mut one = forecast(&guests[vm], ways.rates(vm), &manner.options);
             let Estimate { expected, low, high } = &mut one.core_bytes;
             for bytes in [expected, low, high] {
                 *bytes = bytes.min(ways.jobs[vm].guest_bytes * SENT_MOST);
@@ -155,6 +160,14 @@ impl PlanForecast {
         };
         let mut forecasts: Vec<Forecast> = manners.clone().enumerate().map(forecast).collect();
         let before = ways.all(&mut forecasts, solution);
+        let busiest = ways.busiest(&forecasts);
+        let is_full = |link: &Busiest| link.seconds >= before.seconds.expected * LINK_BOUND;
+        let bottleneck = if busiest.as_ref().is_some_and(is_full) {
+            Bottleneck::Link
+        } else {
+            Bottleneck::Hosts
+        };
+        let one = Class::Migration(dedup, bottleneck);
         for (one, cost) in forecasts.iter_mut().zip(&solution.costs) {
             let chance = cost.as_ref().map_or(0.0, |cost| cost.chance_bytes);
             let chance = Estimate { expected: 0.0, low: -chance, high: chance };
@@ -164,13 +177,9 @@ impl PlanForecast {
         let vms: BTreeMap<VmName, VmForecast> = vms
             .zip(ways.jobs.clone())
             .map(|((((vm, &before), cost), manner), job)| {
-                let forecast = calibration.correct(&Class::Migration(dedup), None, before);
+                let forecast = calibration.correct(&one, None, before);
                 let (cost, manner) = (cost.clone(), manner.clone());
-                let zero = vm
-                    .content
-                    .as_ref()
-                    .map_or(0.0, |content| content.zero_pages as f64 / content.pages.max(1) as f64);
-                let filled_bytes = vm.demand.memory_bytes as f64 * (1.0 - zero.min(1.0));
+                let filled_bytes = filled_bytes(vm, known);
                 let disk_bytes = vm.disk_bytes as f64;
                 (
                     vm.demand.vm.clone(),
@@ -179,16 +188,21 @@ impl PlanForecast {
             })
             .collect();
         let diverges = |one: &&Forecast| one.ending != Ending::Converges;
-        let (all, one) = (Class::Evacuation(dedup), Class::Migration(dedup));
-        let corrected = calibration.correct(&all, Some(&one), before);
+        let corrected =
+            calibration.correct(&Class::Evacuation(dedup, bottleneck), Some(&one), before);
         let stop_ms = largest(vms.values().map(|vm| vm.forecast.stop_ms));
         Self {
-            all: Forecast { stop_ms, ..corrected },
+            all: Forecast {
+                stop_ms,
+                seconds: no_narrower(corrected.seconds, before.seconds),
+                ..corrected
+            },
             before,
             bound_bytes: solution.bound_bytes,
             instead_of: solution.spread_bytes.map(|spread| (spread, solution.core_bytes.expected)),
             thriftiest: None,
-            busiest: ways.busiest(&forecasts).map(|busiest| Busiest {
+            bottleneck,
+            busiest: busiest.map(|busiest| Busiest {
                 bytes: busiest.bytes * corrected.core_bytes.expected
                     / before.core_bytes.expected.max(1.0),
                 ..busiest
@@ -203,48 +217,24 @@ impl PlanForecast {
     }
 }
 
-/// Whether a VM before it goes from the same host to the same host, for each VM.
-fn follows(survey: &Survey, solution: &Solution) -> Vec<bool> {
-    let mut ways = BTreeSet::new();
-    let mut follows = vec![false; survey.leaving.len()];
-    for &vm in &solution.order {
-        follows[vm] = !ways.insert((&survey.leaving[vm].source, &solution.hosts[vm]));
+/// A few evacuations that took what was forecast do not make the next one more certain.
+fn no_narrower(corrected: Estimate, before: Estimate) -> Estimate {
+    let shifted = before * (corrected.expected / before.expected.max(f64::MIN_POSITIVE));
+    Estimate {
+        low: corrected.low.min(shifted.low),
+        high: corrected.high.max(shifted.high),
+        ..corrected
     }
-    follows
 }
 
-/// What is known of a VM's memory, with these options and so many bytes per second of the links;
-/// and whether it follows another one.
-fn guest(
-    problem: &Problem,
-    solution: &Solution,
-    (vm, follows): (usize, bool),
-    options: &MoveOptions,
-    link: f64,
-) -> Guest {
-    let one = &problem.vms[vm];
-    let (Some(content), Some(cost)) = (&one.content, &solution.costs[vm]) else {
-        return Guest::unknown(one.demand.memory_bytes);
-    };
-    let own = content.sketch.bytes();
-    let new_bytes = match options.dedup {
-        Dedup::Rack => cost.sent_bytes,
-        Dedup::Host => own,
-        // Contents cross as often as the VM has them.
-        Dedup::Off => {
-            let distinct = content.distinct_pages.max(1) as f64;
-            own * ((content.pages - content.zero_pages) as f64 / distinct)
-        }
-    };
-    let guest = Guest::known(one.demand.memory_bytes, content, new_bytes);
-    if !follows || options.dedup != Dedup::Rack || options.compress == Compress::Off {
-        return guest;
-    }
-    let (sent, saved) = (cost.sent_bytes.expected, cost.new_bytes.expected * SIMILAR);
-    let saved = saved.min(cost.shared_bytes * SIMILAR_MOST).min(sent / 2.0);
-    // Any link counts as short then.
-    let link = if options.compress == Compress::Always { 0.0 } else { link };
-    guest.resembling(saved / sent.max(1.0), link)
+/// The memory of a VM that is not zero; all of it if nothing is known.
+fn filled_bytes(vm: &Vm, known: &impl Measurements) -> f64 {
+    let scanned = vm.content.as_ref().map(|content| (content.zero_pages, content.pages));
+    let sampled = known.sample(&vm.demand.vm).map(|sample| (sample.zero_pages, sample.pages));
+    // Guests fill their memory and seldom clear it, so the fuller one is the newer.
+    let zeros =
+        scanned.into_iter().chain(sampled).map(|(zeros, all)| zeros as f64 / all.max(1) as f64);
+    vm.demand.memory_bytes as f64 * (1.0 - zeros.reduce(f64::min).unwrap_or(0.0).min(1.0))
 }
 
 /// What the links from one rack to another carry for each of so many migrations, bytes per second.
@@ -270,12 +260,23 @@ struct Ways {
 }
 
 impl Ways {
-    fn new(survey: &Survey, solution: &Solution) -> Self {
+    fn new(
+        survey: &Survey,
+        known: &impl Measurements,
+        problem: &Problem,
+        solution: &Solution,
+    ) -> Self {
         let mut hosts: BTreeMap<&HostName, usize> = BTreeMap::new();
         let racks: BTreeMap<&HostName, _> =
             survey.rooms.iter().map(|(rack, room)| (&room.host, rack)).collect();
         let lanes: Vec<LinkDirection> = survey.lanes.keys().cloned().collect();
-        let jobs = survey.leaving.iter().zip(&solution.hosts).map(|(one, target)| {
+        let mut machines = Machines::default();
+        let pairs = survey.leaving.iter().zip(&solution.hosts);
+        let jobs = pairs.clone().zip(&problem.vms).map(|((one, target), vm)| {
+            let filled = filled_bytes(vm, known);
+            let zeros = one.demand.memory_bytes as f64 - filled;
+            let work = Work { filled, zeros, disks: one.disk_bytes as f64 };
+            let cpus = [&one.source, target].into_iter().filter_map(|host| known.cpus(host));
             let mut number = |host| {
                 let next = hosts.len();
                 *hosts.entry(host).or_insert(next)
@@ -290,33 +291,47 @@ impl Ways {
                 lanes: route.into_iter().flatten().filter_map(lane).collect(),
                 core_bytes: 0.0,
                 guest_bytes: (one.demand.memory_bytes + one.disk_bytes) as f64,
+                cpu: cpus.map(|cpus| machines.charge(&cpus, &work)).collect(),
                 rate: vm_rate(one.demand.memory_bytes, survey.cores),
                 fixed_seconds: FIXED_SECONDS,
             }
         });
         let jobs: Vec<Job> = jobs.collect();
-        let pairs = survey.leaving.iter().zip(&solution.hosts);
         let stays_in_rack = pairs.clone().map(|(one, target)| one.rack == *racks[target]).collect();
         let together = survey.together() as f64;
         let link =
             |(one, target): (&Leaving, _)| link_rate(survey, (&one.rack, racks[target]), together);
         let links = pairs.map(link).collect();
         let rates = lanes.iter().map(|lane| rate(survey, lane)).collect();
-        let site = Site { lanes: rates, host_rate: host_rate(survey.cores), limits: survey.limits };
+        let site = Site {
+            lanes: rates,
+            host_rate: host_rate(survey.cores),
+            cores: machines.cores,
+            limits: survey.limits,
+        };
         Self { site, jobs, stays_in_rack, lanes, links, together }
     }
 
     /// What a migration may use while others are under way.
     fn rates(&self, vm: usize) -> Rates {
         let moves = f64::from(self.site.limits.outgoing_per_host.max(1)).min(self.together);
-        Rates { link: self.links[vm], host: self.jobs[vm].rate.min(self.site.host_rate / moves) }
+        let job = &self.jobs[vm];
+        let by_cpus = job
+            .cpu
+            .iter()
+            .map(|&(machine, seconds)| job.guest_bytes / seconds * self.site.cores[machine]);
+        Rates {
+            link: self.links[vm],
+            host: job.rate.min(by_cpus.fold(self.site.host_rate, f64::min) / moves),
+        }
     }
 
     /// All migrations together. Sets how long each takes beside the others.
     fn all(&self, forecasts: &mut [Forecast], solution: &Solution) -> Forecast {
-        let expected = self.spans(forecasts, solution, |bytes| bytes.expected);
-        let low = self.spans(forecasts, solution, |bytes| bytes.low);
-        let high = self.spans(forecasts, solution, |bytes| bytes.high);
+        let off = if self.site.cores.is_empty() { 1.0 } else { HOSTS_OFF };
+        let expected = self.spans(forecasts, solution, |bytes| bytes.expected, 1.0);
+        let low = self.spans(forecasts, solution, |bytes| bytes.low, 1.0 / off);
+        let high = self.spans(forecasts, solution, |bytes| bytes.high, off);
         let interval = |of: &dyn Fn(&[Span]) -> f64| {
             let expected = of(&expected);
             Estimate {
@@ -335,21 +350,29 @@ impl Ways {
         Forecast { core_bytes, seconds, stop_ms, ending: Ending::Converges }
     }
 
-    /// When each VM moves if they send so many bytes.
+    /// When each VM moves if they send so many bytes, and hosts are so many times `slower`.
     fn spans(
         &self,
         forecasts: &[Forecast],
         solution: &Solution,
         bytes: fn(&Estimate) -> f64,
+        slower: f64,
     ) -> Vec<Span> {
         let job = |vm: &usize| {
             let job = self.jobs[*vm].clone();
             let most = job.guest_bytes * SENT_MOST;
-            Job { core_bytes: bytes(&forecasts[*vm].core_bytes).min(most), ..job }
+            Job {
+                core_bytes: bytes(&forecasts[*vm].core_bytes).min(most),
+                rate: job.rate / slower,
+                fixed_seconds: job.fixed_seconds * slower,
+                ..job
+            }
         };
         let jobs: Vec<Job> = solution.order.iter().map(job).collect();
+        let cores = self.site.cores.iter().map(|cores| cores / slower).collect();
+        let site = Site { cores, host_rate: self.site.host_rate / slower, ..self.site.clone() };
         let mut spans = vec![Span::default(); forecasts.len()];
-        for (&vm, span) in solution.order.iter().zip(timetable(&self.site, &jobs)) {
+        for (&vm, span) in solution.order.iter().zip(timetable(&site, &jobs)) {
             spans[vm] = span;
         }
         spans

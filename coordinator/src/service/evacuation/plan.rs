@@ -183,6 +183,13 @@ impl Evacuations {
         request: EvacuationRequest,
         planned: Plan,
     ) -> Result<CreateEvacuationResponse, Status> {
+        // Only a plan that is shown waits: an evacuation that is ordered begins at once.
+        let contents = self.forecaster.contents();
+        if contents.is_pending()
+            && let Ok(Some(survey)) = self.survey(request.clone()).await?
+        {
+            contents.wait_for(&survey.leaving).await;
+        }
         let checked = match self.new_plan(&request, &planned).await? {
             Ok((plan, forecast)) if planned.moves.is_empty() => {
                 self.check(&request, plan, forecast).await?

@@ -92,7 +92,7 @@ pub async fn offer(
     let is_paused = offer.paused;
     let offered = async {
         let described = Description::read(&offer.xml)?;
-        if let Some(shared) = preflight::shared_tpm(vms, described.has_tpm).await {
+        if let Some(shared) = preflight::shared_tpm(vms.storage(), described.has_tpm).await {
             bail!("{}: {}", shared.cause, shared.fix);
         }
         if let Some(obstacle) = libvirt.obstacles(described, &offer.xml).first() {

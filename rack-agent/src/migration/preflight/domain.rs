@@ -16,9 +16,10 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::{blocks, files, host, listed, network, warns};
+use crate::host::storage::Storage;
 use crate::spec::VmSpec;
 use crate::vm::driver::libvirt::{TPMS, qemu_conf, variables_in_the_way};
-use crate::vm::{Vm, VmManager};
+use crate::vm::{Libvirt, Vm, VmManager};
 
 /// A name that a host knows by itself is found within this.
 const FOUND_WITHIN: Duration = Duration::from_millis(500);
@@ -52,63 +53,82 @@ pub async fn leaves(vms: &VmManager, vm: &Vm, names: Vec<String>) -> (Vec<v1::Fi
     let Some((libvirt, driver)) = vms.libvirt().zip(vm.domain()) else {
         return (Vec::new(), String::new());
     };
-    let domain = driver.domain();
-    let asked = async {
-        let client = libvirt.connect().await?;
-        let xml = client.call(call::migratable_xml(domain)).await?;
-        let checkpoints = checkpoints_stay(&client, domain).await.unwrap_or_default();
-        let along = Disks { names, ..Disks::default() };
-        Ok::<_, Error>((may_leave(&client, domain, &along).await.err(), checkpoints, xml))
-    };
-    let (refused, checkpoints, xml) = match timeout(ANSWERED_WITHIN, asked).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => return (vec![refused(&error)], String::new()),
-        Err(_) => {
-            let cause = "libvirt is busy with it";
-            let fix = format!(
-                "wait until that is over: virsh domjobinfo {}; if it has no job, add this host's name to its /etc/hosts",
-                vm.name()
-            );
-            return (vec![blocks(FindingCode::QemuBlocks, cause, fix)], String::new());
-        }
-    };
-    // Its functions are detached before libvirt is asked again.
-    let is_about_functions = |error: &Error| {
-        let words = ["hostdev", "host devices", "VFIO", "vfio"];
-        !vm.spec().devices().is_empty() && words.iter().any(|word| error.to_string().contains(word))
-    };
-    let refused = refused.filter(|error| !is_about_functions(error));
-    let mut findings: Vec<_> = refused.iter().map(self::refused).collect();
-    for function in interfaces(&xml).iter().filter(|interface| !interface.is_attached) {
-        let cause =
-            format!("it runs without its virtual function of the network {}", function.network);
-        findings.push(warns(
-            FindingCode::Device,
-            cause,
-            "see the agent's log; a move gives it another one",
-        ));
-    }
-    findings.extend(checkpoints);
-    match Description::read(&xml) {
-        Ok(domain) => {
-            if !domain.kvm && xml.contains("model='virtio-mem'") {
-                let cause =
-                    "without KVM, QEMU may crash in a migration while its guest uses virtio-mem";
-                let fix = "unplug that memory first: virsh update-memory-device --requested-size 0";
-                findings.push(warns(FindingCode::QemuBlocks, cause, fix));
+    let has_functions = !vm.spec().devices().is_empty();
+    Departure { libvirt, storage: vms.storage(), domain: driver.domain(), has_functions }
+        .check(names)
+        .await
+}
+
+/// A domain that is to leave, whether or not an agent manages it.
+pub(crate) struct Departure<'a> {
+    pub libvirt: &'a Libvirt,
+    pub storage: &'a Storage,
+    pub domain: &'a Domain,
+    /// It has virtual functions that are detached for a move.
+    pub has_functions: bool,
+}
+
+impl Departure<'_> {
+    /// As [`leaves`].
+    pub async fn check(self, names: Vec<String>) -> (Vec<v1::Finding>, String) {
+        let Self { libvirt, storage, domain, has_functions } = self;
+        let asked = async {
+            let client = libvirt.connect().await?;
+            let xml = client.call(call::migratable_xml(domain)).await?;
+            let checkpoints = checkpoints_stay(&client, domain).await.unwrap_or_default();
+            let along = Disks { names, ..Disks::default() };
+            Ok::<_, Error>((may_leave(&client, domain, &along).await.err(), checkpoints, xml))
+        };
+        let (refused, checkpoints, xml) = match timeout(ANSWERED_WITHIN, asked).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(error)) => return (vec![refused(&error)], String::new()),
+            Err(_) => {
+                let cause = "libvirt is busy with it";
+                let fix = format!(
+                    "wait until that is over: virsh domjobinfo {}; if it has no job, add this host's name to its /etc/hosts",
+                    domain.name
+                );
+                return (vec![blocks(FindingCode::QemuBlocks, cause, fix)], String::new());
             }
-            let has_tpm = domain.has_tpm;
-            let obstacles = libvirt.obstacles(domain, &xml).into_iter();
-            findings.extend(
-                obstacles.map(|one| blocks(FindingCode::QemuBlocks, one.cause, one.remedy)),
-            );
-            findings.extend(shared_tpm(vms, has_tpm).await);
+        };
+        // Its functions are detached before libvirt is asked again.
+        let is_about_functions = |error: &Error| {
+            let words = ["hostdev", "host devices", "VFIO", "vfio"];
+            has_functions && words.iter().any(|word| error.to_string().contains(word))
+        };
+        let refused = refused.filter(|error| !is_about_functions(error));
+        let mut findings: Vec<_> = refused.iter().map(self::refused).collect();
+        for function in interfaces(&xml).iter().filter(|interface| !interface.is_attached) {
+            let cause =
+                format!("it runs without its virtual function of the network {}", function.network);
+            findings.push(warns(
+                FindingCode::Device,
+                cause,
+                "see the agent's log; a move gives it another one",
+            ));
         }
-        Err(error) => findings.push(unread(&error)),
+        findings.extend(checkpoints);
+        match Description::read(&xml) {
+            Ok(domain) => {
+                if !domain.kvm && xml.contains("model='virtio-mem'") {
+                    let cause = "without KVM, QEMU may crash in a migration while its guest uses virtio-mem";
+                    let fix =
+                        "unplug that memory first: virsh update-memory-device --requested-size 0";
+                    findings.push(warns(FindingCode::QemuBlocks, cause, fix));
+                }
+                let has_tpm = domain.has_tpm;
+                let obstacles = libvirt.obstacles(domain, &xml).into_iter();
+                findings.extend(
+                    obstacles.map(|one| blocks(FindingCode::QemuBlocks, one.cause, one.remedy)),
+                );
+                findings.extend(shared_tpm(storage, has_tpm).await);
+            }
+            Err(error) => findings.push(unread(&error)),
+        }
+        // Later versions of libvirt say so only when the stream is to begin.
+        findings.extend(forced_tls().filter(|_| refused.is_none()));
+        (findings, xml)
     }
-    // Later versions of libvirt say so only when the stream is to begin.
-    findings.extend(forced_tls().filter(|_| refused.is_none()));
-    (findings, xml)
 }
 
 /// Says so if a domain has checkpoints.
@@ -129,8 +149,8 @@ pub(super) async fn checkpoints_stay(
 
 /// Each host's libvirt deletes the state of a TPM that has left, or that has not arrived: the other
 /// one's, too, if they share it.
-pub async fn shared_tpm(vms: &VmManager, has_tpm: bool) -> Option<v1::Finding> {
-    let place = vms.storage().place(Path::new(TPMS)).await.ok().filter(|_| has_tpm)?;
+pub async fn shared_tpm(storage: &Storage, has_tpm: bool) -> Option<v1::Finding> {
+    let place = storage.place(Path::new(TPMS)).await.ok().filter(|_| has_tpm)?;
     let cause = format!("the state of its TPM is on shared storage, in {TPMS}");
     let fix = "give each host a folder of its own there: libvirt sends the state with the VM";
     place.is_shared().then(|| blocks(FindingCode::File, cause, fix))

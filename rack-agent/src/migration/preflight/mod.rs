@@ -38,8 +38,10 @@ use reach::Reach;
 
 pub(crate) use disks::READS_ON;
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
+pub(crate) use domain::Departure;
 pub use domain::shared_tpm;
 pub use source::free_pages;
+pub(crate) use source::{crashes, loses_writes};
 pub use target::{blockers, cpu_lacks, refusals};
 
 /// A state that usually passes in a moment blocks a migration only if it lasts this long.

@@ -39,7 +39,7 @@ pub async fn leaves(
     let stays = |cause: &str, remedy| Err(Obstacle { cause: cause.to_owned(), remedy }.into());
     let cause = "it is shut off: only its definition moves";
     let mut findings = vec![warns(FindingCode::VmState, cause, "none needed")];
-    findings.extend(domain::shared_tpm(vms, described.has_tpm).await);
+    findings.extend(domain::shared_tpm(vms.storage(), described.has_tpm).await);
     if let Some(obstacle) = libvirt.obstacles(described, xml).into_iter().next() {
         bail!(obstacle);
     }
@@ -105,7 +105,7 @@ pub async fn arrives(
     if findings.iter().any(|one| one.severity() == v1::Severity::Blocks) {
         return Ok(findings);
     }
-    findings.extend(domain::shared_tpm(&preflight.vms, described.has_tpm).await);
+    findings.extend(domain::shared_tpm(preflight.vms.storage(), described.has_tpm).await);
     findings.extend(domain::arrives(&preflight.vms, &definition.xml, true).await);
     findings.extend(judge_all(&preflight.vms, &definition.disks, &optional).await);
     let barred =

@@ -1,14 +1,15 @@
 //! Preflight checks at the source.
 
 use rackferry_libvirt::domain::Description;
-use rackferry_migrator::qmp::{MIGRATES_ALREADY, QmpError};
+use rackferry_migrator::qmp::{MIGRATES_ALREADY, QemuVersion, QmpError};
 use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    Preflight, blocks, changed, devices, disks, domain, finding, free_space, hook, host, network,
-    settled, unless_late, warns,
+    Preflight, blocks, changed, devices, disks, domain, free_space, hook, host, network, settled,
+    unless_late, warns,
 };
+use crate::spec::VmSpec;
 use crate::vm::{DriverError, Vm, VmState};
 
 /// Devices with which QEMU crashes as it sends or loads their state, seen with 7.2 and 10.0: the
@@ -146,12 +147,7 @@ async fn running(preflight: &Preflight, vm: &Vm, group: &str) -> Vec<v1::Finding
 
 /// What its QEMU says against it, and what is known of such QEMUs.
 async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding> {
-    let mut findings = Vec::new();
-    for device in vm.spec().more_devices().filter(|device| CRASHES.contains(device)) {
-        let cause = format!("QEMU crashes when a VM with the device {device} migrates");
-        let fix = "remove that from the VM, or stop the VM";
-        findings.push(blocks(FindingCode::QemuBlocks, cause, fix));
-    }
+    let mut findings = crashes(vm.spec());
     match vm.check_source().await {
         Err(DriverError::Qmp(QmpError::Blocked { mut reasons })) => {
             let given = devices::detached(vm);
@@ -171,22 +167,35 @@ async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding
             findings.push(blocks(FindingCode::QemuBlocks, cause, fix));
         }
         Ok((version, accelerator)) if accelerator.loses_writes(version) => {
-            let cause = format!(
-                "QEMU {version} without KVM loses writes of its guest during migrations (fixed in 9.0)"
-            );
-            let fix = match vm.memory() {
-                Some(_) => "restart the VM under QEMU 9.0 or later, or move it with --verify",
-                None => {
-                    "restart the VM under QEMU 9.0 or later; on test sites: allow_lost_writes in agent.toml"
-                }
-            };
-            let allowed = preflight.config.allow_lost_writes;
-            let severity = if allowed { Severity::Warns } else { Severity::Blocks };
-            findings.push(finding(severity, FindingCode::DirtyTracking, cause, fix.to_owned()));
+            let mut finding = loses_writes(version, vm.memory().is_some());
+            if preflight.config.allow_lost_writes {
+                finding.set_severity(Severity::Warns);
+            }
+            findings.push(finding);
         }
         _ => {}
     }
     findings
+}
+
+pub fn crashes(spec: &VmSpec) -> Vec<v1::Finding> {
+    let crash = |device| {
+        let cause = format!("QEMU crashes when a VM with the device {device} migrates");
+        blocks(FindingCode::QemuBlocks, cause, "remove that from the VM, or stop the VM")
+    };
+    spec.more_devices().filter(|device| CRASHES.contains(device)).map(crash).collect()
+}
+
+pub fn loses_writes(version: QemuVersion, can_verify: bool) -> v1::Finding {
+    let cause = format!(
+        "QEMU {version} without KVM loses writes of its guest during migrations (fixed in 9.0)"
+    );
+    let fix = if can_verify {
+        "restart the VM under QEMU 9.0 or later, or move it with --verify"
+    } else {
+        "restart the VM under QEMU 9.0 or later; on test sites: allow_lost_writes in agent.toml"
+    };
+    blocks(FindingCode::DirtyTracking, cause, fix)
 }
 
 #[cfg(test)]

@@ -241,7 +241,8 @@ impl VmManager {
 
     /// The VMs that an error of a disk has paused. Cancel safe.
     pub(crate) async fn disk_errors(&self) -> Vec<String> {
-        let check = async |vm: Arc<Vm>| vm.has_disk_error().await.then(|| vm.name().to_owned());
+        let check =
+            |vm: Arc<Vm>| async move { vm.has_disk_error().await.then(|| vm.name().to_owned()) };
         join_all(self.all().into_iter().map(check)).await.into_iter().flatten().collect()
     }
 

@@ -1,6 +1,6 @@
 //! Where the disks of a domain are, and which of them are copied along with it.
 
-mod users;
+pub mod users;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,8 +16,8 @@ use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
 use tokio::time::timeout;
 
-use crate::host::storage::StorageError;
 use crate::host::storage::open_files::{Named, OpenFile};
+use crate::host::storage::{Storage, StorageError};
 use crate::metrics;
 use crate::vm::driver::libvirt::note_user;
 use crate::vm::{CopiedDisk, Libvirt, Vm, VmManager};
@@ -68,7 +68,17 @@ impl Survey {
             return Ok(None);
         };
         vm.note_user();
-        let (client, domain) = (libvirt.connect().await?, driver.domain().clone());
+        let survey = Self::of_running(vms.storage(), libvirt, driver.domain().clone()).await?;
+        let volumes =
+            survey.disks.iter().filter(|disk| matches!(disk.drive.source, Source::Volume(_)));
+        let volumes = volumes.filter(|disk| disk.is_own).map(|disk| disk.path.clone());
+        vms.note_volumes(vm.name(), volumes.collect());
+        Ok(Some(survey))
+    }
+
+    /// The disks of a running domain, whether or not an agent manages it.
+    pub async fn of_running(storage: &Storage, libvirt: &Libvirt, domain: Domain) -> Result<Self> {
+        let client = libvirt.connect().await?;
         // The XML for other hosts leaves out the bases that libvirt has found in headers.
         let xml = client.call(call::live_xml(&domain)).await?;
         let (live, variables) = (drives(&xml)?, nvram(&xml));
@@ -79,15 +89,12 @@ impl Survey {
         let all = all.map(|(drive, is_detached)| async move {
             // An ISO that was ejected and deleted, say: nothing of it can stay behind.
             let may_be_gone = is_detached || drive.startup != Startup::Mandatory;
-            let located = locate(vms, host, drive, is_detached).await;
+            let located = locate(storage, host, drive, is_detached).await;
             Some(located).filter(|located| !(may_be_gone && is_gone(located)))
         });
         // All of them: what is not waited for is not known to hang.
         let disks: Vec<_> = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
-        let volumes = disks.iter().filter(|disk| matches!(disk.drive.source, Source::Volume(_)));
-        let volumes = volumes.filter(|disk| disk.is_own).map(|disk| disk.path.clone());
-        vms.note_volumes(vm.name(), volumes.collect());
-        Ok(Some(Self { client, domain, variables, disks }))
+        Ok(Self { client, domain, variables, disks })
     }
 
     /// The disks of a domain that is shut off.
@@ -101,11 +108,20 @@ impl Survey {
         let client = libvirt.connect().await?;
         let all = drives(xml)?.into_iter().map(async |drive| {
             let is_optional = drive.startup == Startup::Optional;
-            let located = locate(vms, (libvirt, &client), drive, false).await;
+            let located = locate(vms.storage(), (libvirt, &client), drive, false).await;
             Some(located).filter(|located| !(is_optional && is_gone(located)))
         });
         let disks = join_all(all).await.into_iter().flatten().collect::<Result<_>>()?;
         Ok(Self { client, domain: domain.clone(), variables: None, disks })
+    }
+
+    pub fn own(&self) -> impl Iterator<Item = &Located> {
+        self.disks.iter().filter(|disk| disk.is_own)
+    }
+
+    /// Why one of the host's own disks cannot go along, by its XML.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        self.own().find_map(obstacle)
     }
 
     /// The disks that go along.
@@ -113,8 +129,8 @@ impl Survey {
     /// # Errors
     /// An [`Obstacle`] if one must not be copied; libvirt or storage does not answer.
     pub async fn copied(&self, vms: &VmManager, vm: &Vm) -> Result<Vec<CopiedDisk>> {
-        let own: Vec<_> = self.disks.iter().filter(|disk| disk.is_own).collect();
-        if let Some(obstacle) = own.iter().find_map(|disk| obstacle(disk)) {
+        let own: Vec<_> = self.own().collect();
+        if let Some(obstacle) = self.obstacle() {
             bail!(obstacle);
         }
         // At the end of a migration QEMU opens what it writes to again by its path, and aborts if
@@ -126,14 +142,10 @@ impl Survey {
         }
         let looks = join_all(own.iter().map(|disk| look(vms, vm, disk))).await;
         let copied: Vec<_> = looks.into_iter().collect::<Result<_>>()?;
-        if let Some((path, user)) = users::other(vms, self, vm, &copied).await? {
-            bail!(Obstacle {
-                cause: format!(
-                    "{} is a disk of {user} as well: a copy would make two disks of it",
-                    path.display()
-                ),
-                remedy: "move it to storage that all hosts share, or detach it from one of both",
-            });
+        if let Some(libvirt) = vms.libvirt()
+            && let Some(obstacle) = users::other(vms.storage(), libvirt, self, &vms.all()).await?
+        {
+            bail!(obstacle);
         }
         Ok(copied)
     }
@@ -167,7 +179,7 @@ fn detached(live: &[Drive], mut next: Vec<Drive>) -> Vec<Drive> {
 }
 
 async fn locate(
-    vms: &VmManager,
+    storage: &Storage,
     (libvirt, client): (&Libvirt, &Client),
     drive: Drive,
     is_detached: bool,
@@ -178,10 +190,7 @@ async fn locate(
         bases.push((source.clone(), source.path(client).await?));
     }
     let is_own = !drive.readonly
-        && libvirt
-            .is_own(vms.storage(), &path)
-            .await
-            .with_context(|| path.display().to_string())?;
+        && libvirt.is_own(storage, &path).await.with_context(|| path.display().to_string())?;
     Ok(Located { drive, path, bases, is_detached, is_own })
 }
 

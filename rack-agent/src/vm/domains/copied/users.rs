@@ -2,44 +2,44 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, Error, Result};
 use futures::{StreamExt, stream};
 use rackferry_libvirt::disks::{PoolError, drives};
+use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::call::{self, storage};
 
-use super::Survey;
-use crate::host::storage::StorageError;
-use crate::vm::{CopiedDisk, Vm, VmManager};
+use super::{Located, Survey};
+use crate::host::storage::{Storage, StorageError};
+use crate::vm::{Libvirt, Vm};
 
 /// Images that are looked up at a time.
 const AT_A_TIME: usize = 4;
 
-/// One of these disks that another VM has too, under whichever name, and that VM. Domains that are
-/// shut off count.
+/// Reports one of a domain's own disks that another domain or one of these VMs has too, under
+/// whichever name. Domains that are shut off count.
 pub async fn other(
-    vms: &VmManager,
+    storage: &Storage,
+    libvirt: &Libvirt,
     survey: &Survey,
-    vm: &Vm,
-    copied: &[CopiedDisk],
-) -> Result<Option<(PathBuf, String)>> {
-    let Some(libvirt) = vms.libvirt().filter(|_| !copied.is_empty()) else {
-        return Ok(None);
-    };
+    vms: &[Arc<Vm>],
+) -> Result<Option<Obstacle>> {
     let mut own = Vec::new();
-    for CopiedDisk { path, .. } in copied {
-        let place = vms.storage().place(path).await.with_context(|| path.display().to_string())?;
+    for Located { path, .. } in survey.own() {
+        let place = storage.place(path).await.with_context(|| path.display().to_string())?;
         own.push((place.file(), path));
     }
+    if own.is_empty() {
+        return Ok(None);
+    }
     let mut images = of_domains(survey).await?;
-    for other in vms.all().iter().filter(|other| other.name() != vm.name()) {
-        if !other.spec().is_domain() {
-            let files = other.spec().needs().files.into_iter();
-            images.extend(files.map(|(path, _)| (path.to_owned(), other.name().to_owned())));
-        }
+    for other in vms.iter().filter(|other| !other.spec().is_domain()) {
+        let files = other.spec().needs().files.into_iter();
+        images.extend(files.map(|(path, _)| (path.to_owned(), other.name().to_owned())));
     }
     let look = |(path, user): (PathBuf, String)| async move {
-        let place = vms.storage().place(&path).await;
+        let place = storage.place(&path).await;
         (path, user, place)
     };
     let mut places = stream::iter(images).map(look).buffer_unordered(AT_A_TIME);
@@ -57,7 +57,13 @@ pub async fn other(
             Err(_) => {}
         }
     }
-    Ok(found)
+    Ok(found.map(|(path, user)| Obstacle {
+        cause: format!(
+            "{} is a disk of {user} as well: a copy would make two disks of it",
+            path.display()
+        ),
+        remedy: "move it to storage that all hosts share, or detach it from one of both",
+    }))
 }
 
 /// The images of all other domains, with the name of one that has each.

@@ -81,15 +81,14 @@ impl DomainDriver {
         dir: &VmDir,
     ) -> anyhow::Result<Self> {
         // Of the QEMU that libvirt takes unless a domain names one. Not known where there is none.
-        let version = client.call(call::qemu_version()).await.unwrap_or_default() as u32;
-        let (major, minor, micro) = (version / 1_000_000, version / 1000 % 1000, version % 1000);
+        let version = client.call(call::qemu_version()).await.unwrap_or_default();
         let arrives = dir.read_status()?.standing.role == Role::Incoming;
         Ok(Self {
             pid: pid(&domain),
             domain,
             dir: dir.clone(),
             link: Link::new(client).await?,
-            version: QemuVersion { major, minor, micro },
+            version: super::qemu_version(version),
             accelerator: if spec.needs().kvm { Accelerator::Kvm } else { Accelerator::Emulation },
             memory_bytes: spec.memory_bytes(),
             part: Mutex::new(if arrives { Part::Orphaned } else { Part::None }),

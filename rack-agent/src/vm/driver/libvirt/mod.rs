@@ -29,6 +29,7 @@ use rackferry_libvirt::domain::{Description, Obstacle, labels};
 use rackferry_libvirt::functions::Pool;
 use rackferry_libvirt::moves::Offer;
 use rackferry_libvirt::wire::{Domain, call};
+use rackferry_migrator::qmp::QemuVersion;
 use serde::{Deserialize, Deserializer, de};
 
 pub use definitions::{Definition, Definitions};
@@ -122,6 +123,12 @@ impl Libvirt {
         Self { settings: Arc::new(settings), pools: Arc::default(), turn: Arc::default() }
     }
 
+    /// As if it managed all domains, and copied every disk that is not on shared storage.
+    #[must_use]
+    pub fn without_settings() -> Self {
+        Self::new(Settings { domains: None, labels: None, local_disks: vec!["/".into()] })
+    }
+
     /// Held while a domain that is shut off is changed.
     pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.turn.lock().await
@@ -188,6 +195,13 @@ pub fn optional_media(xml: &str, at_least: Startup) -> Vec<Source> {
     // Of XML that is not understood everything is needed.
     let all = drives(xml).unwrap_or_default().into_iter();
     all.filter(|drive| drive.startup >= at_least).map(|drive| drive.source).collect()
+}
+
+/// From the one number that libvirt makes of it.
+#[must_use]
+pub fn qemu_version(number: u64) -> QemuVersion {
+    let part = |unit: u64| (number / unit % 1000) as u32;
+    QemuVersion { major: part(1_000_000), minor: part(1000), micro: part(1) }
 }
 
 /// The process id of a domain's QEMU.

@@ -1,0 +1,101 @@
+//! Reads and checks the sample of a host.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use rackferry_dedup_index::{EncodedSketch, Sketch, VmContent};
+use rackferry_forecast::windows;
+use rackferry_model::sample::{HostSample, VERSION, VmSample};
+use serde::Deserialize;
+use thiserror::Error;
+
+/// What every such file begins with, white space left out.
+pub const BEGINNING: &str = "{\"rackferry_sample\":";
+/// A host with 1,000 VMs of 8 GiB has a third of it.
+pub const SAMPLE_BYTES: u64 = 64 << 20;
+/// No VM has larger disks: 1 PiB.
+const DISK_BYTES: u64 = 1 << 50;
+
+#[derive(Debug, Error)]
+pub enum SampleError {
+    #[error("it is not the sample of a host ({0}): make one with rackferry assess --out FILE")]
+    Syntax(serde_json::Error),
+    #[error(
+        "its format has version {0}, and this program reads {VERSION}: use the same version on all hosts"
+    )]
+    Version(u32),
+    #[error("the figures of {0:?} are damaged: sample the host again")]
+    Damaged(String),
+    #[error("an earlier file is of the same host, {0:?}: name each host once")]
+    SameHost(String),
+    #[error(
+        "it was made with another RACKFERRY_ASSESS_SECRET than the first file: use the same on all hosts"
+    )]
+    OtherSecret,
+}
+
+/// A sample whose figures are possible.
+pub struct Host {
+    pub sample: HostSample,
+    /// Of each VM.
+    pub contents: Vec<Option<Arc<VmContent>>>,
+}
+
+impl Host {
+    /// Reads a sample that is to be combined with `others`.
+    pub fn read(text: &str, others: &[Self]) -> Result<Self, SampleError> {
+        #[derive(Deserialize)]
+        struct Head {
+            rackferry_sample: u32,
+        }
+        let Head { rackferry_sample } = serde_json::from_str(text).map_err(SampleError::Syntax)?;
+        if rackferry_sample != VERSION {
+            return Err(SampleError::Version(rackferry_sample));
+        }
+        let sample: HostSample = serde_json::from_str(text).map_err(SampleError::Syntax)?;
+        if !sample.cpus.is_valid() {
+            return Err(SampleError::Damaged(sample.host));
+        }
+        for Self { sample: other, .. } in others {
+            if other.key_id != sample.key_id {
+                return Err(SampleError::OtherSecret);
+            }
+            // Hosts may have one name, and containers one kernel.
+            let is_there = |vm: &VmSample| other.vms.iter().any(|one| one.name == vm.name);
+            if other.host == sample.host
+                && other.cpus.kernel == sample.cpus.kernel
+                && sample.vms.iter().any(is_there)
+            {
+                return Err(SampleError::SameHost(sample.host));
+            }
+        }
+        let contents = sample.vms.iter().map(|vm| content(vm, sample.key_id));
+        Ok(Self { contents: contents.collect::<Result<_, _>>()?, sample })
+    }
+}
+
+fn content(vm: &VmSample, epoch: u32) -> Result<Option<Arc<VmContent>>, SampleError> {
+    let damaged = || SampleError::Damaged(vm.name.clone());
+    if vm.local_disk_bytes > DISK_BYTES || vm.memory.as_ref().is_some_and(|it| !it.is_valid()) {
+        return Err(damaged());
+    }
+    let Some((memory, scan)) = vm.memory.as_ref().zip(vm.scan.as_ref()) else { return Ok(None) };
+    let decode = |text| BASE64_STANDARD.decode(text).map_err(|_| damaged());
+    let encoded = EncodedSketch {
+        epoch,
+        threshold_bits: scan.threshold_bits,
+        tokens: decode(&scan.tokens)?,
+        sizes: decode(&scan.sizes)?,
+    };
+    if scan.zero_pages.saturating_add(scan.distinct_pages) > memory.pages {
+        return Err(damaged());
+    }
+    Ok(Some(Arc::new(VmContent {
+        taken_unix_ms: 0,
+        pages: memory.pages,
+        zero_pages: scan.zero_pages,
+        distinct_pages: scan.distinct_pages,
+        sketch: Sketch::decode(encoded).map_err(|_| damaged())?,
+        dirty_windows: windows(memory),
+    })))
+}

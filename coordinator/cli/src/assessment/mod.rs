@@ -1,0 +1,156 @@
+//! The report of `rackferry assess`, from the samples of hosts. Its serde form is the JSON output.
+
+pub mod file;
+
+use std::collections::BTreeMap;
+
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_forecast::{AssessedVm, Assessment, Bottleneck, Comparison, Ending, PlanForecast};
+use rackferry_model::{
+    VmName,
+    sample::{Finding, VmSample},
+    view::Estimate,
+};
+use rackferry_text::unit::show_rate;
+use serde::Serialize;
+
+use crate::exit::Failure;
+use file::Host;
+
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub link_bytes_per_second: u64,
+    /// Of all VMs that can move, with their local disks.
+    pub core_bytes: Option<CoreBytes>,
+    pub disk_bytes: u64,
+    /// With Rackferry.
+    pub seconds: Option<Estimate>,
+    /// `link` or `hosts`.
+    pub bottleneck: Option<&'static str>,
+    pub vms: Vec<Vm>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct CoreBytes {
+    pub stock: u64,
+    pub stock_zstd: u64,
+    pub rackferry: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Vm {
+    pub vm: String,
+    pub host: String,
+    /// None if it was not checked.
+    pub can_move: Option<bool>,
+    pub memory_bytes: Option<u64>,
+    pub core_bytes: Option<CoreBytes>,
+    pub findings: Vec<Finding>,
+    /// In the forecasts, if it is part of them.
+    #[serde(skip)]
+    name: Option<VmName>,
+}
+
+impl Report {
+    pub fn new(mut hosts: Vec<Host>, link: u64) -> Result<Self, Failure> {
+        hosts.sort_by_key(|host| (host.sample.host.clone(), host.sample.cpus.kernel));
+        let mut report = Self { link_bytes_per_second: link, ..Self::default() };
+        let mut assessment = Assessment::default();
+        let mut uuids = BTreeMap::new();
+        for Host { sample: host, contents } in hosts {
+            let mut warn = |text: &str| report.warnings.push(format!("{}: {text}", host.host));
+            host.warnings.iter().for_each(|text| warn(text));
+            let source = assessment.add_host(host.cpus);
+            for (vm, content) in host.vms.into_iter().zip(contents) {
+                // It has moved between the samples, and would share all pages with itself.
+                if !vm.uuid.is_empty()
+                    && let Some(first) = uuids.insert(vm.uuid.clone(), host.host.clone())
+                {
+                    warn(&format!("{} was also sampled on {first}, and counts once", vm.name));
+                    continue;
+                }
+                let mut row = Vm::new(&host.host, &vm);
+                if let Some(sample) = vm.memory.filter(|_| row.can_move != Some(false)) {
+                    let disk_bytes = vm.local_disk_bytes;
+                    let vm = AssessedVm { host: source.clone(), sample, content, disk_bytes };
+                    row.name = Some(assessment.add_vm(vm));
+                }
+                report.vms.push(row);
+            }
+        }
+        report.vms.sort_by(|one, other| (&one.host, &one.vm).cmp(&(&other.host, &other.vm)));
+        if report.vms.iter().any(|vm| vm.name.is_some()) {
+            let comparison = assessment.compare(link);
+            report.add(&comparison.map_err(|why| Failure::Local(format!("no plan: {why}")))?);
+        }
+        Ok(report)
+    }
+
+    fn add(&mut self, comparison: &Comparison) {
+        let ours = &comparison.rackferry;
+        let seconds = ours.all.seconds;
+        self.core_bytes = Some(CoreBytes::of(comparison, |plan| plan.all.core_bytes.expected));
+        self.disk_bytes = ours.disk_bytes() as u64;
+        self.seconds =
+            Some(Estimate { expected: seconds.expected, low: seconds.low, high: seconds.high });
+        self.bottleneck = Some(if ours.bottleneck == Bottleneck::Link { "link" } else { "hosts" });
+        for vm in &mut self.vms {
+            let Some(name) = &vm.name else { continue };
+            let bytes = |plan: &PlanForecast| plan.vms[name].forecast.core_bytes.expected;
+            vm.core_bytes = Some(CoreBytes::of(comparison, bytes));
+            vm.findings.extend(too_busy(ours.vms[name].forecast.ending));
+        }
+        if ours.unknown > 0 {
+            self.warnings.push(format!(
+                "VMs that were not scanned in time, and whose equal pages are a guess: {}; raise --max-time or --cpu",
+                ours.unknown
+            ));
+        }
+    }
+}
+
+impl CoreBytes {
+    fn of(all: &Comparison, bytes: impl Fn(&PlanForecast) -> f64) -> Self {
+        Self {
+            stock: bytes(&all.stock) as u64,
+            stock_zstd: bytes(&all.stock_zstd) as u64,
+            rackferry: bytes(&all.rackferry) as u64,
+        }
+    }
+}
+
+impl Vm {
+    fn new(host: &str, vm: &VmSample) -> Self {
+        let is_blocked = vm.findings.iter().any(|finding| finding.blocks);
+        Self {
+            vm: vm.name.clone(),
+            host: host.to_owned(),
+            can_move: (is_blocked || vm.is_checked).then_some(!is_blocked),
+            memory_bytes: vm.memory.as_ref().map(|memory| memory.pages * PAGE_SIZE as u64),
+            core_bytes: None,
+            findings: vm.findings.clone(),
+            name: None,
+        }
+    }
+}
+
+fn too_busy(ending: Ending) -> Option<Finding> {
+    let fix = match ending {
+        Ending::Converges => return None,
+        Ending::Disrupts(_) => "expect a longer downtime, or move it at a quieter time".to_owned(),
+        Ending::GivesUp { needs_rate: Some(rate) } => {
+            let whole_mbits = (rate as u64).next_multiple_of(125_000);
+            format!(
+                "give it {} by itself, or move it with --disruption allow",
+                show_rate(whole_mbits)
+            )
+        }
+        Ending::GivesUp { needs_rate: None } => "move it with --disruption allow".to_owned(),
+    };
+    Some(Finding {
+        blocks: false,
+        cause: "it writes faster than its memory would be sent".into(),
+        fix,
+    })
+}

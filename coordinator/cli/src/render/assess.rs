@@ -1,0 +1,77 @@
+//! The report of `assess` as text.
+
+use rackferry_text::unit::show_rate;
+
+use super::{
+    forecast::{time, with_interval},
+    table,
+};
+use crate::{
+    assessment::{CoreBytes, Report, Vm},
+    units::bytes,
+};
+
+const COLUMNS: [&str; 7] = ["vm", "host", "memory", "stock", "with zstd", "rackferry", "result"];
+
+pub fn report(report: &Report) -> String {
+    let mut text = match report.vms.is_empty() {
+        true => "No running VMs.".to_owned(),
+        false => table(&COLUMNS, &COLUMNS[2..6], report.vms.iter().map(row)),
+    };
+    for vm in &report.vms {
+        for finding in &vm.findings {
+            let word = if finding.blocks { "" } else { "warning: " };
+            let cause = format!("{} on {}: {word}{}", vm.vm, vm.host, finding.cause);
+            text += &format!("\n\n{}\n  fix: {}", plain(&cause), plain(&finding.fix));
+        }
+    }
+    text.extend(report.warnings.iter().map(|warning| format!("\n\nwarning: {}", plain(warning))));
+    text.extend(report.core_bytes.map(|sent| totals(report, sent)));
+    text
+}
+
+fn row(vm: &Vm) -> Vec<String> {
+    let size = |size: Option<u64>| size.map_or_else(|| "-".to_owned(), bytes);
+    let result = match vm.can_move {
+        Some(true) => "can move",
+        Some(false) => "cannot move",
+        None => "not checked",
+    };
+    vec![
+        plain(&vm.vm),
+        plain(&vm.host),
+        size(vm.memory_bytes),
+        size(vm.core_bytes.map(|sent| sent.stock)),
+        size(vm.core_bytes.map(|sent| sent.stock_zstd)),
+        size(vm.core_bytes.map(|sent| sent.rackferry)),
+        result.to_owned(),
+    ]
+}
+
+fn totals(report: &Report, sent: CoreBytes) -> String {
+    let mut text = format!(
+        "\n\nAn evacuation of {} of {} VMs over {} would send",
+        report.vms.iter().filter(|vm| vm.core_bytes.is_some()).count(),
+        report.vms.len(),
+        show_rate(report.link_bytes_per_second)
+    );
+    let mut line = |name: &str, value: String| text += &format!("\n  {name:<22} {value}");
+    line("stock QEMU", bytes(sent.stock));
+    line("with multifd and zstd", bytes(sent.stock_zstd));
+    let ratio = sent.rackferry as f64 / sent.stock_zstd.max(1) as f64;
+    line("Rackferry", format!("{}, {ratio:.2} of that", bytes(sent.rackferry)));
+    if report.disk_bytes > 0 {
+        line("local disks", format!("{} of each, copied as they are", bytes(report.disk_bytes)));
+    }
+    let limit = report.bottleneck.unwrap_or_default();
+    line(
+        "Rackferry's time",
+        format!("{}, limited by the {limit}", with_interval(report.seconds, time)),
+    );
+    text
+}
+
+/// Files come from other machines, and must not steer the terminal.
+fn plain(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}

@@ -1,0 +1,98 @@
+//! `assess` with the files of hosts.
+
+use std::{fs, process::Command};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey};
+use serde_json::{Value, json};
+
+const GIB: u64 = 1 << 30;
+
+/// A host with a VM of 8 GiB. Its 4 GiB of pages shrink to half, and are those of every such VM.
+fn host(name: &str) -> Value {
+    let mut sketch = SketchBuilder::new(SketchKey::new(&DomainKey([1; 32]), 7), 10);
+    (1..=1024_u128).for_each(|number| sketch.insert(&Digest(number.to_be_bytes()), 2048));
+    let sketch = sketch.finish().encode();
+    json!({
+        "rackferry_sample": 1, "host": name, "key_id": 7, "warnings": [],
+        "cpus": { "kernel": name.len(), "cores": 64, "idle_cores": 32.0, "page_ns": 8000 },
+        "vms": [{
+            "name": "db", "uuid": name, "local_disk_bytes": 0, "is_checked": true, "findings": [],
+            "memory": {
+                "pages": 2 << 20, "zero_pages": 1 << 20, "compressed_bytes": 2 * GIB,
+                "written": [[1000, 10], [16_000, 20]],
+            },
+            "scan": {
+                "zero_pages": 1 << 20, "distinct_pages": 1 << 20, "threshold_bits": 10,
+                "tokens": BASE64_STANDARD.encode(sketch.tokens),
+                "sizes": BASE64_STANDARD.encode(sketch.sizes),
+            },
+        }],
+    })
+}
+
+fn with(mut host: Value, pointer: &str, value: Value) -> Value {
+    *host.pointer_mut(pointer).unwrap() = value;
+    host
+}
+
+/// The exit code, and all output.
+fn assess(output: &str, hosts: &[Value]) -> (i32, String) {
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_rackferry"));
+    command.args(["assess", "-o", output]).current_dir(&folder);
+    for (number, host) in hosts.iter().enumerate() {
+        let name = format!("{number}.json");
+        let as_on_windows = format!("\u{feff}{host:#}").replace('\n', "\r\n");
+        fs::write(folder.path().join(&name), as_on_windows).unwrap();
+        command.arg(name);
+    }
+    let ran = command.output().unwrap();
+    (ran.status.code().unwrap(), String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap())
+}
+
+fn gib(hosts: &[Value]) -> [u64; 3] {
+    let report: Value = serde_json::from_str(&assess("json", hosts).1).unwrap();
+    ["stock", "stock_zstd", "rackferry"].map(|by| report["core_bytes"][by].as_u64().unwrap() / GIB)
+}
+
+#[test]
+fn pages_that_hosts_share_count_once_in_any_order() {
+    assert_eq!(gib(&[host("a"), host("bb")]), [8, 4, 2]);
+    assert_eq!(
+        assess("table", &[host("a"), host("bb")]),
+        assess("table", &[host("bb"), host("a")])
+    );
+}
+
+#[test]
+fn a_vm_that_moved_between_the_samples_shares_nothing_with_itself() {
+    assert_eq!(gib(&[host("a"), with(host("bb"), "/vms/0/uuid", json!("a"))]), [4, 2, 2]);
+}
+
+#[test]
+fn a_vm_that_cannot_move_is_explained_and_not_counted() {
+    let findings = json!([{ "blocks": true, "cause": "it has\u{1b}a GPU", "fix": "unplug it" }]);
+    let hosts = [host("a"), with(host("bb"), "/vms/0/findings", findings)];
+    let (code, text) = assess("table", &hosts);
+    assert!(code == 3 && text.contains("db on bb: it has a GPU\n  fix: unplug it"), "{text}");
+    assert_eq!(gib(&hosts), [4, 2, 2]);
+}
+
+#[test]
+fn a_wrong_file_is_named_with_its_fault() {
+    let other = |pointer, value| with(host("bb"), pointer, value);
+    for (wrong, fault) in [
+        (json!({ "version": 1 }), "not the sample of a host"),
+        (json!({ "rackferry_sample": 2 }), "version 2"),
+        (host("a"), "same host"),
+        (other("/key_id", json!(8)), "RACKFERRY_ASSESS_SECRET"),
+        (other("/cpus/cores", json!(0)), "damaged"),
+        (other("/vms/0/memory/pages", json!(u64::MAX)), "damaged"),
+        (other("/vms/0/scan/zero_pages", json!(u64::MAX)), "damaged"),
+        (other("/vms/0/scan/tokens", json!("AAAA")), "damaged"),
+    ] {
+        let (code, text) = assess("table", &[host("a"), wrong]);
+        assert!(code == 2 && text.contains("1.json: ") && text.contains(fault), "{text}");
+    }
+}

@@ -1,0 +1,33 @@
+//! What agents have measured, as forecasts ask for it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use rackferry_dedup_index::{DirtyWindow, VmContent};
+use rackferry_model::{
+    HostName, VmName,
+    sample::{Cpus, MemorySample},
+};
+use rackferry_planner::Memories;
+
+/// Beside scans. Older agents and simulated ones have none of it.
+pub trait Measurements: Memories {
+    fn sample(&self, _vm: &VmName) -> Option<MemorySample> {
+        None
+    }
+
+    fn cpus(&self, _host: &HostName) -> Option<Cpus> {
+        None
+    }
+}
+
+impl Measurements for BTreeMap<VmName, Arc<VmContent>> {}
+
+/// The windows of a sample. They are about as long as a migration's passes; those of scans last up
+/// to hours.
+pub fn windows(sample: &MemorySample) -> Vec<DirtyWindow> {
+    sample
+        .written
+        .iter()
+        .map(|&(milliseconds, pages)| DirtyWindow { milliseconds, pages })
+        .collect()
+}

@@ -1,0 +1,70 @@
+//! The CPU time that migrations need, and what hosts have for it
+//! (docs/decisions/0081-samples.md).
+
+use std::collections::BTreeMap;
+
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_fleet::{HostName, Survey};
+use rackferry_model::sample::Cpus;
+
+use crate::Measurements;
+
+/// What each of a migration's two hosts spends in QEMU, agent and kernel, in multiples of
+/// [`Cpus::page_ns`]. Fitted to `cargo xtask bench real`.
+const PER_PAGE: f64 = 2.0;
+const PER_ZERO_PAGE: f64 = 0.2;
+const PER_DISK_PAGE: f64 = 1.0;
+const PER_MIGRATION: f64 = 50_000.0;
+/// The part of busy cores that the scheduler takes from guests for migrations.
+const TAKEN: f64 = 0.5;
+/// Cores of a host that QEMU and the sessions' own tasks keep from compressing.
+const NOT_COMPRESSING: f64 = 2.0;
+
+/// The machines whose CPUs a plan uses.
+#[derive(Default)]
+pub(super) struct Machines {
+    /// By kernel.
+    numbers: BTreeMap<u32, usize>,
+    /// What migrations get of each.
+    pub cores: Vec<f64>,
+}
+
+/// The bytes that a migration passes through its hosts.
+pub(super) struct Work {
+    pub filled: f64,
+    pub zeros: f64,
+    pub disks: f64,
+}
+
+impl Machines {
+    /// The number of a host's machine, and its CPU seconds for this work.
+    pub fn charge(&mut self, cpus: &Cpus, work: &Work) -> (usize, f64) {
+        let number = *self.numbers.entry(cpus.kernel).or_insert_with(|| {
+            self.cores.push(available(cpus));
+            self.cores.len() - 1
+        });
+        let bytes =
+            work.filled * PER_PAGE + work.zeros * PER_ZERO_PAGE + work.disks * PER_DISK_PAGE;
+        (number, (PER_MIGRATION + bytes / PAGE_SIZE as f64) * f64::from(cpus.page_ns) / 1e9)
+    }
+}
+
+fn available(cpus: &Cpus) -> f64 {
+    cpus.idle_cores + (f64::from(cpus.cores) - cpus.idle_cores) * TAKEN
+}
+
+/// The cores that compress for each VM that leaves a host.
+pub(super) fn compressors(survey: &Survey, known: &impl Measurements, host: &HostName) -> f64 {
+    let cores = known.cpus(host).map_or(0.0, |cpus| f64::from(cpus.cores) - NOT_COMPRESSING);
+    (cores / f64::from(survey.limits.outgoing_per_host.max(1))).max(1.0)
+}
+
+/// Takes the cores of the smallest host from the agents, if the inventory lacks them.
+pub(super) fn count_cores(survey: &mut Survey, known: &impl Measurements) {
+    let sources = survey.leaving.iter().map(|one| &one.source);
+    let hosts = sources.chain(survey.rooms.iter().map(|(_, room)| &room.host));
+    if survey.cores == 0 {
+        let cores = hosts.map(|host| known.cpus(host).map_or(0, |cpus| cpus.cores));
+        survey.cores = cores.min().unwrap_or(0);
+    }
+}

@@ -1,0 +1,64 @@
+//! Samples a host for `rackferry assess`. It needs no settings and no site, and changes nothing.
+
+mod domains;
+mod memories;
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rackferry_agent_core::scan::Share;
+use rackferry_model::sample::{Finding, HostSample, VERSION, VmSample};
+use tokio::task::spawn_blocking;
+
+use crate::host::cpus::CpuMeter;
+use crate::vm::foreign::ForeignQemu;
+use memories::Reader;
+
+#[derive(Debug)]
+pub struct Options {
+    /// Of one core.
+    pub cpu_percent: f64,
+    /// Memory that is not scanned by then is estimated from its sample.
+    pub max_time: Duration,
+    /// Keys the sketches; may be empty.
+    pub secret: Vec<u8>,
+}
+
+pub async fn sample(options: Options) -> Result<HostSample> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can read guest memory: use sudo");
+    let share = Share::of(options.cpu_percent).context("--cpu must be above 0%")?;
+    let host = fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
+    let mut cpus = CpuMeter::start()?;
+    let all = ForeignQemu::of_all_networks().context("cannot list the processes of this host")?;
+    let (qemus, contained): (Vec<_>, Vec<_>) = all.into_iter().partition(ForeignQemu::is_here);
+    let mut warnings = Vec::new();
+    if !contained.is_empty() {
+        warnings.push(format!(
+            "QEMUs in containers or other network namespaces are left out: {}",
+            contained.len()
+        ));
+    }
+    let mut vms = Vec::new();
+    for qemu in &qemus {
+        let mut vm =
+            VmSample { name: qemu.name.clone(), uuid: qemu.uuid.clone(), ..VmSample::default() };
+        domains::check(qemu, &mut vm).await;
+        vms.push(vm);
+    }
+    let reader = Reader::new(&options.secret, share);
+    let key_id = reader.key_id();
+    let vms = spawn_blocking(move || reader.read(&qemus, vms, options.max_time)).await?;
+    Ok(HostSample {
+        rackferry_sample: VERSION,
+        host,
+        cpus: cpus.read(false)?,
+        key_id,
+        vms,
+        warnings,
+    })
+}
+
+fn warning(cause: impl Into<String>, fix: impl Into<String>) -> Finding {
+    Finding { blocks: false, cause: cause.into(), fix: fix.into() }
+}
