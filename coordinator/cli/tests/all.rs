@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod assess;
+mod assess_large;
 mod certificates;
 mod exit_codes;
 mod files;
