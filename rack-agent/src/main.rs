@@ -6,12 +6,14 @@ mod order;
 mod setup;
 
 use std::io::Write;
+use std::os::fd::AsFd;
 use std::process::ExitCode;
 use std::thread::available_parallelism;
 
 use anyhow::Context;
 use args::{Args, Command};
 use clap::{CommandFactory, Parser};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
 use rackferry_agent::daemon::{Agent, local, server, task};
@@ -59,6 +61,7 @@ fn main() -> ExitCode {
                 let secret = std::env::var_os("RACKFERRY_ASSESS_SECRET").unwrap_or_default();
                 let secret = secret.into_encoded_bytes();
                 let options = assess::Options { cpu_percent: cpu.into(), max_time, secret };
+                std::thread::spawn(end_without_reader);
                 let sample = runtime.block_on(assess::sample(options));
                 // A thread may still wait for hung storage.
                 runtime.shutdown_background();
@@ -74,6 +77,14 @@ fn main() -> ExitCode {
             print::note(format_args!("rackferry-agent: {error:#}"));
             ExitCode::FAILURE
         }
+    }
+}
+
+/// A sample takes minutes, and is of no use once `rackferry assess` or `ssh` has ended.
+fn end_without_reader() {
+    let output = std::io::stdout();
+    if poll(&mut [PollFd::new(output.as_fd(), PollFlags::empty())], PollTimeout::NONE).is_ok() {
+        std::process::exit(1);
     }
 }
 

@@ -71,6 +71,12 @@ fn a_vm_that_moved_between_the_samples_shares_nothing_with_itself() {
 }
 
 #[test]
+fn stock_qemu_sends_a_repeated_page_that_the_sketch_has_missed() {
+    let scan = json!({ "zero_pages": 0, "distinct_pages": 0, "threshold_bits": 10, "tokens": "", "sizes": "" });
+    assert_eq!(gib(&[with(host("a"), "/vms/0/scan", scan)]), [8, 0, 0]);
+}
+
+#[test]
 fn a_vm_that_cannot_move_is_explained_and_not_counted() {
     let findings = json!([{ "blocks": true, "cause": "it has\u{1b}a GPU", "fix": "unplug it" }]);
     let hosts = [host("a"), with(host("bb"), "/vms/0/findings", findings)];

@@ -14,7 +14,7 @@ use rackferry_model::{
 };
 use rackferry_planner::Memories;
 
-use crate::{Measurements, PlanForecast, Planning};
+use crate::{Ending, Measurements, PlanForecast, Planning, windows};
 
 /// Sampled hosts and their VMs.
 #[derive(Debug, Default)]
@@ -33,6 +33,15 @@ pub struct AssessedVm {
     pub disk_bytes: u64,
 }
 
+impl AssessedVm {
+    fn ignore_writes(&mut self) {
+        self.sample.written = vec![(1000, 0)];
+        if let Some(content) = &mut self.content {
+            Arc::make_mut(content).dirty_windows = windows(&self.sample);
+        }
+    }
+}
+
 /// The same evacuation by three methods.
 #[derive(Debug)]
 pub struct Comparison {
@@ -41,6 +50,9 @@ pub struct Comparison {
     /// QEMU's multifd with zstd.
     pub stock_zstd: PlanForecast,
     pub rackferry: PlanForecast,
+    /// VMs that would not converge by some method, and how each of the three would end. Their
+    /// memory counts once for all methods, as endless passes would outweigh all other VMs.
+    pub busy: BTreeMap<VmName, [Ending; 3]>,
 }
 
 impl Assessment {
@@ -55,14 +67,32 @@ impl Assessment {
     }
 
     /// Returns its name in the forecasts: VMs of different hosts may have one name.
-    pub fn add_vm(&mut self, vm: AssessedVm) -> VmName {
+    pub fn add_vm(&mut self, mut vm: AssessedVm) -> VmName {
+        if vm.sample.written.is_empty() {
+            vm.ignore_writes();
+        }
         let name = VmName::from(format!("{:08}", self.vms.len()).as_str());
         self.vms.insert(name.clone(), vm);
         name
     }
 
     /// `link` is in bytes per second.
-    pub fn compare(&self, link: u64) -> Result<Comparison, Refusal> {
+    pub fn compare(mut self, link: u64) -> Result<Comparison, Refusal> {
+        let first = self.forecasts(link)?;
+        let mut busy = BTreeMap::new();
+        for (name, vm) in &mut self.vms {
+            let endings = first.each_ref().map(|plan| plan.vms[name].forecast.ending);
+            if endings != [Ending::Converges; 3] {
+                busy.insert(name.clone(), endings);
+                vm.ignore_writes();
+            }
+        }
+        let [stock, stock_zstd, rackferry] =
+            if busy.is_empty() { first } else { self.forecasts(link)? };
+        Ok(Comparison { stock, stock_zstd, rackferry, busy })
+    }
+
+    fn forecasts(&self, link: u64) -> Result<[PlanForecast; 3], Refusal> {
         let forecast = |options: MoveOptions| {
             let dedup = options.dedup;
             let planning = Planning {
@@ -74,11 +104,11 @@ impl Assessment {
             planning.plan(self.survey(link, options), false).map(|(_, forecast)| forecast)
         };
         let stock = |compress| MoveOptions { dedup: Dedup::Off, compress, ..Default::default() };
-        Ok(Comparison {
-            stock: forecast(stock(Compress::Off))?,
-            stock_zstd: forecast(stock(Compress::Always))?,
-            rackferry: forecast(MoveOptions::default())?,
-        })
+        Ok([
+            forecast(stock(Compress::Off))?,
+            forecast(stock(Compress::Always))?,
+            forecast(MoveOptions::default())?,
+        ])
     }
 
     fn survey(&self, link: u64, options: MoveOptions) -> Survey {

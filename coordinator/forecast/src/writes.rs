@@ -43,9 +43,10 @@ impl Writes {
         if long <= short {
             return Some(Self::steady(more / short));
         }
-        // Distinct pages never become fewer, nor do they grow faster than at first; noise may say
-        // so.
-        let most = most.clamp(more, more * long / short);
+        // Distinct pages never become fewer, nor do they grow faster than at first. If they seem to,
+        // the short window has missed a burst.
+        let most = most.max(more);
+        let more = more.max(most * short / long);
         let cold_rate = LASTING * (most - more) / (long - short);
         let (hot_short, hot_long) = (more - cold_rate * short, most - cold_rate * long);
         if hot_short <= 0.0 || hot_long >= hot_short * long / short * 0.999 {

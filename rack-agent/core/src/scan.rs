@@ -1,6 +1,6 @@
 //! Choice of guest memory to scan, selection of contents to keep, and the scan rate.
 //!
-//! Memories are scanned one after the other, piece by piece; one that was never scanned comes
+//! Memories are scanned one after the other, piece by piece; new ones interrupt others, the smallest
 //! first. What is remembered of a page is one byte, so that a change shows. As with KSM's advisor,
 //! a page that changes from pass to pass is not worth knowing, and a piece that mostly changes is
 //! left out for more and more passes.
@@ -84,6 +84,7 @@ struct Memory {
     stretches: Vec<Stretch>,
     /// The next piece of the pass under way.
     next: usize,
+    is_under_way: bool,
     began: Option<Moment>,
     pass: Pass,
 }
@@ -92,8 +93,6 @@ struct Memory {
 #[derive(Debug, Default)]
 pub struct Rota {
     memories: Vec<Memory>,
-    /// The one whose pass is under way.
-    current: Option<u32>,
 }
 
 impl Rota {
@@ -105,37 +104,31 @@ impl Rota {
                 self.memories.push(Memory::new(*id, *pages));
             }
         }
-        self.current = self.current.filter(|id| self.memories.iter().any(|m| m.id == *id));
     }
 
     /// Whether the first pass over some memory is still to end.
     #[must_use]
     pub fn has_new(&self) -> bool {
-        let is_under_way = |memory: &Memory| self.current == Some(memory.id);
-        self.memories.iter().any(|memory| memory.pass.number == u32::from(is_under_way(memory)))
+        self.memories.iter().any(Memory::is_new)
     }
 
     /// What comes next.
     pub fn next(&mut self, now: Moment) -> Turn {
-        let under_way = self.memories.iter_mut().find(|memory| Some(memory.id) == self.current);
-        let memory = match under_way {
-            Some(memory) => memory,
-            None => {
-                let first_due = self.memories.iter_mut().min_by_key(|memory| memory.due());
-                let Some(memory) = first_due else { return Turn::Nothing };
-                let due = memory.due();
-                if due > now {
-                    return Turn::Wait(due);
-                }
-                memory.begin(now);
-                self.current = Some(memory.id);
-                memory
+        let first = self.memories.iter_mut().min_by_key(|memory| {
+            let new = if memory.is_new() { memory.pages.into() } else { u64::MAX };
+            (new, !memory.is_under_way, memory.due())
+        });
+        let Some(memory) = first else { return Turn::Nothing };
+        if !memory.is_under_way {
+            if memory.due() > now {
+                return Turn::Wait(memory.due());
             }
-        };
+            memory.begin(now);
+        }
         match memory.next_piece() {
             Some(piece) => Turn::Scan(piece),
             None => {
-                self.current = None;
+                memory.is_under_way = false;
                 Turn::Over(memory.pass)
             }
         }
@@ -170,7 +163,11 @@ impl Memory {
         let stretches = vec![Stretch::default(); pages.div_ceil(PIECE_PAGES) as usize];
         let pass = Pass { memory: id, number: 0, seen: 0, changed: 0, since_last: None };
         let prints = vec![ZERO; pages as usize];
-        Self { id, pages, prints, stretches, next: 0, began: None, pass }
+        Self { id, pages, prints, stretches, next: 0, is_under_way: false, began: None, pass }
+    }
+
+    fn is_new(&self) -> bool {
+        self.pass.number == u32::from(self.is_under_way)
     }
 
     /// When its next pass may begin.
@@ -185,6 +182,7 @@ impl Memory {
         self.pass =
             Pass { memory: self.id, number: self.pass.number + 1, seen: 0, changed: 0, since_last };
         self.next = 0;
+        self.is_under_way = true;
     }
 
     fn next_piece(&mut self) -> Option<Piece> {

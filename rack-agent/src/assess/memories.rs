@@ -69,7 +69,6 @@ impl Reader {
             }
         }
         while let Some(due) = self.guests.iter().flatten().filter_map(|it| it.sampling.due()).min()
-            && due.saturating_duration_since(start) < max_time
         {
             sleep(due.saturating_duration_since(Instant::now()));
             self.step(|_| ());
@@ -103,8 +102,11 @@ impl Reader {
     fn scan(&mut self, at: usize, has_time: impl Fn() -> bool) -> Result<()> {
         let Ok(guest) = &self.guests[at] else { return Ok(()) };
         let pages = guest.memory.pages();
+        // By its size, a memory that is mostly empty would get too few hashes.
+        let filled = pages - guest.sampling.sample().zero_pages;
         let key = SketchKey::new(&self.key, self.key_id());
-        let mut collector = Collector::new(SketchBuilder::new(key, threshold_bits(pages)), pages)?;
+        let mut collector =
+            Collector::new(SketchBuilder::new(key, threshold_bits(filled.max(pages / 64))), pages)?;
         let hasher = PageHasher::new(&self.key);
         let mut hashed = Hashed::default();
         for first in (0..pages).step_by(PIECE_PAGES as usize) {

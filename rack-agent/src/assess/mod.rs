@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rackferry_agent_core::scan::Share;
-use rackferry_model::sample::{Finding, HostSample, VERSION, VmSample};
+use rackferry_model::sample::{Finding, HostSample, VERSION};
 use tokio::task::spawn_blocking;
 
 use crate::host::cpus::CpuMeter;
@@ -39,13 +39,7 @@ pub async fn sample(options: Options) -> Result<HostSample> {
             contained.len()
         ));
     }
-    let mut vms = Vec::new();
-    for qemu in &qemus {
-        let mut vm =
-            VmSample { name: qemu.name.clone(), uuid: qemu.uuid.clone(), ..VmSample::default() };
-        domains::check(qemu, &mut vm).await;
-        vms.push(vm);
-    }
+    let vms = domains::check_all(&qemus).await;
     let reader = Reader::new(&options.secret, share);
     let key_id = reader.key_id();
     let vms = spawn_blocking(move || reader.read(&qemus, vms, options.max_time)).await?;

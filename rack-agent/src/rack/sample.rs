@@ -1,6 +1,7 @@
 //! Samples a guest's memory: how full it is, how well it compresses, and how fast it changes. That
 //! costs the same for any size, where a scan may take hours.
 
+use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -10,12 +11,11 @@ use rackferry_migrator::compress::compress;
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator_protocol::session::shortage::Effort;
 use rackferry_model::sample::MemorySample;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// One run lies in each of so many equal parts of the memory.
-const RUNS: u64 = 512;
+const PAGES: u64 = 4096;
 /// Pages compress better together, as migrations send them.
-const RUN_PAGES: u64 = 8;
+const RUN_PAGES: usize = 8;
 /// The pages are read again so long after the first time.
 const WINDOWS: [Duration; 3] =
     [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(16)];
@@ -24,6 +24,7 @@ const WINDOWS: [Duration; 3] =
 #[derive(Debug)]
 pub struct Sampling {
     began: Instant,
+    seed: u64,
     /// Of each page, as it was read first.
     hashes: Vec<u64>,
     sample: MemorySample,
@@ -31,27 +32,31 @@ pub struct Sampling {
 
 impl Sampling {
     pub fn begin(memory: &GuestMemory) -> Result<Self> {
-        let began = Instant::now();
+        // Other pages each time, so that no error lasts.
+        Self::with_seed(memory, RandomState::new().hash_one(()))
+    }
+
+    fn with_seed(memory: &GuestMemory, seed: u64) -> Result<Self> {
         let mut frame = Vec::new();
+        let mut seen = 0;
         let mut zeros = 0;
         let mut compressed = 0;
-        let hashes = read(memory, |run| {
+        read::<RUN_PAGES>(memory, seed, |run| {
             let filled = || run.iter().filter(|page| !is_zero(page));
             let count = filled().count();
             compress(filled(), Effort::Normal, &mut frame)?;
+            seen += run.len();
             zeros += run.len() - count;
             compressed += frame.len().min(count * PAGE_SIZE);
             Ok(())
         })?;
-        let sample = MemorySample { pages: memory.pages(), ..MemorySample::default() };
-        let mut sampling = Self { began, hashes, sample };
-        sampling.sample.zero_pages = sampling.of_whole(zeros);
-        sampling.sample.compressed_bytes = sampling.of_whole(compressed);
-        Ok(sampling)
-    }
-
-    pub fn began(&self) -> Instant {
-        self.began
+        let sample = MemorySample {
+            pages: memory.pages(),
+            zero_pages: of_whole(memory, zeros, seen),
+            compressed_bytes: of_whole(memory, compressed, seen),
+            written: Vec::new(),
+        };
+        Ok(Self { began: Instant::now(), seed, hashes: hashes(memory, seed)?, sample })
     }
 
     /// When [`Sampling::read_again`] is due; none once the sample is complete.
@@ -66,9 +71,9 @@ impl Sampling {
     /// Counts the pages that have changed since the beginning.
     pub fn read_again(&mut self, memory: &GuestMemory) -> Result<()> {
         let window = u32::try_from(self.began.elapsed().as_millis()).unwrap_or(u32::MAX);
-        let now = read(memory, |_| Ok(()))?;
+        let now = hashes(memory, self.seed)?;
         let changed = now.iter().zip(&self.hashes).filter(|(now, then)| now != then).count();
-        self.sample.written.push((window, self.of_whole(changed)));
+        self.sample.written.push((window, of_whole(memory, changed, now.len())));
         Ok(())
     }
 
@@ -81,32 +86,46 @@ impl Sampling {
         }
         sample
     }
-
-    fn of_whole(&self, of_sample: usize) -> u64 {
-        of_sample as u64 * self.sample.pages / self.hashes.len().max(1) as u64
-    }
 }
 
-fn runs(pages: u64) -> impl Iterator<Item = Range<u64>> {
-    (0..RUNS).map(move |number| {
-        let part = number * pages / RUNS..(number + 1) * pages / RUNS;
+/// Scales up what was counted in so many pages.
+fn of_whole(memory: &GuestMemory, counted: usize, pages: usize) -> u64 {
+    counted as u64 * memory.pages() / pages.max(1) as u64
+}
+
+/// Runs of a length, one in each of as many equal parts of a memory.
+fn runs(pages: u64, length: u64, seed: u64) -> impl Iterator<Item = Range<u64>> {
+    let count = PAGES / length;
+    (0..count).map(move |number| {
+        let part = number * pages / count..(number + 1) * pages / count;
         // At even distances, all runs might meet the same part of a repeating pattern.
-        let starts = (part.end - part.start).saturating_sub(RUN_PAGES) + 1;
-        let start = part.start + xxh3_64(&number.to_le_bytes()) % starts;
-        start..part.end.min(start + RUN_PAGES)
+        let starts = (part.end - part.start).saturating_sub(length) + 1;
+        let start = part.start + xxh3_64_with_seed(&number.to_le_bytes(), seed) % starts;
+        start..part.end.min(start + length)
     })
 }
 
-/// The hash of each sampled page.
-fn read(memory: &GuestMemory, mut each: impl FnMut(&[Page]) -> Result<()>) -> Result<Vec<u64>> {
-    let mut buffer = [[0; PAGE_SIZE]; RUN_PAGES as usize];
-    let mut hashes = Vec::with_capacity((RUNS * RUN_PAGES) as usize);
-    for run in runs(memory.pages()).filter(|run| !run.is_empty()) {
+fn read<const LENGTH: usize>(
+    memory: &GuestMemory,
+    seed: u64,
+    mut each: impl FnMut(&[Page]) -> Result<()>,
+) -> Result<()> {
+    let mut buffer = [[0; PAGE_SIZE]; LENGTH];
+    for run in runs(memory.pages(), LENGTH as u64, seed).filter(|run| !run.is_empty()) {
         let pages = &mut buffer[..(run.end - run.start) as usize];
         memory.read_stored(run.start, pages.as_flattened_mut())?;
-        hashes.extend(pages.iter().map(|page| xxh3_64(page)));
         each(pages)?;
     }
+    Ok(())
+}
+
+/// Of single pages: neighbours are often written together.
+fn hashes(memory: &GuestMemory, seed: u64) -> Result<Vec<u64>> {
+    let mut hashes = Vec::with_capacity(PAGES as usize);
+    read::<1>(memory, seed, |page| {
+        hashes.push(xxh3_64(page.as_flattened()));
+        Ok(())
+    })?;
     Ok(hashes)
 }
 
@@ -125,7 +144,7 @@ mod tests {
         };
         // The pattern repeats at the distance of the runs.
         (0..memory.pages()).filter(|number| number % 64 < 32).for_each(&mut write);
-        let mut sampling = Sampling::begin(&memory).unwrap();
+        let mut sampling = Sampling::with_seed(&memory, 1).unwrap();
         sampling.read_again(&memory).unwrap();
         assert_eq!(sampling.sample().written, []);
         (1000..5000).for_each(write);
@@ -140,8 +159,8 @@ mod tests {
 
     #[test]
     fn a_small_memory_is_read_whole() {
-        for pages in [1, 511, 513, RUNS * RUN_PAGES] {
-            assert!(runs(pages).flatten().eq(0..pages), "{pages}");
+        for pages in [1, 511, 513, PAGES] {
+            assert!(runs(pages, 8, 1).flatten().eq(0..pages), "{pages}");
         }
     }
 }

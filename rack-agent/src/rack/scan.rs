@@ -35,7 +35,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// A VM is sampled again after this time at the earliest,
 const SAMPLE_AGAIN: Duration = Duration::from_secs(20);
-/// and one VM for so much CPU time of the share: samples then take about a sixth of it.
+/// and one VM for so much CPU time of the share: samples then take about a quarter of it.
 const SAMPLE_PER: Duration = Duration::from_millis(400);
 
 /// The niceness of the thread: the lowest priority there is.
@@ -75,6 +75,8 @@ struct Known {
     sampling: Option<Sampling>,
     /// Samples that were begun, also in vain.
     samples: u32,
+    /// When the last of them was; none if the next one is due at once.
+    sampled: Option<Instant>,
 }
 
 struct Scanner {
@@ -133,12 +135,17 @@ impl Scanner {
         let _inside = handle.enter();
         loop {
             let looked = Instant::now();
-            self.contents.set_quick(!self.guests.is_moving() && self.budget.has_credit(self.now()));
+            let has_failed =
+                self.memories.iter().any(|(_, it)| it.sampled.is_some() && it.sampling.is_none());
+            let may_hurry = !self.guests.is_moving() && self.budget.has_credit(self.now());
+            self.contents.set_quick(may_hurry && !has_failed);
             if let Some(rack) = self.peers.rack().cloned()
                 && !self.guests.is_moving()
             {
                 self.look(&rack);
                 self.work(&rack, looked + LOOK_EVERY);
+            } else {
+                self.abandon_samples();
             }
             thread::sleep(LOOK_EVERY.saturating_sub(looked.elapsed()));
         }
@@ -210,20 +217,27 @@ impl Scanner {
     /// Samples a new VM, or else the one with the oldest sample; false if none is due.
     fn begin_sample(&mut self) -> bool {
         let may_repeat = self.sampled.elapsed() >= self.sample_pause.max(LOOK_EVERY);
-        let began = |known: &Known| known.sampling.as_ref().map(Sampling::began);
         let is_due = |known: &Known| {
-            known.samples == 0
-                || may_repeat && began(known).is_none_or(|began| began.elapsed() >= SAMPLE_AGAIN)
+            known.sampled.is_none_or(|last| may_repeat && last.elapsed() >= SAMPLE_AGAIN)
         };
         let due = self.memories.iter_mut().filter(|(memory, known)| memory.runs && is_due(known));
-        let Some((memory, known)) = due.min_by_key(|(_, known)| (known.samples > 0, began(known)))
-        else {
+        let Some((memory, known)) = due.min_by_key(|(_, known)| known.sampled) else {
             return false;
         };
         self.sampled = Instant::now();
+        known.sampled = Some(self.sampled);
         known.samples += 1;
         known.sampling = publish(&self.contents, memory, Sampling::begin);
         true
+    }
+
+    /// After a rest, their windows would all be equally long.
+    fn abandon_samples(&mut self) {
+        for (_, known) in &mut self.memories {
+            if known.sampling.take_if(|sampling| sampling.due().is_some()).is_some() {
+                known.sampled = None;
+            }
+        }
     }
 
     /// Their windows do not wait for the budget; scans rest longer instead.

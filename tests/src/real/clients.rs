@@ -96,16 +96,20 @@ impl Client {
             }
         };
         set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_WAIT))?;
-        let mut client = Self {
+        let mut client = Self::over(guest, socket, psql);
+        client.small_request().with_context(|| guest.name)?;
+        Ok(client)
+    }
+
+    fn over(guest: &Guest, socket: OwnedFd, psql: Option<Process>) -> Self {
+        Self {
             guest: *guest,
             data: Data::of(guest),
             random: Random(guest.number.into()),
             socket: BufReader::new(socket.into()),
             counter: None,
             _psql: psql,
-        };
-        client.small_request().with_context(|| guest.name)?;
-        Ok(client)
+        }
     }
 
     fn line(&mut self) -> Result<String> {
@@ -294,5 +298,20 @@ impl<'a> Clients<'a> {
 impl Drop for Clients<'_> {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::real::GUESTS;
+
+    #[test]
+    fn a_counter_that_falls_back_is_an_error() {
+        let guest = *GUESTS.iter().find(|guest| guest.role == Role::Build).unwrap();
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        theirs.write_all(b"7\n8\n8\n").unwrap();
+        let mut client = Client::over(&guest, ours.into(), None);
+        assert_eq!([(); 3].map(|()| client.small_request().is_ok()), [true, true, false]);
     }
 }

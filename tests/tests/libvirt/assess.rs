@@ -32,6 +32,7 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
         ("local", disk("own.img", "")),
         ("plain", String::new()),
         ("split", disk("both.img", "<shareable/>")),
+        ("unlinked", disk("gone.img", "")),
     ];
     for (name, devices) in &domains {
         let xml = format!(
@@ -43,6 +44,7 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
         );
         source.start_xml(name, &xml).unwrap();
     }
+    fs::remove_file(source.disks().unwrap().join("gone.img")).unwrap();
     let seen = || domains.each_ref().map(|(name, _)| source.virsh(&["dumpxml", name]).unwrap());
     let before = seen();
 
@@ -51,8 +53,8 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
     assert_eq!(output.status.code(), Some(3), "{output:?}");
     assert_eq!(seen(), before);
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let verdicts = |all: &Value| [0, 1, 2].map(|at| all["vms"][at]["can_move"].clone());
-    assert_eq!(verdicts(&report), [true, true, false], "{report:#}");
+    let verdicts = |all: &Value| [0, 1, 2, 3].map(|at| all["vms"][at]["can_move"].clone());
+    assert_eq!(verdicts(&report), [true, true, false, false], "{report:#}");
     assert_eq!(report["disk_bytes"], 1 << 20);
     let copies = |bytes: &Value| (bytes.as_f64().unwrap() / NOISE as f64).round();
     let sent = ["stock", "stock_zstd", "rackferry"].map(|by| copies(&report["core_bytes"][by]));
@@ -60,7 +62,7 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
 
     let settings = Settings { libvirt: true, may_have: &["loader"], ..Settings::default() };
     let site = rackferry_tests::lab::site::Site::up(&lab, settings).unwrap();
-    site.wait_listed(&["local", "plain", "split"]).unwrap();
+    site.wait_listed(&["local", "plain", "split", "unlinked"]).unwrap();
     let file = lab.folder().join("plan.json");
     let plan = ["plan", "a", "--skip-blocked", "--out", file.to_str().unwrap()];
     let plan = site.cli_outcome(&plan).unwrap();

@@ -15,8 +15,8 @@ fn evacuate(test: &str, guests: &[Guest], disks: Disks) {
     println!("{table}");
     assert!(moved.answers.errors.is_empty() && moved.answers.checked > 0, "{:?}", moved.answers);
     // A busy machine compresses fewer pages, and its guests rewrite more meanwhile.
-    for ratio in [moved.assessed_over_sent(&moved.assessment), moved.planned_over_sent()] {
-        assert!((0.4..1.5).contains(&ratio.unwrap()), "{table}");
+    for ratio in [moved.assessed_over_sent(), moved.planned_over_sent()] {
+        assert!((0.6..1.3).contains(&ratio.unwrap()), "{table}");
     }
 }
 
@@ -33,7 +33,7 @@ fn every_role_moves_with_its_local_disks() {
 
 #[test]
 #[ignore = "tests the lab, not the product"]
-fn clients_notice_guests_that_fall_back_in_time() {
+fn clients_notice_a_lost_connection() {
     let guests = &GUESTS[..4];
     if !real::are_here("clients notice", guests) {
         return;

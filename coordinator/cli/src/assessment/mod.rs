@@ -17,6 +17,9 @@ use serde::Serialize;
 use crate::exit::Failure;
 use file::Host;
 
+/// QEMU names every page, zeros too.
+const STOCK_HEADER_BYTES: u64 = 8;
+
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub link_bytes_per_second: u64,
@@ -31,7 +34,7 @@ pub struct Report {
     pub warnings: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct CoreBytes {
     pub stock: u64,
     pub stock_zstd: u64,
@@ -61,10 +64,11 @@ impl Report {
         for Host { sample: host, contents } in hosts {
             let mut warn = |text: &str| report.warnings.push(format!("{}: {text}", host.host));
             host.warnings.iter().for_each(|text| warn(text));
-            let source = assessment.add_host(host.cpus);
+            let mut source = None;
             for (vm, content) in host.vms.into_iter().zip(contents) {
                 // It has moved between the samples, and would share all pages with itself.
                 if !vm.uuid.is_empty()
+                    && vm.memory.is_some()
                     && let Some(first) = uuids.insert(vm.uuid.clone(), host.host.clone())
                 {
                     warn(&format!("{} was also sampled on {first}, and counts once", vm.name));
@@ -72,6 +76,8 @@ impl Report {
                 }
                 let mut row = Vm::new(&host.host, &vm);
                 if let Some(sample) = vm.memory.filter(|_| row.can_move != Some(false)) {
+                    let source =
+                        source.get_or_insert_with(|| assessment.add_host(host.cpus.clone()));
                     let disk_bytes = vm.local_disk_bytes;
                     let vm = AssessedVm { host: source.clone(), sample, content, disk_bytes };
                     row.name = Some(assessment.add_vm(vm));
@@ -90,32 +96,35 @@ impl Report {
     fn add(&mut self, comparison: &Comparison) {
         let ours = &comparison.rackferry;
         let seconds = ours.all.seconds;
-        self.core_bytes = Some(CoreBytes::of(comparison, |plan| plan.all.core_bytes.expected));
         self.disk_bytes = ours.disk_bytes() as u64;
         self.seconds =
             Some(Estimate { expected: seconds.expected, low: seconds.low, high: seconds.high });
         self.bottleneck = Some(if ours.bottleneck == Bottleneck::Link { "link" } else { "hosts" });
         for vm in &mut self.vms {
             let Some(name) = &vm.name else { continue };
-            let bytes = |plan: &PlanForecast| plan.vms[name].forecast.core_bytes.expected;
-            vm.core_bytes = Some(CoreBytes::of(comparison, bytes));
-            vm.findings.extend(too_busy(ours.vms[name].forecast.ending));
+            let bytes = |plan: &PlanForecast| plan.vms[name].forecast.core_bytes.expected as u64;
+            let headers = vm.memory_bytes.unwrap_or(0) / PAGE_SIZE as u64 * STOCK_HEADER_BYTES;
+            let sent = vm.core_bytes.insert(CoreBytes {
+                stock: bytes(&comparison.stock) + headers,
+                stock_zstd: bytes(&comparison.stock_zstd) + headers,
+                rackferry: bytes(ours),
+            });
+            let total = self.core_bytes.get_or_insert_default();
+            total.stock = total.stock.saturating_add(sent.stock);
+            total.stock_zstd = total.stock_zstd.saturating_add(sent.stock_zstd);
+            total.rackferry = total.rackferry.saturating_add(sent.rackferry);
+            vm.findings.extend(comparison.busy.get(name).map(too_busy));
+            vm.findings.extend(ours.vms[name].cost.is_none().then(|| Finding {
+                blocks: false,
+                cause: "it was not scanned in time: its figures rest on a sample, and its equal pages are a guess".into(),
+                fix: "raise --max-time or --cpu".into(),
+            }));
         }
-        if ours.unknown > 0 {
+        let unchecked = self.vms.iter().filter(|vm| vm.can_move.is_none()).count();
+        if unchecked > 0 {
             self.warnings.push(format!(
-                "VMs that were not scanned in time, and whose equal pages are a guess: {}; raise --max-time or --cpu",
-                ours.unknown
+                "VMs that were not checked count as movable, without local disks: {unchecked}"
             ));
-        }
-    }
-}
-
-impl CoreBytes {
-    fn of(all: &Comparison, bytes: impl Fn(&PlanForecast) -> f64) -> Self {
-        Self {
-            stock: bytes(&all.stock) as u64,
-            stock_zstd: bytes(&all.stock_zstd) as u64,
-            rackferry: bytes(&all.rackferry) as u64,
         }
     }
 }
@@ -135,22 +144,22 @@ impl Vm {
     }
 }
 
-fn too_busy(ending: Ending) -> Option<Finding> {
-    let fix = match ending {
-        Ending::Converges => return None,
+fn too_busy([_, zstd, ours]: &[Ending; 3]) -> Finding {
+    let method = match (zstd, ours) {
+        (Ending::Converges, Ending::Converges) => "stock QEMU without zstd",
+        (_, Ending::Converges) => "stock QEMU",
+        _ => "Rackferry",
+    };
+    let cause =
+        format!("it writes faster than {method} would send; all figures count its memory once");
+    let fix = match ours {
+        Ending::Converges => "none needed with Rackferry; expect more bytes and time".to_owned(),
         Ending::Disrupts(_) => "expect a longer downtime, or move it at a quieter time".to_owned(),
         Ending::GivesUp { needs_rate: Some(rate) } => {
-            let whole_mbits = (rate as u64).next_multiple_of(125_000);
-            format!(
-                "give it {} by itself, or move it with --disruption allow",
-                show_rate(whole_mbits)
-            )
+            let rate = show_rate((*rate as u64).next_multiple_of(125_000));
+            format!("give it {rate} by itself, or move it with --disruption allow")
         }
         Ending::GivesUp { needs_rate: None } => "move it with --disruption allow".to_owned(),
     };
-    Some(Finding {
-        blocks: false,
-        cause: "it writes faster than its memory would be sent".into(),
-        fix,
-    })
+    Finding { blocks: false, cause, fix }
 }

@@ -1,5 +1,7 @@
 //! The report of `assess` as text.
 
+use std::collections::BTreeMap;
+
 use rackferry_text::unit::show_rate;
 
 use super::{
@@ -18,12 +20,17 @@ pub fn report(report: &Report) -> String {
         true => "No running VMs.".to_owned(),
         false => table(&COLUMNS, &COLUMNS[2..6], report.vms.iter().map(row)),
     };
+    // VMs of a host that have the same finding are named together; blockers come last.
+    let mut findings: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for vm in &report.vms {
-        for finding in &vm.findings {
-            let word = if finding.blocks { "" } else { "warning: " };
-            let cause = format!("{} on {}: {word}{}", vm.vm, vm.host, finding.cause);
-            text += &format!("\n\n{}\n  fix: {}", plain(&cause), plain(&finding.fix));
+        for it in &vm.findings {
+            findings.entry((it.blocks, &vm.host, &it.cause, &it.fix)).or_default().push(&vm.vm);
         }
+    }
+    for ((blocks, host, cause, fix), vms) in findings {
+        let word = if blocks { "" } else { "warning: " };
+        let cause = format!("{} on {host}: {word}{cause}", vms.join(", "));
+        text += &format!("\n\n{}\n  fix: {}", plain(&cause), plain(fix));
     }
     text.extend(report.warnings.iter().map(|warning| format!("\n\nwarning: {}", plain(warning))));
     text.extend(report.core_bytes.map(|sent| totals(report, sent)));

@@ -98,9 +98,13 @@ impl Countdown {
     pub fn observe(&mut self, now: f64, all: &BTreeMap<&VmName, Transfer>) -> Option<TimeLeft> {
         let plan = &self.plan;
         let rest = |vm| Rest::new(&plan.vms[vm], all.get(vm).unwrap_or(&Transfer::Over(0)));
-        let rests: Vec<Rest<'_>> = plan.order.iter().map(rest).collect();
+        let mut rests: Vec<Rest<'_>> = plan.order.iter().map(rest).collect();
         self.meter.sample(now, &rests, self.lanes.len());
         self.overhead.sample(now, rests.iter().map(|rest| rest.transfer));
+        rests
+            .iter_mut()
+            .zip(self.overhead.prepared())
+            .for_each(|(rest, seconds)| rest.prepared = *seconds);
         let speed = self.meter.speed();
         let is_forecast = |(vm, transfer): (&&VmName, &Transfer)| match transfer {
             Transfer::Over(_) => true,
@@ -194,7 +198,11 @@ impl Countdown {
                 lanes: job.lanes.iter().copied().chain([core]).collect(),
                 core_bytes,
                 guest_bytes: rest.work.max(core_bytes),
-                fixed_seconds: if rest.is_sending() { 0.0 } else { case.fixed_seconds },
+                fixed_seconds: if rest.is_sending() {
+                    0.0
+                } else {
+                    (case.fixed_seconds - rest.prepared).max(0.0)
+                },
                 rate: job.rate * (case.host / self.plan.site.host_rate).max(1.0),
                 ..*job
             }

@@ -30,6 +30,10 @@ impl Overhead {
         self.learned = finished.get(finished.len() / 2).copied().unwrap_or(0.0);
     }
 
+    pub fn prepared(&self) -> &[f64] {
+        &self.prepared
+    }
+
     pub fn seconds(&self) -> f64 {
         self.learned.max(FIXED_SECONDS)
     }

@@ -47,6 +47,8 @@ impl From<&MigrationView<'_>> for Transfer {
 pub(super) struct Rest<'a> {
     pub planned: &'a VmForecast,
     pub transfer: &'a Transfer,
+    /// Seconds for which its target has been prepared.
+    pub prepared: f64,
     /// Bytes on core links so far.
     pub sent: f64,
     /// Guest bytes that hosts still pass over, zeros at their lower cost.
@@ -92,6 +94,7 @@ impl<'a> Rest<'a> {
         Self {
             planned,
             transfer,
+            prepared: 0.0,
             sent: wire as f64 * on_core,
             work: disks + filled + (memory - filled) / ZEROS_FASTER,
             measured: Estimate {

@@ -59,12 +59,11 @@ pub(super) fn compressors(survey: &Survey, known: &impl Measurements, host: &Hos
     (cores / f64::from(survey.limits.outgoing_per_host.max(1))).max(1.0)
 }
 
-/// Takes the cores of the smallest host from the agents, if the inventory lacks them.
+/// Lets every host be as fast as the largest one that has reported its cores. Smaller ones are then
+/// limited by their [`Machines`].
 pub(super) fn count_cores(survey: &mut Survey, known: &impl Measurements) {
     let sources = survey.leaving.iter().map(|one| &one.source);
     let hosts = sources.chain(survey.rooms.iter().map(|(_, room)| &room.host));
-    if survey.cores == 0 {
-        let cores = hosts.map(|host| known.cpus(host).map_or(0, |cpus| cpus.cores));
-        survey.cores = cores.min().unwrap_or(0);
-    }
+    let cores = hosts.filter_map(|host| Some(known.cpus(host)?.cores));
+    survey.cores = cores.fold(survey.cores, u32::max);
 }

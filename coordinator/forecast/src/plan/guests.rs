@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use rackferry_dedup_index::{Estimate, VmContent};
-use rackferry_fleet::{Compress, Dedup, Survey};
+use rackferry_dedup_index::{Estimate, PAGE_SIZE, VmContent};
+use rackferry_fleet::{Compress, Dedup, MoveOptions, Survey};
+use rackferry_model::sample::MemorySample;
 use rackferry_planner::{Cost, Problem, Solution};
 
 use super::cpus::compressors;
@@ -39,9 +40,7 @@ pub(super) fn guests(
         let scan = problem.vms[vm].content.as_deref().zip(solution.costs[vm].as_ref());
         let guest = match (scan, &sample) {
             (Some((content, cost)), _) => {
-                let guest =
-                    Guest::known(memory_bytes, content, new_bytes(content, cost, options.dedup));
-                sample.as_ref().map_or(guest, |sample| guest.updated(content, sample))
+                scanned(memory_bytes, content, cost, sample.as_ref(), options)
             }
             (None, Some(sample)) if options.dedup == Dedup::Off => {
                 Guest::sampled(memory_bytes, sample, SAMPLED)
@@ -73,16 +72,32 @@ fn follows(survey: &Survey, solution: &Solution) -> Vec<bool> {
     follows
 }
 
-fn new_bytes(content: &VmContent, cost: &Cost, dedup: Dedup) -> Estimate {
-    match dedup {
-        Dedup::Rack => cost.sent_bytes,
-        Dedup::Host => content.sketch.bytes(),
-        // Contents cross as often as the VM has them.
-        Dedup::Off => {
-            let distinct = content.distinct_pages.max(1) as f64;
-            content.sketch.bytes() * ((content.pages - content.zero_pages) as f64 / distinct)
+fn scanned(
+    memory_bytes: u64,
+    content: &VmContent,
+    cost: &Cost,
+    sample: Option<&MemorySample>,
+    options: &MoveOptions,
+) -> Guest {
+    let filled = (content.pages - content.zero_pages) as f64;
+    let once = content.sketch.bytes();
+    // Below 1 if the sketch has drawn more than its share of the pages.
+    let copies = filled / content.sketch.contents().expected.max(1.0);
+    let known = |new_bytes| Guest::known(memory_bytes, content, new_bytes);
+    let guest = match (options.dedup, options.compress) {
+        (Dedup::Rack, _) => known(cost.sent_bytes * copies.min(1.0)),
+        (Dedup::Host, _) => known(once * copies.min(1.0)),
+        (Dedup::Off, Compress::Off) => {
+            let page_bytes = PAGE_SIZE as f64;
+            Guest { page_bytes, ..known(Estimate::exact(filled * page_bytes)) }
         }
-    }
+        // Frequent pages are often fill patterns, which compress to nothing.
+        (Dedup::Off, _) => {
+            let sampled = sample.map(|it| it.compressed_bytes as f64 / once.expected.max(1.0));
+            known(once * sampled.map_or(copies, |sampled| sampled.max(1.0).min(copies)))
+        }
+    };
+    sample.map_or(guest, |sample| guest.updated(content, sample))
 }
 
 /// The part of a VM's bytes that similar pages save.

@@ -277,6 +277,7 @@ impl Ways {
             let zeros = one.demand.memory_bytes as f64 - filled;
             let work = Work { filled, zeros, disks: one.disk_bytes as f64 };
             let cpus = [&one.source, target].into_iter().filter_map(|host| known.cpus(host));
+            let cores = known.cpus(&one.source).map_or(survey.cores, |cpus| cpus.cores);
             let mut number = |host| {
                 let next = hosts.len();
                 *hosts.entry(host).or_insert(next)
@@ -292,7 +293,7 @@ impl Ways {
                 core_bytes: 0.0,
                 guest_bytes: (one.demand.memory_bytes + one.disk_bytes) as f64,
                 cpu: cpus.map(|cpus| machines.charge(&cpus, &work)).collect(),
-                rate: vm_rate(one.demand.memory_bytes, survey.cores),
+                rate: vm_rate(one.demand.memory_bytes, cores),
                 fixed_seconds: FIXED_SECONDS,
             }
         });

@@ -36,8 +36,8 @@ use cpu::{Model, Models, Properties};
 use network::DownAtSource;
 use reach::Reach;
 
-pub(crate) use disks::READS_ON;
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
+pub(crate) use disks::{READS_ON, refused as disks_refused};
 pub(crate) use domain::Departure;
 pub use domain::shared_tpm;
 pub use source::free_pages;

@@ -35,14 +35,14 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// The bytes of an assessment for this method, over those that were sent.
-    pub fn assessed_over_sent(&self, assessment: &Value) -> Option<f64> {
+    /// The bytes of the assessment for this method, over those that were sent.
+    pub fn assessed_over_sent(&self) -> Option<f64> {
         let method = match self.method {
             Method::Rackferry => "rackferry",
             Method::Multifd => "stock_zstd",
             Method::Parallel => "stock",
         };
-        Some(assessment["core_bytes"][method].as_f64()? / self.core_bytes as f64)
+        Some(self.assessment["core_bytes"][method].as_f64()? / self.core_bytes as f64)
     }
 
     pub fn planned_over_sent(&self) -> Option<f64> {

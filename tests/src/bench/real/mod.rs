@@ -59,20 +59,19 @@ impl Case {
     }
 }
 
-/// Moves the guests in a new lab. For Rackferry, it runs `assess` first, then sets the site up and
+/// Assesses the guests in a new lab, and moves them. Rackferry's site is set up in between, and
 /// plans at once.
 pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
     let lab = Lab::up(&Topology::of(HOSTS))?;
     let hosts = Hosts::start(&lab, disks)?;
     let running = Running::start(&hosts, case)?;
-    match method {
-        Method::Rackferry => {
-            let assessment = running.assess()?;
-            Ok(Figures { assessment, ..running.evacuate(&hosts.site()?)? })
-        }
+    let assessment = running.assess()?;
+    let figures = match method {
+        Method::Rackferry => running.evacuate(&hosts.site()?),
         Method::Multifd => running.virsh(method, Virsh::ZstdTls),
         Method::Parallel => running.virsh(method, Virsh::Plain),
-    }
+    };
+    Ok(Figures { assessment, ..figures? })
 }
 
 /// Plans and evacuates one case after the other at a new site, which learns meanwhile.

@@ -29,9 +29,7 @@ pub fn comparison(all: &[Figures]) -> String {
     row("CPU time of agents + QEMUs", &|one| {
         format!("{:.1} + {:.1} s", one.cpu.agents_s, one.cpu.qemu_s)
     });
-    row("assess: bytes over those sent", &|one| {
-        ratio(all.iter().find_map(|other| one.assessed_over_sent(&other.assessment)))
-    });
+    row("assess: bytes over those sent", &|one| ratio(one.assessed_over_sent()));
     row("plan: bytes over those sent", &|one| ratio(one.planned_over_sent()));
     row("plan: time", &planned_time);
     table.to_string()

@@ -154,7 +154,7 @@ fn is_read_ahead(disk: &v1::DiskPlace) -> bool {
     disk_identity::has_contents(disk) && !disk_identity::is_shared(disk) && is_worth_it
 }
 
-fn refused(error: &Error) -> v1::Finding {
+pub fn refused(error: &Error) -> v1::Finding {
     match error.downcast_ref::<Obstacle>() {
         Some(Obstacle { cause, remedy }) => blocks(FindingCode::File, cause, *remedy),
         None => {

@@ -140,7 +140,7 @@ impl Survey {
         if let Some((path, open)) = vm.displaced(vms.storage(), &written).await?.iter().next() {
             bail!(not_open(path, open.as_ref()));
         }
-        let looks = join_all(own.iter().map(|disk| look(vms, vm, disk))).await;
+        let looks = join_all(own.iter().map(|disk| look(vms.storage(), vm.name(), disk))).await;
         let copied: Vec<_> = looks.into_iter().collect::<Result<_>>()?;
         if let Some(libvirt) = vms.libvirt()
             && let Some(obstacle) = users::other(vms.storage(), libvirt, self, &vms.all()).await?
@@ -215,12 +215,13 @@ fn obstacle(disk: &Located) -> Option<Obstacle> {
     Some(Obstacle { cause, remedy })
 }
 
-async fn look(vms: &VmManager, vm: &Vm, disk: &Located) -> Result<CopiedDisk> {
+/// What a copy of a disk would be.
+pub async fn look(storage: &Storage, vm: &str, disk: &Located) -> Result<CopiedDisk> {
     let drive = disk.drive.clone();
     let base = disk.bases.first().zip(drive.base());
     let base = base.map(|((_, path), base)| (path.clone(), base.format.clone()));
     let look = move |path: &Path| CopiedDisk::look(&drive, path, base).map_err(io::Error::other);
-    let looked = vms.storage().ask_within(LOOKED_AT_WITHIN, &disk.path, look).await;
+    let looked = storage.ask_within(LOOKED_AT_WITHIN, &disk.path, look).await;
     let mut copy = looked.map_err(|error| match error {
         StorageError::Failed(error) => error.into(),
         silent => Error::new(silent).context(disk.path.display().to_string()),
@@ -230,7 +231,7 @@ async fn look(vms: &VmManager, vm: &Vm, disk: &Located) -> Result<CopiedDisk> {
         let measured = timeout(MEASURED_WITHIN, copy.measure()).await;
         match measured.context("qemu-img is too slow").flatten() {
             Ok(bytes) => copy.used = copy.used.max(bytes),
-            Err(why) => metrics::fallback("disk_not_measured", vm.name(), format!("{why:#}")),
+            Err(why) => metrics::fallback("disk_not_measured", vm, format!("{why:#}")),
         }
     }
     Ok(copy)
