@@ -5,6 +5,7 @@
 //! `cargo xtask setup --machines` makes the root file system that all of them read.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -19,13 +20,14 @@ use crate::procs::{MARK, Process};
 
 /// The shell script that becomes `systemd-nspawn`.
 const BOOT: &str = include_str!("machine.sh");
+/// The one that becomes systemd.
+const INIT: &str = include_str!("machine_init.sh");
 /// Also where a dozen compilers run beside it.
 const BOOT_WAIT: Duration = Duration::from_secs(300);
 const END_WAIT: Duration = Duration::from_secs(30);
 /// Exit code of `systemd-nspawn` when its machine wants to boot again.
 const REBOOT: i32 = 133;
-/// Machines have it where this one does.
-const KVM: &str = "/dev/kvm";
+const GROUPS: &str = "/sys/fs/cgroup";
 /// What `systemd-nspawn` leaves behind where `/run` is no tmpfs.
 const PROPAGATED: &str = "/run/systemd/nspawn/propagate";
 /// The folder that all machines share: their storage.
@@ -37,6 +39,9 @@ pub struct Machine<'a> {
     lab: &'a Lab,
     name: String,
     namespace: String,
+    root: PathBuf,
+    /// Further arguments of `systemd-nspawn`.
+    mounts: Vec<String>,
     /// PID 1 inside, and the `systemd-nspawn` around it.
     processes: Option<(Pid, Process)>,
 }
@@ -44,8 +49,19 @@ pub struct Machine<'a> {
 impl<'a> Machine<'a> {
     /// Boots a machine in a network namespace of the lab.
     pub fn boot(lab: &'a Lab, name: &str, namespace: &str) -> Result<Self> {
-        let mut machine =
-            Self { lab, name: name.into(), namespace: namespace.into(), processes: None };
+        Self::boot_from(lab, name, namespace, image::machine_root(), Vec::new())
+    }
+
+    /// The same from another root file system, with `--bind` options of `systemd-nspawn`.
+    pub(crate) fn boot_from(
+        lab: &'a Lab,
+        name: &str,
+        namespace: &str,
+        root: PathBuf,
+        mounts: Vec<String>,
+    ) -> Result<Self> {
+        let (name, namespace) = (name.into(), namespace.into());
+        let mut machine = Self { lab, name, namespace, root, mounts, processes: None };
         machine.start()?;
         Ok(machine)
     }
@@ -56,40 +72,54 @@ impl<'a> Machine<'a> {
     }
 
     fn start(&mut self) -> Result<()> {
+        self.power_on()?;
+        // Hosts on one kernel may have the same files, and agents ask it for this name.
+        // `systemd-nspawn` makes one up.
+        self.run("umount /proc/sys/kernel/random/boot_id").map(drop)
+    }
+
+    /// Boots a machine that is off. It gets a new boot ID.
+    pub fn power_on(&mut self) -> Result<()> {
+        sweep(self.lab.prefix(), &self.name)?;
         let changes = self.lab.folder().join("machines").join(&self.name);
         let settings = changes.join("files/etc");
         fs::create_dir_all(settings.join("apt/apt.conf.d"))?;
         fs::write(settings.join("hostname"), &self.name)?;
+        // As Debian's installer writes it.
+        fs::write(
+            settings.join("hosts"),
+            format!("127.0.0.1 localhost\n127.0.1.1 {}\n", self.name),
+        )?;
         // Nobody is there to answer.
         fs::write(settings.join("apt/apt.conf.d/yes"), "APT::Get::Assume-Yes \"true\";\n")?;
         fs::create_dir_all(Self::storage(self.lab).join("images"))?;
         let log = fs::File::create(changes.join("console.log"))?;
         let prefix = self.lab.prefix();
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", BOOT, "machine"]).arg(self.full_name());
-        command.args([image::machine_nspawn(), image::machine_root(), changes]);
+        command.args(["--mount", "sh", "-c", BOOT, "machine"]).arg(full_name(prefix, &self.name)?);
+        command.args([image::machine_nspawn(), self.root.clone(), changes]);
         command.arg(format!("--bind={}:{STORAGE}", Self::storage(self.lab).display()));
         command.arg(format!("--bind-ro={}:{STORAGE}/images", image::folder().display()));
-        if Path::new(KVM).exists() {
-            command.arg(format!("--bind={KVM}"));
-        }
+        command.args(&self.mounts);
         // By this a later lab finds it if we are killed.
-        command.arg(format!("--setenv={MARK}={prefix}"));
+        command.arg(format!("--setenv={MARK}={prefix}")).args(["sh", "-c", INIT]);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // `systemd-nspawn` runs there, too: by its own option, /sys would show the devices of this
         // machine.
         let nspawn = Process::start(prefix, &self.namespace, &self.name, &mut command)?;
         let init = self.await_init(&nspawn)?;
         self.processes = Some((init, nspawn));
-        self.await_boot()?;
-        // Hosts on one kernel may have the same files, and agents ask it for this name.
-        // `systemd-nspawn` makes one up.
-        self.run("umount /proc/sys/kernel/random/boot_id").map(drop)
+        self.await_boot()
     }
 
-    /// Its name among those of all labs.
-    fn full_name(&self) -> String {
-        format!("{}-{}", self.lab.prefix(), self.name)
+    /// Kills all of its processes at once. Unlike a real power cut, this loses no writes.
+    pub fn cut_power(&mut self) -> Result<()> {
+        if let Some((init, nspawn)) = self.processes.take() {
+            // All of its processes end with the first.
+            kill_process(init, Signal::KILL)?;
+            nspawn.wait(END_WAIT)?;
+        }
+        Ok(())
     }
 
     fn await_init(&self, nspawn: &Process) -> Result<Pid> {
@@ -185,24 +215,35 @@ impl<'a> Machine<'a> {
 
 impl Drop for Machine<'_> {
     fn drop(&mut self) {
-        if let Some((init, nspawn)) = self.processes.take() {
-            // All of its processes end with the first.
-            let ended = kill_process(init, Signal::KILL).map(|()| nspawn.wait(END_WAIT));
-            if let Err(error) = ended {
-                eprintln!("{}: {error}", self.name);
-            }
+        if let Err(error) = self.cut_power() {
+            eprintln!("{}: {error:#}", self.name);
         }
-        // A machine with one hierarchy of control groups has the first of them, others have the
-        // rest.
-        for tree in
-            ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified", PROPAGATED]
-        {
-            let folder = format!("{tree}/{}", self.full_name());
-            if Path::new(&folder).exists() {
-                let _ = Command::new("find")
-                    .args([&folder, "-depth", "-type", "d", "-delete"])
-                    .status();
-            }
+    }
+}
+
+/// A machine's name among those of all labs. Isolated tests have the same prefix, but folders of their own.
+fn full_name(prefix: &str, name: &str) -> Result<String> {
+    Ok(format!("{prefix}-{}-{name}", fs::metadata(super::FOLDER)?.ino()))
+}
+
+/// Removes the control groups of ended machines whose names match a pattern.
+pub(super) fn sweep(prefix: &str, pattern: &str) -> Result<()> {
+    if !Path::new(super::FOLDER).join(prefix).join("machines").exists() {
+        return Ok(());
+    }
+    let name = full_name(prefix, pattern)?;
+    let remove = format!(
+        "for it in {GROUPS}/{name} {GROUPS}/*/{name} {PROPAGATED}/{name}; do \
+         [ ! -e $it ] || find $it -depth -type d -delete; done"
+    );
+    // A group is busy until its killed processes have exited.
+    let deadline = Instant::now() + END_WAIT;
+    loop {
+        let output = Command::new("sh").args(["-ec", &remove]).output()?;
+        if output.status.success() {
+            return Ok(());
         }
+        ensure!(Instant::now() < deadline, "{}", String::from_utf8_lossy(&output.stderr));
+        thread::sleep(Duration::from_millis(100));
     }
 }

@@ -234,6 +234,7 @@ impl Lab {
 /// Removes what a lab left: processes, namespaces, files.
 pub(crate) fn clear(prefix: &str) -> Result<()> {
     procs::sweep(prefix)?;
+    machine::sweep(prefix, "*")?;
     match fs::remove_dir_all(Path::new(FOLDER).join(prefix)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),

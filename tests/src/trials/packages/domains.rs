@@ -6,16 +6,10 @@ use super::{ADDRESS, Site};
 use crate::lab::accel::Accel;
 
 const COMMANDS_MAX: usize = 8;
-/// A container has no device nodes to give, no UUID of its own, and no installer has entered its name.
-const IN_A_CONTAINER: &str = r#"printf 'namespaces = []\ncgroup_controllers = []\nremember_owner = 0\nmax_core = 0\n' >>/etc/libvirt/qemu.conf
-echo "host_uuid = \"$(cat /proc/sys/kernel/random/uuid)\"" >>/etc/libvirt/libvirtd.conf
-echo "127.0.1.1 $(hostname)" >>/etc/hosts
-systemctl restart libvirtd"#;
 
 /// Returns how many commands the reader has typed.
 pub fn run(site: &Site<'_>) -> Result<usize> {
     let [source, target] = &site.hosts;
-    site.hosts.iter().try_for_each(|host| host.run(IN_A_CONTAINER).map(drop))?;
     // Debian's QEMU loses writes under emulation, so that needs --verify.
     let (kind, verify) = if site.accel == Accel::Tcg { ("qemu", " --verify") } else { ("kvm", "") };
     // libvirt takes the machines' common folder for a local one, so the disk is read-only.
