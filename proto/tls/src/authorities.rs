@@ -28,9 +28,14 @@ pub struct Authorities {
 }
 
 impl Authorities {
-    pub(crate) fn of(trusted: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Self {
+    pub(crate) fn of(
+        trusted: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
+        at: UnixTime,
+    ) -> Self {
         let name = |one: &CertificateDer<'_>| hex(&digest_of(one));
-        let own = trusted.iter().find(|one| has_signed(one, chain)).map(name).unwrap_or_default();
+        let own =
+            trusted.iter().find(|one| has_signed(one, chain, at)).map(name).unwrap_or_default();
         let mut sorted: Vec<_> = trusted.iter().collect();
         // Of two that were made at once, the first in the file is the newer one.
         sorted.sort_by_key(|one| Reverse(expires(std::slice::from_ref(*one))));
@@ -50,12 +55,12 @@ impl Authorities {
     }
 }
 
-fn has_signed(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> bool {
+fn has_signed(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>], at: UnixTime) -> bool {
     let mut roots = RootCertStore::empty();
     let added = roots.add(authority.clone().into_owned()).is_ok();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
     let verifies = |verifier: Arc<dyn rustls::server::danger::ClientCertVerifier>| {
-        verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).is_ok()
+        verifier.verify_client_cert(&chain[0], &chain[1..], at).is_ok()
     };
     added && verifier.is_ok_and(verifies)
 }

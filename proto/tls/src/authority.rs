@@ -200,3 +200,27 @@ impl Request {
 pub const fn is_person(role: Role) -> bool {
     matches!(role, Role::Viewer | Role::Operator | Role::Admin)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Role, Tls};
+
+    #[test]
+    fn a_certificate_that_is_not_valid_yet_starts_a_program_but_replaces_none() {
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, holder) =
+            (temp.path().join("a"), Identity { role: Role::Agent, name: "a".into() });
+        let ca = Authority::create(&temp.path().join("ca")).unwrap();
+        ca.issue(&dir, &holder, CA_LIFE).unwrap();
+        let running = Tls::open(&dir, &[Role::Agent]).unwrap();
+
+        let (request, mut params) = (Request::new().unwrap(), of(&holder, CA_LIFE).unwrap());
+        params.not_before += CA_LIFE / 2;
+        let early = params.signed_by(&request.key, &ca.issuer).unwrap();
+        request.keep(&dir, &early.pem(), &ca.pem).unwrap();
+        assert!(running.reload().unwrap_err().to_string().contains("not valid yet"));
+        let started = Tls::open(&dir, &[Role::Agent]).unwrap();
+        assert_eq!(started.authorities(), running.authorities());
+    }
+}

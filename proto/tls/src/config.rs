@@ -1,6 +1,6 @@
 //! rustls configuration: TLS 1.3, certificates on both sides, no resumption.
 
-use std::{path::Path, sync::Arc};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -47,8 +47,16 @@ struct Ends {
 }
 
 impl Loaded {
+    /// A program starts also while its clock is behind its certificate, as after a power cut.
+    /// Connections still check the peer's certificate against the clock.
     pub fn read(dir: &Path, roles: &[Role], trust: &Trust) -> Result<Self, FileError> {
-        Self::new(dir, roles, Contents::read(dir)?, trust)
+        let contents = Contents::read(dir)?;
+        let (now, begins) = (UnixTime::now(), begins(&contents.parse(dir, roles)?.chain));
+        if now < begins {
+            let (dir, seconds) = (dir.display(), begins.as_secs() - now.as_secs());
+            tracing::warn!(%dir, seconds, "the certificate is not valid yet: is the clock behind?");
+        }
+        Self::new(dir, roles, contents, trust, now.max(begins))
     }
 
     pub fn new(
@@ -56,6 +64,7 @@ impl Loaded {
         roles: &[Role],
         contents: Contents,
         trust: &Trust,
+        valid_at: UnixTime,
     ) -> Result<Self, FileError> {
         let parsed = contents.parse(dir, roles)?;
         let mut roots = RootCertStore::empty();
@@ -71,7 +80,7 @@ impl Loaded {
             .build()
             .map_err(|error| invalid(error.to_string()))?;
         clients
-            .verify_client_cert(&parsed.chain[0], &parsed.chain[1..], UnixTime::now())
+            .verify_client_cert(&parsed.chain[0], &parsed.chain[1..], valid_at)
             .map_err(|error| invalid(why(&error)))?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider())
             .build()
@@ -92,7 +101,7 @@ impl Loaded {
             serial: Shown::of(&parsed.chain[0]).map(|shown| shown.serial).unwrap_or_default(),
             expires: expires(&parsed.chain[..1]),
             ca_expires: expires(&parsed.authorities),
-            authorities: Authorities::of(&parsed.authorities, &parsed.chain),
+            authorities: Authorities::of(&parsed.authorities, &parsed.chain, valid_at),
             control: ends(Purpose::Control)?,
             pages: ends(Purpose::Pages)?,
             joining: Arc::new(joining(&parsed, dir)?),
@@ -225,6 +234,13 @@ fn mismatch(error: &rustls::Error, dir: &Path) -> FileError {
 pub(crate) fn expires(certificates: &[CertificateDer<'_>]) -> i64 {
     let read = certificates.iter().filter_map(|one| X509Certificate::from_der(one).ok());
     read.map(|(_, one)| one.validity().not_after.timestamp()).min().unwrap_or_default()
+}
+
+/// When the last of these certificates becomes valid.
+fn begins(certificates: &[CertificateDer<'_>]) -> UnixTime {
+    let read = certificates.iter().filter_map(|one| X509Certificate::from_der(one).ok());
+    let seconds = read.map(|(_, one)| one.validity().not_before.timestamp()).fold(0, i64::max);
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds.unsigned_abs()))
 }
 
 /// What a verifier has against a certificate, for people.

@@ -241,8 +241,9 @@ impl Tls {
         if contents == self.loaded().contents {
             return Ok(false);
         }
-        let new =
-            Arc::new(Loaded::new(&self.inner.dir, &self.inner.roles, contents, &self.inner.trust)?);
+        let Inner { dir, roles, trust, .. } = &*self.inner;
+        let now = rustls::pki_types::UnixTime::now();
+        let new = Arc::new(Loaded::new(dir, roles, contents, trust, now)?);
         *self.inner.loaded.write().unwrap_or_else(PoisonError::into_inner) = new;
         Ok(true)
     }

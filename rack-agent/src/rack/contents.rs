@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rackferry_agent_core::scan::Pass;
 use rackferry_dedup_index::{Digest, DirtyWindow, Page, SketchBuilder, VmContent};
@@ -76,6 +76,8 @@ pub struct Contents {
 #[derive(Debug)]
 struct Latest {
     content: VmContent,
+    /// The wall clock may be set after a scan.
+    taken: Instant,
     told: bool,
 }
 
@@ -86,7 +88,7 @@ impl Contents {
 
     /// Replaces what is known of a VM.
     pub fn put(&self, vm: &str, content: VmContent) {
-        self.latest().insert(vm.to_owned(), Latest { content, told: false });
+        self.latest().insert(vm.to_owned(), Latest { content, taken: Instant::now(), told: false });
     }
 
     /// Only these VMs run here.
@@ -105,7 +107,7 @@ impl Contents {
         let untold = latest.iter_mut().filter(|(_, latest)| !latest.told).take(TOLD_AT_ONCE);
         let told = untold.map(|(vm, latest)| {
             latest.told = true;
-            message(vm, &latest.content)
+            message(vm, &latest.content, latest.taken.elapsed())
         });
         told.collect()
     }
@@ -115,13 +117,13 @@ fn now_unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-fn message(vm: &str, content: &VmContent) -> v1::VmContent {
+fn message(vm: &str, content: &VmContent, age: Duration) -> v1::VmContent {
     let sketch = content.sketch.encode();
     let window = |w: &DirtyWindow| v1::DirtyWindow { milliseconds: w.milliseconds, pages: w.pages };
     v1::VmContent {
         vm: vm.to_owned(),
         taken_unix_ms: content.taken_unix_ms,
-        age_ms: Some(now_unix_ms().saturating_sub(content.taken_unix_ms)),
+        age_ms: Some(age.as_millis() as u64),
         pages: content.pages,
         zero_pages: content.zero_pages,
         distinct_pages: content.distinct_pages,
