@@ -23,6 +23,8 @@ const COLOURS: [&str; 9] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "soft", "g
 const SERIES: u8 = 7;
 const SOFT: RGBColor = RGBColor(0, 0, 7);
 const GRID: RGBColor = RGBColor(0, 0, 8);
+/// Becomes [`SOFT`] with SVG's dashes. Those of plotters call `hypotf`, which needs glibc 2.35.
+const DASHED: RGBColor = RGBColor(0, 0, 9);
 
 pub struct Line {
     pub name: String,
@@ -67,6 +69,7 @@ impl Chart<'_> {
     pub fn svg(&self) -> String {
         let mut drawn = String::new();
         self.draw(&mut drawn).expect("drawing into a string cannot fail");
+        drawn = drawn.replace("\"#000009\"", "\"var(--soft)\" stroke-dasharray=\"6 4\"");
         for (number, name) in COLOURS.iter().enumerate() {
             drawn = drawn.replace(&format!("\"#00000{number}\""), &format!("\"var(--{name})\""));
         }
@@ -99,7 +102,7 @@ impl Chart<'_> {
             .draw()?;
         if let Some((at, name)) = self.mark {
             let ends = [0, STEPS].map(|y| (x.position(at), y));
-            chart.draw_series(DashedLineSeries::new(ends, 4, 4, SOFT.into()))?;
+            chart.draw_series(LineSeries::new(ends, DASHED))?;
             let above = font(SOFT).pos(Pos::new(HPos::Center, VPos::Center));
             area.draw_text(name, &above, (chart.backend_coord(&ends[1]).0, 9))?;
         }
@@ -113,9 +116,7 @@ impl Chart<'_> {
                     Some(_) => {
                         chart.draw_series(LineSeries::new(points, colour.stroke_width(2)))?
                     }
-                    None => {
-                        chart.draw_series(DashedLineSeries::new(points, 6, 4, colour.into()))?
-                    }
+                    None => chart.draw_series(LineSeries::new(points, DASHED))?,
                 };
             }
             let last = line.points.iter().rfind(|(_, value)| !value.is_nan());
@@ -148,5 +149,6 @@ mod tests {
         let svg = crate::progress(vec![line], 5.0, Some((4.0, "<i>")));
         assert!(svg.contains("&lt;b&gt;") && svg.contains("&lt;i&gt;"), "{svg}");
         assert!(svg.contains("var(--s2)") && !svg.contains('#'), "{svg}");
+        assert_eq!(svg.matches("stroke-dasharray").count(), 1, "{svg}");
     }
 }
