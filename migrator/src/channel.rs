@@ -22,7 +22,7 @@ const KEEPER: &str = "read -r _; exec <&1 >/dev/null; until cat; do sleep 0.02 |
 #[derive(Debug)]
 pub struct Channel {
     socket: UnixStream,
-    _keeper: Child,
+    keeper: Child,
 }
 
 impl Channel {
@@ -35,11 +35,16 @@ impl Channel {
         Ok(channels)
     }
 
+    /// The pid of the process that must outlive the agent.
+    pub fn keeper(&self) -> Option<u32> {
+        self.keeper.id()
+    }
+
     pub(crate) fn keep(socket: UnixStream) -> io::Result<Self> {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", KEEPER, "rackferry-channel"]).env("PATH", "/usr/bin:/bin");
         command.stdin(Stdio::piped()).stdout(socket.as_fd().try_clone_to_owned()?);
-        Ok(Self { _keeper: command.stderr(Stdio::null()).process_group(0).spawn()?, socket })
+        Ok(Self { keeper: command.stderr(Stdio::null()).process_group(0).spawn()?, socket })
     }
 }
 

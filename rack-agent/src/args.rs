@@ -7,6 +7,8 @@ use rackferry_text::manual::Manual;
 
 /// What the service reads.
 pub const SETTINGS: &str = "/etc/rackferry/agent.toml";
+/// What the service creates.
+pub const STATE_DIR: &str = "/var/lib/rackferry/agent";
 
 #[derive(Debug, Parser)]
 #[command(version = rackferry_agent::VERSION, about = "The Rackferry agent: runs and moves the VMs of its host")]
@@ -23,6 +25,9 @@ pub enum Command {
     /// Start, list, resume, detach or destroy VMs of this host; the agent must be running.
     #[command(subcommand)]
     Vm(VmCommand),
+    /// Fail if this host still needs its agent: for its own VMs, a migration, a protection or a kept
+    /// copy. The agent need not be running.
+    CheckRemoval,
     /// Join the site: get this host's certificate in exchange for a token from
     /// `rackferry token create`.
     Join {

@@ -3,6 +3,7 @@
 
 mod args;
 mod order;
+mod removal;
 mod setup;
 
 use std::process::ExitCode;
@@ -50,6 +51,9 @@ fn main() -> ExitCode {
         match args.command {
             None => runtime.block_on(serve(config()?, Policy::beside(&args.config)?)),
             Some(Command::Vm(command)) => runtime.block_on(order::give(&config()?, command)),
+            Some(Command::CheckRemoval) => {
+                runtime.block_on(async { removal::check(&args.config, config()) })
+            }
             Some(Command::Join { token }) => {
                 runtime.block_on(enrol::join(&config()?, &token.parse()?))
             }
@@ -103,6 +107,7 @@ async fn serve(config: Config, policy: Policy) -> anyhow::Result<()> {
             .install()
             .with_context(|| format!("metrics on {addr}"))?;
         metrics::describe();
+        metrics::count_earlier_fallbacks();
     }
     if let Some(tls) = &tls {
         tokio::spawn(tls.clone().keep_current());

@@ -14,7 +14,7 @@ use rackferry_libvirt::client::SOCKETS;
 use rackferry_model::name::is_written_name;
 use rackferry_text::{file, print, program};
 
-use crate::args::{SETTINGS, Setup};
+use crate::args::{SETTINGS, STATE_DIR, Setup};
 
 const POLICY: &str = include_str!("../../docs/examples/systemd/policy.toml");
 const PORT: u16 = 7401;
@@ -43,7 +43,7 @@ pub async fn run(asked: Setup, path: &Path) -> Result<()> {
     // A coordinator on the same host has /etc/rackferry/tls.
     let settings = format!(
         "host = {host:?}\nrack = {rack:?}\ncoordinator = [{coordinator:?}]\nlisten = \"{listen}\"\n\
-         guest_memory_mib = {memory}\nstate_dir = \"/var/lib/rackferry/agent\"\n\
+         guest_memory_mib = {memory}\nstate_dir = \"{STATE_DIR}\"\n\
          metrics_listen = \"127.0.0.1:9401\"\n\n[tls]\ndir = \"/etc/rackferry/agent-tls\"\n{}",
         if has_libvirt { "\n[libvirt]\n" } else { "" }
     );

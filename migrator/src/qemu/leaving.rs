@@ -48,6 +48,7 @@ pub struct LeavingQemu {
     facts: OnceLock<SourceFacts>,
     /// See [`LeavingQemu::reporting`].
     rolls_back: Arc<AtomicBool>,
+    on_channels: fn(&[Channel]),
 }
 
 impl LeavingQemu {
@@ -56,7 +57,13 @@ impl LeavingQemu {
     #[must_use]
     pub fn new(qmp: Qmp, socket: Option<StreamSocket>) -> Self {
         let (is_paused, facts, rolls_back) = Default::default();
-        Self { qmp, socket, is_off: false, is_paused, facts, rolls_back }
+        Self { qmp, socket, is_off: false, is_paused, facts, rolls_back, on_channels: |_| () }
+    }
+
+    /// `on_channels` is called when QEMU has connected its multifd channels.
+    #[must_use]
+    pub fn on_channels(self, on_channels: fn(&[Channel])) -> Self {
+        Self { on_channels, ..self }
     }
 
     /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next
@@ -100,6 +107,7 @@ impl LeavingQemu {
         };
         self.qmp.prepare_source(caps).await?;
         let (main, channels) = self.connect(how.channels).await?;
+        (self.on_channels)(&channels);
         Ok(Performing {
             main,
             channels,

@@ -1,6 +1,8 @@
 //! Programs of a site, which the settings of a daemon name. The program gets its input as a file,
 //! and its last line is what people are shown.
 
+pub mod oom;
+
 use std::fs::File;
 use std::io::{self, PipeReader, Seek, Write, pipe};
 use std::os::fd::AsFd;
@@ -101,7 +103,7 @@ impl Call {
                 .spawn()?;
             Ok((child, said))
         };
-        let (child, said) = start().map_err(|error| {
+        let (child, said) = oom::unprotected(start).map_err(|error| {
             let hint = if error.kind() == io::ErrorKind::NotFound && program.exists() {
                 NO_INTERPRETER
             } else {

@@ -3,6 +3,7 @@
 pub mod devices;
 pub mod programs;
 pub(crate) mod qemu_probe;
+pub(crate) mod scope;
 pub mod storage;
 pub mod user;
 pub(crate) mod watchdog;

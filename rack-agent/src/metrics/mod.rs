@@ -6,8 +6,9 @@
 
 mod rdma;
 
-use std::sync::LazyLock;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use rackferry_agent_core::Side;
@@ -126,7 +127,19 @@ pub fn hook_failed() {
 /// Warns of a step that takes a second-best way, and counts it. Undisturbed migrations take none.
 pub fn fallback(kind: &'static str, vm: &str, why: impl std::fmt::Display) {
     tracing::warn!(kind, vm, %why, "fallback");
+    let mut taken = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
+    *taken.entry(kind).or_default() += 1;
     ::metrics::counter!(FALLBACKS, "kind" => kind).increment(1);
+}
+
+/// Fallbacks since the start, by kind.
+static TAKEN: Mutex<BTreeMap<&str, u64>> = Mutex::new(BTreeMap::new());
+
+/// VMs are adopted before the network is there, and so before metrics are recorded.
+pub fn count_earlier_fallbacks() {
+    for (&kind, &count) in &*TAKEN.lock().unwrap_or_else(PoisonError::into_inner) {
+        ::metrics::counter!(FALLBACKS, "kind" => kind).absolute(count);
+    }
 }
 
 /// Notes the state of the agent's connections and certificates.

@@ -28,7 +28,7 @@ pub use driver::libvirt::{
 pub use error::{DriverError, VmError};
 pub(crate) use machine::devices::{RELEASE_LIMIT, is_of_host};
 pub use machine::{Vm, VmSummary};
-pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager};
+pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager, duties};
 pub(crate) use manager::{NotedDomain, ReplicaNote};
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::{Driven, Driver, Event, Way};
+use crate::host::scope;
 use crate::vm::DriverError;
 
 /// One attempt to get a lost monitor back.
@@ -148,6 +149,7 @@ impl Driver for QemuDriver {
 
     fn leave(&self, way: Way) -> Result<Arc<dyn LeavingVm>, DriverError> {
         let qemu = LeavingQemu::new(self.qmp(), way.socket).switched_off(way.is_off);
+        let qemu = qemu.on_channels(scope::for_keepers);
         Ok(Arc::new(qemu.paused(way.is_paused).reporting(self.rolls_back.clone())))
     }
 

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::begin::arranged;
 use super::{Inner, process_behind};
-use crate::host::devices;
+use crate::host::{devices, scope};
 use crate::spec::{SpecError, VmSpec};
 use crate::vm::driver::libvirt::identity;
 use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT, of_qemu};
@@ -147,6 +147,9 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     let mut process = find_process(dir, &status)?;
     if process.is_none() && !(status.attached && status.process.is_none()) {
         return Ok(Found::Dead(status));
+    }
+    if let Some(process) = process.as_ref().filter(|_| !status.attached) {
+        scope::for_vm(name, process.id().pid).await;
     }
     let connected = tokio::select! {
         connected = connect(inner, &spec, dir, &status) => connected?,

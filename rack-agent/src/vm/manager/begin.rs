@@ -13,6 +13,7 @@ use tracing::{info, warn};
 use super::confine::Hold;
 use super::descriptors::Opened;
 use super::{Inner, process_behind, used_devices};
+use crate::host::scope;
 use crate::host::user::User;
 use crate::metrics;
 use crate::spec::{Launch, VmSpec};
@@ -175,6 +176,7 @@ impl Inner {
         status.process = Some(process.id().clone());
         let (dir_, status_) = (dir.clone(), status.clone());
         blocking(move || dir_.write_status(&status_)).await?;
+        scope::for_vm(&name, process.id().pid).await;
         let qmp = tokio::select! {
             connected = Qmp::connect_within(dir.qmp_socket(), START_LIMIT) => {
                 connected.of_vm(&name)?.naming(spec.fd_sets())

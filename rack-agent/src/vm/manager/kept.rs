@@ -20,7 +20,7 @@ use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
 use crate::vm::{MigrationId, VmError};
 
-const FOLDER: &str = "kept";
+pub(super) const FOLDER: &str = "kept";
 /// Appended to the names of outdated images. They differ, because a replaced primary may have the
 /// only copy of its last writes.
 const OF_PRIMARY: &str = ".rackferry-stale";
@@ -208,6 +208,10 @@ impl ReplicaNote {
     fn suffix(&self) -> String {
         let role = if self.is_backup { OF_BACKUP } else { OF_PRIMARY };
         self.kept_for.as_ref().map_or_else(|| role.to_owned(), |vm| format!("{role}.{vm}"))
+    }
+
+    pub(super) fn kept_images(&self) -> impl Iterator<Item = PathBuf> {
+        self.images.iter().map(|image| with_suffix(image, &self.suffix()))
     }
 
     /// Beside the last image. Its name has the session, so that no other copy gets its writes.

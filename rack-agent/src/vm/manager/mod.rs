@@ -11,6 +11,7 @@ mod devices;
 mod disk_sizes;
 mod disks;
 mod domain;
+mod duties;
 mod elsewhere;
 mod end;
 mod kept;
@@ -22,6 +23,7 @@ mod resume;
 pub(super) mod unmanaged;
 
 pub use adopt::{Adoption, DeadVm};
+pub use duties::duties;
 pub(crate) use replicas::{NotedDomain, ReplicaNote};
 
 use std::collections::{BTreeSet, HashMap};

@@ -24,7 +24,7 @@ use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
 use crate::vm::{MigrationId, VmError, VmState};
 
-const FOLDER: &str = "replicas";
+pub(super) const FOLDER: &str = "replicas";
 const NOTE: &str = ".json";
 /// Freeing a large image takes a while.
 pub(super) const IMAGE_LIMIT: Duration = Duration::from_secs(60);

@@ -102,16 +102,20 @@ impl StateDir {
 
     /// Folders of all VMs.
     pub fn all(&self) -> Result<Vec<(String, VmDir)>, VmError> {
-        let names = self.entries()?.into_iter().filter(|name| !name.starts_with(UNFINISHED));
-        Ok(names.map(|name| (name.clone(), self.vm(&name))).collect())
+        folders(&self.vms)
+    }
+
+    /// The same of a state directory that an agent may have open, or that does not exist.
+    pub(super) fn peek(path: &Path) -> Result<Vec<(String, VmDir)>, VmError> {
+        let vms = path.join("vms");
+        match vms.canonicalize() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            found => folders(&found.map_err(at(&vms))?),
+        }
     }
 
     fn entries(&self) -> Result<Vec<String>, VmError> {
-        let entries = fs::read_dir(&self.vms).map_err(at(&self.vms))?;
-        entries
-            .map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))
-            .collect::<Result<_, _>>()
-            .map_err(at(&self.vms))
+        entries(&self.vms)
     }
 
     /// Folder of a VM, whether there is one or not.
@@ -276,6 +280,19 @@ impl VmDir {
         let text = serde_json::to_vec_pretty(status).map_err(|e| at(&self.path)(e.into()))?;
         write_durably(&self.path, "status.json", &text)
     }
+}
+
+fn folders(vms: &Path) -> Result<Vec<(String, VmDir)>, VmError> {
+    let names = entries(vms)?.into_iter().filter(|name| !name.starts_with(UNFINISHED));
+    Ok(names.map(|name| (name.clone(), VmDir { path: vms.join(name) })).collect())
+}
+
+fn entries(vms: &Path) -> Result<Vec<String>, VmError> {
+    fs::read_dir(vms)
+        .map_err(at(vms))?
+        .map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()))
+        .collect::<Result<_, _>>()
+        .map_err(at(vms))
 }
 
 pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> VmError {

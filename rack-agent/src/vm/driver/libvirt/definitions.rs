@@ -29,7 +29,7 @@ use crate::vm::process::boot_id;
 use crate::vm::state_dir::{remove_if_there, sync_dir};
 use crate::vm::write_durably;
 
-const FOLDER: &str = "definitions";
+pub(in crate::vm) const FOLDER: &str = "definitions";
 /// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
 const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
 /// libvirt creates it when it starts those.

@@ -22,6 +22,7 @@ use tracing::debug;
 
 use super::link::Link;
 use super::sockets;
+use crate::host::scope;
 use crate::metrics;
 use crate::vm::VmDir;
 use crate::vm::state_dir::{note, remove_if_there};
@@ -192,7 +193,7 @@ impl Leaving {
             (why, _) = self.failure() => Err(why),
         };
         remove_if_there(&socket).map_err(failed)?;
-        connected
+        connected.inspect(|(_, channels)| scope::for_keepers(channels))
     }
 
     fn pause_limit(&self, millis: u64) -> Call<()> {

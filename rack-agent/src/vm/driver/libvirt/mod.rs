@@ -2,7 +2,7 @@
 //! from agent to agent; coordinators see a spec that says what the domain has.
 
 mod arriving;
-mod definitions;
+pub(in crate::vm) mod definitions;
 mod driver;
 pub mod identity;
 pub mod images;
