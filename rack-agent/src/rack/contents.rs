@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rackferry_agent_core::scan::Pass;
 use rackferry_dedup_index::{
@@ -110,7 +110,8 @@ pub struct Contents(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    contents: Latest<VmContent>,
+    /// With the end of its scan: the wall clock may be set since.
+    contents: Latest<(VmContent, Instant)>,
     samples: Latest<MemorySample>,
     cpus: Option<Cpus>,
     /// New VMs are scanned at full speed.
@@ -118,8 +119,14 @@ struct State {
 }
 
 /// A value of each VM, and whether the coordinator has it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Latest<T>(BTreeMap<String, (T, bool)>);
+
+impl<T> Default for Latest<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
 
 impl<T> Latest<T> {
     fn take_untold(&mut self) -> impl Iterator<Item = (&String, &T)> {
@@ -145,7 +152,7 @@ impl Contents {
 
     /// Replaces what is known of a VM.
     pub fn put(&self, vm: &str, content: VmContent) {
-        self.state().contents.0.insert(vm.to_owned(), (content, false));
+        self.state().contents.0.insert(vm.to_owned(), ((content, Instant::now()), false));
     }
 
     /// Replaces a VM's sample, unless that has more windows.
@@ -182,7 +189,7 @@ impl Contents {
     pub fn take_untold(&self) -> Vec<v1::VmContent> {
         let mut state = self.state();
         let untold = state.contents.take_untold().take(TOLD_AT_ONCE);
-        untold.map(|(vm, content)| message(vm, content)).collect()
+        untold.map(|(vm, (content, taken))| message(vm, content, taken.elapsed())).collect()
     }
 
     /// For the next report of a host that scans these VMs.
@@ -203,13 +210,13 @@ fn now_unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-fn message(vm: &str, content: &VmContent) -> v1::VmContent {
+fn message(vm: &str, content: &VmContent, age: Duration) -> v1::VmContent {
     let sketch = content.sketch.encode();
     let window = |w: &DirtyWindow| v1::DirtyWindow { milliseconds: w.milliseconds, pages: w.pages };
     v1::VmContent {
         vm: vm.to_owned(),
         taken_unix_ms: content.taken_unix_ms,
-        age_ms: Some(now_unix_ms().saturating_sub(content.taken_unix_ms)),
+        age_ms: Some(age.as_millis() as u64),
         pages: content.pages,
         zero_pages: content.zero_pages,
         distinct_pages: content.distinct_pages,
