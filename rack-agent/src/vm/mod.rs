@@ -17,6 +17,7 @@ mod foreign_managers;
 pub(crate) mod logs;
 mod machine;
 mod manager;
+pub(crate) mod precedence;
 mod process;
 mod state_dir;
 

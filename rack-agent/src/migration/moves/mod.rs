@@ -222,7 +222,7 @@ pub async fn receive(
 }
 
 fn precedence(vm: &Vm) -> Precedence {
-    Precedence::of(vm.process().map(|process| process.id().pid))
+    crate::vm::precedence::of(vm.name(), vm.dir(), vm.process().map(|process| process.id().pid))
 }
 
 fn target_word(outcome: &TargetOutcome) -> &'static str {

@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
 use rackferry_agent_core::adopt::{Adoption as Next, Guest, adoption};
-use rackferry_migrator::precedence::Precedence;
 use rackferry_migrator::qmp::Qmp;
 use rackferry_text::causes;
 use tokio::time::sleep;
@@ -21,7 +20,9 @@ use crate::vm::machine::devices::Given;
 use crate::vm::machine::memory::Memory;
 use crate::vm::machine::{Parts, paused, saved_settings};
 use crate::vm::state_dir::find_process;
-use crate::vm::{LocalRole, QemuProcess, Status, Vm, VmDir, VmError, VmState, VmSummary, Writing};
+use crate::vm::{
+    LocalRole, QemuProcess, Status, Vm, VmDir, VmError, VmState, VmSummary, Writing, precedence,
+};
 
 /// What an agent found at its start.
 #[derive(Debug, Default)]
@@ -50,6 +51,7 @@ enum Found {
 }
 
 pub(super) async fn adopt_all(inner: &Arc<Inner>) -> Result<Adoption, VmError> {
+    precedence::end_of_daemons();
     let state = Arc::clone(&inner.state);
     let dirs = blocking(move || state.all()).await?;
     let found = join_all(dirs.into_iter().map(|(name, dir)| {
@@ -158,7 +160,7 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     }
     let id = process.as_ref().map(|process| process.id().clone());
     if let Some(id) = &id {
-        Precedence::end_of_before(id.pid);
+        precedence::of(name, dir, Some(id.pid)).end_of_before();
     }
     // Its own word: an agent of an earlier version has not written it down. Of a VM of others
     // nothing follows from it.

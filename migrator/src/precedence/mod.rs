@@ -1,22 +1,26 @@
 //! CPU priority for QEMUs whose VM is paused for its switchover.
 //!
-//! The kernel divides processors among sessions, where it makes autogroups, and among threads. A
-//! QEMU is a session of its own, so both are told. Control groups with weights of their own stay as
-//! they are.
+//! The kernel divides processors among control groups, or else among sessions (autogroups), and then
+//! among threads. All three are told.
 
-use std::io;
+mod weight;
+
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use rustix::fs::{Dir, Mode, OFlags, open, openat};
-use rustix::io::{read, write};
-use rustix::process::{Pid, getpriority_process, setpriority_process};
-use tracing::debug;
+use rustix::io::{Errno, read, write};
+use rustix::process::{Pid, geteuid, getpriority_process, setpriority_process};
+use serde::{Deserialize, Serialize};
+
+use weight::Weight;
 
 /// Nice value of a QEMU that goes first. No other value of this project, so that it is known again
 /// after a crash.
 const FIRST: i32 = -15;
+const NICE: &str = "nice value of QEMU";
 
 /// How long a VM that has moved still goes first: its clients have waited, and no cache knows it on
 /// this host.
@@ -30,7 +34,14 @@ pub struct Precedence {
     process: Option<Process>,
     /// Nice values while it goes first.
     before: Option<Nice>,
+    weights: Vec<Weight>,
+    /// Has `before` for the next agent, unless that is 0.
+    note: Option<PathBuf>,
+    report: Option<(String, Report)>,
 }
+
+/// Is told of a failure: the VM, and why.
+pub type Report = fn(&str, String);
 
 #[derive(Debug)]
 struct Process {
@@ -40,7 +51,7 @@ struct Process {
     has_session: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Nice {
     threads: i32,
     /// `None` if that is left as it is.
@@ -52,28 +63,56 @@ impl Precedence {
     /// nothing is done.
     #[must_use]
     pub fn of(pid: Option<u32>) -> Self {
+        let pid = pid.filter(|_| geteuid().is_root());
         let process = pid.and_then(|pid| Process::open(pid).ok());
-        Self { process, before: None }
+        // In a group that it shares with us, nice values act.
+        let own = pid
+            .and_then(weight_of)
+            .filter(|its| Some(its) != weight_of(std::process::id()).as_ref());
+        let weights = own.into_iter().collect();
+        Self { process, before: None, weights, note: None, report: None }
+    }
+
+    /// The services of these processes go first, too.
+    #[must_use]
+    pub fn with_daemons(mut self, pids: impl Iterator<Item = u32>) -> Self {
+        self.weights.extend(pids.filter_map(weight_of));
+        self
+    }
+
+    /// Keeps QEMU's own nice values in this file while it goes first.
+    #[must_use]
+    pub fn noting(mut self, file: PathBuf) -> Self {
+        self.note = Some(file);
+        self
+    }
+
+    /// Reports failures. None of them ends a migration.
+    #[must_use]
+    pub fn reporting(mut self, vm: &str, report: Report) -> Self {
+        self.report = Some((vm.to_owned(), report));
+        self
     }
 
     /// The VM has stopped, or is about to. Takes two system calls a thread.
     pub fn begin(&mut self) {
         let (Some(process), None) = (&self.process, self.before) else { return };
-        match process.nice() {
-            Ok(nice) if nice.threads > FIRST => {
-                self.before = Some(nice);
-                let first = Nice { threads: FIRST, session: nice.session.map(|_| FIRST) };
-                process.change(nice, first);
-            }
-            Ok(_) => {}
-            Err(error) => debug!(pid = process.main.as_raw_pid(), %error, "nice value of QEMU"),
+        let Some(nice) = self.checked(NICE, process.nice()) else { return };
+        self.before = Some(nice);
+        self.each_weight(Weight::raise);
+        if let Some(note) = self.note.as_ref().filter(|_| nice != nice.all(0)) {
+            self.checked(note, fs::write(note, serde_json::json!(nice).to_string()));
+        }
+        if nice.threads > FIRST {
+            self.checked(NICE, process.change(nice, nice.all(FIRST)));
         }
     }
 
     /// The VM runs, or its QEMU is not needed any more.
     pub fn end(&mut self) {
         if let (Some(process), Some(before)) = (&self.process, self.before.take()) {
-            process.change(Nice { threads: FIRST, session: before.session }, before);
+            self.each_weight(Weight::release);
+            self.restore_nice(process, before);
         }
     }
 
@@ -89,14 +128,56 @@ impl Precedence {
         }
     }
 
-    /// Ends what a session began whose agent was killed: `pid` is a QEMU that is adopted.
-    pub fn end_of_before(pid: u32) {
-        let Ok(process) = Process::open(pid) else { return };
-        let Ok(nice) = process.nice() else { return };
-        if nice.threads == FIRST || nice.session == Some(FIRST) {
-            let usual = Nice { threads: 0, session: nice.session.map(|_| 0) };
-            process.change(Nice { threads: FIRST, ..nice }, usual);
+    /// Ends what a session began whose agent was killed.
+    pub fn end_of_before(self) {
+        self.each_weight(Weight::restore);
+        let Some(process) = &self.process else { return };
+        let Some(nice) = self.checked(NICE, process.nice()) else { return };
+        let noted = self.note.as_ref().and_then(|note| {
+            self.checked(note, fs::read(note).and_then(|text| Ok(serde_json::from_slice(&text)?)))
+        });
+        if noted.is_some() || nice.threads == FIRST || nice.session == Some(FIRST) {
+            self.restore_nice(process, noted.unwrap_or(nice.all(0)));
         }
+    }
+
+    fn restore_nice(&self, process: &Process, usual: Nice) {
+        if usual.threads > FIRST {
+            self.checked(NICE, process.change(usual.all(FIRST), usual));
+        }
+        if let Some(note) = self.note.as_ref().filter(|_| usual != usual.all(0)) {
+            self.checked(note, fs::remove_file(note));
+        }
+    }
+
+    fn each_weight(&self, change: fn(&Weight) -> io::Result<()>) {
+        for weight in &self.weights {
+            self.checked(weight.group(), change(weight));
+        }
+    }
+
+    /// Reports a failure, unless the process or its group has ended.
+    fn checked<T>(&self, what: impl AsRef<Path>, result: io::Result<T>) -> Option<T> {
+        if let (Err(error), Some((vm, report))) = (&result, &self.report)
+            && !matches!(
+                Errno::from_io_error(error),
+                Some(Errno::NOENT | Errno::SRCH | Errno::NODEV)
+            )
+        {
+            report(vm, format!("{}: {error}", what.as_ref().display()));
+        }
+        result.ok()
+    }
+}
+
+fn weight_of(pid: u32) -> Option<Weight> {
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    Weight::of_unit(Path::new("/sys/fs/cgroup"), &groups)
+}
+
+impl Nice {
+    fn all(self, nice: i32) -> Self {
+        Self { threads: nice, session: self.session.map(|_| nice) }
     }
 }
 
@@ -149,15 +230,12 @@ impl Process {
     }
 
     /// Gives the session, and the threads that have the one nice value, the other.
-    fn change(&self, from: Nice, to: Nice) {
-        let changed = self.change_session(to).and_then(|()| self.change_threads(from, to));
-        if let Err(error) = changed {
-            debug!(pid = self.main.as_raw_pid(), %error, "nice value of QEMU");
-        }
+    fn change(&self, from: Nice, to: Nice) -> io::Result<()> {
+        self.change_session(from, to).and(self.change_threads(from, to))
     }
 
-    fn change_session(&self, to: Nice) -> io::Result<()> {
-        if let Some(nice) = to.session {
+    fn change_session(&self, from: Nice, to: Nice) -> io::Result<()> {
+        if let Some(nice) = to.session.filter(|_| self.session_nice() == from.session) {
             let flags = OFlags::WRONLY | OFlags::CLOEXEC;
             let file = openat(&self.folder, "autogroup", flags, Mode::empty())?;
             write(file, nice.to_string().as_bytes())?;
@@ -175,7 +253,10 @@ impl Process {
             let Some(thread) = thread.and_then(Pid::from_raw) else { continue };
             // One that ends meanwhile needs nothing.
             if getpriority_process(Some(thread)).is_ok_and(|nice| nice == from.threads) {
-                let _ = setpriority_process(Some(thread), to.threads);
+                match setpriority_process(Some(thread), to.threads) {
+                    Err(Errno::SRCH) => {}
+                    changed => changed?,
+                }
             }
         }
         Ok(())
@@ -267,13 +348,35 @@ mod tests {
         let mut precedence = Precedence::of(Some(sleeper.0.id()));
         precedence.begin();
         std::mem::forget(precedence);
-        Precedence::end_of_before(sleeper.0.id());
+        Precedence::of(Some(sleeper.0.id())).end_of_before();
         let session = sleeper.nice().session;
         assert_eq!(sleeper.nice(), Nice { threads: 0, session: session.map(|_| 0) });
         // Others' values are theirs.
         setpriority_process(Pid::from_raw(sleeper.0.id().cast_signed()), 5).expect("root");
-        Precedence::end_of_before(sleeper.0.id());
+        Precedence::of(Some(sleeper.0.id())).end_of_before();
         assert_eq!(sleeper.nice().threads, 5);
+        let folder = tempfile::tempdir().expect("a folder");
+        let noting = || Precedence::of(Some(sleeper.0.id())).noting(folder.path().join("nice"));
+        std::mem::ManuallyDrop::new(noting()).begin();
+        assert_eq!(sleeper.nice().threads, FIRST);
+        noting().end_of_before();
+        assert_eq!(sleeper.nice().threads, 5);
+    }
+
+    #[test]
+    fn a_failure_is_reported_and_the_rest_is_done() {
+        static WHY: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+        if !may_go_first() {
+            return rackferry_test_support::skip("not root");
+        }
+        let (sleeper, mounts) = (Sleeper::start(), tempfile::tempdir().expect("a folder"));
+        fs::create_dir_all(mounts.path().join("a.scope/cpu.weight")).expect("a folder");
+        let mut precedence =
+            Precedence::of(Some(sleeper.0.id())).reporting("web", |_, why| drop(WHY.set(why)));
+        precedence.weights.extend(Weight::of_unit(mounts.path(), "0::/a.scope"));
+        precedence.begin();
+        assert!(WHY.get().is_some_and(|why| why.contains("a.scope")), "{WHY:?}");
+        assert_eq!(sleeper.nice().threads, FIRST);
     }
 
     /// Runs itself in a PID namespace that does not show the leader of its session, as a container
@@ -284,7 +387,7 @@ mod tests {
         if std::env::var_os(INSIDE).is_some() {
             let sleeper = Command::new("sleep").arg("60").spawn().map(Sleeper).expect("sleep");
             assert_eq!(sleeper.nice(), Nice { threads: 0, session: None });
-            return Precedence::end_of_before(sleeper.0.id());
+            return Precedence::of(Some(sleeper.0.id())).end_of_before();
         }
         if !may_go_first() {
             return rackferry_test_support::skip("not root");

@@ -1,0 +1,29 @@
+//! The processes that a paused VM waits for.
+
+use std::fs;
+
+use rackferry_migrator::precedence::Precedence;
+
+use super::VmDir;
+use crate::metrics;
+
+/// Of a VM's QEMU, this agent and libvirt's daemon.
+pub fn of(vm: &str, dir: &VmDir, qemu: Option<u32>) -> Precedence {
+    with_daemons(vm, qemu).noting(dir.path().join("nice"))
+}
+
+/// Ends what a killed agent has left of the daemons' precedence: its VM may be gone.
+pub(super) fn end_of_daemons() {
+    with_daemons("-", None).end_of_before();
+}
+
+fn with_daemons(vm: &str, qemu: Option<u32>) -> Precedence {
+    // Not the peer of its socket: that is systemd.
+    let libvirt = ["virtqemud", "libvirtd"].into_iter().filter_map(|name| {
+        let pid = fs::read_to_string(format!("/run/{name}.pid")).ok()?.trim().parse().ok()?;
+        (fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim() == name).then_some(pid)
+    });
+    Precedence::of(qemu)
+        .with_daemons(libvirt.chain([std::process::id()]))
+        .reporting(vm, |vm, why| metrics::fallback("cpu_priority", vm, why))
+}
