@@ -78,6 +78,11 @@ pub fn machine_root() -> PathBuf {
     cache().join("machines/root")
 }
 
+/// That of untouched hosts of domains.
+pub fn hypervisor_root() -> PathBuf {
+    cache().join("machines/hypervisor")
+}
+
 /// What boots them.
 pub fn machine_nspawn() -> PathBuf {
     cache().join("machines/nspawn/usr/bin/systemd-nspawn")

@@ -27,6 +27,7 @@ const BOOT_WAIT: Duration = Duration::from_secs(300);
 const END_WAIT: Duration = Duration::from_secs(30);
 /// Exit code of `systemd-nspawn` when its machine wants to boot again.
 const REBOOT: i32 = 133;
+const INIT_PID: &str = "init.pid";
 const GROUPS: &str = "/sys/fs/cgroup";
 /// What `systemd-nspawn` leaves behind where `/run` is no tmpfs.
 const PROPAGATED: &str = "/run/systemd/nspawn/propagate";
@@ -97,7 +98,7 @@ impl<'a> Machine<'a> {
         let prefix = self.lab.prefix();
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", BOOT, "machine"]).arg(full_name(prefix, &self.name)?);
-        command.args([image::machine_nspawn(), self.root.clone(), changes]);
+        command.args([image::machine_nspawn(), self.root.clone(), changes.clone()]);
         command.arg(format!("--bind={}:{STORAGE}", Self::storage(self.lab).display()));
         command.arg(format!("--bind-ro={}:{STORAGE}/images", image::folder().display()));
         command.args(&self.mounts);
@@ -109,6 +110,7 @@ impl<'a> Machine<'a> {
         let nspawn = Process::start(prefix, &self.namespace, &self.name, &mut command)?;
         let init = self.await_init(&nspawn)?;
         self.processes = Some((init, nspawn));
+        fs::write(changes.join(INIT_PID), init.to_string())?;
         self.await_boot()
     }
 
@@ -170,19 +172,16 @@ impl<'a> Machine<'a> {
     /// A line for the shell of its root user.
     pub fn command(&self, line: &str) -> Result<Command> {
         let (init, _) = self.processes.as_ref().with_context(|| format!("{} is off", self.name))?;
-        let mut command = Command::new("nsenter");
-        command.args(["--target", &init.as_raw_nonzero().to_string(), "--all"]);
-        command.args([
-            "env",
-            "--ignore-environment",
-            "--chdir=/root",
-            "HOME=/root",
-            "LANG=C.UTF-8",
-        ]);
-        command.args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND=noninteractive"]);
-        command.arg(format!("{MARK}={}", self.lab.prefix()));
-        command.args(["sh", "-e", "-c", line]).stdin(Stdio::null());
-        Ok(command)
+        Ok(shell(self.lab, *init, line))
+    }
+
+    /// Confines it to one CPU. To be done before it has domains.
+    pub fn pin(&self, cpu: usize) -> Result<()> {
+        let v1 = Path::new(GROUPS).join("cpuset");
+        let tree = if v1.exists() { &v1 } else { Path::new(GROUPS) };
+        let file = tree.join(full_name(self.lab.prefix(), &self.name)?).join("cpuset.cpus");
+        fs::write(&file, cpu.to_string())
+            .with_context(|| format!("cannot write {}", file.display()))
     }
 
     /// Runs a line; what it prints.
@@ -219,6 +218,23 @@ impl Drop for Machine<'_> {
             eprintln!("{}: {error:#}", self.name);
         }
     }
+}
+
+/// PID 1 of a machine's last boot; none if the lab has no such machine.
+pub(crate) fn init_of(lab: &Lab, name: &str) -> Option<Pid> {
+    let file = lab.folder().join("machines").join(name).join(INIT_PID);
+    Pid::from_raw(fs::read_to_string(file).ok()?.parse().ok()?)
+}
+
+/// A line for root's shell in the machine with this PID 1.
+pub(crate) fn shell(lab: &Lab, init: Pid, line: &str) -> Command {
+    let mut command = Command::new("nsenter");
+    command.args(["--target", &init.as_raw_nonzero().to_string(), "--all"]);
+    command.args(["env", "--ignore-environment", "--chdir=/root", "HOME=/root", "LANG=C.UTF-8"]);
+    command.args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND=noninteractive"]);
+    command.arg(format!("{MARK}={}", lab.prefix()));
+    command.args(["sh", "-e", "-c", line]).stdin(Stdio::null());
+    command
 }
 
 /// A machine's name among those of all labs. Isolated tests have the same prefix, but folders of their own.

@@ -17,6 +17,7 @@ done
 cd "$changes"
 mkdir -p files work root
 mount -t overlay -o "lowerdir=$lower,upperdir=files,workdir=work" overlay root
-# With cgroup v2, libvirt restricts devices by BPF.
+# A real host has no seccomp filter. Under one, libvirt cannot use BPF, nor the agent suspend the filter of a QEMU.
+export SYSTEMD_SECCOMP=0
 exec "$nspawn" --register=no --keep-unit --quiet --console=pipe --machine="$name" --directory="$changes/root" \
-    --capability=CAP_NET_ADMIN,CAP_IPC_LOCK --system-call-filter=bpf "$@"
+    --capability=CAP_NET_ADMIN,CAP_IPC_LOCK "$@"

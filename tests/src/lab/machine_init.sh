@@ -9,8 +9,10 @@ for tree in $(findmnt --noheadings --list --types cgroup --options ro --output T
     *) mount -t tmpfs -o ro tmpfs "$tree" ;;
     esac
 done
-# A node of its own, because the boot changes its owner and mode.
-[ ! -e /sys/class/misc/kvm ] || mknod /dev/kvm c 10 232
+# Nodes of its own, because the boot changes owners and modes.
+for name in kvm userfaultfd; do
+    [ ! -e /sys/class/misc/$name ] || mknod -m 600 /dev/$name c $(tr : ' ' </sys/class/misc/$name/dev)
+done
 # libvirt refuses to migrate between hosts with the same UUID.
 uuid=/sys/devices/virtual/dmi/id/product_uuid
 if [ -e $uuid ]; then

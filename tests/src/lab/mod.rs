@@ -165,7 +165,7 @@ impl Lab {
         Process::start(&self.prefix, namespace, name, command)
     }
 
-    fn log_path(&self, name: &str) -> PathBuf {
+    pub(crate) fn log_path(&self, name: &str) -> PathBuf {
         self.folder.join("logs").join(format!("{name}.log"))
     }
 

@@ -284,11 +284,9 @@ impl<'a> Site<'a> {
             command.arg(agent.get_program());
         }
         command.arg("--config").arg(&path).env("RACKFERRY_LOG", &self.settings.log);
-        if self.settings.libvirt {
-            command = libvirt::inside(self.lab, &host, &command);
-        }
         let name = format!("agent-{}", host.name());
-        self.agents[index].1 = Some(self.lab.spawn(&host, &name, &mut command)?);
+        let spawn = if self.settings.libvirt { libvirt::spawn_agent } else { Lab::spawn };
+        self.agents[index].1 = Some(spawn(self.lab, &host, &name, &mut command)?);
         Ok(())
     }
 

@@ -10,6 +10,8 @@ mount -t devpts devpts /dev/pts
 mount -t tmpfs tmpfs /dev/shm
 mount -t tmpfs tmpfs /run
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
+# As systemd does it: machines of the lab pass them on to their domains.
+echo +cpu +cpuset +io +memory +pids >/sys/fs/cgroup/cgroup.subtree_control
 mkdir -p /run/lock
 hostname lab-b
 ip link set lo up

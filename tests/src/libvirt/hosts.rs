@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::Libvirt;
+use super::{Libvirt, QEMU, Release};
 use crate::lab::Lab;
 use crate::lab::site::Site;
 use crate::lab::topology::Host;
@@ -17,7 +17,17 @@ pub struct Libvirts<'a>(Vec<Libvirt<'a>>);
 impl<'a> Libvirts<'a> {
     /// Starts them. Agents that are to manage their domains come later.
     pub fn start(lab: &'a Lab) -> Result<Self> {
-        lab.hosts().iter().map(|host| Libvirt::start(lab, host)).collect::<Result<_>>().map(Self)
+        Self::start_with(lab, Release::default())
+    }
+
+    /// The same with another release.
+    pub fn start_with(lab: &'a Lab, release: Release) -> Result<Self> {
+        let start = |host| Libvirt::start_with(lab, host, release, QEMU);
+        lab.hosts().iter().map(start).collect::<Result<_>>().map(Self)
+    }
+
+    pub fn all(&self) -> &[Libvirt<'a>] {
+        &self.0
     }
 
     /// The daemon of a host.

@@ -3,6 +3,8 @@
 
 mod domain;
 mod hosts;
+pub mod nfs;
+pub mod untouched;
 pub mod witness;
 
 use std::fs;
@@ -17,6 +19,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::image::{self, Qemu, text};
 use crate::lab::Lab;
+use crate::lab::machine::{self, Machine};
 use crate::lab::netns;
 use crate::lab::topology::Host;
 use crate::lab::vm::VmDef;
@@ -25,15 +28,22 @@ use crate::procs::{MARK, Process};
 pub use hosts::{Libvirts, boot};
 
 /// A release of libvirt that the lab has.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Release {
     /// Debian 12's, which `cargo xtask setup` installs.
-    #[default]
     V9_0,
     /// From bookworm-backports, in the cache folder.
     V11_3,
     /// Debian 12's as [`MODULAR`] daemons, each started by the first connection to its socket.
     Modular,
+    /// Debian 12's on an [`untouched`] host.
+    Untouched,
+}
+
+impl Default for Release {
+    fn default() -> Self {
+        if std::env::var_os(untouched::VARIABLE).is_some() { Self::Untouched } else { Self::V9_0 }
+    }
 }
 
 /// The modular daemons that domains need; the one for QEMU first.
@@ -44,6 +54,7 @@ impl Release {
     pub fn root(self) -> PathBuf {
         match self {
             Self::V9_0 | Self::Modular => PathBuf::from("/"),
+            Self::Untouched => image::hypervisor_root(),
             Self::V11_3 => image::cache().join("libvirt-11.3"),
         }
     }
@@ -135,6 +146,8 @@ pub struct Libvirt<'a> {
     daemon: Option<Process>,
     /// The other modular daemons.
     others: Vec<Process>,
+    /// Of an untouched host. Its systemd runs the daemon.
+    machine: Option<Machine<'a>>,
 }
 
 impl<'a> Libvirt<'a> {
@@ -145,7 +158,27 @@ impl<'a> Libvirt<'a> {
 
     /// Starts a daemon of a release on a host whose domains run in this QEMU.
     pub fn start_with(lab: &'a Lab, host: &Host, release: Release, qemu: Qemu) -> Result<Self> {
-        let folder = folder(lab, host);
+        netns::ip(Some(&host.namespace), BRIDGE)?;
+        let machine =
+            (release == Release::Untouched).then(|| untouched::boot(lab, host)).transpose()?;
+        let (folder, daemon, others) = (folder(lab, host), None, Vec::new());
+        let mut libvirt =
+            Self { lab, host: host.clone(), release, qemu, folder, daemon, others, machine };
+        if libvirt.machine.is_none() {
+            libvirt.install()?;
+        }
+        libvirt.start_daemon()?;
+        Ok(libvirt)
+    }
+
+    /// The machine of an untouched host.
+    pub fn machine(&self) -> Result<&Machine<'a>> {
+        self.machine.as_ref().context("the host is no machine")
+    }
+
+    /// Provides what packages and systemd do on an untouched host.
+    fn install(&mut self) -> Result<()> {
+        let Self { lab, ref host, release, qemu, ref folder, .. } = *self;
         // Lab B begins with an empty `/run`.
         make_folders()?;
         for (own, _) in FOLDERS.iter().chain([&TPM]) {
@@ -173,7 +206,6 @@ impl<'a> Libvirt<'a> {
         for (own, usual) in PARTS_OF_RELEASE {
             symlink(release.root().join(usual), folder.join(own))?;
         }
-        netns::ip(Some(&host.namespace), BRIDGE)?;
         let [address @ .., number] = host.address.octets();
         let uuid = format!("{:08x}-1111-4222-8333-4444444444{number:02x}", u32::from(address[1]));
         fs::write(
@@ -196,23 +228,25 @@ impl<'a> Libvirt<'a> {
                 if folder.join("etc/tls").exists() { MIGRATE_TLS } else { "" }
             ),
         )?;
-        let (daemon, others) = (None, Vec::new());
-        let mut libvirt = Self { lab, host: host.clone(), release, qemu, folder, daemon, others };
         for daemon in MODULAR[1..].iter().filter(|_| release == Release::Modular) {
             let pid_file = format!("--pid-file=/run/libvirt/{daemon}.pid");
             let mut command = inside(lab, host, activator(daemon).arg(pid_file));
-            libvirt.others.push(lab.spawn(
+            self.others.push(lab.spawn(
                 host,
                 &format!("{daemon}-{}", host.name()),
                 &mut command,
             )?);
         }
-        libvirt.start_daemon()?;
-        Ok(libvirt)
+        Ok(())
     }
 
     /// Starts the daemon, if it does not run.
     pub fn start_daemon(&mut self) -> Result<()> {
+        if let Some(machine) = &self.machine {
+            // systemd limits the rate of starts.
+            let start = "systemctl reset-failed; systemctl start libvirtd.socket libvirtd";
+            return machine.run(start).map(drop);
+        }
         if let Some(daemon) = &mut self.daemon {
             let Some(status) = daemon.ended()? else { return Ok(()) };
             let name = self.host.name();
@@ -257,6 +291,10 @@ impl<'a> Libvirt<'a> {
 
     /// Kills the daemon, as a fault of its own would; its domains go on.
     pub fn kill_daemon(&mut self) {
+        if let Some(machine) = &self.machine {
+            // systemd restarts it at once.
+            machine.run("systemctl kill --signal=KILL --kill-whom=main libvirtd").expect("it runs");
+        }
         if let Some(daemon) = self.daemon.take() {
             daemon.kill();
         }
@@ -265,6 +303,9 @@ impl<'a> Libvirt<'a> {
     /// Kills the daemon and its domains at once, as a power cut would. The host's agent is the
     /// caller's to kill.
     pub fn cut_power(&mut self) -> Result<()> {
+        if let Some(machine) = &mut self.machine {
+            return machine.cut_power();
+        }
         let files = ["run/qemu", "run/qemu/swtpm"].map(|own| fs::read_dir(self.folder.join(own)));
         let files = files.into_iter().flatten().flatten().flatten().map(|file| file.path());
         let files = files.filter(|file| file.extension().is_some_and(|is| is == "pid"));
@@ -285,7 +326,12 @@ impl<'a> Libvirt<'a> {
     pub fn boot_again(&mut self) -> Result<()> {
         fs::remove_dir_all(self.folder.join("run"))?;
         fs::create_dir(self.folder.join("run"))?;
-        fs::write(self.folder.join(BOOT_ID.0), fs::read("/proc/sys/kernel/random/uuid")?)?;
+        match &mut self.machine {
+            Some(machine) => machine.power_on()?,
+            None => {
+                fs::write(self.folder.join(BOOT_ID.0), fs::read("/proc/sys/kernel/random/uuid")?)?
+            }
+        }
         self.start_daemon()?;
         // libvirt answers when it has started them.
         self.virsh(&["list"]).map(drop)
@@ -358,6 +404,9 @@ impl<'a> Libvirt<'a> {
     /// The process of a domain's QEMU.
     pub fn pid_of(&self, domain: &str) -> Result<Pid> {
         let text = fs::read_to_string(self.folder.join(format!("run/qemu/{domain}.pid")))?;
+        if let Some(init) = machine::init_of(self.lab, &self.host.name()) {
+            return untouched::outer_pid(init, text.trim());
+        }
         Pid::from_raw(text.trim().parse()?).context("no process has the number 0")
     }
 
@@ -402,6 +451,19 @@ pub(crate) fn certify(lab: &Lab, script: &Path) -> Result<()> {
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())
+}
+
+/// Starts the agent of a host that has libvirt.
+pub(crate) fn spawn_agent(
+    lab: &Lab,
+    host: &Host,
+    name: &str,
+    agent: &mut Command,
+) -> Result<Process> {
+    match machine::init_of(lab, &host.name()) {
+        Some(init) => untouched::start_agent(lab, init, name, agent),
+        None => lab.spawn(host, name, &mut inside(lab, host, agent)),
+    }
 }
 
 /// A command that finds the libvirt of its host under the usual names.

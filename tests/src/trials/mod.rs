@@ -13,5 +13,6 @@ pub mod nova;
 pub mod packages;
 pub mod pauses;
 pub mod protect;
+pub mod silence;
 mod silent;
 pub mod upgrade;

@@ -15,6 +15,7 @@ mod power;
 mod relay;
 mod same_disks;
 mod survive;
+mod weights;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -22,6 +22,7 @@ mod quick;
 mod released;
 mod run;
 mod setup;
+mod silence;
 mod simulate;
 mod test;
 mod tracking;
@@ -89,6 +90,8 @@ enum Command {
     /// Record the files and commands of a released commit, for the compatibility test.
     #[command(subcommand)]
     Released(released::Released),
+    /// Compare a client's silence with that under `virsh migrate`, on busy hosts with systemd. Needs root.
+    Silence(silence::Arguments),
     /// Simulate the control plane with faults; options: `simulate -- --help`.
     Simulate(simulate::Arguments),
     /// Check documentation against code, unused dependencies, format and lints; changes nothing.
@@ -115,6 +118,7 @@ fn main() -> Result<()> {
         Command::Tracking(arguments) => tracking::run(&arguments),
         Command::Upgrade(arguments) => upgrade::run(&arguments),
         Command::Released(command) => released::run(command),
+        Command::Silence(arguments) => silence::run(&arguments),
         Command::Simulate(arguments) => simulate::run(&arguments),
         Command::Verify(arguments) => verify::run(&arguments),
     }

@@ -1,7 +1,10 @@
 //! `cargo xtask test`.
 
+use std::process::Command;
+
 use anyhow::Result;
 use clap::Args;
+use rackferry_tests::libvirt::untouched;
 
 use crate::run::{cargo, run as run_command, step, target};
 use crate::{lab_b, setup, simulate};
@@ -9,11 +12,17 @@ use crate::{lab_b, setup, simulate};
 /// The daemons that labs start.
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
 
+/// The tests that also run on untouched hosts: comparisons with `virsh`, kills and power cuts.
+const UNTOUCHED: &str = "binary(libvirt) & test(/every_kind_of_domain_moves|every_fault|whatever_is_killed|an_ordinary_domain|^survive::/)";
+
 #[derive(Args)]
 pub struct Arguments {
     /// Also run the tests that are ignored, and the trials of Lab B. Takes hours.
     #[arg(long, conflicts_with = "rest")]
     long: bool,
+    /// Run tests of libvirt on hosts that boot systemd, with libvirt's default settings and KSM.
+    #[arg(long, conflicts_with = "long")]
+    untouched: bool,
     /// Have labs start the daemons as they are shipped, for tests that measure.
     #[arg(long)]
     release: bool,
@@ -33,10 +42,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.release {
         build_daemons()?;
     }
-    let built = target().join(if arguments.release { "release" } else { "debug" });
-    let mut tests = cargo(["nextest", "run", "--workspace"]);
-    tests.env("RACKFERRY_BIN", std::env::var_os("RACKFERRY_BIN").unwrap_or_else(|| built.into()));
-    tests.env(setup::promtool::VARIABLE, setup::promtool::ready()?);
+    if arguments.untouched {
+        return on_untouched_hosts(arguments);
+    }
+    let mut tests = nextest(arguments)?;
     if arguments.long {
         tests.args(["--run-ignored", "all"]);
     }
@@ -49,9 +58,29 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         step("simulation", simulate::prove)?;
     }
     if arguments.long {
+        on_untouched_hosts(arguments)?;
         step("Lab B", lab_b::run_all)?;
     }
     Ok(())
+}
+
+fn nextest(arguments: &Arguments) -> Result<Command> {
+    let built = target().join(if arguments.release { "release" } else { "debug" });
+    let mut tests = cargo(["nextest", "run", "--workspace"]);
+    tests.env("RACKFERRY_BIN", std::env::var_os("RACKFERRY_BIN").unwrap_or_else(|| built.into()));
+    tests.env(setup::promtool::VARIABLE, setup::promtool::ready()?);
+    Ok(tests)
+}
+
+fn on_untouched_hosts(arguments: &Arguments) -> Result<()> {
+    setup::hypervisor()?;
+    let _ksm = untouched::Ksm::on()?;
+    let mut tests = nextest(arguments)?;
+    tests.env(untouched::VARIABLE, "1").env("NEXTEST_PROFILE", "long").args(&arguments.rest);
+    if arguments.rest.is_empty() {
+        tests.args(["--run-ignored", "all", "-E", UNTOUCHED]);
+    }
+    step("untouched hosts", || run_command(&mut tests))
 }
 
 /// What a bench needs: the machine set up, and the daemons built. Nothing is done if they are to be

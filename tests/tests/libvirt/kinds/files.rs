@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rackferry_tests::Lab;
-use rackferry_tests::libvirt::{self, Libvirt, QEMU_USER};
+use rackferry_tests::libvirt::{self, Libvirt, QEMU_USER, nfs};
 use rackferry_tests::procs::Process;
 
 use super::guest;
@@ -15,7 +15,7 @@ use super::list::{Boot, Kind};
 /// Files in a folder of the lab, a block device that is one of them, and shared storage.
 pub struct Files {
     folder: PathBuf,
-    /// libvirt takes it for GlusterFS. As on NFS, it cannot count the users of a file there.
+    /// NFS in Lab B. Elsewhere libvirt takes it for GlusterFS. As on NFS, it cannot count the users of a file there.
     shared: PathBuf,
     device: String,
     _servers: [Process; 2],
@@ -68,12 +68,15 @@ impl Files {
         let mut storage = Command::new("bindfs");
         storage.args(["-f", "--multithreaded", "--xattr-none", "-o", "subtype=glusterfs"]);
         storage.args([&stored, &shared]);
-        let servers = [("nbd", nbd), ("storage", storage)]
-            .map(|(name, mut server)| lab.spawn(lab.host("a", 1), name, &mut server).unwrap());
+        let spawn = |name, mut server| lab.spawn(lab.host("a", 1), name, &mut server);
+        let storage =
+            if nfs::is_here() { nfs::serve(lab, &shared) } else { spawn("storage", storage) };
+        let servers = [spawn("nbd", nbd).unwrap(), storage.unwrap()];
         let files = Self { folder, shared, device, _servers: servers };
         let device_of = |path: &Path| fs::metadata(path).unwrap().dev();
         let socket = files.folder.join("nbd.sock");
-        crate::wait_for(|| socket.exists() && device_of(&files.shared) != device_of(&stored));
+        let is_mounted = || nfs::is_here() || device_of(&files.shared) != device_of(&stored);
+        crate::wait_for(|| socket.exists() && is_mounted());
         fs::set_permissions(socket, fs::Permissions::from_mode(0o666)).unwrap();
         files
     }
@@ -103,6 +106,13 @@ impl Files {
 
     /// Gives a host its network, its pools, and the base of its local overlays.
     pub fn equip(&self, host: &Libvirt<'_>) {
+        if nfs::is_here() {
+            nfs::mount(host, &self.shared).unwrap();
+        }
+        if let Ok(machine) = host.machine() {
+            // On Debian, a domain's own user needs this group to start.
+            machine.run("usermod --append --groups libvirt-qemu nobody").unwrap();
+        }
         host.virsh(&["net-define", &self.path("lan.xml")]).unwrap();
         host.virsh(&["net-start", "lan"]).unwrap();
         self.image("qcow2", &host.disks().unwrap().join("box.qcow2"));
@@ -128,6 +138,10 @@ impl Files {
             boot => self.image(boot.format(), &disk),
         }
         fs::set_permissions(&disk, fs::Permissions::from_mode(0o600)).unwrap();
+        if nfs::is_here() {
+            // A squashed root cannot change owners.
+            chown(&disk, Some(QEMU_USER), Some(QEMU_USER)).unwrap();
+        }
         refresh(host);
     }
 

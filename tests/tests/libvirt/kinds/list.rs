@@ -122,6 +122,13 @@ pub const KINDS: &[Kind] = &[
         memory: "<memoryBacking><nosharepages/></memoryBacking>",
         ..PLAIN
     },
+    Kind {
+        what: "a CPU weight and quota, also if set while it runs",
+        name: "weighted",
+        metadata: "<cputune><shares>333</shares></cputune>",
+        then: "schedinfo NAME --live cpu_shares=444 vcpu_quota=50000",
+        ..PLAIN
+    },
     Kind { what: "a local qcow2 image", name: "local", boot: Boot::Local("qcow2"), ..PLAIN },
     Kind {
         what: "a local raw image that is sparse",

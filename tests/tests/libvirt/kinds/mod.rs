@@ -16,7 +16,7 @@ use std::process::Command;
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::netns;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::{self, Libvirt, Release};
+use rackferry_tests::libvirt::{self, Libvirt, Release, nfs};
 use rackferry_tests::procs::{MARK, Process};
 use rackferry_tests::{Lab, Topology};
 use serde_json::Value;
@@ -65,6 +65,16 @@ fn domains_move_with_modular_daemons_that_their_sockets_start() {
     }
 }
 
+#[test]
+#[ignore = "takes many minutes in Lab B"]
+fn domains_move_on_nfs_with_root_squash() {
+    if nfs::is_here() {
+        compare(&named(&["weighted"]), libvirt::QEMU, Release::Untouched);
+    } else if libvirt::is_here("domains_move_on_nfs_with_root_squash") {
+        nfs::run_in_lab_b().unwrap();
+    }
+}
+
 fn named(names: &[&str]) -> Vec<Kind> {
     let kinds: Vec<_> = KINDS.iter().filter(|kind| names.contains(&kind.name)).copied().collect();
     assert_eq!(kinds.len(), names.len(), "{names:?}");
@@ -80,10 +90,12 @@ fn every_kind_of_domain_moves_as_by_virsh_or_the_manual_says_why_not() {
     let only = std::env::var(ONLY).ok();
     let is_chosen =
         |kind: &&Kind| only.as_ref().is_none_or(|all| all.split(',').any(|one| one == kind.name));
-    let kinds: Vec<_> = KINDS.iter().filter(is_chosen).copied().collect();
+    let mut kinds: Vec<_> = KINDS.iter().filter(is_chosen).copied().collect();
+    // A container gets no nodes for new devices.
+    kinds.retain(|kind| kind.name != "macvtap" || Release::default() != Release::Untouched);
     let rows = compare(&kinds, libvirt::QEMU, Release::default());
     assert!(rows.iter().filter(|row| row.contains(STAYS_ALONE)).count() <= STAYING_MAX);
-    if only.is_none() {
+    if kinds.len() == KINDS.len() {
         let manual = manual();
         let table = manual[manual.find(HEADING).unwrap()..].split("\n\n").next().unwrap();
         assert_eq!(table.lines().skip(2).collect::<Vec<_>>(), rows, "the manual has another table");
@@ -204,7 +216,9 @@ impl<'a> Stage<'a> {
 
     /// Does to a domain what its operator has done.
     fn change(&self, kind: &Kind) {
-        if !kind.then.is_empty() {
+        // Only untouched hosts have control groups.
+        let is_possible = !kind.then.starts_with("schedinfo") || self.hosts[0].machine().is_ok();
+        if !kind.then.is_empty() && is_possible {
             self.hosts[0].virsh(&[&self.named(kind.then, kind)]).unwrap();
         }
         if !kind.plugged.is_empty() {

@@ -4,12 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::Command;
 
 use rackferry_tests::libvirt::Libvirt;
+use rustix::fs::{lgetxattr, llistxattr};
+use rustix::process::getpriority_process;
 
-use super::files::Files;
+use super::files::{Files, run};
 use super::guest;
 use super::list::Kind;
+use crate::weights::scope;
 
 /// Two hosts number these each in its own way, by what has run there before.
 const NUMBERED: [&str; 8] =
@@ -60,6 +64,8 @@ impl Seen {
             ("files on the old host", own_files(left, kind, &uuid)),
             ("files on the new host", own_files(at, kind, &uuid)),
             ("flags of the memory", memory.flags),
+            ("process", process(at, name)),
+            ("control groups", groups(at, name)),
         ];
         let taken = fs::metadata(&disk).unwrap().blocks() * 512;
         let sizes = [
@@ -143,7 +149,44 @@ fn controllers_apart(xml: &str) -> (String, BTreeSet<&str>) {
 
 fn owner(path: &Path) -> String {
     let about = fs::symlink_metadata(path).unwrap();
-    format!("{}:{} {:o}", about.uid(), about.gid(), about.mode() & 0o777)
+    format!("{}:{} {:o} {:?}", about.uid(), about.gid(), about.mode() & 0o777, attributes(path))
+}
+
+/// Extended attributes: libvirt remembers a file's owner there, and counts its users.
+fn attributes(path: &Path) -> BTreeMap<String, String> {
+    let mut names = [0; 4096];
+    // Shared storage has none.
+    let length = llistxattr(path, &mut names).unwrap_or(0);
+    let with_value = |name: &str| {
+        let mut value = [0; 4096];
+        let length = lgetxattr(path, name, &mut value).unwrap();
+        (name.to_owned(), String::from_utf8_lossy(&value[..length]).into_owned())
+    };
+    str::from_utf8(&names[..length]).unwrap().split_terminator('\0').map(with_value).collect()
+}
+
+/// QEMU's credentials, limits and nice values, once its precedence has ended.
+fn process(host: &Libvirt<'_>, name: &str) -> String {
+    let pid = host.pid_of(name).unwrap();
+    crate::wait_for(|| getpriority_process(Some(pid)).unwrap() >= 0);
+    let mut show = format!(
+        "grep -E '^(Uid|Gid|Groups|Cap|Seccomp|Cpus_allowed)' status; cat limits oom_score_adj; ps -Lo nice= {pid} | sort -u"
+    );
+    if host.machine().is_ok() {
+        show += "; stat -c '%n %U:%G %a' root/dev/*";
+    }
+    run(Command::new("sh").args(["-ec", &show]).current_dir(format!("/proc/{pid}")))
+}
+
+/// The settings of a domain's scope and of the groups in it.
+fn groups(host: &Libvirt<'_>, name: &str) -> String {
+    let show = "find . -regextype egrep -regex '.*[.](shares|weight|max|cfs_quota_us|cpus|mems|list)' -exec grep -H . {} + | sort";
+    let scopes =
+        ["cpu", "cpuset", "devices", "pids"].into_iter().filter_map(|tree| scope(host, name, tree));
+    let all: Vec<_> =
+        scopes.map(|scope| run(Command::new("sh").args(["-c", show]).current_dir(scope))).collect();
+    assert_eq!(all.concat().contains("vcpu0"), host.machine().is_ok(), "{all:?}");
+    all.join("\n")
 }
 
 /// What a host has of a domain on its own disks: definition, UEFI variables, TPM, images; each with

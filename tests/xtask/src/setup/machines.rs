@@ -2,7 +2,7 @@
 //! container.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -16,12 +16,28 @@ use crate::run::quiet;
 /// docs/install.md installs, since machines of the lab reach no mirror.
 const PACKAGES: &str =
     "systemd,systemd-sysv,udev,dbus,iproute2,qemu-system-x86,molly-guard,libvirt-daemon-system";
+/// An untouched host of domains. Debian 12's own QEMU loses writes under emulation.
+const HYPERVISOR: &str = "systemd,systemd-sysv,udev,dbus,iproute2,libvirt-daemon-system,swtpm-tools,ovmf,nfs-kernel-server,\
+    qemu-system-x86/bookworm-backports,qemu-system-common/bookworm-backports,qemu-system-data/bookworm-backports,\
+    qemu-utils/bookworm-backports,seabios/bookworm-backports";
+/// Not every kernel has NFS, so tests start its server themselves.
+const NFS_OFF: &str = r#"--customize-hook=chroot "$1" systemctl disable nfs-server nfs-blkmap nfs-client.target rpcbind rpcbind.socket"#;
 const MIRROR: &str = "http://deb.debian.org/debian";
 
 /// Fetches the tools and builds the root. Nothing is installed on this machine.
 pub fn build() -> Result<()> {
-    let (root, nspawn) = (image::machine_root(), image::machine_nspawn());
-    Stamp::new("machines").step(PACKAGES, &[root.clone(), nspawn.clone()], || {
+    build_root("machines", image::machine_root(), PACKAGES, &[])
+}
+
+/// The same for untouched hosts of domains.
+pub fn hypervisor() -> Result<()> {
+    let backports = format!("deb {MIRROR} bookworm-backports main");
+    build_root("hypervisor", image::hypervisor_root(), HYPERVISOR, &[&backports, NFS_OFF])
+}
+
+fn build_root(name: &'static str, root: PathBuf, packages: &str, more: &[&str]) -> Result<()> {
+    let nspawn = image::machine_nspawn();
+    Stamp::new(name).step(packages, &[root.clone(), nspawn.clone()], || {
         apt::update()?;
         let tools = image::cache().join("machines/nspawn");
         for package in ["systemd-container", "mmdebstrap"] {
@@ -32,8 +48,8 @@ pub fn build() -> Result<()> {
         remove(&root)?;
         let mut make = Command::new("perl");
         make.arg(tools.join("usr/bin/mmdebstrap"));
-        make.args(["--variant=minbase", "--format=directory", &format!("--include={PACKAGES}")]);
-        quiet(make.arg("bookworm").arg(&root).arg(MIRROR))?;
+        make.args(["--variant=minbase", "--format=directory", &format!("--include={packages}")]);
+        quiet(make.arg("bookworm").arg(&root).arg(MIRROR).args(more))?;
         quiet(Command::new(&nspawn).arg("--version")).map(drop)
     })
 }

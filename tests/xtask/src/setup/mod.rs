@@ -23,6 +23,7 @@ use rackferry_tests::image;
 
 use crate::run::quiet;
 pub use guest::{HOST, static_program};
+pub use machines::hypervisor;
 pub use nextest::nextest;
 use stamp::Stamp;
 
@@ -37,7 +38,7 @@ pub struct Arguments {
     /// Pack the initrd of `cargo xtask group`, for the kernel of Lab B.
     #[arg(long, conflicts_with_all = ["lab_b", "machines"])]
     group: bool,
-    /// Unpack a newer libvirt, and build its modular daemons, for tests that are ignored by
+    /// Unpack a newer libvirt, and build its modular daemons and untouched hosts, for tests that are ignored by
     /// default.
     #[arg(long, conflicts_with_all = ["lab_b", "machines", "group"])]
     libvirts: bool,
@@ -131,9 +132,10 @@ pub fn for_machines() -> Result<()> {
     machines::build()
 }
 
-/// Provides a newer libvirt, and the modular daemons.
+/// Provides untouched hosts, a newer libvirt, and the modular daemons.
 fn for_other_libvirts() -> Result<()> {
     run()?;
+    hypervisor()?;
     libvirt::unpack_newer()?;
     libvirt::build_modular()
 }
