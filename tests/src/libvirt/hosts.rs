@@ -17,12 +17,17 @@ pub struct Libvirts<'a>(Vec<Libvirt<'a>>);
 impl<'a> Libvirts<'a> {
     /// Starts them. Agents that are to manage their domains come later.
     pub fn start(lab: &'a Lab) -> Result<Self> {
-        Self::start_release(lab, Release::default())
+        Self::start_with(lab, Release::default())
     }
 
-    pub fn start_release(lab: &'a Lab, release: Release) -> Result<Self> {
+    /// The same with another release.
+    pub fn start_with(lab: &'a Lab, release: Release) -> Result<Self> {
         let start = |host| Libvirt::start_with(lab, host, release, QEMU);
         lab.hosts().iter().map(start).collect::<Result<_>>().map(Self)
+    }
+
+    pub fn all(&self) -> &[Libvirt<'a>] {
+        &self.0
     }
 
     /// The daemon of a host.

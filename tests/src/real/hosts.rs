@@ -47,7 +47,7 @@ impl<'a> Hosts<'a> {
     pub fn start(lab: &'a Lab, disks: Disks) -> Result<Self> {
         libvirt::certify(lab)?;
         // 9.0 cannot ask QEMU for zstd.
-        let libvirts = Libvirts::start_release(lab, Release::V11_3)?;
+        let libvirts = Libvirts::start_with(lab, Release::V11_3)?;
         // Clients' traffic avoids the core link, whose counters are the measure.
         let clients = topology::management(lab.prefix());
         let bridge = "link add guests up type bridge\naddr add 172.16.0.254/24 dev guests\n";

@@ -17,6 +17,7 @@ mod real;
 mod relay;
 mod same_disks;
 mod survive;
+mod weights;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
