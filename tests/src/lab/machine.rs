@@ -143,8 +143,9 @@ impl<'a> Machine<'a> {
     fn await_boot(&self) -> Result<()> {
         let deadline = Instant::now() + BOOT_WAIT;
         loop {
+            let asked = Instant::now();
             // `degraded` ends with 1.
-            let state = self.command("systemctl is-system-running")?.output()?;
+            let state = self.command("timeout 60 systemctl is-system-running --wait")?.output()?;
             let state = String::from_utf8_lossy(&state.stdout).trim().to_owned();
             match state.as_str() {
                 "running" => return Ok(()),
@@ -153,7 +154,10 @@ impl<'a> Machine<'a> {
                 }
                 _ => ensure!(Instant::now() < deadline, "{} does not boot: {state}", self.name),
             }
-            thread::sleep(Duration::from_millis(200));
+            // In Lab B, asking would take the CPU from the boot.
+            thread::sleep(
+                (asked.elapsed() * 4).clamp(Duration::from_millis(200), Duration::from_secs(5)),
+            );
         }
     }
 

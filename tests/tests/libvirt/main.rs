@@ -310,10 +310,12 @@ fn is_copied(site: &Site<'_>, id: &str) -> bool {
 
 /// Waits until it is so.
 fn wait_for(is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + CHECK;
+    // Lab B emulates the hosts, too.
+    let slower = if libvirt::nfs::is_here() { 10 } else { 1 };
+    let deadline = Instant::now() + CHECK * slower;
     while !is_so() {
         assert!(Instant::now() < deadline, "it does not come to that");
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(100) * slower);
     }
 }
 

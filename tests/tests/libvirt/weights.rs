@@ -1,8 +1,9 @@
 //! CPU weights on untouched hosts.
 
-use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt, QEMU_USER, Release, nfs};
@@ -10,7 +11,7 @@ use rackferry_tests::{Lab, Topology};
 
 use super::kinds::guest;
 use super::power::{NAME, disk, is_settled, xml};
-use super::wait_for;
+use super::{CHECK, wait_for};
 
 /// The domain's own weight.
 const SHARES: u32 = 333;
@@ -39,9 +40,21 @@ fn run() {
     let server = nfs::is_here().then(|| nfs::serve(&lab, &shared).unwrap());
     let start =
         |rack| Libvirt::start_with(&lab, lab.host(rack, 1), Release::Untouched, libvirt::QEMU);
-    let mut hosts = ["a", "b"].map(|rack| start(rack).unwrap());
+    let mut hosts = thread::scope(|scope| {
+        let booting = ["a", "b"].map(|rack| {
+            scope.spawn(move || {
+                let host = start(rack).unwrap();
+                // libvirt probes QEMU at the first call, which outlasts the agent's patience in Lab B.
+                host.virsh(&["capabilities"]).unwrap();
+                host
+            })
+        });
+        booting.map(|host| host.join().unwrap())
+    });
+    println!("the hosts are up");
     let mut xml =
         xml(&lab).replace("<os>", &format!("<cputune><shares>{SHARES}</shares></cputune><os>"));
+    xml = xml.replace(libvirt::QEMU.root().to_str().unwrap(), "");
     let mut image = disk(&hosts[0]);
     if server.is_some() {
         hosts.iter().for_each(|host| nfs::mount(host, &shared).unwrap());
@@ -59,7 +72,9 @@ fn run() {
     }
     let usual = weights(&hosts[0]).unwrap();
     assert!(usual.len() == 3 && usual[0] == SHARES, "{usual:?}");
-    wait_for(|| is_settled(&site, &hosts[0]));
+    println!("usual weights: {usual:?}");
+    wait_for(|| lab.printed("agent-a-1").contains("VM added"));
+    site.wait_listed(&[NAME]).unwrap();
     // A kill may come too late.
     let was_hit = (0..5).any(|_| {
         let target = hosts[1].host.name();
@@ -67,10 +82,14 @@ fn run() {
         let before = lab.printed(&log).len();
         site.cli_json(&["migrate", NAME, "--to", &target, "--detach"]).unwrap();
         // Earlier, the domain would end with the agent.
-        wait_for(|| lab.printed(&log)[before..].contains("outcome=Running"));
+        let deadline = Instant::now() + CHECK * 3;
+        while !lab.printed(&log)[before..].contains("outcome=Running") {
+            assert!(Instant::now() < deadline, "the domain does not arrive");
+            thread::sleep(Duration::from_millis(20));
+        }
         site.kill_agent(&target).unwrap();
         let was_hit = weights(&hosts[1]).unwrap().iter().all(|weight| *weight > 10 * SHARES);
-        println!("usual: {usual:?}; the killed agent left {:?}", weights(&hosts[1]));
+        println!("the killed agent left {:?}", weights(&hosts[1]));
         site.start_agent(&target).unwrap();
         hosts.swap(0, 1);
         wait_for(|| is_settled(&site, &hosts[0]));
