@@ -21,8 +21,9 @@ const NAME_MAX: usize = 57;
 const SELINUX: &str = "/sys/fs/selinux/enforce";
 /// The label of the sockets that a thread creates from now on.
 const NEXT_LABEL: &str = "/proc/thread-self/attr/sockcreate";
-/// Every domain may connect to sockets of this type.
-const LABEL: &str = "system_u:system_r:svirt_socket_t:s0";
+/// Every domain may connect to sockets of these types. Red Hat's policy has the first; Debian's has
+/// only that of libvirt's own sockets.
+const LABELS: [&str; 2] = ["system_u:system_r:svirt_socket_t:s0", "system_u:system_r:virtd_t:s0"];
 
 /// AppArmor lets a domain use the sockets that end in its name.
 fn path(kind: char, domain: &Domain) -> PathBuf {
@@ -80,7 +81,8 @@ pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener>
     remove_if_there(socket)?;
     let bind = || std::os::unix::net::UnixListener::bind(socket);
     let labelled = || {
-        if let Err(error) = fs::write(NEXT_LABEL, LABEL) {
+        let set = |label| fs::write(NEXT_LABEL, label);
+        if let Err(error) = set(LABELS[0]).or_else(|_| set(LABELS[1])) {
             metrics::fallback("socket_label", &domain.name, error);
         }
         bind()
