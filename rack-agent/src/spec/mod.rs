@@ -148,8 +148,14 @@ pub struct Qemu {
 }
 
 impl Default for Qemu {
+    /// Red Hat's QEMU if the host has only that one.
     fn default() -> Self {
-        Self { binary: "/usr/bin/qemu-system-x86_64".into(), firmware: Vec::new() }
+        let [usual, red_hat] =
+            ["/usr/bin/qemu-system-x86_64", "/usr/libexec/qemu-kvm"].map(PathBuf::from);
+        Self {
+            binary: if !usual.exists() && red_hat.exists() { red_hat } else { usual },
+            firmware: Vec::new(),
+        }
     }
 }
 

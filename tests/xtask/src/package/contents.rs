@@ -1,6 +1,6 @@
 //! The packages, and the files of the repository that each one has.
 
-/// A Debian package.
+/// A package, for dpkg and for rpm.
 pub struct Package {
     /// Its name, and that of its `.control` in `tests/xtask/debian`.
     pub name: &'static str,
@@ -19,6 +19,7 @@ pub const PACKAGES: [Package; 3] = [
         name: "rackferry-agent",
         programs: &["rackferry-agent"],
         files: &[
+            ("docs/examples/firewalld/rackferry-agent.xml", "usr/lib/firewalld/services/"),
             ("docs/examples/systemd/rackferry-agent.service", "usr/lib/systemd/system/"),
             ("docs/examples/systemd/agent.toml", "usr/share/doc/rackferry-agent/examples/"),
             ("docs/examples/systemd/policy.toml", "usr/share/doc/rackferry-agent/examples/"),
@@ -37,6 +38,7 @@ pub const PACKAGES: [Package; 3] = [
                 "usr/share/doc/rackferry-coordinator/examples/",
             ),
             ("docs/examples/manager/virsh-driver", "usr/share/doc/rackferry-coordinator/examples/"),
+            ("docs/examples/firewalld/rackferry-coordinator.xml", "usr/lib/firewalld/services/"),
             ("docs/examples/systemd/rackferry-coordinator.service", "usr/lib/systemd/system/"),
             (
                 "docs/examples/systemd/rackferry.conf",

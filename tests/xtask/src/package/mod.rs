@@ -1,6 +1,7 @@
-//! `cargo xtask package`: Debian packages, each made by `dpkg-deb` from a staging folder.
+//! `cargo xtask package`: each package is staged once, and packed by `dpkg-deb` and `rpmbuild`.
 
 mod contents;
+mod rpm;
 mod stage;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,9 @@ use contents::{GUEST, PACKAGES, Package};
 
 /// The architectures of guests, as Debian and Rust name them.
 const GUESTS: [(&str, &str); 2] = [("amd64", setup::HOST), ("arm64", "aarch64-unknown-linux-gnu")];
+
+/// The .deb and the .rpm of a package.
+type Files = [PathBuf; 2];
 
 #[derive(Args)]
 pub struct Arguments {
@@ -50,11 +54,12 @@ pub struct Arguments {
 /// Builds the programs if there are none, and the packages.
 pub fn run(arguments: &Arguments) -> Result<()> {
     let out = arguments.out.clone().unwrap_or_else(|| target().join("package"));
+    setup::linter("rpm")?;
     if arguments.guest {
         return for_guests(&out);
     }
     let programs = arguments.programs.clone().map_or_else(build_programs, Ok)?;
-    for package in make(&programs, &out, &version()?)? {
+    for package in make(&programs, &out, &version()?)?.as_flattened() {
         println!("{}", package.display());
     }
     if arguments.programs.is_none() && !arguments.test && !arguments.machines {
@@ -97,20 +102,22 @@ fn for_guests(out: &Path) -> Result<()> {
             setup::for_arm64(triple).context("the package for arm64 guests cannot be built")?;
         }
         let program = setup::static_program(GUEST.name, triple, Some(&version))?;
-        println!("{}", make_guest(&program, out, &version, architecture)?.display());
+        for package in make_guest(&program, out, &version, architecture)? {
+            println!("{}", package.display());
+        }
     }
     Ok(())
 }
 
 /// Makes the packages for hosts; their files.
-fn make(programs: &Path, out: &Path, version: &str) -> Result<Vec<PathBuf>> {
+fn make(programs: &Path, out: &Path, version: &str) -> Result<Vec<Files>> {
     let architecture = quiet(Command::new("dpkg").arg("--print-architecture"))?;
     let one = |package| pack(package, programs, &empty_stage(out)?, version, architecture.trim());
     PACKAGES.iter().map(one).collect()
 }
 
-/// Makes the package for guests of an architecture; its file.
-fn make_guest(program: &Path, out: &Path, version: &str, architecture: &str) -> Result<PathBuf> {
+/// Makes the package for guests of an architecture; its files.
+fn make_guest(program: &Path, out: &Path, version: &str, architecture: &str) -> Result<Files> {
     let stage = empty_stage(out)?;
     for folder in ["usr/bin", "etc/rackferry-guest/hooks.d"] {
         fs::create_dir_all(stage.join(folder))?;
@@ -135,13 +142,14 @@ fn pack(
     stage: &Path,
     version: &str,
     architecture: &str,
-) -> Result<PathBuf> {
+) -> Result<Files> {
     package.stage(programs, stage, &[("Version", version), ("Architecture", architecture)])?;
     let file = stage.with_file_name(format!("{}_{version}_{architecture}.deb", package.name));
     let options = ["--root-owner-group", "-Zzstd", "-z3", "--build"];
     quiet(Command::new("dpkg-deb").args(options).args([stage, &file]))?;
+    let rpm = rpm::pack(package, stage, version, architecture)?;
     fs::remove_dir_all(stage)?;
-    Ok(file)
+    Ok([file, rpm])
 }
 
 /// The version of the workspace, and the commit: a later one is an upgrade.

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::contents::Package;
 use crate::run::{quiet, root};
@@ -13,6 +13,8 @@ use crate::run::{quiet, root};
 const MAINTAINER: &str = "Maintainer: The Rackferry developers <rackferry@localhost>";
 const COPYRIGHT: &str = "Licence: Apache-2.0, see /usr/share/common-licenses/Apache-2.0\n";
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
+/// That of RHEL 9, the oldest system that the packages are for.
+const GLIBC_MINOR_MAX: u32 = 34;
 
 impl Package {
     /// Puts everything into an empty folder; `fields` go into the control file beside its own.
@@ -90,6 +92,12 @@ fn add_program(program: &Path, name: &str, stage: &Path) -> Result<()> {
     };
     let binary = folder("usr/bin")?.join(name);
     quiet(Command::new("strip").arg("-o").args([&binary, program]))?;
+    let symbols = quiet(Command::new("nm").args(["--dynamic", "--undefined-only"]).arg(&binary))?;
+    let newer = too_new(&symbols);
+    ensure!(
+        newer.is_empty(),
+        "{name} would not run on glibc 2.{GLIBC_MINOR_MAX}: it needs {newer:?}"
+    );
     let pages = folder("usr/share/man/man1")?;
     quiet(Command::new(program).args(["man", "--out"]).arg(&pages))?;
     quiet(Command::new("gzip").args(["--recursive", "--best", "--no-name"]).arg(&pages))?;
@@ -102,6 +110,12 @@ fn add_program(program: &Path, name: &str, stage: &Path) -> Result<()> {
         fs::write(folder(place)?.join(file), script)?;
     }
     Ok(())
+}
+
+/// The symbols in a list of `nm` that need a newer glibc than [`GLIBC_MINOR_MAX`].
+pub(super) fn too_new(symbols: &str) -> Vec<&str> {
+    let minor = |it: &str| it.split_once("@GLIBC_2.")?.1.split('.').next()?.parse::<u32>().ok();
+    symbols.split_whitespace().filter(|it| minor(it) > Some(GLIBC_MINOR_MAX)).collect()
 }
 
 /// The packages of the libraries that programs are linked with, with the versions they need.

@@ -27,11 +27,17 @@ fn programs() -> Option<PathBuf> {
 }
 
 #[test]
+fn symbols_of_a_newer_glibc_are_found() {
+    let list = "U a@GLIBC_2.2.5\nU b@GLIBC_2.34\nU hypotf@GLIBC_2.35\nU c@GLIBC_2.9\nw d\n";
+    assert_eq!(stage::too_new(list), ["hypotf@GLIBC_2.35"]);
+}
+
+#[test]
 fn packages_are_whole_and_a_purge_leaves_nothing() {
     let Some(programs) = programs() else { return };
     let out = tempfile::tempdir().unwrap();
     let packages = make(&programs, out.path(), "1.0").unwrap();
-    for (package, file) in PACKAGES.iter().zip(&packages) {
+    for (package, [file, _]) in PACKAGES.iter().zip(&packages) {
         let list = quiet(Command::new("dpkg-deb").arg("--contents").arg(file)).unwrap();
         for program in package.programs {
             for path in [
@@ -55,9 +61,10 @@ fn packages_are_whole_and_a_purge_leaves_nothing() {
         return;
     }
     let guest = make_guest(&programs.join(GUEST.name), out.path(), "1.0", "amd64").unwrap();
+    make_guest(&programs.join(GUEST.name), &out.path().join("newer"), "2.0", "amd64").unwrap();
     let mut trial = Command::new("unshare");
     trial.args(["--mount", "--pid", "--fork", "sh", "-c", TRIAL, "trial"]);
-    quiet(trial.arg(out.path()).args(&packages).arg(guest)).unwrap();
+    quiet(trial.arg(out.path()).args(packages.as_flattened()).args(guest)).unwrap();
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn slurm() -> Result<()> {
     apt::install(&["slurmctld", "slurmd", "slurm-client"])
 }
 
-/// Installs a program for lints from the package of its name, unless the machine has it.
+/// Installs a program from the package of its name, unless the machine has it.
 pub fn linter(name: &str) -> Result<()> {
     if quiet(std::process::Command::new(name).arg("--version")).is_ok() {
         return Ok(());
@@ -161,7 +161,7 @@ pub fn run_lab_b() -> Result<()> {
 const GUESTS: [&str; 5] = ["build-essential", "iproute2", "ipxe-qemu", "seabios", "e2fsprogs"];
 
 /// What single tests run.
-const WITNESSES: [&str; 14] = [
+const WITNESSES: [&str; 15] = [
     "ovmf",
     // Power cuts that lose what was not flushed.
     "xfsprogs",
@@ -184,6 +184,7 @@ const WITNESSES: [&str; 14] = [
     "python3-jsonschema",
     // Our packages are installed for a test, with their units and users.
     "systemd",
+    "rpm",
 ];
 
 /// What the RDMA binding is built with.

@@ -16,7 +16,7 @@ use clap::Args;
 use crate::run::{cargo, quiet, root, run as run_command, step};
 use crate::setup::{libraries, linter, promtool};
 
-const SCRIPTS: [&str; 8] = [
+const SCRIPTS: [&str; 12] = [
     ".ci/run",
     "docs/examples/jobs/slurm",
     "docs/examples/manager/virsh-driver",
@@ -24,6 +24,10 @@ const SCRIPTS: [&str; 8] = [
     "tests/nova/install.sh",
     "tests/nova/qemu.sh",
     "tests/support/isolated.sh",
+    "tests/xtask/debian/no-vms",
+    "tests/xtask/debian/postinst",
+    "tests/xtask/debian/postrm",
+    "tests/xtask/debian/prerm",
     "tests/xtask/src/setup/workloads.sh",
 ];
 
