@@ -26,6 +26,17 @@ const HOSTS: [(&str, &str); 2] = [("r12-h01", "r12"), ("r13-h01", "r13")];
 const VMS: [&str; 2] = ["web-1", "web-2"];
 /// What is waited for comes within this, also where a dozen compilers run beside it.
 const WAIT: Duration = Duration::from_secs(300);
+/// Earlier manuals had this unit enabled. Containers have no clock of their own, so here it waits
+/// for our daemon instead: if that waits for it, the machine does not boot.
+const WAIT_FOR_THE_CLOCK: &str = "mkdir /etc/systemd/system/systemd-time-wait-sync.service.d
+cat >/etc/systemd/system/systemd-time-wait-sync.service.d/lab.conf <<END
+[Unit]
+ConditionVirtualization=
+[Service]
+ExecStart=
+ExecStart=sh -c 'until systemctl is-active rackferry-agent rackferry-coordinator; do sleep 1; done'
+END
+systemctl enable systemd-time-wait-sync";
 
 /// Folders with the packages to begin with, and with those to upgrade to.
 #[derive(Clone, Debug)]
@@ -62,18 +73,20 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<()> {
     site.remove()?;
     say("a site is made by hand, as docs/install.md says");
     site.install("old")?;
-    for machine in site.hosts.iter().chain([&site.desk]) {
-        site.follow(machine, "Wait for the clock")?;
-    }
     site.found()?;
-    VMS.iter().try_for_each(|vm| site.start_vm(vm))?;
+    site.start_vm(VMS[0])?;
+    site.start_without_scope(VMS[1])?;
     site.wait_guests(0)?;
     say("a host with VMs keeps its agent");
     site.keeps_its_vms()?;
     say("the first rack is evacuated while all agents are upgraded");
     site.evacuate_and_upgrade()?;
-    say("the empty host reboots");
-    site.hosts[0].reboot()?;
+    say("the empty host and the coordinator's reboot without a time server");
+    for machine in [&mut site.hosts[0], &mut site.desk] {
+        machine.run(WAIT_FOR_THE_CLOCK)?;
+        machine.reboot()?;
+        machine.run("systemctl is-active systemd-time-wait-sync")?;
+    }
     site.wait_connected()?;
     say("everything is removed");
     for vm in VMS {
@@ -235,6 +248,20 @@ impl<'a> Site<'a> {
         self.follow_with(&self.hosts[0], "Start a VM", [VMS[0], name]).map(drop)
     }
 
+    /// Leaves a VM in the agent's control group, as earlier agents did.
+    fn start_without_scope(&self, name: &str) -> Result<()> {
+        let first = &self.hosts[0];
+        first.run("mount --bind /bin/false /usr/bin/busctl")?;
+        self.start_vm(name)?;
+        first.run("systemctl restart rackferry-agent; umount /usr/bin/busctl")?;
+        self.wait_connected()?;
+        let metrics = first.run(
+            r#"bash -c 'exec 3<>/dev/tcp/127.0.0.1/9401; printf "GET /metrics HTTP/1.0\r\n\r\n" >&3; cat <&3'"#,
+        )?;
+        ensure!(metrics.contains("{kind=\"no_scope\"} 1\n"), "no fallback is counted: {metrics}");
+        Ok(())
+    }
+
     /// Waits until both guests have said something on a host since now.
     fn wait_guests(&self, host: usize) -> Result<()> {
         let logs = VMS.map(|vm| format!("/var/lib/rackferry/agent/vms/{vm}/serial.log"));
@@ -251,15 +278,18 @@ impl<'a> Site<'a> {
         let qemus = || first.run("pgrep --full '[-]name web-'");
         let before = qemus()?;
         self.follow(first, "A reboot ends the VMs of a host")?;
-        for line in [self.page.block("Remove a host", "sh")?, "reboot"] {
+        let purge = self.page.block("Remove a host", "sh")?;
+        for line in [purge, "reboot", &format!("systemctl stop rackferry-agent; {purge}")] {
             let said = first.refused(line)?;
             ensure!(said.contains("VMs run on this host: 2."), "{line}: {said}");
         }
         first.run("systemctl restart rackferry-agent")?;
+        let scopes = first.run("systemctl show --property=Slice --value 'rackferry-vm-*'")?;
+        ensure!(scopes.matches("machine.slice").count() == VMS.len(), "scopes are in {scopes}");
         // More often than systemd starts a service again by default.
         first.run(
             "until [ $(systemctl show --property=NRestarts --value rackferry-agent) -ge 7 ]; do \
-             systemctl kill --kill-whom=main --signal=KILL rackferry-agent || true; sleep 0.2; done",
+             systemctl kill --signal=KILL rackferry-agent || true; sleep 0.2; done",
         )?;
         ensure!(qemus()? == before, "VMs end with their agent");
         self.wait_connected()
@@ -274,6 +304,10 @@ impl<'a> Site<'a> {
             ensure!(evacuation.try_wait()?.is_none(), "the evacuation does not begin");
             let list = self.rackferry("migration list")?;
             Ok(list["migrations"].as_array().is_some_and(|moves| !moves.is_empty()))
+        })?;
+        wait("the target needs its agent", || {
+            let said = self.hosts[1].run("rackferry-agent check-removal 2>&1 || true")?;
+            Ok(said.contains("has an open migration"))
         })?;
         self.install_agents("new")?;
         ensure!(evacuation.try_wait()?.is_none(), "the VMs have moved before the upgrade");
@@ -290,7 +324,9 @@ impl<'a> Site<'a> {
             self.follow(host, "Remove a host")?;
         }
         self.follow(&self.desk, "Remove the coordinator")?;
+        self.desk.run("test -s /var/lib/rackferry-coordinator.purged.*/coordinator.redb")?;
         for machine in self.hosts.iter().chain([&self.desk]) {
+            self.follow(machine, "A purge keeps what may be the only copy")?;
             let left = machine.run(
                 "find / -xdev -name '*rackferry*' -not -path '/proc/*'; getent passwd rackferry || true; \
                  systemctl list-units --all --plain --no-legend 'rackferry*'; pidof rackferry-agent rackferry-coordinator qemu-system-x86_64 || true",
