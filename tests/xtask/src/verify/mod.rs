@@ -28,6 +28,10 @@ const SCRIPTS: [&str; 12] = [
     "tests/real/system.sh",
     "tests/src/libvirt/certify.sh",
     "tests/support/isolated.sh",
+    "tests/xtask/debian/no-vms",
+    "tests/xtask/debian/postinst",
+    "tests/xtask/debian/postrm",
+    "tests/xtask/debian/prerm",
     "tests/xtask/src/setup/workloads.sh",
 ];
 
