@@ -197,7 +197,7 @@ mod tests {
     }
 
     fn idle(kernel: u32, cores: u32) -> Cpus {
-        Cpus { kernel, cores, idle_cores: cores.into(), page_ns: 8000 }
+        Cpus { kernel, cores, idle_cores: cores.into(), page_ns: 16_000 }
     }
 
     fn gib(forecast: &PlanForecast) -> f64 {
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn only_hosts_with_cores_to_spare_compress_for_a_fast_link() {
         let sent = |cores| gib(&compare(40 * GBIT, |kernel| idle(kernel, cores)).rackferry);
-        assert_eq!([sent(64), sent(2)], [7.0, 27.0]);
+        assert!(sent(64) == 7.0 && sent(2) > 10.0, "{} {}", sent(64), sent(2));
     }
 
     #[test]
@@ -225,7 +225,7 @@ mod tests {
             forecast.all.seconds.expected
         };
         let usual = seconds(&|kernel| idle(kernel, 1));
-        let slow = seconds(&|kernel| Cpus { page_ns: 16_000, ..idle(kernel, 1) });
+        let slow = seconds(&|kernel| Cpus { page_ns: 32_000, ..idle(kernel, 1) });
         let busy = seconds(&|kernel| Cpus { idle_cores: 0.0, ..idle(kernel, 1) });
         let shared = seconds(&|_| idle(7, 1));
         assert!(

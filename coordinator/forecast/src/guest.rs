@@ -40,7 +40,8 @@ pub struct Guest {
     pub page_bytes: f64,
     /// What the guest writes.
     pub writes: Writes,
-    /// Cores of its host that compress its pages.
+    /// Cores of its host that compress its pages. Each counts for more if the hosts are slower than
+    /// the link, as it need only keep up with them.
     pub compressors: f64,
 }
 

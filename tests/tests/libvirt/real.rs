@@ -43,7 +43,8 @@ fn clients_notice_a_lost_connection() {
     let restore = |guest| hosts.restore(lab.host("a", 1), guest).unwrap();
     guests.iter().for_each(restore);
     let clients = Clients::start(&lab, guests, Load::Idle).unwrap();
-    guests.iter().inspect(|guest| hosts.remove(guest).unwrap()).for_each(restore);
+    guests.iter().for_each(|guest| hosts.remove(guest).unwrap());
+    guests.iter().for_each(restore);
     let errors = clients.finish().unwrap().errors;
     assert_eq!(errors.len(), guests.len(), "{errors:#?}");
 }

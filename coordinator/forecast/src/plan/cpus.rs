@@ -4,17 +4,18 @@
 use std::collections::BTreeMap;
 
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_fleet::{HostName, Survey};
+use rackferry_fleet::Survey;
 use rackferry_model::sample::Cpus;
 
-use crate::Measurements;
+use crate::{Measurements, Rates};
 
 /// What each of a migration's two hosts spends in QEMU, agent and kernel, in multiples of
-/// [`Cpus::page_ns`]. Fitted to `cargo xtask bench real`.
-const PER_PAGE: f64 = 2.0;
-const PER_ZERO_PAGE: f64 = 0.2;
-const PER_DISK_PAGE: f64 = 1.0;
-const PER_MIGRATION: f64 = 50_000.0;
+/// [`Cpus::page_ns`]. Their sum is fitted to `cargo xtask bench real --forecasts 6 --seed 100`;
+/// its parts are estimates.
+const PER_PAGE: f64 = 1.25;
+const PER_ZERO_PAGE: f64 = 0.1;
+const PER_DISK_PAGE: f64 = 0.6;
+const PER_MIGRATION: f64 = 30_000.0;
 /// The part of busy cores that the scheduler takes from guests for migrations.
 const TAKEN: f64 = 0.5;
 /// Cores of a host that QEMU and the sessions' own tasks keep from compressing.
@@ -53,10 +54,12 @@ fn available(cpus: &Cpus) -> f64 {
     cpus.idle_cores + (f64::from(cpus.cores) - cpus.idle_cores) * TAKEN
 }
 
-/// The cores that compress for each VM that leaves a host.
-pub(super) fn compressors(survey: &Survey, known: &impl Measurements, host: &HostName) -> f64 {
-    let cores = known.cpus(host).map_or(0.0, |cpus| f64::from(cpus.cores) - NOT_COMPRESSING);
-    (cores / f64::from(survey.limits.outgoing_per_host.max(1))).max(1.0)
+/// See [`crate::Guest::compressors`].
+pub(super) fn compressors(survey: &Survey, source: Option<Cpus>, rates: Rates) -> f64 {
+    let Some(cpus) = source else { return 1.0 };
+    let moves = f64::from(survey.limits.outgoing_per_host.max(1));
+    let cores = ((f64::from(cpus.cores) - NOT_COMPRESSING) / moves).max(1.0);
+    cores * (rates.link / rates.host.max(1.0)).max(1.0)
 }
 
 /// Lets every host be as fast as the largest one that has reported its cores. Smaller ones are then

@@ -27,7 +27,7 @@ pub fn core_bytes(
             // Contents are compressed for slow links only.
             let link = link_rate(survey, (&one.rack, rack), together);
             let rates = Rates { link, host: HOST_RATE };
-            let compressors = compressors(survey, contents, &one.source);
+            let compressors = compressors(survey, contents.cpus(&one.source), rates);
             let guest = Guest { compressors, ..Guest::known(memory_bytes, content, new_bytes) };
             let memory = forecast(&guest, rates, &one.manner.options).core_bytes.expected as u64;
             memory + one.disk_bytes

@@ -8,7 +8,7 @@ use rackferry_model::sample::MemorySample;
 use rackferry_planner::{Cost, Problem, Solution};
 
 use super::cpus::compressors;
-use crate::{Guest, Measurements};
+use crate::{Guest, Measurements, Rates};
 
 /// Of the contents that only one VM has, the part that does not cross if a VM before it has gone
 /// from the same host to the same host, for they are similar: what idle guests of one image save
@@ -23,13 +23,13 @@ const DISTINCT: Estimate = Estimate { expected: 0.85, low: 0.4, high: 1.0 };
 /// The error of a sample.
 const SAMPLED: Estimate = Estimate { expected: 1.0, low: 0.9, high: 1.1 };
 
-/// In the order of the survey. `links`: bytes per second of each.
+/// In the order of the survey.
 pub(super) fn guests(
     survey: &Survey,
     known: &impl Measurements,
     problem: &Problem,
     solution: &Solution,
-    links: &[f64],
+    rates: impl Fn(usize) -> Rates,
 ) -> Vec<Guest> {
     let follows = follows(survey, solution);
     let guest = |vm: usize| {
@@ -48,7 +48,8 @@ pub(super) fn guests(
             (None, Some(sample)) => Guest::sampled(memory_bytes, sample, DISTINCT),
             (None, None) => Guest::unknown(memory_bytes),
         };
-        let guest = Guest { compressors: compressors(survey, known, &one.source), ..guest };
+        let guest =
+            Guest { compressors: compressors(survey, known.cpus(&one.source), rates(vm)), ..guest };
         let Some((_, cost)) = scan.filter(|_| follows[vm] && options.dedup == Dedup::Rack) else {
             return guest;
         };
@@ -56,7 +57,7 @@ pub(super) fn guests(
             Compress::Off => guest,
             // Any link counts as short then.
             Compress::Always => guest.resembling(similar(cost), 0.0),
-            Compress::Zstd => guest.resembling(similar(cost), links[vm]),
+            Compress::Zstd => guest.resembling(similar(cost), rates(vm).link),
         }
     };
     (0..survey.leaving.len()).map(guest).collect()

@@ -42,6 +42,13 @@ pub enum Bottleneck {
     Hosts,
 }
 
+impl Bottleneck {
+    fn of(busiest: Option<&Busiest>, seconds: f64) -> Self {
+        let is_full = busiest.is_some_and(|link| link.seconds >= seconds * LINK_BOUND);
+        if is_full { Self::Link } else { Self::Hosts }
+    }
+}
+
 /// What is learned about separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
@@ -145,7 +152,7 @@ impl PlanForecast {
     ) -> Self {
         let ways = Ways::new(survey, known, problem, solution);
         let manners = survey.leaving.iter().map(|one| &one.manner);
-        let guests = guests::guests(survey, known, problem, solution, &ways.links);
+        let guests = guests::guests(survey, known, problem, solution, |vm| ways.rates(vm));
         let forecast = |(vm, manner): (usize, &Manner)| {
             let mut one = forecast(&guests[vm], ways.rates(vm), &manner.options);
             let Estimate { expected, low, high } = &mut one.core_bytes;
@@ -161,12 +168,7 @@ impl PlanForecast {
         let mut forecasts: Vec<Forecast> = manners.clone().enumerate().map(forecast).collect();
         let before = ways.all(&mut forecasts, solution);
         let busiest = ways.busiest(&forecasts);
-        let is_full = |link: &Busiest| link.seconds >= before.seconds.expected * LINK_BOUND;
-        let bottleneck = if busiest.as_ref().is_some_and(is_full) {
-            Bottleneck::Link
-        } else {
-            Bottleneck::Hosts
-        };
+        let bottleneck = Bottleneck::of(busiest.as_ref(), before.seconds.expected);
         let one = Class::Migration(dedup, bottleneck);
         for (one, cost) in forecasts.iter_mut().zip(&solution.costs) {
             let chance = cost.as_ref().map_or(0.0, |cost| cost.chance_bytes);

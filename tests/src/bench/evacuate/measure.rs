@@ -181,7 +181,9 @@ impl One {
         if self.kind == Kind::Qemu && self.vcpus.is_empty() {
             self.vcpus = vcpus(pid);
         }
-        let guest: Duration = self.vcpus.iter().filter_map(|stat| procs::cpu_of(stat).ok()).sum();
+        // The threads of virtual CPUs end before their QEMU.
+        let guest: Result<Duration> = self.vcpus.iter().map(|stat| procs::cpu_of(stat)).sum();
+        let Ok(guest) = guest else { return };
         // Without its virtual CPUs' share a figure would be the guest's too.
         let unknown = self.kind == Kind::Qemu && self.vcpus.is_empty();
         if let (Ok(all), false) = (procs::cpu_of(&format!("/proc/{pid}/stat")), unknown) {

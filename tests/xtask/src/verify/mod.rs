@@ -16,7 +16,7 @@ use clap::Args;
 use crate::run::{cargo, quiet, root, run as run_command, step};
 use crate::setup::{libraries, linter, promtool};
 
-const SCRIPTS: [&str; 12] = [
+const SCRIPTS: &[&str] = &[
     ".ci/run",
     "docs/examples/jobs/slurm",
     "docs/examples/manager/virsh-driver",
