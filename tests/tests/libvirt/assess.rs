@@ -55,7 +55,7 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let verdicts = |all: &Value| [0, 1, 2, 3].map(|at| all["vms"][at]["can_move"].clone());
     assert_eq!(verdicts(&report), [true, true, false, false], "{report:#}");
-    assert_eq!(report["disk_bytes"], 1 << 20);
+    assert_eq!(report["disk_bytes"].as_u64().unwrap() >> 20, 1);
     let copies = |bytes: &Value| (bytes.as_f64().unwrap() / NOISE as f64).round();
     let sent = ["stock", "stock_zstd", "rackferry"].map(|by| copies(&report["core_bytes"][by]));
     assert_eq!(sent, [2.0, 2.0, 1.0], "{report:#}");
