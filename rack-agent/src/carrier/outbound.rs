@@ -196,7 +196,7 @@ async fn find_qemu(passage: Arc<Passage>, to: SocketAddr) {
     let look = move || -> Result<bool> {
         let callers = Callers::to(to)?;
         let Some(qemu) = callers.qemu()? else { return Ok(false) };
-        passage.qemu.get_or_init(|| qemu).limit_unsent(&callers, UNSENT_BYTES)?;
+        passage.qemu.get_or_init(|| qemu).tune_sockets(&callers, UNSENT_BYTES)?;
         Ok(true)
     };
     let search = async {

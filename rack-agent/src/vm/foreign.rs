@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
 use std::{fs, io};
 
 use procfs::net::{TcpNetEntry, TcpState};
@@ -15,6 +16,8 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 use uuid::Uuid;
 
 use super::manager::unmanaged::{QEMUS, as_vm, name, runs_no_guest, value};
+
+const PROBE: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct ForeignQemu {
@@ -109,11 +112,15 @@ impl ForeignQemu {
             .collect()
     }
 
-    /// Its sockets to this address then take only so many unsent bytes.
-    pub fn limit_unsent(&self, callers: &Callers, bytes: u32) -> io::Result<()> {
+    /// Its sockets to this address then take only so many unsent bytes. They also probe their peer:
+    /// the last packet of a dead agent can be lost, and a paused QEMU would wait for ever.
+    pub fn tune_sockets(&self, callers: &Callers, bytes: u32) -> io::Result<()> {
         self.descriptors(&callers.all).into_iter().try_for_each(|number| {
             let socket = pidfd_getfd(&self.pidfd, number, PidfdGetfdFlags::empty())?;
-            socket2::SockRef::from(&socket).set_tcp_notsent_lowat(bytes)
+            let socket = socket2::SockRef::from(&socket);
+            let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
+            socket.set_tcp_keepalive(&probes)?;
+            socket.set_tcp_notsent_lowat(bytes)
         })
     }
 

@@ -69,6 +69,13 @@ fn strike(site: &mut Site, vm: Vm, (agent, signal, when): (&str, Signal, When)) 
         When::Copying => wait_copying(&mut both),
         When::Paused | When::Sent => both.reaches("pre-switchover").unwrap(),
     }
+    if when == When::Sent {
+        let mut sockets = std::process::Command::new("ss");
+        sockets.args(["-N", &lab.host("a", 1).namespace, "-tno", &format!("dport = :{DIVERTED}")]);
+        wait_until("QEMU would notice a dead agent whose last packet is lost", || {
+            String::from_utf8_lossy(&sockets.output().unwrap().stdout).contains("keepalive")
+        });
+    }
     let frozen = (when == When::Sent).then(|| Frozen::new(both.target.process.pid()).unwrap());
     if when == When::Sent {
         switch_over(&mut both);
