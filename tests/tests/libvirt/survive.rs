@@ -48,9 +48,12 @@ fn a_protected_domain_survives_crashes_but_not_its_operator() {
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
     let (mut hosts, mut site) = up(&lab, "");
-    // A host with KSM protects no other domains.
-    let unmerged = xml(&lab).replace("<os>", "<memoryBacking><nosharepages/></memoryBacking><os>");
-    hosts[0].start_xml(NAME, &unmerged).unwrap();
+    let mut domain = xml(&lab);
+    if hosts[0].machine().is_ok() {
+        // Untouched hosts run KSM, and so protect no other domains.
+        domain = domain.replace("<os>", "<memoryBacking><nosharepages/></memoryBacking><os>");
+    }
+    hosts[0].start_xml(NAME, &domain).unwrap();
     hosts[0].virsh(&["autostart", NAME]).unwrap();
     site.wait_listed(&[NAME]).unwrap();
     site.cli_json(&["protect", NAME, "--mode", "full"]).unwrap();
