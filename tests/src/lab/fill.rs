@@ -13,6 +13,8 @@ const PIECE: u64 = 1 << 20;
 /// splits it.
 const SPLIT: u64 = 2 << 30;
 const SPARED: u64 = 16 << 20;
+/// Until it boots, SeaBIOS runs just below the last 16 MiB.
+const SPARED_AT_END: u64 = 18 << 20;
 
 /// Fills the guest memory of `bytes` that QEMU `pid` has, except for what its firmware works with.
 /// Below `common` bytes all VMs get the same content, from there on one that is nowhere else.
@@ -59,7 +61,7 @@ fn fill_with(
 ) -> Result<()> {
     let ram = Ram::of(pid, bytes)?;
     let mut piece = vec![0u8; PIECE as usize];
-    for offset in (SPARED..used.min(bytes - SPARED)).step_by(PIECE as usize) {
+    for offset in (SPARED..used.min(bytes - SPARED_AT_END)).step_by(PIECE as usize) {
         if offset.abs_diff(SPLIT) >= SPARED {
             make(offset, &mut piece)?;
             ram.write(offset, &piece)?;

@@ -19,7 +19,7 @@ use crate::lab::vm::MACHINE;
 use crate::trials::faults::strike::qemus;
 use crate::trials::memory::of_device;
 
-/// MiB of a VM. `fill` leaves out 16 at both ends.
+/// MiB of a VM. `fill` leaves out the first 16 and the last 18.
 pub(super) const MEMORY_MIB: u64 = 96;
 /// Of it, up to here all VMs have the same.
 const COMMON_MIB: u64 = 72;
