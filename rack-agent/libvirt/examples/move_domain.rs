@@ -46,7 +46,7 @@ async fn main() {
     departure.shut().store(true, Ordering::SeqCst);
     let cookie = departure.perform(&leaves, &cookie).await.unwrap();
     println!("stream: {:?}", stream.await.unwrap());
-    println!("target: {:?}", arrival.finish(Some(cookie)).await);
+    println!("target: {:?}", arrival.finish(Some(cookie), async { false }).await);
     println!("source: {:?}", departure.moved().await);
     std::fs::remove_file(leaves).unwrap();
 }

@@ -291,6 +291,16 @@ impl<'a> Libvirt<'a> {
         Ok(())
     }
 
+    /// Stops the daemon: calls are taken, and not answered.
+    pub fn freeze_daemon(&self) -> Result<()> {
+        match &self.daemon {
+            Some(daemon) => daemon.signal(Signal::STOP),
+            None => {
+                self.machine()?.run("systemctl kill -s STOP --kill-whom=main libvirtd").map(drop)
+            }
+        }
+    }
+
     /// Kills the daemon, as a fault of its own would; its domains go on.
     pub fn kill_daemon(&mut self) {
         if let Some(machine) = &self.machine {

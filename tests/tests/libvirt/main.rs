@@ -357,8 +357,10 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -
     let source = departure.settle().await;
     let target = match &performed {
         // What the source's libvirt has said is lost with its agent: the target's does without.
-        Ok(_) if strike == Strike::SourceAtEnd => arrival.finish(None).await,
-        Ok(cookie) if source == Copy::Stopped => arrival.finish(Some(cookie.clone())).await,
+        Ok(_) if strike == Strike::SourceAtEnd => arrival.finish(None, async { false }).await,
+        Ok(cookie) if source == Copy::Stopped => {
+            arrival.finish(Some(cookie.clone()), async { false }).await
+        }
         _ => arrival.discard().await,
     };
     strike.falls([Strike::SourceAtEnd, Strike::TargetAtEnd], [from, to]);

@@ -2,7 +2,7 @@
 //! starts with its host, and has a change that waits for its next start.
 //!
 //! Invariant: it never runs twice; in the end it runs once, and its definition is whole, with
-//! autostart, on that host alone.
+//! autostart, on that host alone. The death of an agent or of libvirtd does not restart the guest.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -30,6 +30,8 @@ enum Fault {
     PowerCut,
     Agent,
     Libvirtd,
+    /// libvirtd dies with an unanswered Finish.
+    LibvirtdInFinish,
     Qemu,
 }
 
@@ -43,6 +45,7 @@ fn a_domain_with_autostart_runs_once_after_power_cuts() {
         (HANDED, SOURCE, Fault::PowerCut),
         (STOPPING, TARGET, Fault::PowerCut),
         (STOPPING, SOURCE, Fault::Agent),
+        (COMMITTING, TARGET, Fault::LibvirtdInFinish),
     ];
     run("a_domain_with_autostart_runs_once_after_power_cuts", &strikes);
 }
@@ -66,6 +69,14 @@ fn a_domain_with_autostart_runs_once_after_every_fault() {
 fn a_domain_outlives_its_targets_agent_at_the_handover() {
     let strikes = [(HANDED, TARGET, Fault::Agent); 20];
     run("a_domain_outlives_its_targets_agent_at_the_handover", &strikes);
+}
+
+#[test]
+#[ignore = "takes minutes: the kill must hit the moments around Finish"]
+fn a_domain_outlives_its_targets_libvirtd_at_the_handover() {
+    let strikes =
+        [(HANDED, TARGET, Fault::Libvirtd), (COMMITTING, TARGET, Fault::LibvirtdInFinish)];
+    run("a_domain_outlives_its_targets_libvirtd_at_the_handover", &strikes.repeat(5));
 }
 
 /// Gives the fallbacks that were taken; none if the test cannot run here.
@@ -99,6 +110,8 @@ fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
         }
         let [here, there] = &hosts;
         println!("{strike:?}: runs on {}; the operator did {steps:?}", here.host.name());
+        let may_restart = matches!(strike.2, Fault::PowerCut | Fault::Qemu);
+        assert!(may_restart || !steps.contains(&"vm destroy --force"), "{strike:?}");
         assert_eq!(here.virsh(&["dumpxml", "--inactive", NAME]).unwrap(), definition, "{strike:?}");
         wait_for(|| here.virsh(&["list", "--autostart", "--name"]).unwrap() == NAME);
         assert!(!there.folder().join(format!("etc/qemu/{NAME}.xml")).exists(), "{strike:?}");
@@ -173,6 +186,13 @@ fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault)
             host.kill_daemon();
             host.start_daemon().unwrap();
         }
+        Fault::LibvirtdInFinish => {
+            host.freeze_daemon().unwrap();
+            wait_for(|| lab.printed(&log)[before..].contains(HANDED));
+            std::thread::sleep(Duration::from_millis(300));
+            host.kill_daemon();
+            host.start_daemon().unwrap();
+        }
         // It may have ended with the move.
         Fault::Qemu => drop(pidfd_send_signal(qemu.expect("it has a QEMU"), Signal::KILL)),
     }
@@ -182,7 +202,7 @@ fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault)
 /// decide or start it, does what `rackferry doctor` advises; gives those steps.
 fn recover(site: &Site<'_>, hosts: &mut [Libvirt<'_>; 2], strike: Strike) -> Vec<&'static str> {
     let (deadline, mut steps) = (Instant::now() + CHECK, Vec::new());
-    let may_crash = matches!(strike.2, Fault::Qemu | Fault::Libvirtd);
+    let may_crash = strike.2 == Fault::Qemu;
     loop {
         // libvirtd 9.0 can crash when a migrating QEMU dies. On a real host systemd restarts it.
         if strike.2 == Fault::Qemu {

@@ -91,23 +91,43 @@ impl Arrival {
 
     /// Lets the domain run. Only if everything is loaded, and the source's copy is stopped for
     /// good. `cookie`: what [`super::Departure::perform`] gave, if that has come.
-    pub async fn finish(&mut self, cookie: Option<Cookie>) -> Copy {
+    ///
+    /// `withdrawal` is awaited only if libvirt is lost during the call. True: it has ended the copy
+    /// before that ran.
+    pub async fn finish(
+        &mut self,
+        cookie: Option<Cookie>,
+        withdrawal: impl Future<Output = bool>,
+    ) -> Copy {
         let cookie = cookie.unwrap_or_else(|| self.spare.clone());
-        self.end(TargetEvent::Go, &cookie).await
+        let mut step = self.begin(TargetEvent::Go);
+        if step == Some(Step::Finish) {
+            let mut outcome = self.call_finish(&cookie, false).await;
+            if outcome == TargetEvent::Lost && withdrawal.await {
+                outcome = TargetEvent::Withdrawn;
+            }
+            step = self.rules.handle(outcome);
+        }
+        self.settle(step).await
     }
 
     /// Kills the copy. Ends when it is gone.
     pub async fn discard(&mut self) -> Copy {
-        self.end(TargetEvent::Abort, &[]).await
+        let step = self.begin(TargetEvent::Abort);
+        self.settle(step).await
     }
 
-    async fn end(&mut self, event: TargetEvent, cookie: &[u8]) -> Copy {
-        let lost = self.client.is_closed().then_some(TargetEvent::Lost);
-        let mut step = self.rules.handle(lost.unwrap_or(event));
+    fn begin(&mut self, event: TargetEvent) -> Option<Step> {
+        self.rules.handle(if self.client.is_closed() { TargetEvent::Lost } else { event })
+    }
+
+    async fn settle(&mut self, mut step: Option<Step>) -> Copy {
         while let Some(next) = step {
             step = match next {
-                Step::Finish => self.call_finish(cookie, false).await,
-                Step::Discard => self.call_finish(cookie, true).await,
+                Step::Discard => {
+                    let outcome = self.call_finish(&[], true).await;
+                    self.rules.handle(outcome)
+                }
                 Step::End => {
                     self.tidy(call::destroy(&self.domain)).await;
                     Some(Step::Look)
@@ -129,7 +149,7 @@ impl Arrival {
         self.rules.copy()
     }
 
-    async fn call_finish(&mut self, cookie: &[u8], cancelled: bool) -> Option<Step> {
+    async fn call_finish(&mut self, cookie: &[u8], cancelled: bool) -> TargetEvent {
         let domain = &self.domain.name;
         let name = text("destination_name", domain.clone());
         let finish = call::finish(&name, cookie, self.flags, cancelled);
@@ -139,12 +159,12 @@ impl Arrival {
             Err(error) if !cancelled => warn!(domain, %error, "libvirt has not resumed the domain"),
             _ => debug!(domain, cancelled, ?finished, "finished"),
         }
-        self.rules.handle(match finished {
+        match finished {
             Ok(_) if !cancelled => TargetEvent::Finished,
             Err(Error::Lost { .. }) => TargetEvent::Lost,
             // Also a cancelled migration that ended in order: it always answers an error.
             Ok(_) | Err(_) => TargetEvent::Failed,
-        })
+        }
     }
 
     /// Removes something that libvirt may have removed meanwhile.

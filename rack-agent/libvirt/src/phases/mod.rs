@@ -180,6 +180,8 @@ pub enum TargetEvent {
     Failed,
     /// The connection that prepared the copy is lost.
     Lost,
+    /// The same during [`Step::Finish`], and QEMU was ended before its guest ran.
+    Withdrawn,
     /// In answer to [`Step::Look`]; None: there is no such domain.
     Seen(Option<DomainState>),
 }
@@ -222,8 +224,9 @@ impl Target {
                 self.may_run = false;
                 (Copy::Unknown, Some(Step::Look))
             }
-            (TargetEvent::Lost, Copy::Stopped | Copy::Unknown) => {
+            (TargetEvent::Lost | TargetEvent::Withdrawn, Copy::Stopped | Copy::Unknown) => {
                 self.held = false;
+                self.may_run &= event == TargetEvent::Lost;
                 (Copy::Unknown, Some(Step::Look))
             }
             (TargetEvent::Seen(standing), Copy::Unknown) => self.seen(standing),

@@ -173,6 +173,10 @@ impl World {
             if self.at_target == Some(Step::Finish) && self.there == Guest::Stands {
                 // It was told, and does it after all.
                 ends.push(Guest::Runs);
+                next.push(lost(&|w| {
+                    w.there = Guest::Dead;
+                    w.tell_target(TargetEvent::Withdrawn);
+                }));
             }
             next.extend(ends.into_iter().map(|there| {
                 lost(&|w| {
@@ -275,11 +279,15 @@ fn a_source_that_was_not_told_of_the_commit_runs_again() {
 #[test]
 fn a_copy_that_was_never_resumed_is_gone_however_it_ended() {
     let crashed = TargetEvent::Seen(Some(DomainState::Off(Reason::Other(3))));
-    for (first, copy) in [(TargetEvent::Abort, Copy::Gone), (TargetEvent::Go, Copy::Ended)] {
+    for (first, then, copy) in [
+        (TargetEvent::Abort, TargetEvent::Lost, Copy::Gone),
+        (TargetEvent::Go, TargetEvent::Lost, Copy::Ended),
+        (TargetEvent::Go, TargetEvent::Withdrawn, Copy::Gone),
+    ] {
         let mut target = Target::new(true);
-        for event in [first, TargetEvent::Lost, crashed] {
+        for event in [first, then, crashed] {
             target.handle(event);
         }
-        assert_eq!(target.copy(), copy, "{first:?}");
+        assert_eq!(target.copy(), copy, "{first:?} {then:?}");
     }
 }

@@ -19,6 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
 
+use super::withdrawal::withdraw;
 use super::{has_died, images, pid, sockets, variables};
 use crate::metrics;
 use crate::vm::state_dir::note;
@@ -137,6 +138,7 @@ impl Arriving {
         }
         let (arrival, cookie) = (held.arrival.take(), held.cookie.take());
         let (stage, dir, name) = (self.stage.clone(), self.dir.clone(), self.domain.name.clone());
+        let withdrawal = withdraw(self.domain.clone());
         stage.send_replace(Stage::Ending);
         tokio::spawn(async move {
             let Some(mut arrival) = arrival else { return };
@@ -144,7 +146,7 @@ impl Arriving {
             if cookie.is_none() && !is_backup() {
                 metrics::fallback("last_cookie", &name, "it has not come from the source");
             }
-            let copy = arrival.finish(cookie).await;
+            let copy = arrival.finish(cookie, withdrawal).await;
             // Else its source would wait for a person, though nothing is newer than what it has.
             if copy == Copy::Gone && note::make(&dir).is_ok() {
                 let_run.store(false, Ordering::SeqCst);

@@ -17,6 +17,7 @@ pub mod sockets;
 mod spec;
 mod user;
 mod variables;
+mod withdrawal;
 
 use std::fs;
 use std::path::{Path, PathBuf};
