@@ -2,6 +2,7 @@
 
 use rackferry_dedup_index::{DirtyWindow, EncodedSketch, Sketch, VmContent};
 use rackferry_fleet::VmName;
+use rackferry_model::sample::WINDOWS_MAX;
 use rackferry_proto::{
     convert::{Invalid, name},
     v1,
@@ -9,12 +10,9 @@ use rackferry_proto::{
 
 use crate::clock;
 
-/// The most windows in which a guest's writes were counted.
-const WINDOWS_LIMIT: usize = 8;
-
 /// What a VM's memory holds.
 pub fn vm_content(message: v1::VmContent) -> Result<(VmName, VmContent), Invalid> {
-    if message.dirty_windows.len() > WINDOWS_LIMIT {
+    if message.dirty_windows.len() > WINDOWS_MAX {
         return Err(Invalid("dirty_windows"));
     }
     let windows = message
@@ -101,7 +99,7 @@ mod tests {
         assert_eq!(refused(|bad| bad.distinct_pages = 7), Invalid("pages"));
         assert_eq!(refused(|bad| bad.zero_pages = u64::MAX), Invalid("pages"));
         let windows = |bad: &mut v1::VmContent| {
-            bad.dirty_windows = vec![v1::DirtyWindow::default(); WINDOWS_LIMIT + 1];
+            bad.dirty_windows = vec![v1::DirtyWindow::default(); WINDOWS_MAX + 1];
         };
         assert_eq!(refused(windows), Invalid("dirty_windows"));
         let cut = |bad: &mut v1::VmContent| bad.sketch.as_mut().unwrap().tokens.truncate(1);

@@ -77,6 +77,32 @@ struct Known {
     samples: u32,
     /// When the last of them was; none if the next one is due at once.
     sampled: Option<Instant>,
+    /// Why the last sample failed.
+    failure: Option<anyhow::Error>,
+}
+
+impl Known {
+    /// Takes one step of a sample, and keeps what is known then for the coordinator.
+    fn sample(
+        &mut self,
+        contents: &Contents,
+        memory: &Offered,
+        step: impl FnOnce(&GuestMemory) -> anyhow::Result<Sampling>,
+    ) {
+        self.sampling = None;
+        let Some(guest) = memory.memory.upgrade() else { return };
+        // Reads also fail when QEMU ends, so a failure counts only once its VM has outlived it.
+        if let Some(error) = self.failure.take() {
+            metrics::fallback("not_sampled", &memory.vm, format!("{error:#}"));
+        }
+        match step(&guest) {
+            Ok(sampling) => {
+                contents.put_sample(&memory.vm, sampling.sample());
+                self.sampling = Some(sampling);
+            }
+            Err(error) => self.failure = Some(error),
+        }
+    }
 }
 
 struct Scanner {
@@ -135,8 +161,7 @@ impl Scanner {
         let _inside = handle.enter();
         loop {
             let looked = Instant::now();
-            let has_failed =
-                self.memories.iter().any(|(_, it)| it.sampled.is_some() && it.sampling.is_none());
+            let has_failed = self.memories.iter().any(|(_, known)| known.failure.is_some());
             let may_hurry = !self.guests.is_moving() && self.budget.has_credit(self.now());
             self.contents.set_quick(may_hurry && !has_failed);
             if let Some(rack) = self.peers.rack().cloned()
@@ -227,7 +252,7 @@ impl Scanner {
         self.sampled = Instant::now();
         known.sampled = Some(self.sampled);
         known.samples += 1;
-        known.sampling = publish(&self.contents, memory, Sampling::begin);
+        known.sample(&self.contents, memory, Sampling::begin);
         true
     }
 
@@ -247,7 +272,7 @@ impl Scanner {
             let Some(mut sampling) = known.sampling.take_if(|it| it.is_due()) else { continue };
             let start = CpuMoment::now();
             let read = |guest: &GuestMemory| sampling.read_again(guest).map(|()| sampling);
-            known.sampling = publish(&self.contents, memory, read);
+            known.sample(&self.contents, memory, read);
             self.budget.spend(now, start.elapsed(), known.samples == 1);
         }
     }
@@ -301,19 +326,6 @@ impl Scanner {
             self.contents.put(&memory.vm, content);
         }
     }
-}
-
-/// Takes one step of a sample, and keeps what is known then for the coordinator.
-fn publish(
-    contents: &Contents,
-    memory: &Offered,
-    step: impl FnOnce(&GuestMemory) -> anyhow::Result<Sampling>,
-) -> Option<Sampling> {
-    // Reads fail when QEMU ends. A plan counts the VMs that it knows nothing of.
-    let failed = |error: &anyhow::Error| debug!(vm = memory.vm, "not sampled: {error:#}");
-    let sampling = step(&*memory.memory.upgrade()?).inspect_err(failed).ok()?;
-    contents.put_sample(&memory.vm, sampling.sample());
-    Some(sampling)
 }
 
 /// A byte of a digest that is not [`ZERO`].
