@@ -28,7 +28,7 @@ Requires(post,preun,postun): systemd
 %install
 cp -a "%{rf_stage}/." "%{buildroot}"
 cd "%{buildroot}"
-rm -rf DEBIAN etc/molly-guard usr/share/doc/*/copyright
+rm -rf DEBIAN etc/molly-guard
 [ ! -d usr/share/zsh ] || mv usr/share/zsh/vendor-completions usr/share/zsh/site-functions
 find . ! -type d -printf '"/%%P"\n' -o -path '*/rackferry*' -printf '%%%%dir "/%%P"\n' >"%{_builddir}/files"
 

@@ -15,7 +15,7 @@ const IMPURE: &str = "binary(stream_replay) | test(/browser::|simgrid/)";
 pub fn run() -> Result<()> {
     verify::consistency()?;
     verify::lints()?;
-    setup::nextest()?;
+    setup::tools::NEXTEST.install()?;
     let mut tests = cargo(["nextest", "run", "--cargo-quiet", "-E", &format!("not ({IMPURE})")]);
     for package in pure_crates()? {
         tests.args(["--package", &package]);

@@ -35,7 +35,7 @@ pub struct Arguments {
 /// are asked for.
 pub fn run(arguments: &Arguments) -> Result<()> {
     step("set-up", if arguments.long { setup::for_long_tests } else { setup::for_tests })?;
-    setup::nextest()?;
+    setup::tools::NEXTEST.install()?;
     // This builds the daemons, too, with assertions.
     let build = ["test", "--workspace", "--no-run", "--quiet"];
     step("building the tests", || run_command(&mut cargo(build)))?;

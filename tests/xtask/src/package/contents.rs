@@ -6,6 +6,8 @@ pub struct Package {
     pub name: &'static str,
     /// Its programs, with their man pages and completions.
     pub programs: &'static [&'static str],
+    /// The crates that its programs are built from.
+    pub crates: &'static [&'static str],
     /// Files and folders of the repository, and where they go; a place that ends with `/` is a
     /// folder.
     pub files: &'static [(&'static str, &'static str)],
@@ -18,6 +20,7 @@ pub const PACKAGES: [Package; 3] = [
     Package {
         name: "rackferry-agent",
         programs: &["rackferry-agent"],
+        crates: &["rackferry-agent"],
         files: &[
             ("docs/examples/firewalld/rackferry-agent.xml", "usr/lib/firewalld/services/"),
             ("docs/examples/systemd/rackferry-agent.service", "usr/lib/systemd/system/"),
@@ -32,6 +35,7 @@ pub const PACKAGES: [Package; 3] = [
     Package {
         name: "rackferry-coordinator",
         programs: &["rackferry-coordinator"],
+        crates: &["rackferry-coordinator"],
         files: &[
             (
                 "docs/examples/manager/access-rules.json",
@@ -54,6 +58,7 @@ pub const PACKAGES: [Package; 3] = [
     Package {
         name: "rackferry",
         programs: &["rackferry", "rackferry-sim"],
+        crates: &["rackferry", "rackferry-traffic"],
         files: &[
             // The manual as it lies here: its links lead from one page to the other.
             ("README.md", "usr/share/doc/rackferry/"),
@@ -71,6 +76,7 @@ pub const PACKAGES: [Package; 3] = [
 pub const GUEST: Package = Package {
     name: "rackferry-guest",
     programs: &[],
+    crates: &["rackferry-guest"],
     files: &[
         ("docs/examples/systemd/rackferry-guest.service", "usr/lib/systemd/system/"),
         ("docs/examples/systemd/rackferry-guest.conf", "usr/lib/sysusers.d/"),

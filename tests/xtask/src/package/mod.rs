@@ -1,6 +1,7 @@
 //! `cargo xtask package`: each package is staged once, and packed by `dpkg-deb` and `rpmbuild`.
 
 mod contents;
+mod notices;
 mod rpm;
 mod stage;
 #[cfg(test)]

@@ -8,10 +8,10 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use super::contents::Package;
+use super::notices;
 use crate::run::{quiet, root};
 
 const MAINTAINER: &str = "Maintainer: The Rackferry developers <rackferry@localhost>";
-const COPYRIGHT: &str = "Licence: Apache-2.0, see /usr/share/common-licenses/Apache-2.0\n";
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 /// That of RHEL 9, the oldest system that the packages are for.
 const GLIBC_MINOR_MAX: u32 = 34;
@@ -31,7 +31,7 @@ impl Package {
         }
         let about = stage.join("usr/share/doc").join(self.name);
         fs::create_dir_all(&about)?;
-        fs::write(about.join("copyright"), COPYRIGHT)?;
+        fs::write(about.join("copyright"), notices::of(self.crates)?)?;
         if self.service && !self.programs.is_empty() {
             fs::create_dir_all(stage.join("etc/rackferry"))?;
         }

@@ -10,12 +10,12 @@ mod kernel;
 mod lab_b;
 mod libvirt;
 mod machines;
-mod nextest;
 mod nova;
 pub mod promtool;
 mod qemu;
 mod real;
 mod stamp;
+pub mod tools;
 mod workloads;
 
 use anyhow::{Context, Result, ensure};
@@ -26,7 +26,6 @@ use rackferry_tests::real::{GUESTS as REAL_GUESTS, SMALL};
 use crate::run::quiet;
 pub use guest::{HOST, static_program};
 pub use machines::hypervisor;
-pub use nextest::nextest;
 use stamp::Stamp;
 
 #[derive(Args)]

@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use crate::run::{cargo, quiet, root, run as run_command, step};
-use crate::setup::{libraries, linter, promtool};
+use crate::setup::{libraries, linter, promtool, tools};
 
 const SCRIPTS: &[&str] = &[
     ".ci/run",
@@ -37,7 +37,7 @@ const SCRIPTS: &[&str] = &[
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Check licences and advisories too; needs cargo-deny and the network.
+    /// Check security advisories too; needs the network.
     #[arg(long)]
     deny: bool,
     /// Only what needs no compiler: docs against code, and unused dependencies.
@@ -45,7 +45,7 @@ pub struct Arguments {
     docs: bool,
 }
 
-/// Docs against code, format, lints, documentation and, if asked for, dependencies.
+/// Docs against code, format, lints, documentation and dependencies.
 pub fn run(arguments: &Arguments) -> Result<()> {
     consistency()?;
     let promtool = promtool::ready()?;
@@ -60,10 +60,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     lints()?;
     let doc = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
     step("rustdoc", || run_command(cargo(doc).env("RUSTDOCFLAGS", "-D warnings")))?;
-    if arguments.deny {
-        run_command(&mut cargo(["deny", "--workspace", "check"]))?;
-    }
-    Ok(())
+    tools::DENY.install()?;
+    let mut deny = cargo(["deny", "--workspace", "check", "licenses", "bans", "sources"]);
+    quiet(deny.args(arguments.deny.then_some("advisories"))).map(drop)
 }
 
 /// tsc, with the types of docs/openapi.json, and eslint.
