@@ -54,9 +54,7 @@ fn main() -> ExitCode {
         match args.command {
             None => runtime.block_on(serve(config()?, Policy::beside(&args.config)?)),
             Some(Command::Vm(command)) => runtime.block_on(order::give(&config()?, command)),
-            Some(Command::CheckRemoval) => {
-                runtime.block_on(async { removal::check(&args.config, config()) })
-            }
+            Some(Command::CheckRemoval) => runtime.block_on(async { removal::check(&args.config) }),
             Some(Command::Join { token }) => {
                 runtime.block_on(enrol::join(&config()?, &token.parse()?))
             }

@@ -100,7 +100,7 @@ impl Precedence {
         let Some(nice) = self.checked(NICE, process.nice()) else { return };
         self.before = Some(nice);
         self.each_weight(Weight::raise);
-        if let Some(note) = self.note.as_ref().filter(|_| nice != nice.all(0)) {
+        if let Some(note) = self.note.as_ref().filter(|_| nice.needs_note()) {
             self.checked(note, fs::write(note, serde_json::json!(nice).to_string()));
         }
         if nice.threads > FIRST {
@@ -145,7 +145,7 @@ impl Precedence {
         if usual.threads > FIRST {
             self.checked(NICE, process.change(usual.all(FIRST), usual));
         }
-        if let Some(note) = self.note.as_ref().filter(|_| usual != usual.all(0)) {
+        if let Some(note) = self.note.as_ref().filter(|_| usual.needs_note()) {
             self.checked(note, fs::remove_file(note));
         }
     }
@@ -176,6 +176,11 @@ fn weight_of(pid: u32) -> Option<Weight> {
 }
 
 impl Nice {
+    /// 0 is assumed without a note; [`FIRST`] comes from an earlier session, which has its own.
+    fn needs_note(self) -> bool {
+        self != self.all(0) && self.threads != FIRST
+    }
+
     fn all(self, nice: i32) -> Self {
         Self { threads: nice, session: self.session.map(|_| nice) }
     }
@@ -357,6 +362,8 @@ mod tests {
         assert_eq!(sleeper.nice().threads, 5);
         let folder = tempfile::tempdir().expect("a folder");
         let noting = || Precedence::of(Some(sleeper.0.id())).noting(folder.path().join("nice"));
+        // The second session begins while the VM still catches up.
+        std::mem::ManuallyDrop::new(noting()).begin();
         std::mem::ManuallyDrop::new(noting()).begin();
         assert_eq!(sleeper.nice().threads, FIRST);
         noting().end_of_before();

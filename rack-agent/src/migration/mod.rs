@@ -9,7 +9,7 @@ pub(crate) mod console;
 pub(crate) mod convert;
 pub(crate) mod domains;
 pub(crate) mod group;
-pub(crate) mod hooks;
+pub mod hooks;
 pub mod inputs;
 pub(crate) mod moves;
 mod pipelines;

@@ -82,13 +82,13 @@ pub(super) fn outer_pid(init: Pid, inner: &str) -> Result<Pid> {
 }
 
 /// Keeps KSM on, as Ubuntu's hosts have it. A shell restores the setting when its input closes, so
-/// also if we are killed.
+/// also if we are killed. A second run waits for the first.
 #[derive(Debug)]
 pub struct Ksm(Child);
 
 impl Ksm {
     pub fn on() -> Result<Self> {
-        let hold = "trap '' INT TERM HUP; was=$(cat $0); echo 1 >$0; echo; cat; echo $was >$0";
+        let hold = "trap '' INT TERM HUP; exec 9<$0; flock 9; was=$(cat $0); echo 1 >$0; echo; cat; echo $was >$0";
         let mut shell = Command::new("sh");
         shell.args(["-ec", hold, "/sys/kernel/mm/ksm/run"]);
         let mut ksm = Self(shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);

@@ -84,6 +84,14 @@ pub struct Hooks {
     open: Mutex<Open>,
 }
 
+/// How many migrations still wait for their last call.
+pub fn pending(state_dir: &Path) -> io::Result<usize> {
+    match fs::read_dir(state_dir.join(FOLDER)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        notes => notes?.map(|note| Ok(usize::from(note?.file_name() != RUNNING))).sum(),
+    }
+}
+
 impl Hooks {
     /// Reads what an earlier agent has left to do.
     pub fn open(settings: Option<&Settings>, state_dir: &Path) -> Self {

@@ -153,6 +153,8 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     if let Some(process) = process.as_ref().filter(|_| !status.attached) {
         scope::for_vm(name, process.id().pid).await;
     }
+    // Before the monitor is needed, which may not answer for long.
+    precedence::of(name, dir, process.as_ref().map(|process| process.id().pid)).end_of_before();
     let connected = tokio::select! {
         connected = connect(inner, &spec, dir, &status) => connected?,
         () = gone(process.as_ref()) => return Ok(Found::Dead(status)),
@@ -162,9 +164,6 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
         process = process_behind(qmp)?;
     }
     let id = process.as_ref().map(|process| process.id().clone());
-    if let Some(id) = &id {
-        precedence::of(name, dir, Some(id.pid)).end_of_before();
-    }
     // Its own word: an agent of an earlier version has not written it down. Of a VM of others
     // nothing follows from it.
     let uid = process.as_ref().filter(|_| !status.attached).and_then(QemuProcess::other_uid);
