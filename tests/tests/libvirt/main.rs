@@ -302,6 +302,25 @@ fn status(site: &Site<'_>, id: &str) -> Value {
     serde_json::from_slice(&status.stdout).unwrap()
 }
 
+#[tokio::test]
+async fn a_closed_connection_leaves_no_error_in_libvirts_log() {
+    if !libvirt::is_here("a_closed_connection_leaves_no_error_in_libvirts_log") {
+        return;
+    }
+    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let host = Libvirt::start(&lab, lab.host("a", 1)).unwrap();
+    let errors = || lab.printed("libvirtd-a-1").matches("End of file").count();
+    for _ in 0..10 {
+        Client::connect(&host.socket()).await.unwrap();
+    }
+    // The one error that shows that libvirt does log them.
+    drop(std::os::unix::net::UnixStream::connect(host.socket()).unwrap());
+    wait_for(|| errors() > 0);
+    assert_eq!(errors(), 1);
+    drop(host);
+    lab.down().unwrap();
+}
+
 fn has_ended(site: &Site<'_>, id: &str) -> bool {
     status(site, id)["ended_unix_ms"].as_u64().is_some_and(|at| at > 0)
 }

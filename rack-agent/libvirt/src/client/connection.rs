@@ -61,6 +61,11 @@ impl Waiting {
         Some(waits)
     }
 
+    /// The connection lives, and no call waits for its answer.
+    pub(super) fn is_idle(&self) -> bool {
+        self.calls().as_ref().is_some_and(HashMap::is_empty)
+    }
+
     /// From now on a silent daemon is asked whether it lives.
     pub(super) fn ask_for_life(&self) {
         self.asks_for_life.store(true, Ordering::Relaxed);

@@ -6,9 +6,12 @@ mod error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use tokio::net::UnixStream;
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::wire::{Call, Domain, DomainState, Event, Fault, Header, Kind, Packet, call};
@@ -21,6 +24,7 @@ pub use error::Error;
 pub const SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"];
 /// The driver of system-wide QEMU domains.
 const URI: &str = "qemu:///system";
+const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
 /// A connection. Clones share it; it closes with the last of them, and libvirt ends what depends on
 /// it.
@@ -37,7 +41,35 @@ struct Shared {
     packets: mpsc::Sender<Outgoing>,
     events: broadcast::Receiver<Event>,
     closed: watch::Receiver<Option<Arc<str>>>,
-    _tasks: [AbortOnDropHandle<()>; 2],
+    tasks: Vec<AbortOnDropHandle<()>>,
+}
+
+impl Shared {
+    /// A call's packet, and where its answer will come; none if the connection is lost.
+    fn register<A>(&self, call: &Call<A>) -> Option<(Packet, oneshot::Receiver<Packet>)> {
+        let serial = self.serial.fetch_add(1, Ordering::Relaxed);
+        let Call { program, procedure, .. } = *call;
+        let header = Header { program, procedure, kind: Kind::Call, serial, failed: false };
+        Some((Packet { header, payload: call.arguments.clone() }, self.waiting.add(serial)?))
+    }
+}
+
+impl Drop for Shared {
+    /// libvirt logs an error for a connection that ends unannounced. With an abandoned call it still
+    /// ends at once, so that the call is not sent late.
+    fn drop(&mut self) {
+        if self.waiting.is_idle()
+            && let Ok(runtime) = Handle::try_current()
+            && let Some((packet, answer)) = self.register(&call::close())
+            && self.packets.try_send((packet, None)).is_ok()
+        {
+            let open = (self.packets.clone(), std::mem::take(&mut self.tasks));
+            runtime.spawn(async move {
+                let _open = open;
+                timeout(CLOSE_WITHIN, answer).await
+            });
+        }
+    }
 }
 
 impl Client {
@@ -64,7 +96,7 @@ impl Client {
                 packets: connection.packets,
                 events: connection.events,
                 closed: connection.closed,
-                _tasks: connection.tasks,
+                tasks: connection.tasks.into(),
             }),
         };
         // 0: no proof is asked for.
@@ -98,12 +130,8 @@ impl Client {
         attachment: Option<Attachment>,
     ) -> Result<A, Error> {
         let shared = &self.shared;
-        let serial = shared.serial.fetch_add(1, Ordering::Relaxed);
-        let (program, procedure, kind) = (call.program, call.procedure, Kind::Call);
-        let header = Header { program, procedure, kind, serial, failed: false };
         let lost = || self.lost(call.name);
-        let answer = shared.waiting.add(serial).ok_or_else(lost)?;
-        let packet = Packet { header, payload: call.arguments.clone() };
+        let (packet, answer) = shared.register(&call).ok_or_else(lost)?;
         shared.packets.send((packet, attachment)).await.map_err(|_| lost())?;
         let Packet { header, payload } = answer.await.map_err(|_| lost())?;
         let unclear = |source| Error::Answer { call: call.name, source };

@@ -85,6 +85,12 @@ pub fn open(uri: &str) -> Call<()> {
     call("ConnectOpen", 1, none().some_string(Some(uri)).u32(0), nothing)
 }
 
+/// Announces the end of the connection.
+#[must_use]
+pub fn close() -> Call<()> {
+    call("ConnectClose", 2, none(), nothing)
+}
+
 /// Whether the daemon takes part in keepalive. From then on it asks, too.
 #[must_use]
 pub fn supports_keep_alive() -> Call<bool> {

@@ -1,6 +1,7 @@
 //! The sockets by which the streams of domains pass the agent. Their folder, names and label are
 //! those that libvirt's rules for AppArmor and SELinux admit.
 
+use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown, lchown};
 use std::path::{Path, PathBuf};
 use std::{fs, io, thread};
@@ -81,7 +82,10 @@ pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener>
     remove_if_there(socket)?;
     let bind = || std::os::unix::net::UnixListener::bind(socket);
     let labelled = || {
-        let set = |label| fs::write(NEXT_LABEL, label);
+        // Not `fs::write`: SELinux audits the attempt to create the file.
+        let set = |label: &str| {
+            fs::File::options().write(true).open(NEXT_LABEL)?.write_all(label.as_bytes())
+        };
         if let Err(error) = set(LABELS[0]).or_else(|_| set(LABELS[1])) {
             metrics::fallback("socket_label", &domain.name, error);
         }
