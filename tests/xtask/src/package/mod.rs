@@ -13,6 +13,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use rackferry_tests::image;
 use rackferry_tests::lab::accel::Accel;
 use rackferry_tests::trials::packages::{self, Options};
 
@@ -47,6 +48,10 @@ pub struct Arguments {
     /// Needs root.
     #[arg(long, conflicts_with = "test")]
     machines: bool,
+    /// Then migrate a domain between two emulated machines that enforce Debian's SELinux policy.
+    /// Needs root.
+    #[arg(long, conflicts_with_all = ["guest", "machines"])]
+    selinux: bool,
     /// QEMU accelerator of the machines' guests: tcg or kvm.
     #[arg(long, default_value_t, requires = "test")]
     accel: Accel,
@@ -60,15 +65,20 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return for_guests(&out);
     }
     let programs = arguments.programs.clone().map_or_else(build_programs, Ok)?;
-    for package in make(&programs, &out, &version()?)?.as_flattened() {
+    let made = make(&programs, &out, &version()?)?;
+    for package in made.as_flattened() {
         println!("{}", package.display());
     }
-    if arguments.programs.is_none() && !arguments.test && !arguments.machines {
+    if arguments.programs.is_none() && !arguments.test && !arguments.machines && !arguments.selinux
+    {
         for_guests(&out)?;
     }
     if arguments.test {
         setup::for_machines()?;
         try_out(&programs, &out, arguments.accel)?;
+    }
+    if arguments.selinux {
+        under_selinux(&made)?;
     }
     if arguments.machines {
         setup::for_machines()?;
@@ -84,6 +94,17 @@ fn try_out(programs: &Path, new: &Path, accel: Accel) -> Result<()> {
     make(programs, old.path(), "0.0.1")?;
     let options = Options { old: old.path().into(), new: new.into(), accel };
     packages::run(&options, &mut |line| println!("{line}"))
+}
+
+fn under_selinux(packages: &[Files]) -> Result<()> {
+    let (machine, qemu) = (setup::for_selinux()?, image::Qemu::V10_0);
+    // All that it starts, mounts and connects ends with these namespaces.
+    let mut trial = Command::new("unshare");
+    trial.args(["--net", "--pid", "--kill-child", "--mount-proc"]);
+    trial.arg(root().join("tests/selinux/trial.sh")).args([machine, image::lab_b_kernel()]);
+    let firmware = qemu.firmware().into_iter().map(|folder| format!(" -L {}", folder.display()));
+    trial.env("QEMU", format!("{}{}", qemu.binary().display(), firmware.collect::<String>()));
+    run_command(trial.args(packages.iter().map(|[deb, _]| deb)))
 }
 
 /// Builds everything that packages have; the folder.

@@ -82,3 +82,11 @@ fn a_site_is_made_upgraded_and_removed_as_the_manual_says() {
     make(&programs, packages.path(), "1.0").unwrap();
     try_out(&programs, packages.path(), Accel::Tcg).unwrap();
 }
+
+#[test]
+#[ignore = "boots two emulated machines"]
+fn a_domain_migrates_under_selinux() {
+    let Some(programs) = programs().filter(|_| runs_here("selinux")) else { return };
+    let packages = tempfile::tempdir().unwrap();
+    under_selinux(&make(&programs, packages.path(), "1.0").unwrap()).unwrap();
+}

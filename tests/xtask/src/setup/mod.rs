@@ -14,6 +14,7 @@ mod nova;
 pub mod promtool;
 mod qemu;
 mod real;
+mod selinux;
 mod stamp;
 pub mod tools;
 mod workloads;
@@ -91,6 +92,7 @@ pub fn for_long_tests() -> Result<()> {
     nova::install()?;
     machines::build()?;
     workloads::build()?;
+    for_selinux()?;
     lab_b::build()
 }
 
@@ -149,6 +151,12 @@ pub fn for_nova() -> Result<()> {
 pub fn for_machines() -> Result<()> {
     for_guests()?;
     machines::build()
+}
+
+/// Makes an emulated machine with SELinux; its folder.
+pub fn for_selinux() -> Result<std::path::PathBuf> {
+    for_hosts()?;
+    selinux::build()
 }
 
 /// Provides untouched hosts, a newer libvirt, and the modular daemons.

@@ -26,6 +26,8 @@ const SCRIPTS: &[&str] = &[
     "tests/real/data.sh",
     "tests/real/files/usr/local/bin/build-jobs",
     "tests/real/system.sh",
+    "tests/selinux/disk.sh",
+    "tests/selinux/trial.sh",
     "tests/src/libvirt/certify.sh",
     "tests/support/isolated.sh",
     "tests/xtask/debian/no-vms",
