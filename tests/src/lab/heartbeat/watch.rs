@@ -15,7 +15,7 @@ use super::{SERIAL, Shared};
 use crate::lab::netns;
 use crate::lab::topology::Host;
 
-/// A new QEMU is heard this late at most; a VM that moves is started long before it runs.
+/// A new QEMU is usually heard this late; a VM that moves is started long before it runs.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// A connection to one QEMU's serial line.
@@ -34,13 +34,15 @@ pub(super) fn run(host: &Host, shared: &Arc<Shared>) {
     // The socket's inode tells a QEMU from the one of the same name before it.
     let mut known = BTreeSet::new();
     while !shared.stop.load(Ordering::Relaxed) {
+        let began = Instant::now();
         let table = std::fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
         for (inode, vm) in listeners(&table) {
             if !known.contains(&inode) && connect(host, vm, shared).is_ok() {
                 known.insert(inode);
             }
         }
-        thread::sleep(LOOK_EVERY);
+        // In Lab B a look is so slow that it would take a quarter of a CPU.
+        thread::sleep((began.elapsed() * 20).clamp(LOOK_EVERY, LOOK_EVERY * 5));
     }
 }
 
