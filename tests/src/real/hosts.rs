@@ -53,6 +53,7 @@ impl<'a> Hosts<'a> {
         let bridge = "link add guests up type bridge\naddr add 172.16.0.254/24 dev guests\n";
         netns::ip(Some(&clients), bridge)?;
         for host in lab.hosts() {
+            libvirts.of(host)?.disks()?;
             // A host that is in service has probed its QEMU long before.
             libvirts.of(host)?.virsh(&["capabilities"])?;
             let port = format!("guests-{}", host.port());

@@ -138,6 +138,7 @@ impl<'a> Running<'a> {
         // Other QEMUs on this machine make the exit codes 4.
         let mut plan =
             site.cli_outcome(&["plan", "a", "--to", "b", "--no-cordon", "--out", &file])?;
+        ensure!(fs::exists(&file)?, "no plan: {plan}");
         let count = self.case.guests.len();
         let apply = || {
             let outcome = site.cli_outcome(&["apply", &file])?;
