@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_table() {
-        let manual = include_str!("../../../docs/evacuate.md");
+        let manual = include_str!("../../../docs/codes.md");
         let part = manual.split("## Exit codes").nth(1).expect("it has a section");
         let rows =
             part.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| code"));

@@ -121,7 +121,7 @@ struct Session {
 /// log to decide. `died` completes when the source QEMU's process is known to be gone.
 ///
 /// Not cancel safe: dropping the future closes QEMU's stream, after which QEMU decides by itself
-/// what it is (see the crash points in docs/switchover.md).
+/// what it is (see the crash points in docs/internals/switchover.md).
 pub async fn run(
     spec: SourceSpec,
     mut parts: SourceParts,

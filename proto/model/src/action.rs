@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_every_action_and_no_other() {
-        let manual = include_str!("../../../docs/monitor.md");
+        let manual = include_str!("../../../docs/codes.md");
         let (_, table) =
             manual.split_once("| action | what was done |\n|---|---|\n").expect("a table");
         let (table, _) = table.split_once("\n\n").expect("an end");

@@ -46,7 +46,7 @@ impl ResultCode {
         all.find(|code| *code as u32 == number).unwrap_or(Self::Unexpected)
     }
 
-    /// The meaning of the code, for the man page and for docs/evacuate.md; Markdown without blocks.
+    /// The meaning of the code, for the man page and for docs/codes.md; Markdown without blocks.
     pub const fn meaning(self) -> &'static str {
         match self {
             Self::Done => "done; after an evacuation, the sources are empty and no VM was harmed",

@@ -1,5 +1,5 @@
 //! `rackferry-guest`: passes the steps of a suspension from a guest's port to its hooks and
-//! applications. See docs/guest.md.
+//! applications. See docs/api/guest.md.
 //!
 //! The main thread owns the rules and waits for nothing but events. The port, the socket and calls
 //! have threads of their own, so neither a host that is away nor a participant that hangs holds it

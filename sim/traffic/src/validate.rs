@@ -147,9 +147,9 @@ fn published() -> Vec<Check> {
     ]
 }
 
-/// The lab's evacuation of 24 idle VMs of 256 MiB over 1 Gbit/s (docs/performance.md). Contents
-/// were fitted to three of its five sums of bytes, and rates are those of its single moves; the
-/// rest is foretold.
+/// The lab's evacuation of 24 idle VMs of 256 MiB over 1 Gbit/s (docs/internals/simulator.md).
+/// Contents were fitted to three of its five sums of bytes, and rates are those of its single
+/// moves; the rest is foretold.
 fn lab() -> Vec<Check> {
     /// What single moves of the lab get through, bytes of guest memory per second on its two
     /// processors: with four at a time.

@@ -1,9 +1,9 @@
 //! Command lines of the manual, checked by tests against a program's own arguments.
 //!
-//! The manual is README.md and every page below docs. In its code blocks and its inline code, words
-//! in capitals stand for values, `[ ]` for what may be left out, `|` for a choice and `...` for
-//! more of the same. Inline code may leave out required arguments; a line of a block may not,
-//! unless a variable before the program gives them.
+//! The manual is README.md, CONTRIBUTING.md and every page below docs. In its code blocks and its
+//! inline code, words in capitals stand for values, `[ ]` for what may be left out, `|` for a
+//! choice and `...` for more of the same. Inline code may leave out required arguments; a line of a
+//! block may not, unless a variable before the program gives them.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::{
@@ -19,11 +19,8 @@ const ENDS: [&str; 6] = ["|", "||", "&&", ";", ">", "<"];
 /// Asserts that the program reads every command line of the manual that begins with one of its
 /// names.
 pub fn is_read_by<P: Parser>(names: &[&str]) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    let mut pages = vec![root.join("README.md")];
-    add_pages(&root.join("docs"), &mut pages);
     let (mut read, mut wrong) = (0, Vec::new());
-    for page in pages {
+    for page in pages() {
         for line in lines(&fs::read_to_string(&page).unwrap()) {
             for command in commands(line.text) {
                 let Some(arguments) = names.iter().find_map(|name| after(name, &command)) else {
@@ -43,6 +40,14 @@ pub fn is_read_by<P: Parser>(names: &[&str]) {
     }
     assert!(read > 0, "the manual does not mention {names:?}");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The paths of all pages.
+fn pages() -> Vec<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
+    let mut pages = vec![root.join("README.md"), root.join("CONTRIBUTING.md")];
+    add_pages(&root.join("docs"), &mut pages);
+    pages
 }
 
 /// Adds the pages in a folder and below it.
@@ -158,6 +163,38 @@ fn is_fine(kind: ErrorKind, is_whole: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The anchor that GitHub gives a heading.
+    fn anchor(heading: &str) -> String {
+        let mut text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        text.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
+        text
+    }
+
+    fn leads_somewhere(page: &Path, link: &str) -> bool {
+        let Some((file, wanted)) = link.split_once('#') else {
+            return page.with_file_name(link).exists();
+        };
+        let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+        fs::read_to_string(target).is_ok_and(|text| {
+            text.lines().any(|line| line.starts_with('#') && anchor(line) == wanted)
+        })
+    }
+
+    #[test]
+    fn every_link_leads_to_a_file_and_its_heading() {
+        let mut broken = Vec::new();
+        for page in pages() {
+            let text = fs::read_to_string(&page).unwrap();
+            for (link, _) in text.split("](").skip(1).filter_map(|rest| rest.split_once(')')) {
+                if !link.contains("://") && !leads_somewhere(&page, link) {
+                    broken.push(format!("{}: {link}", page.display()));
+                }
+            }
+            assert!(!leads_somewhere(&page, "#no-such-heading"));
+        }
+        assert!(broken.is_empty(), "{}", broken.join("\n"));
+    }
 
     #[test]
     fn blocks_and_inline_code_are_found() {

@@ -1,5 +1,6 @@
 //! Benchmarks: evacuations compared with stock QEMU, forecasts, placement by content, one large VM,
-//! link limits, and traces for the traffic simulator. docs/performance.md has the results.
+//! link limits, and traces for the traffic simulator. docs/performance.md and
+//! docs/internals/measurements.md have the results.
 
 pub mod baseline;
 pub mod counters;

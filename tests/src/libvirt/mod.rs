@@ -217,7 +217,7 @@ impl<'a> Libvirt<'a> {
                  listen_tls = 0\nlisten_tcp = 1\nauth_tcp = \"none\"\n"
             ),
         )?;
-        // docs/libvirt.md gives the reason of each setting.
+        // docs/internals/libvirt.md gives the reason of each setting.
         fs::write(
             folder.join("etc/qemu.conf"),
             format!(

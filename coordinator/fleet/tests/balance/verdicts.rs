@@ -332,7 +332,7 @@ fn a_basis_counts_as_far_as_the_batch_is_concerned() {
 #[test]
 fn the_manual_has_every_reason_and_says_what_to_do() {
     use rackferry_model::Word;
-    let manual = include_str!("../../../../docs/balancing.md");
+    let manual = include_str!("../../../../docs/api/balancer.md");
     let (_, table) =
         manual.split_once("| reason | meaning | what to do |\n|---|---|---|\n").unwrap();
     let (table, _) = table.split_once("\n\n").unwrap();

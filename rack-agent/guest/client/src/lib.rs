@@ -1,5 +1,5 @@
 //! Lets an application in a guest take part in suspensions of its group, through the socket of
-//! `rackferry-guest`. The steps and what they ask for are in docs/guest.md.
+//! `rackferry-guest`. The steps and what they ask for are in docs/api/guest.md.
 //!
 //! ```no_run
 //! use rackferry_group::{Group, Step};

@@ -75,8 +75,8 @@ pub enum Fidelity {
 pub struct Overhead {
     /// Headers of TCP, IP and Ethernet, thousandths of what they carry.
     pub headers: u64,
-    /// A reference instead of a page: digest, holder, its part of a run (docs/page-protocol.md);
-    /// bytes.
+    /// A reference instead of a page: digest, holder, its part of a run
+    /// (docs/internals/page-protocol.md); bytes.
     pub reference: u64,
     /// What QEMU's own stream spends on each page, bytes.
     pub record: u64,

@@ -103,7 +103,8 @@ fn every_kind_of_domain_moves_as_by_virsh_or_the_manual_says_why_not() {
 }
 
 fn manual() -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/libvirt.md")).unwrap()
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/libvirt.md"))
+        .unwrap()
 }
 
 /// Makes sure that domains of these kinds arrive as by `virsh`, and that the manual has their rows,
@@ -134,7 +135,7 @@ fn compare(kinds: &[Kind], qemu: Qemu, release: Release) -> Vec<String> {
     let manual = manual();
     let missing: Vec<_> =
         rows.iter().filter(|row| !manual.lines().any(|line| line == *row)).collect();
-    assert!(missing.is_empty(), "docs/libvirt.md does not have: {missing:#?}");
+    assert!(missing.is_empty(), "docs/internals/libvirt.md does not have: {missing:#?}");
     rows
 }
 

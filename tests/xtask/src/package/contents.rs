@@ -57,6 +57,7 @@ pub const PACKAGES: [Package; 3] = [
         files: &[
             // The manual as it lies here: its links lead from one page to the other.
             ("README.md", "usr/share/doc/rackferry/"),
+            ("CONTRIBUTING.md", "usr/share/doc/rackferry/"),
             ("docs", "usr/share/doc/rackferry/"),
             ("sim/traffic/scenarios", "usr/share/doc/rackferry/sim/traffic/"),
             // Programs of others, such as load balancers, are built with these messages.
@@ -74,7 +75,7 @@ pub const GUEST: Package = Package {
     files: &[
         ("docs/examples/systemd/rackferry-guest.service", "usr/lib/systemd/system/"),
         ("docs/examples/systemd/rackferry-guest.conf", "usr/lib/sysusers.d/"),
-        ("docs/guest.md", "usr/share/doc/rackferry-guest/"),
+        ("docs/api/guest.md", "usr/share/doc/rackferry-guest/"),
         ("rack-agent/guest/c/rackferry_group.h", "usr/include/"),
         ("rack-agent/guest/c/exchange.c", "usr/share/doc/rackferry-guest/examples/"),
     ],

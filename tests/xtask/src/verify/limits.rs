@@ -1,4 +1,4 @@
-//! Compares the table of limits in docs/settings.md with the constants that it names.
+//! Compares the table of limits in docs/internals/limits.md with the constants that it names.
 //!
 //! The last column of a row names a file and constants of it: each constant's value must stand in
 //! the row, written as people write it. `same` is the file of the row before.
@@ -10,7 +10,7 @@ use std::path::Path;
 /// Every row that does not say what its constants are, one a line.
 pub fn differences(page: &str, root: &Path) -> Vec<String> {
     let Some((_, section)) = page.split_once("\n## Limits\n") else {
-        return vec!["docs/settings.md has no table of limits".to_owned()];
+        return vec!["docs/internals/limits.md has no table of limits".to_owned()];
     };
     let section = section.split("\n## ").next().unwrap_or(section);
     let rows = section.lines().filter(|line| line.starts_with("| ")).skip(1);

@@ -92,7 +92,7 @@ pub fn consistency() -> Result<()> {
     let mut found = diagram::differences(&page("ARCHITECTURE.md")?, &packages);
     found.extend(layers::breaches(root())?);
     found.extend(unused::found(&packages)?);
-    found.extend(limits::differences(&page("settings.md")?, root()));
+    found.extend(limits::differences(&page("internals/limits.md")?, root()));
     let read = |path: &str| fs::read_to_string(root().join(path));
     let (dashboard, rules) = (read(watching::DASHBOARD)?, read(watching::RULES)?);
     found.extend(watching::differences(&page("monitor.md")?, &dashboard, &rules));
