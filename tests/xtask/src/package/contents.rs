@@ -61,6 +61,8 @@ pub const PACKAGES: [Package; 3] = [
         crates: &["rackferry", "rackferry-traffic"],
         files: &[
             // The manual as it lies here: its links lead from one page to the other.
+            ("LICENSE", "usr/share/doc/rackferry/"),
+            ("SECURITY.md", "usr/share/doc/rackferry/"),
             ("README.md", "usr/share/doc/rackferry/"),
             ("CONTRIBUTING.md", "usr/share/doc/rackferry/"),
             ("docs", "usr/share/doc/rackferry/"),
