@@ -549,3 +549,19 @@ async fn json_carries_the_code() {
         assert_eq!(output.status.code(), Some(code));
     }
 }
+
+#[tokio::test]
+async fn a_plan_of_the_client_starts_with_its_own_moves() {
+    let addresses = vec![serve(Acts::Never).await];
+    let coordinators = rackferry_client::Coordinators { addresses, tls: None };
+    let client = rackferry_client::Client::connect(coordinators).await.unwrap();
+    let request = CreateEvacuationRequest {
+        targets: vec!["r2".into()],
+        skip_blocked: true,
+        ..Default::default()
+    };
+    let plan = client.plan(request).await.unwrap();
+    let started = plan.start().await.unwrap().unwrap().evacuation;
+    // The mock adds one of each to those that the request names.
+    assert_eq!((started.vms.len(), started.left_out.len()), (2, 2));
+}

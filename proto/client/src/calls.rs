@@ -1,6 +1,6 @@
 //! The calls that return views.
 
-use rackferry_model::{label, protection::Protection, view};
+use rackferry_model::{label, name::ANY_HOST, view};
 use rackferry_proto::{Reason, convert::all, refuse, v1};
 
 use crate::{Client, Connection, Error, rpc};
@@ -101,9 +101,17 @@ impl Client {
         Ok(all(rpc!(self, inventory.repair_problems, request).await?.repaired))
     }
 
-    pub async fn protections(&self, vm: &str) -> Result<Vec<Protection>, Error> {
-        let request = v1::ListProtectionsRequest { vm: vm.into() };
-        Ok(all(rpc!(self, protections.list_protections, request).await?.protections))
+    /// A token with which `host` joins the site. 0 seconds: the default lifetime.
+    pub async fn create_token(
+        &self,
+        host: &str,
+        ttl_seconds: u32,
+    ) -> Result<v1::CreateTokenResponse, Error> {
+        if host == ANY_HOST {
+            self.require(1, "a token for all new hosts")?;
+        }
+        let request = v1::CreateTokenRequest { host: host.into(), ttl_seconds };
+        rpc!(self, enrolment.create_token, request).await
     }
 }
 

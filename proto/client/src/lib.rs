@@ -33,6 +33,8 @@ mod connection;
 pub mod ending;
 mod error;
 mod events;
+mod plan;
+mod protection;
 mod site;
 pub mod watch;
 
@@ -40,6 +42,8 @@ pub use client::Client;
 pub use connection::{Connection, Coordinators};
 pub use error::Error;
 pub use events::{EventFilter, EventQuery};
+pub use plan::Plan;
+pub use protection::ProtectOptions;
 pub use rackferry_model::{self as model, view};
 pub use rackferry_proto::v1;
 pub use rackferry_tls::{Role, Tls};

@@ -135,6 +135,28 @@ pub struct ReplicaFigures {
     pub send_bytes_per_second: u64,
 }
 
+/// The recovery of a dead host as clients see it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Recovery {
+    pub over: bool,
+    /// Why fencing has failed, so that nothing was restarted.
+    pub not_fenced: Option<String>,
+    pub restarts: Vec<Restart>,
+}
+
+/// One VM of a recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Restart {
+    pub vm: String,
+    pub state: Received<RestartState>,
+    /// The VM's new host.
+    pub host: Option<String>,
+    /// Why the restart waits or has failed, or the copy that the VM has booted from.
+    pub reason: String,
+}
+
 /// A protected VM as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -1,6 +1,8 @@
 //! Conversion of duties, reports and views of protected VMs.
 
-use rackferry_model::protection::{Duty, Protection, ReplicaFigures, ReplicaReport};
+use rackferry_model::protection::{
+    Duty, Protection, Recovery, ReplicaFigures, ReplicaReport, Restart,
+};
 use rackferry_model::view::Received;
 use rackferry_model::{Crossing, Generation, HostName, MigrationId, VmName};
 
@@ -9,6 +11,22 @@ use crate::v1;
 
 /// A reason becomes part of a record.
 pub(super) const REASON_LIMIT: usize = 500;
+
+impl From<v1::GetRecoveryResponse> for Recovery {
+    fn from(answer: v1::GetRecoveryResponse) -> Self {
+        let restart = |v1::Restart { vm, state, host, reason }| Restart {
+            vm,
+            state: Received(word(state)),
+            host,
+            reason,
+        };
+        Self {
+            over: answer.over,
+            not_fenced: Some(answer.not_fenced).filter(|why| !why.is_empty()),
+            restarts: answer.restarts.into_iter().map(restart).collect(),
+        }
+    }
+}
 
 impl From<Duty> for v1::Duty {
     fn from(duty: Duty) -> Self {

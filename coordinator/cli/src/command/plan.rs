@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use rackferry_client::{v1::CreateEvacuationRequest, view::Evacuation};
+use rackferry_client::view::{self, Evacuation};
 
 use super::{Context, evacuate, request_id, simulate};
 use crate::{
@@ -16,10 +16,13 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
     let path = args.out.unwrap_or_else(|| PathBuf::from(format!("plan-{}.json", &id[..8])));
     let options = args.what.how.options();
     let request = args.what.request(id);
-    let ask = CreateEvacuationRequest { validate_only: true, ..request.clone() };
-    let Some(answer) = evacuate::create(context, ask).await? else { return Ok(Code::Done) };
-    let evacuation = answer.evacuation;
-    let (blocked, warned) = (answer.blocked, answer.warned);
+    evacuate::warn_of_verify(&request);
+    let Some(plan) = context.client.plan(request.clone()).await?.view else {
+        return Ok(evacuate::nothing_to_move(context));
+    };
+    let view::Plan { evacuation, blocked, warned, uncordoned_hosts, warnings } = plan;
+    super::tell_uncordoned(&uncordoned_hosts, true);
+    super::warn(warnings);
     // Without migrations of its own the evacuation only waits for those of balancers that are under
     // way.
     let waits = blocked.is_empty() && evacuation.vms.is_empty();
@@ -33,20 +36,6 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
         Some(path.display().to_string())
     } else {
         None
-    };
-    let saved = || {
-        match &file {
-        Some(file) => format!("\nSaved {file}. Start it with: rackferry apply {file}"),
-        None if waits && !evacuation.definitions.is_empty() => {
-            "\nNo plan was saved: only domains that are shut off move. Move them with: rackferry evacuate"
-                .to_owned()
-        }
-        None if waits => {
-            "\nNo plan was saved: only backups and VMs that are already leaving remain. Finish with: rackferry evacuate"
-                .to_owned()
-        }
-        None => String::new(),
-    }
     };
     let Evacuation { left_out, remaining, silent_hosts, .. } = &evacuation;
     let empties = left_out.is_empty() && remaining.is_empty() && silent_hosts.is_empty();
@@ -68,7 +57,7 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
                 + &others
                 + &why
                 + &simulated
-                + &saved()
+                + &next_step(&evacuation, file.as_deref(), waits)
         },
         || {
             render::json::plan(
@@ -83,7 +72,20 @@ pub async fn plan(context: &Context, args: Plan) -> Result<Code, Failure> {
     Ok(code)
 }
 
+fn next_step(plan: &Evacuation, file: Option<&str>, waits: bool) -> String {
+    let why = match file {
+        Some(file) => return format!("\nSaved {file}. Start it with: rackferry apply {file}"),
+        None if !waits => return String::new(),
+        None if plan.definitions.is_empty() => {
+            "only backups and VMs that are already leaving remain. Finish"
+        }
+        None => "only domains that are shut off move. Move them",
+    };
+    format!("\nNo plan was saved: {why} with: rackferry evacuate")
+}
+
 pub async fn apply(context: &Context, args: Apply) -> Result<Code, Failure> {
     let plan = plan_file::Plan::read(&args.file)?;
-    evacuate::start(context, plan.request(), &args.follow).await
+    let started = context.client.start(plan.request()).await?;
+    evacuate::follow_started(context, started, &args.follow).await
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use rackferry_client::rpc;
+use rackferry_client::ProtectOptions;
 use rackferry_model::protection::{Protection, ProtectionState};
-use rackferry_proto::{Reason, refuse, v1};
+use rackferry_proto::{Reason, refuse};
 use rackferry_text::{list::Names, print};
 
 use super::Context;
@@ -18,25 +18,19 @@ pub(super) const POLL: Duration = Duration::from_millis(200);
 
 pub async fn protect(context: &Context, args: Protect) -> Result<Code, Failure> {
     let Protect { vm, to, mode, budget, follow } = args;
-    let request = v1::ProtectVmRequest {
-        vm: vm.clone(),
-        targets: Names::all(to),
-        mode: mode.map(v1::ProtectionMode::from).unwrap_or_default().into(),
-        budget_percent: budget.unwrap_or(0),
-    };
+    let options = ProtectOptions { targets: Names::all(to), mode, budget_percent: budget };
     let before = context.client.protections(&vm).await?.pop();
-    submit(context, request).await?;
+    context.client.protect(&vm, options).await?;
     let (view, code) = wait_while(context, &vm, ProtectionState::Seeding, &follow).await?;
     if view.reason.is_empty() {
         return Ok(show(context, &[view], code));
     }
     match before.and_then(|before| before.mode.0) {
-        None => remove(context, &vm, false).await?,
+        None => context.client.unprotect(&vm, false).await?,
         Some(before) if mode.is_some_and(|mode| mode != before) => {
             print::note(format_args!("VM {vm} returns to {before} mode."));
-            let mode = v1::ProtectionMode::from(before).into();
-            submit(context, v1::ProtectVmRequest { vm: vm.clone(), mode, ..Default::default() })
-                .await?;
+            let options = ProtectOptions { mode: Some(before), ..Default::default() };
+            context.client.protect(&vm, options).await?;
         }
         Some(_) => print::note(format_args!("VM {vm} has no backup now; this is retried.")),
     }
@@ -44,7 +38,7 @@ pub async fn protect(context: &Context, args: Protect) -> Result<Code, Failure> 
 }
 
 pub async fn unprotect(context: &Context, args: Unprotect) -> Result<Code, Failure> {
-    remove(context, &args.vm, args.force).await?;
+    context.client.unprotect(&args.vm, args.force).await?;
     let json = || render::protection::json(&[], Code::Done);
     context.print(|| format!("VM {} is not protected.", args.vm), json);
     Ok(Code::Done)
@@ -55,11 +49,10 @@ pub async fn fail_over(context: &Context, args: Failover) -> Result<Code, Failur
     // Without a backup the coordinator explains what is wrong.
     let backup = context.client.protections(&vm).await?.pop().and_then(|view| view.backup_host);
     let backup_host = backup.map(|host| host.to_string()).unwrap_or_default();
-    let request = v1::FailOverVmRequest { vm: vm.clone(), backup_host, force };
-    rpc!(context.client, protections.fail_over_vm, request.clone()).await?;
+    context.client.fail_over(&vm, &backup_host, force).await?;
     let (view, code) = wait_while(context, &vm, ProtectionState::FailingOver, &follow).await?;
     if view.state.0 != Some(ProtectionState::FailingOver) {
-        if view.host.as_str() != request.backup_host {
+        if view.host.as_str() != backup_host {
             return Err(refused(format!("VM {vm} stays on {}: {}", view.host, view.reason)));
         }
         print::note(format_args!("VM {vm} is now on {}.", view.host));
@@ -69,17 +62,6 @@ pub async fn fail_over(context: &Context, args: Failover) -> Result<Code, Failur
 
 pub async fn list(context: &Context) -> Result<Code, Failure> {
     Ok(show(context, &context.client.protections("").await?, Code::Done))
-}
-
-async fn submit(context: &Context, request: v1::ProtectVmRequest) -> Result<(), Failure> {
-    rpc!(context.client, protections.protect_vm, request).await?;
-    Ok(())
-}
-
-async fn remove(context: &Context, vm: &str, force: bool) -> Result<(), Failure> {
-    let request = v1::UnprotectVmRequest { vm: vm.to_owned(), force };
-    rpc!(context.client, protections.unprotect_vm, request).await?;
-    Ok(())
 }
 
 /// Also ends at the first failure, which a retry would hide.

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use rackferry_client::rpc;
-use rackferry_proto::{Reason, refuse, v1};
+use rackferry_model::protection::{Recovery, RestartState};
+use rackferry_proto::{Reason, refuse};
 use rackferry_text::list::Names;
 
 use super::{Context, protection::POLL};
@@ -14,18 +14,16 @@ use crate::{
 };
 
 pub async fn run(context: &Context, args: Recover) -> Result<Code, Failure> {
-    let (Recover { host, to, force, follow }, began) = (args, Instant::now());
-    let request = v1::RecoverHostRequest { host: host.clone(), targets: Names::all(to), force };
-    rpc!(context.client, protections.recover_host, request).await?;
-    let request = v1::GetRecoveryRequest { host: host.clone() };
+    let Recover { host, to, force, follow } = args;
+    let began = Instant::now();
+    context.client.recover(&host, Names::all(to), force).await?;
     loop {
-        let v1::GetRecoveryResponse { over, not_fenced, restarts } =
-            rpc!(context.client, protections.get_recovery, request.clone()).await?;
-        if !not_fenced.is_empty() {
+        let Recovery { over, not_fenced, restarts } = context.client.recovery(&host).await?;
+        if let Some(not_fenced) = not_fenced {
             let why = format!("{host} is not fenced, so nothing was restarted: {not_fenced}");
             return Err(refuse(Reason::VmMayRun, why).into());
         }
-        let code = if over && restarts.iter().any(|it| it.state() == v1::RestartState::Failed) {
+        let code = if over && restarts.iter().any(|it| it.state == RestartState::Failed) {
             Code::Incomplete
         } else if over || follow.detach {
             Code::Done

@@ -25,8 +25,7 @@ pub async fn run(context: &Context, args: Restore) -> Result<Code, Failure> {
     if asks {
         let plan = RestoreEvacuationRequest { validate_only: true, ..request.clone() };
         let plan = context.client.restore(plan).await?;
-        let evacuation = plan.evacuation;
-        print::note(render::plan::screen(&evacuation, &plan.blocked, &evacuation.staying));
+        print::note(render::plan::preview(&plan));
         if !plan.blocked.is_empty() {
             return Ok(Code::NotFeasible);
         }

@@ -3,7 +3,7 @@
 
 use std::{fs, net::Ipv6Addr, path::Path};
 
-use rackferry_client::{Client, Coordinators, rpc, v1::CreateTokenRequest};
+use rackferry_client::{Client, Coordinators};
 use rackferry_model::name::ANY_HOST;
 use rackferry_text::{file, program};
 use rackferry_tls::{Authority, Identity, Role, authority::LIFE, grpc};
@@ -53,9 +53,7 @@ pub async fn run(args: &Setup, output: Output) -> Result<Code, Failure> {
     local("systemctl", &["enable", "--now", "rackferry-coordinator"])?;
     let addresses = vec![address.clone()];
     let client = Client::connect(Coordinators { addresses, tls: certificates::own(None)? }).await?;
-    client.require(1, "a token for all new hosts")?;
-    let request = CreateTokenRequest { host: ANY_HOST.to_owned(), ttl_seconds: 0 };
-    let token = rpc!(client, enrolment.create_token, request).await?.token;
+    let token = client.create_token(ANY_HOST, 0).await?.token;
     let line = format!("RACKFERRY_TOKEN={token} rackferry-agent setup '{address}'");
     let text = format!(
         "The coordinator runs at {address}. Your certificate is in {}.\n\n\

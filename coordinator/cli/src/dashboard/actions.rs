@@ -6,7 +6,7 @@ use axum::{
 };
 use rackferry_client::v1;
 use rackferry_model::{
-    AskedOptions, Reason, label,
+    AskedOptions, label,
     name::{PLACES_LIMIT, VMS_LIMIT},
     view::{self, Evacuation, Host, Link, Migration, PlannedMove, Staying},
 };
@@ -129,11 +129,7 @@ fn new_id() -> String {
 }
 
 impl Evacuate {
-    async fn request(
-        self,
-        mirror: &Mirror,
-        validate_only: bool,
-    ) -> Result<v1::CreateEvacuationRequest, Refusal> {
+    async fn request(self, mirror: &Mirror) -> Result<v1::CreateEvacuationRequest, Refusal> {
         let Self {
             max_failures,
             max_downtime_ms,
@@ -157,7 +153,6 @@ impl Evacuate {
             moves: self.moves.into_iter().map(Into::into).collect(),
             left_out: self.left_out.into_iter().map(Into::into).collect(),
             selector: self.selector.unwrap_or_default(),
-            validate_only,
             max_failures,
             skip_blocked,
             no_cordon,
@@ -167,45 +162,28 @@ impl Evacuate {
     }
 }
 
-/// None if the sources have no VMs. A start cordons them all the same.
-async fn unless_empty(
-    mirror: &Mirror,
-    request: v1::CreateEvacuationRequest,
-) -> Result<Option<view::Plan>, Refusal> {
-    match mirror.client.evacuate(request).await {
-        Err(error) if error.reason() == Some(Reason::NothingToMove) => Ok(None),
-        plan => Ok(Some(plan?)),
-    }
-}
-
 fn empty_plan() -> view::Plan {
-    let (blocked, warned, uncordoned_hosts, warnings) = Default::default();
     view::Plan {
         evacuation: v1::Evacuation::default().into(),
-        blocked,
-        warned,
-        uncordoned_hosts,
-        warnings,
+        blocked: Vec::new(),
+        warned: Vec::new(),
+        uncordoned_hosts: Vec::new(),
+        warnings: Vec::new(),
     }
 }
 
 pub async fn plan(mirror: State<Mirror>, Json(mut asked): Json<Evacuate>) -> Answer<Planned> {
     asked.request_id.get_or_insert_with(new_id);
-    let Some(plan) = unless_empty(&mirror, asked.clone().request(&mirror, true).await?).await?
-    else {
+    let request = asked.clone().request(&mirror).await?;
+    let Some(plan) = mirror.client.plan(request).await?.view else {
         let effect = if asked.no_cordon { "" } else { " The start only cordons them." };
         let text = format!("The hosts have no VM to move.{effect}");
         return Ok(Json(Planned { plan: empty_plan(), text, start: Some(asked) }));
     };
-    let view::Plan { evacuation, blocked, warned, uncordoned_hosts, warnings } = &plan;
-    let mut text = render::plan::screen(evacuation, blocked, &[]) + &render::plan::warnings(warned);
-    if !uncordoned_hosts.is_empty() {
-        text += &format!("\n{}", render::plan::uncordoned(uncordoned_hosts, true));
-    }
-    text.extend(warnings.iter().map(|warning| format!("\nwarning: {warning}")));
-    let (moves, left_out) =
-        (evacuation.vms.iter().map(Into::into).collect(), evacuation.left_out.clone());
-    let start = blocked.is_empty().then_some(Evacuate { moves, left_out, ..asked });
+    let text = render::plan::preview(&plan);
+    let moves = plan.evacuation.vms.iter().map(Into::into).collect();
+    let left_out = plan.evacuation.left_out.clone();
+    let start = plan.blocked.is_empty().then_some(Evacuate { moves, left_out, ..asked });
     Ok(Json(Planned { plan, text, start }))
 }
 
@@ -213,9 +191,7 @@ pub async fn evacuate(
     mirror: State<Mirror>,
     Json(asked): Json<Evacuate>,
 ) -> Answer<Started<Evacuation>> {
-    let plan = unless_empty(&mirror, asked.request(&mirror, false).await?)
-        .await?
-        .unwrap_or_else(empty_plan);
+    let plan = mirror.client.start(asked.request(&mirror).await?).await?.unwrap_or_else(empty_plan);
     Ok(Json(Started {
         work: plan.evacuation,
         uncordoned_hosts: plan.uncordoned_hosts,
@@ -231,7 +207,7 @@ pub async fn restore(
     let request_id = request_id.unwrap_or_else(new_id);
     let request = v1::RestoreEvacuationRequest { id, request_id, validate_only, options: None };
     let plan = mirror.client.restore(request).await?;
-    let text = render::plan::screen(&plan.evacuation, &plan.blocked, &plan.evacuation.staying);
+    let text = render::plan::preview(&plan);
     Ok(Json(Planned { plan, text, start: None }))
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{
     Severity,
-    view::{Evacuation, Finding, Migration, Staying, VmCheck},
+    view::{Evacuation, Finding, Migration, Plan, Staying, VmCheck},
 };
 
 use super::{forecast, table};
@@ -12,6 +12,17 @@ use crate::units::bytes;
 
 /// VMs that a warning names.
 const NAMED: usize = 5;
+
+/// What the terminal and the dashboard show before they ask whether to start.
+pub fn preview(plan: &Plan) -> String {
+    let mut text = screen(&plan.evacuation, &plan.blocked, &plan.evacuation.staying);
+    text += &warnings(&plan.warned);
+    if !plan.uncordoned_hosts.is_empty() {
+        text += &format!("\n{}", uncordoned(&plan.uncordoned_hosts, true));
+    }
+    text.extend(plan.warnings.iter().map(|warning| format!("\nwarning: {warning}")));
+    text
+}
 
 /// Every move, then the counts, and last what does not move: a terminal shows the end.
 pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> String {

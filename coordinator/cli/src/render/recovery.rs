@@ -1,15 +1,10 @@
 //! The VMs of a host that is recovered.
 
-use rackferry_model::{protection::RestartState, view::Received};
-use rackferry_proto::{convert::word, v1::Restart};
+use rackferry_model::protection::Restart;
 use serde_json::json;
 
 use super::{json::resulting, table};
 use crate::exit::Code;
-
-fn state(restart: &Restart) -> Received<RestartState> {
-    Received(word(restart.state))
-}
 
 pub fn list(host: &str, all: &[Restart], is_over: bool) -> String {
     if all.is_empty() {
@@ -20,12 +15,11 @@ pub fn list(host: &str, all: &[Restart], is_over: bool) -> String {
     }
     let rows = all.iter().map(|one| {
         let host = one.host.as_deref().unwrap_or("-").to_owned();
-        vec![one.vm.clone(), state(one).to_string(), host, one.reason.clone()]
+        vec![one.vm.clone(), one.state.to_string(), host, one.reason.clone()]
     });
     table(&["vm", "state", "host", "reason"], &[], rows)
 }
 
 pub fn json(all: &[Restart], code: Code) -> String {
-    let one = |it: &Restart| json!({"vm": it.vm, "state": state(it), "host": it.host, "reason": it.reason});
-    resulting(code, json!({"restarts": all.iter().map(one).collect::<Vec<_>>()}))
+    resulting(code, json!({"restarts": all}))
 }
