@@ -18,10 +18,10 @@ use std::process::ExitCode;
 
 use args::{Args, Output};
 use exit::{Code, Failure};
-use rackferry_text::print;
+use rackferry_text::{manual, print};
 
 fn main() -> ExitCode {
-    let args = Args::read(std::env::args_os()).unwrap_or_else(|wrong| wrong.exit());
+    let args = manual::or_exit(Args::read(std::env::args_os()));
     let output = args.output;
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -34,19 +34,18 @@ fn main() -> ExitCode {
 }
 
 fn exit(code: Code) -> ExitCode {
-    ExitCode::from(code as u8)
+    ExitCode::from(print::exit_code(code as u8))
 }
 
 /// Says what went wrong, the way the output is read.
 fn report(failure: &Failure, output: Output) -> Code {
-    match output {
-        Output::Json => {
-            print::line(render::json::failure(failure));
-        }
-        Output::Ndjson => {
-            print::line(render::json::line(&render::json::failure(failure)));
-        }
-        Output::Table => print::note(format_args!("rackferry: {}", failure.text())),
+    let is_told = match output {
+        Output::Json => print::line(render::json::failure(failure)),
+        Output::Ndjson => print::line(render::json::line(&render::json::failure(failure))),
+        Output::Table => false,
+    };
+    if !is_told {
+        print::note(format_args!("rackferry: {}", failure.text()));
     }
     failure.code()
 }

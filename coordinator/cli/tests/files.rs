@@ -50,3 +50,31 @@ fn a_reader_that_has_gone_is_no_failure() {
         assert!(matches!(code, Some(0..=8)), "no panic: {arguments:?}: {code:?}");
     }
 }
+
+#[test]
+fn a_full_disk_is_a_failure_and_a_closed_pipe_is_quiet() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("site"), "version: 1\nracks: [{name: a, hosts: [{name: a1}]}]")
+        .unwrap();
+    let run = |line: &str, out: Stdio| {
+        let mut program = rackferry(&Vec::from_iter(line.split(' ')));
+        let ended = program.current_dir(&folder).stdout(out).output().unwrap();
+        (ended.status.code(), String::from_utf8(ended.stderr).unwrap())
+    };
+    let full = || fs::File::options().write(true).open("/dev/full").unwrap().into();
+    for line in [
+        "man",
+        "completions bash",
+        "--help",
+        "--version",
+        "inventory check site",
+        "inventory check site -o json",
+    ] {
+        let (code, said) = run(line, full());
+        assert!(code == Some(1) && said.contains("standard output: No space"), "{line}: {said}");
+        let (_, closed) = std::io::pipe().unwrap();
+        assert_eq!(run(line, closed.into()), (Some(0), String::new()), "{line}");
+    }
+    let (code, said) = run("inventory check missing -o json", full());
+    assert!(code == Some(2) && said.contains("cannot read missing"), "{said}");
+}

@@ -65,6 +65,19 @@ impl Manual {
     }
 }
 
+/// The arguments, or else prints the help or the mistake and exits. clap's own exit takes help that
+/// could not be written for a success.
+pub fn or_exit<T>(parsed: Result<T, clap::Error>) -> T {
+    match parsed {
+        Ok(arguments) => arguments,
+        Err(mistake) if mistake.use_stderr() => mistake.exit(),
+        Err(help) => {
+            print::record(help.print());
+            std::process::exit(print::exit_code(0).into())
+        }
+    }
+}
+
 /// Writes the page of a command and of all below it.
 fn write(command: &Command, dir: &Path, appendix: &str) -> Result<(), Unwritten> {
     let name = command.get_display_name().unwrap_or_else(|| command.get_name());

@@ -1,9 +1,39 @@
 //! Terminal output that tolerates a closed pipe, as with `head`; `println!` panics then.
+//! Any other failure to write is kept for [`check`] and [`exit_code`].
 
 use std::{
     fmt::Display,
     io::{self, Write},
+    sync::OnceLock,
 };
+
+static LOST: OnceLock<OutputLost> = OnceLock::new();
+
+/// Standard output is incomplete, as on a full disk.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot write to standard output: {0}")]
+pub struct OutputLost(io::Error);
+
+/// Fails if output was lost so far. A reader that has closed its pipe wanted no more.
+pub fn check() -> Result<(), &'static OutputLost> {
+    LOST.get().map_or(Ok(()), Err)
+}
+
+/// Reports lost output, and makes a success exit code 1. Other codes say more, and are kept.
+pub fn exit_code(code: u8) -> u8 {
+    let Err(lost) = check() else { return code };
+    note(format_args!("error: {lost}"));
+    code.max(1)
+}
+
+/// Keeps the first failure of a write. Returns whether this one has succeeded.
+pub(crate) fn record(written: io::Result<()>) -> bool {
+    let Err(error) = written else { return true };
+    if error.kind() != io::ErrorKind::BrokenPipe {
+        LOST.get_or_init(|| OutputLost(error));
+    }
+    false
+}
 
 /// Prints a line to standard output, with control characters made visible. Returns whether somebody
 /// may read the next one.
@@ -14,7 +44,7 @@ pub fn line(text: impl Display) -> bool {
 /// Prints text to standard output as it is. Returns whether somebody may read more.
 pub fn part(text: impl AsRef<[u8]>) -> bool {
     let mut out = io::stdout().lock();
-    out.write_all(text.as_ref()).and_then(|()| out.flush()).is_ok()
+    record(out.write_all(text.as_ref()).and_then(|()| out.flush()))
 }
 
 /// Prints a line to standard error.

@@ -157,7 +157,7 @@ impl Context {
     /// reads them; the work goes on.
     pub fn print_snapshot(&self, json: impl FnOnce() -> String) {
         if self.output == Output::Ndjson && !print::line(render::json::line(&json())) {
-            std::process::exit(Code::StillRunning as i32);
+            std::process::exit(print::exit_code(Code::StillRunning as u8).into());
         }
     }
 

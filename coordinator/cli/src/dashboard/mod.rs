@@ -46,6 +46,10 @@ pub async fn run(client: &Client, args: Dashboard, output: Output) -> Result<Cod
         Output::Table => format!("The dashboard is at {url}\nWhoever has this address acts with your certificate. Ctrl-C ends it."),
         _ => json!({"result_code": Code::StillRunning, "url": url, "api": format!("http://{address}{}", routes::API), "token": token}).to_string(),
     });
+    // Nobody would know the token.
+    if print::check().is_err() {
+        return Ok(Code::Unexpected);
+    }
     if std::fs::metadata("/dev/stdout").is_ok_and(|it| it.is_file() && it.mode() & 0o044 != 0) {
         print::note("warning: other users may read the token in this output file; use umask 077");
     }
