@@ -98,9 +98,10 @@ fn log_filter(wanted: Option<String>) -> String {
 }
 
 fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+    let args = rackferry_text::manual::or_exit(Args::try_parse());
     if let Some(Command::Manual(manual)) = &args.command {
-        return Ok(manual.show(Args::command(), "")?);
+        manual.show(Args::command(), "")?;
+        return Ok(rackferry_text::print::check()?);
     }
     let filter = EnvFilter::try_new(log_filter(std::env::var("RACKFERRY_LOG").ok()))
         .unwrap_or_else(|_| "info".into());
@@ -119,7 +120,8 @@ fn main() -> anyhow::Result<()> {
             None => "the settings".to_owned(),
         })?;
     if let Some(Command::Offline(command)) = args.command {
-        return offline::run(command, &config);
+        offline::run(command, &config)?;
+        return Ok(rackferry_text::print::check()?);
     }
     let runtime = tokio::runtime::Runtime::new().context("starting the runtime")?;
     let result = runtime.block_on(run(config));

@@ -45,7 +45,7 @@ fn main() -> ExitCode {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
     let result = runtime.map_err(Into::into).and_then(|runtime| {
-        let args = Args::parse();
+        let args = rackferry_text::manual::or_exit(Args::try_parse());
         let config = || {
             Config::load(&args.config)
                 .map_err(|error| anyhow::Error::msg(settings::explain(&error)))
@@ -76,7 +76,7 @@ fn main() -> ExitCode {
         }
     });
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => print::exit_code(0).into(),
         Err(error) => {
             print::note(format_args!("rackferry-agent: {error:#}"));
             ExitCode::FAILURE

@@ -12,7 +12,7 @@ use rackferry_model::{ResultCode, simulation::SimulatedAnswer};
 use rackferry_text::{
     file::save,
     manual::{Manual, Unwritten},
-    print::{note, part},
+    print::{exit_code, note, part},
 };
 use rackferry_traffic::{
     admission::Impossible,
@@ -117,11 +117,12 @@ impl Failure {
 }
 
 fn main() -> ExitCode {
-    let code = carry_out(&Arguments::parse().command).unwrap_or_else(|failure| {
+    let arguments = rackferry_text::manual::or_exit(Arguments::try_parse());
+    let code = carry_out(&arguments.command).unwrap_or_else(|failure| {
         note(format_args!("rackferry-sim: {failure}"));
         failure.code()
     });
-    ExitCode::from(code as u8)
+    ExitCode::from(exit_code(code as u8))
 }
 
 fn carry_out(command: &Command) -> Result<ResultCode, Failure> {
