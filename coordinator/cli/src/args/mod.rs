@@ -9,6 +9,7 @@ mod cluster;
 mod dashboard;
 mod evacuation;
 mod events;
+mod help;
 mod host;
 mod how;
 mod inventory;
@@ -78,7 +79,7 @@ impl Args {
     pub fn read(
         line: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
-        let mut command = Self::command();
+        let mut command = help::grouped(Self::command());
         let matches = command.try_get_matches_from_mut(line)?;
         match matches.subcommand().and_then(|(_, of_command)| behind::misplaced(of_command)) {
             Some(why) => Err(command.error(ErrorKind::ArgumentConflict, why)),
@@ -118,8 +119,9 @@ pub enum Command {
     /// Move every VM off racks or hosts.
     #[command(visible_alias = "drain")]
     Evacuate(Evacuate),
-    /// Plan an evacuation, and write a plan file for apply (exit code 3: a VM cannot move; 4: VMs
-    /// are left out).
+    /// Plan an evacuation, and write a plan file for apply.
+    ///
+    /// Exit code 3: a VM cannot move; 4: VMs are left out.
     Plan(Plan),
     /// Start the migrations of a plan file, unless the site has changed since.
     Apply(Apply),
@@ -143,8 +145,9 @@ pub enum Command {
     /// List protected VMs.
     #[command(subcommand)]
     Protection(Protection),
-    /// Estimate what evacuating this host would send with stock QEMU and with Rackferry; needs no
-    /// site, and changes nothing (exit code 3: a VM cannot move).
+    /// Estimate what evacuating this host would send with stock QEMU and with Rackferry.
+    ///
+    /// Needs no site, and changes nothing. Exit code 3: a VM cannot move.
     Assess(Assess),
     /// Check whether VMs can move, without moving them (exit code 3: a VM cannot move).
     Check(Check),
@@ -159,8 +162,9 @@ pub enum Command {
     /// List or show migrations.
     #[command(subcommand)]
     Migration(Migration),
-    /// Cancel an evacuation, a migration or a batch of moves; VMs that have not switched over stay
-    /// on their hosts.
+    /// Cancel an evacuation, a migration or a batch of moves.
+    ///
+    /// VMs that have not switched over stay on their hosts.
     Cancel(Cancel),
     /// Complete a migration whatever the VM's downtime.
     ///
