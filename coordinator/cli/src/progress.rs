@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rackferry_model::{
-    Phase,
+    Phase, counted,
     view::{Batch, Evacuation, Migration},
 };
 
@@ -57,9 +57,9 @@ impl Progress {
         let sent = totals.counters.wire;
         let failed = totals.failed + totals.uncertain;
         let done = format!(
-            "{}/{} VMs, {} queued, {failed} failed, sent {}",
+            "{}/{}, {} queued, {failed} failed, sent {}",
             totals.done,
-            totals.vms,
+            counted(totals.vms, "VM"),
             totals.queued,
             bytes(sent)
         );
@@ -82,7 +82,7 @@ impl Progress {
             batch.moves.iter().filter_map(|one| one.migration.clone()).collect();
         let done =
             migrations.iter().filter(|one| crate::render::evacuation::has_moved(one)).count();
-        let done = format!("{done}/{} VMs", migrations.len());
+        let done = format!("{done}/{}", counted(migrations.len(), "VM"));
         self.tell(batch.id.as_deref().unwrap_or_default(), &done, &waits::of(&migrations));
         raise(&self.whole, delivered(&migrations));
         self.show_moving(&migrations);

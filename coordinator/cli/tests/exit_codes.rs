@@ -253,7 +253,7 @@ async fn a_plan_is_written_applied_and_refused_with_its_codes() {
     let output = rackferry(&address, &plan).await;
     assert_eq!(output.status.code(), Some(0));
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(text.contains("will move      1 VMs") && text.contains("rackferry apply"), "{text}");
+    assert!(text.contains("will move      1 VM,") && text.contains("rackferry apply"), "{text}");
     assert_eq!(rackferry(&address, &["apply", &name]).await.status.code(), Some(0));
     for (acts, code) in [
         (Acts::Refuse(Reason::PlanChanged), 3),

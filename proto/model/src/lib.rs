@@ -22,6 +22,7 @@
 //! * [`sample`]: what hosts measure for forecasts.
 //! * [`trace`], [`simulation`]: what the traffic simulator reads and answers.
 
+mod plural;
 mod word;
 
 pub mod action;
@@ -62,6 +63,7 @@ pub use options::{
     LinkLimit, MoveOptions,
 };
 pub use outcome::{End, Outcome};
+pub use plural::{counted, counted_as};
 pub use reason::Reason;
 pub use result::ResultCode;
 pub use state::{

@@ -41,10 +41,10 @@ words! {
     Disruption {
         /// Roll the migration back: the VM stays on its host.
         None = "none",
-        /// Slow the guest down and pause it for up to 1 s; if that is not enough, roll back.
+        /// Slow the guest down and allow up to 1 s of downtime; if that is not enough, roll back.
         #[default]
         Brief = "brief",
-        /// As brief, but instead of rolling back pause the guest for as long as it takes.
+        /// As brief, but instead of rolling back allow any downtime.
         Allow = "allow",
     }
 }

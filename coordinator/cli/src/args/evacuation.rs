@@ -40,7 +40,7 @@ pub struct Plan {
     /// Explain the choice of each VM's target.
     #[arg(long)]
     pub explain: bool,
-    /// Run the plan in the traffic simulator: duration, load of links, pauses of VMs.
+    /// Run the plan in the traffic simulator: duration, load of links, downtime of VMs.
     #[arg(long)]
     pub simulate: bool,
     /// Copy rate of your hosts: memory of a VM divided by the seconds that its migration took

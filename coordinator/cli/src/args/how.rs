@@ -18,10 +18,10 @@ pub struct How {
     #[arg(long, value_parser = word::<Compress>(), default_value_t)]
     pub compress: Compress,
     /// Compare the whole memory of each VM on both hosts before it runs on its target; lengthens
-    /// the pause.
+    /// the downtime.
     #[arg(long)]
     pub verify: bool,
-    /// Downtime to aim for: a VM is stopped once its forecast fits, and --disruption may raise it;
+    /// Downtime to aim for: a VM is paused once its forecast fits, and --disruption may raise it;
     /// default: from the policies in the inventory, else 300ms.
     #[arg(long, value_name = "DURATION")]
     pub max_downtime: Option<Millis>,

@@ -169,7 +169,7 @@ pub enum Command {
     /// Complete a migration whatever the VM's downtime.
     ///
     /// The VM is paused as soon as all its memory has been copied once; what has changed since
-    /// follows in the pause.
+    /// follows during the downtime.
     ForceSwitchover(ForceSwitchover),
     /// Pause an evacuation: running migrations finish, no new ones start.
     Pause(Evacuation),

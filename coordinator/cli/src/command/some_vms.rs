@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rackferry_model::name::VMS_LIMIT;
+use rackferry_model::{counted, name::VMS_LIMIT};
 use rackferry_text::{
     list::{count, expand},
     print,
@@ -72,7 +72,7 @@ pub async fn each(
             }
         }
     }
-    lines.push(format!("Done for {} of {} VMs.", lines.len(), names.len()));
+    lines.push(format!("Done for {} of {}.", lines.len(), counted(names.len(), "VM")));
     let code = code.unwrap_or(Code::Done);
     context
         .print(|| lines.join("\n"), || render::json::resulting(code, json!({"results": results})));

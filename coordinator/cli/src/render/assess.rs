@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use rackferry_model::counted;
 use rackferry_text::unit::show_rate;
 
 use super::{
@@ -57,9 +58,9 @@ fn row(vm: &Vm) -> Vec<String> {
 
 fn totals(report: &Report, sent: CoreBytes) -> String {
     let mut text = format!(
-        "\n\nAn evacuation of {} of {} VMs over {} would send",
+        "\n\nAn evacuation of {} of {} over {} would send",
         report.vms.iter().filter(|vm| vm.core_bytes.is_some()).count(),
-        report.vms.len(),
+        counted(report.vms.len(), "VM"),
         show_rate(report.link_bytes_per_second)
     );
     let mut line = |name: &str, value: String| text += &format!("\n  {name:<22} {value}");

@@ -1,7 +1,7 @@
 //! Tables of batches and of balancing plans.
 
 use rackferry_model::{
-    BatchState, MoveOutcome, MoveVerdict,
+    BatchState, MoveOutcome, MoveVerdict, counted,
     view::{Batch, BatchMove, HostLoad, MoveRejection, Rebalance},
 };
 
@@ -33,8 +33,8 @@ pub fn plan(plan: &Rebalance) -> String {
     let core: u64 = moves.iter().filter_map(core_bytes).sum();
     let (before, after) = (plan.before, plan.after);
     format!(
-        "{moves_text}\n\n{hosts}\n\nPlan: {} VMs, {}, about {} over core links\n  standard deviation of hosts' loads: memory {}, cpus {}",
-        moves.len(),
+        "{moves_text}\n\n{hosts}\n\nPlan: {}, {}, about {} over core links\n  standard deviation of hosts' loads: memory {}, cpus {}",
+        counted(moves.len(), "VM"),
         bytes(memory),
         bytes(core),
         change(Some(before.memory), Some(after.memory)),
@@ -71,10 +71,11 @@ pub fn started(batch: &Batch, now_unix_ms: u64) -> String {
 pub fn detail(batch: &Batch, now_unix_ms: u64) -> String {
     let BatchMoves { all, done } = count(batch);
     format!(
-        "{}  {}  {}  {done} of {all} VMs moved\n{}",
+        "{}  {}  {}  {done} of {} moved\n{}",
         batch.id.as_deref().unwrap_or_default(),
         batch.origin,
         batch.state,
+        counted(all, "VM"),
         moves(batch, now_unix_ms)
     )
 }

@@ -1,6 +1,6 @@
 //! Table of the site's problems.
 
-use rackferry_model::view::Problem;
+use rackferry_model::{counted, view::Problem};
 
 use crate::exit::needs_operator;
 
@@ -15,10 +15,7 @@ pub fn problems(problems: &[Problem], repaired: &[Problem]) -> String {
     }
     text += &list(problems);
     let repairable = problems.iter().filter(|one| one.repairable).count();
-    text += &match problems.len() {
-        1 => "\n1 problem".to_owned(),
-        all => format!("\n{all} problems"),
-    };
+    text += &format!("\n{}", counted(problems.len(), "problem"));
     if repairable > 0 {
         text += &format!("; rackferry doctor --repair removes {repairable} of them");
     }

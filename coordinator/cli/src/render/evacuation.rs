@@ -2,7 +2,7 @@
 
 use rackferry_client::ending::{awaits_resume, is_over, is_stuck_one};
 use rackferry_model::{
-    Counters, End, EvacuationState, Phase, Saving, WaitCode,
+    Counters, End, EvacuationState, Phase, Saving, WaitCode, counted, counted_as,
     view::{Evacuation, Limit, Migration, WaitReason},
 };
 
@@ -11,30 +11,29 @@ use super::{
     follow::goes_on,
     forecast,
     left::{besides_moved, definitions, left_out, remaining, sources_stay_cordoned},
-    migration::{COLUMNS, NUMBERS, blackout, cells, stuck as stuck_one},
+    migration::{COLUMNS, NUMBERS, cells, downtime, stuck as stuck_one},
     table,
 };
 use crate::units::{bytes, millis, saved_percent};
 
+/// `2 of 3 VMs moved`.
+pub fn moved(evacuation: &Evacuation) -> String {
+    format!("{} of {} moved", evacuation.totals.done, counted(evacuation.totals.vms, "VM"))
+}
+
 /// Its deadline has passed.
 pub fn overdue(evacuation: &Evacuation) -> String {
-    let totals = evacuation.totals;
     format!(
-        "{}: deadline passed, {} of {} VMs moved. {}",
+        "{}: deadline passed, {}. {}",
         evacuation.id,
-        totals.done,
-        totals.vms,
+        moved(evacuation),
         goes_on(&evacuation.id)
     )
 }
 
 /// Only VMs that may need an operator are left.
 pub fn stuck(evacuation: &Evacuation) -> String {
-    let totals = evacuation.totals;
-    let mut text = format!(
-        "{}: {} of {} VMs moved; an operator is needed:",
-        evacuation.id, totals.done, totals.vms
-    );
+    let mut text = format!("{}: {}; an operator is needed:", evacuation.id, moved(evacuation));
     for one in evacuation.vms.iter().filter(|one| is_stuck_one(one)) {
         text += &format!("\n  {}", stuck_one(one));
     }
@@ -99,23 +98,30 @@ pub fn cancelled(evacuation: &Evacuation) -> String {
         ""
     };
     format!(
-        "{} {}: {} of {} VMs moved, {left} stay on their hosts, except those already switching over{warning}",
-        evacuation.id, evacuation.state, totals.done, totals.vms,
+        "{} {}: {}, {}, except those already switching over{warning}",
+        evacuation.id,
+        evacuation.state,
+        moved(evacuation),
+        counted_as(left, "stays on its host", "stay on their hosts")
     )
 }
 
 /// What pausing or resuming an evacuation has made of it.
 pub fn held(evacuation: &Evacuation) -> String {
     let totals = evacuation.totals;
-    let (id, under_way) = (&evacuation.id, totals.copying + totals.switching);
+    let id = &evacuation.id;
+    let under_way = totals.copying + totals.switching;
     match evacuation.state.0 {
         Some(EvacuationState::Paused) => format!(
-            "{id} paused: {under_way} running migrations will finish, {} wait; to continue: rackferry resume {id}",
-            totals.queued
+            "{id} paused: {} will finish, {}; to continue: rackferry resume {id}",
+            counted(under_way, "running migration"),
+            counted_as(totals.queued, "waits", "wait")
         ),
         _ => format!(
-            "{id} {}: {under_way} migrations running, {} queued",
-            evacuation.state, totals.queued
+            "{id} {}: {} running, {} queued",
+            evacuation.state,
+            counted(under_way, "migration"),
+            totals.queued
         ),
     }
 }
@@ -216,8 +222,8 @@ pub fn outcome(evacuation: &Evacuation) -> String {
 }
 
 pub const OUTCOME: [&str; 8] =
-    ["vm", "from", "to", "outcome", "time", "blackout", "sent", "reason"];
-pub const OUTCOME_NUMBERS: [&str; 3] = ["time", "blackout", "sent"];
+    ["vm", "from", "to", "outcome", "time", "downtime", "sent", "reason"];
+pub const OUTCOME_NUMBERS: [&str; 3] = ["time", "downtime", "sent"];
 
 /// The cells of [`OUTCOME`].
 pub fn outcome_cells(one: &Migration) -> Vec<String> {
@@ -228,7 +234,7 @@ pub fn outcome_cells(one: &Migration) -> Vec<String> {
         one.target_host.clone(),
         outcome_of(one),
         time(one),
-        if moved { blackout(one.figures.blackout_ms) } else { "-".to_owned() },
+        if moved { downtime(one.figures.blackout_ms) } else { "-".to_owned() },
         bytes(one.counters.wire),
         one.reason.clone(),
     ]
@@ -240,11 +246,10 @@ pub fn result(evacuation: &Evacuation) -> String {
     let duration =
         evacuation.ended_unix_ms.unwrap_or_default().saturating_sub(evacuation.created_unix_ms);
     format!(
-        "{} {}: {} of {} VMs moved in {}{}\n{}{}{}{}",
+        "{} {}: {} in {}{}\n{}{}{}{}",
         evacuation.id,
         state(evacuation),
-        totals.done,
-        totals.vms,
+        moved(evacuation),
         millis(duration),
         besides_moved(evacuation),
         transfer(&totals.counters),
@@ -387,9 +392,13 @@ pub fn wait(reason: &WaitReason) -> String {
     let WaitReason { detail, limit, used, .. } = reason;
     let Some(code) = reason.code.0 else { return detail.clone() };
     match code {
-        WaitCode::SourceBusy => format!("{detail}: {used} of {limit} outgoing migrations running"),
-        WaitCode::FleetBusy => format!("{used} of {limit} migrations running"),
-        WaitCode::TargetBusy => format!("{detail}: {used} of {limit} incoming migrations running"),
+        WaitCode::SourceBusy => {
+            format!("{detail}: {used} of {} running", counted(limit, "outgoing migration"))
+        }
+        WaitCode::FleetBusy => format!("{used} of {} running", counted(limit, "migration")),
+        WaitCode::TargetBusy => {
+            format!("{detail}: {used} of {} running", counted(limit, "incoming migration"))
+        }
         WaitCode::SourceDisconnected | WaitCode::TargetDisconnected => {
             format!("agent of {detail} is not connected")
         }
@@ -398,8 +407,12 @@ pub fn wait(reason: &WaitReason) -> String {
         WaitCode::NoRoom => format!("not enough free memory on {detail}"),
         WaitCode::NoDevice => format!("no free device {detail}"),
         WaitCode::VmNotRunning => format!("not running on {detail}"),
-        WaitCode::LinkFull => format!("link {detail}: {used} of {limit} migrations running"),
-        WaitCode::EvacuationPaused => format!("{detail} is paused ({used} migrations running)"),
+        WaitCode::LinkFull => {
+            format!("link {detail}: {used} of {} running", counted(limit, "migration"))
+        }
+        WaitCode::EvacuationPaused => {
+            format!("{detail} is paused ({} running)", counted(used, "migration"))
+        }
         // The rest is about another VM.
         WaitCode::EvacuationOnHold => {
             detail.split_once(": ").map_or(&**detail, |(held, _)| held).to_owned()

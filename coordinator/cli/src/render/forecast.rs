@@ -1,7 +1,7 @@
 //! Forecasts of evacuations as text.
 
 use rackferry_model::{
-    EvacuationState,
+    EvacuationState, counted, counted_as,
     view::{Estimate, Evacuation, EvacuationForecast, FewerBytes, Migration},
 };
 
@@ -32,7 +32,8 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         let (saved, more) = (bytes(saved_bytes), time(more_seconds));
         line("fewer bytes", format!("{saved} less in about {more} more: --prefer bytes"));
     }
-    line("longest stop", with_interval(Some(forecast.longest_stop_ms), |ms| millis(ms as u64)));
+    let downtime = with_interval(Some(forecast.longest_stop_ms), |ms| millis(ms as u64));
+    line("downtime", format!("longest {downtime}"));
     if let Some(link) = &forecast.busiest_link {
         line(
             "busiest link",
@@ -40,15 +41,16 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         );
     }
     if forecast.vms_diverging > 0 {
-        let vms = forecast.vms_diverging;
-        line(
-            "DIVERGING",
-            format!("{vms} VMs write faster than their memory can be sent; see --disruption"),
+        let vms = counted_as(
+            forecast.vms_diverging,
+            "VM writes faster than its",
+            "VMs write faster than their",
         );
+        line("DIVERGING", format!("{vms} memory can be sent; see --disruption"));
     }
     if forecast.vms_unknown > 0 {
-        let vms = forecast.vms_unknown;
-        line("unknown", format!("memory content of {vms} VMs: their part is estimated"));
+        let vms = counted(forecast.vms_unknown, "VM");
+        line("unknown", format!("memory content of {vms}: that part is estimated"));
     }
     text
 }
@@ -88,11 +90,7 @@ pub fn time_left(evacuation: &Evacuation) -> Option<String> {
 }
 
 fn jobs(forecast: &EvacuationForecast) -> Option<String> {
-    match forecast.busy_jobs {
-        0 => None,
-        1 => Some("1 job".to_owned()),
-        jobs => Some(format!("{jobs} jobs")),
-    }
+    (forecast.busy_jobs > 0).then(|| counted(forecast.busy_jobs, "job"))
 }
 
 /// What the planner has weighed, and why every VM goes where it goes.
@@ -121,7 +119,7 @@ fn how(one: &Migration) -> String {
     };
     let disruption = policies.disruption.0.unwrap_or_default();
     format!(
-        "\n    {kind} {names}: priority {}, stop of at most {}, disruption {disruption}",
+        "\n    {kind} {names}: priority {}, downtime of at most {}, disruption {disruption}",
         policies.priority,
         millis(policies.max_downtime_ms.into()),
     )

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rackferry_model::{
-    End, EvacuationState,
+    End, EvacuationState, counted,
     view::{Evacuation, Staying},
 };
 
@@ -42,7 +42,9 @@ pub fn besides_moved(evacuation: &Evacuation) -> String {
 pub fn definitions(evacuation: &Evacuation) -> String {
     match evacuation.definitions.len() {
         0 => String::new(),
-        all => format!("\n\nMoved while shut off, {all} domains:{}", shut_off(evacuation)),
+        all => {
+            format!("\n\nMoved while shut off, {}:{}", counted(all, "domain"), shut_off(evacuation))
+        }
     }
 }
 
@@ -52,7 +54,7 @@ pub fn left_out(evacuation: &Evacuation) -> String {
     let remains = |one: &&Staying| evacuation.remaining.iter().any(|other| other.vm == one.vm);
     let vms: Vec<_> = evacuation.left_out.iter().filter(|one| !remains(one)).collect();
     let each: String = vms.iter().map(|one| stays(one)).collect();
-    if vms.is_empty() { each } else { format!("\n\nLeft out, {} VMs:{each}", vms.len()) }
+    if vms.is_empty() { each } else { format!("\n\nLeft out, {}:{each}", counted(vms.len(), "VM")) }
 }
 
 /// What is on the sources at its end, if anything is, and hosts that do not say. Of a cancelled one
@@ -63,7 +65,7 @@ pub fn remaining(evacuation: &Evacuation) -> String {
     if none || evacuation.state == EvacuationState::Cancelled {
         return String::new();
     }
-    let mut text = format!("\n\nThe sources may not be empty, {} VMs:", remaining.len());
+    let mut text = format!("\n\nThe sources may not be empty, {}:", counted(remaining.len(), "VM"));
     remaining.iter().for_each(|one| text += &stays(one));
     for host in silent_hosts {
         text += &format!("\n    {host}: its agent is not connected, so its VMs are unknown");

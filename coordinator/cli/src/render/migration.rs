@@ -64,7 +64,7 @@ pub fn detail(one: &Migration, now_unix_ms: u64) -> String {
         ("memory", bytes(one.memory_bytes)),
         ("pass", pass(one)),
         ("rate", rates(one)),
-        ("stop", stop(one)),
+        ("downtime", expected_downtime(one)),
         ("waits", one.wait_reason.as_ref().map(evacuation::wait).unwrap_or_default()),
         ("reason", one.reason.clone()),
     ]);
@@ -125,7 +125,7 @@ fn rates(one: &Migration) -> String {
 }
 
 /// How long the VM would be stopped now, and how long it may be.
-fn stop(one: &Migration) -> String {
+fn expected_downtime(one: &Migration) -> String {
     let part = |name: &str, ms: Option<u32>| ms.map(|ms| format!("{name} {ms} ms"));
     let parts = [part("forecast", one.predicted_stop_ms), part("limit", one.stop_limit_ms)];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
@@ -136,13 +136,13 @@ pub fn outcome(one: &Migration) -> String {
     let transfer = evacuation::transfer(&one.counters);
     match one.phase.0 {
         Some(Phase::Done) if one.end != Some(End::Ended) => format!(
-            "{}: VM {} moved from {} to {} in {}, blackout {}\n{transfer}",
+            "{}: VM {} moved from {} to {} in {}, downtime {}\n{transfer}",
             one.id,
             one.vm,
             one.source_host,
             one.target_host,
             evacuation::time(one),
-            blackout(one.figures.blackout_ms),
+            downtime(one.figures.blackout_ms),
         ),
         _ => format!("{}: VM {} {}: {}", one.id, one.vm, evacuation::outcome_of(one), one.reason),
     }
@@ -182,6 +182,6 @@ pub fn cancelled(one: &Migration) -> String {
 
 /// How long a VM stood still. No move takes less than a millisecond: 0 is not known, its source's
 /// agent has ended meanwhile.
-pub fn blackout(ms: u32) -> String {
+pub fn downtime(ms: u32) -> String {
     if ms == 0 { "not known".to_owned() } else { format!("{ms} ms") }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{
-    Severity,
+    Severity, counted, counted_as,
     view::{Evacuation, Finding, Migration, Plan, Staying, VmCheck},
 };
 
@@ -56,7 +56,11 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
         text += &format!("\n    to {host}: {}", count(vms, memory));
     }
     if !plan.definitions.is_empty() {
-        text += &format!("\n  shut off       {} domains{}", plan.definitions.len(), shut_off(plan));
+        text += &format!(
+            "\n  shut off       {}{}",
+            counted(plan.definitions.len(), "domain"),
+            shut_off(plan)
+        );
     }
     if let Some(limits) = super::evacuation::limits(&plan.evacuation_options.link_limits) {
         text += &format!("\n  limits         {limits}");
@@ -70,7 +74,7 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
     }
     let left = blocked.len() + staying.len() + plan.left_out.len();
     if left > 0 {
-        text += &format!("\n  NOT            {left} VMs");
+        text += &format!("\n  NOT            {}", counted(left, "VM"));
         blocked.iter().for_each(|vm| text += &obstacles(vm));
         staying.iter().chain(&plan.left_out).for_each(|vm| text += &stays(vm));
     }
@@ -94,8 +98,9 @@ pub fn without_blocked(plan: &Evacuation, blocked: &[VmCheck]) -> String {
     match movable(plan, blocked).len() {
         vms if vms == 0 || blocked.is_empty() => String::new(),
         vms => format!(
-            "{} VMs cannot move, so {vms} others do not start; to move the others alone: --skip-blocked",
-            blocked.len()
+            "{} cannot move, so {} not start; to move the others alone: --skip-blocked",
+            counted(blocked.len(), "VM"),
+            counted_as(vms, "other does", "others do")
         ),
     }
 }
@@ -103,7 +108,7 @@ pub fn without_blocked(plan: &Evacuation, blocked: &[VmCheck]) -> String {
 /// VMs that are not brought back.
 pub fn staying(vms: &[Staying]) -> String {
     let each: String = vms.iter().map(stays).collect();
-    format!("{} VMs are not moved back:{each}", vms.len())
+    format!("{} not moved back:{each}", counted_as(vms.len(), "VM is", "VMs are"))
 }
 
 /// Warnings about VMs that move, each once for all VMs that it is about.
@@ -160,7 +165,7 @@ pub fn by_target<'a>(moves: &[&'a Migration]) -> BTreeMap<&'a str, (usize, u64)>
 }
 
 fn count(vms: usize, memory: u64) -> String {
-    format!("{vms} VMs, {}", bytes(memory))
+    format!("{}, {}", counted(vms, "VM"), bytes(memory))
 }
 
 /// A line for a VM that stays.

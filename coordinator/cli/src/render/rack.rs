@@ -1,6 +1,6 @@
 //! Table of the memory content that a rack's VMs share.
 
-use rackferry_model::view::RackDetail;
+use rackferry_model::{counted, view::RackDetail};
 
 use crate::units::{bytes, saved_percent};
 
@@ -10,10 +10,10 @@ const NAMED: usize = 10;
 /// What a rack's VMs have in common, in plain words.
 pub fn detail(rack: &RackDetail) -> String {
     let mut text = format!(
-        "Rack {}  {} hosts, {} VMs with {} of memory",
+        "Rack {}  {}, {} with {} of memory",
         rack.rack,
-        rack.hosts,
-        rack.vms,
+        counted(rack.hosts, "host"),
+        counted(rack.vms, "VM"),
         bytes(rack.vm_memory_bytes)
     );
     let mut line = |name: &str, value: String| text += &format!("\n  {name:<10} {value}");
@@ -34,7 +34,10 @@ pub fn detail(rack: &RackDetail) -> String {
         line(&part.rack, format!("has {has:.0} % already: {left} cross"));
     }
     if let Some(unknown) = rack.vms.checked_sub(rack.vms_known).filter(|unknown| *unknown > 0) {
-        line("unknown", format!("memory content of {unknown} VMs, which are not counted here"));
+        line(
+            "unknown",
+            format!("memory content of {}, which is not counted here", counted(unknown, "VM")),
+        );
     }
     text
 }

@@ -139,12 +139,11 @@ pub fn html(one: &Evacuation, now_unix_ms: u64) -> String {
         evacuation::summary(one)
     };
     let body = format!(
-        "<h1>{}</h1><p class=\"headline\">{}: {} of {} VMs moved{}<br><small>{}</small></p><div class=\"cards\">{}</div>{}\
+        "<h1>{}</h1><p class=\"headline\">{}: {}{}<br><small>{}</small></p><div class=\"cards\">{}</div>{}\
          <h2>Result</h2><pre>{}</pre><h2>VMs</h2><figure><table>{}{}</table></figure>",
         escape(&heading(one)),
         evacuation::state(one),
-        one.totals.done,
-        one.totals.vms,
+        evacuation::moved(one),
         escape(&super::left::besides_moved(one)),
         dates(one).map(|(what, when)| format!("{what} {when}")).join(", "),
         cards.concat(),

@@ -1,6 +1,9 @@
 //! Tables of the inventory, of links and their limits.
 
-use rackferry_model::view::{Host, Inventory, Lane, Limit, Link, Summary};
+use rackferry_model::{
+    counted, counted_as,
+    view::{Host, Inventory, Lane, Limit, Link, Summary},
+};
 use rackferry_text::unit::show_rate;
 
 use super::{inventory::hosts, table};
@@ -116,7 +119,13 @@ pub fn checked(name: &str, summary: &Summary) -> String {
 fn counts(summary: &Summary) -> String {
     let Summary { racks, hosts, spines, links, policies, vms } = summary;
     format!(
-        "{racks} racks, {hosts} hosts, {spines} spines, {links} links, {policies} policies, labels of {vms} VMs"
+        "{}, {}, {}, {}, {}, labels of {}",
+        counted(racks, "rack"),
+        counted(hosts, "host"),
+        counted(spines, "spine"),
+        counted(links, "link"),
+        counted_as(policies, "policy", "policies"),
+        counted(vms, "VM")
     )
 }
 
@@ -130,8 +139,9 @@ pub fn declared_dead(host: &Host, renamed: Option<&str>) -> String {
             format!("{0} is dead; to remove it from lists: rackferry host forget {0}", host.name)
         }
         (vms, None) => format!(
-            "{0} is dead and owns {vms} VMs: start each of them elsewhere from its disks, or: rackferry vm forget VM",
-            host.name
+            "{0} is dead and owns {1} elsewhere from its disks, or: rackferry vm forget VM",
+            host.name,
+            counted_as(vms, "VM: start it", "VMs: start each of them")
         ),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rackferry_model::{simulation::SimulatedAnswer, trace::Trace};
+use rackferry_model::{counted, simulation::SimulatedAnswer, trace::Trace};
 use serde_json::{Map, Value};
 
 use crate::units::bytes;
@@ -13,8 +13,9 @@ pub type Simulated = SimulatedAnswer<Map<String, Value>>;
 /// A trace that was written.
 pub fn saved(trace: &Trace, file: &Path) -> String {
     let memory = trace.vms.iter().map(|vm| vm.memory_bytes).sum();
-    let (count, file) = (trace.vms.len(), file.display());
-    let mut text = format!("Saved {file}: {count} VMs, {}.", bytes(memory));
+    let vms = counted(trace.vms.len(), "VM");
+    let file = file.display();
+    let mut text = format!("Saved {file}: {vms}, {}.", bytes(memory));
     let unknown = trace.vms.iter().filter(|vm| vm.content.is_none()).count();
     if unknown > 0 {
         text += &format!(

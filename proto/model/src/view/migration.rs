@@ -91,7 +91,7 @@ pub struct AppliedPolicies {
     pub names: Vec<String>,
     /// 0 to 100, the lowest goes first.
     pub priority: u32,
-    /// The longest pause.
+    /// The longest downtime.
     pub max_downtime_ms: u32,
     /// What the VM may be subjected to if it does not converge.
     pub disruption: Received<Disruption>,
