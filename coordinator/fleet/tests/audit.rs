@@ -64,7 +64,7 @@ fn an_act_and_its_event_are_one_write_and_its_end_is_an_event() {
     desk.report(a, vec![]);
     desk.report(b, vec![vm("web", RunState::Running)]);
     desk.pass(SECOND);
-    let ended = "coordinator : evacuation-ended evac-1: happened done: 1 of 1 VMs moved";
+    let ended = "coordinator : evacuation-ended evac-1: happened done: 1 of 1 VM moved";
     assert_eq!(lines(&desk)[1..], [ended]);
     // The next leader knows both, and goes on behind them.
     desk.restart();

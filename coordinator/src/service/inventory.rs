@@ -4,7 +4,10 @@ use rackferry_fleet::{
     Act, Done, Fleet, HostName, Installation, Published, RackName, Refusal, VmName,
 };
 use rackferry_forecast::{RackSharing, Sharing};
-use rackferry_model::name::{is_received_name, unknown_filters};
+use rackferry_model::{
+    counted,
+    name::{is_received_name, unknown_filters},
+};
 use rackferry_proto::convert::Invalid;
 use rackferry_proto::v1::{
     AcceptVmSpecRequest, AcceptVmSpecResponse, CordonHostsRequest, CordonHostsResponse,
@@ -75,7 +78,7 @@ impl Inventory {
             let hosts: Vec<Host> = hosts.map(convert::host).collect();
             let count = hosts.iter().filter(|host| cordoned || !host.cordoned).count();
             let colon = if reason.is_empty() { "" } else { ": " };
-            Ok(Done::new(hosts, format!("{count} hosts{colon}{reason}")))
+            Ok(Done::new(hosts, format!("{}{colon}{reason}", counted(count, "host"))))
         };
         answer(self.handle.act(act, turn).await?)
     }
@@ -325,7 +328,7 @@ impl InventoryService for Inventory {
             let turn = |fleet: &mut Fleet, now, out: &mut _| {
                 let repaired = fleet.repair(now, out);
                 let count = repaired.len();
-                Ok(Done::new(repaired, format!("{count} leftovers removed")))
+                Ok(Done::new(repaired, format!("{} removed", counted(count, "leftover"))))
             };
             let repaired = answer(self.handle.act(act, turn).await?)?;
             let repaired = repaired.into_iter().map(convert::problem).collect();

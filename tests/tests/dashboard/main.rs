@@ -82,7 +82,7 @@ fn an_evacuation_runs_from_the_page() {
     page.sees(&format!("a-2 stays cordoned: {MARKUP}"));
     page.click("Events");
     page.fill("host", &format!("a-2{ENTER}"));
-    page.sees(&format!("1 hosts: {MARKUP}"));
+    page.sees(&format!("1 host: {MARKUP}"));
     page.look("events");
     assert_eq!(page.eval("document.images.length"), 0);
     assert!(page.errors().is_empty());

@@ -1,6 +1,6 @@
 //! End of evacuations: after the last migration and the final reports of the sources.
 
-use rackferry_model::{Action, End, EvacuationId, EvacuationState, HostName, VmName};
+use rackferry_model::{Action, End, EvacuationId, EvacuationState, HostName, VmName, counted};
 
 use super::{Planning, definitions, policy, remains, yielding};
 use crate::{
@@ -164,7 +164,7 @@ fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
 fn tell_of_evacuation(state: &mut State, id: EvacuationId) {
     let Some(view) = views::evacuation(state, id) else { return };
     let (done, vms) = (view.totals.done, view.totals.vms);
-    let mut detail = format!("{}: {done} of {vms} VMs moved", view.state);
+    let mut detail = format!("{}: {done} of {} moved", view.state, counted(vms, "VM"));
     if view.state == EvacuationState::Incomplete && !view.record.remains.is_empty() {
         detail += "; the sources may not be empty";
     }
