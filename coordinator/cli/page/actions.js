@@ -10,7 +10,7 @@ import { count } from "./format.js";
 const NOTICE_MS = 8000;
 
 /** @type {Schemas["Session"]} */
-export const session = { caller: null, may_operate: false };
+export const session = { caller: null, may_operate: false, may_administer: false };
 
 /** @param {unknown} error */
 const explain = (error) => (error instanceof Error ? error.message : String(error));
@@ -169,6 +169,31 @@ export function migrate(vm) {
     const { uncordoned_hosts: opened } = await post("/migrations", { vm, target_host: value("host") });
     if (opened.length) notify(`${opened.join(", ")} is no longer cordoned.`);
     location.hash = `#/vms/${encodeURIComponent(vm)}`;
+  });
+}
+
+/** @param {string} id @param {string} vm */
+export function cancelMigration(id, vm) {
+  const effect = `${vm} stays on its host, unless it is already switching over. A manager such as Nova may mark its VM as failed.`;
+  ask(`Cancel ${id} of ${vm}?`, [h("p", {}, effect)], "Cancel the migration", async () => {
+    /** @type {Schemas["Migration"]} */
+    const { phase, target_host } = await post(`/migrations/${id}/cancel`);
+    if (["switching", "announcing", "done"].includes(phase)) notify(`Too late: the migration of ${vm} to ${target_host} is ${phase}.`);
+  });
+}
+
+/** @param {string} host */
+export function recover(host) {
+  const content = [
+    h("p", {}, `This declares ${host} dead, and boots its VMs from their disks on other hosts. Protected VMs continue from their backups, however old.`),
+    h("p", { className: "no" }, "A host that does not answer may still run its VMs. Unless it is off, they may run twice and damage their disks."),
+    field("Restart on", "targets", { placeholder: "any rack or host" }),
+    choice(`I have powered ${host} off (otherwise the site's fence program must do that)`, "off"),
+    field(`Type ${host} to continue`, "host", { required: true }),
+  ];
+  ask(`Restart the VMs of ${host} elsewhere?`, content, "Restart the VMs", async (value) => {
+    if (value("host") !== host) throw new Error(`That is not ${host}. Nothing was started.`);
+    await post(`/hosts/${encodeURIComponent(host)}/recovery`, { targets: [value("targets")].filter(Boolean), force: Boolean(value("off")) });
   });
 }
 

@@ -4,7 +4,7 @@ import { action, evacuate, session } from "./actions.js";
 import { Refused, get, keepToken } from "./api.js";
 import { box, byId, h, patch } from "./dom.js";
 import { date } from "./format.js";
-import { state } from "./parts.js";
+import { silentHosts, state } from "./parts.js";
 import { SCREENS } from "./screens.js";
 
 const PACE_MS = 1000;
@@ -49,9 +49,9 @@ async function refresh() {
     const screen = SCREENS.get(name ? `${kind}/` : kind);
     if (!screen) throw new Error("There is no such page.");
     const parameters = Object.fromEntries(new URLSearchParams(query));
-    const [draw, caller] = await Promise.all([screen(parameters, decodeURIComponent(name ?? "")), get("/session")]);
+    const [draw, caller, silent] = await Promise.all([screen(parameters, decodeURIComponent(name ?? "")), get("/session"), get("/silent-hosts")]);
     Object.assign(session, caller);
-    return draw;
+    return () => [silentHosts(silent), ...draw()];
   };
   const start = performance.now();
   const [loaded] = await Promise.allSettled([load()]);

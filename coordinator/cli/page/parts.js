@@ -1,16 +1,17 @@
 // The cards and tables that screens are made of.
 
-import { action, cancel, cordon, evacuate, limit, migrate, pause, restore, resume, uncordon } from "./actions.js";
+import { action, cancel, cancelMigration, cordon, evacuate, limit, migrate, pause, restore, resume, uncordon } from "./actions.js";
 import { box, chart, h } from "./dom.js";
 import { bytes, count, date, duration, rate, saved, savedBy } from "./format.js";
+import { naturally, note, sorted, table } from "./table.js";
 
 /** @import { Schemas } from "./api.js" */
 /** @import { Child } from "./dom.js" */
 
 const KINDS = {
-  good: ["done", "moved", "protected", "connected", "live"],
-  busy: ["running", "preparing", "copying", "verifying", "switching", "announcing", "seeding", "failing_over"],
-  held: ["paused", "cancelling", "cancelled", "cordoned", "unknown"],
+  good: ["done", "moved", "protected", "connected", "live", "started"],
+  busy: ["running", "preparing", "copying", "verifying", "switching", "announcing", "seeding", "failing_over", "starting"],
+  held: ["paused", "cancelling", "cancelled", "cordoned", "unknown", "waiting"],
   bad: ["incomplete", "rolled_back", "failed", "paused_recoverable", "owner_unknown", "dead", "away", "unprotected", "refused"],
 };
 
@@ -23,28 +24,11 @@ export function state(word, text = word.replaceAll("_", " ")) {
 /** @param {string} kind @param {string} name */
 export const link = (kind, name) => h("a", { href: `#/${kind}/${encodeURIComponent(name)}` }, name);
 
-/** @param {...(Child | Child[])} text */
-export const note = (...text) => h("figure", {}, h("p", { className: "note" }, ...text));
-
 /** @param {string} title @param {Child[]} tools @param {...(Child | Child[])} content */
 export const section = (title, tools, ...content) => h("section", {}, box("row", h("h2", {}, title), tools), ...content);
 
 /** @param {string} label @param {Child} value @param {Child} remark */
 export const tile = (label, value, remark) => box("card", h("span", {}, label), h("b", {}, value), h("span", {}, remark));
-
-/**
- * @template Row
- * @param {Row[]} rows
- * @param {string} empty
- * @param {[name: string, cell: (row: Row) => Child | Child[], kind?: "number" | "long"][]} columns
- */
-export function table(rows, empty, columns) {
-  if (!rows.length) return note(empty);
-  const head = columns.map(([name, , className = ""]) => h("th", { scope: "col", className }, name));
-  // Phones show a cell's title in place of the heading.
-  const body = rows.map((row) => h("tr", {}, columns.map(([title, cell, className = ""]) => h("td", { className, title }, cell(row)))));
-  return h("figure", {}, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
-}
 
 /** @param {string[]} names */
 const some = (names) => (names.length > 5 ? `${names.slice(0, 4).join(", ")} and ${names.length - 4} more` : names.join(", "));
@@ -89,9 +73,13 @@ function phase(one) {
   return [state(one.phase, one.outcome), progress, one.attempt > 1 && h("small", {}, `attempt ${one.attempt}`)].flat();
 }
 
+/** @param {{id: string, vm: string}} migration */
+const cancelButton = ({ id, vm }) => action("Cancel…", id, () => cancelMigration(id, vm));
+
 /** @param {Schemas["MigrationRow"][]} rows */
 export const moving = (rows) => table(rows, "No VM is moving.", [
-  ["VM", (one) => link("vms", one.vm)], ["State", phase], ["Hosts", way], ["Rate", (one) => rate(one.send_bytes_per_second), "number"],
+  ["VM", "", (one) => link("vms", one.vm)], ["State", "", phase], ["Hosts", "", way], ["Rate", "", (one) => rate(one.send_bytes_per_second), "number"],
+  ["", "", cancelButton, "number"],
 ]);
 
 /** @param {string} actual @param {string | null | undefined} planned */
@@ -99,43 +87,63 @@ const beside = (actual, planned) => [actual, planned && h("small", {}, `plan ${p
 
 /** @param {Schemas["MigrationRow"][]} rows */
 export const migrations = (rows, hasOneVm = false) => table(rows, "No migration.", [
-  hasOneVm ? ["Requested", (one) => [date(one.created_unix_ms), h("small", {}, `${one.id} `, one.evacuation_id && link("evacuations", one.evacuation_id))]]
-    : ["VM", (one) => link("vms", one.vm)],
-  ["State", phase], ["Hosts", way], ["Memory", (one) => bytes(one.memory_bytes), "number"],
-  ["Time", ({ started_unix_ms: start, ended_unix_ms: end, forecast }) =>
+  hasOneVm ? ["Requested", "requested", (one) => [date(one.created_unix_ms), h("small", {}, `${one.id} `, one.evacuation_id && link("evacuations", one.evacuation_id))]]
+    : ["VM", "vm", (one) => link("vms", one.vm)],
+  ["State", "state", phase], ["Hosts", "host", way], ["Memory", "memory", (one) => bytes(one.memory_bytes), "number"],
+  ["Time", "time", ({ started_unix_ms: start, ended_unix_ms: end, forecast }) =>
     beside(duration(start && end && end - start), forecast && duration(forecast.seconds.expected * 1000)), "number"],
-  ["Downtime", (one) => beside(duration(one.blackout_ms || null), one.forecast && duration(one.forecast.stop_ms.expected || null)), "number"],
-  ["Sent", (one) => beside(bytes(one.wire_bytes || null), one.forecast && bytes(one.forecast.core_bytes.expected)), "number"],
-  ["Wait or reason", (one) => one.why, "long"],
+  ["Downtime", "downtime", (one) => beside(duration(one.blackout_ms || null), one.forecast && duration(one.forecast.stop_ms.expected || null)), "number"],
+  ["Sent", "sent", (one) => beside(bytes(one.wire_bytes || null), one.forecast && bytes(one.forecast.core_bytes.expected)), "number"],
+  ["Wait or reason", "reason", (one) => one.why, "long"],
+  ["", "", (one) => !hasOneVm && !one.ended_unix_ms && cancelButton(one), "number"],
 ]);
 
 /** @param {Schemas["Wait"][]} rows */
 export const waits = (rows) => table(rows, "No VM is waiting.", [
-  ["Reason", (one) => (one.is_turn ? one.reason : h("strong", { className: "perhaps" }, one.reason)), "long"],
-  ["VMs", (one) => [one.vms.join(", "), one.count > one.vms.length && ` and ${one.count - one.vms.length} more`], "long"],
+  ["Reason", "", (one) => (one.is_turn ? one.reason : h("strong", { className: "perhaps" }, one.reason)), "long"],
+  ["VMs", "", (one) => [one.vms.join(", "), one.count > one.vms.length && ` and ${one.count - one.vms.length} more`], "long"],
 ]);
 
 /** @param {Schemas["Vm"][]} rows */
 export const vms = (rows) => table(rows, "No VM.", [
-  ["VM", (vm) => link("vms", vm.name)], ["State", (vm) => [state(vm.condition), vm.migration_id && ` ${vm.migration_id}`]],
-  ["Host", (vm) => link("hosts", vm.host)], ["Rack", (vm) => vm.rack], ["Memory", (vm) => bytes(vm.memory_bytes), "number"],
-  ["Labels", (vm) => Object.entries(vm.labels ?? {}).map((label) => label.join("=")).join(", "), "long"],
-  ["", (vm) => action("Migrate…", vm.name, migrate), "number"],
+  ["VM", "vm", (vm) => link("vms", vm.name)], ["State", "state", (vm) => [state(vm.condition), vm.migration_id && ` ${vm.migration_id}`]],
+  ["Host", "host", (vm) => link("hosts", vm.host)], ["Rack", "rack", (vm) => vm.rack], ["Memory", "memory", (vm) => bytes(vm.memory_bytes), "number"],
+  ["Labels", "labels", (vm) => Object.entries(vm.labels ?? {}).map((label) => label.join("=")).join(", "), "long"],
+  ["", "", (vm) => (vm.migration_id ? cancelButton({ id: vm.migration_id, vm: vm.name }) : action("Migrate…", vm.name, migrate)), "number"],
 ]);
 
 /** @param {Schemas["Protection"][]} rows */
-export const protections = (rows) => table(rows, "No VM is protected.", [
-  ["VM", (one) => link("vms", one.vm)], ["State", (one) => state(one.state)], ["Age of backup", (one) => duration(one.checkpoint_age_ms), "number"],
-  ["Mode", (one) => one.mode], ["Host", (one) => link("hosts", one.host)],
-  ["Backup", (one) => one.backup_host && link("hosts", one.backup_host)], ["Reason", (one) => one.reason, "long"],
-]);
+export const protections = (rows, list = "") => table(rows, "No VM is protected.", [
+  ["VM", "vm", (one) => link("vms", one.vm)], ["State", "state", (one) => state(one.state)], ["Age of backup", "age", (one) => duration(one.checkpoint_age_ms), "number"],
+  ["Mode", "mode", (one) => one.mode], ["Host", "host", (one) => link("hosts", one.host)],
+  ["Backup", "backup", (one) => one.backup_host && link("hosts", one.backup_host)], ["Reason", "reason", (one) => one.reason, "long"],
+], list);
+
+/** @param {Schemas["Recovery"]} recovery */
+export function recovery({ over, not_fenced, restarts }) {
+  if (not_fenced) return note(state("failed", "not fenced"), ` Nothing was restarted: ${not_fenced}`);
+  return table(sorted(restarts), over ? "The host had no VM to restart." : "The host is being fenced.", [
+    ["VM", "vm", (one) => link("vms", one.vm)], ["State", "state", (one) => state(one.state)],
+    ["New host", "host", (one) => one.host && link("hosts", one.host)], ["Reason", "", (one) => one.reason, "long"],
+  ]);
+}
+
+/** Stands above every screen. @param {Schemas["Host"][]} hosts */
+export function silentHosts(hosts) {
+  const named = hosts.slice(0, 3).map((host) => h("p", {},
+    h("strong", {}, link("hosts", host.name), host.declared_dead ? " is dead" : " does not answer"),
+    `: ${count(host.vms, "VM")} ${host.declared_dead ? "not restarted" : "may be down"}.`));
+  const others = hosts.length - named.length;
+  return hosts.length > 0 && h("figure", { className: "problem alarm", role: "alert" },
+    named, others > 0 && h("a", { href: "#/problems" }, `and ${count(others, "more host")}`));
+}
 
 /** @param {Schemas["Event"][]} rows */
-export const events = (rows) => table(rows, "No event.", [
-  ["Time", (one) => date(one.last_unix_ms)], ["Caller", (one) => one.name ?? one.role], ["Action", (one) => one.action],
-  ["Subject", (one) => one.subject, "long"],
-  ["Outcome", (one) => [one.outcome === "refused" && state("refused"), ` ${one.detail ?? one.outcome}`, one.count > 1 && ` (${one.count} times)`], "long"],
-]);
+export const events = (rows, list = "") => table(sorted(rows.map((one) => ({ ...one, name: one.name ?? one.role }))), "No event.", [
+  ["Time", "last_unix_ms", (one) => date(one.last_unix_ms)], ["Caller", "name", (one) => one.name], ["Action", "action", (one) => one.action],
+  ["Subject", "subject", (one) => one.subject, "long"],
+  ["Outcome", "outcome", (one) => [one.outcome === "refused" && state("refused"), ` ${one.detail ?? one.outcome}`, one.count > 1 && ` (${one.count} times)`], "long"],
+], list);
 
 /** @param {Schemas["Problem"][]} rows */
 export const problems = (rows) => (rows.length ? rows.map((one) => h("figure", { className: "problem" },
@@ -165,7 +173,7 @@ export const placeActions = (place, hosts) => [
 
 /** @param {Schemas["Host"]} host */
 function hostCell(host) {
-  const flags = [!host.connected && "away", host.cordoned && "cordoned"].filter(Boolean).join(" ");
+  const flags = [!host.connected && (host.declared_dead ? "dead" : "away"), host.cordoned && "cordoned"].filter(Boolean).join(" ");
   const moves = `${host.outgoing ? ` ↑${host.outgoing}` : ""}${host.incoming ? ` ↓${host.incoming}` : ""}`;
   const cell = Object.assign(link("hosts", host.name), { className: `host ${flags} ${host.vms ? "" : "empty"}` });
   cell.append(h("small", {}, `${count(host.vms, "VM")}${moves}`), h("small", {}, flags));
@@ -175,7 +183,7 @@ function hostCell(host) {
 /** @param {Schemas["Host"][]} all */
 export function racks(all) {
   if (!all.length) return note("No host. rackferry setup prints the line that adds one.");
-  const names = [...new Set(all.map((host) => host.rack))].sort(new Intl.Collator("en", { numeric: true }).compare);
+  const names = [...new Set(all.map((host) => host.rack))].sort(naturally);
   return box("racks", names.map((rack) => {
     const hosts = all.filter((host) => host.rack === rack);
     const free = hosts.reduce((sum, host) => sum + (host.connected ? host.memory_free_bytes : 0), 0);

@@ -1,42 +1,22 @@
 // A screen fetches its data, and returns a function that draws it.
 
-import { action, button, download, limit } from "./actions.js";
+import { action, button, download, limit, recover, session } from "./actions.js";
 import { get } from "./api.js";
 import { box, chart, h } from "./dom.js";
 import { bytes, count, date, duration, saved, savedBy } from "./format.js";
 import * as parts from "./parts.js";
+import { ROWS, filter, note, pager, table } from "./table.js";
 
 /** @import { Schemas } from "./api.js" */
 /** @import { Child } from "./dom.js" */
-/** @typedef {Record<string, string>} Query */
+/** @import { Query } from "./table.js" */
 /** @typedef {(query: Query, name: string) => Promise<() => Child[]>} Screen */
 
 const { section, tile } = parts;
-const ROWS = 100;
 const CHARTS = 12;
 
-/** The present address with another query. @param {Query} changes */
-function withQuery(changes) {
-  const [path, query] = location.hash.split("?");
-  const entries = Object.entries({ ...Object.fromEntries(new URLSearchParams(query)), ...changes });
-  return `${path}?${new URLSearchParams(entries.filter(([, value]) => value))}`;
-}
-
-/** @param {Query} query @param {string} name @param {string} label @param {"oninput" | "onchange"} when */
-function filter(query, name, label, when = "oninput") {
-  const input = h("input", { id: name, type: "search", placeholder: label, ariaLabel: label, defaultValue: query[name] ?? "" });
-  input[when] = () => location.replace(withQuery({ [name]: input.value.trim(), offset: "" }));
-  return input;
-}
-
-/** @param {Query} query @param {number} total @param {number} size */
-function pager(query, total, size = ROWS) {
-  const at = Number(query.offset ?? 0);
-  return (total > size || at > 0) && box("row",
-    h("small", {}, at + 1, " to ", Math.min(at + size, total), " of ", total),
-    at > 0 && h("a", { href: withQuery({ offset: String(Math.max(at - size, 0)) }) }, "Previous"),
-    at + size < total && h("a", { href: withQuery({ offset: String(at + size) }) }, "Next"));
-}
+/** @param {{warnings?: string[]}} list */
+const warningsOf = ({ warnings = [] }) => h("p", { className: "no", hidden: !warnings.length }, warnings.join(". "));
 
 /** @param {{total: number, rows: unknown[]}} list @param {string} path */
 const more = (list, path) => list.total > list.rows.length && h("a", { href: `#/${path}` }, "All ", list.total);
@@ -62,19 +42,30 @@ async function overview() {
         section("Waiting", [more(waits, detail)], parts.waits(waits.rows))),
       section("Links", [more(links, "links")], parts.links(links.rows))),
     section("Racks", [], parts.racks(hosts)),
-    protections.total > 0 && section("Protected VMs", [more(protections, "protections")], parts.protections(protections.rows)),
-    section("Events", [h("a", { href: "#/events" }, "Search")], parts.events(site.events)),
+    protections.total > 0 && section("Protected VMs", [more(protections, "protections")], parts.protections(protections.rows, "protections")),
+    section("Events", [h("a", { href: "#/events" }, "Search")], parts.events(site.events, "events")),
   ];
+}
+
+/** Returns what to show of a silent host's recovery. @param {Schemas["Host"]} host */
+async function recoveryOf(host) {
+  /** @type {Schemas["Recovery"] | null} */
+  const last = await get(`/hosts/${encodeURIComponent(host.name)}/recovery`);
+  // A host that has come back since is no longer declared dead.
+  if (last && (host.declared_dead || !last.over || last.not_fenced)) return parts.recovery(last);
+  return host.vms > 0 && note("If only its agent is down, its VMs still run: start the agent. If the host is dead, an admin can restart them elsewhere.");
 }
 
 /** @type {Screen} */
 async function host(query, name) {
   /** @type {Schemas["HostDetail"]} */
   const { host, vms, problems } = await get(`/hosts/${encodeURIComponent(name)}`, query);
+  const recovery = !host.connected && await recoveryOf(host).catch((error) => note(`Its recovery is unknown: ${error.message}`));
   const { cordon } = host;
   const agent = host.connected ? "connected" : "away";
   return () => [
     box("row", h("h1", {}, `${name} `, parts.state(host.declared_dead ? "dead" : agent)), parts.placeActions(name, [host])),
+    recovery && section("Recovery", [session.may_administer && host.vms > 0 && button("Restart its VMs…", name, recover)], recovery),
     host.cordoned && h("figure", { className: "problem" },
       h("p", {}, h("strong", {}, "Cordoned"), cordon?.reason && `: ${cordon.reason}`),
       cordon && h("p", { className: "note" }, cordon.by && `by ${cordon.by} `, `since ${date(cordon.since_unix_ms)}`)),
@@ -84,17 +75,20 @@ async function host(query, name) {
       tile("VMs", host.vms, `${host.outgoing} leaving, ${host.incoming} arriving`),
       tile("Agent", host.agent_version || "–", h("a", { href: `#/events?${new URLSearchParams({ host: name })}` }, "events of this host"))),
     problems.length > 0 && section("Problems", [], parts.problems(problems)),
-    section("VMs", [], parts.vms(vms.rows), pager(query, vms.total)),
+    section("VMs", [filter(query, "search", "Name, label=value")], warningsOf(vms), parts.vms(vms.rows), pager(query, vms.total)),
   ];
 }
 
 /** @type {Screen} */
 async function vm(query, name) {
   /** @type {Schemas["VmHistory"]} */
-  const { vm, migrations, problems } = await get(`/vms/${encodeURIComponent(name)}`, query);
+  const { vm, protection, left_behind: left, migrations, problems } = await get(`/vms/${encodeURIComponent(name)}`, query);
   return () => [
     box("row", h("h1", {}, name), h("a", { href: `#/events?${new URLSearchParams({ vm: name })}` }, "events of this VM")),
-    vm ? parts.vms([vm]) : parts.note("It is no longer on record."),
+    vm ? parts.vms([vm]) : note("It is no longer on record."),
+    left && h("figure", { className: "problem" },
+      h("p", {}, h("strong", {}, "Left behind by ", parts.link("evacuations", left.evacuation_id)), `: ${left.reason}`)),
+    vm && section("Protection", [], protection ? parts.protections([protection]) : note("Not protected: no backup takes over if its host dies.")),
     problems.length > 0 && section("Problems", [], parts.problems(problems)),
     section("Migrations", [], parts.migrations(migrations.rows, true), pager(query, migrations.total)),
   ];
@@ -112,26 +106,26 @@ async function evacuation(query, id) {
       box("cards", compared.map((one) => tile(one.name, one.actual, `plan: ${one.planned}`))),
       chart(charts_html)),
     section("Migrations", [filter(query, "search", "VM or host")], parts.migrations(migrations.rows)),
-    definitions.length > 0 && parts.note(`${count(definitions.length, "domain")} moved while shut off.`),
-    silent.length > 0 && parts.note(`The VMs of these hosts were unknown at the end: ${silent.join(", ")}`),
-    staying.total > 0 && section("Left on the sources", [], parts.table(staying.rows, "", [
-      ["VM", (one) => one.vm], ["Host", (one) => one.host], ["Reason", (one) => one.reason, "long"],
+    definitions.length > 0 && note(`${count(definitions.length, "domain")} moved while shut off.`),
+    silent.length > 0 && note(`The VMs of these hosts were unknown at the end: ${silent.join(", ")}`),
+    staying.total > 0 && section("Left on the sources", [], table(staying.rows, "", [
+      ["VM", "vm", (one) => parts.link("vms", one.vm)], ["Host", "host", (one) => one.host], ["Reason", "reason", (one) => one.reason, "long"],
     ])),
     pager(query, Math.max(migrations.total, staying.total)),
   ];
 }
 
 /** @param {Schemas["EvacuationRow"][]} rows */
-const evacuations = (rows) => parts.table(rows, "No evacuation.", [
-  ["Id", (one) => parts.link("evacuations", one.id)], ["State", (one) => parts.state(one.state)], ["Hosts", parts.route, "long"],
-  ["Started", (one) => date(one.created_unix_ms)],
-  ["Time", (one) => duration(one.ended_unix_ms && one.ended_unix_ms - one.created_unix_ms), "number"],
-  ["Moved", (one) => `${one.totals.done} of ${one.totals.vms}`, "number"], ["Sent", (one) => bytes(one.totals.wire_bytes), "number"],
+const evacuations = (rows) => table(rows, "No evacuation.", [
+  ["Id", "id", (one) => parts.link("evacuations", one.id)], ["State", "state", (one) => parts.state(one.state)], ["Hosts", "sources", parts.route, "long"],
+  ["Started", "started", (one) => date(one.created_unix_ms)],
+  ["Time", "time", (one) => duration(one.ended_unix_ms && one.ended_unix_ms - one.created_unix_ms), "number"],
+  ["Moved", "moved", (one) => `${one.totals.done} of ${one.totals.vms}`, "number"], ["Sent", "sent", (one) => bytes(one.totals.wire_bytes), "number"],
 ]);
 
 /** @type {Screen} */
 async function events(query) {
-  const rows = await get("/events", query);
+  const rows = await get("/events", Object.fromEntries(Object.entries(query).filter(([name]) => name !== "sort")));
   const labels = { host: "Host", vm: "VM", caller: "Caller", since: "Since: 1h, 2026-01-31", until: "Until" };
   return () => [section("The latest events", [],
     box("filters", Object.entries(labels).map(([name, label]) => filter(query, name, label, "onchange"))),
@@ -147,9 +141,9 @@ async function events(query) {
  */
 const list = (title, path, draw, { hint = "Search", size = ROWS, tool } = {}) => async (query) => {
   /** @type {{rows: unknown[], total: number, warnings?: string[]}} */
-  const { rows, total, warnings = [] } = await get(path, { ...query, limit: String(size) });
+  const found = await get(path, { ...query, limit: String(size) });
   return () => [section(title, [filter(query, "search", hint), tool?.()],
-    h("p", { className: "no", hidden: !warnings.length }, warnings.join(". ")), draw(rows), pager(query, total, size))];
+    warningsOf(found), draw(found.rows), pager(query, found.total, size))];
 };
 
 /** By the path after `#/`; a name follows a slash. @type {Map<string, Screen>} */

@@ -27,7 +27,8 @@ pub fn http(url: &str, headers: &[(&str, &str)], body: Option<Value>) -> (u16, V
 
 /// Keeps all requests and answers with their schemas.
 pub struct Script<'a> {
-    evacuation: &'a str,
+    /// Of the evacuation or migration in paths.
+    id: String,
     address: &'a Address,
     description: Value,
     seen: Vec<(Value, Value)>,
@@ -37,7 +38,7 @@ pub struct Script<'a> {
 impl Script<'_> {
     fn call(&mut self, path: &str, body: Option<Value>, status: u16) -> Value {
         let filled = path
-            .replace("{id}", self.evacuation)
+            .replace("{id}", &self.id)
             .replace("{vm}", "db-1")
             .replace("{name}", "a-1")
             .replace("{format}", "csv");
@@ -122,7 +123,7 @@ impl Script<'_> {
 pub fn serves_scripts<'a>(site: &Site<'_>, address: &'a Address) -> Script<'a> {
     let description = http(&format!("{}/openapi.json", address.api), &[], None).1;
     let mut script = Script {
-        evacuation: "evac-1",
+        id: "evac-1".into(),
         address,
         description,
         seen: Vec::new(),
@@ -138,6 +139,9 @@ pub fn serves_scripts<'a>(site: &Site<'_>, address: &'a Address) -> Script<'a> {
     let text = script.post("/plans", limited, 200)["text"].to_string();
     assert!(text.contains("core0 16") && text.contains("no VM has the label frozen"), "{text}");
     assert!(script.call("/vms?search=tier!=DB", None, 200)["warnings"].is_array());
+    assert_eq!(script.call("/vms?sort=-vm", None, 200)["rows"][0]["name"], "web-1");
+    script.call("/vms?sort=size", None, 400);
+    script.post("/hosts/{name}/recovery", json!({"force": true}), 409);
     script.call("/events?host=a-01", None, 404);
     let start =
         script.post("/plans", json!({"sources": ["a"], "selector": "tier=db"}), 200)["start"]
@@ -159,7 +163,11 @@ pub fn serves_scripts<'a>(site: &Site<'_>, address: &'a Address) -> Script<'a> {
     assert_eq!(site.cli_code(&["status", "evac-1", "--watch"]).unwrap(), Some(5));
     let single = script.post("/migrations", json!({"vm": "web-1", "target_host": "b-1"}), 200);
     let id = single["id"].as_str().unwrap();
-    site.cli_json(&["cancel", id]).unwrap();
+    for (migration, status) in [("mig-999", 404), (id, 200)] {
+        script.id = migration.into();
+        script.post("/migrations/{id}/cancel", json!({}), status);
+    }
+    script.id = "evac-1".into();
     assert_eq!(site.cli_code(&["migration", "show", id, "--watch"]).unwrap(), Some(5));
     script.read_all();
     wait_until("b is empty", || site.cli_code(&["plan", "b"]).unwrap() == Some(0));
@@ -171,15 +179,25 @@ pub fn serves_scripts<'a>(site: &Site<'_>, address: &'a Address) -> Script<'a> {
     script
 }
 
-/// The rest of the script, once `evac-3` has moved the VMs.
-pub fn finish(site: &Site<'_>, mut script: Script<'_>) {
-    script.evacuation = "evac-3";
+/// Once `evac-3` has moved the VMs.
+pub fn plan_the_way_back(script: &mut Script<'_>) {
+    script.id = "evac-3".into();
     script.post("/evacuations/{id}/restore", json!({"validate_only": true}), 200);
+}
+
+/// The rest of the script, once `a-1` is empty and its agent is gone.
+pub fn finish(site: &Site<'_>, mut script: Script<'_>) {
+    wait_until("a-1 is away", || {
+        script.call("/hosts/{name}", None, 200)["host"]["connected"] == false
+    });
+    script.post("/hosts/{name}/recovery", json!({"force": true}), 200);
     let ca = site.lab().folder().join("tls");
     site.cli_json(&["issue", "viewer", "viewer", "--ca", ca.to_str().unwrap()]).unwrap();
     let (_process, address) = dashboard::start(site, "viewer").unwrap();
     let mut script = Script { address: &address, ..script };
     assert_eq!(script.call("/session", None, 200)["may_operate"], false);
     assert_eq!(script.post("/cordon", json!({"places": ["b"]}), 403)["reason"], "NOT_PERMITTED");
+    assert_eq!(script.call("/session", None, 200)["may_administer"], false);
+    script.post("/hosts/{name}/recovery", json!({"force": true}), 403);
     script.validate();
 }

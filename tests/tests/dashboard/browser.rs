@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::api::http;
 
 const WAIT: Duration = Duration::from_secs(120);
+pub const TAB: &str = "\u{e004}";
 pub const ENTER: &str = "\u{e007}";
 
 pub struct Browser {

@@ -7,7 +7,7 @@ mod large;
 
 use std::time::Duration;
 
-use browser::{Browser, ENTER};
+use browser::{Browser, ENTER, TAB};
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::{netns, topology};
 use rackferry_tests::trials::dashboard;
@@ -116,7 +116,7 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     let mut site = Site::up(&lab, Settings::default()).unwrap();
     dashboard::populate(&site, &names, 128).unwrap();
     let (_process, address) = dashboard::start(&site, "admin").unwrap();
-    let script = api::serves_scripts(&site, &address);
+    let mut script = api::serves_scripts(&site, &address);
     let page = Browser::open(&lab, &address.url);
     evacuate(&page);
     site.kill_coordinators();
@@ -127,7 +127,7 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     page.click("evac-3");
     page.sees("The sources were empty");
     page.sees("plan: about");
-    api::finish(&site, script);
+    api::plan_the_way_back(&mut script);
     page.click("Bring back evac-3");
     page.click("Start");
     page.sees("evac-4");
@@ -157,4 +157,62 @@ fn the_page_outlives_its_coordinator_and_serves_scripts() {
     assert!(printed(&site, "vm forget --host a-1 --yes").contains("web-1 is forgotten"));
     page.click("VMs");
     page.sees("No VM.");
+    site.kill_agent("a-1").unwrap();
+    api::finish(&site, script);
+}
+
+#[test]
+fn a_vm_that_was_left_behind_is_found_and_outlives_its_host() {
+    if !runs_here("a_vm_that_was_left_behind_is_found_and_outlives_its_host") {
+        return;
+    }
+    let lab = lab(1);
+    let mut site = Site::up(&lab, Settings::default()).unwrap();
+    dashboard::populate(&site, &["web-1", "db-1"], 128).unwrap();
+    site.cli_json(&["limit", "set", "all=1Mbit"]).unwrap();
+    let (_process, address) = dashboard::start(&site, "admin").unwrap();
+    let page = Browser::open(&lab, &address.url);
+    let lists = |names: &str| {
+        let listed =
+            "[...document.querySelectorAll('td[title=VM]')].map((it) => it.innerText).join()";
+        rackferry_test_support::wait_until(names, || page.eval(listed) == names);
+    };
+    page.click("a-1");
+    lists("db-1,web-1");
+    page.click("Sort by VM");
+    rackferry_test_support::wait_until("it ascends", || {
+        page.eval("document.querySelector('th').ariaSort") == "ascending"
+    });
+    page.click("Sort by VM");
+    lists("web-1,db-1");
+    page.fill("search", "tier=web");
+    lists("web-1");
+
+    site.cli_json(&["evacuate", "a", "--to", "b", "--exclude", "db-1", "--detach"]).unwrap();
+    page.click("web-1");
+    page.sees("copying");
+    assert!(!page.text().contains("Migrate…"));
+    page.click("Cancel…");
+    page.click("Cancel the migration");
+    page.sees("Left behind by evac-1");
+    page.sees("Not protected");
+    page.look("left-behind");
+
+    site.kill_agent("a-1").unwrap();
+    for vm in ["web-1", "db-1"] {
+        let (pid, _) = lab.monitor(lab.host("a", 1), vm).unwrap();
+        rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+    }
+    page.sees("a-1 does not answer: 2 VMs may be down");
+    page.click("a-1");
+    page.click("Restart its VMs a-1");
+    page.look("recover");
+    page.keys(&format!("{TAB} {TAB}a-{ENTER}"));
+    page.sees("That is not a-1");
+    page.keys(&format!("1{ENTER}"));
+    page.sees("New host");
+    page.sees("No VM.");
+    page.look("recovered");
+    assert_eq!(printed(&site, "vm list --host b-1").lines().count(), 3);
+    assert!(page.errors().is_empty());
 }

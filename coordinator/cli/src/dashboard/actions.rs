@@ -8,6 +8,7 @@ use rackferry_client::v1;
 use rackferry_model::{
     AskedOptions, label,
     name::{PLACES_LIMIT, VMS_LIMIT},
+    protection::Recovery,
     view::{self, Evacuation, Host, Link, Migration, PlannedMove, Staying},
 };
 use rackferry_text::list::{Names, NoList};
@@ -104,6 +105,16 @@ pub struct Restore {
     /// Only plan.
     validate_only: bool,
     request_id: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct Recover {
+    /// Racks or hosts; empty: any.
+    targets: Vec<String>,
+    /// Do not fence the host. Power it off first, or its VMs may run twice.
+    force: bool,
 }
 
 /// The names in a field of a request.
@@ -246,4 +257,18 @@ pub async fn migrate(
     let request = v1::CreateMigrationRequest { vm, target_host, request_id, options: None };
     let (work, uncordoned_hosts) = mirror.client.migrate(request).await?;
     Ok(Json(Started { work, uncordoned_hosts, warnings: Vec::new() }))
+}
+
+pub async fn cancel_migration(mirror: State<Mirror>, id: Path<String>) -> Answer<Migration> {
+    Ok(Json(mirror.client.cancel_migration(&id).await?))
+}
+
+pub async fn recover(
+    mirror: State<Mirror>,
+    host: Path<String>,
+    Json(asked): Json<Recover>,
+) -> Answer<Recovery> {
+    let targets = names("targets", &asked.targets, PLACES_LIMIT)?;
+    mirror.client.recover(&host, targets, asked.force).await?;
+    Ok(Json(mirror.client.recovery(&host).await?))
 }

@@ -1,6 +1,7 @@
 //! `rackferry dashboard`: a page and its JSON on loopback, with the caller's own certificate.
 
 mod actions;
+mod columns;
 mod guard;
 mod loads;
 mod mirror;
@@ -9,7 +10,10 @@ mod openapi;
 mod reads;
 mod refusal;
 mod routes;
+#[cfg(test)]
+mod tests;
 mod views;
+mod window;
 
 use std::{env, io::Write, net::Ipv4Addr, os::unix::fs::MetadataExt, process::Stdio};
 

@@ -8,17 +8,18 @@ use axum::{
     http::{StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
-use rackferry_client::{EventFilter, Role, Tls};
+use rackferry_client::{Error, EventFilter, Role, Tls};
 use rackferry_model::{
-    protection::Protection,
-    view::{Event, Link, Problem, Vm},
+    protection::{Protection, Recovery},
+    view::{Evacuation, Event, Host, Link, Migration, Problem, Vm},
 };
 use serde::Serialize;
 
 use super::{
     mirror::Mirror,
     refusal::{Answer, Refusal},
-    views::{self, EvacuationDetail, EvacuationRow, HostDetail, Overview, Rows, VmHistory, Window},
+    views::{self, EvacuationDetail, EvacuationRow, HostDetail, Overview, VmHistory},
+    window::{Rows, Window},
 };
 use crate::{
     args::Search,
@@ -34,6 +35,8 @@ pub struct Session {
     caller: Option<String>,
     /// The coordinator checks this for each action.
     may_operate: bool,
+    /// Restarting the VMs of a dead host needs this.
+    may_administer: bool,
 }
 
 #[derive(Serialize)]
@@ -52,6 +55,7 @@ pub async fn session(mirror: State<Mirror>) -> Json<Session> {
     let holder = mirror.client.coordinators().tls.as_ref().map(Tls::holder);
     Json(Session {
         may_operate: holder.as_ref().is_none_or(|it| it.role != Role::Viewer),
+        may_administer: holder.as_ref().is_none_or(|it| it.role == Role::Admin),
         caller: holder.map(|it| it.to_string()),
     })
 }
@@ -61,7 +65,7 @@ pub async fn site(mirror: State<Mirror>) -> Answer<Overview> {
 }
 
 pub async fn vms(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Arc<Vm>>> {
-    Ok(Json(views::vms(&*mirror.site()?, None, &window)))
+    Ok(Json(views::vms(&*mirror.site()?, None, window.checked::<Vm>()?)))
 }
 
 pub async fn vm(
@@ -69,19 +73,19 @@ pub async fn vm(
     name: Path<String>,
     window: Query<Window>,
 ) -> Answer<VmHistory> {
-    views::vm(&*mirror.site()?, &name, &window)
+    views::vm(&*mirror.site()?, &name, window.checked::<Migration>()?)
         .map(Json)
         .ok_or_else(|| Refusal::unknown("VM", &name))
 }
 
 pub async fn protections(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Protection>> {
-    Ok(Json(views::protections(&*mirror.site()?, &window)))
+    Ok(Json(views::protections(&*mirror.site()?, window.checked::<Protection>()?)))
 }
 
 pub async fn problems(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<Problem>> {
     let unchecked =
         || Refusal::new(StatusCode::CONFLICT, "the first check for problems is still running");
-    views::problems(&*mirror.site()?, &window).map(Json).ok_or_else(unchecked)
+    views::problems(&*mirror.site()?, window.checked::<Problem>()?).map(Json).ok_or_else(unchecked)
 }
 
 pub async fn host(
@@ -89,19 +93,35 @@ pub async fn host(
     name: Path<String>,
     window: Query<Window>,
 ) -> Answer<HostDetail> {
-    views::host(&*mirror.site()?, &name, &window)
+    views::host(&*mirror.site()?, &name, window.checked::<Vm>()?)
         .map(Json)
         .ok_or_else(|| Refusal::unknown("host", &name))
 }
 
+pub async fn silent_hosts(mirror: State<Mirror>) -> Answer<Vec<Host>> {
+    Ok(Json(views::silent_hosts(&*mirror.site()?)))
+}
+
+pub async fn recovery(mirror: State<Mirror>, name: Path<String>) -> Answer<Option<Recovery>> {
+    if !mirror.site()?.hosts.contains_key(&*name) {
+        return Err(Refusal::unknown("host", &name));
+    }
+    match mirror.client.recovery(&name).await {
+        Err(Error::Refused(status)) if status.code() == tonic::Code::NotFound => Ok(Json(None)),
+        recovery => Ok(Json(Some(recovery?))),
+    }
+}
+
 pub async fn links(mirror: State<Mirror>, window: Query<Window>) -> Answer<Rows<LinkRow>> {
-    let (site, loads) = (mirror.site()?, mirror.loads.borrow());
+    let site = mirror.site()?;
+    let loads = mirror.loads.borrow();
     let found = site.links.iter().filter(|it| window.finds(&[&it.name, &it.a, &it.b]));
     let mut links: Vec<_> = found
         .map(|link| (link.forth.moves + link.back.moves > 0, loads.peak(link), link))
         .collect();
     links.sort_by(|a, b| b.0.cmp(&a.0).then(b.1.total_cmp(&a.1)));
-    Ok(Json(window.cut(links, |(.., link)| LinkRow {
+    let links = window.checked::<Link>()?.sorted(links.into_iter().map(|(.., link)| link));
+    Ok(Json(window.cut(links, |link| LinkRow {
         link: link.clone(),
         allowed_bytes_per_second: link.allowed_now(),
         limit_note: site::other_limits(link),
@@ -113,7 +133,7 @@ pub async fn evacuations(
     mirror: State<Mirror>,
     window: Query<Window>,
 ) -> Answer<Rows<EvacuationRow>> {
-    Ok(Json(views::evacuations(&*mirror.site()?, &window)))
+    Ok(Json(views::evacuations(&*mirror.site()?, window.checked::<Evacuation>()?)))
 }
 
 pub async fn evacuation(
@@ -131,7 +151,7 @@ pub async fn evacuation(
     Ok(Json(views::evacuation(
         &site,
         &site.evacuations[id.as_str()],
-        &window,
+        window.checked::<Migration>()?,
         mirror.client.now_unix_ms(),
     )))
 }

@@ -49,7 +49,9 @@ impl From<Error> for Refusal {
         let (result_code, reason) = (error.code(), error.reason());
         let status = match (reason, result_code) {
             (Some(Reason::NotPermitted), _) => StatusCode::FORBIDDEN,
-            (Some(Reason::UnknownEvacuation), _) => StatusCode::NOT_FOUND,
+            (Some(Reason::UnknownEvacuation | Reason::UnknownMigration), _) => {
+                StatusCode::NOT_FOUND
+            }
             (_, Code::Usage) => StatusCode::BAD_REQUEST,
             (_, Code::Unreachable) => StatusCode::SERVICE_UNAVAILABLE,
             (_, Code::Unexpected) => StatusCode::BAD_GATEWAY,

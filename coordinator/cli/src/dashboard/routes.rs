@@ -21,7 +21,7 @@ macro_rules! script {
 }
 
 /// They contain nothing of the site, and need no token.
-const FILES: [(&str, &str, &str); 11] = [
+const FILES: [(&str, &str, &str); 12] = [
     ("/", "text/html", include_str!("../../page/index.html")),
     ("/charts.css", "text/css", rackferry_charts::STYLE),
     ("/page.css", "text/css", include_str!("../../page/page.css")),
@@ -33,6 +33,7 @@ const FILES: [(&str, &str, &str); 11] = [
     script!("main.js"),
     script!("parts.js"),
     script!("screens.js"),
+    script!("table.js"),
 ];
 
 /// One table for the router and for its description, whose types are those of the handlers.
@@ -53,8 +54,10 @@ endpoints! {
     get "/session" reads::session, "The certificate in use";
     get "/site" reads::site, "Hosts, and the first rows of everything else";
     get "/hosts/{name}" reads::host, "A host with its VMs and problems";
+    get "/hosts/{name}/recovery" reads::recovery, "A host's last recovery, or null";
+    get "/silent-hosts" reads::silent_hosts, "Hosts that own VMs, and whose agents do not answer";
     get "/vms" reads::vms, "VMs, by name";
-    get "/vms/{vm}" reads::vm, "A VM with its migrations and problems";
+    get "/vms/{vm}" reads::vm, "A VM with its protection, migrations and problems";
     get "/links" reads::links, "Links, the busiest first";
     get "/problems" reads::problems, "Problems, the most urgent first";
     get "/protections" reads::protections, "Protected VMs, those without a backup first";
@@ -69,6 +72,8 @@ endpoints! {
     post "/evacuations/{id}/cancel" actions::cancel, "Cancels an evacuation";
     post "/evacuations/{id}/restore" actions::restore, "Brings its VMs back";
     post "/migrations" actions::migrate, "Starts the migration of one VM";
+    post "/migrations/{id}/cancel" actions::cancel_migration, "Cancels one migration";
+    post "/hosts/{name}/recovery" actions::recover, "Restarts the VMs of a dead host elsewhere";
     post "/cordon" actions::cordon, "Cordons racks or hosts";
     post "/uncordon" actions::uncordon, "Uncordons racks or hosts";
     post "/limits" actions::limits, "Sets limits of links";

@@ -8,64 +8,16 @@ use rackferry_model::{
     protection::{Protection, ProtectionState},
     view::{Evacuation, Event, Host, Migration, Problem, Staying, Vm},
 };
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
+use super::window::{GLANCE, Rows, Window, occurs};
 use crate::{
     render::{evacuation, forecast, report},
     waits,
 };
 
-/// Rows of each list of the overview.
-const GLANCE: Window = Window { offset: None, limit: Some(12), search: None };
-const ROWS: usize = 100;
 /// VMs that a wait names.
 const NAMED: usize = 3;
-
-#[derive(Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct Window {
-    /// Rows to skip.
-    offset: Option<usize>,
-    /// Default: 100.
-    limit: Option<usize>,
-    /// Words that all occur in a row. A word with `=` is a selector of labels.
-    search: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[cfg_attr(test, schemars(rename = "{T}Rows"))]
-pub struct Rows<T> {
-    /// Of all pages.
-    total: usize,
-    rows: Vec<T>,
-    /// Selectors in the search that name what no VM has.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
-}
-
-impl Window {
-    pub fn cut<T, U>(&self, all: impl IntoIterator<Item = T>, show: impl FnMut(T) -> U) -> Rows<U> {
-        let all: Vec<T> = all.into_iter().collect();
-        let total = all.len();
-        let rows = all.into_iter().skip(self.offset.unwrap_or(0)).take(self.limit.unwrap_or(ROWS));
-        Rows { total, rows: rows.map(show).collect(), warnings: Vec::new() }
-    }
-
-    fn words(&self) -> impl Iterator<Item = &str> {
-        self.search.as_deref().unwrap_or_default().split_whitespace()
-    }
-
-    pub fn finds(&self, texts: &[&str]) -> bool {
-        self.words().all(|word| occurs(word, texts))
-    }
-}
-
-fn occurs(word: &str, texts: &[&str]) -> bool {
-    let mut parts = texts.iter().flat_map(|text| text.as_bytes().windows(word.len()));
-    parts.any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
-}
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -145,9 +97,25 @@ pub struct HostDetail {
 pub struct VmHistory {
     /// None if it is no longer on record.
     vm: Option<Arc<Vm>>,
+    protection: Option<Protection>,
+    /// None if the VM has moved since.
+    left_behind: Option<LeftBehind>,
     /// All attempts, the latest first.
     migrations: Rows<MigrationRow>,
     problems: Vec<Problem>,
+}
+
+/// The latest evacuation that has left a VM on its host.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+struct LeftBehind {
+    evacuation_id: String,
+    reason: String,
+}
+
+/// Hosts that own VMs and have no agent. An empty host may be off on purpose.
+pub fn silent_hosts(site: &Site) -> Vec<Host> {
+    site.hosts.values().filter(|host| !host.connected && host.vms > 0).cloned().collect()
 }
 
 pub fn overview(site: &Site) -> Overview {
@@ -206,7 +174,7 @@ pub fn protections(site: &Site, window: &Window) -> Rows<Protection> {
             Reverse(it.checkpoint_age_ms.map(|ms| ms / 10_000)),
         )
     });
-    window.cut(all, Clone::clone)
+    window.cut(window.sorted(all), Clone::clone)
 }
 
 pub fn problems(site: &Site, window: &Window) -> Option<Rows<Problem>> {
@@ -217,7 +185,7 @@ pub fn problems(site: &Site, window: &Window) -> Option<Rows<Problem>> {
             it.vm.as_deref().unwrap_or_default(),
         ])
     };
-    Some(window.cut(site.problems.as_ref()?.iter().filter(is_found), Clone::clone))
+    Some(window.cut(window.sorted(site.problems.as_ref()?.iter().filter(is_found)), Clone::clone))
 }
 
 /// Of a host, or of all.
@@ -233,7 +201,7 @@ pub fn vms(site: &Site, host: Option<&str>, window: &Window) -> Rows<Arc<Vm>> {
     let doubts = label::doubts(&selector, site.vms.values().map(|vm| &vm.labels));
     Rows {
         warnings: doubts.iter().map(ToString::to_string).collect(),
-        ..window.cut(found, Clone::clone)
+        ..window.cut(window.sorted(found.cloned()), |vm| vm)
     }
 }
 
@@ -248,13 +216,30 @@ pub fn host(site: &Site, name: &str, window: &Window) -> Option<HostDetail> {
 
 pub fn vm(site: &Site, name: &str, window: &Window) -> Option<VmHistory> {
     let problems = site.problems.as_deref().unwrap_or_default().iter();
-    let mut all: Vec<_> = site.migrations.values().filter(|one| one.vm == name).collect();
+    let mut all: Vec<_> =
+        site.migrations.values().map(|one| &**one).filter(|one| one.vm == name).collect();
     all.sort_by_key(|&one| Reverse((one.id.len(), &one.id)));
     let vm = site.vms.get(name).cloned();
     (vm.is_some() || !all.is_empty()).then(|| VmHistory {
+        protection: site.protections.iter().find(|it| it.vm.as_str() == name).cloned(),
+        left_behind: vm.as_ref().and_then(|vm| left_behind(site, vm, &all)),
         vm,
-        migrations: window.cut(all, |one| migration_row(one)),
+        migrations: window.cut(window.sorted(all), migration_row),
         problems: problems.filter(|it| it.vm.as_deref() == Some(name)).cloned().collect(),
+    })
+}
+
+fn left_behind(site: &Site, vm: &Vm, migrations: &[&Migration]) -> Option<LeftBehind> {
+    let moves = migrations.iter().filter(|one| evacuation::has_moved(one));
+    let moved_at = moves.filter_map(|one| one.ended_unix_ms).max();
+    let is_here =
+        |it: &&Staying| it.vm == vm.name && it.host.as_ref().is_none_or(|host| *host == vm.host);
+    latest_first(site).into_iter().find_map(|one| {
+        // The first list is made at the evacuation's end, the second at its start.
+        let remaining = one.remaining.iter().filter(|_| moved_at <= one.ended_unix_ms);
+        let left_out = one.left_out.iter().filter(|_| moved_at <= Some(one.created_unix_ms));
+        let reason = remaining.chain(left_out).find(is_here)?.reason.clone();
+        Some(LeftBehind { evacuation_id: one.id.clone(), reason })
     })
 }
 
@@ -269,7 +254,8 @@ pub fn evacuations(site: &Site, window: &Window) -> Rows<EvacuationRow> {
     let is_found = |one: &&Evacuation| {
         window.finds(&[&one.id, &one.sources.join(" "), &one.targets.join(" ")])
     };
-    window.cut(latest_first(site).into_iter().filter(is_found), |one| evacuation_row(site, one))
+    let found = latest_first(site).into_iter().filter(is_found);
+    window.cut(window.sorted(found), |one| evacuation_row(site, one))
 }
 
 fn attempts<'a>(site: &'a Site, id: &'a str) -> impl Iterator<Item = &'a Migration> {
@@ -320,11 +306,13 @@ pub fn evacuation(
     let found =
         whole.vms.iter().filter(|it| window.finds(&[&it.vm, &it.source_host, &it.target_host]));
     let staying = if head.remaining.is_empty() { &head.left_out } else { &head.remaining };
+    let staying =
+        staying.iter().filter(|it| window.finds(&[&it.vm, it.host.as_deref().unwrap_or_default()]));
     EvacuationDetail {
         evacuation: evacuation_row(site, head),
         compared: report::compared(&whole, now_unix_ms),
         charts_html: report::charts(&whole, now_unix_ms),
-        migrations: window.cut(found, migration_row),
-        staying: window.cut(staying.iter().filter(|it| window.finds(&[&it.vm])), Clone::clone),
+        migrations: window.cut(window.sorted(found), migration_row),
+        staying: window.cut(window.sorted(staying), Clone::clone),
     }
 }
