@@ -25,7 +25,8 @@ impl FromStr for LinkLimit {
 
     fn from_str(text: &str) -> Result<Self, NotALimit> {
         let (link, limit) = text.split_once('=').ok_or(NotALimit)?;
-        let (link, limit) = (link.trim(), limit.trim());
+        let link = link.trim();
+        let limit = limit.trim();
         if link.is_empty() {
             return Err(NotALimit);
         }

@@ -178,9 +178,11 @@ fn file(plan: &impl Serialize) -> String {
 
 /// The digest of a plan as it stands in its file. White space between its values does not count.
 fn digest(plan: &str) -> String {
-    let (mut in_text, mut escaped) = (false, false);
+    let mut in_text = false;
+    let mut escaped = false;
     let counts = |letter: &char| {
-        let (was_in_text, was_escaped) = (in_text, escaped);
+        let was_in_text = in_text;
+        let was_escaped = escaped;
         in_text = was_in_text != (*letter == '"' && !was_escaped);
         escaped = was_in_text && *letter == '\\' && !was_escaped;
         was_in_text || !letter.is_ascii_whitespace()
@@ -256,7 +258,8 @@ mod tests {
         assert_eq!(back.moves.len(), 1);
         assert_eq!(back.moves[0].memory_bytes, 1 << 40);
         assert_eq!(back.left_out[0].vm, "db-1");
-        let (moves, left_out) = (vec![], vec![]);
+        let moves = vec![];
+        let left_out = vec![];
         assert_eq!(v1::CreateEvacuationRequest { moves, left_out, ..back }, request());
     }
 

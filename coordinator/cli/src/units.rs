@@ -22,8 +22,12 @@ impl FromStr for Millis {
 pub fn utc(unix_ms: u64) -> String {
     let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
     let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return "-".to_owned() };
-    let (year, month, day) = (at.year(), u8::from(at.month()), at.day());
-    let (hour, minute, second) = (at.hour(), at.minute(), at.second());
+    let year = at.year();
+    let month = u8::from(at.month());
+    let day = at.day();
+    let hour = at.hour();
+    let minute = at.minute();
+    let second = at.second();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 

@@ -8,7 +8,8 @@ use crate::{Client, Connection, Error, rpc};
 /// All rows of a list that comes in pages.
 macro_rules! pages {
     ($client:expr, $service:ident.$method:ident, $request:expr, $rows:ident) => {{
-        let (mut request, mut rows) = ($request, Vec::new());
+        let mut request = $request;
+        let mut rows = Vec::new();
         loop {
             let page = rpc!($client, $service.$method, request.clone()).await?;
             rows.extend(page.$rows);

@@ -81,7 +81,8 @@ impl Connection {
 
     /// One round of the addresses: the leader, and another coordinator.
     async fn look(known: &Coordinators) -> Result<(Option<Self>, Option<Self>), Error> {
-        let (mut other, mut failure) = (None, None);
+        let mut other = None;
+        let mut failure = None;
         for address in &known.addresses {
             match Self::ask(address, known).await {
                 Ok(Found::Leader(leader)) => return Ok((Some(leader), other)),

@@ -105,7 +105,8 @@ impl Client {
             page_size: limit,
             ..Default::default()
         };
-        let (mut events, mut latest) = (Vec::new(), None);
+        let mut events = Vec::new();
+        let mut latest = None;
         while events.len() < limit as usize {
             let page = rpc!(self, events.list_events, request.clone()).await?;
             events.extend(page.events.into_iter().map(Event::from).filter(|it| filter.admits(it)));
@@ -128,7 +129,8 @@ mod tests {
     #[test]
     fn a_host_is_found_by_its_name_its_rack_and_its_migrations() {
         let host = v1::Host { name: "a-1".into(), rack: "a".into(), ..Default::default() }.into();
-        let (target_host, evacuation_id) = ("a-1".into(), "evac-1".into());
+        let target_host = "a-1".into();
+        let evacuation_id = "evac-1".into();
         let moved =
             v1::Migration { id: "mig-1".into(), target_host, evacuation_id, ..Default::default() }
                 .into();

@@ -47,7 +47,8 @@ pub fn init(args: &Init, output: Output) -> Result<Code, Failure> {
         Some(old) => Authority::replace(dir, old)?,
         None => Authority::create(dir)?,
     };
-    let (coordinator, admin) = (dir.join(COORDINATOR), dir.join(ADMIN));
+    let coordinator = dir.join(COORDINATOR);
+    let admin = dir.join(ADMIN);
     issue_coordinator(&authority, &coordinator, COORDINATOR, LIFE)?;
     authority.issue(&admin, &Identity::new(Role::Admin, ADMIN), LIFE)?;
     let mut text = format!(

@@ -16,7 +16,8 @@ pub async fn run(context: &Context, args: Report) -> Result<Code, Failure> {
         Some(id) => id,
         None => context.client.evacuations().await?.pop().ok_or_else(none)?.id,
     };
-    let (evacuation, now) = (context.client.evacuation(&id).await?, context.client.now_unix_ms());
+    let evacuation = context.client.evacuation(&id).await?;
+    let now = context.client.now_unix_ms();
     let html = args
         .html
         .map(|path| (path, render::report::html(&evacuation, now), rackferry_charts::BEGINNING));

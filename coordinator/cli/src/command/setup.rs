@@ -68,8 +68,8 @@ pub async fn run(args: &Setup, output: Output) -> Result<Code, Failure> {
 
 /// Never replaces the certificates of another site.
 fn issue_certificates(ca: &Path) -> Result<(), Failure> {
-    let (own, site) =
-        (certificates::usual_folder(), |dir: &Path| fs::read(dir.join("ca.pem")).ok());
+    let own = certificates::usual_folder();
+    let site = |dir: &Path| fs::read(dir.join("ca.pem")).ok();
     for dir in [&own, Path::new(TLS)] {
         if site(dir).is_some() && site(dir) != site(ca) {
             return Err(usage(&format!(

@@ -25,7 +25,8 @@ pub async fn run(
     plan: &Evacuation,
     host_speed: Option<u64>,
 ) -> Result<Simulated, Failure> {
-    let (places, targets) = (request.sources.clone(), request.targets.clone());
+    let places = request.sources.clone();
+    let targets = request.targets.clone();
     let (trace, limits) = trace::get(context, places, targets).await?;
     let inventory = context.client.inventory().await?;
     let of_links = inventory.links.iter().filter_map(|link| link.limit.clone());

@@ -60,7 +60,9 @@ pub async fn each(
     names: &BTreeSet<String>,
     mut act: impl AsyncFnMut(&str) -> Result<String, Failure>,
 ) -> Result<Code, Failure> {
-    let (mut code, mut lines, mut results) = (None, Vec::new(), Vec::new());
+    let mut code = None;
+    let mut lines = Vec::new();
+    let mut results = Vec::new();
     for vm in names {
         let failure = act(vm).await.map(|line| lines.push(line)).err();
         results.push(json!({"vm": vm, "error": failure.as_ref().map(Failure::text)}));

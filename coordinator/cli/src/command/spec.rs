@@ -29,7 +29,8 @@ pub async fn accept(context: &Context, asked: SomeVms, yes: bool) -> Result<Code
         Ok(problems.into_iter().filter_map(|it| it.vm).collect())
     };
     let names = some_vms::names(context, &asked, changed).await?;
-    let (mut shown, mut unknown) = (BTreeMap::new(), BTreeMap::new());
+    let mut shown = BTreeMap::new();
+    let mut unknown = BTreeMap::new();
     for vm in &names {
         match context.client.vm(vm).await {
             Err(error) if error.code() == Code::Usage => drop(unknown.insert(vm.as_str(), error)),
@@ -55,7 +56,8 @@ pub async fn accept(context: &Context, asked: SomeVms, yes: bool) -> Result<Code
     let Some(vm) = some_vms::only(&asked, &names) else {
         return some_vms::each(context, &names, accept).await;
     };
-    let (text, now) = (accept(vm).await?, context.client.vm(vm).await?);
+    let text = accept(vm).await?;
+    let now = context.client.vm(vm).await?;
     context.print(|| text, || render::spec::json(&now));
     Ok(Code::Done)
 }

@@ -81,7 +81,8 @@ fn written(trace: &Trace) -> String {
         all.iter().map(line).collect::<Vec<_>>().join(",\n")
     }
     let Trace { version, vms, shared } = trace;
-    let (vms, shared) = (lines(vms), lines(shared));
+    let vms = lines(vms);
+    let shared = lines(shared);
     format!("{{\"version\": {version}, \"vms\": [\n{vms}\n], \"shared\": [\n{shared}\n]}}\n")
 }
 

@@ -21,12 +21,10 @@ impl Mirror {
     /// Returns once the site is known.
     pub async fn start(client: Client) -> Result<Self, Error> {
         let mut sites = client.watch(WholeSite);
-        let (site, loads) = (
-            watch::Sender::new(Ok(sites.next().await?.clone().into())),
-            watch::Sender::<Loads>::default(),
-        );
-        let (mirror, began) =
-            (Self { client, site: site.subscribe(), loads: loads.subscribe() }, Instant::now());
+        let site = watch::Sender::new(Ok(sites.next().await?.clone().into()));
+        let loads = watch::Sender::<Loads>::default();
+        let mirror = Self { client, site: site.subscribe(), loads: loads.subscribe() };
+        let began = Instant::now();
         tokio::spawn(async move {
             loop {
                 let next = sites

@@ -42,10 +42,11 @@ pub async fn run(client: &Client, args: Dashboard, output: Output) -> Result<Cod
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(taken)?;
     let mirror = Mirror::start(client.clone()).await?;
-    let (address, token) = (listener.local_addr()?, uuid::Uuid::new_v4().simple().to_string());
+    let address = listener.local_addr()?;
+    let token = uuid::Uuid::new_v4().simple().to_string();
     let url = format!("http://{address}/#token={token}");
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     print::line(match output {
         Output::Table => format!("The dashboard is at {url}\nWhoever has this address acts with your certificate. Ctrl-C ends it."),
         _ => json!({"result_code": Code::StillRunning, "url": url, "api": format!("http://{address}{}", routes::API), "token": token}).to_string(),

@@ -144,7 +144,8 @@ pub async fn evacuation(
     let mut site = mirror.site()?;
     if !site.evacuations.contains_key(id.as_str()) {
         // It may have started since the last answer of the watch.
-        let (mut new, site) = (mirror.client.evacuation(&id).await?, Arc::make_mut(&mut site));
+        let mut new = mirror.client.evacuation(&id).await?;
+        let site = Arc::make_mut(&mut site);
         site.migrations.extend(new.vms.drain(..).map(|one| (one.id.as_str().into(), one.into())));
         site.evacuations.insert(id.as_str().into(), new.into());
     }
@@ -170,8 +171,8 @@ pub async fn report(
 }
 
 pub async fn events(mirror: State<Mirror>, Query(search): Query<Search>) -> Answer<Vec<Event>> {
-    let (site, query) =
-        (mirror.site()?, search.query(mirror.client.now_unix_ms()).map_err(Refusal::usage)?);
+    let site = mirror.site()?;
+    let query = search.query(mirror.client.now_unix_ms()).map_err(Refusal::usage)?;
     let host = query.host.as_deref().filter(|name| !site.hosts.contains_key(*name));
     let vm = query.vm.as_deref().filter(|name| !site.vms.contains_key(*name));
     let unknown = host.map(|name| Refusal::unknown("host", name));

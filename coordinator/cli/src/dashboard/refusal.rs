@@ -46,7 +46,8 @@ impl Refusal {
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
-        let (result_code, reason) = (error.code(), error.reason());
+        let result_code = error.code();
+        let reason = error.reason();
         let status = match (reason, result_code) {
             (Some(Reason::NotPermitted), _) => StatusCode::FORBIDDEN,
             (Some(Reason::UnknownEvacuation | Reason::UnknownMigration), _) => {

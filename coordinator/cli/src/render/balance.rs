@@ -12,10 +12,8 @@ use crate::units::{bytes, millis};
 pub fn plan(plan: &Rebalance) -> String {
     let moves = &plan.moves;
     let rows = moves.iter().map(|one| {
-        let (from, to) = (
-            one.source_host.clone().unwrap_or_default(),
-            one.target_host.clone().unwrap_or_default(),
-        );
+        let from = one.source_host.clone().unwrap_or_default();
+        let to = one.target_host.clone().unwrap_or_default();
         let core = core_bytes(one).map_or_else(|| "-".to_owned(), bytes);
         vec![one.vm.clone(), from, to, bytes(one.memory_bytes), core]
     });
@@ -31,7 +29,8 @@ pub fn plan(plan: &Rebalance) -> String {
     let hosts = table(&["host", "memory", "cpus"], &["memory", "cpus"], hosts);
     let memory: u64 = moves.iter().map(|one| one.memory_bytes).sum();
     let core: u64 = moves.iter().filter_map(core_bytes).sum();
-    let (before, after) = (plan.before, plan.after);
+    let before = plan.before;
+    let after = plan.after;
     format!(
         "{moves_text}\n\n{hosts}\n\nPlan: {}, {}, about {} over core links\n  standard deviation of hosts' loads: memory {}, cpus {}",
         counted(moves.len(), "VM"),

@@ -37,7 +37,8 @@ pub fn stuck(evacuation: &Evacuation) -> String {
     for one in evacuation.vms.iter().filter(|one| is_stuck_one(one)) {
         text += &format!("\n  {}", stuck_one(one));
     }
-    let (troubles, goes_on) = (troubles(evacuation), goes_on(&evacuation.id));
+    let troubles = troubles(evacuation);
+    let goes_on = goes_on(&evacuation.id);
     format!("{text}\n{troubles}For advice: rackferry doctor\n{goes_on}")
 }
 
@@ -305,7 +306,8 @@ fn saving_so_far(saving: &Saving) -> String {
 fn causes(saving: &Saving) -> String {
     let Saving { stock_bytes, memory_wire_bytes, deduplication_bytes, compression_bytes, .. } =
         *saving;
-    let (equal, compressed) = (bytes(deduplication_bytes), bytes(compression_bytes));
+    let equal = bytes(deduplication_bytes);
+    let compressed = bytes(compression_bytes);
     let text = format!("{equal} by deduplication, {compressed} by compression");
     let parts = [memory_wire_bytes, deduplication_bytes, compression_bytes];
     match parts.into_iter().fold(stock_bytes, u64::saturating_sub) {

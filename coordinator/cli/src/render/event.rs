@@ -50,8 +50,8 @@ fn some(text: Option<&str>) -> String {
 }
 
 fn outcome(event: &Event) -> String {
-    let (word, detail) =
-        (event.outcome.to_string(), plain(event.detail.as_deref().unwrap_or_default()));
+    let word = event.outcome.to_string();
+    let detail = plain(event.detail.as_deref().unwrap_or_default());
     let mut text = match (event.outcome.0, detail.as_str()) {
         (Some(EventOutcome::Happened), detail) if !detail.is_empty() => detail.to_owned(),
         (Some(EventOutcome::Refused), detail) => {

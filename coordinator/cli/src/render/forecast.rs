@@ -29,7 +29,8 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
     let wait = jobs(forecast).map(|jobs| format!(", plus the wait for {jobs}"));
     line("time", with_interval(forecast.seconds, time) + &wait.unwrap_or_default());
     if let Some(FewerBytes { saved_bytes, more_seconds }) = forecast.fewer_bytes {
-        let (saved, more) = (bytes(saved_bytes), time(more_seconds));
+        let saved = bytes(saved_bytes);
+        let more = time(more_seconds);
         line("fewer bytes", format!("{saved} less in about {more} more: --prefer bytes"));
     }
     let downtime = with_interval(Some(forecast.longest_stop_ms), |ms| millis(ms as u64));
@@ -103,7 +104,8 @@ pub fn explain(plan: &Evacuation) -> String {
     let line = |one: &Migration| {
         let seconds = one.forecast.as_ref().map(|it| it.seconds).filter(|it| it.expected > 0.0);
         let takes = seconds.map(|seconds| format!("; takes about {}", time(seconds.expected)));
-        let (why, takes) = (why(one), takes.unwrap_or_default());
+        let why = why(one);
+        let takes = takes.unwrap_or_default();
         format!("\n  {} -> {}: {why}{takes}{}", one.vm, one.target_host, how(one))
     };
     let lines: String = plan.vms.iter().map(line).collect();
@@ -162,7 +164,9 @@ pub fn time(seconds: f64) -> String {
 /// A figure and its interval, if that says anything.
 pub fn with_interval(one: Option<Estimate>, show: impl Fn(f64) -> String) -> String {
     let Some(Estimate { expected, low, high }) = one else { return "unknown".to_owned() };
-    let (expected, low, high) = (show(expected), show(low), show(high));
+    let expected = show(expected);
+    let low = show(low);
+    let high = show(high);
     if low == high {
         format!("about {expected}")
     } else {

@@ -162,7 +162,8 @@ pub fn stuck_alone(one: &Migration) -> String {
 
 /// What becomes of a move whose VM is to be stopped.
 pub fn forced(one: &Migration) -> String {
-    let (id, vm) = (&one.id, &one.vm);
+    let id = &one.id;
+    let vm = &one.vm;
     if one.ended_unix_ms.is_some() {
         return format!("{id} is over: VM {vm} {}", evacuation::outcome_of(one));
     }

@@ -48,7 +48,8 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
         [] => ("feasible", "will move    "),
         _ => ("NOT FEASIBLE", "could move   "),
     };
-    let (from, to) = (plan.sources.join(", "), super::evacuation::targets(plan, ", "));
+    let from = plan.sources.join(", ");
+    let to = super::evacuation::targets(plan, ", ");
     text += &format!("Plan: {what} {from} -> {to}  {feasible}\n");
     let all = moves.iter().map(|one| one.memory_bytes);
     text += &format!("  {will}  {}", count(moves.len(), all.sum()));

@@ -21,7 +21,8 @@ pub fn detail(rack: &RackDetail) -> String {
         line("contents", "unknown: no VM has been scanned yet".to_owned());
         return text;
     }
-    let (alone, together) = (rack.alone_bytes, rack.together_bytes);
+    let alone = rack.alone_bytes;
+    let together = rack.together_bytes;
     let shared = saved_percent(alone, together).unwrap_or(0.0);
     line(
         "contents",

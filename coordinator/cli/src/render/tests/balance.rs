@@ -106,7 +106,9 @@ fn rebalance() {
     assert_eq!(json::rebalance(&view(&assumed)), json::rebalance(&view(&plan)));
     let host = v1::HostLoad { cpus_before: None, cpus_after: None, ..load("r1-h1", 0.8, 0.6) };
     let spread = |memory| Some(v1::LoadSpread { memory, cpus: None });
-    let (hosts, before, after) = (vec![host], spread(0.25), spread(0.05));
+    let hosts = vec![host];
+    let before = spread(0.25);
+    let after = spread(0.05);
     let text = balance::plan(&view(&v1::PlanRebalanceResponse { hosts, before, after, ..plan }));
     assert!(text.ends_with("memory 25 % -> 5 %, cpus not known"), "{text}");
 }

@@ -155,7 +155,9 @@ fn incomplete() -> v1::Evacuation {
 
 #[test]
 fn a_result_explains_what_was_sent_beyond_the_bound() {
-    let (wire_bytes, repeated_bytes, forgone_bytes) = (150 << 20, 10 << 20, 40 << 20);
+    let wire_bytes = 150 << 20;
+    let repeated_bytes = 10 << 20;
+    let forgone_bytes = 40 << 20;
     let counters = rackferry_proto::v1::TransferCounters {
         wire_bytes,
         repeated_bytes,
