@@ -188,7 +188,7 @@ export function recover(host) {
     h("p", {}, `This declares ${host} dead, and boots its VMs from their disks on other hosts. Protected VMs continue from their backups, however old.`),
     h("p", { className: "no" }, "A host that does not answer may still run its VMs. Unless it is off, they may run twice and damage their disks."),
     field("Restart on", "targets", { placeholder: "any rack or host" }),
-    choice(`I have powered ${host} off (otherwise the site's fence program must do that)`, "off"),
+    choice(`I have powered ${host} off (--force). Otherwise the site's fence program does that.`, "off"),
     field(`Type ${host} to continue`, "host", { required: true }),
   ];
   ask(`Restart the VMs of ${host} elsewhere?`, content, "Restart the VMs", async (value) => {
