@@ -253,7 +253,7 @@ async fn a_plan_is_written_applied_and_refused_with_its_codes() {
     let output = rackferry(&address, &plan).await;
     assert_eq!(output.status.code(), Some(0));
     let text = String::from_utf8(output.stdout).unwrap();
-    assert!(text.contains("will move      1 VMs") && text.contains("rackferry apply"), "{text}");
+    assert!(text.contains("will move      1 VM,") && text.contains("rackferry apply"), "{text}");
     assert_eq!(rackferry(&address, &["apply", &name]).await.status.code(), Some(0));
     for (acts, code) in [
         (Acts::Refuse(Reason::PlanChanged), 3),
@@ -548,4 +548,20 @@ async fn json_carries_the_code() {
         assert_eq!(value["result_code"], code);
         assert_eq!(output.status.code(), Some(code));
     }
+}
+
+#[tokio::test]
+async fn a_plan_of_the_client_starts_with_its_own_moves() {
+    let addresses = vec![serve(Acts::Never).await];
+    let coordinators = rackferry_client::Coordinators { addresses, tls: None };
+    let client = rackferry_client::Client::connect(coordinators).await.unwrap();
+    let request = CreateEvacuationRequest {
+        targets: vec!["r2".into()],
+        skip_blocked: true,
+        ..Default::default()
+    };
+    let plan = client.plan(request).await.unwrap();
+    let started = plan.start().await.unwrap().unwrap().evacuation;
+    // The mock adds one of each to those that the request names.
+    assert_eq!((started.vms.len(), started.left_out.len()), (2, 2));
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rackferry_model::name::VMS_LIMIT;
+use rackferry_model::{counted, name::VMS_LIMIT};
 use rackferry_text::{
     list::{count, expand},
     print,
@@ -60,7 +60,9 @@ pub async fn each(
     names: &BTreeSet<String>,
     mut act: impl AsyncFnMut(&str) -> Result<String, Failure>,
 ) -> Result<Code, Failure> {
-    let (mut code, mut lines, mut results) = (None, Vec::new(), Vec::new());
+    let mut code = None;
+    let mut lines = Vec::new();
+    let mut results = Vec::new();
     for vm in names {
         let failure = act(vm).await.map(|line| lines.push(line)).err();
         results.push(json!({"vm": vm, "error": failure.as_ref().map(Failure::text)}));
@@ -72,7 +74,7 @@ pub async fn each(
             }
         }
     }
-    lines.push(format!("Done for {} of {} VMs.", lines.len(), names.len()));
+    lines.push(format!("Done for {} of {}.", lines.len(), counted(names.len(), "VM")));
     let code = code.unwrap_or(Code::Done);
     context
         .print(|| lines.join("\n"), || render::json::resulting(code, json!({"results": results})));

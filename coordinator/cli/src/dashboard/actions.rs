@@ -6,8 +6,9 @@ use axum::{
 };
 use rackferry_client::v1;
 use rackferry_model::{
-    AskedOptions, Reason, label,
+    AskedOptions, label,
     name::{PLACES_LIMIT, VMS_LIMIT},
+    protection::Recovery,
     view::{self, Evacuation, Host, Link, Migration, PlannedMove, Staying},
 };
 use rackferry_text::list::{Names, NoList};
@@ -106,6 +107,16 @@ pub struct Restore {
     request_id: Option<String>,
 }
 
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+pub struct Recover {
+    /// Racks or hosts; empty: any.
+    targets: Vec<String>,
+    /// Do not fence the host. Power it off first, or its VMs may run twice.
+    force: bool,
+}
+
 /// The names in a field of a request.
 fn names(field: &str, texts: &[String], limit: usize) -> Result<Vec<String>, Refusal> {
     let refuse = |why: NoList| Refusal::usage(format!("{field}: {why}"));
@@ -129,11 +140,7 @@ fn new_id() -> String {
 }
 
 impl Evacuate {
-    async fn request(
-        self,
-        mirror: &Mirror,
-        validate_only: bool,
-    ) -> Result<v1::CreateEvacuationRequest, Refusal> {
+    async fn request(self, mirror: &Mirror) -> Result<v1::CreateEvacuationRequest, Refusal> {
         let Self {
             max_failures,
             max_downtime_ms,
@@ -157,7 +164,6 @@ impl Evacuate {
             moves: self.moves.into_iter().map(Into::into).collect(),
             left_out: self.left_out.into_iter().map(Into::into).collect(),
             selector: self.selector.unwrap_or_default(),
-            validate_only,
             max_failures,
             skip_blocked,
             no_cordon,
@@ -167,45 +173,28 @@ impl Evacuate {
     }
 }
 
-/// None if the sources have no VMs. A start cordons them all the same.
-async fn unless_empty(
-    mirror: &Mirror,
-    request: v1::CreateEvacuationRequest,
-) -> Result<Option<view::Plan>, Refusal> {
-    match mirror.client.evacuate(request).await {
-        Err(error) if error.reason() == Some(Reason::NothingToMove) => Ok(None),
-        plan => Ok(Some(plan?)),
-    }
-}
-
 fn empty_plan() -> view::Plan {
-    let (blocked, warned, uncordoned_hosts, warnings) = Default::default();
     view::Plan {
         evacuation: v1::Evacuation::default().into(),
-        blocked,
-        warned,
-        uncordoned_hosts,
-        warnings,
+        blocked: Vec::new(),
+        warned: Vec::new(),
+        uncordoned_hosts: Vec::new(),
+        warnings: Vec::new(),
     }
 }
 
 pub async fn plan(mirror: State<Mirror>, Json(mut asked): Json<Evacuate>) -> Answer<Planned> {
     asked.request_id.get_or_insert_with(new_id);
-    let Some(plan) = unless_empty(&mirror, asked.clone().request(&mirror, true).await?).await?
-    else {
+    let request = asked.clone().request(&mirror).await?;
+    let Some(plan) = mirror.client.plan(request).await?.view else {
         let effect = if asked.no_cordon { "" } else { " The start only cordons them." };
         let text = format!("The hosts have no VM to move.{effect}");
         return Ok(Json(Planned { plan: empty_plan(), text, start: Some(asked) }));
     };
-    let view::Plan { evacuation, blocked, warned, uncordoned_hosts, warnings } = &plan;
-    let mut text = render::plan::screen(evacuation, blocked, &[]) + &render::plan::warnings(warned);
-    if !uncordoned_hosts.is_empty() {
-        text += &format!("\n{}", render::plan::uncordoned(uncordoned_hosts, true));
-    }
-    text.extend(warnings.iter().map(|warning| format!("\nwarning: {warning}")));
-    let (moves, left_out) =
-        (evacuation.vms.iter().map(Into::into).collect(), evacuation.left_out.clone());
-    let start = blocked.is_empty().then_some(Evacuate { moves, left_out, ..asked });
+    let text = render::plan::preview(&plan);
+    let moves = plan.evacuation.vms.iter().map(Into::into).collect();
+    let left_out = plan.evacuation.left_out.clone();
+    let start = plan.blocked.is_empty().then_some(Evacuate { moves, left_out, ..asked });
     Ok(Json(Planned { plan, text, start }))
 }
 
@@ -213,9 +202,7 @@ pub async fn evacuate(
     mirror: State<Mirror>,
     Json(asked): Json<Evacuate>,
 ) -> Answer<Started<Evacuation>> {
-    let plan = unless_empty(&mirror, asked.request(&mirror, false).await?)
-        .await?
-        .unwrap_or_else(empty_plan);
+    let plan = mirror.client.start(asked.request(&mirror).await?).await?.unwrap_or_else(empty_plan);
     Ok(Json(Started {
         work: plan.evacuation,
         uncordoned_hosts: plan.uncordoned_hosts,
@@ -231,7 +218,7 @@ pub async fn restore(
     let request_id = request_id.unwrap_or_else(new_id);
     let request = v1::RestoreEvacuationRequest { id, request_id, validate_only, options: None };
     let plan = mirror.client.restore(request).await?;
-    let text = render::plan::screen(&plan.evacuation, &plan.blocked, &plan.evacuation.staying);
+    let text = render::plan::preview(&plan);
     Ok(Json(Planned { plan, text, start: None }))
 }
 
@@ -270,4 +257,18 @@ pub async fn migrate(
     let request = v1::CreateMigrationRequest { vm, target_host, request_id, options: None };
     let (work, uncordoned_hosts) = mirror.client.migrate(request).await?;
     Ok(Json(Started { work, uncordoned_hosts, warnings: Vec::new() }))
+}
+
+pub async fn cancel_migration(mirror: State<Mirror>, id: Path<String>) -> Answer<Migration> {
+    Ok(Json(mirror.client.cancel_migration(&id).await?))
+}
+
+pub async fn recover(
+    mirror: State<Mirror>,
+    host: Path<String>,
+    Json(asked): Json<Recover>,
+) -> Answer<Recovery> {
+    let targets = names("targets", &asked.targets, PLACES_LIMIT)?;
+    mirror.client.recover(&host, targets, asked.force).await?;
+    Ok(Json(mirror.client.recovery(&host).await?))
 }

@@ -1,6 +1,7 @@
 //! `rackferry dashboard`: a page and its JSON on loopback, with the caller's own certificate.
 
 mod actions;
+mod columns;
 mod guard;
 mod loads;
 mod mirror;
@@ -9,7 +10,10 @@ mod openapi;
 mod reads;
 mod refusal;
 mod routes;
+#[cfg(test)]
+mod tests;
 mod views;
+mod window;
 
 use std::{env, io::Write, net::Ipv4Addr, os::unix::fs::MetadataExt, process::Stdio};
 
@@ -38,14 +42,19 @@ pub async fn run(client: &Client, args: Dashboard, output: Output) -> Result<Cod
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(taken)?;
     let mirror = Mirror::start(client.clone()).await?;
-    let (address, token) = (listener.local_addr()?, uuid::Uuid::new_v4().simple().to_string());
+    let address = listener.local_addr()?;
+    let token = uuid::Uuid::new_v4().simple().to_string();
     let url = format!("http://{address}/#token={token}");
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     print::line(match output {
         Output::Table => format!("The dashboard is at {url}\nWhoever has this address acts with your certificate. Ctrl-C ends it."),
         _ => json!({"result_code": Code::StillRunning, "url": url, "api": format!("http://{address}{}", routes::API), "token": token}).to_string(),
     });
+    // Nobody would know the token.
+    if print::check().is_err() {
+        return Ok(Code::Unexpected);
+    }
     if std::fs::metadata("/dev/stdout").is_ok_and(|it| it.is_file() && it.mode() & 0o044 != 0) {
         print::note("warning: other users may read the token in this output file; use umask 077");
     }

@@ -1,7 +1,7 @@
 //! Tables of batches and of balancing plans.
 
 use rackferry_model::{
-    BatchState, MoveOutcome, MoveVerdict,
+    BatchState, MoveOutcome, MoveVerdict, counted,
     view::{Batch, BatchMove, HostLoad, MoveRejection, Rebalance},
 };
 
@@ -12,10 +12,8 @@ use crate::units::{bytes, millis};
 pub fn plan(plan: &Rebalance) -> String {
     let moves = &plan.moves;
     let rows = moves.iter().map(|one| {
-        let (from, to) = (
-            one.source_host.clone().unwrap_or_default(),
-            one.target_host.clone().unwrap_or_default(),
-        );
+        let from = one.source_host.clone().unwrap_or_default();
+        let to = one.target_host.clone().unwrap_or_default();
         let core = core_bytes(one).map_or_else(|| "-".to_owned(), bytes);
         vec![one.vm.clone(), from, to, bytes(one.memory_bytes), core]
     });
@@ -31,10 +29,11 @@ pub fn plan(plan: &Rebalance) -> String {
     let hosts = table(&["host", "memory", "cpus"], &["memory", "cpus"], hosts);
     let memory: u64 = moves.iter().map(|one| one.memory_bytes).sum();
     let core: u64 = moves.iter().filter_map(core_bytes).sum();
-    let (before, after) = (plan.before, plan.after);
+    let before = plan.before;
+    let after = plan.after;
     format!(
-        "{moves_text}\n\n{hosts}\n\nPlan: {} VMs, {}, about {} over core links\n  standard deviation of hosts' loads: memory {}, cpus {}",
-        moves.len(),
+        "{moves_text}\n\n{hosts}\n\nPlan: {}, {}, about {} over core links\n  standard deviation of hosts' loads: memory {}, cpus {}",
+        counted(moves.len(), "VM"),
         bytes(memory),
         bytes(core),
         change(Some(before.memory), Some(after.memory)),
@@ -71,10 +70,11 @@ pub fn started(batch: &Batch, now_unix_ms: u64) -> String {
 pub fn detail(batch: &Batch, now_unix_ms: u64) -> String {
     let BatchMoves { all, done } = count(batch);
     format!(
-        "{}  {}  {}  {done} of {all} VMs moved\n{}",
+        "{}  {}  {}  {done} of {} moved\n{}",
         batch.id.as_deref().unwrap_or_default(),
         batch.origin,
         batch.state,
+        counted(all, "VM"),
         moves(batch, now_unix_ms)
     )
 }

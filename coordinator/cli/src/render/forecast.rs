@@ -1,7 +1,7 @@
 //! Forecasts of evacuations as text.
 
 use rackferry_model::{
-    EvacuationState,
+    EvacuationState, counted, counted_as,
     view::{Estimate, Evacuation, EvacuationForecast, FewerBytes, Migration},
 };
 
@@ -29,10 +29,12 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
     let wait = jobs(forecast).map(|jobs| format!(", plus the wait for {jobs}"));
     line("time", with_interval(forecast.seconds, time) + &wait.unwrap_or_default());
     if let Some(FewerBytes { saved_bytes, more_seconds }) = forecast.fewer_bytes {
-        let (saved, more) = (bytes(saved_bytes), time(more_seconds));
+        let saved = bytes(saved_bytes);
+        let more = time(more_seconds);
         line("fewer bytes", format!("{saved} less in about {more} more: --prefer bytes"));
     }
-    line("longest stop", with_interval(Some(forecast.longest_stop_ms), |ms| millis(ms as u64)));
+    let downtime = with_interval(Some(forecast.longest_stop_ms), |ms| millis(ms as u64));
+    line("downtime", format!("longest {downtime}"));
     if let Some(link) = &forecast.busiest_link {
         line(
             "busiest link",
@@ -40,15 +42,16 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
         );
     }
     if forecast.vms_diverging > 0 {
-        let vms = forecast.vms_diverging;
-        line(
-            "DIVERGING",
-            format!("{vms} VMs write faster than their memory can be sent; see --disruption"),
+        let vms = counted_as(
+            forecast.vms_diverging,
+            "VM writes faster than its",
+            "VMs write faster than their",
         );
+        line("DIVERGING", format!("{vms} memory can be sent; see --disruption"));
     }
     if forecast.vms_unknown > 0 {
-        let vms = forecast.vms_unknown;
-        line("unknown", format!("memory content of {vms} VMs: their part is estimated"));
+        let vms = counted(forecast.vms_unknown, "VM");
+        line("unknown", format!("memory content of {vms}: that part is estimated"));
     }
     text
 }
@@ -88,11 +91,7 @@ pub fn time_left(evacuation: &Evacuation) -> Option<String> {
 }
 
 fn jobs(forecast: &EvacuationForecast) -> Option<String> {
-    match forecast.busy_jobs {
-        0 => None,
-        1 => Some("1 job".to_owned()),
-        jobs => Some(format!("{jobs} jobs")),
-    }
+    (forecast.busy_jobs > 0).then(|| counted(forecast.busy_jobs, "job"))
 }
 
 /// What the planner has weighed, and why every VM goes where it goes.
@@ -105,7 +104,8 @@ pub fn explain(plan: &Evacuation) -> String {
     let line = |one: &Migration| {
         let seconds = one.forecast.as_ref().map(|it| it.seconds).filter(|it| it.expected > 0.0);
         let takes = seconds.map(|seconds| format!("; takes about {}", time(seconds.expected)));
-        let (why, takes) = (why(one), takes.unwrap_or_default());
+        let why = why(one);
+        let takes = takes.unwrap_or_default();
         format!("\n  {} -> {}: {why}{takes}{}", one.vm, one.target_host, how(one))
     };
     let lines: String = plan.vms.iter().map(line).collect();
@@ -121,7 +121,7 @@ fn how(one: &Migration) -> String {
     };
     let disruption = policies.disruption.0.unwrap_or_default();
     format!(
-        "\n    {kind} {names}: priority {}, stop of at most {}, disruption {disruption}",
+        "\n    {kind} {names}: priority {}, downtime of at most {}, disruption {disruption}",
         policies.priority,
         millis(policies.max_downtime_ms.into()),
     )
@@ -164,7 +164,9 @@ pub fn time(seconds: f64) -> String {
 /// A figure and its interval, if that says anything.
 pub fn with_interval(one: Option<Estimate>, show: impl Fn(f64) -> String) -> String {
     let Some(Estimate { expected, low, high }) = one else { return "unknown".to_owned() };
-    let (expected, low, high) = (show(expected), show(low), show(high));
+    let expected = show(expected);
+    let low = show(low);
+    let high = show(high);
     if low == high {
         format!("about {expected}")
     } else {

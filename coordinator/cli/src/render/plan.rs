@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::{
-    Severity,
-    view::{Evacuation, Finding, Migration, Staying, VmCheck},
+    Severity, counted, counted_as,
+    view::{Evacuation, Finding, Migration, Plan, Staying, VmCheck},
 };
 
 use super::{forecast, table};
@@ -12,6 +12,17 @@ use crate::units::bytes;
 
 /// VMs that a warning names.
 const NAMED: usize = 5;
+
+/// What the terminal and the dashboard show before they ask whether to start.
+pub fn preview(plan: &Plan) -> String {
+    let mut text = screen(&plan.evacuation, &plan.blocked, &plan.evacuation.staying);
+    text += &warnings(&plan.warned);
+    if !plan.uncordoned_hosts.is_empty() {
+        text += &format!("\n{}", uncordoned(&plan.uncordoned_hosts, true));
+    }
+    text.extend(plan.warnings.iter().map(|warning| format!("\nwarning: {warning}")));
+    text
+}
 
 /// Every move, then the counts, and last what does not move: a terminal shows the end.
 pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> String {
@@ -37,7 +48,8 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
         [] => ("feasible", "will move    "),
         _ => ("NOT FEASIBLE", "could move   "),
     };
-    let (from, to) = (plan.sources.join(", "), super::evacuation::targets(plan, ", "));
+    let from = plan.sources.join(", ");
+    let to = super::evacuation::targets(plan, ", ");
     text += &format!("Plan: {what} {from} -> {to}  {feasible}\n");
     let all = moves.iter().map(|one| one.memory_bytes);
     text += &format!("  {will}  {}", count(moves.len(), all.sum()));
@@ -45,7 +57,11 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
         text += &format!("\n    to {host}: {}", count(vms, memory));
     }
     if !plan.definitions.is_empty() {
-        text += &format!("\n  shut off       {} domains{}", plan.definitions.len(), shut_off(plan));
+        text += &format!(
+            "\n  shut off       {}{}",
+            counted(plan.definitions.len(), "domain"),
+            shut_off(plan)
+        );
     }
     if let Some(limits) = super::evacuation::limits(&plan.evacuation_options.link_limits) {
         text += &format!("\n  limits         {limits}");
@@ -59,7 +75,7 @@ pub fn screen(plan: &Evacuation, blocked: &[VmCheck], staying: &[Staying]) -> St
     }
     let left = blocked.len() + staying.len() + plan.left_out.len();
     if left > 0 {
-        text += &format!("\n  NOT            {left} VMs");
+        text += &format!("\n  NOT            {}", counted(left, "VM"));
         blocked.iter().for_each(|vm| text += &obstacles(vm));
         staying.iter().chain(&plan.left_out).for_each(|vm| text += &stays(vm));
     }
@@ -83,8 +99,9 @@ pub fn without_blocked(plan: &Evacuation, blocked: &[VmCheck]) -> String {
     match movable(plan, blocked).len() {
         vms if vms == 0 || blocked.is_empty() => String::new(),
         vms => format!(
-            "{} VMs cannot move, so {vms} others do not start; to move the others alone: --skip-blocked",
-            blocked.len()
+            "{} cannot move, so {} not start; to move the others alone: --skip-blocked",
+            counted(blocked.len(), "VM"),
+            counted_as(vms, "other does", "others do")
         ),
     }
 }
@@ -92,7 +109,7 @@ pub fn without_blocked(plan: &Evacuation, blocked: &[VmCheck]) -> String {
 /// VMs that are not brought back.
 pub fn staying(vms: &[Staying]) -> String {
     let each: String = vms.iter().map(stays).collect();
-    format!("{} VMs are not moved back:{each}", vms.len())
+    format!("{} not moved back:{each}", counted_as(vms.len(), "VM is", "VMs are"))
 }
 
 /// Warnings about VMs that move, each once for all VMs that it is about.
@@ -149,7 +166,7 @@ pub fn by_target<'a>(moves: &[&'a Migration]) -> BTreeMap<&'a str, (usize, u64)>
 }
 
 fn count(vms: usize, memory: u64) -> String {
-    format!("{vms} VMs, {}", bytes(memory))
+    format!("{}, {}", counted(vms, "VM"), bytes(memory))
 }
 
 /// A line for a VM that stays.
