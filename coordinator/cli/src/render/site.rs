@@ -139,7 +139,7 @@ pub fn declared_dead(host: &Host, renamed: Option<&str>) -> String {
             format!("{0} is dead; to remove it from lists: rackferry host forget {0}", host.name)
         }
         (vms, None) => format!(
-            "{0} is dead and owns {1} elsewhere from its disks, or: rackferry vm forget VM",
+            "{0} is dead and owns {1} elsewhere from its disks, but only if {0} is powered off; or: rackferry vm forget VM",
             host.name,
             counted_as(vms, "VM: start it", "VMs: start each of them")
         ),
