@@ -146,7 +146,8 @@ impl Arriving {
             if cookie.is_none() && !is_backup() {
                 metrics::fallback("last_cookie", &name, "it has not come from the source");
             }
-            let copy = arrival.finish(cookie, withdrawal).await;
+            // A backup may hold the only memory that is left.
+            let copy = arrival.finish(cookie, async { !is_backup() && withdrawal.await }).await;
             // Else its source would wait for a person, though nothing is newer than what it has.
             if copy == Copy::Gone && note::make(&dir).is_ok() {
                 let_run.store(false, Ordering::SeqCst);
