@@ -37,6 +37,18 @@ pub enum PlantedBug {
     DefinitionStays,
     /// A definition goes whenever an operator ends its domain.
     DestroyUndefines,
+    /// A primary whose QEMU does not answer is reported as dead.
+    HungIsDead,
+    /// A primary that has handed over is resumed by the next agent.
+    HandedOverResumes,
+    /// A primary whose replication fails continues alone without the log's word.
+    FailureReleases,
+    /// A primary in full mode is ready before it holds its packets.
+    ReadyBeforeHeld,
+    /// A backup runs before ownership has passed.
+    RunsOnceLoaded,
+    /// A restarted agent ends its pairs before it has a list of duties.
+    NoListIsEmpty,
 }
 
 thread_local! {

@@ -1,12 +1,14 @@
-//! The life of a backup. It runs only when its duty says so.
+//! Carries out the effects of a [`Backup`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow};
+use rackferry_agent_core::protection::backup::{Backup, Effect, Event};
 use rackferry_migrator::receiver::Receiver;
-use rackferry_migrator::replication::Backup;
-use rackferry_model::protection::ReplicaTask::{Load, Run, StandBy};
+use rackferry_migrator::replication;
+use rackferry_migrator::vm::ArrivingVm;
+use rackferry_model::Generation;
 use rackferry_model::protection::{Duty, ReplicaFigures, ReplicaState};
 use rackferry_text::causes;
 use tokio::time::timeout;
@@ -15,35 +17,74 @@ use tracing::info;
 use super::session::Session;
 use super::{offer, taps};
 use crate::metrics;
-use crate::vm::VmState;
+use crate::vm::{Vm, VmState};
 
 const PRIMARY_FIRST: Duration = Duration::from_secs(1);
 
-/// Without a duty, an earlier agent has begun it.
+/// A backup that has stopped receiving, and can be loaded.
+struct Received {
+    vm: Arc<Vm>,
+    arriving: Arc<dyn ArrivingVm>,
+    backup: replication::Backup,
+}
+
+/// `duty` is `None` after the agent's restart.
 pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
-    let (vms, name) = (&session.mover.vms, session.vm.as_str());
-    let loaded = match duty.filter(|duty| duty.task == StandBy) {
-        Some(duty) => Box::pin(stand_by(&session, &duty)).await,
-        None if vms.summary(name).await.is_some_and(|vm| vm.run_state == VmState::Loaded) => {
-            Ok(true)
-        }
-        None => session.recall_checkpoint().and(Err(anyhow!("its agent was restarted"))),
-    };
-    match loaded {
-        Ok(true) => session.set_state(ReplicaState::Loaded, ""),
-        Ok(false) => {}
-        Err(error) => session.set_state(ReplicaState::Failed, &format!("{error:#}")),
+    let mut backup = Backup::new(duty.as_ref().map(|duty| duty.task));
+    let mut received = None;
+    loop {
+        let effect = backup.effect();
+        // Any other effect closes the connections to the primary and the disks first.
+        let to_load = received.take().filter(|_| effect == Effect::Load);
+        let event = match effect {
+            Effect::StandBy => {
+                let duty = duty.as_ref().expect("only a new backup stands by");
+                Box::pin(stand_by(&session, duty, &mut received)).await
+            }
+            Effect::Examine => examine(&session).await,
+            Effect::Load => Box::pin(load(&session, to_load)).await,
+            Effect::Watch => watch(&session).await,
+            Effect::AwaitDecision | Effect::AwaitWithdrawal => {
+                Ok(interrupted(&session, effect).await)
+            }
+            Effect::Run(generation) => Ok(take_over(&session, generation).await),
+            Effect::Remove => {
+                session.remove_copy().await;
+                Ok(Event::Done)
+            }
+            Effect::Exit => return,
+        };
+        let event = event.unwrap_or_else(|error| Event::Failed(format!("{error:#}")));
+        session.publish(backup.handle(event));
     }
-    if let Ok(vm) = vms.get(name) {
-        tokio::select! {
-            () = vm.died() => session.set_state(ReplicaState::Failed, "the backup's QEMU died"),
-            _ = session.leaves(&[StandBy, Load]) => {}
-        }
+}
+
+/// Cancel safe.
+async fn interrupted(session: &Session, effect: Effect) -> Event {
+    Event::Interrupted(session.wait_for_task(|task| effect.is_interrupted_by(task)).await)
+}
+
+async fn examine(session: &Session) -> Result<Event> {
+    let vm = session.mover.vms.summary(session.vm.as_str()).await;
+    let is_loaded = vm.is_some_and(|vm| vm.run_state == VmState::Loaded);
+    if !is_loaded {
+        session.recall_checkpoint()?;
     }
-    let wanted = session.leaves(&[StandBy, Load]).await;
-    if wanted.task != Some(Run) {
-        return session.remove_copy().await;
+    Ok(Event::Examined { is_loaded })
+}
+
+async fn watch(session: &Session) -> Result<Event> {
+    let decided = interrupted(session, Effect::Watch);
+    let Ok(vm) = session.mover.vms.get(session.vm.as_str()) else { return Ok(decided.await) };
+    tokio::select! {
+        () = vm.died() => Err(anyhow!("the backup's QEMU died")),
+        event = decided => Ok(event),
     }
+}
+
+async fn take_over(session: &Session, generation: Generation) -> Event {
+    let vms = &session.mover.vms;
+    let name = session.vm.as_str();
     if let Ok(vm) = vms.get(name)
         && vm.status().standing.is_backup()
         && !vm.is_dead()
@@ -51,53 +92,72 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
     {
         metrics::fallback("taps_not_emptied", name, format!("{error:#}"));
     }
-    session.insist(|| async { Ok(vms.run_backup(name, wanted.generation.0).await?) }).await;
-    session.set_state(ReplicaState::Done, "");
-    session.leaves(&[Run]).await;
+    session.retry_until_done(|| async { Ok(vms.run_backup(name, generation.0).await?) }).await;
+    Event::Done
 }
 
-/// True once the VM is loaded; false if the pair ends before.
-async fn stand_by(session: &Session, duty: &Duty) -> Result<bool> {
-    let (mover, id) = (&session.mover, session.id);
+/// Not cancel safe.
+async fn stand_by(
+    session: &Session,
+    duty: &Duty,
+    received: &mut Option<Received>,
+) -> Result<Event> {
+    let mover = &session.mover;
+    let id = session.id;
     mover.calls.lanes.expect(id, session.vm.as_str(), Some(duty.peer.host.clone()));
     let mut framed = tokio::select! {
         Some(framed) = session.caller() => framed,
-        wanted = session.leaves(&[StandBy]) => {
-            return wanted.task.map_or(Ok(false), |_| Err(anyhow!("it has no checkpoint")));
-        }
+        event = interrupted(session, Effect::StandBy) => return Ok(event),
     };
-    let ((vm, disks), rack) = (offer::take(session, duty, &mut framed).await?, session.rack()?);
+    let (vm, disks) = offer::take(session, duty, &mut framed).await?;
+    let rack = session.rack()?;
     mover.memories.watch_memory(&vm);
     tokio::select! {
         true = offer::is_confirmed(&mut framed) => {}
-        _ = session.leaves(&[StandBy]) => return Ok(false),
+        event = interrupted(session, Effect::StandBy) => return Ok(event),
     }
     let placed = mover.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
     let lane = mover.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
     let receiver = Receiver::start(framed, lane, rack, id.0, Some(placed));
     let arriving = vm.arriving()?;
-    let kept = async {
-        let mut backup = Backup::start(arriving.clone(), disks, receiver).await?;
+    let receive = async {
+        let mut backup = replication::Backup::start(arriving.clone(), disks, receiver).await?;
         follow(session, &mut backup).await?;
-        if session.leaves(&[StandBy]).await.task != Some(Load) {
-            return Ok(false);
-        }
-        info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
+        *received = Some(Received { vm: vm.clone(), arriving: arriving.clone(), backup });
+        Ok(interrupted(session, Effect::StandBy).await)
+    };
+    tokio::select! {
+        event = receive => event,
+        error = lost(&vm, &*arriving) => Err(error),
+    }
+}
+
+async fn load(session: &Session, received: Option<Received>) -> Result<Event> {
+    let Received { vm, arriving, backup } = received.context("it has no checkpoint")?;
+    info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
+    let load = async {
         backup.load().await?;
         if vm.domain().is_some() {
             arriving.finish().await.map_err(Error::msg)?;
         }
-        Ok(true)
+        Ok(Event::Done)
     };
     tokio::select! {
-        kept = kept => kept,
-        () = arriving.hangs(), if vm.domain().is_some() => Err(anyhow!("its libvirt is gone")),
-        () = vm.died() => Err(anyhow!("the backup's QEMU died {}", vm.dir().log_tail())),
+        event = load => event,
+        error = lost(&vm, &*arriving) => Err(error),
+    }
+}
+
+/// Waits until the backup's QEMU is out of reach. Cancel safe.
+async fn lost(vm: &Vm, arriving: &dyn ArrivingVm) -> Error {
+    tokio::select! {
+        () = arriving.hangs(), if vm.domain().is_some() => anyhow!("its libvirt is gone"),
+        () = vm.died() => anyhow!("the backup's QEMU died {}", vm.dir().log_tail()),
     }
 }
 
 /// Receives checkpoints while that is its task and the primary sends them.
-async fn follow(session: &Session, backup: &mut Backup) -> Result<()> {
+async fn follow(session: &Session, backup: &mut replication::Backup) -> Result<()> {
     let mut checkpoints = backup.checkpoints();
     let reporting = async {
         checkpoints.changed().await?;
@@ -109,7 +169,7 @@ async fn follow(session: &Session, backup: &mut Backup) -> Result<()> {
         }
     };
     let stop = async {
-        session.leaves(&[StandBy]).await;
+        interrupted(session, Effect::StandBy).await;
     };
     let followed = tokio::select! {
         followed = backup.follow(stop) => followed,
@@ -122,7 +182,7 @@ async fn follow(session: &Session, backup: &mut Backup) -> Result<()> {
         }
         Err(error) => {
             // If the primary has hung up, its reason is the better one.
-            let _ = timeout(PRIMARY_FIRST, session.leaves(&[StandBy])).await;
+            let _ = timeout(PRIMARY_FIRST, interrupted(session, Effect::StandBy)).await;
             Err(error.into())
         }
         Ok(()) => Ok(()),

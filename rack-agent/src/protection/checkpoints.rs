@@ -3,12 +3,14 @@
 use std::convert::Infallible;
 use std::fs::File;
 use std::future::pending;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures::future::OptionFuture;
 use rackferry_agent_core::epochs::Pacer;
+use rackferry_agent_core::protection::checkpoints::Effect;
 use rackferry_dedup_index::Holder;
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::rack::Scope;
@@ -78,21 +80,17 @@ async fn replicate(
     }
     let (figures, last) = (ReplicaFigures::default(), Instant::now());
     let mut stream = Stream { session, vm, primary, images: images.into(), gate, figures, last };
-    // What the guest wrote during the first copy leaves before any packet waits.
-    stream.checkpoint().await?;
-    if duty.mode == ProtectionMode::Full {
-        *stream.gate = Some(OutputGate::close(&qmp).await?);
-    }
+    let mut effect = Effect::default();
     let watch = OptionFuture::from(configuration.as_ref().map(|it| it.watch(vms)));
     tokio::select! {
-        repeated = stream.repeat(duty.mode) => repeated?,
+        repeated = stream.repeat(&mut effect, duty.mode, &qmp) => repeated?,
         Some(changed) = watch => return changed,
     }
     if let Some(configuration) = &configuration {
         configuration.is_unchanged(vms).await?;
     }
     stream.hand_over().await?;
-    session.set_state(ReplicaState::HandedOver, "");
+    session.publish(effect.advance(duty.mode, session.wanted().task));
     pending().await
 }
 
@@ -159,27 +157,37 @@ struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// Returns right after a checkpoint, so that a hand-over has little to send.
-    async fn repeat(&mut self, mode: ProtectionMode) -> Result<()> {
+    /// Carries out effects until the hand-over is due.
+    async fn repeat(&mut self, effect: &mut Effect, mode: ProtectionMode, qmp: &Qmp) -> Result<()> {
         let mut pacer = Pacer::default();
+        let mut began = Instant::now();
+        let mut pause = Duration::ZERO;
         loop {
-            let began = Instant::now();
-            let pause = self.checkpoint().await?;
-            self.session.set_state(ReplicaState::Ready, "");
-            let wanted = self.session.wanted();
-            if wanted.task == Some(ReplicaTask::HandOver) {
-                return Ok(());
+            match effect {
+                Effect::CatchUp | Effect::Checkpoint => {
+                    began = Instant::now();
+                    pause = self.checkpoint().await?;
+                }
+                Effect::HoldPackets => *self.gate = Some(OutputGate::close(qmp).await?),
+                Effect::RunEpoch => {
+                    let length = pacer.next(pause, mode, self.session.wanted().budget_percent);
+                    self.run_epoch(began, length).await;
+                }
+                Effect::HandOver | Effect::StayPaused => return Ok(()),
             }
-            let (least, most) = pacer.next(pause, mode, wanted.budget_percent).into_inner();
-            let packets_wait = async {
-                let Some(gate) = &self.gate else { return pending().await };
-                tokio::join!(sleep_until(began + least), gate.holds_packets());
-            };
-            tokio::select! {
-                () = packets_wait => {}
-                () = self.primary.wait(most.saturating_sub(began.elapsed())) => {}
-                _ = self.session.leaves(&[ReplicaTask::Replicate]) => {}
-            }
+            self.session.publish(effect.advance(mode, self.session.wanted().task));
+        }
+    }
+
+    async fn run_epoch(&mut self, began: Instant, length: RangeInclusive<Duration>) {
+        let packets_wait = async {
+            let Some(gate) = &self.gate else { return pending().await };
+            tokio::join!(sleep_until(began + *length.start()), gate.holds_packets());
+        };
+        tokio::select! {
+            () = packets_wait => {}
+            () = self.primary.wait(length.end().saturating_sub(began.elapsed())) => {}
+            _ = self.session.wait_for_task(|task| task != Some(ReplicaTask::Replicate)) => {}
         }
     }
 

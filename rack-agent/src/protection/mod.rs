@@ -1,7 +1,7 @@
 //! This host's primaries and backups of protected VMs (decision 68).
 //!
-//! One task keeps a session per VM, as the coordinator's list of duties demands. Until the first
-//! list arrives, the copies that an earlier agent has left are neither released nor removed.
+//! One task keeps a session per VM, as the coordinator's list of duties demands. The rules of a
+//! session are in [`rackferry_agent_core::protection`].
 
 mod backup;
 mod checkpoints;
@@ -15,9 +15,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rackferry_agent_core::protection::{Wanted, is_of_backup};
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_model::control::Said;
-use rackferry_model::protection::{Duty, ReplicaState, ReplicaTask};
+use rackferry_model::protection::{Duty, ReplicaState};
 use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -28,7 +29,7 @@ use crate::metrics;
 use crate::migration::inputs::SESSION_QUEUE;
 use crate::migration::moves::Mover;
 use crate::vm::VmError;
-use session::{Session, is_of_backup};
+use session::Session;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A primary may call before its backup has the duty. In all, less than it waits for a greeting.
@@ -147,21 +148,16 @@ impl Sessions {
         }
         for session in self.by_vm.values() {
             session.pace.set(orders.rates.get(&session.id).copied().flatten().unwrap_or(0));
-            // A host that was dead may not know the last pair of a VM that has booted elsewhere.
-            let is_its = |duty: &&Duty| {
-                duty.session == session.id
-                    || duty.vm == session.vm && duty.task == ReplicaTask::Remove
-            };
-            session.set_duty(duties.iter().find(is_its));
+            session.set_wanted(Wanted::of(duties, &session.vm, session.id));
         }
     }
 
-    /// Without a duty, an earlier agent has begun it.
+    /// `duty` is `None` after the agent's restart.
     fn start(&mut self, vm: VmName, id: MigrationId, is_backup: bool, duty: Option<&Duty>) {
         let (mover, changed) = (self.mover.clone(), self.changed.clone());
         let session = Arc::new(Session::new(mover, vm.clone(), id, is_backup, changed));
-        if duty.is_some() {
-            session.set_duty(duty);
+        if let Some(duty) = duty {
+            session.set_wanted(duty.into());
         }
         self.by_vm.insert(vm.clone(), session.clone());
         let mut duty = duty.cloned();

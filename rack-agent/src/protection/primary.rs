@@ -1,16 +1,14 @@
-//! The life of a primary.
-//!
-//! **Invariant:** held packets leave, and a VM that was handed over runs again, only after its duty
-//! is withdrawn: then the log says that its backup never runs.
+//! Carries out the effects of a [`Primary`].
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
+use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
 use rackferry_migrator::qmp::{Qmp, RunState};
-use rackferry_migrator::replication::{OutputGate, Primary};
-use rackferry_model::protection::ReplicaTask::{HandOver, Remove, Replicate};
-use rackferry_model::protection::{DISK_ERROR, Duty, ReplicaState};
+use rackferry_migrator::replication::{self, OutputGate};
+use rackferry_model::protection::Duty;
 use tokio::time::timeout;
 
 use super::checkpoints;
@@ -20,74 +18,65 @@ use crate::vm::VmState;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Without a duty, an earlier agent has begun it.
+/// `duty` is `None` after the agent's restart.
 pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
+    let mut primary = Primary::new(session.id, duty.is_some());
     let mut gate = None;
-    let replicating = async {
-        let Err(error) = match &duty {
-            Some(duty) => Box::pin(checkpoints::send(&session, duty, &mut gate)).await,
-            None => Err(anyhow!("its agent was restarted")),
+    let mut changes = session.mover.vms.changes();
+    while primary.effect() != Effect::Exit {
+        let effect = primary.effect();
+        let carry_out = async {
+            match effect {
+                Effect::Replicate => {
+                    let duty = duty.as_ref().expect("only a new primary replicates");
+                    let Err(error) = Box::pin(checkpoints::send(&session, duty, &mut gate)).await;
+                    return Event::ReplicationFailed(format!("{error:#}"));
+                }
+                Effect::Examine => return Event::Examined(examine(&session).await),
+                Effect::EndPause => {
+                    if let Err(error) = end_pause(&session).await {
+                        session.step_failed(&error);
+                    }
+                }
+                Effect::Sleep => _ = timeout(CHECK_EVERY, changes.changed()).await,
+                Effect::Release => release(&session, gate.as_ref()).await,
+                Effect::Remove => {
+                    gate = None;
+                    session.remove_copy().await;
+                }
+                Effect::SendList => session.mover.inputs.reported().await,
+                Effect::AwaitWithdrawal | Effect::Exit => pending().await,
+            }
+            Event::Done
         };
-        report_failure(&session, &format!("{error:#}")).await
-    };
-    let wanted = tokio::select! {
-        biased;
-        wanted = session.leaves(&[Replicate, HandOver]) => wanted,
-        never = replicating => never,
-    };
-    if wanted.task == Some(Remove) {
-        drop(gate);
-        session.remove_copy().await;
-        if wanted.session != session.id {
-            // The session of that duty reports the removal.
-            return;
-        }
-        // Else the last list would show a second copy.
-        session.mover.inputs.reported().await;
-        session.set_state(ReplicaState::Done, "");
-        session.leaves(&[Remove]).await;
-        return;
+        let interrupted = session.wait_for_task(|task| effect.is_interrupted_by(task));
+        let event = tokio::select! {
+            biased;
+            wanted = interrupted => Event::Interrupted(wanted),
+            event = carry_out => event,
+        };
+        session.publish(primary.handle(event));
     }
-    if let Some(gate) = &gate
-        && !gate.open().await
-    {
-        metrics::fallback("packets_dropped", session.vm.as_str(), "QEMU did not take them");
-    }
-    session.insist(|| continue_alone(&session)).await;
 }
 
-/// Keeps reporting whether the VM has outlived its replication. That decides about a failover.
-async fn report_failure(session: &Session, why: &str) -> ! {
-    let (vms, name) = (&session.mover.vms, session.vm.as_str());
-    let mut changes = vms.changes();
-    loop {
-        let vm = vms.summary(name).await.filter(|vm| !vm.powered_off);
-        let has_quit = vms.get(name).is_ok_and(|vm| vm.has_quit());
-        let run_state = run_state(session).await;
-        let note = session.note();
-        let is_destroyed = matches!(&note, Ok(Some(note)) if note.is_destroyed);
-        match vm.map(|vm| vm.run_state).filter(|_| !has_quit && !is_destroyed) {
-            None => session.set_state(ReplicaState::Failed, "the VM was shut down"),
-            _ if matches!(note, Ok(None)) => session.set_state(ReplicaState::Failed, why),
-            Some(VmState::Dead) => session.set_state(ReplicaState::Died, "its QEMU died"),
-            Some(VmState::Unknown) => session.set_state(ReplicaState::Hung, why),
-            // libvirt reports a domain as running for a moment after its QEMU has died.
-            Some(_) if run_state.is_none() => session.set_state(ReplicaState::Hung, why),
-            // The backup may have the only disk that works.
-            Some(_) if run_state == Some(RunState::IoError) => {
-                session.set_state(ReplicaState::Hung, DISK_ERROR)
-            }
-            Some(_) => {
-                session.set_state(ReplicaState::Failed, why);
-                if matches!(note, Ok(Some(note)) if !note.is_handed_over)
-                    && let Err(error) = end_pause(session).await
-                {
-                    metrics::fallback("replica_step_repeated", name, format!("{error:#}"));
-                }
-            }
-        }
-        // Either way it is checked again.
-        let _ = timeout(CHECK_EVERY, changes.changed()).await;
+async fn examine(session: &Session) -> Findings {
+    let vms = &session.mover.vms;
+    let vm = vms.summary(session.vm.as_str()).await;
+    let has_quit = vms.get(session.vm.as_str()).is_ok_and(|vm| vm.has_quit());
+    Findings {
+        vm: vm.filter(|vm| !vm.powered_off && !has_quit).map(|vm| vm.run_state),
+        monitor: match run_state(session).await {
+            None => Monitor::Silent,
+            Some(RunState::IoError) => Monitor::DiskError,
+            Some(_) => Monitor::Healthy,
+        },
+        note: match session.note() {
+            Err(_) => Note::Unreadable,
+            Ok(None) => Note::Absent,
+            Ok(Some(note)) if note.is_destroyed => Note::Destroyed,
+            Ok(Some(note)) if note.is_handed_over => Note::HandedOver,
+            Ok(Some(_)) => Note::Paired,
+        },
     }
 }
 
@@ -109,10 +98,19 @@ async fn end_pause(session: &Session) -> Result<()> {
         session.mover.vms.get(session.vm.as_str())?.set_replicated(false);
         // A full disk must not keep the VM mute.
         if let Err(error) = session.change_note(|note| note.is_pausing = false).await {
-            metrics::fallback("replica_step_repeated", session.vm.as_str(), format!("{error:#}"));
+            session.step_failed(&error);
         }
     }
     Ok(())
+}
+
+async fn release(session: &Session, gate: Option<&OutputGate>) {
+    if let Some(gate) = gate
+        && !gate.open().await
+    {
+        metrics::fallback("packets_dropped", session.vm.as_str(), "QEMU did not take them");
+    }
+    session.retry_until_done(|| continue_alone(session)).await;
 }
 
 /// Leaves the VM as it was before it was protected.
@@ -122,7 +120,7 @@ async fn continue_alone(session: &Session) -> Result<()> {
     if is_ours && vm.is_some_and(|vm| vm.run_state != VmState::Dead) {
         end_pause(session).await?;
         OutputGate::remove(&monitor(session)?).await?;
-        Primary::clean_up(&monitor(session)?).await?;
+        replication::Primary::clean_up(&monitor(session)?).await?;
     }
     if let Some(definitions) = session.note()?.and(session.mover.vms.definitions()) {
         definitions.restore(session.vm.as_str()).await?;

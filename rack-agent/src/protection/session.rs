@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use rackferry_agent_core::protection::{Report, Wanted};
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::rack::Rack;
-use rackferry_model::protection::{Duty, ReplicaFigures, ReplicaReport, ReplicaState, ReplicaTask};
-use rackferry_model::{Generation, MigrationId, VmName};
+use rackferry_model::protection::{ReplicaFigures, ReplicaReport, ReplicaState, ReplicaTask};
+use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -19,16 +20,6 @@ use crate::migration::moves::Mover;
 use crate::vm::ReplicaNote;
 
 const RETRY: Duration = Duration::from_secs(1);
-
-/// The parts of a duty that change.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Wanted {
-    /// None once the pair has ended.
-    pub task: Option<ReplicaTask>,
-    pub budget_percent: u32,
-    pub generation: Generation,
-    pub session: MigrationId,
-}
 
 pub struct Session {
     pub mover: Mover,
@@ -45,10 +36,6 @@ pub struct Session {
     call: (mpsc::Sender<Framed>, Mutex<mpsc::Receiver<Framed>>),
 }
 
-pub fn is_of_backup(task: ReplicaTask) -> bool {
-    matches!(task, ReplicaTask::StandBy | ReplicaTask::Load | ReplicaTask::Run)
-}
-
 impl Session {
     pub fn new(
         mover: Mover,
@@ -57,45 +44,41 @@ impl Session {
         is_backup: bool,
         changed: Arc<Notify>,
     ) -> Self {
-        let task = Some(if is_backup { ReplicaTask::StandBy } else { ReplicaTask::Replicate });
-        let wanted = watch::Sender::new(Wanted { task, ..Wanted::default() });
-        let (state, (reason, age_ms, figures)) = (ReplicaState::Seeding, Default::default());
-        let report = ReplicaReport { vm: vm.clone(), session: id, state, reason, age_ms, figures };
-        let (report, (calls, callers)) =
-            (watch::Sender::new((report, Instant::now())), mpsc::channel(1));
-        let (pace, call) = (Arc::default(), (calls, Mutex::new(callers)));
+        let report = ReplicaReport {
+            vm: vm.clone(),
+            session: id,
+            state: ReplicaState::Seeding,
+            reason: String::new(),
+            age_ms: 0,
+            figures: ReplicaFigures::default(),
+        };
+        let (calls, callers) = mpsc::channel(1);
         Self {
             mover,
             vm,
             id,
             is_backup,
-            pace,
-            wanted,
-            report,
+            pace: Arc::default(),
+            wanted: watch::Sender::new(Wanted::before_first_list(is_backup)),
+            report: watch::Sender::new((report, Instant::now())),
             recalled: AtomicU64::new(0),
             changed,
-            call,
+            call: (calls, Mutex::new(callers)),
         }
     }
 
-    pub fn set_duty(&self, duty: Option<&Duty>) {
-        let wanted = |&Duty { task, budget_percent, generation, session, .. }: &Duty| Wanted {
-            task: Some(task),
-            budget_percent,
-            generation,
-            session,
-        };
-        self.wanted.send_replace(duty.map(wanted).unwrap_or_default());
+    pub fn set_wanted(&self, wanted: Wanted) {
+        self.wanted.send_replace(wanted);
     }
 
     pub fn wanted(&self) -> Wanted {
         *self.wanted.borrow()
     }
 
-    /// Waits until its task is none of these. Cancel safe.
-    pub async fn leaves(&self, tasks: &[ReplicaTask]) -> Wanted {
-        let is_other = |wanted: &Wanted| wanted.task.is_none_or(|task| !tasks.contains(&task));
-        *self.wanted.subscribe().wait_for(is_other).await.expect("the session has the sender")
+    /// Cancel safe.
+    pub async fn wait_for_task(&self, fits: impl Fn(Option<ReplicaTask>) -> bool) -> Wanted {
+        let mut wanted = self.wanted.subscribe();
+        *wanted.wait_for(|wanted| fits(wanted.task)).await.expect("the session has the sender")
     }
 
     pub fn connect(&self, framed: Framed) {
@@ -114,6 +97,12 @@ impl Session {
         let (report, checkpoint) = self.report.borrow().clone();
         let age_ms = checkpoint.elapsed().as_millis() as u64 + self.recalled.load(Relaxed);
         ReplicaReport { age_ms, ..report }
+    }
+
+    pub fn publish(&self, report: Option<Report>) {
+        if let Some(Report { state, reason }) = report {
+            self.set_state(state, &reason);
+        }
     }
 
     pub fn set_state(&self, state: ReplicaState, reason: &str) {
@@ -155,16 +144,20 @@ impl Session {
         Ok(self.mover.vms.change_replica_note(self.vm.as_str(), change).await?)
     }
 
-    /// Repeats what the log has decided until it is done.
-    pub async fn insist<F: Future<Output = Result<()>>>(&self, work: impl Fn() -> F) {
+    /// For steps that the log has decided, and that cannot be given up.
+    pub async fn retry_until_done<F: Future<Output = Result<()>>>(&self, work: impl Fn() -> F) {
         while let Err(error) = work().await {
-            metrics::fallback("replica_step_repeated", self.vm.as_str(), format!("{error:#}"));
+            self.step_failed(&error);
             sleep(RETRY).await;
         }
     }
 
+    pub fn step_failed(&self, error: &anyhow::Error) {
+        metrics::fallback("replica_step_repeated", self.vm.as_str(), format!("{error:#}"));
+    }
+
     pub async fn remove_copy(&self) {
         let (vms, name) = (&self.mover.vms, self.vm.as_str());
-        self.insist(|| async { Ok(vms.remove_replica(name, self.id).await?) }).await;
+        self.retry_until_done(|| async { Ok(vms.remove_replica(name, self.id).await?) }).await;
     }
 }

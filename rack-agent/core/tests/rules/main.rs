@@ -4,6 +4,7 @@
 
 mod acts;
 mod common;
+mod protection;
 mod sources;
 mod stream;
 mod targets;

@@ -1,0 +1,64 @@
+//! The rules of the two copies of a protected VM (decisions 68 and 84).
+//!
+//! Each machine has one effect under way. Its shell carries that out, and hands in the event with
+//! which it has ended.
+
+pub mod backup;
+pub mod checkpoints;
+pub mod primary;
+
+use rackferry_model::protection::{Duty, ReplicaState, ReplicaTask};
+use rackferry_model::{Generation, MigrationId, VmName};
+
+/// Why a replication has failed that an earlier agent began.
+const RESTARTED: &str = "its agent was restarted";
+
+/// A new state for the coordinator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    pub state: ReplicaState,
+    pub reason: String,
+}
+
+impl Report {
+    pub fn new(state: ReplicaState, reason: &str) -> Self {
+        Self { state, reason: reason.to_owned() }
+    }
+}
+
+/// The parts of a duty that change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Wanted {
+    /// None once the pair has ended.
+    pub task: Option<ReplicaTask>,
+    pub budget_percent: u32,
+    pub generation: Generation,
+    pub session: MigrationId,
+}
+
+impl Wanted {
+    /// Until the first list of duties arrives, a copy is neither released nor removed.
+    pub fn before_first_list(is_backup: bool) -> Self {
+        let task = if is_backup { ReplicaTask::StandBy } else { ReplicaTask::Replicate };
+        Self { task: (!planted!(NoListIsEmpty)).then_some(task), ..Self::default() }
+    }
+
+    /// What a list of duties wants of this pair's copy.
+    pub fn of(duties: &[Duty], vm: &VmName, session: MigrationId) -> Self {
+        // A host that was dead may not know the last pair of a VM that has booted elsewhere.
+        let applies = |duty: &&Duty| {
+            duty.session == session || duty.vm == *vm && duty.task == ReplicaTask::Remove
+        };
+        duties.iter().find(applies).map(Self::from).unwrap_or_default()
+    }
+}
+
+impl From<&Duty> for Wanted {
+    fn from(&Duty { task, budget_percent, generation, session, .. }: &Duty) -> Self {
+        Self { task: Some(task), budget_percent, generation, session }
+    }
+}
+
+pub fn is_of_backup(task: ReplicaTask) -> bool {
+    matches!(task, ReplicaTask::StandBy | ReplicaTask::Load | ReplicaTask::Run)
+}
