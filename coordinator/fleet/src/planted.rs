@@ -96,6 +96,10 @@ pub enum PlantedBug {
     KeepsUnseededCopy,
     /// A host whose VM has booted from a kept copy continues it when it returns.
     OwnerOfCopyNotFenced,
+    /// A host is declared dead although its fence program has failed.
+    FailedFenceCounts,
+    /// A restart that gets no answer is tried on another host.
+    SilenceIsRefusal,
     /// A manager is asked to start again if its answer was lost.
     AsksManagerAgain,
     /// An earlier migration of the manager counts as the one that was asked for.

@@ -12,7 +12,7 @@
 //!   QEMUs; [`net`]: what connects them.
 //! * [`faults`], [`operator`], [`heal`]: trouble, wishes, and the end; [`jobs`], [`group`]: what
 //!   runs in the VMs.
-//! * [`protection`]: a second world per seed, with a protected VM; [`manager`]: a third one.
+//! * [`protection`], [`manager`], [`recovery`]: small further worlds of a seed.
 //! * [`sweep`]: many seeds on all cores; [`replay`]: one seed with everything that happened.
 
 pub mod clock;
@@ -34,6 +34,8 @@ pub mod plan;
 pub mod planted;
 pub mod protection;
 pub mod raft;
+pub mod recovery;
+mod solo;
 pub mod sweep;
 pub mod trace;
 pub mod truth;
@@ -136,5 +138,6 @@ fn live(seed: u64, bug: Option<Bug>, traced: bool) -> Report {
     let World { violation, coverage, mut trace, .. } = world;
     let violation = violation.or_else(|| protection::play(seed, bug, &mut trace).err());
     let violation = violation.or_else(|| manager::play(seed, bug, &mut trace).err());
+    let violation = violation.or_else(|| recovery::play(seed, bug, &mut trace).err());
     Report { seed, violation, coverage, trace: trace.into_lines() }
 }

@@ -13,7 +13,7 @@ use crate::{Bug, play};
 const SEEDS: u64 = 200_000;
 
 /// Every bug that must be found, with the seed that found it last.
-const BUGS: [(Bug, u64); 63] = [
+const BUGS: [(Bug, u64); 71] = [
     (Bug::InFleet(Fleet::ResumesBeforeStopped), 0),
     (Bug::InFleet(Fleet::CommitWrittenLate), 0),
     (Bug::InFleet(Fleet::AbortKeepsGeneration), 11),
@@ -73,6 +73,14 @@ const BUGS: [(Bug, u64); 63] = [
     (Bug::InFleet(Fleet::KeepsUnseededCopy), 15),
     (Bug::InFleet(Fleet::BackupDiscarded), 0),
     (Bug::InFleet(Fleet::OwnerOfCopyNotFenced), 31),
+    (Bug::InAgent(Agent::HungIsDead), 0),
+    (Bug::InAgent(Agent::HandedOverResumes), 0),
+    (Bug::InAgent(Agent::FailureReleases), 0),
+    (Bug::InAgent(Agent::ReadyBeforeHeld), 0),
+    (Bug::InAgent(Agent::RunsOnceLoaded), 0),
+    (Bug::InAgent(Agent::NoListIsEmpty), 0),
+    (Bug::InFleet(Fleet::FailedFenceCounts), 0),
+    (Bug::InFleet(Fleet::SilenceIsRefusal), 0),
     (Bug::InFleet(Fleet::AsksManagerAgain), 0),
     (Bug::InFleet(Fleet::OldManagerRecordCounts), 4),
     (Bug::InFleet(Fleet::ManagerBelieved), 8),

@@ -84,7 +84,11 @@ pub(super) fn answered(state: &mut State, host: &HostName, since: Moment, answer
     let is_due =
         of(state, host).is_some_and(|it| (&it.stage, it.since) == (&RecoveryStage::Fencing, since));
     let done = match answer {
-        RecoveryAnswer::Refused(why) | RecoveryAnswer::Unknown(why) => Err(why),
+        RecoveryAnswer::Refused(why) | RecoveryAnswer::Unknown(why)
+            if !planted!(state, FailedFenceCounts) =>
+        {
+            Err(why)
+        }
         _ if is_due => fenced(state, host).map_err(|why| why.to_string()),
         _ => Ok(()),
     };

@@ -280,6 +280,9 @@ pub(super) fn answered(
     let has_died = state.listed_vm(host, vm).is_some_and(|vm| vm.run_state == RunState::Dead);
     let is_leased = of(state, dead).is_some_and(|it| state.now.since(it.since) < LEASE_NS);
     match answer {
+        RecoveryAnswer::Unknown(why) if planted!(state, SilenceIsRefusal) => {
+            answered(state, ownership, (vm, dead), host, RecoveryAnswer::Refused(why))
+        }
         RecoveryAnswer::Unknown(why) => explain(state, dead, vm, why),
         RecoveryAnswer::Locked(why) if is_leased => {
             ownership.give_up_start(state, vm, host);

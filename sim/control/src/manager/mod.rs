@@ -2,18 +2,18 @@
 
 mod cloud;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use rackferry_fleet::{
-    BootId, Change, Connection, Effect, End, EvacuationId, EvacuationRequest, EvacuationState,
-    Event, Fleet, Hello, Key, Limits, ManagerTask, MigrationId, MigrationRecord, Moment, Record,
-    Said, Stage,
+    Change, Connection, Effect, End, EvacuationId, EvacuationRequest, EvacuationState, Event,
+    Fleet, Limits, ManagerTask, MigrationId, MigrationRecord, Moment, Record, Said, Stage,
 };
 use rackferry_model::manager::{ManagedVmState, ManagerAnswer, ManagerCall, ManagerError};
 
 use crate::Bug;
 use crate::dice::Dice;
 use crate::invariants::Violation;
+use crate::solo::{self, Log};
 use crate::trace::Trace;
 use crate::world::START;
 use cloud::{Cloud, HOSTS};
@@ -27,7 +27,7 @@ struct World<'a> {
     trace: &'a mut Trace,
     now: Moment,
     fleet: Fleet,
-    log: BTreeMap<Key, Record>,
+    log: Log,
     cloud: Cloud,
     /// Under way: to the manager, or back with its answer. They outlive their leader.
     calls: Vec<(ManagerTask, Option<Result<ManagerAnswer, ManagerError>>)>,
@@ -40,11 +40,19 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
     if !seed.is_multiple_of(4) {
         return Ok(());
     }
-    let (dice, now, cloud) = (Dice::new(seed), Moment(START), Cloud::with(4));
-    let (fleet, (log, calls, asked, evacuation, violation)) =
-        (Fleet::new(Limits::default(), [], now), Default::default());
-    let mut world =
-        World { dice, trace, now, fleet, log, cloud, calls, asked, evacuation, violation };
+    let now = Moment(START);
+    let mut world = World {
+        dice: Dice::new(seed),
+        trace,
+        now,
+        fleet: Fleet::new(Limits::default(), [], now),
+        log: Log::default(),
+        cloud: Cloud::with(4),
+        calls: Vec::new(),
+        asked: BTreeSet::new(),
+        evacuation: None,
+        violation: None,
+    };
     world.elect(bug);
     for _ in 0..FAULTY_STEPS {
         world.step(true)?;
@@ -67,33 +75,11 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
 }
 
 impl World<'_> {
-    #[cfg_attr(
-        not(feature = "planted-bugs"),
-        expect(unused_variables, reason = "no bug is planted")
-    )]
     fn elect(&mut self, bug: Option<Bug>) {
-        self.fleet = Fleet::new(
-            Limits { manager_per_host: 1, ..Limits::default() },
-            self.log.values().cloned(),
-            self.now,
-        );
-        self.fleet.know_managers(true);
-        #[cfg(feature = "planted-bugs")]
-        bug.and_then(Bug::in_fleet).into_iter().for_each(|bug| self.fleet.plant(bug));
+        let limits = Limits { manager_per_host: 1, ..Limits::default() };
+        self.fleet = self.log.elect(limits, self.now, bug);
         for (number, host) in (1..).zip(HOSTS) {
-            let (page_addr, agent_version, installation, vms) = Default::default();
-            let (rack, boot, memory_bytes) = (host[..1].into(), BootId::new("boot"), 8 << 30);
-            let hello = Hello {
-                host: host.into(),
-                rack,
-                page_addr,
-                memory_bytes,
-                agent_version,
-                boot,
-                installation,
-                vms,
-            };
-            self.handle(Event::Connected(Connection(number), hello));
+            self.handle(Event::Connected(Connection(number), solo::hello(host, Vec::new())));
         }
     }
 
@@ -226,28 +212,21 @@ impl World<'_> {
     fn turn<T>(&mut self, turn: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T) -> T {
         let mut effects = Vec::new();
         let answer = turn(&mut self.fleet, self.now, &mut effects);
-        for effect in effects {
-            let Effect::Persist(changes) = effect else { continue };
-            changes.into_iter().for_each(|change| self.write(change));
-        }
+        self.log.commit(&effects).into_iter().for_each(|change| self.check_change(change));
         answer
     }
 
-    fn write(&mut self, change: Change) {
+    fn check_change(&mut self, change: &Change) {
         self.check(
             !matches!(change, Change::Put(Record::Vm(_))),
             "a manager's VM has no owner in the log",
-            &change,
+            change,
         );
-        if let Change::Put(Record::Migration(record)) = &change {
+        if let Change::Put(Record::Migration(record)) = change {
             self.trace.say(self.now.0, || {
                 format!("{} of {} to {}: {:?}", record.id, record.vm, record.target, record.stage)
             });
             self.check_end(record);
         }
-        match change {
-            Change::Put(record) => self.log.insert(record.key(), record),
-            Change::Remove(key) => self.log.remove(&key),
-        };
     }
 }

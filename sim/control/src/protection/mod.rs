@@ -1,21 +1,21 @@
 //! A second, small world per seed: one protected VM on three hosts.
 //!
-//! The fleet is the production one, over a log that loses nothing. Agents are a model. Clients
-//! watch a counter in the guest.
+//! The fleet and the rules of primary and backup are the production ones. The log loses nothing.
+//! Clients watch a counter in the guest.
 
 mod host;
 mod recovery;
-
-use std::collections::BTreeMap;
+mod session;
 
 use rackferry_fleet::{
-    Change, Connection, Effect, Event, Fleet, Key, Limits, Moment, Order, ProtectRequest, Record,
+    Change, Connection, Effect, Event, Fleet, Limits, Moment, Order, ProtectRequest, Record,
 };
 use rackferry_model::protection::{Protection, ProtectionMode, ProtectionState};
 
 use crate::Bug;
 use crate::dice::Dice;
 use crate::invariants::Violation;
+use crate::solo::{self, Log};
 use crate::trace::Trace;
 use crate::world::START;
 use host::{Clients, Host, Stream, VM, Vm};
@@ -30,7 +30,7 @@ struct World<'a> {
     trace: &'a mut Trace,
     now: Moment,
     fleet: Fleet,
-    log: BTreeMap<Key, Record>,
+    log: Log,
     hosts: [Host; 3],
     clients: Clients,
     connections: u64,
@@ -40,11 +40,13 @@ struct World<'a> {
 }
 
 pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violation> {
-    let (mut dice, now, log) = (Dice::new(seed), Moment(START), BTreeMap::new());
+    let mut dice = Dice::new(seed);
+    let now = Moment(START);
+    let log = Log::default();
     let mode = if dice.chance(500) { ProtectionMode::Full } else { ProtectionMode::Standby };
     let (mut hosts, clients) = (["a", "b", "c"].map(Host::new), Clients::default());
     hosts[0].vm = Some(Vm::default());
-    let fleet = leader(&log, now, bug);
+    let fleet = log.elect(Limits::default(), now, bug);
     let mut world =
         World { dice, trace, now, fleet, log, hosts, clients, connections: 0, mode, newest: None };
     for _ in 0..FAULTY_STEPS {
@@ -52,7 +54,7 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
         world.step()?;
     }
     for _ in 0..HEALED_STEPS {
-        world.hosts.iter_mut().for_each(Host::repair);
+        world.hosts.iter_mut().for_each(|host| host.repair(world.now));
         let answers = world.clients.answers;
         world.revive();
         world.recover_empty_owner();
@@ -67,22 +69,12 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
     Err(Violation { invariant: "protected again", what: format!("{:?}", world.view()) })
 }
 
-#[cfg_attr(not(feature = "planted-bugs"), expect(unused_variables, reason = "no bug is planted"))]
-fn leader(log: &BTreeMap<Key, Record>, now: Moment, bug: Option<Bug>) -> Fleet {
-    let mut fleet = Fleet::new(Limits::default(), log.values().cloned(), now);
-    fleet.know_protections(true);
-    #[cfg(feature = "planted-bugs")]
-    bug.and_then(Bug::in_fleet).into_iter().for_each(|bug| fleet.plant(bug));
-    fleet
-}
-
 impl World<'_> {
     fn step(&mut self) -> Result<(), Violation> {
         self.now.0 += STEP_NS;
         for at in 0..self.hosts.len() {
             self.exchange(at);
-            self.hosts[at].obey(self.now, &mut self.clients)?;
-            host::replicate(&mut self.hosts, at, self.now, &mut self.dice);
+            self.run_agent(at)?;
             self.hosts[at].run(&mut self.clients)?;
         }
         self.handle(Event::Tick);
@@ -115,7 +107,7 @@ impl World<'_> {
             self.connections += 1;
             let connection = Connection(self.connections);
             host.stream = Some(Stream { connection, up: Vec::new(), down: None });
-            vec![Event::Connected(connection, host.hello())]
+            vec![Event::Connected(connection, solo::hello(host.name.as_str(), host.vms()))]
         };
         events.into_iter().for_each(|event| self.handle(event));
     }
@@ -138,14 +130,19 @@ impl World<'_> {
                 self.handle(Event::Disconnected(stream.connection));
             }
             7 => {
-                self.fleet = leader(&self.log, self.now, bug);
+                self.fleet = self.log.elect(Limits::default(), self.now, bug);
                 self.hosts.iter_mut().for_each(|host| host.stream = None);
             }
             8 => _ = self.turn(|fleet, now, out| fleet.unprotect(&VM.into(), false, now, out)),
             9..12 => self.fail_over(),
             12..16 => self.revive(),
-            16..28 => host.repair(),
+            16..28 => host.repair(self.now),
             28 => self.recover(at),
+            29 => host.vm.iter_mut().for_each(|vm| vm.is_hung = true),
+            30 => {
+                host.kill_agent();
+                host.start_agent(self.now);
+            }
             _ => return,
         }
         self.trace.say(self.now.0, || format!("protection: fault {fault} at host {at}"));
@@ -192,30 +189,18 @@ impl World<'_> {
     fn turn<T>(&mut self, turn: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T) -> T {
         let mut effects = Vec::new();
         let answer = turn(&mut self.fleet, self.now, &mut effects);
+        for change in self.log.commit(&effects) {
+            if let Change::Put(Record::Protection(record)) = change {
+                self.trace.say(self.now.0, || format!("{record:?}"));
+            }
+        }
         for effect in effects {
-            match effect {
-                Effect::Persist(changes) => {
-                    changes.into_iter().for_each(|change| self.write(change))
-                }
-                Effect::Send(to, Order::Duties(duties)) => {
-                    let mut streams = self.hosts.iter_mut().filter_map(|host| host.stream.as_mut());
-                    if let Some(stream) = streams.find(|stream| stream.connection == to) {
-                        stream.down = Some(duties);
-                    }
-                }
-                _ => {}
+            let Effect::Send(to, Order::Duties(duties)) = effect else { continue };
+            let mut streams = self.hosts.iter_mut().filter_map(|host| host.stream.as_mut());
+            if let Some(stream) = streams.find(|stream| stream.connection == to) {
+                stream.down = Some(duties);
             }
         }
         answer
-    }
-
-    fn write(&mut self, change: Change) {
-        if let Change::Put(Record::Protection(record)) = &change {
-            self.trace.say(self.now.0, || format!("{record:?}"));
-        }
-        match change {
-            Change::Put(record) => self.log.insert(record.key(), record),
-            Change::Remove(key) => self.log.remove(&key),
-        };
     }
 }
