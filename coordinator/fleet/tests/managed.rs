@@ -169,6 +169,21 @@ fn a_manager_that_works_empties_the_rack() {
 }
 
 #[test]
+fn a_veto_of_somebody_elses_request_does_not_end_an_attempt() {
+    let fails = |call: &ManagerCall| matches!(call, ManagerCall::Start { .. });
+    let mut site = Site { fails, ..Site::new(1, WORKS) };
+    site.evacuate(10);
+    // The start call has timed out, and reaches the manager after another one.
+    for (state, vm, seconds) in [(Its::Vetoed, Vm::Running, 30), (Its::Running, Vm::Busy, 300)] {
+        let its = ManagedMigration { id: format!("{state:?}"), state, reason: String::new() };
+        site.migrations.entry("u0".into()).or_default().push(its);
+        site.vms[0].state = vm;
+        site.pass(seconds);
+        assert!(site.desk.fleet.migration(MigrationId(1)).unwrap().record.is_ordered());
+    }
+}
+
+#[test]
 fn a_broken_link_does_not_put_every_server_in_error() {
     let mut site = Site::new(20, (Its::Failed, Vm::Blocked));
     site.evacuate(400);

@@ -41,6 +41,11 @@ fn a_domain_that_died_on_its_target_before_it_ran_is_managed_once_it_is_started(
 }
 
 #[test]
+fn a_manager_is_followed_after_it_has_vetoed_somebody_elses_request() {
+    assert_holds(15_260);
+}
+
+#[test]
 fn a_seed_is_played_the_same_each_time() {
     for seed in [1, 7, 23] {
         let (once, again) = (replay(seed, None), replay(seed, None));

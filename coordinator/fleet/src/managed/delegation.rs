@@ -8,7 +8,7 @@ use rackferry_model::manager::{
 };
 use rackferry_model::{End, MigrationId, WaitCode};
 
-use super::verdict::{Seen, Shown, Verdict};
+use super::verdict::{SHOWS_WITHIN_NS, Seen, Shown, Verdict};
 use super::{Answer, SECOND_NS, under_way};
 use crate::limits::WAIT_LIMIT_NS;
 use crate::ownership::reconcile::end_migration;
@@ -23,10 +23,18 @@ const ASK_CALMLY_NS: u64 = 2 * SECOND_NS;
 const ASK_RARELY_NS: u64 = 5 * SECOND_NS;
 /// Nova accepts a cancel while it prepares, and may ignore it.
 const CANCEL_EVERY_NS: u64 = 15 * SECOND_NS;
+/// No other migration of a VM is expected to begin and end within this.
+const PROMPT_NS: u64 = 5 * SECOND_NS;
+/// A start call that the manager has confirmed shows in its records within this.
+const LAG_NS: u64 = 20 * SECOND_NS;
 
 #[derive(Debug, Default)]
 struct Followed {
     is_calling: bool,
+    /// When the last status call was made.
+    status_asked: Moment,
+    /// Until then a migration that has failed may be somebody else's, with ours still to show.
+    shows_by: Option<Moment>,
     /// When the last call was answered.
     answered: Option<Moment>,
     /// Since when the manager has not answered.
@@ -79,6 +87,10 @@ impl Delegations {
         followed.silent = answer.is_err().then(|| followed.silent.unwrap_or(state.now));
         if matches!(call, ManagerCall::Cancel { .. }) && answer.is_ok() {
             followed.cancelled = Some(state.now);
+        }
+        if matches!(call, ManagerCall::Start { .. }) && answer.is_ok() {
+            let is_prompt = state.now.since(followed.status_asked) <= PROMPT_NS;
+            followed.shows_by = Some(Moment(state.now.0 + if is_prompt { 0 } else { LAG_NS }));
         }
         state.show_wait(id, answer.as_ref().err().map(|error| wait(error.text())));
         let end = match (call, answer, &record.stage) {
@@ -212,13 +224,15 @@ impl Followed {
             return Some(ManagerCall::Cancel { uuid, migration });
         }
         let pause = if self.silent.is_some() { ASK_RARELY_NS } else { pause(state, record) };
-        self.answered
-            .is_none_or(|at| now.since(at) >= pause)
-            .then_some(ManagerCall::Status { uuid })
+        if self.answered.is_some_and(|at| now.since(at) < pause) {
+            return None;
+        }
+        self.status_asked = now;
+        Some(ManagerCall::Status { uuid })
     }
 
     /// The end, if the manager's records and the agents show one. `new` are its migrations since
-    /// the request, of which the first is the answer to it.
+    /// the request. Others may have asked just before or after it, and no record says who has.
     fn follow(
         &mut self,
         state: &mut State,
@@ -239,8 +253,12 @@ impl Followed {
             return Some(Verdict::ended(format!("its manager no longer lists it on {source}")));
         };
         let is_away = vm.host != *source;
-        // After a failure others may have moved it.
-        let its = if is_away { new.last() } else { new.first() };
+        let its = new.iter().rfind(|it| is_away || it.state != Its::Vetoed).or(new.last());
+        // An unconfirmed start call, also an earlier leader's, may still be on its way.
+        let shows_by = *self.shows_by.get_or_insert(Moment(state.now.0 + SHOWS_WITHIN_NS));
+        let may_yet_begin = self.status_asked < shows_by
+            && !is_away
+            && matches!(vm.state, ManagedVmState::Running | ManagedVmState::Paused);
         let shown = Shown { migration: its.map(|it| it.state), vm: vm.state, is_away };
         if shown.migration == Some(Its::Completed) && planted!(state, ManagerBelieved) {
             return Some(Verdict::moved());
@@ -265,7 +283,7 @@ impl Followed {
         let (reason, advice) = (its.map(|it| it.reason.clone()), state.manager.why_stuck(vm));
         let live = state.live.get_mut(id)?;
         live.is_suspect = is_suspect;
-        let mut verdict = verdict?;
+        let mut verdict = verdict.filter(|it| it.end != End::RolledBack || !may_yet_begin)?;
         if matches!(verdict.end, End::RolledBack | End::Lost) {
             let more = [reason, live.reason.clone(), advice].into_iter().flatten();
             more.filter(|text| !text.is_empty())

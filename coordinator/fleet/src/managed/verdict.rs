@@ -11,7 +11,7 @@ use crate::records::{Before, MigrationRecord, Stage};
 use crate::state::{Harm, Setback, State};
 
 /// A start call shows in the manager's records within this, or it was lost.
-const SHOWS_WITHIN_NS: u64 = 120 * SECOND_NS;
+pub(super) const SHOWS_WITHIN_NS: u64 = 120 * SECOND_NS;
 /// Nova marks a server as failed only seconds after its migration, and notes as late that it runs.
 const MARKED_WITHIN_NS: u64 = 20 * SECOND_NS;
 /// Its records and the hosts agree within this after the end.
