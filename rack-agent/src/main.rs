@@ -17,16 +17,9 @@ use clap::{CommandFactory, Parser};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rackferry_agent::config::Config;
 use rackferry_agent::daemon::control::enrol;
-use rackferry_agent::daemon::{Agent, local, server, task};
 use rackferry_agent::policy::Policy;
-use rackferry_agent::vm::{Libvirt, ManagerConfig, VmManager};
-use rackferry_agent::{assess, metrics};
-use rackferry_migrator::memory::Preallocate;
+use rackferry_agent::{assess, daemon};
 use rackferry_text::{print, settings};
-use rackferry_tls::{Role, setting};
-use sd_notify::NotifyState;
-use tokio::signal::unix::{SignalKind, signal};
-use tracing::{info, warn};
 
 /// Threads of the runtime on a small host: sessions compress and hash on them, and sockets must be
 /// served meanwhile.
@@ -52,7 +45,7 @@ fn main() -> ExitCode {
                 .with_context(|| format!("settings in {}", args.config.display()))
         };
         match args.command {
-            None => runtime.block_on(serve(config()?, Policy::beside(&args.config)?)),
+            None => daemon::serve(&runtime, config()?, Policy::beside(&args.config)?),
             Some(Command::Vm(command)) => runtime.block_on(order::give(&config()?, command)),
             Some(Command::CheckRemoval) => {
                 runtime.block_on(async { removal::check(&args.config, config()) })
@@ -89,81 +82,5 @@ fn end_without_reader() {
     let output = std::io::stdout();
     if poll(&mut [PollFd::new(output.as_fd(), PollFlags::empty())], PollTimeout::NONE).is_ok() {
         std::process::exit(1);
-    }
-}
-
-async fn serve(config: Config, policy: Policy) -> anyhow::Result<()> {
-    let tls = setting::open(config.tls.as_ref(), Role::Agent, "`rackferry-agent join`")?;
-    if !rackferry_model::name::is_written_name(&config.rack) {
-        tracing::warn!(config.rack, "no inventory can name this rack: use a-z A-Z 0-9 - _ . :");
-    }
-    enrol::check_name(tls.as_ref(), &config.host)?;
-    if let Some(warning) = config.qemu_uids.warning() {
-        warn!("{warning}");
-    }
-    let libvirt = config.libvirt.clone().map(Libvirt::new);
-    let manager = ManagerConfig {
-        state_dir: config.state_dir.clone(),
-        memory_ceiling_bytes: config.guest_memory_mib << 20,
-        qemu: config.qemu.clone(),
-        preallocate: config.reserve_memory.then_some(Preallocate::Reserve),
-        policy,
-        qemu_uids: config.qemu_uids,
-        devices: config.devices.clone(),
-    };
-    let (vms, adoption) = VmManager::open_with(manager, libvirt).await?;
-    info!(adopted = adoption.adopted.len(), dead = adoption.dead.len(), "VMs");
-    let orders = local::listen(&config.state_dir).context("socket for local orders")?;
-    let (agent, inputs) = Agent::new(config.clone(), vms, tls.clone())?;
-    // Before the network: its VMs can be listed and ended whatever that does.
-    tokio::spawn(local::run(agent.clone(), orders));
-    if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
-        warn!(%error, "cannot tell systemd that the agent is ready");
-    }
-    let listener = server::listen(config.listen).await;
-    let listener = listener.with_context(|| format!("page server on {}", config.listen))?;
-    if let Some(addr) = config.metrics_listen {
-        server::listen(addr).await.with_context(|| format!("metrics on {addr}"))?;
-        metrics_exporter_prometheus::PrometheusBuilder::new()
-            .with_http_listener(addr)
-            .install()
-            .with_context(|| format!("metrics on {addr}"))?;
-        metrics::describe();
-        metrics::count_earlier_fallbacks();
-    }
-    if let Some(tls) = &tls {
-        tokio::spawn(tls.clone().keep_current());
-        tokio::spawn(enrol::keep_renewed(agent.clone(), tls.clone()));
-    }
-    tokio::spawn(server::run(agent.clone(), listener));
-    tokio::spawn(know_own_qemu(agent.clone()));
-    agent.watch_host().context("the thread of scans")?;
-    let task = tokio::spawn(task::run(agent.clone(), inputs));
-    tokio::select! {
-        result = end_on_signal(&agent) => Ok(result?),
-        result = task => result.context("the task that keeps the agent's rules ended")?,
-    }
-}
-
-async fn end_on_signal(agent: &Agent) -> std::io::Result<()> {
-    let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let mut signalled = async || tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} };
-    signalled().await;
-    if let Some(carrier) = agent.carrier() {
-        tokio::select! { () = carrier.drain() => {}, () = signalled() => {} }
-    }
-    info!("ending; the VMs keep running");
-    Ok(())
-}
-
-/// The first check should not wait for the host's QEMU to be loaded from a cold disk.
-async fn know_own_qemu(agent: Agent) {
-    let asked =
-        agent.vms().programs().get(agent.vms().storage(), &agent.config().qemu.binary).await;
-    if let Err(error) = asked {
-        warn!(
-            error = format!("{error:#}"),
-            "this host cannot receive VMs without a QEMU of its own, except those of libvirt or a manager"
-        );
     }
 }

@@ -1,12 +1,14 @@
-//! The running agent, and its three doors: the stream to the coordinator ([`control`]), the page
-//! [`server`] for other agents, and [`local`] commands. The [`task`] drives the rules of
+//! The running agent, and its three interfaces: the stream to the coordinator ([`control`]), the
+//! page [`server`] for other agents, and [`local`] commands. The [`task`] drives the rules of
 //! `rackferry_agent_core`. Only this folder knows [`Agent`]; it hands the others their parts.
 
 mod agent;
 pub mod control;
 mod expelled;
 pub mod local;
+mod serve;
 pub mod server;
 pub mod task;
 
 pub use agent::Agent;
+pub use serve::serve;
