@@ -17,7 +17,6 @@ use crate::host::devices::HostDevices;
 use crate::host::user::QemuUids;
 use crate::rack::rdma;
 use crate::spec::Qemu;
-use crate::vm::LibvirtSettings;
 
 /// The settings of an agent: `/etc/rackferry/agent.toml`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -271,6 +270,51 @@ impl Config {
     pub fn page_addr(&self) -> SocketAddr {
         self.advertise.unwrap_or(self.listen)
     }
+}
+
+/// `[libvirt]` in the agent's settings.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LibvirtSettings {
+    /// The domains that Rackferry manages, by name; `*` at the end stands for any rest. Default:
+    /// all, unless there are labels.
+    #[serde(default, deserialize_with = "patterns")]
+    pub domains: Option<Vec<String>>,
+    /// It also manages those that have one of these labels in their metadata.
+    #[serde(default, deserialize_with = "words")]
+    pub labels: Option<Vec<String>>,
+    /// Folders whose disks are this host's own: they are copied when their domains move.
+    #[serde(default, deserialize_with = "folders")]
+    pub local_disks: Vec<PathBuf>,
+}
+
+/// A list in which nothing is wrong; `advice` says what is right.
+fn checked_list<'de, D: Deserializer<'de>>(
+    deserializer: D,
+    is_wrong: impl Fn(&str) -> bool,
+    advice: &str,
+) -> Result<Vec<String>, D::Error> {
+    let list = Vec::<String>::deserialize(deserializer)?;
+    match list.iter().find(|one| is_wrong(one)) {
+        Some(wrong) => Err(de::Error::custom(format!("{wrong:?} can never match: {advice}"))),
+        None => Ok(list),
+    }
+}
+
+fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    let is_wrong = |name: &str| name.strip_suffix('*').unwrap_or(name).contains(['*', '?', ',']);
+    checked_list(deserializer, is_wrong, "write one name each, with * only at its end").map(Some)
+}
+
+fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    let is_wrong = |label: &str| label.contains(',') || label.split_whitespace().ne([label]);
+    checked_list(deserializer, is_wrong, "write one word for each label").map(Some)
+}
+
+fn folders<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+    let folders =
+        checked_list(deserializer, |path| !path.starts_with('/'), "write the whole path")?;
+    Ok(folders.into_iter().map(PathBuf::from).collect())
 }
 
 #[cfg(test)]

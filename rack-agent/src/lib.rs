@@ -7,13 +7,16 @@
 //! | [`host`] | storage, devices, QEMU programs and their users |
 //! | [`spec`] | the description of a VM, and its command line |
 //! | [`policy`] | what specs may have on this host |
-//! | [`vm`] | the VMs of this host, and their drivers: QEMU and libvirt |
+//! | [`vm`] | the VMs of this host, and the driver of plain QEMUs |
+//! | `peer` | calls between agents |
 //! | [`rack`] | pages for and from rack neighbours: scans and RDMA |
 //! | [`config`] | the agent's settings |
 //! | [`migration`] | checks, hooks and sessions |
-//! | [`assess`] | the sample of a host that has no site |
 //! | `protection` | primaries and backups of protected VMs |
+//! | `recovery` | restarts of a dead host's VMs |
 //! | [`carrier`] | connections of migrations that a manager makes |
+//! | `libvirt` | domains: the second backend of the modules above |
+//! | [`assess`] | the sample of a host that has no site |
 //! | [`daemon`] | the coordinator's stream, the page server, local commands |
 
 /// This program's version. Packages say of which commit it is.
@@ -27,8 +30,10 @@ pub mod carrier;
 pub mod config;
 pub mod daemon;
 pub mod host;
+mod libvirt;
 pub mod metrics;
 pub mod migration;
+mod peer;
 pub mod policy;
 mod protection;
 pub mod rack;

@@ -11,8 +11,8 @@ use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::stats::CpuMoment;
 use rackferry_model::sample::{Scan, VmSample};
 
-use super::warning;
 use crate::host::cpus::short_id;
+use crate::libvirt::assess::warning;
 use crate::rack::contents::{Collector, Hashed};
 use crate::rack::sample::Sampling;
 use crate::rack::scan::lower_priority;

@@ -1,6 +1,5 @@
 //! Samples a host for `rackferry assess`. It needs no settings and no site, and changes nothing.
 
-mod domains;
 mod memories;
 
 use std::fs;
@@ -8,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rackferry_agent_core::scan::Share;
-use rackferry_model::sample::{Finding, HostSample, VERSION};
+use rackferry_model::sample::{HostSample, VERSION};
 use tokio::task::spawn_blocking;
 
 use crate::host::cpus::CpuMeter;
+use crate::libvirt::assess::check_all;
 use crate::vm::foreign::ForeignQemu;
 use memories::Reader;
 
@@ -39,7 +39,7 @@ pub async fn sample(options: Options) -> Result<HostSample> {
             contained.len()
         ));
     }
-    let vms = domains::check_all(&qemus).await;
+    let vms = check_all(&qemus).await;
     let reader = Reader::new(&options.secret, share);
     let key_id = reader.key_id();
     let vms = spawn_blocking(move || reader.read(&qemus, vms, options.max_time)).await?;
@@ -51,8 +51,4 @@ pub async fn sample(options: Options) -> Result<HostSample> {
         vms,
         warnings,
     })
-}
-
-fn warning(cause: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding { blocks: false, cause: cause.into(), fix: fix.into() }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rackferry_migrator::carrier::Inbound;
-use rackferry_migrator::conn::{self, Framed};
+use rackferry_migrator::conn::Framed;
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::receiver::Placed;
 use rackferry_migrator_protocol::frame::{FromTarget, Kind, Listener};
@@ -17,9 +17,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::shared::{NO_MIGRATION, Shared};
+use super::shared::{NoMigration, Shared};
 use super::sockets;
 use crate::metrics::{self, Meter};
+use crate::peer::Call;
 use crate::vm::foreign::ForeignQemu;
 
 const ANSWER: Duration = Duration::from_secs(10);
@@ -29,18 +30,19 @@ pub(super) async fn receive(
     rack: Arc<Rack>,
     session: u64,
     to: SocketAddr,
-    mut framed: Framed,
+    framed: Framed,
 ) -> Result<()> {
-    conn::accept(&mut framed.1, rack.own_host).await?;
-    let (vm, stream, placed) = match connect(shared, session, to, &mut framed).await {
+    let mut call = shared.peers.accept(framed).await?;
+    let (vm, stream, placed) = match connect(shared, session, to, &mut call).await {
         Ok(connected) => connected,
         Err(why) => {
-            return send(&mut framed, &FromTarget::Abort(format!("{why:#}"))).await.and(Err(why));
+            return send(&mut call, &FromTarget::Abort(format!("{why:#}"))).await.and(Err(why));
         }
     };
-    let (_moving, mut meter) = (shared.mover.memories.begins_to_move(), Meter::new(Side::Target));
+    let _moving = shared.memories.begins_to_move();
+    let mut meter = Meter::new(Side::Target);
     let memory = placed.as_ref().map(|placed| placed.id);
-    let mut inbound = Inbound::start(framed, rack.clone(), session, placed);
+    let mut inbound = Inbound::start(call.into_framed(), rack.clone(), session, placed);
     let result = inbound.run(stream).await;
     meter.read(&inbound.counters().totals());
     memory.into_iter().for_each(|id| rack.store.runs(id));
@@ -60,35 +62,32 @@ async fn connect(
     shared: &Shared,
     session: u64,
     to: SocketAddr,
-    framed: &mut Framed,
+    call: &mut Call,
 ) -> Result<(String, TcpStream, Option<Placed>)> {
     // It may belong to a migration that is under way.
     ensure!(!shared.connections.is_closed() || shared.connections.len() > 1, "it is stopping");
     ensure!(session / CARRIED == 1, "{session} is not the session of a carrier");
     ensure!(shared.settings.ports.contains(&to.port()), "carrier.ports lacks port {}", to.port());
     ensure!(sockets::own_addresses()?.contains(&to.ip()), "its host does not have this address");
-    let memories = shared.mover.memories.clone();
+    let memories = shared.memories.clone();
     let find = move || {
-        let qemu = ForeignQemu::listening(to)?.context(NO_MIGRATION)?;
+        let qemu = ForeignQemu::listening(to)?.context(NoMigration)?;
         let listener =
             Listener { pid: qemu.pid(), name: qemu.name.clone(), uuid: qemu.uuid.clone() };
         anyhow::Ok((listener, memories.of_foreign(qemu, Some(session))))
     };
     let (listener, placed) = spawn_blocking(find).await??;
     let vm = listener.name.clone();
-    send(framed, &FromTarget::Listener(listener)).await?;
+    send(call, &FromTarget::Listener(listener)).await?;
     // Until then the source may go the stock way, and QEMU takes any connection for the migration.
-    ensure!(
-        timeout(ANSWER, framed.0.next(&mut Vec::new())).await?? == Kind::Go,
-        "an unexpected frame"
-    );
+    call.receive(Kind::Go, ANSWER).await?;
     let stream = timeout(ANSWER, sockets::connect(to)).await?.context("cannot connect to QEMU")?;
-    send(framed, &FromTarget::Running).await?;
+    send(call, &FromTarget::Running).await?;
     Ok((vm, stream, placed))
 }
 
-async fn send((_, writer): &mut Framed, frame: &FromTarget) -> Result<()> {
+async fn send(call: &mut Call, frame: &FromTarget) -> Result<()> {
     let mut payload = Vec::new();
-    writer.send(frame.encode(&mut payload), &[&payload]).await?;
+    call.send(frame.encode(&mut payload), &payload).await?;
     Ok(())
 }

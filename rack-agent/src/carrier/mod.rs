@@ -8,8 +8,8 @@
 //! | one per migration | its outcome has been reported for a while |
 
 mod inbound;
+mod migration;
 mod outbound;
-mod passage;
 mod rules;
 mod shared;
 mod sockets;
@@ -17,7 +17,7 @@ mod upkeep;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -25,12 +25,14 @@ use rackferry_migrator::conn::Framed;
 use rackferry_migrator::rack::Rack;
 use rackferry_model::control::Order;
 use sd_notify::NotifyState;
+use tokio::sync::Notify;
 use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use crate::config::Undiverted;
 use crate::host::watchdog;
-use crate::migration::moves::Mover;
+use crate::migration::moves::AgentContext;
 use shared::Shared;
 
 /// An agent that is told to end waits so long for the migrations that it carries.
@@ -41,9 +43,9 @@ pub struct Carrier(Arc<Shared>);
 
 impl Carrier {
     /// None if the settings have none. Must be called within a runtime.
-    pub(crate) fn start(mover: Mover) -> Result<Option<Self>> {
-        let Some(settings) = mover.config.carrier.clone() else {
-            let state = mover.config.state_dir.clone();
+    pub(crate) fn start(context: &AgentContext) -> Result<Option<Self>> {
+        let Some(settings) = context.config.carrier.clone() else {
+            let state = context.config.state_dir.clone();
             tokio::spawn(async move {
                 rules::Rules::remove(&state)
                     .await
@@ -51,9 +53,20 @@ impl Carrier {
             });
             return Ok(None);
         };
-        let (accepted, connections, changed, redirected, state) = Default::default();
-        let shared =
-            Arc::new(Shared { mover, settings, accepted, connections, changed, redirected, state });
+        let AgentContext { config, vms, peers, memories, inputs, .. } = context.clone();
+        let shared = Arc::new(Shared {
+            config,
+            vms,
+            peers,
+            memories,
+            inputs,
+            settings,
+            accepted: TaskTracker::new(),
+            connections: TaskTracker::new(),
+            changed: Notify::new(),
+            redirected: Notify::new(),
+            state: Mutex::default(),
+        });
         let old =
             sockets::listen(Ipv4Addr::LOCALHOST.into()).context("the carrier cannot listen")?;
         let new = sockets::listen(Ipv6Addr::LOCALHOST.into())
@@ -84,17 +97,17 @@ impl Carrier {
                 self.0.redirected.notify_one();
             }
             Order::Carry(order) => {
-                for passage in state.passages.iter().filter(|it| it.session == order.session) {
-                    passage.pace.set(order.rate.unwrap_or(0));
-                    passage.order.send_replace(Some(*order));
+                for migration in state.migrations.iter().filter(|it| it.session == order.session) {
+                    migration.pace.set(order.rate.unwrap_or(0));
+                    migration.order.send_replace(Some(*order));
                 }
             }
             Order::SetRate(id, rate) => {
                 let its = state
-                    .passages
+                    .migrations
                     .iter()
                     .rfind(|it| it.order.borrow().is_some_and(|it| it.migration == *id));
-                return its.map(|passage| passage.pace.set(rate.unwrap_or(0))).is_some();
+                return its.map(|migration| migration.pace.set(rate.unwrap_or(0))).is_some();
             }
             _ => return false,
         }

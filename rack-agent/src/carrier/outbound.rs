@@ -8,24 +8,25 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use rackferry_migrator::carrier::Outbound;
-use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::rack::Rack;
-use rackferry_migrator_protocol::frame::{FromTarget, Hello, Kind, Listener, Role};
+use rackferry_migrator_protocol::frame::{FromTarget, Kind, Listener, Role};
 use rackferry_model::carrier::{CARRIED, CarrierPeer};
 use rackferry_model::name::is_received_name;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use super::passage::Passage;
-use super::shared::{CONNECTIONS, NO_MIGRATION, Shared};
+use super::migration::CarriedMigration;
+use super::shared::{CONNECTIONS, NoMigration, Shared};
 use super::sockets::{self, UNSENT_BYTES};
 use crate::config::Undiverted;
 use crate::metrics;
+use crate::peer::{Address, Call, CallError};
 use crate::vm::foreign::Callers;
 
 const ANSWER: Duration = Duration::from_secs(10);
@@ -79,7 +80,7 @@ async fn connection(
     turn: Turn,
 ) -> Result<()> {
     let busy = shared.connections.token();
-    let (offer, mut framed) = match call(shared, to).await {
+    let (offer, mut call) = match ask_target(shared, to).await {
         Ok(accepted) => accepted,
         // Nothing was read, and the target's QEMU has seen nothing.
         Err(why) => {
@@ -89,7 +90,7 @@ async fn connection(
                 "carrier.undiverted rejects it"
             );
             // Another service may keep its connection for ever.
-            let _busy = (!why.to_string().ends_with(NO_MIGRATION)).then_some(busy);
+            let _busy = (!why.is::<NoMigration>()).then_some(busy);
             let mut direct = sockets::connect(to).await?;
             drop(turn);
             copy_bidirectional_with_sizes(&mut stream, &mut direct, COPIED_BYTES, COPIED_BYTES)
@@ -97,24 +98,25 @@ async fn connection(
             return Ok(());
         }
     };
-    framed.1.send(Kind::Go, &[]).await?;
-    ensure!(answer(&mut framed).await? == FromTarget::Running, "an unexpected frame");
-    let (session, passage) = (offer.session, Open(join(shared, offer)));
+    call.send(Kind::Go, &[]).await?;
+    ensure!(answer(&mut call).await? == FromTarget::Running, "an unexpected frame");
+    let session = offer.session;
+    let migration = Open(join(shared, offer));
     drop(turn);
-    let Open(passage) = &passage;
-    let _finder = AbortOnDropHandle::new(tokio::spawn(find_qemu(passage.clone(), to)));
-    let outbound = Outbound::start(framed, passage.route(session).await);
-    passage.count(session, outbound.counters());
+    let Open(migration) = &migration;
+    let _finder = AbortOnDropHandle::new(tokio::spawn(find_qemu(migration.clone(), to)));
+    let outbound = Outbound::start(call.into_framed(), migration.route(session).await);
+    migration.count(session, outbound.counters());
     let checksum = outbound
-        .run(&mut stream, &passage.course)
+        .run(&mut stream, &migration.course)
         .await
-        .inspect_err(|error| passage.broke(error.to_string()))?;
-    info!(vm = passage.listener.name, session, checksum, "carried");
+        .inspect_err(|error| migration.broke(error.to_string()))?;
+    info!(vm = migration.listener.name, session, checksum, "carried");
     Ok(())
 }
 
 /// Asks the target's agent which QEMU listens there.
-async fn call(shared: &Shared, to: SocketAddr) -> Result<(Offer, Framed)> {
+async fn ask_target(shared: &Shared, to: SocketAddr) -> Result<(Offer, Call)> {
     let peer = {
         let state = shared.state();
         state
@@ -125,34 +127,37 @@ async fn call(shared: &Shared, to: SocketAddr) -> Result<(Offer, Framed)> {
             .cloned()
     };
     let (peer, rack) =
-        peer.zip(shared.mover.peers.rack().cloned()).context("no carrier has this address")?;
+        peer.zip(shared.peers.rack().cloned()).context("no carrier has this address")?;
     let session = CARRIED | uuid::Uuid::new_v4().as_u64_pair().1 & (CARRIED - 1);
-    let hello = Hello { host_id: rack.own_host, role: Role::Carried { session, to } };
-    let (address, host, dscp) =
-        (&peer.member.page_addr, peer.member.host.as_str(), shared.mover.config.dscp);
-    let (mut framed, _) = conn::dial_marked(address, host, &hello, rack.tls.as_ref(), dscp).await?;
-    let FromTarget::Listener(listener) = answer(&mut framed).await? else {
+    let role = Role::Carried { session, to };
+    let mut call = shared.peers.call(Address::from(&peer.member), role).await?;
+    let FromTarget::Listener(listener) = answer(&mut call).await? else {
         bail!("an unexpected frame")
     };
     ensure!(is_received_name(&listener.name), "its VM has an invalid name");
     let uuid = listener.uuid.clone();
     let is_its_source = spawn_blocking(move || Callers::to(to)?.are_of(&uuid)).await??;
     ensure!(is_its_source, "the caller is neither root nor the QEMU of {}", listener.name);
-    Ok((Offer { rack, session, peer, listener }, framed))
+    Ok((Offer { rack, session, peer, listener }, call))
 }
 
-async fn answer((reader, _): &mut Framed) -> Result<FromTarget> {
-    let mut payload = Vec::new();
-    let kind =
-        timeout(ANSWER, reader.next(&mut payload)).await.context("its agent does not answer")??;
+async fn answer(call: &mut Call) -> Result<FromTarget> {
+    let (kind, payload) = match call.next(ANSWER).await {
+        Err(CallError::Silent) => bail!("its agent does not answer"),
+        frame => frame?,
+    };
     match FromTarget::decode(kind, &payload)? {
+        // The frame has no code for its reason.
+        FromTarget::Abort(why) if why == NoMigration.to_string() => {
+            Err(NoMigration).context("its agent")
+        }
         FromTarget::Abort(why) => bail!("its agent: {why}"),
         frame => Ok(frame),
     }
 }
 
 /// Counts as an open connection.
-struct Open(Arc<Passage>);
+struct Open(Arc<CarriedMigration>);
 
 impl Drop for Open {
     fn drop(&mut self) {
@@ -160,10 +165,13 @@ impl Drop for Open {
     }
 }
 
-fn join(shared: &Arc<Shared>, Offer { rack, session, peer, listener }: Offer) -> Arc<Passage> {
+fn join(
+    shared: &Arc<Shared>,
+    Offer { rack, session, peer, listener }: Offer,
+) -> Arc<CarriedMigration> {
     let mut state = shared.state();
     for known in
-        state.passages.iter().filter(|it| it.listener.name == listener.name && !it.has_ended())
+        state.migrations.iter().filter(|it| it.listener.name == listener.name && !it.has_ended())
     {
         if known.listener == listener && known.peer.member.host == peer.member.host {
             known.open.send_modify(|open| *open += 1);
@@ -174,29 +182,29 @@ fn join(shared: &Arc<Shared>, Offer { rack, session, peer, listener }: Offer) ->
             known.end(false);
         }
     }
-    let passage = Arc::new(Passage::new(rack, session, peer, listener));
-    state.passages.push(passage.clone());
+    let migration = Arc::new(CarriedMigration::new(rack, session, peer, listener));
+    state.migrations.push(migration.clone());
     shared.changed.notify_one();
-    let (shared, followed, busy) = (shared.clone(), passage.clone(), shared.connections.token());
+    let (shared, followed, busy) = (shared.clone(), migration.clone(), shared.connections.token());
     tokio::spawn(async move {
-        let moving = shared.mover.memories.begins_to_move();
+        let moving = shared.memories.begins_to_move();
         followed.follow().await;
         shared.changed.notify_one();
         // The coordinator waits for a list without this QEMU.
-        shared.mover.inputs.reported().await;
+        shared.inputs.reported().await;
         drop((moving, busy));
         sleep(REPORTED).await;
-        shared.state().passages.retain(|it| it.session != session);
+        shared.state().migrations.retain(|it| it.session != session);
     });
-    passage
+    migration
 }
 
-async fn find_qemu(passage: Arc<Passage>, to: SocketAddr) {
-    let vm = passage.listener.name.clone();
+async fn find_qemu(migration: Arc<CarriedMigration>, to: SocketAddr) {
+    let vm = migration.listener.name.clone();
     let look = move || -> Result<bool> {
         let callers = Callers::to(to)?;
         let Some(qemu) = callers.qemu()? else { return Ok(false) };
-        passage.qemu.get_or_init(|| qemu).tune_sockets(&callers, UNSENT_BYTES)?;
+        migration.qemu.get_or_init(|| qemu).tune_sockets(&callers, UNSENT_BYTES)?;
         Ok(true)
     };
     let search = async {

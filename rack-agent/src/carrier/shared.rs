@@ -6,18 +6,27 @@ use rackferry_model::carrier::CarrierPeer;
 use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
-use super::passage::Passage;
-use crate::config::CarrierSettings;
-use crate::migration::moves::Mover;
+use super::migration::CarriedMigration;
+use crate::config::{CarrierSettings, Config};
+use crate::migration::inputs::Inputs;
+use crate::rack::{Memories, Peers};
+use crate::vm::VmManager;
 
 /// Connections that a host carries or passes on at a time.
 pub(super) const CONNECTIONS: usize = 1024;
-/// What a target answers about a connection that is no migration.
-pub(super) const NO_MIGRATION: &str = "no QEMU awaits a migration there";
+
+/// A target's refusal of a connection that is no migration. Its text is part of the protocol.
+#[derive(Debug, thiserror::Error)]
+#[error("no QEMU awaits a migration there")]
+pub(super) struct NoMigration;
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub mover: Mover,
+    pub config: Arc<Config>,
+    pub vms: VmManager,
+    pub peers: Peers,
+    pub memories: Arc<Memories>,
+    pub inputs: Inputs,
     pub settings: CarrierSettings,
     /// All connections that were diverted.
     pub accepted: TaskTracker,
@@ -33,7 +42,7 @@ pub(super) struct Shared {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub peers: Arc<[CarrierPeer]>,
-    pub passages: Vec<Arc<Passage>>,
+    pub migrations: Vec<Arc<CarriedMigration>>,
     /// Why the rules are not in place.
     pub no_rules: Option<String>,
     /// Why this site's migrations are not what its settings state.
@@ -43,7 +52,7 @@ pub(super) struct State {
 impl State {
     /// They stay diverted: a migration connects for its memory only when its disks are copied.
     pub fn targets(&self) -> impl Iterator<Item = &CarrierPeer> {
-        self.passages.iter().filter(|it| *it.open.borrow() > 0).map(|it| &it.peer)
+        self.migrations.iter().filter(|it| *it.open.borrow() > 0).map(|it| &it.peer)
     }
 }
 

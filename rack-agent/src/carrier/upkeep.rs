@@ -37,8 +37,7 @@ pub(super) async fn keep_rules(shared: Arc<Shared>, listeners: [Option<u16>; 2])
 }
 
 async fn renew(shared: &Shared, listeners: [Option<u16>; 2]) -> Result<Infallible> {
-    let mut rules =
-        Rules::install(&shared.settings, listeners, &shared.mover.config.state_dir).await?;
+    let mut rules = Rules::install(&shared.settings, listeners, &shared.config.state_dir).await?;
     loop {
         rules.renew(diverted(shared)).await?;
         if shared.state().no_rules.take().is_some() {
@@ -49,7 +48,8 @@ async fn renew(shared: &Shared, listeners: [Option<u16>; 2]) -> Result<Infallibl
 }
 
 fn diverted(shared: &Shared) -> BTreeSet<IpAddr> {
-    let (state, config) = (shared.state(), &shared.mover.config);
+    let state = shared.state();
+    let config = &shared.config;
     // The rest is for further connections of running migrations.
     let has_room = shared.accepted.len() < CONNECTIONS / 2;
     let takes_more = has_room && state.risk.is_none() && !shared.connections.is_closed();
@@ -69,7 +69,7 @@ pub(super) async fn report(shared: Arc<Shared>) {
     loop {
         notice_risk(&shared);
         let mut addresses = addresses(&shared);
-        let omitted = keep_likeliest(&mut addresses, shared.mover.config.page_addr().ip());
+        let omitted = keep_likeliest(&mut addresses, shared.config.page_addr().ip());
         if std::mem::replace(&mut omitted_before, omitted) < omitted {
             let why = format!(
                 "migrations to {omitted} of this host's addresses are not carried; set carrier.addresses"
@@ -78,17 +78,17 @@ pub(super) async fn report(shared: Arc<Shared>) {
         }
         let report = {
             let state = shared.state();
-            let latest = &state.passages[state.passages.len().saturating_sub(CARRIED_VMS)..];
+            let latest = &state.migrations[state.migrations.len().saturating_sub(CARRIED_VMS)..];
             let trouble = state.risk.clone().or(state.no_rules.clone()).unwrap_or_default();
             CarrierReport {
                 addresses,
                 omitted_addresses: omitted as u32,
                 trouble,
-                vms: latest.iter().map(|passage| passage.report()).collect(),
+                vms: latest.iter().map(|migration| migration.report()).collect(),
             }
         };
         let pause = if report.vms.is_empty() { IDLE } else { REPORT_EVERY };
-        shared.mover.inputs.say(Said::Carrier(report)).await;
+        shared.inputs.say(Said::Carrier(report)).await;
         let _ = timeout(pause, shared.changed.notified()).await;
     }
 }
@@ -96,7 +96,7 @@ pub(super) async fn report(shared: Arc<Shared>) {
 fn notice_risk(shared: &Shared) {
     let mut state = shared.state();
     let found = state
-        .passages
+        .migrations
         .iter()
         .find_map(|it| Some((it.listener.name.clone(), it.course.seen().risk?)));
     if let (Some((vm, risk)), None, Divert::PreCopy) = (found, &state.risk, shared.settings.divert)
@@ -134,15 +134,16 @@ fn keep_likeliest(addresses: &mut Vec<IpAddr>, own: IpAddr) -> usize {
 pub(super) async fn offer_memories(shared: Arc<Shared>) {
     let mut seen = BTreeSet::new();
     loop {
-        let (mover, before) = (shared.mover.clone(), std::mem::take(&mut seen));
+        let shared = shared.clone();
+        let before = std::mem::take(&mut seen);
         let look = move || {
             let all = ForeignQemu::all()?;
             let pids = all.iter().map(ForeignQemu::pid).collect();
             for qemu in all
                 .into_iter()
-                .filter(|it| before.contains(&it.pid()) && mover.vms.get(&it.name).is_err())
+                .filter(|it| before.contains(&it.pid()) && shared.vms.get(&it.name).is_err())
             {
-                mover.memories.of_foreign(qemu, None);
+                shared.memories.of_foreign(qemu, None);
             }
             anyhow::Ok(pids)
         };

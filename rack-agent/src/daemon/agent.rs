@@ -18,18 +18,20 @@ use crate::carrier::Carrier;
 use crate::config::Config;
 use crate::host::cpus::CpuMeter;
 use crate::host::devices::cards::Cards;
+use crate::libvirt::{Domains, Libvirt, discovery};
 use crate::metrics;
 use crate::migration::convert;
 use crate::migration::group::Ports;
 use crate::migration::hooks::Hooks;
 use crate::migration::inputs::{Input, Inputs};
-use crate::migration::moves::Mover;
+use crate::migration::moves::AgentContext;
 use crate::migration::preflight::Preflight;
 use crate::protection::Protector;
 use crate::rack::contents::Contents;
 use crate::rack::rdma::Rdma;
 use crate::rack::{Memories, Peers, scan};
-use crate::vm::{VmManager, domains};
+use crate::recovery::Recovery;
+use crate::vm::{Backends, Direct, VmManager};
 
 const MIB: usize = 1 << 20;
 /// A new leader drops the contents of a manager's VMs until it has listed them, within this.
@@ -38,8 +40,10 @@ const CPUS_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Inner {
-    mover: Mover,
+    context: AgentContext,
     protector: Protector,
+    recovery: Recovery,
+    domains: Arc<Domains>,
     carrier: Option<Carrier>,
     boot_id: String,
     admission: Admission,
@@ -65,25 +69,56 @@ impl Agent {
         vms: VmManager,
         tls: Option<Tls>,
     ) -> anyhow::Result<(Self, mpsc::Receiver<Input>)> {
+        Self::with_libvirt(config, vms, tls, None)
+    }
+
+    /// The same with the libvirt that `vms` was opened with.
+    pub(super) fn with_libvirt(
+        config: Config,
+        vms: VmManager,
+        tls: Option<Tls>,
+        libvirt: Option<Libvirt>,
+    ) -> anyhow::Result<(Self, mpsc::Receiver<Input>)> {
+        let domains = Arc::new(Domains(libvirt));
         let (inputs, queue) = Inputs::new();
         let list = |tls: &Tls| ExpelledList::open(tls.clone(), &config.state_dir);
         let expelled = tls.as_ref().map(list).transpose()?;
-        let (config, peers) = (Arc::new(config), Peers::new(tls.clone()));
+        let config = Arc::new(config);
+        let peers = Peers::new(tls.clone(), config.dscp);
         let hooks = Arc::new(Hooks::open(config.hooks.as_ref(), &config.state_dir));
         let ports = Arc::new(Ports::new(vms.clone(), inputs.clone()));
-        let preflight =
-            Preflight::new(config.clone(), vms.clone(), hooks.clone(), ports.clone(), tls).into();
+        let preflight = Preflight::new(
+            config.clone(),
+            vms.clone(),
+            hooks.clone(),
+            ports.clone(),
+            tls,
+            domains.clone(),
+        )
+        .into();
         // Memory that is not scanned is of no use to anybody.
         let left_ceiling =
             if config.scan.cpu_percent > 0.0 { config.scan.left_mib << 20 } else { 0 };
-        let (memories, calls) =
-            (Memories::new(vms.clone(), peers.clone(), left_ceiling), Arc::default());
-        let mover = Mover { config, vms, peers, memories, hooks, preflight, calls, inputs };
+        let memories = Memories::new(vms.clone(), peers.clone(), left_ceiling);
+        let pipelines = Arc::default();
+        let context = AgentContext {
+            config,
+            vms,
+            peers,
+            memories,
+            hooks,
+            preflight,
+            pipelines,
+            inputs,
+            backends: Backends { direct: Arc::new(Direct), libvirt: domains.clone() },
+        };
         let inner = Inner {
-            admission: Admission::new(mover.config.admission),
-            carrier: Carrier::start(mover.clone())?,
-            protector: Protector::start(mover.clone())?,
-            mover,
+            admission: Admission::new(context.config.admission),
+            carrier: Carrier::start(&context)?,
+            protector: Protector::start(&context, domains.clone())?,
+            recovery: Recovery::new(&context, domains.clone()),
+            domains,
+            context,
             boot_id: uuid::Uuid::new_v4().to_string(),
             expelled,
             contents: Arc::default(),
@@ -97,25 +132,33 @@ impl Agent {
 
     /// The agent's settings.
     pub fn config(&self) -> &Config {
-        &self.inner.mover.config
+        &self.inner.context.config
     }
 
     /// The VMs of this host.
     pub fn vms(&self) -> &VmManager {
-        &self.inner.mover.vms
+        &self.inner.context.vms
     }
 
     /// The way to the agent's task.
     pub fn inputs(&self) -> &Inputs {
-        &self.inner.mover.inputs
+        &self.inner.context.inputs
     }
 
-    pub(crate) fn mover(&self) -> &Mover {
-        &self.inner.mover
+    pub(crate) fn context(&self) -> &AgentContext {
+        &self.inner.context
     }
 
     pub(crate) fn protector(&self) -> &Protector {
         &self.inner.protector
+    }
+
+    pub(crate) fn recovery(&self) -> &Recovery {
+        &self.inner.recovery
+    }
+
+    pub(crate) fn domains(&self) -> &Domains {
+        &self.inner.domains
     }
 
     pub fn carrier(&self) -> Option<&Carrier> {
@@ -123,7 +166,7 @@ impl Agent {
     }
 
     pub(crate) fn peers(&self) -> &Peers {
-        &self.inner.mover.peers
+        &self.inner.context.peers
     }
 
     /// Memory statistics for the coordinator.
@@ -138,10 +181,12 @@ impl Agent {
 
     /// Begins to look for domains, to scan guests and to sample metrics, until the agent ends.
     pub fn watch_host(&self) -> std::io::Result<()> {
-        let Mover { config, vms, peers, memories, .. } = self.mover().clone();
+        let AgentContext { config, vms, peers, memories, .. } = self.context().clone();
         tokio::spawn(self.clone().sample());
         tokio::spawn(self.clone().watch_cpus());
-        tokio::spawn(domains::watch(vms));
+        if let Domains(Some(libvirt)) = self.domains() {
+            tokio::spawn(discovery::watch(vms, libvirt.clone()));
+        }
         scan::start(config.scan.cpu_percent, peers, memories, self.inner.contents.clone())
     }
 
@@ -149,9 +194,9 @@ impl Agent {
         let watch = async {
             let mut meter = tokio::task::spawn_blocking(CpuMeter::start).await??;
             loop {
-                let was_moving = self.mover().memories.is_moving();
+                let was_moving = self.context().memories.is_moving();
                 tokio::time::sleep(CPUS_EVERY).await;
-                let cpus = meter.read(was_moving || self.mover().memories.is_moving())?;
+                let cpus = meter.read(was_moving || self.context().memories.is_moving())?;
                 self.contents().put_cpus(Some(cpus));
             }
         };
@@ -161,7 +206,7 @@ impl Agent {
     }
 
     async fn sample(self) {
-        let Mover { peers, memories, .. } = self.mover();
+        let AgentContext { peers, memories, .. } = self.context();
         loop {
             metrics::sample_connections(self.is_connected(), peers.tls(), self.admission());
             if let Some(rack) = peers.rack() {
@@ -229,7 +274,7 @@ impl Agent {
         list.into_iter()
             .zip(disks)
             .map(|(vm, disks)| {
-                let known = self.mover().preflight.known_properties(&vm);
+                let known = self.context().preflight.known_properties(&vm);
                 convert::vm_report(vm, known.as_ref().map_or(&[], |known| &known.features), disks)
             })
             .collect()
@@ -253,7 +298,8 @@ impl Agent {
             return false;
         };
         let config = self.config();
-        let (index, content) = (config.index_mib * MIB, config.content_mib * MIB);
+        let index = config.index_mib * MIB;
+        let content = config.content_mib * MIB;
         let tls = self.peers().tls().cloned();
         // A host that does not scan asks no target either: one setting turns all of it off.
         let known = if config.scan.cpu_percent > 0.0 { config.scan.index_mib * MIB } else { 0 };

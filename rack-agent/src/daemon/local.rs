@@ -155,7 +155,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
                      agent reaches a coordinator. If it has not failed over, add --force"
                 ));
             }
-            agent.mover().memories.make_room(spec.memory_bytes());
+            agent.context().memories.make_room(spec.memory_bytes());
             let started = agent.vms().start(spec, 0).await;
             if started.is_err() && !force {
                 owner::start_failed(agent, &name).await;
@@ -178,9 +178,9 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
             Ok(Answer::Vms(vms.chain(detached).collect()))
         }
         Order::Detach { name } => {
-            agent.mover().hooks.settle(agent.vms(), &name).await;
+            agent.context().hooks.settle(agent.vms(), &name).await;
             agent.vms().detach(&name).await.map_err(|error| causes(&error))?;
-            agent.mover().memories.memory_gone(&name);
+            agent.context().memories.memory_gone(&name);
             Ok(Answer::Done)
         }
         Order::Attach { name } => {
@@ -197,7 +197,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
         Order::Destroy { name, force } => {
             let ended = agent.vms().destroy(&name, force).await;
             if !matches!(ended, Err(VmError::InMigration { .. })) {
-                agent.mover().memories.memory_gone(&name);
+                agent.context().memories.memory_gone(&name);
             }
             ended.map_err(|error| causes(&error))?;
             info!(vm = name, force, "destroyed by an operator");
@@ -238,7 +238,8 @@ mod tests {
         use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("agent.sock");
-        let (unix, stream) = (AddressFamily::UNIX, SocketType::STREAM);
+        let unix = AddressFamily::UNIX;
+        let stream = SocketType::STREAM;
         let socket = rustix::net::socket_with(unix, stream, SocketFlags::NONBLOCK, None).unwrap();
         rustix::net::bind(&socket, &SocketAddrUnix::new(&path).unwrap()).unwrap();
         let begins = socket.try_clone().unwrap();

@@ -1,5 +1,7 @@
 //! Start and end of the daemon.
 
+use std::sync::Arc;
+
 use anyhow::Context;
 use rackferry_migrator::memory::Preallocate;
 use rackferry_tls::{Role, setting};
@@ -11,9 +13,10 @@ use tracing::{info, warn};
 use super::control::enrol;
 use super::{Agent, local, server, task};
 use crate::config::Config;
+use crate::libvirt::Libvirt;
 use crate::metrics;
 use crate::policy::Policy;
-use crate::vm::{Libvirt, ManagerConfig, VmManager};
+use crate::vm::{ManagerConfig, Toolstack, VmManager};
 
 /// Runs the agent until a signal ends it.
 ///
@@ -41,10 +44,11 @@ async fn run(config: Config, policy: Policy) -> anyhow::Result<()> {
         qemu_uids: config.qemu_uids,
         devices: config.devices.clone(),
     };
-    let (vms, adoption) = VmManager::open_with(manager, libvirt).await?;
+    let toolstack = libvirt.clone().map(|libvirt| Arc::new(libvirt) as Arc<dyn Toolstack>);
+    let (vms, adoption) = VmManager::open_with(manager, toolstack).await?;
     info!(adopted = adoption.adopted.len(), dead = adoption.dead.len(), "VMs");
     let orders = local::listen(&config.state_dir).context("socket for local orders")?;
-    let (agent, inputs) = Agent::new(config.clone(), vms, tls.clone())?;
+    let (agent, inputs) = Agent::with_libvirt(config.clone(), vms, tls.clone(), libvirt)?;
     // Before the network: its VMs can be listed and ended whatever that does.
     tokio::spawn(local::run(agent.clone(), orders));
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {

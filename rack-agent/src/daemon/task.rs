@@ -25,9 +25,10 @@ use super::Agent;
 use super::control::cluster::Cluster;
 use super::control::lists::Lists;
 use super::control::{Control, Happened, Sender, name_of};
+use crate::libvirt::migration::off;
 use crate::migration::inputs::{Input, SESSION_QUEUE};
-use crate::migration::moves::{self, Mover};
-use crate::migration::{console, convert, domains, hooks, preflight};
+use crate::migration::moves::{self, AgentContext};
+use crate::migration::{console, convert, hooks, preflight};
 use crate::recovery;
 
 /// A source session, as it is told things.
@@ -101,7 +102,7 @@ pub async fn run(agent: Agent, inputs: mpsc::Receiver<Input>) -> anyhow::Result<
         began: Instant::now(),
         agent,
     };
-    let Mover { config, vms, peers, hooks, .. } = task.agent.mover().clone();
+    let AgentContext { config, vms, peers, hooks, .. } = task.agent.context().clone();
     tokio::spawn(console::send_left(peers, config.state_dir.clone()));
     tokio::spawn(hooks::watch(hooks, vms));
     loop {
@@ -163,8 +164,9 @@ impl Task {
             }
             Next::Changed => self.handle(Event::Changed, None),
             Next::Listed(list) => {
-                let (agent, up, lists) =
-                    (self.agent.clone(), self.up.clone(), take(&mut self.lists));
+                let agent = self.agent.clone();
+                let up = self.up.clone();
+                let lists = take(&mut self.lists);
                 self.listing = None;
                 self.report = Some(Box::pin(report(agent, up, lists, *list)));
             }
@@ -232,21 +234,23 @@ impl Task {
             Down::CheckSource(order) => {
                 let agent = self.agent.clone();
                 self.answer(async move {
-                    preflight::check_source(&agent.mover().preflight, order).await
+                    preflight::check_source(&agent.context().preflight, order).await
                 });
             }
             Down::CheckTarget(order) => {
                 let agent = self.agent.clone();
                 self.answer(async move {
-                    preflight::check_target(&agent.mover().preflight, order).await
+                    preflight::check_target(&agent.context().preflight, order).await
                 });
             }
             Down::RecoveryOrder(order) => {
-                self.answer(recovery::obey(self.agent.mover().clone(), order))
+                self.answer(recovery::obey(self.agent.recovery().clone(), order))
             }
             Down::DefinitionOrder(order) => {
-                let Mover { vms, preflight, .. } = self.agent.mover().clone();
-                self.answer(async move { domains::off::obey(&vms, &preflight, order).await });
+                let agent = self.agent.clone();
+                self.answer(async move {
+                    off::obey(agent.domains(), &agent.context().preflight, order).await
+                });
             }
             order => {
                 let leaves = match &order {
@@ -268,7 +272,7 @@ impl Task {
                     (Ok(order), _) => self.handle(Event::Ordered(order), None),
                     // A later coordinator wants the VM to leave in a way that is not known here.
                     (Err(invalid), Some(id)) => {
-                        self.handle(moves::not_supported(self.agent.mover(), id, invalid), None);
+                        self.handle(moves::not_supported(self.agent.context(), id, invalid), None);
                     }
                     (Err(invalid), None) => {
                         warn!(%invalid, "an order of the coordinator is not understood")
@@ -313,11 +317,11 @@ impl Task {
         match effect {
             Effect::Prepare(order) => {
                 let lost = ready(Event::Prepared(order.migration, Err(ENDED.to_owned())));
-                self.begin(lost, async move { moves::prepare(agent.mover(), &order).await });
+                self.begin(lost, async move { moves::prepare(agent.context(), &order).await });
             }
             Effect::Act(act) => {
                 let lost = ready(Event::Acted(act.clone(), Err(ENDED.to_owned())));
-                self.begin(lost, async move { moves::act(agent.mover(), act).await });
+                self.begin(lost, async move { moves::act(agent.context(), act).await });
             }
             Effect::Send(order) => self.send(order),
             Effect::Receive(order) => {
@@ -393,7 +397,7 @@ impl Task {
         let agent = self.agent.clone();
         let lost = moves::lost(self.agent.vms().clone(), order.migration, order.vm.clone());
         self.begin(lost, async move {
-            moves::send(agent.mover(), order, (pace, suspended), queue).await
+            moves::send(agent.context(), order, pace, suspended, queue).await
         });
     }
 
@@ -402,7 +406,10 @@ impl Task {
         self.targets.insert(order.migration, commands);
         let agent = self.agent.clone();
         let lost = ready(Event::TargetOver(order.migration, TargetEnd::LeftLoaded));
-        self.begin(lost, async move { moves::receive(agent.mover(), order, framed, queue).await });
+        self.begin(
+            lost,
+            async move { moves::receive(agent.context(), order, framed, queue).await },
+        );
     }
 }
 
@@ -411,7 +418,7 @@ const ENDED: &str = "its task in the agent ended";
 async fn report(agent: Agent, up: Option<Sender>, mut lists: Lists, list: v1::HostReport) -> Lists {
     // Nothing to send it to: the stream ends.
     let Some(up) = up else { return lists };
-    let samples = Some(agent.contents().take_samples(&agent.mover().memories.readable()));
+    let samples = Some(agent.contents().take_samples(&agent.context().memories.readable()));
     let report = lists.report(v1::HostReport { samples, ..list });
     let contents = agent.contents().take_untold().into_iter().map(Up::VmContent);
     for message in report.into_iter().chain(contents) {

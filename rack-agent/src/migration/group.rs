@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::StreamExt;
-use rackferry_libvirt::domain::port_socket;
-use rackferry_libvirt::wire::call;
 use rackferry_model::VmName;
 use rackferry_model::control::{GROUP_PORT, GuestOrder, GuestReport, Said, Step, StepState};
 use tokio::io::AsyncWriteExt;
@@ -72,7 +70,8 @@ impl Ports {
     fn send(&self, request: Request) {
         let mut ports = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         ports.retain(|_, port| !port.is_closed());
-        let (vm, mut new) = (request.0.vm.clone(), None);
+        let vm = request.0.vm.clone();
+        let mut new = None;
         let port = ports.entry(vm.clone()).or_insert_with(|| {
             let (port, requests) = mpsc::channel(ORDERS);
             new = Some(requests);
@@ -100,12 +99,7 @@ async fn serve(vms: VmManager, inputs: Inputs, vm: VmName, mut requests: mpsc::R
 /// Where a VM's QEMU listens for its port, if it has one.
 async fn socket(vms: &VmManager, name: &VmName) -> anyhow::Result<Option<PathBuf>> {
     let vm = vms.get(name.as_str())?;
-    let Some(driver) = vm.domain() else {
-        let has_port = vm.spec().has_group_port() && !vm.status().attached;
-        return Ok(has_port.then(|| vm.dir().group_socket()));
-    };
-    let client = vms.libvirt().context("no libvirt")?.connect().await?;
-    Ok(port_socket(&client.call(call::live_xml(driver.domain())).await?, GROUP_PORT))
+    Ok(vm.driver().group_socket(&vm).await?)
 }
 
 /// Answers for a VM that has no port.
@@ -131,7 +125,9 @@ async fn relay(
     let (read, mut write) = UnixStream::connect(socket).await?.into_split();
     let lines = AnyDelimiterCodec::new_with_max_length(b"\n".into(), Vec::new(), LINE_MAX);
     let mut lines = FramedRead::new(read, lines);
-    let (mut allowed, mut is_wanted, mut checks) = (0, false, Vec::new());
+    let mut allowed = 0;
+    let mut is_wanted = false;
+    let mut checks = Vec::new();
     let mut idle = Instant::now() + IDLE;
     loop {
         tokio::select! {

@@ -1,13 +1,11 @@
 //! This host's side of migrations: the checks before them, the site's hooks, both sessions, and
 //! what goes along with a VM.
 //!
-//! Each folder imports only those before it: `hooks`, `console`, `preflight`, `domains`. `moves`
+//! Each folder imports only those before it: `hooks`, `console`, `preflight`. `moves`
 //! calls them in their order.
 
-pub(crate) mod awaited;
 pub(crate) mod console;
 pub(crate) mod convert;
-pub(crate) mod domains;
 pub(crate) mod group;
 pub(crate) mod hooks;
 pub mod inputs;

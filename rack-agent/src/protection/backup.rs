@@ -17,6 +17,7 @@ use tracing::info;
 use super::session::Session;
 use super::{offer, taps};
 use crate::metrics;
+use crate::peer::Purpose;
 use crate::vm::{Vm, VmState};
 
 const PRIMARY_FIRST: Duration = Duration::from_secs(1);
@@ -65,7 +66,7 @@ async fn interrupted(session: &Session, effect: Effect) -> Event {
 }
 
 async fn examine(session: &Session) -> Result<Event> {
-    let vm = session.mover.vms.summary(session.vm.as_str()).await;
+    let vm = session.context.vms.summary(session.vm.as_str()).await;
     let is_loaded = vm.is_some_and(|vm| vm.run_state == VmState::Loaded);
     if !is_loaded {
         session.recall_checkpoint()?;
@@ -75,7 +76,7 @@ async fn examine(session: &Session) -> Result<Event> {
 
 async fn watch(session: &Session) -> Result<Event> {
     let decided = interrupted(session, Effect::Watch);
-    let Ok(vm) = session.mover.vms.get(session.vm.as_str()) else { return Ok(decided.await) };
+    let Ok(vm) = session.context.vms.get(session.vm.as_str()) else { return Ok(decided.await) };
     tokio::select! {
         () = vm.died() => Err(anyhow!("the backup's QEMU died")),
         event = decided => Ok(event),
@@ -83,7 +84,7 @@ async fn watch(session: &Session) -> Result<Event> {
 }
 
 async fn take_over(session: &Session, generation: Generation) -> Event {
-    let vms = &session.mover.vms;
+    let vms = &session.context.vms;
     let name = session.vm.as_str();
     if let Ok(vm) = vms.get(name)
         && vm.status().standing.is_backup()
@@ -102,23 +103,25 @@ async fn stand_by(
     duty: &Duty,
     received: &mut Option<Received>,
 ) -> Result<Event> {
-    let mover = &session.mover;
+    let context = &session.context;
     let id = session.id;
-    mover.calls.lanes.expect(id, session.vm.as_str(), Some(duty.peer.host.clone()));
-    let mut framed = tokio::select! {
+    let primary = Some(duty.peer.host.clone());
+    context.peers.expected().insert(Purpose::Setup, id, session.vm.as_str(), primary);
+    let framed = tokio::select! {
         Some(framed) = session.caller() => framed,
         event = interrupted(session, Effect::StandBy) => return Ok(event),
     };
-    let (vm, disks) = offer::take(session, duty, &mut framed).await?;
+    let mut call = context.peers.accept(framed).await?;
+    let (vm, disks) = offer::take(session, duty, &mut call).await?;
     let rack = session.rack()?;
-    mover.memories.watch_memory(&vm);
+    context.memories.watch_memory(&vm);
     tokio::select! {
-        true = offer::is_confirmed(&mut framed) => {}
+        true = offer::is_confirmed(&mut call) => {}
         event = interrupted(session, Effect::StandBy) => return Ok(event),
     }
-    let placed = mover.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
-    let lane = mover.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
-    let receiver = Receiver::start(framed, lane, rack, id.0, Some(placed));
+    let placed = context.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
+    let lane = context.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
+    let receiver = Receiver::start(call.into_framed(), lane, rack, id.0, Some(placed));
     let arriving = vm.arriving()?;
     let receive = async {
         let mut backup = replication::Backup::start(arriving.clone(), disks, receiver).await?;
@@ -128,7 +131,7 @@ async fn stand_by(
     };
     tokio::select! {
         event = receive => event,
-        error = lost(&vm, &*arriving) => Err(error),
+        error = lost(session, &vm, &*arriving) => Err(error),
     }
 }
 
@@ -137,21 +140,19 @@ async fn load(session: &Session, received: Option<Received>) -> Result<Event> {
     info!(vm = vm.name(), age_ms = session.report().age_ms, "loading the last checkpoint");
     let load = async {
         backup.load().await?;
-        if vm.domain().is_some() {
-            arriving.finish().await.map_err(Error::msg)?;
-        }
+        session.context.backends.of(vm.spec()).finish_load(&*arriving).await?;
         Ok(Event::Done)
     };
     tokio::select! {
         event = load => event,
-        error = lost(&vm, &*arriving) => Err(error),
+        error = lost(session, &vm, &*arriving) => Err(error),
     }
 }
 
 /// Waits until the backup's QEMU is out of reach. Cancel safe.
-async fn lost(vm: &Vm, arriving: &dyn ArrivingVm) -> Error {
+async fn lost(session: &Session, vm: &Vm, arriving: &dyn ArrivingVm) -> Error {
     tokio::select! {
-        () = arriving.hangs(), if vm.domain().is_some() => anyhow!("its libvirt is gone"),
+        error = session.context.backends.of(vm.spec()).lost(arriving) => error,
         () = vm.died() => anyhow!("the backup's QEMU died {}", vm.dir().log_tail()),
     }
 }
@@ -161,7 +162,7 @@ async fn follow(session: &Session, backup: &mut replication::Backup) -> Result<(
     let mut checkpoints = backup.checkpoints();
     let reporting = async {
         checkpoints.changed().await?;
-        session.mover.vms.note_complete(session.vm.as_str()).await?;
+        session.context.vms.note_complete(session.vm.as_str()).await?;
         loop {
             session.checkpointed(ReplicaFigures::default(), *checkpoints.borrow());
             session.set_state(ReplicaState::Ready, "");

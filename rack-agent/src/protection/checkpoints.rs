@@ -24,14 +24,12 @@ use rackferry_model::protection::{
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::domain::{self, Configuration};
-use super::offer;
+use super::backend::{Configuration, Offered};
 use super::session::Session;
+use super::{ProtectionContext, offer};
 use crate::host::watchdog;
 use crate::metrics;
-use crate::migration::moves::Mover;
-use crate::migration::preflight;
-use crate::vm::driver::libvirt::sockets::mirror_socket;
+use crate::peer::Address;
 use crate::vm::{ReplicaNote, Vm};
 
 /// Longest that clients wait for a backup that makes no progress: in full mode, and in a planned
@@ -44,6 +42,8 @@ const QUICK_FLUSH: Duration = Duration::from_millis(10);
 const FLUSHES: usize = 4;
 /// The guest's writes fill the backup's memory meanwhile.
 const FLUSH_LIMIT: Duration = Duration::from_secs(2);
+/// Between two comparisons of a [`Configuration`].
+const COMPARE_EVERY: Duration = Duration::from_secs(2);
 /// Between two checks of a VM that others have paused.
 const PAUSED_POLL: Duration = Duration::from_millis(500);
 
@@ -53,7 +53,7 @@ pub async fn send(
     duty: &Duty,
     gate: &mut Option<OutputGate>,
 ) -> Result<Infallible> {
-    let vm = session.mover.vms.get(session.vm.as_str())?;
+    let vm = session.context.vms.get(session.vm.as_str())?;
     tokio::select! {
         ended = replicate(session, duty, &vm, gate) => ended,
         failed = watchdog::guard() => failed,
@@ -67,63 +67,59 @@ async fn replicate(
     vm: &Vm,
     gate: &mut Option<OutputGate>,
 ) -> Result<Infallible> {
-    let vms = &session.mover.vms;
-    let qmp = vm.monitor().filter(|_| vm.domain().is_some() || !vm.status().attached);
-    let qmp = qmp.context("its agent has not started it; use rackferry-agent vm start")?;
-    let configuration = vm.domain().map(|it| Configuration::read(vms, it.domain()));
-    let configuration = OptionFuture::from(configuration).await.transpose()?;
+    let vms = &session.context.vms;
+    let qmp = vm.monitor();
+    let configuration = session.context.backends.of(vm.spec()).begin(vm).await?;
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
     let mut images = Vec::new();
     for path in session.note()?.into_iter().flat_map(|note| note.images) {
         images.push(vms.open_image(vm.name(), &path).await?);
     }
-    let (figures, last) = (ReplicaFigures::default(), Instant::now());
+    let figures = ReplicaFigures::default();
+    let last = Instant::now();
     let mut stream = Stream { session, vm, primary, images: images.into(), gate, figures, last };
     let mut effect = Effect::default();
-    let watch = OptionFuture::from(configuration.as_ref().map(|it| it.watch(vms)));
+    let watch = OptionFuture::from(configuration.as_deref().map(watch));
     tokio::select! {
         repeated = stream.repeat(&mut effect, duty.mode, &qmp) => repeated?,
         Some(changed) = watch => return changed,
     }
     if let Some(configuration) = &configuration {
-        configuration.is_unchanged(vms).await?;
+        configuration.is_unchanged().await?;
     }
     stream.hand_over().await?;
     session.publish(effect.advance(duty.mode, session.wanted().task));
     pending().await
 }
 
-async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Primary> {
-    let Mover { vms, peers, .. } = &session.mover;
-    let (id, process) = (session.id, vm.process().context("its process is not known")?);
-    ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
-    let copied = domain::check(vms, vm, duty.mode).await?;
-    Primary::check(qmp, process.id().pid).await?;
-    if duty.mode == ProtectionMode::Full {
-        OutputGate::check(qmp).await?;
+async fn watch(configuration: &dyn Configuration) -> Result<Infallible> {
+    loop {
+        configuration.is_unchanged().await?;
+        sleep(COMPARE_EVERY).await;
     }
-    let (images, disks, handover, socket) = if let Some(driver) = vm.domain() {
-        let images = copied.iter().map(|disk| disk.path.clone()).collect();
-        let (handover, disks) = domain::offer(session, driver.domain(), qmp, copied).await?;
-        (images, disks, Some(handover), mirror_socket(driver.domain())?)
-    } else {
-        let disks = offer::disks(vms.storage(), vm, qmp).await?;
-        let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
-        (images, disks, None, vm.departure_socket())
-    };
-    let noted = handover.as_ref().map(domain::noted);
-    let mut framed = offer::make(session, duty, disks, handover).await?;
-    let (backup, rack) = ((duty.peer.page_addr.as_str(), duty.peer.host.as_str()), session.rack()?);
-    preflight::compare_read_only(vms, peers, id, vm, backup).await?;
+}
+
+async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Primary> {
+    let ProtectionContext { vms, peers, backends, .. } = &session.context;
+    let id = session.id;
+    let process = vm.process().context("its process is not known")?;
+    ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
+    let Offered { mut call, images, noted, socket } =
+        backends.of(vm.spec()).offer(session, duty, vm, qmp).await?;
+    let backup = Address::from(&duty.peer);
+    let rack = session.rack()?;
     let lane = match peers.rdma() {
         Some(rdma) => rdma.open_lane(&rack, (id, 0), backup).await,
         None => None,
     };
-    offer::confirm(&mut framed).await?;
-    let (claimant, crossing) = (Holder { host: duty.peer.id.0, session: id.0 }, duty.crossing.0);
+    offer::confirm(&mut call).await?;
+    let framed = call.into_framed();
+    let claimant = Holder { host: duty.peer.id.0, session: id.0 };
+    let crossing = duty.crossing.0;
     let claiming = Some(Claiming { rack: rack.clone(), scope: Scope::Rack, crossing, claimant });
-    let (pace, asks) = (session.pace.clone(), rack.present.ceiling() > 0);
+    let pace = session.pace.clone();
+    let asks = rack.present.ceiling() > 0;
     let route = Route { rack, pace, claiming, compress: Compress::Zstd, asks, similar: None, lane };
     let note = ReplicaNote {
         session: id,
@@ -251,7 +247,7 @@ impl Stream<'_> {
     async fn resumed(&self) -> Result<()> {
         set_pausing(self.session, self.vm, false).await?;
         loop {
-            let qmp = self.vm.monitor().context("it has no monitor")?;
+            let qmp = self.vm.monitor();
             let hands_over = self.session.wanted().task == Some(ReplicaTask::HandOver);
             match qmp.run_state().await? {
                 RunState::Running => return set_pausing(self.session, self.vm, true).await,
@@ -264,7 +260,8 @@ impl Stream<'_> {
     }
 
     fn count(&mut self) {
-        let (totals, figures) = (self.primary.totals(), &mut self.figures);
+        let totals = self.primary.totals();
+        let figures = &mut self.figures;
         let sent = totals.wire_bytes - figures.wire_bytes;
         let elapsed = std::mem::replace(&mut self.last, Instant::now()).elapsed();
         figures.checkpoints += 1;

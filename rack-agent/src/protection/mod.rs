@@ -3,12 +3,12 @@
 //! One task keeps a session per VM, as the coordinator's list of duties demands. The rules of a
 //! session are in [`rackferry_agent_core::protection`].
 
+pub mod backend;
 mod backup;
 mod checkpoints;
-mod domain;
-mod offer;
+pub mod offer;
 mod primary;
-mod session;
+pub mod session;
 mod taps;
 
 use std::collections::{BTreeMap, HashMap};
@@ -26,14 +26,29 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{error, warn};
 
 use crate::metrics;
-use crate::migration::inputs::SESSION_QUEUE;
-use crate::migration::moves::Mover;
-use crate::vm::VmError;
+use crate::migration::inputs::{Inputs, SESSION_QUEUE};
+use crate::migration::moves::AgentContext;
+use crate::migration::preflight::Preflight;
+use crate::peer::Purpose;
+use crate::rack::{Memories, Peers};
+use crate::vm::{Backends, Direct, VmError, VmManager};
+use backend::Backend;
 use session::Session;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A primary may call before its backup has the duty. In all, less than it waits for a greeting.
 const CALLER_WAITS: [Duration; 80] = [Duration::from_millis(50); _];
+
+/// The parts of the agent that primaries and backups need. Clones share them.
+#[derive(Clone, Debug)]
+pub struct ProtectionContext {
+    pub vms: VmManager,
+    pub peers: Peers,
+    pub memories: Arc<Memories>,
+    pub preflight: Arc<Preflight>,
+    inputs: Inputs,
+    backends: Backends<Arc<dyn Backend>>,
+}
 
 /// The latest from the coordinator.
 #[derive(Debug, Default)]
@@ -47,22 +62,36 @@ struct Orders {
 /// The way to the task.
 #[derive(Debug)]
 pub struct Protector {
-    mover: Mover,
+    context: ProtectionContext,
     orders: watch::Sender<Orders>,
     calls: mpsc::Sender<(MigrationId, Framed)>,
 }
 
 impl Protector {
     /// Must be called within a runtime. The task ends when this is dropped.
-    pub fn start(mover: Mover) -> Result<Self, VmError> {
-        let (orders, (calls, callers)) = (watch::Sender::default(), mpsc::channel(SESSION_QUEUE));
-        let (by_vm, tasks, changed) = Default::default();
-        let mut sessions = Sessions { mover: mover.clone(), by_vm, tasks, changed };
-        for (vm, note) in mover.vms.replica_notes()? {
+    pub fn start(agent: &AgentContext, libvirt: Arc<dyn Backend>) -> Result<Self, VmError> {
+        let AgentContext { vms, peers, memories, preflight, inputs, .. } = agent.clone();
+        let context = ProtectionContext {
+            vms,
+            peers,
+            memories,
+            preflight,
+            inputs,
+            backends: Backends { direct: Arc::new(Direct), libvirt },
+        };
+        let orders = watch::Sender::default();
+        let (calls, callers) = mpsc::channel(SESSION_QUEUE);
+        let mut sessions = Sessions {
+            context: context.clone(),
+            by_vm: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            changed: Arc::default(),
+        };
+        for (vm, note) in context.vms.replica_notes()? {
             sessions.start(VmName::new(vm), note.session, note.is_backup, None);
         }
         tokio::spawn(sessions.run(orders.subscribe(), callers));
-        Ok(Self { mover, orders, calls })
+        Ok(Self { context, orders, calls })
     }
 
     pub fn welcomed(&self, protects: bool) {
@@ -86,7 +115,7 @@ impl Protector {
     /// Passes a primary's connection to its backup.
     pub async fn called(&self, session: MigrationId, peer: &Peer, framed: Framed) {
         for pause in CALLER_WAITS {
-            if self.mover.calls.lanes.awaited(session, peer).is_some() {
+            if self.context.peers.expected().get(Purpose::Setup, session, peer).is_some() {
                 // The task outlives `self`.
                 return drop(self.calls.send((session, framed)).await);
             }
@@ -100,7 +129,7 @@ impl Protector {
 }
 
 struct Sessions {
-    mover: Mover,
+    context: ProtectionContext,
     /// A VM's next session starts when its last one has cleaned up.
     by_vm: BTreeMap<VmName, Arc<Session>>,
     tasks: JoinSet<VmName>,
@@ -134,7 +163,7 @@ impl Sessions {
             metrics::checkpoint_age(Duration::from_millis(ages.max().unwrap_or(0)));
             if had_sessions || !self.by_vm.is_empty() || orders.borrow().is_asked {
                 let reports = self.by_vm.values().map(|session| session.report()).collect();
-                self.mover.inputs.say(Said::Replicas(reports)).await;
+                self.context.inputs.say(Said::Replicas(reports)).await;
             }
         }
     }
@@ -154,8 +183,9 @@ impl Sessions {
 
     /// `duty` is `None` after the agent's restart.
     fn start(&mut self, vm: VmName, id: MigrationId, is_backup: bool, duty: Option<&Duty>) {
-        let (mover, changed) = (self.mover.clone(), self.changed.clone());
-        let session = Arc::new(Session::new(mover, vm.clone(), id, is_backup, changed));
+        let context = self.context.clone();
+        let changed = self.changed.clone();
+        let session = Arc::new(Session::new(context, vm.clone(), id, is_backup, changed));
         if let Some(duty) = duty {
             session.set_wanted(duty.into());
         }

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use rackferry_agent_core::protection::primary::{Effect, Event, Findings, Monitor, Note, Primary};
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::replication::{self, OutputGate};
@@ -22,7 +22,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
     let mut primary = Primary::new(session.id, duty.is_some());
     let mut gate = None;
-    let mut changes = session.mover.vms.changes();
+    let mut changes = session.context.vms.changes();
     while primary.effect() != Effect::Exit {
         let effect = primary.effect();
         let carry_out = async {
@@ -44,7 +44,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
                     gate = None;
                     session.remove_copy().await;
                 }
-                Effect::SendList => session.mover.inputs.reported().await,
+                Effect::SendList => session.context.inputs.reported().await,
                 Effect::AwaitWithdrawal | Effect::Exit => pending().await,
             }
             Event::Done
@@ -60,7 +60,7 @@ pub async fn run(session: Arc<Session>, duty: Option<Duty>) {
 }
 
 async fn examine(session: &Session) -> Findings {
-    let vms = &session.mover.vms;
+    let vms = &session.context.vms;
     let vm = vms.summary(session.vm.as_str()).await;
     let has_quit = vms.get(session.vm.as_str()).is_ok_and(|vm| vm.has_quit());
     Findings {
@@ -95,7 +95,7 @@ async fn end_pause(session: &Session) -> Result<()> {
         if qmp.run_state().await? == RunState::Paused {
             qmp.cont().await?;
         }
-        session.mover.vms.get(session.vm.as_str())?.set_replicated(false);
+        session.context.vms.get(session.vm.as_str())?.set_replicated(false);
         // A full disk must not keep the VM mute.
         if let Err(error) = session.change_note(|note| note.is_pausing = false).await {
             session.step_failed(&error);
@@ -115,19 +115,19 @@ async fn release(session: &Session, gate: Option<&OutputGate>) {
 
 /// Leaves the VM as it was before it was protected.
 async fn continue_alone(session: &Session) -> Result<()> {
-    let vm = session.mover.vms.summary(session.vm.as_str()).await;
+    let vm = session.context.vms.summary(session.vm.as_str()).await;
     let is_ours = session.note()?.is_some_and(|note| !note.is_destroyed);
     if is_ours && vm.is_some_and(|vm| vm.run_state != VmState::Dead) {
         end_pause(session).await?;
         OutputGate::remove(&monitor(session)?).await?;
         replication::Primary::clean_up(&monitor(session)?).await?;
     }
-    if let Some(definitions) = session.note()?.and(session.mover.vms.definitions()) {
-        definitions.restore(session.vm.as_str()).await?;
+    if session.note()?.is_some() {
+        session.context.vms.restore_autostart(session.vm.as_str()).await?;
     }
     session.set_note(None).await
 }
 
 fn monitor(session: &Session) -> Result<Qmp> {
-    session.mover.vms.get(session.vm.as_str())?.monitor().context("it has no monitor")
+    Ok(session.context.vms.get(session.vm.as_str())?.monitor())
 }

@@ -1,7 +1,8 @@
 //! What a primary or backup shares with the task that keeps all of them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -15,14 +16,14 @@ use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::ProtectionContext;
 use crate::metrics;
-use crate::migration::moves::Mover;
 use crate::vm::ReplicaNote;
 
 const RETRY: Duration = Duration::from_secs(1);
 
 pub struct Session {
-    pub mover: Mover,
+    pub context: ProtectionContext,
     pub vm: VmName,
     pub id: MigrationId,
     pub is_backup: bool,
@@ -38,7 +39,7 @@ pub struct Session {
 
 impl Session {
     pub fn new(
-        mover: Mover,
+        context: ProtectionContext,
         vm: VmName,
         id: MigrationId,
         is_backup: bool,
@@ -54,7 +55,7 @@ impl Session {
         };
         let (calls, callers) = mpsc::channel(1);
         Self {
-            mover,
+            context,
             vm,
             id,
             is_backup,
@@ -127,21 +128,21 @@ impl Session {
     }
 
     pub fn rack(&self) -> Result<Arc<Rack>> {
-        self.mover.peers.rack().cloned().context("no coordinator has welcomed its agent")
+        self.context.peers.rack().cloned().context("no coordinator has welcomed its agent")
     }
 
     /// None if nothing was begun, or an operator has started the VM anew.
     pub fn note(&self) -> Result<Option<ReplicaNote>> {
-        Ok(self.mover.vms.replica_note(self.vm.as_str())?)
+        Ok(self.context.vms.replica_note(self.vm.as_str())?)
     }
 
     pub async fn set_note(&self, new: Option<ReplicaNote>) -> Result<()> {
-        Ok(self.mover.vms.change_replica_note(self.vm.as_str(), |note| *note = new).await?)
+        Ok(self.context.vms.change_replica_note(self.vm.as_str(), |note| *note = new).await?)
     }
 
     pub async fn change_note(&self, change: impl FnMut(&mut ReplicaNote)) -> Result<()> {
         let change = |note: &mut Option<_>| note.iter_mut().for_each(change);
-        Ok(self.mover.vms.change_replica_note(self.vm.as_str(), change).await?)
+        Ok(self.context.vms.change_replica_note(self.vm.as_str(), change).await?)
     }
 
     /// For steps that the log has decided, and that cannot be given up.
@@ -157,7 +158,8 @@ impl Session {
     }
 
     pub async fn remove_copy(&self) {
-        let (vms, name) = (&self.mover.vms, self.vm.as_str());
+        let vms = &self.context.vms;
+        let name = self.vm.as_str();
         self.retry_until_done(|| async { Ok(vms.remove_replica(name, self.id).await?) }).await;
     }
 }

@@ -2,23 +2,47 @@
 
 use std::sync::{Arc, OnceLock};
 
+use rackferry_migrator::conn::Framed;
+use rackferry_migrator::dscp::Dscp;
 use rackferry_migrator::rack::Rack;
+use rackferry_migrator_protocol::frame::Role;
 use rackferry_tls::Tls;
 
 use super::rdma::Rdma;
+use crate::peer::{Address, Call, CallError, Dialer, ExpectedCalls};
 
 /// What it takes to call another agent, or to answer one. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Peers {
     tls: Option<Tls>,
+    dscp: Dscp,
     joined: Arc<OnceLock<Joined>>,
+    expected: Arc<ExpectedCalls>,
 }
 
 type Joined = (Arc<Rack>, Option<Arc<Rdma>>);
 
 impl Peers {
-    pub fn new(tls: Option<Tls>) -> Self {
-        Self { tls, joined: Arc::default() }
+    pub fn new(tls: Option<Tls>, dscp: Dscp) -> Self {
+        Self { tls, dscp, joined: Arc::default(), expected: Arc::default() }
+    }
+
+    /// Calls another agent. Cancel safe.
+    pub async fn call(&self, to: Address<'_>, role: Role) -> Result<Call, CallError> {
+        Dialer { host_id: self.own_host()?, tls: self.tls(), dscp: self.dscp }.call(to, role).await
+    }
+
+    /// Answers the greeting of another agent.
+    pub async fn accept(&self, framed: Framed) -> Result<Call, CallError> {
+        Call::accept(framed, self.own_host()?).await
+    }
+
+    pub fn expected(&self) -> &ExpectedCalls {
+        &self.expected
+    }
+
+    fn own_host(&self) -> Result<u32, CallError> {
+        self.rack().map(|rack| rack.own_host).ok_or(CallError::NotWelcomed)
     }
 
     /// The agent's certificates, unless TLS is off.
@@ -44,7 +68,8 @@ impl Peers {
     /// Those of host 1, in a rack without TLS and RDMA.
     #[cfg(test)]
     pub fn welcomed() -> Self {
-        let (peers, key) = (Self::new(None), rackferry_dedup_index::DomainKey([7; 32]));
+        let peers = Self::new(None, Dscp::default());
+        let key = rackferry_dedup_index::DomainKey([7; 32]);
         peers.join(|| (Arc::new(Rack::new(1, &key, 1 << 20, 1 << 20, None)), None));
         peers
     }

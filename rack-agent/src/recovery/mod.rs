@@ -1,40 +1,79 @@
 //! This host's part in restarting the VMs of a dead one (decision 70).
 
+mod backend;
 mod saved;
 mod start;
+
+use std::fmt::Debug;
+use std::sync::Arc;
 
 use anyhow::{Error, anyhow};
 use rackferry_proto::v1::{self, FindingCode, RecoveryStep};
 use tokio::sync::Mutex;
 use tracing::warn;
 
-use crate::migration::moves::Mover;
-use crate::migration::preflight::blocks;
+use crate::migration::inputs::Inputs;
+use crate::migration::moves::AgentContext;
+use crate::migration::preflight::{Preflight, blocks};
+use crate::rack::Memories;
+use crate::vm::{Backends, Direct, VmManager};
+pub(crate) use backend::Backend;
+pub use saved::obstacle;
+pub use start::{MayRun, passes};
 
 /// A repeated order must see what the one before has done.
 static TURN: Mutex<()> = Mutex::const_new(());
 
-pub async fn obey(mover: Mover, order: v1::RecoveryOrder) -> v1::CheckReport {
-    let (step, mut report) =
-        (order.step(), v1::CheckReport { check: order.check, ..Default::default() });
+/// The parts of the agent that a restart needs. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Recovery {
+    pub vms: VmManager,
+    pub preflight: Arc<Preflight>,
+    memories: Arc<Memories>,
+    inputs: Inputs,
+    backends: Backends<Arc<dyn Backend>>,
+}
+
+impl Recovery {
+    pub fn new(context: &AgentContext, libvirt: Arc<dyn Backend>) -> Self {
+        let AgentContext { vms, preflight, memories, inputs, .. } = context.clone();
+        Self {
+            vms,
+            preflight,
+            memories,
+            inputs,
+            backends: Backends { direct: Arc::new(Direct), libvirt },
+        }
+    }
+
+    /// Not every order has a spec, but only that of a domain has a UUID.
+    fn backend(&self, order: &v1::RecoveryOrder) -> &dyn Backend {
+        if order.uuid.is_empty() { &*self.backends.direct } else { &*self.backends.libvirt }
+    }
+}
+
+pub async fn obey(recovery: Recovery, order: v1::RecoveryOrder) -> v1::CheckReport {
+    let step = order.step();
+    let mut report = v1::CheckReport { check: order.check, ..Default::default() };
     if step == RecoveryStep::Save {
-        report.saved.extend(saved::changed(&mover.vms, order.digests).await);
+        report.saved.extend(saved::changed(&recovery, order.digests).await);
         return report;
     }
     let _turn = TURN.lock().await;
     let done = match step {
-        RecoveryStep::Start => Box::pin(start::start(&mover, &order)).await,
-        RecoveryStep::StartCopy => Box::pin(start::start_copy(&mover, &order)).await,
-        RecoveryStep::Remove => mover.vms.remove_restarted(&order.vm, &order.uuid).await,
+        RecoveryStep::Start => Box::pin(start::start(&recovery, &order)).await,
+        RecoveryStep::StartCopy => Box::pin(start::start_copy(&recovery, &order)).await,
+        RecoveryStep::Remove => recovery.backend(&order).remove(&recovery.vms, &order).await,
         _ => Err(anyhow!("this agent does not know the step: update it")),
     };
     report.locked = done.as_ref().is_err_and(start::is_locked);
     report.findings.extend(done.err().map(|error: Error| {
-        let (why, may_run) = (format!("{error:#}"), error.is::<start::MayRun>());
+        let why = format!("{error:#}");
+        let may_run = error.is::<start::MayRun>();
         warn!(vm = order.vm, step = step.as_str_name(), why, "a step of a recovery has failed");
         blocks(if may_run { FindingCode::Silent } else { FindingCode::VmState }, why, "")
     }));
     // The next VM is placed by this list.
-    mover.inputs.reported().await;
+    recovery.inputs.reported().await;
     report
 }

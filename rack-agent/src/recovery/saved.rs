@@ -4,21 +4,19 @@
 use std::future::ready;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::{StreamExt, stream};
 use prost::Message;
-use rackferry_libvirt::domain::{Description, Obstacle};
-use rackferry_libvirt::passwords;
-use rackferry_libvirt::wire::call;
+use rackferry_libvirt::domain::Obstacle;
 use rackferry_model::protection::PACKED_BYTES;
 use rackferry_proto::v1::{Definition, DiskUsage, SavedDefinition};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::Recovery;
 use crate::migration::preflight;
-use crate::vm::driver::libvirt::off;
-use crate::vm::{Vm, VmManager};
+use crate::vm::Vm;
 
 /// Both keep an answer within the coordinator's limits. The other VMs follow in the next one.
 const READ_FOR: Duration = Duration::from_secs(20);
@@ -28,12 +26,12 @@ const UNPACKED_BYTES: usize = 4 << 20;
 
 /// The definitions that have other digests than these.
 pub async fn changed(
-    vms: &VmManager,
+    recovery: &Recovery,
     digests: impl IntoIterator<Item = (String, String)>,
 ) -> Vec<(String, SavedDefinition)> {
     let one = |(name, digest): (String, String)| async move {
-        let vm = vms.get(&name).ok().filter(|vm| !vm.is_dead() || vm.powered_off())?;
-        let saved = save(vms, &vm).await.inspect_err(|error| {
+        let vm = recovery.vms.get(&name).ok().filter(|vm| !vm.is_dead() || vm.powered_off())?;
+        let saved = save(recovery, &vm).await.inspect_err(|error| {
             warn!(vm = name, error = format!("{error:#}"), "cannot read what a restart needs");
         });
         let saved = saved.ok().filter(|saved| saved.digest != digest)?;
@@ -49,10 +47,10 @@ pub async fn changed(
     fitting.take_until(sleep(READ_FOR)).collect().await
 }
 
-async fn save(vms: &VmManager, vm: &Vm) -> Result<SavedDefinition> {
+async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
     let mut saved = SavedDefinition::default();
     if !vm.is_dead() {
-        match read(vms, vm).await.and_then(|definition| pack(&definition)) {
+        match read(recovery, vm).await.and_then(|definition| pack(&definition)) {
             Ok(packed) => saved.packed = packed,
             Err(error) => {
                 let obstacle: Obstacle = error.downcast()?;
@@ -65,27 +63,12 @@ async fn save(vms: &VmManager, vm: &Vm) -> Result<SavedDefinition> {
     Ok(SavedDefinition { digest: blake3::hash(&saved.encode_to_vec()).to_string(), ..saved })
 }
 
-fn obstacle(cause: &str) -> Obstacle {
+pub fn obstacle(cause: &str) -> Obstacle {
     Obstacle { cause: cause.to_owned(), remedy: "" }
 }
 
-async fn read(vms: &VmManager, vm: &Vm) -> Result<Definition> {
-    let mut definition = Definition::default();
-    if let Some((driver, libvirt)) = vm.domain().zip(vms.libvirt()) {
-        let (client, domain) = (libvirt.connect().await?, driver.domain());
-        definition = off::read(&client, vms.storage(), domain).await?;
-        // Secrets do not belong in the log.
-        definition.tpm_files.clear();
-        definition.xml = passwords::withhold(&definition.xml);
-        let has_cookies = passwords::has_cookies(&definition.xml);
-        ensure!(!has_cookies, obstacle("the cookies of its disk are on its host alone"));
-        let described = Description::read(&definition.xml)?;
-        ensure!(!described.has_tpm, obstacle("the state of its TPM is on its host alone"));
-        definition.transient = !client.call(call::is_persistent(domain)).await?;
-        definition.autostart |=
-            vms.definitions().context("no libvirt")?.has_autostart(vm.name())?;
-    }
-    definition.disks = preflight::off::to_restart(vms, vm, &definition.xml).await?;
+async fn read(recovery: &Recovery, vm: &Vm) -> Result<Definition> {
+    let mut definition = recovery.backends.of(vm.spec()).save(&recovery.vms, vm).await?;
     for disk in definition.disks.iter_mut().filter(|disk| disk.usage() == DiskUsage::Written) {
         // Else every growth of an image would be a write to the log.
         disk.bytes = 0;

@@ -23,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use arguments::option_name;
+use numa::Numa;
+use uefi::Uefi;
 
 pub use claims::Claims;
 pub use command::Launch;
@@ -31,8 +33,6 @@ pub use descriptors::{Descriptors, OpenDisk};
 pub use device::{Detach, Device};
 pub(crate) use firmware::Firmware;
 pub use needs::Needs;
-use numa::Numa;
-use uefi::Uefi;
 
 /// Longest spec taken; specs also come from peers.
 pub const SPEC_BYTES_MAX: usize = 64 << 10;
@@ -343,7 +343,7 @@ impl VmSpec {
     /// known. Its text stays the same, which agents of all versions must agree on.
     #[must_use]
     pub fn needing(self, bytes: u64) -> Self {
-        let is_less = self.is_domain() && (1..self.memory_bytes).contains(&bytes);
+        let is_less = (1..self.memory_bytes).contains(&bytes);
         Self { needed_bytes: if is_less { bytes } else { self.memory_bytes }, ..self }
     }
 

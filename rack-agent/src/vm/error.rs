@@ -12,6 +12,8 @@ use crate::host::devices::NoDevice;
 use crate::host::storage::StorageError;
 use crate::policy::{Breach, Unseen};
 
+pub(crate) const NO_LIBVIRT: &str = "this host's agent.toml has no [libvirt]";
+
 /// What can go wrong with a VM of this host.
 #[derive(Debug, thiserror::Error)]
 pub enum VmError {
@@ -376,8 +378,14 @@ impl From<&str> for DriverError {
 }
 
 /// Runs work that blocks, off the runtime.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, VmError> + Send + 'static,
 ) -> Result<T, VmError> {
     spawn_blocking(work).await.unwrap_or(Err(VmError::Ending))
+}
+
+/// Names the domain that something has failed for.
+pub(crate) fn of_domain(name: &str) -> impl Fn(anyhow::Error) -> VmError {
+    let name = name.to_owned();
+    move |error| VmError::Domain { name: name.clone(), why: format!("{error:#}") }
 }

@@ -6,31 +6,28 @@
 //! it starts, prepares, adopts, lists and ends VMs. What may be done to one, and when, are the
 //! rules of `rackferry_agent_core`.
 //!
-//! Each folder imports only those before it: `state_dir`, `driver`, `machine`, `manager`,
-//! `domains`.
+//! What depends on who runs a QEMU is behind two traits: `Driver` for a VM that has one, and
+//! `Backend` for the time before and after.
 
-pub(crate) mod domains;
+pub(crate) mod copies;
 pub(crate) mod driver;
-mod error;
+pub(crate) mod error;
 pub(crate) mod foreign;
 mod foreign_managers;
+pub(crate) mod identity;
 pub(crate) mod logs;
-mod machine;
-mod manager;
+pub(crate) mod machine;
+pub(crate) mod manager;
 pub(crate) mod precedence;
-mod process;
-mod state_dir;
+pub(crate) mod process;
+pub(crate) mod state_dir;
 
-pub(crate) use driver::libvirt::images::{is_made, not_own};
-pub use driver::libvirt::{
-    CopiedDisk, Libvirt, Room, Settings as LibvirtSettings, disk_socket, in_the_way,
-    listen_for_disks,
-};
 pub use error::{DriverError, VmError};
 pub(crate) use machine::devices::{RELEASE_LIMIT, is_of_host};
 pub use machine::{Vm, VmSummary};
+pub(crate) use manager::backend::{Backend, Backends, Direct, Toolstack};
 pub use manager::{Adoption, DeadVm, ManagerConfig, VmManager, duties};
-pub(crate) use manager::{NotedDomain, ReplicaNote};
+pub(crate) use manager::{NotedDomain, ReplicaNote, Supervisor};
 pub use process::{ProcessId, QemuProcess, Start};
 pub use rackferry_agent_core::{
     Act, LocalRole, Mark, MigrationId, Role, Side, VmState, What, Writing,

@@ -223,7 +223,7 @@ impl Stat {
     }
 }
 
-pub(super) fn boot_id() -> io::Result<String> {
+pub(crate) fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
@@ -297,8 +297,10 @@ mod tests {
     #[tokio::test]
     async fn a_program_has_what_it_is_given_and_stands_in_its_folder() {
         let temp = tempfile::tempdir().unwrap();
-        let (given, kept) = (temp.path().join("given"), temp.path().join("kept"));
-        let (given, kept) = (File::create(given).unwrap(), File::create(kept).unwrap());
+        let given = temp.path().join("given");
+        let kept = temp.path().join("kept");
+        let given = File::create(given).unwrap();
+        let kept = File::create(kept).unwrap();
         let script = format!(
             "pwd -P; cd /proc/self/fd; echo yes >{}; (echo no >{}) 2>&-; exec sleep 1000",
             given.as_raw_fd(),

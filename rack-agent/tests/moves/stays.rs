@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 async fn a_qemu_that_gives_up_ends_its_move() {
     let Some((source, _target, mut from, _to)) = prepared().await else { return };
     from.hears(|up| matches!(up, Up::SwitchoverRequest(_))).await;
-    source.agent.vms().get("mover").unwrap().qmp().unwrap().cancel().await.unwrap();
+    source.agent.vms().get("mover").unwrap().monitor().cancel().await.unwrap();
     let end = ended(&mut from).await;
     assert_eq!(end.outcome(), v1::Outcome::RolledBack, "{end:?}");
     // A QEMU whose copy fails before it is marked as cancelled tells of its connection.
@@ -40,7 +40,7 @@ async fn a_vm_that_others_stop_does_not_move_and_stays_stopped() {
             _ => false,
         };
         from.hears(is_time).await;
-        let qmp = source.agent.vms().get("mover").unwrap().qmp().unwrap();
+        let qmp = source.agent.vms().get("mover").unwrap().monitor();
         qmp.stop().await.unwrap();
         let end = ended(&mut from).await;
         assert_eq!(end.outcome(), v1::Outcome::RolledBack, "{end:?}");
@@ -58,7 +58,7 @@ async fn a_vm_that_is_paused_moves_and_stays_paused() {
         let (source, target, mut from, mut to) = hosts(&qemu).await;
         let spec = VmSpec::parse("name = 'mover'\nmemory = '64MiB'\n").unwrap();
         let vm = source.agent.vms().start(spec, 1).await.unwrap();
-        vm.qmp().unwrap().stop().await.unwrap();
+        vm.monitor().stop().await.unwrap();
         assert!(vm.summary().await.moves_paused, "{version}");
         begin(&target, vm.spec(), &from, &mut to).await;
         let asked = from.hears(|up| matches!(up, Up::SwitchoverRequest(_) | Up::CommitRequest(_)));
@@ -71,21 +71,13 @@ async fn a_vm_that_is_paused_moves_and_stays_paused() {
         from.order(Down::CommitDecision(decision)).await;
         if !granted {
             assert_eq!(ended(&mut from).await.outcome(), v1::Outcome::RolledBack, "{version}");
-            assert!(
-                vm.moves_paused().await,
-                "{version}: {:?}",
-                vm.qmp().unwrap().run_state().await
-            );
+            assert!(vm.moves_paused().await, "{version}: {:?}", vm.monitor().run_state().await);
             continue;
         }
         to.hears(|up| matches!(up, Up::TargetRunning(_))).await;
         assert_eq!(ended(&mut from).await.outcome(), v1::Outcome::Moved, "{version}");
         let arrived = target.agent.vms().get("mover").unwrap();
-        assert_eq!(
-            arrived.qmp().unwrap().run_state().await.unwrap(),
-            RunState::Paused,
-            "{version}"
-        );
+        assert_eq!(arrived.monitor().run_state().await.unwrap(), RunState::Paused, "{version}");
         assert_eq!(arrived.moves_paused().await, version == "10.0", "older ones would crash");
     }
 }
@@ -97,7 +89,7 @@ async fn a_qemu_that_stays_migrates_as_its_operator_has_set_it() {
         let (source, target, mut from, mut to) = hosts(&qemu).await;
         let spec = VmSpec::parse("name = 'mover'\nmemory = '64MiB'\n").unwrap();
         let vm = source.agent.vms().start(spec, 1).await.unwrap();
-        let qmp = vm.qmp().unwrap();
+        let qmp = vm.monitor();
         qmp.slow_guest_down().await.unwrap();
         let found = qmp.migration_settings().await.unwrap();
         begin(&target, vm.spec(), &from, &mut to).await;

@@ -79,7 +79,7 @@ async fn a_vm_starts_is_listed_and_its_death_is_told() {
         changes.changed().await.unwrap();
         assert_eq!(vms.list().await[0].run_state, VmState::Dead);
         assert_eq!(vms.memory_free_bytes(), 100 << 20);
-        tokio::time::timeout(LIMIT, vm.qmp().unwrap().closed()).await.unwrap();
+        tokio::time::timeout(LIMIT, vm.monitor().closed()).await.unwrap();
         assert!(vms.act(&release(1)).await.unwrap());
         assert!(!vms.act(&release(1)).await.unwrap());
         assert!(vms.list().await.is_empty());
@@ -259,7 +259,7 @@ async fn a_qemu_nobody_wrote_down_is_found() {
         let mut host = Host::open(&qemu, 1 << 30).await;
         let vm = host.vms.start(spec("lost", ""), 1).await.unwrap();
         let pid = vm.process().unwrap().id().clone();
-        vm.qmp().unwrap().stop().await.unwrap();
+        vm.monitor().stop().await.unwrap();
         let mut status = vm.status();
         status.process = None;
         vm.dir().write_status(&status).unwrap();
@@ -295,15 +295,15 @@ async fn a_vm_of_somebody_else_is_attached_to() {
         assert_eq!(vm.process().unwrap().id().pid, other);
         assert!(vm.memory().unwrap().is_one_block());
         assert!(vm.spec().machine().contains(version));
-        let plugged_in = vm.qmp().unwrap().plugged_in().await.unwrap();
+        let plugged_in = vm.monitor().plugged_in().await.unwrap();
         assert_eq!(plugged_in.iter().map(|(_, kind)| kind).collect::<Vec<_>>(), ["virtio-rng-pci"]);
-        assert!(vm.qmp().unwrap().cpu_features().await.unwrap().contains(&"sse2".to_owned()));
+        assert!(vm.monitor().cpu_features().await.unwrap().contains(&"sse2".to_owned()));
         // Its guest finds the same CPUs where it moves to.
         let target = Host::open(&qemu, 1 << 30).await;
         let arrival = target.vms.prepare_incoming(vm.spec().clone(), MigrationId(1), 3).await;
-        let arranged = arrival.unwrap().qmp().unwrap().topology().await.unwrap();
+        let arranged = arrival.unwrap().monitor().topology().await.unwrap();
         assert_eq!((arranged.cpus, arranged.sockets, arranged.threads), (4, 2, 2));
-        assert_eq!(arranged, vm.qmp().unwrap().topology().await.unwrap());
+        assert_eq!(arranged, vm.monitor().topology().await.unwrap());
         drop(vm);
         host.close().await;
         assert_eq!(host.reopen().await.adopted, ["other"]);
@@ -319,7 +319,7 @@ async fn giving_up_on_a_command_leaves_the_monitor_usable() {
     for (_, qemu) in qemus() {
         let host = Host::open(&qemu, 1 << 30).await;
         let vm = host.vms.start(spec("a", ""), 1).await.unwrap();
-        let qmp = vm.qmp().unwrap();
+        let qmp = vm.monitor();
         for _ in 0..20 {
             let hasty = qmp.within(Duration::from_nanos(1)).run_state().await;
             assert!(!matches!(hasty, Err(QmpError::Closed { .. })), "{hasty:?}");
@@ -357,7 +357,7 @@ async fn migrate(source: &Host, target: &mut Host) {
     let more = disks.each_ref().map(Image::spec).concat();
     let mover = spec("mover", &format!("machine = 'pc-q35-7.2'\n{more}"));
     let vm = source.vms.start(mover, 1).await.unwrap();
-    let qmp = vm.qmp().unwrap();
+    let qmp = vm.monitor();
     let facts = qmp.check_can_migrate().await.unwrap();
     assert_eq!(facts.memory_bytes, 64 << 20);
     assert_eq!(facts.machine, "pc-q35-7.2");
@@ -384,7 +384,7 @@ async fn migrate(source: &Host, target: &mut Host) {
         let _ = tokio::join!(tokio::io::copy(&mut from, &mut to), answer(&mut says, &mut answers));
     });
     qmp.allow_rest(Rest::Millis(2000)).await.unwrap();
-    arrival.qmp().unwrap().wait_loaded(LIMIT).await.unwrap();
+    arrival.monitor().wait_loaded(LIMIT).await.unwrap();
     qmp.wait_moved_out(LIMIT).await.unwrap();
     carrier.await.unwrap();
     assert_eq!(state_of(&vm).await, VmState::MovedOut);
@@ -401,8 +401,8 @@ async fn migrate(source: &Host, target: &mut Host) {
     };
     assert_eq!(digest(&vm), digest(&arrival));
 
-    arrival.qmp().unwrap().cont().await.unwrap();
-    arrival.qmp().unwrap().announce_self().await.unwrap();
+    arrival.monitor().cont().await.unwrap();
+    arrival.monitor().announce_self().await.unwrap();
     // The disks are the target's now.
     for disk in &disks {
         let taken = source.vms.start(spec("third", &disk.spec()), 1).await;
@@ -499,10 +499,10 @@ async fn a_cut_migration_leaves_the_vm_running() {
         let listener = socket.listen().unwrap();
         let caps =
             SourceCaps { valve: Valve::DowntimeLimit, rest: Rest::Millis(1), auto_converge: false };
-        vm.qmp().unwrap().prepare_source(caps).await.unwrap();
-        vm.qmp().unwrap().migrate(&socket.qemu_path).await.unwrap();
+        vm.monitor().prepare_source(caps).await.unwrap();
+        vm.monitor().migrate(&socket.qemu_path).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        let busy = vm.qmp().unwrap().check_can_migrate().await;
+        let busy = vm.monitor().check_can_migrate().await;
         assert!(matches!(busy, Err(QmpError::Blocked { .. })), "{busy:?}");
         drop(vm);
         host.close().await;
@@ -515,6 +515,6 @@ async fn a_cut_migration_leaves_the_vm_running() {
         assert_eq!(adoption.adopted, ["stays"], "{:?}", adoption.unreachable);
         let vm = host.vms.get("stays").unwrap();
         assert_eq!(state_of(&vm).await, VmState::Running);
-        vm.qmp().unwrap().check_can_migrate().await.unwrap();
+        vm.monitor().check_can_migrate().await.unwrap();
     }
 }

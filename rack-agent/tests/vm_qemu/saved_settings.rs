@@ -21,7 +21,7 @@ use crate::{LIMIT, leaves};
 async fn begins_to_leave(vm: &Arc<Vm>) -> UnixStream {
     vm.write(Writing::Marked(leaves(4, 2))).await.unwrap();
     vm.keep_settings().await.unwrap();
-    let qmp = vm.qmp().unwrap();
+    let qmp = vm.monitor();
     let (valve, rest) = (Valve::DowntimeLimit, Rest::Millis(1));
     let caps = SourceCaps { valve, rest, auto_converge: true };
     qmp.prepare_source(caps).await.unwrap();
@@ -38,21 +38,17 @@ async fn the_next_agent_gives_a_qemu_its_settings_back() {
         for vm in [spec("own", ""), attached] {
             let vm = host.vms.start(vm, 1).await.unwrap();
             let name = vm.name().to_owned();
-            vm.qmp().unwrap().slow_guest_down().await.unwrap();
-            let found = vm.qmp().unwrap().migration_settings().await.unwrap();
+            vm.monitor().slow_guest_down().await.unwrap();
+            let found = vm.monitor().migration_settings().await.unwrap();
             let stream = begins_to_leave(&vm).await;
-            assert_ne!(vm.qmp().unwrap().migration_settings().await.unwrap(), found);
+            assert_ne!(vm.monitor().migration_settings().await.unwrap(), found);
             drop(vm);
             // As the agent's end closes it.
             drop(stream);
             host.close().await;
             host.reopen().await;
             let vm = host.vms.get(&name).unwrap();
-            assert_eq!(
-                vm.qmp().unwrap().migration_settings().await.unwrap(),
-                found,
-                "{version} {name}"
-            );
+            assert_eq!(vm.monitor().migration_settings().await.unwrap(), found, "{version} {name}");
             assert_eq!(state_of(&vm).await, VmState::Running);
         }
     }
@@ -86,7 +82,7 @@ async fn a_vm_whose_disk_is_refused_for_a_while_runs_on() {
             let [image, _] = Image::all(host.path(), &[]);
             let vm = host.vms.start(spec("stays", &image.spec()), 1).await.unwrap();
             let mut stream = begins_to_leave(&vm).await;
-            let qmp = vm.qmp().unwrap();
+            let qmp = vm.monitor();
             stops(&qmp, &mut stream).await;
             // Another one has the disk for a moment.
             let disk = std::fs::File::options().read(true).write(true).open(&image.path).unwrap();
@@ -104,7 +100,7 @@ async fn a_vm_whose_disk_is_refused_for_a_while_runs_on() {
             }
             let vm = host.vms.get("stays").unwrap();
             assert_eq!(state_of(&vm).await, VmState::Running, "{version}");
-            vm.qmp().unwrap().check_can_migrate().await.unwrap();
+            vm.monitor().check_can_migrate().await.unwrap();
         }
     }
 }
@@ -116,7 +112,7 @@ async fn a_vm_whose_rollback_waits_for_its_disk_is_not_listed_as_moved_out() {
         let host = Host::open(&qemu, 1 << 30).await;
         let [image, _] = Image::all(host.path(), &[]);
         let vm = host.vms.start(spec("stays", &image.spec()), 1).await.unwrap();
-        let qmp = vm.qmp().unwrap();
+        let qmp = vm.monitor();
         let mut stream = qmp.migrate_to_connection().await.unwrap();
         copy(&mut stream, &mut sink()).await.unwrap();
         qmp.wait_moved_out(LIMIT).await.unwrap();

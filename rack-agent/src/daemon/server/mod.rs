@@ -23,9 +23,12 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::Agent;
+use crate::libvirt::migration::disks::receive_disk;
+use crate::libvirt::migration::receive_offer;
 use crate::migration::inputs::Input;
-use crate::migration::moves::Mover;
-use crate::migration::{console, domains, preflight};
+use crate::migration::moves::AgentContext;
+use crate::migration::{console, preflight};
+use crate::peer::{CallError, Purpose, not_expected};
 
 /// Pause before an address is tried again that this host does not have.
 const LISTEN_AGAIN: Duration = Duration::from_millis(500);
@@ -64,7 +67,7 @@ pub async fn run(agent: Agent, listener: TcpListener) {
         tokio::spawn(async move {
             match connection(agent, stream, peer, ticket).await {
                 Ok(()) => {}
-                Err(error @ (ConnError::Tls(_) | ConnError::Stranger(_))) => {
+                Err(CallError::Conn(error @ (ConnError::Tls(_) | ConnError::Stranger(_)))) => {
                     info!(%peer, %error, "a connection to the page server was refused");
                 }
                 Err(error) => debug!(%peer, %error, "page connection"),
@@ -78,24 +81,23 @@ async fn connection(
     stream: TcpStream,
     from: SocketAddr,
     ticket: Ticket,
-) -> Result<(), ConnError> {
+) -> Result<(), CallError> {
     let (hello, peer, mut framed) = conn::greeting(stream, agent.peers().tls(), ticket).await?;
-    let Mover { config, vms, hooks, memories, calls, .. } = agent.mover();
-    let unexpected = || ConnError::from(FrameError::Unexpected { got: Kind::Hello });
-    let id = |text: String| text.parse::<MigrationId>().map_err(|_| unexpected());
+    let AgentContext { vms, peers, pipelines, .. } = agent.context();
+    let id = |text: String| text.parse::<MigrationId>().map_err(|_| not_expected());
     let age_limit = agent.admission().age_limit(from);
     let Some(rack) = agent.peers().rack().cloned() else {
-        return Err(unexpected());
+        return Err(not_expected());
     };
-    let own = rack.own_host;
     match hello.role {
         Role::Session { session, generation, migration_id, .. } => {
             // A session has the number of its migration.
             let id = migration_id.parse().ok().filter(|id: &MigrationId| id.0 == session);
             let Some(migration) = id else {
-                return Err(unexpected());
+                return Err(not_expected());
             };
-            let (caller, framed) = (peer.name(), Box::new(framed));
+            let caller = peer.name();
+            let framed = Box::new(framed);
             agent.inputs().send(Input::Called { migration, generation, caller, framed }).await;
             Ok(())
         }
@@ -104,7 +106,7 @@ async fn connection(
             Ok(())
         }
         Role::Carried { session, to } => {
-            Box::pin(agent.carrier().ok_or_else(unexpected)?.receive(rack, session, to, framed))
+            Box::pin(agent.carrier().ok_or_else(not_expected)?.receive(rack, session, to, framed))
                 .await;
             Ok(())
         }
@@ -113,39 +115,39 @@ async fn connection(
             let serving = neighbour(rack, hello.host_id, framed);
             // It calls again, and shows its certificate anew. Sessions go on for as long as their
             // VM takes.
-            timeout(age_limit, serving).await.unwrap_or(Ok(()))
+            Ok(timeout(age_limit, serving).await.unwrap_or(Ok(()))?)
         }
         Role::Reader => {
             let Some(rdma) = agent.peers().rdma() else {
-                return Err(unexpected());
+                return Err(not_expected());
             };
             welcome_member(&rack, hello.host_id, &peer, &mut framed.1).await?;
             let serving = rdma.serve(rack, hello.host_id, framed);
-            timeout(age_limit, serving).await.unwrap_or(Ok(()))
+            Ok(timeout(age_limit, serving).await.unwrap_or(Ok(()))?)
         }
         Role::Console { migration_id } => {
-            console::receive(vms, &calls.consoles, id(migration_id)?, peer, framed, own).await
+            console::receive(vms, peers, id(migration_id)?, &peer, framed).await
         }
         Role::Domain { migration_id } => {
-            let target = domains::Target { host: &config.host, vms, hooks, memories, calls };
-            domains::receive(target, id(migration_id)?, peer, framed, own).await
+            receive_offer(agent.domains(), agent.context(), id(migration_id)?, &peer, framed).await
         }
         Role::Disk { migration_id } => {
-            domains::disks::receive(vms, &calls.disks, id(migration_id)?, &peer, framed, own).await
+            receive_disk(agent.domains(), vms, peers, id(migration_id)?, &peer, framed).await
         }
         Role::Compare { migration_id } => {
-            preflight::answer_disks(vms, &calls.lanes, id(migration_id)?, &peer, framed, own).await
+            preflight::answer_disks(vms, peers, id(migration_id)?, &peer, framed).await
         }
         Role::Lane { migration_id, pipeline } => {
             accept_lane(&agent, &rack, (id(migration_id)?, pipeline), &peer, framed)
                 .await
-                .ok_or_else(unexpected)
+                .ok_or_else(not_expected)
         }
         Role::Pipeline { session, number } => {
-            calls.lanes.awaited(MigrationId(session), &peer).ok_or_else(unexpected)?;
-            calls.pipelines.park((MigrationId(session), number), framed, own).await
+            let id = MigrationId(session);
+            peers.expected().get(Purpose::Setup, id, &peer).ok_or_else(not_expected)?;
+            Ok(pipelines.park((id, number), framed, rack.own_host).await?)
         }
-        Role::Accepted => Err(unexpected()),
+        Role::Accepted => Err(not_expected()),
     }
 }
 
@@ -157,10 +159,10 @@ async fn accept_lane(
     peer: &Peer,
     framed: Framed,
 ) -> Option<()> {
-    let lanes = &agent.mover().calls.lanes;
+    let expected = agent.peers().expected();
     match pipeline {
-        0 => lanes.take(id, peer)?,
-        1..=pipelines::MOST => lanes.awaited(id, peer)?,
+        0 => expected.take(Purpose::Setup, id, peer)?,
+        1..=pipelines::MOST => expected.get(Purpose::Setup, id, peer)?,
         _ => return None,
     };
     agent.peers().rdma()?.accept_lane(rack, (id, pipeline), framed).await;

@@ -9,14 +9,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rackferry_agent_core::MigrationId;
-use rackferry_migrator::conn::{self, ConnError};
-use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, Role};
-use rackferry_tls::Tls;
+use rackferry_migrator_protocol::frame::{FrameError, Kind, Role};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::BYTES_MAX;
+use crate::peer::Address;
 use crate::rack::Peers;
 use crate::vm::{Vm, logs};
 
@@ -29,16 +28,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Has the history of a VM that has moved follow it to the page server of this host. Returns when
 /// the VM's folder may go.
-pub async fn follow(
-    peers: &Peers,
-    state_dir: &Path,
-    id: MigrationId,
-    vm: &Vm,
-    (addr, host): (&str, &str),
-) {
+pub async fn follow(peers: &Peers, state_dir: &Path, id: MigrationId, vm: &Vm, to: Address<'_>) {
     let Some(log) = vm.spec().serial_log(vm.dir().path()) else { return };
     let waiting = state_dir.join(FOLDER).join(id.to_string());
-    let (file, target) = (waiting.clone(), format!("{addr}\n{host}\n"));
+    let file = waiting.clone();
+    let target = format!("{}\n{}\n", to.page_addr, to.host);
     match spawn_blocking(move || keep(&log, &file, &target)).await {
         Ok(Ok(true)) => {
             let peers = peers.clone();
@@ -85,8 +79,7 @@ fn keep(log: &Path, waiting: &Path, target: &str) -> io::Result<bool> {
 
 /// Sends a history that waits, once.
 async fn send(peers: &Peers, id: MigrationId, waiting: &Path) {
-    let own_host = peers.rack().map_or(0, |rack| rack.own_host);
-    let sent = timeout(LIMIT, deliver(waiting, id, own_host, peers.tls())).await;
+    let sent = timeout(LIMIT, deliver(peers, id, waiting)).await;
     if !matches!(sent, Ok(Ok(()))) {
         debug!(%id, ?sent, "the console's history stays behind");
     }
@@ -94,30 +87,25 @@ async fn send(peers: &Peers, id: MigrationId, waiting: &Path) {
     let _ = fs::remove_file(waiting);
 }
 
-async fn deliver(
-    waiting: &Path,
-    id: MigrationId,
-    own_host: u32,
-    tls: Option<&Tls>,
-) -> Result<(), ConnError> {
+async fn deliver(peers: &Peers, id: MigrationId, waiting: &Path) -> anyhow::Result<()> {
     let kept = tokio::fs::read(waiting).await?;
     let mut parts = kept.splitn(3, |&byte| byte == b'\n');
     let (Some(addr), Some(host), Some(history)) = (parts.next(), parts.next(), parts.next()) else {
         return Err(io::Error::from(io::ErrorKind::InvalidData).into());
     };
-    let (addr, host) = (String::from_utf8_lossy(addr), String::from_utf8_lossy(host));
-    let hello = Hello { host_id: own_host, role: Role::Console { migration_id: id.to_string() } };
-    let (mut reader, mut writer) = conn::dial(&addr, &host, &hello, tls).await?;
-    writer.send(Kind::Console, &[history]).await?;
+    let to = Address { host: str::from_utf8(host)?, page_addr: str::from_utf8(addr)? };
+    let mut call = peers.call(to, Role::Console { migration_id: id.to_string() }).await?;
+    call.send(Kind::Console, history).await?;
     // The target hangs up when it has written it down.
-    match reader.next(&mut Vec::new()).await {
-        Ok(got) => Err(FrameError::Unexpected { got }.into()),
+    match call.next(LIMIT).await {
+        Ok((got, _)) => Err(FrameError::Unexpected { got }.into()),
         Err(_) => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use rackferry_migrator::conn;
     use rackferry_tls::Admission;
     use tokio::net::TcpListener;
 

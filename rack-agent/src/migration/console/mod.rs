@@ -7,13 +7,13 @@ mod leaving;
 use std::time::Duration;
 
 use rackferry_agent_core::MigrationId;
-use rackferry_migrator::conn::{self, ConnError, Framed, Peer};
+use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator_protocol::frame::{FrameError, Kind};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use tracing::debug;
 
-use super::awaited::Awaited;
+use crate::peer::{CallError, Purpose, not_expected};
+use crate::rack::Peers;
 use crate::vm::{VmManager, logs};
 
 pub use leaving::{follow, send_left};
@@ -26,23 +26,17 @@ const LIMIT: Duration = Duration::from_secs(2);
 /// Takes the history of a VM that has come.
 pub async fn receive(
     vms: &VmManager,
-    awaited: &Awaited,
-    migration: MigrationId,
-    peer: Peer,
-    (mut reader, mut writer): Framed,
-    own_host: u32,
-) -> Result<(), ConnError> {
-    let vm = awaited.take(migration, &peer);
-    let Some(vm) = vm.and_then(|name| vms.get(&name).ok()) else {
-        return Err(FrameError::Unexpected { got: Kind::Hello }.into());
-    };
-    conn::accept(&mut writer, own_host).await?;
-    let mut history = Vec::new();
-    match timeout(LIMIT, reader.next(&mut history)).await {
-        Ok(Ok(Kind::Console)) if history.len() as u64 <= BYTES_MAX => {}
-        Ok(Ok(got)) => return Err(FrameError::Unexpected { got }.into()),
-        Ok(Err(error)) => return Err(error),
-        Err(_) => return Err(ConnError::Closed),
+    peers: &Peers,
+    id: MigrationId,
+    peer: &Peer,
+    framed: Framed,
+) -> Result<(), CallError> {
+    let name = peers.expected().take(Purpose::Console, id, peer);
+    let vm = name.and_then(|name| vms.get(&name).ok()).ok_or_else(not_expected)?;
+    let mut call = peers.accept(framed).await?;
+    let history = call.receive(Kind::Console, LIMIT).await?;
+    if history.len() as u64 > BYTES_MAX {
+        return Err(FrameError::Unexpected { got: Kind::Console }.into());
     }
     if let Some(log) = vm.spec().serial_log(vm.dir().path()) {
         let kept = spawn_blocking(move || logs::precede(&log, &history)).await;

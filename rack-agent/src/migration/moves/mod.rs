@@ -1,11 +1,12 @@
 //! Slow operations of migrations: preparation, both sessions, actions on VMs. Each reports its
 //! result.
 
+pub mod backend;
 mod send;
 
 use std::sync::Arc;
 
-use rackferry_agent_core::{Act, Event, Mark, Preparation, Refusal, TargetEnd, What, preparation};
+use rackferry_agent_core::{Act, Event, Preparation, Refusal, TargetEnd, What, preparation};
 use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::precedence::Precedence;
 use rackferry_migrator::target::{self, TargetOutcome, TargetParts, TargetSpec};
@@ -14,37 +15,40 @@ use rackferry_text::causes;
 use tokio::sync::mpsc;
 use tracing::{debug, info, warn};
 
-use super::awaited::Calls;
 use super::convert;
-use super::hooks::{Begun, Hooks, Note};
+use super::hooks::Hooks;
 use super::inputs::Inputs;
+use super::pipelines::Pipelines;
 use super::preflight::{self, Preflight};
 use crate::config::Config;
 use crate::metrics::{self, Meter};
+use crate::peer::Purpose;
 use crate::rack::{Memories, Peers};
 use crate::spec::VmSpec;
-use crate::vm::{Side, Vm, VmError, VmManager, VmState, Writing};
+use crate::vm::{Backends, Side, Vm, VmError, VmManager, VmState, Writing};
+use backend::Backend;
 
 pub use send::{lost, not_supported, send};
 
 /// The parts that a migration goes through. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Mover {
+pub struct AgentContext {
     pub config: Arc<Config>,
     pub vms: VmManager,
     pub peers: Peers,
     pub memories: Arc<Memories>,
     pub hooks: Arc<Hooks>,
     pub preflight: Arc<Preflight>,
-    pub calls: Arc<Calls>,
+    pub pipelines: Arc<Pipelines>,
     pub inputs: Inputs,
+    pub backends: Backends<Arc<dyn Backend>>,
 }
 
 /// Makes memory and an incoming QEMU ready.
-pub async fn prepare(mover: &Mover, order: &PrepareTarget) -> Event {
+pub async fn prepare(context: &AgentContext, order: &PrepareTarget) -> Event {
     let id = order.migration;
-    let prepared = prepare_vm(mover, order).await.map_err(|error| {
-        let why = here(mover, &format!("{error:#}"));
+    let prepared = prepare_vm(context, order).await.map_err(|error| {
+        let why = here(context, &format!("{error:#}"));
         warn!(%id, why, "target not prepared");
         metrics::migration_ended(Side::Target, "not_begun");
         why
@@ -52,80 +56,63 @@ pub async fn prepare(mover: &Mover, order: &PrepareTarget) -> Event {
     Event::Prepared(id, prepared)
 }
 
-async fn prepare_vm(mover: &Mover, order: &PrepareTarget) -> anyhow::Result<()> {
-    let spec = VmSpec::parse(&order.spec_toml)?.needing(order.memory_bytes);
-    if let Ok(vm) = mover.vms.get(order.vm.as_str())
+async fn prepare_vm(context: &AgentContext, order: &PrepareTarget) -> anyhow::Result<()> {
+    let spec = VmSpec::parse(&order.spec_toml)?;
+    if let Ok(vm) = context.vms.get(order.vm.as_str())
         && preparation(Some(&vm.facts().await), order.migration) == Preparation::Ready
     {
         return Ok(());
     }
-    let _begun = begins_to_arrive(mover, order, &spec).await?;
-    admit(mover, &spec, &order.cpu_properties).await?;
-    let (id, generation) = (order.migration, order.generation.0);
-    mover.calls.lanes.expect(id, order.vm.as_str(), order.source.clone());
-    if spec.is_domain() {
-        mover.vms.expect(spec, id, generation).await?;
-        mover.calls.domains.expect(id, order.vm.as_str(), order.source.clone());
-        return Ok(());
-    }
-    let vm = mover.vms.prepare_incoming(spec, id, generation).await?;
-    mover.memories.watch_memory(&vm);
+    context.backends.of(&spec).prepare_target(context, order, spec).await
+}
+
+/// [Admits](admit) the VM of a migration, and lets its source call.
+pub async fn expect_source(
+    context: &AgentContext,
+    order: &PrepareTarget,
+    spec: &VmSpec,
+) -> anyhow::Result<()> {
+    admit(&context.preflight, &context.memories, spec, &order.cpu_properties).await?;
+    let source = order.source.clone();
+    context.peers.expected().insert(Purpose::Setup, order.migration, order.vm.as_str(), source);
     Ok(())
 }
 
 /// Checks that a VM can run here, and makes room for it. QEMU would fail too, with a message that
 /// does not help the operator.
-pub async fn admit(mover: &Mover, spec: &VmSpec, cpu_properties: &[String]) -> anyhow::Result<()> {
-    if let Some(blocker) = preflight::blockers(&mover.preflight, spec).await.first() {
+pub async fn admit(
+    preflight: &Preflight,
+    memories: &Memories,
+    spec: &VmSpec,
+    cpu_properties: &[String],
+) -> anyhow::Result<()> {
+    if let Some(blocker) = preflight::blockers(preflight, spec).await.first() {
         anyhow::bail!("{}: {}", blocker.cause, blocker.fix);
     }
-    if let Some(lack) = preflight::cpu_lacks(&mover.preflight, spec, cpu_properties).await {
+    if let Some(lack) = preflight::cpu_lacks(preflight, spec, cpu_properties).await {
         anyhow::bail!("{}: {}", lack.cause, lack.fix);
     }
-    mover.memories.make_room(spec.needed_bytes());
+    memories.make_room(spec.needed_bytes());
     Ok(())
 }
 
-/// Has the site make its networks and storage ready for a VM. Of a domain nothing is known yet that
-/// it could use.
-async fn begins_to_arrive(
-    mover: &Mover,
-    order: &PrepareTarget,
-    spec: &VmSpec,
-) -> anyhow::Result<Begun> {
-    if spec.is_domain() || mover.hooks.program().is_none() {
-        return Ok(Begun::default());
-    }
-    if let Some(refusal) = preflight::refusals(&mover.preflight, spec).await.first() {
-        anyhow::bail!("{}: {}", refusal.cause, refusal.fix);
-    }
-    let (migration, generation) = (order.migration, order.generation.0);
-    let note = Note {
-        vm: order.vm.to_string(),
-        migration: Mark { migration, generation, side: Side::Target },
-        other: order.source.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
-        description: order.spec_toml.clone(),
-    };
-    mover.hooks.begin(&mover.vms, note).await.map_err(anyhow::Error::msg)
-}
-
 /// Does something to a VM, if the rules allow it.
-pub async fn act(mover: &Mover, act: Act) -> Event {
-    let vms = &mover.vms;
+pub async fn act(context: &AgentContext, act: Act) -> Event {
+    let vms = &context.vms;
     let mut leaves = None;
     if matches!(act.what, What::Discard | What::Release)
         && let Some(name) = vms.concerned(&act)
     {
-        mover.memories.memory_gone(&name);
+        context.memories.memory_gone(&name);
         if act.what == What::Release {
-            leaves = mover.memories.outliving(&name).await.map(|memory| (name, memory));
+            leaves = context.memories.outliving(&name).await.map(|memory| (name, memory));
         }
     }
     let acted = vms.act(&act).await;
     // Unless the settings say otherwise, nothing keeps the bytes of a VM that is gone, except for
     // the VMs that follow it.
     if let (Ok(true), Some((name, memory))) = (&acted, leaves) {
-        mover.memories.keep_left(&name, memory);
+        context.memories.keep_left(&name, memory);
     }
     match &acted {
         // Orders may come more than once, and late: what this one asks for is done, or not wanted
@@ -139,12 +126,12 @@ pub async fn act(mover: &Mover, act: Act) -> Event {
     if matches!(act.what, What::Leave { .. }) && !matches!(acted, Ok(true)) {
         metrics::migration_ended(Side::Source, "not_begun");
     }
-    Event::Acted(act, acted.map_err(|error| here(mover, &causes(&error))))
+    Event::Acted(act, acted.map_err(|error| here(context, &causes(&error))))
 }
 
 /// A reason as other hosts can show it: the same path may be on each of them.
-fn here(mover: &Mover, why: &str) -> String {
-    format!("on {}: {why}", mover.config.host)
+fn here(context: &AgentContext, why: &str) -> String {
+    format!("on {}: {why}", context.config.host)
 }
 
 /// Removes what is left of a dead VM, as the coordinator says.
@@ -157,22 +144,23 @@ pub async fn forget(vms: &VmManager, vm: &str) {
 
 /// The source of an expected VM has called: a target session, from its first frame to its last.
 pub async fn receive(
-    mover: &Mover,
+    context: &AgentContext,
     order: PrepareTarget,
     framed: Framed,
     queue: mpsc::Receiver<target::Command>,
 ) -> Event {
-    let (id, session) = (order.migration, order.migration.0);
-    let pipelines = mover.calls.pipelines.take(id).await;
-    let found = mover.vms.get(order.vm.as_str()).and_then(|vm| Ok((vm.arriving()?, vm)));
-    let (rack, (arriving, vm)) = match (mover.peers.rack(), found) {
+    let id = order.migration;
+    let session = order.migration.0;
+    let pipelines = context.pipelines.take(id).await;
+    let found = context.vms.get(order.vm.as_str()).and_then(|vm| Ok((vm.arriving()?, vm)));
+    let (rack, (arriving, vm)) = match (context.peers.rack(), found) {
         (Some(rack), Ok(found)) => (rack.clone(), found),
         (_, vm) => {
             warn!(%id, error = ?vm.err(), "the VM to receive is gone");
             return Event::TargetOver(id, TargetEnd::NotBegun);
         }
     };
-    let _moving = mover.memories.begins_to_move();
+    let _moving = context.memories.begins_to_move();
     let (reader, mut writer) = framed;
     rack.session_opened(session);
     if conn::accept(&mut writer, rack.own_host).await.is_err() {
@@ -183,19 +171,20 @@ pub async fn receive(
         session,
         migration_id: id.to_string(),
         verify: order.options.verify,
-        placed: mover.memories.placed(&rack, &vm, session),
+        placed: context.memories.placed(&rack, &vm, session),
         has_devices: vm.spec().migrating_devices() > 0,
     };
     // Its source may call as soon as the VM runs.
-    mover.calls.consoles.expect(id, vm.name(), order.source);
+    context.peers.expected().insert(Purpose::Console, id, vm.name(), order.source);
     let precedence = precedence(&vm);
     let lane =
-        |number| mover.peers.rdma().map(|rdma| rdma.take_lane((id, number))).unwrap_or_default();
+        |number| context.peers.rdma().map(|rdma| rdma.take_lane((id, number))).unwrap_or_default();
     let pipelines = pipelines.into_iter().map(|(number, framed)| (framed, lane(number))).collect();
     let parts = TargetParts { vm: arriving, rack, precedence, lane: lane(0), pipelines };
     let watched = vm.clone();
     let died = async move { watched.died().await };
-    let (written, host) = (vm.clone(), mover.clone());
+    let written = vm.clone();
+    let host = context.clone();
     let about_to_run = async move {
         written.note(VmState::Loaded);
         let failed = |error: VmError| here(&host, &causes(&error));
@@ -213,7 +202,7 @@ pub async fn receive(
     }
     if report.outcome == TargetOutcome::Running {
         vm.note(VmState::Running);
-        mover.memories.forget_left(vm.name());
+        context.memories.forget_left(vm.name());
         vm.give_settings_back().await;
     }
     metrics::migration_ended(Side::Target, target_word(&report.outcome));

@@ -11,7 +11,8 @@ use rackferry_migrator::sender::lane::Lane;
 use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_migrator::source::{self, LastLook, Notice, Pipeline, Seed, SourceParts, SourceSpec};
 use rackferry_migrator::vm::LeavingVm;
-use rackferry_migrator_protocol::session::{pipelines, source::Outcome};
+use rackferry_migrator_protocol::session::pipelines;
+use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::VmName;
 use rackferry_model::control::{Progress, Said, SessionEnd, StartSource};
 use rackferry_proto::convert::Invalid;
@@ -20,15 +21,15 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{Mover, here, precedence};
+use super::backend::MirroredDisks;
+use super::{AgentContext, here, precedence};
 use crate::metrics::{self, Meter};
-use crate::migration::domains::{self, disks};
 use crate::migration::hooks::{Begun, Note};
-use crate::migration::inputs::{Inputs, SESSION_QUEUE};
+use crate::migration::inputs::{Inputs, SESSION_QUEUE, put_back};
 use crate::migration::{console, convert, preflight};
+use crate::peer::Address;
 use crate::rack::Peers;
 use crate::spec::VmSpec;
-use crate::vm::domains::functions;
 use crate::vm::{Side, Vm, VmManager, VmState};
 
 /// A QEMU that lives answers within this.
@@ -44,18 +45,23 @@ const END_LIMIT: Duration = Duration::from_secs(1);
 const WAITS_EVERY: Duration = Duration::from_secs(1);
 
 /// Tells the site that a VM is to leave.
-async fn begins_to_leave(mover: &Mover, order: &StartSource, vm: &Vm) -> anyhow::Result<Begun> {
-    if mover.hooks.program().is_none() {
+async fn begins_to_leave(
+    context: &AgentContext,
+    order: &StartSource,
+    vm: &Vm,
+) -> anyhow::Result<Begun> {
+    if context.hooks.program().is_none() {
         return Ok(Begun::default());
     }
-    let (migration, generation) = (order.migration, order.generation.0);
+    let migration = order.migration;
+    let generation = order.generation.0;
     let note = Note {
         vm: order.vm.to_string(),
         migration: Mark { migration, generation, side: Side::Source },
         other: order.target.host.to_string(),
-        description: domains::description(&mover.vms, vm).await?,
+        description: vm.driver().description(vm).await?,
     };
-    mover.hooks.begin(&mover.vms, note).await.map_err(anyhow::Error::msg)
+    context.hooks.begin(&context.vms, note).await.map_err(anyhow::Error::msg)
 }
 
 /// A VM whose source session can begin.
@@ -64,16 +70,16 @@ struct Ready {
     /// To be set before QEMU hears that the target has everything.
     shut: Arc<AtomicBool>,
     /// What keeps its disks equal.
-    disks: Option<disks::Kept>,
+    disks: Option<MirroredDisks>,
     pipelines: Vec<Pipeline>,
-    /// Theirs, until the session ends.
+    /// Cores reserved for the pipelines.
     cores: Option<OwnedSemaphorePermit>,
     last_look: LastLook,
     free_pages: FreePages,
 }
 
 async fn open_pipelines(
-    mover: &Mover,
+    context: &AgentContext,
     order: &StartSource,
     vm: &Vm,
 ) -> (Vec<Pipeline>, Option<OwnedSemaphorePermit>) {
@@ -81,18 +87,22 @@ async fn open_pipelines(
         metrics::fallback("one_connection", vm.name(), "its last migration failed with several");
         return Default::default();
     }
-    let is_possible = vm.takes_channels() && !is_seeded(order, vm.spec());
-    let Some(rack) = mover.peers.rack().filter(|_| is_possible) else { return Default::default() };
-    let (id, target) =
-        (order.migration, (order.target.page_addr.as_str(), order.target.host.as_str()));
-    let (count, cores) = match mover.config.multifd_channels {
-        Some(count) => (count.min(pipelines::MOST), None),
-        None => mover.calls.pipelines.reserve(vm.spec().needed_bytes(), target.0, order.rate),
+    let is_possible = vm.takes_channels() && !is_seeded(context, order, vm.spec());
+    let Some(rack) = context.peers.rack().filter(|_| is_possible) else {
+        return Default::default();
     };
-    match Pipeline::open(rack, id.0, target, mover.config.dscp, count).await {
+    let id = order.migration;
+    let target = Address::from(&order.target);
+    let (count, cores) = match context.config.multifd_channels {
+        Some(count) => (count.min(pipelines::MOST), None),
+        None => context.pipelines.reserve(vm.spec().needed_bytes(), target.page_addr, order.rate),
+    };
+    match Pipeline::open(rack, id.0, (target.page_addr, target.host), context.config.dscp, count)
+        .await
+    {
         Ok(pipelines) => (pipelines, cores),
         Err(error) => {
-            let why = format!("{} accepts no pipelines; is its agent older? {error}", target.1);
+            let why = format!("{} accepts no pipelines; is its agent older? {error}", target.host);
             metrics::fallback("one_connection", vm.name(), why);
             sleep(PLACES_FREED).await;
             Default::default()
@@ -104,75 +114,64 @@ async fn open_pipelines(
 async fn open_lanes(
     peers: &Peers,
     id: MigrationId,
-    target: (&str, &str),
+    target: Address<'_>,
     pipelines: &mut [Pipeline],
 ) -> Option<Lane> {
-    let (rdma, rack) = (peers.rdma()?, peers.rack()?);
+    let rdma = peers.rdma()?;
+    let rack = peers.rack()?;
     for (pipeline, number) in pipelines.iter_mut().zip(1..) {
         pipeline.lane = Some(rdma.open_lane(rack, (id, number), target).await?);
     }
     rdma.open_lane(rack, (id, 0), target).await
 }
 
-/// Does what comes before a source session. Of a domain libvirt is asked, and its disks are copied.
+/// Does what comes before a source session.
 async fn get_ready(
-    mover: &Mover,
+    context: &AgentContext,
     order: &StartSource,
     vm: &Arc<Vm>,
-    (pace, release): (&Arc<Pace>, Option<impl Future<Output = anyhow::Result<()>>>),
+    pace: &Arc<Pace>,
+    release: Option<impl Future<Output = anyhow::Result<()>>>,
     queue: &mut mpsc::Receiver<source::Command>,
 ) -> anyhow::Result<Ready> {
     vm.has_no_other_manager()?;
-    let _begun = begins_to_leave(mover, order, vm).await?;
+    let _begun = begins_to_leave(context, order, vm).await?;
     vm.keep_settings().await?;
     if let Some(release) = release {
-        obeying(&mover.inputs, order.migration, vm, release, queue).await?;
+        await_cancellable(&context.inputs, order.migration, vm, release, queue).await?;
     }
-    let target = (order.target.page_addr.as_str(), order.target.host.as_str());
-    let offered = domains::offer(&mover.vms, &mover.peers, order, vm).await?;
-    if offered.is_none() && vm.moves_paused().await {
-        vm.note_paused().await?;
-    }
-    let compared = preflight::compare_disks(&mover.vms, &mover.peers, order.migration, vm, target);
-    let last_look = obeying(&mover.inputs, order.migration, vm, compared, queue).await?;
-    let free_pages = free_pages(mover, order, vm).await?;
-    let (pipelines, cores) = open_pipelines(mover, order, vm).await;
+    let target = Address::from(&order.target);
+    let offered = context.backends.of(vm.spec()).offer(context, order, vm, pace).await?;
+    let compared =
+        preflight::compare_disks(&context.preflight, &context.peers, order.migration, vm, target);
+    let last_look =
+        await_cancellable(&context.inputs, order.migration, vm, compared, queue).await?;
+    let free_pages = free_pages(order, vm).await?;
+    let (pipelines, cores) = open_pipelines(context, order, vm).await;
     let channels = pipelines.len() as u8;
     let mut ready = Ready {
         vm: vm.leaving()?,
-        shut: Arc::default(),
+        shut: offered.shut,
         disks: None,
         pipelines,
         cores,
         last_look,
         free_pages,
     };
-    if let Some((leaving, disk_bytes)) = offered {
-        ready.shut = leaving.shut();
-        if let Some(bytes) = disk_bytes {
-            let (peers, inputs) = (mover.peers.clone(), mover.inputs.clone());
-            let way = disks::Way::new(
-                peers,
-                inputs,
-                mover.config.dscp,
-                order.migration,
-                target,
-                pace.clone(),
-            );
-            let copied = disks::copy(way, (vm, &leaving, channels), bytes, queue).await;
-            vm.note_channels_failed(channels > 0 && copied.is_err());
-            ready.disks = Some(copied?);
-        }
+    if let Some(disks) = offered.disks {
+        let copied = disks.run(vm, channels, queue).await;
+        vm.note_channels_failed(channels > 0 && copied.is_err());
+        ready.disks = Some(copied?);
     }
     Ok(ready)
 }
 
 /// What verify mode must know of the guest's free pages.
-async fn free_pages(mover: &Mover, order: &StartSource, vm: &Vm) -> anyhow::Result<FreePages> {
+async fn free_pages(order: &StartSource, vm: &Vm) -> anyhow::Result<FreePages> {
     if !order.options.verify {
         return Ok(FreePages::default());
     }
-    let description = domains::description(&mover.vms, vm).await?;
+    let description = vm.driver().description(vm).await?;
     let free_pages = preflight::free_pages(vm.spec().text(), &description);
     if free_pages == FreePages::Hinted {
         metrics::fallback("verify_stream_only", vm.name(), "its guest hints free pages");
@@ -181,48 +180,48 @@ async fn free_pages(mover: &Mover, order: &StartSource, vm: &Vm) -> anyhow::Resu
 }
 
 /// Undoes what was done to a VM for a move that is rolled back.
-async fn stays(vm: &Vm) {
-    domains::stays(vm).await;
+async fn undo_departure(vm: &Vm) {
+    if let Err(error) = vm.driver().undo_departure().await {
+        warn!(vm = vm.name(), %error, "the domain's migration is not over");
+    }
     vm.give_settings_back().await;
 }
 
 /// Has a VM release the devices of its host: it cannot migrate with them. What it has released it
 /// gets back when its move is undone. The VM of a group first waits until that is `suspended`.
 async fn release(
-    mover: Mover,
+    context: AgentContext,
     id: MigrationId,
     vm: Arc<Vm>,
     suspended: Option<Arc<Notify>>,
 ) -> anyhow::Result<()> {
     if let Some(suspended) = suspended {
         loop {
-            mover.inputs.say(Said::AwaitsGroup(id)).await;
+            context.inputs.say(Said::AwaitsGroup(id)).await;
             if timeout(WAITS_EVERY, suspended.notified()).await.is_ok() {
                 break;
             }
         }
     }
-    if vm.domain().is_some() {
-        return functions::release(&mover.vms, &vm).await;
-    }
-    Ok(vm.release_devices().await?)
+    vm.driver().release_devices(&vm).await
 }
 
-/// Waits for that before there is a session, and obeys the coordinator meanwhile.
-async fn obeying<T>(
+/// Awaits a preparation step; a cancel ends it.
+async fn await_cancellable<T>(
     inputs: &Inputs,
     id: MigrationId,
     vm: &Vm,
-    release: impl Future<Output = anyhow::Result<T>>,
+    step: impl Future<Output = anyhow::Result<T>>,
     queue: &mut mpsc::Receiver<source::Command>,
 ) -> anyhow::Result<T> {
-    let (mut release, mut early) = (pin!(release), None);
+    let mut step = pin!(step);
+    let mut early = None;
     loop {
         tokio::select! {
-            released = &mut release => {
-                let released = released?;
-                early.into_iter().for_each(|command| disks::put_back(queue, command));
-                return Ok(released);
+            result = &mut step => {
+                let value = result?;
+                early.into_iter().for_each(|command| put_back(queue, command));
+                return Ok(value);
             }
             () = sleep(WAITS_EVERY) => {
                 let progress = Progress::none(vm.spec().needed_bytes());
@@ -238,53 +237,55 @@ async fn obeying<T>(
     }
 }
 
-/// libvirt starts the QEMU of a target only for a domain that has released its devices. A guest
-/// that is shut down needs no memory.
-fn is_seeded(order: &StartSource, spec: &VmSpec) -> bool {
-    order.hold.is_some_and(|hold| hold.seed) && !spec.is_domain() && !spec.moves_off()
+fn is_seeded(context: &AgentContext, order: &StartSource, spec: &VmSpec) -> bool {
+    order.hold.is_some_and(|hold| hold.seed) && context.backends.of(spec).can_seed(spec)
 }
 
 /// The session seeds its target, and has the devices released afterwards.
-fn seed(mover: &Mover, release: impl Future<Output = anyhow::Result<()>> + Send + 'static) -> Seed {
-    let mover = mover.clone();
-    Seed::new(async move { release.await.map_err(|error| here(&mover, &format!("{error:#}"))) })
+fn seed(
+    context: &AgentContext,
+    release: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+) -> Seed {
+    let context = context.clone();
+    Seed::new(async move { release.await.map_err(|error| here(&context, &format!("{error:#}"))) })
 }
 
 /// Moves a VM away: a source session, from its call to its last frame.
 pub async fn send(
-    mover: &Mover,
+    context: &AgentContext,
     order: StartSource,
-    (pace, suspended): (Arc<Pace>, Arc<Notify>),
+    pace: Arc<Pace>,
+    suspended: Arc<Notify>,
     mut queue: mpsc::Receiver<source::Command>,
 ) -> Event {
     let id = order.migration;
-    let (rack, vm) = match (mover.peers.rack(), mover.vms.get(order.vm.as_str())) {
+    let (rack, vm) = match (context.peers.rack(), context.vms.get(order.vm.as_str())) {
         (Some(rack), Ok(vm)) => (rack.clone(), vm),
         (_, vm) => {
             let why = vm.map_or_else(|error| causes(&error), |_| "not welcomed".to_owned());
-            return not_begun(mover, id, &why);
+            return not_begun(context, id, &why);
         }
     };
-    let target = (order.target.page_addr.as_str(), order.target.host.as_str());
-    let release = release(mover.clone(), id, vm.clone(), order.hold.map(|_| suspended));
-    let (first, seed) = match is_seeded(&order, vm.spec()) {
-        true => (None, Some(seed(mover, release))),
+    let target = Address::from(&order.target);
+    let release = release(context.clone(), id, vm.clone(), order.hold.map(|_| suspended));
+    let (first, seed) = match is_seeded(context, &order, vm.spec()) {
+        true => (None, Some(seed(context, release))),
         false => (Some(release), None),
     };
-    let ready = get_ready(mover, &order, &vm, (&pace, first), &mut queue).await;
+    let ready = get_ready(context, &order, &vm, &pace, first, &mut queue).await;
     let Ready { vm: leaving, shut, disks, mut pipelines, cores: _cores, last_look, free_pages } =
         match ready {
             Ok(ready) => ready,
             Err(error) => {
-                stays(&vm).await;
-                let why = why_not(mover, id, &format!("{error:#}"));
+                undo_departure(&vm).await;
+                let why = why_not(context, id, &format!("{error:#}"));
                 return source_over(id, &vm, explained(Outcome::RolledBack(why), &vm).await.into());
             }
         };
-    let spec = source_spec(mover, &order, &vm, free_pages);
-    let _moving = mover.memories.begins_to_move();
+    let spec = source_spec(context, &order, &vm, free_pages);
+    let _moving = context.memories.begins_to_move();
     let precedence = precedence(&vm);
-    let lane = open_lanes(&mover.peers, id, target, &mut pipelines).await;
+    let lane = open_lanes(&context.peers, id, target, &mut pipelines).await;
     let channels = pipelines.len();
     let memory = vm.memory();
     let parts = SourceParts {
@@ -305,16 +306,16 @@ pub async fn send(
     // In one task: a session that cannot be heard any more must not wait for answers. What it has
     // said comes before its end.
     let (mut report, mut meter) =
-        tokio::join!(session, pass_notices(&mover.inputs, id, &vm, notice_queue));
+        tokio::join!(session, pass_notices(&context.inputs, id, &vm, notice_queue));
     // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and
     // libvirt for that.
     report.totals.disk_bytes = disks.map_or(0, |disks| disks.wire_bytes());
     report.totals.wire_bytes += report.totals.disk_bytes;
     if report.outcome == Outcome::Moved {
-        console::follow(&mover.peers, &mover.config.state_dir, id, &vm, target).await;
+        console::follow(&context.peers, &context.config.state_dir, id, &vm, target).await;
     }
     if matches!(report.outcome, Outcome::RolledBack(_)) {
-        stays(&vm).await;
+        undo_departure(&vm).await;
     }
     vm.note_channels_failed(report.channels_failed);
     report.outcome = explained(report.outcome, &vm).await;
@@ -324,7 +325,12 @@ pub async fn send(
     source_over(id, &vm, convert::source_end(report))
 }
 
-fn source_spec(mover: &Mover, order: &StartSource, vm: &Vm, free_pages: FreePages) -> SourceSpec {
+fn source_spec(
+    context: &AgentContext,
+    order: &StartSource,
+    vm: &Vm,
+    free_pages: FreePages,
+) -> SourceSpec {
     let id = order.migration;
     SourceSpec {
         session: id.0,
@@ -335,7 +341,7 @@ fn source_spec(mover: &Mover, order: &StartSource, vm: &Vm, free_pages: FreePage
         target_name: order.target.host.to_string(),
         target_addr: order.target.page_addr.clone(),
         options: order.options,
-        dscp: mover.config.dscp,
+        dscp: context.config.dscp,
         has_devices: vm.spec().migrating_devices() > 0,
         free_pages,
     }
@@ -357,17 +363,17 @@ pub async fn lost(vms: VmManager, id: MigrationId, vm: VmName) -> Event {
     Event::SourceOver(id, outcome.into())
 }
 
-fn not_begun(mover: &Mover, id: MigrationId, why: &str) -> Event {
-    Event::SourceOver(id, Outcome::RolledBack(why_not(mover, id, why)).into())
+fn not_begun(context: &AgentContext, id: MigrationId, why: &str) -> Event {
+    Event::SourceOver(id, Outcome::RolledBack(why_not(context, id, why)).into())
 }
 
 /// A VM cannot leave as a later coordinator wants it to.
-pub fn not_supported(mover: &Mover, id: MigrationId, Invalid(what): Invalid) -> Event {
-    Event::NotSupported(id, why_not(mover, id, &format!("this agent does not support {what}")))
+pub fn not_supported(context: &AgentContext, id: MigrationId, Invalid(what): Invalid) -> Event {
+    Event::NotSupported(id, why_not(context, id, &format!("this agent does not support {what}")))
 }
 
-fn why_not(mover: &Mover, id: MigrationId, why: &str) -> String {
-    let why = here(mover, why);
+fn why_not(context: &AgentContext, id: MigrationId, why: &str) -> String {
+    let why = here(context, why);
     warn!(%id, why, "the move did not begin");
     metrics::migration_ended(Side::Source, "not_begun");
     why

@@ -16,8 +16,7 @@ const GIVEN: [&str; 2] = ["/dev/fdset", "/proc"];
 
 /// Devices and disks that came to it since it was started, or that its spec leaves out.
 pub async fn findings(storage: &Storage, vm: &Vm) -> Result<Vec<v1::Finding>, QmpError> {
-    // A domain is described by its XML.
-    let Some(qmp) = vm.qmp() else { return Ok(Vec::new()) };
+    let qmp = vm.monitor();
     let (devices, files) = tokio::try_join!(qmp.plugged_in(), qmp.written_files())?;
     // Who attaches a VM may have written into its spec what was plugged in before.
     let severity = if vm.spec().attach().is_some() { Severity::Warns } else { Severity::Blocks };
@@ -77,7 +76,8 @@ mod tests {
             fs::write(at(name), "").unwrap();
         }
         symlink(at("disk"), at("link")).unwrap();
-        let (link, cd) = (at("link"), at("cd"));
+        let link = at("link");
+        let cd = at("cd");
         let text = format!(
             "name = 'a'\nmemory = '2MiB'\nextra_args = ['-cdrom', {cd:?}]\n[[disk]]\npath = {link:?}"
         );

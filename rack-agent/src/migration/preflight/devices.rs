@@ -12,6 +12,8 @@ use crate::migration::group::Ports;
 use crate::spec::{Detach, VmSpec};
 use crate::vm::{Vm, VmManager};
 
+pub const FREE_ONE: &str = "choose another host, or free a device of that kind";
+
 /// What becomes of a VM that has devices of its host.
 pub fn leaves(spec: &VmSpec) -> Vec<v1::Finding> {
     let kinds = |when: Option<Detach>| {
@@ -19,7 +21,8 @@ pub fn leaves(spec: &VmSpec) -> Vec<v1::Finding> {
         devices.map(|device| device.kind.get_ref().as_str()).collect::<Vec<_>>().join(", ")
     };
     let mut findings = Vec::new();
-    let (never, off) = (kinds(None), kinds(Some(Detach::Off)));
+    let never = kinds(None);
+    let off = kinds(Some(Detach::Off));
     if !never.is_empty() {
         let cause = format!("it has a device of its host: {never}");
         let fix = "say in its spec when that can be detached: detach = \"off\" or \"running\"; or migrates = true";
@@ -34,8 +37,8 @@ pub fn leaves(spec: &VmSpec) -> Vec<v1::Finding> {
     findings
 }
 
-/// What becomes of the group that a VM belongs to.
-pub async fn suspends(ports: &Ports, vm: &Vm, group: &str) -> v1::Finding {
+/// What becomes of the group that a VM belongs to. `port`: how a VM gets the port for that.
+pub async fn suspends(ports: &Ports, vm: &Vm, group: &str, port: &str) -> v1::Finding {
     if vm.spec().moves_off() {
         let cause = format!("its group {group} would stay suspended while its guest is shut down");
         let fix = "start the VM with detach = \"running\" for all its devices; or replace its label suspend_group by job";
@@ -45,7 +48,6 @@ pub async fn suspends(ports: &Ports, vm: &Vm, group: &str) -> v1::Finding {
         let cause = format!("all VMs of its group {group} are suspended while it moves");
         return warns(FindingCode::Device, cause, "none needed, if their users know");
     };
-    let port = if vm.spec().is_domain() { "a channel for that port" } else { "group_port = true" };
     let fix = format!(
         "the VM needs {port}, and rackferry-guest running in it; or remove its label suspend_group"
     );
@@ -106,7 +108,8 @@ pub async fn differ(devices: &HostDevices, models: &HashMap<String, String>) -> 
 /// Only a variant driver, such as `mlx5_vfio_pci`, loads the state of a device. Plain `vfio-pci`
 /// never does; another variant may be the same one under a new name.
 fn other_driver(kind: &str, device: &str, theirs: &str) -> Option<v1::Finding> {
-    let (ours, name) = (driver(device).filter(|ours| ours != theirs)?, kernel_name(device)?);
+    let ours = driver(device).filter(|ours| ours != theirs)?;
+    let name = kernel_name(device)?;
     let cause = format!("its {kind} migrates with the driver {theirs}; {name} here has {ours}");
     let fix = format!("bind it to the same driver: driverctl set-override {name} {theirs}");
     let finding = if ours == "vfio-pci" { blocks } else { warns };
@@ -125,12 +128,10 @@ pub fn is_about(reason: &str, given: &[String]) -> bool {
 /// Whether this host has the devices that a VM needs.
 pub fn arrives(vms: &VmManager, uids: QemuUids, spec: &VmSpec) -> Vec<v1::Finding> {
     let kinds = spec.device_kinds();
-    // libvirt hands out those of a domain.
-    let own = kinds.keys().filter(|_| !spec.is_domain());
+    let own = kinds.keys();
     let mut obstacles = Vec::new();
     if let Err(lack) = vms.lacks_devices(spec) {
-        let fix = "choose another host, or free a device of that kind";
-        obstacles.push((lack.to_string(), fix.to_owned()));
+        obstacles.push((lack.to_string(), FREE_ONE.to_owned()));
         obstacles.extend(own.flat_map(|kind| vms.devices().unusable(kind)));
     } else {
         let has_uid = matches!(uids, QemuUids::Range(_));

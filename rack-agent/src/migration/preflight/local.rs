@@ -13,15 +13,13 @@ use super::{Preflight, blocks, files, warns};
 use crate::host::storage::{StorageError, disk_identity};
 use crate::migration::hooks::Hooks;
 use crate::spec::{Needs, VmSpec};
-use crate::vm::{Room, VmManager, in_the_way, not_own};
+use crate::vm::VmManager;
+use crate::vm::copies::{Room, in_the_way, not_own};
 
 /// Takes what may be copied here out of what must be here already: the source's list says which
 /// disks are.
 pub fn take_out<'a>(vms: &VmManager, spec: &VmSpec, needs: &mut Needs<'a>) -> Vec<&'a Path> {
-    let Some(libvirt) = vms.libvirt().filter(|_| spec.is_domain()) else {
-        return Vec::new();
-    };
-    let (copied, shared) = needs.disks.iter().partition(|path| libvirt.is_local(path));
+    let (copied, shared) = needs.disks.iter().partition(|path| vms.may_copy(spec, path));
     let copied: Vec<&Path> = copied;
     needs.disks = shared;
     needs.files.retain(|(path, _)| !copied.contains(path));
@@ -29,20 +27,12 @@ pub fn take_out<'a>(vms: &VmManager, spec: &VmSpec, needs: &mut Needs<'a>) -> Ve
     copied
 }
 
-/// See [`crate::vm::Libvirt::is_own`].
-pub async fn is_own(vms: &VmManager, path: &Path) -> Result<bool, StorageError> {
-    match vms.libvirt() {
-        Some(libvirt) => libvirt.is_own(vms.storage(), path).await,
-        None => Ok(false),
-    }
-}
-
 /// What speaks against copies of these disks at these paths.
 pub async fn arrive(
     preflight: &Preflight,
     copies: &[(PathBuf, &v1::DiskPlace)],
 ) -> Vec<v1::Finding> {
-    let looks = copies.iter().map(async |(path, disk)| match is_own(&preflight.vms, path).await {
+    let looks = copies.iter().map(async |(path, disk)| match preflight.vms.is_own_disk(path).await {
         Ok(true) => Ok((place_for(preflight, path, Some(disk)).await?, disk.bytes)),
         Ok(false) => {
             let fix =
@@ -51,7 +41,8 @@ pub async fn arrive(
         }
         Err(error) => Err(files::out_of_reach(path, &error)),
     });
-    let (mut findings, mut needed) = (Vec::new(), BTreeMap::new());
+    let mut findings = Vec::new();
+    let mut needed = BTreeMap::new();
     for look in join_all(looks).await {
         match look {
             Ok((room, bytes)) => {
@@ -70,12 +61,13 @@ pub async fn arrive(
 /// with so many `bytes` in all.
 pub async fn presumed(preflight: &Preflight, spec: &VmSpec, bytes: u64) -> Vec<v1::Finding> {
     let copied = take_out(&preflight.vms, spec, &mut spec.needs());
-    let looks = copied.iter().map(async |path| match is_own(&preflight.vms, path).await {
+    let looks = copied.iter().map(async |path| match preflight.vms.is_own_disk(path).await {
         Ok(true) => Some(place_for(preflight, path, None).await),
         Ok(false) => None,
         Err(error) => Some(Err(files::out_of_reach(path, &error))),
     });
-    let (mut findings, mut rooms) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut rooms = Vec::new();
     for look in join_all(looks).await.into_iter().flatten() {
         match look {
             Ok(room) => rooms.push(room),

@@ -1,20 +1,19 @@
 //! Preflight checks: reasons why a VM could not leave this host or run on it. They change nothing.
 
+mod backend;
 mod changed;
 mod cpu;
-mod devices;
-mod disks;
-mod domain;
-mod files;
+pub(crate) mod devices;
+pub(crate) mod disks;
+pub(crate) mod files;
 mod free_space;
-mod hook;
-mod host;
+pub(crate) mod hook;
+pub(crate) mod host;
 mod local;
-mod network;
-pub(crate) mod off;
+pub(crate) mod network;
 mod reach;
 mod source;
-mod target;
+pub(crate) mod target;
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -31,15 +30,14 @@ use crate::config::Config;
 use crate::host::qemu_probe::Late;
 use crate::policy::Breach;
 use crate::spec::{Needs, VmSpec};
-use crate::vm::{VmManager, VmState, VmSummary};
+use crate::vm::{Backends, Direct, VmManager, VmState, VmSummary};
 use cpu::{Model, Models, Properties};
 use network::DownAtSource;
 use reach::Reach;
 
+pub(crate) use backend::{Advice, Backend, SourceCheck};
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
 pub(crate) use disks::{READS_ON, refused as disks_refused};
-pub(crate) use domain::Departure;
-pub use domain::shared_tpm;
 pub use source::free_pages;
 pub(crate) use source::{crashes, loses_writes};
 pub use target::{blockers, cpu_lacks, refusals};
@@ -54,8 +52,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Preflight {
     config: Arc<Config>,
-    vms: VmManager,
-    hooks: Arc<Hooks>,
+    pub vms: VmManager,
+    pub hooks: Arc<Hooks>,
+    backends: Backends<Arc<dyn Backend>>,
     ports: Arc<Ports>,
     tls: Option<Tls>,
     models: Models,
@@ -70,10 +69,20 @@ impl Preflight {
         hooks: Arc<Hooks>,
         ports: Arc<Ports>,
         tls: Option<Tls>,
+        libvirt: Arc<dyn Backend>,
     ) -> Self {
         let models = Models::new(config.qemu_uids);
-        let (reach, down_taps) = Default::default();
-        Self { config, vms, hooks, ports, tls, models, reach, down_taps }
+        Self {
+            config,
+            vms,
+            hooks,
+            backends: Backends { direct: Arc::new(Direct), libvirt },
+            ports,
+            tls,
+            models,
+            reach: Reach::default(),
+            down_taps: DownAtSource::default(),
+        }
     }
 
     /// What the CPU of such a VM has here, by QEMU's word. Cancel safe.
@@ -90,10 +99,10 @@ impl Preflight {
         let runs = matches!(vm.run_state, VmState::Running | VmState::Unknown);
         let spec = match VmSpec::parse(&vm.spec_toml) {
             // What a CPU has does not change while its QEMU is silent.
-            Ok(spec) if runs && spec.attach().is_none() && !spec.is_domain() => spec,
+            Ok(spec) if runs => spec,
             _ => return None,
         };
-        let model = Model::of(&spec.needs(), &self.config.qemu);
+        let model = self.backends.of(&spec).cpu_model(&spec, &self.config.qemu)?;
         let known = self.models.last(&model);
         if known.is_some() {
             return known;
@@ -114,7 +123,8 @@ pub async fn check_source(preflight: &Preflight, order: v1::CheckSource) -> v1::
     let (found, targets) =
         tokio::join!(found, preflight.reach.findings(targets, preflight.tls.as_ref()));
     let authorities = preflight.tls.as_ref().map(Tls::authorities).unwrap_or_default();
-    let (authority, authorities) = (authorities.own, authorities.trusted);
+    let authority = authorities.own;
+    let authorities = authorities.trusted;
     let devices_missing =
         if vm.is_empty() { devices::missing(&preflight.vms) } else { Default::default() };
     let disk_errors = if vm.is_empty() { preflight.vms.disk_errors().await } else { Vec::new() };
@@ -158,7 +168,11 @@ pub(crate) fn blocks(
     finding(Severity::Blocks, code, cause.into(), fix.into())
 }
 
-fn warns(code: FindingCode, cause: impl Into<String>, fix: impl Into<String>) -> v1::Finding {
+pub(crate) fn warns(
+    code: FindingCode,
+    cause: impl Into<String>,
+    fix: impl Into<String>,
+) -> v1::Finding {
     finding(Severity::Warns, code, cause.into(), fix.into())
 }
 
@@ -172,7 +186,7 @@ fn unless_late<'a>(error: &anyhow::Error, fix: &'a str) -> &'a str {
 }
 
 /// The first of some names, and how many follow.
-fn listed(names: &[impl Borrow<str>]) -> String {
+pub(crate) fn listed(names: &[impl Borrow<str>]) -> String {
     let shown = names[..names.len().min(SHOWN)].join(", ");
     match names.len().saturating_sub(SHOWN) {
         0 => shown,

@@ -46,7 +46,7 @@ impl DownAtSource {
 }
 
 /// The index of a network device in the agent's namespace.
-pub(super) fn device(name: &str) -> std::io::Result<u32> {
+pub fn device(name: &str) -> std::io::Result<u32> {
     use rustix::net::{AddressFamily, SocketType, netdevice, socket};
     let any = socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     Ok(netdevice::name_to_index(any, name)?)
@@ -84,7 +84,8 @@ fn unconnected(
     if !here.up {
         let (device, name) =
             if here.bridge_down { ("bridge", bridge) } else { ("tap device", tap) };
-        let (cause, fix) = (format!("{device} {name} is down"), format!("ip link set {name} up"));
+        let cause = format!("{device} {name} is down");
+        let fix = format!("ip link set {name} up");
         if there.is_some_and(|there| !there.up) {
             let cause = format!("{cause}; on the VM's host {tap} has no link either");
             return Some(warns(FindingCode::Network, cause, fix));
@@ -111,7 +112,8 @@ fn differences(here: &v1::TapLink, there: &v1::TapLink) -> Vec<v1::Finding> {
     let differs = |what: String, fix: &str| Some(warns(FindingCode::Network, what, fix));
     let bridge = (here.bridge != there.bridge).then(|| {
         let named = |name: &str| if name.is_empty() { "none".to_owned() } else { name.to_owned() };
-        let (own, other) = (named(&here.bridge), named(&there.bridge));
+        let own = named(&here.bridge);
+        let other = named(&there.bridge);
         let cause = format!("tap device {tap} is in bridge {own}; on the VM's host in {other}");
         differs(cause, "make sure that both are the same network")
     });
@@ -177,7 +179,8 @@ fn link_in(devices: &Path, tap: &str) -> Option<(v1::TapLink, Switch)> {
         Some(flags & UP != 0)
     };
     let mtu = |name: &str| read(name, "mtu")?.trim().parse::<u32>().ok();
-    let (own_up, own_mtu) = (is_up(tap)?, mtu(tap)?);
+    let own_up = is_up(tap)?;
+    let own_mtu = mtu(tap)?;
     let master = fs::read_link(devices.join(tap).join("master")).ok();
     let bridge = master.and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
     let bridge = bridge.unwrap_or_default();
@@ -241,7 +244,8 @@ fn ovs(said: &str) -> Option<(String, String)> {
     let mut lines = said.lines().map(str::trim);
     let bridge = lines.next().filter(|name| !name.is_empty())?.to_owned();
     let list = |line: &str| line.trim_matches(['[', ']']).to_owned();
-    let (tag, trunks) = (list(lines.next()?), list(lines.next()?));
+    let tag = list(lines.next()?);
+    let trunks = list(lines.next()?);
     let vlans = match (tag.as_str(), trunks.as_str()) {
         ("", "") => ALL_VLANS.to_owned(),
         (tag, "") => format!("{tag} untagged"),

@@ -7,14 +7,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use rackferry_migrator::conn::{self, ConnError};
-use rackferry_migrator_protocol::frame::{Hello, Role};
+use rackferry_migrator::conn::ConnError;
+use rackferry_migrator_protocol::frame::Role;
 use rackferry_proto::v1::{self, FindingCode};
 use rackferry_tls::Tls;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
 use super::blocks;
+use crate::peer::{Address, CallError, Dialer};
 
 /// A target that was reached is not called again for so long: many VMs are checked at a time.
 const FRESH: Duration = Duration::from_secs(30);
@@ -75,13 +76,13 @@ async fn call(target: &v1::TargetAddr, tls: Option<&Tls>) -> Option<v1::Finding>
     let cause = format!("the VM's host cannot reach the agent of {host} at {page_addr}: {why}");
     let network = |cause, fix| Some(blocks(FindingCode::Network, cause, fix));
     match why {
-        ConnError::Greeting(_) if greet(target, 1, tls).await.is_ok() => network(
+        CallError::Conn(ConnError::Greeting(_)) if greet(target, 1, tls).await.is_ok() => network(
             format!(
                 "long packets from the VM's host to {host} ({page_addr}) are lost: the MTU of the path is smaller than the hosts'"
             ),
             "raise the MTU of the switches between them, or lower that of the hosts",
         ),
-        ConnError::Tls(_) | ConnError::Stranger(_) => {
+        CallError::Conn(ConnError::Tls(_) | ConnError::Stranger(_)) => {
             network(cause, "check the certificates of both agents, and the address (advertise)")
         }
         _ => network(cause, "open that port for all agents, and check the address (advertise)"),
@@ -89,7 +90,7 @@ async fn call(target: &v1::TargetAddr, tls: Option<&Tls>) -> Option<v1::Finding>
 }
 
 /// Sends a greeting of a migration that there is not, so long: who has read it hangs up.
-async fn greet(target: &v1::TargetAddr, length: usize, tls: Option<&Tls>) -> Result<(), ConnError> {
+async fn greet(target: &v1::TargetAddr, length: usize, tls: Option<&Tls>) -> Result<(), CallError> {
     let role = Role::Session {
         session: 0,
         generation: 0,
@@ -98,10 +99,11 @@ async fn greet(target: &v1::TargetAddr, length: usize, tls: Option<&Tls>) -> Res
         deltas: false,
         similar: false,
     };
-    let hello = Hello { host_id: 0, role };
-    match conn::dial(&target.page_addr, &target.host, &hello, tls).await {
-        Err(error) if !error.is_hang_up() => Err(error),
-        _ => Ok(()),
+    let to = Address { host: &target.host, page_addr: &target.page_addr };
+    let dialer = Dialer { tls, ..Dialer::default() };
+    match dialer.call(to, role).await {
+        Err(CallError::Conn(error)) if error.is_hang_up() => Ok(()),
+        call => call.map(drop),
     }
 }
 

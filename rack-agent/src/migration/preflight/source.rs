@@ -1,12 +1,11 @@
 //! Preflight checks at the source.
 
-use rackferry_libvirt::domain::Description;
 use rackferry_migrator::qmp::{MIGRATES_ALREADY, QemuVersion, QmpError};
 use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    Preflight, blocks, changed, devices, disks, domain, free_space, hook, host, network, settled,
+    Advice, Preflight, SourceCheck, blocks, devices, free_space, hook, host, network, settled,
     unless_late, warns,
 };
 use crate::spec::VmSpec;
@@ -16,18 +15,18 @@ use crate::vm::{DriverError, Vm, VmState};
 /// first two take the VM along.
 const CRASHES: [&str; 3] = ["pci-serial-2x", "vmbus-bridge", "isa-vga"];
 
+fn advice(preflight: &Preflight, vm: &Vm) -> Advice {
+    preflight.backends.of(vm.spec()).advice(&preflight.config.host, vm.name())
+}
+
 fn does_not_run(preflight: &Preflight, vm: &Vm, state: VmState) -> v1::Finding {
+    let Advice { silent, resume, .. } = advice(preflight, vm);
     let fix = match state {
         VmState::Unknown => {
-            let silent = if vm.domain().is_some() { "its QEMU or libvirt" } else { "its QEMU" };
             let fix = "check whether that process is running, stopped, or waiting for storage";
             return blocks(FindingCode::VmState, format!("{silent} does not answer"), fix);
         }
-        VmState::Paused if vm.domain().is_some() => "resume it: virsh resume".to_owned(),
-        VmState::Paused => {
-            let host = &preflight.config.host;
-            format!("resume it, on {host}: rackferry-agent vm resume {}", vm.name())
-        }
+        VmState::Paused => resume,
         VmState::Dead => format!(
             "start it again: rackferry-agent vm start {}; or, if it is not needed: rackferry-agent vm destroy {}",
             vm.dir().path().join("spec.toml").display(),
@@ -61,10 +60,10 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
     findings.extend(devices::leaves(vm.spec()));
     findings.extend(free_space::finding(&preflight.config.state_dir));
     findings.extend(hook::finding(&preflight.hooks, &preflight.config.host));
-    findings.extend(domain::findings(vm.spec()).await);
-    let (of_disks, disks, along) = disks::leaves(&preflight.vms, &vm).await;
-    findings.extend(of_disks);
-    let (obstacles, domain_xml) = domain::leaves(&preflight.vms, &vm, along).await;
+    let backend = preflight.backends.of(vm.spec());
+    findings.extend(backend.check_host().await);
+    let SourceCheck { findings: obstacles, disks, domain_xml, has_host_cpu } =
+        backend.check_source(&preflight.vms, &vm).await;
     findings.extend(obstacles);
     if free_pages(vm.spec().text(), &domain_xml) == FreePages::Hinted {
         let cause =
@@ -76,18 +75,10 @@ pub async fn findings(preflight: &Preflight, name: &str, group: &str) -> v1::Che
         findings.extend(running(preflight, &vm, group).await);
     }
     let needs = vm.spec().needs();
-    // The spec of a domain says nothing of its CPU.
-    let has_host_cpu =
-        needs.host_cpu || Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
-    let cpu_features = if has_host_cpu { host::cpu_features() } else { Vec::new() };
+    let cpu_features =
+        if needs.host_cpu || has_host_cpu { host::cpu_features() } else { Vec::new() };
     let taps = network::links(&needs.taps).await;
-    let known = match vm.qmp() {
-        // libvirt compares the CPUs itself.
-        None => Ok(Vec::new()),
-        // Its spec may not say what others have started it with.
-        Some(qmp) if vm.spec().attach().is_some() => qmp.cpu_features().await.map_err(Into::into),
-        Some(_) => preflight.cpu_properties(&needs).await.map(|known| known.features.clone()),
-    };
+    let known = backend.cpu_features(preflight, &vm).await;
     let cpu_properties = known.unwrap_or_else(|error| {
         let cause = format!("the features of its CPU are unknown and were not compared: {error:#}");
         let fix = unless_late(&error, "correct cpu in the VM's spec");
@@ -124,16 +115,11 @@ pub fn free_pages(spec: &str, xml: &str) -> FreePages {
 
 /// What only a VM that runs can tell.
 async fn running(preflight: &Preflight, vm: &Vm, group: &str) -> Vec<v1::Finding> {
-    // A QEMU that does not answer is found out by another check.
-    let mut findings = changed::findings(preflight.vms.storage(), vm).await.unwrap_or_default();
-    let lacks = vm.lacks_devices().await;
-    if !lacks.is_empty() {
-        let cause = format!("it runs without a device that its spec has: {lacks}");
-        let fix = "see the agent's log; a move gives it another one";
-        findings.push(warns(FindingCode::Device, cause, fix));
-    }
+    let mut findings = preflight.backends.of(vm.spec()).check_drift(preflight, vm).await;
     if !group.is_empty() {
-        findings.push(devices::suspends(&preflight.ports, vm, group).await);
+        findings.push(
+            devices::suspends(&preflight.ports, vm, group, advice(preflight, vm).group_port).await,
+        );
     } else if vm.spec().has_group_port() {
         let cause = "it has group_port, but no group is suspended when it moves";
         findings.push(warns(

@@ -5,19 +5,17 @@ use std::future::ready;
 use std::path::Path;
 use std::sync::Arc;
 
-use rackferry_libvirt::disks::{Source, Startup};
-use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::disks::Source;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    Preflight, blocks, devices, disks, domain, files, free_space, hook, host, listed, local,
-    network, not_allowed, settled, unless_late, warns,
+    Preflight, blocks, devices, disks, files, free_space, hook, host, listed, local, network,
+    not_allowed, settled, unless_late, warns,
 };
 use crate::host::programs::Program;
 use crate::host::user::{Access, kvm_barrier};
 use crate::policy::{Breach, Unseen};
 use crate::spec::{Needs, VmSpec};
-use crate::vm::driver::libvirt::{note_user, optional_media};
 use crate::vm::{LocalRole, Mark, Role, VmManager};
 
 /// How QEMUs get back all rights.
@@ -34,17 +32,15 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
         }
     };
     let xml = order.domain_xml.as_str();
-    let spec = spec.needing(Description::read(xml).map_or(0, |domain| domain.needed_bytes()));
-    if spec.is_domain() {
-        note_user(xml);
-    }
+    let backend = preflight.backends.of(&spec);
+    let (spec, optional) = backend.read_definition(spec, xml);
     preflight.down_taps.note(spec.name(), &order.taps);
     let mut findings = Vec::from_iter(name_taken(&preflight.vms, spec.name()).await);
     findings.extend(place(preflight, &spec));
     findings.extend(devices::differ(preflight.vms.devices(), &order.device_models).await);
     findings.extend(free_space::finding(&preflight.config.state_dir));
     findings.extend(hook::finding(&preflight.hooks, &preflight.config.host));
-    findings.extend(domain::findings(&spec).await);
+    findings.extend(backend.check_host().await);
     let judged = judged(&preflight.vms, &spec).await;
     let refused = judged.iter().any(is_blocker);
     findings.extend(judged);
@@ -52,17 +48,16 @@ pub async fn findings(preflight: &Preflight, order: &v1::CheckTarget) -> Vec<v1:
         // Nothing of it is tried: not even its QEMU is asked for its version.
         return findings;
     }
-    let optional = optional_media(xml, Startup::Requisite);
     let Parts { missing, program } = parts(preflight, &spec, &optional).await;
     let missing = hook::can_mend(&preflight.hooks, missing);
     let runs = !missing.iter().any(is_blocker);
     findings.extend(missing);
     findings.extend(program.and_then(|here| older(&here.version, &order.qemu_version)));
-    findings.extend(disks::judge::findings(preflight, &spec, order, &findings).await);
+    findings.extend(disks::judge::findings(preflight, &spec, order, &optional, &findings).await);
     let needs = spec.needs();
     findings
         .extend(hook::can_mend(&preflight.hooks, networks(preflight, &needs, &order.taps).await));
-    findings.extend(domain::arrives(&preflight.vms, &order.domain_xml, false).await);
+    findings.extend(backend.check_definition(&preflight.vms, xml).await);
     if order.cpu_properties.is_empty() {
         findings.extend(features(order));
     } else if runs {
@@ -166,7 +161,8 @@ async fn name_taken(vms: &VmManager, name: &str) -> Option<v1::Finding> {
 /// Memory, devices and NUMA nodes.
 fn place(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
     let mut findings = Vec::new();
-    let (need, free) = (spec.needed_bytes(), preflight.vms.memory_free_bytes());
+    let need = spec.needed_bytes();
+    let free = preflight.vms.memory_free_bytes();
     if free < need {
         let cause = format!("needs {} MiB, {} MiB are free", need >> 20, free >> 20);
         findings.push(blocks(
@@ -175,7 +171,7 @@ fn place(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
             "choose another target, or move VMs away",
         ));
     }
-    findings.extend(devices::arrives(&preflight.vms, preflight.config.qemu_uids, spec));
+    findings.extend(preflight.backends.of(spec).check_devices(preflight, spec));
     findings.extend(no_node(spec));
     if let Some(page) = spec.huge_pages() {
         let nodes = host::free_huge_pages(page.bytes());
@@ -221,28 +217,28 @@ pub async fn blockers(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> 
     if !refused.is_empty() {
         return refused;
     }
-    // Only its XML says which disks a domain can do without, and libvirt refuses it without others.
-    let disks = spec.disks().iter().filter(|_| spec.is_domain());
-    let optional: Vec<_> = disks.map(|disk| Source::Path(disk.path.clone())).collect();
-    let mut blockers = parts(preflight, spec, &optional).await.missing;
-    // How its taps are connected where it comes from only a check knows.
-    blockers.extend(networks(preflight, &spec.needs(), &preflight.down_taps.of(spec.name())).await);
-    if spec.is_domain() {
-        // Its hook is called later.
-        blockers = hook::can_mend(&preflight.hooks, blockers);
-    }
+    let mut blockers = preflight.backends.of(spec).check_arrival(preflight, spec).await;
     blockers.extend(local::presumed(preflight, spec, 0).await);
     blockers.extend(free_space::finding(&preflight.config.state_dir));
     blockers.retain(is_blocker);
     blockers
 }
 
-/// What keeps a domain that is shut off from starting here later.
-pub(super) async fn lacks(
+/// The programs, files and networks that a VM would miss now. `optional`: images that need not be
+/// here.
+pub async fn not_ready(
     preflight: &Preflight,
     spec: &VmSpec,
     optional: &[Source],
 ) -> Vec<v1::Finding> {
+    let mut findings = parts(preflight, spec, optional).await.missing;
+    // How its taps are connected where it comes from only a check knows.
+    findings.extend(networks(preflight, &spec.needs(), &preflight.down_taps.of(spec.name())).await);
+    findings
+}
+
+/// What keeps a domain that is shut off from starting here later.
+pub async fn lacks(preflight: &Preflight, spec: &VmSpec, optional: &[Source]) -> Vec<v1::Finding> {
     let mut findings = judged(&preflight.vms, spec).await;
     if !findings.iter().any(is_blocker) {
         findings.extend(parts(preflight, spec, optional).await.missing);
@@ -292,17 +288,11 @@ async fn parts(preflight: &Preflight, spec: &VmSpec, optional: &[Source]) -> Par
     let is_needed = |path: &Path| !optional.contains(&Source::Path(path.to_owned()));
     needs.files.retain(|(path, _)| is_needed(path));
     needs.images.retain(|path| is_needed(path));
-    if spec.is_domain() {
-        // The agent opens nothing for its QEMU.
-        needs.named.extend(needs.files.drain(..).map(|(path, _)| path.to_owned()));
-    }
+    let confined = match preflight.backends.of(spec).plan_launch(preflight, &mut needs) {
+        Ok(confined) => confined,
+        Err(finding) => return Parts { missing: vec![finding], program: None },
+    };
     let mut findings = Vec::new();
-    if spec.is_domain() && preflight.vms.libvirt().is_none() {
-        let cause = "it is a domain of libvirt, and the agent here does not manage such";
-        let fix = "choose a host with libvirt, and add [libvirt] to its agent.toml";
-        return Parts { missing: vec![blocks(FindingCode::Spec, cause, fix)], program: None };
-    }
-    let confined = preflight.config.qemu_uids.in_force().is_some() && !spec.is_domain();
     if confined {
         findings.extend(barriers(preflight, &needs).await);
         if !findings.is_empty() {
@@ -400,7 +390,8 @@ mod tests {
 
     #[test]
     fn features_are_compared() {
-        let (few, many) = (["aes".to_owned()], ["aes".to_owned(), "avx".to_owned()]);
+        let few = ["aes".to_owned()];
+        let many = ["aes".to_owned(), "avx".to_owned()];
         assert_eq!(missing(&many, &few), ["avx"]);
         assert!(missing(&few, &many).is_empty());
         let names: Vec<String> = (0..10).map(|n| format!("f{n}")).collect();

@@ -9,13 +9,13 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use rackferry_agent_core::MigrationId;
-use rackferry_migrator::conn::{self, ConnError, Framed};
+use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::receiver::lane::{Awaited, Lane as Incoming, RingReader};
 use rackferry_migrator::sender::lane::{Lane as Outgoing, Ring};
-use rackferry_migrator_protocol::frame::{ArenaRegion, Hello, Kind, RdmaOffer, RdmaReady, Role};
+use rackferry_migrator_protocol::frame::{ArenaRegion, Kind, RdmaOffer, RdmaReady, Role};
 use rackferry_rdma::{FetchingSetup, RdmaError, Region, ServingSetup};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -28,6 +28,7 @@ use super::opened::Opened;
 use super::reader::remote;
 use super::ring::SourceRing;
 use crate::metrics;
+use crate::peer::{Address, CallError, Dialer};
 
 /// A source that has no lane by then uses TCP.
 const SET_UP: Duration = Duration::from_secs(5);
@@ -113,7 +114,7 @@ pub(super) async fn open(
     opened: Option<Arc<Opened>>,
     rack: &Rack,
     id: Key,
-    target: (&str, &str),
+    target: Address<'_>,
 ) -> Option<Outgoing> {
     let lane = async { call(opened.context("this host has no device")?, rack, id, target).await };
     let lane = timeout(SET_UP, lane).await.context("the target does not answer").flatten();
@@ -124,27 +125,30 @@ async fn call(
     opened: Arc<Opened>,
     rack: &Rack,
     (id, pipeline): Key,
-    (addr, host): (&str, &str),
+    to: Address<'_>,
 ) -> anyhow::Result<Outgoing> {
     let role = Role::Lane { migration_id: id.to_string(), pipeline };
-    let hello = Hello { host_id: rack.own_host, role };
-    let called = conn::dial(addr, host, &hello, rack.tls.as_ref()).await;
-    let (mut reader, mut writer) = called.map_err(|error: ConnError| match error.is_hang_up() {
-        true => anyhow!("{host} has no device, or no rdma.core in its settings"),
-        false => error.into(),
-    })?;
+    let dialer = Dialer { host_id: rack.own_host, tls: rack.tls.as_ref(), ..Dialer::default() };
+    let (mut reader, mut writer) = match dialer.call(to, role).await {
+        Err(CallError::Conn(error)) if error.is_hang_up() => {
+            bail!("{} has no device, or no rdma.core in its settings", to.host)
+        }
+        call => call?.into_framed(),
+    };
     let mut payload = Vec::new();
     let got = reader.next(&mut payload).await?;
     ensure!(got == Kind::RdmaOffer, "the target has sent {got:?}");
     let offer = RdmaOffer::decode(&payload)?;
     let ring = Arc::new(Ring::new()?);
-    let (device, memory) = (opened.device.clone(), ring.clone());
+    let device = opened.device.clone();
+    let memory = ring.clone();
     let register = move || {
         let domain = device.domain()?;
         Ok::<_, RdmaError>((Region::of_file(&domain, memory.as_fd())?, ServingSetup::new(&domain)?))
     };
     let (region, setup) = spawn_blocking(register).await??;
-    let (end, place) = (told(setup.local()), setup.offer(&region)?);
+    let end = told(setup.local());
+    let place = setup.offer(&region)?;
     let serving = setup.connect(&checked(&offer.end)?)?;
     let place = ArenaRegion { base: place.base(), slots: place.slots(), key: place.rkey() };
     payload.clear();

@@ -24,6 +24,7 @@ use super::lane::{self, RdmaLanes};
 use super::opened::{OpenError, Opened};
 use super::{Fabric, Settings};
 use crate::metrics;
+use crate::peer::Address;
 
 /// Pause before a device is looked for again.
 const REOPEN: Duration = Duration::from_secs(10);
@@ -97,7 +98,7 @@ impl Rdma {
         &self,
         rack: &Rack,
         id: (MigrationId, u8),
-        target: (&str, &str),
+        target: Address<'_>,
     ) -> Option<Lane> {
         self.lanes.as_ref()?;
         lane::open(self.opened(), rack, id, target).await
@@ -164,7 +165,8 @@ impl Reads for Rdma {
 async fn keep(rdma: Arc<Rdma>, settings: Settings, address: IpAddr, rack: Arc<Rack>) {
     let mut said = false;
     loop {
-        let (with, store) = (settings.clone(), rack.clone());
+        let with = settings.clone();
+        let store = rack.clone();
         let opened = spawn_blocking(move || Opened::open(&with, address, &store)).await;
         match opened.map(|opened| opened.map(Arc::new)) {
             Ok(Ok(opened)) => {

@@ -10,6 +10,7 @@ use rackferry_migrator::receiver::lane::Awaited;
 use rackferry_migrator::sender::lane::Lane;
 
 use super::{Fabric, Settings};
+use crate::peer::Address;
 
 /// There is none.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl Rdma {
     }
 
     /// Cannot be called.
-    pub async fn open_lane(&self, _: &Rack, _: (MigrationId, u8), _: (&str, &str)) -> Option<Lane> {
+    pub async fn open_lane(&self, _: &Rack, _: (MigrationId, u8), _: Address<'_>) -> Option<Lane> {
         match *self {}
     }
 

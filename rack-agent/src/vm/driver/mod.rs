@@ -1,11 +1,10 @@
 //! What runs a VM's QEMU: the agent by QEMU's monitor ([`QemuDriver`]), or libvirt.
 
-pub(crate) mod libvirt;
 mod qemu;
 
-use std::any::Any;
 use std::fmt::Debug;
 use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -13,13 +12,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use rackferry_agent_core::adopt::Seen;
+use rackferry_libvirt::disks::Source;
 use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 
-use super::DriverError;
-
-pub(super) use qemu::QemuDriver;
+use super::{DriverError, Vm, VmError};
+use qemu::QemuDriver;
 
 /// How long a QEMU may take to answer: the one left in the completion of a migration is busy until
 /// it notices that its stream is closed. After that it is listed as unknown, and asked again.
@@ -30,12 +29,32 @@ pub(super) const AGAIN: Duration = Duration::from_secs(1);
 pub(super) const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The result of a driver's call.
-pub(super) type Driven<'a, T> = BoxFuture<'a, Result<T, DriverError>>;
+pub(crate) type Driven<'a, T> = BoxFuture<'a, Result<T, DriverError>>;
 
 /// Controls one VM. All calls are cancel safe.
-pub(super) trait Driver: Any + Debug + Send + Sync {
+pub(crate) trait Driver: Debug + Send + Sync {
     /// The version of its QEMU.
     fn version(&self) -> QemuVersion;
+
+    /// What tells the VM from others of its name, if anything does.
+    fn uuid(&self) -> Option<String> {
+        None
+    }
+
+    /// QEMU's monitor. A domain's leads through libvirt, and using it taints the domain.
+    fn monitor(&self) -> Qmp;
+
+    /// The VM as the programs of its site know it: its spec, or its XML.
+    fn description<'a>(&'a self, vm: &'a Vm) -> Driven<'a, String>;
+
+    /// Where QEMU listens for the port by which the guest's group is suspended.
+    fn group_socket<'a>(&'a self, vm: &'a Vm) -> Driven<'a, Option<PathBuf>>;
+
+    /// Whether the VM is paused, and can move so: by its operator, not by a fault.
+    fn moves_paused<'a>(&'a self, vm: &'a Vm) -> BoxFuture<'a, bool>;
+
+    /// Whether an error of a disk has paused the VM, such as a full file system.
+    fn has_disk_error(&self) -> BoxFuture<'_, bool>;
 
     /// What the VM does now. An error if that is not known within `limit`.
     fn look(&self, limit: Duration) -> Driven<'_, Seen>;
@@ -59,6 +78,19 @@ pub(super) trait Driver: Any + Debug + Send + Sync {
     /// How long QEMU may take to end after [`Driver::quit`].
     fn quit_limit(&self) -> Duration;
 
+    /// The error for a QEMU that has not quit, and that the agent may not kill.
+    fn not_ended(&self, name: String) -> VmError;
+
+    /// Whether an operator has ended QEMU in a way that no [`Event::Shutdown`] reports.
+    fn has_quit(&self) -> bool {
+        false
+    }
+
+    /// After QEMU's death, waits until it is known whether the guest has run.
+    fn finished(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// Checks that the VM can begin a migration; what runs its CPUs.
     fn check_source(&self) -> Driven<'_, Accelerator>;
 
@@ -71,31 +103,47 @@ pub(super) trait Driver: Any + Debug + Send + Sync {
     /// Cancels a migration whose session is gone, and waits for its end.
     fn end_migration(&self, limit: Duration) -> Driven<'_, ()>;
 
+    /// Has the guest release the host's devices that do not migrate. It gets them back if it stays.
+    fn release_devices<'a>(&'a self, vm: &'a Arc<Vm>) -> BoxFuture<'a, anyhow::Result<()>>;
+
+    /// Whether QEMU can open further connections to the agent, as multifd channels need.
+    fn opens_channels(&self, vm: &Vm) -> bool;
+
+    /// Ends a migration that is rolled back, if its session has not done that.
+    fn undo_departure(&self) -> Driven<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// The media that the VM may arrive without.
+    fn optional_media(&self) -> &[Source] {
+        &[]
+    }
+
     /// The VM as the session drives it that sends it.
-    fn leave(&self, way: Way) -> Result<Arc<dyn LeavingVm>, DriverError>;
+    fn leave(&self, setup: SessionSetup) -> Result<Arc<dyn LeavingVm>, DriverError>;
 
     /// The VM as the session drives it that receives it.
-    fn arrive(&self, way: Way) -> Result<Arc<dyn ArrivingVm>, DriverError>;
+    fn arrive(&self, setup: SessionSetup) -> Result<Arc<dyn ArrivingVm>, DriverError>;
 }
 
 /// What the agent knows of a VM whose session begins.
 #[derive(Debug)]
-pub(super) struct Way {
+pub(crate) struct SessionSetup {
     /// For its stream, in its folder; none if its QEMU cannot reach that.
-    pub(super) socket: Option<StreamSocket>,
+    pub(crate) socket: Option<StreamSocket>,
     /// QEMU's output, in its folder.
-    pub(super) log: std::path::PathBuf,
+    pub(crate) log: PathBuf,
     /// Its guest is shut down for the move.
-    pub(super) is_off: bool,
+    pub(crate) is_off: bool,
     /// It is paused, and stays so.
-    pub(super) is_paused: bool,
+    pub(crate) is_paused: bool,
     /// To be set before its guest is resumed.
-    pub(super) let_run: Arc<AtomicBool>,
+    pub(crate) let_run: Arc<AtomicBool>,
 }
 
 /// What has happened to a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Event {
+pub(crate) enum Event {
     /// Its QEMU shuts down, for a reason in QEMU's words: `guest-shutdown`.
     Shutdown(String),
     /// Its guest runs again, or was reset.
@@ -115,7 +163,7 @@ pub(super) fn of_qemu(qmp: Qmp) -> Arc<dyn Driver> {
 
 /// Before 10.0 a QEMU that has arrived paused crashes at the end of its next migration: its disks
 /// are inactive already. Nothing tells whether it has run since.
-pub(super) fn may_crash(version: QemuVersion, pid: Option<u32>) -> bool {
+pub(crate) fn may_crash(version: QemuVersion, pid: Option<u32>) -> bool {
     let command = pid.and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
     let has_arrived =
         |command: Vec<u8>| command.split(|byte| *byte == 0).any(|one| one == b"-incoming");

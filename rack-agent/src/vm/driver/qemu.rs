@@ -1,9 +1,11 @@
 //! The driver of QEMUs that the agent has started or was attached to.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
@@ -13,9 +15,10 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{Driven, Driver, Event, Way};
+use super::{Driven, Driver, Event, SessionSetup, may_crash};
 use crate::host::scope;
-use crate::vm::DriverError;
+use crate::vm::machine::OBSERVE_LIMIT;
+use crate::vm::{DriverError, Vm, VmError};
 
 /// One attempt to get a lost monitor back.
 const RECONNECT_LIMIT: Duration = Duration::from_secs(10);
@@ -40,12 +43,8 @@ impl QemuDriver {
         Self { qmp: Arc::new(Mutex::new(qmp)), rolls_back: Arc::default() }
     }
 
-    pub(in crate::vm) fn qmp(&self) -> Qmp {
-        self.qmp.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
     async fn reconnect(&self) -> Qmp {
-        let lost = self.qmp();
+        let lost = self.monitor();
         loop {
             sleep(RECONNECT_PAUSE).await;
             if let Ok(again) = Qmp::connect_within(lost.path(), RECONNECT_LIMIT).await {
@@ -60,12 +59,42 @@ impl QemuDriver {
 
 impl Driver for QemuDriver {
     fn version(&self) -> QemuVersion {
-        self.qmp().version()
+        self.monitor().version()
+    }
+
+    fn monitor(&self) -> Qmp {
+        self.qmp.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn description<'a>(&'a self, vm: &'a Vm) -> Driven<'a, String> {
+        Box::pin(async { Ok(vm.spec().text().to_owned()) })
+    }
+
+    fn group_socket<'a>(&'a self, vm: &'a Vm) -> Driven<'a, Option<PathBuf>> {
+        let has_port = vm.spec().has_group_port() && !vm.status().attached;
+        Box::pin(async move { Ok(has_port.then(|| vm.dir().group_socket())) })
+    }
+
+    fn moves_paused<'a>(&'a self, vm: &'a Vm) -> BoxFuture<'a, bool> {
+        Box::pin(async {
+            let qmp = self.monitor();
+            let pid = vm.process().map(|process| process.id().pid);
+            // A paused guest releases no device.
+            vm.spec().devices().is_empty()
+                && matches!(qmp.within(OBSERVE_LIMIT).run_state().await, Ok(RunState::Paused))
+                && !may_crash(qmp.version(), pid)
+        })
+    }
+
+    fn has_disk_error(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            matches!(self.monitor().within(OBSERVE_LIMIT).run_state().await, Ok(RunState::IoError))
+        })
     }
 
     fn look(&self, limit: Duration) -> Driven<'_, Seen> {
         Box::pin(async move {
-            let qmp = self.qmp().within(limit);
+            let qmp = self.monitor().within(limit);
             let rolls_back = || self.rolls_back.load(Ordering::SeqCst);
             let rolled_back = rolls_back();
             // In this order: a VM runs on a moment after its migration has failed.
@@ -82,7 +111,7 @@ impl Driver for QemuDriver {
     }
 
     fn events(&self) -> BoxStream<'static, Event> {
-        let begin = (self.clone(), Some(self.qmp().events()));
+        let begin = (self.clone(), Some(self.monitor().events()));
         let events = unfold(begin, async |(driver, events)| {
             let Some(mut events) = events else {
                 let events = driver.reconnect().await.events();
@@ -101,20 +130,20 @@ impl Driver for QemuDriver {
     }
 
     fn resume(&self) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.qmp().let_run().await?) })
+        Box::pin(async move { Ok(self.monitor().let_run().await?) })
     }
 
     fn stay_paused(&self) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.qmp().stay_paused().await?) })
+        Box::pin(async move { Ok(self.monitor().stay_paused().await?) })
     }
 
     fn announce(&self) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.qmp().announce_self().await?) })
+        Box::pin(async move { Ok(self.monitor().announce_self().await?) })
     }
 
     fn quit(&self, _has_moved: bool) -> Driven<'_, ()> {
         Box::pin(async move {
-            let qmp = self.qmp();
+            let qmp = self.monitor();
             qmp.within(QUIT_LIMIT).quit().await?;
             qmp.closed().await;
             Ok(())
@@ -125,13 +154,17 @@ impl Driver for QemuDriver {
         QUIT_LIMIT
     }
 
+    fn not_ended(&self, name: String) -> VmError {
+        VmError::NotOurs { name }
+    }
+
     fn check_source(&self) -> Driven<'_, Accelerator> {
-        Box::pin(async move { Ok(self.qmp().check_can_migrate().await?.accelerator) })
+        Box::pin(async move { Ok(self.monitor().check_can_migrate().await?.accelerator) })
     }
 
     fn settings(&self) -> Driven<'_, serde_json::Value> {
         Box::pin(async move {
-            let settings = self.qmp().within(SETTINGS_LIMIT).migration_settings().await?;
+            let settings = self.monitor().within(SETTINGS_LIMIT).migration_settings().await?;
             Ok(serde_json::to_value(settings)?)
         })
     }
@@ -139,24 +172,32 @@ impl Driver for QemuDriver {
     fn restore_settings(&self, settings: serde_json::Value) -> Driven<'_, ()> {
         Box::pin(async move {
             let settings = serde_json::from_value(settings)?;
-            Ok(self.qmp().within(SETTINGS_LIMIT).set_migration_settings(settings).await?)
+            Ok(self.monitor().within(SETTINGS_LIMIT).set_migration_settings(settings).await?)
         })
     }
 
     fn end_migration(&self, limit: Duration) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.qmp().end_migration(limit).await.map(drop)?) })
+        Box::pin(async move { Ok(self.monitor().end_migration(limit).await.map(drop)?) })
     }
 
-    fn leave(&self, way: Way) -> Result<Arc<dyn LeavingVm>, DriverError> {
-        let qemu = LeavingQemu::new(self.qmp(), way.socket).switched_off(way.is_off);
+    fn release_devices<'a>(&'a self, vm: &'a Arc<Vm>) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async { Ok(vm.unplug_devices().await?) })
+    }
+
+    fn opens_channels(&self, vm: &Vm) -> bool {
+        vm.reaches_agent()
+    }
+
+    fn leave(&self, setup: SessionSetup) -> Result<Arc<dyn LeavingVm>, DriverError> {
+        let qemu = LeavingQemu::new(self.monitor(), setup.socket).switched_off(setup.is_off);
         let qemu = qemu.on_channels(scope::for_keepers);
-        Ok(Arc::new(qemu.paused(way.is_paused).reporting(self.rolls_back.clone())))
+        Ok(Arc::new(qemu.paused(setup.is_paused).reporting(self.rolls_back.clone())))
     }
 
-    fn arrive(&self, way: Way) -> Result<Arc<dyn ArrivingVm>, DriverError> {
-        let Way { socket, log, is_off, is_paused, let_run } = way;
+    fn arrive(&self, setup: SessionSetup) -> Result<Arc<dyn ArrivingVm>, DriverError> {
+        let SessionSetup { socket, log, is_off, is_paused, let_run } = setup;
         let socket = socket.ok_or("its QEMU listens at no socket of the agent")?;
-        Ok(Arc::new(ArrivingQemu { qmp: self.qmp(), socket, log, let_run, is_off, is_paused }))
+        Ok(Arc::new(ArrivingQemu { qmp: self.monitor(), socket, log, let_run, is_off, is_paused }))
     }
 }
 

@@ -149,11 +149,11 @@ impl Vm {
 
     /// Has the VM release its devices: its guest does while it runs, or shuts down before. Cancel
     /// safe: what is released comes back when the VM stays.
-    pub async fn release_devices(self: &Arc<Self>) -> Result<(), VmError> {
+    pub(in crate::vm) async fn unplug_devices(self: &Arc<Self>) -> Result<(), VmError> {
         if self.spec().devices().iter().all(|device| device.migrates) {
             return Ok(());
         }
-        let Some(qmp) = self.qmp() else { return Ok(()) };
+        let qmp = self.monitor();
         let _alone = self.begin_release().await;
         let status = self.status();
         let given = Given::of(&status, self.spec()).detached();
@@ -210,7 +210,8 @@ impl Vm {
 
     /// Kinds of the devices that its QEMU lacks; none if that does not answer.
     pub async fn lacks_devices(&self) -> String {
-        let (Some(qmp), status) = (self.qmp(), self.status()) else { return String::new() };
+        let qmp = self.monitor();
+        let status = self.status();
         let present = Given::of(&status, self.spec()).present(&qmp).await;
         let lacking = |present: &Vec<String>| {
             let all = (0..status.devices.len()).map(id);
@@ -244,15 +245,14 @@ impl Vm {
         if !self.spec().moves_off() {
             return;
         }
-        let (vm, number) =
-            (Arc::downgrade(self), self.shut_downs.fetch_add(1, Ordering::SeqCst) + 1);
+        let vm = Arc::downgrade(self);
+        let number = self.shut_downs.fetch_add(1, Ordering::SeqCst) + 1;
         tokio::spawn(async move {
             sleep(LATE_LIMIT).await;
             // A later move has its own time.
             let is_last = |vm: &Arc<Vm>| vm.shut_downs.load(Ordering::SeqCst) == number;
             if let Some(vm) = vm.upgrade().filter(|vm| vm.is_settled() && is_last(vm))
-                && let Some(qmp) = vm.qmp()
-                && let Err(error) = qmp.outlives_guest(false).await
+                && let Err(error) = vm.monitor().outlives_guest(false).await
                 && !vm.is_dead()
             {
                 warn!(vm = vm.name(), %error, "its QEMU will not end when its guest powers off");
@@ -263,7 +263,10 @@ impl Vm {
     /// Plugs in the devices of a VM that was shut down for its move and is about to boot. One that
     /// runs on gets them afterwards.
     pub async fn ready_to_boot(&self) -> Result<(), VmError> {
-        let Some(qmp) = self.qmp().filter(|_| self.spec().moves_off()) else { return Ok(()) };
+        if !self.spec().moves_off() {
+            return Ok(());
+        }
+        let qmp = self.monitor();
         if !is_off(self.spec(), &qmp.run_state().await.of_vm(self.name())?) {
             return Ok(());
         }
@@ -281,9 +284,9 @@ impl Vm {
 
     /// Gives the VM the devices that it lacks, if it belongs here and takes part in no migration;
     /// one that was shut down for them boots. Tries until that is done. For domains
-    /// `domains::functions` does.
+    /// `libvirt::functions` does.
     pub(in crate::vm) fn complete(self: &Arc<Self>) {
-        if self.spec().devices().is_empty() || self.qmp().is_none() {
+        if self.status().devices.is_empty() {
             return;
         }
         let vm = Arc::downgrade(self);
@@ -310,7 +313,8 @@ impl Vm {
     }
 
     async fn complete_now(&self) -> Result<(), DriverError> {
-        let (Some(qmp), status) = (self.qmp(), self.status()) else { return Ok(()) };
+        let qmp = self.monitor();
+        let status = self.status();
         let given = Given::of(&status, self.spec());
         let state = qmp.run_state().await?;
         if state.is_migration() && !qmp.migration_status().await?.status().is_failure() {

@@ -9,11 +9,11 @@ use tokio::task::spawn_blocking;
 use crate::metrics;
 use crate::spec::VmSpec;
 use crate::vm::error::Named;
-use crate::vm::{QemuProcess, Status, VmError};
+use crate::vm::{QemuProcess, VmError};
 
 /// The memory of one VM.
 #[derive(Debug, Default)]
-pub(in crate::vm) struct Memory(Mutex<Option<Arc<GuestMemory>>>);
+pub(crate) struct Memory(Mutex<Option<Arc<GuestMemory>>>);
 
 impl Memory {
     /// A memfd that the agent has given to QEMU.
@@ -27,16 +27,15 @@ impl Memory {
 
     /// The memory of a QEMU that has set up its machine. A VM whose memory the agent cannot reach
     /// runs and moves all the same.
-    pub(in crate::vm) async fn find(
+    pub(crate) async fn find(
         spec: &VmSpec,
-        status: &Status,
+        memfd: Option<&str>,
         process: Option<&QemuProcess>,
     ) -> Result<Self, VmError> {
         let Some(process) = process else { return Ok(Self::default()) };
-        let (pid, bytes) = (process.id().pid, spec.memory_bytes());
-        // Earlier agents have noted the memfds of domains, too, which QEMU may have mapped
-        // privately.
-        if let Some(memfd) = status.memfd.as_ref().filter(|_| !spec.is_domain()) {
+        let pid = process.id().pid;
+        let bytes = spec.memory_bytes();
+        if let Some(memfd) = memfd {
             let file = MemoryFile::open_of_process(pid, memfd, bytes).of_vm(spec.name())?;
             return Ok(Self::new(file.into()));
         }

@@ -3,11 +3,10 @@
 pub(super) mod devices;
 mod files;
 mod lost;
-pub(super) mod memory;
+pub(crate) mod memory;
 pub(super) mod paused;
 pub(super) mod saved_settings;
 
-use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -29,8 +28,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use super::driver::libvirt::{DomainDriver, uuid};
-use super::driver::{Driver, Event, QemuDriver, Way};
+use super::driver::{Driver, Event, SessionSetup};
 use super::error::Named;
 use super::state_dir::note;
 use super::{
@@ -117,24 +115,24 @@ pub struct Vm {
 }
 
 /// What a [`Vm`] is made of.
-pub(super) struct Parts {
-    pub(super) spec: VmSpec,
-    pub(super) dir: VmDir,
-    pub(super) machine: String,
-    pub(super) process: Option<QemuProcess>,
-    pub(super) driver: Arc<dyn Driver>,
-    pub(super) memory: Memory,
-    pub(super) status: Status,
+pub(crate) struct Parts {
+    pub(crate) spec: VmSpec,
+    pub(crate) dir: VmDir,
+    pub(crate) machine: String,
+    pub(crate) process: Option<QemuProcess>,
+    pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) memory: Memory,
+    pub(crate) status: Status,
     /// What its QEMU was last seen to do.
-    pub(super) state: VmState,
+    pub(crate) state: VmState,
     /// It may have been let run already.
-    pub(super) let_run: bool,
+    pub(crate) let_run: bool,
     /// Raised with every change worth a report.
-    pub(super) changes: watch::Sender<u64>,
+    pub(crate) changes: watch::Sender<u64>,
 }
 
 impl Vm {
-    pub(super) fn new(parts: Parts) -> Arc<Self> {
+    pub(crate) fn new(parts: Parts) -> Arc<Self> {
         let vm = Arc::new(Self {
             spec: parts.spec,
             dir: parts.dir,
@@ -189,28 +187,20 @@ impl Vm {
         foreign_managers::refuse(self.name(), process.map(|process| process.id().pid))
     }
 
-    /// Its QEMU's monitor, unless libvirt has that. Not to be kept for long: a lost connection is
-    /// replaced by a new one here.
+    /// Its QEMU's monitor; using a domain's taints the domain. Not to be kept for long: a lost
+    /// connection is replaced by a new one here.
     #[must_use]
-    pub fn qmp(&self) -> Option<Qmp> {
-        (&*self.driver as &dyn Any).downcast_ref().map(QemuDriver::qmp)
-    }
-
-    /// The monitor for its checkpoints. That of a domain leads through libvirt.
-    pub(crate) fn monitor(&self) -> Option<Qmp> {
-        self.qmp().or_else(|| self.domain().map(DomainDriver::monitor))
+    pub fn monitor(&self) -> Qmp {
+        self.driver.monitor()
     }
 
     /// Its operator has ended its QEMU.
     pub(crate) fn has_quit(&self) -> bool {
-        self.shutdown_reason().as_deref() == Some("host-qmp-quit")
-            || self.domain().is_some_and(DomainDriver::has_quit)
+        self.shutdown_reason().as_deref() == Some("host-qmp-quit") || self.driver.has_quit()
     }
 
-    /// Its driver, if it is a domain.
-    #[must_use]
-    pub fn domain(&self) -> Option<&DomainDriver> {
-        (&*self.driver as &dyn Any).downcast_ref()
+    pub(crate) fn driver(&self) -> &dyn Driver {
+        &*self.driver
     }
 
     /// Checks that it can begin a migration; its QEMU's version, and what runs its CPUs.
@@ -233,17 +223,18 @@ impl Vm {
     /// The VM as the session drives it that sends it.
     pub fn leaving(&self) -> Result<Arc<dyn LeavingVm>, VmError> {
         let socket = self.reaches_agent().then(|| self.departure_socket());
-        self.driver.leave(self.way(socket)).of_vm(self.name())
+        self.driver.leave(self.session_setup(socket)).of_vm(self.name())
     }
 
     /// The VM as the session drives it that receives it.
     pub fn arriving(&self) -> Result<Arc<dyn ArrivingVm>, VmError> {
-        self.driver.arrive(self.way(Some(self.arrival_socket()))).of_vm(self.name())
+        self.driver.arrive(self.session_setup(Some(self.arrival_socket()))).of_vm(self.name())
     }
 
-    fn way(&self, socket: Option<StreamSocket>) -> Way {
-        let (is_off, is_paused) = (self.spec.moves_off(), self.stays_paused());
-        Way { socket, log: self.dir.log(), is_off, is_paused, let_run: self.let_run() }
+    fn session_setup(&self, socket: Option<StreamSocket>) -> SessionSetup {
+        let is_off = self.spec.moves_off();
+        let is_paused = self.stays_paused();
+        SessionSetup { socket, log: self.dir.log(), is_off, is_paused, let_run: self.let_run() }
     }
 
     /// Its QEMU answers within this time. Cancel safe.
@@ -253,14 +244,14 @@ impl Vm {
 
     /// Its QEMU can connect to sockets of this agent. One that others have started as another user
     /// passes no folder of it.
-    fn reaches_agent(&self) -> bool {
+    pub(super) fn reaches_agent(&self) -> bool {
         let same_user = |process: &QemuProcess| process.other_uid().is_none();
         !self.status().attached || self.process().is_some_and(same_user)
     }
 
     /// Its QEMU can send by multifd channels. Devices would put their state there, too.
     pub fn takes_channels(&self) -> bool {
-        (self.spec().is_domain() || self.reaches_agent()) && self.spec().migrating_devices() == 0
+        self.driver.opens_channels(self) && self.spec().migrating_devices() == 0
     }
 
     /// Returns what was noted before.
@@ -398,7 +389,8 @@ impl Vm {
     #[must_use]
     pub fn last_facts(&self) -> Facts {
         let state = if self.is_dead() { VmState::Dead } else { locked(&self.known).last() };
-        let (name, standing) = (self.name().to_owned(), self.status().standing);
+        let name = self.name().to_owned();
+        let standing = self.status().standing;
         Facts { name, standing, state, may_have_run: self.may_have_run() }
     }
 
@@ -437,14 +429,14 @@ impl Vm {
         let run_state = self.run_state().await;
         VmSummary {
             name: self.name().to_owned(),
-            uuid: self.domain().map(|driver| uuid(driver.domain())),
+            uuid: self.driver.uuid(),
             memory_bytes: self.spec.needed_bytes(),
             run_state,
             standing: self.status().standing,
             may_have_run: self.may_have_run(),
             powered_off: run_state == VmState::Dead && self.powered_off(),
             moves_paused: run_state == VmState::Paused
-                && self.domain().is_none()
+                && !self.spec.is_domain()
                 && self.moves_paused().await,
             qemu_version: self.driver.version().to_string(),
             machine: self.machine.clone(),
@@ -547,9 +539,7 @@ async fn watch_vm(
     match gone {
         Ok(()) => {
             Given::of(&vm.status(), vm.spec()).take_back().await;
-            if let Some(driver) = vm.domain() {
-                driver.finished().await;
-            }
+            vm.driver.finished().await;
             vm.mark_dead();
             vm.keep_powered_off().await;
         }

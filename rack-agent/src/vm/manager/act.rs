@@ -8,28 +8,15 @@ use rackferry_text::causes;
 use tracing::warn;
 
 use super::end::Ending;
-use super::{Inner, Taken};
+use super::table::Taken;
 use crate::vm::error::Named;
 use crate::vm::machine::paused;
-use crate::vm::{Vm, VmError, VmState};
+use crate::vm::{Supervisor, Vm, VmError, VmState};
 
-impl Inner {
-    pub(super) fn concerned(&self, act: &Act) -> Option<String> {
-        let table = self.table();
-        let concerned = |(name, entry): (&String, &super::Entry)| {
-            let standing = match (&entry.vm, &entry.left) {
-                (Some(vm), _) => vm.status().standing,
-                (None, Some(left)) => left.standing,
-                (None, None) => return None,
-            };
-            act.concerns(name, &standing).then(|| name.clone())
-        };
-        table.iter().find_map(concerned)
-    }
-
+impl Supervisor {
     pub(super) async fn act(&self, act: &Act) -> Result<bool, VmError> {
-        let Some(name) = self.concerned(act) else { return Ok(false) };
-        let Some((_busy, taken)) = self.take(&name).await? else { return Ok(false) };
+        let Some(name) = self.table.concerned(act) else { return Ok(false) };
+        let Some((_busy, taken)) = self.table.take(&name).await? else { return Ok(false) };
         let facts = match &taken {
             Taken::Vm(vm) if act.looks() => vm.facts().await,
             Taken::Vm(vm) => vm.last_facts(),
@@ -80,8 +67,7 @@ impl Inner {
                 let how = if step == Step::Quit { Ending::Moved } else { Ending::Killed };
                 self.end_process(vm, how).await?;
                 if definition::goes_with(step) {
-                    self.forget_owners(vm).await?;
-                    self.remove_definition(vm.spec(), step).await?;
+                    self.backend(vm.spec())?.clean_up(self, vm.name(), Some(vm), step).await?;
                 }
                 self.remove(vm.name()).await?;
             }

@@ -4,24 +4,22 @@ use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
 use rackferry_agent_core::adopt::{Adoption as Next, Guest, adoption};
-use rackferry_migrator::qmp::Qmp;
 use rackferry_text::causes;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::begin::arranged;
-use super::{Inner, process_behind};
+use super::backend::Connected;
 use crate::host::{devices, scope};
 use crate::spec::{SpecError, VmSpec};
-use crate::vm::driver::libvirt::identity;
-use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT, of_qemu};
+use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT};
 use crate::vm::error::{Named, blocking};
 use crate::vm::machine::devices::Given;
 use crate::vm::machine::memory::Memory;
 use crate::vm::machine::{Parts, paused, saved_settings};
 use crate::vm::state_dir::find_process;
 use crate::vm::{
-    LocalRole, QemuProcess, Status, Vm, VmDir, VmError, VmState, VmSummary, Writing, precedence,
+    LocalRole, QemuProcess, Status, Supervisor, Vm, VmDir, VmError, VmState, VmSummary, Writing,
+    identity, precedence,
 };
 
 /// What an agent found at its start.
@@ -50,14 +48,14 @@ enum Found {
     Dead(Status),
 }
 
-pub(super) async fn adopt_all(inner: &Arc<Inner>) -> Result<Adoption, VmError> {
+pub(super) async fn adopt_all(supervisor: &Arc<Supervisor>) -> Result<Adoption, VmError> {
     precedence::end_of_daemons();
-    let state = Arc::clone(&inner.state);
+    let state = Arc::clone(&supervisor.state);
     let dirs = blocking(move || state.all()).await?;
     let found = join_all(dirs.into_iter().map(|(name, dir)| {
-        let inner = Arc::clone(inner);
+        let supervisor = Arc::clone(supervisor);
         async move {
-            let found = adopt(&inner, &name, &dir).await;
+            let found = adopt(&supervisor, &name, &dir).await;
             (name, dir, found)
         }
     }))
@@ -67,26 +65,26 @@ pub(super) async fn adopt_all(inner: &Arc<Inner>) -> Result<Adoption, VmError> {
         match found {
             Ok(Found::Alive(vm)) => {
                 info!(vm = name, "VM adopted");
-                inner.insert(&name, vm.spec().needed_bytes(), Some(vm));
+                supervisor.table.insert(&name, vm.spec().needed_bytes(), Some(vm));
                 adoption.adopted.push(name);
             }
             Ok(Found::Dead(status)) => {
                 warn!(vm = name, log = dir.log_tail(), "QEMU died while no agent was running");
-                inner.insert_left(left(&name, &dir, VmState::Dead));
+                supervisor.insert_left(left(&name, &dir, VmState::Dead));
                 adoption.dead.push(DeadVm { name, status });
             }
             Err(error) => {
                 warn!(vm = name, error = %causes(&error), "VM cannot be adopted");
-                inner.insert_left(left(&name, &dir, VmState::Unknown));
-                tokio::spawn(look_again(Arc::downgrade(inner), name.clone(), dir));
+                supervisor.insert_left(left(&name, &dir, VmState::Unknown));
+                tokio::spawn(look_again(Arc::downgrade(supervisor), name.clone(), dir));
                 adoption.unreachable.push((name, error));
             }
         }
     }
     for DeadVm { name, status } in &adoption.dead {
         // Another VM may have its devices since.
-        let Ok(spec) = parse(&inner.state.vm(name)) else { continue };
-        let used = inner.used_devices();
+        let Ok(spec) = parse(&supervisor.state.vm(name)) else { continue };
+        let used = supervisor.table.used_devices();
         if !status.devices.iter().any(|device| used.contains(&devices::key(device))) {
             Given::of(status, &spec).take_back().await;
         }
@@ -120,30 +118,30 @@ fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {
 }
 
 /// Tries to adopt a VM until it is known whether it lives. Ends with the manager.
-async fn look_again(inner: Weak<Inner>, name: String, dir: VmDir) {
+async fn look_again(supervisor: Weak<Supervisor>, name: String, dir: VmDir) {
     loop {
         sleep(AGAIN).await;
-        let Some(inner) = inner.upgrade() else { return };
-        let found = adopt(&inner, &name, &dir).await;
-        if !inner.is_left(&name) {
+        let Some(supervisor) = supervisor.upgrade() else { return };
+        let found = adopt(&supervisor, &name, &dir).await;
+        if !supervisor.table.is_left(&name) {
             // It was ended meanwhile.
             return;
         }
         match found {
             Ok(Found::Alive(vm)) => {
                 info!(vm = name, "VM adopted at last");
-                return inner.insert(&name, vm.spec().needed_bytes(), Some(vm));
+                return supervisor.table.insert(&name, vm.spec().needed_bytes(), Some(vm));
             }
             Ok(Found::Dead(_)) => {
                 warn!(vm = name, log = dir.log_tail(), "QEMU died before it could be adopted");
-                return inner.insert_left(left(&name, &dir, VmState::Dead));
+                return supervisor.insert_left(left(&name, &dir, VmState::Dead));
             }
             Err(_) => {}
         }
     }
 }
 
-async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmError> {
+async fn adopt(supervisor: &Arc<Supervisor>, name: &str, dir: &VmDir) -> Result<Found, VmError> {
     let mut status = dir.read_status()?;
     let spec = parse(dir)?;
     let mut process = find_process(dir, &status)?;
@@ -154,12 +152,13 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
         scope::for_vm(name, process.id().pid).await;
     }
     let connected = tokio::select! {
-        connected = connect(inner, &spec, dir, &status) => connected?,
+        connected = async { supervisor.backend(&spec)?.adopt(&spec, dir, &status).await } => connected?,
         () = gone(process.as_ref()) => return Ok(Found::Dead(status)),
     };
-    let (driver, qmp) = connected;
-    if let (None, Some(qmp)) = (&process, &qmp) {
-        process = process_behind(qmp)?;
+    let Connected { driver, memfd } = connected;
+    let backend = supervisor.backend(&spec)?;
+    if process.is_none() {
+        process = backend.find_process(&*driver)?;
     }
     let id = process.as_ref().map(|process| process.id().clone());
     if let Some(id) = &id {
@@ -171,24 +170,19 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     if (&id, uid) != (&status.process, status.uid) {
         status.process = id;
         status.uid = uid;
-        let (dir, status) = (dir.clone(), status.clone());
+        let dir = dir.clone();
+        let status = status.clone();
         blocking(move || dir.write_status(&status)).await?;
     }
     let state = settle(&*driver, &spec, dir, &mut status).await?;
-    let memory = Memory::find(&spec, &status, process.as_ref()).await?;
+    let memory = Memory::find(&spec, memfd.as_deref(), process.as_ref()).await?;
     if matches!(state, VmState::Running | VmState::Paused) {
         let given = saved_settings::give_back(&*driver, name, dir).await;
         given.unwrap_or_else(|error| warn!(vm = name, %error, "migration settings not given back"));
     }
-    let (machine, spec) = match qmp {
-        // An agent of an earlier version has not written it down.
-        Some(qmp) if status.attached => {
-            (qmp.machine_type().await.of_vm(name)?, arranged(spec, &qmp).await)
-        }
-        Some(qmp) => (qmp.machine_type().await.of_vm(name)?, spec),
-        None => (spec.machine().to_owned(), spec),
-    };
-    let (dir, changes) = (dir.clone(), inner.changes.clone());
+    let (machine, spec) = backend.examine(&*driver, spec, &status).await?;
+    let dir = dir.clone();
+    let changes = supervisor.table.changes.clone();
     let let_run = true;
     let parts =
         Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
@@ -196,26 +190,6 @@ async fn adopt(inner: &Arc<Inner>, name: &str, dir: &VmDir) -> Result<Found, VmE
     vm.complete();
     vm.ends_with_guest_later();
     Ok(Found::Alive(vm))
-}
-
-/// Chooses the driver of a VM. Gives its QEMU's monitor, too, unless libvirt has that.
-async fn connect(
-    inner: &Inner,
-    spec: &VmSpec,
-    dir: &VmDir,
-    status: &Status,
-) -> Result<(Arc<dyn Driver>, Option<Qmp>), VmError> {
-    let name = spec.name();
-    if spec.is_domain() {
-        return Ok((inner.domain_driver(spec, dir).await?, None));
-    }
-    let socket = match spec.attach().filter(|_| status.attached) {
-        Some(attach) => attach.qmp.clone(),
-        None => dir.qmp_socket(),
-    };
-    let qmp = Qmp::connect_within(&socket, ANSWER_LIMIT).await.of_vm(name)?;
-    let qmp = if status.attached { qmp } else { qmp.naming(spec.fd_sets()) };
-    Ok((of_qemu(qmp.clone()), Some(qmp)))
 }
 
 fn parse(dir: &VmDir) -> Result<VmSpec, VmError> {
@@ -246,7 +220,8 @@ async fn settle(
             Next::LetRun => paused::go_on(driver, dir, &status.standing).await.of_vm(name)?,
             Next::Write(writing) => {
                 writing.apply(&mut status.standing);
-                let (dir, status) = (dir.clone(), status.clone());
+                let dir = dir.clone();
+                let status = status.clone();
                 match blocking(move || dir.write_status(&status)).await {
                     // A full disk must not hide a VM that runs where it belongs.
                     Err(error) if writing == Writing::Unmarked => {

@@ -12,7 +12,8 @@ use tracing::{info, warn};
 
 use super::confine::Hold;
 use super::descriptors::Opened;
-use super::{Inner, process_behind, used_devices};
+use super::process_behind;
+use super::table::used_devices;
 use crate::host::scope;
 use crate::host::user::User;
 use crate::metrics;
@@ -23,19 +24,20 @@ use crate::vm::machine::memory::Memory;
 use crate::vm::machine::{Parts, saved_settings};
 use crate::vm::state_dir::at;
 use crate::vm::{
-    QemuProcess, Role, Start, Status, Vm, VmDir, VmError, VmState, driver, foreign_managers,
+    QemuProcess, Role, Start, Status, Supervisor, Vm, VmDir, VmError, VmState, driver,
+    foreign_managers,
 };
 
 /// A QEMU that was started answers within this.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-impl Inner {
+impl Supervisor {
     /// Takes memory and devices for a VM whose name nothing has but what is left of a dead one.
     /// Gives the devices. A VM that `runs` here already has its memory, also on a host that
     /// overcommits.
-    pub(super) fn reserve(&self, spec: &VmSpec, runs: bool) -> Result<Vec<String>, VmError> {
+    pub(crate) fn reserve(&self, spec: &VmSpec, runs: bool) -> Result<Vec<String>, VmError> {
         // Under one lock: two VMs that come together must not both take what is free for one.
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let free = self.free_bytes(&table);
         let used = used_devices(&table);
         let entry = table.entry(spec.name().to_owned()).or_default();
@@ -47,8 +49,7 @@ impl Inner {
         if needed > free && !runs {
             return Err(VmError::NoMemory { name: spec.name().to_owned(), needed, free });
         }
-        // libvirt chooses those of a domain.
-        let own = spec.devices().iter().filter(|_| !spec.is_domain());
+        let own = self.backend(spec)?.host_devices(spec).iter();
         let kinds = own.map(|device| device.kind.get_ref().as_str());
         let devices = self.config.devices.choose(kinds, &used);
         let named = |source| VmError::Device { name: spec.name().to_owned(), source };
@@ -61,21 +62,21 @@ impl Inner {
     /// If it does not come, that is left as it was.
     pub(super) async fn add(&self, spec: VmSpec, status: Status) -> Result<Arc<Vm>, VmError> {
         let name = spec.name().to_owned();
-        let busy = self.busy(&name).await;
+        let busy = self.table.busy(&name).await;
         let added = self.add_taken(spec, status).await;
         if added.is_err() {
-            self.forget_unused(&name, busy);
+            self.table.forget_unused(&name, busy);
         }
         added
     }
 
-    /// See [`Inner::add`]. Called with the name taken.
+    /// See [`Supervisor::add`]. Called with the name taken.
     async fn add_taken(&self, spec: VmSpec, mut status: Status) -> Result<Arc<Vm>, VmError> {
         let name = spec.name().to_owned();
-        let found = self.get(&name);
+        let found = self.table.get(&name);
         let facts = match &found {
             Some(vm) => Some(vm.facts().await),
-            None => self.left(&name).as_ref().map(super::left::facts),
+            None => self.table.left(&name).as_ref().map(super::left::facts),
         };
         // It is its owner's still: what another host has of it stays older.
         if let (Some(facts), None) = (&facts, status.standing.mark) {
@@ -104,35 +105,23 @@ impl Inner {
         if let Some(dead) = found {
             self.insert_left(dead.summary().await);
         }
+        let backend = self.backend(&spec)?;
         status.devices = self.reserve(&spec, status.attached)?;
         let bytes = spec.needed_bytes();
-        let comes = Box::pin(self.bring(spec, status, confined));
+        let comes = backend.launch(self, spec, status, confined);
         let come = if replaces { self.replace(&name, comes).await } else { comes.await };
         match &come {
             Ok(vm) => {
-                self.insert(&name, bytes, Some(Arc::clone(vm)));
+                self.table.insert(&name, bytes, Some(Arc::clone(vm)));
                 info!(vm = name, "VM added");
             }
-            Err(_) => self.vacate(&name),
+            Err(_) => self.table.vacate(&name),
         }
         come
     }
 
-    async fn bring(
-        &self,
-        spec: VmSpec,
-        status: Status,
-        confined: bool,
-    ) -> Result<Arc<Vm>, VmError> {
-        match status.attached {
-            true if spec.is_domain() => self.take_domain(spec, status).await,
-            true => self.attach(spec, status).await,
-            false => self.boot(spec, status, confined).await,
-        }
-    }
-
     /// Makes the folder and starts QEMU in it; both are gone again if anything fails.
-    async fn boot(
+    pub(super) async fn boot(
         &self,
         spec: VmSpec,
         mut status: Status,
@@ -174,7 +163,8 @@ impl Inner {
         let process =
             started.insert(self.spawn(dir, &spec, file.as_deref(), incoming, hold).await?);
         status.process = Some(process.id().clone());
-        let (dir_, status_) = (dir.clone(), status.clone());
+        let dir_ = dir.clone();
+        let status_ = status.clone();
         blocking(move || dir_.write_status(&status_)).await?;
         scope::for_vm(&name, process.id().pid).await;
         let qmp = tokio::select! {
@@ -192,11 +182,12 @@ impl Inner {
         };
         let machine = qmp.machine_type().await.of_vm(&name)?;
         let spec = pinned(spec, &machine, incoming);
-        let (dir_, text) = (dir.clone(), spec.text().to_owned());
+        let dir_ = dir.clone();
+        let text = spec.text().to_owned();
         blocking(move || dir_.write_spec(&text)).await?;
         let memory = match &file {
             Some(file) => Memory::of(file.clone()),
-            None => Memory::find(&spec, &status, Some(process)).await?,
+            None => Memory::find(&spec, status.memfd.as_deref(), Some(process)).await?,
         };
         if incoming {
             if let Some((file, how)) = file.zip(self.config.preallocate) {
@@ -212,8 +203,9 @@ impl Inner {
             qmp.cont().await.of_vm(&name)?;
         }
         let dir = dir.clone();
-        let (process, driver) = (started.take(), driver::of_qemu(qmp));
-        let changes = self.changes.clone();
+        let process = started.take();
+        let driver = driver::of_qemu(qmp);
+        let changes = self.table.changes.clone();
         let state = if incoming { VmState::Incoming } else { VmState::Running };
         let let_run = !incoming;
         let parts =
@@ -260,7 +252,11 @@ impl Inner {
     }
 
     /// Takes over a VM that was started outside of Rackferry.
-    async fn attach(&self, spec: VmSpec, mut status: Status) -> Result<Arc<Vm>, VmError> {
+    pub(super) async fn attach(
+        &self,
+        spec: VmSpec,
+        mut status: Status,
+    ) -> Result<Arc<Vm>, VmError> {
         let name = spec.name().to_owned();
         let Some(attach) = spec.attach() else { return Err(VmError::NoAttach { name }) };
         let connected = Qmp::connect(&attach.qmp).await;
@@ -274,22 +270,26 @@ impl Inner {
         let process = process_behind(&qmp)?;
         status.process = process.as_ref().map(|process| process.id().clone());
         let spec = arranged(pinned(spec, &machine, false), &qmp).await;
-        let memory = Memory::find(&spec, &status, process.as_ref()).await?;
+        let memory = Memory::find(&spec, status.memfd.as_deref(), process.as_ref()).await?;
         let dir = self.create_dir(&spec, &status).await?;
-        let (driver, changes) = (driver::of_qemu(qmp), self.changes.clone());
-        let (state, let_run) = (VmState::Running, true);
+        let driver = driver::of_qemu(qmp);
+        let changes = self.table.changes.clone();
+        let state = VmState::Running;
+        let let_run = true;
         let parts =
             Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
         Ok(Vm::new(parts))
     }
 
-    pub(super) async fn create_dir(
+    pub(crate) async fn create_dir(
         &self,
         spec: &VmSpec,
         status: &Status,
     ) -> Result<VmDir, VmError> {
-        let (state, status) = (Arc::clone(&self.state), status.clone());
-        let (name, text) = (spec.name().to_owned(), spec.text().to_owned());
+        let state = Arc::clone(&self.state);
+        let status = status.clone();
+        let name = spec.name().to_owned();
+        let text = spec.text().to_owned();
         blocking(move || state.create(&name, &text, &status)).await
     }
 }

@@ -4,12 +4,11 @@ use std::collections::HashSet;
 
 use tracing::warn;
 
-use super::Inner;
 use crate::host::user::User;
 use crate::policy::Breach;
 use crate::spec::VmSpec;
-use crate::vm::VmError;
 use crate::vm::error::blocking;
+use crate::vm::{Supervisor, VmError};
 
 /// How a QEMU is held.
 #[derive(Clone, Copy, Debug)]
@@ -20,11 +19,11 @@ pub(super) struct Hold {
     pub(super) sandbox: bool,
 }
 
-impl Inner {
+impl Supervisor {
     /// Asks the host's policy; true if the VM's QEMU is to be confined. Where the host has no
     /// policy, a spec may have what it names: it gets a warning, and a QEMU that has to reach for
     /// it by itself runs with the agent's rights, as it did before there were policies.
-    pub(super) async fn is_confined(&self, spec: &VmSpec) -> Result<bool, VmError> {
+    pub(crate) async fn is_confined(&self, spec: &VmSpec) -> Result<bool, VmError> {
         let name = || spec.name().to_owned();
         let breaches = self.breaches(spec).await;
         let breaches = breaches.map_err(|unseen| VmError::Unseen { name: name(), unseen })?;
@@ -53,7 +52,7 @@ impl Inner {
         // Those of other agents, too, and of QEMUs whose folder is lost.
         let living = blocking(move || Ok(range.living())).await?;
         let name = spec.name();
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let taken: HashSet<u32> = table.values().filter_map(|entry| entry.uid).collect();
         let taken = |uid| living.contains(&uid) || taken.contains(&uid);
         let uid = range.pick(&(self.state.installation(), name), taken);

@@ -10,11 +10,11 @@ use rackferry_agent_core::{Remains, Writing, remains};
 use tracing::info;
 
 use super::end::may_destroy;
-use super::{Inner, Taken, VmManager};
+use super::table::Taken;
 use crate::vm::error::blocking;
 use crate::vm::machine::saved_settings;
 use crate::vm::state_dir::{at, write_durably};
-use crate::vm::{ProcessId, Status, Vm, VmError, VmState, VmSummary};
+use crate::vm::{ProcessId, Status, Supervisor, Vm, VmError, VmManager, VmState, VmSummary};
 
 /// Names of domains that are left alone, in the state directory.
 const FOLDER: &str = "detached";
@@ -30,12 +30,12 @@ impl VmManager {
     /// settings back.
     pub async fn detach(&self, name: &str) -> Result<(), VmError> {
         let name = name.to_owned();
-        self.detached(async move |inner| inner.detach(&name).await).await
+        self.detached(async move |supervisor| supervisor.detach(&name).await).await
     }
 
     /// Has a domain that was detached managed again as soon as it is seen to run.
     pub async fn attach(&self, name: &str) -> Result<(), VmError> {
-        match self.inner.attach_again(name).await? {
+        match self.supervisor.attach_again(name).await? {
             true => Ok(()),
             false => Err(VmError::NotDetached { name: name.to_owned() }),
         }
@@ -44,18 +44,24 @@ impl VmManager {
     /// Domains that are left alone.
     #[must_use]
     pub fn left_alone(&self) -> Vec<String> {
-        let entries = fs::read_dir(self.inner.left_alone()).into_iter().flatten().flatten();
+        let entries = fs::read_dir(self.supervisor.left_alone()).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 }
 
-impl Inner {
+impl Supervisor {
     fn left_alone(&self) -> PathBuf {
         self.config.state_dir.join(FOLDER)
     }
 
+    pub(crate) async fn leave_alone(&self, name: &str) -> Result<(), VmError> {
+        let folder = self.left_alone();
+        let name = name.to_owned();
+        blocking(move || leave_alone(&folder, &name).map_err(at(&folder))).await
+    }
+
     /// Whether a domain was on the list of those that are left alone; it is not any more.
-    pub(super) async fn attach_again(&self, name: &str) -> Result<bool, VmError> {
+    pub(crate) async fn attach_again(&self, name: &str) -> Result<bool, VmError> {
         let path = self.left_alone().join(name);
         let remove = move || match fs::remove_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
@@ -65,7 +71,7 @@ impl Inner {
     }
 
     async fn detach(&self, name: &str) -> Result<(), VmError> {
-        let (_busy, vm) = match self.take(name).await? {
+        let (_busy, vm) = match self.table.take(name).await? {
             Some((busy, Taken::Vm(vm))) => (busy, vm),
             Some((_, Taken::Left(left))) if left.run_state != VmState::Dead => {
                 return Err(VmError::Unreachable { name: name.to_owned() });
@@ -83,10 +89,7 @@ impl Inner {
         }
         saved_settings::give_back(&*vm.driver, name, vm.dir()).await?;
         self.restore_definition(name).await;
-        if vm.domain().is_some() {
-            let (folder, name) = (self.left_alone(), name.to_owned());
-            blocking(move || leave_alone(&folder, &name).map_err(at(&folder))).await?;
-        }
+        self.backend(vm.spec())?.detach(self, name).await?;
         match remains(&facts, false) {
             Remains::Nothing => self.forget(name).await?,
             Remains::Word => self.leave_word(&vm).await?,
@@ -103,9 +106,11 @@ impl Inner {
         let process = ProcessId { pid: 0, start_time: 0, boot_id: String::new() };
         let mut status = Status { process: Some(process), ..vm.status() };
         Writing::Destroyed.apply(&mut status.standing);
-        let (dir, written) = (vm.dir().clone(), status.clone());
+        let dir = vm.dir().clone();
+        let written = status.clone();
         blocking(move || dir.write_status(&written)).await?;
-        let (run_state, standing) = (VmState::Dead, status.standing);
+        let run_state = VmState::Dead;
+        let standing = status.standing;
         self.insert_left(VmSummary { run_state, standing, ..summary });
         Ok(())
     }

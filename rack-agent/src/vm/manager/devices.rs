@@ -4,23 +4,22 @@
 use rackferry_libvirt::functions::Pool;
 use rackferry_model::control::Devices;
 
-use super::{Entry, VmManager};
+use super::table::Entry;
 use crate::host::devices::cards::Function;
 use crate::host::devices::{HostDevices, NoDevice};
 use crate::spec::VmSpec;
-use crate::vm::{Libvirt, Side};
+use crate::vm::{Side, Toolstack, VmManager};
 
 /// The functions that a domain needs, and whether it is on its way here.
 fn needs(entry: &Entry) -> Option<(Devices, bool)> {
+    // A VM with devices of the agent's settings has them from the start.
+    if !entry.devices.is_empty() {
+        return None;
+    }
     let (kinds, mark) = match (&entry.vm, &entry.left) {
-        (Some(vm), _) if vm.domain().is_some() => {
-            (vm.spec().device_kinds(), vm.status().standing.mark)
-        }
-        // Other VMs have the agent's devices from the start.
-        (None, Some(left)) if entry.devices.is_empty() => {
-            (left.devices.clone(), left.standing.mark)
-        }
-        _ => return None,
+        (Some(vm), _) => (vm.spec().device_kinds(), vm.status().standing.mark),
+        (None, Some(left)) => (left.devices.clone(), left.standing.mark),
+        (None, None) => return None,
     };
     Some((kinds, mark.is_some_and(|mark| mark.side == Side::Target)))
 }
@@ -29,7 +28,7 @@ impl VmManager {
     /// How many devices of each kind are free.
     #[must_use]
     pub fn free_devices(&self) -> Devices {
-        let mut free = self.devices().free(&self.inner.used_devices());
+        let mut free = self.devices().free(&self.supervisor.table.used_devices());
         free.extend(self.pools().into_iter().map(|(pool, free)| (pool.name, free)));
         free
     }
@@ -37,11 +36,11 @@ impl VmManager {
     /// libvirt's pools, and how many functions of each are free. libvirt counts neither those that
     /// are detached for a move nor those of domains that arrive.
     fn pools(&self) -> Vec<(Pool, u32)> {
-        let pools = self.libvirt().map(Libvirt::pools).unwrap_or_default();
+        let pools = self.supervisor.toolstack.as_deref().map(Toolstack::pools).unwrap_or_default();
         if pools.is_empty() {
             return Vec::new();
         }
-        let table = self.inner.table();
+        let table = self.supervisor.table.lock();
         let domains: Vec<_> =
             table.values().filter(|one| !one.is_dead()).filter_map(needs).collect();
         let with_free = |pool: Pool| {
@@ -60,7 +59,7 @@ impl VmManager {
     /// last ones stand for them.
     #[must_use]
     pub(crate) fn functions(&self) -> Vec<Function> {
-        let mut all = self.devices().functions(&self.inner.used_devices());
+        let mut all = self.devices().functions(&self.supervisor.table.used_devices());
         for (Pool { name, functions, .. }, free) in self.pools() {
             let each = functions.into_iter().rev().zip(0..);
             all.extend(each.map(|(address, n)| Function {
@@ -72,12 +71,14 @@ impl VmManager {
         all
     }
 
-    /// Why a VM could not have its devices now.
+    /// Why a VM could not have devices of the agent's settings now.
     pub fn lacks_devices(&self, spec: &VmSpec) -> Result<(), NoDevice> {
-        if !spec.is_domain() {
-            let kinds = spec.devices().iter().map(|device| device.kind.get_ref().as_str());
-            return self.devices().choose(kinds, &self.inner.used_devices()).map(drop);
-        }
+        let kinds = spec.devices().iter().map(|device| device.kind.get_ref().as_str());
+        self.devices().choose(kinds, &self.supervisor.table.used_devices()).map(drop)
+    }
+
+    /// Why a VM could not have functions of libvirt's pools now.
+    pub(crate) fn lacks_functions(&self, spec: &VmSpec) -> Result<(), NoDevice> {
         let pools = self.pools();
         for (kind, needed) in spec.device_kinds() {
             match pools.iter().find(|(pool, _)| pool.name == kind) {
@@ -94,6 +95,6 @@ impl VmManager {
     /// The devices of the agent's settings.
     #[must_use]
     pub fn devices(&self) -> &HostDevices {
-        &self.inner.config.devices
+        &self.supervisor.config.devices
     }
 }

@@ -50,14 +50,14 @@ impl Sizes {
 impl VmManager {
     /// These volumes go along with a domain.
     pub(crate) fn note_volumes(&self, vm: &str, paths: Vec<PathBuf>) {
-        let volumes = self.inner.disk_sizes.volumes.lock();
+        let volumes = self.supervisor.disk_sizes.volumes.lock();
         volumes.unwrap_or_else(PoisonError::into_inner).insert(vm.to_owned(), paths);
     }
 
     /// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than
     /// two calls into storage. Cancel safe.
     pub async fn copied_disk_bytes(&self, vms: &[VmSummary]) -> Vec<u64> {
-        let mut volumes = self.inner.disk_sizes.volumes_of(vms);
+        let mut volumes = self.supervisor.disk_sizes.volumes_of(vms);
         let of_vm = |vm: &VmSummary| {
             [along(self, &vm.spec_toml), volumes.remove(&vm.name).unwrap_or_default()].concat()
         };
@@ -66,27 +66,21 @@ impl VmManager {
             let taken = taken(self, &path).await;
             (path, taken)
         });
-        let known = self.inner.disk_sizes.renew(join_all(looks).await);
+        let known = self.supervisor.disk_sizes.renew(join_all(looks).await);
         disks.iter().map(|disks| disks.iter().filter_map(|path| known.get(path)).sum()).collect()
     }
 }
 
 /// Nothing of shared storage below a local folder.
 async fn taken(vms: &VmManager, path: &Path) -> Result<u64, StorageError> {
-    match vms.libvirt() {
-        Some(libvirt) if libvirt.is_own(vms.storage(), path).await? => {
-            vms.storage().taken(path).await
-        }
-        _ => Ok(0),
-    }
+    if vms.is_own_disk(path).await? { vms.storage().taken(path).await } else { Ok(0) }
 }
 
 /// Disks of a spec that may go along with their domain.
 fn along(vms: &VmManager, spec: &str) -> Vec<PathBuf> {
-    let local = vms.libvirt().filter(|libvirt| !libvirt.local_disks().is_empty());
-    let Some((libvirt, spec)) = local.zip(VmSpec::parse(spec).ok()) else { return Vec::new() };
+    let Ok(spec) = VmSpec::parse(spec) else { return Vec::new() };
     let needs = spec.needs();
-    let disks = needs.disks.iter().filter(|path| spec.is_domain() && libvirt.is_local(path));
+    let disks = needs.disks.iter().filter(|path| vms.may_copy(&spec, path));
     disks.map(|path| path.to_path_buf()).collect()
 }
 

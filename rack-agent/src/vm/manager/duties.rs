@@ -6,8 +6,7 @@ use std::path::Path;
 
 use super::kept;
 use super::replicas::{self, read_notes, unless_missing};
-use crate::vm::driver::libvirt::definitions;
-use crate::vm::state_dir::{at, find_process};
+use crate::vm::state_dir::{DEFINITIONS, at, find_process};
 use crate::vm::{StateDir, VmError};
 
 /// A line for each duty, with the way to end it.
@@ -24,7 +23,7 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
             found.push(format!("{vm} runs here: migrate it, or rackferry-agent vm destroy {vm}"));
         }
     }
-    let held = state_dir.join(definitions::FOLDER);
+    let held = state_dir.join(DEFINITIONS);
     for entry in unless_missing(fs::read_dir(&held)).map_err(at(&held))?.into_iter().flatten() {
         let file = entry.map_err(at(&held))?.file_name();
         found.extend(file.to_string_lossy().strip_suffix(".json").map(migrates));

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use rackferry_text::causes;
 
-use super::{Inner, VmManager};
 use crate::metrics;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
+use crate::vm::{Supervisor, VmManager};
 
 const FOLDER: &str = "elsewhere";
 /// Stands for all VMs.
@@ -23,30 +23,31 @@ impl VmManager {
     pub fn is_elsewhere(&self, name: &str) -> bool {
         [name, ALL]
             .iter()
-            .any(|name| self.inner.elsewhere().join(name).try_exists().unwrap_or(true))
+            .any(|name| self.supervisor.elsewhere().join(name).try_exists().unwrap_or(true))
     }
 
     /// Notes whether the coordinator refuses this host. Any VM of a host that was declared dead may
     /// have been restarted elsewhere.
     pub async fn note_refused(&self, is_refused: bool) {
-        self.inner.set_elsewhere(ALL, is_refused).await;
+        self.supervisor.set_elsewhere(ALL, is_refused).await;
     }
 
     /// Notes that the coordinator has named another owner.
     pub async fn note_elsewhere(&self, name: &str) {
-        self.inner.set_elsewhere(name, true).await;
+        self.supervisor.set_elsewhere(name, true).await;
     }
 }
 
-impl Inner {
+impl Supervisor {
     fn elsewhere(&self) -> PathBuf {
         self.config.state_dir.join(FOLDER)
     }
 
     /// A failure is only reported: a full disk must not keep a migration from ending.
     pub(super) async fn set_elsewhere(&self, name: &str, is_elsewhere: bool) {
-        let (state, folder, file) =
-            (self.config.state_dir.clone(), self.elsewhere(), name.to_owned());
+        let state = self.config.state_dir.clone();
+        let folder = self.elsewhere();
+        let file = name.to_owned();
         let write = move || {
             let path = folder.join(&file);
             if path.try_exists().map_err(at(&path))? == is_elsewhere {

@@ -14,11 +14,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes, unless_missing};
-use super::{Inner, VmManager};
 use crate::metrics;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
-use crate::vm::{MigrationId, VmError};
+use crate::vm::{MigrationId, Supervisor, VmError, VmManager};
 
 pub(super) const FOLDER: &str = "kept";
 /// Appended to the names of outdated images. They differ, because a replaced primary may have the
@@ -50,7 +49,7 @@ impl ImageMark {
 impl VmManager {
     /// The copy that this pair, or a later one, has left.
     pub(crate) fn kept_copy(&self, name: &str, pair: MigrationId) -> Result<ReplicaNote> {
-        let note = read_note(&self.inner.kept_path(name)?)?;
+        let note = read_note(&self.supervisor.kept_path(name)?)?;
         // Earlier agents have not flushed their backups, and have noted no marks.
         let is_usable = |it: &ReplicaNote| it.session >= pair && it.marks.len() == it.images.len();
         note.filter(is_usable).context("its agent has no record of a usable copy")
@@ -72,9 +71,9 @@ impl VmManager {
                 }
                 Ok(renameat_with(folder, aside, folder, file, RenameFlags::NOREPLACE)?)
             };
-            self.inner.in_folder(name, path, rename).await?;
+            self.supervisor.in_folder(name, path, rename).await?;
         }
-        self.inner.complete_checkpoint(name, note).await
+        self.supervisor.complete_checkpoint(name, note).await
     }
 
     /// Undoes [`VmManager::bring_back`] for a VM that has not started. Not cancel safe.
@@ -88,13 +87,13 @@ impl VmManager {
                 }
                 Ok(())
             };
-            self.inner.in_folder(name, path, rename).await?;
+            self.supervisor.in_folder(name, path, rename).await?;
         }
         Ok(())
     }
 }
 
-impl Inner {
+impl Supervisor {
     fn kept_path(&self, name: &str) -> Result<PathBuf, VmError> {
         let note = self.replica_path(name);
         let file = note.as_deref().and_then(Path::file_name);
@@ -123,7 +122,8 @@ impl Inner {
         if !is_whole {
             return self.remove_replica_note(name).await;
         }
-        let (from, to) = (self.replica_path(name).unwrap_or_default(), self.kept_path(name)?);
+        let from = self.replica_path(name).unwrap_or_default();
+        let to = self.kept_path(name)?;
         let state = self.config.state_dir.clone();
         let keep = move || {
             let folder = state.join(FOLDER);
@@ -286,7 +286,8 @@ mod tests {
     #[tokio::test]
     async fn a_copy_replaces_neither_that_of_another_vm_nor_a_folder() {
         let host = Host::new().await;
-        let (db, web) = (host.keep("db").await, host.keep("web").await);
+        let db = host.keep("db").await;
+        let web = host.keep("web").await;
         host.assert_comes_back("db", &db).await;
         host.assert_comes_back("web", &web).await;
 

@@ -3,30 +3,21 @@
 
 use rackferry_agent_core::{Facts, Step, Writing, definition};
 
-use super::{Inner, VmState, VmSummary};
 use crate::spec::VmSpec;
-use crate::vm::VmError;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::find_process;
+use crate::vm::{Supervisor, VmError, VmState, VmSummary};
 
 /// What is known of it.
-pub(super) fn facts(left: &VmSummary) -> Facts {
-    let (name, standing) = (left.name.clone(), left.standing);
+pub(crate) fn facts(left: &VmSummary) -> Facts {
+    let name = left.name.clone();
+    let standing = left.standing;
     Facts { name, standing, state: left.run_state, may_have_run: left.may_have_run }
 }
 
-impl Inner {
-    pub(super) fn left(&self, name: &str) -> Option<VmSummary> {
-        self.table().get(name)?.left.clone()
-    }
-
-    /// An earlier agent has left a VM of this name, and nothing has become of it yet.
-    pub(super) fn is_left(&self, name: &str) -> bool {
-        self.left(name).is_some()
-    }
-
+impl Supervisor {
     /// Keeps the name of a VM that is left, and the memory of one whose QEMU may run.
-    pub(super) fn insert_left(&self, left: VmSummary) {
+    pub(crate) fn insert_left(&self, left: VmSummary) {
         let devices = match left.run_state {
             VmState::Dead => Vec::new(),
             _ => self
@@ -35,7 +26,7 @@ impl Inner {
                 .read_status()
                 .map_or_else(|_| Vec::new(), |status| status.devices),
         };
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let entry = table.entry(left.name.clone()).or_default();
         entry.reserved = match left.run_state {
             VmState::Dead => 0,
@@ -44,7 +35,7 @@ impl Inner {
         };
         (entry.vm, entry.uid, entry.left, entry.devices) = (None, None, Some(left), devices);
         drop(table);
-        self.changed();
+        self.table.changed();
     }
 
     /// Ends the QEMU of a VM, if it has one that does not answer. Called with the name taken.
@@ -67,10 +58,10 @@ impl Inner {
     }
 
     /// Removes the folder of a dead VM, and its name. Called with the name taken.
-    pub(super) async fn forget(&self, name: &str) -> Result<(), VmError> {
+    pub(crate) async fn forget(&self, name: &str) -> Result<(), VmError> {
         self.remove_dir(name).await?;
-        self.table().remove(name);
-        self.changed();
+        self.table.lock().remove(name);
+        self.table.changed();
         Ok(())
     }
 
@@ -82,7 +73,7 @@ impl Inner {
                 if let Ok(spec) = VmSpec::parse(&left.spec_toml)
                     && definition::goes_with(step)
                 {
-                    self.remove_definition(&spec, step).await?;
+                    self.backend(&spec)?.clean_up(self, spec.name(), None, step).await?;
                 }
                 self.forget(&left.name).await
             }
@@ -101,10 +92,10 @@ impl Inner {
             Ok(status.standing)
         };
         let standing = blocking(write).await?;
-        if let Some(left) = self.table().get_mut(name).and_then(|entry| entry.left.as_mut()) {
+        if let Some(left) = self.table.lock().get_mut(name).and_then(|entry| entry.left.as_mut()) {
             left.standing = standing;
         }
-        self.changed();
+        self.table.changed();
         Ok(())
     }
 }

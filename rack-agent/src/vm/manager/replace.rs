@@ -6,12 +6,11 @@ use std::sync::Arc;
 use rackferry_text::causes;
 use tracing::warn;
 
-use super::Inner;
 use crate::spec::VmSpec;
 use crate::vm::error::blocking;
-use crate::vm::{StateDir, Vm, VmError};
+use crate::vm::{StateDir, Supervisor, Vm, VmError};
 
-impl Inner {
+impl Supervisor {
     /// Has a VM come in place of a dead one. Called with the name taken.
     pub(super) async fn replace(
         &self,
@@ -31,13 +30,13 @@ impl Inner {
     }
 
     /// Whether a dead VM was this agent's own QEMU although its spec has an `[attach]`: others had
-    /// started the VM where it came from, and their monitor is not here. Never so with a domain:
-    /// libvirt starts its QEMU.
+    /// started the VM where it came from, and their monitor is not here.
     pub(super) async fn came_from_attached(&self, spec: &VmSpec) -> bool {
-        if spec.is_domain() {
+        if spec.attach().is_none() {
             return false;
         }
-        let (dir, attach) = (self.state.vm(spec.name()), spec.attach().cloned());
+        let dir = self.state.vm(spec.name());
+        let attach = spec.attach().cloned();
         let look = move || {
             let kept = VmSpec::parse(&dir.read_spec()?);
             let same = kept.is_ok_and(|kept| kept.attach() == attach.as_ref());

@@ -15,14 +15,12 @@ use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use serde::{Deserialize, Serialize};
 
 use super::kept::ImageMark;
-use super::{Inner, VmManager};
 use crate::host::storage::blank;
 use crate::metrics;
 use crate::spec::{Disk, DiskFormat};
-use crate::vm::driver::libvirt::images;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
-use crate::vm::{MigrationId, VmError, VmState};
+use crate::vm::{MigrationId, Supervisor, VmError, VmManager, VmState, copies};
 
 pub(super) const FOLDER: &str = "replicas";
 const NOTE: &str = ".json";
@@ -68,15 +66,15 @@ pub(crate) struct NotedDomain {
 impl VmManager {
     /// The notes that an earlier agent has left.
     pub(crate) fn replica_notes(&self) -> Result<Vec<(String, ReplicaNote)>, VmError> {
-        read_notes(&self.inner.replicas())
+        read_notes(&self.supervisor.replicas())
     }
 
     pub(crate) fn replica_note(&self, name: &str) -> Result<Option<ReplicaNote>, VmError> {
-        self.inner.replica_note(name)
+        self.supervisor.replica_note(name)
     }
 
     pub(crate) fn is_paired(&self, name: &str) -> bool {
-        self.inner.is_paired(name)
+        self.supervisor.is_paired(name)
     }
 
     /// Changes a note durably. Cancel safe: once polled it is carried out, before later calls.
@@ -85,19 +83,20 @@ impl VmManager {
         name: &str,
         change: impl FnOnce(&mut Option<ReplicaNote>),
     ) -> Result<(), VmError> {
-        let busy = self.inner.busy(name).await;
+        let busy = self.supervisor.table.busy(name).await;
         let old = self.replica_note(name)?;
-        let (name, mut new) = (name.to_owned(), old.clone());
+        let name = name.to_owned();
+        let mut new = old.clone();
         change(&mut new);
-        self.detached(async move |inner| {
+        self.detached(async move |supervisor| {
             let saved = match new {
                 _ if new == old => Ok(()),
-                Some(note) => inner.write_replica_note(&name, note).await,
-                None => inner.remove_replica_note(&name).await,
+                Some(note) => supervisor.write_replica_note(&name, note).await,
+                None => supervisor.remove_replica_note(&name).await,
             };
-            inner.forget_unused(&name, busy);
+            supervisor.table.forget_unused(&name, busy);
             // A dead domain is let go when its pair has ended.
-            inner.changed();
+            supervisor.table.changed();
             saved
         })
         .await
@@ -120,7 +119,7 @@ impl VmManager {
             }
             made
         };
-        self.inner.in_folder(name, &disk.path, create).await?;
+        self.supervisor.in_folder(name, &disk.path, create).await?;
         let add = |note: &mut Option<ReplicaNote>| {
             note.iter_mut().for_each(|note| note.images.push(disk.path.clone()))
         };
@@ -145,7 +144,7 @@ impl VmManager {
             let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
             open(folder, journal.file_name().unwrap_or_default().as_ref(), flags)
         };
-        let journal = self.inner.in_folder(name, &last.path, create).await?;
+        let journal = self.supervisor.in_folder(name, &last.path, create).await?;
         let mut images = Vec::new();
         for image in disks {
             let file = self.open_image(name, &image.path).await?;
@@ -155,15 +154,16 @@ impl VmManager {
     }
 
     pub(crate) async fn open_image(&self, name: &str, path: &Path) -> Result<fs::File, VmError> {
-        let (policy, whole) = (self.inner.config.policy.clone(), path.to_owned());
+        let policy = self.supervisor.config.policy.clone();
+        let whole = path.to_owned();
         let open = move |_: &fs::File, _: &Path| policy.open(&whole, OFlags::RDONLY, Mode::empty());
-        self.inner.in_folder(name, path, open).await
+        self.supervisor.in_folder(name, path, open).await
     }
 
     /// From now on the images of a copy hold whole disks, and are never deleted. Cancel safe.
     pub(crate) async fn note_complete(&self, name: &str) -> Result<(), VmError> {
-        let dir = self.inner.state.vm(name);
-        images::keep(&dir).map_err(at(dir.path()))?;
+        let dir = self.supervisor.state.vm(name);
+        copies::keep(&dir).map_err(at(dir.path()))?;
         let mut marks = Vec::new();
         for path in self.replica_note(name)?.into_iter().flat_map(|note| note.images) {
             let about = self.open_image(name, &path).await?.metadata().map_err(at(&path))?;
@@ -183,64 +183,67 @@ impl VmManager {
         name: &str,
         session: MigrationId,
     ) -> Result<(), VmError> {
-        let inner = &self.inner;
-        let taken = inner.take(name).await?;
-        let Some(note) = inner.replica_note(name)?.filter(|note| note.session == session) else {
+        let supervisor = &self.supervisor;
+        let taken = supervisor.table.take(name).await?;
+        let Some(note) = supervisor.replica_note(name)?.filter(|note| note.session == session)
+        else {
             return Ok(());
         };
-        if note.is_backup && inner.standing(name).is_some_and(|it| !it.is_backup()) {
+        if note.is_backup && supervisor.table.standing(name).is_some_and(|it| !it.is_backup()) {
             // It has become the VM.
-            return inner.remove_replica_note(name).await;
+            return supervisor.remove_replica_note(name).await;
         }
-        inner.set_elsewhere(name, true).await;
+        supervisor.set_elsewhere(name, true).await;
         if note.is_complete {
-            let dir = inner.state.vm(name);
-            images::keep(&dir).map_err(at(dir.path()))?;
+            let dir = supervisor.state.vm(name);
+            copies::keep(&dir).map_err(at(dir.path()))?;
         }
         match &taken {
-            Some((_, taken)) => inner.step_of(taken, Step::Kill).await?,
-            None => inner.withdraw_definition(name).await?,
+            Some((_, taken)) => supervisor.step_of(taken, Step::Kill).await?,
+            None => supervisor.withdraw_definition(name).await?,
         }
         if note.is_complete {
-            return inner.keep(name, &note).await;
+            return supervisor.keep(name, &note).await;
         }
-        inner.remove_journal(name, &note).await?;
+        supervisor.remove_journal(name, &note).await?;
         for path in &note.images {
             let remove = |folder: &fs::File, file: &Path| {
                 let removed = unlinkat(folder, file, AtFlags::empty());
                 unless_missing(removed.map_err(Into::into)).map(drop)
             };
-            inner.in_folder(name, path, remove).await?;
+            supervisor.in_folder(name, path, remove).await?;
         }
-        inner.remove_replica_note(name).await
+        supervisor.remove_replica_note(name).await
     }
 
     /// Makes a loaded backup the VM, also if it has died since. May be repeated. Not cancel safe.
     pub(crate) async fn run_backup(&self, name: &str, generation: u64) -> Result<(), VmError> {
-        let inner = &self.inner;
-        if let Some((_busy, taken)) = inner.take(name).await?
+        let supervisor = &self.supervisor;
+        if let Some((_busy, taken)) = supervisor.table.take(name).await?
             && let Some(vm) = self.summary(name).await.filter(|vm| vm.standing.is_backup())
         {
             // A redo would undo the guest's writes. Only a copy that is set aside gets one.
-            if let Some(note) = inner.replica_note(name)?
-                && let Err(error) = inner.remove_journal(name, &note).await
+            if let Some(note) = supervisor.replica_note(name)?
+                && let Err(error) = supervisor.remove_journal(name, &note).await
             {
                 metrics::fallback("journal_stays", name, rackferry_text::causes(&error));
             }
             if vm.run_state != VmState::Dead {
-                inner.step_of(&taken, Step::Cont).await?;
-                inner.step_of(&taken, Step::Announce).await?;
+                supervisor.step_of(&taken, Step::Cont).await?;
+                supervisor.step_of(&taken, Step::Announce).await?;
             }
-            inner.step_of(&taken, Step::Write(Writing::Owned(generation))).await?;
+            supervisor.step_of(&taken, Step::Write(Writing::Owned(generation))).await?;
         }
-        inner.set_elsewhere(name, false).await;
-        inner.remove_replica_note(name).await?;
-        self.restore_definitions().await;
+        supervisor.set_elsewhere(name, false).await;
+        supervisor.remove_replica_note(name).await?;
+        if let Some(toolstack) = &supervisor.toolstack {
+            toolstack.restore_definitions(supervisor).await;
+        }
         Ok(())
     }
 }
 
-impl Inner {
+impl Supervisor {
     fn replicas(&self) -> PathBuf {
         self.config.state_dir.join(FOLDER)
     }
@@ -264,8 +267,9 @@ impl Inner {
         name: &str,
         note: ReplicaNote,
     ) -> Result<(), VmError> {
-        let (state, folder, name) =
-            (self.config.state_dir.clone(), self.replicas(), format!("{name}{NOTE}"));
+        let state = self.config.state_dir.clone();
+        let folder = self.replicas();
+        let name = format!("{name}{NOTE}");
         blocking(move || {
             fs::create_dir_all(&folder).map_err(at(&folder))?;
             let text = serde_json::to_vec(&note).map_err(|error| at(&folder)(error.into()))?;

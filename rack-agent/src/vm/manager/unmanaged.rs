@@ -14,11 +14,10 @@ use rackferry_proto::convert::STRANGERS_NAMED;
 use tokio::sync::{Mutex, watch};
 use uuid::Uuid;
 
-use super::VmManager;
 use crate::spec::{is_of, is_of_an_agent};
-use crate::vm::driver::libvirt::identity::{uuid, vm_name};
+use crate::vm::identity::{uuid, vm_name};
 use crate::vm::process::Stat;
-use crate::vm::{VmDir, foreign_managers};
+use crate::vm::{VmDir, VmManager, foreign_managers};
 
 /// How long what was seen holds: a look goes through all processes of the host, and takes some 4 µs
 /// for each.
@@ -65,10 +64,10 @@ pub struct Managed {
 impl VmManager {
     /// QEMUs that this agent does not manage, and domains that are shut off. Cancel safe.
     pub async fn unmanaged(&self) -> Strangers {
-        let running = self.inner.unmanaged.look(self.inner.managed()).await;
-        let off = self.inner.unmanaged.off.borrow();
+        let running = self.supervisor.unmanaged.look(self.supervisor.managed()).await;
+        let off = self.supervisor.unmanaged.off.borrow();
         let mut all = report(&running, off.as_ref().unwrap_or(&BTreeMap::new()));
-        all.moves_definitions = self.libvirt().is_some();
+        all.moves_definitions = self.supervisor.toolstack.is_some();
         all.domains_unknown = all.moves_definitions && off.is_none();
         all
     }
@@ -76,9 +75,9 @@ impl VmManager {
     /// These domains are shut off now.
     pub(crate) fn see_domains_off(&self, domains: &[Domain]) {
         let now = Some(domains.iter().map(|one| (vm_name(one), uuid(one))).collect());
-        if self.inner.unmanaged.off.send_replace(now.clone()) != now {
+        if self.supervisor.unmanaged.off.send_replace(now.clone()) != now {
             // An evacuation may wait for it.
-            self.inner.changed();
+            self.supervisor.table.changed();
         }
     }
 }
@@ -158,8 +157,10 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<UnmanagedQemu> {
         } else {
             stat.parent != agent && !runs_no_guest(&arguments)
         };
-        let (pid, manager) = (one.pid, foreign_managers::of_command(&command));
-        let (uuid, is_contained) = (value(&arguments, "uuid"), one.network != own);
+        let pid = one.pid;
+        let manager = foreign_managers::of_command(&command);
+        let uuid = value(&arguments, "uuid");
+        let is_contained = one.network != own;
         let name = name(pid, &arguments);
         let name = as_vm(&name, uuid.as_deref().filter(|_| manager.is_none())).unwrap_or(name);
         strange.then_some(UnmanagedQemu { name, manager, uuid, is_contained, pid })
@@ -192,7 +193,8 @@ fn uptime(proc: &Path) -> u64 {
 impl Managed {
     fn has(&self, arguments: &[&[u8]]) -> bool {
         let is_in = |dir: &VmDir| {
-            let (log, monitor) = (dir.log(), dir.qmp_socket());
+            let log = dir.log();
+            let monitor = dir.qmp_socket();
             arguments.iter().any(|argument| is_of(argument, &log, &monitor))
         };
         self.folders.iter().any(is_in)

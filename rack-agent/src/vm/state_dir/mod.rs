@@ -4,7 +4,7 @@
 
 mod aside;
 mod installation;
-pub(super) mod note;
+pub(crate) mod note;
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -21,6 +21,9 @@ use tracing::warn;
 use super::{ProcessId, QemuProcess, VmError};
 use crate::spec::{VmSpec, is_of};
 use installation::Installation;
+
+/// The folder of the definitions that migrations hold.
+pub(crate) const DEFINITIONS: &str = "definitions";
 
 /// Longest path of a unix socket.
 const SOCKET_PATH_MAX: usize = 107;
@@ -51,6 +54,21 @@ pub struct Status {
     /// Devices of this host that it was given, as QEMU takes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<String>,
+}
+
+impl Status {
+    /// The status of a VM whose process is not known yet.
+    pub(crate) fn new(standing: LocalRole, attached: bool) -> Self {
+        Self {
+            standing,
+            process: None,
+            memfd: None,
+            attached,
+            uid: None,
+            powered_off: false,
+            devices: Vec::new(),
+        }
+    }
 }
 
 /// The state directory, locked against other agents.
@@ -313,14 +331,14 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Removes a file, if there is one.
-pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
 }
 
-pub(super) fn sync_dir(dir: &Path) -> Result<(), VmError> {
+pub(crate) fn sync_dir(dir: &Path) -> Result<(), VmError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))
 }
 
@@ -330,7 +348,8 @@ pub(super) fn find_process(dir: &VmDir, status: &Status) -> Result<Option<QemuPr
         Some(id) => QemuProcess::find(id),
         None if status.attached => Ok(None),
         None => {
-            let (log, monitor) = (dir.log(), dir.qmp_socket());
+            let log = dir.log();
+            let monitor = dir.qmp_socket();
             QemuProcess::with_argument(|argument| is_of(argument, &log, &monitor))
         }
     }

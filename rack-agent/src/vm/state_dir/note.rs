@@ -51,7 +51,7 @@ pub fn holds(dir: &VmDir) -> bool {
 }
 
 /// Notes that the stream of a paused domain is sent.
-pub(in crate::vm) async fn send(dir: &VmDir) -> anyhow::Result<()> {
+pub(crate) async fn send(dir: &VmDir) -> anyhow::Result<()> {
     let dir = dir.clone();
     let write = move || {
         let migration = migration(&dir.read_status()?.standing).unwrap_or_default();
@@ -61,12 +61,12 @@ pub(in crate::vm) async fn send(dir: &VmDir) -> anyhow::Result<()> {
 }
 
 /// Its migration is taken back.
-pub(in crate::vm) fn unsend(dir: &VmDir) -> io::Result<()> {
+pub(crate) fn unsend(dir: &VmDir) -> io::Result<()> {
     remove_if_there(&dir.path().join(SENT))
 }
 
 /// Whether the stream of the migration that a paused domain takes part in is sent.
-pub(in crate::vm) fn is_sent(dir: &VmDir, standing: &LocalRole) -> bool {
+pub(crate) fn is_sent(dir: &VmDir, standing: &LocalRole) -> bool {
     let noted = || fs::read_to_string(dir.path().join(SENT)).ok();
     migration(standing).is_some_and(|migration| noted() == Some(migration))
 }

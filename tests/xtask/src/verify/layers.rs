@@ -9,7 +9,8 @@ use anyhow::Result;
 const LAYERS: [(&str, &str); 2] = [
     (
         "rack-agent/src",
-        "metrics host spec policy vm rack config migration assess protection recovery carrier daemon",
+        "metrics host spec policy vm peer rack config migration protection recovery \
+         carrier libvirt assess daemon",
     ),
     (
         "coordinator/fleet/src",

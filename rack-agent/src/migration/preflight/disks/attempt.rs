@@ -11,41 +11,37 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::{FutureExt, join_all};
 use prost::Message;
-use rackferry_migrator::conn::{self, ConnError, Framed, Peer};
+use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_migrator::source::LastLook;
-use rackferry_migrator_protocol::frame::{FrameError, Hello, Kind, Role};
+use rackferry_migrator_protocol::frame::{FrameError, Kind, Role};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode, Severity};
-use tokio::time::timeout;
 use tracing::info;
 
 use super::judge::{self, Verdict};
-use super::{add_digest, describe_all, is_nameless, list, nameless, of_spec};
+use super::{add_digest, describe_all, is_nameless, nameless, not_open, of_spec};
 use crate::host::storage::open_files::FileKey;
 use crate::host::storage::{READ_WITHIN, Storage};
 use crate::metrics;
-use crate::migration::awaited::Awaited;
-use crate::migration::preflight::{blocks, files};
+use crate::migration::preflight::{Preflight, blocks, files};
+use crate::peer::{Address, Call, CallError, Purpose};
 use crate::rack::Peers;
-use crate::vm::domains::copied::{Survey, not_open};
-use crate::vm::driver::libvirt::DomainDriver;
-use crate::vm::{MigrationId, Vm, VmManager, is_made};
+use crate::vm::copies::is_made;
+use crate::vm::{MigrationId, Vm, VmManager};
 
-/// The version of `rackferry-pages` from which agents compare disks.
-const SINCE: usize = 4;
 /// An agent answers within this, unless it has to read images.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Makes sure that the target of an attempt has the VM's disks. Returns what checks that they are
 /// still in place. Cancel safe.
 pub async fn compare_disks(
-    vms: &VmManager,
+    preflight: &Preflight,
     peers: &Peers,
     id: MigrationId,
     vm: &Vm,
-    target: (&str, &str),
+    target: Address<'_>,
 ) -> Result<LastLook> {
-    let survey = Survey::of(vms, vm).await?;
-    let disks = list(vms.storage(), vm, survey.as_ref()).await?;
+    let vms = &preflight.vms;
+    let disks = preflight.backends.of(vm.spec()).list_disks(vms, vm).await?;
     let last_look = last_look(vms.storage().clone(), &disks).await?;
     compare(vms, peers, id, vm, target, disks).await?;
     Ok(last_look)
@@ -87,12 +83,9 @@ pub async fn compare_read_only(
     peers: &Peers,
     id: MigrationId,
     vm: &Vm,
-    backup: (&str, &str),
+    backup: Address<'_>,
 ) -> Result<()> {
-    if vm.domain().is_some() {
-        return compare_disks(vms, peers, id, vm, backup).await.map(drop);
-    }
-    let mut images = of_spec(vm.spec());
+    let mut images = of_spec(vm.spec()).concat();
     images.retain(|image| image.usage == DiskUsage::Read);
     let disks = describe_all(vms.storage(), Some(vm), images).await?;
     compare(vms, peers, id, vm, backup, disks).await
@@ -103,33 +96,36 @@ async fn compare(
     peers: &Peers,
     id: MigrationId,
     vm: &Vm,
-    (addr, host): (&str, &str),
+    to: Address<'_>,
     disks: Vec<v1::DiskPlace>,
 ) -> Result<()> {
+    let host = to.host;
     let paused = vm.stays_paused();
     let resumes = || format!("it is paused, and the agent of {host} would resume it: update that");
     if disks.is_empty() && !paused {
         return Ok(());
     }
     let role = Role::Compare { migration_id: id.to_string() };
-    let hello = Hello { host_id: peers.rack().context("not welcomed")?.own_host, role };
     let failed = || format!("its disks were not compared with those of {host}");
-    let called = conn::dial_if_known(addr, host, &hello, peers.tls(), SINCE).await;
-    let Some(mut framed) = called.with_context(failed)? else {
-        ensure!(!paused, resumes());
-        may_go_uncompared(&disks, host)?;
-        metrics::fallback("disks_not_compared", vm.name(), format!("the agent of {host} is older"));
-        return Ok(());
+    let mut call = match peers.call(to, role).await {
+        Err(CallError::TooOld) => {
+            ensure!(!paused, resumes());
+            may_go_uncompared(&disks, host)?;
+            let why = format!("the agent of {host} is older");
+            metrics::fallback("disks_not_compared", vm.name(), why);
+            return Ok(());
+        }
+        call => call.with_context(failed)?,
     };
     let unproved = disks.iter().find(|disk| is_nameless(disk)).map(nameless);
-    let answer = ask(&mut framed, (disks, paused), ANSWERED_WITHIN).await.with_context(failed)?;
+    let answer = ask(&mut call, disks, paused, ANSWERED_WITHIN).await.with_context(failed)?;
     ensure!(answer.paused == paused, resumes());
     let mut open = accepted(answer, host)?;
     if !open.is_empty() {
         info!(%id, images = open.len(), "the contents of images are compared");
         let digests = join_all(open.iter_mut().map(|disk| add_digest(vms.storage(), disk))).await;
         digests.into_iter().collect::<Result<()>>()?;
-        let answer = ask(&mut framed, (open, paused), READ_WITHIN + ANSWERED_WITHIN).await;
+        let answer = ask(&mut call, open, paused, READ_WITHIN + ANSWERED_WITHIN).await;
         let open = accepted(answer.with_context(failed)?, host)?;
         ensure!(open.is_empty(), "{}: it has not read them in time", failed());
     }
@@ -150,21 +146,14 @@ fn may_go_uncompared(disks: &[v1::DiskPlace], host: &str) -> Result<()> {
 }
 
 async fn ask(
-    (reader, writer): &mut Framed,
-    (disks, paused): (Vec<v1::DiskPlace>, bool),
+    call: &mut Call,
+    disks: Vec<v1::DiskPlace>,
+    paused: bool,
     limit: Duration,
 ) -> Result<v1::CheckReport> {
     let question = v1::CheckTarget { disks: disks.clone(), paused, ..Default::default() };
-    let mut answer = Vec::new();
-    let asked = async {
-        writer.send(Kind::Compare, &[&question.encode_to_vec()]).await?;
-        reader.next(&mut answer).await
-    };
-    let answer = match timeout(limit, asked).await.context("it does not answer")?? {
-        Kind::Compare => v1::CheckReport::decode(&answer[..])?,
-        Kind::Abort => bail!("{}", String::from_utf8_lossy(&answer)),
-        got => return Err(FrameError::Unexpected { got }.into()),
-    };
+    let answer = call.ask(Kind::Compare, &question.encode_to_vec(), limit).await?;
+    let answer = v1::CheckReport::decode(&answer[..])?;
     // Else it could have the digest of any file of this host.
     ensure!(answer.disks.iter().all(|disk| disks.contains(disk)), "it asks for other images");
     Ok(answer)
@@ -181,37 +170,32 @@ fn accepted(answer: v1::CheckReport, host: &str) -> Result<Vec<v1::DiskPlace>> {
 /// Answers the source of a VM that is expected.
 pub async fn answer(
     vms: &VmManager,
-    awaited: &Awaited,
+    peers: &Peers,
     id: MigrationId,
     peer: &Peer,
-    (mut reader, mut writer): Framed,
-    own_host: u32,
-) -> Result<(), ConnError> {
+    framed: Framed,
+) -> Result<(), CallError> {
     // Also a caller that is not expected is greeted: without TLS it would take a hang-up for an
     // earlier agent's.
-    conn::accept(&mut writer, own_host).await?;
-    let (mut payload, mut open) = (Vec::new(), Vec::<PathBuf>::new());
+    let mut call = peers.accept(framed).await?;
+    let mut open = Vec::<PathBuf>::new();
     for limit in [ANSWERED_WITHIN, READ_WITHIN + ANSWERED_WITHIN] {
         // Both hosts read their images at the same time. What fails here fails again in the
         // verdict.
         let read = join_all(open.iter().map(|path| vms.storage().digest(path)));
-        let (got, _) = tokio::join!(timeout(limit, reader.next(&mut payload)), read);
-        let got = got.unwrap_or(Err(ConnError::Closed))?;
-        let question = v1::CheckTarget::decode(&payload[..]).ok().filter(|_| got == Kind::Compare);
-        let question = question.ok_or(FrameError::Unexpected { got })?;
-        // Each VM that is prepared may open a lane, and does so later.
-        let vm = awaited.awaited(id, peer).and_then(|name| vms.get(&name).ok());
-        let Some(vm) = vm else {
-            writer.send(Kind::Abort, &[b"it does not expect the VM"]).await?;
-            return Ok(());
+        let (payload, _) = tokio::join!(call.receive(Kind::Compare, limit), read);
+        let question = v1::CheckTarget::decode(&payload?[..]);
+        let question = question.map_err(|_| FrameError::Unexpected { got: Kind::Compare })?;
+        let name = peers.expected().get(Purpose::Setup, id, peer);
+        let Some(vm) = name.and_then(|name| vms.get(&name).ok()) else {
+            return call.refuse("it does not expect the VM").await;
         };
         let verdicts = join_all(question.disks.iter().map(|disk| verdict(vms, &vm, disk))).await;
         let mut report = v1::CheckReport { paused: question.paused, ..Default::default() };
         if question.paused
             && let Err(error) = vm.note_paused().await
         {
-            writer.send(Kind::Abort, &[error.to_string().as_bytes()]).await?;
-            return Ok(());
+            return call.refuse(&error.to_string()).await;
         }
         open.clear();
         for (disk, verdict) in question.disks.into_iter().zip(verdicts) {
@@ -226,7 +210,7 @@ pub async fn answer(
                 }
             }
         }
-        writer.send(Kind::Compare, &[&report.encode_to_vec()]).await?;
+        call.send(Kind::Compare, &report.encode_to_vec()).await?;
         if open.is_empty() || report.findings.iter().any(|one| one.severity() != Severity::Warns) {
             break;
         }
@@ -237,7 +221,7 @@ pub async fn answer(
 /// In the place of a disk that is copied there must be the file that was made for it.
 async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
     if disk.usage() != DiskUsage::Copied {
-        let optional = vm.domain().map(DomainDriver::optional_media).unwrap_or_default();
+        let optional = vm.driver().optional_media();
         return judge::verdict(vms, disk, optional, READ_WITHIN).await;
     }
     let path = match judge::locate(vms, disk).await {
@@ -276,10 +260,12 @@ mod tests {
     #[tokio::test]
     async fn a_disk_that_is_replaced_during_the_copy_is_found() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, copy) = (folder.path().join("a.img"), folder.path().join("copy"));
+        let path = folder.path().join("a.img");
+        let copy = folder.path().join("copy");
         for usage in [DiskUsage::Written, DiskUsage::Copied] {
             std::fs::write(&path, "").unwrap();
-            let (name, usage) = (path.display().to_string(), usage.into());
+            let name = path.display().to_string();
+            let usage = usage.into();
             let disks = [v1::DiskPlace { path: name, usage, ..Default::default() }];
             let LastLook(look) = last_look(Storage::default(), &disks).await.unwrap();
             std::fs::write(&path, "more").unwrap();

@@ -5,18 +5,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use rackferry_libvirt::disks::{PoolError, Source, Startup, Volume};
+use rackferry_libvirt::disks::{Source, Volume};
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
 use tokio::time::timeout;
 
-use super::DIGESTS_WITHIN;
+use super::{DIGESTS_WITHIN, READ_OFF, READS_ON};
+use crate::host::storage::StorageError;
 use crate::host::storage::disk_identity::{self, Likeness};
-use crate::host::storage::{STORAGE_LIMIT, StorageError};
 use crate::migration::hooks::Hooks;
 use crate::migration::preflight::{Preflight, blocks, files, hook, local, not_allowed, warns};
 use crate::spec::VmSpec;
 use crate::vm::VmManager;
-use crate::vm::driver::libvirt::{self, optional_media};
 
 /// libvirt finds a volume within this.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
@@ -39,6 +38,7 @@ pub async fn findings(
     preflight: &Preflight,
     spec: &VmSpec,
     order: &v1::CheckTarget,
+    optional: &[Source],
     known: &[v1::Finding],
 ) -> Vec<v1::Finding> {
     let mut disks = order.disks.clone();
@@ -60,11 +60,12 @@ pub async fn findings(
         }
     }
     findings.extend(local::arrive(preflight, &copies).await);
-    let optional = optional_media(&order.domain_xml, Startup::Requisite);
+    let backend = preflight.backends.of(spec);
     let verdicts = others.into_iter().map(async |disk| {
-        let mut verdict = verdict(&preflight.vms, disk, &optional, DIGESTS_WITHIN).await;
+        let mut verdict = verdict(&preflight.vms, disk, optional, DIGESTS_WITHIN).await;
         if matches!(verdict, Verdict::Same | Verdict::Open(_))
-            && let Some(barred) = barred(&preflight.vms, disk, &order.domain_xml).await
+            && let Some(barred) =
+                backend.check_access(&preflight.vms, disk, &order.domain_xml).await
         {
             verdict = Verdict::Missing(barred);
         }
@@ -126,7 +127,7 @@ pub async fn verdict(
     let unread = |error| Verdict::Refused(files::out_of_reach(&path, &error));
     match disk_identity::likeness(&here, there) {
         Likeness::Same if disk_identity::is_read(there) => Verdict::Same,
-        Likeness::Same => match local::is_own(vms, &path).await {
+        Likeness::Same => match vms.is_own_disk(&path).await {
             Ok(true) => Verdict::Refused(local::is_shared(&path)),
             Ok(false) => Verdict::Same,
             Err(error) => unread(error),
@@ -151,25 +152,6 @@ fn left_out(medium: &v1::DiskPlace) -> Verdict {
     ))
 }
 
-/// Says so if the QEMU of the domain that `xml` describes could not open a disk that is here.
-pub async fn barred(vms: &VmManager, disk: &v1::DiskPlace, xml: &str) -> Option<v1::Finding> {
-    if xml.is_empty() || disk.detached {
-        return None;
-    }
-    let path = locate(vms, disk).await.ok()?;
-    let (xml, is_written) = (xml.to_owned(), !disk_identity::is_read(disk));
-    let open = move |path: &Path| libvirt::may_open(&xml, path, is_written);
-    match vms.storage().ask_within(STORAGE_LIMIT, &path, open).await.err()? {
-        StorageError::Failed(error) if error.kind() == ErrorKind::NotFound => None,
-        StorageError::Failed(error) => {
-            let fix =
-                "give QEMU's user access to it and its folders, with the same uid on all hosts";
-            Some(blocks(FindingCode::File, format!("{}: {error}", path.display()), fix))
-        }
-        silent => Some(files::out_of_reach(&path, &silent)),
-    }
-}
-
 /// Where a disk is on this host, or will be. The policy judges the paths that no spec has.
 pub async fn locate(vms: &VmManager, disk: &v1::DiskPlace) -> Result<PathBuf, Verdict> {
     let is_volume = !disk.pool.is_empty();
@@ -187,14 +169,7 @@ pub async fn locate(vms: &VmManager, disk: &v1::DiskPlace) -> Result<PathBuf, Ve
 
 async fn of_volume(vms: &VmManager, disk: &v1::DiskPlace) -> Result<PathBuf, Verdict> {
     let volume = Volume { pool: disk.pool.clone(), name: disk.volume.clone() };
-    let found = async {
-        let client = vms.libvirt()?.connect().await;
-        Some(match client {
-            Ok(client) if disk.usage() == DiskUsage::Copied => volume.new_path(&client).await,
-            Ok(client) => volume.path(&client).await,
-            Err(error) => Err(PoolError::Libvirt(volume.clone(), error)),
-        })
-    };
+    let found = vms.volume_path(&volume, disk.usage() == DiskUsage::Copied);
     let cause = match timeout(FOUND_WITHIN, found).await {
         Ok(Some(Ok(path))) => return Ok(path),
         Ok(Some(Err(error))) => error.to_string(),
@@ -237,4 +212,21 @@ fn differs(disk: &v1::DiskPlace, path: &Path) -> v1::Finding {
         ),
     };
     blocks(FindingCode::File, cause, fix)
+}
+
+/// What speaks against booting a VM from these disks.
+pub async fn for_boot(
+    vms: &VmManager,
+    all: &[v1::DiskPlace],
+    optional: &[Source],
+) -> Vec<v1::Finding> {
+    let verdicts = all.iter().map(|one| verdict(vms, one, optional, READ_OFF));
+    Vec::from_iter(join_all(verdicts).await.into_iter().filter_map(|verdict| match verdict {
+        Verdict::Same => None,
+        Verdict::Open(path) => {
+            let cause = format!("the contents of {} are not compared yet", path.display());
+            Some(blocks(FindingCode::File, cause, READS_ON))
+        }
+        Verdict::Missing(finding) | Verdict::Refused(finding) => Some(finding),
+    }))
 }

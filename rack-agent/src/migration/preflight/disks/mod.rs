@@ -12,18 +12,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result, bail};
 use futures::future::join_all;
-use rackferry_libvirt::disks::{Source, Startup};
+use rackferry_libvirt::disks::Source;
 use rackferry_libvirt::domain::Obstacle;
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
-use rackferry_text::unit::show_size;
 use tokio::time::timeout;
 
-use super::{blocks, listed, warns};
-use crate::host::storage::open_files::{Displaced, Named};
+use super::blocks;
+use crate::host::storage::open_files::{Displaced, Named, OpenFile};
 use crate::host::storage::{Storage, StorageError, disk_identity};
 use crate::spec::VmSpec;
-use crate::vm::domains::copied::{Located, Survey, not_open};
-use crate::vm::{CopiedDisk, Vm, VmManager};
+use crate::vm::{Vm, VmManager};
 
 /// A check waits so long for libvirt and storage to say what disks a VM has.
 const LISTED_WITHIN: Duration = Duration::from_secs(12);
@@ -38,20 +36,23 @@ const READ_AHEAD_MAX: u64 = 128 << 20;
 
 /// An image that a VM uses.
 #[derive(Clone, Debug)]
-struct Image {
-    source: Source,
-    path: PathBuf,
-    usage: DiskUsage,
-    is_detached: bool,
+pub struct Image {
+    pub source: Source,
+    pub path: PathBuf,
+    pub usage: DiskUsage,
+    pub is_detached: bool,
     /// Its header names its bases.
-    is_chained: bool,
+    pub is_chained: bool,
     /// Its header may name a data file.
-    is_qcow2: bool,
+    pub is_qcow2: bool,
     /// The VM's QEMU has it open, and that file counts.
-    is_open: bool,
+    pub is_open: bool,
     /// Its drive may be empty.
-    is_optional: bool,
+    pub is_optional: bool,
 }
+
+/// The image of a disk, and then the bases that the VM's definition names.
+pub type Chain = Vec<Image>;
 
 impl Image {
     fn at(path: PathBuf, usage: DiskUsage) -> Self {
@@ -69,58 +70,35 @@ impl Image {
     }
 
     /// A file that its header or its XML names.
-    fn part(&self, path: PathBuf, usage: DiskUsage) -> Self {
+    pub fn part(&self, path: PathBuf, usage: DiskUsage) -> Self {
         Self { is_detached: self.is_detached, is_open: self.is_open, ..Self::at(path, usage) }
     }
 }
 
-/// What speaks against the move of a VM's disks, and the list that targets compare. Also libvirt's
-/// names of the disks that would go along, whether they may or not.
-pub async fn leaves(
+/// What speaks against the move of a VM's disks, and the list that targets compare. `found` makes
+/// that list, with its first findings.
+pub async fn check(
     vms: &VmManager,
-    vm: &Vm,
-) -> (Vec<v1::Finding>, Vec<v1::DiskPlace>, Vec<String>) {
-    let mut along = Vec::new();
-    let found = async {
-        let survey = Survey::of(vms, vm).await?;
-        let all = survey.iter().flat_map(|survey| &survey.disks);
-        along.extend(
-            all.filter(|disk| disk.is_own && !disk.is_detached).map(|disk| disk.drive.name.clone()),
-        );
-        let copied = match &survey {
-            Some(survey) => survey.copied(vms, vm).await?,
-            None => Vec::new(),
-        };
-        anyhow::Ok((list(vms.storage(), vm, survey.as_ref()).await?, survey, copied))
-    };
+    found: impl Future<Output = Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)>>,
+) -> (Vec<v1::Finding>, Vec<v1::DiskPlace>) {
     let found = timeout(LISTED_WITHIN, found).await.context("libvirt or storage is too slow");
-    let (mut disks, survey, copied) = match found.flatten() {
+    let (mut findings, mut disks) = match found.flatten() {
         Ok(found) => found,
-        Err(error) => return (vec![refused(&error)], Vec::new(), along),
+        Err(error) => return (vec![refused(&error)], Vec::new()),
     };
-    let mut findings = Vec::new();
-    let own = survey.iter().flat_map(|survey| &survey.disks).filter(|disk| disk.is_own);
-    for (Located { drive, .. }, copy) in own.zip(&copied) {
-        let takes = drive.copy_takes(copy.bytes, copy.used);
-        findings.push(is_copied(copy, takes));
-        findings.extend(stays_behind(copy));
-        for disk in disks.iter_mut().filter(|disk| Path::new(&disk.path) == copy.path) {
-            disk.bytes = takes;
-        }
-    }
     let unshared = disks.iter_mut().filter(|disk| is_read_ahead(disk));
     let digests = unshared.map(|disk| timeout(DIGESTS_WITHIN, add_digest(vms.storage(), disk)));
     let unread = join_all(digests).await.into_iter().flatten().filter_map(Result::err);
     findings.extend(unread.map(|error| refused(&error)));
-    (findings, disks, along)
+    (findings, disks)
 }
 
 /// The images that a VM boots from and the other files of its `state`, with the digests that its
 /// target may need. `running`: the VM, unless it is shut off, and which images it has open.
-pub(super) async fn with_digests(
+pub async fn with_digests(
     vms: &VmManager,
     spec: &VmSpec,
-    survey: Option<&Survey>,
+    named: Vec<Chain>,
     state: impl Iterator<Item = PathBuf>,
     running: Option<(&Vm, &[Source])>,
 ) -> Result<Vec<v1::DiskPlace>> {
@@ -128,7 +106,7 @@ pub(super) async fn with_digests(
     let state =
         state.map(|path| Image { is_detached: true, ..Image::at(path, DiskUsage::Written) });
     let mut images = Vec::new();
-    for mut disk in of_vm(spec, survey).into_iter().chain(state.map(|image| vec![image])) {
+    for mut disk in of_vm(spec, named).into_iter().chain(state.map(|image| vec![image])) {
         // A boot may have a newer CD-ROM, but no other base under what was written.
         let is_open = disk[0].usage != DiskUsage::Read
             && running.is_some_and(|(_, open)| open.contains(&disk[0].source));
@@ -164,24 +142,6 @@ pub fn refused(error: &Error) -> v1::Finding {
     }
 }
 
-/// Names what goes along, and how much that is.
-fn is_copied(disk: &CopiedDisk, takes: u64) -> v1::Finding {
-    let [used, bytes] = [disk.used, disk.bytes].map(show_size);
-    let mut cause =
-        format!("its disk {} is copied to the target: {used} of {bytes}", disk.path.display());
-    if takes > disk.used {
-        cause += "; the copy takes all of that, as only qcow2 stays thin";
-    }
-    warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
-}
-
-fn stays_behind(disk: &CopiedDisk) -> Option<v1::Finding> {
-    let (path, what) = (disk.path.display(), listed(&disk.left_behind));
-    let cause = format!("the copy of {path} will lack what the guest does not see: {what}");
-    let fix = "keep the old image if you need them, or move the disk to shared storage";
-    (!disk.left_behind.is_empty()).then(|| warns(FindingCode::File, cause, fix))
-}
-
 async fn add_digest(storage: &Storage, disk: &mut v1::DiskPlace) -> Result<()> {
     // See `describe`.
     let path = if disk.place.starts_with("/proc/") { &disk.place } else { &disk.path };
@@ -190,21 +150,13 @@ async fn add_digest(storage: &Storage, disk: &mut v1::DiskPlace) -> Result<()> {
     Ok(())
 }
 
-/// All images of a VM that runs, and where they are. `survey`: that of a domain.
-async fn list(storage: &Storage, vm: &Vm, survey: Option<&Survey>) -> Result<Vec<v1::DiskPlace>> {
-    let disks = describe_all(storage, Some(vm), of_vm(vm.spec(), survey).concat()).await?;
-    if vm.spec().is_domain() {
-        refuse_nameless(&disks)?;
-    }
-    Ok(disks)
+/// All images of a VM that runs, and where they are.
+pub async fn list(storage: &Storage, vm: &Vm, named: Vec<Chain>) -> Result<Vec<v1::DiskPlace>> {
+    describe_all(storage, Some(vm), of_vm(vm.spec(), named).concat()).await
 }
 
-/// For each disk its image, and the bases that a domain's XML names.
-fn of_vm(spec: &VmSpec, survey: Option<&Survey>) -> Vec<Vec<Image>> {
-    let named = match survey {
-        Some(survey) => survey.disks.iter().map(of_domain).collect(),
-        None => Vec::from_iter(of_spec(spec).into_iter().map(|image| vec![image])),
-    };
+/// The `named` disks, and those in further arguments of the spec.
+fn of_vm(spec: &VmSpec, named: Vec<Chain>) -> Vec<Chain> {
     let disks = spec.further_disks().into_iter().map(|path| Image::at(path, DiskUsage::Written));
     // The monitor may have ejected them.
     let medium = |path| Image { is_optional: true, ..Image::at(path, DiskUsage::Read) };
@@ -234,7 +186,7 @@ async fn describe_all(
     disks.into_iter().filter_map(Result::transpose).collect()
 }
 
-fn refuse_nameless(disks: &[v1::DiskPlace]) -> Result<()> {
+pub fn refuse_nameless(disks: &[v1::DiskPlace]) -> Result<()> {
     if let Some(disk) = disks.iter().find(|disk| is_nameless(disk)) {
         bail!(Obstacle {
             cause: nameless(disk),
@@ -256,39 +208,14 @@ fn nameless(disk: &v1::DiskPlace) -> String {
     )
 }
 
-fn of_spec(spec: &VmSpec) -> Vec<Image> {
+pub fn of_spec(spec: &VmSpec) -> Vec<Chain> {
     let is_chained = |path: &Path| spec.needs().images.contains(&path);
     let image = |disk: &crate::spec::Disk| {
         let usage = if disk.readonly { DiskUsage::Read } else { DiskUsage::Written };
         let is_chained = is_chained(&disk.path);
         Image { is_chained, is_qcow2: is_chained, ..Image::at(disk.path.clone(), usage) }
     };
-    spec.disks().iter().map(image).collect()
-}
-
-fn of_domain(disk: &Located) -> Vec<Image> {
-    let Located { drive, path, bases, is_detached, is_own } = disk.clone();
-    let (usage, below) = match (is_own, drive.readonly) {
-        (true, _) => (DiskUsage::Copied, DiskUsage::BaseOfCopy),
-        (false, true) => (DiskUsage::Read, DiskUsage::Read),
-        (false, false) => (DiskUsage::Written, DiskUsage::Read),
-    };
-    let is_qcow2 = drive.format == "qcow2";
-    let is_chained = is_qcow2 && drive.bases.is_none();
-    let is_open = !is_detached && !drive.is_direct;
-    let is_optional = drive.startup != Startup::Mandatory;
-    let top = Image {
-        source: drive.source,
-        path,
-        usage,
-        is_detached,
-        is_chained,
-        is_qcow2,
-        is_open,
-        is_optional,
-    };
-    let bases = bases.into_iter().map(|(source, path)| Image { source, ..top.part(path, below) });
-    [top.clone()].into_iter().chain(bases).collect()
+    spec.disks().iter().map(|disk| vec![image(disk)]).collect()
 }
 
 /// An image and those that its header names.
@@ -355,6 +282,20 @@ async fn describe(
     Ok(Some(disk))
 }
 
+/// Why a VM stays that writes to another file than its path leads to.
+pub fn not_open(path: &Path, open: Option<&OpenFile>) -> Obstacle {
+    let instead = open.map(|open| format!(", and QEMU uses {}", open.name.display()));
+    Obstacle {
+        cause: format!(
+            "{} is not the file that its QEMU has open: that was replaced, renamed or deleted{}",
+            path.display(),
+            instead.unwrap_or_default()
+        ),
+        remedy: "keep the VM running, as the open file may be the only one with its data; move that \
+                 file back, or if it was deleted, save the data from inside the guest",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -378,12 +319,15 @@ mod tests {
             "name = 'a'\nmemory = '2MiB'\nextra_args = ['-hda', {more:?}]\n\
              [[disk]]\npath = {top:?}\nformat = 'qcow2'\n[[disk]]\npath = {gone:?}\nreadonly = true"
         );
-        let (storage, spec) = (Storage::default(), VmSpec::parse(&text).unwrap());
-        let list = async || describe_all(&storage, None, of_vm(&spec, None).concat()).await;
+        let storage = Storage::default();
+        let spec = VmSpec::parse(&text).unwrap();
+        let list =
+            async || describe_all(&storage, None, of_vm(&spec, of_spec(&spec)).concat()).await;
         let disks = list().await.unwrap();
         let listed: Vec<_> =
             disks.iter().map(|disk| (disk.path.clone().into(), disk.usage())).collect();
-        let (written, read) = (DiskUsage::Written, DiskUsage::Read);
+        let written = DiskUsage::Written;
+        let read = DiskUsage::Read;
         assert_eq!(listed, [(top.clone(), written), (at("base"), read), (more, written)]);
         fs::remove_file(top).unwrap();
         let unknown = list().await.unwrap_err();

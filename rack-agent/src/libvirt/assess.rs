@@ -1,0 +1,163 @@
+//! What would keep a VM on this host, as far as that is known without a target.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures::{StreamExt, stream};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::moves::{Disks, may_leave};
+use rackferry_libvirt::wire::{Domain, call};
+use rackferry_migrator::qmp::Accelerator;
+use rackferry_model::sample::{Finding, VmSample};
+use rackferry_proto::v1;
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::copied::{Survey, look, users};
+use super::preflight::domain::Departure;
+use super::{Libvirt, note_user, qemu_version, spec};
+use crate::host::storage::Storage;
+use crate::migration::preflight::{crashes, disks_refused, loses_writes};
+use crate::vm::Toolstack;
+use crate::vm::foreign::ForeignQemu;
+
+const ANSWERED_WITHIN: Duration = Duration::from_secs(20);
+const BY_MANAGER: &str =
+    "have Rackferry move it through its manager: see openstack.md or managers.md";
+const UNCHECKED: &str = "its devices and disks were not checked";
+/// libvirt serves five calls of a connection at a time.
+const AT_A_TIME: usize = 4;
+
+/// The VM of each QEMU, with its findings and local disks.
+pub async fn check_all(qemus: &[ForeignQemu]) -> Vec<VmSample> {
+    let libvirt = Libvirt::without_settings();
+    let storage = Storage::default();
+    // Once: a frozen daemon must not cost a time-out for each domain.
+    let client = OnceCell::new();
+    let connect = async || {
+        let client = libvirt.connect().await?;
+        libvirt.find_pools(&client).await;
+        Ok(client)
+    };
+    let check = async |qemu: &ForeignQemu| {
+        let mut vm =
+            VmSample { name: qemu.name.clone(), uuid: qemu.uuid.clone(), ..VmSample::default() };
+        if let Some(finding) = without_libvirt(qemu) {
+            vm.findings.push(finding);
+            return vm;
+        }
+        let failure = match client.get_or_init(|| in_time(connect())).await {
+            Ok(client) => {
+                let checked = in_time(domain(&libvirt, client, &storage, &mut vm)).await;
+                checked.err().map(|error| format!("{error:#}"))
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        vm.is_checked = failure.is_none();
+        vm.findings.extend(failure.map(|why| {
+            warning(
+                format!("{UNCHECKED}: {why}"),
+                "assess again when libvirt and the VM's storage answer",
+            )
+        }));
+        vm
+    };
+    stream::iter(qemus).map(check).buffered(AT_A_TIME).collect().await
+}
+
+async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(ANSWERED_WITHIN, work).await.context("libvirt or its storage does not answer")?
+}
+
+fn without_libvirt(qemu: &ForeignQemu) -> Option<Finding> {
+    if let Some(manager) = qemu.manager {
+        let cause = format!("it belongs to {manager}, which alone may move it");
+        return Some(warning(cause, BY_MANAGER));
+    }
+    let fix = "attach it to an agent (vms.md), and run rackferry check";
+    (!qemu.is_domain).then(|| warning(format!("{UNCHECKED}: it is no domain of libvirt"), fix))
+}
+
+async fn domain(
+    libvirt: &Libvirt,
+    client: &Client,
+    storage: &Storage,
+    vm: &mut VmSample,
+) -> Result<()> {
+    let domain = client.call(call::lookup_by_uuid(Uuid::parse_str(&vm.uuid)?.into_bytes())).await?;
+    let xml = client.call(call::live_xml(&domain)).await?;
+    let description = Description::read(&xml)?;
+    note_user(&xml);
+    // libvirt also knows which folders this host exports. Its refusal is reported below.
+    let copied = match may_leave(client, &domain, &Disks::default()).await {
+        Ok(_) => Vec::new(),
+        Err(_) => local_disks(libvirt, storage, &domain, vm).await?,
+    };
+    let is_pool = |name: &str| libvirt.pools().iter().any(|pool| pool.name == name);
+    let spec = spec(&Description { name: vm.name.clone(), ..description.clone() }, is_pool)?;
+    let has_functions = !spec.devices().is_empty();
+    let departure = Departure { libvirt, storage, domain: &domain, has_functions };
+    let (mut findings, _) = departure.check(copied).await;
+    findings.extend(crashes(&spec));
+    if !description.kvm {
+        let version = qemu_version(client.call(call::qemu_version()).await?);
+        findings.extend(
+            Accelerator::Emulation.loses_writes(version).then(|| loses_writes(version, true)),
+        );
+    }
+    let managers: Vec<_> = description.obstacles.iter().filter(|it| it.is_manager()).collect();
+    vm.findings.extend(findings.into_iter().map(|it| {
+        if managers.iter().any(|manager| manager.cause == it.cause) {
+            return warning(it.cause, BY_MANAGER);
+        }
+        finding(it)
+    }));
+    Ok(())
+}
+
+fn finding(it: v1::Finding) -> Finding {
+    Finding { blocks: it.severity() == v1::Severity::Blocks, cause: it.cause, fix: it.fix }
+}
+
+/// The disks that a migration would copy, by libvirt's names.
+async fn local_disks(
+    libvirt: &Libvirt,
+    storage: &Storage,
+    domain: &Domain,
+    vm: &mut VmSample,
+) -> Result<Vec<String>> {
+    let survey = Survey::of_running(storage, libvirt, domain.clone()).await?;
+    let obstacle = match survey.obstacle() {
+        Some(obstacle) => Some(obstacle.into()),
+        None => users::other(storage, libvirt, &survey, &[])
+            .await
+            .map_or_else(Some, |it| it.map(Into::into)),
+    };
+    vm.findings.extend(obstacle.as_ref().map(disks_refused).map(finding));
+    let mut names = Vec::new();
+    let mut folders = BTreeSet::new();
+    for disk in survey.own().filter(|disk| !disk.is_detached) {
+        folders.extend(disk.path.parent());
+        names.push(disk.drive.name.clone());
+        if obstacle.is_some() {
+            continue;
+        }
+        match look(storage, &vm.name, disk).await {
+            Ok(copy) => vm.local_disk_bytes += copy.used,
+            Err(error) => vm.findings.push(finding(disks_refused(&error))),
+        }
+    }
+    if obstacle.is_none() && !names.is_empty() {
+        let cause = format!("it has local disks, which must be copied: {}", names.join(", "));
+        let fix = format!("set libvirt.local_disks = {:?} in agent.toml", Vec::from_iter(folders));
+        vm.findings.push(warning(cause, fix));
+    }
+    Ok(names)
+}
+
+pub fn warning(cause: impl Into<String>, fix: impl Into<String>) -> Finding {
+    Finding { blocks: false, cause: cause.into(), fix: fix.into() }
+}

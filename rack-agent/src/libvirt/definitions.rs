@@ -1,0 +1,444 @@
+//! Definitions that migrations hold, by the rules of [`rackferry_agent_core::definition`].
+//!
+//! `definitions/NAME.json` in the state directory says what was done to a domain's definition here.
+//! It is durable before that is done, and goes when the definition is
+//! [restored](Definitions::restore) or [removed](Definitions::remove). `NAME.xml` beside it is the
+//! last definition that has left or come; it stays.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, bail, ensure};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::moves::Arrival;
+use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::owners::Owners;
+use super::{FILES_WITHIN, Libvirt, pid, variables};
+use crate::host::storage::Storage;
+use crate::metrics;
+use crate::vm::identity::{Saved, uuid};
+use crate::vm::process::boot_id;
+use crate::vm::state_dir::{DEFINITIONS, remove_if_there, sync_dir};
+use crate::vm::write_durably;
+
+/// Where libvirt keeps definitions, and in `autostart` the links to those that start with the host.
+const OF_LIBVIRT: &str = "/etc/libvirt/qemu";
+/// libvirt creates it when it starts those.
+const AUTOSTARTED: &str = "/run/libvirt/qemu/autostarted";
+/// libvirt knows within this that a QEMU has died.
+const NOTICED_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+
+/// What a domain starts by.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Definition {
+    /// Its inactive XML.
+    pub xml: String,
+    /// Its UEFI variables; empty if none go along.
+    pub variables: Vec<u8>,
+}
+
+/// What a migration has done to a domain's definition on this host.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Held {
+    domain: Saved,
+    /// The domain starts with the host that keeps it.
+    autostart: bool,
+    /// The boot of this host in which that was turned off.
+    boot: String,
+    /// When libvirt had last started the domains with autostart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    autostarted: Option<SystemTime>,
+    /// What is left of the definition when the VM is on the other host.
+    leaves: Leaves,
+    owners: Owners,
+    /// When this host, its target, has defined it. libvirt writes the file again only for somebody
+    /// else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    defined: Option<SystemTime>,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Leaves {
+    /// The migration has not touched it.
+    AsItIs,
+    Nothing,
+    /// The target had its own.
+    Earlier {
+        xml: String,
+        autostart: bool,
+    },
+}
+
+/// The definitions that migrations hold on this host. Calls for one VM must not overlap.
+#[derive(Debug)]
+pub struct Definitions<'a> {
+    libvirt: &'a Libvirt,
+    folder: PathBuf,
+    storage: &'a Storage,
+}
+
+impl<'a> Definitions<'a> {
+    pub(crate) fn new(libvirt: &'a Libvirt, state_dir: &Path, storage: &'a Storage) -> Self {
+        Self { libvirt, folder: state_dir.join(DEFINITIONS), storage }
+    }
+
+    /// The VMs whose definitions are held.
+    pub(crate) fn held(&self) -> Vec<String> {
+        let files = fs::read_dir(&self.folder).inspect_err(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                warn!(folder = %self.folder.display(), %error, "autostart of domains is not restored");
+            }
+        });
+        let files = files.into_iter().flatten().flatten();
+        let names = files.filter_map(|file| file.file_name().into_string().ok());
+        names.filter_map(|name| name.strip_suffix(".json").map(str::to_owned)).collect()
+    }
+
+    /// Whether a migration holds the definition of this VM.
+    #[must_use]
+    pub fn is_held(&self, name: &str) -> bool {
+        self.file(name).exists()
+    }
+
+    /// Whether its autostart is only off while it is held.
+    pub fn has_autostart(&self, name: &str) -> Result<bool> {
+        Ok(self.read(name)?.is_some_and(|held| held.autostart))
+    }
+
+    /// Keeps a domain that is to leave from starting with this host. Gives whether it did. To be
+    /// done before its migration locks it.
+    pub async fn hold(&self, name: &str, domain: &Domain) -> Result<bool> {
+        let client = self.libvirt.connect().await?;
+        let is_defined = client.call(call::is_persistent(domain)).await?;
+        let is_on = is_defined && client.call(call::autostart(domain)).await?;
+        // The last attempt's, if it could not be restored yet.
+        let earlier = self.read(name)?.filter(|held| held.domain == Saved::of(domain));
+        let autostart = is_on || (is_defined && earlier.is_some_and(|held| held.autostart));
+        let leaves = if is_defined { Leaves::Nothing } else { Leaves::AsItIs };
+        self.write(name, &Held::new(domain, autostart, leaves)?).await?;
+        if is_on {
+            set_autostart(&client, domain, false).await.context("cannot turn its autostart off")?;
+        }
+        Ok(autostart)
+    }
+
+    /// Holds the definition of a domain whose migration an agent of an earlier version has begun.
+    pub(crate) async fn hold_late(&self, name: &str, domain: &Domain) -> Result<()> {
+        self.write(name, &Held::new(domain, false, Leaves::Nothing)?).await
+    }
+
+    /// The definition of a domain that leaves; a copy stays here. Where libvirt chooses the
+    /// firmware, only the `live` XML names the file of its variables.
+    pub async fn read_out(&self, name: &str, domain: &Domain, live: &str) -> Result<Definition> {
+        let xml = self.libvirt.connect().await?.call(call::definition(domain)).await?;
+        self.keep_copy(name, &xml).await?;
+        let variables = match variables::file(live) {
+            Some(path) => {
+                let domain = domain.clone();
+                let read = move |path: &Path| variables::read_current(&domain, path);
+                let read = self.storage.ask_within(FILES_WITHIN, &path, read).await;
+                read.with_context(|| format!("cannot read {}", path.display()))?
+            }
+            None => None,
+        };
+        Ok(Definition { xml, variables: variables.unwrap_or_default() })
+    }
+
+    /// Defines a domain that arrives, without autostart. Durable when this returns.
+    pub(crate) async fn accept(
+        &self,
+        name: &str,
+        (domain, live): (&Domain, &str),
+        autostart: bool,
+        definition: Option<Definition>,
+    ) -> Result<()> {
+        let client = self.libvirt.connect().await?;
+        let found = Arrival::clear(&client, domain).await?;
+        ensure!(
+            matches!(found, None | Some(DomainState::Off(_))),
+            "a domain of its UUID is active"
+        );
+        if let Some(obstacle) = variables::in_the_way(&client, live).await? {
+            bail!(obstacle);
+        }
+        let Some(Definition { xml, variables }) = definition else {
+            return self.write(name, &Held::new(domain, autostart, Leaves::AsItIs)?).await;
+        };
+        let defines = rackferry_libvirt::identity::domain(&xml)?;
+        ensure!(defines == *domain, "the definition is of another domain, {}", defines.name);
+        let leaves = match self.read(name)?.filter(|held| held.domain == Saved::of(domain)) {
+            // What an earlier migration has left here is no definition of this host.
+            Some(held) if held.leaves != Leaves::AsItIs => held.leaves,
+            _ if found.is_none() => Leaves::Nothing,
+            _ => Leaves::Earlier {
+                xml: client.call(call::definition(domain)).await?,
+                autostart: client.call(call::autostart(domain)).await?,
+            },
+        };
+        self.keep_copy(name, &xml).await?;
+        let held = Held::new(domain, autostart, leaves)?;
+        self.write(name, &held).await?;
+        client.call(call::define(&xml)).await.context("cannot define it")?;
+        set_autostart(&client, domain, false).await?;
+        self.write(name, &Held { defined: defined(domain), ..held }).await?;
+        if let Some(path) = variables::file(live).filter(|_| !variables.is_empty()) {
+            let write = move |path: &Path| variables::write_unless_shared(path, &variables);
+            let written = self.storage.ask_within(FILES_WITHIN, &path, write).await;
+            written.with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Saves who owns the files of a held domain that has a QEMU here, except for those that are
+    /// `copied`.
+    pub async fn save_owners(&self, name: &str, copied: Vec<PathBuf>) -> Result<()> {
+        let mut held = self.read(name)?.context("its definition is not held")?;
+        let pid = pid(&held.domain.domain()?).context("libvirt names no process of it")?;
+        let listed = Owners::of(pid, copied, self.storage).await;
+        held.owners = listed.context("cannot list the files of its QEMU")?;
+        if held.owners.is_empty() { Ok(()) } else { self.write(name, &held).await }
+    }
+
+    /// What [`Definitions::save_owners`] has saved.
+    pub fn owners(&self, name: &str) -> Result<Owners> {
+        Ok(self.read(name)?.map(|held| held.owners).unwrap_or_default())
+    }
+
+    /// An operator has ended a source's QEMU, or its record: the target may go on, and needs the
+    /// shared files.
+    pub(crate) async fn restore_owners(&self, name: &str) -> Result<()> {
+        let Some(held) = self.read(name)?.filter(|held| !held.owners.is_empty()) else {
+            return Ok(());
+        };
+        ended(&self.libvirt.connect().await?, &held.domain.domain()?).await?;
+        held.owners.restore(name, self.storage).await;
+        Ok(())
+    }
+
+    /// libvirt has ended the domain's QEMU as migrated: the owners of its files are as they should
+    /// be.
+    pub(crate) async fn forget_owners(&self, name: &str) -> Result<()> {
+        match self.read(name)? {
+            Some(held) if !held.owners.is_empty() => {
+                self.write(name, &Held { owners: Owners::default(), ..held }).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The VM belongs here: gives its domain its autostart. If this host has booted without that,
+    /// the domain is started now.
+    pub(crate) async fn restore(&self, name: &str) -> Result<()> {
+        let Some(held) = self.read(name)? else { return Ok(()) };
+        let domain = held.domain.domain()?;
+        if held.autostart || matches!(held.leaves, Leaves::Earlier { autostart: true, .. }) {
+            let client = self.libvirt.connect().await?;
+            let standing = client.state(&domain).await?;
+            if standing.is_some() && client.call(call::is_persistent(&domain)).await? {
+                set_autostart(&client, &domain, true).await?;
+            }
+            if matches!(standing, Some(DomainState::Off(_))) && held.has_missed_autostart()? {
+                // Once: it may take long, and fail as it would have at the boot.
+                self.release(name).await?;
+                tokio::spawn(start(client, domain));
+            }
+        }
+        self.release(name).await
+    }
+
+    /// The VM is on the other host, and its QEMU here has ended: removes its definition, and gives
+    /// its files back to the other host's QEMU.
+    pub(crate) async fn remove(&self, name: &str) -> Result<()> {
+        let Some(held) = self.read(name)? else { return Ok(()) };
+        let domain = held.domain.domain()?;
+        let client = self.libvirt.connect().await?;
+        let standing = ended(&client, &domain).await?;
+        if !matches!(standing, None | Some(DomainState::Off(_))) {
+            // The coordinator finds the second copy when this one is listed.
+            metrics::fallback("definition_stays", name, "somebody has started the domain here");
+            return self.release(name).await;
+        }
+        held.owners.restore(name, self.storage).await;
+        if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
+            // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
+            metrics::fallback("definition_stays", name, "somebody has defined the domain here");
+            return self.release(name).await;
+        }
+        match held.leaves {
+            Leaves::AsItIs => {}
+            Leaves::Nothing => self.undefine(name, &client, &domain, standing.is_some()).await?,
+            Leaves::Earlier { xml, autostart } => {
+                client.call(call::define(&xml)).await?;
+                set_autostart(&client, &domain, autostart).await?;
+            }
+        }
+        self.release(name).await
+    }
+
+    /// Saves a copy of a definition that leaves or comes.
+    pub(crate) async fn keep_copy(&self, name: &str, xml: &str) -> Result<()> {
+        self.save(format!("{name}.xml"), xml.into()).await
+    }
+
+    /// Removes a definition for good; `is`: libvirt still knows it.
+    pub(crate) async fn undefine(
+        &self,
+        name: &str,
+        client: &Client,
+        domain: &Domain,
+        is: bool,
+    ) -> Result<()> {
+        if is {
+            let xml = client.call(call::definition(domain)).await?;
+            self.keep_copy(name, &xml).await?;
+            client.call(call::undefine(domain)).await.context("cannot undefine it")?;
+        }
+        // Confirm does not report that it could not delete the file, by which the domain comes back
+        // with libvirt's next start.
+        let file = file_of_libvirt(domain);
+        match fs::read_to_string(&file) {
+            Ok(xml) if xml.contains(&format!("<uuid>{}</uuid>", uuid(domain))) => {
+                bail!("libvirt could not delete its definition: remove {}", file.display())
+            }
+            _ => sync_definitions().await,
+        }
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.folder.join(format!("{name}.json"))
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Held>> {
+        let file = self.file(name);
+        let read = match fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.and_then(|text| Ok(serde_json::from_slice(&text)?)),
+        };
+        read.with_context(|| format!("cannot read {}", file.display()))
+    }
+
+    async fn write(&self, name: &str, held: &Held) -> Result<()> {
+        self.save(format!("{name}.json"), serde_json::to_vec_pretty(held)?).await
+    }
+
+    async fn save(&self, file: String, content: Vec<u8>) -> Result<()> {
+        let folder = self.folder.clone();
+        let save = move || {
+            if !folder.exists() {
+                DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+                sync_dir(folder.parent().unwrap_or(&folder))?;
+            }
+            Ok(write_durably(&folder, &file, &content)?)
+        };
+        spawn_blocking(save).await?
+    }
+
+    /// Forgets what a migration has done to a definition.
+    pub(crate) async fn release(&self, name: &str) -> Result<()> {
+        let file = self.file(name);
+        let folder = self.folder.clone();
+        let remove = move || {
+            remove_if_there(&file)?;
+            Ok(sync_dir(&folder)?)
+        };
+        spawn_blocking(remove).await?
+    }
+}
+
+impl Held {
+    fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
+        let domain = Saved::of(domain);
+        let boot = boot_id()?;
+        let owners = Owners::default();
+        Ok(Self {
+            domain,
+            autostart,
+            boot,
+            autostarted: autostarted(),
+            leaves,
+            owners,
+            defined: None,
+        })
+    }
+
+    /// A libvirt in a container also starts its domains anew without a boot.
+    fn has_missed_autostart(&self) -> io::Result<bool> {
+        let has_restarted =
+            self.autostarted.zip(autostarted()).is_some_and(|(then, now)| then != now);
+        Ok(has_restarted || self.boot != boot_id()?)
+    }
+}
+
+fn autostarted() -> Option<SystemTime> {
+    fs::metadata(AUTOSTARTED).and_then(|about| about.modified()).ok()
+}
+
+fn file_of_libvirt(domain: &Domain) -> PathBuf {
+    Path::new(OF_LIBVIRT).join(format!("{}.xml", domain.name))
+}
+
+/// When a domain was last defined; none if it is not.
+fn defined(domain: &Domain) -> Option<SystemTime> {
+    fs::metadata(file_of_libvirt(domain)).and_then(|about| about.modified()).ok()
+}
+
+/// What a domain does once libvirt has noticed the end of its QEMU.
+async fn ended(client: &Client, domain: &Domain) -> Result<Option<DomainState>> {
+    let deadline = Instant::now() + NOTICED_WITHIN;
+    loop {
+        match client.state(domain).await? {
+            off @ (None | Some(DomainState::Off(_))) => return Ok(off),
+            _ if Instant::now() < deadline => sleep(LOOK_AGAIN).await,
+            Some(DomainState::Paused(Reason::Migration)) => bail!("libvirt has not ended it yet"),
+            started => return Ok(started),
+        }
+    }
+}
+
+async fn start(client: Client, domain: Domain) {
+    match client.call(call::start(&domain)).await {
+        Ok(()) => info!(
+            domain = domain.name,
+            "started, as its host has booted while its autostart was held"
+        ),
+        Err(error) => warn!(domain = domain.name, %error, "the domain's autostart has failed"),
+    }
+}
+
+/// Durable when this returns, with the domain's definition.
+pub async fn set_autostart(client: &Client, domain: &Domain, on: bool) -> Result<()> {
+    client.call(call::set_autostart(domain, on)).await?;
+    sync_definitions().await
+}
+
+/// libvirt syncs neither of its folders.
+async fn sync_definitions() -> Result<()> {
+    let folders = [Path::new(OF_LIBVIRT).join("autostart"), PathBuf::from(OF_LIBVIRT)];
+    let sync_all =
+        move || folders.iter().filter(|one| one.exists()).try_for_each(|one| sync_dir(one));
+    spawn_blocking(sync_all).await?.context("cannot sync definitions")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Later agents read it, too.
+    #[test]
+    fn what_is_held_has_its_form() {
+        let text = r#"{"domain":{"name":"web","uuid":"07070707-0707-0707-0707-070707070707"},"autostart":true,"boot":"b","leaves":{"earlier":{"xml":"<domain/>","autostart":false}},"owners":[{"path":"/a","inode":1,"uid":2,"gid":3}]}"#;
+        let held: Held = serde_json::from_str(text).unwrap();
+        assert_eq!(held.domain.domain().unwrap(), Domain::new("web".to_owned(), [7; 16]));
+        assert_eq!(serde_json::to_string(&held).unwrap(), text);
+    }
+}

@@ -1,0 +1,240 @@
+//! A domain that arrives, as its session drives it.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use rackferry_agent_core::adopt::{Guest, Migration, Seen};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::moves::Arrival;
+use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::wire::Domain;
+use rackferry_libvirt::wire::call::Cookie;
+use rackferry_migrator::vm::ArrivingVm;
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::libvirt::{has_died, pid, sockets, variables};
+use crate::metrics;
+use crate::vm::state_dir::note;
+use crate::vm::{DriverError, VmDir, copies};
+
+/// QEMU listens before libvirt has answered Prepare, so this is for a machine under heavy load
+/// only.
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const LOST: &str = "the connection to libvirt was lost";
+
+/// How far a domain is with arriving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Loading,
+    Loaded,
+    /// Finish is under way.
+    Ending,
+    Over(Copy),
+}
+
+/// A domain that arrives.
+#[derive(Debug)]
+pub(super) struct Arriving {
+    domain: Domain,
+    dir: VmDir,
+    /// It has prepared the domain. libvirt kills that when it is lost.
+    connection: Client,
+    stage: watch::Sender<Stage>,
+    held: Mutex<Held>,
+}
+
+/// What waits for Finish. Locked for a move only.
+#[derive(Debug)]
+struct Held {
+    arrival: Option<Arrival>,
+    /// The source's last one.
+    cookie: Option<Cookie>,
+    /// Its guest may have run here.
+    let_run: Arc<AtomicBool>,
+    /// Finish was begun, though it may not be sent yet.
+    is_finishing: bool,
+}
+
+impl Arriving {
+    pub(super) fn new(domain: Domain, dir: VmDir, arrival: Arrival) -> Self {
+        let connection = arrival.connection().clone();
+        let held = Held {
+            arrival: Some(arrival),
+            cookie: None,
+            let_run: Arc::default(),
+            is_finishing: false,
+        };
+        let stage = watch::Sender::new(Stage::Loading);
+        Self { domain, dir, connection, stage, held: Mutex::new(held) }
+    }
+
+    fn held(&self) -> MutexGuard<'_, Held> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn hear(&self, cookie: Cookie) {
+        // libvirt reports success without a cookie if QEMU dies just after the stream. Finish would
+        // then leave the disks exported, and the domain could not migrate again.
+        self.held().cookie = Some(cookie).filter(|cookie| !cookie.is_empty());
+    }
+
+    /// `let_run` is true from the moment in which the guest may have run here.
+    pub(super) fn reports_to(&self, let_run: Arc<AtomicBool>) {
+        self.held().let_run = let_run;
+    }
+
+    pub(super) fn runs(&self) -> bool {
+        *self.stage.borrow() == Stage::Over(Copy::Runs)
+    }
+
+    pub(super) fn seen(&self) -> Result<Seen, DriverError> {
+        let (guest, migration) = match *self.stage.borrow() {
+            Stage::Ending => return Err("libvirt has not ended the domain's migration yet".into()),
+            Stage::Over(Copy::Runs) => (Guest::Running, Migration::Completed),
+            Stage::Over(_) => return Err("libvirt has ended the domain".into()),
+            // libvirt kills it, or has forgotten it: its source must not hear that it is ready.
+            _ if self.connection.is_closed() => (Guest::InMigrate, Migration::None),
+            Stage::Loading => (Guest::InMigrate, Migration::Active),
+            Stage::Loaded => (Guest::Stopped, Migration::Completed),
+        };
+        Ok(Seen { guest, migration })
+    }
+
+    /// Has libvirt resume the domain. Cancel safe: once polled it is carried out.
+    pub(super) async fn let_run(&self) -> Result<(), String> {
+        self.begin_finish()?;
+        match self.over().await {
+            Copy::Runs => Ok(()),
+            _ => Err(self.explain("libvirt did not let the domain run")),
+        }
+    }
+
+    fn begin_finish(&self) -> Result<(), String> {
+        let mut held = self.held();
+        let let_run = held.let_run.clone();
+        // Before libvirt is told it has not run, whatever its caller assumes.
+        let is_sending = held.is_finishing && *self.stage.borrow() == Stage::Ending;
+        let_run.store(is_sending || !note::holds(&self.dir), Ordering::SeqCst);
+        let Some(arrival) = &mut held.arrival else { return Ok(()) };
+        // Checked before the note goes: what was never resumed has written nothing that its source
+        // lacks.
+        if has_died(&self.domain) || pid(&self.domain).is_none() {
+            return Err(self.explain("the domain's QEMU has ended"));
+        }
+        // Else libvirt is not told to resume it, and the note stays.
+        if arrival.copy() == Copy::Stopped && !self.connection.is_closed() {
+            let unsaved = |error| format!("cannot save that the domain may run: {error}");
+            arrival.record_finish(note::receipt(&self.dir).map_err(unsaved)?);
+            held.is_finishing = true;
+            let_run.store(true, Ordering::SeqCst);
+        }
+        let arrival = held.arrival.take();
+        let cookie = held.cookie.take();
+        let stage = self.stage.clone();
+        let dir = self.dir.clone();
+        let name = self.domain.name.clone();
+        stage.send_replace(Stage::Ending);
+        tokio::spawn(async move {
+            let Some(mut arrival) = arrival else { return };
+            let is_backup = || dir.read_status().is_ok_and(|it| it.standing.is_backup());
+            if cookie.is_none() && !is_backup() {
+                metrics::fallback("last_cookie", &name, "it has not come from the source");
+            }
+            let copy = arrival.finish(cookie).await;
+            // Else its source would wait for a person, though nothing is newer than what it has.
+            if copy == Copy::Gone && note::make(&dir).is_ok() {
+                let_run.store(false, Ordering::SeqCst);
+            } else if (copy == Copy::Runs || !note::holds(&dir))
+                && let Err(error) = note::remove(&dir)
+            {
+                warn!(vm = name, %error, "cannot remove a void note");
+            }
+            stage.send_replace(Stage::Over(copy));
+        });
+        Ok(())
+    }
+
+    /// Has libvirt kill the copy; false if that runs. Cancel safe: once polled it is carried out.
+    pub(super) async fn discard(&self) -> bool {
+        let arrival = self.held().arrival.take();
+        if let Some(mut arrival) = arrival {
+            let stage = self.stage.clone();
+            stage.send_replace(Stage::Ending);
+            tokio::spawn(async move { stage.send_replace(Stage::Over(arrival.discard().await)) });
+        }
+        self.over().await != Copy::Runs
+    }
+
+    /// Waits for the outcome of a Finish that is under way.
+    pub(super) async fn finished(&self) {
+        if self.held().is_finishing {
+            self.over().await;
+        }
+    }
+
+    async fn over(&self) -> Copy {
+        let mut stages = self.stage.subscribe();
+        match stages.wait_for(|stage| matches!(stage, Stage::Over(_))).await.as_deref() {
+            Ok(Stage::Over(copy)) => *copy,
+            // The sender lives in self.
+            _ => Copy::Unknown,
+        }
+    }
+}
+
+impl ArrivingVm for Arriving {
+    fn connect(&self) -> BoxFuture<'_, io::Result<UnixStream>> {
+        let connect = UnixStream::connect(sockets::arrival(&self.domain));
+        Box::pin(async move { timeout(CONNECT_LIMIT, connect).await? })
+    }
+
+    fn loaded(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            if let Some(folder) = variables::tpm_folder(&self.domain) {
+                let synced = spawn_blocking(move || variables::sync_all(&folder)).await;
+                let synced = synced.map_err(io::Error::other).flatten();
+                synced.map_err(|error| format!("cannot save the state of its TPM: {error}"))?;
+            }
+            let dir = self.dir.clone();
+            let lost = spawn_blocking(move || copies::lost(&dir)).await;
+            if let Some(path) = lost.map_err(|error| error.to_string())? {
+                return Err(format!("{} was deleted or replaced during its copy", path.display()));
+            }
+            if self.connection.is_closed() {
+                return Err(LOST.to_owned());
+            }
+            self.stage.send_if_modified(|stage| {
+                let was_loading = *stage == Stage::Loading;
+                *stage = if was_loading { Stage::Loaded } else { *stage };
+                was_loading
+            });
+            Ok(())
+        })
+    }
+
+    fn finish(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.let_run())
+    }
+
+    fn hangs(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { drop(self.connection.closed().await) })
+    }
+
+    fn ends(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn explain(&self, what: &str) -> String {
+        match self.connection.is_closed() {
+            true => format!("{what}; {LOST}"),
+            false => format!("{what}; see its log in /var/log/libvirt/qemu"),
+        }
+    }
+}

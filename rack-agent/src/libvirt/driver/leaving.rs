@@ -1,0 +1,468 @@
+//! A domain that leaves, as its session drives it.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt};
+use rackferry_dedup_index::PAGE_SIZE;
+use rackferry_libvirt::moves::Departure;
+use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::wire::call::{self, Cookie};
+use rackferry_libvirt::wire::{Call, Domain, Lifecycle, Parameter, Value};
+use rackferry_migrator::channel::Channel;
+use rackferry_migrator::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::link::Link;
+use crate::host::scope;
+use crate::libvirt::sockets;
+use crate::metrics;
+use crate::vm::VmDir;
+use crate::vm::state_dir::{note, remove_if_there};
+
+/// QEMU's limit of the pause until the session allows the stop, milliseconds: with it QEMU goes on
+/// copying.
+const HOLDING_MS: u64 = 1;
+/// The most that QEMU takes as that limit.
+const DOWNTIME_MAX_MS: u64 = 2_000_000;
+/// The most of its time that is taken from a guest that writes too fast, and the steps to that,
+/// percent.
+const THROTTLE: (u8, u8) = (50, 20);
+/// QEMU's own values.
+const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
+/// libvirt connects within this when it has no disks to copy first.
+const CONNECT_LIMIT: Duration = Duration::from_secs(30);
+/// libvirt answers within this, except while QEMU stops the domain.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// libvirt reports within this why QEMU has closed its stream.
+const LAST_WORDS: Duration = Duration::from_secs(1);
+/// A migration that goes on is cancelled again after this.
+const ABORT_EVERY: Duration = Duration::from_secs(1);
+/// A libvirt that has not resumed the domain by then is its operator's to mend.
+const ROLLBACK_LIMIT: Duration = Duration::from_secs(30);
+/// The session learns within this from the process itself that QEMU has ended.
+const END_SEEN_WITHIN: Duration = Duration::from_secs(5);
+
+/// Hands libvirt's last cookie to the agent of the target, once the domain is stopped.
+pub type Hand = Box<dyn FnOnce(Cookie) -> BoxFuture<'static, ()> + Send>;
+
+/// A domain whose target is prepared.
+pub struct Departs {
+    /// Its migration, begun.
+    pub departure: Departure,
+    /// Of the target's libvirt.
+    pub cookie: Cookie,
+    /// Takes the last cookie.
+    pub hand: Hand,
+    /// The definition that its target was sent.
+    pub definition: Option<String>,
+    /// Its operator has paused it.
+    pub is_paused: bool,
+    /// QEMU may slow its guest down.
+    pub converges: bool,
+}
+
+/// How far the stream of a domain is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Prepared,
+    /// Its disks first, if some are copied.
+    Sending,
+    /// The domain is stopped for good.
+    Sent,
+    /// The stream must be closed for libvirt to report more.
+    Failing(String),
+    /// libvirt is done with it. `has_ended`: its QEMU is gone.
+    Failed {
+        why: String,
+        has_ended: bool,
+    },
+}
+
+/// A domain that leaves.
+pub struct Leaving {
+    link: Link,
+    domain: Domain,
+    dir: VmDir,
+    memory_bytes: u64,
+    definition: Option<String>,
+    awaits_ack: bool,
+    converges: bool,
+    is_throttled: AtomicBool,
+    shut: Arc<AtomicBool>,
+    stage: watch::Sender<Stage>,
+    held: Arc<Mutex<Held>>,
+}
+
+/// What waits for its next step. Locked for a move only.
+#[derive(Default)]
+struct Held {
+    /// Until Perform.
+    departs: Option<Departs>,
+    /// The stream that has followed the disks, until its session begins.
+    stream: Option<(UnixStream, Vec<Channel>)>,
+    /// The task that keeps the disks equal.
+    disks: Option<AbortHandle>,
+    /// From [`Stage::Sent`] until Confirm.
+    stopped: Option<Departure>,
+}
+
+impl std::fmt::Debug for Leaving {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Leaving").field("domain", &self.domain).finish_non_exhaustive()
+    }
+}
+
+fn lock(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
+    held.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Leaving {
+    pub(super) fn new(
+        link: Link,
+        (domain, dir, memory_bytes): (Domain, VmDir, u64),
+        mut departs: Departs,
+    ) -> Self {
+        Self {
+            link,
+            domain,
+            dir,
+            memory_bytes,
+            definition: departs.definition.take(),
+            awaits_ack: departs.departure.awaits_ack(&departs.cookie),
+            converges: departs.converges,
+            is_throttled: AtomicBool::new(false),
+            shut: departs.departure.shut(),
+            stage: watch::Sender::new(Stage::Prepared),
+            held: Arc::new(Mutex::new(Held { departs: Some(departs), ..Held::default() })),
+        }
+    }
+
+    /// Which domain it is.
+    #[must_use]
+    pub fn domain(&self) -> &Domain {
+        &self.domain
+    }
+
+    /// To be set before QEMU is told that the target has everything.
+    #[must_use]
+    pub fn shut(&self) -> Arc<AtomicBool> {
+        self.shut.clone()
+    }
+
+    /// Has libvirt copy the disks; ends when they are equal. `disks`: the task that carries them.
+    pub async fn copy_disks(&self, disks: AbortHandle, channels: u8) -> Result<(), String> {
+        lock(&self.held).disks = Some(disks);
+        let stream = self.connect(channels).await?;
+        lock(&self.held).stream = Some(stream);
+        Ok(())
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.stage.borrow().clone()
+    }
+
+    /// Its migration, if that has stopped it for good.
+    pub(super) fn take_stopped(&self) -> Option<Departure> {
+        lock(&self.held).stopped.take()
+    }
+
+    /// Begins Perform; the connections that QEMU sends memory by.
+    async fn connect(&self, channels: u8) -> Result<(UnixStream, Vec<Channel>), String> {
+        let socket = sockets::departure(&self.domain);
+        let failed = |error| format!("cannot use {}: {error}", socket.display());
+        let listener = sockets::listen(&self.domain, &socket).map_err(failed)?;
+        self.link.call(self.pause_limit(HOLDING_MS)).await.map_err(|error| error.to_string())?;
+        let mut departs =
+            lock(&self.held).departs.take().ok_or("its migration has begun already")?;
+        departs.departure.use_channels(channels);
+        self.stage.send_replace(Stage::Sending);
+        let places = (self.stage.clone(), self.held.clone(), self.dir.clone());
+        tokio::spawn(perform(departs, socket.clone(), places));
+        let all =
+            async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
+        let connected = tokio::select! {
+            connected = all => connected.map_err(failed),
+            (why, _) = self.failure() => Err(why),
+        };
+        remove_if_there(&socket).map_err(failed)?;
+        connected.inspect(|(_, channels)| scope::for_keepers(channels))
+    }
+
+    fn pause_limit(&self, millis: u64) -> Call<()> {
+        call::set_max_downtime(&self.domain, millis.clamp(1, DOWNTIME_MAX_MS))
+    }
+
+    async fn until(&self, is_so: impl FnMut(&Stage) -> bool) -> Stage {
+        let mut stages = self.stage.subscribe();
+        // The sender lives in self.
+        stages.wait_for(is_so).await.map_or(Stage::Prepared, |stage| stage.clone())
+    }
+
+    /// Waits until the stream has failed: why, and whether QEMU has ended.
+    async fn failure(&self) -> (String, bool) {
+        match self.until(|stage| matches!(stage, Stage::Failing(_) | Stage::Failed { .. })).await {
+            Stage::Failed { why, has_ended } => (why, has_ended),
+            Stage::Failing(why) => (why, false),
+            _ => Default::default(),
+        }
+    }
+
+    /// Cancels the stream, and waits until libvirt is done with it.
+    pub(super) async fn abort(&self) -> Stage {
+        let departs = {
+            let mut held = lock(&self.held);
+            // A QEMU that stops its domain waits for the disks, and libvirt for QEMU.
+            held.disks.take().inspect(AbortHandle::abort);
+            held.stream = None;
+            held.departs.take()
+        };
+        if let Some(Departs { mut departure, .. }) = departs {
+            let stage = self.stage.clone();
+            tokio::spawn(async move {
+                let has_ended = departure.give_up().await == Copy::Ended;
+                stage.send_replace(Stage::Failed { why: "it was given up".to_owned(), has_ended });
+            });
+        }
+        let mut over =
+            pin!(self.until(|stage| matches!(stage, Stage::Sent | Stage::Failed { .. })));
+        let cancel = async {
+            loop {
+                if self.stage() == Stage::Sending {
+                    // Refused if it has ended meanwhile.
+                    let aborted = self.link.call(call::abort_job(&self.domain)).await;
+                    debug!(domain = self.domain.name, ?aborted, "a migration is cancelled");
+                }
+                sleep(ABORT_EVERY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            stage = &mut over => stage,
+            never = cancel => never,
+        }
+    }
+
+    /// Ends the migration, and has the domain do what it did before. Gives whether its QEMU has
+    /// ended.
+    pub(super) async fn go_back(&self) -> Result<bool, String> {
+        let back = async {
+            if let Stage::Failed { has_ended, .. } = self.abort().await {
+                return Ok(has_ended);
+            }
+            note::unsend(&self.dir).map_err(|error| error.to_string())?;
+            // Before it runs: it must not be reported as moved out any more.
+            let why = "it was rolled back".to_owned();
+            self.stage.send_replace(Stage::Failed { why, has_ended: false });
+            if let Some(mut departure) = self.take_stopped() {
+                departure.stays().await;
+            }
+            Ok(false)
+        };
+        let late = || Err("libvirt has not ended the domain's migration".to_owned());
+        let has_ended = timeout(ROLLBACK_LIMIT, back).await.unwrap_or_else(|_| late())?;
+        if self.is_throttled.swap(false, Ordering::SeqCst) && !has_ended {
+            self.throttle(THROTTLE_DEFAULT).await;
+        }
+        Ok(has_ended)
+    }
+
+    async fn throttle(&self, (most, step): (u8, u8)) {
+        if let Err(error) = self.link.call(call::limit_throttle(&self.domain, most, step)).await {
+            metrics::fallback("throttle", &self.domain.name, error);
+        }
+    }
+}
+
+/// Perform, and what follows from it.
+async fn perform(
+    Departs { mut departure, cookie, hand, is_paused, .. }: Departs,
+    socket: std::path::PathBuf,
+    (stage, held, dir): (watch::Sender<Stage>, Arc<Mutex<Held>>, VmDir),
+) {
+    let why = match departure.perform(&socket, &cookie).await {
+        Ok(cookie) => {
+            hand(cookie).await;
+            String::new()
+        }
+        Err(error) => {
+            // A QEMU that knows of the target's success may have completed all the same.
+            if !departure.shut().load(Ordering::SeqCst) {
+                stage.send_replace(Stage::Failing(error.to_string()));
+            }
+            error.to_string()
+        }
+    };
+    let copy = departure.settle().await;
+    if copy != Copy::Stopped {
+        stage.send_replace(Stage::Failed { why, has_ended: copy == Copy::Ended });
+    } else if is_paused && let Err(error) = note::send(&dir).await {
+        departure.stays().await;
+        stage.send_replace(Stage::Failed { why: format!("{error:#}"), has_ended: false });
+    } else {
+        lock(&held).stopped = Some(departure);
+        stage.send_replace(Stage::Sent);
+    }
+}
+
+impl LeavingVm for Leaving {
+    fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>> {
+        Box::pin(async move {
+            let stream = lock(&self.held).stream.take();
+            let (main, channels) = match stream {
+                Some(stream) => stream,
+                None => {
+                    let connected = timeout(CONNECT_LIMIT, self.connect(how.channels)).await;
+                    connected.map_err(|_| "libvirt has not begun to send the domain")??
+                }
+            };
+            let memory_bytes = self.memory_bytes;
+            let awaits_ack = self.awaits_ack;
+            // libvirt decides whether it runs afterwards, by its state at the beginning.
+            Ok(Performing { main, channels, memory_bytes, awaits_ack, is_stopped: true })
+        })
+    }
+
+    fn stops(&self) -> BoxStream<'static, Stop> {
+        let about = Arc::new((self.link.clone(), self.domain.clone(), self.definition.clone()));
+        // It may have been edited while its disks were copied.
+        let events = stream::iter([None]).chain(self.link.events(&self.domain));
+        let stops = events.filter_map(move |what| {
+            let about = about.clone();
+            async move {
+                let (link, domain, sent) = &*about;
+                match (what, sent) {
+                    (Some(Lifecycle::Suspended), _) => Some(Stop::Seen),
+                    (Some(Lifecycle::Defined) | None, Some(sent)) => {
+                        let now = match link.call(call::definition(domain)).await {
+                            // It has left.
+                            Err(error) if error.is_no_domain() => return None,
+                            Err(error) => {
+                                metrics::fallback("definition_not_compared", &domain.name, error);
+                                return None;
+                            }
+                            Ok(now) => now,
+                        };
+                        let why = "its definition was changed during the migration".to_owned();
+                        (now != *sent).then_some(Stop::ByOthers(Stopped { why, stays: false }))
+                    }
+                    _ => None,
+                }
+            }
+        });
+        stops.boxed()
+    }
+
+    fn sent(&self) -> BoxFuture<'_, Option<Sent>> {
+        Box::pin(async move {
+            Some(match self.stage() {
+                Stage::Prepared => Sent::Unknown,
+                Stage::Sent => Sent::All,
+                Stage::Failing(why) | Stage::Failed { why, .. } => Sent::Failed(why),
+                Stage::Sending => {
+                    let asked = self.link.call(call::job_statistics(&self.domain));
+                    let (_, figures) = timeout(ANSWER_LIMIT, asked).await.ok()?.ok()?;
+                    pages(&figures).map_or(Sent::Unknown, Sent::Pages)
+                }
+            })
+        })
+    }
+
+    fn why_closed(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move { Some(timeout(LAST_WORDS, self.failure()).await.ok()?.0) })
+    }
+
+    /// In milliseconds: QEMU makes bytes of them by the rate that it has measured.
+    fn allow_stop(&self, left: Left) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
+            // for the session.
+            let link = self.link.clone();
+            let name = self.domain.name.clone();
+            let limit = self.pause_limit(left.ms);
+            let stage = self.stage.subscribe();
+            tokio::spawn(async move {
+                if let Err(error) = link.call(limit).await
+                    && *stage.borrow() == Stage::Sending
+                {
+                    metrics::fallback("downtime_limit", &name, error);
+                }
+            });
+            Ok(())
+        })
+    }
+
+    fn slow_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.converges && !self.is_throttled.swap(true, Ordering::SeqCst) {
+                self.throttle(THROTTLE).await;
+            }
+        })
+    }
+
+    fn moved_out(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let (why, has_ended) = tokio::select! {
+                _ = self.until(|stage| *stage == Stage::Sent) => return Ok(()),
+                failure = self.failure() => failure,
+            };
+            if has_ended {
+                sleep(END_SEEN_WITHIN).await;
+            }
+            Err(why)
+        })
+    }
+
+    /// libvirt resumes a domain that ran when its migration began, even if others have stopped it
+    /// since.
+    fn stays<'a>(&'a self, _: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            if self.go_back().await? {
+                sleep(END_SEEN_WITHIN).await;
+            }
+            Ok(())
+        })
+    }
+
+    fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async { None })
+    }
+}
+
+/// The progress in libvirt's figures of a job; none before QEMU sends memory.
+fn pages(figures: &[Parameter]) -> Option<Pages> {
+    let figure = |name: &str| match figures.iter().find(|(known, _)| known == name) {
+        Some((_, Value::Ulong(value))) => *value,
+        _ => 0,
+    };
+    let pages = Pages {
+        total_bytes: figure("memory_total"),
+        sent_bytes: (figure("memory_normal") + figure("memory_constant")) * PAGE_SIZE as u64,
+        left_bytes: figure("memory_remaining"),
+        pass: figure("memory_iteration").max(1) as u32,
+        dirty_rate: figure("memory_dirty_rate") * PAGE_SIZE as u64,
+    };
+    (pages.total_bytes > 0).then_some(pages)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_is_read_from_the_figures_of_libvirt() {
+        let figures = [("memory_total", 96 << 20), ("memory_iteration", 3), ("memory_normal", 2)];
+        let figures = figures.map(|(name, value)| (name.to_owned(), Value::Ulong(value)));
+        let expected =
+            Pages { total_bytes: 96 << 20, sent_bytes: 8192, pass: 3, ..Pages::default() };
+        assert_eq!(pages(&figures), Some(expected));
+        assert_eq!(pages(&figures[1..]), None);
+    }
+}

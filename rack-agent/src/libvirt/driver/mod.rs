@@ -1,0 +1,552 @@
+//! The driver of domains: libvirt runs their QEMUs.
+
+mod arriving;
+pub mod leaving;
+mod link;
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt};
+use rackferry_agent_core::adopt::{Guest, Migration, Seen};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::disks::Source;
+use rackferry_libvirt::domain::port_socket;
+use rackferry_libvirt::moves::{Arrival, Departure};
+use rackferry_libvirt::phases::Copy;
+use rackferry_libvirt::wire::call::{self, Cookie};
+use rackferry_libvirt::wire::{Domain, DomainState, Lifecycle, Reason};
+use rackferry_migrator::qmp::{Accelerator, MIGRATES_ALREADY, QemuVersion, Qmp, QmpError};
+use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
+use rackferry_model::control::GROUP_PORT;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::{Libvirt, functions, pid};
+use crate::metrics;
+use crate::spec::VmSpec;
+use crate::vm::driver::{Driven, Driver, Event, SessionSetup, may_crash};
+use crate::vm::state_dir::note;
+use crate::vm::{DriverError, Role, Vm, VmDir, VmError, identity};
+use arriving::Arriving;
+use leaving::{Departs, Leaving, Stage};
+use link::Link;
+
+/// libvirt ends a QEMU step by step, and only it may.
+const QUIT_LIMIT: Duration = Duration::from_secs(30);
+/// libvirt reads and sets a setting within this, unless the domain has another job.
+const SETTINGS_LIMIT: Duration = Duration::from_secs(10);
+/// libvirt resumes a domain within this: a name that cannot be looked up costs seconds each time.
+const RESUME_LIMIT: Duration = Duration::from_secs(60);
+/// The only setting that a session changes and that outlasts it, by QEMU's name.
+const DOWNTIME: &str = "downtime-limit";
+
+/// Controls one domain.
+#[derive(Debug)]
+pub struct DomainDriver {
+    libvirt: Libvirt,
+    domain: Domain,
+    /// Of its QEMU.
+    pid: Option<u32>,
+    dir: VmDir,
+    link: Link,
+    version: QemuVersion,
+    accelerator: Accelerator,
+    memory_bytes: u64,
+    /// Held for a copy only.
+    part: Mutex<Part>,
+    /// libvirt has ended its QEMU as migrated.
+    is_confirmed: AtomicBool,
+    /// Its QEMU was asked to end, and has not crashed.
+    has_quit: Arc<AtomicBool>,
+    /// One for all callers, so that their commands keep their order.
+    monitor: OnceLock<Qmp>,
+    /// Of a domain that arrives: the media that it can do without.
+    optional_media: OnceLock<Vec<Source>>,
+}
+
+/// What a domain does in a migration.
+#[derive(Clone, Debug)]
+enum Part {
+    /// Nothing, as far as this agent knows.
+    None,
+    Leaves(Arc<Leaving>),
+    Arrives(Arc<Arriving>),
+    /// It was to arrive at an earlier agent: libvirt lets it run if that agent has said so, and
+    /// kills it else.
+    Orphaned,
+}
+
+impl DomainDriver {
+    /// The driver of a domain that has a QEMU here.
+    pub(crate) async fn new(
+        libvirt: &Libvirt,
+        client: Client,
+        domain: Domain,
+        spec: &VmSpec,
+        dir: &VmDir,
+    ) -> anyhow::Result<Arc<Self>> {
+        // Of the QEMU that libvirt takes unless a domain names one. Not known where there is none.
+        let version = client.call(call::qemu_version()).await.unwrap_or_default();
+        let arrives = dir.read_status()?.standing.role == Role::Incoming;
+        Ok(libvirt.register(Self {
+            libvirt: libvirt.clone(),
+            pid: pid(&domain),
+            domain,
+            dir: dir.clone(),
+            link: Link::new(client).await?,
+            version: super::qemu_version(version),
+            accelerator: if spec.needs().kvm { Accelerator::Kvm } else { Accelerator::Emulation },
+            memory_bytes: spec.memory_bytes(),
+            part: Mutex::new(if arrives { Part::Orphaned } else { Part::None }),
+            is_confirmed: AtomicBool::new(false),
+            has_quit: Arc::default(),
+            monitor: OnceLock::new(),
+            optional_media: OnceLock::new(),
+        }))
+    }
+
+    /// Which domain it is.
+    #[must_use]
+    pub fn domain(&self) -> &Domain {
+        &self.domain
+    }
+
+    /// Whether KVM runs its CPUs.
+    #[must_use]
+    pub fn has_kvm(&self) -> bool {
+        self.accelerator == Accelerator::Kvm
+    }
+
+    /// Its target is prepared.
+    pub fn departs(&self, departs: Departs) -> Arc<Leaving> {
+        let about = (self.domain.clone(), self.dir.clone(), self.memory_bytes);
+        let leaving = Arc::new(Leaving::new(self.link.clone(), about, departs));
+        *self.part() = Part::Leaves(leaving.clone());
+        leaving
+    }
+
+    /// libvirt waits for its stream.
+    pub(crate) fn arrives(&self, arrival: Arrival, optional_media: Vec<Source>) {
+        self.optional_media.get_or_init(|| optional_media);
+        let arriving = Arriving::new(self.domain.clone(), self.dir.clone(), arrival);
+        *self.part() = Part::Arrives(Arc::new(arriving));
+    }
+
+    /// The source's last cookie has come.
+    pub fn hear(&self, cookie: Cookie) {
+        if let Part::Arrives(arriving) = &*self.part() {
+            arriving.hear(cookie);
+        }
+    }
+
+    /// Whether libvirt has ended its QEMU as migrated, and so has left shared files to the target.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::SeqCst)
+    }
+
+    fn part(&self) -> MutexGuard<'_, Part> {
+        self.part.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Its part, without one that is over.
+    fn current(&self) -> Part {
+        let mut part = self.part();
+        if matches!(&*part, Part::Arrives(arriving) if arriving.runs()) {
+            *part = Part::None;
+        }
+        part.clone()
+    }
+
+    /// Its QEMU has ended, and the domain has another one: libvirt's answers are about that, and it
+    /// is not ours to end.
+    fn is_replaced(&self) -> bool {
+        pid(&self.domain).is_some_and(|now| Some(now) != self.pid)
+    }
+
+    fn unsend(&self) -> Result<(), DriverError> {
+        note::unsend(&self.dir).map_err(|error| DriverError::State(error.to_string()))
+    }
+
+    fn saved(&self) -> Result<crate::vm::LocalRole, DriverError> {
+        let status = self.dir.read_status();
+        Ok(status.map_err(|error| DriverError::State(error.to_string()))?.standing)
+    }
+
+    async fn seen(&self) -> Result<Seen, DriverError> {
+        // Before the state: a domain runs on a moment after its migration has failed.
+        let stage = match self.current() {
+            Part::Arrives(arriving) => return arriving.seen(),
+            Part::Orphaned => return self.seen_orphan().await,
+            Part::Leaves(leaving) => Some(leaving.stage()),
+            Part::None => None,
+        };
+        let mut standing = self.link.call(call::state(&self.domain)).await?;
+        if stage.is_none() && standing == DomainState::Paused(Reason::Migration) {
+            standing = self.settled().await?;
+        }
+        if self.is_replaced() {
+            return Err("its QEMU has ended".into());
+        }
+        let stage = match (stage, standing) {
+            // Its operator has resumed it after libvirt lost its lock: its next pause is not its
+            // migration's.
+            (Some(Stage::Sent), DomainState::Running) => {
+                *self.part() = Part::None;
+                self.unsend()?;
+                Stage::Prepared
+            }
+            (Some(stage), _) => stage,
+            // An earlier agent has left it so.
+            (None, DomainState::Paused(Reason::Migration)) => Stage::Sent,
+            (None, DomainState::Paused(Reason::Operator)) => match self.saved()? {
+                saved if saved.is_backup() => return Ok(LOADED),
+                // It has arrived, though that is not saved yet.
+                saved if saved.role == Role::Incoming => return Ok(RUNS),
+                saved if note::is_sent(&self.dir, &saved) => Stage::Sent,
+                _ => Stage::Prepared,
+            },
+            (None, _) => Stage::Prepared,
+        };
+        seen(standing, &stage).ok_or_else(|| "libvirt reports that its QEMU is ending".into())
+    }
+
+    async fn seen_orphan(&self) -> Result<Seen, DriverError> {
+        match self.settled().await? {
+            _ if self.is_replaced() => {}
+            state @ (DomainState::Running | DomainState::Paused(Reason::Operator)) => {
+                *self.part() = Part::None;
+                let waits = state != DomainState::Running && self.saved()?.is_backup();
+                return Ok(if waits { LOADED } else { RUNS });
+            }
+            // A daemon that was killed early does not know any more that it must kill it.
+            DomainState::Paused(Reason::Migration) if note::holds(&self.dir) => {
+                self.link.call(call::destroy(&self.domain)).await?;
+            }
+            _ => {}
+        }
+        Err("libvirt has not let the domain run yet".into())
+    }
+
+    /// What the domain does after a migration that this agent does not know. As long as that is not
+    /// over, libvirt may still let the domain run.
+    async fn settled(&self) -> Result<DomainState, DriverError> {
+        // Waits for a daemon that was started anew; its answer means nothing.
+        let _ = self.link.call(call::memory_statistics(&self.domain)).await;
+        if self.link.call(call::job_statistics(&self.domain)).await?.0 != 0 {
+            return Err("libvirt has not ended the domain's migration yet".into());
+        }
+        Ok(self.link.call(call::state(&self.domain)).await?)
+    }
+
+    /// Its migration, if that has stopped it for good.
+    async fn stopped(&self) -> Result<Option<Departure>, DriverError> {
+        if let Part::Leaves(leaving) = self.current()
+            && let Some(departure) = leaving.take_stopped()
+        {
+            return Ok(Some(departure));
+        }
+        if self.seen().await?.guest != Guest::PostMigrate {
+            return Ok(None);
+        }
+        let client = self.link.client().await?.again().await?;
+        Ok(Some(Departure::left(client, &self.domain).await?))
+    }
+
+    async fn let_run(&self) -> Result<(), DriverError> {
+        if let Part::Arrives(arriving) = self.current() {
+            return arriving.let_run().await.map_err(DriverError::State);
+        }
+        if let Some(mut departure) = self.stopped().await? {
+            self.unsend()?;
+            *self.part() = Part::None;
+            let copy = departure.stays().await;
+            return (copy == Copy::Runs).then_some(()).ok_or_else(|| "it has ended".into());
+        }
+        match self.link.call(call::state(&self.domain)).await? {
+            DomainState::Running => Ok(()),
+            // Its move is taken back, and it stays as its operator has left it.
+            DomainState::Paused(Reason::Operator) if self.saved()?.mark.is_some() => Ok(()),
+            _ => Ok(self.link.call(call::resume(&self.domain)).await?),
+        }
+    }
+
+    async fn end(&self, has_moved: bool) -> Result<(), DriverError> {
+        if let Part::Arrives(arriving) = self.current()
+            && arriving.discard().await
+        {
+            return Ok(());
+        }
+        // What does not answer is destroyed all the same if its operator wants that.
+        let stopped = match self.stopped().await {
+            _ if self.is_replaced() => return Ok(()),
+            Err(_) if !has_moved => None,
+            stopped => stopped?,
+        };
+        let Some(mut departure) = stopped else {
+            return Ok(self.link.call(call::destroy(&self.domain)).await?);
+        };
+        if !has_moved {
+            departure.keeps_definition();
+        }
+        departure.moved().await;
+        match departure.unconfirmed() {
+            Some(error) => metrics::fallback("confirm", &self.domain.name, error),
+            None => self.is_confirmed.store(true, Ordering::SeqCst),
+        }
+        Ok(())
+    }
+}
+
+/// A backup is paused from its Finish until it takes over.
+const LOADED: Seen = Seen { guest: Guest::Stopped, migration: Migration::Completed };
+const RUNS: Seen = Seen { guest: Guest::Running, migration: Migration::None };
+
+/// What a domain of this host does, by libvirt's state and the stage of its migration; none while
+/// its QEMU ends.
+fn seen(standing: DomainState, stage: &Stage) -> Option<Seen> {
+    let migration = match stage {
+        Stage::Sending => Migration::Active,
+        Stage::Sent => Migration::Completed,
+        Stage::Prepared | Stage::Failing(_) | Stage::Failed { .. } => Migration::None,
+    };
+    let guest = match (standing, stage) {
+        (DomainState::Running, _) => Guest::Running,
+        (DomainState::Paused(_), Stage::Sent) => Guest::PostMigrate,
+        (DomainState::Paused(Reason::Migration), Stage::Sending) => Guest::FinishMigrate,
+        // libvirt keeps a guest that has crashed or suspended itself.
+        (DomainState::Paused(_) | DomainState::Other(_), _) => Guest::Stopped,
+        (DomainState::Off(_), _) => return None,
+    };
+    Some(Seen { guest, migration })
+}
+
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, DriverError>>,
+) -> Result<T, DriverError> {
+    timeout(limit, call).await.unwrap_or_else(|_| Err("libvirt does not answer".into()))
+}
+
+impl Driver for DomainDriver {
+    fn version(&self) -> QemuVersion {
+        self.version
+    }
+
+    fn uuid(&self) -> Option<String> {
+        Some(identity::uuid(&self.domain))
+    }
+
+    fn monitor(&self) -> Qmp {
+        self.monitor.get_or_init(|| self.link.monitor(&self.domain, self.pid, self.version)).clone()
+    }
+
+    fn description<'a>(&'a self, _: &'a Vm) -> Driven<'a, String> {
+        Box::pin(async {
+            Ok(self.libvirt.connect().await?.call(call::migratable_xml(&self.domain)).await?)
+        })
+    }
+
+    fn group_socket<'a>(&'a self, _: &'a Vm) -> Driven<'a, Option<PathBuf>> {
+        Box::pin(async {
+            let client = self.libvirt.connect().await?;
+            Ok(port_socket(&client.call(call::live_xml(&self.domain)).await?, GROUP_PORT))
+        })
+    }
+
+    fn moves_paused<'a>(&'a self, _: &'a Vm) -> BoxFuture<'a, bool> {
+        Box::pin(async {
+            let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
+            matches!(state, Ok(Ok(DomainState::Paused(Reason::Operator))))
+                && !may_crash(self.version, self.pid)
+        })
+    }
+
+    fn has_disk_error(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            const IO_ERROR: i32 = 5;
+            let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
+            matches!(state, Ok(Ok(DomainState::Paused(Reason::Other(IO_ERROR)))))
+        })
+    }
+
+    fn look(&self, limit: Duration) -> Driven<'_, Seen> {
+        Box::pin(within(limit, self.seen()))
+    }
+
+    fn events(&self) -> BoxStream<'static, Event> {
+        let has_quit = self.has_quit.clone();
+        let events = self.link.events(&self.domain).flat_map(move |what| {
+            match what {
+                Some(Lifecycle::ShutsDown | Lifecycle::Ended) => {
+                    has_quit.store(true, Ordering::SeqCst)
+                }
+                // libvirt reboots a guest by shutting it down.
+                Some(Lifecycle::Resumed) => has_quit.store(false, Ordering::SeqCst),
+                _ => {}
+            }
+            stream::iter(match what {
+                Some(Lifecycle::PoweredOff) => {
+                    vec![Event::Shutdown("guest-shutdown".to_owned()), Event::Closed]
+                }
+                Some(Lifecycle::Stopped | Lifecycle::Ended) => vec![Event::Closed],
+                Some(Lifecycle::Resumed) => vec![Event::Resumed],
+                _ => vec![Event::Changed],
+            })
+        });
+        events.boxed()
+    }
+
+    fn resume(&self) -> Driven<'_, ()> {
+        Box::pin(within(RESUME_LIMIT, self.let_run()))
+    }
+
+    /// libvirt knows whether a domain was paused.
+    fn stay_paused(&self) -> Driven<'_, ()> {
+        self.resume()
+    }
+
+    /// QEMU does that itself after a migration, but a backup is still paused then.
+    fn announce(&self) -> Driven<'_, ()> {
+        Box::pin(within(SETTINGS_LIMIT, async {
+            if self.saved()?.is_backup() {
+                self.link.call(call::announce(&self.domain)).await?;
+            }
+            Ok(())
+        }))
+    }
+
+    fn quit(&self, has_moved: bool) -> Driven<'_, ()> {
+        Box::pin(self.end(has_moved))
+    }
+
+    fn quit_limit(&self) -> Duration {
+        QUIT_LIMIT
+    }
+
+    fn not_ended(&self, name: String) -> VmError {
+        VmError::Domain { name, why: "libvirt has not ended its QEMU".into() }
+    }
+
+    fn has_quit(&self) -> bool {
+        self.has_quit.load(Ordering::SeqCst)
+    }
+
+    /// Of a QEMU that dies during Finish, only libvirt's answer shows that its guest has not run.
+    fn finished(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Part::Arrives(arriving) = self.current()
+                && timeout(SETTINGS_LIMIT, arriving.finished()).await.is_err()
+            {
+                warn!(
+                    domain = self.domain.name,
+                    "Finish has no answer, so the domain may have run"
+                );
+            }
+        })
+    }
+
+    fn check_source(&self) -> Driven<'_, Accelerator> {
+        Box::pin(async move {
+            let is_over = match self.current() {
+                Part::None => true,
+                // libvirt has taken longer for its rollback than its session has waited.
+                Part::Leaves(leaving) => matches!(leaving.stage(), Stage::Failed { .. }),
+                Part::Arrives(_) | Part::Orphaned => false,
+            };
+            if is_over {
+                return Ok(self.accelerator);
+            }
+            Err(QmpError::Blocked { reasons: vec![MIGRATES_ALREADY.to_owned()] }.into())
+        })
+    }
+
+    fn settings(&self) -> Driven<'_, Value> {
+        Box::pin(within(SETTINGS_LIMIT, async move {
+            let millis = self.link.call(call::max_downtime(&self.domain)).await?;
+            Ok(json!({ "capabilities": [], "parameters": { DOWNTIME: millis } }))
+        }))
+    }
+
+    fn restore_settings(&self, settings: Value) -> Driven<'_, ()> {
+        Box::pin(within(SETTINGS_LIMIT, async move {
+            let millis = serde_json::from_value(settings["parameters"][DOWNTIME].clone())?;
+            Ok(self.link.call(call::set_max_downtime(&self.domain, millis)).await?)
+        }))
+    }
+
+    fn end_migration(&self, limit: Duration) -> Driven<'_, ()> {
+        Box::pin(within(limit, async move {
+            if let Part::Leaves(leaving) = self.current() {
+                leaving.abort().await;
+            }
+            Ok(())
+        }))
+    }
+
+    fn release_devices<'a>(&'a self, vm: &'a Arc<Vm>) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(functions::release(&self.libvirt, vm))
+    }
+
+    /// Its sockets lie in a folder that belongs to QEMU's user.
+    fn opens_channels(&self, _: &Vm) -> bool {
+        true
+    }
+
+    fn undo_departure(&self) -> Driven<'_, ()> {
+        Box::pin(async {
+            let Part::Leaves(leaving) = self.current() else { return Ok(()) };
+            leaving.go_back().await.map_err(DriverError::State)?;
+            *self.part() = Part::None;
+            Ok(())
+        })
+    }
+
+    fn optional_media(&self) -> &[Source] {
+        self.optional_media.get().map_or(&[], Vec::as_slice)
+    }
+
+    fn leave(&self, _: SessionSetup) -> Result<Arc<dyn LeavingVm>, DriverError> {
+        match self.current() {
+            Part::Leaves(leaving) => Ok(leaving),
+            _ => Err("the domain's target is not prepared".into()),
+        }
+    }
+
+    fn arrive(&self, setup: SessionSetup) -> Result<Arc<dyn ArrivingVm>, DriverError> {
+        let Part::Arrives(arriving) = self.current() else {
+            return Err("libvirt does not wait for the domain".into());
+        };
+        arriving.reports_to(setup.let_run);
+        Ok(arriving)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rackferry_agent_core::VmState;
+    use rackferry_agent_core::adopt::classify;
+
+    use super::*;
+
+    /// A source that is reported as moved out has its target resumed.
+    #[test]
+    fn only_a_domain_whose_stream_is_sent_has_moved_out() {
+        let failed = Stage::Failed { why: String::new(), has_ended: false };
+        let unsent = [Stage::Prepared, Stage::Sending, Stage::Failing(String::new()), failed];
+        let state = |standing, stage: &Stage| Some(classify(Role::Run, seen(standing, stage)?));
+        for reason in [Reason::Migration, Reason::Operator, Reason::Other(5)] {
+            let paused = DomainState::Paused(reason);
+            assert_eq!(state(paused, &Stage::Sent), Some(VmState::MovedOut), "{reason:?}");
+            for stage in &unsent {
+                assert_ne!(state(paused, stage), Some(VmState::MovedOut), "{reason:?} {stage:?}");
+            }
+        }
+        assert_eq!(state(DomainState::Running, &Stage::Sent), Some(VmState::Running));
+        assert_eq!(state(DomainState::Off(Reason::Migration), &Stage::Sent), None);
+    }
+}

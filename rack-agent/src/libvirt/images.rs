@@ -1,0 +1,353 @@
+//! Examines the images of disks that are copied, and makes the files for their copies.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use rackferry_libvirt::disks::{Disks, Drive};
+use rackferry_text::unit::show_size;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{OF_QEMU, luks};
+use crate::host::storage::image;
+use crate::policy;
+use crate::vm::copies::{FILE, Made, in_the_way, not_own, room, unfinished};
+use crate::vm::{StateDir, write_durably};
+
+/// Makes and describes images of every format.
+const TOOL: &str = "qemu-img";
+
+/// A disk that is copied along with its domain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopiedDisk {
+    /// What libvirt calls it: `vda`.
+    pub name: String,
+    /// Its file on the source.
+    pub path: PathBuf,
+    /// `raw`, `qcow2` or another of QEMU's formats.
+    pub format: String,
+    /// What the guest sees, bytes.
+    pub bytes: u64,
+    /// What its contents take on storage, bytes; of a compressed image, once they are expanded.
+    pub used: u64,
+    /// The image that it is based on, which the target must have too, and the format of that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<(PathBuf, String)>,
+    /// If it is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub luks: Option<luks::Header>,
+    /// What its image has and a copy has not, such as `snapshot monday`. Only its source knows.
+    #[serde(skip)]
+    pub left_behind: Vec<String>,
+}
+
+/// A file that is to be made for a copy.
+#[derive(Clone, Debug)]
+pub struct New {
+    /// Where libvirt will look for it.
+    pub path: PathBuf,
+    /// QEMU's name of its format.
+    pub format: String,
+    /// The image that it is based on, and the format of that.
+    pub base: Option<(PathBuf, String)>,
+    /// What the guest sees, bytes.
+    pub bytes: u64,
+    /// What it will take on storage, bytes.
+    pub takes: u64,
+    /// If it is encrypted.
+    pub luks: Option<luks::Header>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Told {
+    virtual_size: u64,
+    actual_size: u64,
+    backing_filename: Option<String>,
+    #[serde(default)]
+    snapshots: Vec<Extra>,
+    format_specific: Option<Specific>,
+}
+
+#[derive(Deserialize)]
+struct Specific {
+    data: Bitmaps,
+}
+
+#[derive(Deserialize)]
+struct Bitmaps {
+    #[serde(default)]
+    bitmaps: Vec<Extra>,
+}
+
+#[derive(Deserialize)]
+struct Extra {
+    name: String,
+}
+
+impl CopiedDisk {
+    /// What libvirt is told of these disks; their contents go through `socket`.
+    #[must_use]
+    pub fn along(copied: &[Self], socket: PathBuf) -> Disks {
+        let names = copied.iter().map(|disk| disk.name.clone()).collect();
+        Disks { names, socket, has_overlays: copied.iter().any(|disk| disk.base.is_some()) }
+    }
+
+    /// Bytes that a copy of this qcow2 image takes without its bases: compressed clusters arrive
+    /// expanded. Cancel safe.
+    pub async fn measure(&self) -> Result<u64> {
+        #[derive(Deserialize)]
+        struct Measured {
+            required: u64,
+        }
+        let file = json!({"driver": "file", "filename": self.path.to_string_lossy()});
+        let image = json!({"driver": "qcow2", "backing": null, "file": file});
+        let mut measure = tokio::process::Command::new(TOOL);
+        measure.args(["measure", "--force-share", "--output=json", "-O", "qcow2"]);
+        let output = measure.arg(format!("json:{image}")).kill_on_drop(true).output().await;
+        Ok(serde_json::from_slice::<Measured>(&printed(output)?)?.required)
+    }
+
+    /// Looks at the image of a disk that a guest may be writing to. Blocks.
+    pub fn look(drive: &Drive, path: &Path, base: Option<(PathBuf, String)>) -> Result<Self> {
+        let luks = drive.encrypted.then(|| luks::Header::read(&image::open(path)?, &drive.format));
+        let luks = luks.transpose().map_err(|why| {
+            anyhow!("{} cannot be copied: {why:#}; move it to shared storage", path.display())
+        })?;
+        let format = if luks.is_some() && drive.format == "raw" { "luks" } else { &drive.format };
+        // Never by its content: a guest writes what it likes to a raw disk.
+        let told = run(Command::new(TOOL)
+            .args(["info", "--force-share", "--output=json", "-f", format, "--"])
+            .arg(path))?;
+        let Told { virtual_size, actual_size, backing_filename, snapshots, format_specific } =
+            serde_json::from_slice(&told)?;
+        let snapshots = snapshots.into_iter().map(|one| format!("snapshot {}", one.name));
+        let bitmaps = format_specific.into_iter().flat_map(|specific| specific.data.bitmaps);
+        let left_behind = snapshots.chain(bitmaps.map(|one| format!("bitmap {}", one.name)));
+        // Without the chain that QEMU runs with, its bases cannot be compared.
+        if let Some(base) = backing_filename.filter(|_| drive.bases.is_none()) {
+            bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
+        }
+        // Preallocated clusters of an encrypted image are holes of its file, but noise to its
+        // guest.
+        let used = if luks.is_some() && format == "qcow2" {
+            fs::metadata(path)?.len()
+        } else {
+            actual_size
+        };
+        Ok(Self {
+            name: drive.name.clone(),
+            path: path.to_owned(),
+            format: drive.format.clone(),
+            bytes: virtual_size,
+            used,
+            base,
+            luks,
+            left_behind: left_behind.collect(),
+        })
+    }
+}
+
+/// Makes a file for each disk of a domain that arrives. `folders`: where disks are this host's own.
+/// Blocks.
+///
+/// # Errors
+/// A file is there already, is not to be here, or has no room.
+pub fn make(
+    state: &StateDir,
+    name: &str,
+    disks: &[New],
+    folders: &[PathBuf],
+    xml: &str,
+) -> Result<()> {
+    let dir = state.vm(name);
+    let user = owner(xml)?;
+    let mut made = Vec::new();
+    let mut used = BTreeSet::new();
+    for disk in disks {
+        let shown = disk.path.display();
+        let real = policy::inside(folders, &disk.path, crate::host::storage::real);
+        let real = real.with_context(|| not_own(&disk.path))?;
+        used.insert(real.parent().context("a disk without a folder")?.to_owned());
+        let new = unfinished(&real);
+        // An agent that was killed may have left it.
+        let _ = fs::remove_file(&new);
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&new);
+        let file = file.with_context(|| format!("cannot make {shown}"))?;
+        made.push(Made { inode: file.metadata()?.ino(), path: real.clone(), bytes: disk.takes });
+        // Written down before it has its name: what is not would stay, and be in the way.
+        let noted = write_durably(dir.path(), FILE, &serde_json::to_vec(&made)?);
+        let finished = noted.map_err(Into::into).and_then(|()| finish(disk, &file, &real, user));
+        let _ = fs::remove_file(&new);
+        finished?;
+    }
+    // Looked at when all are written down: of two domains that arrive at once, one at least sees
+    // the other.
+    for folder in used {
+        let shown = folder.display();
+        let room = room(state, &folder).with_context(|| format!("cannot use {shown}"))?;
+        ensure!(
+            room.to_come <= room.free,
+            "disks that are copied to {shown} need {}, and {} are free",
+            show_size(room.to_come),
+            show_size(room.free)
+        );
+    }
+    Ok(())
+}
+
+/// The user and group of a domain's new images. As libvirt makes volumes: they are root's while no
+/// domain uses them.
+fn owner(xml: &str) -> io::Result<(u32, u32)> {
+    let is_relabelled = super::qemu_conf::changes_owners(xml);
+    let like = fs::metadata(if is_relabelled { "/proc/self" } else { OF_QEMU })?;
+    let own = rackferry_libvirt::identity::user(xml).filter(|_| !is_relabelled);
+    Ok((own.map_or(Ok(like.uid()), |user| super::sockets::uid_of(&user))?, like.gid()))
+}
+
+/// Makes an image of a new file, and gives it its name.
+fn finish(disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Result<()> {
+    let new = unfinished(path);
+    fchown(file, Some(uid), Some(gid))?;
+    match (disk.format.as_str(), &disk.luks) {
+        ("raw", None) => file.set_len(disk.bytes)?,
+        ("raw", Some(header)) => header.write_raw(file, disk.bytes)?,
+        (format, header) => {
+            let mut create = Command::new(TOOL);
+            create.args(["create", "-q", "-f", format]);
+            if let Some((base, format)) = &disk.base {
+                // Not opened: another domain may have locked it, or it may be encrypted.
+                create.args(["-u", "-F", format, "-b"]).arg(base);
+            }
+            if header.is_some() {
+                create.args(["-o", luks::QCOW2_OPTIONS]);
+            }
+            run(create.arg("--").arg(&new).arg(disk.bytes.to_string()))?;
+            header.iter().try_for_each(|header| header.write_qcow2(file))?;
+        }
+    }
+    // Unlike a new name, a link never replaces a file.
+    fs::hard_link(&new, path).map_err(|error| match error.kind() {
+        ErrorKind::AlreadyExists => anyhow::Error::msg(in_the_way(&disk.path)),
+        _ => anyhow::Error::from(error).context(format!("cannot make {}", disk.path.display())),
+    })
+}
+
+fn run(command: &mut Command) -> Result<Vec<u8>> {
+    printed(command.output())
+}
+
+fn printed(output: io::Result<Output>) -> Result<Vec<u8>> {
+    let output = output.with_context(|| format!("cannot run {TOOL}: install it"))?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}", said.trim());
+    Ok(output.stdout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vm::copies::{lost, remove_unused};
+    use crate::vm::{LocalRole, Mark, MigrationId, Side, Status};
+
+    fn status(standing: LocalRole) -> Status {
+        let process = None;
+        let memfd = None;
+        let uid = None;
+        Status {
+            standing,
+            process,
+            memfd,
+            attached: true,
+            uid,
+            powered_off: false,
+            devices: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn only_what_was_made_is_removed_and_only_if_the_domain_has_not_run() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = StateDir::open(temp.path()).unwrap();
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+        let dir = state.create("web", "", &status(LocalRole::incoming(mark))).unwrap();
+        let make = |name: &str| {
+            let path = temp.path().join(name);
+            fs::write(&path, name).unwrap();
+            Made { inode: fs::metadata(&path).unwrap().ino(), path, bytes: 0 }
+        };
+        let ours = make("ours");
+        let other = make("other");
+        let replaced = Made { inode: other.inode + 1000, path: other.path.clone(), bytes: 0 };
+        let text = serde_json::to_vec(&[&ours, &replaced]).unwrap();
+        fs::write(dir.path().join(FILE), text).unwrap();
+        assert_eq!(lost(&dir), Some(replaced.path));
+        dir.write_status(&status(LocalRole::owned(2))).unwrap();
+        remove_unused(&dir);
+        assert!(ours.path.exists(), "it runs here");
+        dir.write_status(&status(LocalRole::incoming(mark))).unwrap();
+        remove_unused(&dir);
+        assert!(!ours.path.exists() && other.path.exists());
+    }
+
+    #[test]
+    fn a_new_image_gets_its_name_only_if_that_is_free() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("a.img");
+        let format = "raw".to_owned();
+        let disk =
+            New { path: path.clone(), format, base: None, bytes: 1 << 20, takes: 7, luks: None };
+        let file = File::create(unfinished(&path)).unwrap();
+        let user = file.metadata().map(|about| (about.uid(), about.gid())).unwrap();
+        finish(&disk, &file, &path, user).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().len(), 1 << 20);
+        fs::remove_file(unfinished(&path)).unwrap();
+        fs::write(&path, "mine").unwrap();
+        let file = File::create(unfinished(&path)).unwrap();
+        let why = finish(&disk, &file, &path, user).unwrap_err();
+        assert!(why.to_string().contains("is not overwritten"), "{why}");
+        assert_eq!(fs::read(&path).unwrap(), b"mine");
+    }
+
+    #[test]
+    fn what_arrives_still_takes_the_room_that_it_will_need() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = StateDir::open(temp.path()).unwrap();
+        let mark = Mark { migration: MigrationId(1), generation: 2, side: Side::Target };
+        let to_come = || room(&state, temp.path()).unwrap().to_come;
+        for name in ["db", "web"] {
+            let dir = state.create(name, "", &status(LocalRole::incoming(mark))).unwrap();
+            let path = temp.path().join(name);
+            fs::write(&path, "").unwrap();
+            let inode = fs::metadata(&path).unwrap().ino();
+            let made = serde_json::to_vec(&[Made { path, inode, bytes: 1 << 30 }]).unwrap();
+            fs::write(dir.path().join(FILE), made).unwrap();
+        }
+        assert_eq!(to_come(), 2 << 30);
+        fs::write(temp.path().join("db"), vec![1; 1 << 20]).unwrap();
+        assert!(to_come() < 2 << 30, "a part of it is there");
+        state.vm("db").write_status(&status(LocalRole::owned(2))).unwrap();
+        assert_eq!(to_come(), 1 << 30, "it has arrived");
+    }
+
+    #[test]
+    fn snapshots_and_bitmaps_of_an_image_are_named() {
+        if Command::new(TOOL).arg("--version").output().is_err() {
+            return rackferry_test_support::skip("no qemu-img");
+        }
+        let temp = tempfile::tempdir().unwrap();
+        for order in ["create -f qcow2 a 1M", "snapshot -c monday a", "bitmap --add a daily"] {
+            run(Command::new(TOOL).args(order.split(' ')).current_dir(temp.path())).unwrap();
+        }
+        let xml = "<domain><devices><disk><driver type='qcow2'/><source file='/a'/>
+                   <target dev='vda'/></disk></devices></domain>";
+        let drive = &rackferry_libvirt::disks::drives(xml).unwrap()[0];
+        let copy = CopiedDisk::look(drive, &temp.path().join("a"), None).unwrap();
+        assert_eq!(copy.left_behind, ["snapshot monday", "bitmap daily"]);
+    }
+}

@@ -1,0 +1,343 @@
+//! What libvirt has to say of a domain that moves, from its source's agent to its target's and
+//! back. The source calls before the session does; the connection stays until the domain is
+//! stopped.
+//!
+//! | from | what |
+//! |---|---|
+//! | source | the offer: the domain's XML, and the cookie of its libvirt |
+//! | target | nothing: it takes a definition. Agents of earlier versions leave this out, and the next two |
+//! | source | the definition; nothing of a transient domain |
+//! | source | its UEFI variables, if it has some |
+//! | target | the cookie of its libvirt, which has defined the domain and waits for the stream; or why it does not |
+//! | source | the cookie of the end of the stream |
+//! | target | nothing: it was received |
+
+pub mod disks;
+pub mod off;
+mod wire;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use rackferry_agent_core::MigrationId;
+use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::moves::Departure;
+use rackferry_libvirt::wire::call::Cookie;
+use rackferry_migrator::conn::{Framed, Peer};
+use rackferry_migrator::pace::Pace;
+use rackferry_migrator_protocol::frame::{FrameError, Kind, MAX_PAYLOAD, Role};
+use rackferry_model::Disruption;
+use rackferry_model::control::{PrepareTarget, StartSource};
+use rackferry_text::causes;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+use super::copied::Survey;
+use super::preflight::domain::shared_tpm;
+use super::{
+    CopiedDisk, Definition, Departs, Domains, Handover, Leaving, Libvirt, Owners, disk_socket,
+    make_socket_folder,
+};
+use crate::metrics;
+use crate::migration::hooks::{Hooks, Note};
+use crate::migration::moves::backend::{Backend, Offered};
+use crate::migration::moves::{AgentContext, expect_source};
+use crate::peer::{Address, Call, CallError, Purpose, not_expected};
+use crate::rack::Peers;
+use crate::spec::VmSpec;
+use crate::vm::{Vm, VmManager};
+use disks::{DiskRoute, LocalDisks};
+
+/// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's
+/// hook may take 30 s.
+const PREPARED_WITHIN: Duration = Duration::from_secs(120);
+/// And so much longer for each GiB: QEMU may allocate and lock all memory before it answers.
+const PREPARED_PER_GIB: Duration = Duration::from_secs(2);
+/// The VM is stopped meanwhile, and libvirt can do without.
+const HEARD_WITHIN: Duration = Duration::from_millis(500);
+/// A source has ended its copy within this after its stream.
+const DESTROYED_WITHIN: Duration = Duration::from_secs(60);
+const OWNERS_EVERY: Duration = Duration::from_millis(200);
+/// A source that is silent for so long has given up: a VM may take hours to copy.
+const SILENCE: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[async_trait]
+impl Backend for Domains {
+    async fn prepare_target(
+        &self,
+        context: &AgentContext,
+        order: &PrepareTarget,
+        spec: VmSpec,
+    ) -> anyhow::Result<()> {
+        // The site's hook needs the XML, so it is called when the offer has come.
+        let spec = spec.needing(order.memory_bytes);
+        expect_source(context, order, &spec).await?;
+        let id = order.migration;
+        self.libvirt()?.expect(&context.vms, spec, id, order.generation.0).await?;
+        let source = order.source.clone();
+        context.peers.expected().insert(Purpose::Offer, id, order.vm.as_str(), source);
+        Ok(())
+    }
+
+    fn can_seed(&self, _spec: &VmSpec) -> bool {
+        // libvirt starts the QEMU of a target only for a domain that has released its devices.
+        false
+    }
+
+    async fn offer(
+        &self,
+        context: &AgentContext,
+        order: &StartSource,
+        vm: &Arc<Vm>,
+        pace: &Arc<Pace>,
+    ) -> anyhow::Result<Offered> {
+        let (leaving, bytes) = offer(self, &context.vms, &context.peers, order, vm).await?;
+        let shut = leaving.shut();
+        let Some(bytes) = bytes else { return Ok(Offered { shut, disks: None }) };
+        let route = DiskRoute::new(context, order, pace.clone());
+        Ok(Offered { shut, disks: Some(Box::new(LocalDisks { leaving, route, bytes })) })
+    }
+}
+
+/// Offers a domain to its target. Gives the domain that leaves, and the bytes of disks that have to
+/// be copied first, if there are some.
+async fn offer(
+    domains: &Domains,
+    vms: &VmManager,
+    peers: &Peers,
+    order: &StartSource,
+    vm: &Vm,
+) -> anyhow::Result<(Arc<Leaving>, Option<u64>)> {
+    let libvirt = domains.libvirt()?;
+    let driver = domains.driver(vm)?;
+    let definitions = libvirt.definitions(vms.supervisor());
+    let name = vm.name();
+    let domain = driver.domain();
+    let copied = Survey::of(vms, libvirt, vm).await?.copied(vms, libvirt, vm).await?;
+    let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
+    make_socket_folder(domain, &vm.driver().description(vm).await?)?;
+    let autostart = definitions.hold(name, domain).await?;
+    // Under emulation QEMU would look for dirty pages in the middle of a pass.
+    let converges = driver.has_kvm() && order.options.disruption != Disruption::None;
+    let along = CopiedDisk::along(&copied, disk_socket(domain));
+    let begun = Departure::begin(libvirt.connect().await?, domain, along, converges).await;
+    let (mut departure, offer) = begun?;
+    let is_paused = offer.paused;
+    let offered = async {
+        let described = Description::read(&offer.xml)?;
+        if let Some(shared) = shared_tpm(vms.storage(), described.has_tpm).await {
+            bail!("{}: {}", shared.cause, shared.fix);
+        }
+        if let Some(obstacle) = libvirt.obstacles(described, &offer.xml).first() {
+            bail!("{obstacle}");
+        }
+        ensure!(!is_paused || vm.moves_paused().await, "it is paused: virsh resume");
+        definitions
+            .save_owners(name, copied.iter().map(|disk| disk.path.clone()).collect())
+            .await?;
+        let definition = match offer.persistent {
+            true => Some(definitions.read_out(name, domain, &offer.xml).await?),
+            false => None,
+        };
+        let handover = Handover { offer, autostart, copied, definition };
+        let answer = hand_over(peers, order, vm, &handover).await?;
+        Ok((answer, handover.definition.map(|definition| definition.xml)))
+    };
+    let ((call, cookie, is_defined), definition) = match offered.await {
+        Ok(offered) => offered,
+        Err(error) => {
+            // Its autostart can be restored only when it is unlocked.
+            if timeout(PREPARED_WITHIN, departure.give_up()).await.is_err() {
+                warn!(
+                    vm = name,
+                    "libvirt has not unlocked the domain: its autostart stays off until then"
+                );
+            }
+            return Err(error);
+        }
+    };
+    if is_defined {
+        departure.is_defined_at_target();
+    }
+    let name = name.to_owned();
+    let hand = Box::new(move |cookie| hand_last(name, call, cookie));
+    let departs = Departs { departure, cookie, hand, definition, is_paused, converges };
+    Ok((driver.departs(departs), bytes))
+}
+
+/// Has the target prepare a domain. Gives the connection, the cookie of the target's libvirt, and
+/// whether the target has taken the definition.
+async fn hand_over(
+    peers: &Peers,
+    order: &StartSource,
+    vm: &Vm,
+    handover: &Handover,
+) -> anyhow::Result<(Call, Cookie, bool)> {
+    let host = order.target.host.as_str();
+    let role = Role::Domain { migration_id: order.migration.to_string() };
+    let called = peers.call(Address::from(&order.target), role).await;
+    let mut call = called.with_context(|| {
+        format!("the agent of {host} does not take domains: update it, and add [libvirt] to its agent.toml")
+    })?;
+    let [offer, xml, variables] = frames(handover)?;
+    let exchange = async {
+        let cookie = call.ask(Kind::Domain, &offer, Duration::MAX).await?;
+        if !cookie.is_empty() {
+            let why = format!("the agent of {host} is of an earlier version");
+            ensure!(!handover.offer.paused, "it is paused, and {why}: update that");
+            metrics::fallback("late_definition", vm.name(), why);
+            return Ok((cookie, false));
+        }
+        call.send(Kind::Domain, &xml).await?;
+        Ok((call.ask(Kind::Domain, &variables, Duration::MAX).await?, true))
+    };
+    let limit = PREPARED_WITHIN + PREPARED_PER_GIB * (vm.spec().memory_bytes() >> 30) as u32;
+    let (cookie, is_defined) = timeout(limit, exchange).await.ok().with_context(|| {
+        let limit = limit.as_secs();
+        format!(
+            "the hook and the libvirt of {host} have not made the domain ready within {limit} s"
+        )
+    })??;
+    Ok((call, cookie, is_defined))
+}
+
+fn frames(handover: &Handover) -> anyhow::Result<[Vec<u8>; 3]> {
+    let definition = handover.definition.clone().map(|it| (it.xml.into_bytes(), it.variables));
+    let (offer, (xml, variables)) = (wire::encode(handover)?, definition.unwrap_or_default());
+    ensure!(
+        offer.len().max(xml.len()) <= MAX_PAYLOAD,
+        "its XML and the LUKS headers of its local disks take more than 4 MiB"
+    );
+    Ok([offer, xml, variables])
+}
+
+/// Sends a domain to the [`read_handover`] of its backup.
+pub async fn send_handover(call: &mut Call, handover: &Handover) -> anyhow::Result<()> {
+    let [offer, xml, variables] = frames(handover)?;
+    let exchange = async {
+        call.send(Kind::Domain, &offer).await?;
+        call.send(Kind::Domain, &xml).await?;
+        call.ask(Kind::Domain, &variables, Duration::MAX).await
+    };
+    timeout(PREPARED_WITHIN, exchange).await??;
+    Ok(())
+}
+
+/// Sends the last cookie: it has libvirt's figures, and the state of locks and switch ports.
+fn hand_last(vm: String, mut call: Call, cookie: Cookie) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        if let Err(error) = call.ask(Kind::Domain, &cookie, HEARD_WITHIN).await {
+            metrics::fallback(
+                "last_cookie",
+                &vm,
+                format!("the target has not confirmed it: {error}"),
+            );
+        }
+    })
+}
+
+/// Takes a domain that is expected.
+pub async fn receive_offer(
+    domains: &Domains,
+    context: &AgentContext,
+    id: MigrationId,
+    peer: &Peer,
+    framed: Framed,
+) -> Result<(), CallError> {
+    let AgentContext { config, vms, peers, hooks, memories, .. } = context;
+    let libvirt = domains.0.as_ref().ok_or_else(not_expected)?;
+    let name = peers.expected().take(Purpose::Offer, id, peer).ok_or_else(not_expected)?;
+    let mut call = peers.accept(framed).await?;
+    let (handover, is_of_earlier) = read_handover(&mut call, PREPARED_WITHIN).await?;
+    if !handover.copied.is_empty() {
+        peers.expected().insert(Purpose::Disk, id, &name, peer.name());
+    }
+    let vm = match take(vms, libvirt, hooks, id, &name, peer, handover).await {
+        Ok((vm, cookie)) => {
+            call.send(Kind::Domain, &cookie).await?;
+            vm
+        }
+        Err(error) => {
+            let why = format!("on {}: {error}", config.host);
+            warn!(%id, why, "libvirt does not take a domain");
+            return call.refuse(&why).await;
+        }
+    };
+    memories.watch_memory(&vm);
+    // It must not keep the VM, whose connection to libvirt keeps its QEMU.
+    let vm = Arc::downgrade(&{ vm });
+    let owners = is_of_earlier.then(|| libvirt.definitions(vms.supervisor()).owners(&name));
+    let last = call.receive(Kind::Domain, SILENCE).await;
+    if let Some(owners) = owners {
+        tokio::spawn(keep_owners(vms.clone(), name, owners));
+    }
+    // A source that rolls back closes the connection.
+    let Ok(cookie) = last else { return Ok(()) };
+    if let Some(driver) = vm.upgrade().and_then(|vm| libvirt.driver(&vm)) {
+        driver.hear(cookie);
+    }
+    call.send(Kind::Domain, &[]).await
+}
+
+/// A source of an earlier version destroys its copy, and its libvirt takes shared files from the
+/// QEMU here.
+async fn keep_owners(vms: VmManager, name: String, owners: anyhow::Result<Owners>) {
+    let owners = match owners {
+        Ok(owners) => owners,
+        Err(error) => return warn!(vm = name, %error, "the owners of its files are not kept"),
+    };
+    let until = Instant::now() + DESTROYED_WITHIN;
+    while Instant::now() < until && vms.get(&name).is_ok_and(|vm| !vm.is_dead()) {
+        owners.restore(&name, vms.storage()).await;
+        sleep(OWNERS_EVERY).await;
+    }
+}
+
+/// What the source sends, and whether its agent is of an earlier version.
+pub async fn read_handover(
+    call: &mut Call,
+    limit: Duration,
+) -> Result<(Handover, bool), CallError> {
+    let read = async {
+        let offer = call.receive(Kind::Domain, limit).await?;
+        let (mut handover, definition_follows) = wire::decode(&offer)?;
+        if definition_follows {
+            let xml = call.ask(Kind::Domain, &[], limit).await?;
+            let xml = String::from_utf8(xml).map_err(|_| FrameError::Text)?;
+            let variables = call.receive(Kind::Domain, limit).await?;
+            handover.definition = (!xml.is_empty()).then_some(Definition { xml, variables });
+        }
+        Ok((handover, !definition_follows))
+    };
+    timeout(limit, read).await.unwrap_or(Err(CallError::Silent))
+}
+
+/// Has libvirt prepare a domain, after the site's program.
+async fn take(
+    vms: &VmManager,
+    libvirt: &Libvirt,
+    hooks: &Hooks,
+    id: MigrationId,
+    name: &str,
+    peer: &Peer,
+    handover: Handover,
+) -> Result<(Arc<Vm>, Cookie), String> {
+    let mark = vms.standing(name).and_then(|vm| vm.mark);
+    let migration = mark.ok_or("it is not expected any more")?;
+    // The program is called only for what this host was asked for.
+    libvirt.check_offer(vms, name, &handover.offer).map_err(|error| causes(&error))?;
+    if handover.offer.persistent && handover.definition.is_none() {
+        metrics::fallback("late_definition", name, "its source's agent is of an earlier version");
+    }
+    let note = Note {
+        vm: name.to_owned(),
+        migration,
+        other: peer.name().map_or_else(|| "-".to_owned(), |name| name.to_string()),
+        description: handover.offer.xml.clone(),
+    };
+    let _begun = hooks.begin(vms, note).await?;
+    libvirt.receive(vms, name, id, handover).await.map_err(|error| causes(&error))
+}

@@ -1,0 +1,180 @@
+//! The steps by which the coordinator moves a domain that is shut off ([decision 63]).
+//!
+//! [decision 63]: ../../../../docs/decisions/0063-domains-that-are-shut-off.md
+
+use anyhow::{Context, Error, Result, bail, ensure};
+use rackferry_libvirt::client::{self, Client};
+use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::wire::{Domain, DomainState, call};
+use rackferry_proto::v1::{self, DefinitionStep, FindingCode};
+use tracing::{info, warn};
+use uuid::Uuid;
+
+use crate::libvirt::{Definitions, Domains, Libvirt, off, preflight};
+use crate::migration::preflight::{Preflight, blocks};
+use crate::vm::VmManager;
+use crate::vm::identity::vm_name;
+
+const HELD: &str = "a migration holds its definition";
+
+/// Does one step. Once polled it is carried out, in the order of arrival.
+pub async fn obey(
+    domains: &Domains,
+    preflight: &Preflight,
+    order: v1::DefinitionOrder,
+) -> v1::CheckReport {
+    let check = order.check;
+    let step = order.step();
+    let changes = !matches!(step, DefinitionStep::Read | DefinitionStep::Check);
+    let report = do_step(domains, preflight, order, changes).await.unwrap_or_else(|error| {
+        if changes {
+            warn!(step = step.as_str_name(), error = format!("{error:#}"), "a definition stays");
+        }
+        v1::CheckReport { findings: vec![failed(&error)], ..Default::default() }
+    });
+    v1::CheckReport { check, ..report }
+}
+
+fn failed(error: &Error) -> v1::Finding {
+    let text = format!("{error:#}");
+    let fix = "look at the daemon of libvirt on this host";
+    match (error.downcast_ref::<Obstacle>(), error.downcast_ref::<client::Error>()) {
+        (Some(Obstacle { cause, remedy }), _) => blocks(FindingCode::VmState, cause, *remedy),
+        (_, Some(error)) if error.code().is_none() => blocks(FindingCode::Silent, text, fix),
+        _ => blocks(FindingCode::VmState, text, "mend that, and evacuate again"),
+    }
+}
+
+async fn do_step(
+    domains: &Domains,
+    preflight: &Preflight,
+    order: v1::DefinitionOrder,
+    changes: bool,
+) -> Result<v1::CheckReport> {
+    let vms = &preflight.vms;
+    let libvirt = domains.libvirt()?;
+    let definitions = libvirt.definitions(vms.supervisor());
+    // A step that was given up must not overtake the one that undoes it.
+    let _turn = if changes { Some(libvirt.turn().await) } else { None };
+    let client = libvirt.connect().await?;
+    let uuid = Uuid::parse_str(&order.uuid)?.into_bytes();
+    let known = absent_or(client.call(call::lookup_by_uuid(uuid)).await)?;
+    let host = Host { vms, libvirt, client: &client, definitions };
+    let mut report = v1::CheckReport::default();
+    match (order.step(), known) {
+        (DefinitionStep::Unspecified, _) => bail!("this agent does not know the step: update it"),
+        (DefinitionStep::Check | DefinitionStep::Define, known) => {
+            let definition = order.definition.context("the order has no definition")?;
+            let domain = rackferry_libvirt::identity::domain(&definition.xml)?;
+            ensure!(domain.uuid == uuid, "the definition is of another domain, {}", domain.name);
+            // An order to define it may be a repeated one.
+            host.has_room_for(&domain, known.is_some(), changes).await?;
+            report.findings = preflight::off::arrives(preflight, libvirt, &definition).await?;
+            if changes && report.findings.iter().all(|one| one.severity() == v1::Severity::Warns) {
+                host.define(&domain, definition).await?;
+            }
+        }
+        (_, None) => report.no_domain = true,
+        (DefinitionStep::Read, Some(domain)) => report = host.read(&domain).await?,
+        (step @ (DefinitionStep::Find | DefinitionStep::Autostart), Some(domain)) => {
+            report.no_domain = !client.call(call::is_persistent(&domain)).await?;
+            if !report.no_domain && step == DefinitionStep::Autostart {
+                ensure!(!host.definitions.is_held(&vm_name(&domain)), HELD);
+                off::set_autostart(&client, &domain, order.autostart).await?;
+            }
+        }
+        (DefinitionStep::Remove, Some(domain)) => host.remove(&domain, &order).await?,
+    }
+    Ok(report)
+}
+
+fn absent_or(found: Result<Domain, client::Error>) -> Result<Option<Domain>, client::Error> {
+    match found {
+        Err(error) if error.is_no_domain() => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+struct Host<'a> {
+    vms: &'a VmManager,
+    libvirt: &'a Libvirt,
+    client: &'a Client,
+    definitions: Definitions<'a>,
+}
+
+impl Host<'_> {
+    async fn is_off(&self, domain: &Domain) -> Result<()> {
+        let (cause, remedy) = match self.client.call(call::state(domain)).await? {
+            DomainState::Off(_) if self.definitions.is_held(&vm_name(domain)) => {
+                (HELD, "if rackferry doctor and rackferry vm list show no other copy: virsh start")
+            }
+            DomainState::Off(_) => return Ok(()),
+            _ => ("it has been started", "evacuate again: it moves like any domain that runs"),
+        };
+        bail!(Obstacle { cause: cause.to_owned(), remedy })
+    }
+
+    async fn read(&self, domain: &Domain) -> Result<v1::CheckReport> {
+        self.is_off(domain).await?;
+        let mut definition = off::read(self.client, self.vms.storage(), domain).await?;
+        let findings;
+        (findings, definition.disks) =
+            preflight::off::leaves(self.vms, self.libvirt, self.client, domain, &definition.xml)
+                .await?;
+        Ok(v1::CheckReport { findings, definition: Some(definition), ..Default::default() })
+    }
+
+    async fn has_room_for(&self, domain: &Domain, is_known: bool, may_be: bool) -> Result<()> {
+        let namesake = absent_or(self.client.call(call::lookup(&domain.name)).await)?;
+        let (cause, remedy) = if is_known && may_be {
+            return self.is_off(domain).await;
+        } else if is_known {
+            ("it is defined here, too", "compare both definitions, and undefine one")
+        } else if namesake.is_some() || self.vms.standing(&vm_name(domain)).is_some() {
+            (
+                "another VM of its name is here",
+                "rename it (virsh domrename), or choose another target",
+            )
+        } else {
+            return Ok(());
+        };
+        bail!(Obstacle { cause: cause.to_owned(), remedy })
+    }
+
+    async fn define(&self, domain: &Domain, definition: v1::Definition) -> Result<()> {
+        let name = vm_name(domain);
+        self.definitions.keep_copy(&name, &definition.xml).await?;
+        // Of a domain that its operator has ended in mid-move, and undefined since.
+        self.definitions.release(&name).await?;
+        off::define(self.client, self.vms.storage(), domain, definition).await?;
+        info!(vm = name, "a domain that is shut off is defined");
+        self.report().await
+    }
+
+    async fn remove(&self, domain: &Domain, order: &v1::DefinitionOrder) -> Result<()> {
+        self.is_off(domain).await?;
+        let now = off::read(self.client, self.vms.storage(), domain).await?;
+        let differs = |was: &String, is: &String| !was.is_empty() && was != is;
+        if differs(&order.xml_digest, &now.xml_digest)
+            || differs(&order.firmware_digest, &now.firmware_digest)
+        {
+            let cause = "it was changed or used here while its definition moved".to_owned();
+            bail!(Obstacle { cause, remedy: "evacuate again" });
+        }
+        let name = vm_name(domain);
+        self.definitions.undefine(&name, self.client, domain, true).await?;
+        // libvirt has no call that undefines a domain only while it is shut off.
+        if self.client.state(domain).await?.is_some() {
+            self.client.call(call::define(&now.xml)).await?;
+            self.is_off(domain).await?;
+            bail!("it was started while its definition was removed");
+        }
+        info!(vm = name, "a domain that is shut off is undefined");
+        self.report().await
+    }
+
+    async fn report(&self) -> Result<()> {
+        self.vms.see_domains_off(&self.client.call(call::list_inactive()).await?);
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! All that libvirt keeps of a domain that is shut off: XML, UEFI variables and the state of its
+//! TPM.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Context, Result};
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::passwords;
+use rackferry_libvirt::wire::{Domain, call};
+use rackferry_proto::v1::{Definition, TpmFile};
+
+use super::FILES_WITHIN;
+use super::variables::{self, TPMS};
+use crate::host::storage::Storage;
+use crate::vm::identity::uuid;
+
+pub use super::definitions::set_autostart;
+
+/// A definition travels in one message of at most 4 MiB. A TPM's state has a few KiB, as has most
+/// XML.
+const XML_BYTES_MAX: usize = 512 << 10;
+const TPM_BYTES_MAX: u64 = 512 << 10;
+
+/// The file of a domain's UEFI variables if it does not go along: its target must have it.
+#[must_use]
+pub fn variables_elsewhere(xml: &str) -> Option<PathBuf> {
+    rackferry_libvirt::identity::nvram(xml).filter(|_| variables::file(xml).is_none())
+}
+
+/// Whether the file of a domain's UEFI variables exists on shared storage.
+pub async fn shares_variables(storage: &Storage, domain: &Domain, xml: &str) -> bool {
+    let Some(path) = variables::file_of(domain, xml) else { return false };
+    storage.place(&path).await.is_ok_and(|place| place.is_shared())
+}
+
+/// Reads a definition; without its disks.
+///
+/// # Errors
+/// libvirt does not answer, or a part cannot be read or is too large.
+pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result<Definition> {
+    let xml = client.call(call::definition(domain)).await?;
+    anyhow::ensure!(xml.len() <= XML_BYTES_MAX, "its XML has more than 512 KiB");
+    let mut variables = Vec::new();
+    if let Some(path) = variables::file_of(domain, &xml) {
+        let domain = domain.clone();
+        let read = move |path: &Path| read_variables(&domain, path);
+        let read = storage.ask_within(FILES_WITHIN, &path, read).await;
+        variables = read.with_context(|| format!("cannot read {}", path.display()))?;
+    }
+    let folder = Path::new(TPMS).join(uuid(domain));
+    let tpm_files = storage.ask_within(FILES_WITHIN, &folder, read_tpm).await;
+    let tpm_files = tpm_files.with_context(|| format!("cannot read {}", folder.display()))?;
+    let mut hasher = blake3::Hasher::new();
+    let tpm = tpm_files.iter().flat_map(|file| [file.path.as_bytes(), &file.content]);
+    for part in [&variables[..]].into_iter().chain(tpm) {
+        hasher.update(blake3::hash(part).as_bytes());
+    }
+    Ok(Definition {
+        // It reaches the log, where it would let a short password be guessed.
+        xml_digest: blake3::hash(passwords::withhold(&xml).as_bytes()).to_string(),
+        firmware_digest: hasher.finalize().to_string(),
+        autostart: client.call(call::autostart(domain)).await?,
+        xml,
+        variables,
+        tpm_files,
+        ..Definition::default()
+    })
+}
+
+fn read_variables(domain: &Domain, path: &Path) -> io::Result<Vec<u8>> {
+    match variables::read_current(domain, path)? {
+        None if path.exists() => Err(io::Error::other("it is no file of at most 2 MiB")),
+        read => Ok(read.unwrap_or_default()),
+    }
+}
+
+/// libvirt keeps a folder for each version of TPMs, and swtpm its files in that.
+fn read_tpm(folder: &Path) -> io::Result<Vec<TpmFile>> {
+    let versions = match fs::read_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        versions => versions?,
+    };
+    let mut files = Vec::new();
+    let mut bytes = 0;
+    for version in versions {
+        for file in fs::read_dir(version?.path())? {
+            let file = file?;
+            let about = file.metadata()?;
+            let whole = file.path();
+            bytes += about.len();
+            let path = whole.strip_prefix(folder).ok().and_then(Path::to_str);
+            let Some(path) = path.filter(|_| about.is_file() && bytes <= TPM_BYTES_MAX) else {
+                return Err(io::Error::other("it has more than files of 512 KiB in all"));
+            };
+            files.push(TpmFile { path: path.to_owned(), content: fs::read(&whole)? });
+        }
+    }
+    files.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok(files)
+}
+
+/// libvirt gives the files to the user of swtpm when it starts the domain.
+fn write_tpm(folder: &Path, files: &[TpmFile]) -> io::Result<()> {
+    for TpmFile { path, content } in files {
+        let parts: Vec<_> = Path::new(path).components().collect();
+        let [Component::Normal(version), Component::Normal(name)] = parts[..] else {
+            return Err(io::Error::other(format!("{path:?} is no file of a TPM")));
+        };
+        DirBuilder::new().recursive(true).mode(0o711).create(folder)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(folder.join(version))?;
+        rackferry_text::file::replace(&folder.join(version).join(name), content, 0o600)?;
+    }
+    match folder.parent().filter(|_| !files.is_empty()) {
+        Some(all) => variables::sync_all(folder).and_then(|()| fs::File::open(all)?.sync_all()),
+        None => Ok(()),
+    }
+}
+
+/// Defines a domain without autostart. Durable when this returns.
+pub async fn define(
+    client: &Client,
+    storage: &Storage,
+    domain: &Domain,
+    Definition { xml, variables, tpm_files, .. }: Definition,
+) -> Result<()> {
+    // The files first: a domain that is started without them makes new ones.
+    if let Some(path) = variables::file_of(domain, &xml).filter(|_| !variables.is_empty()) {
+        let write = move |path: &Path| variables::write(path, &variables);
+        let written = storage.ask_within(FILES_WITHIN, &path, write).await;
+        written.with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let folder = Path::new(TPMS).join(uuid(domain));
+    let write = move |folder: &Path| write_tpm(folder, &tpm_files);
+    let written = storage.ask_within(FILES_WITHIN, &folder, write).await;
+    written.with_context(|| format!("cannot write {}", folder.display()))?;
+    client.call(call::define(&xml)).await.context("cannot define it")?;
+    set_autostart(client, domain, false).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_of_a_tpm_is_written_into_its_folder_only() {
+        let all = tempfile::tempdir().unwrap();
+        let folder = all.path().join("uuid");
+        let file = |path: &str| vec![TpmFile { path: path.to_owned(), content: vec![7] }];
+        assert_eq!(read_tpm(&folder).unwrap(), []);
+        for wrong in ["../x", "/etc/x", "tpm2/../../x", "x"] {
+            assert!(write_tpm(&folder, &file(wrong)).is_err(), "{wrong}");
+        }
+        write_tpm(&folder, &file("tpm2/state")).unwrap();
+        assert_eq!(read_tpm(&folder).unwrap(), file("tpm2/state"));
+    }
+}

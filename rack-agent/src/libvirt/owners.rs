@@ -1,0 +1,132 @@
+//! Owners of a domain's files. libvirt gives them to QEMU's user while the domain runs, and takes
+//! them back when a QEMU ends in any other way than by a migration: also from the other host's
+//! QEMU, if the files are shared.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, Uid, chownat, fstat, open};
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use super::FILES_WITHIN;
+use crate::host::storage::users::permitted;
+use crate::host::storage::{Storage, StorageError, real};
+use crate::metrics;
+
+/// The owners of the files that the two hosts of a migration may share.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owners(Vec<Owner>);
+
+impl Owners {
+    /// Of the files that a QEMU has open and owns, without `copied` ones: those are not shared.
+    pub(super) async fn of(
+        pid: u32,
+        copied: Vec<PathBuf>,
+        storage: &Storage,
+    ) -> Result<Self, StorageError> {
+        let folder = PathBuf::from(format!("/proc/{pid}"));
+        storage
+            .ask_within(FILES_WITHIN, &folder, move |folder| of_process(folder, &copied))
+            .await
+            .map(Self)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Gives each file of a VM back to its owner, if another one has it.
+    pub async fn restore(&self, vm: &str, storage: &Storage) {
+        for owner in &self.0 {
+            let path = owner.path.display();
+            let kept = owner.clone();
+            match storage.ask_within(FILES_WITHIN, &owner.path, move |at| kept.restore(at)).await {
+                Ok(true) => metrics::fallback("file_owner", vm, path),
+                Ok(false) => {}
+                Err(error) => warn!(vm, %path, %error, "the owner of a file is not checked"),
+            }
+        }
+    }
+}
+
+/// A file, and who owned it while the domain ran.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Owner {
+    path: PathBuf,
+    inode: u64,
+    uid: u32,
+    gid: u32,
+}
+
+/// `folder`: that of the process in `/proc`. Blocks.
+fn of_process(folder: &Path, copied: &[PathBuf]) -> io::Result<Vec<Owner>> {
+    let user = fs::metadata(folder)?.uid();
+    // One that was deleted has no owner to keep.
+    let copied: Vec<_> = copied.iter().filter_map(|path| real(path)).collect();
+    let mut owners = Vec::new();
+    for entry in fs::read_dir(folder.join("fd"))? {
+        let open = entry?.path();
+        // QEMU closes files at any time.
+        let (Ok(path), Ok(about)) = (fs::read_link(&open), fs::metadata(&open)) else { continue };
+        let is_image = about.is_file() && about.nlink() > 0 && path.to_str().is_some();
+        let owner = Owner { path, inode: about.ino(), uid: about.uid(), gid: about.gid() };
+        if is_image
+            && owner.uid == user
+            && !copied.contains(&owner.path)
+            && !owners.contains(&owner)
+        {
+            owners.push(owner);
+        }
+    }
+    Ok(owners)
+}
+
+impl Owner {
+    /// Gives the file back to its owner; true if another one had it. Blocks.
+    fn restore(&self, path: &Path) -> io::Result<bool> {
+        // QEMU's user may have put something else in its place.
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = match permitted(|| Ok(open(path, flags, Mode::empty())?)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            file => file?,
+        };
+        let now = fstat(&file)?;
+        if now.st_ino != self.inode || (now.st_uid, now.st_gid) == (self.uid, self.gid) {
+            return Ok(false);
+        }
+        let uid = Uid::from_raw(self.uid);
+        let gid = Gid::from_raw(self.gid);
+        chownat(&file, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{chown, symlink};
+
+    use super::*;
+
+    #[test]
+    fn only_the_file_that_was_open_gets_its_owner_back() {
+        let folder = tempfile::tempdir().unwrap();
+        let [shared, copied, other] = ["shared", "copied", "other"]
+            .map(|name| folder.path().canonicalize().unwrap().join(name));
+        let _open = [&shared, &copied].map(|path| fs::File::create(path).unwrap());
+        let mut owners = of_process("/proc/self".as_ref(), std::slice::from_ref(&copied)).unwrap();
+        owners.retain(|owner| owner.path.parent() == shared.parent());
+        let [owner] = &owners[..] else { panic!("{owners:?}") };
+        assert_eq!(owner.path, shared);
+        assert!(!owner.restore(&shared).unwrap());
+        if rustix::process::geteuid().is_root() {
+            chown(&shared, Some(7), Some(7)).unwrap();
+            symlink(&shared, &other).unwrap();
+            assert!(!owner.restore(&other).unwrap(), "a link is not followed");
+            assert!(owner.restore(&shared).unwrap());
+            assert_eq!(fs::metadata(&shared).unwrap().uid(), owner.uid);
+        }
+    }
+}

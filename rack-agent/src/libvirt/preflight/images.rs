@@ -1,0 +1,113 @@
+//! The images of a domain: its source's list, and whether its QEMU could open them on a target.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::Result;
+use rackferry_libvirt::disks::Startup;
+use rackferry_proto::v1::{self, DiskUsage, FindingCode};
+use rackferry_text::unit::show_size;
+
+use crate::host::storage::{STORAGE_LIMIT, StorageError, disk_identity};
+use crate::libvirt::copied::{Located, Survey};
+use crate::libvirt::{self, CopiedDisk, Libvirt};
+use crate::migration::preflight::disks::judge::locate;
+use crate::migration::preflight::disks::{self, Chain, Image};
+use crate::migration::preflight::{blocks, files, listed, warns};
+use crate::vm::{Vm, VmManager};
+
+/// All images of a domain that runs, and where they are.
+pub async fn list(vms: &VmManager, vm: &Vm, survey: &Survey) -> Result<Vec<v1::DiskPlace>> {
+    let disks = disks::list(vms.storage(), vm, chains(survey)).await?;
+    disks::refuse_nameless(&disks)?;
+    Ok(disks)
+}
+
+/// The same for a check, with warnings about the disks that are copied.
+pub async fn check(
+    vms: &VmManager,
+    libvirt: &Libvirt,
+    vm: &Vm,
+    survey: &Survey,
+) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
+    let copied = survey.copied(vms, libvirt, vm).await?;
+    let mut disks = list(vms, vm, survey).await?;
+    let mut findings = Vec::new();
+    for (Located { drive, .. }, copy) in survey.own().zip(&copied) {
+        let takes = drive.copy_takes(copy.bytes, copy.used);
+        findings.push(is_copied(copy, takes));
+        findings.extend(stays_behind(copy));
+        for disk in disks.iter_mut().filter(|disk| Path::new(&disk.path) == copy.path) {
+            disk.bytes = takes;
+        }
+    }
+    Ok((findings, disks))
+}
+
+pub fn chains(survey: &Survey) -> Vec<Chain> {
+    survey.disks.iter().map(chain).collect()
+}
+
+/// Names what goes along, and how much that is.
+fn is_copied(disk: &CopiedDisk, takes: u64) -> v1::Finding {
+    let [used, bytes] = [disk.used, disk.bytes].map(show_size);
+    let mut cause =
+        format!("its disk {} is copied to the target: {used} of {bytes}", disk.path.display());
+    if takes > disk.used {
+        cause += "; the copy takes all of that, as only qcow2 stays thin";
+    }
+    warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
+}
+
+fn stays_behind(disk: &CopiedDisk) -> Option<v1::Finding> {
+    let path = disk.path.display();
+    let what = listed(&disk.left_behind);
+    let cause = format!("the copy of {path} will lack what the guest does not see: {what}");
+    let fix = "keep the old image if you need them, or move the disk to shared storage";
+    (!disk.left_behind.is_empty()).then(|| warns(FindingCode::File, cause, fix))
+}
+
+fn chain(disk: &Located) -> Chain {
+    let Located { drive, path, bases, is_detached, is_own } = disk.clone();
+    let (usage, below) = match (is_own, drive.readonly) {
+        (true, _) => (DiskUsage::Copied, DiskUsage::BaseOfCopy),
+        (false, true) => (DiskUsage::Read, DiskUsage::Read),
+        (false, false) => (DiskUsage::Written, DiskUsage::Read),
+    };
+    let is_qcow2 = drive.format == "qcow2";
+    let is_chained = is_qcow2 && drive.bases.is_none();
+    let is_open = !is_detached && !drive.is_direct;
+    let is_optional = drive.startup != Startup::Mandatory;
+    let top = Image {
+        source: drive.source,
+        path,
+        usage,
+        is_detached,
+        is_chained,
+        is_qcow2,
+        is_open,
+        is_optional,
+    };
+    let bases = bases.into_iter().map(|(source, path)| Image { source, ..top.part(path, below) });
+    [top.clone()].into_iter().chain(bases).collect()
+}
+
+/// Says so if the QEMU of the domain that `xml` describes could not open a disk that is here.
+pub async fn barred(vms: &VmManager, disk: &v1::DiskPlace, xml: &str) -> Option<v1::Finding> {
+    if xml.is_empty() || disk.detached {
+        return None;
+    }
+    let path = locate(vms, disk).await.ok()?;
+    let xml = xml.to_owned();
+    let is_written = !disk_identity::is_read(disk);
+    let open = move |path: &Path| libvirt::may_open(&xml, path, is_written);
+    match vms.storage().ask_within(STORAGE_LIMIT, &path, open).await.err()? {
+        StorageError::Failed(error) if error.kind() == ErrorKind::NotFound => None,
+        StorageError::Failed(error) => {
+            let fix =
+                "give QEMU's user access to it and its folders, with the same uid on all hosts";
+            Some(blocks(FindingCode::File, format!("{}: {error}", path.display()), fix))
+        }
+        silent => Some(files::out_of_reach(&path, &silent)),
+    }
+}

@@ -1,0 +1,105 @@
+//! Preflight checks of domains.
+
+pub mod domain;
+mod images;
+pub mod off;
+
+use async_trait::async_trait;
+use rackferry_libvirt::disks::{Source, Startup};
+use rackferry_libvirt::domain::Description;
+use rackferry_proto::v1::{self, FindingCode};
+
+use super::copied::Survey;
+use super::{Domains, note_user, optional_media};
+use crate::migration::preflight::{
+    Advice, Backend, Preflight, SourceCheck, blocks, devices, disks, hook, target,
+};
+use crate::spec::{Needs, VmSpec};
+use crate::vm::{Vm, VmManager};
+
+#[async_trait]
+impl Backend for Domains {
+    fn advice(&self, _host: &str, _vm: &str) -> Advice {
+        Advice {
+            silent: "its QEMU or libvirt",
+            resume: "resume it: virsh resume".to_owned(),
+            group_port: "a channel for that port",
+        }
+    }
+
+    async fn check_host(&self) -> Option<v1::Finding> {
+        domain::slow_host_name().await
+    }
+
+    async fn check_source(&self, vms: &VmManager, vm: &Vm) -> SourceCheck {
+        // libvirt's names of the disks that would go along, whether they may or not.
+        let mut along = Vec::new();
+        let found = async {
+            let libvirt = self.libvirt()?;
+            let survey = Survey::of(vms, libvirt, vm).await?;
+            along.extend(
+                survey.own().filter(|disk| !disk.is_detached).map(|disk| disk.drive.name.clone()),
+            );
+            images::check(vms, libvirt, vm, &survey).await
+        };
+        let (mut findings, disks) = disks::check(vms, found).await;
+        let (obstacles, domain_xml) = domain::leaves(self, vms, vm, along).await;
+        findings.extend(obstacles);
+        let has_host_cpu = Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
+        SourceCheck { findings, disks, domain_xml, has_host_cpu }
+    }
+
+    async fn list_disks(&self, vms: &VmManager, vm: &Vm) -> anyhow::Result<Vec<v1::DiskPlace>> {
+        images::list(vms, vm, &Survey::of(vms, self.libvirt()?, vm).await?).await
+    }
+
+    fn read_definition(&self, spec: VmSpec, xml: &str) -> (VmSpec, Vec<Source>) {
+        let spec = spec.needing(Description::read(xml).map_or(0, |domain| domain.needed_bytes()));
+        note_user(xml);
+        (spec, optional_media(xml, Startup::Requisite))
+    }
+
+    async fn check_definition(&self, vms: &VmManager, xml: &str) -> Vec<v1::Finding> {
+        match &self.0 {
+            Some(libvirt) if !xml.is_empty() => domain::arrives(vms, libvirt, xml, false).await,
+            _ => Vec::new(),
+        }
+    }
+
+    async fn check_access(
+        &self,
+        vms: &VmManager,
+        disk: &v1::DiskPlace,
+        xml: &str,
+    ) -> Option<v1::Finding> {
+        images::barred(vms, disk, xml).await
+    }
+
+    fn check_devices(&self, preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
+        let Err(lack) = preflight.vms.lacks_functions(spec) else { return Vec::new() };
+        vec![blocks(FindingCode::Device, lack.to_string(), devices::FREE_ONE)]
+    }
+
+    fn plan_launch(
+        &self,
+        _preflight: &Preflight,
+        needs: &mut Needs<'_>,
+    ) -> Result<bool, v1::Finding> {
+        if self.0.is_none() {
+            let cause = "it is a domain of libvirt, and the agent here does not manage such";
+            let fix = "choose a host with libvirt, and add [libvirt] to its agent.toml";
+            return Err(blocks(FindingCode::Spec, cause, fix));
+        }
+        // The agent opens nothing for its QEMU.
+        needs.named.extend(needs.files.drain(..).map(|(path, _)| path.to_owned()));
+        Ok(false)
+    }
+
+    async fn check_arrival(&self, preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
+        // Only its XML says which disks a domain can do without; libvirt insists on the others.
+        let optional: Vec<_> =
+            spec.disks().iter().map(|disk| Source::Path(disk.path.clone())).collect();
+        // Its hook is called later.
+        hook::can_mend(&preflight.hooks, target::not_ready(preflight, spec, &optional).await)
+    }
+}

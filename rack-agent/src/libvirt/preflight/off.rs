@@ -1,0 +1,114 @@
+//! Preflight checks for domains that are shut off, and for restarts. Their disks are not copied,
+//! and no hook is called for them.
+
+use anyhow::{Result, bail};
+use futures::future::join_all;
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::disks::{Source, Startup, drives};
+use rackferry_libvirt::domain::{Description, Obstacle};
+use rackferry_libvirt::identity;
+use rackferry_libvirt::needs::Needs;
+use rackferry_libvirt::wire::{Domain, call};
+use rackferry_proto::v1::{self, FindingCode};
+
+use super::{domain, images};
+use crate::libvirt::copied::Survey;
+use crate::libvirt::{Libvirt, note_user, off, optional_media, spec};
+use crate::migration::preflight::disks::{self, judge};
+use crate::migration::preflight::{Preflight, target, warns};
+use crate::spec::VmSpec;
+use crate::vm::identity::vm_name;
+use crate::vm::{Vm, VmManager};
+
+fn spec_of(xml: &str) -> Result<(Description, VmSpec)> {
+    let described = Description::read(xml)?;
+    let name = vm_name(&identity::domain(xml)?);
+    let spec = spec(&Description { name, ..described.clone() }, |_| false)?;
+    Ok((described, spec))
+}
+
+/// Warnings about a domain that can leave, and the list of its disks.
+pub async fn leaves(
+    vms: &VmManager,
+    libvirt: &Libvirt,
+    client: &Client,
+    domain: &Domain,
+    xml: &str,
+) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
+    let (described, _) = spec_of(xml)?;
+    let stays = |cause: &str, remedy| Err(Obstacle { cause: cause.to_owned(), remedy }.into());
+    let cause = "it is shut off: only its definition moves";
+    let mut findings = vec![warns(FindingCode::VmState, cause, "none needed")];
+    findings.extend(domain::shared_tpm(vms.storage(), described.has_tpm).await);
+    if let Some(obstacle) = libvirt.obstacles(described, xml).into_iter().next() {
+        bail!(obstacle);
+    }
+    if vms.left_alone().contains(&vm_name(domain)) {
+        return stays("it was detached", "rackferry-agent vm attach");
+    }
+    if client.call(call::has_saved_memory(domain)).await? {
+        return stays("its memory is saved on this host", "start it, and it moves while it runs");
+    }
+    if client.call(call::snapshots(domain)).await? > 0 {
+        let remedy = "delete them, or with --metadata only what libvirt knows of them: virsh snapshot-delete";
+        return stays("it has snapshots", remedy);
+    }
+    findings.extend(domain::checkpoints_stay(client, domain).await?);
+    Ok((findings, disks_of(vms, libvirt, domain, xml, None).await?))
+}
+
+async fn disks_of(
+    vms: &VmManager,
+    libvirt: &Libvirt,
+    domain: &Domain,
+    xml: &str,
+    running: Option<(&Vm, &[Source])>,
+) -> Result<Vec<v1::DiskPlace>> {
+    let survey = Survey::of_definition(vms, libvirt, domain, xml).await?;
+    if let Some(own) = survey.disks.iter().find(|disk| disk.is_own) {
+        let cause = format!("its disk {} is on this host alone", own.path.display());
+        bail!(Obstacle {
+            cause,
+            remedy: "start it, and the disk is copied along: virsh start --paused"
+        });
+    }
+    let state = Needs::read(xml)?.memory_files.into_iter().chain(off::variables_elsewhere(xml));
+    disks::with_digests(vms, &spec_of(xml)?.1, images::chains(&survey), state, running).await
+}
+
+/// The disks that another host needs to boot a running domain by the definition `xml`.
+pub async fn to_restart(
+    vms: &VmManager,
+    libvirt: &Libvirt,
+    vm: &Vm,
+    domain: &Domain,
+    xml: &str,
+) -> Result<Vec<v1::DiskPlace>> {
+    let client = libvirt.connect().await?;
+    let live = client.call(call::live_xml(domain)).await?;
+    let open = drives(&live)?.into_iter().map(|drive| drive.source);
+    let open: Vec<_> = open.chain(identity::nvram(&live).map(Source::Path)).collect();
+    disks_of(vms, libvirt, domain, xml, Some((vm, &open))).await
+}
+
+/// What this host lacks for a domain.
+pub async fn arrives(
+    preflight: &Preflight,
+    libvirt: &Libvirt,
+    definition: &v1::Definition,
+) -> Result<Vec<v1::Finding>> {
+    let (described, spec) = spec_of(&definition.xml)?;
+    note_user(&definition.xml);
+    let optional = optional_media(&definition.xml, Startup::Optional);
+    let mut findings = target::lacks(preflight, &spec, &optional).await;
+    if findings.iter().any(|one| one.severity() == v1::Severity::Blocks) {
+        return Ok(findings);
+    }
+    findings.extend(domain::shared_tpm(preflight.vms.storage(), described.has_tpm).await);
+    findings.extend(domain::arrives(&preflight.vms, libvirt, &definition.xml, true).await);
+    findings.extend(judge::for_boot(&preflight.vms, &definition.disks, &optional).await);
+    let barred =
+        definition.disks.iter().map(|it| images::barred(&preflight.vms, it, &definition.xml));
+    findings.extend(join_all(barred).await.into_iter().flatten());
+    Ok(findings)
+}

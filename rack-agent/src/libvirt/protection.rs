@@ -1,0 +1,248 @@
+//! What is special about a protected domain (decision 69).
+//!
+//! **Invariant:** neither host of a pair starts the domain when it boots.
+
+use std::fs;
+use std::sync::Arc;
+
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+use async_trait::async_trait;
+use rackferry_libvirt::disks::drives;
+use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::moves::{Offer, may_leave};
+use rackferry_libvirt::wire::{Domain, call};
+use rackferry_migrator::qmp::Qmp;
+use rackferry_migrator::replication::{Image, Replicas};
+use rackferry_migrator::vm::ArrivingVm;
+use rackferry_model::protection::{Duty, ProtectionMode};
+use rackferry_proto::v1;
+
+use super::copied::Survey;
+use super::migration::{read_handover, send_handover};
+use super::{CopiedDisk, Domains, Handover, Libvirt, disk_socket, qemu_conf, sockets};
+use crate::migration::moves;
+use crate::migration::preflight::compare_disks;
+use crate::peer::{Address, Call};
+use crate::protection::backend::{Backend, Configuration, Offered};
+use crate::protection::session::Session;
+use crate::protection::{ProtectionContext, offer};
+use crate::spec::VmSpec;
+use crate::vm::{NotedDomain, ReplicaNote, Vm, VmManager, copies};
+
+/// The guest changes these lines, and its checkpoints have what they say.
+const VOLATILE: [&str; 2] = ["<currentMemory", "<clock"];
+
+#[async_trait]
+impl Backend for Domains {
+    async fn begin(&self, vm: &Vm) -> Result<Option<Box<dyn Configuration>>> {
+        Ok(Some(Box::new(DomainXml::read(self.libvirt()?, self.driver(vm)?.domain()).await?)))
+    }
+
+    async fn offer(&self, session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Offered> {
+        let ProtectionContext { vms, peers, preflight, .. } = &session.context;
+        let libvirt = self.libvirt()?;
+        let driver = self.driver(vm)?;
+        let copied = check(vms, libvirt, vm, duty.mode).await?;
+        offer::check_qemu(vm, qmp, duty.mode).await?;
+        let images = copied.iter().map(|disk| disk.path.clone()).collect();
+        let (handover, disks) = hold(session, libvirt, driver.domain(), qmp, copied).await?;
+        let socket = sockets::mirror_socket(driver.domain())?;
+        let mut call = offer::send(session, duty, disks).await?;
+        send_handover(&mut call, &handover).await.with_context(|| offer::cannot_reach(duty))?;
+        offer::wait_until_prepared(&mut call, duty).await?;
+        compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer)).await?;
+        Ok(Offered { call, images, noted: Some(noted(&handover)), socket })
+    }
+
+    async fn prepare_backup(
+        &self,
+        session: &Session,
+        duty: &Duty,
+        spec: VmSpec,
+        call: &mut Call,
+        offered: &[v1::DiskPlace],
+    ) -> Result<(Arc<Vm>, Replicas)> {
+        let ProtectionContext { preflight, memories, .. } = &session.context;
+        let (handover, _) = read_handover(call, offer::READ_WITHIN).await?;
+        offer::note_backup(session, &spec, Some(noted(&handover))).await?;
+        moves::admit(preflight, memories, &spec, &duty.cpu_properties).await?;
+        Box::pin(prepare(self, session, spec, handover, offered)).await
+    }
+
+    async fn finish_load(&self, arriving: &dyn ArrivingVm) -> Result<()> {
+        arriving.finish().await.map_err(Error::msg)
+    }
+
+    async fn lost(&self, arriving: &dyn ArrivingVm) -> Error {
+        arriving.hangs().await;
+        anyhow!("its libvirt is gone")
+    }
+}
+
+/// A domain as its backup has it.
+struct DomainXml {
+    libvirt: Libvirt,
+    domain: Domain,
+    xml: Vec<String>,
+}
+
+impl DomainXml {
+    async fn read(libvirt: &Libvirt, domain: &Domain) -> Result<Self> {
+        let client = libvirt.connect().await?;
+        let mut xml = vec![client.call(call::migratable_xml(domain)).await?];
+        let is_kept = |line: &&str| !VOLATILE.iter().any(|tag| line.trim().starts_with(tag));
+        xml[0] = xml[0].lines().filter(is_kept).collect();
+        if client.call(call::is_persistent(domain)).await? {
+            xml.push(client.call(call::definition(domain)).await?);
+        }
+        Ok(Self { libvirt: libvirt.clone(), domain: domain.clone(), xml })
+    }
+}
+
+#[async_trait]
+impl Configuration for DomainXml {
+    async fn is_unchanged(&self) -> Result<()> {
+        let client = self.libvirt.connect().await?;
+        let autostart = client.call(call::autostart(&self.domain)).await?;
+        let is_same = !autostart && Self::read(&self.libvirt, &self.domain).await?.xml == self.xml;
+        ensure!(is_same, "the domain was changed, so it needs a new backup");
+        Ok(())
+    }
+}
+
+/// The disks that a backup needs copies of. Refuses what libvirt shows to be unfit, before the
+/// monitor taints the domain.
+async fn check(
+    vms: &VmManager,
+    libvirt: &Libvirt,
+    vm: &Vm,
+    mode: ProtectionMode,
+) -> Result<Vec<CopiedDisk>> {
+    let survey = Survey::of(vms, libvirt, vm).await?;
+    ensure!(
+        !qemu_conf::has_lock_manager(),
+        "libvirt would release its disk leases at the first checkpoint; unset lock_manager in {}",
+        qemu_conf::PATH
+    );
+    let xml = vm.driver().description(vm).await?;
+    let described = Description::read(&xml)?;
+    ensure!(!described.has_tpm, "checkpoints do not cover its TPM; remove that device");
+    if let Some(obstacle) = libvirt.obstacles(described, &xml).into_iter().next() {
+        bail!(obstacle);
+    }
+    ensure!(
+        mode == ProtectionMode::Standby || !has_vhost(vm)?,
+        "full mode cannot hold packets of vhost-net; give each <interface> a <driver \
+         name='qemu'/>, or use --mode standby"
+    );
+    for disk in survey.disks.iter().filter(|disk| !disk.drive.readonly && !disk.is_detached) {
+        ensure!(
+            disk.is_own,
+            "{} is shared, or not in libvirt.local_disks; each copy needs a file on its own host",
+            disk.path.display()
+        );
+        // It is renamed after a failover.
+        if let Some(breach) = vms.breach_of_disk(&disk.path).await? {
+            bail!("{breach}: {}", breach.fix());
+        }
+    }
+    if let Some(path) = rackferry_libvirt::identity::nvram(&xml) {
+        let is_shared = vms.storage().place(&path).await?.is_shared();
+        ensure!(!is_shared, "{} is on shared storage; each copy needs its own", path.display());
+    }
+    survey.copied(vms, libvirt, vm).await
+}
+
+fn has_vhost(vm: &Vm) -> Result<bool> {
+    let pid = vm.process().context("its process is not known")?.id().pid;
+    let mut files = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
+    Ok(files.any(|file| fs::read_link(file.path()).is_ok_and(|it| it.ends_with("vhost-net"))))
+}
+
+/// Holds the domain's definition. Returns what its backup needs: also the name under which libvirt
+/// will export each writable disk, as a path.
+async fn hold(
+    session: &Session,
+    libvirt: &Libvirt,
+    domain: &Domain,
+    qmp: &Qmp,
+    copied: Vec<CopiedDisk>,
+) -> Result<(Handover, Vec<v1::DiskPlace>)> {
+    let vms = &session.context.vms;
+    let name = session.vm.as_str();
+    let definitions = libvirt.definitions(vms.supervisor());
+    let exports: Vec<_> = qmp.writable_disks().await?.iter().map(|it| export(&it.device)).collect();
+    ensure!(
+        exports.iter().flatten().count() == copied.len(),
+        "it writes to a disk on the network; each copy needs a file on its own host"
+    );
+    let along = CopiedDisk::along(&copied, disk_socket(domain));
+    let offer = may_leave(&libvirt.connect().await?, domain, &along).await?;
+    sockets::make_folder(domain, &offer.xml)?;
+    // The note keeps autostart from being restored.
+    session.set_note(Some(ReplicaNote { session: session.id, ..ReplicaNote::default() })).await?;
+    let autostart = definitions.hold(name, domain).await?;
+    let definition = match offer.persistent {
+        true => Some(definitions.read_out(name, domain, &offer.xml).await?),
+        false => None,
+    };
+    let place =
+        |name: Option<_>| v1::DiskPlace { path: name.unwrap_or_default(), ..Default::default() };
+    Ok((
+        Handover { offer, autostart, copied, definition },
+        exports.into_iter().map(place).collect(),
+    ))
+}
+
+/// What a copy needs to boot the domain later.
+fn noted(Handover { offer, autostart, definition, .. }: &Handover) -> NotedDomain {
+    let xml = definition.as_ref().map_or(&offer.xml, |definition| &definition.xml).clone();
+    NotedDomain { xml, autostart: *autostart, transient: definition.is_none() }
+}
+
+/// None of the flash for UEFI variables.
+fn export(device: &str) -> Option<String> {
+    let alias = device.strip_prefix("/machine/peripheral/").unwrap_or(device).split('/').next();
+    alias.filter(|alias| !alias.is_empty()).map(|alias| format!("drive-{alias}"))
+}
+
+/// Has libvirt start the backup's QEMU. Not cancel safe.
+async fn prepare(
+    domains: &Domains,
+    session: &Session,
+    spec: VmSpec,
+    mut handover: Handover,
+    exports: &[v1::DiskPlace],
+) -> Result<(Arc<Vm>, Replicas)> {
+    // Finish is part of loading, and must not let it run.
+    handover.offer = Offer { paused: true, ..handover.offer };
+    let is_blank = handover.copied.iter().all(|disk| disk.base.is_none() && disk.luks.is_none());
+    let vms = &session.context.vms;
+    let copied = handover.copied.clone();
+    let libvirt = domains.libvirt()?;
+    let vm = libvirt.prepare_backup(vms, spec, handover).await?;
+    let paths = copies::made(vm.dir());
+    session.change_note(|note| note.images.clone_from(&paths)).await?;
+    let driver = domains.driver(&vm)?;
+    let domain = driver.domain();
+    let socket = sockets::mirror_socket(domain)?;
+    let name = |disk: &v1::DiskPlace| Some(disk.path.clone()).filter(|name| !name.is_empty());
+    let names: Vec<_> = exports.iter().map(name).collect();
+    let mut disks = Replicas::connect(&socket, &names).await?;
+    if is_blank {
+        disks.assume_blank();
+    }
+    let client = libvirt.connect().await?;
+    let drives = drives(&client.call(call::live_xml(domain)).await?)?;
+    let mut images = Vec::new();
+    for (copy, path) in copied.iter().zip(paths) {
+        let drive = drives.iter().find(|drive| drive.name == copy.name);
+        let name = drive.and_then(|drive| export(drive.alias.as_deref()?));
+        let disk = names.iter().position(|it| it.is_some() && *it == name);
+        let disk = disk.with_context(|| format!("the primary does not mirror {}", copy.name))?;
+        images.push((Image { disk: disk as u16, path, format: copy.format.clone() }, copy.used));
+    }
+    let is_encrypted = copied.iter().any(|disk| disk.luks.is_some());
+    offer::guard(session, &mut disks, images, is_encrypted).await?;
+    Ok((vm, disks))
+}

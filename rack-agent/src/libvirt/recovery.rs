@@ -1,0 +1,210 @@
+//! Restarts the domains of a dead host, and removes those that were restarted elsewhere.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use rackferry_libvirt::client::Client;
+use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::passwords;
+use rackferry_libvirt::wire::{Domain, DomainState, Reason, call};
+use rackferry_proto::v1;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::{Domains, Libvirt, off, preflight};
+use crate::metrics;
+use crate::recovery::{Backend, MayRun, Recovery, obstacle, passes};
+use crate::vm::error::of_domain;
+use crate::vm::manager::restarted::ran_twice;
+use crate::vm::{Supervisor, Vm, VmManager, identity};
+
+/// Until a domain that runs is managed.
+const WAITS: [Duration; 200] = [Duration::from_millis(50); _];
+
+#[async_trait]
+impl Backend for Domains {
+    async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition> {
+        let libvirt = self.libvirt()?;
+        let driver = self.driver(vm)?;
+        let domain = driver.domain();
+        let client = libvirt.connect().await?;
+        let mut definition = off::read(&client, vms.storage(), domain).await?;
+        // Secrets do not belong in the log.
+        definition.tpm_files.clear();
+        definition.xml = passwords::withhold(&definition.xml);
+        let has_cookies = passwords::has_cookies(&definition.xml);
+        ensure!(!has_cookies, obstacle("the cookies of its disk are on its host alone"));
+        let described = Description::read(&definition.xml)?;
+        ensure!(!described.has_tpm, obstacle("the state of its TPM is on its host alone"));
+        definition.transient = !client.call(call::is_persistent(domain)).await?;
+        drop(client);
+        definition.autostart |= libvirt.definitions(vms.supervisor()).has_autostart(vm.name())?;
+        definition.disks =
+            preflight::off::to_restart(vms, libvirt, vm, domain, &definition.xml).await?;
+        Ok(definition)
+    }
+
+    async fn start(
+        &self,
+        recovery: &Recovery,
+        order: &v1::RecoveryOrder,
+        definition: v1::Definition,
+    ) -> Result<()> {
+        let libvirt = self.0.as_ref().context("its agent.toml has no [libvirt]")?;
+        start_domain(recovery, libvirt, order, definition).await
+    }
+
+    fn has_work_after_boot(&self, order: &v1::RecoveryOrder) -> bool {
+        // Its autostart may not be set yet, or it is to be transient.
+        !order.packed.is_empty()
+    }
+
+    async fn remove(&self, vms: &VmManager, order: &v1::RecoveryOrder) -> Result<()> {
+        let name = order.vm.as_str();
+        let listed = vms.summary(name).await;
+        if !vms.disown(name, &order.uuid, listed.as_ref()).await {
+            return Ok(());
+        }
+        let libvirt = self.libvirt().map_err(of_domain(name))?;
+        let supervisor = vms.supervisor();
+        let busy = supervisor.table.busy(name).await;
+        let removed = remove_domain(supervisor, libvirt, name, &order.uuid).await;
+        supervisor.table.forget_unused(name, busy);
+        removed?;
+        if let Some(_taken) = supervisor.table.take(name).await? {
+            supervisor.remove(name).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn start_domain(
+    recovery: &Recovery,
+    libvirt: &Libvirt,
+    order: &v1::RecoveryOrder,
+    definition: v1::Definition,
+) -> Result<()> {
+    let vms = &recovery.vms;
+    let name = order.vm.as_str();
+    let domain = rackferry_libvirt::identity::domain(&definition.xml)?;
+    let is_it = identity::vm_name(&domain) == name && identity::uuid(&domain) == order.uuid;
+    ensure!(is_it, "its saved definition is of another domain");
+    let _turn = libvirt.turn().await;
+    let found = async {
+        let client = libvirt.connect().await?;
+        anyhow::Ok((client.state(&domain).await?, client))
+    };
+    let (state, client) = if order.repeated { found.await.context(MayRun)? } else { found.await? };
+    match state {
+        None | Some(DomainState::Off(_)) => {
+            let is_managed = libvirt.manages(&domain.name, &definition.xml)
+                && !vms.left_alone().contains(&order.vm);
+            ensure!(
+                is_managed,
+                "its agent would not manage the domain: see [libvirt] in agent.toml"
+            );
+            boot(recovery, libvirt, &client, &domain, &definition, state.is_some()).await?;
+        }
+        Some(DomainState::Paused(Reason::Migration)) => bail!(MayRun),
+        Some(_) => {}
+    }
+    if !is_managed_soon(vms, name).await {
+        take_back(vms, libvirt, &client, &domain, state.is_some()).await?;
+        bail!("it has ended at once; see its log in /var/log/libvirt/qemu");
+    }
+    let settle = async {
+        match (definition.transient, client.call(call::is_persistent(&domain)).await?) {
+            (true, true) => client.call(call::undefine(&domain)).await?,
+            (false, true) if definition.autostart => {
+                off::set_autostart(&client, &domain, true).await?
+            }
+            _ => {}
+        }
+        anyhow::Ok(())
+    };
+    settle.await.context(MayRun)
+}
+
+async fn boot(
+    recovery: &Recovery,
+    libvirt: &Libvirt,
+    client: &Client,
+    domain: &Domain,
+    definition: &v1::Definition,
+    is_defined: bool,
+) -> Result<()> {
+    let vms = &recovery.vms;
+    let name = identity::vm_name(domain);
+    let definitions = libvirt.definitions(vms.supervisor());
+    ensure!(!definitions.is_held(&name), "a migration holds its definition here");
+    passes(preflight::off::arrives(&recovery.preflight, libvirt, definition).await?)?;
+    if is_defined {
+        let is_saved = client.call(call::has_saved_memory(domain)).await?;
+        ensure!(!is_saved, "it has outdated saved memory here: virsh managedsave-remove");
+        definitions.keep_copy(&name, &client.call(call::definition(domain)).await?).await?;
+    }
+    let mut definition = definition.clone();
+    if off::shares_variables(vms.storage(), domain, &definition.xml).await {
+        // Those are newer than the saved ones.
+        definition.variables.clear();
+    }
+    off::define(client, vms.storage(), domain, definition).await?;
+    let Err(error) = client.call(call::start(domain)).await else { return Ok(()) };
+    take_back(vms, libvirt, client, domain, is_defined).await?;
+    Err(error.into())
+}
+
+async fn is_managed_soon(vms: &VmManager, name: &str) -> bool {
+    for pause in WAITS {
+        if vms.get(name).is_ok_and(|vm| !vm.is_dead()) {
+            return true;
+        }
+        sleep(pause).await;
+    }
+    false
+}
+
+/// Makes sure that a domain has not started, and removes the definition that was made for it.
+async fn take_back(
+    vms: &VmManager,
+    libvirt: &Libvirt,
+    client: &Client,
+    domain: &Domain,
+    was_defined: bool,
+) -> Result<()> {
+    let state = client.state(domain).await.context(MayRun)?;
+    ensure!(matches!(state, None | Some(DomainState::Off(_))), MayRun);
+    if was_defined {
+        return Ok(());
+    }
+    let definitions = libvirt.definitions(vms.supervisor());
+    definitions.undefine(&identity::vm_name(domain), client, domain, state.is_some()).await
+}
+
+/// Also one that libvirt has started a moment ago, and that is not managed yet.
+async fn remove_domain(
+    supervisor: &Supervisor,
+    libvirt: &Libvirt,
+    name: &str,
+    uuid: &str,
+) -> Result<()> {
+    let client = libvirt.connect().await?;
+    let domain = match client.call(call::lookup_by_uuid(Uuid::parse_str(uuid)?.into_bytes())).await
+    {
+        Err(error) if error.is_no_domain() => return Ok(()),
+        found => found?,
+    };
+    let definitions = libvirt.definitions(supervisor);
+    definitions.hold(name, &domain).await?;
+    if !matches!(client.state(&domain).await?, None | Some(DomainState::Off(_))) {
+        ran_twice(name);
+        if let Err(error) = definitions.save_owners(name, Vec::new()).await {
+            metrics::fallback("file_owner", name, format!("{error:#}"));
+        }
+        client.call(call::destroy(&domain)).await?;
+    }
+    definitions.remove(name).await?;
+    anyhow::ensure!(client.state(&domain).await?.is_none(), "it was started again");
+    Ok(())
+}

@@ -1,0 +1,170 @@
+//! The state of a domain's firmware: UEFI variables and TPM. QEMU carries both in its stream, but
+//! they must be on the target's disk before the commit, for the target may lose power after it.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+use rackferry_libvirt::client::{Client, Error};
+use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::wire::{Domain, call};
+
+use super::OF_QEMU;
+use crate::host::storage::disk_identity::place;
+use crate::host::storage::users::permitted;
+use crate::host::storage::{image, open_files, real};
+use crate::vm::identity::uuid;
+
+/// Where libvirt keeps UEFI variables unless a domain names another place.
+const FOLDER: &str = "/var/lib/libvirt/qemu/nvram";
+/// Where it keeps the state of emulated TPMs, by UUID.
+pub const TPMS: &str = "/var/lib/libvirt/swtpm";
+/// Variables of x86 have a quarter of this.
+const BYTES_MAX: u64 = 2 << 20;
+
+/// The file of a domain's UEFI variables, if it is in libvirt's folder. No other file is written
+/// for a peer.
+pub(super) fn file(xml: &str) -> Option<PathBuf> {
+    let path = rackferry_libvirt::identity::nvram(xml)?;
+    (path.parent() == Some(Path::new(FOLDER)) && path.file_name().is_some()).then_some(path)
+}
+
+/// As [`file()`]. Where libvirt chooses the firmware a definition may name no file, and has the one
+/// of its name.
+pub(super) fn file_of(domain: &Domain, xml: &str) -> Option<PathBuf> {
+    if rackferry_libvirt::identity::nvram(xml).is_some() {
+        return file(xml);
+    }
+    let path = Path::new(FOLDER).join(format!("{}_VARS.fd", domain.name));
+    (rackferry_libvirt::identity::has_firmware(xml) && path.parent() == Some(Path::new(FOLDER)))
+        .then_some(path)
+}
+
+/// Refuses a domain whose UEFI variables would replace those of another one here. `virsh domrename`
+/// does not rename their file.
+pub async fn in_the_way(client: &Client, xml: &str) -> Result<Option<Obstacle>, Error> {
+    let Ok(domain) = rackferry_libvirt::identity::domain(xml) else { return Ok(None) };
+    let Some(path) = file_of(&domain, xml) else { return Ok(None) };
+    let mut all = client.call(call::list_active()).await?;
+    all.extend(client.call(call::list_inactive()).await?);
+    for other in all.iter().filter(|other| other.uuid != domain.uuid) {
+        let its = match client.call(call::live_xml(other)).await {
+            Err(error) if error.is_no_domain() => continue,
+            xml => file_of(other, &xml?),
+        };
+        if its.as_ref() == Some(&path) {
+            return Ok(Some(Obstacle {
+                cause: format!(
+                    "{} has the UEFI variables of the domain {}",
+                    path.display(),
+                    other.name
+                ),
+                remedy: "shut one of both down, rename its file, and name that in its <nvram>: virsh edit",
+            }));
+        }
+    }
+    Ok(None)
+}
+
+/// The variables; none if the domain has not made them yet, or if they are too large to be sent.
+/// Blocks.
+pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    permitted(|| match fs::symlink_metadata(path) {
+        Ok(about) if about.is_file() && about.len() <= BYTES_MAX => fs::read(path).map(Some),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(None),
+    })
+}
+
+/// The variables that a domain's QEMU has, if their file was replaced, renamed or deleted under it;
+/// else as [`read`].
+pub(super) fn read_current(domain: &Domain, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let open = match super::pid(domain).map(open_files::of_process) {
+        Some(Err(error)) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        open => open.transpose()?.unwrap_or_default(),
+    };
+    let file = real(path);
+    let folder = path.parent().and_then(real);
+    let mut beside =
+        open.iter().filter(|it| it.is_written && it.name.parent() == folder.as_deref());
+    if open.iter().any(|it| Some(&it.name) == file.as_ref()) {
+        return read(path);
+    }
+    match beside.find(|it| it.bytes <= BYTES_MAX) {
+        Some(own) => {
+            let mut content = Vec::new();
+            image::open(&own.link)?.read_to_end(&mut content)?;
+            Ok(Some(content))
+        }
+        None => read(path),
+    }
+}
+
+fn is_shared(path: &Path) -> io::Result<bool> {
+    match place(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        place => Ok(place?.is_shared()),
+    }
+}
+
+/// Saves the variables of a domain that arrives, unless their file is the source's. QEMU writes
+/// them again when the guest runs. Blocks.
+pub(super) fn write_unless_shared(path: &Path, content: &[u8]) -> io::Result<()> {
+    if is_shared(path)? { Ok(()) } else { write(path, content) }
+}
+
+/// Saves variables, but replaces none on shared storage: they may be newer, or of an earlier stay.
+/// Blocks.
+pub(super) fn write(path: &Path, content: &[u8]) -> io::Result<()> {
+    if read(path)?.as_deref() == Some(content) {
+        return Ok(());
+    }
+    if is_shared(path)? {
+        return Err(io::Error::other(
+            "shared storage has other variables there; rename that file if it is not the source's own",
+        ));
+    }
+    let user = fs::metadata(OF_QEMU)?;
+    permitted(|| {
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(FOLDER)?;
+        rackferry_text::file::replace(path, content, 0o600)?;
+        lchown(path, Some(user.uid()), Some(user.gid()))
+    })
+}
+
+/// The folder with the state of a domain's emulated TPM, if it has one.
+pub(super) fn tpm_folder(domain: &Domain) -> Option<PathBuf> {
+    Some(Path::new(TPMS).join(uuid(domain))).filter(|folder| folder.is_dir())
+}
+
+/// Brings a folder to its disk with all that is in it. Blocks.
+pub(super) fn sync_all(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let synced = match entry.file_type()? {
+            kind if kind.is_dir() => sync_all(&entry.path()),
+            kind if kind.is_file() => File::open(entry.path()).and_then(|file| file.sync_all()),
+            _ => Ok(()),
+        };
+        // swtpm replaces its files.
+        synced.or_else(|error| (error.kind() == ErrorKind::NotFound).then_some(()).ok_or(error))?;
+    }
+    File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_in_the_folder_of_libvirt_are_written() {
+        let of = |path: &str| {
+            file(&format!("<domain><name/><uuid/><os><nvram>{path}</nvram></os></domain>"))
+        };
+        assert!(of(&format!("{FOLDER}/web_VARS.fd")).is_some());
+        for other in ["/etc/passwd", &format!("{FOLDER}/../x"), &format!("{FOLDER}/.."), FOLDER] {
+            assert_eq!(of(other), None, "{other}");
+        }
+    }
+}

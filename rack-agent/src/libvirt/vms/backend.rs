@@ -1,0 +1,150 @@
+//! libvirt as the manager of VMs sees it.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError};
+
+use async_trait::async_trait;
+use rackferry_agent_core::{Step, definition};
+use rackferry_libvirt::disks::{PoolError, Volume};
+use rackferry_libvirt::functions::Pool;
+use tracing::warn;
+
+use super::find_domain;
+use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError};
+use crate::libvirt::{Libvirt, local};
+use crate::spec::{Device, VmSpec};
+use crate::vm::error::of_domain;
+use crate::vm::manager::backend::Connected;
+use crate::vm::{Backend, Status, Supervisor, Toolstack, Vm, VmDir, VmError, VmState};
+
+#[async_trait]
+impl Backend for Libvirt {
+    fn runs_already(&self, _spec: &VmSpec) -> bool {
+        true
+    }
+
+    fn host_devices<'a>(&self, _spec: &'a VmSpec) -> &'a [Device] {
+        // libvirt chooses them from its pools.
+        &[]
+    }
+
+    fn may_copy(&self, path: &Path) -> bool {
+        self.is_local(path)
+    }
+
+    async fn launch(
+        &self,
+        supervisor: &Supervisor,
+        spec: VmSpec,
+        status: Status,
+        _confined: bool,
+    ) -> Result<Arc<Vm>, VmError> {
+        self.launcher(supervisor).take_domain(spec, status).await
+    }
+
+    async fn adopt(
+        &self,
+        spec: &VmSpec,
+        dir: &VmDir,
+        _status: &Status,
+    ) -> Result<Connected, VmError> {
+        // Earlier agents have noted the memfds of domains, which QEMU may have mapped privately.
+        Ok(Connected { driver: self.domain_driver(spec, dir).await?, memfd: None })
+    }
+
+    async fn clean_up(
+        &self,
+        supervisor: &Supervisor,
+        name: &str,
+        vm: Option<&Vm>,
+        step: Step,
+    ) -> Result<(), VmError> {
+        let definitions = self.definitions(supervisor);
+        if vm.and_then(|vm| self.driver(vm)).is_some_and(|driver| driver.is_confirmed()) {
+            // libvirt has ended it as migrated, and has given its files the right owners.
+            definitions.forget_owners(name).await.map_err(of_domain(name))?;
+        }
+        if step == Step::Quit && !definitions.is_held(name) {
+            // An agent of an earlier version has begun its migration.
+            let held = async {
+                let client = self.connect().await?;
+                let dir = supervisor.state.vm(name);
+                let Some(domain) = find_domain(&client, name, &dir).await? else {
+                    return Ok(());
+                };
+                definitions.hold_late(name, &domain).await
+            };
+            held.await.map_err(of_domain(name))?;
+        }
+        supervisor.withdraw_definition(name).await
+    }
+
+    async fn detach(&self, supervisor: &Supervisor, name: &str) -> Result<(), VmError> {
+        supervisor.leave_alone(name).await
+    }
+}
+
+#[async_trait]
+impl Toolstack for Libvirt {
+    async fn restore_definition(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()> {
+        self.definitions(supervisor).restore(name).await
+    }
+
+    async fn restore_definitions(&self, supervisor: &Supervisor) {
+        self.hold_adopted(supervisor).await;
+        for name in self.definitions(supervisor).held() {
+            let is_kept =
+                supervisor.table.standing(&name).is_some_and(|vm| definition::is_kept(&vm));
+            if is_kept && let Ok(Some(_taken)) = supervisor.table.take(&name).await {
+                supervisor.restore_definition(&name).await;
+            }
+        }
+    }
+
+    async fn remove_definition(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()> {
+        self.definitions(supervisor).remove(name).await
+    }
+
+    async fn restore_owners(&self, supervisor: &Supervisor, name: &str) -> anyhow::Result<()> {
+        self.definitions(supervisor).restore_owners(name).await
+    }
+
+    fn pools(&self) -> Vec<Pool> {
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    async fn is_own(&self, storage: &Storage, path: &Path) -> Result<bool, StorageError> {
+        let Some(folder) = self.folder_of(path).cloned() else { return Ok(false) };
+        storage.ask_within(STORAGE_LIMIT, path, move |path| local::is_own(&folder, path)).await
+    }
+
+    async fn volume_path(&self, volume: &Volume, is_new: bool) -> Result<PathBuf, PoolError> {
+        let client =
+            self.connect().await.map_err(|error| PoolError::Libvirt(volume.clone(), error))?;
+        if is_new { volume.new_path(&client).await } else { volume.path(&client).await }
+    }
+}
+
+impl Libvirt {
+    /// Holds the definitions of domains that an agent of an earlier version has stopped for good.
+    async fn hold_adopted(&self, supervisor: &Supervisor) {
+        let definitions = self.definitions(supervisor);
+        let is_due =
+            |vm: &Vm| vm.last_facts().state == VmState::MovedOut && !definitions.is_held(vm.name());
+        for vm in supervisor.table.all().into_iter().filter(|vm| is_due(vm)) {
+            let Some(driver) = self.driver(&vm) else { continue };
+            let name = vm.name();
+            let Ok(Some(_taken)) = supervisor.table.take(name).await else { continue };
+            if vm.is_dead() || vm.status().standing.mark.is_none() || !is_due(&vm) {
+                continue;
+            }
+            let held = async {
+                definitions.hold(name, driver.domain()).await?;
+                definitions.save_owners(name, Vec::new()).await
+            };
+            if let Err(error) = held.await {
+                warn!(vm = name, error = format!("{error:#}"), "its definition is not held");
+            }
+        }
+    }
+}

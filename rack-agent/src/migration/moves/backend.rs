@@ -1,0 +1,134 @@
+//! The steps of a migration that depend on who runs the VM's QEMU.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use async_trait::async_trait;
+use rackferry_agent_core::Mark;
+use rackferry_migrator::pace::Pace;
+use rackferry_migrator::source::Command;
+use rackferry_migrator::stats::Counters;
+use rackferry_model::control::{PrepareTarget, StartSource};
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{AgentContext, expect_source};
+use crate::migration::hooks::{Begun, Note};
+use crate::migration::preflight;
+use crate::spec::VmSpec;
+use crate::vm::{Direct, Side, Vm};
+
+/// A VM whose target waits for it.
+#[derive(Default)]
+pub struct Offered {
+    /// To be set before QEMU hears that the target has everything.
+    pub shut: Arc<AtomicBool>,
+    pub disks: Option<Box<dyn DiskCopy>>,
+}
+
+/// Disks that must reach the target before memory does.
+#[async_trait]
+pub trait DiskCopy: Send {
+    /// Returns when the disks are equal, or with the reason why the VM stays.
+    async fn run(
+        self: Box<Self>,
+        vm: &Vm,
+        channels: u8,
+        commands: &mut mpsc::Receiver<Command>,
+    ) -> anyhow::Result<MirroredDisks>;
+}
+
+/// Disks that are kept equal; not any more when this is dropped.
+#[derive(Debug)]
+pub struct MirroredDisks {
+    pub _task: AbortOnDropHandle<()>,
+    pub counters: Arc<Counters>,
+}
+
+impl MirroredDisks {
+    /// Bytes that were sent for them.
+    pub fn wire_bytes(&self) -> u64 {
+        self.counters.totals().wire_bytes
+    }
+}
+
+#[async_trait]
+pub(crate) trait Backend: Debug + Send + Sync {
+    /// Makes this host ready for the source's first call.
+    async fn prepare_target(
+        &self,
+        context: &AgentContext,
+        order: &PrepareTarget,
+        spec: VmSpec,
+    ) -> anyhow::Result<()>;
+
+    /// Whether memory can be copied while the VM still has the devices of its host.
+    fn can_seed(&self, spec: &VmSpec) -> bool;
+
+    /// Begins the VM's departure. Afterwards the target has a QEMU that waits for it.
+    async fn offer(
+        &self,
+        context: &AgentContext,
+        order: &StartSource,
+        vm: &Arc<Vm>,
+        pace: &Arc<Pace>,
+    ) -> anyhow::Result<Offered>;
+}
+
+#[async_trait]
+impl Backend for Direct {
+    async fn prepare_target(
+        &self,
+        context: &AgentContext,
+        order: &PrepareTarget,
+        spec: VmSpec,
+    ) -> anyhow::Result<()> {
+        let _begun = begins_to_arrive(context, order, &spec).await?;
+        expect_source(context, order, &spec).await?;
+        let vm = context.vms.prepare_incoming(spec, order.migration, order.generation.0).await?;
+        context.memories.watch_memory(&vm);
+        Ok(())
+    }
+
+    fn can_seed(&self, spec: &VmSpec) -> bool {
+        // A guest that is shut down needs no memory.
+        !spec.moves_off()
+    }
+
+    async fn offer(
+        &self,
+        _context: &AgentContext,
+        _order: &StartSource,
+        vm: &Arc<Vm>,
+        _pace: &Arc<Pace>,
+    ) -> anyhow::Result<Offered> {
+        if vm.moves_paused().await {
+            vm.note_paused().await?;
+        }
+        Ok(Offered::default())
+    }
+}
+
+/// Has the site make its networks and storage ready for a VM.
+async fn begins_to_arrive(
+    context: &AgentContext,
+    order: &PrepareTarget,
+    spec: &VmSpec,
+) -> anyhow::Result<Begun> {
+    if context.hooks.program().is_none() {
+        return Ok(Begun::default());
+    }
+    if let Some(refusal) = preflight::refusals(&context.preflight, spec).await.first() {
+        anyhow::bail!("{}: {}", refusal.cause, refusal.fix);
+    }
+    let migration = order.migration;
+    let generation = order.generation.0;
+    let note = Note {
+        vm: order.vm.to_string(),
+        migration: Mark { migration, generation, side: Side::Target },
+        other: order.source.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+        description: order.spec_toml.clone(),
+    };
+    context.hooks.begin(&context.vms, note).await.map_err(anyhow::Error::msg)
+}

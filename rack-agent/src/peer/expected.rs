@@ -1,0 +1,78 @@
+//! The calls that this host expects for the VMs that come to it.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rackferry_agent_core::{HostName, MigrationId};
+use rackferry_migrator::conn::Peer;
+
+/// Entries that are kept for each purpose: sources of earlier versions never call.
+const EXPECTED_MAX: usize = 256;
+
+/// What a source calls for, beside its session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Purpose {
+    /// What precedes the pages of a migration or replication: a primary's call, the comparison of
+    /// disks, pipelines and RDMA lanes.
+    Setup,
+    /// The offer of a domain.
+    Offer,
+    /// The contents of a disk that is copied.
+    Disk,
+    /// The history of a console.
+    Console,
+}
+
+type Table = BTreeMap<Purpose, BTreeMap<MigrationId, Expected>>;
+
+/// Which host may call for what. The lock is held for look-ups only.
+#[derive(Debug, Default)]
+pub struct ExpectedCalls(Mutex<Table>);
+
+#[derive(Debug)]
+struct Expected {
+    vm: String,
+    source: Option<HostName>,
+}
+
+impl Expected {
+    fn comes_from(&self, caller: &Peer) -> bool {
+        match caller {
+            Peer::Known(peer) => {
+                self.source.as_ref().is_some_and(|source| source.as_str() == peer.name)
+            }
+            Peer::Unnamed(_) => true,
+        }
+    }
+}
+
+impl ExpectedCalls {
+    /// Lets `source` call about the VM of this migration.
+    pub fn insert(&self, purpose: Purpose, id: MigrationId, vm: &str, source: Option<HostName>) {
+        let mut table = self.table();
+        let calls = table.entry(purpose).or_default();
+        calls.insert(id, Expected { vm: vm.to_owned(), source });
+        if calls.len() > EXPECTED_MAX {
+            calls.pop_first();
+        }
+    }
+
+    /// The VM that this caller may call about.
+    pub fn get(&self, purpose: Purpose, id: MigrationId, caller: &Peer) -> Option<String> {
+        let table = self.table();
+        let expected = table.get(&purpose)?.get(&id)?;
+        expected.comes_from(caller).then(|| expected.vm.clone())
+    }
+
+    /// As [`Self::get`], for the last call of its purpose.
+    pub fn take(&self, purpose: Purpose, id: MigrationId, caller: &Peer) -> Option<String> {
+        let mut table = self.table();
+        let calls = table.get_mut(&purpose)?;
+        calls.get(&id).filter(|expected| expected.comes_from(caller))?;
+        calls.remove(&id).map(|expected| expected.vm)
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

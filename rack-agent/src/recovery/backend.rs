@@ -1,0 +1,70 @@
+//! The steps of a recovery that depend on who runs the VM's QEMU.
+
+use std::fmt::Debug;
+
+use anyhow::{Result, ensure};
+use async_trait::async_trait;
+use rackferry_libvirt::disks::Source;
+use rackferry_proto::v1;
+
+use super::{Recovery, passes};
+use crate::migration::moves;
+use crate::migration::preflight::disks::{self, judge};
+use crate::spec::VmSpec;
+use crate::vm::{Direct, Vm, VmManager};
+
+#[async_trait]
+pub(crate) trait Backend: Debug + Send + Sync {
+    /// What another host needs to boot the VM, beside its spec.
+    async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition>;
+
+    /// Boots the VM. After an error without `MayRun`, it does not run here and will not.
+    async fn start(
+        &self,
+        recovery: &Recovery,
+        order: &v1::RecoveryOrder,
+        definition: v1::Definition,
+    ) -> Result<()>;
+
+    /// Whether [`Backend::start`] must be repeated for a VM that an earlier order has booted.
+    fn has_work_after_boot(&self, _order: &v1::RecoveryOrder) -> bool {
+        false
+    }
+
+    /// Removes a VM that was restarted elsewhere. Its disks stay. May be repeated. Not cancel safe.
+    async fn remove(&self, vms: &VmManager, order: &v1::RecoveryOrder) -> Result<()>;
+}
+
+#[async_trait]
+impl Backend for Direct {
+    async fn save(&self, vms: &VmManager, vm: &Vm) -> Result<v1::Definition> {
+        let spec = vm.spec();
+        let variables = spec.flash().iter().filter(|it| !it.readonly);
+        let variables: Vec<_> = variables.map(|it| it.path.clone()).collect();
+        let files = spec.needs().files.into_iter().map(|(path, _)| path.to_owned());
+        let open: Vec<_> = files.chain(spec.further_disks()).map(Source::Path).collect();
+        let running = Some((vm, &open[..]));
+        let named = disks::of_spec(spec);
+        let disks = disks::with_digests(vms, spec, named, variables.into_iter(), running).await?;
+        Ok(v1::Definition { disks, ..Default::default() })
+    }
+
+    async fn start(
+        &self,
+        recovery: &Recovery,
+        order: &v1::RecoveryOrder,
+        definition: v1::Definition,
+    ) -> Result<()> {
+        let spec = VmSpec::parse(&order.spec_toml)?;
+        ensure!(spec.name() == order.vm && !spec.is_domain(), "its spec is of another VM");
+        ensure!(spec.attach().is_none(), "it was attached, so its operator starts it");
+        moves::admit(&recovery.preflight, &recovery.memories, &spec, &[]).await?;
+        passes(judge::for_boot(&recovery.vms, &definition.disks, &[]).await)?;
+        recovery.vms.start(spec, 0).await?;
+        Ok(())
+    }
+
+    async fn remove(&self, vms: &VmManager, order: &v1::RecoveryOrder) -> Result<()> {
+        vms.remove_restarted(&order.vm).await
+    }
+}

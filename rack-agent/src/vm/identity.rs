@@ -1,0 +1,91 @@
+//! Which domain a VM is. libvirt is always asked by UUID: a name may be another domain's by now.
+
+use std::{fs, io};
+
+use anyhow::Result;
+use rackferry_libvirt::wire::Domain;
+use rackferry_model::name::is_written_name;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+use uuid::Uuid;
+
+use super::{VmDir, write_durably};
+
+/// In the folder of the VM.
+const FILE: &str = "domain.json";
+/// Characters of a domain's name that a made-up name of its VM keeps.
+const KEPT: usize = 40;
+
+/// A domain as it is saved.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved {
+    name: String,
+    uuid: String,
+}
+
+impl Saved {
+    pub fn of(domain: &Domain) -> Self {
+        Self { name: domain.name.clone(), uuid: uuid(domain) }
+    }
+
+    pub fn domain(&self) -> Result<Domain> {
+        Ok(Domain::new(self.name.clone(), Uuid::parse_str(&self.uuid)?.into_bytes()))
+    }
+}
+
+/// A domain's UUID as libvirt writes it.
+#[must_use]
+pub fn uuid(domain: &Domain) -> String {
+    Uuid::from_bytes(domain.uuid).to_string()
+}
+
+/// The name of a domain's VM: its own, if VMs can have that. Else its letters and digits, and eight
+/// digits made of its UUID.
+#[must_use]
+pub fn vm_name(domain: &Domain) -> String {
+    if is_written_name(&domain.name) {
+        return domain.name.clone();
+    }
+    let words = domain.name.split(|c: char| !c.is_ascii_alphanumeric());
+    let mut name = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
+    name.truncate(KEPT);
+    // All of it: UUIDs that scripts make differ in a few digits, anywhere.
+    let (quarters, _) = domain.uuid.as_chunks::<4>();
+    let number = quarters.iter().fold(0, |sum, quarter| sum ^ u32::from_be_bytes(*quarter));
+    let name = if name.is_empty() { "domain" } else { name.trim_end_matches('-') };
+    format!("{name}-{number:08x}")
+}
+
+/// The domain that is saved in a VM's folder. Agents of earlier versions have saved none.
+pub fn read(dir: &VmDir) -> Result<Option<Domain>> {
+    match fs::read(dir.path().join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => serde_json::from_slice::<Saved>(&text?)?.domain().map(Some),
+    }
+}
+
+/// Saves which domain a VM is.
+pub async fn write(dir: &VmDir, domain: &Domain) -> Result<()> {
+    let dir = dir.clone();
+    let text = serde_json::to_vec(&Saved::of(domain))?;
+    Ok(spawn_blocking(move || write_durably(dir.path(), FILE, &text)).await??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_domain_has_a_name_that_vms_can_have() {
+        let name = |name: &str, last: u128| {
+            vm_name(&Domain::new(name.to_owned(), u128::to_be_bytes(0xc0ffee_u128 << 104 | last)))
+        };
+        assert_eq!(name("Web_1.example", 1), "Web_1.example");
+        assert_eq!(name("Windows 11 (Büro)", 1), "Windows-11-B-ro-c0ffee01");
+        assert_eq!(name("服务器", 2), "domain-c0ffee02");
+        for odd in ["-rf", ".hidden", "a\u{1b}[2J", &"long-".repeat(50), " "] {
+            assert!(is_written_name(&name(odd, 1)), "{odd:?}");
+            assert_ne!(name(odd, 1), name(odd, 2));
+        }
+    }
+}

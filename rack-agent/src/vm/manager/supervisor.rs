@@ -1,0 +1,146 @@
+//! The state behind a [`VmManager`](super::VmManager).
+
+use std::collections::HashMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use super::ManagerConfig;
+use super::disk_sizes::Sizes;
+use super::table::{Entry, Table};
+use super::unmanaged::{Managed, Unmanaged};
+use crate::host::programs::Programs;
+use crate::host::storage::Storage;
+use crate::policy::{Breach, Unseen};
+use crate::spec::VmSpec;
+use crate::vm::copies::remove_unused;
+use crate::vm::error::{NO_LIBVIRT, blocking};
+use crate::vm::{Backend, Direct, StateDir, Toolstack, VmError};
+
+/// Starts, adopts and ends VMs. Its work is not cancel safe, so the manager runs it in tasks.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    pub config: ManagerConfig,
+    pub state: Arc<StateDir>,
+    pub storage: Storage,
+    pub table: Table,
+    pub(super) programs: Programs,
+    pub(super) unmanaged: Unmanaged,
+    pub(super) disk_sizes: Sizes,
+    /// `None` without `[libvirt]` in the settings.
+    pub(super) toolstack: Option<Arc<dyn Toolstack>>,
+}
+
+impl Supervisor {
+    pub(super) fn new(
+        config: ManagerConfig,
+        state: Arc<StateDir>,
+        toolstack: Option<Arc<dyn Toolstack>>,
+    ) -> Self {
+        Self {
+            programs: Programs::new(config.qemu_uids),
+            config,
+            state,
+            storage: Storage::default(),
+            table: Table::default(),
+            unmanaged: Unmanaged::default(),
+            disk_sizes: Sizes::default(),
+            toolstack,
+        }
+    }
+
+    pub(super) fn backend(&self, spec: &VmSpec) -> Result<&dyn Backend, VmError> {
+        if !spec.is_domain() {
+            return Ok(&Direct);
+        }
+        match &self.toolstack {
+            Some(toolstack) => Ok(&**toolstack),
+            None => {
+                Err(VmError::Domain { name: spec.name().to_owned(), why: NO_LIBVIRT.to_owned() })
+            }
+        }
+    }
+
+    pub(super) async fn breaches(&self, spec: &VmSpec) -> Result<Vec<Breach>, Unseen> {
+        self.config.policy.breaches(spec, &self.config.qemu, &self.storage).await
+    }
+
+    pub(super) fn managed(&self) -> Managed {
+        let mut managed = Managed::default();
+        for (name, entry) in self.table.lock().iter() {
+            match &entry.vm {
+                Some(vm) => managed.pids.extend(vm.status().process.map(|process| process.pid)),
+                None if entry.reserved > 0 => managed.folders.push(self.state.vm(name)),
+                None => {}
+            }
+        }
+        managed
+    }
+
+    pub(super) fn memory_free_bytes(&self) -> u64 {
+        self.free_bytes(&self.table.lock())
+    }
+
+    pub(super) fn free_bytes(&self, table: &HashMap<String, Entry>) -> u64 {
+        let used = table.values().map(Entry::counted_bytes).sum();
+        self.config.memory_ceiling_bytes.saturating_sub(used)
+    }
+
+    pub async fn remove_dir(&self, name: &str) -> Result<(), VmError> {
+        let remove = |state: &StateDir, name: &str| {
+            remove_unused(&state.vm(name));
+            state.remove(name)
+        };
+        self.of_folder(name, remove).await
+    }
+
+    /// Does something to the folder of a VM, where that may block.
+    pub(super) async fn of_folder(
+        &self,
+        name: &str,
+        work: impl FnOnce(&StateDir, &str) -> Result<(), VmError> + Send + 'static,
+    ) -> Result<(), VmError> {
+        let state = Arc::clone(&self.state);
+        let name = name.to_owned();
+        blocking(move || work(&state, &name)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::devices::HostDevices;
+    use crate::host::user::QemuUids;
+    use crate::policy::Policy;
+    use crate::spec::Qemu;
+
+    #[test]
+    fn two_vms_do_not_both_get_the_room_for_one() {
+        const ROOM: u64 = 64 << 20;
+        let folder = tempfile::tempdir().unwrap();
+        let state = Arc::new(StateDir::open(folder.path()).unwrap());
+        let config = ManagerConfig {
+            state_dir: folder.path().to_owned(),
+            memory_ceiling_bytes: ROOM,
+            qemu: Qemu::default(),
+            policy: Policy::default(),
+            preallocate: None,
+            qemu_uids: QemuUids::default(),
+            devices: HostDevices::default(),
+        };
+        let spec = |name| VmSpec::parse(&format!("name = 'vm{name}'\nmemory = '64MiB'")).unwrap();
+        let specs: Vec<_> = (0..4).map(spec).collect();
+        for _ in 0..500 {
+            let supervisor = Supervisor::new(config.clone(), state.clone(), None);
+            let start = std::sync::Barrier::new(specs.len());
+            let reserve = |spec| {
+                start.wait();
+                supervisor.reserve(spec, false).is_ok()
+            };
+            let got = std::thread::scope(|scope| {
+                let all: Vec<_> = specs.iter().map(|spec| scope.spawn(|| reserve(spec))).collect();
+                all.into_iter().map(|one| one.join().unwrap()).collect::<Vec<_>>()
+            });
+            assert_eq!(got.iter().filter(|got| **got).count(), 1);
+        }
+    }
+}
