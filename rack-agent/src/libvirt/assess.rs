@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures::{StreamExt, stream};
 use rackferry_libvirt::client::Client;
-use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::wire::{Domain, call};
 use rackferry_migrator::qmp::Accelerator;
@@ -17,10 +17,10 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::copied::{Survey, look, users};
-use super::preflight::domain::Departure;
+use super::preflight::domain::{Consent, Departure, blocked_by};
 use super::{Libvirt, note_user, qemu_version, spec};
 use crate::host::storage::Storage;
-use crate::migration::preflight::{crashes, disks_refused, loses_writes};
+use crate::migration::preflight::{crashes, disks_refused, loses_writes, warns};
 use crate::vm::Toolstack;
 use crate::vm::foreign::ForeignQemu;
 
@@ -92,15 +92,18 @@ async fn domain(
     let description = Description::read(&xml)?;
     note_user(&xml);
     // libvirt also knows which folders this host exports. Its refusal is reported below.
-    let copied = match may_leave(client, &domain, &Disks::default()).await {
-        Ok(_) => Vec::new(),
+    let answer = may_leave(client, &domain, &Disks::default()).await.map(drop);
+    let copied = match answer {
+        Ok(()) => Vec::new(),
         Err(_) => local_disks(libvirt, storage, &domain, vm).await?,
     };
+    // Only disks that go along can change libvirt's answer.
+    let consent = if copied.is_empty() { Consent::Known(answer) } else { Consent::Ask(copied) };
     let is_pool = |name: &str| libvirt.pools().iter().any(|pool| pool.name == name);
     let spec = spec(&Description { name: vm.name.clone(), ..description.clone() }, is_pool)?;
     let has_functions = !spec.devices().is_empty();
     let departure = Departure { libvirt, storage, domain: &domain, has_functions };
-    let (mut findings, _) = departure.check(copied).await;
+    let (mut findings, _) = departure.check(consent, judge).await;
     findings.extend(crashes(&spec));
     if !description.kvm {
         let version = qemu_version(client.call(call::qemu_version()).await?);
@@ -108,14 +111,16 @@ async fn domain(
             Accelerator::Emulation.loses_writes(version).then(|| loses_writes(version, true)),
         );
     }
-    let managers: Vec<_> = description.obstacles.iter().filter(|it| it.is_manager()).collect();
-    vm.findings.extend(findings.into_iter().map(|it| {
-        if managers.iter().any(|manager| manager.cause == it.cause) {
-            return warning(it.cause, BY_MANAGER);
-        }
-        finding(it)
-    }));
+    vm.findings.extend(findings.into_iter().map(finding));
     Ok(())
+}
+
+/// A manager's domain can move, through its manager.
+fn judge(obstacle: Obstacle) -> v1::Finding {
+    if obstacle.is_manager() {
+        return warns(v1::FindingCode::QemuBlocks, obstacle.cause, BY_MANAGER);
+    }
+    blocked_by(obstacle)
 }
 
 fn finding(it: v1::Finding) -> Finding {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rackferry_libvirt::client::{Client, Error};
-use rackferry_libvirt::domain::Description;
+use rackferry_libvirt::domain::{Description, Obstacle};
 use rackferry_libvirt::functions::interfaces;
 use rackferry_libvirt::moves::{Disks, may_leave};
 use rackferry_libvirt::needs::{Cpu, Needs};
@@ -59,7 +59,7 @@ pub async fn leaves(
     };
     let has_functions = !vm.spec().devices().is_empty();
     Departure { libvirt, storage: vms.storage(), domain: driver.domain(), has_functions }
-        .check(names)
+        .check(Consent::Ask(names), blocked_by)
         .await
 }
 
@@ -72,16 +72,36 @@ pub(crate) struct Departure<'a> {
     pub has_functions: bool,
 }
 
+/// Whether libvirt lets a domain leave.
+pub enum Consent {
+    /// To be asked, with the names of the disks that go along.
+    Ask(Vec<String>),
+    Known(Result<(), Error>),
+}
+
+pub fn blocked_by(obstacle: Obstacle) -> v1::Finding {
+    blocks(FindingCode::QemuBlocks, obstacle.cause, obstacle.remedy)
+}
+
 impl Departure<'_> {
-    /// As [`leaves`].
-    pub async fn check(self, names: Vec<String>) -> (Vec<v1::Finding>, String) {
+    /// As [`leaves`]. `judge` makes the finding for each obstacle in the domain's XML.
+    pub async fn check(
+        self,
+        consent: Consent,
+        judge: fn(Obstacle) -> v1::Finding,
+    ) -> (Vec<v1::Finding>, String) {
         let Self { libvirt, storage, domain, has_functions } = self;
         let asked = async {
             let client = libvirt.connect().await?;
             let xml = client.call(call::migratable_xml(domain)).await?;
             let checkpoints = checkpoints_stay(&client, domain).await.unwrap_or_default();
-            let along = Disks { names, ..Disks::default() };
-            Ok::<_, Error>((may_leave(&client, domain, &along).await.err(), checkpoints, xml))
+            let refused = match consent {
+                Consent::Ask(names) => {
+                    may_leave(&client, domain, &Disks { names, ..Disks::default() }).await.err()
+                }
+                Consent::Known(answer) => answer.err(),
+            };
+            Ok::<_, Error>((refused, checkpoints, xml))
         };
         let (refused, checkpoints, xml) = match timeout(ANSWERED_WITHIN, asked).await {
             Ok(Ok(answer)) => answer,
@@ -121,10 +141,7 @@ impl Departure<'_> {
                     findings.push(warns(FindingCode::QemuBlocks, cause, fix));
                 }
                 let has_tpm = domain.has_tpm;
-                let obstacles = libvirt.obstacles(domain, &xml).into_iter();
-                findings.extend(
-                    obstacles.map(|one| blocks(FindingCode::QemuBlocks, one.cause, one.remedy)),
-                );
+                findings.extend(libvirt.obstacles(domain, &xml).into_iter().map(judge));
                 findings.extend(shared_tpm(storage, has_tpm).await);
             }
             Err(error) => findings.push(unread(&error)),
