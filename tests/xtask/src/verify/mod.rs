@@ -1,6 +1,7 @@
 //! `cargo xtask verify`: all checks that change nothing.
 
 mod diagram;
+mod domains;
 mod layers;
 mod limits;
 mod metadata;
@@ -91,6 +92,7 @@ pub fn consistency() -> Result<()> {
     let page = |name: &str| fs::read_to_string(root().join("docs").join(name));
     let mut found = diagram::differences(&page("ARCHITECTURE.md")?, &packages);
     found.extend(layers::breaches(root())?);
+    found.extend(domains::breach(root())?);
     found.extend(unused::found(&packages)?);
     found.extend(limits::differences(&page("settings.md")?, root()));
     let read = |path: &str| fs::read_to_string(root().join(path));
