@@ -3,12 +3,14 @@
 use std::convert::Infallible;
 use std::fs::File;
 use std::future::pending;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures::future::OptionFuture;
 use rackferry_agent_core::epochs::Pacer;
+use rackferry_agent_core::protection::checkpoints::Effect;
 use rackferry_dedup_index::Holder;
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::rack::Scope;
@@ -22,14 +24,12 @@ use rackferry_model::protection::{
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::domain::{self, Configuration};
-use super::offer;
+use super::backend::{Configuration, Offered};
 use super::session::Session;
+use super::{ProtectionContext, offer};
 use crate::host::watchdog;
 use crate::metrics;
-use crate::migration::moves::Mover;
-use crate::migration::preflight;
-use crate::vm::driver::libvirt::sockets::mirror_socket;
+use crate::peer::Address;
 use crate::vm::{ReplicaNote, Vm};
 
 /// Longest that clients wait for a backup that makes no progress: in full mode, and in a planned
@@ -42,6 +42,8 @@ const QUICK_FLUSH: Duration = Duration::from_millis(10);
 const FLUSHES: usize = 4;
 /// The guest's writes fill the backup's memory meanwhile.
 const FLUSH_LIMIT: Duration = Duration::from_secs(2);
+/// Between two comparisons of a [`Configuration`].
+const COMPARE_EVERY: Duration = Duration::from_secs(2);
 /// Between two checks of a VM that others have paused.
 const PAUSED_POLL: Duration = Duration::from_millis(500);
 
@@ -51,7 +53,7 @@ pub async fn send(
     duty: &Duty,
     gate: &mut Option<OutputGate>,
 ) -> Result<Infallible> {
-    let vm = session.mover.vms.get(session.vm.as_str())?;
+    let vm = session.context.vms.get(session.vm.as_str())?;
     tokio::select! {
         ended = replicate(session, duty, &vm, gate) => ended,
         failed = watchdog::guard() => failed,
@@ -65,67 +67,59 @@ async fn replicate(
     vm: &Vm,
     gate: &mut Option<OutputGate>,
 ) -> Result<Infallible> {
-    let vms = &session.mover.vms;
-    let qmp = vm.monitor().filter(|_| vm.domain().is_some() || !vm.status().attached);
-    let qmp = qmp.context("its agent has not started it; use rackferry-agent vm start")?;
-    let configuration = vm.domain().map(|it| Configuration::read(vms, it.domain()));
-    let configuration = OptionFuture::from(configuration).await.transpose()?;
+    let vms = &session.context.vms;
+    let qmp = vm.monitor();
+    let configuration = session.context.backends.of(vm.spec()).begin(vm).await?;
     let primary = Box::pin(seed(session, duty, vm, &qmp)).await?;
     vm.set_replicated(true);
     let mut images = Vec::new();
     for path in session.note()?.into_iter().flat_map(|note| note.images) {
         images.push(vms.open_image(vm.name(), &path).await?);
     }
-    let (figures, last) = (ReplicaFigures::default(), Instant::now());
+    let figures = ReplicaFigures::default();
+    let last = Instant::now();
     let mut stream = Stream { session, vm, primary, images: images.into(), gate, figures, last };
-    // What the guest wrote during the first copy leaves before any packet waits.
-    stream.checkpoint().await?;
-    if duty.mode == ProtectionMode::Full {
-        *stream.gate = Some(OutputGate::close(&qmp).await?);
-    }
-    let watch = OptionFuture::from(configuration.as_ref().map(|it| it.watch(vms)));
+    let mut effect = Effect::default();
+    let watch = OptionFuture::from(configuration.as_deref().map(watch));
     tokio::select! {
-        repeated = stream.repeat(duty.mode) => repeated?,
+        repeated = stream.repeat(&mut effect, duty.mode, &qmp) => repeated?,
         Some(changed) = watch => return changed,
     }
     if let Some(configuration) = &configuration {
-        configuration.is_unchanged(vms).await?;
+        configuration.is_unchanged().await?;
     }
     stream.hand_over().await?;
-    session.set_state(ReplicaState::HandedOver, "");
+    session.publish(effect.advance(duty.mode, session.wanted().task));
     pending().await
 }
 
-async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Primary> {
-    let Mover { vms, peers, .. } = &session.mover;
-    let (id, process) = (session.id, vm.process().context("its process is not known")?);
-    ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
-    let copied = domain::check(vms, vm, duty.mode).await?;
-    Primary::check(qmp, process.id().pid).await?;
-    if duty.mode == ProtectionMode::Full {
-        OutputGate::check(qmp).await?;
+async fn watch(configuration: &dyn Configuration) -> Result<Infallible> {
+    loop {
+        configuration.is_unchanged().await?;
+        sleep(COMPARE_EVERY).await;
     }
-    let (images, disks, handover, socket) = if let Some(driver) = vm.domain() {
-        let images = copied.iter().map(|disk| disk.path.clone()).collect();
-        let (handover, disks) = domain::offer(session, driver.domain(), qmp, copied).await?;
-        (images, disks, Some(handover), mirror_socket(driver.domain())?)
-    } else {
-        let disks = offer::disks(vms.storage(), vm, qmp).await?;
-        let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
-        (images, disks, None, vm.departure_socket())
-    };
-    let noted = handover.as_ref().map(domain::noted);
-    let mut framed = offer::make(session, duty, disks, handover).await?;
-    let (backup, rack) = ((duty.peer.page_addr.as_str(), duty.peer.host.as_str()), session.rack()?);
-    preflight::compare_read_only(vms, peers, id, vm, backup).await?;
+}
+
+async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Primary> {
+    let ProtectionContext { vms, peers, backends, .. } = &session.context;
+    let id = session.id;
+    let process = vm.process().context("its process is not known")?;
+    ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
+    let Offered { mut call, images, noted, socket } =
+        backends.of(vm.spec()).offer(session, duty, vm, qmp).await?;
+    let backup = Address::from(&duty.peer);
+    let rack = session.rack()?;
     let lane = match peers.rdma() {
         Some(rdma) => rdma.open_lane(&rack, (id, 0), backup).await,
         None => None,
     };
-    offer::confirm(&mut framed).await?;
-    let (claimant, crossing) = (Holder { host: duty.peer.id.0, session: id.0 }, duty.crossing.0);
+    offer::confirm(&mut call).await?;
+    let framed = call.into_framed();
+    let claimant = Holder { host: duty.peer.id.0, session: id.0 };
+    let crossing = duty.crossing.0;
     let claiming = Some(Claiming { rack: rack.clone(), scope: Scope::Rack, crossing, claimant });
-    let (pace, asks) = (session.pace.clone(), rack.present.ceiling() > 0);
+    let pace = session.pace.clone();
+    let asks = rack.present.ceiling() > 0;
     let route = Route { rack, pace, claiming, compress: Compress::Zstd, asks, similar: None, lane };
     let note = ReplicaNote {
         session: id,
@@ -159,27 +153,37 @@ struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// Returns right after a checkpoint, so that a hand-over has little to send.
-    async fn repeat(&mut self, mode: ProtectionMode) -> Result<()> {
+    /// Carries out effects until the hand-over is due.
+    async fn repeat(&mut self, effect: &mut Effect, mode: ProtectionMode, qmp: &Qmp) -> Result<()> {
         let mut pacer = Pacer::default();
+        let mut began = Instant::now();
+        let mut pause = Duration::ZERO;
         loop {
-            let began = Instant::now();
-            let pause = self.checkpoint().await?;
-            self.session.set_state(ReplicaState::Ready, "");
-            let wanted = self.session.wanted();
-            if wanted.task == Some(ReplicaTask::HandOver) {
-                return Ok(());
+            match effect {
+                Effect::CatchUp | Effect::Checkpoint => {
+                    began = Instant::now();
+                    pause = self.checkpoint().await?;
+                }
+                Effect::HoldPackets => *self.gate = Some(OutputGate::close(qmp).await?),
+                Effect::RunEpoch => {
+                    let length = pacer.next(pause, mode, self.session.wanted().budget_percent);
+                    self.run_epoch(began, length).await;
+                }
+                Effect::HandOver | Effect::StayPaused => return Ok(()),
             }
-            let (least, most) = pacer.next(pause, mode, wanted.budget_percent).into_inner();
-            let packets_wait = async {
-                let Some(gate) = &self.gate else { return pending().await };
-                tokio::join!(sleep_until(began + least), gate.holds_packets());
-            };
-            tokio::select! {
-                () = packets_wait => {}
-                () = self.primary.wait(most.saturating_sub(began.elapsed())) => {}
-                _ = self.session.leaves(&[ReplicaTask::Replicate]) => {}
-            }
+            self.session.publish(effect.advance(mode, self.session.wanted().task));
+        }
+    }
+
+    async fn run_epoch(&mut self, began: Instant, length: RangeInclusive<Duration>) {
+        let packets_wait = async {
+            let Some(gate) = &self.gate else { return pending().await };
+            tokio::join!(sleep_until(began + *length.start()), gate.holds_packets());
+        };
+        tokio::select! {
+            () = packets_wait => {}
+            () = self.primary.wait(length.end().saturating_sub(began.elapsed())) => {}
+            _ = self.session.wait_for_task(|task| task != Some(ReplicaTask::Replicate)) => {}
         }
     }
 
@@ -243,7 +247,7 @@ impl Stream<'_> {
     async fn resumed(&self) -> Result<()> {
         set_pausing(self.session, self.vm, false).await?;
         loop {
-            let qmp = self.vm.monitor().context("it has no monitor")?;
+            let qmp = self.vm.monitor();
             let hands_over = self.session.wanted().task == Some(ReplicaTask::HandOver);
             match qmp.run_state().await? {
                 RunState::Running => return set_pausing(self.session, self.vm, true).await,
@@ -256,7 +260,8 @@ impl Stream<'_> {
     }
 
     fn count(&mut self) {
-        let (totals, figures) = (self.primary.totals(), &mut self.figures);
+        let totals = self.primary.totals();
+        let figures = &mut self.figures;
         let sent = totals.wire_bytes - figures.wire_bytes;
         let elapsed = std::mem::replace(&mut self.last, Instant::now()).elapsed();
         figures.checkpoints += 1;

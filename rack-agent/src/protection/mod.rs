@@ -1,23 +1,24 @@
 //! This host's primaries and backups of protected VMs (decision 68).
 //!
-//! One task keeps a session per VM, as the coordinator's list of duties demands. Until the first
-//! list arrives, the copies that an earlier agent has left are neither released nor removed.
+//! One task keeps a session per VM, as the coordinator's list of duties demands. The rules of a
+//! session are in [`rackferry_agent_core::protection`].
 
+pub mod backend;
 mod backup;
 mod checkpoints;
-mod domain;
-mod offer;
+pub mod offer;
 mod primary;
-mod session;
+pub mod session;
 mod taps;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rackferry_agent_core::protection::{Wanted, is_of_backup};
 use rackferry_migrator::conn::{Framed, Peer};
 use rackferry_model::control::Said;
-use rackferry_model::protection::{Duty, ReplicaState, ReplicaTask};
+use rackferry_model::protection::{Duty, ReplicaState};
 use rackferry_model::{MigrationId, VmName};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -25,14 +26,29 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{error, warn};
 
 use crate::metrics;
-use crate::migration::inputs::SESSION_QUEUE;
-use crate::migration::moves::Mover;
-use crate::vm::VmError;
-use session::{Session, is_of_backup};
+use crate::migration::inputs::{Inputs, SESSION_QUEUE};
+use crate::migration::moves::AgentContext;
+use crate::migration::preflight::Preflight;
+use crate::peer::Purpose;
+use crate::rack::{Memories, Peers};
+use crate::vm::{Backends, Direct, VmError, VmManager};
+use backend::Backend;
+use session::Session;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A primary may call before its backup has the duty. In all, less than it waits for a greeting.
 const CALLER_WAITS: [Duration; 80] = [Duration::from_millis(50); _];
+
+/// The parts of the agent that primaries and backups need. Clones share them.
+#[derive(Clone, Debug)]
+pub struct ProtectionContext {
+    pub vms: VmManager,
+    pub peers: Peers,
+    pub memories: Arc<Memories>,
+    pub preflight: Arc<Preflight>,
+    inputs: Inputs,
+    backends: Backends<Arc<dyn Backend>>,
+}
 
 /// The latest from the coordinator.
 #[derive(Debug, Default)]
@@ -46,22 +62,36 @@ struct Orders {
 /// The way to the task.
 #[derive(Debug)]
 pub struct Protector {
-    mover: Mover,
+    context: ProtectionContext,
     orders: watch::Sender<Orders>,
     calls: mpsc::Sender<(MigrationId, Framed)>,
 }
 
 impl Protector {
     /// Must be called within a runtime. The task ends when this is dropped.
-    pub fn start(mover: Mover) -> Result<Self, VmError> {
-        let (orders, (calls, callers)) = (watch::Sender::default(), mpsc::channel(SESSION_QUEUE));
-        let (by_vm, tasks, changed) = Default::default();
-        let mut sessions = Sessions { mover: mover.clone(), by_vm, tasks, changed };
-        for (vm, note) in mover.vms.replica_notes()? {
+    pub fn start(agent: &AgentContext, libvirt: Arc<dyn Backend>) -> Result<Self, VmError> {
+        let AgentContext { vms, peers, memories, preflight, inputs, .. } = agent.clone();
+        let context = ProtectionContext {
+            vms,
+            peers,
+            memories,
+            preflight,
+            inputs,
+            backends: Backends { direct: Arc::new(Direct), libvirt },
+        };
+        let orders = watch::Sender::default();
+        let (calls, callers) = mpsc::channel(SESSION_QUEUE);
+        let mut sessions = Sessions {
+            context: context.clone(),
+            by_vm: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            changed: Arc::default(),
+        };
+        for (vm, note) in context.vms.replica_notes()? {
             sessions.start(VmName::new(vm), note.session, note.is_backup, None);
         }
         tokio::spawn(sessions.run(orders.subscribe(), callers));
-        Ok(Self { mover, orders, calls })
+        Ok(Self { context, orders, calls })
     }
 
     pub fn welcomed(&self, protects: bool) {
@@ -85,7 +115,7 @@ impl Protector {
     /// Passes a primary's connection to its backup.
     pub async fn called(&self, session: MigrationId, peer: &Peer, framed: Framed) {
         for pause in CALLER_WAITS {
-            if self.mover.calls.lanes.awaited(session, peer).is_some() {
+            if self.context.peers.expected().get(Purpose::Setup, session, peer).is_some() {
                 // The task outlives `self`.
                 return drop(self.calls.send((session, framed)).await);
             }
@@ -99,7 +129,7 @@ impl Protector {
 }
 
 struct Sessions {
-    mover: Mover,
+    context: ProtectionContext,
     /// A VM's next session starts when its last one has cleaned up.
     by_vm: BTreeMap<VmName, Arc<Session>>,
     tasks: JoinSet<VmName>,
@@ -133,7 +163,7 @@ impl Sessions {
             metrics::checkpoint_age(Duration::from_millis(ages.max().unwrap_or(0)));
             if had_sessions || !self.by_vm.is_empty() || orders.borrow().is_asked {
                 let reports = self.by_vm.values().map(|session| session.report()).collect();
-                self.mover.inputs.say(Said::Replicas(reports)).await;
+                self.context.inputs.say(Said::Replicas(reports)).await;
             }
         }
     }
@@ -147,21 +177,17 @@ impl Sessions {
         }
         for session in self.by_vm.values() {
             session.pace.set(orders.rates.get(&session.id).copied().flatten().unwrap_or(0));
-            // A host that was dead may not know the last pair of a VM that has booted elsewhere.
-            let is_its = |duty: &&Duty| {
-                duty.session == session.id
-                    || duty.vm == session.vm && duty.task == ReplicaTask::Remove
-            };
-            session.set_duty(duties.iter().find(is_its));
+            session.set_wanted(Wanted::of(duties, &session.vm, session.id));
         }
     }
 
-    /// Without a duty, an earlier agent has begun it.
+    /// `duty` is `None` after the agent's restart.
     fn start(&mut self, vm: VmName, id: MigrationId, is_backup: bool, duty: Option<&Duty>) {
-        let (mover, changed) = (self.mover.clone(), self.changed.clone());
-        let session = Arc::new(Session::new(mover, vm.clone(), id, is_backup, changed));
-        if duty.is_some() {
-            session.set_duty(duty);
+        let context = self.context.clone();
+        let changed = self.changed.clone();
+        let session = Arc::new(Session::new(context, vm.clone(), id, is_backup, changed));
+        if let Some(duty) = duty {
+            session.set_wanted(duty.into());
         }
         self.by_vm.insert(vm.clone(), session.clone());
         let mut duty = duty.cloned();
