@@ -227,12 +227,12 @@ impl Host {
         Ok(())
     }
 
-    /// The guest counts, whatever its agent does.
+    /// The guest counts, whatever its agent does. Released packets leave during a pause, too.
     pub fn run(&mut self, clients: &mut Clients) -> Result<(), Violation> {
-        let Some(vm) = self.vm.as_mut().filter(|vm| !vm.is_dead && !vm.is_paused) else {
+        let Some(vm) = self.vm.as_mut().filter(|vm| !vm.is_dead) else {
             return Ok(());
         };
-        vm.count += 1;
+        vm.count += u64::from(!vm.is_paused);
         let leaves = vm.released.unwrap_or(vm.count);
         if leaves > vm.sent {
             if vm.life != clients.life {
