@@ -1,7 +1,7 @@
 //! The migration of a protected VM is a planned failover to its target. It stays queued meanwhile,
 //! so only the pair passes ownership.
 
-use rackferry_model::{Action, End, HostName, VmName, WaitCode, protection::ReplicaState};
+use rackferry_model::{Action, End, HostName, VmName, protection::ReplicaState};
 
 use super::{kept, place, verdict::Side};
 use crate::{
@@ -15,10 +15,8 @@ fn queued<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
     state.store.migrations().get(&state.move_of(vm)?).filter(|it| it.stage == Stage::Queued)
 }
 
-/// Nothing else holds it back: no pause, job or earlier failure.
 fn has_turn(state: &State, migration: &MigrationRecord) -> bool {
-    let wait = state.live.get(&migration.id).and_then(|live| live.wait.as_ref());
-    wait.is_some_and(|wait| wait.code == WaitCode::Failover)
+    state.live.get(&migration.id).is_some_and(|live| live.may_fail_over)
 }
 
 /// Its failover has begun, and will end it.

@@ -29,6 +29,14 @@ struct Pass {
     loads: Option<Loads>,
 }
 
+/// How a migration begins whose turn has come.
+enum Start {
+    /// By a session or a manager.
+    Towards(HostName),
+    /// By the pair of a protected VM. The migration stays queued.
+    Failover,
+}
+
 impl Scheduling {
     /// Starts every queued move that may start, by class and age; the others say why they wait.
     pub(crate) fn dispatch(&mut self, state: &mut State) {
@@ -108,8 +116,12 @@ impl Scheduling {
         {
             return reconcile::end_migration(state, id, End::RolledBack, why);
         }
-        match self.may_start(state, &migration, towards, pass) {
-            Ok(target) => {
+        let start = self.may_start(state, &migration, towards, pass);
+        if let Some(live) = state.live.get_mut(&id) {
+            live.may_fail_over = matches!(start, Ok(Start::Failover));
+        }
+        let (wait, blocker) = match start {
+            Ok(Start::Towards(target)) => {
                 self.queue.remove(id);
                 self.wait_limits.forget(id);
                 self.begin_in_outage(state, migration.evacuation);
@@ -117,17 +129,17 @@ impl Scheduling {
                 if let Some(loads) = &mut pass.loads {
                     self.add_load(state, &migration, &target, loads);
                 }
-                self.prepare(state, id, target);
+                return self.prepare(state, id, target);
             }
-            Err((wait, blocker)) => {
-                if before.as_ref() == Some(&blocker) {
-                    self.queue.is_full(&blocker);
-                }
-                self.wait_limits.wait(id, &blocker, state.now);
-                self.queue.wait(id, migration.memory_bytes, blocker);
-                state.show_wait(id, Some(wait));
-            }
+            Ok(Start::Failover) => (Wait::host(WaitCode::Failover, &migration.target), soon(state)),
+            Err(blocked) => blocked,
+        };
+        if before.as_ref() == Some(&blocker) {
+            self.queue.is_full(&blocker);
         }
+        self.wait_limits.wait(id, &blocker, state.now);
+        self.queue.wait(id, migration.memory_bytes, blocker);
+        state.show_wait(id, Some(wait));
     }
 
     fn why_over(&self, state: &State, migration: &MigrationRecord) -> Option<(End, String)> {
@@ -136,18 +148,17 @@ impl Scheduling {
         over.filter(|(end, _)| !survives(*end) && !moves::is_under_way(state, migration))
     }
 
-    /// The target to start towards, or why not yet.
+    /// How to start, or why not yet.
     fn may_start(
         &mut self,
         state: &State,
         migration: &MigrationRecord,
         towards: Option<&HostName>,
         pass: &mut Pass,
-    ) -> Result<HostName, (Wait, Blocker)> {
+    ) -> Result<Start, (Wait, Blocker)> {
         let source = &migration.source;
-        let fails_over = || Err((Wait::host(WaitCode::Failover, &migration.target), soon(state)));
         if moves::is_under_way(state, migration) {
-            return fails_over();
+            return Ok(Start::Failover);
         }
         if let Some(paused) = migration.evacuation.filter(|&id| pause::is_paused(state, id)) {
             let (code, detail) = (WaitCode::EvacuationPaused, paused.to_string());
@@ -173,7 +184,7 @@ impl Scheduling {
             return Err((Wait::host(WaitCode::VmNotRunning, source), at_source));
         }
         if state.store.is_protected(&migration.vm) {
-            return fails_over();
+            return Ok(Start::Failover);
         }
         if is_full(state, pass) {
             let (limit, used) = (state.limits.moves_total, pass.under_way);
@@ -190,9 +201,9 @@ impl Scheduling {
         }
         let target = &migration.target;
         let Err(wait) = self.may_reach(state, migration, target, pass) else {
-            return Ok(target.clone());
+            return Ok(Start::Towards(target.clone()));
         };
-        self.another_target(state, migration, wait, towards, pass)
+        self.another_target(state, migration, wait, towards, pass).map(Start::Towards)
     }
 
     fn may_reach(
@@ -419,7 +430,12 @@ impl Scheduling {
         for id in waiting {
             let Some(migration) = state.store.migrations().get(&id).cloned() else { continue };
             let gone = self.why_over(state, &migration).is_some();
-            if gone || self.may_start(state, &migration, None, &mut pass).is_ok() {
+            if gone
+                || matches!(
+                    self.may_start(state, &migration, None, &mut pass),
+                    Ok(Start::Towards(_))
+                )
+            {
                 overlooked.push(id);
             }
         }
