@@ -6,12 +6,10 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context;
 use rackferry_fleet::{
     Act, Connection, DefinitionMove, DefinitionStage, Done, Effect, EvacuationId, Fleet, Hello,
-    HostName, JobCall, JobOrder, JobState, ManagerTask, Moment, OwnedElsewhere, Published,
-    RecoveryAnswer, RecoveryTask, Refusal, Refused, Said, VmName,
+    HostName, Moment, OwnedElsewhere, Published, Refusal, Refused, Said, VmName,
 };
-use rackferry_model::manager::ManagerAnswer;
 use rackferry_proto::v1::CheckReport;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -36,6 +34,18 @@ const TICK: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_secs(30);
 /// Pause before this coordinator leads again after it has lost the leadership.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// Work that the fleet needs done outside of it: tasks `T`, each of which gets an answer `A`.
+pub struct Work<T, A> {
+    /// How often the fleet is asked for tasks.
+    pub every: Duration,
+    /// False saves the turn, and its round trip to the other coordinators.
+    pub may_be_due: fn(&Published) -> bool,
+    pub tasks: fn(&mut Fleet, Moment, &mut Vec<Effect>) -> Vec<T>,
+    pub answered: fn(&mut Fleet, &T, A, Moment, &mut Vec<Effect>),
+    /// After such an answer the fleet is asked again at once.
+    pub hurries: fn(&A) -> bool,
+}
 
 /// Puts inputs to the driver.
 #[derive(Clone)]
@@ -129,20 +139,38 @@ impl Handle {
         .await
     }
 
-    /// The calls of the site's program for jobs that are due. Cancel safe, but for calls that were
-    /// due.
-    pub async fn job_calls(&self) -> Result<Vec<JobCall>, Away> {
-        self.turn(|fleet, now, _| fleet.job_calls(now)).await
-    }
-
-    /// Passes on what that program has answered. Cancel safe: said or not said.
-    pub async fn job_answered(
-        &self,
-        job: String,
-        order: JobOrder,
-        answer: Result<JobState, String>,
-    ) -> Result<(), Away> {
-        self.turn(move |fleet, now, out| fleet.job_answered(&job, order, answer, now, out)).await
+    /// Carries out one kind of the fleet's tasks side by side, for as long as the coordinator runs.
+    /// A task leaves only after its turn is committed. What is lost with the leadership, the next
+    /// leader repeats or finds out.
+    pub async fn run_work<T, A, F>(self, work: Work<T, A>, carry_out: impl Fn(T) -> F)
+    where
+        T: Clone + Send + 'static,
+        A: Send + 'static,
+        F: Future<Output = A> + Send + 'static,
+    {
+        let Work { every, may_be_due, tasks, answered, hurries } = work;
+        let shown = self.changes();
+        let hurry = Arc::new(Notify::new());
+        loop {
+            let _ = tokio::time::timeout(every, hurry.notified()).await;
+            if !shown.borrow().as_deref().is_some_and(may_be_due) {
+                continue;
+            }
+            for task in self.turn(tasks).await.unwrap_or_default() {
+                let answer = carry_out(task.clone());
+                let handle = self.clone();
+                let hurry = hurry.clone();
+                tokio::spawn(async move {
+                    let answer = answer.await;
+                    let hurries = hurries(&answer);
+                    let turn = handle
+                        .turn(move |fleet, now, out| answered(fleet, &task, answer, now, out));
+                    if turn.await.is_ok() && hurries {
+                        hurry.notify_one();
+                    }
+                });
+            }
+        }
     }
 
     /// Records that the move of a definition has done the steps of a stage. Cancel safe: recorded
@@ -157,34 +185,8 @@ impl Handle {
             .await
     }
 
-    /// Each must be answered. Not cancel safe.
-    pub async fn recovery_tasks(&self) -> Result<Vec<RecoveryTask>, Away> {
-        self.turn(Fleet::recovery_tasks).await
-    }
-
-    pub async fn recovery_answered(
-        &self,
-        task: RecoveryTask,
-        answer: RecoveryAnswer,
-    ) -> Result<(), Away> {
-        self.turn(move |fleet, now, out| fleet.recovery_answered(&task, answer, now, out)).await
-    }
-
     pub async fn want_listing(&self) -> Result<(), Away> {
         self.turn(Fleet::want_listing).await
-    }
-
-    /// Each must be answered. Not cancel safe.
-    pub async fn manager_tasks(&self) -> Result<Vec<ManagerTask>, Away> {
-        self.turn(Fleet::manager_tasks).await
-    }
-
-    pub async fn manager_answered(
-        &self,
-        task: ManagerTask,
-        answer: rackferry_manager::Result<ManagerAnswer>,
-    ) -> Result<(), Away> {
-        self.turn(move |fleet, now, out| fleet.manager_answered(&task, answer, now, out)).await
     }
 
     /// Has refusals written down; `others` are only counted. Cancel safe: written or not written.

@@ -6,12 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use rackferry_fleet::{Fleet, JOB_CALLS, JobCall, JobOrder, JobState, VmName, job_window};
+use rackferry_fleet::{
+    Fleet, JOB_CALLS, JobCall, JobOrder, JobState, Published, VmName, job_window,
+};
 use rackferry_hook::{Call, Settings};
 use rackferry_proto::v1::{Finding, FindingCode, Problem, ProblemCode, Severity, VmCheck};
 use tokio::time::timeout;
 
-use crate::{driver::Handle, gate::Away};
+use crate::{
+    driver::{Handle, Work},
+    gate::Away,
+};
 
 /// How often it is looked whether a call is due.
 const EVERY: Duration = Duration::from_secs(1);
@@ -31,30 +36,24 @@ impl Jobs {
     }
 
     /// Makes the calls that evacuations need, for as long as the coordinator runs. Cancel safe.
-    pub async fn look_after(self, handle: Handle) {
-        let shown = handle.changes();
-        loop {
-            tokio::time::sleep(EVERY).await;
-            if !shown.borrow().as_ref().is_some_and(|published| published.holds_jobs()) {
-                continue;
-            }
-            for call in handle.job_calls().await.unwrap_or_default() {
-                tokio::spawn(self.clone().make(call, handle.clone()));
-            }
-        }
-    }
-
-    async fn make(self, call: JobCall, handle: Handle) {
-        let answer = self.obey(&call).await;
-        // Without an answer the next leader asks again.
-        let _ = handle.job_answered(call.job, call.order, answer).await;
+    pub async fn run(self, handle: Handle) {
+        let work = Work::<JobCall, _> {
+            every: EVERY,
+            may_be_due: Published::holds_jobs,
+            tasks: |fleet, now, _| fleet.job_calls(now),
+            answered: |fleet, call, answer, now, out| {
+                fleet.job_answered(&call.job, call.order, answer, now, out)
+            },
+            hurries: |_| false,
+        };
+        handle.run_work(work, |call| self.clone().obey(call)).await;
     }
 
     /// Without a program this fails, too: a leader that has one may have drained the job.
-    async fn obey(&self, JobCall { job, order, vms }: &JobCall) -> Result<JobState, String> {
+    async fn obey(self, JobCall { job, order, vms }: JobCall) -> Result<JobState, String> {
         match order {
-            JobOrder::Drain => self.ask(job, "drain", vms).await,
-            JobOrder::Resume => self.call(job, "resume", vms).await.map(|_| JobState::Idle),
+            JobOrder::Drain => self.ask(&job, "drain", &vms).await,
+            JobOrder::Resume => self.call(&job, "resume", &vms).await.map(|_| JobState::Idle),
         }
     }
 
@@ -174,7 +173,7 @@ mod tests {
     async fn a_coordinator_without_a_program_does_not_say_that_a_job_works_again() {
         let vms = vec!["mpi-1".into()];
         let call = JobCall { job: "mpi".to_owned(), order: JobOrder::Resume, vms };
-        assert!(Jobs::new(None).obey(&call).await.is_err());
+        assert!(Jobs::new(None).obey(call).await.is_err());
     }
 
     #[test]

@@ -230,18 +230,14 @@ impl<'a> Leadership<'a> {
         for connection in std::mem::take(&mut self.stuck) {
             self.leader.disconnect(connection, self.now());
         }
-        self.leader.fleet_mut().keep_events(log.reads_events());
-        self.leader.fleet_mut().keep_batches(log.reads_batches());
-        self.leader.fleet_mut().know_groups(log.reads_groups());
-        self.leader.fleet_mut().know_protections(log.reads_protections());
-        self.leader.fleet_mut().know_managers(log.reads_managers());
+        self.leader.fleet_mut().set_log_version(log.read_by_all());
         while self.leader.takes_more()
             && let Some(input) = inputs.next()
         {
             self.take(input);
         }
         let Decision { gate, at_once } = self.leader.decide(self.now());
-        self.let_out(at_once);
+        self.send_outputs(at_once);
         let mut expels = false;
         match gate {
             Gate::Write(changes) => {
@@ -261,7 +257,7 @@ impl<'a> Leadership<'a> {
         let outputs = self.leader.release();
         // Before a client hears of its change, so that it finds it when it reads.
         self.publish(outputs.publish);
-        self.let_out(outputs);
+        self.send_outputs(outputs);
         if expels {
             self.tell_all(Self::tell_expelled);
         }
@@ -349,7 +345,7 @@ impl<'a> Leadership<'a> {
         let _ = reply.send(Link { connection: admission.connection, closed });
     }
 
-    fn let_out(&mut self, outputs: Outputs<Answer>) {
+    fn send_outputs(&mut self, outputs: Outputs<Answer>) {
         for notice in outputs.notices {
             if notice.urgent {
                 tracing::error!("{}", notice.text);

@@ -134,7 +134,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     let members = config.members().context("the settings")?;
     let tls = setting::open(config.tls.as_ref(), Role::Coordinator, "`rackferry init`")?;
-    look_after(tls.as_ref());
+    keep_certificates_current(tls.as_ref());
     let listener = TcpListener::bind(config.server.listen)
         .await
         .with_context(|| format!("listening on {}", config.server.listen))?;
@@ -150,7 +150,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let forecaster = Forecaster::new(config.placement.by);
     let jobs = Jobs::new(config.jobs.as_ref());
-    let doors = service::Doors {
+    let services = service::Services {
         id: node.id,
         identity: node.identity.clone(),
         raft: node.raft.clone(),
@@ -162,8 +162,8 @@ async fn run(config: Config) -> anyhow::Result<()> {
         admission: Admission::new(config.admission),
         shutdown: shutdown.clone(),
     };
-    let (raft, admission) = (node.raft.clone(), doors.admission.clone());
-    if let Some(tls) = &doors.tls {
+    let (raft, admission) = (node.raft.clone(), services.admission.clone());
+    if let Some(tls) = &services.tls {
         let keep = expelled::keep(tls.clone(), node.applied.clone(), raft.metrics());
         tokio::spawn(keep);
     }
@@ -173,13 +173,13 @@ async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(stop_on_signal(shutdown.clone())?);
     tokio::spawn(forecaster::count_down(forecaster.clone(), handle.clone()));
     tokio::spawn(forecaster::learn(forecaster, handle.clone()));
-    tokio::spawn(jobs.look_after(handle.clone()));
-    tokio::spawn(recovery::look_after(handle.clone(), config.recovery.map(|it| it.fence.into())));
-    tokio::spawn(manager::look_after(handle.clone(), config.manager));
-    tokio::spawn(definitions::look_after(handle.clone()));
+    tokio::spawn(jobs.run(handle.clone()));
+    tokio::spawn(recovery::run(handle.clone(), config.recovery.map(|it| it.fence.into())));
+    tokio::spawn(manager::run(handle.clone(), config.manager));
+    tokio::spawn(definitions::run(handle.clone()));
     tokio::spawn(metrics::sample(handle.clone(), raft.clone(), tls, admission));
     let serving = async {
-        let served = service::serve(handle, doors, listener).await;
+        let served = service::serve(handle, services, listener).await;
         shutdown.cancel();
         served.context("serving gRPC")
     };
@@ -199,7 +199,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
 }
 
 /// Keeps the certificates current, or says that there are none.
-fn look_after(tls: Option<&Tls>) {
+fn keep_certificates_current(tls: Option<&Tls>) {
     match tls {
         Some(tls) => {
             tokio::spawn(tls.clone().keep_current());

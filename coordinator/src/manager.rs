@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rackferry_fleet::{Fleet, ManagerTask};
 use rackferry_manager::nova::{Nova, Sources};
 use rackferry_manager::{Manager, Program};
-use rackferry_model::manager::ManagerError;
+use rackferry_model::manager::{ManagerAnswer, ManagerError};
 use serde::Deserialize;
-use tokio::{sync::Notify, task::spawn_blocking, time::timeout};
+use tokio::task::spawn_blocking;
 
-use crate::driver::Handle;
+use crate::driver::{Handle, Work};
 
 const EVERY: Duration = Duration::from_millis(250);
 
@@ -40,7 +41,7 @@ impl Settings {
 }
 
 /// Runs as long as the coordinator. Cancel safe.
-pub async fn look_after(handle: Handle, settings: Option<Settings>) {
+pub async fn run(handle: Handle, settings: Option<Settings>) {
     let manager: Arc<dyn Manager> = match settings {
         None => return,
         Some(Settings::Nova { cloud, clouds_file, .. }) => {
@@ -54,28 +55,24 @@ pub async fn look_after(handle: Handle, settings: Option<Settings>) {
             Arc::new(Program { path: program, runtime: tokio::runtime::Handle::current() })
         }
     };
-    let (shown, answered) = (handle.changes(), Arc::new(Notify::new()));
-    loop {
-        let _ = timeout(EVERY, answered.notified()).await;
-        if shown.borrow().is_none() {
-            continue;
-        }
-        // What is lost with the leadership, the next leader finds out.
-        for task in handle.manager_tasks().await.unwrap_or_default() {
-            let (handle, manager, answered) = (handle.clone(), manager.clone(), answered.clone());
-            tokio::spawn(async move {
-                let call = task.call.clone();
-                let answer =
-                    spawn_blocking(move || rackferry_manager::call(&*manager, &call)).await;
-                let answer =
-                    answer.unwrap_or_else(|error| Err(ManagerError::Unknown(error.to_string())));
-                if let Err(error) = &answer {
-                    tracing::warn!(call = ?task.call, error = error.text(), "a call to the manager has failed");
-                }
-                if handle.manager_answered(task, answer).await.is_ok() {
-                    answered.notify_one();
-                }
-            });
-        }
-    }
+    let work = Work {
+        every: EVERY,
+        may_be_due: |_| true,
+        tasks: Fleet::manager_tasks,
+        answered: Fleet::manager_answered,
+        hurries: |_| true,
+    };
+    handle.run_work(work, |task| carry_out(manager.clone(), task)).await;
+}
+
+async fn carry_out(
+    manager: Arc<dyn Manager>,
+    task: ManagerTask,
+) -> Result<ManagerAnswer, ManagerError> {
+    let call = task.call.clone();
+    let answer = spawn_blocking(move || rackferry_manager::call(&*manager, &call)).await;
+    let answer = answer.unwrap_or_else(|error| Err(ManagerError::Unknown(error.to_string())));
+    answer.inspect_err(|error| {
+        tracing::warn!(call = ?task.call, error = error.text(), "a call to the manager has failed");
+    })
 }

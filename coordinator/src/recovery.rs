@@ -5,43 +5,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_fleet::{
-    HostName, RecoveryAnswer, RecoveryStep, RecoveryTask, SavedDefinition, VmName,
+    Fleet, HostName, RecoveryAnswer, RecoveryStep, RecoveryTask, SavedDefinition, VmName,
 };
 use rackferry_hook::Call;
 use rackferry_model::protection::PACKED_BYTES;
 use rackferry_proto::v1::{self, CheckReport, FindingCode, RecoveryOrder};
-use tokio::{sync::Notify, time::timeout};
 
-use crate::{convert::REASON_LIMIT, driver::Handle, questions::Question};
+use crate::{
+    convert::REASON_LIMIT,
+    driver::{Handle, Work},
+    questions::Question,
+};
 
 const EVERY: Duration = Duration::from_secs(1);
 
 /// Runs as long as the coordinator. Cancel safe.
-pub async fn look_after(handle: Handle, program: Option<Arc<Path>>) {
+pub async fn run(handle: Handle, program: Option<Arc<Path>>) {
     if let Some(Err(why)) = program.as_deref().map(rackferry_hook::check) {
         tracing::warn!(why, "no host can be fenced: correct recovery.fence in coordinator.toml");
     }
-    let (shown, advanced) = (handle.changes(), Arc::new(Notify::new()));
-    loop {
-        let _ = timeout(EVERY, advanced.notified()).await;
-        if shown.borrow().is_none() {
-            continue;
-        }
-        // What is lost with the leadership, the next leader repeats.
-        for task in handle.recovery_tasks().await.unwrap_or_default() {
-            let (handle, program, advanced) = (handle.clone(), program.clone(), advanced.clone());
-            tokio::spawn(async move {
-                let answer = carry_out(&handle, program.as_deref(), &task).await;
-                let is_final = matches!(answer, RecoveryAnswer::Done | RecoveryAnswer::Refused(_));
-                if handle.recovery_answered(task, answer).await.is_ok() && is_final {
-                    advanced.notify_one();
-                }
-            });
-        }
-    }
+    let work = Work {
+        every: EVERY,
+        may_be_due: |_| true,
+        tasks: Fleet::recovery_tasks,
+        answered: Fleet::recovery_answered,
+        hurries: |answer| matches!(answer, RecoveryAnswer::Done | RecoveryAnswer::Refused(_)),
+    };
+    handle.clone().run_work(work, |task| carry_out(handle.clone(), program.clone(), task)).await;
 }
 
-async fn carry_out(handle: &Handle, program: Option<&Path>, task: &RecoveryTask) -> RecoveryAnswer {
+async fn carry_out(
+    handle: Handle,
+    program: Option<Arc<Path>>,
+    task: RecoveryTask,
+) -> RecoveryAnswer {
     let about = |step: v1::RecoveryStep, vm: &str, uuid: Option<String>| RecoveryOrder {
         step: step.into(),
         vm: vm.to_owned(),
@@ -50,7 +47,7 @@ async fn carry_out(handle: &Handle, program: Option<&Path>, task: &RecoveryTask)
     };
     let order = match task.step.clone() {
         RecoveryStep::Fence(_) => {
-            let failed = fence(program, &task.host).await.err();
+            let failed = fence(program.as_deref(), &task.host).await.err();
             return failed.map_or(RecoveryAnswer::Done, RecoveryAnswer::Refused);
         }
         RecoveryStep::Save(vms) => {

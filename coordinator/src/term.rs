@@ -10,11 +10,7 @@ use tokio::sync::watch;
 
 use crate::{
     gate::leads,
-    raft::{
-        Command, Metrics, Network, Node, NodeId, Raft,
-        command::{BATCHES, EVENTS, GROUPS, MANAGERS, PROTECTIONS},
-        state::Verdict,
-    },
+    raft::{Command, Metrics, Network, Node, NodeId, Raft, state::Verdict},
 };
 
 /// The reason for which a leadership ended.
@@ -87,33 +83,8 @@ impl Term {
         Ok(())
     }
 
-    /// Whether every member has said that it reads records of events.
-    pub fn reads_events(&self) -> bool {
-        self.read_by_all() >= EVENTS
-    }
-
-    /// Whether every member has said that it reads records of batches of moves.
-    pub fn reads_batches(&self) -> bool {
-        self.read_by_all() >= BATCHES
-    }
-
-    /// Whether every member has said that it reads records of suspensions.
-    pub fn reads_groups(&self) -> bool {
-        self.read_by_all() >= GROUPS
-    }
-
-    /// The same for records of protected VMs.
-    pub fn reads_protections(&self) -> bool {
-        self.read_by_all() >= PROTECTIONS
-    }
-
-    /// The same for migrations that a manager makes.
-    pub fn reads_managers(&self) -> bool {
-        self.read_by_all() >= MANAGERS
-    }
-
-    /// The latest version of an entry that every member reads.
-    fn read_by_all(&self) -> u32 {
+    /// The latest version of the log that every member reads.
+    pub fn read_by_all(&self) -> u32 {
         let seen = self.metrics.borrow();
         let others = seen.membership_config.membership().nodes().filter(|(id, _)| **id != self.id);
         self.network.read_by_all(others.map(|(_, node)| node.addr.as_str()))

@@ -88,7 +88,7 @@ pub use records::{
     MovePolicy, Numbers, OwnerState, Pair, PairFailure, PairStage, PlannedFigures,
     ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains,
     Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm, SuspensionRecord,
-    SuspensionStage, TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish,
+    SuspensionStage, TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish, log_version,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};

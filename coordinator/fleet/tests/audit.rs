@@ -3,7 +3,7 @@
 use crate::common::{Desk, SECOND, moving, request, vm};
 use rackferry_fleet::{
     Act, Action, Caller, Change, Done, Effect, Event, EventId, EventOutcome, EventRecord, Fleet,
-    Gate, Key, Leader, Limits, Outcome, Record, Refusal, Refused, RunState,
+    Gate, Key, Leader, Limits, Outcome, Record, Refusal, Refused, RunState, log_version,
 };
 
 fn act(role: &str, name: &str, action: Action, subject: &str) -> Act {
@@ -241,16 +241,16 @@ fn old_events_are_forgotten_but_for_the_last() {
 fn nothing_is_written_while_a_coordinator_cannot_read_it() {
     let mut desk = Desk::new();
     desk.connect("a1", "a", "boot-a", vec![]);
-    desk.fleet.keep_events(false);
+    desk.fleet.set_log_version(log_version::EVENTS - 1);
     refuse(&mut desk, "viewer", "eve", "a");
     desk.pass(SECOND);
     assert_eq!(lines(&desk), [""; 0]);
     assert!(desk.notices.iter().any(|one| one.text.contains("viewer eve: cordon a")));
-    desk.fleet.keep_events(true);
+    desk.fleet.set_log_version(log_version::EVENTS);
     desk.pass(SECOND);
     assert_eq!(lines(&desk), ["coordinator : record-begins : happened the event log begins here"]);
     // From then on it is, also if one is away and has not said what it reads.
-    desk.fleet.keep_events(false);
+    desk.fleet.set_log_version(log_version::EVENTS - 1);
     refuse(&mut desk, "viewer", "eve", "a");
     assert_eq!(lines(&desk).len(), 2);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_fleet::{
     Connection, Event, Hold, JobCall, JobOrder, JobState, Key, Limits, MigrationId, Order, Outcome,
-    Phase, RunState, Said, StartSource, Topology, WaitCode,
+    Phase, RunState, Said, StartSource, Topology, WaitCode, log_version,
 };
 use rackferry_model::control::{GuestOrder, GuestReport, Step, StepState};
 
@@ -431,8 +431,8 @@ fn the_first_group_waits_until_all_coordinators_know_groups() {
     let suspend_groups = [("v1".into(), "mpi".to_owned())].into();
     let topology = Topology { suspend_groups, ..Topology::default() };
     let (mut first, mut later) = (Desk::new().fleet, Site::new().desk.fleet);
-    first.know_groups(false);
-    later.know_groups(false);
+    first.set_log_version(log_version::GROUPS - 1);
+    later.set_log_version(log_version::GROUPS - 1);
     assert!(first.may_import(&topology).is_err() && first.may_import(&Topology::default()).is_ok());
     assert!(later.may_import(&topology).is_ok(), "a coordinator is merely away");
 }

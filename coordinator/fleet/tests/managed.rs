@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_fleet::{
     Checked, Condition, Connection, EvacuationId, EvacuationRequest, EvacuationState, Event,
-    Limits, MigrationId, Order, Outcome, Phase, Said, Strangers,
+    Limits, MigrationId, Order, Outcome, Phase, Said, Strangers, log_version,
 };
 use rackferry_model::carrier::{CarriedVm, CarrierReport};
 use rackferry_model::manager::{
@@ -35,7 +35,7 @@ struct Site {
 impl Site {
     fn new(vms: usize, result: (Its, Vm)) -> Self {
         let mut desk = Desk::with(Limits { manager_per_host: 1, ..Limits::default() });
-        desk.fleet.know_managers(true);
+        desk.fleet.set_log_version(log_version::MANAGERS);
         let hosts = ["a1", "b1", "b2", "b3"].map(|host| {
             desk.connect(host, &host[..1], "boot", vec![]);
             ManagedHost {
@@ -451,7 +451,7 @@ fn vms_that_break_on_their_targets_have_not_moved_and_hold_the_rest_until_it_is_
     assert!(site.reason(1).contains("mend it"), "{}", site.reason(1));
 
     site.desk.restart();
-    site.desk.fleet.know_managers(true);
+    site.desk.fleet.set_log_version(log_version::MANAGERS);
     for host in ["a1", "b1", "b2", "b3"] {
         site.desk.connect(host, &host[..1], "boot", vec![]);
     }

@@ -4,7 +4,7 @@ use crate::common::{Desk, SECOND, vm};
 use rackferry_fleet::{
     Connection, Effect, EvacuationId, Event, Fleet, Key, Link, LinkLimit, MigrationId, Moment,
     Order, Pair, PairStage, Phase, ProblemCode, ProtectRequest, Record, Refusal, RunState, Said,
-    Topology, VmReport,
+    Topology, VmReport, log_version,
 };
 use rackferry_model::protection::{
     DISK_ERROR, Duty,
@@ -97,7 +97,6 @@ fn site() -> (Desk, Connection, Connection) {
 }
 
 fn join_both(desk: &mut Desk) -> (Connection, Connection) {
-    desk.fleet.know_protections(true);
     (join(desk, "a1", db(RunState::Running)), join(desk, "b1", vec![]))
 }
 
@@ -159,7 +158,7 @@ fn older_agents_and_coordinators_take_no_part() {
     let old = desk.connect("c1", "c", "c1", vec![]);
     refused(protect(&mut desk, Full, &["c"]), "too old");
     assert_eq!(duties(&desk, old), None);
-    desk.fleet.know_protections(false);
+    desk.fleet.set_log_version(log_version::PROTECTIONS - 1);
     assert_eq!(protect(&mut desk, Full, &[]), Err(Refusal::OlderCoordinator));
 }
 

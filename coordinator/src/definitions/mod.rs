@@ -26,7 +26,7 @@ impl Agents for Handle {
 }
 
 /// Does what evacuations need, for as long as the coordinator runs. Cancel safe.
-pub async fn look_after(handle: Handle) {
+pub async fn run(handle: Handle) {
     let shown = handle.changes();
     loop {
         let is_due = shown.borrow().as_ref().is_some_and(|shown| shown.moves_definitions());

@@ -10,18 +10,6 @@ use super::{
 };
 use crate::key::DomainKey;
 
-/// What this coordinator says that it reads.
-pub const LATEST: u32 = MANAGERS;
-/// Migrations may be made by a manager, too. No entry has this version.
-pub const MANAGERS: u32 = 7;
-/// Records may be of protected VMs, too. No entry has this version.
-pub const PROTECTIONS: u32 = 6;
-/// Records may be suspensions of groups, too. No entry has this version.
-pub const GROUPS: u32 = 5;
-/// Records may be batches of moves, too. No entry has this version.
-pub const BATCHES: u32 = 4;
-/// Records may be events, in entries of the versions below. No entry has this version.
-pub const EVENTS: u32 = 3;
 /// Changes are JSON, and one entry has them all.
 const PLAIN: u32 = 1;
 /// Changes are packed, and may be in parts.
@@ -169,6 +157,8 @@ mod tests {
         Crossing, EvacuationId, Generation, HostId, HostName, HostRecord, Key, MigrationId,
         MigrationRecord, MigrationResult, Moment, MoveOptions, Numbers, Record, Stage, VmName,
     };
+
+    use rackferry_fleet::log_version::LATEST;
 
     use super::*;
 

@@ -16,12 +16,13 @@ use openraft::{
         InstallSnapshotResponse, VoteRequest, VoteResponse,
     },
 };
+use rackferry_fleet::log_version::LATEST;
 use rackferry_proto::v1::{self, raft_service_client::RaftServiceClient};
 use rackferry_tls::{Tls, grpc};
 use serde::{Serialize, de::DeserializeOwned};
 use tonic::{Status, transport::Channel};
 
-use super::{Identity, MESSAGE_LIMIT, MESSAGE_VERSION, NodeId, Types, command::LATEST};
+use super::{Identity, MESSAGE_LIMIT, MESSAGE_VERSION, NodeId, Types};
 
 /// Connecting takes no longer on a healthy network.
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);

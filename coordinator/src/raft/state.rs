@@ -326,10 +326,10 @@ async fn blocking<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use openraft::testing::log_id;
+    use rackferry_fleet::log_version::LATEST;
     use rackferry_fleet::{HostId, HostName, HostRecord, Numbers};
 
     use super::*;
-    use crate::raft::command::LATEST;
 
     fn entry(term: u64, index: u64, command: Command) -> Entry {
         Entry { log_id: log_id(term, 1, index), payload: EntryPayload::Normal(command) }

@@ -66,7 +66,7 @@ const KEEPALIVE_ANSWER: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(2);
 
 /// What the services need beside the fleet.
-pub struct Doors {
+pub struct Services {
     /// Which coordinator this is.
     pub id: NodeId,
     /// The cluster that the coordinator is in.
@@ -75,7 +75,7 @@ pub struct Doors {
     pub raft: Raft,
     /// The way to the other coordinators.
     pub network: Network,
-    /// What the log has come to.
+    /// State after the last applied entry.
     pub applied: Applied,
     /// Plans and forecasts.
     pub forecaster: Forecaster,
@@ -90,9 +90,23 @@ pub struct Doors {
 }
 
 /// Serves every service until the shutdown. Not cancel safe.
-pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyhow::Result<()> {
-    let Doors { id, identity, raft, network, applied, forecaster, jobs, tls, admission, shutdown } =
-        doors;
+pub async fn serve(
+    handle: Handle,
+    services: Services,
+    listener: TcpListener,
+) -> anyhow::Result<()> {
+    let Services {
+        id,
+        identity,
+        raft,
+        network,
+        applied,
+        forecaster,
+        jobs,
+        tls,
+        admission,
+        shutdown,
+    } = services;
     let (reporter, health_service) = tonic_health::server::health_reporter();
     let health = health::Health::of(&raft, reporter).await;
     tokio::spawn(health.keep(shutdown.clone()));
@@ -111,7 +125,7 @@ pub async fn serve(handle: Handle, doors: Doors, listener: TcpListener) -> anyho
     let log = RaftServiceServer::new(raft::Log::new(id, identity, raft))
         .max_decoding_message_size(MESSAGE_LIMIT);
     let (members, newcomers) = grpc::incoming(listener, tls, admission);
-    // A caller without a certificate finds this one service, at doors of its own.
+    // A caller without a certificate finds this one service, on a server of its own.
     let joining = Server::builder()
         .concurrency_limit_per_connection(1)
         .add_service(JoinServiceServer::new(enrolment))

@@ -1,6 +1,7 @@
 //! The gRPC service that other coordinators call.
 
 use openraft::raft::InstallSnapshotRequest;
+use rackferry_fleet::log_version::LATEST;
 use rackferry_proto::{
     Reason, refuse,
     v1::{self, raft_service_server::RaftService},
@@ -8,9 +9,7 @@ use rackferry_proto::{
 use serde::{Serialize, de::DeserializeOwned};
 use tonic::{Request, Response, Status};
 
-use crate::raft::{
-    Identity, MESSAGE_VERSION, NodeId, Raft, SNAPSHOT_LIMIT, Types, command::LATEST,
-};
+use crate::raft::{Identity, MESSAGE_VERSION, NodeId, Raft, SNAPSHOT_LIMIT, Types};
 
 /// The service of the replicated log.
 pub struct Log {

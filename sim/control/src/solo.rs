@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rackferry_fleet::{
     BootId, Change, Effect, Fleet, Hello, Key, Limits, Moment, Record, RunState, VmName, VmReport,
+    log_version,
 };
 
 use crate::Bug;
@@ -42,8 +43,7 @@ impl Log {
     )]
     pub fn elect(&self, limits: Limits, now: Moment, bug: Option<Bug>) -> Fleet {
         let mut fleet = Fleet::new(limits, self.0.values().cloned(), now);
-        fleet.know_protections(true);
-        fleet.know_managers(true);
+        fleet.set_log_version(log_version::LATEST);
         #[cfg(feature = "planted-bugs")]
         bug.and_then(Bug::in_fleet).into_iter().for_each(|bug| fleet.plant(bug));
         fleet

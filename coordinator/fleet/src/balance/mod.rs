@@ -25,18 +25,13 @@ use std::collections::BTreeSet;
 
 use rackferry_model::BatchId;
 
-use crate::{
-    records::{Moment, Store},
-    state::State,
-};
+use crate::records::{Moment, Store};
 
 /// State of batches that is not persisted.
 #[derive(Debug, Default)]
 pub(crate) struct Balance {
     /// Batches of which a migration may have ended.
     closing: BTreeSet<BatchId>,
-    /// Every coordinator reads records of batches.
-    keeps: bool,
     /// When it was last looked for what is old.
     tidied: Moment,
 }
@@ -45,7 +40,7 @@ impl Balance {
     /// As records say.
     pub(crate) fn new(store: &Store) -> Self {
         let closing = store.index().running_batches().collect();
-        Self { closing, keeps: true, tidied: Moment(0) }
+        Self { closing, tidied: Moment(0) }
     }
 
     /// A migration has ended that a batch counts on.
@@ -64,11 +59,5 @@ impl Balance {
             self.tidied = now;
         }
         due
-    }
-
-    /// Says whether every coordinator reads records of batches; none starts before. Once there is
-    /// one, a coordinator that does not read it cannot come back anyway.
-    pub(crate) fn keep_batches(&mut self, state: &State, all_read: bool) {
-        self.keeps = all_read || !state.store.batches().is_empty();
     }
 }

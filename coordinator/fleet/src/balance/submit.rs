@@ -10,7 +10,9 @@ use crate::{
         evacuate::{self, Move, Purpose},
         prune,
     },
-    records::{Aside, BatchMove, BatchRecord, BatchRequest, Checked, Record, Verdict, Way},
+    records::{
+        Aside, BatchMove, BatchRecord, BatchRequest, Checked, Record, Verdict, Way, log_version,
+    },
     refusal::{Difference, Refusal},
     scheduling::Scheduling,
     state::State,
@@ -25,7 +27,6 @@ impl Balance {
     /// [`Refusal::PlanChanged`] if moves are accepted that were not checked, or none is; others as
     /// `admit_batch`. Then nothing happens.
     pub(crate) fn submit_moves(
-        &self,
         state: &mut State,
         scheduling: &mut Scheduling,
         publisher: &Publisher,
@@ -35,7 +36,7 @@ impl Balance {
         if let Some(id) = known_batch(state, request)? {
             return Ok(id);
         }
-        if !self.keeps {
+        if state.log_version < log_version::BATCHES && state.store.batches().is_empty() {
             return Err(Refusal::OlderCoordinator);
         }
         let verdicts = admit::admit_batch(state, publisher, request, checked)?;

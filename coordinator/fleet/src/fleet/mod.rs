@@ -94,10 +94,10 @@ impl Fleet {
         if !self.in_batch {
             return self.finish(out);
         }
-        self.hand_on();
+        self.deliver_signals();
         // Together rates stay within budgets at every moment.
         self.scheduling.divide_links_if_due(&mut self.state);
-        self.let_out(out);
+        self.flush_outbox(out);
     }
 
     /// More may start than was looked at: another turn is worth while, whatever comes.
@@ -126,7 +126,7 @@ impl Fleet {
         self.ownership.show_racks(&mut self.state);
         self.scheduling.divide_links_if_due(&mut self.state);
         if self.in_batch {
-            return self.let_out(out);
+            return self.flush_outbox(out);
         }
         #[cfg_attr(
             not(feature = "planted-bugs"),
@@ -143,31 +143,31 @@ impl Fleet {
         if !changes.is_empty() {
             out.push(Effect::Persist(changes));
         }
-        self.let_out(out);
+        self.flush_outbox(out);
     }
 
     /// Lets every concern go on with what is due, until none has anything new for another.
     fn run_rules(&mut self) {
-        self.hand_on();
+        self.deliver_signals();
         self.groups.advance_due_groups(&mut self.state);
         self.protector.advance(&mut self.state);
-        self.hand_on();
+        self.deliver_signals();
         // Before anything starts: a batch may have to stop.
         self.balance.close_batches(&mut self.state, &mut self.scheduling);
-        self.hand_on();
+        self.deliver_signals();
         let mut more = true;
         while more {
             self.scheduling.dispatch(&mut self.state);
             // Before an evacuation ends: a migration that has failed may be tried again.
-            more = self.hand_on();
+            more = self.deliver_signals();
             more |= self.planning.close_evacuations(&mut self.state, &mut self.scheduling);
             more |= self.balance.close_batches(&mut self.state, &mut self.scheduling);
-            more |= self.hand_on();
+            more |= self.deliver_signals();
         }
     }
 
     /// Tells every concern of the signals that were raised, in their order. True if there were any.
-    fn hand_on(&mut self) -> bool {
+    fn deliver_signals(&mut self) -> bool {
         let mut any = false;
         while let Some(signal) = self.state.next_signal() {
             any = true;
@@ -186,7 +186,7 @@ impl Fleet {
     fn tick(&mut self) {
         audit::tick(&mut self.state);
         agents::watch_migrations(&mut self.state);
-        self.hand_on();
+        self.deliver_signals();
         self.scheduling.watch_time(&mut self.state);
         self.groups.watch_groups(&mut self.state);
         self.protector.tick(&mut self.state);
@@ -195,7 +195,7 @@ impl Fleet {
         self.balance.tidy_batches(&mut self.state);
     }
 
-    fn let_out(&mut self, out: &mut Vec<Effect>) {
+    fn flush_outbox(&mut self, out: &mut Vec<Effect>) {
         let Outbox { orders, notices, publish } = std::mem::take(&mut self.state.outbox);
         out.extend(notices.into_iter().map(Effect::Log));
         out.extend(orders.into_iter().map(|(connection, order)| Effect::Send(connection, order)));

@@ -18,6 +18,7 @@ use crate::{
         submit,
     },
     groups,
+    groups::Groups,
     hosts::cordoned,
     ownership::{
         reconcile,
@@ -96,7 +97,7 @@ impl Fleet {
     }
 
     pub fn may_import(&self, topology: &Topology) -> Result<(), Refusal> {
-        self.groups.may_import(&self.state, topology)
+        Groups::may_import(&self.state, topology)
     }
 
     pub fn vms_apart(&self) -> Vec<(VmName, HostName, String)> {

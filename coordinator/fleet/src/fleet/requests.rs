@@ -12,6 +12,7 @@ use rackferry_model::{
 use super::Fleet;
 use crate::{
     access::{expelled, tokens},
+    balance::Balance,
     managed::ManagerTask,
     message::Effect,
     ownership::{dead, installation, spec, starting::OwnedElsewhere},
@@ -51,8 +52,11 @@ impl Fleet {
         answer
     }
 
-    pub fn keep_events(&mut self, all_read: bool) {
-        audit::keep_events(&mut self.state, all_read);
+    /// Sets the latest [version](crate::log_version) that every coordinator reads.
+    pub fn set_log_version(&mut self, version: u32) {
+        self.state.log_version = version;
+        audit::begin_when_readable(&mut self.state);
+        self.managed.begin_when_readable(&self.state);
     }
 
     pub fn see_clocks(&mut self, now: Moment, clocks: &Clocks) {
@@ -121,14 +125,6 @@ impl Fleet {
         self.request(now, out, |fleet| fleet.ownership.give_up_start(&mut fleet.state, name, host));
     }
 
-    pub const fn know_groups(&mut self, all_do: bool) {
-        self.groups.know_groups(all_do);
-    }
-
-    pub const fn know_protections(&mut self, all_do: bool) {
-        self.protector.set_readable(all_do);
-    }
-
     pub fn protect(
         &mut self,
         request: ProtectRequest,
@@ -186,11 +182,6 @@ impl Fleet {
         self.request(now, out, |it| {
             it.recoverer.answered(&mut it.state, &mut it.ownership, task, answer)
         });
-    }
-
-    /// Whether every coordinator reads the records of a manager's migrations.
-    pub const fn know_managers(&mut self, all_do: bool) {
-        self.managed.set_readable(all_do);
     }
 
     /// Requests a new list of the manager's VMs, unless lists are slow or fail.
@@ -445,10 +436,6 @@ impl Fleet {
         self.request(now, out, |fleet| repair::repair(&mut fleet.state))
     }
 
-    pub fn keep_batches(&mut self, all_read: bool) {
-        self.balance.keep_batches(&self.state, all_read);
-    }
-
     pub fn submit_moves(
         &mut self,
         request: &BatchRequest,
@@ -457,7 +444,7 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<BatchId, Refusal> {
         self.request(now, out, |fleet| {
-            fleet.balance.submit_moves(
+            Balance::submit_moves(
                 &mut fleet.state,
                 &mut fleet.scheduling,
                 &fleet.publisher,

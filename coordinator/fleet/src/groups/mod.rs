@@ -18,7 +18,7 @@ use self::{
     suspension::{Answer, Next, Sight},
 };
 use crate::{
-    records::{Moment, Record, SuspensionRecord, SuspensionStage, Topology},
+    records::{Moment, Record, SuspensionRecord, SuspensionStage, Topology, log_version},
     refusal::Refusal,
     state::{Signal, State},
 };
@@ -37,26 +37,20 @@ pub(crate) struct Groups {
     heard: BTreeMap<String, BTreeMap<VmName, Heard>>,
     /// Groups of which something was heard in this turn.
     due: BTreeSet<String>,
-    /// Every coordinator reads records of suspensions.
-    are_known: bool,
 }
 
 impl Groups {
     pub(crate) const fn new(now: Moment) -> Self {
-        Self { began: now, heard: BTreeMap::new(), due: BTreeSet::new(), are_known: true }
-    }
-
-    /// Whether every coordinator has said that it knows groups.
-    pub(crate) const fn know_groups(&mut self, all_do: bool) {
-        self.are_known = all_do;
+        Self { began: now, heard: BTreeMap::new(), due: BTreeSet::new() }
     }
 
     /// Refuses the first inventory with groups while a coordinator could not read what follows from
     /// it.
-    pub(crate) fn may_import(&self, state: &State, topology: &Topology) -> Result<(), Refusal> {
+    pub(crate) fn may_import(state: &State, topology: &Topology) -> Result<(), Refusal> {
         let has_groups = |topology: &Topology| !topology.suspend_groups.is_empty();
         let is_first = has_groups(topology) && !state.topology().is_some_and(has_groups);
-        if is_first && !self.are_known { Err(Refusal::OlderCoordinator) } else { Ok(()) }
+        let is_readable = state.log_version >= log_version::GROUPS;
+        if is_first && !is_readable { Err(Refusal::OlderCoordinator) } else { Ok(()) }
     }
 
     /// VMs that have not rejoined their groups, or keep them waiting for that; each with its host,

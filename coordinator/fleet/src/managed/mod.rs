@@ -17,7 +17,7 @@ use rackferry_model::manager::{ManagerAnswer, ManagerCall, ManagerError};
 use rackferry_model::{HostName, MigrationId};
 
 use self::{carriers::Carriers, delegation::Delegations, listing::Lister};
-use crate::records::{Delegation, MigrationRecord, Stage, Store};
+use crate::records::{Delegation, MigrationRecord, Stage, Store, log_version};
 use crate::scheduling::Scheduling;
 use crate::state::State;
 
@@ -36,7 +36,8 @@ pub struct ManagerTask {
 
 #[derive(Debug, Default)]
 pub(crate) struct Managed {
-    /// Every coordinator reads the records of such migrations.
+    /// Every coordinator reads the records of such migrations. Once true it stays so, because the
+    /// manager's VMs are listed long before there is such a record.
     is_readable: bool,
     lister: Lister,
     delegations: Delegations,
@@ -51,8 +52,8 @@ impl Managed {
         }
     }
 
-    pub(crate) const fn set_readable(&mut self, by_all: bool) {
-        self.is_readable |= by_all;
+    pub(crate) const fn begin_when_readable(&mut self, state: &State) {
+        self.is_readable |= state.log_version >= log_version::MANAGERS;
     }
 
     pub(crate) fn want_listing(&mut self, state: &State) {

@@ -38,16 +38,10 @@ pub(crate) struct Protector {
     due: BTreeSet<VmName>,
     /// Hosts that need their list of duties.
     outdated: BTreeSet<HostName>,
-    /// All coordinators can read the records.
-    is_readable: bool,
     claims_dropped: Moment,
 }
 
 impl Protector {
-    pub(crate) const fn set_readable(&mut self, by_all: bool) {
-        self.is_readable = by_all;
-    }
-
     pub(crate) fn reported(&mut self, state: &mut State, host: &HostName, all: Vec<ReplicaReport>) {
         let Some(agent) = state.reports.agents.get_mut(host) else { return };
         self.due.extend(all.iter().map(|one| one.vm.clone()));

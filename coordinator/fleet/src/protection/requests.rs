@@ -10,7 +10,7 @@ use rackferry_model::{
 use super::{Protector, kept, place, verdict::Side};
 use crate::{
     hosts::places,
-    records::{Pair, PairStage, ProtectionRecord},
+    records::{Pair, PairStage, ProtectionRecord, log_version},
     refusal::Refusal,
     state::State,
 };
@@ -38,7 +38,9 @@ impl Protector {
         let refused = |why| Refusal::Protection(vm.clone(), format!("cannot be protected: {why}"));
         let old = record_of(state, &vm)?;
         match state.store.protections().len() {
-            0 if !self.is_readable => return Err(Refusal::OlderCoordinator),
+            0 if state.log_version < log_version::PROTECTIONS => {
+                return Err(Refusal::OlderCoordinator);
+            }
             PROTECTED_VMS.. if old.is_none() => {
                 return Err(refused(format!("the limit is {PROTECTED_VMS} protected VMs")));
             }

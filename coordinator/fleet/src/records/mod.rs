@@ -7,6 +7,7 @@ mod delegation;
 mod event;
 mod host;
 mod index;
+pub mod log_version;
 mod name;
 mod protection;
 mod recent;

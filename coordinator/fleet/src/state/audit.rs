@@ -6,7 +6,7 @@ use rackferry_model::{Action, EventOutcome, HostName};
 
 use super::State;
 use crate::{
-    records::{Act, Caller, DETAIL_LIMIT, EventRecord, Moment, Record, Same, cut},
+    records::{Act, Caller, DETAIL_LIMIT, EventRecord, Moment, Record, Same, cut, log_version},
     refusal::Refusal,
 };
 
@@ -58,8 +58,6 @@ pub(crate) struct Audit {
     counted: BTreeMap<Same, Counted>,
     /// Of more kinds than are counted.
     others: u64,
-    /// Events can be written.
-    keeps: bool,
     /// No event was ever written, and the first one may be.
     begins: bool,
 }
@@ -78,7 +76,6 @@ impl Default for Audit {
             raised: Moment(0),
             counted: BTreeMap::new(),
             others: 0,
-            keeps: true,
             begins: false,
         }
     }
@@ -112,13 +109,10 @@ pub(crate) fn count_refused(state: &mut State, refused: Vec<Refused>, others: u6
     state.audit.others += others;
 }
 
-/// Says whether every coordinator reads records of events. Once there is one they are written
-/// whatever is said: a coordinator that is away may not have said it, and one that does not
-/// read them cannot come back anyway.
-pub(crate) fn keep_events(state: &mut State, all_read: bool) {
-    let none = state.store.events().is_empty();
-    state.audit.keeps = all_read || !none;
-    state.audit.begins = all_read && none;
+/// Has the next tick write the first event, if every coordinator reads it.
+pub(crate) fn begin_when_readable(state: &mut State) {
+    state.audit.begins =
+        state.log_version >= log_version::EVENTS && state.store.events().is_empty();
 }
 
 /// An agent was refused: what it says is not believed, but its certificate is.
@@ -163,7 +157,7 @@ fn write_or_count(state: &mut State, same: Same, counted: Counted) {
 
 /// Writes an event. If it repeats an earlier one, it replaces that as the latest.
 fn put_event(state: &mut State, mut event: EventRecord) {
-    if !state.audit.keeps {
+    if state.log_version < log_version::EVENTS && state.store.events().is_empty() {
         let Act { by: Caller { name, role, .. }, action, subject } = &event.act;
         let text = format!(
             "not recorded until all coordinators have this version: {role} {name}: {action} {subject}"

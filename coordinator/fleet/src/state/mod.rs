@@ -18,7 +18,7 @@ use self::{audit::Audit, reports::Reports};
 use crate::{
     limits::Limits,
     message::Notice,
-    records::{Moment, Store},
+    records::{Moment, Store, log_version},
 };
 
 pub use audit::{Done, Refused};
@@ -33,6 +33,8 @@ pub(crate) use unpublished::Unpublished;
 pub(crate) struct State {
     pub(crate) limits: Limits,
     pub(crate) store: Store,
+    /// The latest [`log_version`] that every coordinator reads.
+    pub(crate) log_version: u32,
     pub(crate) live: BTreeMap<MigrationId, Live>,
     pub(crate) reports: Reports,
     pub(crate) manager: Manager,
@@ -55,6 +57,7 @@ impl State {
             reports: Reports::new(&store, now),
             manager: Manager::default(),
             store,
+            log_version: log_version::LATEST,
             now,
             outbox: Outbox::default(),
             unpublished: Unpublished::default(),

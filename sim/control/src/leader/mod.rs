@@ -179,7 +179,7 @@ impl World {
             self.watch_queue(node);
         }
         self.wait_for(node, knew, gate);
-        self.let_out(node, knew, at_once);
+        self.send_outputs(node, knew, at_once);
         self.leader_goes_on(node);
     }
 

@@ -90,12 +90,17 @@ impl World {
             && let Some(turns) = &mut leader.turns
         {
             let outputs = turns.release();
-            self.let_out(node, knew, outputs);
+            self.send_outputs(node, knew, outputs);
         }
         self.plan_turn(node);
     }
 
-    pub(super) fn let_out(&mut self, node: usize, knew: (usize, usize), outputs: Outputs<Answer>) {
+    pub(super) fn send_outputs(
+        &mut self,
+        node: usize,
+        knew: (usize, usize),
+        outputs: Outputs<Answer>,
+    ) {
         for (connection, order) in outputs.orders {
             let leader = self.nodes[node].leader();
             let Some(id) = leader.and_then(|leader| leader.links.get(&connection).copied()) else {
