@@ -82,7 +82,7 @@ const BUGS: [(Bug, u64); 71] = [
     (Bug::InFleet(Fleet::FailedFenceCounts), 2),
     (Bug::InFleet(Fleet::SilenceIsRefusal), 18),
     (Bug::InFleet(Fleet::AsksManagerAgain), 0),
-    (Bug::InFleet(Fleet::OldManagerRecordCounts), 4),
+    (Bug::InFleet(Fleet::OldManagerRecordCounts), 24),
     (Bug::InFleet(Fleet::ManagerBelieved), 8),
     (Bug::InFleet(Fleet::ManagerLimitOverlooked), 0),
 ];
