@@ -158,7 +158,7 @@ fn certificate(expires: i64, now: Duration) -> Option<Problem> {
     let left = Duration::from_secs(u64::try_from(expires).unwrap_or_default()).saturating_sub(now);
     (left < CERTIFICATE_LEFT).then(|| Problem {
         code: ProblemCode::Certificate.into(),
-        cause: format!("the coordinator's certificate expires in {} days", left.as_secs() / 86_400),
+        cause: format!("the coordinator's certificate expires in {}", rackferry_model::counted(left.as_secs() / 86_400, "day")),
         fix: "on the machine with the CA: rackferry issue coordinator NAME --ca DIR; then copy the new folder to the coordinator's tls.dir"
             .to_owned(),
         ..Problem::default()

@@ -315,7 +315,7 @@ fn vms_that_are_down_since_their_host_was_are_told() {
     let mut desk = Desk::new();
     let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
     desk.handle(Event::Disconnected(a));
-    assert!(desk.fleet.problems(VERSION)[0].cause.ends_with("it owns 1 VMs: web"));
+    assert!(desk.fleet.problems(VERSION)[0].cause.ends_with("it owns 1 VM: web"));
     let a = desk.connect("a1", "a", "boot-a2", vec![vm("web", RunState::Dead)]);
     assert_eq!(found(&desk), [(ProblemCode::VmDown, "web on a1".to_owned())]);
     assert!(advice(&desk).contains("rackferry-agent vm start"), "{}", advice(&desk));

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use rackferry_model::{HostName, VmName};
+use rackferry_model::{HostName, VmName, counted_as};
 use thiserror::Error;
 
 pub use admission::{Demand, Room, lacking, take_devices};
@@ -74,9 +74,10 @@ fn where_they_are(others: &[Mate]) -> String {
 /// The VMs do not fit.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "not enough memory: {vms} VMs need {} MiB, {hosts} hosts have {} MiB free; VM {vm} needs {} MiB, and the most that \
+    "not enough memory: {} {} MiB, {} {} MiB free; VM {vm} needs {} MiB, and the most that \
      one host has left is {} MiB; name more targets, or leave VMs out: --exclude",
-    mib(*needed_bytes), mib(*free_bytes), mib(*vm_bytes), mib(*largest_bytes)
+    counted_as(vms, "VM needs", "VMs need"), mib(*needed_bytes), counted_as(hosts, "host has", "hosts have"),
+    mib(*free_bytes), mib(*vm_bytes), mib(*largest_bytes)
 )]
 pub struct DoesNotFit {
     /// How many VMs need a place.

@@ -443,8 +443,8 @@ fn hosts_amiss(state: &State) -> Vec<Problem> {
                     .to_owned()
             } else {
                 format!(
-                    "its agent has been disconnected for at least {seconds} s; it owns {} VMs{named}",
-                    vms.len()
+                    "its agent has been disconnected for at least {seconds} s; it owns {}{named}",
+                    rackferry_model::counted(vms.len(), "VM")
                 )
             };
             let fix = match state.check_not_expelled(host.as_str()) {

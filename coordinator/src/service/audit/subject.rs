@@ -33,7 +33,7 @@ mutations! {
     CancelMigrationRequest = Cancel, |request| request.id.clone();
     CancelMoveBatchRequest = Cancel, |request| match request.vms.len() {
         0 => request.id.clone(),
-        vms => format!("{vms} VMs of {}", request.id),
+        vms => format!("{} of {}", rackferry_model::counted(vms, "VM"), request.id),
     };
     PauseEvacuationRequest = Pause, |request| request.id.clone();
     ResumeEvacuationRequest = Resume, |request| request.id.clone();

@@ -106,8 +106,8 @@ pub fn comparison(scenario: &Scenario, study: &Study) -> String {
         "VMs moved",
         "core bytes",
         "of minimum",
-        "median pause",
-        "99 % pause",
+        "median downtime",
+        "99 % downtime",
         "other traffic lost",
     ];
     table(header, rows)

@@ -80,7 +80,7 @@ fn more(scenario: &Scenario, study: &Study) -> Vec<String> {
     let [median, most, longest] = answer.stop_ms;
     if answer.left_behind < answer.vms {
         more.push(format!(
-        "A VM pauses for {} (median); 99 % of the VMs pause for at most {}, the longest pause is {}.",
+        "A VM's downtime is {} (median); for 99 % of the VMs it is at most {}, the longest is {}.",
         stop(median),
         stop(most),
         stop(longest)
@@ -167,7 +167,7 @@ pub fn assumptions(scenario: &Scenario) -> Vec<String> {
             bytes(hosts.per_host as f64)
         ),
         format!(
-            "A target needs {} to start its QEMU, and a pause takes {} in addition to its last pages.",
+            "A target needs {} to start its QEMU, and a downtime lasts {} in addition to its last pages.",
             stop(hosts.prepare_ns as f64 / 1e6),
             stop(hosts.stop_ns as f64 / 1e6)
         ),

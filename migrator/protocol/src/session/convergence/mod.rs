@@ -150,7 +150,7 @@ impl Convergence {
             _ if self.limit_ms == UNBOUNDED_MS => return Advice::GoOn,
             (Disruption::None, _) | (Disruption::Brief, None) => {
                 return Advice::GiveUp(format!(
-                    "does not converge: it would pause for {worst_ms} ms, its limit is {} ms, and {} passes made no \
+                    "does not converge: its downtime would be {worst_ms} ms, its limit is {} ms, and {} passes made no \
                      progress; see --disruption",
                     self.limit_ms, self.passes
                 ));

@@ -42,7 +42,7 @@ impl Copy {
 fn with_none_a_copy_that_does_not_converge_is_given_up_with_its_numbers() {
     let mut copy = Copy::new(Disruption::None, 300, 960);
     let advice = copy.run(60_000, |_| 832.0);
-    let why = "does not converge: it would pause for 840 ms, its limit is 300 ms, and 8 passes made no progress; see --disruption";
+    let why = "does not converge: its downtime would be 840 ms, its limit is 300 ms, and 8 passes made no progress; see --disruption";
     assert_eq!(advice, Advice::GiveUp(why.to_owned()));
     assert!((8_500..9_000).contains(&copy.now_ms), "{}", copy.now_ms);
 }

@@ -92,7 +92,7 @@ fn cards(scenario: &Scenario, study: &Study, html: &mut String) {
     html.push_str("<div class=\"cards\">");
     html.push_str(&card(&time(answer.seconds), "Time until the racks are empty", part, &runs));
     html.push_str(&tenants);
-    html.push_str(&card(&median, "Pause of a VM", None, &stops));
+    html.push_str(&card(&median, "Downtime of a VM", None, &stops));
     html.push_str(&card(&bytes(answer.core_bytes), "Sent between racks", None, &least));
     html.push_str("</div>");
 }
@@ -156,7 +156,7 @@ fn courses(study: &Study, html: &mut String) {
     let stops = (0..).zip(&runs).map(|(n, run)| Line::distribution(run.strategy, n, &run.stops_ms));
     let _ = write!(
         html,
-        "<h2>Progress and pauses</h2><div class=\"pair\"><figure>{}<figcaption>Share of VMs that run on their targets, \
+        "<h2>Progress and downtime</h2><div class=\"pair\"><figure>{}<figcaption>Share of VMs that run on their targets, \
          over time.{beyond}</figcaption></figure><figure>{}<figcaption>Share of VMs whose pause is at most this \
          long.</figcaption></figure></div>",
         progress(moved.collect(), right, deadline.map(|at| (at, "deadline"))),
