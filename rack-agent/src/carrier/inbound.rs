@@ -19,6 +19,7 @@ use tracing::info;
 
 use super::shared::{NoMigration, Shared};
 use super::sockets;
+use crate::metrics::Fallback;
 use crate::metrics::{self, Meter};
 use crate::peer::Call;
 use crate::vm::foreign::ForeignQemu;
@@ -49,11 +50,7 @@ pub(super) async fn receive(
     let checksum = result?;
     info!(vm, session, checksum, "carried");
     if inbound.is_unlocated() {
-        metrics::fallback(
-            "carried_memory_unread",
-            &vm,
-            "its pages were not found in QEMU's memory",
-        );
+        Fallback::CarriedMemoryUnread.report(&vm, "its pages were not found in QEMU's memory");
     }
     Ok(())
 }

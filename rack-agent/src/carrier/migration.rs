@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
+use crate::metrics::Fallback;
 use crate::metrics::{self, Meter};
 use crate::migration::convert;
 use crate::vm::foreign::ForeignQemu;
@@ -70,9 +71,8 @@ impl std::fmt::Debug for CarriedMigration {
 impl CarriedMigration {
     pub fn new(rack: Arc<Rack>, session: u64, peer: CarrierPeer, listener: Listener) -> Self {
         let departing = Departing::copied(rack.clone(), Holder { host: peer.member.id.0, session });
-        let departing = departing
-            .inspect_err(|why| metrics::fallback("memory_not_kept", &listener.name, why))
-            .ok();
+        let departing =
+            departing.inspect_err(|why| Fallback::MemoryNotKept.report(&listener.name, why)).ok();
         let state = Mutex::new(State {
             departing,
             meter: Some(Meter::new(Side::Source)),
@@ -102,11 +102,8 @@ impl CarriedMigration {
         let mut order = self.order.subscribe();
         let left = ADMISSION.saturating_sub(self.began.elapsed());
         if timeout(left, order.wait_for(Option::is_some)).await.is_err() {
-            metrics::fallback(
-                "carried_without_limit",
-                &self.listener.name,
-                "no coordinator has answered yet",
-            );
+            Fallback::CarriedWithoutLimit
+                .report(&self.listener.name, "no coordinator has answered yet");
         }
         let usual = (crossing_to(&self.peer.rack), Default::default());
         let (crossing, options) = order.borrow().map_or(usual, |it| (it.crossing, it.options));
@@ -185,7 +182,7 @@ impl CarriedMigration {
             .seen()
             .unparsed
             .into_iter()
-            .for_each(|why| metrics::fallback("carried_unparsed", vm, why));
+            .for_each(|why| Fallback::CarriedUnparsed.report(vm, why));
         let departing = state.departing.take();
         if has_moved {
             departing.into_iter().for_each(|vm| vm.moved_before(GAP));

@@ -25,7 +25,7 @@ use super::migration::CarriedMigration;
 use super::shared::{CONNECTIONS, NoMigration, Shared};
 use super::sockets::{self, UNSENT_BYTES};
 use crate::config::Undiverted;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::peer::{Address, Call, CallError};
 use crate::vm::foreign::Callers;
 
@@ -84,7 +84,7 @@ async fn connection(
         Ok(accepted) => accepted,
         // Nothing was read, and the target's QEMU has seen nothing.
         Err(why) => {
-            metrics::fallback("not_carried", "", format!("to {to}: {why:#}"));
+            Fallback::NotCarried.report("", format!("to {to}: {why:#}"));
             ensure!(
                 shared.settings.undiverted == Undiverted::Allow,
                 "carrier.undiverted rejects it"
@@ -217,6 +217,6 @@ async fn find_qemu(migration: Arc<CarriedMigration>, to: SocketAddr) {
         bail!("no QEMU has its connection")
     };
     if let Err(why) = search.await {
-        metrics::fallback("carried_long_queue", &vm, format!("{why:#}"));
+        Fallback::CarriedLongQueue.report(&vm, format!("{why:#}"));
     }
 }

@@ -17,7 +17,7 @@ use super::rules::Rules;
 use super::shared::{CONNECTIONS, Shared};
 use super::sockets;
 use crate::config::{Divert, Undiverted};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::foreign::ForeignQemu;
 
 const RENEW_EVERY: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub(super) async fn keep_rules(shared: Arc<Shared>, listeners: [Option<u16>; 2])
         let Err(error) = renew(&shared, listeners).await;
         let why = format!("{error:#}");
         if shared.state().no_rules.replace(why.clone()).as_ref() != Some(&why) {
-            metrics::fallback("not_diverting", "", why);
+            Fallback::NotDiverting.report("", why);
             shared.changed.notify_one();
         }
         sleep(IDLE).await;
@@ -74,7 +74,7 @@ pub(super) async fn report(shared: Arc<Shared>) {
             let why = format!(
                 "migrations to {omitted} of this host's addresses are not carried; set carrier.addresses"
             );
-            metrics::fallback("addresses_omitted", "", why);
+            Fallback::AddressesOmitted.report("", why);
         }
         let report = {
             let state = shared.state();
@@ -105,7 +105,7 @@ fn notice_risk(shared: &Shared) {
             "the migration of {vm} {risk}, so a failed agent could lose such a VM; change that in \
              the manager, or set carrier.divert = \"all\""
         );
-        metrics::fallback("not_diverting", &vm, &why);
+        Fallback::NotDiverting.report(&vm, &why);
         state.risk = Some(why);
         shared.redirected.notify_one();
     }

@@ -19,7 +19,7 @@ use crate::config::Config;
 use crate::host::cpus::CpuMeter;
 use crate::host::devices::cards::Cards;
 use crate::libvirt::{Domains, Libvirt, discovery};
-use crate::metrics;
+use crate::metrics::{self, Fallback};
 use crate::migration::convert;
 use crate::migration::group::Ports;
 use crate::migration::hooks::Hooks;
@@ -202,7 +202,7 @@ impl Agent {
         };
         let Err(error): anyhow::Result<std::convert::Infallible> = watch.await;
         self.contents().put_cpus(None);
-        metrics::fallback("cpus_unmeasured", "", format!("{error:#}"));
+        Fallback::CpusUnmeasured.report("", format!("{error:#}"));
     }
 
     async fn sample(self) {

@@ -12,7 +12,7 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use crate::metrics;
+use crate::metrics::Fallback;
 
 const CALL: &str = "call org.freedesktop.systemd1 /org/freedesktop/systemd1 \
                     org.freedesktop.systemd1.Manager StartTransientUnit ssa(sv)a(sa(sv))";
@@ -25,10 +25,10 @@ static CALLS: Semaphore = Semaphore::const_new(16);
 /// protection from the OOM killer. The package's `no-vms` knows the scope's name.
 pub async fn for_vm(name: &str, pid: u32) {
     if let Err(error) = oom::unprotect(pid) {
-        report("oom_score", name, pid, &error.into());
+        report(Fallback::OomScore, name, pid, &error.into());
     }
     if let Err(error) = enter(&format!("rackferry-vm-{name}-{pid}.scope"), pid).await {
-        report("no_scope", name, pid, &error);
+        report(Fallback::NoScope, name, pid, &error);
     }
 }
 
@@ -37,15 +37,20 @@ pub fn for_keepers(channels: &[Channel]) {
     for pid in channels.iter().filter_map(Channel::keeper) {
         tokio::spawn(async move {
             if let Err(error) = enter(&format!("rackferry-channel-{pid}.scope"), pid).await {
-                report("no_scope", "", pid, &error.context("the keeper of a multifd channel"));
+                report(
+                    Fallback::NoScope,
+                    "",
+                    pid,
+                    &error.context("the keeper of a multifd channel"),
+                );
             }
         });
     }
 }
 
-fn report(kind: &'static str, vm: &str, pid: u32, error: &anyhow::Error) {
+fn report(kind: Fallback, vm: &str, pid: u32, error: &anyhow::Error) {
     if is_alive(pid) {
-        metrics::fallback(kind, vm, format!("{error:#}"));
+        kind.report(vm, format!("{error:#}"));
     }
 }
 

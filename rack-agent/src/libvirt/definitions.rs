@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use super::owners::Owners;
 use super::{FILES_WITHIN, Libvirt, pid, variables};
 use crate::host::storage::Storage;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::identity::{Saved, uuid};
 use crate::vm::process::boot_id;
 use crate::vm::state_dir::{DEFINITIONS, remove_if_there, sync_dir};
@@ -265,13 +265,13 @@ impl<'a> Definitions<'a> {
         let standing = ended(&client, &domain).await?;
         if !matches!(standing, None | Some(DomainState::Off(_))) {
             // The coordinator finds the second copy when this one is listed.
-            metrics::fallback("definition_stays", name, "somebody has started the domain here");
+            Fallback::DefinitionStays.report(name, "somebody has started the domain here");
             return self.release(name).await;
         }
         held.owners.restore(name, self.storage).await;
         if held.defined.zip(defined(&domain)).is_some_and(|(then, now)| then != now) {
             // By `virsh migrate --undefinesource`, perhaps: it may be the last one.
-            metrics::fallback("definition_stays", name, "somebody has defined the domain here");
+            Fallback::DefinitionStays.report(name, "somebody has defined the domain here");
             return self.release(name).await;
         }
         match held.leaves {

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::{Libvirt, changed_at, has_died, note_user};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::identity::vm_name;
 use crate::vm::manager::table::Entry;
@@ -120,7 +120,7 @@ async fn follow(
 
 async fn describe_again(vms: &VmManager, libvirt: &Libvirt, name: &str) {
     if let Err(error) = libvirt.describe_again(vms, name).await {
-        metrics::fallback("domain_description", name, causes(&error));
+        Fallback::DomainDescription.report(name, causes(&error));
     }
 }
 

@@ -14,7 +14,7 @@ use tracing::warn;
 use super::FILES_WITHIN;
 use crate::host::storage::users::permitted;
 use crate::host::storage::{Storage, StorageError, real};
-use crate::metrics;
+use crate::metrics::Fallback;
 
 /// The owners of the files that the two hosts of a migration may share.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl Owners {
             let path = owner.path.display();
             let kept = owner.clone();
             match storage.ask_within(FILES_WITHIN, &owner.path, move |at| kept.restore(at)).await {
-                Ok(true) => metrics::fallback("file_owner", vm, path),
+                Ok(true) => Fallback::FileOwner.report(vm, path),
                 Ok(false) => {}
                 Err(error) => warn!(vm, %path, %error, "the owner of a file is not checked"),
             }

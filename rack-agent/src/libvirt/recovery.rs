@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::{Domains, Libvirt, off, preflight};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::recovery::{Backend, MayRun, Recovery, obstacle, passes};
 use crate::vm::error::of_domain;
 use crate::vm::manager::restarted::ran_twice;
@@ -200,7 +200,7 @@ async fn remove_domain(
     if !matches!(client.state(&domain).await?, None | Some(DomainState::Off(_))) {
         ran_twice(name);
         if let Err(error) = definitions.save_owners(name, Vec::new()).await {
-            metrics::fallback("file_owner", name, format!("{error:#}"));
+            Fallback::FileOwner.report(name, format!("{error:#}"));
         }
         client.call(call::destroy(&domain)).await?;
     }

@@ -12,7 +12,7 @@ use rackferry_migrator::socket::StreamSocket;
 use tokio::net::UnixListener;
 
 use super::OF_QEMU;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::identity::uuid;
 use crate::vm::state_dir::remove_if_there;
 
@@ -88,7 +88,7 @@ pub(super) fn listen(domain: &Domain, socket: &Path) -> io::Result<UnixListener>
             fs::File::options().write(true).open(NEXT_LABEL)?.write_all(label.as_bytes())
         };
         if let Err(error) = set(LABELS[0]).or_else(|_| set(LABELS[1])) {
-            metrics::fallback("socket_label", &domain.name, error);
+            Fallback::SocketLabel.report(&domain.name, error);
         }
         bind()
     };

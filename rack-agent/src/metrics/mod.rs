@@ -4,11 +4,11 @@
 //! Sessions are metered while they last, so that a rate is true at any moment. Where no
 //! `metrics_listen` is set nothing here costs anything.
 
+mod fallback;
 mod rdma;
 
-use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use rackferry_agent_core::Side;
@@ -20,6 +20,8 @@ use rackferry_migrator::stats::Totals;
 use rackferry_model::Metric;
 use rackferry_tls::{Admission, Tls};
 
+use fallback::FALLBACKS;
+pub use fallback::{Fallback, count_earlier_fallbacks};
 use rdma::{
     ARENA_DAMAGED, ARENA_SLOTS, RDMA_CORE_BYTES, RDMA_CORE_FALLBACKS, RDMA_ERRORS, RDMA_FALLBACKS,
     RDMA_QUEUE_PAIRS, RDMA_READS, RDMA_REGISTERED,
@@ -46,7 +48,6 @@ const PRESENT_CONTENTS: &str = "rackferry_present_contents";
 const UNSCANNED_VMS: &str = "rackferry_unscanned_vms";
 const LEFT_BYTES: &str = "rackferry_left_bytes";
 const HOOK_FAILURES: &str = "rackferry_hook_failures_total";
-const FALLBACKS: &str = "rackferry_fallbacks_total";
 const CHECKPOINTS: &str = "rackferry_checkpoints_total";
 const CHECKPOINT_BYTES: &str = "rackferry_checkpoint_bytes_total";
 const CHECKPOINT_AGE: &str = "rackferry_checkpoint_age_seconds";
@@ -122,24 +123,6 @@ pub(crate) fn checkpoint_age(oldest: Duration) {
 /// A hook has failed when nothing could be refused any more.
 pub fn hook_failed() {
     ::metrics::counter!(HOOK_FAILURES).increment(1);
-}
-
-/// Warns of a step that takes a second-best way, and counts it. Undisturbed migrations take none.
-pub fn fallback(kind: &'static str, vm: &str, why: impl std::fmt::Display) {
-    tracing::warn!(kind, vm, %why, "fallback");
-    let mut taken = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
-    *taken.entry(kind).or_default() += 1;
-    ::metrics::counter!(FALLBACKS, "kind" => kind).increment(1);
-}
-
-/// Fallbacks since the start, by kind.
-static TAKEN: Mutex<BTreeMap<&str, u64>> = Mutex::new(BTreeMap::new());
-
-/// VMs are adopted before the network is there, and so before metrics are recorded.
-pub fn count_earlier_fallbacks() {
-    for (&kind, &count) in &*TAKEN.lock().unwrap_or_else(PoisonError::into_inner) {
-        ::metrics::counter!(FALLBACKS, "kind" => kind).absolute(count);
-    }
 }
 
 /// Notes the state of the agent's connections and certificates.
@@ -313,7 +296,7 @@ mod tests {
             ::metrics::gauge!(CONNECTED).set(1.0);
             sizes(1, 2, 3);
             rdma::arena(ArenaUse::default());
-            fallback("confirm", "web", "refused");
+            Fallback::Confirm.report("web", "refused");
             arena_damaged(1);
             rdma_reads(2, 1);
             rdma_fallback("busy");

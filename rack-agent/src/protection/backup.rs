@@ -16,7 +16,7 @@ use tracing::info;
 
 use super::session::Session;
 use super::{offer, taps};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::peer::Purpose;
 use crate::vm::{Vm, VmState};
 
@@ -91,7 +91,7 @@ async fn take_over(session: &Session, generation: Generation) -> Event {
         && !vm.is_dead()
         && let Err(error) = taps::empty(&vm).await
     {
-        metrics::fallback("taps_not_emptied", name, format!("{error:#}"));
+        Fallback::TapsNotEmptied.report(name, format!("{error:#}"));
     }
     session.retry_until_done(|| async { Ok(vms.run_backup(name, generation.0).await?) }).await;
     Event::Done

@@ -28,7 +28,7 @@ use super::backend::{Configuration, Offered};
 use super::session::Session;
 use super::{ProtectionContext, offer};
 use crate::host::watchdog;
-use crate::metrics;
+use crate::metrics::{self, Fallback};
 use crate::peer::Address;
 use crate::vm::{ReplicaNote, Vm};
 
@@ -200,11 +200,7 @@ impl Stream<'_> {
                 continue;
             };
             if let Some(dropped @ 1..) = self.gate.as_mut().map(OutputGate::release).transpose()? {
-                metrics::fallback(
-                    "packets_dropped",
-                    self.vm.name(),
-                    format!("{dropped} had no room"),
-                );
+                Fallback::PacketsDropped.report(self.vm.name(), format!("{dropped} had no room"));
             }
             self.count();
             return Ok(pause);
@@ -239,7 +235,7 @@ impl Stream<'_> {
             };
             self.figures.paused_us += epoch.pause.as_micros() as u64;
             let Outcome::Spoiled(_, why) = outcome else { return Ok(Some(epoch.pause)) };
-            metrics::fallback("epoch_repeated", self.vm.name(), format!("{why:?}"));
+            Fallback::EpochRepeated.report(self.vm.name(), format!("{why:?}"));
         }
         bail!("its guest writes memory faster than checkpoints are sent")
     }

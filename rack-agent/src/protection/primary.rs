@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::checkpoints;
 use super::session::Session;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::VmState;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -108,7 +108,7 @@ async fn release(session: &Session, gate: Option<&OutputGate>) {
     if let Some(gate) = gate
         && !gate.open().await
     {
-        metrics::fallback("packets_dropped", session.vm.as_str(), "QEMU did not take them");
+        Fallback::PacketsDropped.report(session.vm.as_str(), "QEMU did not take them");
     }
     session.retry_until_done(|| continue_alone(session)).await;
 }

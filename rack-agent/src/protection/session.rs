@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::ProtectionContext;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::ReplicaNote;
 
 const RETRY: Duration = Duration::from_secs(1);
@@ -154,7 +154,7 @@ impl Session {
     }
 
     pub fn step_failed(&self, error: &anyhow::Error) {
-        metrics::fallback("replica_step_repeated", self.vm.as_str(), format!("{error:#}"));
+        Fallback::ReplicaStepRepeated.report(self.vm.as_str(), format!("{error:#}"));
     }
 
     pub async fn remove_copy(&self) {

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tracing::{debug, info};
 
 use super::Peers;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::foreign::ForeignQemu;
 use crate::vm::{QemuProcess, Role, Vm, VmManager, VmState};
 
@@ -113,9 +113,9 @@ impl Memories {
         let (rack, memories) = (self.peers.rack()?.clone(), self.clone());
         let mut entry = self.foreign.entry(qemu.pid()).or_insert_with(|| {
             let vm = qemu.name.clone();
-            let memory = qemu.memory().inspect_err(|why| {
-                metrics::fallback("carried_memory_unread", &vm, format!("{why:#}"))
-            });
+            let memory = qemu
+                .memory()
+                .inspect_err(|why| Fallback::CarriedMemoryUnread.report(&vm, format!("{why:#}")));
             let placed = memory
                 .ok()
                 .map(Arc::new)
@@ -259,7 +259,7 @@ impl Memories {
             Ok(copy) => return Some(Arc::new(copy)),
             // libvirt ends a domain's QEMU by itself.
             Err(_) if vm.process().is_none_or(QemuProcess::has_ended) => {}
-            Err(error) => metrics::fallback("memory_not_kept", name, causes(&error)),
+            Err(error) => Fallback::MemoryNotKept.report(name, causes(&error)),
         }
         None
     }

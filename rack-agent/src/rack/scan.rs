@@ -25,7 +25,7 @@ use super::contents::{Collector, Contents, Hashed};
 use super::memories::Offered;
 use super::sample::Sampling;
 use super::{Memories, Peers};
-use crate::metrics;
+use crate::metrics::{self, Fallback};
 
 /// Work is done in steps of this much CPU time: few wake-ups, and no core is held for long.
 const STEP: Duration = Duration::from_millis(2);
@@ -93,7 +93,7 @@ impl Known {
         let Some(guest) = memory.memory.upgrade() else { return };
         // Reads also fail when QEMU ends, so a failure counts only once its VM has outlived it.
         if let Some(error) = self.failure.take() {
-            metrics::fallback("not_sampled", &memory.vm, format!("{error:#}"));
+            Fallback::NotSampled.report(&memory.vm, format!("{error:#}"));
         }
         match step(&guest) {
             Ok(sampling) => {

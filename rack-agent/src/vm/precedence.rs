@@ -5,7 +5,7 @@ use std::fs;
 use rackferry_migrator::precedence::Precedence;
 
 use super::VmDir;
-use crate::metrics;
+use crate::metrics::Fallback;
 
 /// Of a VM's QEMU, this agent and libvirt's daemon.
 pub fn of(vm: &str, dir: &VmDir, qemu: Option<u32>) -> Precedence {
@@ -25,5 +25,5 @@ fn with_daemons(vm: &str, qemu: Option<u32>) -> Precedence {
     });
     Precedence::of(qemu)
         .with_daemons(libvirt.chain([std::process::id()]))
-        .reporting(vm, |vm, why| metrics::fallback("cpu_priority", vm, why))
+        .reporting(vm, |vm, why| Fallback::CpuPriority.report(vm, why))
 }

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::channel;
 use super::coordinators::Coordinators;
 use crate::daemon::Agent;
-use crate::metrics;
+use crate::metrics::Fallback;
 
 /// An election, and a coordinator that is away, take no longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -56,7 +56,7 @@ pub async fn check(agent: &Agent, vm: &str) -> Result<Option<String>, String> {
              runs nowhere else"
         ),
     };
-    metrics::fallback("owner_not_checked", vm, &warning);
+    Fallback::OwnerNotChecked.report(vm, &warning);
     Ok(Some(warning))
 }
 

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::{CopiedDisk, Libvirt, note_user};
 use crate::host::storage::open_files::Named;
 use crate::host::storage::{Storage, StorageError};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::migration::preflight::disks::not_open;
 use crate::vm::{Toolstack, Vm, VmManager};
 
@@ -212,7 +212,7 @@ pub async fn look(storage: &Storage, vm: &str, disk: &Located) -> Result<CopiedD
         let measured = timeout(MEASURED_WITHIN, copy.measure()).await;
         match measured.context("qemu-img is too slow").flatten() {
             Ok(bytes) => copy.used = copy.used.max(bytes),
-            Err(why) => metrics::fallback("disk_not_measured", vm, format!("{why:#}")),
+            Err(why) => Fallback::DiskNotMeasured.report(vm, format!("{why:#}")),
         }
     }
     Ok(copy)

@@ -21,7 +21,7 @@ use tracing::warn;
 
 use super::withdrawal::withdraw;
 use crate::libvirt::{has_died, pid, sockets, variables};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::state_dir::note;
 use crate::vm::{DriverError, VmDir, copies};
 
@@ -147,7 +147,7 @@ impl Arriving {
             let Some(mut arrival) = arrival else { return };
             let is_backup = || dir.read_status().is_ok_and(|it| it.standing.is_backup());
             if cookie.is_none() && !is_backup() {
-                metrics::fallback("last_cookie", &name, "it has not come from the source");
+                Fallback::LastCookie.report(&name, "it has not come from the source");
             }
             // A backup may hold the only memory that is left.
             let copy = arrival.finish(cookie, async { !is_backup() && withdrawal.await }).await;

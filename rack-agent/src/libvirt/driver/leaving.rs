@@ -23,7 +23,7 @@ use tracing::debug;
 use super::link::Link;
 use crate::host::scope;
 use crate::libvirt::sockets;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::VmDir;
 use crate::vm::state_dir::{note, remove_if_there};
 
@@ -276,7 +276,7 @@ impl Leaving {
 
     async fn throttle(&self, (most, step): (u8, u8)) {
         if let Err(error) = self.link.call(call::limit_throttle(&self.domain, most, step)).await {
-            metrics::fallback("throttle", &self.domain.name, error);
+            Fallback::Throttle.report(&self.domain.name, error);
         }
     }
 }
@@ -345,7 +345,7 @@ impl LeavingVm for Leaving {
                             // It has left.
                             Err(error) if error.is_no_domain() => return None,
                             Err(error) => {
-                                metrics::fallback("definition_not_compared", &domain.name, error);
+                                Fallback::DefinitionNotCompared.report(&domain.name, error);
                                 return None;
                             }
                             Ok(now) => now,
@@ -392,7 +392,7 @@ impl LeavingVm for Leaving {
                 if let Err(error) = link.call(limit).await
                     && *stage.borrow() == Stage::Sending
                 {
-                    metrics::fallback("downtime_limit", &name, error);
+                    Fallback::DowntimeLimit.report(&name, error);
                 }
             });
             Ok(())

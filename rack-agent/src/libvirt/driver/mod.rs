@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::{Libvirt, functions, pid};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::driver::{Driven, Driver, Event, SessionSetup, may_crash};
 use crate::vm::state_dir::note;
@@ -296,7 +296,7 @@ impl DomainDriver {
         }
         departure.moved().await;
         match departure.unconfirmed() {
-            Some(error) => metrics::fallback("confirm", &self.domain.name, error),
+            Some(error) => Fallback::Confirm.report(&self.domain.name, error),
             None => self.is_confirmed.store(true, Ordering::SeqCst),
         }
         Ok(())

@@ -14,7 +14,7 @@ use rackferry_migrator::qmp::{Qmp, RunState};
 use tokio::time::timeout;
 
 use crate::libvirt::PIDS;
-use crate::metrics;
+use crate::metrics::Fallback;
 
 /// libvirt's next daemon waits for the monitor meanwhile.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 pub(super) async fn withdraw(domain: Domain) -> bool {
     let ended = timeout(LIMIT, end_if_paused(&domain)).await.map_err(Into::into).flatten();
     ended.unwrap_or_else(|error| {
-        metrics::fallback("arrival_unknown", &domain.name, format!("{error:#}"));
+        Fallback::ArrivalUnknown.report(&domain.name, format!("{error:#}"));
         false
     })
 }

@@ -41,7 +41,7 @@ use super::{
     CopiedDisk, Definition, Departs, Domains, Handover, Leaving, Libvirt, Owners, disk_socket,
     make_socket_folder,
 };
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::migration::hooks::{Hooks, Note};
 use crate::migration::moves::backend::{Backend, Offered};
 use crate::migration::moves::{AgentContext, expect_source};
@@ -188,7 +188,7 @@ async fn hand_over(
         if !cookie.is_empty() {
             let why = format!("the agent of {host} is of an earlier version");
             ensure!(!handover.offer.paused, "it is paused, and {why}: update that");
-            metrics::fallback("late_definition", vm.name(), why);
+            Fallback::LateDefinition.report(vm.name(), why);
             return Ok((cookie, false));
         }
         call.send(Kind::Domain, &xml).await?;
@@ -230,11 +230,7 @@ pub async fn send_handover(call: &mut Call, handover: &Handover) -> anyhow::Resu
 fn hand_last(vm: String, mut call: Call, cookie: Cookie) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         if let Err(error) = call.ask(Kind::Domain, &cookie, HEARD_WITHIN).await {
-            metrics::fallback(
-                "last_cookie",
-                &vm,
-                format!("the target has not confirmed it: {error}"),
-            );
+            Fallback::LastCookie.report(&vm, format!("the target has not confirmed it: {error}"));
         }
     })
 }
@@ -330,7 +326,7 @@ async fn take(
     // The program is called only for what this host was asked for.
     libvirt.check_offer(vms, name, &handover.offer).map_err(|error| causes(&error))?;
     if handover.offer.persistent && handover.definition.is_none() {
-        metrics::fallback("late_definition", name, "its source's agent is of an earlier version");
+        Fallback::LateDefinition.report(name, "its source's agent is of an earlier version");
     }
     let note = Note {
         vm: name.to_owned(),

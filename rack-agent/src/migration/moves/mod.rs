@@ -21,6 +21,7 @@ use super::inputs::Inputs;
 use super::pipelines::Pipelines;
 use super::preflight::{self, Preflight};
 use crate::config::Config;
+use crate::metrics::Fallback;
 use crate::metrics::{self, Meter};
 use crate::peer::Purpose;
 use crate::rack::{Memories, Peers};
@@ -195,7 +196,7 @@ pub async fn receive(
     let report = target::run(spec, parts, (reader, writer), died, about_to_run, queue).await;
     meter.read(&report.totals);
     if let Some(why) = &report.unplaced {
-        metrics::fallback("memory_as_records", vm.name(), why);
+        Fallback::MemoryAsRecords.report(vm.name(), why);
     }
     if matches!(report.outcome, TargetOutcome::Stuck(_)) {
         vm.doubt(true);

@@ -23,6 +23,7 @@ use tracing::{info, warn};
 
 use super::backend::MirroredDisks;
 use super::{AgentContext, here, precedence};
+use crate::metrics::Fallback;
 use crate::metrics::{self, Meter};
 use crate::migration::hooks::{Begun, Note};
 use crate::migration::inputs::{Inputs, SESSION_QUEUE, put_back};
@@ -84,7 +85,7 @@ async fn open_pipelines(
     vm: &Vm,
 ) -> (Vec<Pipeline>, Option<OwnedSemaphorePermit>) {
     if vm.note_channels_failed(false) {
-        metrics::fallback("one_connection", vm.name(), "its last migration failed with several");
+        Fallback::OneConnection.report(vm.name(), "its last migration failed with several");
         return Default::default();
     }
     let is_possible = vm.takes_channels() && !is_seeded(context, order, vm.spec());
@@ -103,7 +104,7 @@ async fn open_pipelines(
         Ok(pipelines) => (pipelines, cores),
         Err(error) => {
             let why = format!("{} accepts no pipelines; is its agent older? {error}", target.host);
-            metrics::fallback("one_connection", vm.name(), why);
+            Fallback::OneConnection.report(vm.name(), why);
             sleep(PLACES_FREED).await;
             Default::default()
         }
@@ -174,7 +175,7 @@ async fn free_pages(order: &StartSource, vm: &Vm) -> anyhow::Result<FreePages> {
     let description = vm.driver().description(vm).await?;
     let free_pages = preflight::free_pages(vm.spec().text(), &description);
     if free_pages == FreePages::Hinted {
-        metrics::fallback("verify_stream_only", vm.name(), "its guest hints free pages");
+        Fallback::VerifyStreamOnly.report(vm.name(), "its guest hints free pages");
     }
     Ok(free_pages)
 }

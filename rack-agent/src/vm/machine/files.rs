@@ -6,7 +6,7 @@ use super::Vm;
 use crate::host::storage::open_files::{Displaced, Named};
 use crate::host::storage::{Storage, StorageError, users};
 use crate::host::user::user_of;
-use crate::metrics;
+use crate::metrics::Fallback;
 
 impl Vm {
     /// Lets the agent look at files as the user that others have started its QEMU as.
@@ -39,7 +39,7 @@ impl Vm {
                 }
             },
         };
-        metrics::fallback("open_files_unknown", self.name(), why);
+        Fallback::OpenFilesUnknown.report(self.name(), why);
         Ok(Displaced::new())
     }
 }

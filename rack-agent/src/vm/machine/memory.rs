@@ -6,7 +6,7 @@ use rackferry_migrator::memory::{GuestMemory, MemoryFile, ProcessMemory};
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
 
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::spec::VmSpec;
 use crate::vm::error::Named;
 use crate::vm::{QemuProcess, VmError};
@@ -44,7 +44,7 @@ impl Memory {
         match opened.map_err(|_| VmError::Ending)? {
             Ok(memory) => return Ok(Self::new(GuestMemory::Process(memory))),
             Err(_) if process.has_ended() => {}
-            Err(error) => metrics::fallback("memory_unreachable", spec.name(), causes(&error)),
+            Err(error) => Fallback::MemoryUnreachable.report(spec.name(), causes(&error)),
         }
         Ok(Self::default())
     }

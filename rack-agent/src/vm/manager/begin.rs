@@ -16,7 +16,7 @@ use super::process_behind;
 use super::table::used_devices;
 use crate::host::scope;
 use crate::host::user::User;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::spec::{Launch, VmSpec};
 use crate::vm::error::{Named, blocking};
 use crate::vm::machine::devices::Given;
@@ -245,7 +245,7 @@ impl Supervisor {
         match self.programs.get(&self.storage, &qemu.binary).await {
             Ok(program) => program.needs_debug_threads(),
             Err(error) => {
-                metrics::fallback("unnamed_threads", spec.name(), format!("{error:#}"));
+                Fallback::UnnamedThreads.report(spec.name(), format!("{error:#}"));
                 false
             }
         }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use rackferry_text::causes;
 
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
 use crate::vm::{Supervisor, VmManager};
@@ -63,7 +63,7 @@ impl Supervisor {
             }
         };
         if let Err(error) = blocking(write).await {
-            metrics::fallback("owner_not_noted", name, causes(&error));
+            Fallback::OwnerNotNoted.report(name, causes(&error));
         }
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes, unless_missing};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
 use crate::vm::{MigrationId, Supervisor, VmError, VmManager};
@@ -109,7 +109,7 @@ impl Supervisor {
             self.remove_journal(name, note).await?;
         } else if let Err(error) = self.complete_checkpoint(name, note).await {
             // A restart from this copy tries again.
-            metrics::fallback("checkpoint_not_completed", name, format!("{error:#}"));
+            Fallback::CheckpointNotCompleted.report(name, format!("{error:#}"));
         }
         for path in &note.images {
             let suffix = if is_whole { note.suffix() } else { OF_PART.to_owned() };
@@ -134,7 +134,7 @@ impl Supervisor {
         };
         if let Err(error) = blocking(keep).await {
             // A full disk must not keep the pair from ending.
-            metrics::fallback("copy_not_noted", name, rackferry_text::causes(&error));
+            Fallback::CopyNotNoted.report(name, rackferry_text::causes(&error));
         }
         self.remove_replica_note(name).await
     }

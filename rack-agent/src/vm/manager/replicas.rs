@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kept::ImageMark;
 use crate::host::storage::blank;
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::spec::{Disk, DiskFormat};
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir, write_durably};
@@ -226,7 +226,7 @@ impl VmManager {
             if let Some(note) = supervisor.replica_note(name)?
                 && let Err(error) = supervisor.remove_journal(name, &note).await
             {
-                metrics::fallback("journal_stays", name, rackferry_text::causes(&error));
+                Fallback::JournalStays.report(name, rackferry_text::causes(&error));
             }
             if vm.run_state != VmState::Dead {
                 supervisor.step_of(&taken, Step::Cont).await?;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use rackferry_agent_core::Step;
 
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::vm::{VmManager, VmState, VmSummary};
 
 impl VmManager {
@@ -37,9 +37,5 @@ impl VmManager {
 }
 
 pub(crate) fn ran_twice(name: &str) {
-    metrics::fallback(
-        "ran_twice",
-        name,
-        "it was restarted elsewhere and ran here too: check its disks",
-    );
+    Fallback::RanTwice.report(name, "it was restarted elsewhere and ran here too: check its disks");
 }

@@ -21,7 +21,7 @@ use super::judge::{self, Verdict};
 use super::{add_digest, describe_all, is_nameless, nameless, not_open, of_spec};
 use crate::host::storage::open_files::FileKey;
 use crate::host::storage::{READ_WITHIN, Storage};
-use crate::metrics;
+use crate::metrics::Fallback;
 use crate::migration::preflight::{Preflight, blocks, files};
 use crate::peer::{Address, Call, CallError, Purpose};
 use crate::rack::Peers;
@@ -112,7 +112,7 @@ async fn compare(
             ensure!(!paused, resumes());
             may_go_uncompared(&disks, host)?;
             let why = format!("the agent of {host} is older");
-            metrics::fallback("disks_not_compared", vm.name(), why);
+            Fallback::DisksNotCompared.report(vm.name(), why);
             return Ok(());
         }
         call => call.with_context(failed)?,
@@ -130,7 +130,7 @@ async fn compare(
         ensure!(open.is_empty(), "{}: it has not read them in time", failed());
     }
     if let Some(why) = unproved {
-        metrics::fallback("disks_not_compared", vm.name(), why);
+        Fallback::DisksNotCompared.report(vm.name(), why);
     }
     Ok(())
 }
