@@ -11,11 +11,12 @@ use std::future::poll_fn;
 use std::io;
 use std::io::IoSlice;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -71,7 +72,7 @@ impl Pace {
 
     fn bucket(&self) -> MutexGuard<'_, Bucket> {
         // Nothing panics under this lock.
-        self.bucket.lock().unwrap_or_else(PoisonError::into_inner)
+        self.bucket.lock()
     }
 
     /// What a connection that could carry `rate` carries with the limit, in its own bytes per

@@ -4,10 +4,11 @@
 //! copy that is under way. Holding back is bounded, whatever neighbours say: see [`Yielding`].
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::rack::Rack;
@@ -88,7 +89,7 @@ impl Priority {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Stopped>> {
-        self.stopped.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stopped.lock()
     }
 }
 
@@ -103,7 +104,7 @@ impl Uplink {
     /// A neighbour's VM is stopped for so long, [`STOP_MAX`] at most; zero: it is stopped no more.
     pub fn neighbour_stopped(&self, host: u32, length: Duration) {
         let now = Instant::now();
-        let mut neighbours = self.neighbours.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut neighbours = self.neighbours.lock();
         neighbours.retain(|_, until| *until > now);
         if length.is_zero() {
             neighbours.remove(&host);
@@ -115,7 +116,7 @@ impl Uplink {
 
     fn is_wanted(&self, now: Instant) -> bool {
         let neighbour = || {
-            let neighbours = self.neighbours.lock().unwrap_or_else(PoisonError::into_inner);
+            let neighbours = self.neighbours.lock();
             neighbours.values().any(|until| *until > now)
         };
         self.own.load(Ordering::Relaxed) > 0

@@ -1,7 +1,6 @@
 //! The invariants of [`super::steps`], with every pair of faults at every pair of orders.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use rackferry_fleet::{Connection, DefinitionMove, DefinitionStage, DefinitionTask, Moment, Reach};
 use rackferry_proto::v1::{
     CheckReport, Definition, DefinitionOrder, DefinitionStep, FindingCode, Severity,
@@ -69,7 +68,7 @@ impl World {
 
 impl Agents for Mutex<World> {
     async fn order(&self, whom: Connection, order: DefinitionOrder) -> Option<CheckReport> {
-        let world = &mut *self.lock().unwrap();
+        let world = &mut *self.lock();
         world.orders += 1;
         let now = world.faults.iter().filter(|(at, _)| *at == world.orders);
         let faults: Vec<_> = now.map(|(_, fault)| *fault).collect();
@@ -118,7 +117,7 @@ async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
     let mut task = DefinitionTask { of, source, targets, used_on, is_patient: true };
     while !task.of.is_over() {
         let next = advance(&world, &task).await;
-        let mut world = world.lock().unwrap();
+        let mut world = world.lock();
         assert!(world.orders < 50, "it does not end: {world:?}");
         if let Some(next) = next.filter(|_| !std::mem::take(&mut world.loses_stage)) {
             task.of = next;

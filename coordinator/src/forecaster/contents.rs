@@ -3,10 +3,11 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::VmContent;
 use rackferry_fleet::{HostName, Leaving, VmName};
 use rackferry_forecast::{Measurements, windows};
@@ -117,7 +118,7 @@ impl Contents {
     fn state(&self) -> MutexGuard<'_, State> {
         // Held for a few map operations, never across an await; a panic leaves at worst a VM
         // without content.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

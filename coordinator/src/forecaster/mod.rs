@@ -6,12 +6,9 @@ mod learn;
 mod queue;
 mod time_left;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_fleet::{BatchId, Dedup, EvacuationId, Plan, RackName, Survey, VmName};
 use rackferry_forecast::{Calibration, Class, PlanForecast, Planning, TimeLeft, core_bytes};
 use serde::Deserialize;
@@ -158,6 +155,6 @@ impl Forecaster {
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
         // Held for a few map operations, never across an await.
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.lock()
     }
 }

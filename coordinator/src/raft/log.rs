@@ -5,17 +5,13 @@
 //! purge rides along too. The vote and the removal of entries that a new leader overrules are
 //! durable at once.
 
-use std::{
-    fmt::Debug,
-    ops::RangeBounds,
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{fmt::Debug, ops::RangeBounds, path::Path, sync::Arc};
 
 use openraft::{
     LogState, OptionalSend, RaftLogId, RaftLogReader,
     storage::{LogFlushed, RaftLogStorage},
 };
+use parking_lot::Mutex;
 use rackferry_fleet::Record;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
@@ -132,7 +128,7 @@ impl LogStore {
     }
 
     fn committed(&self) -> Option<LogId> {
-        *self.committed.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.committed.lock()
     }
 
     fn entries(
@@ -232,7 +228,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        *self.committed.lock().unwrap_or_else(PoisonError::into_inner) = committed;
+        *self.committed.lock() = committed;
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -16,6 +16,7 @@ use openraft::{
         InstallSnapshotResponse, VoteRequest, VoteResponse,
     },
 };
+use parking_lot::Mutex;
 use rackferry_fleet::log_version::LATEST;
 use rackferry_proto::v1::{self, raft_service_client::RaftServiceClient};
 use rackferry_tls::{Tls, grpc};
@@ -63,7 +64,7 @@ impl Network {
     }
 
     fn channel(&self, addr: &str) -> Result<Channel, tonic::transport::Error> {
-        let mut all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.known.lock();
         if let Some(known) = all.get(addr) {
             return Ok(known.channel.clone());
         }
@@ -84,20 +85,20 @@ impl Network {
     /// The latest version of an entry that every one of these coordinators reads, as far as they
     /// have said.
     pub fn read_by_all<'a>(&self, addrs: impl IntoIterator<Item = &'a str>) -> u32 {
-        let all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.known.lock();
         let reads = |addr: &str| all.get(addr).map_or(0, |known| known.reads);
         addrs.into_iter().map(reads).min().unwrap_or(LATEST)
     }
 
     /// Whether this coordinator has answered lately.
     pub fn answers(&self, addr: &str) -> bool {
-        let all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.known.lock();
         let answered = all.get(addr).and_then(|known| known.answered);
         answered.is_some_and(|at| at.elapsed() < ANSWERED_WITHIN)
     }
 
     fn note_version(&self, addr: &str, reads: u32) {
-        let mut all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.known.lock();
         if let Some(known) = all.get_mut(addr) {
             known.reads = reads;
         }
@@ -105,7 +106,7 @@ impl Network {
 
     /// Tells the operator when a coordinator goes or comes, and not with every call.
     fn note(&self, target: NodeId, addr: &str, failed: Option<&Status>) {
-        let mut all = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.known.lock();
         let Some(known) = all.get_mut(addr) else { return };
         if failed.is_none() {
             known.answered = Some(Instant::now());

@@ -3,17 +3,13 @@
 //! It lives in memory. What was applied is never flushed by itself: a start rebuilds it from the
 //! snapshot and the entries after it, which are durable.
 
-use std::{
-    collections::BTreeMap,
-    io::Cursor,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, io::Cursor, path::Path, sync::Arc};
 
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageError, StorageIOError,
     storage::RaftStateMachine,
 };
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_fleet::{Change, ExpelledRecord, Key, Mark, Record};
 use serde::{Deserialize, Serialize};
 
@@ -190,7 +186,7 @@ impl Applied {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

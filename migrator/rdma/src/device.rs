@@ -4,8 +4,9 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rdma_mummy_sys::{ibv_device_attr, ibv_port_state};
 use tokio_util::sync::CancellationToken;
 
@@ -195,7 +196,7 @@ impl Device {
 
     /// Promises room in the completion queue.
     pub(crate) fn take_room(&self, entries: u32) -> Result<(), RdmaError> {
-        let mut room = self.inner.room.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut room = self.inner.room.lock();
         if room.take(entries) {
             return Ok(());
         }
@@ -205,7 +206,7 @@ impl Device {
 
     /// Takes the promise back.
     pub(crate) fn give_room(&self, entries: u32) {
-        self.inner.room.lock().unwrap_or_else(PoisonError::into_inner).give(entries);
+        self.inner.room.lock().give(entries);
     }
 }
 

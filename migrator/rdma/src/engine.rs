@@ -6,8 +6,9 @@
 use std::mem;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -107,12 +108,12 @@ impl Engine {
     }
 
     pub(crate) fn posted(&self) -> MutexGuard<'_, Table<Posted>> {
-        self.posted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.posted.lock()
     }
 
     /// Takes all completions that are there.
     pub(crate) fn pump(&self) -> Result<(), RdmaError> {
-        let mut taken = self.polling.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.polling.lock();
         loop {
             taken.clear();
             let count = self.completions.poll(&mut taken)?;

@@ -1,7 +1,6 @@
 //! Shared state of a fetching queue pair and its posted work.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::credits::Credits;
@@ -79,7 +78,7 @@ impl Pair {
     }
 
     pub(crate) fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     /// A batch is over.

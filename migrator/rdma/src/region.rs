@@ -6,8 +6,9 @@ use std::marker::PhantomData;
 use std::mem;
 use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 use crate::device::{Domain, Export, Kind, Landing};
@@ -164,8 +165,8 @@ impl Region<Export> {
 }
 
 impl Registered {
-    fn free(&self) -> std::sync::MutexGuard<'_, Vec<u32>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    fn free(&self) -> parking_lot::MutexGuard<'_, Vec<u32>> {
+        self.free.lock()
     }
 }
 

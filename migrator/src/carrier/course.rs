@@ -1,7 +1,6 @@
 //! What the connections of one migration have shown together.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::carried::{Splitter, Traits};
 use rackferry_migrator_protocol::stream::{Blocks, PageId};
@@ -43,21 +42,21 @@ pub(super) struct Position {
 }
 
 #[derive(Debug)]
-pub struct Course {
+pub struct StreamProgress {
     state: Mutex<State>,
     began: Instant,
     paused: watch::Sender<bool>,
 }
 
-impl Default for Course {
+impl Default for StreamProgress {
     fn default() -> Self {
         Self { state: Mutex::default(), began: Instant::now(), paused: watch::Sender::default() }
     }
 }
 
-impl Course {
+impl StreamProgress {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub fn seen(&self) -> Seen {

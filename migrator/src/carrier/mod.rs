@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::WriteHalf;
 
 use crate::receiver::apply::ReceiveError;
-pub use course::{Course, Seen};
+pub use course::{Seen, StreamProgress};
 pub use source::Outbound;
 pub use target::Inbound;
 

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::CarryError::{self, Packing, Peer, Qemu};
-use super::course::{Course, Position};
+use super::course::{Position, StreamProgress};
 use super::packing::Packer;
 use super::queue::Queue;
 use crate::conn::Framed;
@@ -62,7 +62,11 @@ impl Outbound {
     }
 
     /// Runs until both directions have ended. Returns the checksum of what QEMU has sent.
-    pub async fn run(self, qemu: &mut TcpStream, course: &Course) -> Result<u64, CarryError> {
+    pub async fn run(
+        self,
+        qemu: &mut TcpStream,
+        course: &StreamProgress,
+    ) -> Result<u64, CarryError> {
         let Self { sender, pieces, heard, pace, compresses } = self;
         let ((read, write), queue) = (qemu.split(), watch::Sender::default());
         let shared = Shared { sender: &sender, course, queue: &queue };
@@ -101,7 +105,7 @@ impl Outbound {
 #[derive(Clone, Copy)]
 struct Shared<'a> {
     sender: &'a Sender,
-    course: &'a Course,
+    course: &'a StreamProgress,
     queue: &'a watch::Sender<Queue>,
 }
 

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
@@ -57,7 +57,7 @@ impl Weight {
 
     /// Must be followed by [`Self::release`], also if it fails.
     pub fn raise(&self) -> io::Result<()> {
-        let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = USERS.lock();
         *users.entry(self.file.clone()).or_default() += 1;
         let usual = self.read()?;
         if usual < self.first {
@@ -68,17 +68,13 @@ impl Weight {
     }
 
     pub fn release(&self) -> io::Result<()> {
-        USERS
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(self.file.clone())
-            .and_modify(|count| *count -= 1);
+        USERS.lock().entry(self.file.clone()).and_modify(|count| *count -= 1);
         self.restore()
     }
 
     /// Restores the usual weight, unless a session needs it raised or someone else has changed it.
     pub fn restore(&self) -> io::Result<()> {
-        let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = USERS.lock();
         users.retain(|_, count| *count > 0);
         if users.contains_key(&self.file) {
             return Ok(());

@@ -1,8 +1,9 @@
 //! Contents sent by VMs of this host, as bases for similar pages of other VMs.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::{Digest, Features, PAGE_SIZE, Place, SimilarPages};
 use rackferry_migrator_protocol::frame::Holder;
 use tokio::time::Instant;
@@ -57,7 +58,7 @@ impl Default for Bases {
 
 impl Bases {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// A VM begins to move: its number here.

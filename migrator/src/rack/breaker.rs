@@ -9,8 +9,7 @@
 //! A neighbour that is slow but talks keeps the breaker closed: only the requests that are late are
 //! given up.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -35,12 +34,12 @@ impl Breaker {
 
     /// The neighbour has said something.
     pub(super) fn heard(&self) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.heard.lock() = Some(Instant::now());
     }
 
     /// A request that was sent at `sent` has not been answered by its deadline.
     pub(super) fn missed(&self, sent: Instant) {
-        let heard = *self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        let heard = *self.heard.lock();
         if heard.is_none_or(|heard| heard <= sent) {
             self.trip();
         }

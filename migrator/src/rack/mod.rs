@@ -13,11 +13,12 @@ mod store;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::DashSet;
 use futures::future::join_all;
+use parking_lot::RwLock;
 use rackferry_dedup_index::{
     ClaimAnswer, Digest, DomainKey, IndexShard, PageHasher, PresentIndex, Rendezvous,
 };
@@ -153,7 +154,7 @@ impl Rack {
     /// Takes over the list of live agents; connections to those that stay are kept. Must be called
     /// inside a tokio runtime.
     pub fn set_members(&self, members: &[Member]) {
-        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let mut view = self.view.write();
         let mut old = std::mem::take(&mut view.members);
         for m in members.iter().filter(|m| m.id != HostId(self.own_host)) {
             let same = |known: &Member| known.host == m.host && known.page_addr == m.page_addr;
@@ -169,7 +170,7 @@ impl Rack {
     /// Is `host` a member of the rack that may fetch contents: one that VMs are on their way to? By
     /// a view that is late it is not: then the source supplies.
     pub fn may_fetch(&self, host: u32) -> bool {
-        let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.view.read();
         view.members.get(&host).is_some_and(|(member, _)| member.receives)
     }
 
@@ -204,17 +205,17 @@ impl Rack {
 
     /// The name of a live member of the rack, by its number; not this host's own.
     pub fn name_of(&self, host: u32) -> Option<HostName> {
-        let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.view.read();
         view.members.get(&host).map(|(member, _)| member.host.clone())
     }
 
     /// No other agent of the rack is known.
     fn is_alone(&self) -> bool {
-        self.view.read().unwrap_or_else(PoisonError::into_inner).members.is_empty()
+        self.view.read().members.is_empty()
     }
 
     fn link(&self, host: u32) -> Option<Link> {
-        let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.view.read();
         view.members.get(&host).map(|(_, link)| link.clone())
     }
 
@@ -258,7 +259,7 @@ impl Rack {
     /// Positions in `tokens` by the host whose shard keeps them, the own host last: its part is
     /// done at once, while the requests to the others are under way.
     fn by_owner(&self, scope: Scope, tokens: &[Digest]) -> Vec<(u32, Vec<u32>)> {
-        let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.view.read();
         let hosts = match scope {
             Scope::Host => 1,
             Scope::Rack => view.members.len() + 1,
@@ -358,7 +359,7 @@ impl Rack {
     }
 
     fn tell_all(&self, kind: Kind, payload: &[u8]) {
-        let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+        let view = self.view.read();
         for (_, link) in view.members.values() {
             link.tell(kind, payload.to_vec());
         }
@@ -369,7 +370,7 @@ impl Rack {
     pub async fn read(&self, host: u32, wanted: &mut Vec<(Digest, u64)>) -> Fetched {
         let Some(reads) = self.reads.get() else { return Fetched::default() };
         let holder = {
-            let view = self.view.read().unwrap_or_else(PoisonError::into_inner);
+            let view = self.view.read();
             view.members.get(&host).map(|(member, _)| member.clone())
         };
         match holder {

@@ -1,8 +1,9 @@
 //! A test neighbour that can fall silent like a frozen process: its kernel still accepts
 //! connections and bytes.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::frame::{
     ClaimReply, ClaimRequest, FETCH_ABSENT, FetchReplyHead, FetchRequest, Kind,
@@ -31,7 +32,7 @@ pub(crate) struct Neighbour {
 impl Neighbour {
     /// The names of all contents that were claimed at its shard.
     pub(crate) fn claimed(&self) -> Vec<Digest> {
-        self.claimed.lock().unwrap().clone()
+        self.claimed.lock().clone()
     }
 }
 
@@ -87,7 +88,7 @@ async fn serve(
             Kind::Claim => {
                 let ClaimRequest { request, claimant, tokens, .. } =
                     ClaimRequest::decode(&payload)?;
-                claimed.lock().unwrap().extend(&tokens);
+                claimed.lock().extend(&tokens);
                 let answers = vec![Some(claimant); tokens.len()];
                 ClaimReply { request, answers }.encode(&mut out);
                 writer.send(Kind::ClaimReply, &[&out]).await?;

@@ -1,9 +1,10 @@
 //! Locations of page contents in the guest memories of this host.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
+use parking_lot::RwLock;
 use rackferry_dedup_index::{ContentMap, Digest, Location, PAGE_SIZE, PageHasher};
 
 use super::arena::{ARENA, Arena, KEPT, Open};
@@ -126,14 +127,14 @@ impl ContentStore {
     pub fn add_memory(&self, memory: Arc<GuestMemory>) -> u32 {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let known = Known { memory, runs: false };
-        self.memories.write().unwrap_or_else(PoisonError::into_inner).insert(id, known);
+        self.memories.write().insert(id, known);
         id
     }
 
     /// The VM of a memory runs here: what it overwrites from now on says nothing of what sessions
     /// bring.
     pub fn runs(&self, id: u32) {
-        let mut memories = self.memories.write().unwrap_or_else(PoisonError::into_inner);
+        let mut memories = self.memories.write();
         if let Some(known) = memories.get_mut(&id) {
             known.runs = true;
         }
@@ -142,7 +143,7 @@ impl ContentStore {
     /// Lets go of a memory: nothing of it is found any more. What was noted of it takes room until
     /// [`ContentStore::remove_memory`].
     pub fn close_memory(&self, id: u32) {
-        let closed = self.memories.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        let closed = self.memories.write().remove(&id);
         // Not under the lock, which every session needs.
         drop(closed);
     }
@@ -204,7 +205,7 @@ impl ContentStore {
 
     /// Nothing is noted of a memory that was removed meanwhile: nothing would take it out again.
     fn insert_into(&self, map: &ContentMap, memory: u32, entries: &[(Digest, u32)]) {
-        let memories = self.memories.read().unwrap_or_else(PoisonError::into_inner);
+        let memories = self.memories.read();
         if memories.contains_key(&memory) {
             map.insert_batch(memory, entries);
         }
@@ -284,7 +285,7 @@ impl ContentStore {
     /// arrives.
     fn forget(&self, digest: &Digest, place: Location) -> bool {
         let runs = || {
-            let memories = self.memories.read().unwrap_or_else(PoisonError::into_inner);
+            let memories = self.memories.read();
             memories.get(&place.memory).is_none_or(|known| known.runs)
         };
         self.scanned.remove(digest, place) || (runs() && self.map.remove(digest, place))
@@ -302,7 +303,7 @@ impl ContentStore {
         if pages.len() < locations.len() {
             pages.resize(locations.len(), [0; PAGE_SIZE]);
         }
-        let memories = self.memories.read().unwrap_or_else(PoisonError::into_inner);
+        let memories = self.memories.read();
         let mut read = |stretch: Option<Stretch>, found: &mut Vec<usize>| {
             let Some(Stretch { start, pages: count }) = stretch else { return };
             let into = &mut pages[found.len() - count..found.len()];

@@ -1,10 +1,11 @@
 //! Reads the source's frames and passes them to the session in order; idle cores unpack batches
 //! meanwhile.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_migrator_protocol::frame::{BatchView, Kind};
 use tokio::sync::mpsc;
 
@@ -113,7 +114,7 @@ impl Frames {
 }
 
 fn lock(idle: &Mutex<Idle>) -> MutexGuard<'_, Idle> {
-    idle.lock().unwrap_or_else(PoisonError::into_inner)
+    idle.lock()
 }
 
 async fn read(

@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::io::{self, PipeReader, PipeWriter};
 use std::ops::Range;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::{PAGE_SIZE, is_zero};
 use rackferry_migrator_protocol::stream::Item;
 use rackferry_userfault::{Event, Userfault};
@@ -181,7 +182,7 @@ impl Drop for Tracker {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn serve(&self, faults: &Userfault, ended: &PipeReader) {

@@ -2,8 +2,9 @@
 //! emitter.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::frame::{Ask, FromSource, Holder, Present};
 use rackferry_migrator_protocol::session::asking::{Asking, SAMPLE};
@@ -48,7 +49,7 @@ impl Default for Questions {
 
 impl Questions {
     fn with<T>(&self, f: impl FnOnce(&mut Open) -> T) -> Option<T> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(f)
+        self.open.lock().as_mut().map(f)
     }
 
     /// The target has answered.
@@ -71,7 +72,7 @@ impl Questions {
 
     /// No answer comes any more: nothing waits for one.
     pub fn close(&self) {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.open.lock().take();
     }
 
     /// A question about those of `digests` that no other session sends, if there is one, and what

@@ -2,8 +2,9 @@
 //! need.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::{PAGE_SIZE, xor};
 use rackferry_migrator_protocol::frame::{Ack, Digest, Holder, Lost};
 use rackferry_migrator_protocol::session::open::{Hurry, OPEN_LIMIT, Open};
@@ -93,7 +94,7 @@ impl Default for Flow {
 
 impl Flow {
     fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
-        f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.state.lock())
     }
 
     /// Waits until another batch may be taken in. Gating happens here, before anything is claimed,

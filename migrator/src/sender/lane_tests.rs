@@ -1,9 +1,8 @@
 //! Both ends of a lane over real sockets. The device is played: `rack-agent/tests/soft_roce` and
 //! `cargo xtask fabric` have a real one.
 
-use std::sync::Mutex;
-
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rackferry_migrator_protocol::frame::{
     Ack, FromTarget, Kind, LANE_PLACES, Lost, PLACE_BYTES, Posted,
 };
@@ -53,7 +52,7 @@ impl RingReader for Device {
             // The source gets as far ahead as it can.
             tokio::time::sleep(Duration::from_millis(2)).await;
             self.ring.read(posted, out).unwrap();
-            let mut seen = self.seen.lock().unwrap();
+            let mut seen = self.seen.lock();
             seen.reads += 1;
             match self.fault.filter(|(at, _)| *at == seen.reads) {
                 Some((_, Fault::Fails)) => return Err("retries exceeded".to_owned()),
@@ -65,7 +64,7 @@ impl RingReader for Device {
     }
 
     fn give_up(self: Box<Self>, why: &str) {
-        self.seen.lock().unwrap().given_up.push(why.to_owned());
+        self.seen.lock().given_up.push(why.to_owned());
     }
 }
 
@@ -108,7 +107,7 @@ async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (S
         }
     };
     tokio::join!(source, target);
-    let seen = std::mem::take(&mut *seen.lock().unwrap());
+    let seen = std::mem::take(&mut *seen.lock());
     (seen, counters.totals().wire_bytes)
 }
 

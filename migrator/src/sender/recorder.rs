@@ -5,8 +5,9 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
 use rackferry_migrator_protocol::session::source::Unsent;
 use rackferry_migrator_protocol::stream::{Item, RamHead};
@@ -68,7 +69,7 @@ impl Recorder {
     }
 
     fn sent(&self) -> MutexGuard<'_, Vec<Sent>> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sent.lock()
     }
 
     /// Takes a piece of the stream in its order. `digests` are those of its `Page` items, or empty.

@@ -1,8 +1,9 @@
 //! A daemon's protection from the OOM killer, which the programs that it starts must not inherit.
 
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use tracing::warn;
 
 const OWN: &str = "/proc/self/oom_score_adj";
@@ -30,7 +31,7 @@ pub(crate) fn unprotected<T>(spawn: impl FnOnce() -> T) -> T {
     let set = |value: &str| {
         fs::write(OWN, value).unwrap_or_else(|error| warn!(%error, value, "cannot write {OWN}"));
     };
-    let _alone = SPAWNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = SPAWNING.lock();
     set("0");
     let spawned = spawn();
     set(own);

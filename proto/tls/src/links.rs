@@ -4,10 +4,11 @@ use std::{
     collections::BTreeSet,
     io,
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError, RwLock},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::RwLock;
 use rackferry_text::causes;
 use rustls::{AlertDescription, pki_types::CertificateDer, server::Acceptor};
 use thiserror::Error;
@@ -193,7 +194,7 @@ impl Tls {
     }
 
     fn loaded(&self) -> Arc<Loaded> {
-        self.inner.loaded.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.loaded.read().clone()
     }
 
     /// The identity of this program.
@@ -244,7 +245,7 @@ impl Tls {
         let Inner { dir, roles, trust, .. } = &*self.inner;
         let now = rustls::pki_types::UnixTime::now();
         let new = Arc::new(Loaded::new(dir, roles, contents, trust, now)?);
-        *self.inner.loaded.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *self.inner.loaded.write() = new;
         Ok(true)
     }
 

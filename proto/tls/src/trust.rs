@@ -5,12 +5,13 @@ use std::{
     collections::{BTreeSet, HashMap},
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
 };
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustls::pki_types::CertificateDer;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -85,7 +86,7 @@ struct Cut {
 
 impl Trust {
     pub(crate) fn expelled(&self) -> Arc<BTreeSet<Expelled>> {
-        self.inner.expelled.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.expelled.read().clone()
     }
 
     pub(crate) fn denies(&self, shown: &Shown) -> bool {
@@ -97,7 +98,7 @@ impl Trust {
 
     /// Expels exactly these, and ends their connections; returns how many.
     pub(crate) fn expel(&self, all: BTreeSet<Expelled>) -> usize {
-        *self.inner.expelled.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(all);
+        *self.inner.expelled.write() = Arc::new(all);
         let open = self.open();
         let denied = open.values().filter(|one| self.denies(&one.shown));
         denied
@@ -129,7 +130,7 @@ impl Trust {
     }
 
     fn open(&self) -> MutexGuard<'_, HashMap<u64, Open>> {
-        self.inner.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.open.lock()
     }
 }
 

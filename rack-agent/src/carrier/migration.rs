@@ -1,9 +1,10 @@
 //! One migration that leaves through the carrier, with all its connections.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use rackferry_migrator::carrier::Course;
+use parking_lot::{Mutex, MutexGuard};
+use rackferry_migrator::carrier::StreamProgress;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::rack::{Rack, Scope};
 use rackferry_migrator::sender::Route;
@@ -50,7 +51,7 @@ pub(super) struct CarriedMigration {
     pub session: u64,
     pub peer: CarrierPeer,
     pub listener: Listener,
-    pub course: Course,
+    pub course: StreamProgress,
     pub pace: Arc<Pace>,
     pub order: watch::Sender<Option<Carry>>,
     /// Connections that are open.
@@ -82,7 +83,7 @@ impl CarriedMigration {
             session,
             peer,
             listener,
-            course: Course::default(),
+            course: StreamProgress::default(),
             pace: Arc::default(),
             order: watch::Sender::default(),
             open: watch::Sender::new(1),
@@ -94,7 +95,7 @@ impl CarriedMigration {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// How the pages of a connection travel, once the coordinator has answered.

@@ -17,10 +17,11 @@ mod upkeep;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::rack::Rack;
 use rackferry_model::control::Order;

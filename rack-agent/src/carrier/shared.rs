@@ -1,7 +1,8 @@
 //! What the tasks of a carrier have in common.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_model::carrier::CarrierPeer;
 use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
@@ -58,6 +59,6 @@ impl State {
 
 impl Shared {
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -1,8 +1,9 @@
 //! The agent as a whole: makes its parts, and reports on them to the coordinator.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::rack::Rack;
 use rackferry_model::control::{Hello, Member, VmReport};
@@ -228,14 +229,14 @@ impl Agent {
     pub fn coordinators(&self) -> Vec<String> {
         let mut all = self.config().coordinator.clone();
         // Nothing panics under this lock.
-        let named = self.inner.coordinators.lock().unwrap_or_else(PoisonError::into_inner);
+        let named = self.inner.coordinators.lock();
         all.extend(named.iter().filter(|one| !self.config().coordinator.contains(one)).cloned());
         all
     }
 
     /// Takes the coordinators that a leader names.
     pub fn learn_coordinators(&self, named: Vec<String>) {
-        *self.inner.coordinators.lock().unwrap_or_else(PoisonError::into_inner) = named;
+        *self.inner.coordinators.lock() = named;
     }
 
     /// Whether the stream to the coordinator is up.

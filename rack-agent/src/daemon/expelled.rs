@@ -3,9 +3,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use rackferry_proto::v1;
 use rackferry_tls::{Expelled, Tls, trust};
 use serde::{Deserialize, Serialize};
@@ -86,7 +87,7 @@ impl ExpelledList {
 
     /// Writes the list as it is by now down.
     fn keep(&self) -> anyhow::Result<()> {
-        let _alone = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.file.lock();
         let line = |one: &Expelled| Line { name: one.name.clone(), serial: one.serial.clone() };
         let lines: Vec<Line> = self.tls.expelled().iter().map(line).collect();
         Ok(write_durably(&self.state_dir, FILE, &serde_json::to_vec_pretty(&lines)?)?)

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use super::storage::{FileId, Storage};
@@ -117,7 +118,7 @@ where
 
 fn known<K, V>(all: &Mutex<HashMap<K, Question<V>>>) -> MutexGuard<'_, HashMap<K, Question<V>>> {
     // Nothing panics under this lock.
-    all.lock().unwrap_or_else(PoisonError::into_inner)
+    all.lock()
 }
 
 #[cfg(test)]

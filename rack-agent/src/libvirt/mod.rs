@@ -33,10 +33,11 @@ mod vms;
 
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use rackferry_libvirt::client::{Client, Error};
 use rackferry_libvirt::disks::{Source, Startup, drives};
 use rackferry_libvirt::domain::{Description, Obstacle, labels};
@@ -167,7 +168,7 @@ impl Libvirt {
             let Ok(xml) = client.call(call::network_xml(&network)).await else { return };
             pools.extend(Pool::read(&xml).ok().flatten());
         }
-        *self.pools.lock().unwrap_or_else(PoisonError::into_inner) = pools;
+        *self.pools.lock() = pools;
     }
 
     /// The definitions that migrations hold on this host.
@@ -177,7 +178,7 @@ impl Libvirt {
 
     fn register(&self, driver: DomainDriver) -> Arc<DomainDriver> {
         let driver = Arc::new(driver);
-        let mut drivers = self.drivers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drivers = self.drivers.lock();
         drivers.retain(|known| known.strong_count() > 0);
         drivers.push(Arc::downgrade(&driver));
         driver
@@ -186,7 +187,7 @@ impl Libvirt {
     /// The driver of a VM, if that is a domain. Not found by name: a VM that was replaced must not
     /// get the driver of its successor.
     fn driver(&self, vm: &Vm) -> Option<Arc<DomainDriver>> {
-        let drivers = self.drivers.lock().unwrap_or_else(PoisonError::into_inner);
+        let drivers = self.drivers.lock();
         drivers.iter().find(|known| std::ptr::addr_eq(known.as_ptr(), vm.driver()))?.upgrade()
     }
 

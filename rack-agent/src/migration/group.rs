@@ -6,11 +6,11 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
 use futures::StreamExt;
+use parking_lot::Mutex;
 use rackferry_model::VmName;
 use rackferry_model::control::{GROUP_PORT, GuestOrder, GuestReport, Said, Step, StepState};
 use tokio::io::AsyncWriteExt;
@@ -68,7 +68,7 @@ impl Ports {
     }
 
     fn send(&self, request: Request) {
-        let mut ports = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ports = self.open.lock();
         ports.retain(|_, port| !port.is_closed());
         let vm = request.0.vm.clone();
         let mut new = None;

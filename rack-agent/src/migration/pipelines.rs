@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::available_parallelism;
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::conn::{self, ConnError, Framed};
 use rackferry_migrator_protocol::session::pipelines::{CORES, MOST, count};
@@ -88,7 +89,7 @@ impl Pipelines {
     }
 
     fn parked(&self) -> MutexGuard<'_, Parked> {
-        self.parked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.parked.lock()
     }
 }
 

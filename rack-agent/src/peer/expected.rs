@@ -1,8 +1,8 @@
 //! The calls that this host expects for the VMs that come to it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_agent_core::{HostName, MigrationId};
 use rackferry_migrator::conn::Peer;
 
@@ -73,6 +73,6 @@ impl ExpectedCalls {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_agent_core::scan::Pass;
 use rackferry_dedup_index::{
     Digest, DirtyWindow, PAGE_SIZE, Page, PageHasher, SketchBuilder, VmContent, is_zero,
@@ -147,7 +147,7 @@ impl<T> Latest<T> {
 
 impl Contents {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Replaces what is known of a VM.

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::{Rack, SCANNED};
 use rackferry_migrator::receiver::Placed;
@@ -243,7 +244,7 @@ impl Memories {
     }
 
     fn left(&self) -> MutexGuard<'_, VecDeque<Left>> {
-        self.left.lock().unwrap_or_else(PoisonError::into_inner)
+        self.left.lock()
     }
 
     /// The memory of a VM that is about to be released, if it is to be kept. Ordinary memory ends

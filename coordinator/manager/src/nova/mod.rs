@@ -5,8 +5,9 @@ mod records;
 mod session;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_model::HostName;
 use rackferry_model::manager::ManagerError::{Refused, Unknown, Unmovable};
 use rackferry_model::manager::{
@@ -33,7 +34,7 @@ impl Nova {
     }
 
     fn session(&self, expired: Option<&Arc<Session>>) -> Result<Arc<Session>> {
-        let mut known = self.session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.session.lock();
         let session =
             match known.take().filter(|it| expired.is_none_or(|expired| !Arc::ptr_eq(it, expired)))
             {
@@ -59,7 +60,7 @@ impl Nova {
         };
         if answer.as_ref().map_or(true, |it| it.status() == 403) {
             // The endpoint or the credential may have been corrected.
-            self.session.lock().unwrap_or_else(PoisonError::into_inner).take();
+            self.session.lock().take();
         }
         answer.map_err(Unknown)
     }

@@ -9,9 +9,10 @@
 
 mod book;
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use rackferry_dedup_index::{Digest, PAGE_SIZE, PageHasher};
 
 pub use book::LeaseId;
@@ -76,7 +77,7 @@ impl Arena {
 
     /// While this is held no slot gets another content.
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Option<Open>> {
-        self.open.read().unwrap_or_else(PoisonError::into_inner)
+        self.open.read()
     }
 
     /// Changes the arena, which is made if there is none yet.
@@ -84,7 +85,7 @@ impl Arena {
         &self,
         act: impl FnOnce(&mut Open) -> Result<T, MemoryError>,
     ) -> Result<T, MemoryError> {
-        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.write();
         if let Some(arena) = &mut *open {
             return act(arena);
         }
@@ -95,7 +96,7 @@ impl Arena {
 
     /// Ends leases, if there are any.
     fn book(&self, act: impl FnOnce(&mut Book)) {
-        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.write();
         if let Some(open) = &mut *open {
             act(&mut open.book);
         }

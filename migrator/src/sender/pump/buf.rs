@@ -1,7 +1,8 @@
 //! Buffers for QEMU's stream.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::stream::MAX_LOOKAHEAD;
 
@@ -23,7 +24,7 @@ pub struct PageBuf {
 impl BufPool {
     /// A buffer that begins with `carry`, what the last one left over.
     pub(super) fn take(self: &Arc<Self>, carry: &[u8]) -> PageBuf {
-        let mut free = self.free.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = self.free.lock();
         let mut bytes =
             free.pop().unwrap_or_else(|| Vec::with_capacity(READ_BYTES + MAX_LOOKAHEAD));
         bytes.extend_from_slice(carry);
@@ -35,7 +36,7 @@ impl Drop for PageBuf {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.clear();
-        let mut free = self.pool.free.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = self.pool.free.lock();
         if free.len() < SOURCE_BUFFERS {
             free.push(bytes);
         }

@@ -9,12 +9,13 @@ use std::{
     hash::Hash,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_text::setting;
 use serde::Deserialize;
 use thiserror::Error;
@@ -234,7 +235,7 @@ impl Admission {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.inner.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.counts.lock()
     }
 
     /// Notes a handshake of an address, unless it has too many.
@@ -283,7 +284,7 @@ impl Admission {
 
     fn refuse(&self, why: Refused) {
         let count = self.inner.refused[why as usize].fetch_add(1, Ordering::Relaxed) + 1;
-        let mut all = self.inner.complained.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.inner.complained.lock();
         let complained = &mut all[why as usize];
         if why != Refused::Handshake && complained.is_none_or(|at| at.elapsed() > COMPLAIN_EVERY) {
             *complained = Some(Instant::now());

@@ -4,11 +4,12 @@
 use std::collections::HashMap;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_receipt::Receipt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
@@ -79,7 +80,7 @@ impl Waiting {
 
     fn calls(&self) -> MutexGuard<'_, Option<HashMap<u32, oneshot::Sender<Packet>>>> {
         // Nothing panics under this lock.
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.calls.lock()
     }
 }
 

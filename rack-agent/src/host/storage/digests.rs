@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::{FileId, Storage, StorageError, image};
@@ -38,7 +39,7 @@ impl Default for Digests {
 impl Digests {
     fn of(&self, file: FileId) -> Arc<OnceCell<Digest>> {
         // Nothing panics under this lock.
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if known.len() >= KEPT && !known.contains_key(&file) {
             known.retain(|_, digest| Arc::strong_count(digest) > 1);
         }

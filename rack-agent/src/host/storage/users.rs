@@ -3,10 +3,10 @@
 
 use std::ffi::CString;
 use std::io::{self, ErrorKind};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use nix::unistd::{self, Gid, Uid};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::host::user::User;
 
@@ -18,7 +18,7 @@ const USERS_MAX: usize = 64;
 static USERS: Mutex<Vec<User>> = Mutex::new(Vec::new());
 
 fn users() -> MutexGuard<'static, Vec<User>> {
-    USERS.lock().unwrap_or_else(PoisonError::into_inner)
+    USERS.lock()
 }
 
 /// A QEMU of this host runs as this user, or would.

@@ -1,12 +1,13 @@
 //! A domain that leaves, as its session drives it.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::phases::Copy;
@@ -121,7 +122,7 @@ impl std::fmt::Debug for Leaving {
 }
 
 fn lock(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
-    held.lock().unwrap_or_else(PoisonError::into_inner)
+    held.lock()
 }
 
 impl Leaving {

@@ -1,9 +1,10 @@
 //! A connection to libvirt that outlasts its daemon.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt, unfold};
+use parking_lot::Mutex;
 use rackferry_libvirt::client::{Attachment, Client, Error};
 use rackferry_libvirt::wire::{Call, Domain, Lifecycle, call};
 use rackferry_migrator::qmp::{QemuVersion, Qmp};
@@ -26,7 +27,7 @@ impl Link {
     }
 
     fn last(&self) -> Client {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// The connection; a new one if it was lost.
@@ -37,7 +38,7 @@ impl Link {
         }
         let again = last.again().await?;
         again.call(call::subscribe()).await?;
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.lock();
         if kept.is_closed() {
             *kept = again;
         }

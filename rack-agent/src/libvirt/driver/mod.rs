@@ -7,11 +7,12 @@ mod withdrawal;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::Source;
@@ -151,7 +152,7 @@ impl DomainDriver {
     }
 
     fn part(&self) -> MutexGuard<'_, Part> {
-        self.part.lock().unwrap_or_else(PoisonError::into_inner)
+        self.part.lock()
     }
 
     /// Its part, without one that is over.

@@ -1,7 +1,7 @@
 //! libvirt as the manager of VMs sees it.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use rackferry_agent_core::{Step, definition};
@@ -110,7 +110,7 @@ impl Toolstack for Libvirt {
     }
 
     fn pools(&self) -> Vec<Pool> {
-        self.pools.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.pools.lock().clone()
     }
 
     async fn is_own(&self, storage: &Storage, path: &Path) -> Result<bool, StorageError> {

@@ -3,10 +3,11 @@
 //! moves.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use rackferry_migrator::conn::ConnError;
 use rackferry_migrator_protocol::frame::Role;
 use rackferry_proto::v1::{self, FindingCode};
@@ -60,7 +61,7 @@ impl Reach {
 
     fn answer(&self, target: &v1::TargetAddr) -> Answer {
         // Nothing panics under this lock.
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         known.retain(|_, answer| match answer.get() {
             Some((at, found)) => at.elapsed() < if found.is_some() { FRESH_IF_BAD } else { FRESH },
             // It is being called.
@@ -167,8 +168,8 @@ mod tests {
         let reach = Reach::default();
         assert!(found_by(&reach, closed.clone()).await.is_some());
         // As if its port had been closed a moment ago.
-        let bad = reach.known.lock().unwrap().remove(&closed).unwrap();
-        reach.known.lock().unwrap().insert(target.clone(), bad);
+        let bad = reach.known.lock().remove(&closed).unwrap();
+        reach.known.lock().insert(target.clone(), bad);
         assert!(
             found_by(&reach, target.clone()).await.is_some(),
             "the same for all VMs of a check"

@@ -6,10 +6,11 @@
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::rack::Rack;
@@ -79,7 +80,7 @@ impl RdmaLanes {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<Key, oneshot::Receiver<Incoming>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,8 +4,9 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_migrator::rack::{Member, Rack};
 use rackferry_rdma::{
     Device, Domain, Export, Landing, Memory, Pages, RdmaError, Region, ServingSetup, Which,
@@ -69,7 +70,7 @@ impl Opened {
 
     /// What this host reads from a neighbour.
     pub(super) fn reader(&self, rack: &Rack, holder: &Member) -> Arc<Reader> {
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readers = self.readers.lock();
         match readers.get(&holder.id.0) {
             Some(reader) if reader.is_of(holder) => reader.clone(),
             _ => {
@@ -84,7 +85,7 @@ impl Opened {
 
     /// Queue pairs that read from neighbours.
     pub(super) fn fetching(&self) -> usize {
-        let readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        let readers = self.readers.lock();
         readers.values().filter(|reader| reader.is_connected()).count()
     }
 }

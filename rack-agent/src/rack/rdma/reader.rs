@@ -1,8 +1,9 @@
 //! Reads one neighbour's arena: leases over the link, pages by READ.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator::rack::{Fetched, Link, Member, Rack};
 use rackferry_migrator_protocol::frame::{
@@ -78,7 +79,7 @@ struct Leased {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// The regions that a peer has offered, checked.

@@ -1,12 +1,13 @@
 //! The driver of QEMUs that the agent has started or was attached to.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, unfold};
+use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_migrator::qemu::{ArrivingQemu, LeavingQemu};
 use rackferry_migrator::qmp::{self, Accelerator, MigrationStatus, QemuVersion, Qmp, RunState};
@@ -50,7 +51,7 @@ impl QemuDriver {
             if let Ok(again) = Qmp::connect_within(lost.path(), RECONNECT_LIMIT).await {
                 warn!(qmp = %lost.path().display(), "lost monitor is back");
                 let again = again.naming(lost.files().clone());
-                *self.qmp.lock().unwrap_or_else(PoisonError::into_inner) = again.clone();
+                *self.qmp.lock() = again.clone();
                 return again;
             }
         }
@@ -63,7 +64,7 @@ impl Driver for QemuDriver {
     }
 
     fn monitor(&self) -> Qmp {
-        self.qmp.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.qmp.lock().clone()
     }
 
     fn description<'a>(&'a self, vm: &'a Vm) -> Driven<'a, String> {

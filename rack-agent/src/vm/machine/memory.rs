@@ -1,7 +1,8 @@
 //! The memory of a VM's guest, as far as the agent can reach it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rackferry_migrator::memory::{GuestMemory, MemoryFile, ProcessMemory};
 use rackferry_text::causes;
 use tokio::task::spawn_blocking;
@@ -50,11 +51,11 @@ impl Memory {
     }
 
     pub(in crate::vm) fn get(&self) -> Option<Arc<GuestMemory>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Its QEMU has ended.
     pub(in crate::vm) fn release(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.0.lock().take();
     }
 }

@@ -8,10 +8,11 @@ pub(super) mod paused;
 pub(super) mod saved_settings;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use rackferry_agent_core::Facts;
 use rackferry_agent_core::adopt::classify;
 use rackferry_agent_core::silent::Known;
@@ -493,7 +494,7 @@ impl Vm {
 
 /// Nothing that runs under these locks panics.
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// One task per VM, ended with it: reports its changes and its death.

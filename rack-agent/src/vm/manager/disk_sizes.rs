@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 
 use crate::host::storage::StorageError;
 use crate::spec::VmSpec;
@@ -23,14 +23,14 @@ pub struct Sizes {
 impl Sizes {
     /// The volumes of these VMs; those of others are forgotten.
     fn volumes_of(&self, vms: &[VmSummary]) -> HashMap<String, Vec<PathBuf>> {
-        let mut volumes = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut volumes = self.volumes.lock();
         volumes.retain(|name, _| vms.iter().any(|vm| vm.name == *name));
         volumes.clone()
     }
 
     /// Takes what storage says of all disks, and gives what is known of them.
     fn renew(&self, said: Vec<(PathBuf, Result<u64, StorageError>)>) -> HashMap<PathBuf, u64> {
-        let mut last = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.taken.lock();
         let known = |(path, taken): (PathBuf, Result<u64, StorageError>)| {
             let bytes = match taken {
                 Ok(bytes) => bytes,
@@ -51,7 +51,7 @@ impl VmManager {
     /// These volumes go along with a domain.
     pub(crate) fn note_volumes(&self, vm: &str, paths: Vec<PathBuf>) {
         let volumes = self.supervisor.disk_sizes.volumes.lock();
-        volumes.unwrap_or_else(PoisonError::into_inner).insert(vm.to_owned(), paths);
+        volumes.insert(vm.to_owned(), paths);
     }
 
     /// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than

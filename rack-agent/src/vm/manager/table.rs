@@ -3,8 +3,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::host::devices::key;
@@ -56,7 +57,7 @@ impl Entry {
 impl Table {
     pub fn lock(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
         // Nothing panics under this lock.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     pub fn get(&self, name: &str) -> Option<Arc<Vm>> {
