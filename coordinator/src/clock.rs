@@ -20,7 +20,8 @@ static BOOT: LazyLock<u64> = LazyLock::new(|| {
 /// What all of them show.
 pub fn read() -> Clocks {
     let up = clock_gettime(ClockId::Boottime);
-    let (seconds, rest) = (u64::try_from(up.tv_sec), u32::try_from(up.tv_nsec));
+    let seconds = u64::try_from(up.tv_sec);
+    let rest = u32::try_from(up.tv_nsec);
     let up = Duration::new(seconds.unwrap_or_default(), rest.unwrap_or_default());
     Clocks { boot: *BOOT, uptime_ns: nanoseconds(up), unix_ns: nanoseconds(unix()) }
 }

@@ -25,7 +25,8 @@ const CERTIFICATE_LEFT: Duration = Duration::from_secs(20 * 24 * 3600);
 /// What the fleet knows to be amiss, the most urgent first, looked at in as many turns as it takes.
 /// Cancel safe.
 pub async fn known(handle: &Handle) -> Result<Vec<rackferry_fleet::Problem>, Away> {
-    let (mut found, mut last) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut last = None;
     loop {
         let look =
             move |fleet: &Fleet, _| fleet.problems_behind(last.as_ref(), A_TURN, crate::VERSION);

@@ -64,7 +64,8 @@ impl LeaderGate {
 
     /// Returns when the fleet runs here; not before an election under way has ended. Cancel safe.
     pub async fn admit(&self) -> Result<(), Away> {
-        let (mut metrics, mut open) = (self.metrics.clone(), self.open.clone());
+        let mut metrics = self.metrics.clone();
+        let mut open = self.open.clone();
         let decided = async {
             loop {
                 if *open.borrow_and_update() {

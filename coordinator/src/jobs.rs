@@ -113,7 +113,8 @@ impl Jobs {
                     ),
                 ),
             };
-            let (severity, code) = (Severity::Warns.into(), FindingCode::VmState.into());
+            let severity = Severity::Warns.into();
+            let code = FindingCode::VmState.into();
             let finding = Finding { severity, code, cause, fix };
             found.extend(vms.into_iter().map(|vm| (vm.to_string(), finding.clone())));
         }

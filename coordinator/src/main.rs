@@ -164,7 +164,8 @@ async fn run(config: Config) -> anyhow::Result<()> {
         admission: Admission::new(config.admission),
         shutdown: shutdown.clone(),
     };
-    let (raft, admission) = (node.raft.clone(), services.admission.clone());
+    let raft = node.raft.clone();
+    let admission = services.admission.clone();
     if let Some(tls) = &services.tls {
         let keep = expelled::keep(tls.clone(), node.applied.clone(), raft.metrics());
         tokio::spawn(keep);

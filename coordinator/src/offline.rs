@@ -68,7 +68,8 @@ fn recover(dir: &Path, members: &Members, yes: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let found = offline::examine(dir, members.id)?;
-    let (last, term) = (found.seed.last.index, found.seed.last.leader_id.term);
+    let last = found.seed.last.index;
+    let term = found.seed.last.leader_id.term;
     let committed = found.committed.unwrap_or_default();
     print::note(format_args!(
         "coordinator {} of the cluster {}: its log ends with entry {last} of term {term}. Entries up to {committed} are known \

@@ -240,7 +240,8 @@ fn protected(candidate: &Candidate) -> VmCheck {
     let cause = "it is protected: it moves by a failover, and then needs a new backup".to_owned();
     let fix = "none needed; a target that lacks its backup is checked when it gets one".to_owned();
     findings.push(finding(Severity::Warns, FindingCode::VmState, cause, fix));
-    let (vm, host) = (candidate.vm.to_string(), candidate.host.to_string());
+    let vm = candidate.vm.to_string();
+    let host = candidate.host.to_string();
     VmCheck { vm, host, findings, targets: Vec::new(), can_move }
 }
 

@@ -32,7 +32,9 @@ pub struct Term {
 
 impl Term {
     pub fn new(node: &Node, term: u64) -> Self {
-        let (id, raft, network) = (node.id, node.raft.clone(), node.network.clone());
+        let id = node.id;
+        let raft = node.raft.clone();
+        let network = node.network.clone();
         Self { id, metrics: raft.metrics(), raft, network, term }
     }
 

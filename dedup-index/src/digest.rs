@@ -48,7 +48,8 @@ impl Digest {
     /// folded.
     pub(crate) const fn mix(self, seed: u64) -> u64 {
         let bits = self.to_u128();
-        let (high, low) = ((bits >> 64) as u64, bits as u64);
+        let high = (bits >> 64) as u64;
+        let low = bits as u64;
         let product = (low ^ seed) as u128 * (high ^ seed.rotate_left(32)) as u128;
         (product >> 64) as u64 ^ product as u64
     }

@@ -36,7 +36,9 @@ impl Mul<f64> for Estimate {
 /// The sum of figures whose errors have nothing to do with each other.
 impl Sum for Estimate {
     fn sum<I: Iterator<Item = Self>>(figures: I) -> Self {
-        let (mut expected, mut below, mut above) = (0.0, 0.0, 0.0);
+        let mut expected = 0.0;
+        let mut below = 0.0;
+        let mut above = 0.0;
         for one in figures {
             expected += one.expected;
             below += (one.expected - one.low).powi(2);
@@ -78,7 +80,8 @@ impl Tally {
             return estimate(0.0, crate::PAGE_SIZE as f64, bits);
         }
         // Contents of different sizes are as uncertain as fewer ones of one, larger size.
-        let (bytes, squares) = (self.bytes as f64, self.squares as f64);
+        let bytes = self.bytes as f64;
+        let squares = self.squares as f64;
         estimate(bytes * bytes / squares, squares / bytes, bits)
     }
 }

@@ -31,7 +31,8 @@ struct Generations {
 
 impl std::fmt::Debug for Generations {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (young, old) = (self.young.len(), self.old.len());
+        let young = self.young.len();
+        let old = self.old.len();
         f.debug_struct("Generations").field("young", &young).field("old", &old).finish()
     }
 }

@@ -101,7 +101,8 @@ impl IndexShard {
         let start = out.len();
         out.resize(start + digests.len(), ClaimAnswer::Yours);
         let answers = &mut out[start..];
-        let (mut taken, mut unentered) = (0, 0);
+        let mut taken = 0;
+        let mut unentered = 0;
         let scope = scope(crossing);
         self.claims.visit(
             digests,

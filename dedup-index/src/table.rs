@@ -155,7 +155,8 @@ impl<V> Table<V> {
         for &key in keys {
             ends[self.stripe_of(key)] += 1;
         }
-        let (mut next, mut total) = ([0u16; STRIPES_MAX], 0);
+        let mut next = [0u16; STRIPES_MAX];
+        let mut total = 0;
         for (next, end) in next.iter_mut().zip(&mut ends) {
             *next = total;
             total += *end;

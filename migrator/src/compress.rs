@@ -172,7 +172,8 @@ pub fn decompress(frame: &[u8], pages: usize, output: &mut Vec<u8>) -> io::Resul
         };
         output.clear();
         output.reserve(MAX_BATCH_PAGES * PAGE_SIZE);
-        let (held, wanted) = (zstd.decompress_to_buffer(frame, output)?, pages * PAGE_SIZE);
+        let held = zstd.decompress_to_buffer(frame, output)?;
+        let wanted = pages * PAGE_SIZE;
         if held != wanted {
             let what = format!("a compressed batch holds {held} bytes, its header says {wanted}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));

@@ -70,7 +70,8 @@ impl Turns {
     }
 
     fn ask(&mut self) {
-        let (runtime, passed) = (Handle::current().metrics(), self.asked.elapsed());
+        let runtime = Handle::current().metrics();
+        let passed = self.asked.elapsed();
         for (number, thread) in self.threads.iter_mut().enumerate() {
             let before = std::mem::replace(thread, Thread::of(&runtime, number));
             self.free += thread.free(before, passed).as_secs_f64();

@@ -138,8 +138,11 @@ impl<W> Paced<W> {
     /// `inner` at a pace; what is written is added to `counters.wire_bytes`.
     pub fn new(inner: W, pace: Arc<Pace>, counters: Arc<Counters>) -> Self {
         let sleep = Box::pin(sleep(Duration::ZERO));
-        let (yielding, held, waits) = (None, None, None);
-        let (turns, waited) = (Turns::new(), Duration::ZERO);
+        let yielding = None;
+        let held = None;
+        let waits = None;
+        let turns = Turns::new();
+        let waited = Duration::ZERO;
         Self { inner, pace, counters, yielding, sleep, held, waits, turns, waited }
     }
 

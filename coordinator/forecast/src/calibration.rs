@@ -99,7 +99,8 @@ impl<K: Ord> Calibration<K> {
     pub fn correct(&self, class: &K, like: Option<&K>, forecast: Forecast) -> Forecast {
         let none = Default::default();
         let of = |class: &K| self.classes.get(class);
-        let (errors, like) = (of(class).unwrap_or(&none), like.and_then(of).unwrap_or(&none));
+        let errors = of(class).unwrap_or(&none);
+        let like = like.and_then(of).unwrap_or(&none);
         let correct = |quantity: usize, one: Estimate| {
             SCALES[quantity].correct(&errors[quantity], &like[quantity], one)
         };
@@ -171,7 +172,8 @@ fn rank(values: impl Iterator<Item = f64>, part: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     let at = (values.len() - 1) as f64 * part;
-    let (low, high) = (values[at as usize], values[at.ceil() as usize]);
+    let low = values[at as usize];
+    let high = values[at.ceil() as usize];
     low + (high - low) * at.fract()
 }
 

@@ -68,8 +68,8 @@ impl Guest {
         if content.pages == 0 {
             return Self::unknown(memory_bytes);
         }
-        let (contents, bytes) =
-            (content.sketch.contents().expected, content.sketch.bytes().expected);
+        let contents = content.sketch.contents().expected;
+        let bytes = content.sketch.bytes().expected;
         let page_bytes = if contents > 0.0 { bytes / contents } else { UNKNOWN_PAGE_BYTES };
         let whole = pages / content.pages as f64;
         let filled = (content.pages - content.zero_pages.min(content.pages)) as f64;

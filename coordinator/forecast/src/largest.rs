@@ -38,7 +38,8 @@ pub fn largest(figures: impl IntoIterator<Item = Estimate>) -> Estimate {
     // million.
     let most = reach + widest * 10.0;
     let at = |probability: f64| {
-        let (mut low, mut high) = (least, most);
+        let mut low = least;
+        let mut high = most;
         for _ in 0..STEPS {
             let middle = f64::midpoint(low, high);
             let is_low = all_below(middle) < probability.ln();

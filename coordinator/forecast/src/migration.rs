@@ -175,7 +175,8 @@ fn sufficient_rate(guest: &Guest, rates: Rates, options: &MoveOptions) -> Option
     if !converges(RATE_MAX) {
         return None;
     }
-    let (mut low, mut high) = (rates.link.max(1.0), RATE_MAX);
+    let mut low = rates.link.max(1.0);
+    let mut high = RATE_MAX;
     for _ in 0..STEPS {
         let middle = (low * high).sqrt();
         (low, high) = if converges(middle) { (low, middle) } else { (middle, high) };

@@ -171,7 +171,9 @@ impl<'a> Waiting<'a> {
         }
         let heads = by_source.iter().filter_map(|(source, jobs)| Some((*jobs.front()?, *source)));
         let heads = heads.collect();
-        let (leaving, reaching, limits) = (BTreeMap::new(), BTreeMap::new(), site.limits);
+        let leaving = BTreeMap::new();
+        let reaching = BTreeMap::new();
+        let limits = site.limits;
         Self { jobs, limits, by_source, heads, leaving, reaching, under_way: 0 }
     }
 

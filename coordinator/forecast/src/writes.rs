@@ -48,13 +48,15 @@ impl Writes {
         let most = most.max(more);
         let more = more.max(most * short / long);
         let cold_rate = LASTING * (most - more) / (long - short);
-        let (hot_short, hot_long) = (more - cold_rate * short, most - cold_rate * long);
+        let hot_short = more - cold_rate * short;
+        let hot_long = most - cold_rate * long;
         if hot_short <= 0.0 || hot_long >= hot_short * long / short * 0.999 {
             return Some(Self::steady(most / long));
         }
         // With x = e^(-d short / W), hot_long / hot_short = (1 - x^(long / short)) / (1 - x), which
         // rises with x.
-        let (mut low, mut high) = ((-OVER_MOST).exp(), 1.0);
+        let mut low = (-OVER_MOST).exp();
+        let mut high = 1.0;
         for _ in 0..STEPS {
             let x: f64 = (low + high) / 2.0;
             let is_low = (1.0 - x.powf(long / short)) / (1.0 - x) < hot_long / hot_short;

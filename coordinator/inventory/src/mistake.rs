@@ -22,7 +22,8 @@ pub struct Mistake {
 impl Mistake {
     /// At a place in a file, both from 1. Control characters are made visible.
     pub fn new(line: u64, column: u64, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        let (line, column) = (line.max(1), column.max(1));
+        let line = line.max(1);
+        let column = column.max(1);
         Self { line, column, what: visible(&what.into()), advice: advice.into() }
     }
 

@@ -83,7 +83,8 @@ fn checked_listing(mut listing: Listing) -> Result<ManagerAnswer> {
         .flat_map(|host| host.arriving.iter().chain(&host.leaving))
         .try_for_each(|vm| check_name(vm.as_str()))?;
     listing.vms.iter_mut().try_for_each(check_vm)?;
-    let (mut names, mut uuids) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut uuids = BTreeSet::new();
     for vm in &listing.vms {
         require(names.insert(&vm.name) && uuids.insert(&vm.uuid), || {
             format!("the name or UUID of {} twice", vm.name)

@@ -91,7 +91,9 @@ pub enum Fault {
 
 /// Everything that is wrong with a solution; nothing if it may be used.
 pub fn check(problem: &Problem, solution: &Solution) -> Vec<Fault> {
-    let (vms, places, costs) = (problem.vms.len(), solution.hosts.len(), solution.costs.len());
+    let vms = problem.vms.len();
+    let places = solution.hosts.len();
+    let costs = solution.costs.len();
     if places != vms || costs != vms {
         return vec![Fault::Incomplete { vms, places, costs }];
     }

@@ -48,8 +48,10 @@ impl Problem {
         let vms = survey.leaving.iter().map(|one| {
             let content = memories.vm(&one.demand.vm);
             let is_last = content.as_deref().is_some_and(|content| diverges(one, content));
-            let (demand, source) = (one.demand.clone(), one.rack.clone());
-            let (disk_bytes, priority) = (one.disk_bytes, one.manner.priority);
+            let demand = one.demand.clone();
+            let source = one.rack.clone();
+            let disk_bytes = one.disk_bytes;
+            let priority = one.manner.priority;
             Vm { demand, disk_bytes, source, content, priority, is_last }
         });
         Self {

@@ -54,7 +54,8 @@ pub(crate) fn order(problem: &Problem, classes: &Classes, state: &State<'_>) -> 
     by_shared.sort_by(|a, b| rank(a.0).cmp(&rank(b.0)).then(b.1.total_cmp(&a.1)));
     let mut brought = Brought::new(classes, problem.racks.len());
     // One that cannot use its whole host leaves that idle if it ends last.
-    let (pace, whole) = (&problem.pace, problem.pace.leaving());
+    let pace = &problem.pace;
+    let whole = problem.pace.leaving();
     let is_long = |vm: usize| {
         let rate = pace.vm_rates.get(vm).filter(|rate| **rate < pace.host_rate);
         rate.is_some_and(|rate| problem.vms[vm].demand.memory_bytes as f64 / rate >= whole * LONG)

@@ -51,7 +51,9 @@ impl Rooms {
             Need { bytes: vm.demand.memory_bytes, work_bytes: vm.work_bytes(), group }
         });
         let needs = needs.collect();
-        let (mut free_bytes, mut groups, mut racks) = (Vec::new(), Vec::new(), Vec::new());
+        let mut free_bytes = Vec::new();
+        let mut groups = Vec::new();
+        let mut racks = Vec::new();
         for rack in &problem.racks {
             let from = free_bytes.len();
             free_bytes.extend(rack.rooms.iter().map(|room| room.free_bytes));
@@ -66,7 +68,8 @@ impl Rooms {
         let avoided = problem.vms.iter().map(|vm| avoided(problem, &vm.demand)).collect();
         let devices = problem.vms.iter().map(|vm| vm.demand.devices.clone()).collect();
         let coming = vec![Load::default(); free_bytes.len()];
-        let (pace, deadline) = (problem.pace.clone(), f64::INFINITY);
+        let pace = problem.pace.clone();
+        let deadline = f64::INFINITY;
         Self {
             free_bytes,
             groups,
@@ -84,7 +87,8 @@ impl Rooms {
     /// The host of a rack that takes a VM and has the most memory left.
     pub(crate) fn find(&self, rack: usize, vm: usize) -> Option<usize> {
         let (from, to) = self.racks[rack];
-        let (free_bytes, need) = (&self.free_bytes[from..to], self.needs[vm]);
+        let free_bytes = &self.free_bytes[from..to];
+        let need = self.needs[vm];
         // Most VMs may go anywhere, and this is where plans spend their time.
         let anywhere = need.group.is_none()
             && self.avoided[vm].is_empty()

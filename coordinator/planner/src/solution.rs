@@ -214,7 +214,8 @@ pub(crate) fn brings(
     rack: usize,
 ) -> (Tally, f64, f64) {
     let mut tally = classes.alone(vm);
-    let (mut shared, mut served) = (0.0, 0.0);
+    let mut shared = 0.0;
+    let mut served = 0.0;
     for &class in classes.of_vm(vm) {
         if classes.is_served(class, rack) {
             served += classes.bytes(class);

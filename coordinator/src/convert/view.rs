@@ -93,7 +93,8 @@ pub fn evacuation(view: &EvacuationView<'_>, calendar: &Calendar) -> v1::Evacuat
 
 fn moved_definition(one: &DefinitionMove) -> Option<v1::MovedDefinition> {
     let target = one.target.as_ref().filter(|_| one.stage == DefinitionStage::Moved)?;
-    let (vm, source_host) = (one.vm.to_string(), one.source.to_string());
+    let vm = one.vm.to_string();
+    let source_host = one.source.to_string();
     Some(v1::MovedDefinition { vm, source_host, target_host: target.to_string() })
 }
 

@@ -69,8 +69,8 @@ impl Details {
                 let known = before.of.get(&state.name).cloned();
                 known.ok_or(Invalid("vms: details are left out that were not sent"))?
             } else {
-                let (spec, properties) =
-                    (take(&mut state.spec_toml), take(&mut state.cpu_properties));
+                let spec = take(&mut state.spec_toml);
+                let properties = take(&mut state.cpu_properties);
                 before.detail(&state.name, spec, properties)?
             };
             self.put(state.name.clone(), detail.clone())?;

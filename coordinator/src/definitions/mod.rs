@@ -57,7 +57,8 @@ pub async fn plan(
     handle: &Handle,
     tasks: Vec<DefinitionTask>,
 ) -> (Vec<MovedDefinition>, Vec<VmCheck>) {
-    let (mut moved, mut staying) = (Vec::new(), Vec::new());
+    let mut moved = Vec::new();
+    let mut staying = Vec::new();
     for check in checks(handle, tasks, Targets::FirstFit).await {
         match steps::fit(&check) {
             Some(target_host) => {

@@ -132,7 +132,8 @@ impl<A: Agents> At<'_, A> {
 /// Checks a domain and its targets; also whether it starts with its host. Changes nothing.
 pub async fn check(agents: &impl Agents, task: &DefinitionTask, which: Targets) -> (VmCheck, bool) {
     let at = |reach| At { agents, reach, uuid: &task.of.uuid };
-    let (vm, host) = (task.of.vm.to_string(), task.of.source.to_string());
+    let vm = task.of.vm.to_string();
+    let host = task.of.source.to_string();
     let mut check = VmCheck { vm, host, ..VmCheck::default() };
     let definition;
     (definition, check.findings) = match at(task.source).read().await {
@@ -240,7 +241,8 @@ impl<A: Agents> Ends<'_, A> {
             Ok((definition, _)) => definition,
             Err(failure) => return undo(Digests::default(), failure.text(&self.task.of.source)),
         };
-        let (xml, firmware) = (definition.xml_digest.clone(), definition.firmware_digest.clone());
+        let xml = definition.xml_digest.clone();
+        let firmware = definition.firmware_digest.clone();
         let digests = Digests { xml, firmware };
         match self.target.send(DefinitionStep::Define, definition).await {
             Ok(_) => DefinitionStage::Committed { autostart, digests },

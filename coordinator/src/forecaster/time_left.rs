@@ -22,7 +22,8 @@ type Countdowns = BTreeMap<EvacuationId, (Countdown, Instant)>;
 
 /// Keeps the time left up to date for as long as the program runs. Cancel safe.
 pub async fn count_down(forecaster: Forecaster, handle: Handle) {
-    let (began, mut countdowns) = (Instant::now(), Countdowns::new());
+    let began = Instant::now();
+    let mut countdowns = Countdowns::new();
     loop {
         tokio::time::sleep(EVERY).await;
         if countdowns.is_empty() && forecaster.kept().left.is_empty() {

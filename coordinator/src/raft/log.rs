@@ -138,7 +138,8 @@ impl LogStore {
     ) -> Result<Vec<Entry>, DatabaseError> {
         let read = self.database.begin_read()?;
         let table = read.open_table(ENTRIES)?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
         for row in table.range::<u64>(bounds)? {
             let (index, value) = row?;

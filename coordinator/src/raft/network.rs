@@ -174,7 +174,9 @@ impl RaftNetwork<Types> for Peer {
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, Failed<RaftError<NodeId>>> {
         let message = message(&request)?;
-        let (version, to, cluster) = (MESSAGE_VERSION, self.target, self.cluster());
+        let version = MESSAGE_VERSION;
+        let to = self.target;
+        let cluster = self.cluster();
         let request = v1::AppendEntriesRequest { version, to, cluster, message };
         let answer = self.client()?.append_entries(request).await.map(|answer| {
             let v1::AppendEntriesResponse { message, reads } = answer.into_inner();
@@ -192,7 +194,9 @@ impl RaftNetwork<Types> for Peer {
     {
         let data = std::mem::take(&mut request.data);
         let message = message(&request)?;
-        let (version, to, cluster) = (MESSAGE_VERSION, self.target, self.cluster());
+        let version = MESSAGE_VERSION;
+        let to = self.target;
+        let cluster = self.cluster();
         let request = v1::InstallSnapshotRequest { version, to, cluster, message, data };
         let answer = self.client()?.install_snapshot(request).await;
         self.answer(answer.map(|answer| answer.into_inner().message))
@@ -204,7 +208,9 @@ impl RaftNetwork<Types> for Peer {
         _: RPCOption,
     ) -> Result<VoteResponse<NodeId>, Failed<RaftError<NodeId>>> {
         let message = message(&request)?;
-        let (version, to, cluster) = (MESSAGE_VERSION, self.target, self.cluster());
+        let version = MESSAGE_VERSION;
+        let to = self.target;
+        let cluster = self.cluster();
         let request = v1::VoteRequest { version, to, cluster, message };
         let answer = self.client()?.vote(request).await;
         self.answer(answer.map(|answer| answer.into_inner().message))

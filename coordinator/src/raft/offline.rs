@@ -201,7 +201,8 @@ pub fn begin_anew(
     let before = dir.join(format!("before-{incarnation}"));
     fs::create_dir_all(&before).map_err(at(&before))?;
     for name in FILES {
-        let (old, kept) = (dir.join(name), before.join(name));
+        let old = dir.join(name);
+        let kept = before.join(name);
         if old.exists() && !kept.exists() {
             fs::hard_link(&old, &kept).map_err(at(&kept))?;
         }
@@ -224,7 +225,8 @@ pub fn finish(dir: &Path) -> Result<bool, OfflineError> {
     }
     let new = dir.join(NEW);
     for name in FILES {
-        let (from, to) = (new.join(name), dir.join(name));
+        let from = new.join(name);
+        let to = dir.join(name);
         if from.exists() {
             fs::rename(&from, &to).map_err(at(&to))?;
         }

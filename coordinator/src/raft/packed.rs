@@ -37,7 +37,8 @@ pub struct Packed {
 impl Packed {
     /// Changes in their order, split; `texts` are their JSON, one each.
     pub fn parts(changes: Vec<Change>, texts: &[String]) -> Result<Vec<Self>, PackError> {
-        let (mut parts, mut changes) = (Vec::new(), changes.into_iter());
+        let mut parts = Vec::new();
+        let mut changes = changes.into_iter();
         let mut texts = texts;
         while !texts.is_empty() {
             let mut room = PART;

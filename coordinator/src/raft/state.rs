@@ -257,7 +257,8 @@ impl RaftStateMachine<Types> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError<NodeId>> {
-        let (snapshots, known) = (self.snapshots.clone(), meta.clone());
+        let snapshots = self.snapshots.clone();
+        let known = meta.clone();
         let installed = blocking(move || {
             let state = State::from_snapshot(&known, snapshot.get_ref())?;
             snapshots.keep(&known, snapshot.get_ref())?;
@@ -292,7 +293,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let snapshot_id = last_applied.map_or_else(|| "none".to_owned(), |id| id.to_string());
         let meta =
             SnapshotMeta { last_log_id: last_applied, last_membership: membership, snapshot_id };
-        let (snapshots, known) = (self.snapshots.clone(), meta.clone());
+        let snapshots = self.snapshots.clone();
+        let known = meta.clone();
         let built = blocking(move || {
             let data = Contents::new(domain_key, own(records), staged).encode()?;
             snapshots.keep(&known, &data)?;

@@ -106,7 +106,8 @@ impl AgentService for Agents {
         let caller = request.extensions().get::<Caller>().cloned();
         let GetVmOwnerRequest { vm, host, start_failed } = request.into_inner();
         speaks_for(caller.as_ref(), &host)?;
-        let (vm, host) = (VmName::from(vm.as_str()), HostName::from(host.as_str()));
+        let vm = VmName::from(vm.as_str());
+        let host = HostName::from(host.as_str());
         let elsewhere = self.handle.start_vm(vm, host, start_failed).await?;
         let response = elsewhere.map_or_else(GetVmOwnerResponse::default, |elsewhere| {
             GetVmOwnerResponse { host: elsewhere.host.to_string(), advice: elsewhere.advice }
@@ -210,7 +211,9 @@ async fn read(
     link: &Link,
     shutdown: &CancellationToken,
 ) -> String {
-    let (mut strangers, mut free_devices, mut known_cards) = (None, Devices::new(), Vec::new());
+    let mut strangers = None;
+    let mut free_devices = Devices::new();
+    let mut known_cards = Vec::new();
     loop {
         let message = tokio::select! {
             message = stream.message() => message,

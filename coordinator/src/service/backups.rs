@@ -27,7 +27,8 @@ impl Backups {
 
     /// What is applied by now, in parts.
     pub async fn make(&self) -> Result<Parts, Status> {
-        let (kept, cluster) = (self.applied.kept(), self.identity.name().to_owned());
+        let kept = self.applied.kept();
+        let cluster = self.identity.name().to_owned();
         let taken = clock::unix_ms();
         let made = tokio::task::spawn_blocking(move || backup::write(kept, &cluster, taken));
         let bytes = made

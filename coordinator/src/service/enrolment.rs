@@ -127,14 +127,16 @@ impl Enrolments {
         let JoinRequest { secret, host, request_pem } = message;
         // It is logged, whoever calls.
         check_name(&host)?;
-        let (name, digest) = (HostName::new(host.clone()), digest_of_secret(&secret));
+        let name = HostName::new(host.clone());
+        let digest = digest_of_secret(&secret);
         let refused = |refusal| {
             tracing::warn!(%host, "a token was refused");
             convert::refusal(&refusal)
         };
         // For any caller that reaches the port: no key is read and nothing is signed for one
         // without a token.
-        let (of, its) = (name.clone(), digest.clone());
+        let of = name.clone();
+        let its = digest.clone();
         let held = self.handle.ask(move |fleet, now| fleet.check_token(&of, &its, now)).await?;
         held.map_err(refused)?;
         // Made before the token is used up: what can fail has failed by then.

@@ -52,7 +52,8 @@ impl EventService for Events {
     ) -> Result<Response<ListEventsResponse>, Status> {
         let ListEventsRequest { since_unix_ms, after, page_size, page_token } =
             request.into_inner();
-        let (after, before) = (id(&after, "after")?, id(&page_token, "page_token")?);
+        let after = id(&after, "after")?;
+        let before = id(&page_token, "page_token")?;
         let size = if page_size == 0 { ROWS } else { (page_size as usize).min(ROWS) };
         let published = self.handle.published().await?;
         let latest = published.events_before(None).next().map_or(EventId(0), |event| event.id);

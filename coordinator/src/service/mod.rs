@@ -171,7 +171,8 @@ fn of_fleet(
     cluster: (tokio::sync::watch::Receiver<Metrics>, Network),
     shutdown: &CancellationToken,
 ) -> Routes {
-    let (handle, shutdown) = (|| handle.clone(), || shutdown.clone());
+    let handle = || handle.clone();
+    let shutdown = || shutdown.clone();
     let contents = forecaster.contents().clone();
     let agents = agent::Agents::new(handle(), contents.clone(), shutdown());
     let batches = balance::Batches::new(handle(), forecaster.beside(), shutdown());

@@ -41,7 +41,8 @@ impl<K: Ord + Display> Page<K> {
     ) -> (Vec<T>, String) {
         let behind = |row: &T| self.after.as_ref().is_none_or(|after| key(row) > *after);
         let mut rows = rows.into_iter().filter(behind).peekable();
-        let (mut page, mut weighs) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut weighs = 0;
         while let Some(row) = rows.peek() {
             weighs += weight(row);
             if page.len() == self.size || (weighs > ROWS && !page.is_empty()) {

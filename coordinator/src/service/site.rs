@@ -105,7 +105,8 @@ impl Sites {
         fn names(all: Vec<impl ToString>) -> Vec<String> {
             all.iter().map(ToString::to_string).collect()
         }
-        let (changes, calendar) = (now.changes(before), now.calendar());
+        let changes = now.changes(before);
+        let calendar = now.calendar();
         let migration = |view: &MigrationView<'_>| {
             let plan = view.record.evacuation.and_then(|id| self.forecaster.forecast(id));
             let forecast =

@@ -232,7 +232,8 @@ impl Sketch {
     pub fn coarser(&self, bits: u8) -> Self {
         let bits = bits.clamp(self.bits, THRESHOLD_BITS_MAX.max(self.bits));
         let end = self.tokens.partition_point(|token| token.is_sampled(bits));
-        let (tokens, sizes) = (self.tokens[..end].to_vec(), self.sizes[..end].to_vec());
+        let tokens = self.tokens[..end].to_vec();
+        let sizes = self.sizes[..end].to_vec();
         Self { epoch: self.epoch, bits, tokens, sizes }
     }
 
@@ -259,7 +260,8 @@ impl Sketch {
         }
         let bits = self.bits.max(other.bits);
         let mut merged = Self { epoch: self.epoch, bits, ..Self::default() };
-        let (mut here, mut there) = (self.sampled(bits).peekable(), other.sampled(bits).peekable());
+        let mut here = self.sampled(bits).peekable();
+        let mut there = other.sampled(bits).peekable();
         loop {
             let (token, size, is_here, is_there) = match (here.peek(), there.peek()) {
                 (None, None) => return Ok(merged),
@@ -295,7 +297,8 @@ impl Sketch {
             }
             tokens.push(rest as u8);
         }
-        let (epoch, threshold_bits) = (self.epoch, self.bits.into());
+        let epoch = self.epoch;
+        let threshold_bits = self.bits.into();
         EncodedSketch { epoch, threshold_bits, tokens, sizes: self.sizes.clone() }
     }
 

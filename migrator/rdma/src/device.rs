@@ -200,7 +200,8 @@ impl Device {
         if room.take(entries) {
             return Ok(());
         }
-        let (taken, total) = (room.taken(), room.total());
+        let taken = room.taken();
+        let total = room.total();
         Err(RdmaError::Full { queue: "completion queue", wanted: entries, taken, total })
     }
 

@@ -127,7 +127,8 @@ impl Engine {
     }
 
     fn take(&self, completion: Completion) {
-        let (id, status) = (WrId::from_bits(completion.id), status(completion.status));
+        let id = WrId::from_bits(completion.id);
+        let status = status(completion.status);
         let over = self.posted().complete(id, (status, completion.vendor));
         if let Some((batch, outcome)) = over {
             batch.end(outcome);

@@ -55,7 +55,8 @@ impl Queue {
         let Some(qp) = self.qp.as_ref().filter(|_| !self.broken) else {
             return Err(RdmaError::Closed);
         };
-        let (taken, total) = (self.credits.taken(), self.credits.total());
+        let taken = self.credits.taken();
+        let total = self.credits.total();
         if !self.credits.take(reads) {
             return Err(RdmaError::Full { queue: "send queue", wanted: reads, taken, total });
         }

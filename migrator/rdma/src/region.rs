@@ -94,7 +94,8 @@ impl Drop for Registered {
 
 impl<K: Kind> Region<K> {
     pub fn register(domain: &Domain<K>, memory: impl Backing) -> Result<Self, RdmaError> {
-        let (start, bytes) = (memory.start(), memory.bytes());
+        let start = memory.start();
+        let bytes = memory.bytes();
         let region = Self::own(domain, Owned::Exclusive(Box::new(memory)), start, bytes)?;
         region.inner.free().extend((0..region.slots()).rev());
         Ok(region)
@@ -117,8 +118,11 @@ impl<K: Kind> Region<K> {
         // after the registration, or never.
         let mr = unsafe { Mr::register(domain.pd(), start, bytes, K::ACCESS) }
             .map_err(|error| registration(error, bytes as u64))?;
-        let (lkey, rkey, pd) = (mr.lkey(), mr.rkey(), Arc::clone(mr.pd()));
-        let (memory, free) = (Some(memory), Mutex::default());
+        let lkey = mr.lkey();
+        let rkey = mr.rkey();
+        let pd = Arc::clone(mr.pd());
+        let memory = Some(memory);
+        let free = Mutex::default();
         let inner = Registered { mr: Some(mr), memory, start, slots, lkey, rkey, pd, free };
         Ok(Self { inner: Arc::new(inner), kind: PhantomData })
     }
@@ -152,7 +156,8 @@ impl Region<Export> {
     /// All of its pages take memory from now on. The file must be sealed against becoming shorter.
     pub fn of_file(domain: &Domain<Export>, file: BorrowedFd<'_>) -> Result<Self, RdmaError> {
         let memory = SharedFile::new(file)?;
-        let (start, bytes) = (memory.start(), memory.bytes());
+        let start = memory.start();
+        let bytes = memory.bytes();
         Self::own(domain, Owned::Shared(memory), start, bytes)
     }
 

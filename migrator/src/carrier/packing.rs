@@ -34,7 +34,8 @@ impl Packer {
         is_worth_time: bool,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let (is_large, mut has_shrunk) = (layout.len() >= LARGE, false);
+        let is_large = layout.len() >= LARGE;
+        let mut has_shrunk = false;
         if !is_large || is_worth_time && self.known.is_tried() {
             self.packed.clear();
             self.packed.reserve(zstd::zstd_safe::compress_bound(layout.len()));

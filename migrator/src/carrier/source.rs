@@ -51,7 +51,8 @@ pub struct Outbound {
 
 impl Outbound {
     pub fn start(framed: Framed, route: Route) -> Self {
-        let (pace, compresses) = (route.pace.clone(), route.compress != Compress::Off);
+        let pace = route.pace.clone();
+        let compresses = route.compress != Compress::Off;
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
         Self { sender, pieces, heard, pace, compresses }
@@ -68,9 +69,11 @@ impl Outbound {
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
         let Self { sender, pieces, heard, pace, compresses } = self;
-        let ((read, write), queue) = (qemu.split(), watch::Sender::default());
+        let (read, write) = qemu.split();
+        let queue = watch::Sender::default();
         let shared = Shared { sender: &sender, course, queue: &queue };
-        let (feeder, packer) = (sender.feeder(), Packer::new().map_err(Packing)?);
+        let feeder = sender.feeder();
+        let packer = Packer::new().map_err(Packing)?;
         let (splitter, position, buf, layout) = Default::default();
         let mut reader = Reader {
             shared,
@@ -191,7 +194,8 @@ impl Reader<'_> {
     /// Waits until QEMU may be read. Returns how much, and how long that may take.
     async fn turn(&self) -> (usize, Duration) {
         let Shared { sender, course, queue } = self.shared;
-        let (has_pages, mut changes) = (self.splitter.last_page().is_some(), queue.subscribe());
+        let has_pages = self.splitter.last_page().is_some();
+        let mut changes = queue.subscribe();
         let is_early = has_pages && course.due() > Instant::now();
         sender.reading.set_has_time(is_early);
         if is_early {
@@ -219,10 +223,12 @@ impl Reader<'_> {
 
     /// Reads until the buffer has `end` bytes, or QEMU has no more. False at the end.
     async fn fill(&mut self, end: usize, gather: Duration) -> std::io::Result<bool> {
-        let (before, start) = (self.buf.len(), Instant::now());
+        let before = self.buf.len();
+        let start = Instant::now();
         self.buf.reserve(end - before);
         while self.buf.len() < end {
-            let (room, cpu) = (end - self.buf.len(), CpuMoment::now());
+            let room = end - self.buf.len();
+            let cpu = CpuMoment::now();
             let read = self.read.try_read_buf(&mut (&mut self.buf).limit(room));
             lap(&self.shared.sender.counters.read_ns, cpu);
             match read {
@@ -249,7 +255,8 @@ impl Reader<'_> {
     }
 
     async fn cut(&mut self, flush: bool) -> Result<(), CarryError> {
-        let (Shared { sender, course, queue }, cpu) = (self.shared, CpuMoment::now());
+        let Shared { sender, course, queue } = self.shared;
+        let cpu = CpuMoment::now();
         let mut cut = self.splitter.cut(&self.buf, flush, &mut self.layout);
         lap(&sender.counters.parse_ns, cpu);
         if cut.bytes == 0 {

@@ -78,8 +78,10 @@ impl Inbound {
     }
 
     async fn carry(&mut self, qemu: &mut TcpStream) -> Result<(), CarryError> {
-        let ((mut read, mut write), mut back) = (qemu.split(), vec![0; RETURN_BYTES]);
-        let (mut reads, mut writes) = (true, true);
+        let (mut read, mut write) = qemu.split();
+        let mut back = vec![0; RETURN_BYTES];
+        let mut reads = true;
+        let mut writes = true;
         // If QEMU takes no more, what it has sent before must still be forwarded.
         let mut result = Ok(());
         while reads || writes {

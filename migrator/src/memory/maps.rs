@@ -39,7 +39,8 @@ impl Mapping {
         let (start, end) = fields.next()?.split_once('-')?;
         let addresses = hex(start)?..hex(end)?;
         let is_shared = fields.next()?.ends_with('s');
-        let (offset, inode) = (hex(fields.next()?)?, fields.nth(1)?.parse().ok()?);
+        let offset = hex(fields.next()?)?;
+        let inode = fields.nth(1)?.parse().ok()?;
         let link = format!("{:x}-{:x}", addresses.start, addresses.end);
         let file = (inode != 0).then_some(MappedFile { link, inode, offset, is_shared });
         Some(Self { addresses, file, is_huge: false })
@@ -57,7 +58,8 @@ impl Mapping {
 /// The RAM blocks in `smaps`. QEMU marks each as not to be inherited by children (`dc`), and puts a
 /// guard page behind it.
 pub(super) fn ram_blocks(smaps: &str) -> Vec<Mapping> {
-    let (mut blocks, mut last) = (Vec::<Mapping>::new(), None);
+    let mut blocks = Vec::<Mapping>::new();
+    let mut last = None;
     for line in smaps.lines() {
         let Some(flags) = line.strip_prefix("VmFlags:") else {
             last = Mapping::parse(line).or(last);

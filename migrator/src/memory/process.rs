@@ -133,7 +133,8 @@ impl ProcessMemory {
     ) -> Result<Self, MemoryError> {
         let folder = PathBuf::from(format!("/proc/{pid}"));
         let open = |name| File::open(folder.join(name)).map_err(unopened(folder.join(name)));
-        let (mem, pagemap) = (open("mem")?, open("pagemap")?);
+        let mem = open("mem")?;
+        let pagemap = open("pagemap")?;
         let mappings = choose(maps::ram_blocks(&text(folder.join("smaps"))?));
         let pages: u64 = mappings.iter().map(|mapping| mapping.bytes() / PAGE).sum();
         // Content maps number pages with 32 bits, and the page map has an entry for each of the
@@ -322,7 +323,8 @@ impl ProcessMemory {
         count: u64,
     ) -> Result<impl Iterator<Item = (&Region, Range<u64>)>, MemoryError> {
         let Some(end) = first.checked_add(count).filter(|end| *end <= self.pages()) else {
-            let (offset, bytes) = (first.saturating_mul(PAGE), count.saturating_mul(PAGE) as usize);
+            let offset = first.saturating_mul(PAGE);
+            let bytes = count.saturating_mul(PAGE) as usize;
             return Err(MemoryError::OutOfRange { offset, bytes, size: self.pages() * PAGE });
         };
         let parts = self
@@ -366,7 +368,8 @@ fn clear(bytes: &mut [u8]) {
 
 /// A page fault follows the policy of the mapping, but the cpuset of the process that causes it.
 fn is_confined(folder: &Path, mappings: &[Mapping]) -> Result<bool, MemoryError> {
-    let (theirs, ours) = (text(folder.join("status"))?, text("/proc/self/status".into())?);
+    let theirs = text(folder.join("status"))?;
+    let ours = text("/proc/self/status".into())?;
     if maps::allowed_nodes(&theirs) == maps::allowed_nodes(&ours) {
         return Ok(false);
     }

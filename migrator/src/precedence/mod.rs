@@ -203,7 +203,8 @@ impl Process {
         // has no place for that.
         let stat = process.text("stat").unwrap_or_default();
         let mut ids = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(2);
-        let (group, session) = (ids.next(), ids.next().unwrap_or("0"));
+        let group = ids.next();
+        let session = ids.next().unwrap_or("0");
         // libvirt and `-daemonize` start QEMU from the leader of a new session, which ends at once.
         let is_daemon =
             session != "0" && group == Some(session) && !Path::new("/proc").join(session).exists();

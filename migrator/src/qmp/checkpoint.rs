@@ -46,7 +46,8 @@ impl Qmp {
     /// migration.
     pub async fn save_devices(&self, to: LentFile) -> Result<(), QmpError> {
         // `live` would make QEMU give up its disks.
-        let (filename, live) = (format!("/dev/fdset/{}", to.set), Some(false));
+        let filename = format!("/dev/fdset/{}", to.set);
+        let live = Some(false);
         self.execute(xen_save_devices_state { filename, live }).await.map(drop)
     }
 

@@ -61,9 +61,11 @@ pub(super) struct Senders {
 
 impl Ends {
     pub(super) fn new() -> (Self, mpsc::Receiver<Request>, Senders) {
-        let ((requests, queue), (passes, closed)) = (mpsc::channel(QUEUED_MAX), Default::default());
+        let (requests, queue) = mpsc::channel(QUEUED_MAX);
+        let (passes, closed) = Default::default();
         let task = Senders { events: broadcast::Sender::new(EVENTS_MAX), passes, closed };
-        let (events, passes) = (task.events.subscribe(), task.passes.subscribe());
+        let events = task.events.subscribe();
+        let passes = task.passes.subscribe();
         (Self { requests, events, passes, closed: task.closed.subscribe() }, queue, task)
     }
 }

@@ -68,7 +68,8 @@ impl Qmp {
             .map(|word| word.split_once('=').unwrap_or((word, "on")))
             .map(|(key, value)| (key.to_owned(), typed(value, kind_of(key))))
             .collect();
-        let (id, bus) = (Some(id.to_owned()), Some(bus.to_owned()));
+        let id = Some(id.to_owned());
+        let bus = Some(bus.to_owned());
         self.within(PLUG_LIMIT).execute(qmp::device_add { driver, id, bus, arguments }).await?;
         Ok(())
     }
@@ -95,7 +96,9 @@ impl Qmp {
     /// they are.
     pub async fn outlives_guest(&self, stays: bool) -> Result<(), QmpError> {
         let shutdown = Some(if stays { ShutdownAction::pause } else { ShutdownAction::poweroff });
-        let (panic, reboot, watchdog) = (None, None, None);
+        let panic = None;
+        let reboot = None;
+        let watchdog = None;
         self.execute(qmp::set_action { panic, reboot, shutdown, watchdog }).await.map(drop)
     }
 

@@ -33,7 +33,8 @@ impl Outbox {
     /// Writes some of it. Cancel safe.
     pub(super) async fn write(&mut self, writer: &mut OwnedWriteHalf) -> io::Result<usize> {
         let Some(fd) = &self.fd else { return writer.write_buf(&mut self.line).await };
-        let (socket, line) = (writer.as_ref(), self.line.chunk());
+        let socket = writer.as_ref();
+        let line = self.line.chunk();
         let sent = socket.async_io(Interest::WRITABLE, || send_with(socket, line, fd)).await?;
         self.fd = None;
         self.line.advance(sent);

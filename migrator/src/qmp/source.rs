@@ -193,7 +193,9 @@ impl Qmp {
     }
 
     pub(super) async fn migrate_to(&self, uri: String) -> Result<(), QmpError> {
-        let (channels, detach, resume) = (None, None, None);
+        let channels = None;
+        let detach = None;
+        let resume = None;
         let command = qapi::qmp::migrate { channels, detach, resume, uri: Some(uri) };
         self.execute(command).await.map(drop)
     }

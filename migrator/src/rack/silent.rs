@@ -55,7 +55,8 @@ pub(crate) async fn start_as(host_id: u32) -> Neighbour {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let page_addr = listener.local_addr().unwrap().to_string();
     let awake = watch::Sender::new(true);
-    let (state, claimed) = (awake.subscribe(), Arc::<Mutex<Vec<Digest>>>::default());
+    let state = awake.subscribe();
+    let claimed = Arc::<Mutex<Vec<Digest>>>::default();
     let names = claimed.clone();
     tokio::spawn(async move {
         let admission = Admission::default();

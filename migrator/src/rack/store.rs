@@ -307,7 +307,8 @@ impl ContentStore {
         let mut read = |stretch: Option<Stretch>, found: &mut Vec<usize>| {
             let Some(Stretch { start, pages: count }) = stretch else { return };
             let into = &mut pages[found.len() - count..found.len()];
-            let (first, into) = (start.page.into(), into.as_flattened_mut());
+            let first = start.page.into();
+            let into = into.as_flattened_mut();
             let done = match start.memory {
                 ARENA => arena.map(|arena| arena.read_present(first, into)),
                 KEPT => kept.map(|kept| kept.read_present(first, into)),

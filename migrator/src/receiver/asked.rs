@@ -25,7 +25,9 @@ impl Questions {
     /// Looks for the answer in the background. A question beyond [`QUESTIONS`] is answered at once:
     /// nothing is there.
     pub fn ask(&mut self, ask: Ask) {
-        let (rack, session, free) = (self.rack.clone(), self.session, self.tasks.len() < QUESTIONS);
+        let rack = self.rack.clone();
+        let session = self.session;
+        let free = self.tasks.len() < QUESTIONS;
         self.tasks.spawn(async move {
             let holders = if free {
                 rack.whereabouts(session, &ask.digests).await

@@ -160,7 +160,9 @@ fn begin(mut frame: Frame, rack: &Arc<Rack>, counters: &Arc<Counters>) -> Work<F
     if !is_much {
         return Work::Done(frame);
     }
-    let (cores, rack, counters) = (rack.cores.clone(), rack.clone(), counters.clone());
+    let cores = rack.cores.clone();
+    let rack = rack.clone();
+    let counters = counters.clone();
     cores.begin(move || {
         let Frame { payload, contents, .. } = &mut frame;
         let unpacked = BatchView::decode(payload)

@@ -67,7 +67,8 @@ impl Journal {
         first: u32,
         count: u32,
     ) -> Result<(), MemoryError> {
-        let (mut buffer, end) = ([[0; PAGE_SIZE]; 8], first + count);
+        let mut buffer = [[0; PAGE_SIZE]; 8];
+        let end = first + count;
         let step = buffer.len();
         for first in (first..end).step_by(step) {
             let read = &mut buffer[..step.min((end - first) as usize)];

@@ -58,7 +58,8 @@ impl Junction {
         mut write: impl FnMut(Range<u32>) -> Result<(), E>,
     ) -> Result<(), E> {
         while !pages.is_empty() {
-            let (stripe, from) = (pages.start / STRIPE, (pages.start % STRIPE) as usize);
+            let stripe = pages.start / STRIPE;
+            let from = (pages.start % STRIPE) as usize;
             let mut known = self
                 .intervals
                 .entry((block, stripe))

@@ -193,7 +193,8 @@ impl Placer {
             // The agent has given QEMU this file as that block.
             let ram = (0..).zip(&blocks).find(|(_, block)| block.is_named(RAM_BLOCK));
             if let Some((index, block)) = ram {
-                let (theirs, ours) = (block.used_length, file.bytes());
+                let theirs = block.used_length;
+                let ours = file.bytes();
                 if theirs != ours {
                     return Err(PlaceError::Size { block: block.name.to_string(), theirs, ours });
                 }

@@ -124,7 +124,9 @@ impl Wanted {
             let Some(entry) = entries.get_mut(digest) else { return false };
             match entry.state {
                 State::Due(at) if at <= now => {
-                    let (holder, since, expected) = (entry.holder, entry.since, entry.expected);
+                    let holder = entry.holder;
+                    let since = entry.since;
+                    let expected = entry.expected;
                     let look = if holder.host == own_host {
                         Look::Here
                     } else if !expected && now.duration_since(since) >= FETCH_TIMEOUT {

@@ -27,7 +27,9 @@ pub(super) fn parse(table: &str) -> Option<Vec<RamBlock>> {
         let name = label.rsplitn(3, ' ').nth(2)?.trim().to_owned();
         let hex = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
         let mut numbers = numbers.split_whitespace().map_while(hex);
-        let (offset, used, total) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        let offset = numbers.next()?;
+        let used = numbers.next()?;
+        let total = numbers.next()?;
         Some(RamBlock { name, used, offset, total, address: numbers.next() })
     };
     let mut blocks: Vec<_> = table.lines().skip(1).map(row).collect::<Option<_>>()?;
@@ -63,7 +65,8 @@ fn heap(pid: u32) -> io::Result<impl Read> {
 /// Finds addresses in QEMU's own `RAMBlock` structures, whose fields `host`, `colo_cache`,
 /// `offset`, `used_length` and `max_length` follow each other.
 fn search(mut heap: impl Read, blocks: &mut [RamBlock]) -> io::Result<()> {
-    let (mut fields, mut word) = ([0; 5], [0; 8]);
+    let mut fields = [0; 5];
+    let mut word = [0; 8];
     loop {
         match heap.read_exact(&mut word) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
@@ -112,7 +115,8 @@ impl Layout {
     /// The addresses of these pages, block by block.
     pub fn addresses(&self, wanted: Range<u32>) -> impl Iterator<Item = Range<u64>> {
         self.0.iter().filter_map(move |(pages, base)| {
-            let (start, end) = (wanted.start.max(pages.start), wanted.end.min(pages.end));
+            let start = wanted.start.max(pages.start);
+            let end = wanted.end.min(pages.end);
             let address = |page| base + u64::from(page - pages.start) * PAGE;
             (start < end).then(|| address(start)..address(end))
         })

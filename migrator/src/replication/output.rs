@@ -71,7 +71,8 @@ impl OutputGate {
 
     /// Starts a relay, and returns QEMU's ends of it.
     fn connect(&mut self) -> io::Result<(OwnedFd, OwnedFd)> {
-        let ((from, out), (to, back)) = (UnixStream::pair()?, UnixStream::pair()?);
+        let (from, out) = UnixStream::pair()?;
+        let (to, back) = UnixStream::pair()?;
         self.relays.spawn(relay(self.marks.clone(), from, to));
         Ok((out.into_std()?.into(), back.into_std()?.into()))
     }

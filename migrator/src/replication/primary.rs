@@ -98,7 +98,8 @@ impl Primary {
         // Fails if the VM has another primary, whose mirrors must not be touched.
         let tracker = Arc::new(hardware.track(&qmp, pidfd).await?);
         qmp.take_all_back().await?;
-        let (devices, link) = (StateFile::new(&qmp).await?, Link::new(framed, route));
+        let devices = StateFile::new(&qmp).await?;
+        let link = Link::new(framed, route);
         let mut primary = Self {
             qmp,
             settings,
@@ -171,7 +172,8 @@ impl Primary {
         mirrors.check().map_err(|error| self.link.explain(error))?;
         self.epoch += 1;
         let copies_now = !is_last && (self.copies_in_pause || !self.settings.copy_on_write);
-        let (cutting, limit) = (tracker.clone(), self.settings.copy_bytes / PAGE_SIZE);
+        let cutting = tracker.clone();
+        let limit = self.settings.copy_bytes / PAGE_SIZE;
         let began = Instant::now();
         mirrors.drain();
         let cut = async {
@@ -190,7 +192,8 @@ impl Primary {
         } else {
             paused(qmp, cut).await?;
         }
-        let (pause, progress) = (began.elapsed(), self.progress());
+        let pause = began.elapsed();
+        let progress = self.progress();
         tokio::select! {
             outcome = self.send_epoch(tracker, mirrors, pause) => outcome,
             never = brake::apply(tracker, &progress, limit) => match never {},
@@ -203,7 +206,8 @@ impl Primary {
         mirrors: &mut Mirrors,
         pause: Duration,
     ) -> Result<Outcome> {
-        let (qmp, began) = (&self.qmp, Instant::now());
+        let qmp = &self.qmp;
+        let began = Instant::now();
         let devices = self.devices.take()?;
         let pages = self.link.send_pages(tracker).await?;
         self.allowance = brake::allowance(pages.max(1), began.elapsed());

@@ -50,7 +50,8 @@ impl Hardware {
         if !can_pause(qmp).await? {
             return Err(Refused("it is not running; resume it".into()));
         }
-        let (hardware, network) = (Self::of(qmp, pid).await?, qmp.human("info network").await?);
+        let hardware = Self::of(qmp, pid).await?;
+        let network = qmp.human("info network").await?;
         let backends = network.split([',', '\r', '\n']).filter_map(|it| it.strip_prefix("type="));
         let mut kinds = hardware.devices.iter().map(|(_, kind)| &**kind).chain(backends);
         if let Some(kind) = kinds.find(|kind| UNSUPPORTED.iter().any(|part| kind.contains(part))) {
@@ -94,7 +95,8 @@ impl Hardware {
     }
 
     pub async fn track(&self, qmp: &Qmp, pidfd: OwnedFd) -> Result<Tracker> {
-        let (pid, blocks) = (self.pid, self.blocks.clone());
+        let pid = self.pid;
+        let blocks = self.blocks.clone();
         let process = pidfd.try_clone().map_err(cannot("open QEMU's process"))?;
         let (memory, layout) = blocking(move || {
             let blocks = layout::locate(pid, &blocks).map_err(cannot("find QEMU's RAM blocks"))?;

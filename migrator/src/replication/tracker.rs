@@ -75,8 +75,10 @@ impl Tracker {
         ledger.cut(0);
         let state =
             Mutex::new(State { ledger, failure: None, brake: None, last_braked: Instant::now() });
-        let (shared, owned) = (Arc::new(Shared { layout, memory, state }), Arc::new(faults));
-        let (served, faults) = (shared.clone(), Arc::downgrade(&owned));
+        let shared = Arc::new(Shared { layout, memory, state });
+        let owned = Arc::new(faults);
+        let served = shared.clone();
+        let faults = Arc::downgrade(&owned);
         let (ended, end) = io::pipe().map_err(cannot(TRACK))?;
         let thread = thread::Builder::new().name("faults".into());
         let thread = thread.spawn(move || served.serve(&owned, &ended)).map_err(cannot(TRACK))?;
@@ -107,7 +109,8 @@ impl Tracker {
     pub fn read(&self, into: &mut Vec<u8>) -> Result<Vec<Item>> {
         let pages: Vec<_> = self.state()?.ledger.owed().take(READ_BYTES / PAGE_SIZE).collect();
         pages.iter().for_each(|_| into.extend_from_slice(&[0; PAGE_SIZE]));
-        let (contents, mut at) = (into.as_chunks_mut().0, 0);
+        let contents = into.as_chunks_mut().0;
+        let mut at = 0;
         // No lock: a page that changes meanwhile was copied before.
         for run in runs(pages.iter().copied(), 0) {
             let part = contents[at..at + run.len()].as_flattened_mut();

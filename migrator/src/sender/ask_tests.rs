@@ -51,14 +51,16 @@ pub(super) async fn carry(
     // As over TLS.
     let near = (near.0, near.1.direct(true));
     let (at_target, memory) = receive(target, far);
-    let (flow, questions) = (Arc::<Flow>::default(), Arc::<Questions>::default());
+    let flow = Arc::<Flow>::default();
+    let questions = Arc::<Questions>::default();
     let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
     let (inputs, _inputs_queue) = mpsc::channel::<Heard>(SESSION_EVENTS);
     tokio::spawn(acks::run(near.0, flow.clone(), questions.clone(), orders.clone(), inputs));
     let claimant = Holder { host: target.own_host, session: SESSION };
     let claiming =
         Some(Claiming { rack: source.clone(), scope: Scope::Rack, crossing: CROSSING, claimant });
-    let (counters, reading) = (Arc::<Counters>::default(), Arc::<Reading>::default());
+    let counters = Arc::<Counters>::default();
+    let reading = Arc::<Reading>::default();
     let bytes = std::io::Cursor::new(stream);
     let pump = Pump::new(bytes, flow.clone(), claiming.clone(), counters.clone(), reading.clone());
     let (parsed, mut queue) = mpsc::channel(CLAIMED_BATCHES);

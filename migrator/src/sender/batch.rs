@@ -162,7 +162,8 @@ impl Batch {
         if let Some(effort) = packing.effort()
             && self.sent() > 0
         {
-            let (start, cpu) = (Instant::now(), CpuMoment::now());
+            let start = Instant::now();
+            let cpu = CpuMoment::now();
             compress(self.contents(buf), effort, &mut packed)?;
             self.packing = Some((start.elapsed(), cpu.elapsed()));
             if packing == Packing::Worthwhile(effort) && !is_worth_it(packed.len(), self.sent()) {

@@ -32,7 +32,8 @@ impl BatchBuilder {
         claim: Option<(Digest, Option<Holder>)>,
         base: Option<Base<'_>>,
     ) {
-        let (at, digest) = (at as u32, claim.map(|(digest, _)| digest));
+        let at = at as u32;
+        let digest = claim.map(|(digest, _)| digest);
         if let Some((digest, Some(holder))) = claim
             && self.batch.reference(id, at, (digest, holder))
         {

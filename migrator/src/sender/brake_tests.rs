@@ -18,7 +18,8 @@ const PASSES: usize = 2000;
 async fn passes(pages: u32) -> usize {
     let (mut qemu, socket) = tokio::io::duplex(SOCKET);
     let writing = tokio::spawn(async move {
-        let (mut bytes, mut writer) = (Vec::new(), StreamWriter::new());
+        let mut bytes = Vec::new();
+        let mut writer = StreamWriter::new();
         writer.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut bytes);
         writer.ram_start(&head(1 << 30), &mut bytes).unwrap();
         for pass in 0..PASSES {
@@ -45,7 +46,8 @@ async fn passes(pages: u32) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn small_passes_are_few_and_large_ones_are_not_held_up() {
-    let (small, large) = (passes(4).await, passes(500).await);
+    let small = passes(4).await;
+    let large = passes(500).await;
     assert!((20..400).contains(&small), "{small} passes of 4 pages");
     assert_eq!(large, PASSES, "passes of 500 pages");
 }
@@ -55,7 +57,8 @@ async fn small_passes_are_few_and_large_ones_are_not_held_up() {
 async fn until_read(pages: u32, reading: Arc<Reading>, change: fn(&Reading)) -> Duration {
     let (mut qemu, socket) = tokio::io::duplex(1 << 20);
     let mut pump = Pump::new(socket, Arc::default(), None, Arc::default(), reading.clone());
-    let (mut bytes, mut writer) = (Vec::new(), StreamWriter::new());
+    let mut bytes = Vec::new();
+    let mut writer = StreamWriter::new();
     writer.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut bytes);
     writer.ram_start(&head(1 << 30), &mut bytes).unwrap();
     writer.page(0, 0, &[7; PAGE_SIZE], &mut bytes).unwrap();

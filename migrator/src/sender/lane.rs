@@ -147,7 +147,8 @@ impl Posting {
         seq: u64,
         parts: &[&[u8]],
     ) -> Result<usize, ConnError> {
-        let (head, data) = (parts[0], &parts[1..]);
+        let head = parts[0];
+        let data = &parts[1..];
         let posted = self.is_open().then(|| Posted::of(self.next, data)).flatten();
         let Some(posted) = posted.filter(|posted| posted.bytes() >= WORTH_A_READ) else {
             return writer.send(Kind::Batch, parts).await;

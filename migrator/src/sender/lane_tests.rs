@@ -79,11 +79,13 @@ fn batch(seq: u64, bytes: usize) -> [Vec<u8>; 2] {
 async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (Seen, u64) {
     let ((_, writer), (mut reader, _open)) = connection().await;
     let (near, control) = connection().await;
-    let (ring, seen) = (Arc::new(Ring::new().unwrap()), Arc::<Mutex<Seen>>::default());
+    let ring = Arc::new(Ring::new().unwrap());
+    let seen = Arc::<Mutex<Seen>>::default();
     let device = Device { ring: ring.clone(), fault, seen: seen.clone() };
     let (set_up, coming) = oneshot::channel();
     set_up.send(far::Lane { ring: Some(Box::new(device)), control }).unwrap();
-    let (counters, flow) = (Arc::<Counters>::default(), Flow::default());
+    let counters = Arc::<Counters>::default();
+    let flow = Flow::default();
     let readable = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
     let lane = Lane { ring, control: near, readable };
     let (mut posting, serving) = lane.start(pace.clone(), counters.clone());
@@ -97,7 +99,8 @@ async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (S
         }
     };
     let target = async {
-        let (mut lane, mut payload) = (Awaited::Coming(coming), Vec::new());
+        let mut lane = Awaited::Coming(coming);
+        let mut payload = Vec::new();
         for seq in 0..BATCHES {
             if reader.next(&mut payload).await.unwrap() == Kind::Posted {
                 lane.complete(&mut payload).await.unwrap();
@@ -164,7 +167,8 @@ async fn a_source_without_a_lane_cannot_post() {
 /// places are in use.
 #[tokio::test]
 async fn a_source_that_waits_for_a_place_hears_of_it_behind_many_missing_contents() {
-    let (mut stream, mut qemu) = (Vec::new(), StreamWriter::new());
+    let mut stream = Vec::new();
+    let mut qemu = StreamWriter::new();
     qemu.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut stream);
     qemu.ram_start(&head(BYTES), &mut stream).unwrap();
     for number in 0..6 * PAGES {
@@ -226,7 +230,8 @@ async fn posted_data_stays_readable_when_the_connection_of_the_lane_is_lost() {
     let (mut posting, serving) = lane.start(Arc::default(), Arc::default());
     let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
     let mut writer = writer.around(|inner| Paced::new(inner, Arc::default(), Arc::default()));
-    let (flow, [head, data]) = (Flow::default(), batch(0, WORTH_A_READ));
+    let flow = Flow::default();
+    let [head, data] = batch(0, WORTH_A_READ);
     flow.sent(0, data.len(), (1, 0), None);
     posting.send(&mut writer, &flow, 0, &[&head, &data]).await.unwrap();
     drop(far);

@@ -109,7 +109,8 @@ impl Sender {
     ) -> (Self, mpsc::Sender<Parsed>) {
         let Route { rack, pace, claiming, compress, asks, similar, lane } = route;
         let (flow, counters, reading) = <(Arc<Flow>, Arc<Counters>, Arc<Reading>)>::default();
-        let (questions, mut helpers) = (Arc::<Questions>::default(), JoinSet::new());
+        let questions = Arc::<Questions>::default();
+        let mut helpers = JoinSet::new();
         let priority = Arc::new(Priority::new(rack.clone()));
         let (orders, orders_queue) = mpsc::channel(SESSION_EVENTS);
         let (pieces, mut queue) =
@@ -121,7 +122,8 @@ impl Sender {
             helpers.spawn(ask::run(questions, reading.clone(), queue, out, orders.clone()));
             queue = asked;
         }
-        let (counted, claims) = (counters.clone(), claiming.clone());
+        let counted = counters.clone();
+        let claims = claiming.clone();
         let mut emitter =
             Emitter::new(writer, pace.clone(), flow.clone(), counted, claims, compress)
                 .on(rack.cores.clone())
@@ -134,7 +136,8 @@ impl Sender {
             emitter = emitter.with_lane(posting);
         }
         let lane = serving.map(|serving| AbortOnDropHandle::new(tokio::spawn(serving)));
-        let (waiting, counted) = (flow.clone(), counters.clone());
+        let waiting = flow.clone();
+        let counted = counters.clone();
         let emitter = AbortOnDropHandle::new(tokio::spawn(async move {
             if let Err(error) = timed(&counted.output_task, emitter.run(queue, orders_queue)).await
             {
@@ -151,7 +154,8 @@ impl Sender {
 
     /// Makes pieces of a migration stream.
     pub fn pump<R: AsyncRead + Unpin>(&self, stream: R) -> Pump<R> {
-        let (flow, claiming) = (self.flow.clone(), self.claiming.clone());
+        let flow = self.flow.clone();
+        let claiming = self.claiming.clone();
         Pump::new(stream, flow, claiming, self.counters.clone(), self.reading.clone())
     }
 

@@ -75,7 +75,8 @@ impl Recorder {
     /// Takes a piece of the stream in its order. `digests` are those of its `Page` items, or empty.
     pub fn record(&self, buf: &PageBuf, items: &[Item], digests: &[Digest]) {
         let mut sent = self.sent();
-        let (mut digests, mut interval) = (digests.iter().copied(), 0);
+        let mut digests = digests.iter().copied();
+        let mut interval = 0;
         for item in items {
             match item {
                 Item::RamStart { head, .. } => *sent = self.blocks(&buf.bytes()[head.clone()]),
@@ -157,7 +158,8 @@ impl Recorder {
     ) -> Result<[u8; 32], MemoryError> {
         let blocks = self.main_memory(memory)?;
         let sent = self.sent();
-        let (has_discarded, has_cleared) = (AtomicBool::new(false), AtomicBool::new(false));
+        let has_discarded = AtomicBool::new(false);
+        let has_cleared = AtomicBool::new(false);
         let digest = |free_pages| {
             memory.digest_by_page(&blocks, &self.hasher, |block, first, digests| {
                 let Some(sent) = sent.get(block) else { return };
@@ -210,7 +212,9 @@ impl Recorder {
             (0_u64..).zip(&block.last).filter(|(_, last)| last.is_some_and(|d| d != self.zero));
         let step = filled.clone().count().div_ceil(SAMPLED_PAGES).max(1);
         let sample: Vec<_> = filled.step_by(step).collect();
-        let (mut best, mut most, mut content) = (None, 0, [0; PAGE_SIZE]);
+        let mut best = None;
+        let mut most = 0;
+        let mut content = [0; PAGE_SIZE];
         for pages in mappings {
             let mut equal = 0;
             for (page, last) in &sample {
@@ -229,7 +233,8 @@ impl Recorder {
     /// hashing the memory.
     pub fn unsent(&self, memory: &GuestMemory) -> Result<Unsent, MemoryError> {
         let blocks = self.main_memory(memory)?;
-        let (mut unsent, mut number) = (Unsent::default(), 0);
+        let mut unsent = Unsent::default();
+        let mut number = 0;
         let mut bytes = vec![0; BATCH_PAGES * PAGE_SIZE];
         let mut digests = Vec::with_capacity(BATCH_PAGES);
         let sent = self.sent();

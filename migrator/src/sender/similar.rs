@@ -93,7 +93,8 @@ impl Similar {
     /// For a VM on its way to `host`.
     pub fn new(vm: &Departing, host: u32) -> Self {
         let copies = vm.copies.clone();
-        let (rack, vm) = (vm.rack.clone(), vm.vm);
+        let rack = vm.rack.clone();
+        let vm = vm.vm;
         Self { rack, vm, host, copies, contents: Vec::new(), digests: Vec::new() }
     }
 
@@ -111,7 +112,9 @@ impl Similar {
             Item::Page { block, page, at } => Some((*block, *page, *at)),
             _ => None,
         });
-        let (mut numbers, mut features, mut sent) = (Vec::new(), Vec::new(), Vec::new());
+        let mut numbers = Vec::new();
+        let mut features = Vec::new();
+        let mut sent = Vec::new();
         let is_copied = self.copies.is_some();
         let is_ram = |block| ram.map_or(is_copied && block != SEED_BLOCK, |ram| ram == block);
         for (number, ((block, page, at), digest)) in pages.zip(digests).enumerate() {

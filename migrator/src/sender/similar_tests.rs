@@ -59,7 +59,8 @@ impl Before {
 
     /// The next VM moves, whose pages are these. They arrive whole.
     async fn followed_by(&self, pages: &[[u8; PAGE_SIZE]]) -> Totals {
-        let (mut bytes, mut writer) = (Vec::new(), StreamWriter::new());
+        let mut bytes = Vec::new();
+        let mut writer = StreamWriter::new();
         writer.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut bytes);
         writer.ram_start(&head(BYTES), &mut bytes).unwrap();
         for (number, content) in pages.iter().enumerate() {

@@ -31,7 +31,8 @@ pub(super) fn page(number: u32) -> [u8; PAGE_SIZE] {
 }
 
 pub(crate) fn stream(pages: u32) -> Vec<u8> {
-    let (mut out, mut writer) = (Vec::new(), StreamWriter::new());
+    let mut out = Vec::new();
+    let mut writer = StreamWriter::new();
     writer.forward(b"QEVM\0\0\0\x03\x07\0\0\0\x03q35", true, &mut out);
     writer.ram_start(&head(BYTES), &mut out).unwrap();
     for number in 0..pages {
@@ -81,7 +82,8 @@ pub(super) fn receive(rack: &Arc<Rack>, framed: Framed) -> (JoinHandle<()>, Arc<
 /// The whole memory by references to a silent holder, then its end. How long the end took from the
 /// moment at which the VM stopped, which is never if `stops` is false.
 async fn end_of_memory(stops: bool) -> Duration {
-    let (source, target) = (rack(11), rack(1));
+    let source = rack(11);
+    let target = rack(1);
     let _holder = silent::of(&target).await;
     let pages: Vec<_> = (0..PAGES).map(page).collect();
     let digests: Vec<Digest> = pages.iter().map(|page| source.hasher.digest(page)).collect();
@@ -103,7 +105,8 @@ async fn end_of_memory(stops: bool) -> Duration {
     let mut pump =
         Pump::new(&stream[..], flow.clone(), claiming.clone(), counters, reading.clone());
     let counters = Arc::<Counters>::default();
-    let (pace, of_emitter) = (Arc::default(), counters.clone());
+    let pace = Arc::default();
+    let of_emitter = counters.clone();
     let mut emitter = Emitter::new(near.1, pace, flow.clone(), of_emitter, claiming, Compress::Off)
         .reading(reading.clone(), Arc::new(Priority::new(rack(11))));
     let mut pieces = Vec::new();
@@ -146,7 +149,9 @@ async fn a_stopped_vm_waits_for_no_holder_and_no_shard() {
 /// QEMU's device state follows the end of memory in pieces; nothing says which of them is the last.
 #[tokio::test(start_paused = true)]
 async fn others_hold_back_until_nothing_follows_the_end_of_memory() {
-    let (rack, flow, reading) = (rack(11), Arc::<Flow>::default(), Arc::<Reading>::default());
+    let rack = rack(11);
+    let flow = Arc::<Flow>::default();
+    let reading = Arc::<Reading>::default();
     let priority = Arc::new(Priority::new(rack.clone()));
     let mut other = Priority::new(rack).yielding();
     let (near, _far) = connection().await;

@@ -24,7 +24,8 @@ pub(super) async fn dial(
     rack: &Rack,
     has_memory: bool,
 ) -> Result<((conn::Framed, Marks), Greeting), conn::ConnError> {
-    let (options, tls) = (&spec.options, rack.tls.as_ref());
+    let options = &spec.options;
+    let tls = rack.tls.as_ref();
     let similar = options.dedup != Dedup::Off && options.compress != Compress::Off && has_memory;
     let asks = options.dedup == Dedup::Rack && rack.present.ceiling() > 0;
     let mut greeting = Greeting { asks, similar };
@@ -39,7 +40,8 @@ pub(super) async fn dial(
             similar,
         };
         let hello = Hello { host_id: rack.own_host, role };
-        let (addr, name) = (&spec.target_addr, &spec.target_name);
+        let addr = &spec.target_addr;
+        let name = &spec.target_name;
         match conn::dial_marked(addr, name, &hello, tls, spec.dscp).await {
             // An older agent hangs up on a greeting that it does not know. Similar pages are the
             // newest.

@@ -401,7 +401,9 @@ impl Session {
             blackout: self.blackout,
             digest: self.digest,
         };
-        let (outcome, blackout, stop) = (&report.outcome, report.blackout, &self.stop_parts);
+        let outcome = &report.outcome;
+        let blackout = report.blackout;
+        let stop = &self.stop_parts;
         info!(id = %self.spec.migration_id, ?outcome, ?blackout, %stop, "session over");
         (report, self.senders.main)
     }

@@ -36,7 +36,8 @@ async fn ends_within(limit: Duration, main: &mut mpsc::Receiver<Parsed>) -> bool
 #[tokio::test]
 async fn memory_ends_only_when_the_last_page_of_a_pipeline_is_placed() {
     for breaks in [false, true] {
-        let ((near, _far), (heard, _heard)) = (connection().await, mpsc::channel::<Heard>(8));
+        let (near, _far) = connection().await;
+        let (heard, _heard) = mpsc::channel::<Heard>(8);
         let route = Route {
             rack: rack(11),
             pace: Arc::default(),
@@ -48,7 +49,8 @@ async fn memory_ends_only_when_the_last_page_of_a_pipeline_is_placed() {
         };
         let (sender, _queue) = Sender::start(near, route, heard);
         let (mut qemu, agent) = UnixStream::pair().unwrap();
-        let (mut pumps, (out, mut pieces)) = (Pumps::default(), mpsc::channel(8));
+        let mut pumps = Pumps::default();
+        let (out, mut pieces) = mpsc::channel(8);
         pumps.add(Channel::keep(agent).unwrap(), &sender, out, None);
         // Two sections, so two barriers.
         let bytes = std::io::Cursor::new(stream(0));

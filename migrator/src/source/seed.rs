@@ -46,11 +46,13 @@ impl fmt::Debug for Seed {
 impl Session {
     /// Seeds the target if it is known which memory is the guest's; [`Input::Begin`] follows.
     pub(super) fn seed(&mut self, Seed(then): Seed) {
-        let (flow, counters) = (self.senders.main.flow.clone(), self.senders.main.counters.clone());
+        let flow = self.senders.main.flow.clone();
+        let counters = self.senders.main.counters.clone();
         let feeder = self.senders.main.feeder();
         let reports = Reports::new(counters, self.notices.clone());
         let memory = self.parts.memory.clone().filter(|memory| memory.is_one_block());
-        let (parts, inputs) = (memory.zip(self.senders.queue.clone()), self.inputs.clone());
+        let parts = memory.zip(self.senders.queue.clone());
+        let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             let seeded = async {
                 if let Some((memory, out)) = parts {
@@ -73,7 +75,9 @@ async fn send(
     (out, flow): (&mpsc::Sender<Parsed>, &Flow),
     mut reports: Reports,
 ) -> Result<(), String> {
-    let (pages, mut next, mut sent) = (memory.bytes() / PAGE_SIZE as u64, 0, 0);
+    let pages = memory.bytes() / PAGE_SIZE as u64;
+    let mut next = 0;
+    let mut sent = 0;
     while next < pages {
         let piece = feeder.piece(|buffer| read(memory, &mut next, buffer)).await;
         let piece = piece.map_err(|error| format!("cannot read guest memory: {error}"))?;

@@ -37,7 +37,8 @@ impl Senders {
         ((framed, marks), Greeting { asks, similar }): ((Framed, Marks), Greeting),
         inputs: mpsc::Sender<Input>,
     ) -> Self {
-        let (rack, crossing) = (&parts.rack, spec.crossing);
+        let rack = &parts.rack;
+        let crossing = spec.crossing;
         let claimant = Holder { host: spec.target_host, session: spec.session };
         let claiming = |scope| Claiming { rack: rack.clone(), scope, crossing, claimant };
         let departing = parts.memory.clone().filter(|_| similar).and_then(|memory| {
@@ -55,7 +56,8 @@ impl Senders {
             lane,
         };
         let (main, queue) = Sender::start(framed, route(parts.lane.take()), inputs.clone());
-        let ((tell, mut heard), mut marks) = (mpsc::channel(SESSION_EVENTS), vec![marks]);
+        let (tell, mut heard) = mpsc::channel(SESSION_EVENTS);
+        let mut marks = vec![marks];
         let started = parts.pipelines.drain(..).map(|pipeline| {
             marks.push(pipeline.marks);
             Sender::start(pipeline.framed, route(pipeline.lane), tell.clone())
@@ -71,7 +73,8 @@ impl Senders {
             sleep(READER_FIRST).await;
             let _ = inputs.send(Input::PipelineLost(why)).await;
         });
-        let (queue, _losses) = (Some(queue), AbortOnDropHandle::new(losses));
+        let queue = Some(queue);
+        let _losses = AbortOnDropHandle::new(losses);
         Self { main, pipelines, queue, pipeline_queues, departing, marks, _losses }
     }
 

@@ -64,7 +64,8 @@ impl Session {
     }
 
     fn limit_raised(&mut self) {
-        let (limit_ms, forecast_ms) = (self.stop.limit_ms(), self.stop.forecast_ms());
+        let limit_ms = self.stop.limit_ms();
+        let forecast_ms = self.stop.forecast_ms();
         info!(id = %self.spec.migration_id, limit_ms, forecast_ms, "longer stop");
         self.let_qemu_know();
         if self.spec.options.disruption != Disruption::None {
@@ -77,7 +78,8 @@ impl Session {
     /// nothing.
     pub(super) fn let_qemu_know(&mut self) {
         if self.valve_open {
-            let (vm, left) = (self.parts.vm.clone(), self.last_left());
+            let vm = self.parts.vm.clone();
+            let left = self.last_left();
             self.tasks.spawn(async move {
                 let _ = vm.allow_stop(left).await;
             });

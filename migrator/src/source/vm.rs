@@ -29,7 +29,8 @@ impl Session {
 
     /// Tells the machine when the VM is stopped.
     pub(super) fn watch_stops(&mut self) {
-        let (inputs, stays_stopped) = (self.inputs.clone(), self.stays_stopped.clone());
+        let inputs = self.inputs.clone();
+        let stays_stopped = self.stays_stopped.clone();
         let mut stops = self.parts.vm.stops();
         self.tasks.spawn(async move {
             while let Some(stop) = stops.next().await {
@@ -58,12 +59,14 @@ impl Session {
         let Some(out) = self.senders.queue.take() else { return Ok(()) };
         let pump = self.senders.main.pump(read).recording(self.recording.clone());
         let pump = if channels.is_empty() { pump } else { pump.with_channels() };
-        let (mut pumps, counters) = (Pumps::default(), self.senders.main.counters.clone());
+        let mut pumps = Pumps::default();
+        let counters = self.senders.main.counters.clone();
         let pipelines = self.senders.pipelines.iter().zip(self.senders.pipeline_queues.drain(..));
         for (channel, (sender, out)) in channels.into_iter().zip(pipelines) {
             pumps.add(channel, sender, out, self.recording.clone());
         }
-        let (inputs, asked) = (self.inputs.clone(), vm.clone());
+        let inputs = self.inputs.clone();
+        let asked = vm.clone();
         let stays_stopped = self.stays_stopped.clone();
         self.pump = Some(self.tasks.spawn(async move {
             let carried = stream::carry(pump, out, &mut pumps, !is_stopped);
@@ -94,7 +97,8 @@ impl Session {
     /// Hashes the memory of this side.
     pub(super) fn hash_memory(&mut self) {
         let rack = self.parts.rack.clone();
-        let (by_page, free_pages) = (self.verifies_by_page, self.spec.free_pages);
+        let by_page = self.verifies_by_page;
+        let free_pages = self.spec.free_pages;
         self.look_at_memory(move |memory, recorder| {
             Ok(Event::Hashed(match by_page {
                 true => recorder.expected(memory, free_pages)?,
@@ -132,7 +136,8 @@ impl Session {
     /// Waits for the word that everything is sent and the VM stopped for good, for as long as it
     /// takes.
     pub(super) fn await_postmigrate(&mut self) {
-        let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
+        let vm = self.parts.vm.clone();
+        let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             let event = match vm.moved_out().await {
                 Ok(()) => Event::Postmigrate,
@@ -149,7 +154,8 @@ impl Session {
         }
         self.senders.queue = None;
         self.return_path = None;
-        let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
+        let vm = self.parts.vm.clone();
+        let inputs = self.inputs.clone();
         let stays_stopped = self.stays_stopped.clone();
         self.tasks.spawn(async move {
             if let Err(why) = vm.stays(&stays_stopped).await {

@@ -208,7 +208,8 @@ impl Session {
     async fn connect_qemu(&mut self) -> std::io::Result<()> {
         let (read, write) = self.parts.vm.connect().await?.into_split();
         self.receiver.applier.qemu = Some(write);
-        let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
+        let vm = self.parts.vm.clone();
+        let inputs = self.inputs.clone();
         self.tasks.spawn(vm::return_path(read, vm, self.spec.has_devices, inputs));
         Ok(())
     }
@@ -292,7 +293,8 @@ impl Session {
 
     fn hash_memory(&mut self) {
         let main = self.receiver.applier.placer.main_memory();
-        let (rack, inputs) = (self.parts.rack.clone(), self.inputs.clone());
+        let rack = self.parts.rack.clone();
+        let inputs = self.inputs.clone();
         let by_page = self.verifies_by_page;
         self.tasks.spawn(async move {
             let hash = move || {
@@ -325,7 +327,8 @@ impl Session {
     }
 
     fn resume(&mut self) {
-        let (vm, inputs) = (self.parts.vm.clone(), self.inputs.clone());
+        let vm = self.parts.vm.clone();
+        let inputs = self.inputs.clone();
         tokio::spawn(async move {
             let event = match vm.finish().await {
                 Ok(()) => Event::Resumed,

@@ -34,7 +34,8 @@ pub async fn return_path(
     inputs: mpsc::Sender<Input>,
 ) {
     let mut path = ReturnPath::new();
-    let (mut bytes, mut events) = (vec![0; 64 << 10], Vec::new());
+    let mut bytes = vec![0; 64 << 10];
+    let mut events = Vec::new();
     let mut hung = pin!(vm.hangs());
     loop {
         let read = tokio::select! {

@@ -44,7 +44,9 @@ pub fn card(value: &str, label: &str, meter: Option<f64>, note: &str) -> String 
 
 /// The share of moved VMs over so many seconds; see [`Line::progress`].
 pub fn progress(lines: Vec<Line>, seconds: f64, mark: Option<(f64, &str)>) -> String {
-    let (x, y, mark) = (Axis::time(seconds), Axis::share(), mark.filter(|(at, _)| *at <= seconds));
+    let x = Axis::time(seconds);
+    let y = Axis::share();
+    let mark = mark.filter(|(at, _)| *at <= seconds);
     Chart { title: "moved VMs over time", x, y, mark, lines }.svg()
 }
 

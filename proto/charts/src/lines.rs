@@ -38,9 +38,11 @@ impl Line {
     /// The share of `all` VMs that have moved, up to `end`. The moments are sorted.
     pub fn progress(name: &str, series: u8, moments: &[f64], all: usize, end: f64) -> Self {
         let within = &moments[..moments.partition_point(|at| *at <= end)];
-        let (mut points, mut share) = (vec![(0.0, 0.0)], 0.0);
+        let mut points = vec![(0.0, 0.0)];
+        let mut share = 0.0;
         for some in within.chunks(within.len().div_ceil(POINTS).max(1)) {
-            let (at, before) = (some[some.len() - 1], share);
+            let at = some[some.len() - 1];
+            let before = share;
             share += some.len() as f64 / all as f64;
             points.extend([(at, before), (at, share)]);
         }
@@ -73,7 +75,8 @@ impl Chart<'_> {
         for (number, name) in COLOURS.iter().enumerate() {
             drawn = drawn.replace(&format!("\"#00000{number}\""), &format!("\"var(--{name})\""));
         }
-        let (inside, title) = (drawn.split_once('>').unwrap_or_default().1, escape(self.title));
+        let inside = drawn.split_once('>').unwrap_or_default().1;
+        let title = escape(self.title);
         format!(
             "<svg viewBox=\"0 0 {} {}\" role=\"img\" aria-label=\"{title}\">{inside}",
             SIZE.0, SIZE.1
@@ -127,7 +130,8 @@ impl Chart<'_> {
             );
         }
         names.sort_by_key(|(at, ..)| at.1);
-        let (mut free, bottom) = (0, chart.backend_coord(&(0, 0)).1);
+        let mut free = 0;
+        let bottom = chart.backend_coord(&(0, 0)).1;
         for (below, ((right, height), colour, name)) in (0..names.len() as i32).rev().zip(names) {
             let height = height.min(bottom - below * NAMES.1);
             let style = font(colour).pos(Pos::new(HPos::Left, VPos::Center));

@@ -188,7 +188,8 @@ impl Ended {
 /// Waits for the end of the program, not of what it leaves running with the same output.
 async fn end(child: &mut Child, said: &PipeReader, last: &mut Vec<u8>) -> io::Result<ExitStatus> {
     let mut said = Receiver::from_owned_fd(said.try_clone()?.into())?;
-    let (mut buffer, mut open) = ([0; 4096], true);
+    let mut buffer = [0; 4096];
+    let mut open = true;
     let status = loop {
         tokio::select! {
             biased;

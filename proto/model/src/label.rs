@@ -26,7 +26,8 @@ fn term(text: &str) -> Option<Term<'_>> {
         },
         None => text.trim().strip_prefix('!').map_or((text, None, false), |key| (key, None, true)),
     };
-    let (key, value) = (key.trim(), value.map(str::trim));
+    let key = key.trim();
+    let value = value.map(str::trim);
     let is_odd = key.is_empty()
         || key.contains(|c: char| c.is_whitespace() || "!()".contains(c))
         || value.is_some_and(|value| value.contains('='));
@@ -135,7 +136,8 @@ fn meant_by_key(typed: &str, known: &Known<'_>) -> Option<String> {
 /// Whether a word differs from a known one only in its spelling or length, or by one keystroke. Members of a
 /// series, such as `db1` and `db2` or `zone-a` and `zone-b`, are different things.
 fn is_slip(typed: &str, known: &str) -> bool {
-    let (ours, theirs) = (folded(typed), folded(known));
+    let ours = folded(typed);
+    let theirs = folded(known);
     if ours.is_empty() || theirs.is_empty() {
         return false;
     }

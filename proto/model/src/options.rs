@@ -163,7 +163,8 @@ impl From<MoveOptions> for AskedOptions {
     /// Nothing is left open.
     fn from(options: MoveOptions) -> Self {
         let MoveOptions { dedup, compress, max_downtime_ms, verify, disruption } = options;
-        let (max_downtime_ms, disruption) = (Some(max_downtime_ms), Some(disruption));
+        let max_downtime_ms = Some(max_downtime_ms);
+        let disruption = Some(disruption);
         Self { dedup, compress, max_downtime_ms, verify, disruption }
     }
 }

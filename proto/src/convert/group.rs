@@ -62,6 +62,7 @@ pub(super) fn report(report: v1::GuestReport) -> Result<(VmName, GuestReport), I
             StepState::Failed { why: readable(why.replace('\n', " "), REASON_LIMIT) }
         }
     };
-    let (suspension, step) = (report.suspension, word(report.step).ok_or(Invalid("step"))?);
+    let suspension = report.suspension;
+    let step = word(report.step).ok_or(Invalid("step"))?;
     Ok((VmName::new(name(report.vm, "vm")?), GuestReport { suspension, step, state }))
 }

@@ -54,7 +54,8 @@ impl From<Order> for Message {
                 Self::SwitchoverGrant(v1::SwitchoverGrant { migration_id: id.to_string() })
             }
             Order::ReleaseSource { migration, generation, resume } => {
-                let (migration_id, generation) = (migration.to_string(), generation.0);
+                let migration_id = migration.to_string();
+                let generation = generation.0;
                 Self::ReleaseSource(v1::ReleaseSource { migration_id, generation, resume })
             }
             Order::Carriers(all) => {

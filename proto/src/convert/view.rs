@@ -428,7 +428,8 @@ impl From<v1::VmMemory> for view::VmMemory {
 impl From<v1::VmSpecs> for view::VmSpecs {
     fn from(specs: v1::VmSpecs) -> Self {
         let v1::VmSpecs { registered_toml, reported_toml } = specs;
-        let (registered_toml, reported_toml) = (text(registered_toml), text(reported_toml));
+        let registered_toml = text(registered_toml);
+        let reported_toml = text(reported_toml);
         let differ = reported_toml.is_some() && reported_toml != registered_toml;
         Self { registered_toml, reported_toml, differ }
     }

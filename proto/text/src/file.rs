@@ -27,7 +27,8 @@ pub enum NotText {
 
 /// Reads a text file of at most `limit` bytes; see [`decode`].
 pub fn read(path: &Path, limit: u64) -> io::Result<String> {
-    let (file, mut bytes) = (File::open(path)?, Vec::new());
+    let file = File::open(path)?;
+    let mut bytes = Vec::new();
     let about = file.metadata()?;
     if about.is_file() && about.len() > limit {
         return Err(io::Error::new(ErrorKind::InvalidData, NotText::TooLarge(limit)));

@@ -109,10 +109,12 @@ fn range(text: &str) -> Result<Option<Range<'_>>, String> {
     if before.len() + after.len() > AROUND_LIMIT {
         return Err(format!("a name is longer than {AROUND_LIMIT} bytes"));
     }
-    let (mut parts, mut count) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut count = 0;
     for part in inside.split(',').map(str::trim) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (from, to) = (number(first)?, number(last)?);
+        let from = number(first)?;
+        let to = number(last)?;
         if from > to {
             return Err(format!("the range {part} runs backwards"));
         }

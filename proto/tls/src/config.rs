@@ -51,9 +51,11 @@ impl Loaded {
     /// Connections still check the peer's certificate against the clock.
     pub fn read(dir: &Path, roles: &[Role], trust: &Trust) -> Result<Self, FileError> {
         let contents = Contents::read(dir)?;
-        let (now, begins) = (UnixTime::now(), begins(&contents.parse(dir, roles)?.chain));
+        let now = UnixTime::now();
+        let begins = begins(&contents.parse(dir, roles)?.chain);
         if now < begins {
-            let (dir, seconds) = (dir.display(), begins.as_secs() - now.as_secs());
+            let dir = dir.display();
+            let seconds = begins.as_secs() - now.as_secs();
             tracing::warn!(%dir, seconds, "the certificate is not valid yet: is the clock behind?");
         }
         Self::new(dir, roles, contents, trust, now.max(begins))

@@ -131,7 +131,9 @@ pub fn incoming(
                 accepted = admission.accept(&listener) => accepted,
                 () = known.closed() => return,
             };
-            let (tls, known, joining) = (tls.clone(), known.clone(), joining.clone());
+            let tls = tls.clone();
+            let known = known.clone();
+            let joining = joining.clone();
             tokio::spawn(async move {
                 // A receiver that was dropped takes nothing; the connection is closed.
                 if let Some((newcomer, connection)) = shake_hands(stream, from, tls, ticket).await {

@@ -158,7 +158,8 @@ impl Tls {
     pub fn open(dir: &Path, roles: &[Role]) -> Result<Self, FileError> {
         let trust = Trust::default();
         let loaded = RwLock::new(Arc::new(Loaded::read(dir, roles, &trust)?));
-        let (dir, roles) = (dir.to_owned(), roles.to_owned());
+        let dir = dir.to_owned();
+        let roles = roles.to_owned();
         Ok(Self { inner: Arc::new(Inner { dir, roles, trust, loaded }) })
     }
 

@@ -87,7 +87,9 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Self, NotAToken> {
         let mut parts = text.trim().split('.');
-        let (version, secret, authority) = (parts.next(), parts.next(), parts.next());
+        let version = parts.next();
+        let secret = parts.next();
+        let authority = parts.next();
         if version != Some(VERSION) || parts.next().is_some() {
             return Err(NotAToken);
         }

@@ -195,7 +195,8 @@ impl Act {
                 VmState::MovedOut | VmState::Paused | VmState::Running,
             ) => vec![Step::Cont, Step::Write(Writing::Owned(generation))],
             (what, _, state) => {
-                let (vm, what) = (vm.name.clone(), what.clone());
+                let vm = vm.name.clone();
+                let what = what.clone();
                 return Err(Refusal::WrongState { vm, state, what });
             }
         };

@@ -145,7 +145,8 @@ impl Core {
             }
             Order::CommitDecision { migration, refusal, .. } => {
                 self.stream.answered(migration);
-                let (granted, reason) = (refusal.is_none(), refusal.unwrap_or_default());
+                let granted = refusal.is_none();
+                let reason = refusal.unwrap_or_default();
                 self.tell_source(migration, SourceCommand::Decision { granted, reason }, out);
             }
             Order::Cancel(migration, why) => {
@@ -216,7 +217,8 @@ impl Core {
     }
 
     fn start(&mut self, order: StartSource, out: &mut Vec<Effect>) {
-        let (migration, generation) = (order.migration, order.generation.0);
+        let migration = order.migration;
+        let generation = order.generation.0;
         let vm = order.vm.to_string();
         if !self.sources.start(order) {
             return;

@@ -69,7 +69,8 @@ impl Sources {
     pub(crate) fn start(&mut self, start: StartSource) -> bool {
         let fresh = !self.0.contains_key(&start.migration);
         if fresh {
-            let (migration, generation) = (start.migration, start.generation);
+            let migration = start.migration;
+            let generation = start.generation;
             let state = State::Marking { start, cancelled: None, forced: false };
             self.0.insert(migration, Source { generation, state });
         }

@@ -49,14 +49,16 @@ impl LocalRole {
     /// Of a VM that belongs here and takes part in no migration.
     #[must_use]
     pub const fn owned(generation: u64) -> Self {
-        let (about_to_run, destroyed) = (false, false);
+        let about_to_run = false;
+        let destroyed = false;
         Self { role: Role::Run, generation, mark: None, about_to_run, destroyed }
     }
 
     /// Of a VM that arrives.
     #[must_use]
     pub fn incoming(mark: Mark) -> Self {
-        let (about_to_run, destroyed) = (false, false);
+        let about_to_run = false;
+        let destroyed = false;
         Self { role: Role::Incoming, generation: 0, mark: Some(mark), about_to_run, destroyed }
     }
 

@@ -74,7 +74,8 @@ pub fn listen(path: &Path, events: SyncSender<Event>) -> io::Result<()> {
 
 impl Application {
     fn join(stream: UnixStream) -> Result<Self, &'static str> {
-        let (stream, posture) = (BufReader::new(stream), Posture::Working);
+        let stream = BufReader::new(stream);
+        let posture = Posture::Working;
         let mut new = Self {
             name: String::new(),
             stream,

@@ -68,7 +68,8 @@ impl Caller {
                 format!("{held}, but no application is connected, and {folder} has no hook")
             })?;
         }
-        let (mut addresses, mut reasons) = (Addresses::default(), Vec::new());
+        let mut addresses = Addresses::default();
+        let mut reasons = Vec::new();
         for (name, answer) in answers {
             match answer {
                 Ok(address) => addresses.add(&name, address),

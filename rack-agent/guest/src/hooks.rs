@@ -100,7 +100,8 @@ fn start(program: &Path, name: &str, call: &GuestOrder) -> io::Result<(Child, [O
     let mut table = File::from(memfd_create("rackferry-table", MemfdFlags::CLOEXEC)?);
     table.write_all(addresses::lines_for(name, &call.table).as_bytes())?;
     table.rewind()?;
-    let ((out, stdout), (errors, stderr)) = (pipe()?, pipe()?);
+    let (out, stdout) = pipe()?;
+    let (errors, stderr) = pipe()?;
     let outputs = [Output::of(out)?, Output::of(errors)?];
     let child = Command::new(program)
         .arg(call.step.to_string())

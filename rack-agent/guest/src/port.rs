@@ -52,7 +52,8 @@ impl Reports {
         loop {
             let waited = self.changed.wait_while(self.outgoing(), |out| out.report.is_none());
             let mut outgoing = waited.unwrap_or_else(PoisonError::into_inner);
-            let (port, report) = (outgoing.port.clone(), outgoing.report.take());
+            let port = outgoing.port.clone();
+            let report = outgoing.report.take();
             drop(outgoing);
             if let (Some(port), Ok(line)) = (port, serde_json::to_string(&report)) {
                 let _ = (&*port).write_all((line + "\n").as_bytes());
@@ -64,10 +65,12 @@ impl Reports {
 /// Starts the threads of the port: this one, or else the one of [`GROUP_PORT`].
 pub fn serve(path: Option<PathBuf>, events: SyncSender<Event>) -> Arc<Reports> {
     let reports = Arc::new(Reports::default());
-    let (writer, reader) = (Arc::clone(&reports), Arc::clone(&reports));
+    let writer = Arc::clone(&reports);
+    let reader = Arc::clone(&reports);
     spawn(move || writer.write());
     spawn(move || {
-        let (mut heard, mut complaint) = (Instant::now(), String::new());
+        let mut heard = Instant::now();
+        let mut complaint = String::new();
         loop {
             let read = open(path.as_deref()).and_then(|(port, is_device)| {
                 let port = Arc::new(port);

@@ -395,7 +395,9 @@ fn obstacles(domain: &Domain, xml: &str) -> Vec<Obstacle> {
 /// libvirt keeps one element in `<metadata>` for each program, by its namespace.
 fn namespaces_of_metadata(xml: &str) -> Vec<String> {
     let mut reader = NsReader::from_str(xml);
-    let (mut depth, mut is_inside, mut found) = (0_usize, false, Vec::new());
+    let mut depth = 0_usize;
+    let mut is_inside = false;
+    let mut found = Vec::new();
     loop {
         let (namespace, tag, is_open) = match reader.read_resolved_event() {
             Ok((namespace, Event::Start(tag))) => (namespace, tag, true),
@@ -431,7 +433,8 @@ pub fn port_socket(xml: &str, port: &str) -> Option<PathBuf> {
 pub fn labels(xml: &str) -> Vec<String> {
     let mut reader = NsReader::from_str(xml);
     // How many open elements are Rackferry's, or inside it.
-    let (mut inside, mut text) = (0_usize, String::new());
+    let mut inside = 0_usize;
+    let mut text = String::new();
     loop {
         match reader.read_resolved_event() {
             Ok((namespace, Event::Start(_))) => {

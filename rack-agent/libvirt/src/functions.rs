@@ -51,7 +51,9 @@ struct Source {
 
 /// The elements at a path below the root, each as it is written.
 fn elements<'a>(xml: &'a str, path: &[&str]) -> Vec<&'a str> {
-    let (mut reader, mut open, mut found) = (Reader::from_str(xml), Vec::new(), Vec::new());
+    let mut reader = Reader::from_str(xml);
+    let mut open = Vec::new();
+    let mut found = Vec::new();
     loop {
         let at = reader.buffer_position() as usize;
         match reader.read_event() {
@@ -69,7 +71,9 @@ fn elements<'a>(xml: &'a str, path: &[&str]) -> Vec<&'a str> {
 
 fn interface(xml: &str, is_attached: bool) -> Option<Interface> {
     let Element { kind, mac, source } = quick_xml::de::from_str(xml).ok()?;
-    let (mac, network, is_noted) = (mac.address, source.network, !is_attached);
+    let mac = mac.address;
+    let network = source.network;
+    let is_noted = !is_attached;
     (kind == "network" && xml.starts_with("<interface ")).then(|| Interface {
         mac,
         network,
@@ -85,7 +89,8 @@ fn interface(xml: &str, is_attached: bool) -> Option<Interface> {
 pub fn interfaces(xml: &str) -> Vec<Interface> {
     let attached = elements(xml, &["devices", "interface"]).into_iter();
     let mut all: Vec<Interface> = attached.filter_map(|xml| interface(xml, true)).collect();
-    let (note, entry) = (format!("{NOTE_PREFIX}:all"), format!("{NOTE_PREFIX}:one"));
+    let note = format!("{NOTE_PREFIX}:all");
+    let entry = format!("{NOTE_PREFIX}:one");
     let noted = elements(xml, &["metadata", &note, &entry]).into_iter();
     let noted = noted.filter_map(|entry| quick_xml::de::from_str::<String>(entry).ok());
     for noted in noted.filter_map(|xml| interface(&xml, false)) {

@@ -92,9 +92,12 @@ impl Element<'_> {
 impl Needs {
     /// Reads the XML of a domain as libvirt writes it.
     pub fn read(xml: &str) -> Result<Self, Error> {
-        let (mut needs, mut reader) = (Self::default(), Reader::from_str(xml));
-        let (mut path, mut device) = (String::new(), String::new());
-        let (mut cpu, mut begins) = (Cpu::default(), None);
+        let mut needs = Self::default();
+        let mut reader = Reader::from_str(xml);
+        let mut path = String::new();
+        let mut device = String::new();
+        let mut cpu = Cpu::default();
+        let mut begins = None;
         loop {
             let at = reader.buffer_position() as usize;
             match reader.read_event()? {

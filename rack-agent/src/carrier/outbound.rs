@@ -52,7 +52,8 @@ pub(super) async fn accept(shared: Arc<Shared>, listener: TcpListener) {
             }
         };
         let Some(to) = sockets::destination(&stream) else { continue };
-        let ((turn, done), carrier) = (oneshot::channel(), shared.clone());
+        let (turn, done) = oneshot::channel();
+        let carrier = shared.clone();
         last.retain(|_, done| done.try_recv() == Err(TryRecvError::Empty));
         let earlier = last.insert(to, done);
         shared.accepted.spawn(async move {

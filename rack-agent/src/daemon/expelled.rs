@@ -53,7 +53,8 @@ impl ExpelledList {
             Err(error) => return Err(error).with_context(advice),
         };
         tls.expel(lines.into_iter().map(|Line { name, serial }| Expelled { name, serial }));
-        let (state_dir, file) = (state_dir.to_owned(), Mutex::default());
+        let state_dir = state_dir.to_owned();
+        let file = Mutex::default();
         Ok(Arc::new(Self { tls, state_dir, file }))
     }
 

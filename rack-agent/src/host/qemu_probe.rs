@@ -84,7 +84,8 @@ where
                 return Ok(answer);
             }
             let silent = format!("{name} has not answered for {} s", ANSWER.as_secs());
-            let (all, question) = (self.known.clone(), question.clone());
+            let all = self.known.clone();
+            let question = question.clone();
             let asked = tokio::spawn(async move {
                 let _asking = asking;
                 let answer = Arc::new(timeout(ANSWER, ask).await.context(silent)??);

@@ -18,7 +18,8 @@ const BEAT_EVERY: Duration = Duration::from_secs(1);
 
 /// Armed until the future is dropped.
 pub async fn guard() -> Result<Infallible> {
-    let ((beat, beats), (end, mut ended)) = (mpsc::sync_channel(1), oneshot::channel());
+    let (beat, beats) = mpsc::sync_channel(1);
+    let (end, mut ended) = oneshot::channel();
     // A timer cannot move between threads.
     thread::Builder::new().name("watchdog".into()).spawn(move || end.send(postpone(&beats)))?;
     loop {

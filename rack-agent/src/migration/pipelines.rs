@@ -60,7 +60,8 @@ impl Pipelines {
         mut framed: Framed,
         own_host: u32,
     ) -> Result<(), ConnError> {
-        let ((ask, asked), mut payload) = (oneshot::channel(), Vec::new());
+        let (ask, asked) = oneshot::channel();
+        let mut payload = Vec::new();
         self.parked().retain(|_, ask| !ask.is_closed());
         // First: the session may begin as soon as the source has the answer.
         self.parked().insert(key, ask);

@@ -80,7 +80,8 @@ impl Judge<'_> {
         // program as well.
         let is_link_to = |one: &PathBuf| {
             one.parent() == binary.parent() && {
-                let (leads, program) = ((self.real)(binary), (self.real)(one));
+                let leads = (self.real)(binary);
+                let program = (self.real)(one);
                 leads.is_some() && leads == program
             }
         };

@@ -17,7 +17,8 @@ const FRAMES_MAX: usize = 1 << 16;
 /// Discards the frames that wait in the VM's taps and macvtaps.
 pub async fn empty(vm: &Vm) -> Result<()> {
     let process = vm.process().context("its process is not known")?;
-    let (pid, pidfd) = (process.id().pid, process.pidfd()?);
+    let pid = process.id().pid;
+    let pidfd = process.pidfd()?;
     let empty = move || {
         for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
             let entry = entry?;

@@ -111,7 +111,8 @@ impl Memories {
 
     /// Has the memory of a manager's QEMU in the content store until that ends. Blocks.
     pub fn of_foreign(self: &Arc<Self>, qemu: ForeignQemu, session: Option<u64>) -> Option<Placed> {
-        let (rack, memories) = (self.peers.rack()?.clone(), self.clone());
+        let rack = self.peers.rack()?.clone();
+        let memories = self.clone();
         let mut entry = self.foreign.entry(qemu.pid()).or_insert_with(|| {
             let vm = qemu.name.clone();
             let memory = qemu
@@ -167,7 +168,8 @@ impl Memories {
 
     /// Drops a VM's memory as soon as its QEMU is gone.
     pub fn watch_memory(self: &Arc<Self>, vm: &Arc<Vm>) {
-        let (memories, vm) = (self.clone(), vm.clone());
+        let memories = self.clone();
+        let vm = vm.clone();
         tokio::spawn(async move {
             vm.died().await;
             memories.memory_gone(vm.name());
@@ -204,7 +206,8 @@ impl Memories {
     /// scanned, and the names of VMs whose memory this agent cannot read. Must be called inside a
     /// tokio runtime.
     pub fn offer_memories(self: &Arc<Self>, rack: &Rack) -> (Vec<Offered>, Vec<String>) {
-        let (mut offered, mut hidden) = (Vec::new(), Vec::new());
+        let mut offered = Vec::new();
+        let mut hidden = Vec::new();
         for vm in self.running() {
             let name = vm.name().to_owned();
             let Some(memory) = vm.memory() else {

@@ -60,7 +60,8 @@ impl VmSpec {
         argv.option("-add-fd", log_argument(open.log, launch.log));
         argv.option("-object", self.memory_backend(open.memory));
         let fields = &self.fields;
-        let (machine, accel) = (&fields.machine, &fields.accel);
+        let machine = &fields.machine;
+        let accel = &fields.accel;
         let flash = if self.flash.is_empty() { "" } else { ",pflash0=flash0,pflash1=flash1" };
         if let Some(entries) = &fields.dirty_ring {
             // An accelerator's own options do not go into -machine, and QEMU takes only one of the

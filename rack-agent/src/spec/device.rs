@@ -42,7 +42,8 @@ pub enum Detach {
 }
 
 pub(super) fn check(at: &Place<'_>, fields: &Fields) -> Result<(), SpecError> {
-    let (devices, machine) = (&fields.devices, &fields.machine);
+    let devices = &fields.devices;
+    let machine = &fields.machine;
     let off = devices.iter().any(|device| device.detach == Some(Detach::Off));
     for (n, Device { kind, mac, vlan, detach, migrates }) in devices.iter().enumerate() {
         if *migrates && (off || detach.is_some()) {

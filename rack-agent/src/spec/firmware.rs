@@ -65,7 +65,9 @@ fn flash(text: &str) -> Option<Range<usize>> {
 
 /// The parts of an argument, between single commas.
 fn parts(text: &str) -> Vec<Range<usize>> {
-    let (mut parts, mut begin, mut at) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut begin = 0;
+    let mut at = 0;
     while let Some(comma) = text[at..].find(',') {
         at += comma + 1;
         if text[at..].starts_with(',') {

@@ -49,8 +49,8 @@ impl ForeignQemu {
         let program = process.exe().ok()?;
         let program = program.file_name()?.as_bytes();
         QEMUS.iter().find(|name| program.starts_with(name.as_bytes()))?;
-        let (pid, pidfd) =
-            (process.pid, pidfd_open(Pid::from_raw(process.pid)?, PidfdFlags::empty()).ok()?);
+        let pid = process.pid;
+        let pidfd = pidfd_open(Pid::from_raw(process.pid)?, PidfdFlags::empty()).ok()?;
         let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
         let is_here = fs::read_link(format!("/proc/{pid}/ns/net")).ok()
@@ -65,8 +65,8 @@ impl ForeignQemu {
             .or_else(|| as_vm(&own, uuid.as_deref()))
             .unwrap_or(own);
         let name = if is_received_name(&name) { name } else { format!("QEMU {pid}") };
-        let (uuid, was_incoming) =
-            (uuid.unwrap_or_default(), value(&arguments, "incoming").is_some());
+        let uuid = uuid.unwrap_or_default();
+        let was_incoming = value(&arguments, "incoming").is_some();
         (!runs_no_guest(&arguments)).then_some(Self {
             name,
             uuid,

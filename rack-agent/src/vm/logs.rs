@@ -51,7 +51,8 @@ fn cut(log: &Path, limit: u64) -> io::Result<bool> {
     if about.len() <= limit {
         return Ok(false);
     }
-    let (new, old) = (named(log, ".1.new"), named(log, ".1"));
+    let new = named(log, ".1.new");
+    let old = named(log, ".1");
     match fs::remove_file(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -113,7 +113,8 @@ impl World {
             let has_daemon_died = !self.healing && self.dice.chance(10);
             let guest = &mut self.guests[vm];
             if let (true, Some(lease)) = (has_daemon_died, self.plan.group_lease) {
-                let (posture, outcome) = (guest.member.lasting_posture(), guest.member.outcome());
+                let posture = guest.member.lasting_posture();
+                let outcome = guest.member.outcome();
                 guest.member = Member::new(lease, posture, outcome, now);
                 (guest.life, guest.is_called) = (guest.life + 1, false);
             }
@@ -154,7 +155,8 @@ impl World {
             return;
         };
         guest.is_called = true;
-        let (life, step) = (guest.life, call.step);
+        let life = guest.life;
+        let step = call.step;
         let hangs = !self.healing && self.dice.chance(30);
         let usual = if guest.is_slow { 7 * SECOND } else { 300 * MS };
         let pause = self.dice.between(usual / 2, if hangs { 45 * SECOND } else { usual });

@@ -52,7 +52,8 @@ impl World {
 
     /// A process starts; its machine may have been started, too.
     pub fn boot_machine(&mut self, node: usize) {
-        let (now, again) = (self.clock.now, self.sets_clocks());
+        let now = self.clock.now;
+        let again = self.sets_clocks();
         let Self { nodes, .. } = self;
         let of_all = nodes.len() as u64;
         let state = &mut nodes[node];

@@ -163,7 +163,8 @@ impl World {
     pub fn deliver(&mut self, id: ConnId, to: usize) {
         let Some(conn) = self.net.conns.get_mut(&id) else { return };
         conn.lines[to].moving = false;
-        let ([a, b], open) = (conn.ends, conn.open[to]);
+        let [a, b] = conn.ends;
+        let open = conn.open[to];
         if self.net.cuts.contains_key(&pair(a, b)) {
             return;
         }
@@ -195,7 +196,8 @@ impl World {
     /// An end learns that its connection is over without its doing.
     fn lose_end(&mut self, id: ConnId, end: usize) {
         let Some(conn) = self.net.conns.get(&id) else { return };
-        let (place, purpose) = (conn.ends[end], conn.purpose);
+        let place = conn.ends[end];
+        let purpose = conn.purpose;
         self.close(id, end);
         match purpose {
             Purpose::Stream => self.stream_ended(id, place),

@@ -18,7 +18,8 @@ impl Trace {
     pub fn say(&mut self, now: u64, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             let at = (now - crate::world::START) / MICROSECOND;
-            let (seconds, micros) = (at / 1_000_000, at % 1_000_000);
+            let seconds = at / 1_000_000;
+            let micros = at % 1_000_000;
             lines.push(format!("{seconds:>4}.{micros:06}  {}", line()));
         }
     }

@@ -210,7 +210,9 @@ impl Claims {
 /// What a VM claims of a class in one step. Unclaimed pages of the class lie in the part that this
 /// VM has not scanned: it comes upon them in proportion.
 fn claim(left: u64, size: u64, held: u64, step: u64) -> u64 {
-    let (left, size, held) = (u128::from(left), u128::from(size), u128::from(held));
+    let left = u128::from(left);
+    let size = u128::from(size);
+    let held = u128::from(held);
     let unscanned = size * u128::from(STEPS) - held * u128::from(step);
     if unscanned == 0 {
         return 0;

@@ -17,7 +17,9 @@ pub struct Transfer {
 pub fn ends(capacities: &[f64], transfers: &[Transfer]) -> Vec<f64> {
     let mut left: Vec<f64> = transfers.iter().map(|transfer| transfer.size).collect();
     let mut ends = vec![f64::INFINITY; transfers.len()];
-    let (mut divider, mut rates, mut now) = (Divider::default(), Vec::new(), 0.0_f64);
+    let mut divider = Divider::default();
+    let mut rates = Vec::new();
+    let mut now = 0.0_f64;
     loop {
         let under_way: Vec<usize> = (0..transfers.len())
             .filter(|&n| transfers[n].start <= now && ends[n].is_infinite())

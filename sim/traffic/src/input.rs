@@ -56,7 +56,8 @@ impl Input {
     /// Where a report on it comes from.
     pub fn origin(&self, question: &Question, out: &Path) -> Origin<'_> {
         let seeds = question.seeds.map_or_else(String::new, |seeds| format!(" --seeds {seeds}"));
-        let (scenario, out) = (question.scenario.display(), out.display());
+        let scenario = question.scenario.display();
+        let out = out.display();
         Origin {
             command: format!("rackferry-sim report {scenario}{seeds} --out {out}"),
             version: env!("CARGO_PKG_VERSION"),

@@ -164,8 +164,8 @@ impl Network {
         if ecmp == Ecmp::Even || route.is_empty() {
             return Some(route);
         }
-        let (mut node, to) =
-            (self.racks[way.from as usize].as_str(), self.racks[way.to as usize].as_str());
+        let mut node = self.racks[way.from as usize].as_str();
+        let to = self.racks[way.to as usize].as_str();
         let mut path = Path::new();
         while node != to {
             let onwards: Vec<u32> =

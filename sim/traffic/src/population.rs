@@ -130,7 +130,8 @@ impl Population {
         chance: &mut impl Rng,
         table: &mut PoolTable,
     ) {
-        let (kind, host) = (&scenario.vms[number], self.hosts.len() as u32);
+        let kind = &scenario.vms[number];
+        let host = self.hosts.len() as u32;
         let all = &recorded.trace;
         let in_place = kind.in_place().into_iter().flat_map(|one| one.on(host_name));
         let mut vms: Vec<(usize, String)> =

@@ -103,7 +103,8 @@ impl Recorded {
     /// The memory of a VM; none if it was not looked at. `pool` gives the number of a class of
     /// contents that others have too.
     pub fn memory(&self, vm: usize, mut pool: impl FnMut(u32, u64) -> PoolId) -> Option<Memory> {
-        let (whole, pages) = (&self.trace.vms[vm], |bytes: u64| bytes / PAGE * PAGE);
+        let whole = &self.trace.vms[vm];
+        let pages = |bytes: u64| bytes / PAGE * PAGE;
         let content = whole.content.as_ref()?;
         let total = pages(whole.memory_bytes);
         let zero = pages(content.zero_bytes).min(total);

@@ -93,7 +93,8 @@ fn written(cases: &[Case]) -> String {
 
 fn ask(cases: &[Case]) -> Result<Vec<f64>, std::io::Error> {
     let folder = tempfile::tempdir()?;
-    let (source, program) = (folder.path().join("flows.cpp"), folder.path().join("flows"));
+    let source = folder.path().join("flows.cpp");
+    let program = folder.path().join("flows");
     std::fs::write(&source, include_str!("flows.cpp"))?;
     let built = Command::new("g++")
         .arg("-std=c++17")

@@ -35,7 +35,8 @@ impl Sketches {
         let vms = population.vms.iter().zip(0..).map(|(vm, number)| {
             let mut builder = SketchBuilder::new(key.clone(), bits);
             let size = |percent: u64| (percent * PAGE / 100) as usize;
-            let (own, common) = (size(vm.zstd.own), size(vm.zstd.common));
+            let own = size(vm.zstd.own);
+            let common = size(vm.zstd.common);
             let mut add = |content, size| builder.insert(&sampled(&content, bits), size);
             let samples = |bytes: u64| (bytes / PAGE) >> bits;
             (0..samples(vm.memory.unique)).for_each(|page| add(pages::own(number, page), own));

@@ -220,8 +220,11 @@ impl Study {
         jobs: Vec<Job>,
         results: Vec<Result<Outcome, Impossible>>,
     ) -> Result<Self, Impossible> {
-        let (mut runs, mut others) = (Vec::new(), Vec::new());
-        let (mut failures, mut links, mut contents) = (Vec::new(), Vec::new(), Vec::new());
+        let mut runs = Vec::new();
+        let mut others = Vec::new();
+        let mut failures = Vec::new();
+        let mut links = Vec::new();
+        let mut contents = Vec::new();
         for (job, outcome) in jobs.into_iter().zip(results) {
             let outcome = outcome?;
             let seconds = outcome.emptied().then_some(outcome.seconds);

@@ -91,7 +91,8 @@ impl<'a> BatchCheck<'a> {
             if found.circles.is_empty() || !self.request.allow_detour {
                 return found;
             }
-            let (vms, wishes) = (self.state.store.vms(), &self.request.wishes);
+            let vms = self.state.store.vms();
+            let wishes = &self.request.wishes;
             let vm = |at: usize| vms.get(&wishes[at].vm);
             let open = found.circles.difference(&placeless);
             let mut vms: Vec<(usize, &VmRecord)> =
@@ -225,8 +226,10 @@ impl<'a> BatchCheck<'a> {
     /// The way to the cheapest host that takes a VM; if none does, what keeps it from the one that
     /// nearly would.
     fn choose(&self, at: usize, vm: &'a VmRecord, hosts: &[usize]) -> Result<Way, Rejected> {
-        let (one, freed) = (self.leaving(vm), self.freed(at));
-        let (mut best, mut closed) = (None, 0);
+        let one = self.leaving(vm);
+        let freed = self.freed(at);
+        let mut best = None;
+        let mut closed = 0;
         let mut nearest: Option<(usize, Objection<'_>)> = None;
         for &host in hosts {
             let Some(objection) = self.objection(&one, host, freed.get(&host)) else {

@@ -116,7 +116,8 @@ fn go_on_behind_detours(
         if !submit::is_own(state, first) || one.aside.is_some() {
             continue;
         }
-        let (vm, memory_bytes) = (wish.vm.clone(), way.memory_bytes);
+        let vm = wish.vm.clone();
+        let memory_bytes = way.memory_bytes;
         let step = Move { vm, memory_bytes, source: via, target: way.target.clone() };
         submit::queue_of_batch(state, scheduling, batch.id, step, batch.request.options);
         more = true;
@@ -228,7 +229,8 @@ fn way_home(state: &State, batch: &BatchRecord, at: usize) -> Option<(Move, u32)
     };
     let vm = state.store.vms().get(&batch.request.wishes[at].vm)?;
     let is_there = vm.owner == *host && state.move_of(&vm.name).is_none();
-    let (source, target) = (vm.owner.clone(), way.source.clone());
+    let source = vm.owner.clone();
+    let target = way.source.clone();
     let step = Move { vm: vm.name.clone(), memory_bytes: vm.memory_bytes, source, target };
     (is_there && attempt <= state.limits.attempts).then_some((step, attempt))
 }

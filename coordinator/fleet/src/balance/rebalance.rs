@@ -101,7 +101,8 @@ impl LoadedSite {
     /// Moves that even out the load, the most useful first, each VM once. The site is as it would
     /// be then.
     pub fn even_out(&mut self, bounds: &Bounds) -> Vec<Step> {
-        let (mut steps, mut left) = (Vec::new(), bounds.core_bytes);
+        let mut steps = Vec::new();
+        let mut left = bounds.core_bytes;
         let mut moved = vec![false; self.vms.len()];
         while steps.len() < bounds.moves {
             let Some(found) = self.best(&moved, left, bounds.min_gain) else { break };
@@ -130,7 +131,8 @@ impl LoadedSite {
 
     /// The move that evens out most.
     fn best(&self, moved: &[bool], core_bytes: u64, min_gain: f64) -> Option<Found> {
-        let (sources, targets) = (self.extremes(true), self.extremes(false));
+        let sources = self.extremes(true);
+        let targets = self.extremes(false);
         let vms = self.vms.iter().enumerate();
         let vms = vms.filter(|(at, vm)| !moved[*at] && sources.contains(&vm.host));
         let pairs = vms.flat_map(|(at, _)| targets.iter().map(move |&target| (at, target)));
@@ -164,12 +166,14 @@ impl LoadedSite {
     /// What a move comes to; none if there is no room.
     fn look(&self, at: usize, target: usize) -> Option<Found> {
         let vm = &self.vms[at];
-        let (from, to) = (&self.hosts[vm.host], &self.hosts[target]);
+        let from = &self.hosts[vm.host];
+        let to = &self.hosts[target];
         if vm.host == target || to.free_bytes < vm.memory_bytes {
             return None;
         }
         let price = if self.crosses(at, target) { CORE_PRICE } else { 0.0 };
-        let (mut worth, mut moved) = (0.0, 0.0);
+        let mut worth = 0.0;
+        let mut moved = 0.0;
         for kind in [0, 1] {
             if to.has[kind] > 0.0 {
                 let part = vm.uses[kind] / to.has[kind];
@@ -183,7 +187,8 @@ impl LoadedSite {
     fn take(&mut self, found: &Found) -> Step {
         let vm = &mut self.vms[found.vm];
         let source = std::mem::replace(&mut vm.host, found.target);
-        let (uses, memory) = (vm.uses, vm.memory_bytes);
+        let uses = vm.uses;
+        let memory = vm.memory_bytes;
         for kind in [0, 1] {
             self.hosts[source].used[kind] -= uses[kind];
             self.hosts[found.target].used[kind] += uses[kind];
@@ -191,14 +196,16 @@ impl LoadedSite {
         self.hosts[source].free_bytes += memory;
         let free = &mut self.hosts[found.target].free_bytes;
         *free = free.saturating_sub(memory);
-        let (vm, target) = (vm.name.clone(), self.hosts[found.target].name.clone());
+        let vm = vm.name.clone();
+        let target = self.hosts[found.target].name.clone();
         Step { vm, target, gain: found.gain }
     }
 
     /// Moves that leave hosts without any VM, those that use least first. `others` have VMs that
     /// may not move: these are not emptied, and take some. At most so many hosts are emptied.
     pub fn empty(&mut self, hosts: usize, others: &[HostName], bounds: &Bounds) -> Vec<Step> {
-        let (mut steps, mut left) = (Vec::new(), bounds.core_bytes);
+        let mut steps = Vec::new();
+        let mut left = bounds.core_bytes;
         let mut order: Vec<usize> = (0..self.hosts.len()).collect();
         order.sort_by(|&a, &b| self.hosts[a].used[0].total_cmp(&self.hosts[b].used[0]));
         let mut emptied = Vec::new();
@@ -229,7 +236,8 @@ impl LoadedSite {
         let mut vms: Vec<usize> =
             (0..self.vms.len()).filter(|&at| self.vms[at].host == source).collect();
         vms.sort_by_key(|&at| std::cmp::Reverse(self.vms[at].memory_bytes));
-        let (mut steps, mut bytes) = (Vec::new(), 0);
+        let mut steps = Vec::new();
+        let mut bytes = 0;
         for vm in vms {
             let uses = self.vms[vm].uses;
             let takes = |&target: &usize| {

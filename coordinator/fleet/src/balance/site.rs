@@ -49,7 +49,8 @@ pub(crate) fn loaded_site(
     state: &State,
     request: &SiteRequest,
 ) -> Result<(LoadedSite, Vec<HostName>), Refusal> {
-    let (emptied, usage) = (cordoned::emptied(state), usage::usage(state));
+    let emptied = cordoned::emptied(state);
+    let usage = usage::usage(state);
     let mut names: Vec<HostName> = match request.places.is_empty() {
         true => state.store.hosts().keys().cloned().collect(),
         false => places::resolve(state, &request.places)?,
@@ -63,7 +64,8 @@ pub(crate) fn loaded_site(
         open && !full && !is_disabled && !emptied.contains_key(host)
     });
     let cpus_of = |vm: &VmName| request.loads.get(vm).copied().unwrap_or(0.0);
-    let (mut site, mut others) = (LoadedSite::default(), Vec::new());
+    let mut site = LoadedSite::default();
+    let mut others = Vec::new();
     for (at, name) in names.into_iter().enumerate() {
         let mut used = [0.0, 0.0];
         let mut all_move = true;
@@ -74,7 +76,8 @@ pub(crate) fn loaded_site(
                 all_move = false;
                 continue;
             }
-            let (name, memory_bytes) = (vm.name.clone(), vm.memory_bytes);
+            let name = vm.name.clone();
+            let memory_bytes = vm.memory_bytes;
             site.vms.push(LoadedVm { name, host: at, uses, memory_bytes });
         }
         if !all_move {

@@ -71,8 +71,10 @@ impl Objection<'_> {
 
 impl<'a> BatchCheck<'a> {
     pub(super) fn leaving(&self, vm: &'a VmRecord) -> Leaving<'a> {
-        let (state, is_balance) = (self.state, self.is_balance());
-        let (name, source) = (&vm.name, state.rack_of(&vm.owner));
+        let state = self.state;
+        let is_balance = self.is_balance();
+        let name = &vm.name;
+        let source = state.rack_of(&vm.owner);
         let known = self.checked.core_bytes.get(name);
         let bytes = |rack| {
             let known = known.and_then(|racks| racks.get(rack)).copied();

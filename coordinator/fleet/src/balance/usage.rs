@@ -111,7 +111,8 @@ impl Usage {
                 times.get(last).map_or(full.clone(), |until| full.until(*until))
             }
             Over::Core { needs } => {
-                let (spent, budget) = (self.core_bytes >> 20, limits.core_bytes_per_hour >> 20);
+                let spent = self.core_bytes >> 20;
+                let budget = limits.core_bytes_per_hour >> 20;
                 let detail = format!(
                     "{spent} MiB of {budget} MiB per hour are used, it needs {} MiB",
                     needs >> 20
@@ -130,7 +131,9 @@ pub(super) fn usage(state: &State) -> Usage {
     let recent = state.store.recent().values().flat_map(|record| &record.moves);
     for one in recent.filter(|one| one.ended > begins) {
         let ends = [&one.source, &one.target];
-        let (origin, core_bytes, at) = (one.origin.as_str(), one.core_bytes, one.ended);
+        let origin = one.origin.as_str();
+        let core_bytes = one.core_bytes;
+        let at = one.ended;
         usage.count(&Taken { origin, ends, core_bytes, at });
     }
     let running = state.store.index().running_batches();

@@ -21,7 +21,8 @@ impl Fleet {
         out: &mut Vec<Effect>,
         turn: impl FnOnce(&mut Self, Moment, &mut Vec<Effect>) -> Result<Done<T>, Refusal>,
     ) -> Result<T, Refusal> {
-        let (is_alone, begun) = (!self.in_batch, out.len());
+        let is_alone = !self.in_batch;
+        let begun = out.len();
         self.open_batch();
         let done = turn(self, now, out);
         if let Ok(done) = &done {

@@ -34,7 +34,8 @@ pub(super) struct Heard {
 impl Groups {
     pub(super) fn order_guests(&mut self, state: &mut State, group: &str) {
         let Some(record) = state.store.suspensions().get(group) else { return };
-        let (guests, mut orders) = (ordered(state, record), Vec::new());
+        let guests = ordered(state, record);
+        let mut orders = Vec::new();
         let all = self.heard.entry(group.to_owned()).or_default();
         for vm in guests {
             let (Some(known), Some(step)) = (state.store.vms().get(&vm), record.step_for(&vm))

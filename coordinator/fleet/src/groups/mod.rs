@@ -112,7 +112,8 @@ impl Groups {
         let sight = self.sight(state, record);
         let Some(Next { stage, failure }) = next_stage(state, record, &sight) else { return false };
         let mut record = record.clone();
-        let (before, planned) = (record.stage, record.moves.clone());
+        let before = record.stage;
+        let planned = record.moves.clone();
         record.enter(stage, &sight, state.now);
         record.failure = failure.clone().or(record.failure);
         tell_of_stage(state, &record, before, failure.as_deref());

@@ -140,7 +140,8 @@ pub(crate) fn room_for(
 
 /// What a VM needs of a host.
 pub(crate) fn demand(state: &State, vm: &VmName, memory_bytes: u64) -> Demand {
-    let (group, devices) = (anti_affinity::group_of(state, vm).cloned(), devices_of(state, vm));
+    let group = anti_affinity::group_of(state, vm).cloned();
+    let devices = devices_of(state, vm);
     let avoid =
         if state.store.is_managed(vm) { state.manager.closed.clone() } else { Default::default() };
     Demand { vm: vm.clone(), memory_bytes, group, avoid, devices }

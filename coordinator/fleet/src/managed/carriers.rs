@@ -44,8 +44,9 @@ impl Carriers {
         mut report: CarrierReport,
     ) -> bool {
         let Some(agent) = state.reports.agents.get_mut(host) else { return false };
-        let (vms, connection, mut has_ended) =
-            (std::mem::take(&mut report.vms), agent.connection, false);
+        let vms = std::mem::take(&mut report.vms);
+        let connection = agent.connection;
+        let mut has_ended = false;
         agent.carrier = Some(report);
         for vm in vms {
             let Some(id) = Self::find(state, host, &vm).or_else(|| observe(state, host, &vm))
@@ -108,7 +109,8 @@ impl Carriers {
     pub(super) fn tick(&mut self, state: &mut State) {
         self.tell_peers(state);
         self.heard.retain(|id, _| state.live.contains_key(id));
-        let (now, open) = (state.now, state.manager.crossings.len());
+        let now = state.now;
+        let open = state.manager.crossings.len();
         state.manager.crossings.retain(|_, at| now.since(*at) < CLAIMS_LAST_NS);
         if state.manager.crossings.len() < open {
             self.told.keys().for_each(|host| state.raise(Signal::RackChanged(host.clone())));

@@ -184,8 +184,9 @@ fn pause(state: &State, record: &MigrationRecord) -> u64 {
 
 impl Followed {
     fn call(&mut self, state: &mut State, record: &MigrationRecord) -> Option<ManagerCall> {
-        let (id, uuid, now) =
-            (record.id, record.managed.clone().filter(|_| !self.is_calling)?, state.now);
+        let id = record.id;
+        let uuid = record.managed.clone().filter(|_| !self.is_calling)?;
+        let now = state.now;
         let (since, why) = match record.stage {
             Stage::Managed(Delegation::Due) => (record.started, "it could not begin for an hour"),
             _ => (
@@ -205,7 +206,8 @@ impl Followed {
         }
         if let Some(known) = self.ready.take() {
             let name = |host| state.manager.hosts.get(host).map_or(host, |it| &it.name).clone();
-            let (source, target) = (name(&record.source), name(&record.target));
+            let source = name(&record.source);
+            let target = name(&record.target);
             let before = Before {
                 ran: state
                     .manager
@@ -240,7 +242,8 @@ impl Followed {
         before: Before,
         new: &[&ManagedMigration],
     ) -> Option<Verdict> {
-        let (MigrationRecord { id, source, target, .. }, uuid) = (record, record.managed.as_ref()?);
+        let MigrationRecord { id, source, target, .. } = record;
+        let uuid = record.managed.as_ref()?;
         self.cancellable = new
             .first()
             .filter(|it| matches!(it.state, Its::Waiting | Its::Running))
@@ -279,8 +282,10 @@ impl Followed {
                 && state.silent_for(source) < Some(state.limits.host_silence_timeout_ns),
             lacks_qemu: before.had_qemu && state.lacks_qemu(&vm.host, uuid),
         };
-        let (verdict, is_suspect) = (seen.verdict(), is_away && seen.ailment().is_some());
-        let (reason, advice) = (its.map(|it| it.reason.clone()), state.manager.why_stuck(vm));
+        let verdict = seen.verdict();
+        let is_suspect = is_away && seen.ailment().is_some();
+        let reason = its.map(|it| it.reason.clone());
+        let advice = state.manager.why_stuck(vm);
         let live = state.live.get_mut(id)?;
         live.is_suspect = is_suspect;
         let mut verdict = verdict.filter(|it| it.end != End::RolledBack || !may_yet_begin)?;

@@ -70,7 +70,8 @@ impl Managed {
             state.manager.listed = Some(Err(why.to_owned()));
             return Vec::new();
         }
-        let (leader, mut tasks) = (state.reports.began, Vec::new());
+        let leader = state.reports.began;
+        let mut tasks = Vec::new();
         tasks.extend(self.lister.calls(state).into_iter().map(|call| ManagerTask {
             call,
             migration: None,

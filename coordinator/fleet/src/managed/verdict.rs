@@ -126,7 +126,8 @@ impl Seen<'_> {
 
     fn on_source(&self) -> Option<Verdict> {
         let Self { source, target, shown: Shown { migration, vm, .. }, lasts_ns, .. } = *self;
-        let (is_busy, is_late) = (vm == Vm::Busy, lasts_ns > SETTLES_WITHIN_NS);
+        let is_busy = vm == Vm::Busy;
+        let is_late = lasts_ns > SETTLES_WITHIN_NS;
         let is_marked = vm == Vm::Blocked || !is_busy && lasts_ns > MARKED_WITHIN_NS;
         let mut why = match migration {
             None if lasts_ns > if is_busy { WAIT_LIMIT_NS } else { SHOWS_WITHIN_NS } => {

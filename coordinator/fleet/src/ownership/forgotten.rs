@@ -25,7 +25,8 @@ pub(super) fn sweep_forgotten(state: &mut State, host: &HostName, vm: &VmReport)
     if is_undecided(state, record, id, vm.run_state) {
         return;
     }
-    let (owns, generation) = (record.owner == *host, record.generation);
+    let owns = record.owner == *host;
+    let generation = record.generation;
     let stable = record.standing == OwnerState::Stable;
     // It never ran, or died, and the VM is another host's. On which side of its move it was is
     // not known any more.

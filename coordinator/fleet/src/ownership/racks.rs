@@ -64,7 +64,8 @@ fn show_rack(state: &mut State, rack: &RackName) {
     let open: Arc<[_]> =
         state.store.index().open_crossings().chain(seeding).chain(carried).collect();
     for member in members.iter() {
-        let (members, open) = (members.clone(), open.clone());
+        let members = members.clone();
+        let open = open.clone();
         let order = Order::RackView { epoch, members, open };
         state.tell(&member.host, order);
     }

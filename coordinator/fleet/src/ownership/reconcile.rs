@@ -230,7 +230,8 @@ fn awaits_target(state: &State, migration: &MigrationRecord) -> bool {
 
 fn lose(state: &mut State, id: MigrationId) {
     let Some((migration, live)) = state.active(id) else { return };
-    let (died, source_gone) = (live.target == Target::Died, live.source == Source::Gone);
+    let died = live.target == Target::Died;
+    let source_gone = live.source == Source::Gone;
     let ran_on = live.source == Source::Died;
     let powered_off = live.powered_off;
     let reason = match (&live.reason, died) {
@@ -283,7 +284,8 @@ fn conflict(state: &mut State, id: MigrationId) {
     if std::mem::replace(&mut live.conflict, true) {
         return;
     }
-    let (source, target) = (live.source, live.target);
+    let source = live.source;
+    let target = live.target;
     let MigrationRecord { vm, source: from, target: to, .. } = &migration;
     state.note(
         true,
@@ -375,7 +377,8 @@ pub(crate) fn tell_of_end(state: &mut State, record: &MigrationRecord, was_uncer
 pub(super) fn give_up_silent(state: &mut State, id: MigrationId) {
     let now = state.now;
     let Some((migration, live)) = state.active(id) else { return };
-    let (session, since) = (live.session, live.awaits_last_message);
+    let session = live.session;
+    let since = live.awaits_last_message;
     let removes_domain = session != Session::Ended
         && state.listed_vm(&migration.source, &migration.vm).is_some_and(VmReport::is_domain);
     let limit = if removes_domain { DOMAIN_REMOVED_WITHIN_NS } else { LAST_MESSAGE_WITHIN_NS };

@@ -12,7 +12,8 @@ pub(super) fn are_no_more(registered: &SpecText, reported: &SpecText) -> bool {
     let is_domain = then.get("libvirt") == Some(&Value::Boolean(true));
     is_domain
         && then.keys().chain(now.keys()).all(|key| {
-            let (then, now) = (then.get(key), now.get(key));
+            let then = then.get(key);
+            let now = now.get(key);
             match key.as_str() {
                 "memory" | "cpus" => true,
                 "boot" => now.is_none() || then == now,

@@ -35,7 +35,8 @@ pub(crate) fn unanswered(state: &State, migration: &MigrationRecord) -> Option<S
 pub(super) fn give_up_unanswered(state: &mut State, id: MigrationId) {
     let Some(migration) = state.store.migrations().get(&id) else { return };
     let Some(why) = unanswered(state, migration) else { return };
-    let (cancelled, passed) = (migration.cancelled, reconcile::passed(state, id));
+    let cancelled = migration.cancelled;
+    let passed = reconcile::passed(state, id);
     let Some(live) = state.live.get_mut(&id) else { return };
     let waits = match passed {
         Some(Passed::Preparing) => true,

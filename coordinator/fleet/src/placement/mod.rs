@@ -157,7 +157,8 @@ fn refuse(demands: &[Demand], rooms: &[Room], first: &Demand, left: &[Room]) -> 
         rooms.iter().any(|room| room.host == *host && room.groups.contains_key(&group))
     };
     let mate = |room: &Room| {
-        let (vm, host) = (room.groups.get(&group)?.clone(), room.host.clone());
+        let vm = room.groups.get(&group)?.clone();
+        let host = room.host.clone();
         Some(Mate { vm, comes: !was_there(&host), host })
     };
     let others: Vec<Mate> = roomy.filter_map(mate).collect();

@@ -81,8 +81,9 @@ impl Planning {
             self.may_close(Some(id));
             return false;
         }
-        let (mut remains, cancelled, now) =
-            (remains::remains_of(state, record), record.cancelled, state.now);
+        let mut remains = remains::remains_of(state, record);
+        let cancelled = record.cancelled;
+        let now = state.now;
         let sources = record.source_hosts.clone();
         state.store.change_evacuation(id, |record| {
             record.ended = Some(now);
@@ -163,7 +164,8 @@ fn awaits_lists(state: &State, evacuation: &EvacuationRecord) -> bool {
 /// Operators ask what became of an evacuation.
 fn tell_of_evacuation(state: &mut State, id: EvacuationId) {
     let Some(view) = views::evacuation(state, id) else { return };
-    let (done, vms) = (view.totals.done, view.totals.vms);
+    let done = view.totals.done;
+    let vms = view.totals.vms;
     let mut detail = format!("{}: {done} of {} moved", view.state, counted(vms, "VM"));
     if view.state == EvacuationState::Incomplete && !view.record.remains.is_empty() {
         detail += "; the sources may not be empty";

@@ -109,7 +109,8 @@ pub(super) fn definitions_back(
     let moved = || record.definitions.iter().filter(|one| one.stage == DefinitionStage::Moved);
     let hosts: BTreeSet<_> = moved().filter_map(|one| one.target.clone()).collect();
     let there = definitions_on(state, &Vec::from_iter(hosts), &EvacuationOptions::default(), &[]);
-    let (mut back, mut staying) = (Vec::new(), Vec::new());
+    let mut back = Vec::new();
+    let mut staying = Vec::new();
     for one in moved() {
         let is_it = |now: &&DefinitionMove| {
             now.uuid == one.uuid && Some(&now.source) == one.target.as_ref()
@@ -123,7 +124,8 @@ pub(super) fn definitions_back(
             None if is_home => {}
             None => {
                 let why = "it has been started or moved since, or its host is not connected";
-                let (vm, host) = (one.vm.clone(), one.target.clone());
+                let vm = one.vm.clone();
+                let host = one.target.clone();
                 staying.push(StayingVm { vm, host, why: why.to_owned() });
             }
         }
@@ -156,7 +158,8 @@ fn task(state: &State, of: DefinitionMove, hosts: &[HostName], turn: usize) -> D
     let first = turn.checked_rem(targets.len()).unwrap_or(0);
     targets.rotate_left(first);
     let targets = targets.into_iter().map(|host| (host.clone(), reach(state, &host))).collect();
-    let (source, used_on) = (reach(state, &of.source), used_on(state, &of));
+    let source = reach(state, &of.source);
+    let used_on = used_on(state, &of);
     let is_patient = state.now.since(of.since) <= BACK_WITHIN_NS;
     DefinitionTask { of, source, targets, used_on, is_patient }
 }

@@ -32,7 +32,8 @@ impl Plan {
         let mut blocked: BTreeMap<VmName, String> = blocked.into_iter().collect();
         self.moves.retain(|step| {
             let Some(why) = blocked.remove(&step.vm) else { return true };
-            let (vm, host) = (step.vm.clone(), Some(step.source.clone()));
+            let vm = step.vm.clone();
+            let host = Some(step.source.clone());
             self.left_out.push(StayingVm { vm, host, why });
             false
         });

@@ -137,14 +137,16 @@ fn moved_otherwise(state: &State, step: &Move, sources: &[HostName]) -> Option<D
     let name = step.vm.clone();
     let Some(vm) = state.store.vms().get(&name) else { return Some(Difference::Gone(name)) };
     if vm.owner != step.source {
-        let (planned, now) = (step.source.clone(), vm.owner.clone());
+        let planned = step.source.clone();
+        let now = vm.owner.clone();
         return Some(Difference::Elsewhere { vm: name, planned, now });
     }
     if sources.binary_search(&vm.owner).is_err() {
         return Some(Difference::NoSource(name, vm.owner.clone()));
     }
     if vm.memory_bytes != step.memory_bytes {
-        let (planned, now) = (step.memory_bytes, vm.memory_bytes);
+        let planned = step.memory_bytes;
+        let now = vm.memory_bytes;
         return Some(Difference::Resized { vm: name, planned, now });
     }
     match movable(state, &name) {
@@ -196,7 +198,8 @@ fn not_admitted(state: &State, mut room: Room, steps: &[&Move]) -> Vec<Differenc
         let demand = capacity::demand_at(state, &step.vm, step.memory_bytes, &step.target);
         let obstacle = room.admit(&demand).err();
         room.reserve(&demand);
-        let (vm, host) = (demand.vm, step.target.clone());
+        let vm = demand.vm;
+        let host = step.target.clone();
         Some(match obstacle? {
             Obstacle::Unfit => Difference::NoTarget(host),
             Obstacle::KeptApart { group, mate } => {

@@ -194,7 +194,8 @@ fn way_back(
     migration: &MigrationRecord,
     rooms: &mut BTreeMap<HostName, Room>,
 ) -> Result<Move, Stays> {
-    let (name, home) = (migration.vm.clone(), migration.source.clone());
+    let name = migration.vm.clone();
+    let home = migration.source.clone();
     let Some(vm) = state.store.vms().get(&name) else {
         let gone = StayingVm { vm: name, host: None, why: "it is gone".to_owned() };
         return Err(Stays::Away(gone));

@@ -110,7 +110,8 @@ impl Surveying {
         let (source_hosts, target_hosts) = evacuate::plan_hosts(state, request)?;
         left_out::are_there(state, &request.evacuation_options.exclude, &source_hosts)?;
         let rooms = capacity::rooms(state, &target_hosts);
-        let (request, sorted) = (request.clone(), Sorted::default());
+        let request = request.clone();
+        let sorted = Sorted::default();
         Ok(Self { request, source_hosts, target_hosts, rooms, seen: 0, sorted })
     }
 
@@ -134,7 +135,8 @@ impl Surveying {
         if self.seen == self.source_hosts.len() {
             return end_survey(state, self).map(ControlFlow::Break);
         }
-        let (begin, mut count) = (self.seen, 0);
+        let begin = self.seen;
+        let mut count = 0;
         while self.seen < self.source_hosts.len() && count < vms {
             count += state.store.index().vm_count(&self.source_hosts[self.seen]);
             self.seen += 1;
@@ -198,7 +200,8 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     let residents = residents(state, &to, |vm| leaving.contains_key(vm));
     let failover = |Leaving { demand, source, .. }: &Leaving| {
         let target = state.store.pair(&demand.vm)?.backup.clone();
-        let (vm, memory_bytes) = (demand.vm.clone(), demand.memory_bytes);
+        let vm = demand.vm.clone();
+        let memory_bytes = demand.memory_bytes;
         let is_target = rooms.iter().any(|(_, room)| room.host == target);
         is_target.then(|| Move { vm, memory_bytes, source: source.clone(), target })
     };
@@ -248,7 +251,8 @@ pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
     let lanes = lane_rates(state, &BTreeMap::new(), routes.values().flat_map(Route::keys));
     let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
     let residents = residents(state, &to, |vm| moving.contains(vm));
-    let ((failovers, left_out), limits) = (Default::default(), limits_for(state, &leaving));
+    let (failovers, left_out) = Default::default();
+    let limits = limits_for(state, &leaving);
     let survey =
         Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits, cores: 0 };
     completed(state, survey, false)

@@ -49,7 +49,8 @@ pub(super) fn supersede(state: &mut State, vm: &VmName, by: &str) {
 /// own.
 pub(super) fn make_way(state: &mut State, evacuation: EvacuationId) {
     let Some(record) = state.store.evacuations().get(&evacuation) else { return };
-    let (hosts, options) = (record.source_hosts.clone(), record.evacuation_options.clone());
+    let hosts = record.source_hosts.clone();
+    let options = record.evacuation_options.clone();
     let index = state.store.index();
     let reaching: Vec<MigrationId> = hosts.iter().flat_map(|host| index.reaching(host)).collect();
     let leaving: Vec<MigrationId> = hosts.iter().flat_map(|host| index.begun_from(host)).collect();
@@ -144,8 +145,10 @@ fn move_on(
     evacuation: EvacuationId,
 ) {
     let Some(record) = state.store.evacuations().get(&evacuation) else { return };
-    let (hosts, options) = (record.target_hosts.clone(), record.options);
-    let (vm, memory_bytes) = (arrived.vm.clone(), arrived.memory_bytes);
+    let hosts = record.target_hosts.clone();
+    let options = record.options;
+    let vm = arrived.vm.clone();
+    let memory_bytes = arrived.memory_bytes;
     let found =
         capacity::place_one(state, &vm, memory_bytes, &hosts).or_else(|| hosts.first().cloned());
     let Some(target) = found else { return };

@@ -41,7 +41,8 @@ pub(super) fn steer(state: &mut State, record: &mut ProtectionRecord) {
     if record.pair.as_ref().is_some_and(Pair::is_failing_over) {
         return;
     }
-    let (MigrationRecord { id, source, .. }, now) = (&migration, state.now);
+    let MigrationRecord { id, source, .. } = &migration;
+    let now = state.now;
     if owner != *source {
         // Its source is empty only when the old copy is gone.
         if record.fenced.contains_key(source) && state.reports.agents.contains_key(source) {

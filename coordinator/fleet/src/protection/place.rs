@@ -130,7 +130,8 @@ pub(super) fn pair_with(state: &mut State, vm: &VmName, backup: HostName) -> Pai
     let shared =
         state.store.pairs().map(|(_, pair)| pair).find(is_beside).map(|pair| pair.crossing);
     let crossing = shared.unwrap_or_else(|| state.store.next());
-    let (session, stage) = (state.store.next(), PairStage::Seeding);
+    let session = state.store.next();
+    let stage = PairStage::Seeding;
     let installation = state.store.hosts().get(&primary).and_then(|it| it.installation.clone());
     Pair { session, primary, installation, backup, crossing, stage, since: state.now }
 }

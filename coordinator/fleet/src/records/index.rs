@@ -215,7 +215,8 @@ impl Index {
     }
 
     pub(crate) fn remove_batch(&mut self, batch: &BatchRecord) {
-        let (id, request) = (batch.id, request_of(batch));
+        let id = batch.id;
+        let request = request_of(batch);
         if self.batch_requests.get(&request) == Some(&id) {
             self.batch_requests.remove(&request);
         }

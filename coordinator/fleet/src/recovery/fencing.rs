@@ -66,7 +66,8 @@ fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
     change(state, host, |recovery| {
         recovery.stage = RecoveryStage::Fenced;
         for (vm, uuid) in vms {
-            let (state, (host, refused_by, reason)) = (RestartState::Waiting, Default::default());
+            let state = RestartState::Waiting;
+            let (host, refused_by, reason) = Default::default();
             recovery.restarts.entry(vm).or_insert(Restart {
                 uuid,
                 state,
@@ -119,7 +120,8 @@ pub(super) fn may_fence(state: &State, host: &HostName, since: Moment) -> bool {
 /// Recovers hosts that are silent for too long, unless they are cordoned or too many. `outage`: when
 /// they were last too many; the last one to reconnect is not dead.
 pub(super) fn apply_policy(state: &mut State, outage: &mut Moment) {
-    let (limits, now) = (state.limits.recovery, state.now);
+    let limits = state.limits.recovery;
+    let now = state.now;
     if !limits.fences || limits.after_ns == 0 {
         return;
     }

@@ -124,7 +124,8 @@ impl Recoverer {
         restart: &Restart,
         recovery: &Recovery,
     ) -> Result<Option<HostName>, String> {
-        let (host, copy) = (&kept.host, kept::describe(state, kept));
+        let host = &kept.host;
+        let copy = kept::describe(state, kept);
         if restart.refused_by.contains(host) {
             return Err(restart.reason.clone());
         } else if is_gone(state, host) {

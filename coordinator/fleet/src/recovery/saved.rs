@@ -63,7 +63,8 @@ impl Saver {
         });
         let task = |(host, vms): (&HostName, _)| {
             busy.insert(host.clone());
-            let (connection, step) = (state.connection_of(host), RecoveryStep::Save(vms));
+            let connection = state.connection_of(host);
+            let step = RecoveryStep::Save(vms);
             RecoveryTask { host: host.clone(), connection, step }
         };
         asked.into_iter().map(task).collect()

@@ -45,6 +45,7 @@ pub(super) fn awaits_others(state: &State, migration: &MigrationRecord) -> Optio
     }
     let after = &batch.request.wishes[at].after;
     let first = after.iter().find(|vm| has_come(state, batch, vm) != Some(true))?;
-    let (code, detail) = (WaitCode::AfterMove, first.to_string());
+    let code = WaitCode::AfterMove;
+    let detail = first.to_string();
     Some((Wait { code, detail, limit: 0, used: 0 }, Blocker::Batch(batch.id)))
 }

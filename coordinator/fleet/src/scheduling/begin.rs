@@ -30,7 +30,8 @@ impl Scheduling {
             Some(_) => Stage::Managed(Delegation::Due),
             None => Stage::Preparing { target_boot },
         };
-        let (generation, now) = (state.store.next(), state.now);
+        let generation = state.store.next();
+        let now = state.now;
         let elsewhere = target != migration.target;
         state.store.change_migration(id, |record| {
             record.target = target;
@@ -100,7 +101,8 @@ pub(crate) fn crossing(
     source: &HostName,
     target: &HostName,
 ) -> Crossing {
-    let (from, to) = (state.rack_of(source), state.rack_of(target));
+    let from = state.rack_of(source);
+    let to = state.rack_of(target);
     let known = evacuation.and_then(|id| state.store.index().crossing(id, from, to));
     known.unwrap_or_else(|| state.store.next())
 }

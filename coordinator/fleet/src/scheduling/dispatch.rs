@@ -161,7 +161,8 @@ impl Scheduling {
             return Ok(Start::Failover);
         }
         if let Some(paused) = migration.evacuation.filter(|&id| pause::is_paused(state, id)) {
-            let (code, detail) = (WaitCode::EvacuationPaused, paused.to_string());
+            let code = WaitCode::EvacuationPaused;
+            let detail = paused.to_string();
             return Err((Wait { code, detail, limit: 0, used: 0 }, Blocker::Paused(paused)));
         }
         let held = migration.evacuation.and_then(|id| self.holds_in_outage(state, id));
@@ -187,11 +188,14 @@ impl Scheduling {
             return Ok(Start::Failover);
         }
         if is_full(state, pass) {
-            let (limit, used) = (state.limits.moves_total, pass.under_way);
-            let (code, detail) = (WaitCode::FleetBusy, String::new());
+            let limit = state.limits.moves_total;
+            let used = pass.under_way;
+            let code = WaitCode::FleetBusy;
+            let detail = String::new();
             return Err((Wait { code, detail, limit, used }, Blocker::Fleet));
         }
-        let (limit, used) = (state.limits.outgoing_per_host, capacity::busy_from(state, source));
+        let limit = state.limits.outgoing_per_host;
+        let used = capacity::busy_from(state, source);
         if used >= limit {
             let wait = Wait::full(WaitCode::SourceBusy, source, limit, used);
             return Err((wait, Blocker::Leaving(source.clone())));
@@ -244,7 +248,8 @@ impl Scheduling {
         if let Some(wait) = cards_busy(state, migration, target) {
             return Err(wait);
         }
-        let (from, to) = (state.rack_of(&migration.source), state.rack_of(target));
+        let from = state.rack_of(&migration.source);
+        let to = state.rack_of(target);
         let loads = pass.loads.get_or_insert_with(|| self.loads(state));
         self.link_room(state, migration.evacuation, &from, &to, loads)
     }

@@ -151,7 +151,8 @@ impl Scheduling {
         state: &State,
         migration: &MigrationRecord,
     ) -> Option<String> {
-        let (job, id) = (busy_job(state, migration)?, migration.evacuation?);
+        let job = busy_job(state, migration)?;
+        let id = migration.evacuation?;
         let record = state.store.evacuations().get(&id)?;
         if state.now < self.job_window_end(record) {
             return None;

@@ -218,7 +218,8 @@ impl Scheduling {
                 let share_min = state.limits.link_share_min.max(1) as f64;
                 if moves > 0 && (budget as f64) < share_min * (parts + part) {
                     let limit = ((budget as f64 / share_min / part) as u32).max(1);
-                    let (code, detail) = (WaitCode::LinkFull, lane.link.to_string());
+                    let code = WaitCode::LinkFull;
+                    let detail = lane.link.to_string();
                     return Err(Wait { code, detail, limit, used: moves });
                 }
             }

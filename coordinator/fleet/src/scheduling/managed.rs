@@ -17,7 +17,8 @@ impl Scheduling {
 
 /// A manager queues what it cannot begin, in an order of its own.
 pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<(), (Wait, Blocker)> {
-    let (source, vm) = (&migration.source, state.manager.vms().get(&migration.vm));
+    let source = &migration.source;
+    let vm = state.manager.vms().get(&migration.vm);
     let busy = vm.filter(|vm| vm.state == ManagedVmState::Busy).map(|_| "it is working on the VM");
     let down = state.manager.down.get(source).map(|_| "it reports the source as down");
     if let Some(why) = state.manager.silence().or(down).or(busy) {

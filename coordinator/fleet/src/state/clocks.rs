@@ -14,7 +14,8 @@ const HOUR_NS: u64 = 60 * MINUTE_NS;
 /// reported.
 pub(crate) fn see_clocks(state: &mut State, now: Moment, clocks: &Clocks) {
     let calendar = state.store.calendar();
-    let (step, age) = (calendar.step(now, clocks), calendar.age(now));
+    let step = calendar.step(now, clocks);
+    let age = calendar.age(now);
     if let Some(step) = step {
         state.store.note_step(now, clocks);
         state.begin(now);

@@ -83,7 +83,8 @@ impl Manager {
 
     /// The same, with the manager's advice.
     pub(crate) fn why_stuck(&self, vm: &ManagedVm) -> Option<String> {
-        let (why, advice) = (self.obstacle(vm)?, self.silence().unwrap_or(&vm.advice));
+        let why = self.obstacle(vm)?;
+        let advice = self.silence().unwrap_or(&vm.advice);
         Some(if advice.is_empty() { why.to_owned() } else { format!("{why}: {advice}") })
     }
 }

@@ -110,7 +110,8 @@ fn of_pair(
     record: &ProtectionRecord,
     pair: &Pair,
 ) -> Option<(ProblemCode, String, String)> {
-    let (vm, Pair { primary: host, backup: other, .. }) = (&record.vm, pair);
+    let vm = &record.vm;
+    let Pair { primary: host, backup: other, .. } = pair;
     let [primary, backup] = Side::both(state, vm, pair);
     let age = format!("its backup on {other} is {} s old", backup.age_ms / 1000);
     let is_dead = primary.state == Some(ReplicaState::Died);

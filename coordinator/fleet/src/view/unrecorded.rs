@@ -131,7 +131,8 @@ pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
 fn kept_by_manager(state: &State, host: &HostName) -> Vec<Stranger> {
     let down = state.manager.down.get(host).map(|_| "it reports the host as down");
     if let Some(why) = state.manager_silence().or(down) {
-        let (what, why) = ("list of the manager".into(), format!("it is not known: {why}"));
+        let what = "list of the manager".into();
+        let why = format!("it is not known: {why}");
         let list = Stranger::new(&what, host, why, managed::CHECK_MANAGER.to_owned());
         return vec![Stranger { is_unknown: true, ..list }];
     }

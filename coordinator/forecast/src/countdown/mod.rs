@@ -171,7 +171,8 @@ impl Countdown {
             // Either the hosts are the bottleneck, or a network that is slower than its inventory.
             Some(Speed { core, migration, .. }) => {
                 let either = |case| [Case { core, ..case }, Case { host, ..case }].map(ends);
-                let ([core_low, host_low], [by_core, by_host]) = (either(quick), either(usual));
+                let [core_low, host_low] = either(quick);
+                let [by_core, by_host] = either(usual);
                 let alone = open.iter().map(|rest| rest.work / migration).fold(0.0, f64::max);
                 (
                     last(&core_low).min(last(&host_low)),
@@ -191,7 +192,8 @@ impl Countdown {
         let lanes = self.lanes.iter().copied().chain([case.core.max(1.0)]).collect();
         let site = Site { lanes, host_rate: case.host, ..self.plan.site.clone() };
         let job = |rest: &&Rest<'_>| {
-            let (job, core_bytes) = (&rest.planned.job, (case.bytes)(&rest.wire(bias)));
+            let job = &rest.planned.job;
+            let core_bytes = (case.bytes)(&rest.wire(bias));
             let cpu = case.cpu * (rest.work / rest.planned.filled_bytes.max(1.0)).min(1.0);
             Job {
                 cpu: job.cpu.iter().map(|&(machine, seconds)| (machine, seconds * cpu)).collect(),

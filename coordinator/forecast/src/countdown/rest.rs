@@ -132,7 +132,8 @@ impl<'a> Rest<'a> {
         let blend = |forecast: f64, own: f64| {
             forecast.min(measured.high) * (1.0 - evidence) + own * evidence
         };
-        let (low, high) = (low * bias.min(1.0), high * bias.max(1.0));
+        let low = low * bias.min(1.0);
+        let high = high * bias.max(1.0);
         let expected = blend(expected * bias * unsent, measured.expected);
         let low = blend((low * unsent).min(low - sent).max(0.0), measured.low);
         // A guest that rewrites more than this hardly converges.

@@ -46,10 +46,13 @@ impl Meter {
     pub fn sample(&mut self, now: f64, vms: &[Rest<'_>], lanes: usize) {
         let mut sums = self.sums.back().cloned().unwrap_or_default();
         sums.lanes.resize(lanes, 0.0);
-        let (mut sources, mut targets, mut active) = (BTreeSet::new(), BTreeSet::new(), 0.0);
+        let mut sources = BTreeSet::new();
+        let mut targets = BTreeSet::new();
+        let mut active = 0.0;
         for (vm, &(sent, work)) in vms.iter().zip(&self.before) {
             // A new attempt counts from zero.
-            let (sent, work) = ((vm.sent - sent).max(0.0), (work - vm.work).max(0.0));
+            let sent = (vm.sent - sent).max(0.0);
+            let work = (work - vm.work).max(0.0);
             if !vm.is_sending() && sent == 0.0 {
                 continue;
             }
@@ -77,8 +80,10 @@ impl Meter {
     }
 
     pub fn speed(&self) -> Option<Speed> {
-        let (old, new) = (self.sums.front()?, self.sums.back()?);
-        let (seconds, work) = (new.seconds - old.seconds, new.work - old.work);
+        let old = self.sums.front()?;
+        let new = self.sums.back()?;
+        let seconds = new.seconds - old.seconds;
+        let work = new.work - old.work;
         (seconds >= SHORTEST).then(|| Speed {
             core: (new.core - old.core) / seconds,
             lanes: new

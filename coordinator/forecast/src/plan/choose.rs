@@ -51,7 +51,8 @@ impl<M: Measurements> Planning<'_, M> {
         };
         let all: Vec<(f64, f64)> = plans.iter().map(takes).collect();
         let best = choose(&all, prefer_bytes);
-        let ((bytes, seconds), (least, longer)) = (all[best], all[choose(&all, true)]);
+        let (bytes, seconds) = all[best];
+        let (least, longer) = all[choose(&all, true)];
         let thriftiest = Thriftiest { saved_bytes: bytes - least, more_seconds: longer - seconds };
         let (solution, mut forecast) = plans.swap_remove(best);
         forecast.thriftiest =

@@ -22,7 +22,8 @@ pub fn core_bytes(
     let together = survey.together() as f64;
     let vms = survey.leaving.iter().zip(&problem.vms);
     let all = vms.zip(lacking(&problem)).filter_map(|((one, vm), racks)| {
-        let (content, memory_bytes) = (vm.content.as_deref()?, vm.demand.memory_bytes);
+        let content = vm.content.as_deref()?;
+        let memory_bytes = vm.demand.memory_bytes;
         let bytes = |rack, new_bytes| {
             // Contents are compressed for slow links only.
             let link = link_rate(survey, (&one.rack, rack), together);

@@ -180,7 +180,8 @@ impl PlanForecast {
             .zip(ways.jobs.clone())
             .map(|((((vm, &before), cost), manner), job)| {
                 let forecast = calibration.correct(&one, None, before);
-                let (cost, manner) = (cost.clone(), manner.clone());
+                let cost = cost.clone();
+                let manner = manner.clone();
                 let filled_bytes = filled_bytes(vm, known);
                 let disk_bytes = vm.disk_bytes as f64;
                 (

@@ -47,7 +47,9 @@ fn content(image: u64, number: u64, pages: u64, own: u64) -> VmContent {
 fn world(seed: u64) -> (Contents, Survey) {
     let mut random = Random(seed);
     let mut contents = Contents::new();
-    let (vms, hosts, size) = (1 + random.below(14), 1 + random.below(4), 128 << random.below(6));
+    let vms = 1 + random.below(14);
+    let hosts = 1 + random.below(4);
+    let size = 128 << random.below(6);
     let own = random.below(8);
     let leaving = (0..vms).map(|number| {
         let vm = format!("vm{number}").as_str().into();
@@ -158,7 +160,9 @@ fn more_racks_and_faster_links_make_no_plan_slower() {
         few.rooms.retain(|(rack, _)| *rack != RackName::from("c"));
         let mut wide = survey.clone();
         wide.lanes.values_mut().for_each(|rate| *rate *= 2);
-        let (few, all, wide) = (seconds(&few), seconds(&survey), seconds(&wide));
+        let few = seconds(&few);
+        let all = seconds(&survey);
+        let wide = seconds(&wide);
         assert!(all <= few * 1.08, "world {seed}: {few} s to two racks, {all} s to three");
         assert!(wide <= all * 1.08, "world {seed}: {all} s, {wide} s with twice the rates");
     }

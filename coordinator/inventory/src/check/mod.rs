@@ -264,7 +264,8 @@ impl Check {
         let named = self.name(name.unwrap_or(&own), Kind::Link);
         let rate = self.read(rate, unit::link_rate)?;
         let cost = cost.map_or(1, |cost| self.within(cost, 1, COST_LIMIT, "cost"));
-        let (a, b) = (a.value.clone(), b.value.clone());
+        let a = a.value.clone();
+        let b = b.value.clone();
         let name = name.unwrap_or(&own).value.clone();
         let is = |text: &Text, word| text.value.eq_ignore_ascii_case(word);
         if let Some(other) = compress.filter(|text| !is(text, "always") && !is(text, "zstd")) {

@@ -79,12 +79,14 @@ impl Nova {
 
     /// Nova's links may name an address behind a proxy, so pages are asked for by marker.
     fn servers(&self) -> Result<BTreeMap<String, Server>> {
-        let (mut all, mut marker) = (BTreeMap::new(), String::new());
+        let mut all = BTreeMap::new();
+        let mut marker = String::new();
         loop {
             // Those that can be restored still have their disks on their hosts.
             let path = format!("/servers/detail?all_tenants=1&soft_deleted=1{marker}");
             let mut page = self.request("GET", &path, None)?;
-            let (servers, before) = (part::<Vec<Server>>(&mut page, "servers")?, all.len());
+            let servers = part::<Vec<Server>>(&mut page, "servers")?;
+            let before = all.len();
             let last = servers.last().map(|last| last.id.clone());
             all.extend(servers.into_iter().map(|server| (server.id.clone(), server)));
             match last.filter(|_| page["servers_links"][0].is_object()) {

@@ -140,7 +140,8 @@ impl Batches {
     ) -> Result<(Weighed, Checked), Begun> {
         let mut looks = 0;
         loop {
-            let (wanted, known) = (request.clone(), checked.clone());
+            let wanted = request.clone();
+            let known = checked.clone();
             let weighed = self.handle.ask(move |fleet, _| weigh(fleet, &wanted, &known)).await??;
             if weighed.unchecked.is_empty() {
                 return Ok((weighed, checked));
@@ -268,7 +269,8 @@ impl BalanceService for Batches {
         let published = self.handle.published().await?;
         answer(published.batch(id).map(|_| ()).ok_or(Refusal::UnknownBatch(id)))?;
         drop(published);
-        let (handle, forecaster) = (self.handle.clone(), self.forecaster.clone());
+        let handle = self.handle.clone();
+        let forecaster = self.forecaster.clone();
         let forecast = move |batch| with_forecasts(&forecaster, id, batch);
         let watch = async move |client| watch(handle, id, known, forecast, &client).await;
         Ok(Response::new(serve(self.shutdown.clone(), watch)))

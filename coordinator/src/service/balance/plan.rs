@@ -111,7 +111,8 @@ impl Batches {
     /// Plans by a look at the site, beside the driver.
     async fn plan(&self, request: &SiteRequest, goal: &Goal) -> Result<Planned, Status> {
         let turn = self.forecaster.turn().await;
-        let (wanted, origin) = (request.clone(), goal.batch.origin.clone());
+        let wanted = request.clone();
+        let origin = goal.batch.origin.clone();
         let look =
             move |fleet: &Fleet, _| Ok((fleet.loaded_site(&wanted)?, fleet.moves_left(&origin)));
         let ((before, others), left) = answer(self.handle.ask(look).await?)?;
@@ -119,7 +120,8 @@ impl Batches {
             let text = format!("{} has reached its limit of unfinished moves", goal.batch.origin);
             return Err(refuse(Reason::NoBenefit, text));
         }
-        let (objective, empty) = (goal.objective, goal.empty_hosts);
+        let objective = goal.objective;
+        let empty = goal.empty_hosts;
         let bounds = Bounds { moves: goal.bounds.moves.min(left), ..goal.bounds };
         let plan = move || {
             let mut after = before.clone();

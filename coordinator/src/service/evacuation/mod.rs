@@ -254,7 +254,8 @@ impl EvacuationService for Evacuations {
         let record = published.evacuation_record(id).ok_or(Refusal::UnknownEvacuation(id));
         answer(record.map(|_| ()))?;
         drop(published);
-        let (handle, forecaster) = (self.handle.clone(), self.forecaster.clone());
+        let handle = self.handle.clone();
+        let forecaster = self.forecaster.clone();
         let rest =
             move |published: &_, evacuation| with_rest(&forecaster, published, id, evacuation);
         let watch = async move |client| watch(handle, id, changes_only, known, rest, &client).await;

@@ -214,7 +214,8 @@ impl Evacuations {
         let vms = plan.moves.iter().map(|step| step.vm.clone()).collect();
         let window = request.evacuation_options.job_window_ms;
         let busy_jobs = self.jobs.warn(&self.handle, vms, window, &mut warned).await?;
-        let (wanted, planned) = (request.clone(), plan.clone());
+        let wanted = request.clone();
+        let planned = plan.clone();
         let look = move |fleet: &Fleet, _| {
             (fleet.left_by(&wanted, &planned), fleet.plan_definitions(&wanted))
         };
@@ -327,7 +328,8 @@ impl Evacuations {
     ) -> Result<Evacuation, Status> {
         let skips = request.evacuation_options.skip_blocked;
         if skips {
-            let (wanted, plan) = (request.clone(), planned);
+            let wanted = request.clone();
+            let plan = planned;
             planned = self
                 .handle
                 .ask(move |fleet, _| match fleet.begun(&wanted) {

@@ -71,7 +71,8 @@ impl<'a> Writer<'a> {
     }
 
     pub fn zero(&mut self, id: PageId) {
-        let (record, from) = (zero_record(id), self.done.max(self.passed));
+        let record = zero_record(id);
+        let from = self.done.max(self.passed);
         let mut near = self.bytes[from..].windows(record.len()).take(GAP);
         if let Some(at) = near.position(|bytes| bytes == record) {
             self.replace(from + at..from + at + record.len(), id, ZERO_RECORD);
@@ -114,7 +115,8 @@ pub(super) fn read(
     mut hole: impl FnMut(PageId, usize),
 ) -> Result<u64, FrameError> {
     let mut reader = Reader::new(layout);
-    let (checksum, mut next) = (reader.u64()?, FIRST);
+    let checksum = reader.u64()?;
+    let mut next = FIRST;
     while !reader.is_empty() {
         match reader.u8()? {
             BYTES => {

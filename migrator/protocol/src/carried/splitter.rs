@@ -68,7 +68,8 @@ impl Splitter {
         for item in &self.items {
             match *item {
                 Item::Page { block, page, at } if writer.page(PageId { block, page }, at) => {
-                    let (block, page) = (block_of(self.pieces), cut.pages.len() as u32);
+                    let block = block_of(self.pieces);
+                    let page = cut.pages.len() as u32;
                     cut.pages.push(Item::Page { block, page, at });
                 }
                 Item::Zero { block, page } => {

@@ -271,7 +271,8 @@ impl<'a> BatchView<'a> {
         let holders = limited(r.u32()?, MAX_HOLDERS)?;
         let data_len = r.u32()? as usize;
         let root = r.digest()?;
-        let (holders_read, runs) = (r.bytes(holders * HOLDER_LEN)?, r.bytes(runs * RUN_LEN)?);
+        let holders_read = r.bytes(holders * HOLDER_LEN)?;
+        let runs = r.bytes(runs * RUN_LEN)?;
         let pages = Pages::of(runs)?;
         let similar_pages = limited(pages.similar, refs)?;
         let view = Self {
@@ -308,7 +309,8 @@ impl<'a> BatchView<'a> {
         if !is_whole && !self.zstd || pages.deltas > 0 && self.root.is_none() {
             return Err(FrameError::Delta);
         }
-        let (raw, references) = (pages.raw + pages.deltas, pages.references + pages.similar);
+        let raw = pages.raw + pages.deltas;
+        let references = pages.references + pages.similar;
         if raw != self.raw_pages as u64 {
             return Err(FrameError::Value { field: "raw pages in runs", value: raw });
         }
@@ -401,7 +403,8 @@ fn decode_run(bytes: &[u8]) -> Result<Run, FrameError> {
     if r.u8()? != 0 {
         return Err(FrameError::Reserved);
     }
-    let (first, count) = (r.u32()?, r.u32()?);
+    let first = r.u32()?;
+    let count = r.u32()?;
     if count == 0 || first.checked_add(count).is_none() {
         return Err(FrameError::Value { field: "pages of a run", value: count.into() });
     }

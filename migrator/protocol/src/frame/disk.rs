@@ -46,7 +46,9 @@ impl DiskWrite {
 
     pub(super) fn decode(payload: &[u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
-        let (epoch, disk, offset) = (r.u64()?, r.u16()?, r.u64()?);
+        let epoch = r.u64()?;
+        let disk = r.u16()?;
+        let offset = r.u64()?;
         let data = match r.u8()? {
             0 => DiskData::Bytes(r.rest().to_vec()),
             1 => {

@@ -115,7 +115,9 @@ impl ClaimRequest {
     /// Decodes and checks the count.
     pub fn decode(payload: &[u8]) -> Result<Self, FrameError> {
         let mut r = Reader::new(payload);
-        let (request, crossing, claimant) = (r.u64()?, r.u64()?, r.holder()?);
+        let request = r.u64()?;
+        let crossing = r.u64()?;
+        let claimant = r.holder()?;
         let n = count(&mut r, 16, MAX_CLAIM_DIGESTS)?;
         let tokens = (0..n).map(|_| r.digest()).collect::<Result<_, _>>()?;
         r.finish()?;
@@ -140,7 +142,8 @@ impl ClaimReply {
         let request = r.u64()?;
         let n = count(&mut r, 13, MAX_CLAIM_DIGESTS)?;
         let answer = |r: &mut Reader<'_>| {
-            let (taken, h) = (r.u8()?, r.holder()?);
+            let taken = r.u8()?;
+            let h = r.holder()?;
             match taken {
                 0 => Ok(None),
                 1 => Ok(Some(h)),

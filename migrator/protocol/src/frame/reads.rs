@@ -191,7 +191,9 @@ impl LeaseReply {
         let request = r.u64()?;
         let n = count(&mut r, 7, MAX_FETCH_DIGESTS)?;
         let answer = |r: &mut Reader<'_>| {
-            let (state, region, slot) = (r.u8()?, r.u16()?, r.u32()?);
+            let state = r.u8()?;
+            let region = r.u16()?;
+            let slot = r.u32()?;
             match state {
                 0 => Ok(LeaseAnswer::Slot { region, slot }),
                 1 => Ok(LeaseAnswer::Pending),

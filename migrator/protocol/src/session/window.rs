@@ -71,7 +71,8 @@ impl Window {
         // Everything that was in front of the batch, and the batch, took the delay.
         let sample = queued as f64 / (delay_us.max(50) as f64 / 1e6);
         self.rate = if self.rate == 0.0 { sample } else { self.rate * 0.9 + sample * 0.1 };
-        let (weight, kept) = (bytes as f64, (-(bytes as f64) / FADING_BYTES).exp());
+        let weight = bytes as f64;
+        let kept = (-(bytes as f64) / FADING_BYTES).exp();
         self.weighted = (self.weighted.0 * kept + weight, self.weighted.1 * kept + weight * sample);
         if delay_us > 2 * DELAY_GOAL_US {
             self.limit = (self.limit - self.limit / 8).max(MIN_BYTES);

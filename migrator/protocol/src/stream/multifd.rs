@@ -31,10 +31,14 @@ impl<'a> Packet<'a> {
             (MAGIC, version, _) => return Err(Malformed::Version(version).into()),
             (magic, ..) => return Err(Malformed::Magic(magic).into()),
         };
-        let (_room, pages) = (cursor.be32()?, cursor.be32()? as usize);
+        let _room = cursor.be32()?;
+        let pages = cursor.be32()? as usize;
         // QEMU 7.2 leaves a stale size in packets without pages.
-        let (_size, _number, zeros) = (cursor.be32()?, cursor.be64()?, cursor.be32()? as usize);
-        let (_unused, name) = (cursor.take(28)?, cursor.take(256)?);
+        let _size = cursor.be32()?;
+        let _number = cursor.be64()?;
+        let zeros = cursor.be32()? as usize;
+        let _unused = cursor.take(28)?;
+        let name = cursor.take(256)?;
         let too_many = Malformed::Length { what: "packet", len: pages as u64 + zeros as u64 };
         let offsets = cursor.take(8 * OFFSETS)?.as_chunks().0.get(..pages.saturating_add(zeros));
         let (pages, zeros) = offsets.ok_or(too_many)?.split_at(pages);
@@ -69,7 +73,8 @@ impl ChannelParser {
 
     /// As [`StreamParser::parse`](super::StreamParser::parse). Not to be called after an error.
     pub fn parse(&mut self, buf: &[u8], items: &mut Vec<Item>) -> Result<usize, StreamError> {
-        let (mut cursor, own) = (Cursor::new(buf, 0), items.len());
+        let mut cursor = Cursor::new(buf, 0);
+        let own = items.len();
         items.push(Item::Interval(self.interval));
         let used = loop {
             let at = cursor.at;

@@ -93,7 +93,8 @@ impl Completions {
     /// Takes all notices out of the channel, which must not block.
     pub(crate) fn drain(&self) -> io::Result<()> {
         loop {
-            let (mut queue, mut ours) = (none(), none());
+            let mut queue = none();
+            let mut ours = none();
             // SAFETY: the channel lives, and the pointers are places for what it writes.
             let code =
                 unsafe { ibv_get_cq_event(self.channel.0.as_ptr(), &raw mut queue, &raw mut ours) };

@@ -146,7 +146,8 @@ impl Task {
     async fn connect(&mut self) -> Result<Framed, Unused> {
         loop {
             let Member { host, page_addr: addr, .. } = self.neighbour.clone();
-            let (hello, tls) = (self.hello.clone(), self.tls.clone());
+            let hello = self.hello.clone();
+            let tls = self.tls.clone();
             let dial = conn::dial(&addr, host.as_str(), &hello, tls.as_ref());
             match self.meanwhile(dial).await? {
                 Ok(framed) => {
@@ -185,7 +186,8 @@ impl Task {
     /// handles are gone. Requests without an answer are dropped at the end, which tells every
     /// caller that waits.
     async fn serve(&mut self, (reader, writer): Framed) {
-        let (waiting, breaker) = (Waiting::default(), self.breaker.clone());
+        let waiting = Waiting::default();
+        let breaker = self.breaker.clone();
         tokio::select! {
             () = read(reader, &waiting, &breaker) => {}
             () = self.write(writer, &waiting) => {}

@@ -258,7 +258,8 @@ impl Applier {
         pages: &mut [[u8; PAGE_SIZE]],
     ) -> Result<(), ReceiveError> {
         let start = CpuMoment::now();
-        let (mut at, mut base) = (0, [0; PAGE_SIZE]);
+        let mut at = 0;
+        let mut base = [0; PAGE_SIZE];
         for run in view.runs() {
             match run.kind {
                 RunKind::Zero | RunKind::Reference | RunKind::Similar => {}
@@ -284,7 +285,8 @@ impl Applier {
     ) -> Result<(), ReceiveError> {
         let start = CpuMoment::now();
         let (pages, changes, digests) = contents.split(view);
-        let (mut raw, mut index) = (0, 0);
+        let mut raw = 0;
+        let mut index = 0;
         let mut changes = view.similar().zip(changes);
         self.references.clear();
         self.similar.clear();

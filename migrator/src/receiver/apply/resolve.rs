@@ -56,7 +56,8 @@ impl Applier {
         let mut kept = 0;
         for first in (0..references.len()).step_by(PART) {
             let part = first..references.len().min(first + PART);
-            let (mut asked, mut read) = ([false; PART], 0);
+            let mut asked = [false; PART];
+            let mut read = 0;
             for ((page, _, _, holder), asked) in references[part.clone()].iter().zip(&mut asked) {
                 *asked = holder.session == self.session && self.placer.location(*page).is_some();
                 if *asked {

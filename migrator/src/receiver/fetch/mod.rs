@@ -43,7 +43,9 @@ impl Fetches {
             return false;
         }
         *self.under_way.entry(host).or_default() += 1;
-        let (rack, counters, wanted) = (self.rack.clone(), self.counters.clone(), wanted.to_vec());
+        let rack = self.rack.clone();
+        let counters = self.counters.clone();
+        let wanted = wanted.to_vec();
         self.tasks.spawn(async move { (host, rack.contents(&counters, host, wanted).await) });
         true
     }

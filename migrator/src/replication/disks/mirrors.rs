@@ -77,8 +77,10 @@ impl Mirrors {
         let mut servers = JoinSet::new();
         for (number, disk) in (0..).zip(&disks) {
             let listener = socket.listen().map_err(cannot(MIRROR))?;
-            let (bytes, backlog) = (disk.bytes, backlog.clone());
-            let (queue, progress) = (queue.clone(), progress.clone());
+            let bytes = disk.bytes;
+            let backlog = backlog.clone();
+            let queue = queue.clone();
+            let progress = progress.clone();
             servers.spawn(async move {
                 let (stream, _) = listener.accept().await?;
                 drop(listener);

@@ -47,9 +47,11 @@ impl Server {
     pub async fn next(&mut self) -> io::Result<Option<(u64, DiskData)>> {
         let socket = &mut self.socket;
         expect(socket.read_u32().await? == REQUEST, "request")?;
-        let (_flags, command) = (socket.read_u16().await?, socket.read_u16().await?);
+        let _flags = socket.read_u16().await?;
+        let command = socket.read_u16().await?;
         self.cookie = socket.read_u64().await?;
-        let (offset, length) = (socket.read_u64().await?, socket.read_u32().await?);
+        let offset = socket.read_u64().await?;
+        let length = socket.read_u32().await?;
         match command {
             DISCONNECT => Ok(None),
             WRITE_ZEROES => Ok(Some((offset, DiskData::Zeros(length)))),
@@ -89,7 +91,8 @@ impl Client {
         socket.write_u32(export.len() as u32).await?;
         socket.write_all(export.as_bytes()).await?;
         socket.flush().await?;
-        let (bytes, _flags) = (socket.read_u64().await?, socket.read_u16().await?);
+        let bytes = socket.read_u64().await?;
+        let _flags = socket.read_u16().await?;
         Ok((Self(socket), bytes))
     }
 
@@ -111,7 +114,9 @@ impl Client {
         length: u32,
         data: &[u8],
     ) -> io::Result<()> {
-        let (Self(socket), flags, cookie) = (self, 0, 0);
+        let Self(socket) = self;
+        let flags = 0;
+        let cookie = 0;
         socket.write_u32(REQUEST).await?;
         socket.write_u16(flags).await?;
         socket.write_u16(command).await?;
@@ -121,7 +126,8 @@ impl Client {
         socket.write_all(data).await?;
         socket.flush().await?;
         expect(socket.read_u32().await? == REPLY, "reply")?;
-        let (error, _cookie) = (socket.read_i32().await?, socket.read_u64().await?);
+        let error = socket.read_i32().await?;
+        let _cookie = socket.read_u64().await?;
         if error == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(error)) }
     }
 }

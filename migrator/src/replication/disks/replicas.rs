@@ -124,7 +124,8 @@ impl Replicas {
         if writes.is_empty() {
             return Ok(writes);
         }
-        let (saved, stepped) = (writes.clone(), self.stepped.clone());
+        let saved = writes.clone();
+        let stepped = self.stepped.clone();
         let save = move |files: &Files| {
             let costs = |disk: Option<u16>| {
                 let own = saved.iter().filter(|write| disk.is_none_or(|disk| disk == write.disk));

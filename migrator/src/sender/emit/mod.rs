@@ -88,8 +88,11 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         compress: Compress,
     ) -> Self {
         let writer = writer.around(|inner| Paced::new(inner, pace, counters.clone()));
-        let (reading, scratch) = (Arc::default(), BatchBuilder::default());
-        let (priority, memory_ended, similar) = (None, false, None);
+        let reading = Arc::default();
+        let scratch = BatchBuilder::default();
+        let priority = None;
+        let memory_ended = false;
+        let similar = None;
         Self {
             writer,
             flow,
@@ -140,7 +143,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         mut parsed: mpsc::Receiver<Parsed>,
         mut orders: mpsc::Receiver<Order>,
     ) -> Result<(), ConnError> {
-        let (mut parsed_open, mut orders_open) = (true, true);
+        let mut parsed_open = true;
+        let mut orders_open = true;
         let mut disk_bytes = 0;
         while parsed_open || orders_open || !self.packed.is_empty() {
             if disk_bytes >= READ_BYTES {
@@ -217,7 +221,9 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             _ => Vec::new(),
         }
         .into_iter();
-        let (mut next, mut interval, mut zeros) = (0, self.interval, 0);
+        let mut next = 0;
+        let mut interval = self.interval;
+        let mut zeros = 0;
         for item in items {
             if interval != self.interval && item.page().is_some() {
                 self.begin_interval(interval, &buf).await?;
@@ -267,7 +273,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         asked: Option<Asked>,
         orders: &mut mpsc::Receiver<Order>,
     ) -> Result<Vec<Option<Holder>>, ConnError> {
-        let (reading, counters) = (self.reading.clone(), self.counters.clone());
+        let reading = self.reading.clone();
+        let counters = self.counters.clone();
         let answered = async {
             let mut answers = claims.finish().await;
             if let Some(asked) = asked {
@@ -350,7 +357,9 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         if self.scratch.batch.is_empty() {
             return Ok(());
         }
-        let (mut batch, buf, counters) = (self.scratch.take(), buf.clone(), self.counters.clone());
+        let mut batch = self.scratch.take();
+        let buf = buf.clone();
+        let counters = self.counters.clone();
         add(&counters.raw_bytes, batch.sent() * PAGE_SIZE);
         add(&counters.similar_bytes, batch.similar() * PAGE_SIZE);
         add(&counters.duplicate_bytes, batch.references() * PAGE_SIZE);
@@ -394,7 +403,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let Packed { mut batch, buf, packing } = packed?;
         let forgone = self.compression.packed(&batch, packing);
         // Before `kept` takes the similar pages out of the batch.
-        let (pages, own) = (batch.sent() + batch.references(), batch.sent() - batch.similar());
+        let pages = batch.sent() + batch.references();
+        let own = batch.sent() - batch.similar();
         let compressed = (own * PAGE_SIZE).saturating_sub(batch.content_bytes());
         let referred = (pages * PAGE_SIZE).saturating_sub(batch.content_bytes() + compressed);
         let (seq, kept) = batch.kept(&buf);

@@ -48,7 +48,8 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
             self.compression.known.note(is_packed);
         }
         let lost: Vec<Lost> = kept.iter().map(|(l, ..)| *l).collect();
-        let (mut meta, raw_len) = (Vec::new(), lost.len() * PAGE_SIZE);
+        let mut meta = Vec::new();
+        let raw_len = lost.len() * PAGE_SIZE;
         let data = if is_packed { &packed } else { pages.as_flattened() };
         encode_supply(&lost, is_packed, data.len(), &mut meta);
         self.writer.send(Kind::Supply, &[&meta, data]).await?;

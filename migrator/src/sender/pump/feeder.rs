@@ -25,7 +25,8 @@ impl Feeder {
     ) -> Result<Parsed, E> {
         let Self(intake) = self;
         intake.flow.may_take().await;
-        let (start, mut buf) = (CpuMoment::now(), intake.pool.take(&[]));
+        let start = CpuMoment::now();
+        let mut buf = intake.pool.take(&[]);
         let items = fill(&mut buf.bytes)?;
         lap(&intake.counters.read_ns, start);
         let mut parsed = intake.hash(Arc::new(buf), items);

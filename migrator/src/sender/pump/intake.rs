@@ -58,7 +58,8 @@ impl Intake {
         end: usize,
         before: usize,
     ) -> io::Result<()> {
-        let (deadline, reading) = (Instant::now() + GATHER, self.reading.clone());
+        let deadline = Instant::now() + GATHER;
+        let reading = self.reading.clone();
         let stopped = reading.straight();
         tokio::pin!(stopped);
         while (before + STREAMING..end).contains(&bytes.len()) {

@@ -50,7 +50,8 @@ pub struct Parsed {
 impl Parsed {
     /// Makes a piece of the items from `at` on, among which is no page.
     pub fn split_off(&mut self, at: usize) -> Self {
-        let (buf, items) = (self.buf.clone(), self.items.split_off(at));
+        let buf = self.buf.clone();
+        let items = self.items.split_off(at);
         Self { buf, items, digests: Vec::new(), claims: None, asked: None, ram: self.ram }
     }
 }
@@ -142,7 +143,8 @@ impl<R: AsyncRead + Unpin> Pump<R> {
         counters: Arc<Counters>,
         reading: Arc<Reading>,
     ) -> Self {
-        let (recording, pool) = (None, Arc::default());
+        let recording = None;
+        let pool = Arc::default();
         Self {
             socket,
             intake: Intake { flow, claiming, counters, reading, recording, pool },

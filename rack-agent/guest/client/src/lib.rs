@@ -101,7 +101,8 @@ impl Group {
                 format!("{name:?} is no name of an application"),
             ));
         }
-        let (name, socket) = (name.to_owned(), socket.into());
+        let name = name.to_owned();
+        let socket = socket.into();
         let mut group =
             Self { name, socket, stream: None, received: Vec::new(), last: "", owes_answer: false };
         match group.connect() {

@@ -83,7 +83,8 @@ impl Member {
     pub fn outcome(&self) -> Option<Outcome> {
         // Tables are large, and no call needs this one any more.
         let order = self.order.clone().map(|order| GuestOrder { table: Arc::default(), ..order });
-        let (state, alone) = (self.state.clone(), self.alone);
+        let state = self.state.clone();
+        let alone = self.alone;
         (state != StepState::Busy).then_some(Outcome { order, state, alone })
     }
 
@@ -112,7 +113,8 @@ impl Member {
     /// Takes an order. One that is older than the newest changes nothing, unless it begins a
     /// suspension of a guest that works.
     pub fn ordered(&mut self, order: GuestOrder, now: Duration) {
-        let (new, old) = ((order.suspension, order.step), self.place());
+        let new = (order.suspension, order.step);
+        let old = self.place();
         // Another coordinator may count from elsewhere, and a guest that works has nothing to lose.
         let begins = new.0 < old.0 && new.1 == Step::Prepare && self.posture == Posture::Working;
         if order.suspension == 0 || (new < old && !begins) {

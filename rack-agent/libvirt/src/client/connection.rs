@@ -152,7 +152,8 @@ async fn write_one(
 /// A descriptor travels with a byte of its own.
 fn send_file(socket: &UnixStream, file: &OwnedFd) -> io::Result<()> {
     let files = [file.as_raw_fd()];
-    let (byte, rights) = ([IoSlice::new(&[0])], [ControlMessage::ScmRights(&files)]);
+    let byte = [IoSlice::new(&[0])];
+    let rights = [ControlMessage::ScmRights(&files)];
     sendmsg::<()>(socket.as_raw_fd(), &byte, &rights, MsgFlags::MSG_NOSIGNAL, None)?;
     Ok(())
 }
@@ -167,7 +168,9 @@ struct Reading {
 impl Reading {
     /// Reads until the connection is of no use any more.
     async fn run(&mut self) -> io::Error {
-        let (mut packets, mut bytes, mut asked) = (Packets::default(), vec![0; READ], 0);
+        let mut packets = Packets::default();
+        let mut bytes = vec![0; READ];
+        let mut asked = 0;
         loop {
             let read = match timeout(QUIET, self.reader.read(&mut bytes)).await {
                 Ok(Ok(0)) => return io::Error::other("libvirt closed it"),

@@ -175,7 +175,8 @@ impl Named {
 
 impl Backing {
     fn chain(self) -> Vec<Base> {
-        let (mut chain, mut next) = (Vec::new(), Some(self));
+        let mut chain = Vec::new();
+        let mut next = Some(self);
         while let Some(Self { format: Some(Driver { format: Some(format), .. }), source, base }) =
             next
         {

@@ -49,7 +49,8 @@ impl Fault {
     /// Reads the beginning of an error; what follows repeats it in parts.
     pub fn read(payload: &[u8]) -> Result<Self, WireError> {
         let mut reader = Reader::new(payload);
-        let (code, _origin) = (reader.i32()?, reader.i32()?);
+        let code = reader.i32()?;
+        let _origin = reader.i32()?;
         let message = reader.option(Reader::string)?.unwrap_or_else(|| format!("error {code}"));
         Ok(Self { code, message })
     }

@@ -88,7 +88,8 @@ impl Packet {
     }
 
     fn keep_alive(procedure: i32) -> Self {
-        let (program, kind) = (Program::KeepAlive, Kind::Event);
+        let program = Program::KeepAlive;
+        let kind = Kind::Event;
         let header = Header { program, procedure, kind, serial: 0, failed: false };
         Self { header, payload: Vec::new() }
     }
@@ -154,10 +155,12 @@ fn read_header(reader: &mut Reader<'_>) -> Result<Header, WireError> {
     if version != VERSION {
         return Err(unknown("version", version.into()));
     }
-    let (procedure, kind) = (reader.i32()?, reader.i32()?);
+    let procedure = reader.i32()?;
+    let kind = reader.i32()?;
     let known = Kind::ALL.iter().find(|(_, number)| *number == kind);
     let kind = known.ok_or(unknown("kind of packet", kind.into()))?.0;
-    let (serial, status) = (reader.u32()?, reader.u32()?);
+    let serial = reader.u32()?;
+    let status = reader.u32()?;
     // 2: more of a stream follows; this side never opens one.
     if status > 1 {
         return Err(unknown("status", status.into()));

@@ -43,7 +43,8 @@ impl Cards {
             card.firmware = firmware.unwrap_or_default();
             if asked.is_none_or(|asked| asked.elapsed() > FIRMWARE_AGE) {
                 known.insert(card.address.clone(), (card.firmware.clone(), Instant::now()));
-                let (cards, address) = (self.clone(), card.address.clone());
+                let cards = self.clone();
+                let address = card.address.clone();
                 tokio::spawn(async move {
                     let firmware = firmware_of(&Path::new(PCI).join(&address)).await;
                     cards.known().insert(address, (firmware, Instant::now()));
@@ -73,7 +74,8 @@ pub async fn model_and_firmware(device: &str) -> String {
 fn cards(pci: &Path, functions: Vec<Function>) -> Vec<Card> {
     let mut cards = BTreeMap::new();
     for Function { kind, address, is_free } in functions {
-        let (function, card) = (pci.join(&address), pci.join(&address).join("physfn"));
+        let function = pci.join(&address);
+        let card = pci.join(&address).join("physfn");
         let Some(address) = linked(&card) else { continue };
         let card = cards.entry((kind.clone(), address.clone())).or_insert_with(|| {
             let interface = uplink(&card).unwrap_or_default();

@@ -143,7 +143,8 @@ impl HostDevices {
         kinds: impl IntoIterator<Item = &'a str>,
         used: &BTreeSet<String>,
     ) -> Result<Vec<String>, NoDevice> {
-        let (is_free, mut chosen) = (free_beside(used), BTreeSet::new());
+        let is_free = free_beside(used);
+        let mut chosen = BTreeSet::new();
         let choose = |kind: &str| {
             let list = self.0.get(kind).filter(|list| !list.is_empty());
             let list = list.ok_or_else(|| NoDevice::Unknown(kind.to_owned()))?;

@@ -47,7 +47,8 @@ fn node(device: &str) -> Option<PathBuf> {
 
 /// What would keep [`lend`] from working for a guest with this much memory, and what to do.
 pub fn lacks_rights(device: &str, memory_bytes: u64, has_uid: bool) -> Option<(String, String)> {
-    let (node, own) = (node(device)?, capabilities(None).ok()?.effective);
+    let node = node(device)?;
+    let own = capabilities(None).ok()?.effective;
     let limit = getrlimit(Resource::Memlock).maximum;
     let unit = "in the agent's unit: systemctl edit rackferry-agent";
     if !node.exists() {

@@ -24,7 +24,9 @@ pub fn write_qcow2(image: &File, bytes: u64) -> io::Result<()> {
     }
     let l1_entries = bytes.div_ceil(CLUSTER / 8 * CLUSTER);
     let clusters = 3 + (l1_entries * 8).div_ceil(CLUSTER);
-    let (table_clusters, refcount_order, header_bytes) = (1_u32, 4_u32, 104_u32);
+    let table_clusters = 1_u32;
+    let refcount_order = 4_u32;
+    let header_bytes = 104_u32;
     let fields: [(u64, &[u8]); _] = [
         (0, b"QFI\xfb\0\0\0\x03"),
         (20, &CLUSTER_BITS.to_be_bytes()),

@@ -52,7 +52,9 @@ impl Storage {
     /// Cancel safe: the file is read on, and its digest kept.
     pub(crate) async fn digest(&self, path: &Path) -> Result<Digest, StorageError> {
         let file = self.identity(path).await?;
-        let (known, storage, path) = (self.digests.of(file), self.clone(), path.to_owned());
+        let known = self.digests.of(file);
+        let storage = self.clone();
+        let path = path.to_owned();
         let read = tokio::spawn(async move {
             let read = async || {
                 let _reader = storage.digests.readers.acquire().await;

@@ -148,7 +148,9 @@ pub fn place(path: &Path) -> io::Result<Place> {
         };
         return Ok(Place { is_device: true, ..place });
     }
-    let (device, inode, bytes) = (about.dev(), about.ino(), about.len());
+    let device = about.dev();
+    let inode = about.ino();
+    let bytes = about.len();
     let kind = permitted(|| Ok(rustix::fs::statfs(path)?))?.f_type;
     let (name, system) = if OWN_SYSTEMS.contains(&(kind as u32)) {
         // Agents in containers of one machine have the same files.
@@ -178,7 +180,8 @@ enum Device {
 }
 
 fn device(devices: &Path, about: &Metadata) -> Device {
-    let (major, minor) = (rustix::fs::major(about.rdev()), rustix::fs::minor(about.rdev()));
+    let major = rustix::fs::major(about.rdev());
+    let minor = rustix::fs::minor(about.rdev());
     let device = devices.join(format!("{major}:{minor}"));
     let read = |name: &str| {
         let text = fs::read_to_string(device.join(name)).ok()?;

@@ -148,7 +148,8 @@ fn written(header: &[u8]) -> Option<Written> {
     if !header.starts_with(MAGIC) || number(8)? != 0 || number(12)? == 0 {
         return None;
     }
-    let (begin, length) = (place(12)?, place(16)?);
+    let begin = place(12)?;
+    let length = place(16)?;
     let name = header.get(begin..begin.checked_add(length)?)?;
     let format =
         extension(header, BACKING_FORMAT).map(|text| String::from_utf8_lossy(text).into_owned());

@@ -194,7 +194,8 @@ impl Storage {
         let permit = timeout_at(deadline, self.free.clone().acquire_owned()).await;
         let Ok(Ok(permit)) = permit else { return Err(StorageError::Full) };
         let (answer, mut answered) = oneshot::channel();
-        let (own, hung) = (path.to_owned(), self.hung.clone());
+        let own = path.to_owned();
+        let hung = self.hung.clone();
         let work = move || {
             let found = call(&own);
             // In this order under the lock: a caller that gives up sees the answer, or is seen to

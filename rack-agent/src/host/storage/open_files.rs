@@ -67,7 +67,8 @@ pub fn of_process(pid: u32) -> io::Result<Vec<OpenFile>> {
         let entry = entry?;
         let look = || {
             let link = entry.path();
-            let (name, about) = (fs::read_link(&link)?, users::permitted(|| fs::metadata(&link))?);
+            let name = fs::read_link(&link)?;
+            let about = users::permitted(|| fs::metadata(&link))?;
             let key = FileKey::of(&about);
             if !about.is_file() && !matches!(key, FileKey::Device(_)) {
                 return Ok(None);

@@ -206,7 +206,8 @@ async fn hand_over(
 
 fn frames(handover: &Handover) -> anyhow::Result<[Vec<u8>; 3]> {
     let definition = handover.definition.clone().map(|it| (it.xml.into_bytes(), it.variables));
-    let (offer, (xml, variables)) = (wire::encode(handover)?, definition.unwrap_or_default());
+    let offer = wire::encode(handover)?;
+    let (xml, variables) = definition.unwrap_or_default();
     ensure!(
         offer.len().max(xml.len()) <= MAX_PAYLOAD,
         "its XML and the LUKS headers of its local disks take more than 4 MiB"

@@ -95,8 +95,8 @@ pub fn pending(state_dir: &Path) -> io::Result<usize> {
 impl Hooks {
     /// Reads what an earlier agent has left to do.
     pub fn open(settings: Option<&Settings>, state_dir: &Path) -> Self {
-        let (program, folder) =
-            (settings.map(|settings| settings.program.clone()), state_dir.join(FOLDER));
+        let program = settings.map(|settings| settings.program.clone());
+        let folder = state_dir.join(FOLDER);
         let open = match program {
             Some(_) => read(&folder),
             None => {
@@ -119,7 +119,8 @@ impl Hooks {
         let Some(program) = &self.program else { return Ok(begun) };
         let mut open = self.open.lock().await;
         while self.tell_next(vms, &mut open, Some(&note.vm)).await {}
-        let (folder, kept) = (self.folder.clone(), note.clone());
+        let folder = self.folder.clone();
+        let kept = note.clone();
         let kept = spawn_blocking(move || keep(&folder, &kept)).await;
         kept.map_err(io::Error::other)
             .flatten()
@@ -144,7 +145,8 @@ impl Hooks {
             Some((note.clone(), when))
         });
         let Some((note, when)) = next else { return false };
-        let (vm, id) = (&note.vm, note.migration.migration);
+        let vm = &note.vm;
+        let id = note.migration.migration;
         match call::call(program, &note, when, &self.folder.join(RUNNING)).await {
             Ok(()) => info!(vm, %id, when = when.as_str(), "the hook was called"),
             Err(why) => {

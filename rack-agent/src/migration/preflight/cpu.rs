@@ -100,14 +100,17 @@ async fn ask(model: Model, user: Option<User>) -> Result<Properties> {
     }
     let program = model.qemu.binary.display();
     let mut qemu = command.spawn().with_context(|| format!("cannot start {program}"))?;
-    let (input, output, errors) = (qemu.stdin.take(), qemu.stdout.take(), qemu.stderr.take());
-    let (mut said, mut complaints) = (Vec::new(), Vec::new());
+    let input = qemu.stdin.take();
+    let output = qemu.stdout.take();
+    let errors = qemu.stderr.take();
+    let mut said = Vec::new();
+    let mut complaints = Vec::new();
     let questions = questions(name);
     let talk = async {
         let (mut input, output, errors) =
             input.zip(output).zip(errors).map(|((i, o), e)| (i, o, e))?;
-        let (mut output, mut errors) =
-            (output.take(ANSWER_BYTES_MAX), errors.take(ANSWER_BYTES_MAX));
+        let mut output = output.take(ANSWER_BYTES_MAX);
+        let mut errors = errors.take(ANSWER_BYTES_MAX);
         let read = async {
             tokio::join!(output.read_to_end(&mut said), errors.read_to_end(&mut complaints))
         };

@@ -65,7 +65,8 @@ impl<'a> Holder<'a> {
         mut reader: FrameReader<PageRead>,
         mut writer: FrameWriter<PageWrite>,
     ) -> Result<(), ConnError> {
-        let (mut payload, mut out) = (Vec::new(), Vec::new());
+        let mut payload = Vec::new();
+        let mut out = Vec::new();
         loop {
             let kind = match reader.next(&mut payload).await {
                 Ok(kind) => kind,
@@ -112,7 +113,8 @@ impl<'a> Holder<'a> {
             return Err(RdmaError::Unsupported(why));
         };
         let setup = opened.serving()?;
-        let (end, region) = (told(setup.local()), setup.offer(opened.arena())?);
+        let end = told(setup.local());
+        let region = setup.offer(opened.arena())?;
         self.serving = Some(setup.connect(&checked(peer)?)?);
         self.count.fetch_add(1, Ordering::Relaxed);
         let region = ArenaRegion { base: region.base(), slots: region.slots(), key: region.rkey() };
@@ -136,7 +138,8 @@ impl<'a> Holder<'a> {
         }
         let digests: Vec<Digest> = wanted.iter().map(|(digest, _)| *digest).collect();
         let mut leased = Vec::with_capacity(digests.len());
-        let (Rack { store, hasher, .. }, id) = (&*self.rack, self.id(*request));
+        let Rack { store, hasher, .. } = &*self.rack;
+        let id = self.id(*request);
         if let Err(error) = store.lease(hasher, id, &digests, &mut self.store_reader, &mut leased) {
             warn!(error = %causes(&error), "cannot store contents in the arena");
             leased.clear();

@@ -51,7 +51,8 @@ impl Opened {
             None => Device::open(&Which::At(address), traffic_class)
                 .or_else(|_| Device::open(&Which::Any, traffic_class))?,
         };
-        let (export, landing) = (device.domain()?, device.domain()?);
+        let export = device.domain()?;
+        let landing = device.domain()?;
         let arena = Region::of_file(&export, rack.store.arena_memory()?.as_fd())?;
         let ring =
             Region::register(&landing, Memory::new(settings.landing_pages(), Pages::Small)?)?;

@@ -291,7 +291,8 @@ fn take(
             LeaseAnswer::Slot { .. } | LeaseAnswer::Fetch => None,
         })
         .collect();
-    let (mut fetched, mut mismatches) = (Fetched::default(), Vec::new());
+    let mut fetched = Fetched::default();
+    let mut mismatches = Vec::new();
     fetched.pages.reserve(contents.len() * PAGE_SIZE);
     for (((at, _), content), digest) in places.iter().zip(&contents).zip(&digests) {
         if *digest == wanted[*at].0 {

@@ -48,7 +48,8 @@ impl SourceRing {
     ) -> Result<Self, RdmaError> {
         let memory = Memory::new((PLACE_BYTES / PAGE_BYTES) as u32, Pages::Small)?;
         let landing = Region::register(&opened.landing, memory)?;
-        let (owned, device) = (Arc::new(Connected { fetching, landing }), opened.device.clone());
+        let owned = Arc::new(Connected { fetching, landing });
+        let device = opened.device.clone();
         let connected = Arc::downgrade(&owned);
         let owner = tokio::spawn(async move {
             device.gone().await;

@@ -100,7 +100,8 @@ impl Opened {
 
     fn keep_disks(&mut self, disks: Vec<DiskFiles>) -> Vec<OpenDisk> {
         let mut keep = |disk: DiskFiles| {
-            let (read, write) = (self.keep(disk.read), disk.write.map(|fd| self.keep(fd)));
+            let read = self.keep(disk.read);
+            let write = disk.write.map(|fd| self.keep(fd));
             OpenDisk { read, write, is_device: disk.is_device, base: disk.base }
         };
         disks.into_iter().map(&mut keep).collect()
@@ -145,7 +146,8 @@ impl Opening<'_> {
     }
 
     async fn disk(&self, disk: &Disk) -> Result<DiskFiles, VmError> {
-        let (writable, policy) = (!disk.readonly, self.policy.clone());
+        let writable = !disk.readonly;
+        let policy = self.policy.clone();
         let is_chained = disk.format() == DiskFormat::Qcow2;
         // One that arrives runs with it already.
         let may_be_mistaken = disk.format.is_none() && !self.incoming;
@@ -251,7 +253,8 @@ fn bind(path: &Path) -> io::Result<OwnedFd> {
     if fs::symlink_metadata(path).is_ok_and(|about| about.file_type().is_socket()) {
         fs::remove_file(path)?;
     }
-    let (family, kind) = (AddressFamily::UNIX, SocketType::STREAM);
+    let family = AddressFamily::UNIX;
+    let kind = SocketType::STREAM;
     let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, None)?;
     rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
     Ok(socket)

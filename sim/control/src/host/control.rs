@@ -23,7 +23,8 @@ impl World {
     /// The agent dials a coordinator and introduces itself.
     pub(super) fn dial_coordinator(&mut self, host: usize) {
         let room = self.plan.room;
-        let (count, me) = (self.nodes.len(), self.place_of(host));
+        let count = self.nodes.len();
+        let me = self.place_of(host);
         let Some(agent) = self.hosts[host].agent.as_mut().filter(|agent| agent.stream.is_none())
         else {
             return;
@@ -79,8 +80,8 @@ impl World {
     /// A clone that has taken the place of a dead host is switched off.
     pub fn switch_clone_off(&mut self, name: &HostName) {
         let Some(host) = self.hosts.iter().position(|host| host.name == *name) else { return };
-        let (me, own) =
-            (self.place_of(host), self.hosts[host].agent.as_ref().and_then(|a| a.stream));
+        let me = self.place_of(host);
+        let own = self.hosts[host].agent.as_ref().and_then(|a| a.stream);
         let streams = self.net.conns.iter().filter(|(id, conn)| {
             conn.purpose == Purpose::Stream && conn.ends[0] == me && own != Some(**id)
         });
@@ -184,7 +185,8 @@ impl World {
     pub(super) fn list(&mut self, host: usize, listing: Listing) {
         self.finds_domains(host);
         let strangers = self.plan.definitions.then(|| Box::new(self.hosts[host].strangers()));
-        let (free, vms) = (self.hosts[host].free(self.plan.room), self.hosts[host].list());
+        let free = self.hosts[host].free(self.plan.room);
+        let vms = self.hosts[host].list();
         let longest = if self.dice.chance(50) { 300 * MS } else { MS };
         let pause = self.dice.below(longest);
         self.later(host, pause, Chore::Report(listing, free, vms, strangers));

@@ -69,7 +69,8 @@ impl World {
     /// A source saves a domain's autostart and turns it off; false if it cannot.
     pub(super) fn holds_autostart(&mut self, host: usize, vm: usize) -> bool {
         let state = &mut self.hosts[host];
-        let (may, boots) = (state.libvirt_is_up() && !state.full, state.boots);
+        let may = state.libvirt_is_up() && !state.full;
+        let boots = state.boots;
         let domain = &mut state.domains[vm];
         let Some(definition) = &mut domain.definition else { return true };
         if may && std::mem::take(&mut definition.autostart) {
@@ -87,7 +88,8 @@ impl World {
         let is_retry = matches!(record, Some(Record::Migration(it)) if it.attempt > 1);
         let compares = !(is_retry && self.bug == Some(Bug::DisksComparedOnce));
         let state = &mut self.hosts[host];
-        let (may, boots) = (state.libvirt_is_up() && !state.full, state.boots);
+        let may = state.libvirt_is_up() && !state.full;
+        let boots = state.boots;
         let domain = &mut state.domains[vm];
         if !may || domain.unmanaged || domain.other_disk && compares {
             return false;

@@ -331,7 +331,8 @@ impl World {
     /// Tells libvirt to let a domain run that has arrived, if it can be told. What follows.
     fn tell_to_run(&mut self, host: usize, vm: usize) -> Option<Step> {
         let state = &mut self.hosts[host];
-        let (up, held) = (state.libvirt.is_some_and(|daemon| daemon.up), state.holds(vm));
+        let up = state.libvirt.is_some_and(|daemon| daemon.up);
+        let held = state.holds(vm);
         let stopped = state.arriving(vm)?.copy() == Known::Stopped;
         let copy = state.copies[vm].as_mut()?;
         copy.noted &= !(stopped && held);
@@ -344,8 +345,8 @@ impl World {
 
     /// The next step of a domain that arrives.
     pub(super) fn arrive(&mut self, host: usize, id: Option<u64>, vm: usize, step: Step) {
-        let (up, held) =
-            (self.hosts[host].libvirt.is_some_and(|daemon| daemon.up), self.hosts[host].holds(vm));
+        let up = self.hosts[host].libvirt.is_some_and(|daemon| daemon.up);
+        let held = self.hosts[host].holds(vm);
         let event = match step {
             Step::Finish if held => {
                 self.takes_cookie(host, vm);

@@ -130,7 +130,8 @@ impl World {
     fn target_effect(&mut self, host: usize, id: u64, effect: Effect) {
         let agent = self.hosts[host].agent.as_mut();
         let Some(session) = agent.and_then(|agent| agent.targets.get_mut(&id)) else { return };
-        let (vm, conn) = (session.vm, session.conn);
+        let vm = session.vm;
+        let conn = session.conn;
         match effect {
             Effect::HashMemory => {
                 let pause = self.dice.between(10, 900) * MS;

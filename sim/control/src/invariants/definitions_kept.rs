@@ -29,7 +29,8 @@ pub(super) fn at_rest(world: &World) -> Option<String> {
         let Some(host) = world.hosts.iter().find(runs) else {
             return (!world.watch.definition_lost[vm]).then(|| format!("v{vm} cannot be started"));
         };
-        let (name, domain) = (&host.name, host.domains[vm]);
+        let name = &host.name;
+        let domain = host.domains[vm];
         if domain.unmanaged || !domain.definition.is_some_and(|it| it.whole && it.autostart) {
             return Some(format!("v{vm} runs on {name} as {domain:?}"));
         }

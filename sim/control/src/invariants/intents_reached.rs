@@ -24,7 +24,8 @@ pub(super) fn check(world: &World) -> Option<String> {
         return Some(format!("a QEMU of {} does not answer", host.name));
     }
     if let Some(view) = fleet.migrations().find(|view| view.record.is_active()) {
-        let (record, wait) = (view.record, view.wait);
+        let record = view.record;
+        let wait = view.wait;
         return Some(format!(
             "{} of {} from {} to {} is still {:?} ({:?}), waiting for {wait:?}",
             record.id, record.vm, record.source, record.target, view.phase, record.stage

@@ -199,7 +199,8 @@ impl World {
     }
 
     fn take(&mut self, node: usize, input: Input) -> Option<()> {
-        let (now, clocks) = (self.site_time(node)?, self.seen_clocks(node));
+        let now = self.site_time(node)?;
+        let clocks = self.seen_clocks(node);
         let leader = self.nodes[node].leader_mut()?;
         let turns = leader.turns.as_mut()?;
         match input {

@@ -99,9 +99,11 @@ pub struct Cloud {
 impl Cloud {
     pub fn with(servers: usize) -> Self {
         let server = |number: usize| {
-            let (uuid, host) = (number.to_string(), HostName::new(HOSTS[number % 2]));
-            let (name, state, advice) =
-                (uuid.as_str().into(), ManagedVmState::Running, String::new());
+            let uuid = number.to_string();
+            let host = HostName::new(HOSTS[number % 2]);
+            let name = uuid.as_str().into();
+            let state = ManagedVmState::Running;
+            let advice = String::new();
             Server {
                 qemu: host.clone(),
                 record: ManagedVm { name, uuid, host, memory_bytes: 1 << 30, state, advice },

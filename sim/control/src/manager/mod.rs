@@ -84,7 +84,8 @@ impl World<'_> {
     }
 
     fn strike(&mut self, bug: Option<Bug>) {
-        let (fault, server) = (self.dice.below(60), self.dice.index(self.cloud.servers.len()));
+        let fault = self.dice.below(60);
+        let server = self.dice.index(self.cloud.servers.len());
         match (fault, self.evacuation) {
             (0..3, _) => self.elect(bug),
             (3, _) if self.cloud.servers[server].record.host.as_str().starts_with('a') => {
@@ -159,8 +160,9 @@ impl World<'_> {
             (server.record.host, server.record.state) =
                 (server.qemu.clone(), ManagedVmState::Running);
         }
-        let (sources, targets, (options, evacuation_options)) =
-            (vec!["a".into()], vec!["b".into()], Default::default());
+        let sources = vec!["a".into()];
+        let targets = vec!["b".into()];
+        let (options, evacuation_options) = Default::default();
         let request = EvacuationRequest {
             request: self.now.0.to_string(),
             sources,
@@ -189,10 +191,8 @@ impl World<'_> {
     fn check_end(&mut self, record: &MigrationRecord) {
         let Stage::Ended { end, .. } = record.stage else { return };
         let server = self.cloud.server(record.vm.as_str());
-        let (has_left, goes_on) = (
-            server.qemu != record.source,
-            server.under_way().is_some_and(|it| it.attempt == Some(record.id)),
-        );
+        let has_left = server.qemu != record.source;
+        let goes_on = server.under_way().is_some_and(|it| it.attempt == Some(record.id));
         let is_broken = server.record.state == ManagedVmState::Blocked;
         self.check(end != End::Moved || has_left && !is_broken, "moved means moved", record);
         self.check(has_left || !goes_on, "a manager is followed to the end", record);

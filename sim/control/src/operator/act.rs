@@ -42,8 +42,8 @@ impl World {
                 self.evacuate(from_a);
             }
             4 | 5 => {
-                let (vm, host) =
-                    (self.dice.index(self.plan.vms), self.dice.index(self.hosts.len()));
+                let vm = self.dice.index(self.plan.vms);
+                let host = self.dice.index(self.hosts.len());
                 let request = MigrationRequest {
                     request: self.request_id(),
                     vm: vm_name(vm).as_str().into(),
@@ -85,7 +85,8 @@ impl World {
             16 => self.plan_or_apply(),
             17 => {
                 if let Some(evacuation) = self.dice.pick(&self.operator.evacuations) {
-                    let (request, options) = (self.request_id(), self.options());
+                    let request = self.request_id();
+                    let options = self.options();
                     self.call(Request::Restore(RestoreRequest { request, evacuation, options }));
                 }
             }

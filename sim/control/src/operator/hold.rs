@@ -45,7 +45,8 @@ impl World {
         let copies: Vec<(usize, usize)> = doubtful
             .filter_map(|view| {
                 let at = |name: &HostName| self.hosts.iter().position(|host| host.name == *name);
-                let (source, target) = (at(&view.record.source)?, at(&view.record.target)?);
+                let source = at(&view.record.source)?;
+                let target = at(&view.record.target)?;
                 let mut vms = 0..self.plan.vms;
                 let vm = vms.find(|&vm| vm_name(vm) == view.record.vm.as_str())?;
                 let died = |copy: &Copy| copy.qemu == Qemu::Dead;

@@ -176,7 +176,8 @@ impl Operator {
                 restored.map(|(id, _)| Reply::Evacuation(id))
             }
             Request::Token(host, digest) => {
-                let (host, digest) = (host.clone(), digest.clone());
+                let host = host.clone();
+                let digest = digest.clone();
                 let expires = Moment(now.0 + TOKEN_LIFE);
                 let token = TokenRecord { host, digest, expires };
                 fleet.create_token(token, now, out).map(|()| Reply::Done)
@@ -202,7 +203,8 @@ pub const LINK: &str = "core0";
 const LINK_RATE: u64 = 100_000_000;
 
 fn topology(apart: bool, has_group: bool) -> Topology {
-    let (a, b) = ("a".to_owned(), "b".to_owned());
+    let a = "a".to_owned();
+    let b = "b".to_owned();
     let link = Link { name: LINK.into(), a, b, rate: LINK_RATE, cost: 1 };
     let pair = (0..2).filter(|_| apart).map(|vm| (vm_name(vm).as_str().into(), "pair".to_owned()));
     Topology {

@@ -44,7 +44,8 @@ pub fn play(seed: u64, bug: Option<Bug>, trace: &mut Trace) -> Result<(), Violat
     let now = Moment(START);
     let log = Log::default();
     let mode = if dice.chance(500) { ProtectionMode::Full } else { ProtectionMode::Standby };
-    let (mut hosts, clients) = (["a", "b", "c"].map(Host::new), Clients::default());
+    let mut hosts = ["a", "b", "c"].map(Host::new);
+    let clients = Clients::default();
     hosts[0].vm = Some(Vm::default());
     let fleet = log.elect(Limits::default(), now, bug);
     let mut world =
@@ -81,7 +82,8 @@ impl World<'_> {
         self.restart();
         self.check_copies()?;
         if self.view().is_none() {
-            let (mode, places) = (Some(self.mode), Vec::new());
+            let mode = Some(self.mode);
+            let places = Vec::new();
             let request = ProtectRequest { vm: VM.into(), places, mode, budget_percent: None };
             self.turn(|fleet, now, out| fleet.protect(request, now, out).is_ok());
         }
@@ -113,7 +115,8 @@ impl World<'_> {
     }
 
     fn strike(&mut self, bug: Option<Bug>) {
-        let (at, fault) = (self.dice.index(self.hosts.len()), self.dice.below(70));
+        let at = self.dice.index(self.hosts.len());
+        let fault = self.dice.below(70);
         let host = &mut self.hosts[at];
         match fault {
             0 => host.kill_agent(),

@@ -12,7 +12,8 @@ impl World<'_> {
     /// An operator powers a host off, and recovers it.
     pub(super) fn recover(&mut self, at: usize) {
         let host = &mut self.hosts[at];
-        let (name, stream) = (host.name.clone(), host.stream.take());
+        let name = host.name.clone();
+        let stream = host.stream.take();
         host.kill_agent();
         host.kill_qemus(&mut self.clients);
         (host.is_off, host.missed_autostart) = (true, true);

@@ -44,7 +44,8 @@ impl World {
         match leader {
             // Only to the leader it was written for, in that term.
             Some((leader, of)) if state.follows == Some(leader) && state.term == of => {
-                let (term, upto) = (state.term, Ok(count));
+                let term = state.term;
+                let upto = Ok(count);
                 self.post(node, leader, Message::Appended { term, upto, round: 0 });
             }
             Some(_) => {}

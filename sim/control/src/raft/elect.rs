@@ -10,7 +10,8 @@ use crate::world::{Happening, World};
 impl World {
     /// Looks whether a node has heard of a leader lately; if not it wants to lead.
     pub fn election_timer(&mut self, node: usize, life: u64) {
-        let (now, alone) = (self.clock.now, self.nodes.len() == 1);
+        let now = self.clock.now;
+        let alone = self.nodes.len() == 1;
         let pause = self.dice.between(900, 1800) * MS;
         let state = &self.nodes[node];
         if !state.up || state.life != life {
@@ -76,7 +77,8 @@ impl World {
         if votes.len() < majority {
             return;
         }
-        let (term, next) = (state.term, state.log.len());
+        let term = state.term;
+        let next = state.log.len();
         let mut followers = Followers::default();
         for other in (0..self.nodes.len()).filter(|&other| other != node) {
             followers.next.insert(other, next);

@@ -17,7 +17,8 @@ impl World {
     /// A leader tells every follower what it lacks.
     pub fn replicate(&mut self, node: usize) {
         let Some(leader) = self.nodes[node].leader() else { return };
-        let (term, round) = (leader.term, leader.round);
+        let term = leader.term;
+        let round = leader.round;
         let next: Vec<(usize, usize)> =
             leader.followers.next.iter().map(|(&other, &next)| (other, next)).collect();
         for (other, next) in next {

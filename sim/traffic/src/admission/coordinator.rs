@@ -214,7 +214,8 @@ impl Coordinator {
 
     fn moved(&mut self, vm: VmNumber) {
         let Some(&Session { id, generation, target }) = self.sessions.get(&vm) else { return };
-        let (source, name) = (self.sources[vm as usize], self.names[vm as usize].clone());
+        let source = self.sources[vm as usize];
+        let name = self.names[vm as usize].clone();
         self.say(source, AgentSaid::CommitRequest(id, generation));
         self.say(source, AgentSaid::SourceStopped(id));
         if let Some(report) = self.lists[source as usize].remove(&name) {
@@ -300,11 +301,13 @@ pub fn forecast(
     population: &Population,
     strategy: &Strategy,
 ) -> rackferry_forecast::PlanForecast {
-    let (topology, dedup) = (topology(scenario, population), strategy.dedup);
+    let topology = topology(scenario, population);
+    let dedup = strategy.dedup;
     let site = Coordinator::connected(scenario, population, &topology).unwrap();
     let survey = site.leader.fleet().new_survey(&request(scenario, strategy)).unwrap().unwrap();
     let plan = placing::plan(scenario, population, survey.clone(), &topology, dedup).unwrap();
-    let (memories, calibration) = (&crate::sketches::Sketches::new(population), Default::default());
+    let memories = &crate::sketches::Sketches::new(population);
+    let calibration = Default::default();
     let planning = rackferry_forecast::Planning { memories, by_content: true, dedup, calibration };
     planning.assess(survey, &plan).unwrap()
 }
@@ -342,8 +345,8 @@ fn report(name: VmName, memory_bytes: u64) -> VmReport {
 fn topology(scenario: &Scenario, population: &Population) -> Topology {
     let mut topology = Topology::default();
     for host in &population.hosts {
-        let (name, rack) =
-            (HostName::from(host.name.as_str()), &population.racks[host.rack as usize]);
+        let name = HostName::from(host.name.as_str());
+        let rack = &population.racks[host.rack as usize];
         if host.headroom > 0 {
             topology.headroom.insert(name.clone(), host.headroom);
         }

@@ -85,8 +85,10 @@ impl Run<'_> {
     fn first_pass(&mut self, vm: VmNumber, step: u64) {
         let of = &self.population.vms[vm as usize];
         let session = &mut self.sessions[vm as usize];
-        let (scope, target) = (session.way.scope(self.strategy.dedup), session.way.target);
-        let (pools, claimed) = (&self.population.pools, &mut session.claimed);
+        let scope = session.way.scope(self.strategy.dedup);
+        let target = session.way.target;
+        let pools = &self.population.pools;
+        let claimed = &mut session.claimed;
         let part = match &mut self.pages {
             Some(pages) => pages.scan(vm, pools, &of.memory, scope, target, step),
             None => self.claims.scan(pools, &of.memory, scope, target, step, claimed),
@@ -100,12 +102,14 @@ impl Run<'_> {
 
     /// Notes what stock QEMU would send for a part whose contents take `sent` bytes.
     fn compare(&mut self, vm: VmNumber, part: &Part, sent: u64) {
-        let (way, overhead) = (self.sessions[vm as usize].way, &self.scenario.overhead);
+        let way = self.sessions[vm as usize].way;
+        let overhead = &self.scenario.overhead;
         if way.from == way.to {
             return;
         }
         let framed = |bytes: u64| bytes + bytes * overhead.headers / 1000;
-        let (filled, saving) = (part.content + part.referred, &mut self.measures.saving);
+        let filled = part.content + part.referred;
+        let saving = &mut self.measures.saving;
         saving.stock_bytes += framed(filled + (part.zero + filled) / PAGE * overhead.record);
         saving.deduplication_bytes += framed(part.referred);
         saving.compression_bytes += framed(part.content.saturating_sub(sent));
@@ -139,7 +143,8 @@ impl Run<'_> {
 
     fn begin(&mut self, vm: VmNumber, units: u64, sent: Bytes, fetched: u64) {
         let sent = Bytes { headers: sent.total() * self.scenario.overhead.headers / 1000, ..sent };
-        let (units, wire) = (units.max(PAGE), sent.total());
+        let units = units.max(PAGE);
+        let wire = sent.total();
         let session = &mut self.sessions[vm as usize];
         if session.way.from != session.way.to {
             self.measures.bytes.add(&sent);
@@ -247,7 +252,8 @@ impl Run<'_> {
         let session = &self.sessions[vm as usize];
         let mut whole = Vec::new();
         self.network.uses(&session.path, session.way, 1.0, 1.0, &mut whole);
-        let (mut link_rate, mut spare) = (f64::INFINITY, f64::INFINITY);
+        let mut link_rate = f64::INFINITY;
+        let mut spare = f64::INFINITY;
         // The last two are processors, not links.
         let links = whole.len() - 2;
         for (&(resource, part), &(_, used)) in whole.iter().zip(&session.flow.uses).take(links) {

@@ -15,7 +15,8 @@ const UNKNOWN: Estimate = Estimate::exact(f64::NAN);
 /// never knows the hosts' speed or the tenants' load.
 fn scenario(seed: u64) -> String {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let (hosts, small) = (random.random_range(1..4), random.random_range(1..6));
+    let hosts = random.random_range(1..4);
+    let small = random.random_range(1..6);
     let mut any = |all: &[&'static str]| *all.choose(&mut random).unwrap();
     format!(
         "version = 1
@@ -61,13 +62,15 @@ fn transfer(run: &Run<'_>, vm: usize, wire: u64) -> Transfer {
 /// For each second: the seconds that were really left, and the estimate.
 fn samples(seed: u64) -> Vec<(f64, Estimate)> {
     let scenario = Scenario::read("mixed", &scenario(seed), &|_| Err(String::new())).unwrap();
-    let (population, strategy) = (Population::new(&scenario, seed), &scenario.strategies[0]);
+    let population = Population::new(&scenario, seed);
+    let strategy = &scenario.strategies[0];
     let mut countdown =
         Countdown::new(admission::forecast(&scenario, &population, strategy).into());
     let admission = admission::of(&scenario, &population, strategy).unwrap();
     let mut run = Run::new(&scenario, strategy, &population, admission, seed);
     let names: Vec<VmName> = population.vms.iter().map(|vm| vm.name.as_str().into()).collect();
-    let (mut wire, mut samples) = (vec![0.0; names.len()], Vec::new());
+    let mut wire = vec![0.0; names.len()];
+    let mut samples = Vec::new();
     let seconds = |ns: u64| ns as f64 / SECOND as f64;
     run.go(&mut |run, until| {
         if run.now >= samples.len() as u64 * SECOND {
@@ -92,7 +95,9 @@ fn samples(seed: u64) -> Vec<(f64, Estimate)> {
 #[test]
 fn the_end_lies_within_the_interval_in_nine_of_ten_samples() {
     let sites = std::env::var("RACKFERRY_FLEETS").map_or(24, |count| count.parse().unwrap());
-    let (mut hits, mut widths, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+    let mut hits = Vec::new();
+    let mut widths = Vec::new();
+    let mut errors = Vec::new();
     for seed in 0..sites {
         let samples = samples(seed);
         let within = samples.iter().filter(|(real, left)| (left.low..=left.high).contains(real));

@@ -35,7 +35,8 @@ impl Trace {
         while to.div_ceil(self.bin) > BINS as u64 {
             self.halve();
         }
-        let (bin, lane) = (self.bin, &mut self.lanes[lane]);
+        let bin = self.bin;
+        let lane = &mut self.lanes[lane];
         let bins = to.div_ceil(bin) as usize;
         if lane.moves.len() < bins {
             lane.moves.resize(bins, 0.0);

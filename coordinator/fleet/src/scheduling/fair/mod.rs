@@ -169,7 +169,8 @@ impl Divider {
 
     /// A flow rises no further.
     fn stop(&mut self, number: u32, Level(level): Level, flows: &[&Flow], rates: &mut [f64]) {
-        let (flow, rate) = (flows[number as usize], &mut rates[number as usize]);
+        let flow = flows[number as usize];
+        let rate = &mut rates[number as usize];
         if rate.is_finite() {
             return;
         }

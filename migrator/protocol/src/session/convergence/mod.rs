@@ -83,7 +83,8 @@ pub struct Convergence {
 impl Convergence {
     /// For a copy that begins; `limit_ms` is how long the VM may be stopped, at least 1.
     pub fn new(disruption: Disruption, limit_ms: u32) -> Self {
-        let (limit_ms, since) = (limit_ms.max(1), Duration::ZERO);
+        let limit_ms = limit_ms.max(1);
+        let since = Duration::ZERO;
         Self { disruption, limit_ms, span: None, best_ms: None, passes: 0, since }
     }
 

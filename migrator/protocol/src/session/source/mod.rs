@@ -416,7 +416,8 @@ fn difference(unsent: &Unsent) -> String {
         if (named.len() as u64) < unsent.pages {
             named.push("...".to_owned());
         }
-        let (pages, named) = (unsent.pages, named.join(", "));
+        let pages = unsent.pages;
+        let named = named.join(", ");
         format!("QEMU never sent the last content of {pages} pages of the VM's memory ({named})")
     };
     format!("guest memory differs between source and target: {whose}")

@@ -54,7 +54,8 @@ impl RamReader {
                 }
                 RAM_XBZRLE if self.is_onlooker => {
                     let page = self.page(word, &mut cursor)?;
-                    let (_encoding, len) = (cursor.u8()?, usize::from(cursor.be16()?));
+                    let _encoding = cursor.u8()?;
+                    let len = usize::from(cursor.be16()?);
                     if len > PAGE_SIZE {
                         return Err(refuse(RAM_XBZRLE));
                     }

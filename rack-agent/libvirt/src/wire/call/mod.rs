@@ -336,7 +336,8 @@ pub fn is_network_active(network: &Named) -> Call<bool> {
 #[must_use]
 pub fn secret(uuid: [u8; 16]) -> Call<()> {
     let read = |r: &mut Reader<'_>| {
-        let (_uuid, _kind) = (r.fixed::<16>()?, r.i32()?);
+        let _uuid = r.fixed::<16>()?;
+        let _kind = r.i32()?;
         r.string().map(drop)
     };
     call("SecretLookupByUUID", 141, none().fixed(&uuid), read)

@@ -37,7 +37,9 @@ impl Area<'_> {
             path + &format!("L{WIDTH} {BOTTOM}Z")
         };
         let both: Vec<f64> = self.tenants.iter().zip(self.moves).map(|(t, m)| t + m).collect();
-        let (name, note, end) = (escape(self.name), escape(&self.note), escape(&self.end));
+        let name = escape(self.name);
+        let note = escape(&self.note);
+        let end = escape(&self.end);
         let mut svg = format!(
             "<svg viewBox=\"0 0 {WIDTH} 122\" role=\"img\" aria-label=\"{name}: {note}\">\
              <text class=\"strong\" x=\"0\" y=\"14\">{name}</text>\

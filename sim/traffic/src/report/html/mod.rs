@@ -71,7 +71,8 @@ fn head(study: &Study, words: &Words, name: &str, html: &mut String) {
 
 fn cards(scenario: &Scenario, study: &Study, html: &mut String) {
     let answer = &study.answer;
-    let (low, high) = (time(answer.seconds_low), time(answer.seconds_high));
+    let low = time(answer.seconds_low);
+    let high = time(answer.seconds_high);
     let part = study.deadline_seconds.map(|deadline| answer.seconds / deadline);
     let runs = format!("{low} to {high} in 8 of 10 runs");
     let floor = study.runs.first().map_or(0.0, |run| run.floor.bytes as f64);

@@ -64,9 +64,10 @@ pub fn heat_map(scenario: &Scenario, study: &Study, html: &mut String) {
     columns.sort_unstable();
     columns.dedup();
     let times = || study.links.iter().filter_map(|case| case.seconds);
-    let (least, most) = (times().fold(f64::MAX, f64::min).ln(), times().fold(1.0, f64::max).ln());
-    let (width, height) =
-        (70.0 + CELL.0 * columns.len() as f64, 26.0 + CELL.1 * rows.len() as f64 + 4.0);
+    let least = times().fold(f64::MAX, f64::min).ln();
+    let most = times().fold(1.0, f64::max).ln();
+    let width = 70.0 + CELL.0 * columns.len() as f64;
+    let height = 26.0 + CELL.1 * rows.len() as f64 + 4.0;
     let mut svg = format!(
         "<svg class=\"wide\" viewBox=\"0 0 {width} {height}\" role=\"img\" aria-label=\"time by oversubscription and limit\">\
          <text x=\"0\" y=\"16\">core</text>"

@@ -72,7 +72,9 @@ pub fn draw(scenario: &Scenario, run: &Outcome) -> Option<(String, String)> {
     );
     links(run, &nodes, &mut svg);
     for node in &nodes {
-        let (x, y, name) = (node.x - BOX / 2.0, node.y - 13.0, escape(node.name));
+        let x = node.x - BOX / 2.0;
+        let y = node.y - 13.0;
+        let name = escape(node.name);
         let _ = write!(
             svg,
             "<rect x=\"{x}\" y=\"{y:.1}\" width=\"{BOX}\" height=\"26\" rx=\"6\" \
@@ -94,7 +96,8 @@ fn links(run: &Outcome, nodes: &[Node<'_>], svg: &mut String) {
         if from.x >= to.x {
             continue;
         }
-        let (x1, x2) = (from.x + BOX / 2.0, to.x - BOX / 2.0);
+        let x1 = from.x + BOX / 2.0;
+        let x2 = to.x - BOX / 2.0;
         let load = mean_load(lane);
         let name = escape(&lane.name);
         let _ = write!(
@@ -109,7 +112,8 @@ fn links(run: &Outcome, nodes: &[Node<'_>], svg: &mut String) {
         let place = nodes.iter().filter(|node| node.x == other.x && node.y < other.y).count();
         let apart = 0.1 + 0.11 * (place % 4) as f64;
         let part = if begins { apart } else { 1.0 - apart };
-        let (x, y) = (x1 + (x2 - x1) * part, from.y + (to.y - from.y) * part);
+        let x = x1 + (x2 - x1) * part;
+        let y = from.y + (to.y - from.y) * part;
         let _ = write!(
             labels,
             "<text id=\"load-{number}\" class=\"load\" x=\"{x:.1}\" y=\"{:.1}\" \

@@ -62,7 +62,8 @@ impl Check<'_> {
         let nic = self.value(Some(&described.nic), 1, unit::link_rate).max(1);
         let memory = self.value(Some(&described.memory), 1, unit::size);
         let (below, above) = described.oversubscription.get_ref().0;
-        let (below, above) = (u64::from(below), u64::from(above));
+        let below = u64::from(below);
+        let above = u64::from(above);
         if below > 1_000 * above {
             let at = &described.oversubscription;
             self.found(at, "that is out of range", "write a ratio of at most 1000:1");
