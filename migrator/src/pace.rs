@@ -71,7 +71,6 @@ impl Pace {
     }
 
     fn bucket(&self) -> MutexGuard<'_, Bucket> {
-        // Nothing panics under this lock.
         self.bucket.lock()
     }
 

@@ -123,7 +123,7 @@ async fn moved_with(faults: Vec<(usize, Fault)>) -> (usize, usize) {
             task.of = next;
         }
     }
-    let world = world.into_inner().unwrap();
+    let world = world.into_inner();
     // Its operator has removed the source's when the move was undone.
     let was_chosen = world.hosts[SOURCE].is_none() && task.of.stage != DefinitionStage::Moved;
     assert!(!was_chosen || world.faults.iter().any(|(_, it)| *it == Fault::Undefined(SOURCE)));

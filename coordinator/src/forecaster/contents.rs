@@ -116,8 +116,7 @@ impl Contents {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Held for a few map operations, never across an await; a panic leaves at worst a VM
-        // without content.
+        // Held for a few map operations, never across an await.
         self.0.lock()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_migrator_protocol::frame::{BatchView, Kind};
 use tokio::sync::mpsc;
 
@@ -93,7 +93,7 @@ impl Frames {
 
     /// How long the connection has been waited for.
     pub fn waited(&self) -> Duration {
-        lock(&self.idle).whole()
+        self.idle.lock().whole()
     }
 
     /// The next frame; an error says why there are no more. None after that. Cancel safe.
@@ -113,10 +113,6 @@ impl Frames {
     }
 }
 
-fn lock(idle: &Mutex<Idle>) -> MutexGuard<'_, Idle> {
-    idle.lock()
-}
-
 async fn read(
     (mut reader, mut lane): (FrameReader<PageRead>, Awaited),
     (rack, counters, idle): (Arc<Rack>, Arc<Counters>, Arc<Mutex<Idle>>),
@@ -128,7 +124,7 @@ async fn read(
             reuse.try_recv().map(|frame| (frame.payload, frame.contents)).unwrap_or_default();
         contents.clear();
         let before = counters.read_ns.load(Ordering::Relaxed);
-        lock(&idle).begins();
+        idle.lock().begins();
         let next = async {
             match reader.next(&mut payload).await? {
                 Kind::Posted => lane.complete(&mut payload).await.map(|()| Kind::Batch),
@@ -137,7 +133,7 @@ async fn read(
         };
         let next = timed(&counters.read_ns, next).await;
         let reading = counters.read_ns.load(Ordering::Relaxed) - before;
-        lock(&idle).ends(Duration::from_nanos(reading));
+        idle.lock().ends(Duration::from_nanos(reading));
         let item = match next {
             Ok(kind) => Ok(begin(Frame { kind, payload, contents }, &rack, &counters)),
             Err(ConnError::Closed) => Err("closed by the source".to_owned()),

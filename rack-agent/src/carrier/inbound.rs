@@ -19,8 +19,7 @@ use tracing::info;
 
 use super::shared::{NoMigration, Shared};
 use super::sockets;
-use crate::metrics::Fallback;
-use crate::metrics::{self, Meter};
+use crate::metrics::{Fallback, Meter};
 use crate::peer::Call;
 use crate::vm::foreign::ForeignQemu;
 

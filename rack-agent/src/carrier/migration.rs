@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_migrator::carrier::StreamProgress;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::rack::{Rack, Scope};
@@ -19,8 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use crate::metrics::Fallback;
-use crate::metrics::{self, Meter};
+use crate::metrics::{self, Fallback, Meter};
 use crate::migration::convert;
 use crate::vm::foreign::ForeignQemu;
 
@@ -94,10 +93,6 @@ impl CarriedMigration {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// How the pages of a connection travel, once the coordinator has answered.
     pub async fn route(&self, session: u64) -> Route {
         let mut order = self.order.subscribe();
@@ -118,7 +113,7 @@ impl CarriedMigration {
             crossing,
             claimant,
         });
-        let similar = self.state().departing.as_ref().map(|vm| Similar::new(vm, host));
+        let similar = self.state.lock().departing.as_ref().map(|vm| Similar::new(vm, host));
         let similar = similar.filter(|_| claiming.is_some() && options.compress != Compress::Off);
         let asks = options.dedup == Dedup::Rack && rack.present.ceiling() > 0;
         Route {
@@ -133,15 +128,15 @@ impl CarriedMigration {
     }
 
     pub fn count(&self, session: u64, counters: Arc<Counters>) {
-        self.state().connections.push((session, counters));
+        self.state.lock().connections.push((session, counters));
     }
 
     pub fn broke(&self, why: String) {
-        self.state().failure.get_or_insert(why);
+        self.state.lock().failure.get_or_insert(why);
     }
 
     pub fn has_ended(&self) -> bool {
-        self.state().outcome.is_some()
+        self.state.lock().outcome.is_some()
     }
 
     /// Waits for its end. Only the manager knows the outcome, but it ends the QEMU of a VM that has
@@ -159,7 +154,7 @@ impl CarriedMigration {
                     Some(qemu) => matches!(timeout(QEMU_ENDS, qemu.ended()).await, Ok(Ok(()))),
                     None => {
                         sleep(GIVEN_UP).await;
-                        seen.has_paused && self.state().failure.is_none()
+                        seen.has_paused && self.state.lock().failure.is_none()
                     }
                 }
             };
@@ -171,7 +166,7 @@ impl CarriedMigration {
     }
 
     pub fn end(&self, has_moved: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let vm = &self.listener.name;
         let Some(mut meter) = state.meter.take() else { return };
         let totals = state.totals();
@@ -193,7 +188,7 @@ impl CarriedMigration {
     }
 
     pub fn report(&self) -> CarriedVm {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let seen = self.course.seen();
         let now = Instant::now();
         let totals = state.totals();

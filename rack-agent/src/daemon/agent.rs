@@ -228,7 +228,6 @@ impl Agent {
     /// Addresses of coordinators: those in the settings, then others that a leader has named.
     pub fn coordinators(&self) -> Vec<String> {
         let mut all = self.config().coordinator.clone();
-        // Nothing panics under this lock.
         let named = self.inner.coordinators.lock();
         all.extend(named.iter().filter(|one| !self.config().coordinator.contains(one)).cloned());
         all

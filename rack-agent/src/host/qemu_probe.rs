@@ -118,7 +118,6 @@ where
 }
 
 fn known<K, V>(all: &Mutex<HashMap<K, Question<V>>>) -> MutexGuard<'_, HashMap<K, Question<V>>> {
-    // Nothing panics under this lock.
     all.lock()
 }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 use std::thread::available_parallelism;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::conn::{self, ConnError, Framed};
 use rackferry_migrator_protocol::session::pipelines::{CORES, MOST, count};
@@ -62,9 +62,9 @@ impl Pipelines {
     ) -> Result<(), ConnError> {
         let (ask, asked) = oneshot::channel();
         let mut payload = Vec::new();
-        self.parked().retain(|_, ask| !ask.is_closed());
+        self.parked.lock().retain(|_, ask| !ask.is_closed());
         // First: the session may begin as soon as the source has the answer.
-        self.parked().insert(key, ask);
+        self.parked.lock().insert(key, ask);
         conn::accept(&mut framed.1, own_host).await?;
         tokio::select! {
             // No frame is lost: the source sends none before its session is accepted.
@@ -77,7 +77,7 @@ impl Pipelines {
     pub async fn take(&self, id: MigrationId) -> Vec<(u8, Framed)> {
         let mut all = Vec::new();
         for number in 1..=MOST {
-            let Some(ask) = self.parked().remove(&(id, number)) else { continue };
+            let Some(ask) = self.parked.lock().remove(&(id, number)) else { continue };
             let (session, framed) = oneshot::channel();
             // The source notices one that has closed.
             if ask.send(session).is_ok()
@@ -87,10 +87,6 @@ impl Pipelines {
             }
         }
         all
-    }
-
-    fn parked(&self) -> MutexGuard<'_, Parked> {
-        self.parked.lock()
     }
 }
 

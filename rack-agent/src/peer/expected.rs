@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_agent_core::{HostName, MigrationId};
 use rackferry_migrator::conn::Peer;
 
@@ -49,7 +49,7 @@ impl Expected {
 impl ExpectedCalls {
     /// Lets `source` call about the VM of this migration.
     pub fn insert(&self, purpose: Purpose, id: MigrationId, vm: &str, source: Option<HostName>) {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         let calls = table.entry(purpose).or_default();
         calls.insert(id, Expected { vm: vm.to_owned(), source });
         if calls.len() > EXPECTED_MAX {
@@ -59,20 +59,16 @@ impl ExpectedCalls {
 
     /// The VM that this caller may call about.
     pub fn get(&self, purpose: Purpose, id: MigrationId, caller: &Peer) -> Option<String> {
-        let table = self.table();
+        let table = self.0.lock();
         let expected = table.get(&purpose)?.get(&id)?;
         expected.comes_from(caller).then(|| expected.vm.clone())
     }
 
     /// As [`Self::get`], for the last call of its purpose.
     pub fn take(&self, purpose: Purpose, id: MigrationId, caller: &Peer) -> Option<String> {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         let calls = table.get_mut(&purpose)?;
         calls.get(&id).filter(|expected| expected.comes_from(caller))?;
         calls.remove(&id).map(|expected| expected.vm)
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
     }
 }

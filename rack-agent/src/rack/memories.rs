@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::rack::{Rack, SCANNED};
 use rackferry_migrator::receiver::Placed;
@@ -233,21 +233,17 @@ impl Memories {
                 None => hidden.push(it.vm.clone()),
             }
         }
-        self.left().retain(|left| {
+        self.left.lock().retain(|left| {
             let stays = left.since.elapsed() < LEFT_LIMIT;
             if !stays {
                 self.drop_memory(left.id);
             }
             stays
         });
-        let left = self.left();
+        let left = self.left.lock();
         let offer = |left: &Left| Offered::of(left.id, left.vm.clone(), &left.memory, false);
         offered.extend(left.iter().map(offer));
         (offered, hidden)
-    }
-
-    fn left(&self) -> MutexGuard<'_, VecDeque<Left>> {
-        self.left.lock()
     }
 
     /// The memory of a VM that is about to be released, if it is to be kept. Ordinary memory ends
@@ -283,7 +279,7 @@ impl Memories {
         // A new number: what it holds has changed since it was scanned, and is scanned next.
         let id = rack.store.add_memory(memory.clone());
         debug!(vm, "its memory is kept in case it returns");
-        self.left().push_back(Left { vm: vm.to_owned(), id, memory, since: Instant::now() });
+        self.left.lock().push_back(Left { vm: vm.to_owned(), id, memory, since: Instant::now() });
         self.make_room(0);
     }
 
@@ -299,7 +295,7 @@ impl Memories {
 
     /// The VM is here again, or was ended for good: its old memory goes.
     pub fn forget_left(&self, vm: &str) {
-        self.left().retain(|left| {
+        self.left.lock().retain(|left| {
             let stays = left.vm != vm;
             if !stays {
                 self.drop_memory(left.id);
@@ -310,12 +306,12 @@ impl Memories {
 
     /// Bytes kept of VMs that have moved away.
     pub fn left_bytes(&self) -> u64 {
-        self.left().iter().map(|left| left.memory.bytes()).sum()
+        self.left.lock().iter().map(|left| left.memory.bytes()).sum()
     }
 
     /// Drops the oldest until the rest takes no more than `ceiling` bytes.
     fn shrink_left(&self, ceiling: u64) {
-        let mut left = self.left();
+        let mut left = self.left.lock();
         while left.iter().map(|left| left.memory.bytes()).sum::<u64>() > ceiling
             && let Some(oldest) = left.pop_front()
         {

@@ -79,7 +79,6 @@ impl Waiting {
     }
 
     fn calls(&self) -> MutexGuard<'_, Option<HashMap<u32, oneshot::Sender<Packet>>>> {
-        // Nothing panics under this lock.
         self.calls.lock()
     }
 }

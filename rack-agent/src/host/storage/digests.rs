@@ -38,7 +38,6 @@ impl Default for Digests {
 
 impl Digests {
     fn of(&self, file: FileId) -> Arc<OnceCell<Digest>> {
-        // Nothing panics under this lock.
         let mut known = self.known.lock();
         if known.len() >= KEPT && !known.contains_key(&file) {
             known.retain(|_, digest| Arc::strong_count(digest) > 1);

@@ -82,7 +82,6 @@ struct Hung(Mutex<Vec<PathBuf>>);
 
 impl Hung {
     fn paths(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        // Nothing panics under this lock.
         self.0.lock()
     }
 }

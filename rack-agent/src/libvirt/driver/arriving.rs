@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::moves::Arrival;
@@ -77,19 +77,15 @@ impl Arriving {
         Self { domain, dir, connection, stage, held: Mutex::new(held) }
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
-        self.held.lock()
-    }
-
     pub(super) fn hear(&self, cookie: Cookie) {
         // libvirt reports success without a cookie if QEMU dies just after the stream. Finish would
         // then leave the disks exported, and the domain could not migrate again.
-        self.held().cookie = Some(cookie).filter(|cookie| !cookie.is_empty());
+        self.held.lock().cookie = Some(cookie).filter(|cookie| !cookie.is_empty());
     }
 
     /// `let_run` is true from the moment in which the guest may have run here.
     pub(super) fn reports_to(&self, let_run: Arc<AtomicBool>) {
-        self.held().let_run = let_run;
+        self.held.lock().let_run = let_run;
     }
 
     pub(super) fn runs(&self) -> bool {
@@ -119,7 +115,7 @@ impl Arriving {
     }
 
     fn begin_finish(&self) -> Result<(), String> {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         let let_run = held.let_run.clone();
         // Before libvirt is told it has not run, whatever its caller assumes.
         let is_sending = held.is_finishing && *self.stage.borrow() == Stage::Ending;
@@ -167,7 +163,7 @@ impl Arriving {
 
     /// Has libvirt kill the copy; false if that runs. Cancel safe: once polled it is carried out.
     pub(super) async fn discard(&self) -> bool {
-        let arrival = self.held().arrival.take();
+        let arrival = self.held.lock().arrival.take();
         if let Some(mut arrival) = arrival {
             let stage = self.stage.clone();
             stage.send_replace(Stage::Ending);
@@ -178,7 +174,7 @@ impl Arriving {
 
     /// Waits for the outcome of a Finish that is under way.
     pub(super) async fn finished(&self) {
-        if self.held().is_finishing {
+        if self.held.lock().is_finishing {
             self.over().await;
         }
     }

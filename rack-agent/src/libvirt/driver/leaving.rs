@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_libvirt::moves::Departure;
 use rackferry_libvirt::phases::Copy;
@@ -121,10 +121,6 @@ impl std::fmt::Debug for Leaving {
     }
 }
 
-fn lock(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
-    held.lock()
-}
-
 impl Leaving {
     pub(super) fn new(
         link: Link,
@@ -160,9 +156,9 @@ impl Leaving {
 
     /// Has libvirt copy the disks; ends when they are equal. `disks`: the task that carries them.
     pub async fn copy_disks(&self, disks: AbortHandle, channels: u8) -> Result<(), String> {
-        lock(&self.held).disks = Some(disks);
+        self.held.lock().disks = Some(disks);
         let stream = self.connect(channels).await?;
-        lock(&self.held).stream = Some(stream);
+        self.held.lock().stream = Some(stream);
         Ok(())
     }
 
@@ -172,7 +168,7 @@ impl Leaving {
 
     /// Its migration, if that has stopped it for good.
     pub(super) fn take_stopped(&self) -> Option<Departure> {
-        lock(&self.held).stopped.take()
+        self.held.lock().stopped.take()
     }
 
     /// Begins Perform; the connections that QEMU sends memory by.
@@ -182,7 +178,7 @@ impl Leaving {
         let listener = sockets::listen(&self.domain, &socket).map_err(failed)?;
         self.link.call(self.pause_limit(HOLDING_MS)).await.map_err(|error| error.to_string())?;
         let mut departs =
-            lock(&self.held).departs.take().ok_or("its migration has begun already")?;
+            self.held.lock().departs.take().ok_or("its migration has begun already")?;
         departs.departure.use_channels(channels);
         self.stage.send_replace(Stage::Sending);
         let places = (self.stage.clone(), self.held.clone(), self.dir.clone());
@@ -219,7 +215,7 @@ impl Leaving {
     /// Cancels the stream, and waits until libvirt is done with it.
     pub(super) async fn abort(&self) -> Stage {
         let departs = {
-            let mut held = lock(&self.held);
+            let mut held = self.held.lock();
             // A QEMU that stops its domain waits for the disks, and libvirt for QEMU.
             held.disks.take().inspect(AbortHandle::abort);
             held.stream = None;
@@ -308,7 +304,7 @@ async fn perform(
         departure.stays().await;
         stage.send_replace(Stage::Failed { why: format!("{error:#}"), has_ended: false });
     } else {
-        lock(&held).stopped = Some(departure);
+        held.lock().stopped = Some(departure);
         stage.send_replace(Stage::Sent);
     }
 }
@@ -316,7 +312,7 @@ async fn perform(
 impl LeavingVm for Leaving {
     fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>> {
         Box::pin(async move {
-            let stream = lock(&self.held).stream.take();
+            let stream = self.held.lock().stream.take();
             let (main, channels) = match stream {
                 Some(stream) => stream,
                 None => {

@@ -23,8 +23,7 @@ use tracing::{info, warn};
 
 use super::backend::MirroredDisks;
 use super::{AgentContext, here, precedence};
-use crate::metrics::Fallback;
-use crate::metrics::{self, Meter};
+use crate::metrics::{self, Fallback, Meter};
 use crate::migration::hooks::{Begun, Note};
 use crate::migration::inputs::{Inputs, SESSION_QUEUE, put_back};
 use crate::migration::{console, convert, preflight};

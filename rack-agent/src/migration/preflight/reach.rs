@@ -60,7 +60,6 @@ impl Reach {
     }
 
     fn answer(&self, target: &v1::TargetAddr) -> Answer {
-        // Nothing panics under this lock.
         let mut known = self.known.lock();
         known.retain(|_, answer| match answer.get() {
             Some((at, found)) => at.elapsed() < if found.is_some() { FRESH_IF_BAD } else { FRESH },

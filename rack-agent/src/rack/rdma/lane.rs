@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::conn::{self, Framed};
 use rackferry_migrator::rack::Rack;
@@ -47,7 +47,7 @@ pub(super) struct RdmaLanes(Mutex<HashMap<Key, oneshot::Receiver<Incoming>>>);
 impl RdmaLanes {
     /// The lane of a session that begins.
     pub(super) fn take(&self, id: Key) -> Awaited {
-        self.all().remove(&id).map_or(Awaited::None, Awaited::Coming)
+        self.0.lock().remove(&id).map_or(Awaited::None, Awaited::Coming)
     }
 
     /// Sets up the lane that a source has called for, and keeps it for its session.
@@ -59,7 +59,7 @@ impl RdmaLanes {
     ) {
         let (set_up, coming) = oneshot::channel();
         // Before the source hears anything: its session may begin as soon as it has answered.
-        self.all().insert(id, coming);
+        self.0.lock().insert(id, coming);
         let answered = timeout(UNUSED, offer(&opened, own_host, &mut control)).await;
         match answered.context("the source does not answer").flatten() {
             Ok((setup, ready)) => {
@@ -76,11 +76,7 @@ impl RdmaLanes {
         // The kernel removes no device that is still open.
         drop(opened);
         sleep(UNUSED).await;
-        self.all().remove(&id);
-    }
-
-    fn all(&self) -> MutexGuard<'_, HashMap<Key, oneshot::Receiver<Incoming>>> {
-        self.0.lock()
+        self.0.lock().remove(&id);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_dedup_index::{Digest, PAGE_SIZE};
 use rackferry_migrator::rack::{Fetched, Link, Member, Rack};
 use rackferry_migrator_protocol::frame::{
@@ -78,10 +78,6 @@ struct Leased {
     answers: Vec<LeaseAnswer>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 /// The regions that a peer has offered, checked.
 pub(super) fn remote(regions: &[ArenaRegion]) -> Result<RemoteArena, RdmaError> {
     let region = |region: &ArenaRegion| RemoteRegion::new(region.base, region.slots, region.key);
@@ -107,7 +103,7 @@ impl Reader {
 
     /// Whether there is a queue pair.
     pub(super) fn is_connected(&self) -> bool {
-        lock(&self.fetching).is_some()
+        self.fetching.lock().is_some()
     }
 
     /// Reads contents, and takes those that there is an answer for out of `wanted`. Cancel safe:
@@ -145,22 +141,22 @@ impl Reader {
 
     /// The queue pair, made if there is none.
     async fn connected(&self, opened: &Opened, rack: &Rack) -> Result<Arc<Fetching>, Fallback> {
-        let known = lock(&self.fetching).clone();
+        let known = self.fetching.lock().clone();
         if let Some(fetching) = known {
             return Ok(fetching);
         }
         let Ok(_connecting) = self.connecting.try_lock() else { return Err(Fallback::Connecting) };
-        if !lock(&self.retry).may_try(Instant::now()) {
+        if !self.retry.lock().may_try(Instant::now()) {
             return Err(Fallback::Paused);
         }
         match self.connect(opened, rack).await {
             Ok(fetching) => {
                 let fetching = Arc::new(fetching);
-                *lock(&self.fetching) = Some(fetching.clone());
+                *self.fetching.lock() = Some(fetching.clone());
                 Ok(fetching)
             }
             Err(why) => {
-                lock(&self.retry).failed(Instant::now());
+                self.retry.lock().failed(Instant::now());
                 Err(why)
             }
         }
@@ -235,7 +231,7 @@ impl Reader {
         metrics::rdma_ended(done.status.label());
         match done.ok() {
             Ok(slots) => {
-                lock(&self.retry).worked();
+                self.retry.lock().worked();
                 Ok(slots)
             }
             Err(error) => {
@@ -249,14 +245,14 @@ impl Reader {
     /// after a pause.
     fn failed(&self, fetching: &Arc<Fetching>) {
         if self.forget(fetching) {
-            lock(&self.retry).failed(Instant::now());
+            self.retry.lock().failed(Instant::now());
             info!(host = %self.holder.host, "reading by RDMA has failed; using TCP meanwhile");
         }
     }
 
     /// Whether it was the current one.
     fn forget(&self, fetching: &Arc<Fetching>) -> bool {
-        let mut current = lock(&self.fetching);
+        let mut current = self.fetching.lock();
         let is_current = current.as_ref().is_some_and(|known| Arc::ptr_eq(known, fetching));
         if is_current {
             *current = None;

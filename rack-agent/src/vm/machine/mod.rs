@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_agent_core::Facts;
 use rackferry_agent_core::adopt::classify;
 use rackferry_agent_core::silent::Known;
@@ -289,7 +289,7 @@ impl Vm {
     /// What is written down about it.
     #[must_use]
     pub fn status(&self) -> Status {
-        locked(&self.status).clone()
+        self.status.lock().clone()
     }
 
     /// True once its QEMU is known to be gone.
@@ -321,16 +321,16 @@ impl Vm {
     /// not told: QEMU was killed.
     #[must_use]
     pub fn shutdown_reason(&self) -> Option<String> {
-        locked(&self.shutdown).clone()
+        self.shutdown.lock().clone()
     }
 
     fn heard(&self, event: &Event) {
         match event {
             Event::Shutdown(reason) => {
                 info!(vm = self.name(), reason, "QEMU shuts down");
-                *locked(&self.shutdown) = Some(reason.clone());
+                *self.shutdown.lock() = Some(reason.clone());
             }
-            Event::Resumed => *locked(&self.shutdown) = None,
+            Event::Resumed => *self.shutdown.lock() = None,
             _ => {}
         }
     }
@@ -343,12 +343,12 @@ impl Vm {
 
     /// Why it lacks a device that it should have by now.
     pub(crate) fn device_failure(&self) -> Option<String> {
-        locked(&self.device_failure).clone().filter(|_| self.is_settled())
+        self.device_failure.lock().clone().filter(|_| self.is_settled())
     }
 
     /// Keeps the outcome of an attempt to attach its devices.
     pub(crate) fn set_device_failure(&self, why: Option<String>) {
-        *locked(&self.device_failure) = why;
+        *self.device_failure.lock() = why;
     }
 
     /// Waits until its QEMU is gone. Cancel safe.
@@ -367,12 +367,12 @@ impl Vm {
     pub async fn write(self: &Arc<Self>, writing: Writing) -> Result<(), VmError> {
         let vm = Arc::clone(self);
         let update = move || {
-            let _writer = locked(&vm.status_writer);
+            let _writer = vm.status_writer.lock();
             let mut status = vm.status();
             writing.apply(&mut status.standing);
             let written = vm.dir.write_status(&status);
             if writing.is_fact() || written.is_ok() {
-                *locked(&vm.status) = status;
+                *vm.status.lock() = status;
                 vm.changed();
             }
             written
@@ -389,7 +389,7 @@ impl Vm {
     /// What is written down, and what it was last known to do.
     #[must_use]
     pub fn last_facts(&self) -> Facts {
-        let state = if self.is_dead() { VmState::Dead } else { locked(&self.known).last() };
+        let state = if self.is_dead() { VmState::Dead } else { self.known.lock().last() };
         let name = self.name().to_owned();
         let standing = self.status().standing;
         Facts { name, standing, state, may_have_run: self.may_have_run() }
@@ -397,7 +397,7 @@ impl Vm {
 
     /// Notes what a session or an act knows of its QEMU, which may not answer any more.
     pub fn note(&self, state: VmState) {
-        locked(&self.known).note(state);
+        self.known.lock().note(state);
     }
 
     /// What it does now; unknown if QEMU does not answer within 300 ms, unless it has stopped for
@@ -406,7 +406,7 @@ impl Vm {
         if self.is_dead() {
             return VmState::Dead;
         }
-        let asked = locked(&self.known).asked();
+        let asked = self.known.lock().asked();
         let seen = self.driver.look(OBSERVE_LIMIT).await;
         if self.is_dead() {
             return VmState::Dead;
@@ -416,7 +416,7 @@ impl Vm {
             VmState::Paused if self.is_replicated.load(Ordering::Relaxed) => VmState::Running,
             state => state,
         });
-        locked(&self.known).answered(asked, answer)
+        self.known.lock().answered(asked, answer)
     }
 
     /// What became of it after its source session was lost with its task, as its QEMU says; waits
@@ -458,10 +458,10 @@ impl Vm {
         }
         let vm = Arc::clone(self);
         let write = move || {
-            let _writer = locked(&vm.status_writer);
+            let _writer = vm.status_writer.lock();
             let status = Status { powered_off: true, ..vm.status() };
             // Its folder may be gone by now.
-            vm.dir.write_status(&status).ok().map(|()| *locked(&vm.status) = status)
+            vm.dir.write_status(&status).ok().map(|()| *vm.status.lock() = status)
         };
         let _ = spawn_blocking(write).await;
     }
@@ -490,11 +490,6 @@ impl Vm {
         self.dead.send_replace(true);
         self.changed();
     }
-}
-
-/// Nothing that runs under these locks panics.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 /// One task per VM, ended with it: reports its changes and its death.

@@ -50,7 +50,7 @@ impl Sizes {
 impl VmManager {
     /// These volumes go along with a domain.
     pub(crate) fn note_volumes(&self, vm: &str, paths: Vec<PathBuf>) {
-        let volumes = self.supervisor.disk_sizes.volumes.lock();
+        let mut volumes = self.supervisor.disk_sizes.volumes.lock();
         volumes.insert(vm.to_owned(), paths);
     }
 

@@ -56,7 +56,6 @@ impl Entry {
 
 impl Table {
     pub fn lock(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
-        // Nothing panics under this lock.
         self.entries.lock()
     }
 
