@@ -172,7 +172,7 @@ fn a_manager_that_works_empties_the_rack() {
 fn a_veto_of_somebody_elses_request_does_not_end_an_attempt() {
     let fails = |call: &ManagerCall| matches!(call, ManagerCall::Start { .. });
     let mut site = Site { fails, ..Site::new(1, WORKS) };
-    site.evacuate(10);
+    let id = site.evacuate(10);
     // The start call has timed out, and reaches the manager after another one.
     for (state, vm, seconds) in [(Its::Vetoed, Vm::Running, 30), (Its::Running, Vm::Busy, 300)] {
         let its = ManagedMigration { id: format!("{state:?}"), state, reason: String::new() };
@@ -181,6 +181,9 @@ fn a_veto_of_somebody_elses_request_does_not_end_an_attempt() {
         site.pass(seconds);
         assert!(site.desk.fleet.migration(MigrationId(1)).unwrap().record.is_ordered());
     }
+    site.desk.cancel(id);
+    site.pass(10);
+    assert_eq!(site.cancels, 1);
 }
 
 #[test]

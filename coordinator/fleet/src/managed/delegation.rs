@@ -244,11 +244,12 @@ impl Followed {
     ) -> Option<Verdict> {
         let MigrationRecord { id, source, target, .. } = record;
         let uuid = record.managed.as_ref()?;
-        self.cancellable = new
-            .first()
+        // Not the newest: after our failure, that may be somebody else's.
+        let begun = new.iter().find(|it| it.state != Its::Vetoed);
+        self.cancellable = begun
             .filter(|it| matches!(it.state, Its::Waiting | Its::Running))
             .map(|it| it.id.clone());
-        if new.first().is_some_and(|it| it.state == Its::Running) {
+        if begun.is_some_and(|it| it.state == Its::Running) {
             state.live.get_mut(id)?.session.hear();
             state.touch(*id);
         }
