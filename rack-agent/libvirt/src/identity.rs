@@ -1,5 +1,4 @@
-//! Which domain an XML describes, as which user it runs, and where its UEFI variables and its
-//! monitor are.
+//! Which domain an XML describes, as which user it runs, and where it keeps its UEFI variables.
 
 use std::path::PathBuf;
 
@@ -55,20 +54,6 @@ pub fn domain(xml: &str) -> Result<Domain, DeError> {
     let number = u128::from_str_radix(&uuid.replace('-', ""), 16);
     let number = number.map_err(|_| DeError::Custom(format!("{uuid:?} is no UUID")))?;
     Ok(Domain::new(name, number.to_be_bytes()))
-}
-
-/// The socket of QEMU's monitor, from libvirt's status file of a running domain.
-pub fn monitor(status: &str) -> Result<PathBuf, DeError> {
-    #[derive(Deserialize)]
-    struct Status {
-        monitor: Monitor,
-    }
-    #[derive(Deserialize)]
-    struct Monitor {
-        #[serde(rename = "@path")]
-        path: PathBuf,
-    }
-    Ok(quick_xml::de::from_str::<Status>(status)?.monitor.path)
 }
 
 /// The user of a domain that does not run as libvirt's usual one: a name, or a number, which may

@@ -36,6 +36,7 @@ pub mod passwords;
 pub mod phases;
 #[cfg(feature = "planted-bugs")]
 mod planted;
+pub mod status;
 pub mod wire;
 
 #[cfg(feature = "planted-bugs")]

@@ -191,6 +191,8 @@ fn hit(site: &mut Site<'_>, hosts: &mut [Libvirt<'_>; 2], (phase, victim, fault)
             wait_for(|| lab.printed(&log)[before..].contains(HANDED));
             std::thread::sleep(Duration::from_millis(300));
             host.kill_daemon();
+            // Also a starved agent reaches QEMU before the next daemon does.
+            std::thread::sleep(Duration::from_secs(1));
             host.start_daemon().unwrap();
         }
         // It may have ended with the move.

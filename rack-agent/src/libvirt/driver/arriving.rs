@@ -146,8 +146,7 @@ impl Arriving {
             if cookie.is_none() && !is_backup() {
                 Fallback::LastCookie.report(&name, "it has not come from the source");
             }
-            // A backup may hold the only memory that is left.
-            let copy = arrival.finish(cookie, async { !is_backup() && withdrawal.await }).await;
+            let copy = arrival.finish(cookie, withdrawal).await;
             // Else its source would wait for a person, though nothing is newer than what it has.
             if copy == Copy::Gone && note::make(&dir).is_ok() {
                 let_run.store(false, Ordering::SeqCst);

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use rackferry_libvirt::identity;
+use rackferry_libvirt::status::Status;
 use rackferry_libvirt::wire::Domain;
 use rackferry_migrator::qmp::{Qmp, RunState};
 use tokio::time::timeout;
@@ -29,10 +29,13 @@ pub(super) async fn withdraw(domain: Domain) -> bool {
 }
 
 async fn end_if_paused(domain: &Domain) -> Result<bool> {
-    let status = std::fs::read_to_string(Path::new(PIDS).join(format!("{}.xml", domain.name)))?;
-    let qemu = Qmp::connect(identity::monitor(&status)?).await?;
-    // A guest that has run and stopped by itself has another state, such as `io-error`.
-    if !matches!(qemu.run_state().await?, RunState::Paused | RunState::InMigrate) {
+    let file = Path::new(PIDS).join(format!("{}.xml", domain.name));
+    let status = || anyhow::Ok(Status::parse(&std::fs::read_to_string(&file)?)?);
+    let qemu = Qmp::connect(status()?.monitor()).await?;
+    // Nobody can pause a domain during libvirt's job. A guest that has run and stopped by itself has
+    // another state, such as `io-error`.
+    let is_paused = matches!(qemu.run_state().await?, RunState::Paused | RunState::InMigrate);
+    if !is_paused || !status()?.is_arriving() {
         return Ok(false);
     }
     qemu.quit().await?;

@@ -86,7 +86,7 @@ impl DiskCopy for LocalDisks {
             tokio::select! {
                 copied = &mut copied => {
                     if let Err(why) = copied {
-                        break format!("its disks could not be copied: {why}");
+                        break format!("its disks could not be copied: {why}; the cause may be on the target");
                     }
                     are_equal.store(true, Ordering::Relaxed);
                     if let Some(command) = early {

@@ -1,0 +1,42 @@
+//! The file in which libvirt keeps a running domain's state for its next daemon.
+
+use std::path::{Path, PathBuf};
+
+use quick_xml::DeError;
+use serde::Deserialize;
+
+#[derive(Debug, Deserialize)]
+pub struct Status {
+    monitor: Monitor,
+    job: Option<Job>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Monitor {
+    #[serde(rename = "@path")]
+    path: PathBuf,
+}
+
+#[derive(Debug, Deserialize)]
+struct Job {
+    #[serde(rename = "@async")]
+    background: String,
+}
+
+impl Status {
+    pub fn parse(xml: &str) -> Result<Self, DeError> {
+        quick_xml::de::from_str(xml)
+    }
+
+    /// The socket of QEMU's monitor.
+    #[must_use]
+    pub fn monitor(&self) -> &Path {
+        &self.monitor.path
+    }
+
+    /// libvirt has not finished the domain's incoming migration.
+    #[must_use]
+    pub fn is_arriving(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.background == "migration in")
+    }
+}
