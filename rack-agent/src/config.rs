@@ -229,7 +229,7 @@ fn default_index_mib() -> usize {
 const TEXTS: [&str; 3] = ["host", "rack", "state_dir"];
 
 /// Puts `RACKFERRY_AGENT__KEY` of the environment over the settings.
-fn with_environment(settings: Figment) -> Figment {
+pub fn with_environment(settings: Figment) -> Figment {
     let variables = Env::prefixed("RACKFERRY_AGENT__");
     let texts = variables.clone().only(&TEXTS);
     let settings = settings.merge(variables);

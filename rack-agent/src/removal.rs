@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use figment::Figment;
 use figment::providers::Serialized;
+use rackferry_agent::config::with_environment;
 use rackferry_agent::migration::hooks;
 use rackferry_agent::vm::duties;
 use rackferry_text::settings;
@@ -35,7 +36,7 @@ fn state_dir(file: &Path) -> Result<PathBuf> {
     if file.try_exists()? {
         all = all.merge(settings::of_file(file)?);
     }
-    Ok(all.extract_inner("state_dir")?)
+    Ok(with_environment(all).extract_inner("state_dir")?)
 }
 
 #[cfg(test)]
