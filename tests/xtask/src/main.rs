@@ -16,6 +16,7 @@ mod faults;
 mod functions;
 mod group;
 mod lab_b;
+mod long;
 mod package;
 mod pauses;
 mod protect;

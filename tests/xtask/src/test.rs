@@ -2,10 +2,11 @@
 
 use std::process::Command;
 
-use anyhow::Result;
-use clap::Args;
+use anyhow::{Result, ensure};
+use clap::{Args, ValueEnum};
 use rackferry_tests::libvirt::untouched;
 
+use crate::long::Part;
 use crate::run::{cargo, run as run_command, step, target};
 use crate::{lab_b, setup, simulate};
 
@@ -13,13 +14,14 @@ use crate::{lab_b, setup, simulate};
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
 
 /// The tests that also run on untouched hosts: comparisons with `virsh`, kills and power cuts.
-const UNTOUCHED: &str = "binary(libvirt) & test(/every_kind_of_domain_moves|weights_are_raised|every_fault|targets_libvirtd|whatever_is_killed|an_ordinary_domain|^survive::/)";
+const UNTOUCHED: &str = "test(/^libvirt::/) & test(/every_kind_of_domain_moves|weights_are_raised|every_fault|targets_libvirtd|whatever_is_killed|an_ordinary_domain|::survive::/)";
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Also run the tests that are ignored, and the trials of Lab B. Takes hours.
-    #[arg(long, conflicts_with = "rest")]
-    long: bool,
+    /// Also run the tests that are ignored, and the trials of Lab B. Takes hours, unless parts
+    /// are named.
+    #[arg(long, value_name = "PART", num_args = 0.., value_delimiter = ',', conflicts_with = "rest")]
+    long: Option<Vec<Part>>,
     /// Run tests of libvirt on hosts that boot systemd, with libvirt's default settings and KSM.
     #[arg(long, conflicts_with = "long")]
     untouched: bool,
@@ -34,7 +36,7 @@ pub struct Arguments {
 /// Sets up, runs every test of the workspace, then the simulation's many seeds; or the tests that
 /// are asked for.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    step("set-up", if arguments.long { setup::for_long_tests } else { setup::for_tests })?;
+    step("set-up", setup::for_tests)?;
     setup::tools::NEXTEST.install()?;
     // This builds the daemons, too, with assertions.
     let build = ["test", "--workspace", "--no-run", "--quiet"];
@@ -42,26 +44,46 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.release {
         build_daemons()?;
     }
-    if arguments.untouched {
-        return on_untouched_hosts(arguments);
+    match arguments.long.as_deref() {
+        Some([]) => long(arguments, Part::value_variants()),
+        Some(parts) => long(arguments, parts),
+        None if arguments.untouched => on_untouched_hosts(arguments),
+        None if arguments.rest.is_empty() => ordinary(arguments),
+        None => chosen(arguments, &arguments.rest),
     }
-    let mut tests = nextest(arguments)?;
-    if arguments.long {
-        tests.args(["--run-ignored", "all"]);
+}
+
+fn ordinary(arguments: &Arguments) -> Result<()> {
+    step("tests", || run_command(&mut nextest(arguments)?))?;
+    step("examples", || run_command(&mut cargo(["test", "--workspace", "--doc", "--quiet"])))?;
+    step("simulation", simulate::prove)
+}
+
+fn chosen(arguments: &Arguments, options: &[String]) -> Result<()> {
+    step("tests", || run_command(nextest(arguments)?.env("NEXTEST_PROFILE", "long").args(options)))
+}
+
+/// Runs all these parts, even if one fails.
+fn long(arguments: &Arguments, parts: &[Part]) -> Result<()> {
+    let mut failed = Vec::new();
+    for part in parts {
+        if let Err(error) = step(&format!("part {}", part.name()), || run_part(arguments, *part)) {
+            eprintln!("{error:#}");
+            failed.push(part.name());
+        }
     }
-    if arguments.long || !arguments.rest.is_empty() {
-        tests.env("NEXTEST_PROFILE", "long");
-    }
-    step("tests", || run_command(tests.args(&arguments.rest)))?;
-    if arguments.rest.is_empty() {
-        step("examples", || run_command(&mut cargo(["test", "--workspace", "--doc", "--quiet"])))?;
-        step("simulation", simulate::prove)?;
-    }
-    if arguments.long {
-        on_untouched_hosts(arguments)?;
-        step("Lab B", lab_b::run_all)?;
-    }
+    ensure!(failed.is_empty(), "repeat what failed: cargo xtask test --long {}", failed.join(","));
     Ok(())
+}
+
+fn run_part(arguments: &Arguments, part: Part) -> Result<()> {
+    part.set_up()?;
+    match (part, part.filter()) {
+        (_, Some(filter)) => chosen(arguments, &["--run-ignored=only".into(), "-E".into(), filter]),
+        (Part::Untouched, _) => on_untouched_hosts(arguments),
+        (Part::Trials, _) => lab_b::run_all(),
+        _ => ordinary(arguments),
+    }
 }
 
 fn nextest(arguments: &Arguments) -> Result<Command> {

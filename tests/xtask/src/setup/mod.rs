@@ -84,20 +84,8 @@ pub fn for_real_guests() -> Result<()> {
     real::build(&REAL_GUESTS)
 }
 
-/// Provides what the ignored tests need.
-pub fn for_long_tests() -> Result<()> {
-    for_real_guests()?;
-    for_other_libvirts()?;
-    slurm()?;
-    nova::install()?;
-    machines::build()?;
-    workloads::build()?;
-    for_selinux()?;
-    lab_b::build()
-}
-
 /// Installs Slurm's daemons, against which the example for jobs is tested.
-fn slurm() -> Result<()> {
+pub fn slurm() -> Result<()> {
     apt::install(&["slurmctld", "slurmd", "slurm-client"])
 }
 
@@ -160,7 +148,7 @@ pub fn for_selinux() -> Result<std::path::PathBuf> {
 }
 
 /// Provides untouched hosts, a newer libvirt, and the modular daemons.
-fn for_other_libvirts() -> Result<()> {
+pub fn for_other_libvirts() -> Result<()> {
     run()?;
     hypervisor()?;
     libvirt::unpack_newer()?;
