@@ -1,4 +1,4 @@
-//! Latency of durable answers. Not a test: `cargo test -p rackferry-coordinator --test latency --
+//! Latency of durable answers. Not a test: `cargo test -p rackferry-coordinator --test all latency --
 //! --ignored --nocapture`. `COORDINATOR` in the environment names another binary to compare with.
 
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
 //! Orders and reports survive the conversion to messages and back; what agents say is bounded.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use rackferry_model::{
     Counters, Crossing, Generation, HostId, MigrationId, MoveOptions, Outcome, RunState,

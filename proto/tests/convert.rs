@@ -1,5 +1,4 @@
 //! Values survive the conversion to messages and back.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use proptest::{prelude::*, sample::select};
 use rackferry_model::{

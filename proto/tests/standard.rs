@@ -2,7 +2,6 @@
 //! needed.
 //!
 //! Not looked at: what the compiler refuses anyway (syntax, numbers used twice), and comments.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::collections::BTreeMap;
 

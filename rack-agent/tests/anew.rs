@@ -1,11 +1,9 @@
 //! Which cluster of coordinators an agent follows: a real process, and a coordinator played by the
 //! test.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
-mod common;
-
-use common::{Site, wait_for};
 use rackferry_tls::authority::LIFE;
+
+use crate::common::{Site, wait_for};
 
 #[tokio::test]
 async fn an_agent_refuses_the_cluster_that_was_replaced() {

@@ -1,17 +1,10 @@
 //! Which callers are let in at an agent's page port, and which are not: a real process, a
 //! coordinator played by the test, and callers of every kind.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
-
-mod common;
-#[path = "qemus/mod.rs"]
-mod qemus;
 
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{HOST, KEY, NEIGHBOUR, NEIGHBOUR_ID, Site, wait_for};
-use qemus::qemus;
 use rackferry_migrator::conn::{self, ConnError};
 use rackferry_migrator_protocol::frame::{Hello, Role as Speaks};
 use rackferry_proto::v1;
@@ -21,6 +14,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
+
+use crate::common::{HOST, KEY, NEIGHBOUR, NEIGHBOUR_ID, Site, wait_for};
+use crate::qemus::qemus;
 
 /// What a rack neighbour's call comes to.
 async fn call(site: &Site, host: &str, tls: Option<&Tls>) -> Result<(), ConnError> {
@@ -221,7 +217,7 @@ async fn secrets_are_not_logged_at_any_level() {
 
 #[test]
 fn it_does_not_start_unless_tls_is_set_or_off() {
-    let (code, log) = common::ends("");
+    let (code, log) = crate::common::ends("");
     assert_eq!(code, Some(1));
     assert!(log.contains("rackferry-agent join") && log.contains("tls = \"off\""), "{log}");
 }
@@ -232,7 +228,7 @@ fn it_does_not_start_with_the_certificate_of_another_host() {
     let authority = Authority::create(&dir.path().join("ca")).unwrap();
     let own = dir.path().join("own");
     authority.issue(&own, &Identity::new(Role::Agent, "another"), LIFE).unwrap();
-    let (code, log) = common::ends(&format!("tls = {{ dir = '{}' }}", own.display()));
+    let (code, log) = crate::common::ends(&format!("tls = {{ dir = '{}' }}", own.display()));
     assert_eq!(code, Some(1));
     assert!(log.contains("its certificate names it agent another"), "{log}");
 }

@@ -1,14 +1,12 @@
 //! Neighbours that are expelled, at an agent's page port: a real process, and a coordinator played
 //! by the test.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
-mod common;
-
-use common::{HOST, NEIGHBOUR, NEIGHBOUR_ID, Site, wait_for};
 use rackferry_migrator::conn::{self, ConnError, Framed};
 use rackferry_migrator_protocol::frame::{Hello, Role as Speaks};
 use rackferry_proto::v1::{Expelled, ExpelledCertificate};
 use rackferry_tls::{Role, Tls, authority::LIFE};
+
+use crate::common::{HOST, NEIGHBOUR, NEIGHBOUR_ID, Site, wait_for};
 
 async fn call(site: &Site, neighbour: &Tls) -> Result<Framed, ConnError> {
     let hello = Hello { host_id: NEIGHBOUR_ID, role: Speaks::Neighbour };

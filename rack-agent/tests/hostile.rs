@@ -1,11 +1,7 @@
 //! What a hostile agent gets at another agent's page port: it has a valid certificate of the site,
 //! of a host of its own, and wants more. A real process. Poisoned specs are in `doors.rs`, crowds
 //! of idle connections in `crowd.rs`.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
-mod common;
-
-use common::{HOST, NEIGHBOUR, NEIGHBOUR_ID, Site, wait_for};
 use rackferry_migrator::conn::{self, ConnError, Framed};
 use rackferry_migrator_protocol::frame::{
     ClaimRequest, Digest, FETCH_ABSENT, FetchReplyView, FetchRequest, Hello, HoldBack, Holder,
@@ -13,6 +9,8 @@ use rackferry_migrator_protocol::frame::{
 };
 use rackferry_tls::authority::LIFE;
 use rackferry_tls::{Role, Tls};
+
+use crate::common::{HOST, NEIGHBOUR, NEIGHBOUR_ID, Site, wait_for};
 
 async fn call(site: &Site, host_id: u32, role: Speaks, tls: &Tls) -> Result<Framed, ConnError> {
     let hello = Hello { host_id, role };

@@ -1,5 +1,4 @@
 //! `rackferry-agent vm ...` as a process; the agent that gets its orders is played by the test.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};

@@ -1,5 +1,4 @@
 //! Preflight checks find obstacles before a migration, and a refused evacuation changes nothing.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::site::{Settings, Site};

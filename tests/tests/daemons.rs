@@ -1,7 +1,5 @@
 //! A coordinator, an agent and the command line as processes on loopback, without VMs that run.
 
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output, Stdio};

@@ -1,5 +1,4 @@
 //! VMs with devices of their hosts.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::ffi::OsString;
 use std::fs;

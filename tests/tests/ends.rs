@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Runs the test below in a process of its own, until its lab is up.
 fn hold(prefix: &str) -> Result<Child> {
     let mut child = Command::new(std::env::current_exe()?)
-        .args(["--exact", "holds_a_lab", "--ignored", "--nocapture"])
+        .args(["--exact", "ends::holds_a_lab", "--ignored", "--nocapture"])
         .env("RACKFERRY_LAB_PREFIX", prefix)
         .stdout(Stdio::piped())
         .spawn()?;

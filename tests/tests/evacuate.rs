@@ -1,6 +1,5 @@
 //! Evacuations of guests: every page arrives, no VM is lost, a cancelled migration changes
 //! nothing.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::time::Duration;
 

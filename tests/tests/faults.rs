@@ -1,7 +1,5 @@
 //! A few faults while guests move; `cargo xtask faults` does many.
 
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
-
 use std::path::Path;
 use std::time::Duration;
 

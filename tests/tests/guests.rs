@@ -1,5 +1,4 @@
 //! Guests that restart, power off or panic during their migration.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::time::Duration;
 

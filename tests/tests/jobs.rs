@@ -1,6 +1,5 @@
 //! Jobs that run in several VMs: an evacuation waits for them, within its window, and other racks
 //! empty meanwhile.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs;
 use std::path::{Path, PathBuf};

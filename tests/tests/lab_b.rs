@@ -1,5 +1,4 @@
 //! The emulated machine runs a command and ends; skipped where Lab B is not set up.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::ffi::OsString;
 use std::fs;

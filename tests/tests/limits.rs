@@ -1,5 +1,4 @@
 //! Guests under a limit of the core link, paused and resumed evacuations, cordoned hosts.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Migration of other machine types, devices and memory sizes.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs::File;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Guest memory is of the same kind after a move, and takes no more of its host. Real QEMUs without
 //! an operating system.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! VMs that leave by several connections.
-#![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use rackferry_test_support::wait_until;
 use rackferry_tests::image::Qemu;

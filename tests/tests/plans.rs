@@ -1,6 +1,5 @@
 //! Plan files and restored evacuations with guests; guests that write faster than they are
 //! copied.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::time::Duration;
 

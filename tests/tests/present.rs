@@ -1,5 +1,4 @@
 //! Contents that a rack already has do not cross again.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
 //! Protected VMs, with real daemons and QEMUs.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs;
 use std::process::Command;

@@ -1,7 +1,5 @@
 //! Compatibility with released commits; `tests/released/README.md` explains how to add one.
 
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
-
 use rackferry_tests::lab::site::Settings;
 use rackferry_tests::{released, runs_here};
 

@@ -1,7 +1,6 @@
 //! The target of a VM in a group is seeded before the group is suspended. Real QEMUs; the guest's
 //! end of the port is played, because these VMs have no operating system. `cargo xtask group` has
 //! real guests.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};

@@ -1,5 +1,4 @@
 //! The manual's example program for jobs, against Debian's Slurm.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs;
 use std::process::{Child, Command};

@@ -1,5 +1,4 @@
 //! The time left that `status` shows, beside the real end of evacuations.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 use std::fs;
 use std::thread::sleep;

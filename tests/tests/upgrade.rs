@@ -1,7 +1,5 @@
 //! Upgrade of every daemon while guests move; `cargo xtask upgrade` starts from another version.
 
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
-
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::Settings;
 use rackferry_tests::runs_here;

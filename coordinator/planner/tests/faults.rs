@@ -1,10 +1,9 @@
 //! Faults planted in good solutions, found by the checker.
 
-mod support;
-
 use rackferry_dedup_index::Estimate;
 use rackferry_planner::{Fault, Problem, Solution, assess, check, plan};
-use support::{Fleet, mix};
+
+use crate::support::{Fleet, mix};
 
 fn good() -> (Problem, Solution) {
     let fleet = Fleet {

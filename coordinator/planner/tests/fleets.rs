@@ -1,11 +1,10 @@
 //! Plans for generated fleets: never worse than spreading by memory, much better for similar VMs,
 //! near the optimum where it is known.
 
-mod support;
-
 use proptest::prelude::*;
 use rackferry_planner::{Pace, Problem, check, plan};
-use support::{Fleet, mix};
+
+use crate::support::{Fleet, mix};
 
 fn clustered() -> Fleet {
     Fleet {

@@ -2,8 +2,6 @@
 //! very different size, VMs that have nothing in common, VMs of which nothing is known.
 
 #[allow(dead_code, reason = "fleets are for other tests")]
-mod support;
-
 use std::{collections::BTreeMap, sync::Arc};
 
 use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey, VmContent};
@@ -12,7 +10,8 @@ use rackferry_fleet::{
     placement::{Demand, Room},
 };
 use rackferry_planner::{Load, Memories, Pace, Problem, Rack, Solution, Vm, assess, check, plan};
-use support::mix;
+
+use crate::support::mix;
 
 const GIB: u64 = 1 << 30;
 /// One content in 16 is sampled.

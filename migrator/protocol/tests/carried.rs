@@ -1,7 +1,4 @@
 //! For any input and any cuts, a carrier's output equals its input.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
-
-mod support;
 
 use std::iter::repeat;
 use std::sync::LazyLock;
@@ -11,8 +8,9 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rackferry_migrator_protocol::carried::{PieceError, QUEUE_PIECES, Reassembly, Splitter};
 use rackferry_migrator_protocol::stream::{PAGE_SIZE, synthetic};
-use support::captures;
-use support::fuzzing::carry;
+
+use crate::support::captures;
+use crate::support::fuzzing::carry;
 
 /// Packets with so many pages each.
 fn multifd(packets: &[u32], flags: u32) -> Vec<u8> {

@@ -3,16 +3,15 @@
 //! `RACKFERRY_WALK_STREAM` may name an independent reader of streams (walk_stream.py) to compare
 //! the counts with.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::process::Command;
 
 use rackferry_migrator_protocol::stream::{PAGE_SIZE, StoredState};
-use support::captures;
-use support::qemu::SHADOWED;
-use support::{Loaded, rewrite};
+
+use crate::support::captures;
+use crate::support::qemu::SHADOWED;
+use crate::support::{Loaded, rewrite};
 
 /// One line per capture, as in the committed file.
 fn line(name: &str, counts: &BTreeMap<&'static str, u64>) -> String {

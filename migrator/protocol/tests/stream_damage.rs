@@ -1,9 +1,7 @@
 //! Damaged captures: the fuzz targets' properties, on a bounded number of inputs.
 
-mod support;
-
-use support::captures;
-use support::fuzzing;
+use crate::support::captures;
+use crate::support::fuzzing;
 
 const INPUTS: u64 = 60;
 /// Bytes of a capture that are used; the beginnings hold all kinds of things, and then pages follow

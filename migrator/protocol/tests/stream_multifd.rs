@@ -1,13 +1,11 @@
 //! Captured multifd migrations of real QEMUs.
-#![allow(clippy::unwrap_used, reason = "helpers of tests")]
-
-mod support;
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use rackferry_migrator_protocol::stream::{ChannelParser, Item, PAGE_SIZE, PageId, StreamParser};
-use support::{captures::folder, qemu::SHADOWED};
+
+use crate::support::{captures::folder, qemu::SHADOWED};
 
 /// By interval. QEMU 7.2 may repeat the last page of a packet on another channel.
 type Pages = BTreeMap<(PageId, u32), Vec<Vec<u8>>>;

@@ -1,11 +1,10 @@
 //! Parser of the main channel with synthetic streams, valid and invalid.
 
-mod support;
-
 use rackferry_migrator_protocol::stream::{
     FallbackReason, Item, Malformed, PAGE_SIZE, PageId, Refusal, StreamError, StreamParser,
 };
-use support::{BLOCKS, Raw};
+
+use crate::support::{BLOCKS, Raw};
 
 const RAM: u32 = 2;
 const ONES: [u8; PAGE_SIZE] = [1; PAGE_SIZE];

@@ -1,12 +1,11 @@
 //! Properties of parser and writer over generated VMs: cuts, order and damage.
 
-mod support;
-
 use proptest::prelude::*;
 use rackferry_migrator_protocol::stream::{
     Item, MAX_LOOKAHEAD, MAX_RECORD, PAGE_SIZE, StreamParser,
 };
-use support::{BLOCKS, Loaded, Raw, rewrite};
+
+use crate::support::{BLOCKS, Loaded, Raw, rewrite};
 
 const RAM: u32 = 1;
 

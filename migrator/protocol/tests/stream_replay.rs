@@ -1,15 +1,14 @@
 //! Real QEMUs load rebuilt streams. Skipped where there is no QEMU of the version.
 
-mod support;
-
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
 use rackferry_migrator_protocol::stream::return_path::{ReturnPath, ReturnPathEvent};
 use rackferry_migrator_protocol::stream::{Item, PAGE_SIZE, StreamParser, StreamWriter};
-use support::captures::{self, Capture};
-use support::qemu::{Outcome, Qemu, SHADOWED, Version, wait};
-use support::write;
+
+use crate::support::captures::{self, Capture};
+use crate::support::qemu::{Outcome, Qemu, SHADOWED, Version, wait};
+use crate::support::write;
 
 fn replay(name: &str, version: Version, machine: &str) {
     if !version.is_installed() {

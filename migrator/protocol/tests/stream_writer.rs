@@ -1,17 +1,16 @@
 //! The writer: exact output and refused input.
 
-mod support;
-
 use rackferry_migrator_protocol::stream::{
     LATE_PAGES_MAX, PAGE_SIZE, PageContent, PageId, StreamWriter, WriteError,
 };
-use support::Raw;
+
+use crate::support::Raw;
 
 const RAM: u32 = 2;
 const ONES: [u8; PAGE_SIZE] = [1; PAGE_SIZE];
 const TWOS: [u8; PAGE_SIZE] = [2; PAGE_SIZE];
 
-/// A writer behind the START of [`support::BLOCKS`].
+/// A writer behind the START of [`crate::support::BLOCKS`].
 fn started() -> (StreamWriter, Vec<u8>) {
     let (mut writer, mut out) = (StreamWriter::new(), Vec::new());
     let mut head = Raw::default();

@@ -1,17 +1,15 @@
 //! Certificates of a site that are expelled: open connections, and new ones, at both ends.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-mod common;
-
-use common::Site;
 use rackferry_tls::{Expelled, LinkError, Purpose, Role, Stream, Tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+use crate::common::Site;
 
 type Linked = Result<Stream<DuplexStream>, LinkError>;
 
 /// A link from one to another, at both ends.
 async fn link(from: &Tls, to: &Tls) -> (Linked, Linked) {
-    let (calling, called) = common::link(from, to, Role::Agent, Purpose::Pages).await;
+    let (calling, called) = crate::common::link(from, to, Role::Agent, Purpose::Pages).await;
     (calling.map(|(stream, _)| stream), called.map(|(stream, _)| stream))
 }
 

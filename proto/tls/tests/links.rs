@@ -1,11 +1,7 @@
 //! Two programs of a site, or not of one site.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod common;
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use common::Site;
 use rackferry_tls::{
     Accepted, Authority, FileError, Identity, LinkError, Purpose, Role, Stream, Tls, Token,
     authority::LIFE, links,
@@ -13,11 +9,13 @@ use rackferry_tls::{
 use time::Duration;
 use tokio::io::DuplexStream;
 
+use crate::common::Site;
+
 type Ends = (Result<Identity, LinkError>, Result<Identity, LinkError>);
 
 /// Links one to another, and returns the identity that each side has met.
 async fn link(from: &Tls, to: &Tls, role: Role, purpose: Purpose) -> Ends {
-    let (calling, called) = common::link(from, to, role, purpose).await;
+    let (calling, called) = crate::common::link(from, to, role, purpose).await;
     (calling.map(|(_, met)| met), called.map(|(_, met)| met))
 }
 

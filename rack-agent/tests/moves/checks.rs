@@ -10,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
 use super::played::{Host, Stream};
-use super::qemus::qemus;
 use super::{id, prepare, prepared};
+use crate::qemus::qemus;
 
 const SPEC: &str = "name = 'mover'\nmemory = '64MiB'\n";
 /// Longer than one question to a QEMU may take.

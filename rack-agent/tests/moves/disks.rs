@@ -7,8 +7,8 @@ use rackferry_proto::v1::connect_response::Message as Down;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 
-use super::qemus::qemus;
 use super::{begin, complete, ended, hosts, listed, start};
+use crate::qemus::qemus;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_comparison_that_breaks_or_is_refused_is_no_pass() {

@@ -16,9 +16,9 @@ use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
 
 use super::played::Host;
-use super::qemus::qemus;
 use super::stays::migrates;
 use super::{begin, complete, ended, hosts, id, listed};
+use crate::qemus::qemus;
 
 /// None of the agent's.
 const USER: u32 = 65_000;

@@ -11,8 +11,8 @@ use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
 
 use super::played::Host;
-use super::qemus::qemus;
 use super::{begin, complete, ended, id, listed, prepare, start};
+use crate::qemus::qemus;
 
 /// Writes down what it is told, and the first line of the spec; refuses what a file beside it
 /// names.

@@ -7,8 +7,8 @@ use rackferry_proto::v1::connect_response::Message as Down;
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 
 use super::played::Host;
-use super::qemus::qemus;
 use super::{ID, id, listed, prepare};
+use crate::qemus::qemus;
 
 /// One thread runs the agent: were it to open the disk itself, no report would come, and no answer.
 #[tokio::test]

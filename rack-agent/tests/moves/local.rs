@@ -7,7 +7,7 @@ use rackferry_proto::v1::RunState;
 use rackferry_proto::v1::connect_request::Message as Up;
 
 use super::played::{Host, Stream};
-use super::qemus::qemus;
+use crate::qemus::qemus;
 
 /// Runs a command, and returns the states of the VMs in the last report that was sent before its
 /// answer.

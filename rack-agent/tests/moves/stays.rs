@@ -10,8 +10,8 @@ use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
 use tokio::io::{copy, sink};
 
-use super::qemus::qemus;
 use super::{begin, ended, hosts, id, listed, prepared};
+use crate::qemus::qemus;
 
 const LIMIT: Duration = Duration::from_secs(30);
 

@@ -12,10 +12,10 @@ use tokio::io::{AsyncReadExt, copy, sink};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::disk::Image;
-use crate::host::{Host, spec, state_of};
+use super::disk::Image;
+use super::host::{Host, spec, state_of};
+use super::{LIMIT, leaves};
 use crate::qemus::qemus;
-use crate::{LIMIT, leaves};
 
 /// Begins a move as a session does; gives its QEMU's connection.
 async fn begins_to_leave(vm: &Arc<Vm>) -> UnixStream {

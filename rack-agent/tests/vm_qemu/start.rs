@@ -6,7 +6,7 @@ use rackferry_agent::host::user::QemuUids;
 use rackferry_agent::spec::Qemu;
 use rackferry_test_support::write_script;
 
-use crate::host::{Host, spec};
+use super::host::{Host, spec};
 use crate::qemus::qemus;
 
 #[tokio::test]

@@ -14,8 +14,8 @@ use rackferry_agent::host::user::QemuUids;
 use rackferry_agent::policy::Policy;
 use rackferry_agent::vm::{MigrationId, Vm, VmError, VmState};
 
-use crate::disk::Image;
-use crate::host::{Host, spec, state_of};
+use super::disk::Image;
+use super::host::{Host, spec, state_of};
 use crate::qemus::qemus;
 
 /// The socket that a process of this test, started as another user, tries.
@@ -58,7 +58,7 @@ fn shell(vm: &Vm, script: &str) -> (bool, String) {
 /// Connects to a socket as a VM's QEMU might; true if it can.
 fn connects(vm: &Vm, socket: &Path) -> bool {
     let mut command = Command::new("/proc/self/exe");
-    command.args(["--exact", "user::tries_a_socket", "--nocapture"]).env(TRIES, socket);
+    command.args(["--exact", "vm_qemu::user::tries_a_socket", "--nocapture"]).env(TRIES, socket);
     let (success, said) = as_qemu(vm, command);
     assert!(success && said.contains("1 passed"), "{said}");
     said.contains("connected")
@@ -152,13 +152,13 @@ async fn a_guest_writes_to_disks_that_root_alone_may_open() {
         let host = Host::open(&qemu, 1 << 30).await;
         for image in Image::all_written(host.path()) {
             let vm = host.vms.start(spec(image.format, &image.spec()), 1).await.unwrap();
-            tokio::time::timeout(crate::LIMIT, vm.died()).await.unwrap();
+            tokio::time::timeout(super::LIMIT, vm.died()).await.unwrap();
             assert!(vm.powered_off() && image.is_written(), "{}", image.format);
         }
         let [image, _] = Image::all_written(host.path());
         let readonly = format!("{}readonly = true\n", image.spec());
         let vm = host.vms.start(spec("readonly", &readonly), 1).await.unwrap();
-        tokio::time::timeout(crate::LIMIT, vm.died()).await.unwrap();
+        tokio::time::timeout(super::LIMIT, vm.died()).await.unwrap();
         assert!(vm.powered_off() && !image.is_written());
     }
 }
@@ -215,7 +215,7 @@ async fn an_operator_may_have_qemus_run_as_root() {
         let mut host = Host::open_as(&qemu, 1 << 30, QemuUids::Root).await;
         let [image, _] = Image::all_written(host.path());
         let vm = host.vms.start(spec("disk", &image.spec()), 1).await.unwrap();
-        tokio::time::timeout(crate::LIMIT, vm.died()).await.unwrap();
+        tokio::time::timeout(super::LIMIT, vm.died()).await.unwrap();
         assert!(image.is_written());
         let vm = host.vms.prepare_incoming(spec("a", ""), MigrationId(1), 2).await.unwrap();
         assert_eq!((vm.status().uid, status_of(pid(&vm), "Uid")), (None, vec!["0".to_owned(); 4]));
@@ -277,7 +277,7 @@ async fn a_host_without_policy_starts_what_its_specs_name() {
         let [image, _] = Image::all_written(host.path());
         let given = host.vms.start(spec("given", &image.spec()), 1).await.unwrap();
         assert!(given.status().uid.is_some());
-        tokio::time::timeout(crate::LIMIT, given.died()).await.unwrap();
+        tokio::time::timeout(super::LIMIT, given.died()).await.unwrap();
         assert!(image.is_written());
     }
 }
@@ -343,7 +343,7 @@ async fn a_tap_device_is_opened_for_qemu() {
         let there = || Path::new("/sys/class/net").join(&name).exists();
         assert!(there());
         host.vms.destroy("made", true).await.unwrap();
-        assert!(crate::host::eventually(|| !there()).await, "it ends with its VM");
+        assert!(super::host::eventually(|| !there()).await, "it ends with its VM");
     }
 }
 

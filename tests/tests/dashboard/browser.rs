@@ -11,7 +11,7 @@ use rackferry_tests::lab::topology::management;
 use rackferry_tests::procs::Process;
 use serde_json::{Value, json};
 
-use crate::api::http;
+use super::api::http;
 
 const WAIT: Duration = Duration::from_secs(120);
 pub const TAB: &str = "\u{e004}";

@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use crate::browser::Browser;
+use super::browser::Browser;
 
 const UPDATES: usize = 11;
 const OBSERVER: &str = "window.updates = []; new PerformanceObserver((all) => updates.push(...all.getEntries())).observe({type: 'measure'})";
@@ -72,7 +72,7 @@ fn fifty_thousand_vms() {
     if !runs_here("fifty_thousand_vms") {
         return;
     }
-    let lab = crate::lab(1);
+    let lab = super::lab(1);
     let site = Site::up(&lab, Settings { tls: false, ..Settings::default() }).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let endpoint =

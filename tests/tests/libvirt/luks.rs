@@ -29,7 +29,7 @@ fn open(folder: &Path, (name, format): (&str, &str), command: &str) {
 /// QEMU measures the CPU for a new key, and gives up if the kernel has not counted that short time
 /// yet.
 pub fn create(folder: &Path, options: &str) {
-    crate::wait_for(|| {
+    super::wait_for(|| {
         let output = tool(folder, &format!("qemu-img create {OBJECT} {options}"));
         let is_unmeasured = String::from_utf8_lossy(&output.stderr).contains("accurate CPU usage");
         assert!(output.status.success() || is_unmeasured, "{output:?}");

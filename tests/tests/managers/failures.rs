@@ -14,7 +14,7 @@ use rackferry_tests::trials::carrier::{DIVERTED, LIMIT, Move, diverts, nft, wait
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::{across, boot, in_lab, migration};
+use super::{across, boot, in_lab, migration};
 
 const AS_LIBVIRT: [&str; 3] = ["return-path", "pause-before-switchover", "late-block-activate"];
 

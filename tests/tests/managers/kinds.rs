@@ -10,7 +10,7 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::carrier::{DIVERTED, LIMIT, Move, diverts, wait_diverting};
 use serde_json::{Value, json};
 
-use crate::{across, boot, in_lab, migration, printed};
+use super::{across, boot, in_lab, migration, printed};
 
 /// Session and checksum of the connections that a host has carried to their end.
 fn checksums(lab: &Lab, host: &str) -> BTreeSet<String> {

@@ -10,7 +10,7 @@ use rackferry_tests::nova::{Cloud, SECRET, wait};
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
 use serde_json::{Value, json};
 
-use crate::{in_lab, printed, small};
+use super::{in_lab, printed, small};
 
 fn requests(cloud: &Cloud, id: &str) -> usize {
     cloud.nova(&format!("GET /os-migrations?instance_uuid={id}"), &Value::Null).unwrap()["migrations"].as_array().unwrap().len()

@@ -9,7 +9,7 @@ use rackferry_tests::libvirt::Libvirts;
 use rackferry_tests::trials::carrier::{LIMIT, wait_diverting};
 use rackferry_tests::{Host, Lab};
 
-use crate::{in_lab, migration, printed, small};
+use super::{in_lab, migration, printed, small};
 
 const DRIVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/manager/virsh-driver");
 const VMS: [&str; 2] = ["web-1", "web-2"];

@@ -8,7 +8,7 @@ use crate::run::{cargo, root, run as run_command, step};
 use crate::{setup, verify};
 
 /// Tests of pure crates that start QEMU, a browser or a C++ compiler.
-const IMPURE: &str = "binary(stream_replay) | test(/browser::|simgrid/)";
+const IMPURE: &str = "test(/^stream_replay::|browser::|simgrid/)";
 
 /// Docs against code, format, lints, and the tests of pure crates: those of the simulation play a
 /// few hundred seeds.

@@ -76,7 +76,7 @@ impl Files {
         let device_of = |path: &Path| fs::metadata(path).unwrap().dev();
         let socket = files.folder.join("nbd.sock");
         let is_mounted = || nfs::is_here() || device_of(&files.shared) != device_of(&stored);
-        crate::wait_for(|| socket.exists() && is_mounted());
+        crate::libvirt::wait_for(|| socket.exists() && is_mounted());
         fs::set_permissions(socket, fs::Permissions::from_mode(0o666)).unwrap();
         files
     }
@@ -96,7 +96,10 @@ impl Files {
     /// Makes the LUKS disk, and gives hosts its secret. QEMU takes seconds for that.
     pub fn encrypt(&self, hosts: &[Libvirt<'_>]) {
         let (file, secret) = (self.path("passphrase"), self.path("secret.xml"));
-        crate::luks::create(&self.shared, "-f luks -o key-secret=s,iter-time=10 luks.img 1M");
+        crate::libvirt::luks::create(
+            &self.shared,
+            "-f luks -o key-secret=s,iter-time=10 luks.img 1M",
+        );
         let uuid = "5ec2e700-0000-4000-8000-000000000001";
         for host in hosts {
             host.virsh(&["secret-define", &secret]).unwrap();

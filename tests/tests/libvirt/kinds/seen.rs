@@ -13,7 +13,7 @@ use rustix::process::getpriority_process;
 use super::files::{Files, run};
 use super::guest;
 use super::list::Kind;
-use crate::weights::scope;
+use crate::libvirt::weights::scope;
 
 /// Two hosts number these each in its own way, by what has run there before.
 const NUMBERED: [&str; 8] =
@@ -168,7 +168,7 @@ fn attributes(path: &Path) -> BTreeMap<String, String> {
 /// QEMU's credentials, limits and nice values, once its precedence has ended.
 fn process(host: &Libvirt<'_>, name: &str) -> String {
     let pid = host.pid_of(name).unwrap();
-    crate::wait_for(|| getpriority_process(Some(pid)).unwrap() >= 0);
+    crate::libvirt::wait_for(|| getpriority_process(Some(pid)).unwrap() >= 0);
     let mut show = format!(
         "grep -E '^(Uid|Gid|Groups|Cap|Seccomp|Cpus_allowed)' status; cat limits oom_score_adj; ps -Lo nice= {pid} | sort -u"
     );

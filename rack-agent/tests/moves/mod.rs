@@ -1,9 +1,5 @@
 //! One VM moves between two agents with real QEMU; the coordinator is played by the test.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests as well")]
-
-#[path = "../answers/mod.rs"]
-mod answers;
 mod checks;
 mod disks;
 mod foreign;
@@ -12,20 +8,19 @@ mod hung;
 mod local;
 mod offline;
 mod played;
-#[path = "../qemus/mod.rs"]
-mod qemus;
 mod stays;
 
 use std::time::Duration;
 
 use played::{Host, Stream};
-use qemus::qemus;
 use rackferry_agent::spec::{Qemu, VmSpec};
 use rackferry_agent::vm::{LocalRole, VmState};
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::qemus::qemus;
 
 const ID: &str = "mig-7";
 
@@ -70,7 +65,7 @@ fn start(target: &Host) -> Down {
 
 /// What there is on a host, by its own list.
 async fn listed(host: &Host) -> Vec<(VmState, LocalRole)> {
-    let vms = answers::list_of(host.agent.vms()).await;
+    let vms = crate::answers::list_of(host.agent.vms()).await;
     vms.into_iter().map(|vm| (vm.run_state, vm.standing)).collect()
 }
 

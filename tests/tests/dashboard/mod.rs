@@ -1,5 +1,4 @@
 //! The dashboard in a real browser, with real VMs.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod api;
 mod browser;

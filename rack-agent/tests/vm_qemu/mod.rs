@@ -1,24 +1,16 @@
 //! The VMs of a host with real QEMU, of both versions where they are installed.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests as well")]
-
-#[path = "../answers/mod.rs"]
-mod answers;
 mod disk;
 mod host;
 mod memory;
-#[path = "../qemus/mod.rs"]
-mod qemus;
 mod saved_settings;
 mod start;
 mod user;
 
 use std::time::Duration;
 
-use answers::list_of;
 use disk::Image;
 use host::{Host, eventually, guest_pages, order, spec, state_of};
-use qemus::qemus;
 use rackferry_agent::spec::VmSpec;
 use rackferry_agent::vm::{
     Act, LocalRole, Mark, MigrationId, Role, Side, VmError, VmState, VmSummary, What, Writing,
@@ -30,6 +22,9 @@ use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPathParser
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{ReadHalf, WriteHalf};
+
+use crate::answers::list_of;
+use crate::qemus::qemus;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const KEY: [u8; 32] = [3; 32];

@@ -1,6 +1,5 @@
 //! Domains of real libvirt daemons move in phases that are driven by hand, while the daemons are
 //! killed.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod after_copy;
 mod assess;

@@ -1,5 +1,4 @@
 //! Migrations that a manager makes.
-#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod failures;
 mod kinds;

@@ -1,0 +1,6 @@
+//! The integration tests of this crate, in one program: each more would be linked anew.
+#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
+
+mod common;
+mod expelled;
+mod links;

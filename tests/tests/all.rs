@@ -1,0 +1,28 @@
+//! The end-to-end tests, in one program: each more would be linked anew.
+#![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
+
+mod check;
+mod daemons;
+mod dashboard;
+mod devices;
+mod ends;
+mod evacuate;
+mod faults;
+mod guests;
+mod jobs;
+mod lab;
+mod lab_b;
+mod libvirt;
+mod limits;
+mod machines;
+mod managers;
+mod memory;
+mod pipelines;
+mod plans;
+mod present;
+mod protect;
+mod released;
+mod seeding;
+mod slurm;
+mod time_left;
+mod upgrade;
