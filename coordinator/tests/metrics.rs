@@ -1,9 +1,9 @@
 //! Metrics of a real coordinator process.
 
-use std::{path::Path, process::Command, time::Instant};
+use std::{path::Path, time::Instant};
 
 use crate::common::{
-    Agent, Coordinator, binary, create, free_port, moves, request, up_to_the_commit, vm,
+    Agent, Coordinator, create, free_port, moves, request, spawn_with, up_to_the_commit, vm,
 };
 use rackferry_proto::v1::{
     ImportInventoryRequest, RunState, inventory_service_client::InventoryServiceClient,
@@ -22,15 +22,8 @@ spines: [{name: spine}]
 
 /// A coordinator that serves `/metrics` on the second port.
 pub fn start(dir: &Path, port: u16, metrics: u16) -> Coordinator {
-    let config = dir.join("coordinator.toml");
-    let text = format!(
-        "tls = 'off'\n[server]\nlisten = '127.0.0.1:{port}'\nmetrics_listen = '127.0.0.1:{metrics}'\n\
-         [storage]\ndir = '{}'\n",
-        dir.join("data").display()
-    );
-    std::fs::write(&config, text).unwrap();
-    let mut command = Command::new(binary());
-    Coordinator::of(command.arg("--config").arg(&config).spawn().unwrap(), port)
+    let settings = format!("tls = 'off'\nserver.metrics_listen = '127.0.0.1:{metrics}'");
+    Coordinator::of(spawn_with(dir, port, &settings, "", "info"), port)
 }
 
 /// What `/metrics` says.

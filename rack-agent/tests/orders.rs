@@ -7,15 +7,20 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::thread;
 
+use rackferry_test_support::settings::AgentSettings;
+
 /// Settings of an agent whose state is in this folder.
 fn settings(dir: &Path) -> String {
     let file = dir.join("agent.toml");
-    let text = format!(
-        "host = 'h'\nrack = 'r'\ncoordinator = '127.0.0.1:1'\nlisten = '127.0.0.1:1'\nstate_dir = '{}'\n\
-         guest_memory_mib = 1\ntls = 'off'\n",
-        dir.display()
-    );
-    fs::write(&file, text).unwrap();
+    let agent = AgentSettings {
+        host: "h",
+        rack: "r",
+        coordinator: "127.0.0.1:1",
+        listen: "127.0.0.1:1",
+        state_dir: dir,
+        guest_memory_mib: 1,
+    };
+    agent.write(&file, &["tls = 'off'"]).unwrap();
     file.display().to_string()
 }
 

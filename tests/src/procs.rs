@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use rackferry_test_support::Wait;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -113,16 +114,8 @@ impl Process {
 
     /// Waits until it ends by itself.
     pub fn wait(mut self, limit: Duration) -> Result<ExitStatus> {
-        let start = Instant::now();
-        loop {
-            if let Some(status) = self.ended()? {
-                return Ok(status);
-            }
-            if start.elapsed() > limit {
-                bail!("{} did not end within {limit:?}", self.name);
-            }
-            thread::sleep(Duration::from_millis(5));
-        }
+        let status = Wait::within(limit).every_ms(5).try_find(|| self.ended())?;
+        status.with_context(|| format!("{} did not end within {limit:?}", self.name))
     }
 
     /// CPU time of the whole process so far, threads that have ended included.

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
 mod check;
+mod common;
 mod daemons;
 mod dashboard;
 mod devices;

@@ -2,8 +2,9 @@
 
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::Value;
+
+use crate::common::test_lab;
 
 /// Exit code and answer.
 fn ask(site: &Site<'_>, arguments: &[&str]) -> (Option<i32>, Value) {
@@ -18,10 +19,7 @@ fn spec(name: &str, more: &str) -> String {
 /// Rack a runs QEMU 10.0, rack b 7.2.
 #[test]
 fn what_blocks_a_move_is_told_before_it() {
-    if !runs_here("what_blocks_a_move_is_told_before_it") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let settings = Settings { qemu: [Qemu::V10_0, Qemu::V7_2], ..Settings::default() };
     let site = Site::up(&lab, settings).unwrap();
     let (a, b) = (lab.host("a", 1), lab.host("b", 1));

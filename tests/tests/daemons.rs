@@ -2,27 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Output, Stdio};
+use std::process::{Output, Stdio};
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rackferry_test_support::free_addr;
+use rackferry_test_support::settings::{self, AgentSettings, SMALL_TABLES};
+use rackferry_test_support::{Daemon, Wait, free_addr};
 use rackferry_tests::lab::site::Settings;
 use rackferry_tests::runs_here;
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(120);
-
-/// A daemon; killed when dropped.
-struct Daemon(Child);
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 struct Site {
     dir: tempfile::TempDir,
@@ -45,45 +35,38 @@ impl Site {
 
     /// The setting of a daemon whose certificate is in this folder.
     fn setting(&self, folder: &str) -> String {
-        match self.tls.as_str() {
-            "off" => "tls = 'off'".to_owned(),
-            _ => format!("tls = {{ dir = '{}' }}", self.path(folder).display()),
-        }
+        settings::tls((self.tls != "off").then(|| self.path(folder)).as_deref())
     }
 
     fn start(&self, program: &str) -> Daemon {
         let log = self.path(&format!("{program}.log"));
-        let log = fs::File::options().create(true).append(true).open(log).unwrap();
-        let mut command = Settings::default().program(program);
-        command.arg("--config").arg(self.path(&format!("{program}.toml")));
-        Daemon(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap())
+        let file = self.path(&format!("{program}.toml"));
+        Daemon::start(Settings::default().program(program).stdout(Stdio::null()), &file, &log)
     }
 
     fn coordinator(&self) -> Daemon {
-        let (data, tls) = (self.path("data"), self.setting("coordinator"));
-        let text = format!(
-            "{tls}\n[server]\nlisten = '{}'\n[storage]\ndir = '{}'\n",
-            self.address,
-            data.display()
-        );
+        let tls = self.setting("coordinator");
+        let text = settings::coordinator(&tls, self.dir.path(), &self.address, "");
         fs::write(self.path("rackferry-coordinator.toml"), text).unwrap();
         self.start("rackferry-coordinator")
     }
 
     fn agent(&self) -> Daemon {
-        fs::write(self.path("rackferry-agent.toml"), self.agent_settings()).unwrap();
+        self.write_agent_settings();
         self.start("rackferry-agent")
     }
 
-    fn agent_settings(&self) -> String {
-        format!(
-            "host = 'h1'\nrack = 'r1'\ncoordinator = '{}'\nlisten = '{}'\nstate_dir = '{}'\n\
-             guest_memory_mib = 64\nindex_mib = 1\ncontent_mib = 1\n{}\n",
-            self.address,
-            self.pages,
-            self.path("state").display(),
-            self.setting("h1"),
-        )
+    fn write_agent_settings(&self) {
+        let agent = AgentSettings {
+            host: "h1",
+            rack: "r1",
+            coordinator: &self.address,
+            listen: &self.pages,
+            state_dir: &self.path("state"),
+            guest_memory_mib: 64,
+        };
+        let file = self.path("rackferry-agent.toml");
+        agent.write(&file, &[SMALL_TABLES, &self.setting("h1")]).unwrap();
     }
 
     fn rackferry(&self, tls: &str, arguments: &[&str]) -> Output {
@@ -101,14 +84,10 @@ impl Site {
     /// Waits until something holds; else the test ends with the daemons' logs.
     #[track_caller]
     fn wait(&self, what: &str, holds: impl Fn() -> bool) {
-        let begin = Instant::now();
-        while !holds() {
-            if begin.elapsed() > LIMIT {
-                let log = |name| fs::read_to_string(self.path(name)).unwrap_or_default();
-                let logs = ["rackferry-coordinator.log", "rackferry-agent.log"].map(log);
-                panic!("{what}: {}\n{}\n{}", self.json(&["doctor"]), logs[0], logs[1]);
-            }
-            sleep(Duration::from_millis(200));
+        if !Wait::within(LIMIT).every_ms(200).sees(holds) {
+            let log = |name| fs::read_to_string(self.path(name)).unwrap_or_default();
+            let logs = ["rackferry-coordinator.log", "rackferry-agent.log"].map(log);
+            panic!("{what}: {}\n{}\n{}", self.json(&["doctor"]), logs[0], logs[1]);
         }
     }
 
@@ -187,7 +166,7 @@ fn a_ca_is_replaced_and_no_host_is_locked_out() {
     let mut daemons = vec![site.coordinator()];
     site.wait("a token is made", || site.json(&["token", "create", "h1"])["token"].is_string());
     let token = site.json(&["token", "create", "h1"])["token"].as_str().unwrap().to_owned();
-    fs::write(site.path("rackferry-agent.toml"), site.agent_settings()).unwrap();
+    site.write_agent_settings();
     let mut join = Settings::default().program("rackferry-agent");
     join.arg("--config").arg(site.path("rackferry-agent.toml")).arg("join");
     let joined = join.env("RACKFERRY_TOKEN", token).output().unwrap();

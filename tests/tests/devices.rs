@@ -1,22 +1,24 @@
 //! VMs with devices of their hosts.
 
-use std::ffi::OsString;
 use std::fs;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use rackferry_test_support::Wait;
 use rackferry_tests::lab::fill;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
 use rackferry_tests::lab_b::{self, Job, Options};
 use rackferry_tests::trials::faults::view::Evacuation;
-use rackferry_tests::{Lab, Topology, runs_here};
+use rackferry_tests::{Lab, Topology};
 use serde_json::json;
+
+use crate::common::test_lab;
 
 /// QEMU cannot migrate a VM that has one.
 const ONE: &str = "devices = { store = ['nvme,serial=one'] }";
 const TWO: &str = "devices = { store = ['nvme,serial=one', 'nvme,serial=two'] }";
 const LIMIT: Duration = Duration::from_secs(60);
+const WAIT: Wait = Wait::within(LIMIT).every_ms(200);
 /// Where the guest counts its boots, above what a move keeps of the memory.
 const BOOTS: u64 = 0x10_7d00;
 
@@ -108,33 +110,19 @@ impl Guests<'_> {
     fn wait_place(&self, site: &Site<'_>, from: &str, to: &str) {
         let plan = self.lab.folder().join("plan.json");
         let plan = ["plan", from, "--to", to, "--out", plan.to_str().unwrap()];
-        let end = Instant::now() + LIMIT;
-        while site.cli_code(&plan).unwrap() != Some(0) {
-            assert!(Instant::now() < end, "there is no place: {:?}", site.cli(&plan));
-            sleep(Duration::from_millis(200));
-        }
-    }
-
-    fn wait(&self, what: &str, is_so: impl Fn() -> bool) {
-        let end = Instant::now() + LIMIT;
-        while !is_so() {
-            assert!(Instant::now() < end, "{what}");
-            sleep(Duration::from_millis(200));
-        }
+        let has_place = || site.cli_code(&plan).unwrap() == Some(0);
+        assert!(WAIT.sees(has_place), "there is no place: {:?}", site.cli(&plan));
     }
 }
 
 #[test]
 fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
-    if !runs_here("a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let mut site = Site::up(&lab, Settings { agent: [TWO, ONE], ..Settings::default() }).unwrap();
     let guests = Guests { lab: &lab, accel: "tcg" };
     for (name, obeys) in [("obeys", true), ("late", false)] {
         site.start_spec(lab.host("a", 1), name, &guests.spec(name, obeys)).unwrap();
-        guests.wait("it boots", || guests.boots("a", name) == 1);
+        WAIT.until("it boots", || guests.boots("a", name) == 1);
     }
     site.wait_listed(&["obeys", "late"]).unwrap();
 
@@ -142,7 +130,7 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
     let refused = site.cli(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("free devices of the kind store"), "{said}");
-    guests.wait("the device of rack b is known", || {
+    WAIT.until("the device of rack b is known", || {
         let plan = lab.folder().join("plan.json");
         let plan = ["plan", "a", "--to", "b", "--exclude", "late", "--out", plan.to_str().unwrap()];
         // The other VM stays, which has a code of its own.
@@ -151,7 +139,7 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
     let order = ["evacuate", "a", "--to", "b", "--yes", "--exclude", "late"];
     let moved = site.cli_outcome(&order).unwrap();
     assert_eq!(moved["totals"]["done"], 1, "{moved:#}");
-    guests.wait("it boots at its target", || guests.boots("b", "obeys") == 1);
+    WAIT.until("it boots at its target", || guests.boots("b", "obeys") == 1);
     assert_eq!((guests.devices("b", "obeys"), guests.devices("a", "late")), (1, 1));
     site.destroy_vm(lab.host("b", 1), "obeys").unwrap();
 
@@ -160,12 +148,12 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
     let order = ["evacuate", "a", "--to", "b", "--yes", "--detach"];
     let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
     Evacuation::watch(&site, &id, LIMIT, |now| now.moves[0].phase == "copying").unwrap();
-    guests.wait("its power button is pressed", || guests.is_pressed("late"));
+    WAIT.until("its power button is pressed", || guests.is_pressed("late"));
     site.cli_json(&["cancel", &id]).unwrap();
     Evacuation::watch(&site, &id, LIMIT, Evacuation::is_over).unwrap();
     assert_eq!(guests.boots("a", "late"), 1);
     guests.obey("late");
-    guests.wait("it boots again", || guests.boots("a", "late") == 2);
+    WAIT.until("it boots again", || guests.boots("a", "late") == 2);
     assert_eq!(guests.devices("a", "late"), 1);
 
     // So does one whose agent dies meanwhile.
@@ -174,17 +162,17 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
     let order = ["evacuate", "a", "--to", "b", "--yes", "--detach"];
     let id = site.cli_json(&order).unwrap()["id"].as_str().unwrap().to_owned();
     Evacuation::watch(&site, &id, LIMIT, |now| now.moves[0].phase == "copying").unwrap();
-    guests.wait("its power button is pressed", || guests.is_pressed("late"));
+    WAIT.until("its power button is pressed", || guests.is_pressed("late"));
     site.kill_agent("a-1").unwrap();
     guests.obey("late");
-    guests.wait("it is off", || {
+    WAIT.until("it is off", || {
         let (_, mut qmp) = lab.monitor(lab.host("a", 1), "late").unwrap();
         qmp.execute("query-status", json!({})).unwrap()["status"] == "shutdown"
     });
     site.start_agent("a-1").unwrap();
     site.cli_json(&["cancel", &id]).unwrap();
     Evacuation::watch(&site, &id, LIMIT, Evacuation::is_over).unwrap();
-    guests.wait("it boots once more", || guests.boots("a", "late") == 3);
+    WAIT.until("it boots once more", || guests.boots("a", "late") == 3);
 
     site.destroy_vm(lab.host("a", 1), "late").unwrap();
     drop(site);
@@ -193,10 +181,7 @@ fn a_vm_with_a_device_is_shut_down_and_boots_where_another_is_free() {
 
 #[test]
 fn a_guest_that_releases_its_device_moves_while_it_runs() {
-    if !runs_here("a_guest_that_releases_its_device_moves_while_it_runs") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let site = Site::up(&lab, Settings { agent: [ONE, ONE], ..Settings::default() }).unwrap();
     let def = VmDef::named("web");
     let spec = format!("{}\n[[device]]\nkind = 'store'\ndetach = 'running'\n", def.spec().unwrap());
@@ -209,7 +194,7 @@ fn a_guest_that_releases_its_device_moves_while_it_runs() {
     let moved = site.cli_json(&["evacuate", "a", "--to", "b", "--verify", "--yes"]).unwrap();
     assert_eq!(moved["state"], "done", "{moved:#}");
     lab.heartbeats().assert_healthy().unwrap();
-    guests.wait("it gets a device at its target", || guests.devices("b", "web") == 1);
+    WAIT.until("it gets a device at its target", || guests.devices("b", "web") == 1);
     site.destroy_vm(lab.host("b", 1), "web").unwrap();
     drop(site);
     lab.down().unwrap();
@@ -217,15 +202,12 @@ fn a_guest_that_releases_its_device_moves_while_it_runs() {
 
 #[test]
 fn a_vm_that_gets_no_device_at_its_target_is_a_problem() {
-    if !runs_here("a_vm_that_gets_no_device_at_its_target_is_a_problem") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let agent = [ONE, "devices = { store = ['nvmee,serial=one'] }"];
     let site = Site::up(&lab, Settings { agent, ..Settings::default() }).unwrap();
     let guests = Guests { lab: &lab, accel: "tcg" };
     site.start_spec(lab.host("a", 1), "web", &guests.spec("web", true)).unwrap();
-    guests.wait("it boots", || guests.boots("a", "web") == 1);
+    WAIT.until("it boots", || guests.boots("a", "web") == 1);
     site.wait_listed(&["web"]).unwrap();
     guests.wait_place(&site, "a", "b");
     let missing = || {
@@ -248,7 +230,7 @@ fn a_vm_that_gets_no_device_at_its_target_is_a_problem() {
     import("");
 
     site.cli_json(&["migrate", "web", "--to", "b-1"]).unwrap();
-    guests.wait("doctor names it", || missing().is_some_and(|said| said.contains("nvmee")));
+    WAIT.until("doctor names it", || missing().is_some_and(|said| said.contains("nvmee")));
     site.destroy_vm(lab.host("b", 1), "web").unwrap();
     drop(site);
     lab.down().unwrap();
@@ -258,10 +240,7 @@ fn a_vm_that_gets_no_device_at_its_target_is_a_problem() {
 /// at the target.
 #[test]
 fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
-    if !runs_here("a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let agent = [
         "devices = { same = ['virtio-mouse-pci,ats=off'], other = ['virtio-rng-pci,max-bytes=1024'] }",
         "devices = { same = ['virtio-mouse-pci'], other = ['virtio-keyboard-pci'] }",
@@ -274,7 +253,7 @@ fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
             .spec(kind, false)
             .replace("'store'\ndetach = 'off'", &format!("'{kind}'\nmigrates = true"));
         site.start_spec(lab.host("a", 1), kind, &spec).unwrap();
-        guests.wait("it boots", || guests.boots("a", kind) == 1);
+        WAIT.until("it boots", || guests.boots("a", kind) == 1);
     }
     site.wait_listed(&["same", "other"]).unwrap();
     let refused = site.cli(&["check", "other", "--to", "b"]).unwrap();
@@ -294,19 +273,12 @@ fn a_device_that_migrates_stays_attached_and_needs_its_like_at_the_target() {
 #[test]
 #[ignore = "needs `cargo xtask setup --lab-b`"]
 fn virtual_functions_are_given_to_vms_in_an_emulated_machine() {
-    let test = "virtual_functions_are_given_to_vms_in_an_emulated_machine";
-    if std::env::var_os(INSIDE).is_some() || !runs_here(test) {
-        return;
-    }
-    if !lab_b::is_set_up() {
-        rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
+    if std::env::var_os(INSIDE).is_some() || !lab_b::runs_here() {
         return;
     }
     let results = tempfile::tempdir().unwrap();
     let options = Options { vfs: true, ..Options::of(results.path().to_path_buf(), INSIDE_LIMIT) };
-    let mut command = vec![std::env::current_exe().unwrap().into_os_string()];
-    command.extend(["a_vm_gets_a_function", "--nocapture"].map(OsString::from));
-    let job = Job::here(&command).unwrap().variable(INSIDE, "1");
+    let job = Job::own_tests(&["a_vm_gets_a_function"]).unwrap().variable(INSIDE, "1");
     assert_eq!(lab_b::run(&options, &job).unwrap(), 0, "the test inside has failed");
 }
 
@@ -321,13 +293,13 @@ fn a_vm_gets_a_function_of_each_host() {
     let site = Site::up(&lab, Settings { agent, ..Settings::default() }).unwrap();
     let guests = Guests { lab: &lab, accel: "kvm" };
     site.start_spec(lab.host("a", 1), "web", &guests.spec("web", true)).unwrap();
-    guests.wait("it boots", || guests.boots("a", "web") == 1);
+    WAIT.until("it boots", || guests.boots("a", "web") == 1);
     site.wait_listed(&["web"]).unwrap();
     for (from, to) in [("a", "b"), ("b", "a")] {
         guests.wait_place(&site, from, to);
         let moved = site.cli_json(&["evacuate", from, "--to", to, "--yes"]).unwrap();
         assert_eq!(moved["state"], "done", "{moved:#}");
-        guests.wait("it boots at its target", || guests.boots(to, "web") == 1);
+        WAIT.until("it boots at its target", || guests.boots(to, "web") == 1);
         assert_eq!(guests.devices(to, "web"), 1);
     }
     site.destroy_vm(lab.host("a", 1), "web").unwrap();

@@ -8,8 +8,9 @@ use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::Value;
+
+use crate::common::test_lab;
 
 const BOOT: Duration = Duration::from_secs(300);
 const BEAT: Duration = Duration::from_secs(10);
@@ -39,10 +40,7 @@ fn assert_on(site: &Site<'_>, vms: &[&str], rack: &str) {
 /// busy, one was started outside of Rackferry and only attached to.
 #[test]
 fn guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled() {
-    if !runs_here("guests_move_byte_for_byte_between_qemu_versions_and_stay_when_cancelled") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = test_lab(2) else { return };
     let folder = lab.folder().to_path_buf();
     lab.core().shape(Rate::gbit(1)).unwrap();
     let settings = Settings { qemu: [Qemu::V7_2, Qemu::V10_0], ..Settings::default() };

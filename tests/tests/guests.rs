@@ -8,7 +8,8 @@ use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
 use rackferry_tests::trials::faults::view::Evacuation;
-use rackferry_tests::{Lab, Topology, runs_here};
+
+use crate::common::test_lab;
 
 const MEMORY: u64 = 128 << 20;
 /// Where the guest looks whether it is time.
@@ -38,10 +39,7 @@ fn disk(port: u16, value: u16, at_once: bool) -> Vec<u8> {
 
 #[test]
 fn a_guest_that_ends_is_told_from_one_that_moves() {
-    if !runs_here("a_guest_that_ends_is_told_from_one_that_moves") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let folder = lab.folder().to_path_buf();
     let settings = Settings {
         may_have: &["pvpanic"],

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use rackferry_test_support::Wait;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::Value;
@@ -42,11 +43,8 @@ impl Scheduler {
     }
 
     fn wait_resumed(&self) {
-        let end = Instant::now() + Duration::from_secs(10);
-        while self.last_call() != "mpi resume mpi-1,mpi-2" {
-            assert!(Instant::now() < end, "{}", self.last_call());
-            sleep(Duration::from_millis(100));
-        }
+        let is_resumed = || self.last_call() == "mpi resume mpi-1,mpi-2";
+        assert!(Wait::within(Duration::from_secs(10)).sees(is_resumed), "{}", self.last_call());
     }
 }
 

@@ -9,7 +9,8 @@ use rackferry_tests::bench::baseline::{self, Options, Stock};
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, runs_here};
+
+use crate::common::test_lab;
 
 const BOOT: Duration = Duration::from_secs(300);
 const BEAT: Duration = Duration::from_secs(5);
@@ -17,10 +18,7 @@ const CHECK: Duration = Duration::from_secs(60);
 
 #[test]
 fn guests_of_both_qemus_boot_beat_and_check_their_memory() {
-    if !runs_here("guests_of_both_qemus_boot_beat_and_check_their_memory") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = test_lab(2) else { return };
     let old = VmDef { qemu: Qemu::V7_2, ..VmDef::named("old").uneven() };
     let new = VmDef::named("new").profile(Profile::Mixed);
     let places = [(lab.host("a", 1).clone(), old), (lab.host("b", 2).clone(), new)];
@@ -32,10 +30,7 @@ fn guests_of_both_qemus_boot_beat_and_check_their_memory() {
 
 #[test]
 fn a_flipped_bit_in_guest_memory_is_heard_of() {
-    if !runs_here("a_flipped_bit_in_guest_memory_is_heard_of") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let def = VmDef::named("frail").memory_mib(128).profile(Profile::Unique);
     let path = lab.folder().join("memory");
     let (size, path_text) = (def.memory_kib(), path.display());
@@ -68,10 +63,7 @@ fn a_flipped_bit_in_guest_memory_is_heard_of() {
 
 #[test]
 fn stock_qemu_moves_two_guests_over_a_shaped_core_and_nothing_is_left() {
-    if !runs_here("stock_qemu_moves_two_guests_over_a_shaped_core_and_nothing_is_left") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = test_lab(2) else { return };
     lab.core().shape(Rate::gbit(1)).unwrap();
     let names = ["web-1", "web-2"];
     let places: Vec<_> = lab.rack("a").cloned().zip(names.map(VmDef::named)).collect();

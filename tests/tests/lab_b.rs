@@ -6,17 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use rackferry_tests::lab_b::{self, Job, Options};
-use rackferry_tests::{leak, runs_here};
+use rackferry_tests::leak;
 
 /// Boot takes 10 s, several times that on a busy machine.
 const LIMIT: Duration = Duration::from_secs(300);
-
-fn runs(test: &str) -> bool {
-    if !lab_b::is_set_up() {
-        rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
-    }
-    lab_b::is_set_up() && runs_here(test)
-}
 
 fn shell(script: &str) -> Job {
     let words = ["/bin/sh", "-c", script].map(OsString::from);
@@ -27,7 +20,7 @@ fn shell(script: &str) -> Job {
 #[test]
 #[ignore = "needs `cargo xtask setup --lab-b`"]
 fn a_machine_runs_a_command_and_is_ended_if_that_takes_too_long() {
-    if runs("a_machine_runs_a_command_and_is_ended_if_that_takes_too_long") {
+    if lab_b::runs_here() {
         a_command_has_kvm_and_our_files_and_its_exit_code_comes_back();
         a_machine_that_takes_too_long_is_ended();
     }

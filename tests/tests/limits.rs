@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use rackferry_tests::bench::limit;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
-use rackferry_tests::{Lab, Topology, bench::limit, runs_here};
 use serde_json::Value;
+
+use crate::common::test_lab;
 
 const BOOT: Duration = Duration::from_secs(300);
 const CHECK: Duration = Duration::from_secs(120);
@@ -19,10 +21,7 @@ fn core0(site: &Site<'_>) -> Value {
 
 #[test]
 fn guests_move_within_a_limit_wait_while_paused_and_avoid_cordoned_hosts() {
-    if !runs_here("guests_move_within_a_limit_wait_while_paused_and_avoid_cordoned_hosts") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = test_lab(2) else { return };
     lab.core().shape(Rate::gbit(1)).unwrap();
     let site = Site::up(&lab, Settings::default()).unwrap();
     let names = ["web-1", "web-2", "web-3"];

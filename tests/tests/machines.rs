@@ -6,7 +6,8 @@ use std::time::Duration;
 use rackferry_tests::lab::fill::fill;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
-use rackferry_tests::{Lab, Topology, runs_here};
+
+use crate::common::test_lab;
 
 /// The firmware has given up looking for a disk by then.
 const FIRMWARE: Duration = Duration::from_secs(6);
@@ -26,10 +27,7 @@ const DEVICES: [&str; 7] = [
 
 #[test]
 fn other_machines_move_there_and_back() {
-    if !runs_here("other_machines_move_there_and_back") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let folder = lab.folder().to_path_buf();
     let settings =
         Settings { may_have: &DEVICES, guest_memory_mib: 16 << 10, ..Settings::default() };

@@ -1,9 +1,9 @@
 //! Guest memory is of the same kind after a move, and takes no more of its host. Real QEMUs without
 //! an operating system.
 
-use std::process::Command;
 use std::time::Duration;
 
+use rackferry_tests::Lab;
 use rackferry_tests::image::Qemu;
 use rackferry_tests::lab::qmp::Qmp;
 use rackferry_tests::lab::ram::{self, Ram};
@@ -11,8 +11,9 @@ use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::{MARK, Process};
 use rackferry_tests::trials::faults::strike::qemus;
-use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::{Value, json};
+
+use crate::common::{libvirt_lab, test_lab};
 
 /// Firmware leaves memory alone from here on.
 const USED_FROM: u64 = 24 << 20;
@@ -68,10 +69,7 @@ fn three_moves(lab: &Lab, mib: u64, more: &[&str]) -> [(u64, u64); 3] {
 
 #[test]
 fn a_vm_that_uses_little_takes_little_after_its_moves() {
-    if !runs_here("a_vm_that_uses_little_takes_little_after_its_moves") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let moves = three_moves(&lab, 1024, &["--verify"]);
     assert!(moves.iter().all(|(resident, _)| *resident < 128 << 20), "{moves:?}");
     lab.down().unwrap();
@@ -81,10 +79,7 @@ fn a_vm_that_uses_little_takes_little_after_its_moves() {
 #[ignore = "a measurement: run it with --release --nocapture on an idle machine"]
 fn a_large_vm_beside_stock_qemu() {
     const MIB: u64 = 16 << 10;
-    if !runs_here("a_large_vm_beside_stock_qemu") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let (stock, ours) = (three_stock_moves(&lab, MIB), three_moves(&lab, MIB, &[]));
     compare("stock QEMU", stock, ours);
     lab.down().unwrap();
@@ -94,10 +89,7 @@ fn a_large_vm_beside_stock_qemu() {
 #[ignore = "a measurement: run it with --release --nocapture on an idle machine"]
 fn a_large_domain_beside_virsh() {
     const MIB: u64 = 16 << 10;
-    if !libvirt::is_here("a_large_domain_beside_virsh") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [a, b] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let three = |name: &str, pause: &dyn Fn(&Libvirt<'_>, &Libvirt<'_>) -> u64| {
         a.start_xml(name, &domain(&lab, (name, MIB, "", ""))).unwrap();
@@ -164,12 +156,8 @@ fn three_stock_moves(lab: &Lab, mib: u64) -> [(u64, u64); 3] {
 fn stock_qemu(lab: &Lab, rack: &str, mib: u64, number: u32) -> (Process, Qmp) {
     let name = format!("stock-{number}");
     let monitor = lab.folder().join(format!("{name}.qmp"));
-    let mut command = Command::new(Qemu::V10_0.binary());
-    for folder in Qemu::V10_0.firmware() {
-        command.arg("-L").arg(folder);
-    }
-    command.args(["-nodefaults", "-display", "none", "-machine", "q35", "-m", &mib.to_string()]);
-    command.arg("-qmp").arg(format!("unix:{},server=on,wait=off", monitor.display()));
+    let mut command = Qemu::V10_0.command(&monitor);
+    command.args(["-machine", "q35", "-m", &mib.to_string()]);
     if number > 0 {
         command.args(["-incoming", "defer"]);
     }
@@ -216,10 +204,7 @@ fn pid_of(host: &Libvirt<'_>, name: &str) -> u32 {
 
 #[test]
 fn domains_arrive_with_their_memory_however_it_is_laid_out() {
-    if !libvirt::is_here("domains_arrive_with_their_memory_however_it_is_laid_out") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
     for kind @ (name, ..) in DOMAINS {

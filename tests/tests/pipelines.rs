@@ -6,15 +6,14 @@ use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
 use rackferry_tests::libvirt::{self, Libvirts};
+use rackferry_tests::procs;
 use rackferry_tests::trials::carrier::LIMIT;
 use rackferry_tests::trials::connections::Disturbed;
-use rackferry_tests::{Lab, Topology, procs, runs_here};
+
+use crate::common::test_lab;
 
 fn with_guest(settings: Settings, test: impl FnOnce(&mut Site)) {
-    if !runs_here("pipelines") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let libvirts = settings.libvirt.then(|| Libvirts::start(&lab).unwrap());
     let mut def = VmDef::named("db").memory_mib(128).profile(Profile::Hot);
     (def.guest.wss_mib, def.guest.rate_kib) = (2, 2048);

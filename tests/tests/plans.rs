@@ -7,17 +7,15 @@ use rackferry_tests::bench::limit;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, runs_here};
+
+use crate::common::test_lab;
 
 const BOOT: Duration = Duration::from_secs(300);
 const CHECK: Duration = Duration::from_secs(120);
 
 #[test]
 fn guests_move_as_planned_and_come_back() {
-    if !runs_here("guests_move_as_planned_and_come_back") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = test_lab(2) else { return };
     let folder = lab.folder().to_path_buf();
     lab.core().shape(Rate::gbit(1)).unwrap();
     let site = Site::up(&lab, Settings::default()).unwrap();
@@ -75,10 +73,7 @@ fn guests_move_as_planned_and_come_back() {
 /// Mbit/s.
 #[test]
 fn a_guest_that_writes_too_fast_stays_or_is_stopped_as_was_asked() {
-    if !runs_here("a_guest_that_writes_too_fast_stays_or_is_stopped_as_was_asked") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     lab.core().shape(Rate::gbit(1)).unwrap();
     let site = Site::up(&lab, Settings::default()).unwrap();
     let mut def = VmDef::named("busy").memory_mib(128).profile(Profile::Busy);

@@ -6,7 +6,8 @@ use rackferry_test_support::wait_until;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
-use rackferry_tests::{Lab, Topology, runs_here};
+
+use crate::common::test_lab;
 
 const BOOT: Duration = Duration::from_secs(300);
 const CHECK: Duration = Duration::from_secs(120);
@@ -42,10 +43,7 @@ fn scans(site: &Site<'_>, rack: &str, vm: &str) -> usize {
 
 #[test]
 fn nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little() {
-    if !runs_here("nothing_of_a_known_image_crosses_and_a_vm_that_returns_crosses_little") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = test_lab(2) else { return };
     // So slow that all that crosses is compressed, however busy the machine is.
     lab.core().shape(Rate::mbit(100)).unwrap();
     // Rack a keeps what leaves it; rack b knows what runs there.

@@ -6,7 +6,9 @@ use std::process::Command;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::trials::faults::strike::qemus;
 use rackferry_tests::trials::protect::{self, Fault, Options, wait_until};
-use rackferry_tests::{Lab, Topology, libvirt, runs_here};
+use rackferry_tests::{libvirt, runs_here};
+
+use crate::common::test_lab;
 
 #[test]
 fn in_full_mode_a_client_loses_no_answer() {
@@ -41,10 +43,7 @@ fn a_frozen_agent_is_killed_and_its_vm_continues() {
 
 #[test]
 fn both_hosts_of_a_pair_are_evacuated_and_the_vm_is_restored() {
-    if !runs_here("both_hosts_of_a_pair_are_evacuated_and_the_vm_is_restored") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = test_lab(2) else { return };
     let site = Site::up(&lab, Settings::default()).unwrap();
     site.start_spec(lab.host("a", 1), "db", "name = 'db'\naccel = 'tcg'\nmemory = '32MiB'")
         .unwrap();
@@ -68,10 +67,7 @@ fn both_hosts_of_a_pair_are_evacuated_and_the_vm_is_restored() {
 
 #[test]
 fn images_are_copied_and_none_is_overwritten() {
-    if !runs_here("images_are_copied_and_none_is_overwritten") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let site = Site::up(&lab, Settings { local_disks: true, ..Settings::default() }).unwrap();
     let [a, b] = ["a-1", "b-1"].map(|host| site.disks_of(host).unwrap());
     let shell = |script: &str| {

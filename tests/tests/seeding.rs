@@ -9,8 +9,9 @@ use std::thread;
 
 use rackferry_tests::lab::fill;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::{Value, json};
+
+use crate::common::test_lab;
 
 const MEMORY: u64 = 96 << 20;
 /// The guest writes here after the seeding: over a page that was seeded, and zeros over another.
@@ -40,10 +41,7 @@ fn play(port: &UnixListener, closes: impl FnOnce()) {
 
 #[test]
 fn memory_crosses_the_link_before_the_suspension_and_late_writes_arrive() {
-    if !runs_here("memory_crosses_the_link_before_the_suspension_and_late_writes_arrive") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let folder = lab.folder().to_path_buf();
     // As for a VM that is far larger than what the tables of the agents can hold.
     let settings = Settings { agent: ["index_mib = 0\ncontent_mib = 0"; 2], ..Settings::default() };

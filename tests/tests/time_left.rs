@@ -8,8 +8,9 @@ use rackferry_test_support::{wait_until, write_script};
 use rackferry_tests::lab::fill;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::{Lab, Topology, runs_here};
 use serde_json::Value;
+
+use crate::common::test_lab;
 
 const INVENTORY: &str = "
 version: 1
@@ -70,10 +71,7 @@ fn follow(site: &Site<'_>, id: &str) -> Vec<bool> {
 #[test]
 #[ignore = "a measurement: takes two minutes"]
 fn the_end_lies_within_the_interval_in_nine_of_ten_samples() {
-    if !runs_here("the_end_lies_within_the_interval_in_nine_of_ten_samples") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = test_lab(1) else { return };
     let [program, busy, inventory] =
         ["jobs", "jobs.busy", "site.yaml"].map(|name| lab.folder().join(name));
     write_script(&program, r#"if [ -e "$0.busy" ]; then echo busy; else echo idle; fi"#);

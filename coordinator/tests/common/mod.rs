@@ -7,9 +7,8 @@ pub mod players;
 pub mod site;
 
 use std::{
-    fs::OpenOptions,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::Command,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -22,6 +21,7 @@ use rackferry_proto::v1::{
     evacuation_service_client::EvacuationServiceClient,
 };
 pub use rackferry_test_support::free_port;
+use rackferry_test_support::{Daemon, settings};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
@@ -37,7 +37,7 @@ pub const LIMIT: Duration = Duration::from_secs(30);
 
 /// A coordinator process; killed when dropped.
 pub struct Coordinator {
-    child: Child,
+    child: Daemon,
     pub port: u16,
 }
 
@@ -58,7 +58,7 @@ impl Coordinator {
     }
 
     /// One that was started as a process by itself.
-    pub fn of(child: Child, port: u16) -> Self {
+    pub fn of(child: Daemon, port: u16) -> Self {
         Self { child, port }
     }
 
@@ -89,22 +89,13 @@ impl Coordinator {
 
     /// kill -9.
     pub fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+        self.child.crash();
     }
 
     /// SIGTERM; its exit code.
     pub fn terminate(&mut self) -> Option<i32> {
         self.signal("TERM");
         self.child.wait().unwrap().code()
-    }
-}
-
-impl Drop for Coordinator {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -140,29 +131,18 @@ pub async fn channel(port: u16) -> Channel {
 }
 
 /// The process, by itself, without TLS: what it does behind its doors is the same.
-pub fn spawn(dir: &Path, port: u16, settings: &str) -> Child {
+pub fn spawn(dir: &Path, port: u16, settings: &str) -> Daemon {
     let log = "debug,h2=info,hyper_util=info,tower=info";
     spawn_with(dir, port, "tls = 'off'", settings, log)
 }
 
 /// The process, by itself. `first` stands before all sections.
-pub fn spawn_with(dir: &Path, port: u16, first: &str, settings: &str, log_filter: &str) -> Child {
+pub fn spawn_with(dir: &Path, port: u16, first: &str, more: &str, log_filter: &str) -> Daemon {
     let config = dir.join("coordinator.toml");
-    let data = dir.join("data");
-    let text = format!(
-        "{first}\n[server]\nlisten = '127.0.0.1:{port}'\n[storage]\ndir = '{}'\n{settings}\n",
-        data.display()
-    );
+    let text = settings::coordinator(first, dir, &format!("127.0.0.1:{port}"), more);
     std::fs::write(&config, text).unwrap();
-    let log = OpenOptions::new().create(true).append(true).open(dir.join("log")).unwrap();
-    Command::new(binary())
-        .arg("--config")
-        .arg(&config)
-        .env("RACKFERRY_LOG", log_filter)
-        .stderr(log)
-        .stdin(Stdio::null())
-        .spawn()
-        .unwrap()
+    let mut program = Command::new(binary());
+    Daemon::start(program.env("RACKFERRY_LOG", log_filter), &config, &dir.join("log"))
 }
 
 /// The coordinator's program; a measurement compares with another build.

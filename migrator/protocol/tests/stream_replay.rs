@@ -11,7 +11,7 @@ use crate::support::qemu::{Outcome, Qemu, SHADOWED, Version, wait};
 use crate::support::write;
 
 fn replay(name: &str, version: Version, machine: &str) {
-    if !version.is_installed() {
+    if !version.binary().exists() {
         rackferry_test_support::skip(&format!("{version:?} is not installed"));
         return;
     }

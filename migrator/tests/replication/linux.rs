@@ -1,6 +1,5 @@
 //! A Linux guest that writes at random, with disk and network traffic and a balloon at work.
 
-use std::ffi::OsString;
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -154,10 +153,11 @@ async fn checkpoints_are_equal_under_kvm() {
     }
     let results = tempfile::tempdir().unwrap();
     let options = Options::of(results.path().to_path_buf(), LIMIT * 6);
-    let mut command = vec![std::env::current_exe().unwrap().into_os_string()];
-    command.extend(["under_kvm", "--ignored", "--nocapture"].map(OsString::from));
     let wanted = std::env::var("RACKFERRY_EPOCHS").unwrap_or_else(|_| "10".into());
-    let job = Job::here(&command).unwrap().variable(INSIDE, wanted).variable("CI", "true");
+    let job = Job::own_tests(&["under_kvm", "--ignored"])
+        .unwrap()
+        .variable(INSIDE, wanted)
+        .variable("CI", "true");
     assert_eq!(lab_b::run(&options, &job).unwrap(), 0, "the test inside has failed");
 }
 

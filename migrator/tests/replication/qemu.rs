@@ -5,10 +5,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command};
 use std::time::Duration;
 
 use rackferry_migrator::qmp::Qmp;
+use rackferry_test_support::Daemon;
 use rackferry_tests::image;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tempfile::TempDir;
@@ -54,37 +54,27 @@ impl Machine {
         disk.set_permissions(Permissions::from_mode(0o666)).unwrap();
         std::os::unix::fs::chown(folder.path(), Some(NOBODY), None).unwrap();
         let arguments = format!(
-            "-nodefaults -display none -machine pc-q35-7.2,memory-backend=pc.ram -accel {accel}
+            "-machine pc-q35-7.2,memory-backend=pc.ram -accel {accel}
              -m {mib} -object memory-backend-{backend},id=pc.ram,size={mib}M
              -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny
-             -qmp unix:qmp,server=on,wait=off -serial unix:serial,server=on,wait=off
+             -serial unix:serial,server=on,wait=off
              -qtest unix:qtest,server=on,wait=off -qtest-log none
              -blockdev raw,node-name=data,file.driver=file,file.filename=disk
              -device virtio-blk-pci,id=data,drive=data,addr=10"
         );
-        let mut command = Command::new(qemu.binary());
-        command.args(qemu.firmware().into_iter().flat_map(|folder| ["-L".into(), folder]));
+        let mut command = qemu.command("qmp".as_ref());
         command.args(arguments.split_whitespace()).args(&self.more).current_dir(folder.path());
         if *accel != "kvm" {
             command.uid(NOBODY).gid(NOBODY);
         }
-        let child = Killed(command.spawn().unwrap());
+        let child = Daemon::spawn(&mut command);
         let qmp = Qmp::connect_within(folder.path().join("qmp"), LIMIT / 8).await.unwrap();
         Qemu { child, folder, qmp: qmp.within(LIMIT), bytes: mib * MIB }
     }
 }
 
-struct Killed(Child);
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-}
-
 pub struct Qemu {
-    child: Killed,
+    child: Daemon,
     folder: TempDir,
     pub qmp: Qmp,
     pub bytes: u64,
@@ -100,11 +90,11 @@ impl Qemu {
     }
 
     pub fn proc(&self, name: &str) -> PathBuf {
-        format!("/proc/{}/{name}", self.child.0.id()).into()
+        format!("/proc/{}/{name}", self.child.id()).into()
     }
 
     pub fn process(&self) -> (u32, OwnedFd) {
-        let Killed(child) = &self.child;
+        let child = &self.child;
         (child.id(), pidfd_open(Pid::from_child(child), PidfdFlags::empty()).unwrap())
     }
 

@@ -5,41 +5,25 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use rackferry_group::{Call, Group, Step};
+use rackferry_test_support::{Daemon, Wait};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const DAEMON: &str = env!("CARGO_BIN_EXE_rackferry-guest");
 const PATIENCE: Duration = Duration::from_secs(60);
 
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[track_caller]
-fn wait<T>(mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < end, "it does not happen");
-        sleep(Duration::from_millis(10));
-    }
+fn wait<T>(look: impl FnMut() -> Option<T>) -> T {
+    Wait::within(PATIENCE).every_ms(10).find(look).expect("it happens")
 }
 
 /// A daemon, and the host at its port.
 struct Guest {
-    daemon: Option<Running>,
+    daemon: Option<Daemon>,
     listener: UnixListener,
     host: Option<BufReader<UnixStream>>,
     folder: TempDir,
@@ -75,7 +59,7 @@ impl Guest {
     fn start(&mut self, options: &[&str]) {
         self.daemon = None;
         let log = File::create(self.path("log")).unwrap();
-        self.daemon = Some(Running(self.command().args(options).stderr(log).spawn().unwrap()));
+        self.daemon = Some(Daemon::spawn(self.command().args(options).stderr(log)));
         self.reconnect();
     }
 
@@ -177,7 +161,7 @@ fn compile(source: &str, program: &Path, more: &[&str]) {
 }
 
 /// Starts the application in C, which prints its calls to `calls`.
-fn in_c(guest: &Guest, address: &str) -> Running {
+fn in_c(guest: &Guest, address: &str) -> Daemon {
     compile(
         "tests/participant.c",
         &guest.path("participant"),
@@ -185,7 +169,7 @@ fn in_c(guest: &Guest, address: &str) -> Running {
     );
     let mut command = Command::new(guest.path("participant"));
     command.arg(address).env("RACKFERRY_GUEST_SOCKET", guest.path("run/socket"));
-    Running(command.stdout(File::create(guest.path("calls")).unwrap()).spawn().unwrap())
+    Daemon::spawn(command.stdout(File::create(guest.path("calls")).unwrap()))
 }
 
 #[test]
@@ -316,7 +300,7 @@ fn a_daemon_that_is_killed_in_any_step_ends_the_suspension_after_its_restart() {
             guest.order(1, step).unwrap();
         }
         guest.send(1, killed, &json!({}));
-        wait(|| guest.daemon.as_mut().unwrap().0.try_wait().unwrap());
+        wait(|| guest.daemon.as_mut().unwrap().try_wait().unwrap());
         guest.hook("note", "echo $1 >last");
         guest.start(&["--lease", "2"]);
         wait(|| (guest.read("last").trim() == ends_with).then_some(()));

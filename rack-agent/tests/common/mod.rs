@@ -1,9 +1,8 @@
 //! A real agent process in a site with TLS, and a coordinator that is played over gRPC.
 #![allow(dead_code, reason = "each test file uses some of it")]
 
-use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use rackferry_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
@@ -15,7 +14,8 @@ use rackferry_proto::v1::{
     PrepareTarget, RackMember, RackView, ReadmitCertificateRequest, ReadmitCertificateResponse,
     RenewRequest, RenewResponse, Welcome, connect_response::Message,
 };
-use rackferry_test_support::free_addr;
+use rackferry_test_support::settings::{AgentSettings, SMALL_TABLES};
+use rackferry_test_support::{Daemon, free_addr};
 use rackferry_tls::authority::LIFE;
 use rackferry_tls::{Admission, Authority, Identity, Role, Tls, grpc};
 use tokio::sync::{mpsc, watch};
@@ -35,10 +35,11 @@ pub const KEY: [u8; 32] = *b"\x91\xa3\x17\xe4 secret of the domain \xc2\x88\xf0\
 const LIMIT: Duration = Duration::from_secs(60);
 
 pub struct Site {
+    /// Dropped before its folder.
+    agent: Daemon,
     dir: tempfile::TempDir,
     pub authority: Authority,
     pub page_addr: String,
-    agent: Child,
     tls: String,
     /// Whom the coordinator calls expelled.
     pub expelled: watch::Sender<Expelled>,
@@ -110,22 +111,13 @@ impl Site {
 
     /// The agent is killed, and another one starts that reaches no coordinator.
     pub fn restart_alone(&mut self) {
-        self.agent.kill().unwrap();
-        self.agent.wait().unwrap();
+        self.agent.crash();
         self.agent = spawn(self.dir.path(), &self.page_addr, "127.0.0.1:1", &self.tls);
     }
 
     /// What the agent has logged.
     pub fn log(&self) -> String {
         log(self.dir.path())
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.agent.kill();
-        let _ = self.agent.wait();
     }
 }
 
@@ -146,25 +138,21 @@ pub fn ends(tls: &str) -> (Option<i32>, String) {
     (code, log(dir.path()))
 }
 
-fn spawn(dir: &Path, page_addr: &str, coordinator: &str, tls: &str) -> Child {
+fn spawn(dir: &Path, page_addr: &str, coordinator: &str, tls: &str) -> Daemon {
     let config = dir.join("agent.toml");
-    let text = format!(
-        "host = '{HOST}'\nrack = 'r1'\ncoordinator = '{coordinator}'\nlisten = '{page_addr}'\n\
-         state_dir = '{}'\nguest_memory_mib = 64\nindex_mib = 1\ncontent_mib = 1\n{tls}\n",
-        dir.join("state").display(),
-    );
-    std::fs::write(&config, text).unwrap();
+    let agent = AgentSettings {
+        host: HOST,
+        rack: "r1",
+        coordinator,
+        listen: page_addr,
+        state_dir: &dir.join("state"),
+        guest_memory_mib: 64,
+    };
+    agent.write(&config, &[SMALL_TABLES, tls]).unwrap();
     // Without it nothing of a spec would be refused.
     std::fs::write(config.with_file_name("policy.toml"), "").unwrap();
-    let log = OpenOptions::new().create(true).append(true).open(dir.join("log")).unwrap();
-    Command::new(env!("CARGO_BIN_EXE_rackferry-agent"))
-        .arg("--config")
-        .arg(&config)
-        .env("RACKFERRY_LOG", "trace")
-        .stderr(log)
-        .stdin(Stdio::null())
-        .spawn()
-        .unwrap()
+    let mut program = Command::new(env!("CARGO_BIN_EXE_rackferry-agent"));
+    Daemon::start(program.env("RACKFERRY_LOG", "trace"), &config, &dir.join("log"))
 }
 
 fn log(dir: &Path) -> String {

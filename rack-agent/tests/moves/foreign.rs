@@ -4,7 +4,6 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rackferry_agent::daemon::local::{self, Answer, Order};
@@ -14,26 +13,20 @@ use rackferry_migrator::qmp::Qmp;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
+use rackferry_test_support::Daemon;
 
 use super::played::Host;
 use super::stays::migrates;
 use super::{begin, complete, ended, hosts, id, listed};
-use crate::qemus::qemus;
+use crate::qemus::{qemus, start};
 
 /// None of the agent's.
 const USER: u32 = 65_000;
 
 /// Has somebody start a QEMU with these devices; answers once its monitor does.
-async fn foreign_qemu(qemu: &Qemu, monitor: &Path, devices: &[&str], user: u32) -> Child {
-    let mut command = Command::new(&qemu.binary);
-    for folder in &qemu.firmware {
-        command.arg("-L").arg(folder);
-    }
-    command.args(["-machine", "q35,accel=tcg", "-m", "64", "-nodefaults", "-display", "none"]);
-    command.args(devices).arg("-qmp").arg(format!("unix:{},server=on,wait=off", monitor.display()));
-    let started = command.uid(user).gid(user).stdin(Stdio::null()).spawn().unwrap();
-    Qmp::connect_within(monitor, Duration::from_secs(30)).await.unwrap();
-    started
+async fn foreign_qemu(qemu: &Qemu, monitor: &Path, devices: &[&str], user: u32) -> Daemon {
+    let machine = ["-machine", "q35,accel=tcg", "-m", "64"];
+    start(qemu, monitor, |command| command.args(machine).args(devices).uid(user).gid(user)).await.0
 }
 
 fn attached(monitor: &Path) -> VmSpec {
@@ -97,8 +90,6 @@ async fn a_vm_that_is_given_back_migrates_by_other_means() {
         let qmp = Qmp::connect_within(&monitor, Duration::from_secs(30)).await.unwrap();
         assert!(started.try_wait().unwrap().is_none());
         migrates(&qmp).await;
-        let _ = started.kill();
-        let _ = started.wait();
     }
 }
 
@@ -131,7 +122,6 @@ async fn a_state_that_the_target_refuses_is_explained_as_its_qemu_does() {
         let end = ended(&mut from).await;
         assert_eq!(end.outcome(), v1::Outcome::RolledBack, "{version}: {end:?}");
         assert!(end.reason.contains("vga.vram"), "{version}: {end:?}");
-        started.kill().unwrap();
-        let _ = started.wait();
+        started.crash();
     }
 }

@@ -15,6 +15,7 @@ use rackferry_proto::v1::connect_response::Message as Down;
 use rackferry_proto::v1::{
     ConnectRequest, ConnectResponse, GetVmOwnerRequest, GetVmOwnerResponse, Welcome,
 };
+use rackferry_test_support::settings::{self, AgentSettings, SMALL_TABLES};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -55,15 +56,16 @@ impl Host {
         let pages = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let page_addr = pages.local_addr().unwrap().to_string();
         let config = folder.path().join("agent.toml");
-        let text = format!(
-            "host = '{name}'\nrack = '{name}'\ncoordinator = 'http://{coordinator_addr}'\n\
-             listen = '{page_addr}'\nstate_dir = '{}'\nguest_memory_mib = 128\nindex_mib = 1\n\
-             content_mib = 1\ntls = 'off'\n[qemu]\nbinary = {:?}\nfirmware = {:?}\n{sections}",
-            folder.path().display(),
-            qemu.binary,
-            qemu.firmware,
-        );
-        std::fs::write(&config, text).unwrap();
+        let agent = AgentSettings {
+            host: name,
+            rack: name,
+            coordinator: &format!("http://{coordinator_addr}"),
+            listen: &page_addr,
+            state_dir: folder.path(),
+            guest_memory_mib: 128,
+        };
+        let own_qemu = settings::qemu(&qemu.binary, &qemu.firmware);
+        agent.write(&config, &[SMALL_TABLES, "tls = 'off'", &own_qemu, sections]).unwrap();
         let manager = ManagerConfig {
             state_dir: folder.path().to_owned(),
             memory_ceiling_bytes: 128 << 20,

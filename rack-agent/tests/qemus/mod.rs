@@ -1,19 +1,19 @@
 //! The QEMUs that tests of the agent run.
 
-use std::path::PathBuf;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use rackferry_agent::spec::Qemu;
+use rackferry_migrator::qmp::Qmp;
+use rackferry_test_support::{Daemon, qemu, skip};
 
 /// QEMU 7.2 and 10.0, as far as `cargo xtask setup` has fetched them, and the one of
 /// `$RACKFERRY_QEMU`, e.g. `11.1=/opt/qemu/qemu-system-x86_64`.
 pub fn qemus() -> Vec<(&'static str, Qemu)> {
-    let cache = std::env::var("RACKFERRY_CACHE").unwrap_or("/var/cache/rackferry".to_owned());
     let unpacked = |version: &'static str| {
-        let root = PathBuf::from(&cache).join(format!("qemu-{version}/usr"));
-        let shared = ["/usr/share/seabios", "/usr/lib/ipxe/qemu", "/usr/share/qemu"];
-        let firmware = [root.join("share/qemu")].into_iter().chain(shared.map(PathBuf::from));
-        let binary = root.join("bin/qemu-system-x86_64");
-        (version, Qemu { binary, firmware: firmware.collect() })
+        let fetched: qemu::Qemu = version.parse().unwrap();
+        (version, Qemu { binary: fetched.binary(), firmware: fetched.firmware() })
     };
     let own = std::env::var("RACKFERRY_QEMU").unwrap_or_default().leak();
     let own = own
@@ -26,12 +26,20 @@ pub fn qemus() -> Vec<(&'static str, Qemu)> {
         .filter(|(version, qemu)| {
             let there = qemu.binary.exists();
             if !there {
-                rackferry_test_support::skip(&format!(
-                    "no QEMU at {} ({version})",
-                    qemu.binary.display()
-                ));
+                skip(&format!("no QEMU at {} ({version})", qemu.binary.display()));
             }
             there
         })
         .collect()
+}
+
+/// Starts a QEMU outside of Rackferry, and waits for its monitor.
+pub async fn start(
+    qemu: &Qemu,
+    monitor: &Path,
+    configure: impl FnOnce(&mut Command) -> &mut Command,
+) -> (Daemon, Qmp) {
+    let mut command = qemu::command(&qemu.binary, &qemu.firmware, monitor);
+    let process = Daemon::spawn(configure(&mut command).stdin(Stdio::null()));
+    (process, Qmp::connect_within(monitor, Duration::from_secs(30)).await.unwrap())
 }

@@ -7,11 +7,9 @@
 mod inside;
 mod rig;
 
-use std::ffi::OsString;
 use std::time::Duration;
 
 use rackferry_tests::lab_b::{self, Job, Options};
-use rackferry_tests::runs_here;
 
 /// Set in the emulated machine.
 const INSIDE: &str = "RACKFERRY_AGENT_RDMA_INSIDE";
@@ -21,12 +19,7 @@ const LIMIT: Duration = Duration::from_secs(600);
 #[test]
 #[ignore = "needs `cargo xtask setup --lab-b`"]
 fn contents_are_read_in_an_emulated_machine() {
-    let test = "contents_are_read_in_an_emulated_machine";
-    if !lab_b::is_set_up() {
-        rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
-        return;
-    }
-    if std::env::var_os(INSIDE).is_some() || !runs_here(test) {
+    if std::env::var_os(INSIDE).is_some() || !lab_b::runs_here() {
         return;
     }
     let results = tempfile::tempdir().unwrap();
@@ -35,8 +28,6 @@ fn contents_are_read_in_an_emulated_machine() {
         soft_roce: true,
         ..Options::of(results.path().to_path_buf(), LIMIT)
     };
-    let mut command = vec![std::env::current_exe().unwrap().into_os_string()];
-    command.extend(["inside::", "--test-threads=1", "--nocapture"].map(OsString::from));
-    let job = Job::here(&command).unwrap().variable(INSIDE, "1");
+    let job = Job::own_tests(&["inside::", "--test-threads=1"]).unwrap().variable(INSIDE, "1");
     assert_eq!(lab_b::run(&options, &job).unwrap(), 0, "the tests inside have failed");
 }

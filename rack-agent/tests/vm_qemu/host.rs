@@ -5,7 +5,6 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rackferry_agent::host::user::QemuUids;
@@ -13,16 +12,17 @@ use rackferry_agent::policy::Policy;
 use rackferry_agent::spec::{Qemu, VmSpec};
 use rackferry_agent::vm::{Adoption, ManagerConfig, Vm, VmManager, VmState};
 use rackferry_migrator::memory::{GuestMemory, Preallocate};
-use rackferry_migrator::qmp::Qmp;
+use rackferry_test_support::Daemon;
 use rustix::process::Signal;
 
 use crate::answers::answered;
+use crate::qemus::start;
 
 pub struct Host {
     pub vms: VmManager,
     config: ManagerConfig,
     folder: tempfile::TempDir,
-    foreign: Vec<Child>,
+    foreign: Vec<Daemon>,
 }
 
 pub fn spec(name: &str, more: &str) -> VmSpec {
@@ -134,22 +134,11 @@ impl Host {
 
     /// Starts a QEMU outside of Rackferry, with two sockets and a free port for a device.
     pub async fn foreign_qemu(&mut self, qemu: &Qemu, socket: &Path) -> u32 {
-        let mut command = Command::new(&qemu.binary);
-        for folder in &qemu.firmware {
-            command.arg("-L").arg(folder);
-        }
-        let monitor = format!("unix:{},server=on,wait=off", socket.display());
-        command.args(["-machine", "q35,accel=tcg", "-m", "64", "-nodefaults", "-display", "none"]);
-        command.args([
-            "-smp",
-            "4,sockets=2,cores=1,threads=2",
-            "-device",
-            "pcie-root-port,id=free",
-        ]);
-        let child = command.arg("-qmp").arg(monitor).stdin(Stdio::null()).spawn().unwrap();
-        let pid = child.id();
-        self.foreign.push(child);
-        Qmp::connect_within(socket, Duration::from_secs(30)).await.unwrap();
+        let machine = "-machine q35,accel=tcg -m 64 -smp 4,sockets=2,cores=1,threads=2 \
+                       -device pcie-root-port,id=free";
+        let (process, _) = start(qemu, socket, |command| command.args(machine.split(' '))).await;
+        let pid = process.id();
+        self.foreign.push(process);
         pid
     }
 
@@ -185,10 +174,7 @@ pub fn order(monitor: &Path, command: &str) {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        for child in &mut self.foreign {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.foreign.clear();
         for pid in self.pids() {
             if let Some(pid) = pid.try_into().ok().and_then(rustix::process::Pid::from_raw) {
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);

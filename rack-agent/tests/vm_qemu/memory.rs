@@ -1,58 +1,39 @@
 //! The memory of real QEMUs, read and written from outside.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use rackferry_agent::spec::Qemu;
 use rackferry_dedup_index::DomainKey;
 use rackferry_migrator::memory::{GuestMemory, ProcessMemory};
-use rackferry_migrator::qmp::Qmp;
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::receiver::Placed;
 use rackferry_migrator::receiver::apply::Applier;
 use rackferry_migrator::receiver::unpack::Contents;
 use rackferry_migrator_protocol::frame::{BatchHead, Digests, FromSource, Kind};
 use rackferry_migrator_protocol::stream::{Item, StreamParser};
+use rackferry_test_support::Daemon;
 use rackferry_tests::lab::ram::resident;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
-use crate::qemus::qemus;
+use crate::qemus::{qemus, start};
 
 const BYTES: u64 = 256 << 20;
 const KEY: [u8; 32] = [3; 32];
 
 /// A QEMU whose guest has not run.
-struct Stopped(Child);
-
-impl Stopped {
-    async fn with(qemu: &Qemu, backend: &str) -> (Self, GuestMemory) {
-        let folder = tempfile::tempdir().unwrap();
-        let monitor = folder.path().join("qmp.sock");
-        let mut command = Command::new(&qemu.binary);
-        for folder in &qemu.firmware {
-            command.arg("-L").arg(folder);
-        }
-        command.args(["-S", "-nodefaults", "-display", "none", "-machine", "q35,memory-backend=m"]);
-        command.arg("-object").arg(format!("memory-backend-{backend},id=m,size={BYTES}"));
-        command.arg("-qmp").arg(format!("unix:{},server=on,wait=off", monitor.display()));
-        let this = Self(command.stdin(Stdio::null()).spawn().unwrap());
-        let qmp = Qmp::connect_within(&monitor, Duration::from_secs(30)).await.unwrap();
-        qmp.run_state().await.unwrap();
-        let pidfd = pidfd_open(Pid::from_child(&this.0), PidfdFlags::empty()).unwrap();
-        let memory = ProcessMemory::open(this.0.id(), pidfd, BYTES).unwrap();
-        (this, GuestMemory::Process(memory))
-    }
-}
-
-impl Drop for Stopped {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+async fn stopped_qemu(qemu: &Qemu, backend: &str) -> (Daemon, GuestMemory) {
+    let folder = tempfile::tempdir().unwrap();
+    let monitor = folder.path().join("qmp.sock");
+    let object = format!("memory-backend-{backend},id=m,size={BYTES}");
+    let machine = ["-S", "-machine", "q35,memory-backend=m", "-object", &object];
+    let (process, qmp) = start(qemu, &monitor, |command| command.args(machine)).await;
+    qmp.run_state().await.unwrap();
+    let pidfd = pidfd_open(Pid::from_child(&process), PidfdFlags::empty()).unwrap();
+    let memory = ProcessMemory::open(process.id(), pidfd, BYTES).unwrap();
+    (process, GuestMemory::Process(memory))
 }
 
 #[tokio::test]
@@ -62,15 +43,15 @@ async fn memory_of_every_kind_is_read_and_zeroed_without_growing() {
     let expected = expected.digest_all(&KEY, 1).unwrap();
     for (_, qemu) in qemus() {
         for backend in ["ram", "ram,share=on", "memfd,share=on", "memfd,share=off"] {
-            let (stopped, memory) = Stopped::with(&qemu, backend).await;
+            let (stopped, memory) = stopped_qemu(&qemu, backend).await;
             memory.write_pages(699, &[[6; 4096], [7; 4096], [8; 4096]]).unwrap();
-            let before = resident(stopped.0.id()).unwrap();
+            let before = resident(stopped.id()).unwrap();
             memory.zero_pages(0..700).unwrap();
             memory.zero_pages(701..memory.pages()).unwrap();
             assert_eq!(memory.digest_all(&KEY, 2).unwrap(), expected, "{backend}");
             let copy = memory.copy("copy").unwrap();
             assert_eq!(copy.digest_all(&KEY, 2).unwrap(), expected, "{backend}");
-            let after = resident(stopped.0.id()).unwrap();
+            let after = resident(stopped.id()).unwrap();
             assert!(after < before + BYTES / 16, "{backend}: {before} bytes, then {after}");
 
             drop(stopped);
@@ -88,7 +69,7 @@ async fn what_the_file_behind_memory_holds_is_read_and_zeroed() {
             fs::write(&file, [5; 8192]).unwrap();
             file.as_file().set_len(BYTES).unwrap();
             let backend = format!("file,share={share},mem-path={}", file.path().display());
-            let (_stopped, memory) = Stopped::with(&qemu, &backend).await;
+            let (_stopped, memory) = stopped_qemu(&qemu, &backend).await;
             let mut pages = [0; 8192];
             memory.read_pages(0, &mut pages).unwrap();
             assert!(pages == [5; 8192], "share={share}");
@@ -104,7 +85,7 @@ async fn what_the_file_behind_memory_holds_is_read_and_zeroed() {
 #[tokio::test]
 async fn nothing_is_placed_where_the_marker_does_not_appear() {
     let Some((_, qemu)) = qemus().pop() else { return };
-    let (_stopped, memory) = Stopped::with(&qemu, "ram").await;
+    let (_stopped, memory) = stopped_qemu(&qemu, "ram").await;
     tokio::time::pause();
     let rack = Arc::new(Rack::new(1, &DomainKey(KEY), 1 << 20, 1 << 20, None));
     let memory = Arc::new(memory);

@@ -17,14 +17,6 @@ use crate::lab::topology::Host;
 /// The folder of a site's CA in the lab's, and those of its first certificates in that.
 pub const CA: &str = "tls";
 
-/// The setting of a program whose certificates are in a folder, or that uses none.
-pub fn setting(dir: Option<&Path>) -> String {
-    match dir {
-        Some(dir) => format!("tls = {{ dir = \"{}\" }}", dir.display()),
-        None => "tls = \"off\"".into(),
-    }
-}
-
 /// Makes a site's CA and its first certificates, unless they are there.
 pub fn init(settings: &Settings, dir: &Path) -> Result<()> {
     if dir.join("ca.pem").exists() {

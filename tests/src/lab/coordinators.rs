@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rackferry_test_support::settings;
 
 use crate::lab::Lab;
 use crate::lab::site::Settings;
@@ -107,12 +108,10 @@ impl<'a> Coordinators<'a> {
 fn start(lab: &Lab, seat: &Seat, [tls, cluster]: [&str; 2], s: &Settings) -> Result<Process> {
     let folder = lab.folder().join(seat.name());
     fs::create_dir_all(&folder)?;
-    let config = format!(
-        "{tls}\n[server]\nlisten = \"{}:{PORT}\"\n[storage]\ndir = \"{}\"\n{cluster}[limits]\n\
+    let sections = format!(
+        "{cluster}[limits]\n\
          outgoing_per_host = {}\nincoming_per_host = {}\nmoves_total = {}\nswitchovers_per_host = {}\n\
          switchovers_total = {}\n{}",
-        seat.address,
-        folder.join("data").display(),
         s.outgoing_per_host,
         s.incoming_per_host,
         s.moves_total,
@@ -120,6 +119,8 @@ fn start(lab: &Lab, seat: &Seat, [tls, cluster]: [&str; 2], s: &Settings) -> Res
         s.switchovers_total,
         s.coordinator,
     );
+    let listen = format!("{}:{PORT}", seat.address);
+    let config = settings::coordinator(tls, &folder, &listen, &sections);
     let path = folder.join("coordinator.toml");
     fs::write(&path, config)?;
     let mut command = s.program("rackferry-coordinator");

@@ -32,6 +32,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::Pid;
 
+use crate::image::Qemu;
 use crate::lab::heartbeat::Heartbeats;
 use crate::lab::management::Management;
 use crate::lab::qmp::Qmp;
@@ -177,16 +178,26 @@ impl Lab {
     /// Starts a VM under plain QEMU with arguments of the caller's.
     pub fn start_with(&self, host: &Host, def: &VmDef, further: &[&str]) -> Result<Vm> {
         let name = format!("{}-{}", host.name(), def.name);
-        let monitor = self.folder.join(format!("{name}.qmp"));
-        let mut command = Command::new(def.qemu.binary());
-        command
-            .args(def.arguments())
-            .args(["-qmp", &format!("unix:{},server=on,wait=off", monitor.display())])
-            .args(further);
-        let process = self.spawn(host, &name, &mut command)?;
-        let qmp = Qmp::connect(&monitor, MONITOR_WAIT)
-            .with_context(|| format!("QEMU of {name} said: {}", self.printed(&name)))?;
+        let own = def.arguments();
+        let own: Vec<&str> = own.iter().map(String::as_str).collect();
+        let (process, qmp) = self.start_qemu(host, &name, def.qemu, &[&own, further].concat())?;
         Ok(Vm { def: def.clone(), host: host.clone(), process, qmp })
+    }
+
+    /// Starts a QEMU without default devices on a host, and waits for its monitor.
+    pub fn start_qemu(
+        &self,
+        host: &Host,
+        name: &str,
+        qemu: Qemu,
+        arguments: &[&str],
+    ) -> Result<(Process, Qmp)> {
+        let monitor = self.folder.join(format!("{name}.qmp"));
+        let mut command = qemu.command(&monitor);
+        let process = self.spawn(host, name, command.arg("-no-user-config").args(arguments))?;
+        let qmp = Qmp::connect(&monitor, MONITOR_WAIT)
+            .with_context(|| format!("QEMU of {name} said: {}", self.printed(name)))?;
+        Ok((process, qmp))
     }
 
     /// Takes over a VM that an agent started on a host: its monitor and its QEMU are ours from now

@@ -3,10 +3,10 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use rackferry_test_support::Wait;
 use serde_json::{Value, json};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(60);
@@ -21,17 +21,8 @@ pub struct Qmp {
 impl Qmp {
     /// Connects, waiting up to `limit` for the socket to appear.
     pub fn connect(path: &Path, limit: Duration) -> Result<Self> {
-        let start = Instant::now();
-        let stream = loop {
-            match UnixStream::connect(path) {
-                Ok(stream) => break stream,
-                Err(error) if start.elapsed() > limit => {
-                    return Err(error).with_context(|| format!("no monitor at {}", path.display()));
-                }
-                Err(_) => thread::sleep(Duration::from_millis(5)),
-            }
-        };
-        Self::over(stream)
+        let stream = Wait::within(limit).every_ms(5).retry(|| UnixStream::connect(path));
+        Self::over(stream.with_context(|| format!("no monitor at {}", path.display()))?)
     }
 
     /// Greets the monitor at the other end of a connection.

@@ -6,6 +6,8 @@ use std::process::{Command, ExitStatus, Output};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use rackferry_test_support::Wait;
+use rackferry_test_support::settings::{self, AgentSettings};
 use serde_json::Value;
 
 use crate::image::{self, Qemu, text};
@@ -185,7 +187,7 @@ impl<'a> Site<'a> {
 
     /// Starts the coordinators that do not run.
     pub fn start_coordinators(&mut self) -> Result<()> {
-        let tls = certificates::setting(self.certificates("coordinator").as_deref());
+        let tls = settings::tls(self.certificates("coordinator").as_deref());
         self.coordinators.start(&self.settings, &tls)
     }
 
@@ -198,16 +200,12 @@ impl<'a> Site<'a> {
 
     /// The number of the coordinator that leads, as soon as one does.
     pub fn leader(&self) -> Result<u8> {
-        let deadline = Instant::now() + CONNECT_WAIT;
-        loop {
-            let cluster = self.cli_json(&["cluster", "status"]);
-            let id = cluster.as_ref().ok().and_then(|cluster| cluster["leader_id"].as_u64());
-            match id.and_then(|id| u8::try_from(id).ok()) {
-                Some(id) if self.coordinators.runs(id) => return Ok(id),
-                _ if Instant::now() > deadline => bail!("no coordinator leads: {cluster:?}"),
-                _ => std::thread::sleep(Duration::from_millis(100)),
-            }
-        }
+        Wait::within(CONNECT_WAIT).retry(|| {
+            let cluster = self.cli_json(&["cluster", "status"]).context("no coordinator leads")?;
+            let id = cluster["leader_id"].as_u64().and_then(|id| u8::try_from(id).ok());
+            let running = id.filter(|id| self.coordinators.runs(*id));
+            running.with_context(|| format!("no coordinator leads: {cluster}"))
+        })
     }
 
     /// Kills every coordinator at once, as a power failure would.
@@ -253,22 +251,21 @@ impl<'a> Site<'a> {
             let core = if self.settings.rdma_core { "core = \"trusted\"\n" } else { "" };
             format!("[rdma]\nfabric = \"trusted\"\n{core}device = \"{device}\"\narena_mib = 64\n")
         });
-        let config = format!(
-            "host = \"{}\"\nrack = \"{}\"\ncoordinator = \"{}\"\nlisten = \"{}:{PAGE_PORT}\"\n\
-             state_dir = \"{}\"\nguest_memory_mib = {}\n{lossy}{libvirt}{}\n{}\n[qemu]\nbinary = \"{}\"\nfirmware = {:?}\n{rdma}{scan}",
-            host.name(),
-            host.rack,
-            self.coordinators.addresses(),
-            host.address,
-            folder.join("state").display(),
-            self.settings.guest_memory_mib,
-            self.settings.agent[rack],
-            certificates::setting(own.as_deref()),
-            text(&qemu.binary()),
-            qemu.firmware().iter().map(|path| text(path)).collect::<Vec<_>>(),
-        );
+        let agent = AgentSettings {
+            host: &host.name(),
+            rack: host.rack,
+            coordinator: &self.coordinators.addresses(),
+            listen: &format!("{}:{PAGE_PORT}", host.address),
+            state_dir: &folder.join("state"),
+            guest_memory_mib: self.settings.guest_memory_mib,
+        };
+        let tls = settings::tls(own.as_deref());
+        let qemu = settings::qemu(&qemu.binary(), &qemu.firmware());
         let path = self.agent_config(&host);
-        fs::write(&path, config)?;
+        agent.write(
+            &path,
+            &[lossy, &libvirt, self.settings.agent[rack], &tls, &qemu, &rdma, &scan],
+        )?;
         // Earlier agents do not know it, and do not read it either.
         fs::write(path.with_file_name("policy.toml"), self.policy())?;
         if let Some(own) = &own {
@@ -381,15 +378,7 @@ impl<'a> Site<'a> {
 
     /// Runs the command line for its JSON, again and again while the coordinator has not come up.
     pub fn cli_patient(&self, arguments: &[&str]) -> Result<Value> {
-        let deadline = Instant::now() + CONNECT_WAIT;
-        loop {
-            match self.cli_json(arguments) {
-                Err(_) if Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(100));
-                }
-                said => return said,
-            }
-        }
+        Wait::within(CONNECT_WAIT).retry(|| self.cli_json(arguments))
     }
 
     /// Starts a VM on a host through its agent.

@@ -216,19 +216,17 @@ impl VmDef {
         Ok(toml::to_string(&spec)?)
     }
 
-    /// QEMU's arguments for everything but the monitor and incoming migration: the same devices as
+    /// QEMU's arguments after [`Qemu::command`], without incoming migration: the same devices as
     /// an agent gives it by the spec file, and memory as plain `-m` makes it.
     pub fn arguments(&self) -> Vec<String> {
-        let firmware = self.qemu.firmware();
-        let mut arguments: Vec<String> =
-            firmware.iter().flat_map(|folder| ["-L".into(), text(folder)]).collect();
+        let mut arguments: Vec<String> = Vec::new();
         let mut add = |words: &[&str]| arguments.extend(words.iter().map(|word| (*word).into()));
         let disk = format!(
             "driver=raw,node-name=disk0,read-only=on,file.driver=file,file.filename={}",
             text(&image::disk(self.disk))
         );
         let name = format!("{},debug-threads=on", self.name);
-        add(&["-name", &name, "-nodefaults", "-no-user-config", "-display", "none"]);
+        add(&["-name", &name]);
         add(&["-machine", MACHINE, "-accel", &self.accel.to_string(), "-smp", "1"]);
         add(&["-m", &format!("{}K", self.memory_kib()), "-serial", "none"]);
         add(&["-kernel", &text(&image::kernel()), "-initrd", &text(&image::initrd())]);

@@ -31,6 +31,13 @@ impl Job {
         Ok(Self { command: command.to_vec(), variables, folder: std::env::current_dir()? })
     }
 
+    /// The running test program, with these arguments.
+    pub fn own_tests(arguments: &[&str]) -> std::io::Result<Self> {
+        let mut command = vec![std::env::current_exe()?.into_os_string()];
+        command.extend(arguments.iter().chain(&["--nocapture"]).map(OsString::from));
+        Self::here(&command)
+    }
+
     /// With a variable set, instead of what it was.
     #[must_use]
     pub fn variable(mut self, name: &str, value: impl Into<OsString>) -> Self {

@@ -92,6 +92,14 @@ pub fn is_set_up() -> bool {
         .all(|path| path.exists())
 }
 
+/// Whether this machine can run Lab B; a test that cannot says why and returns.
+pub fn runs_here() -> bool {
+    if !is_set_up() {
+        rackferry_test_support::skip("run `cargo xtask setup --lab-b` first");
+    }
+    is_set_up() && crate::runs_here("Lab B")
+}
+
 /// Boots an outer machine, runs a job in it, powers it off. What the job prints goes where our
 /// output goes; its exit code is returned. An error if there is none: then the logs lie in the
 /// results folder.

@@ -34,9 +34,9 @@ pub fn run_in_lab_b() -> Result<()> {
         modules: ["nfsd", "nfsv4", "loop", "tun"].map(str::to_owned).into(),
         ..Options::of(program.with_extension("lab-b"), Duration::from_secs(3000))
     };
-    let mut command = vec![program.into()];
-    command.extend([&test, "--exact", "--ignored", "--nocapture"].map(Into::into));
-    let job = Job::here(&command)?.variable(INSIDE, "1").variable(untouched::VARIABLE, "1");
+    let job = Job::own_tests(&[&test, "--exact", "--ignored"])?
+        .variable(INSIDE, "1")
+        .variable(untouched::VARIABLE, "1");
     ensure!(lab_b::run(&options, &job)? == 0, "{test} has failed in Lab B");
     Ok(())
 }

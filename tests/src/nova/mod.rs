@@ -9,10 +9,10 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rackferry_test_support::http;
+use rackferry_test_support::{Wait, http};
 use serde_json::{Value, json};
 
 use crate::lab::topology::{self, MANAGEMENT};
@@ -38,13 +38,8 @@ pub fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("nova").join(name)
 }
 
-pub fn wait(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-    let began = Instant::now();
-    while !holds()? {
-        ensure!(began.elapsed() < WAIT, "waited in vain: {what}");
-        std::thread::sleep(Duration::from_millis(500));
-    }
-    Ok(())
+pub fn wait(what: &str, holds: impl FnMut() -> Result<bool>) -> Result<()> {
+    Wait::within(WAIT).every_ms(500).try_until(what, holds)
 }
 
 fn text(value: &Value) -> Result<String> {

@@ -5,10 +5,10 @@ use std::cell::RefCell;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
+use rackferry_test_support::Wait;
 use serde_json::Value;
 
 use super::Answer;
@@ -90,7 +90,7 @@ impl Site {
         // A daemon of the last site ends a little after its `unshare`.
         let table: toml::Table = fs::read_to_string(settings)?.parse()?;
         let listen = table.get("listen").and_then(toml::Value::as_str).unwrap_or(COORDINATOR);
-        self.wait("an address stays in use", || Ok(std::net::TcpListener::bind(listen).is_ok()))?;
+        self.wait("the address is free", || Ok(std::net::TcpListener::bind(listen).is_ok()))?;
         let log = fs::File::create(self.folder.join(format!("{name}.log")))?;
         // In one process namespace, each agent would report the QEMUs of the others as left on its
         // host.
@@ -104,7 +104,7 @@ impl Site {
 
     fn wait_connected(&self) -> Result<()> {
         let agents = self.agents()?.len();
-        self.wait("its agents do not connect", || {
+        self.wait("its agents connect", || {
             let hosts = self.rackferry(&["host", "list"])?.1;
             let hosts = hosts["hosts"].as_array().cloned().unwrap_or_default();
             Ok(hosts.iter().filter(|host| host["connected"] == true).count() == agents)
@@ -112,12 +112,8 @@ impl Site {
     }
 
     fn wait(&self, what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
-        let start = Instant::now();
-        while !holds()? {
-            ensure!(start.elapsed() < LIMIT, "{what}; see {}", self.folder.display());
-            sleep(Duration::from_millis(200));
-        }
-        Ok(())
+        let what = format!("{what}; see {}", self.folder.display());
+        Wait::within(LIMIT).every_ms(200).try_until(&what, holds)
     }
 
     /// The command line, in JSON: its exit code, and the last that it printed.
@@ -163,7 +159,7 @@ impl Site {
             && code == 0
         {
             let vm = spec.trim_end_matches(".toml");
-            self.wait("the VM does not run", || Ok(self.rackferry(&["check", vm])?.0 == 0))?;
+            self.wait("the VM runs", || Ok(self.rackferry(&["check", vm])?.0 == 0))?;
         }
         Ok(code)
     }

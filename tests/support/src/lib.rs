@@ -1,13 +1,20 @@
-//! What tests of all crates share: ports, scripts, waits, and the rule for skipping.
+//! What tests of all crates share: daemons and their settings, QEMUs, ports, scripts, waits, and
+//! the rule for skipping. `cargo xtask` builds this crate first, so it uses no product crate.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it does not expect")]
 
+mod daemon;
 pub mod http;
+pub mod qemu;
+pub mod settings;
+mod wait;
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{self, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+
+pub use daemon::Daemon;
+pub use wait::{Wait, wait_until};
 
 /// Below the ports that Linux gives to outgoing connections and to `bind` with port 0.
 const FIRST_PORT: u32 = 20_000;
@@ -38,16 +45,6 @@ pub fn write_script(path: &Path, script: &str) {
     let mut write = Command::new("sh");
     write.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#]);
     assert!(write.arg(path).arg(script).status().unwrap().success(), "{}", path.display());
-}
-
-/// Waits for a state. The limit only ends a test that would hang.
-#[track_caller]
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < Duration::from_secs(120), "waited in vain: {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 /// Reports that a test cannot run on this machine. With `CI=true` the test fails instead.

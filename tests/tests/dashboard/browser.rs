@@ -2,10 +2,10 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::prelude::*;
-use rackferry_test_support::{free_port, wait_until};
+use rackferry_test_support::{Wait, free_port, wait_until};
 use rackferry_tests::Lab;
 use rackferry_tests::lab::topology::management;
 use rackferry_tests::procs::Process;
@@ -80,10 +80,8 @@ impl Browser {
 
     /// The page changes under the test.
     fn retry(&self, attempt: impl Fn() -> Result<Value, Value>) {
-        let began = Instant::now();
-        while let Err(why) = attempt() {
-            assert!(began.elapsed() < WAIT, "{why}\n{}\n{:?}", self.text(), self.errors());
-            std::thread::sleep(Duration::from_millis(200));
+        if let Err(why) = Wait::within(WAIT).every_ms(200).retry(attempt) {
+            panic!("{why}\n{}\n{:?}", self.text(), self.errors());
         }
     }
 

@@ -3,15 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+use rackferry_tests::Lab;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
 use rackferry_tests::libvirt::witness::Witness;
 use rackferry_tests::libvirt::{self, Libvirt};
-use rackferry_tests::{Lab, Topology};
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::Value;
 
 use super::{BEAT, BOOT, CHECK, GUEST, wait_for};
+use crate::common::libvirt_lab;
 
 /// What the source's agent logs when its session comes to each of these phases: everything is
 /// loaded and the commit is asked for; QEMU is told that it is stopped for good; the target may
@@ -47,10 +48,7 @@ const DOWN: Duration = Duration::from_millis(300);
 #[test]
 #[ignore = "takes minutes: kills each agent, QEMU and libvirtd at each step after the copy"]
 fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
-    if !libvirt::is_here("a_domain_runs_once_whatever_is_killed_after_its_copy") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     let mut hosts = hosts.map(|host| Libvirt::start(&lab, host).unwrap());

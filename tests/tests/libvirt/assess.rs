@@ -5,17 +5,15 @@ use std::fs;
 use rackferry_tests::lab::site::Settings;
 use rackferry_tests::libvirt::{self, DISKS};
 use rackferry_tests::real::{Disks, Hosts};
-use rackferry_tests::{Lab, Topology};
 use serde_json::{Value, json};
+
+use crate::common::libvirt_lab;
 
 const NOISE: usize = 16 << 20;
 
 #[test]
 fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
-    if !libvirt::is_here("assess_changes_nothing") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let hosts = Hosts::start(&lab, Disks::Local).unwrap();
     let source = hosts.libvirts().of(lab.host("a", 1)).unwrap();
     let mut noise = vec![0; NOISE];

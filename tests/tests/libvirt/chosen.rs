@@ -1,14 +1,12 @@
 //! Which VMs of a host Rackferry may move: domains by their labels, and none of other managers.
 
-use std::process::Command;
-
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::{Lab, Topology};
 use serde_json::Value;
 
 use super::wait_for;
+use crate::common::libvirt_lab;
 
 /// The findings of `rackferry check` for a VM or another QEMU, as text; none if it is not on that
 /// list.
@@ -20,10 +18,7 @@ fn findings(site: &Site<'_>, list: &str, name: &str) -> Option<String> {
 
 #[test]
 fn only_labelled_domains_move_and_no_vm_of_proxmox() {
-    if !libvirt::is_here("only_labelled_domains_move_and_no_vm_of_proxmox") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let settings = Settings { libvirt: true, label: Some("batch"), ..Settings::default() };
@@ -69,12 +64,8 @@ fn vms_of_proxmox_stay(site: &Site<'_>) {
     let (lab, host) = (site.lab(), site.lab().host("a", 1));
     let monitor = lab.folder().join("run/qemu-server/100.qmp");
     std::fs::create_dir_all(monitor.parent().unwrap()).unwrap();
-    let mut command = Command::new(libvirt::QEMU.binary());
-    for firmware in libvirt::QEMU.firmware() {
-        command.arg("-L").arg(firmware);
-    }
-    command.args(["-S", "-nodefaults", "-display", "none", "-m", "64", "-name", "mail", "-qmp"]);
-    command.arg(format!("unix:{},server=on,wait=off", monitor.display()));
+    let mut command = libvirt::QEMU.command(&monitor);
+    command.args(["-S", "-m", "64", "-name", "mail"]);
     let _qemu = lab.spawn(host, "proxmox", &mut command).unwrap();
     let is_recognized = |all: String| all.contains("Proxmox VE") && all.contains("its manager");
     wait_for(|| findings(site, "unmanaged", "mail").is_some_and(is_recognized));

@@ -4,14 +4,12 @@ use rackferry_libvirt::client::Client;
 use rackferry_libvirt::needs::Cpu;
 use rackferry_libvirt::wire::call;
 use rackferry_tests::libvirt::{self, Libvirt};
-use rackferry_tests::{Lab, Topology};
+
+use crate::common::libvirt_lab;
 
 #[tokio::test]
 async fn a_cpu_that_a_host_cannot_provide_is_named() {
-    if !libvirt::is_here("a_cpu_that_a_host_cannot_provide_is_named") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let host = Libvirt::start(&lab, lab.host("a", 1)).unwrap();
     let client = Client::connect(&host.socket()).await.unwrap();
     let cpu = |feature: &str| Cpu {

@@ -9,10 +9,10 @@ use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
 use rackferry_tests::libvirt::{self, DISKS, Libvirt, QEMU_USER};
-use rackferry_tests::{Lab, Topology};
 use serde_json::Value;
 
 use super::{BEAT, BOOT, CHECK, GUEST, has_ended, wait_for};
+use crate::common::libvirt_lab;
 
 const MIB: usize = 1 << 20;
 /// Of each disk; the rest is empty.
@@ -56,10 +56,7 @@ fn disks_are_copied_beside_pipelines() {
 }
 
 fn copies_disks(settings: Settings) {
-    if !libvirt::is_here("disks_that_are_not_shared_go_along_with_a_domain") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());

@@ -6,18 +6,19 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rackferry_tests::Lab;
 use rackferry_tests::lab::netns;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::volume::Volume;
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::trials::faults::strike::qemus;
-use rackferry_tests::{Lab, Topology};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use super::power::{NAME, xml};
 use super::wait_for;
+use crate::common::libvirt_lab;
 
 const VMS: [&str; 2] = ["own", NAME];
 const RECORD_BYTES: usize = 8 << 10;
@@ -173,10 +174,7 @@ impl<'a> Pair<'a> {
 
 #[test]
 fn protected_vms_boot_from_their_backups_disks_after_power_cuts() {
-    if !libvirt::is_here("protected_vms_boot_from_their_backups_disks_after_power_cuts") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let mut pair = Pair::up(&lab);
     pair.protect();
     wait_for(|| VMS.iter().all(|vm| pair.records(&pair.image(0, vm, "")) > 20));
@@ -219,10 +217,7 @@ fn protected_vms_boot_from_their_backups_disks_after_power_cuts() {
 
 #[test]
 fn a_full_disk_gets_no_backup_and_its_vms_fail_over() {
-    if !libvirt::is_here("a_full_disk_gets_no_backup_and_its_vms_fail_over") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let mut pair = Pair::up(&lab);
     let filler = pair.fill(1);
     fs::File::options().write(true).open(&filler).unwrap().set_len(200 << 20).unwrap();

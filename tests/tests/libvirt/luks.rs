@@ -7,7 +7,8 @@ use std::process::{Command, Output};
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, DISKS, Libvirt};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::{Lab, Topology};
+
+use crate::common::libvirt_lab;
 
 const SECRET: &str = "5ec2e700-0000-4000-8000-000000000002";
 const OBJECT: &str = "--object secret,id=s,data=example";
@@ -39,10 +40,7 @@ pub fn create(folder: &Path, options: &str) {
 
 #[test]
 fn encrypted_disks_arrive_encrypted_by_the_same_secret() {
-    if !libvirt::is_here("encrypted_disks_arrive_encrypted_by_the_same_secret") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let hosts = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let secret = lab.folder().join("secret.xml");
     fs::write(&secret, format!("<secret private='yes'><uuid>{SECRET}</uuid></secret>")).unwrap();

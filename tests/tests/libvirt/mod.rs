@@ -20,22 +20,25 @@ mod weights;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hook::Hook;
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::moves::{Arrival, Departure, Disks};
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call;
+use rackferry_test_support::Wait;
+use rackferry_tests::Lab;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::{Profile, VmDef};
 use rackferry_tests::libvirt::witness::Witness;
 use rackferry_tests::libvirt::{self, Libvirt, Release};
-use rackferry_tests::{Lab, Topology};
 use relay::Relay;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
+
+use crate::common::libvirt_lab;
 
 const GUEST: &str = "ordinary";
 const BOOT: Duration = Duration::from_secs(300);
@@ -87,10 +90,7 @@ impl Strike {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes six minutes: kills each libvirtd at each step of a move"]
 async fn a_domain_runs_once_whichever_daemon_is_killed() {
-    if !libvirt::is_here("a_domain_runs_once_whichever_daemon_is_killed") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
     let def = def.profile(Profile::Template);
     let mut here = Libvirt::start(&lab, lab.host("a", 1)).unwrap();
@@ -120,10 +120,7 @@ async fn a_domain_runs_once_whichever_daemon_is_killed() {
 /// Nothing was made for Rackferry: not the domain, nor its definition.
 #[test]
 fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
-    if !libvirt::is_here("an_ordinary_domain_is_moved_and_evacuated_by_the_agents") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(128) };
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
@@ -175,10 +172,7 @@ fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
 #[test]
 #[ignore = "needs `cargo xtask setup --libvirts` and some minutes"]
 fn a_domain_moves_between_releases_of_libvirt() {
-    if !libvirt::is_here("a_domain_moves_between_releases_of_libvirt") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(2)).unwrap();
+    let Some(lab) = libvirt_lab(2) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
     let hosts = [
         ("a", 1, Release::V9_0),
@@ -247,10 +241,7 @@ enum Victim {
 
 #[test]
 fn a_domain_of_the_agents_runs_once_whatever_is_killed() {
-    if !libvirt::is_here("a_domain_of_the_agents_runs_once_whatever_is_killed") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(128) };
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     let mut hosts = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
@@ -303,10 +294,7 @@ fn status(site: &Site<'_>, id: &str) -> Value {
 
 #[tokio::test]
 async fn a_closed_connection_leaves_no_error_in_libvirts_log() {
-    if !libvirt::is_here("a_closed_connection_leaves_no_error_in_libvirts_log") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let host = Libvirt::start(&lab, lab.host("a", 1)).unwrap();
     let errors = || lab.printed("libvirtd-a-1").matches("End of file").count();
     for _ in 0..10 {
@@ -329,14 +317,11 @@ fn is_copied(site: &Site<'_>, id: &str) -> bool {
 }
 
 /// Waits until it is so.
+#[track_caller]
 fn wait_for(is_so: impl Fn() -> bool) {
     // Lab B emulates the hosts, too.
-    let slower = if libvirt::nfs::is_here() { 10 } else { 1 };
-    let deadline = Instant::now() + CHECK * slower;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "it does not come to that");
-        std::thread::sleep(Duration::from_millis(100) * slower);
-    }
+    let slower: u32 = if libvirt::nfs::is_here() { 10 } else { 1 };
+    Wait::within(CHECK * slower).every_ms(100 * u64::from(slower)).until("the state", is_so);
 }
 
 /// Moves the guest, or tries to; what becomes of both copies. In the place of the coordinator's

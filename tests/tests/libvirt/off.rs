@@ -6,14 +6,15 @@ use rackferry_libvirt::client::Client;
 use rackferry_libvirt::moves::{Arrival, Departure, Disks};
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call;
+use rackferry_tests::Lab;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, DISKS, Libvirt};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::{Lab, Topology};
 use serde_json::{Value, json};
 
 use super::{has_ended, wait_for};
+use crate::common::libvirt_lab;
 
 const UEFI: &str = "<loader readonly='yes' type='pflash'>FOLDER/code.fd</loader>\
                     <nvram template='FOLDER/vars.fd'>/var/lib/libvirt/qemu/nvram/whole_VARS.fd</nvram>";
@@ -67,10 +68,7 @@ fn names(list: &Value) -> Vec<&str> {
 
 #[test]
 fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
-    if !libvirt::is_here("a_domain_that_is_shut_off_moves_if_its_disks_can") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     for (name, fill) in [("code.fd", 0), ("vars.fd", 7), ("shared.img", 0)] {
         fs::write(lab.folder().join(name), vec![fill; 128 << 10]).unwrap();
@@ -125,10 +123,7 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
 /// QEMU may be its only one.
 #[test]
 fn a_target_discards_no_qemu_but_its_own() {
-    if !libvirt::is_here("a_target_discards_no_qemu_but_its_own") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let file = define(&lab, &here, "web", ("", ""));
     fs::write(&file, here.virsh(&["dumpxml", "web"]).unwrap()).unwrap();
@@ -156,10 +151,7 @@ fn a_target_discards_no_qemu_but_its_own() {
 /// there and shuts it down.
 #[test]
 fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
-    if !libvirt::is_here("a_target_keeps_a_definition_that_somebody_else_has_brought") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     define(&lab, &here, "web", ("", ""));
     here.virsh(&["start", "web"]).unwrap();
@@ -190,10 +182,7 @@ fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
 /// variables as it is.
 #[test]
 fn a_definition_does_not_replace_the_variables_of_another_domain() {
-    if !libvirt::is_here("a_definition_does_not_replace_the_variables_of_another_domain") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     fs::write(lab.folder().join("code.fd"), vec![0; 128 << 10]).unwrap();
     for (host, fill) in [(&here, 1), (&there, 2)] {
@@ -220,10 +209,7 @@ fn a_definition_does_not_replace_the_variables_of_another_domain() {
 
 #[test]
 fn persistent_memory_is_neither_changed_nor_left_behind() {
-    if !libvirt::is_here("persistent_memory_is_neither_changed_nor_left_behind") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let content = vec![b'D'; 16 << 20];
     for folder in [lab.folder().to_owned(), here.disks().unwrap(), there.disks().unwrap()] {
@@ -254,10 +240,7 @@ fn persistent_memory_is_neither_changed_nor_left_behind() {
 
 #[test]
 fn data_files_are_compared_and_a_copy_belongs_to_the_user_of_its_domain() {
-    if !libvirt::is_here("data_files_are_compared_and_a_copy_belongs_to_the_user_of_its_domain") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
     let script = format!(
         "qemu-img create -q -f qcow2 -o data_file=data $0/top 1M && cp data $1 &&

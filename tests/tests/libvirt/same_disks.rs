@@ -6,12 +6,13 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
 
+use rackferry_tests::Lab;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, DISKS, Libvirt, QEMU_USER};
 use rackferry_tests::procs::MARK;
-use rackferry_tests::{Lab, Topology};
 
 use super::wait_for;
+use crate::common::libvirt_lab;
 
 const MIB: usize = 1 << 20;
 const WEB: &str = "web";
@@ -82,10 +83,7 @@ fn refuses(site: &Site<'_>, command: &str, vm: &str, why: &str) {
 
 #[test]
 fn a_vm_gets_the_disks_that_it_had_or_stays() {
-    if !libvirt::is_here("a_vm_gets_the_disks_that_it_had_or_stays") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let hosts = [lab.host("a", 1), lab.host("b", 1)];
     let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
     let [from, to] = [here.disks().unwrap(), there.disks().unwrap()];

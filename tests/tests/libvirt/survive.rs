@@ -3,16 +3,17 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
+use rackferry_tests::Lab;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt};
 use rackferry_tests::trials::faults::strike::qemus;
-use rackferry_tests::{Lab, Topology};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use super::kinds::guest;
 use super::power::{NAME, disk, is_settled, running, xml};
 use super::wait_for;
+use crate::common::libvirt_lab;
 
 fn up<'a>(lab: &'a Lab, coordinator: &'static str) -> ([Libvirt<'a>; 2], Site<'a>) {
     let hosts = [lab.host("a", 1), lab.host("b", 1)].map(|host| Libvirt::start(lab, host).unwrap());
@@ -43,10 +44,7 @@ fn is_protected_on(site: &Site<'_>, host: &str) -> bool {
 
 #[test]
 fn a_protected_domain_survives_crashes_but_not_its_operator() {
-    if !libvirt::is_here("a_protected_domain_survives_crashes_but_not_its_operator") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let (mut hosts, mut site) = up(&lab, "");
     let mut domain = xml(&lab);
     if hosts[0].machine().is_ok() {
@@ -83,10 +81,7 @@ fn a_protected_domain_survives_crashes_but_not_its_operator() {
 
 #[test]
 fn a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone() {
-    if !libvirt::is_here("a_fenced_hosts_vms_are_restarted_and_its_autostart_is_undone") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let [fence, shared, own] = ["fence", "web.img", "own.img"].map(|it| lab.folder().join(it));
     fs::write(&fence, "#!/bin/sh\ncat \"$0.$1.$2\"\n").unwrap();
     fs::set_permissions(&fence, Permissions::from_mode(0o755)).unwrap();

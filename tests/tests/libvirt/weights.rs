@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use rackferry_test_support::Wait;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::{self, Libvirt, QEMU_USER, Release, nfs};
 use rackferry_tests::{Lab, Topology};
@@ -82,11 +82,8 @@ fn run() {
         let before = lab.printed(&log).len();
         site.cli_json(&["migrate", NAME, "--to", &target, "--detach"]).unwrap();
         // Earlier, the domain would end with the agent.
-        let deadline = Instant::now() + CHECK * 3;
-        while !lab.printed(&log)[before..].contains("outcome=Running") {
-            assert!(Instant::now() < deadline, "the domain does not arrive");
-            thread::sleep(Duration::from_millis(20));
-        }
+        let arrives = || lab.printed(&log)[before..].contains("outcome=Running");
+        Wait::within(CHECK * 3).every_ms(20).until("the domain arrives", arrives);
         site.kill_agent(&target).unwrap();
         let was_hit = weights(&hosts[1]).unwrap().iter().all(|weight| *weight > 10 * SHARES);
         println!("the killed agent left {:?}", weights(&hosts[1]));

@@ -5,10 +5,11 @@ use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::process::Stdio;
+use std::time::Duration;
 
+pub use rackferry_test_support::qemu::Qemu as Version;
+use rackferry_test_support::{Daemon, Wait};
 use serde_json::{Value, json};
 
 pub type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -56,45 +57,9 @@ fn firmware() -> Vec<u8> {
     image
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Version {
-    V7_2,
-    V10_0,
-}
-
-impl Version {
-    fn unpacked(self) -> PathBuf {
-        let cache = std::env::var_os("RACKFERRY_CACHE");
-        let folder = match self {
-            Self::V7_2 => "qemu-7.2/usr",
-            Self::V10_0 => "qemu-10.0/usr",
-        };
-        cache.map_or("/var/cache/rackferry".into(), PathBuf::from).join(folder)
-    }
-
-    fn binary(self) -> PathBuf {
-        self.unpacked().join("bin/qemu-system-x86_64")
-    }
-
-    /// Whether this machine has it.
-    pub fn is_installed(self) -> bool {
-        self.binary().exists()
-    }
-
-    fn command(self) -> Command {
-        let mut command = Command::new(self.binary());
-        let own = self.unpacked().join("share/qemu");
-        let shared = ["/usr/share/seabios", "/usr/lib/ipxe/qemu", "/usr/share/qemu"];
-        for folder in [own].into_iter().chain(shared.map(PathBuf::from)) {
-            command.arg("-L").arg(folder);
-        }
-        command
-    }
-}
-
 /// A QEMU process; it ends with this value.
 pub struct Qemu {
-    _process: Process,
+    _process: Daemon,
     qmp: BufReader<UnixStream>,
     ready: PathBuf,
 }
@@ -107,20 +72,18 @@ impl Qemu {
         std::fs::write(&firmware_file, firmware())?;
         let (qmp, ready) = (folder.join("qmp.sock"), folder.join("ready"));
         let log = std::fs::File::create(folder.join("qemu.log"))?;
-        let process = version
-            .command()
-            .args(["-machine", &format!("{machine},accel=tcg"), "-nodefaults", "-display", "none"])
+        let mut command = version.command(&qmp);
+        command
+            .args(["-machine", &format!("{machine},accel=tcg")])
             .args(["-m", &format!("{}K{}", MEMORY >> 10, memory_slots(extra))])
             .args(["-device", "VGA,romfile=,vgamem_mb=1", "-bios"])
             .arg(&firmware_file)
-            .args(["-qmp", &format!("unix:{},server=on,wait=off", qmp.display())])
             .args(["-debugcon", &format!("file:{}", ready.display())])
             .args(extra)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        let process = Process(process);
+            .stderr(log);
+        let process = Daemon::spawn(&mut command);
         let socket = wait("the QMP socket", || Ok(UnixStream::connect(&qmp).ok()))?;
         let mut qemu = Self { _process: process, qmp: BufReader::new(socket), ready };
         qemu.qmp.read_line(&mut String::new())?;
@@ -176,17 +139,6 @@ impl Qemu {
     }
 }
 
-/// A process that ends with this value.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // It may have ended by itself; then there is nothing to end.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Devices that add memory need slots for it.
 fn memory_slots(extra: &[&str]) -> &'static str {
     let adds_memory = extra.iter().any(|argument| argument.starts_with("virtio-mem"));
@@ -194,15 +146,7 @@ fn memory_slots(extra: &[&str]) -> &'static str {
 }
 
 /// Tries until there is a result.
-pub fn wait<T>(what: &str, mut attempt: impl FnMut() -> Outcome<Option<T>>) -> Outcome<T> {
-    let start = Instant::now();
-    loop {
-        if let Some(result) = attempt()? {
-            return Ok(result);
-        }
-        if start.elapsed() > PATIENCE {
-            return Err(format!("{what} did not come within {PATIENCE:?}").into());
-        }
-        sleep(Duration::from_millis(20));
-    }
+pub fn wait<T>(what: &str, attempt: impl FnMut() -> Outcome<Option<T>>) -> Outcome<T> {
+    let found = Wait::within(PATIENCE).every_ms(20).try_find(attempt)?;
+    found.ok_or_else(|| format!("{what} did not come within {PATIENCE:?}").into())
 }

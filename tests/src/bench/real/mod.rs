@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 use serde_json::Value;
 
 pub use figures::{Figures, Method};
@@ -83,11 +84,8 @@ pub fn series(cases: &[Case], progress: impl Fn(&Figures)) -> Result<Vec<Figures
         let figures = Running::start(&hosts, case)?.evacuate(&site)?;
         progress(&figures);
         case.guests.iter().try_for_each(|guest| hosts.remove(guest))?;
-        let start = Instant::now();
-        while site.cli_json(&["vm", "list"])?["vms"][0].is_object() {
-            ensure!(start.elapsed() < FORGOTTEN_WAIT, "destroyed domains stay listed");
-            thread::sleep(Duration::from_millis(200));
-        }
+        let is_empty = || Ok(!site.cli_json(&["vm", "list"])?["vms"][0].is_object());
+        Wait::within(FORGOTTEN_WAIT).every_ms(200).try_until("no domain is listed", is_empty)?;
         Ok(figures)
     };
     cases.iter().map(one).collect()

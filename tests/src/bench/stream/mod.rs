@@ -7,7 +7,6 @@
 mod figures;
 mod watch;
 
-use std::process::Command;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
@@ -27,7 +26,6 @@ use watch::Watch;
 const VM: &str = "stream";
 /// The firmware has given up looking for a disk by then.
 const FIRMWARE: Duration = Duration::from_secs(1);
-const MONITOR_WAIT: Duration = Duration::from_secs(30);
 const MOVE_WAIT: Duration = Duration::from_secs(300);
 const PORT: u16 = 20_100;
 const STOCK: &str = "stock QEMU";
@@ -190,21 +188,10 @@ fn stock(lab: &Lab, options: Options, channels: u8) -> Result<Run> {
 
 fn qemu(lab: &Lab, host: &Host, options: Options, further: &[&str]) -> Result<(Process, Qmp)> {
     let name = format!("{}-{VM}", host.name());
-    let monitor = lab.folder().join(format!("{name}.qmp"));
-    let mut command = Command::new(options.qemu.binary());
-    for folder in options.qemu.firmware() {
-        command.arg("-L").arg(folder);
-    }
-    command
-        .args(["-nodefaults", "-no-user-config", "-display", "none"])
-        .args(["-machine", &format!("{},accel=tcg", options.machine())])
-        .args(["-m", &format!("{}K", bytes(options) >> 10)])
-        .args(["-qmp", &format!("unix:{},server=on,wait=off", monitor.display())])
-        .args(further);
-    let process = lab.spawn(host, &name, &mut command)?;
-    let qmp = Qmp::connect(&monitor, MONITOR_WAIT)
-        .with_context(|| format!("QEMU of {name} said: {}", lab.printed(&name)))?;
-    Ok((process, qmp))
+    let machine = format!("{},accel=tcg", options.machine());
+    let memory = format!("{}K", bytes(options) >> 10);
+    let arguments = [&["-machine", &machine, "-m", &memory], further].concat();
+    lab.start_qemu(host, &name, options.qemu, &arguments)
 }
 
 fn ours(site: &Site<'_>, options: Options, [from, to]: [&Host; 2]) -> Result<Run> {

@@ -15,6 +15,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use rackferry_test_support::Wait;
 
 pub use log::{Beat, Handover, VmLog};
 
@@ -92,12 +93,8 @@ impl Heartbeats {
 
     /// Waits until the guest beats on a host, by its name.
     pub fn wait_on_host(&self, vm: &str, host: &str, limit: Duration) -> Result<()> {
-        let start = Instant::now();
-        while self.host_of(vm).as_deref() != Some(host) {
-            ensure!(start.elapsed() < limit, "{vm} does not beat on {host} within {limit:?}");
-            thread::sleep(Duration::from_millis(2));
-        }
-        Ok(())
+        let is_there = || Ok(self.host_of(vm).as_deref() == Some(host));
+        Wait::within(limit).every_ms(2).try_until(&format!("{vm} beats on {host}"), is_there)
     }
 
     /// Lets guests check their whole memory now; fails if a page is wrong anywhere. As many at a

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 use serde_json::Value;
 
 use super::strike::qemus;
@@ -52,19 +52,14 @@ pub fn vm_list(site: &Site<'_>) -> Result<BTreeMap<String, Listed>> {
 /// Waits until each VM stands with one owner, and is not about to change; then returns where each
 /// is.
 pub fn settled(site: &Site<'_>, limit: Duration) -> Result<BTreeMap<String, Listed>> {
-    let start = Instant::now();
-    loop {
-        let listed = vm_list(site);
-        let calm = |vm: &Listed| {
-            vm.ownership == "stable" && matches!(vm.condition.as_str(), "running" | "dead")
-        };
-        match listed {
-            Ok(listed) if listed.values().all(calm) => return Ok(listed),
-            Ok(listed) if start.elapsed() > limit => bail!("VMs do not settle: {listed:?}"),
-            Err(error) if start.elapsed() > limit => return Err(error),
-            _ => thread::sleep(Duration::from_millis(100)),
-        }
-    }
+    let calm = |vm: &Listed| {
+        vm.ownership == "stable" && matches!(vm.condition.as_str(), "running" | "dead")
+    };
+    Wait::within(limit).retry(|| {
+        let listed = vm_list(site)?;
+        ensure!(listed.values().all(calm), "VMs do not settle: {listed:?}");
+        Ok(listed)
+    })
 }
 
 /// Every VM runs once, where its owner is, and finds its memory right; and nothing else is there.
@@ -78,11 +73,7 @@ pub fn check(site: &Site<'_>, vms: &BTreeSet<String>) -> Result<()> {
         let host = site.lab().heartbeats().host(beat);
         ensure!(host == listed.host, "{vm} runs on {host}, its owner is {}", listed.host);
     }
-    let start = Instant::now();
-    while let Err(error) = tidy(site, &owners) {
-        ensure!(start.elapsed() < TIDY, "left over: {error:#}");
-        thread::sleep(Duration::from_millis(100));
-    }
+    Wait::within(TIDY).retry(|| tidy(site, &owners)).context("left over")?;
     site.lab().heartbeats().check(&names, CHECK)
 }
 

@@ -20,6 +20,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use rackferry_test_support::Wait;
 
 pub use plan::{Dice, Kind, Moment, Plan, Step};
 pub use summary::{Failed, Summary, Tally};
@@ -296,11 +297,7 @@ impl<'a> Series<'a> {
                 self.site.destroy_vm(host.context("a host that is none")?, vm)?;
             }
         }
-        let start = Instant::now();
-        while !gone(self)? {
-            ensure!(start.elapsed() < BACK, "{lost:?} are still listed");
-            thread::sleep(Duration::from_millis(100));
-        }
+        Wait::within(BACK).try_until(&format!("{lost:?} leave the list"), || gone(self))?;
         Ok(())
     }
 

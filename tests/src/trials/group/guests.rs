@@ -5,10 +5,10 @@ use std::io::Write;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::PathBuf;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 
 use super::switch::Switch;
 use crate::image;
@@ -31,15 +31,8 @@ pub fn name(rank: usize) -> String {
 }
 
 /// Waits until something is found.
-pub fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T> {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return Ok(found);
-        }
-        ensure!(start.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-        sleep(Duration::from_millis(100));
-    }
+pub fn wait<T>(what: &str, look: impl FnMut() -> Option<T>) -> Result<T> {
+    Wait::within(PATIENCE).find(look).with_context(|| format!("not within {PATIENCE:?}: {what}"))
 }
 
 /// What an application has counted.

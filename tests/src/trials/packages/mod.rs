@@ -7,9 +7,10 @@ mod page;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 use serde_json::Value;
 
 use crate::lab::accel::Accel;
@@ -128,13 +129,8 @@ fn copy_packages(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Tries until something holds.
-fn wait(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + WAIT;
-    while !holds()? {
-        ensure!(Instant::now() < deadline, "{what}: not within {} s", WAIT.as_secs());
-        thread::sleep(Duration::from_millis(500));
-    }
-    Ok(())
+fn wait(what: &str, holds: impl FnMut() -> Result<bool>) -> Result<()> {
+    Wait::within(WAIT).every_ms(500).try_until(what, holds)
 }
 
 impl<'a> Site<'a> {

@@ -10,6 +10,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 use serde_json::Value;
 
 use crate::lab::accel::Accel;
@@ -66,13 +67,8 @@ pub fn run(options: &Options) -> Result<()> {
     lab.down()
 }
 
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-    let deadline = Instant::now() + LIMIT;
-    while !holds()? {
-        ensure!(Instant::now() < deadline, "waited in vain until {what}");
-        sleep(Duration::from_millis(200));
-    }
-    Ok(())
+pub fn wait_until(what: &str, holds: impl FnMut() -> Result<bool>) -> Result<()> {
+    Wait::within(LIMIT).every_ms(200).try_until(what, holds)
 }
 
 struct Trial<'a> {
