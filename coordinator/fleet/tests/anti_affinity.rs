@@ -1,9 +1,8 @@
 //! Memory headroom and anti-affinity.
 
-use crate::common::{Desk, MIB, ended, request, vm};
+use crate::common::{Desk, MIB, ended, migration_request, request, vm};
 use rackferry_fleet::{
-    AskedOptions, Connection, MigrationId, MigrationRequest, Outcome, Phase, Refusal, RunState,
-    Said, Topology, WaitCode,
+    Connection, MigrationId, Outcome, Phase, Refusal, RunState, Said, Topology, WaitCode,
 };
 
 /// Rack a with a host and VMs, rack b with two hosts.
@@ -23,22 +22,12 @@ fn import(desk: &mut Desk, headroom: &[(&str, u8)], group: &[&str]) {
         groups: group.iter().map(|vm| ((*vm).into(), "db".to_owned())).collect(),
         ..Topology::default()
     };
-    let mut out = Vec::new();
-    desk.fleet.import_inventory(format!("{topology:?}"), topology, desk.now, &mut out);
-    desk.take(out);
+    desk.import(&format!("{topology:?}"), topology);
 }
 
 fn migrate(desk: &mut Desk, vm: &str, target: &str) -> Result<MigrationId, Refusal> {
-    let request = MigrationRequest {
-        request: String::new(),
-        vm: vm.into(),
-        target: target.into(),
-        options: AskedOptions::default(),
-    };
-    let mut out = Vec::new();
-    let answer = desk.fleet.create_migration(&request, desk.now, &mut out);
-    desk.take(out);
-    answer
+    let request = migration_request(vm, target);
+    desk.ask(|fleet, now, out| fleet.create_migration(&request, now, out))
 }
 
 #[test]
@@ -98,7 +87,7 @@ fn what_was_queued_before_goes_elsewhere_or_waits() {
     desk.say(Connection(3), Said::TargetReady(MigrationId(1)));
     desk.say(a, Said::Ended(MigrationId(1), ended(Outcome::RolledBack)));
     desk.pass(1);
-    let wait = desk.fleet.migration(queued).expect("known").wait.expect("it waits");
+    let wait = desk.migration(queued).wait.expect("it waits");
     assert_eq!((wait.code, wait.detail.as_str()), (WaitCode::AntiAffinity, "db: db1 is on b1"));
 }
 
@@ -107,8 +96,7 @@ fn a_vm_of_a_group_stays_if_another_has_its_home() {
     let mut desk = site(&["db1", "db2"]);
     let id = desk.evacuate("a", "b");
     for migration in [1, 2] {
-        let target =
-            desk.fleet.migration(MigrationId(migration)).expect("known").record.target.clone();
+        let target = desk.migration(MigrationId(migration)).record.target.clone();
         let to = Connection(if target.as_str() == "b1" { 2 } else { 3 });
         desk.complete(Connection(1), to, migration);
         desk.report(to, vec![vm(&format!("db{migration}"), RunState::Running)]);

@@ -2,8 +2,7 @@
 
 use crate::common::{Desk, moving, vm};
 use rackferry_fleet::{
-    BootId, Connection, Event, Hello, Installation, MigrationId, Moment, Order, ProblemCode,
-    RunState, Said, VmReport,
+    Connection, Event, Hello, MigrationId, Moment, Order, ProblemCode, RunState, Said, VmReport,
 };
 
 fn runs(name: &str) -> Vec<VmReport> {
@@ -21,12 +20,6 @@ fn strays(desk: &Desk) -> (Vec<String>, String) {
     let found: Vec<_> = found.filter(|one| one.kind == ProblemCode::Astray).collect();
     let fix = found.first().map(|one| one.fix.clone()).unwrap_or_default();
     (found.into_iter().map(|one| one.host.to_string()).collect(), fix)
-}
-
-fn declare_dead(desk: &mut Desk, host: &str) {
-    let mut out = Vec::new();
-    desk.fleet.declare_dead(&host.into(), None, desk.now, &mut out).unwrap();
-    desk.take(out);
 }
 
 #[test]
@@ -79,7 +72,7 @@ fn vms_of_a_dead_host_go_over_to_the_one_host_that_runs_them() {
     desk.handle(Event::Disconnected(a));
     let b = desk.connect("b1", "b", "b1", runs("db"));
     assert_eq!(desk.vm("db").owner.as_str(), "a1", "nobody knows yet");
-    declare_dead(&mut desk, "a1");
+    desk.declare_dead("a1").unwrap();
     let c = desk.connect("c1", "c", "c1", runs("db"));
     desk.report(b, runs("db"));
     assert_eq!(desk.vm("db").owner.as_str(), "a1", "two hosts say so");
@@ -90,16 +83,7 @@ fn vms_of_a_dead_host_go_over_to_the_one_host_that_runs_them() {
 }
 
 fn hello(host: &str, installation: &str) -> Hello {
-    Hello {
-        host: host.into(),
-        rack: "a".into(),
-        page_addr: "a:1".to_owned(),
-        memory_bytes: 1 << 30,
-        agent_version: "0.1.0".to_owned(),
-        boot: BootId::new("boot"),
-        installation: Some(Installation::new(installation)),
-        vms: runs("db"),
-    }
+    Hello { vms: runs("db"), ..crate::gone::hello(host, Some(installation)) }
 }
 
 /// The copy under its new name is the only one: nobody is to end it.
@@ -112,7 +96,7 @@ fn a_renamed_host_keeps_its_vms_by_a_persons_word() {
     let (hosts, fix) = strays(&desk);
     assert_eq!(hosts, ["new"]);
     assert!(fix.contains("host declare-dead old") && !fix.contains("destroy"), "{fix}");
-    declare_dead(&mut desk, "old");
+    desk.declare_dead("old").unwrap();
     let free = Said::Report { memory_free_bytes: 0, vms: runs("db") };
     desk.say(Connection(102), free);
     assert_eq!(desk.vm("db").owner.as_str(), "new");
@@ -138,8 +122,7 @@ fn no_vm_is_resumed_beside_another_copy() {
     desk.evacuate("a", "b");
     let id = MigrationId(1);
     desk.say(b, Said::TargetReady(id));
-    let generation = desk.fleet.migration(id).unwrap().record.generation;
-    desk.say(a, Said::CommitRequest(id, generation));
+    desk.request_commit(a, id);
     desk.report(b, vec![moving("web", RunState::Loaded, 1)]);
     for state in [RunState::Running, RunState::Unknown] {
         let other = VmReport { may_have_run: true, ..vm("web", state) };
@@ -188,7 +171,7 @@ fn a_vm_is_started_where_no_other_host_owns_it() {
     desk.fleet.give_up_start(&"db".into(), &"a1".into(), desk.now, &mut Vec::new());
     desk.handle(Event::Disconnected(a));
     assert!(asks(&mut desk, "b1").unwrap().contains("declare-dead a1"));
-    declare_dead(&mut desk, "a1");
+    desk.declare_dead("a1").unwrap();
     assert_eq!(asks(&mut desk, "b1"), None);
 }
 

@@ -1,6 +1,6 @@
 //! The event log: written with the change, bounded, and safe from flooding by unauthorised callers.
 
-use crate::common::{Desk, SECOND, moving, request, vm};
+use crate::common::{Desk, SECOND, moving, request, two_hosts, vm};
 use rackferry_fleet::{
     Act, Action, Caller, Change, Done, Effect, Event, EventId, EventOutcome, EventRecord, Fleet,
     Gate, Key, Leader, Limits, Outcome, Record, Refusal, Refused, RunState, log_version,
@@ -24,15 +24,13 @@ fn evacuate(desk: &mut Desk) -> Result<(), Refusal> {
 }
 
 fn refuse(desk: &mut Desk, role: &str, name: &str, subject: &str) {
-    let mut out = Vec::new();
     let refused = Refused {
         act: act(role, name, Action::Cordon, subject),
         reason: "NOT_PERMITTED".to_owned(),
         detail: "no".to_owned(),
         count: 1,
     };
-    desk.fleet.refused(vec![refused], 0, desk.now, &mut out);
-    desk.take(out);
+    desk.ask(|fleet, now, out| fleet.refused(vec![refused], 0, now, out));
 }
 
 /// What is durable.
@@ -55,9 +53,7 @@ fn lines(desk: &Desk) -> Vec<String> {
 
 #[test]
 fn an_act_and_its_event_are_one_write_and_its_end_is_an_event() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![vm("web", RunState::Running)]);
     evacuate(&mut desk).unwrap();
     assert_eq!(lines(&desk), ["operator anna: evacuate a to b: accepted as evac-1"]);
     desk.complete(a, b, 1);
@@ -108,15 +104,11 @@ fn a_refused_act_leaves_no_event_of_its_own() {
 
 #[test]
 fn a_lost_vm_and_another_installation_are_events() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![vm("web", RunState::Running)]);
     desk.evacuate("a", "b");
     desk.say(b, rackferry_fleet::Said::TargetReady(rackferry_fleet::MigrationId(1)));
     desk.handle(Event::Disconnected(a));
-    let mut out = Vec::new();
-    desk.fleet.declare_dead(&"a1".into(), None, desk.now, &mut out).unwrap();
-    desk.take(out);
+    desk.declare_dead("a1").unwrap();
     let lost = lines(&desk);
     assert!(
         lost[0].starts_with("coordinator : vm-lost VM web in mig-1: happened lost"),
@@ -130,9 +122,7 @@ fn a_lost_vm_and_another_installation_are_events() {
 
 #[test]
 fn an_uncertain_owner_and_its_end_are_events() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![vm("web", RunState::Running)]);
     desk.evacuate("a", "b");
     let id = rackferry_fleet::MigrationId(1);
     desk.say(b, rackferry_fleet::Said::TargetReady(id));

@@ -16,9 +16,7 @@ fn site(memory: &[(&str, u64)]) -> Desk {
         memory: memory.iter().map(|&(host, bytes)| (host.into(), bytes)).collect(),
         ..Topology::default()
     };
-    let mut out = Vec::new();
-    desk.fleet.import_inventory("x".into(), topology, desk.now, &mut out);
-    desk.take(out);
+    desk.import("x", topology);
     let hello = Hello {
         host: "evil".into(),
         rack: "b".into(),

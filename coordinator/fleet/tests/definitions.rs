@@ -1,12 +1,11 @@
 //! Who keeps a domain's definition, what counts as left over, and the advice about both.
 
-use crate::common::{Desk, SECOND, domain, ended, shut_off, unmanaged};
+use crate::common::{Desk, M1, SECOND, domain, ended, shut_off, two_hosts, unmanaged};
 use rackferry_fleet::{
-    Connection, EvacuationId, EvacuationState, Event, MigrationId, Order, Outcome, Phase, Problem,
-    ProblemCode, RunState, Said, Strangers, VmReport,
+    Connection, EvacuationId, EvacuationState, Event, Order, Outcome, Phase, Problem, ProblemCode,
+    RunState, Said, Strangers, VmReport,
 };
 
-const M1: MigrationId = MigrationId(1);
 const UUID: &str = "1";
 
 fn own(state: RunState) -> Vec<VmReport> {
@@ -18,9 +17,7 @@ fn marked(state: RunState) -> Vec<VmReport> {
 }
 
 fn started() -> (Desk, Connection, Connection) {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", own(RunState::Running));
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(own(RunState::Running));
     desk.evacuate("a", "b");
     desk.say(b, Said::TargetReady(M1));
     desk.report(a, marked(RunState::Running));
@@ -31,8 +28,7 @@ fn started() -> (Desk, Connection, Connection) {
 /// The source has stopped after the commit.
 fn stopped() -> (Desk, Connection, Connection) {
     let (mut desk, a, b) = started();
-    let generation = desk.fleet.migration(M1).expect("known").record.generation;
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     desk.say(a, Said::SourceStopped(M1));
     desk.told();
     (desk, a, b)
@@ -46,16 +42,10 @@ fn arrived() -> (Desk, Connection, Connection) {
     (desk, a, b)
 }
 
-fn orders(desk: &mut Desk) -> Vec<Order> {
-    desk.told_of_moves().into_iter().map(|(_, order)| order).collect()
-}
-
 fn releases(desk: &mut Desk) -> bool {
-    orders(desk).iter().any(|order| matches!(order, Order::ReleaseSource { resume: false, .. }))
-}
-
-fn state(desk: &Desk) -> EvacuationState {
-    desk.fleet.evacuation(EvacuationId(1)).expect("known").state
+    desk.move_orders()
+        .iter()
+        .any(|order| matches!(order, Order::ReleaseSource { resume: false, .. }))
 }
 
 fn problems(desk: &Desk) -> Vec<Problem> {
@@ -70,11 +60,14 @@ fn an_evacuation_waits_for_a_definition_that_is_being_removed() {
     desk.say(a, Said::Strangers(shut_off("web", UUID)));
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
     desk.report(a, vec![]);
-    assert_eq!((desk.phase(1), state(&desk)), (Phase::Done, EvacuationState::Running));
+    assert_eq!(
+        (desk.phase(1), desk.state(EvacuationId(1))),
+        (Phase::Done, EvacuationState::Running)
+    );
     assert_eq!(problems(&desk), []);
     desk.say(a, Said::Strangers(Strangers::default()));
     desk.report(a, vec![]);
-    assert_eq!(state(&desk), EvacuationState::Done);
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Done);
 }
 
 #[test]
@@ -86,7 +79,7 @@ fn a_libvirt_that_is_slow_to_remove_a_domain_is_waited_for() {
     }
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
     desk.report(a, vec![]);
-    assert_eq!(state(&desk), EvacuationState::Done);
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Done);
 }
 
 /// The session's last message comes whether the release has succeeded or not.
@@ -95,13 +88,13 @@ fn a_release_that_fails_leaves_the_host_not_empty() {
     let (mut desk, a, _) = arrived();
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
     for _ in 0..3 {
-        assert_eq!(state(&desk), EvacuationState::Running);
+        assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Running);
         desk.report(a, marked(RunState::Dead));
         assert!(releases(&mut desk));
         desk.pass(8 * SECOND);
     }
     desk.pass(8 * SECOND);
-    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Incomplete);
     assert!(problems(&desk)[0].fix.starts_with("do not start it on a1"));
 }
 
@@ -112,7 +105,7 @@ fn a_definition_that_is_left_is_a_problem() {
     desk.say(a, Said::Strangers(shut_off("web", UUID)));
     desk.report(a, vec![]);
     desk.pass(60 * SECOND);
-    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Incomplete);
     let [left] = &problems(&desk)[..] else { panic!("{:?}", problems(&desk)) };
     assert_eq!((left.kind, left.host.as_str()), (ProblemCode::Leftover, "a1"));
     assert!(left.fix.contains("on a1: virsh undefine --keep-nvram web"), "{}", left.fix);
@@ -126,9 +119,7 @@ fn a_definition_that_is_left_is_a_problem() {
 
 #[test]
 fn so_is_one_of_a_domain_that_no_agent_manages() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![]);
     desk.say(a, Said::Strangers(shut_off("web", UUID)));
     desk.say(b, Said::Strangers(unmanaged("web", "2")));
     assert_eq!(problems(&desk), []);
@@ -145,7 +136,7 @@ fn the_source_of_a_lost_domain_is_released_once_it_runs_on_its_target() {
     desk.report(b, vec![]);
     desk.told();
     desk.report(a, marked(RunState::Dead));
-    assert_eq!(orders(&mut desk), [], "neither removed, nor given its autostart back");
+    assert_eq!(desk.move_orders(), [], "neither removed, nor given its autostart back");
     assert!(problems(&desk)[0].fix.contains("start it on b1"), "{:?}", problems(&desk));
     desk.report(b, own(RunState::Running));
     desk.report(a, marked(RunState::Dead));
@@ -161,7 +152,7 @@ fn the_last_definition_stays_if_the_target_is_lost_for_good() {
     desk.told();
     for state in [RunState::Dead, RunState::MovedOut] {
         desk.connect("a1", "a", "boot-a", marked(state));
-        assert_eq!(orders(&mut desk), [], "{state}");
+        assert_eq!(desk.move_orders(), [], "{state}");
     }
 }
 
@@ -174,7 +165,7 @@ fn old_memory_is_not_resumed_after_the_copy_on_the_source_has_ended_again() {
     desk.say(a, Said::Strangers(shut_off("web", UUID)));
     desk.report(a, marked(RunState::Dead));
     desk.report(b, marked(RunState::Loaded));
-    assert_eq!((orders(&mut desk), desk.phase(1)), (vec![], Phase::OwnerUnknown));
+    assert_eq!((desk.move_orders(), desk.phase(1)), (vec![], Phase::OwnerUnknown));
     let fix = &problems(&desk)[0].fix;
     assert!(fix.ends_with("on b1: rackferry-agent vm destroy --force web"), "{fix}");
 }
@@ -183,10 +174,10 @@ fn old_memory_is_not_resumed_after_the_copy_on_the_source_has_ended_again() {
 fn a_target_is_resumed_once_its_source_has_reported_that_nothing_runs_there() {
     let (mut desk, ..) = stopped();
     let a = desk.greet("a1", "a", "boot-a2", marked(RunState::Dead));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     desk.say(a, Said::Strangers(shut_off("web", UUID)));
     desk.report(a, marked(RunState::Dead));
-    assert!(matches!(orders(&mut desk)[..], [Order::ResumeTarget(..)]));
+    assert!(matches!(desk.move_orders()[..], [Order::ResumeTarget(..)]));
 }
 
 /// Its agent cannot tell the process of a domain whose libvirt is down.
@@ -196,7 +187,7 @@ fn the_stopped_source_itself_is_no_second_copy() {
     let a = desk.greet("a1", "a", "boot-a2", marked(RunState::Unknown));
     desk.say(a, Said::Strangers(unmanaged("web", UUID)));
     desk.report(a, marked(RunState::Unknown));
-    assert!(matches!(orders(&mut desk)[..], [Order::ResumeTarget(..)]));
+    assert!(matches!(desk.move_orders()[..], [Order::ResumeTarget(..)]));
 }
 
 #[test]
@@ -207,7 +198,7 @@ fn a_dead_domain_is_not_started_beside_a_copy() {
     desk.report(a, marked(RunState::Dead));
     desk.told();
     let b = desk.connect("b1", "b", "boot-b2", marked(RunState::Dead));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     desk.report(b, own(RunState::Dead));
     for problem in problems(&desk) {
         assert!(!problem.fix.contains("virsh start"), "{problem:?}");
@@ -222,10 +213,10 @@ fn a_source_that_was_resumed_by_hand_is_unmarked() {
     desk.report(b, vec![]);
     desk.told();
     desk.report(a, marked(RunState::Running));
-    assert_eq!(orders(&mut desk), [], "the list may be older than the end");
+    assert_eq!(desk.move_orders(), [], "the list may be older than the end");
     desk.pass(10 * SECOND);
     desk.report(a, marked(RunState::Running));
-    assert!(matches!(orders(&mut desk)[..], [Order::KeepDead(M1, _)]));
+    assert!(matches!(desk.move_orders()[..], [Order::KeepDead(M1, _)]));
 }
 
 #[test]
@@ -254,7 +245,7 @@ fn the_last_definition_is_managed_again_once_it_is_started() {
     desk.told();
     desk.say(a, Said::Strangers(unmanaged("web", UUID)));
     desk.report(a, marked(RunState::Dead));
-    assert!(matches!(orders(&mut desk)[..], [Order::KeepDead(M1, _)]));
+    assert!(matches!(desk.move_orders()[..], [Order::KeepDead(M1, _)]));
     desk.report(a, own(RunState::Running));
     assert_eq!(desk.vm("web").owner.as_str(), "a1");
 }
@@ -271,7 +262,7 @@ fn a_target_gives_up_its_definition_though_the_domain_is_off_record() {
         desk.told();
         let left = VmReport { may_have_run, ..marked(RunState::Dead).remove(0) };
         desk.connect("b1", "b", "boot-b2", vec![left]);
-        assert!(matches!(orders(&mut desk)[..], [Order::DiscardTarget(M1, _)]), "{may_have_run}");
+        assert!(matches!(desk.move_orders()[..], [Order::DiscardTarget(M1, _)]), "{may_have_run}");
     }
 }
 
@@ -294,7 +285,7 @@ fn a_target_that_still_counts_as_arriving_is_told_that_it_owns_the_domain() {
     desk.pass(10 * SECOND);
     desk.told();
     desk.report(b, marked(RunState::Paused));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     desk.report(b, marked(RunState::Running));
-    assert!(matches!(orders(&mut desk)[..], [Order::ResumeTarget(M1, _)]));
+    assert!(matches!(desk.move_orders()[..], [Order::ResumeTarget(M1, _)]));
 }

@@ -33,7 +33,7 @@ fn site_with(limits: Limits, free: [u32; 2]) -> (Desk, [Connection; 2]) {
 
 fn targets(desk: &Desk) -> Vec<String> {
     let moves = [1, 2].map(MigrationId);
-    let target = |id| desk.fleet.migration(id).expect("it is known").record.target.to_string();
+    let target = |id| desk.migration(id).record.target.to_string();
     moves.into_iter().map(target).collect()
 }
 
@@ -71,7 +71,7 @@ fn a_vm_waits_for_a_device_that_another_one_has_taken() {
     desk.report(b1, vec![moving("v1", RunState::Incoming, 1), with_gpu("new")]);
     desk.say(b1, Said::Devices(gpus(0)));
     desk.complete(Connection(1), b1, 1);
-    let wait = desk.fleet.migration(MigrationId(2)).expect("it is known").wait;
+    let wait = desk.migration(MigrationId(2)).wait;
     let wait = wait.expect("it waits");
     assert_eq!((wait.code, &*wait.detail), (WaitCode::NoDevice, "gpu on b1"));
     desk.say(b1, Said::Devices(gpus(1)));

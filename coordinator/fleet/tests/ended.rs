@@ -1,17 +1,13 @@
 //! Guests that power themselves off during their migration.
 
-use crate::common::{Desk, ended, moving, vm};
+use crate::common::{Desk, M1, ended, moving, two_hosts, vm};
 use rackferry_fleet::{
     Connection, End, EvacuationId, EvacuationState, Limits, MigrationId, Order, Outcome, Phase,
     RunState, Said, SessionEnd, Stage, VmReport,
 };
 
-const M1: MigrationId = MigrationId(1);
-
 fn started() -> (Desk, Connection, Connection, EvacuationId) {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![vm("web", RunState::Running)]);
     let id = desk.evacuate("a", "b");
     desk.say(b, Said::TargetReady(M1));
     desk.told();
@@ -25,10 +21,10 @@ fn powered_off(of: VmReport) -> Vec<VmReport> {
 /// What is left of it on its source, disks and spec, keeps that from being empty.
 fn has_ended(desk: &Desk, id: EvacuationId, left: bool) {
     assert_eq!(desk.phase(1), Phase::Done);
-    let view = desk.fleet.migration(M1).expect("known");
+    let view = desk.migration(M1);
     let Stage::Ended { end, reason, .. } = &view.record.stage else { panic!("it goes on") };
     assert_eq!((*end, reason.as_str()), (End::Ended, "its guest powered itself off"));
-    let evacuation = desk.fleet.evacuation(id).expect("known");
+    let evacuation = desk.evacuation(id);
     let state = if left { EvacuationState::Incomplete } else { EvacuationState::Done };
     assert_eq!(evacuation.state, state);
     let totals = evacuation.totals;
@@ -57,7 +53,7 @@ fn a_vm_that_its_operator_destroyed_at_the_source_is_not_lost() {
     let (mut desk, _, _, _) = started();
     let destroyed = VmReport { destroyed: true, may_have_run: true, ..vm("web", RunState::Dead) };
     desk.connect("a1", "a", "boot-a", vec![destroyed]);
-    let stage = desk.fleet.migration(M1).expect("known").record.stage.clone();
+    let stage = desk.migration(M1).record.stage.clone();
     assert!(matches!(stage, Stage::Ended { end: End::Ended, .. }), "{stage:?}");
     assert!(desk.notices.iter().all(|notice| !notice.urgent), "{:?}", desk.notices);
 }
@@ -82,7 +78,7 @@ fn one_that_waits_for_its_turn_has_ended_too() {
     list.push(moving("first", RunState::Running, 1));
     desk.report(a, list);
     desk.pass(crate::common::SECOND);
-    let view = desk.fleet.migration(MigrationId(2)).expect("known");
+    let view = desk.migration(MigrationId(2));
     assert!(matches!(view.record.stage, Stage::Ended { end: End::Ended, .. }), "{:?}", view.record);
     assert_eq!(desk.phase(2), Phase::Done);
 }
@@ -90,8 +86,7 @@ fn one_that_waits_for_its_turn_has_ended_too() {
 #[test]
 fn a_guest_that_powers_itself_off_where_it_arrived_has_ended() {
     let (mut desk, a, b, id) = started();
-    let generation = desk.fleet.migration(M1).expect("known").record.generation;
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     desk.report(b, vec![moving("web", RunState::Loaded, 1)]);
     desk.say(a, Said::SourceStopped(M1));
     desk.report(b, powered_off(moving("web", RunState::Dead, 1)));
@@ -106,9 +101,9 @@ fn a_qemu_that_dies_is_still_a_loss_with_its_reason() {
     desk.report(a, vec![moving("web", RunState::Dead, 1)]);
     let end = SessionEnd { reason: "guest-panic".to_owned(), ..ended(Outcome::VmLost) };
     desk.say(a, Said::Ended(M1, end));
-    assert_eq!(desk.fleet.migration(M1).expect("known").reason, "guest-panic");
+    assert_eq!(desk.migration(M1).reason, "guest-panic");
     assert_eq!(desk.phase(1), Phase::Failed);
-    let evacuation = desk.fleet.evacuation(id).expect("known");
+    let evacuation = desk.evacuation(id);
     assert_eq!(evacuation.state, EvacuationState::Incomplete);
 }
 
@@ -125,20 +120,18 @@ fn a_vm_that_its_user_ends_while_it_waits_is_no_loss() {
     assert_eq!(desk.phase(2), Phase::Done);
     desk.complete(a, b, 1);
     desk.report(a, vec![]);
-    let evacuation = desk.fleet.evacuation(id).expect("known");
+    let evacuation = desk.evacuation(id);
     assert_eq!(evacuation.state, EvacuationState::Done);
 }
 
 /// Its host lists what has died; what it lists no more was removed by a person.
 #[test]
 fn a_vm_that_its_user_ends_while_its_target_prepares_is_no_loss() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, _) = two_hosts(vec![vm("web", RunState::Running)]);
     let id = desk.evacuate("a", "b");
     desk.report(a, vec![]);
     assert_eq!(desk.phase(1), Phase::Done);
     assert!(desk.notices.iter().all(|notice| !notice.urgent), "{:?}", desk.notices);
-    let evacuation = desk.fleet.evacuation(id).expect("known");
+    let evacuation = desk.evacuation(id);
     assert_eq!(evacuation.state, EvacuationState::Done);
 }

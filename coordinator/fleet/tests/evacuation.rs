@@ -1,13 +1,12 @@
 //! Evacuations from start to end.
 
-use crate::common::{Desk, MIB, SECOND, ended, moving, progress, request, vm};
-use rackferry_fleet::{
-    AskedOptions, Connection, EvacuationState, Generation, Limits, MigrationId, MigrationRequest,
-    Order, Outcome, OwnerState, Phase, PrepareTarget, Refusal, RunState, Said, StartSource,
-    VmReport, WaitCode,
+use crate::common::{
+    Desk, M1, MIB, SECOND, ended, migration_request, moving, progress, request, vm,
 };
-
-const M1: MigrationId = MigrationId(1);
+use rackferry_fleet::{
+    Connection, EvacuationState, Limits, MigrationId, Order, Outcome, OwnerState, Phase,
+    PrepareTarget, Refusal, RunState, Said, StartSource, VmReport, WaitCode,
+};
 
 /// Rack a with host a1 and its VMs, rack b with host b1.
 fn two_racks(vms: &[&str]) -> (Desk, Connection, Connection) {
@@ -26,14 +25,6 @@ fn started(vms: &[&str]) -> (Desk, Connection, Connection) {
     desk.say(b, Said::TargetReady(M1));
     desk.told();
     (desk, a, b)
-}
-
-fn generation(desk: &Desk, id: MigrationId) -> Generation {
-    desk.fleet.migration(id).expect("known").record.generation
-}
-
-fn orders(desk: &mut Desk) -> Vec<Order> {
-    desk.told_of_moves().into_iter().map(|(_, order)| order).collect()
 }
 
 #[test]
@@ -61,7 +52,7 @@ fn a_vm_moves() {
 
     desk.say(a, Said::SwitchoverRequest(M1));
     assert_eq!(desk.told(), [(a, Order::SwitchoverGrant(M1))]);
-    let generation = generation(&desk, M1);
+    let generation = desk.generation(M1);
     assert!(generation > before);
     desk.say(a, Said::CommitRequest(M1, generation));
     let decision = Order::CommitDecision { migration: M1, generation, refusal: None };
@@ -77,7 +68,7 @@ fn a_vm_moves() {
     assert_eq!(desk.vm("web").generation, generation);
     assert_eq!(desk.phase(1), Phase::Announcing);
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
-    let view = desk.fleet.evacuation(id).expect("known");
+    let view = desk.evacuation(id);
     assert_eq!(view.state, EvacuationState::Done);
     assert_eq!(view.totals.done, 1);
     assert_eq!(view.totals.counters.wire, MIB);
@@ -90,7 +81,7 @@ fn a_vm_that_has_moved_may_leave_again_at_once() {
     let (mut desk, a, b) = started(&["web"]);
     desk.report(b, vec![moving("web", RunState::Loaded, 1)]);
     desk.say(a, Said::SwitchoverRequest(M1));
-    desk.say(a, Said::CommitRequest(M1, generation(&desk, M1)));
+    desk.say(a, Said::CommitRequest(M1, desk.generation(M1)));
     desk.say(a, Said::SourceStopped(M1));
     desk.say(b, Said::TargetRunning(M1));
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
@@ -109,13 +100,13 @@ fn a_vm_that_has_moved_may_leave_again_at_once() {
 fn concurrency_is_bounded_and_says_so() {
     let (mut desk, a, b) = two_racks(&["v1", "v2", "v3"]);
     desk.evacuate("a", "b");
-    let prepared = orders(&mut desk);
+    let prepared = desk.move_orders();
     assert_eq!(prepared.len(), 2);
     let wait = desk.fleet.migration(MigrationId(3)).and_then(|view| view.wait).expect("it waits");
     assert_eq!((wait.code, wait.limit, wait.used), (WaitCode::SourceBusy, 2, 2));
     desk.say(b, Said::Ended(M1, ended(Outcome::VmLost)));
     // The slot goes to the third; the retry of the first queues behind it.
-    let told = orders(&mut desk);
+    let told = desk.move_orders();
     assert!(matches!(
         &told[..],
         [
@@ -153,7 +144,7 @@ fn switchover_slots_are_bounded() {
     assert_eq!(desk.told(), [(a, Order::SwitchoverGrant(MigrationId(1)))]);
     // The first rolls back; the second gets the slot.
     desk.say(a, Said::Ended(MigrationId(1), ended(Outcome::RolledBack)));
-    assert!(orders(&mut desk).contains(&Order::SwitchoverGrant(MigrationId(2))));
+    assert!(desk.move_orders().contains(&Order::SwitchoverGrant(MigrationId(2))));
 }
 
 #[test]
@@ -173,15 +164,14 @@ fn a_committed_move_holds_its_slot_after_a_restart_too() {
         desk.say(b, Said::TargetReady(MigrationId(id)));
     }
     desk.say(a, Said::SwitchoverRequest(M1));
-    let generation = generation(&desk, M1);
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     desk.restart();
     let a = desk.connect("a1", "a", "boot-a", list());
     desk.told();
     desk.say(a, Said::SwitchoverRequest(MigrationId(2)));
-    assert_eq!(orders(&mut desk), [], "the first is paused still");
+    assert_eq!(desk.move_orders(), [], "the first is paused still");
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
-    assert!(orders(&mut desk).contains(&Order::SwitchoverGrant(MigrationId(2))));
+    assert!(desk.move_orders().contains(&Order::SwitchoverGrant(MigrationId(2))));
 }
 
 #[test]
@@ -205,12 +195,12 @@ fn a_silent_source_gets_no_slot() {
     // The first does not count while its source is silent; the second is as silent.
     desk.handle(rackferry_fleet::Event::Disconnected(a));
     desk.say(a2, Said::SwitchoverRequest(MigrationId(3)));
-    assert_eq!(orders(&mut desk), [Order::SwitchoverGrant(MigrationId(3))]);
+    assert_eq!(desk.move_orders(), [Order::SwitchoverGrant(MigrationId(3))]);
     let list = vec![moving("v1", RunState::Running, 1), moving("v2", RunState::Running, 2)];
     let a = desk.connect("a1", "a", "boot-a", list);
     desk.told();
     desk.say(a, Said::SwitchoverRequest(MigrationId(2)));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
 }
 
 #[test]
@@ -233,7 +223,7 @@ fn a_failed_vm_is_tried_once_more_on_another_host() {
     );
     desk.say(b2, Said::TargetReady(MigrationId(2)));
     desk.say(a, Said::Ended(MigrationId(2), ended(Outcome::RolledBack)));
-    let view = desk.fleet.evacuation(id).expect("known");
+    let view = desk.evacuation(id);
     assert_eq!(view.state, EvacuationState::Incomplete);
     assert_eq!((view.totals.failed, view.totals.uncertain), (1, 0));
     assert_eq!(desk.vm("web").owner.as_str(), "a1");
@@ -258,13 +248,12 @@ fn a_cancelled_evacuation_leaves_vms_where_they_run() {
     );
     assert_eq!(desk.phase(1), Phase::Cancelling);
     // Too late to commit.
-    let generation = generation(&desk, M1);
-    desk.say(a, Said::CommitRequest(M1, generation));
-    assert!(matches!(&orders(&mut desk)[..], [Order::CommitDecision { refusal: Some(_), .. }]));
+    desk.request_commit(a, M1);
+    assert!(matches!(&desk.move_orders()[..], [Order::CommitDecision { refusal: Some(_), .. }]));
     desk.cancel(id);
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
-    assert!(matches!(&orders(&mut desk)[..], [Order::DiscardTarget(M1, _)]));
-    let view = desk.fleet.evacuation(id).expect("known");
+    assert!(matches!(&desk.move_orders()[..], [Order::DiscardTarget(M1, _)]));
+    let view = desk.evacuation(id);
     assert_eq!(view.state, EvacuationState::Cancelled);
     for migration in &view.migrations {
         assert_eq!((migration.phase, migration.reason), (Phase::RolledBack, "cancelled"));
@@ -274,15 +263,14 @@ fn a_cancelled_evacuation_leaves_vms_where_they_run() {
 #[test]
 fn a_committed_move_is_not_cancelled() {
     let (mut desk, a, b) = started(&["web"]);
-    let generation = generation(&desk, M1);
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     desk.told();
     desk.cancel(rackferry_fleet::EvacuationId(1));
     assert_eq!(desk.told(), []);
     desk.say(a, Said::SourceStopped(M1));
     desk.say(b, Said::TargetRunning(M1));
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
-    let view = desk.fleet.evacuation(rackferry_fleet::EvacuationId(1)).expect("known");
+    let view = desk.evacuation(rackferry_fleet::EvacuationId(1));
     assert_eq!(view.state, EvacuationState::Done);
 }
 
@@ -304,7 +292,7 @@ fn a_cancel_does_not_wait_for_a_silent_source() {
     let (mut desk, a, _) = started(&["web"]);
     desk.handle(rackferry_fleet::Event::Disconnected(a));
     desk.cancel(rackferry_fleet::EvacuationId(1));
-    let view = desk.fleet.evacuation(rackferry_fleet::EvacuationId(1)).expect("known");
+    let view = desk.evacuation(rackferry_fleet::EvacuationId(1));
     assert_eq!(view.state, EvacuationState::Cancelled);
     assert_eq!(desk.vm("web").owner.as_str(), "a1");
     assert_eq!(desk.vm("web").condition, rackferry_fleet::Condition::Unknown);
@@ -353,12 +341,7 @@ fn refusals_name_the_reason() {
     desk.evacuate("a", "b");
     assert_eq!(plan(&desk, "a", "b"), Refusal::VmBusy { vm: "web".into(), migration: M1 });
     desk.handle(rackferry_fleet::Event::Disconnected(a));
-    let request = MigrationRequest {
-        request: String::new(),
-        vm: "nope".into(),
-        target: "b1".into(),
-        options: AskedOptions::default(),
-    };
+    let request = migration_request("nope", "b1");
     let refused = desk.fleet.create_migration(&request, desk.now, &mut Vec::new());
     assert_eq!(refused, Err(Refusal::UnknownVm("nope".into())));
 }
@@ -368,9 +351,7 @@ fn the_same_request_starts_once() {
     let (mut desk, _, _) = two_racks(&["web"]);
     let mut asked = request("a", "b");
     asked.request = "r-1".to_owned();
-    let mut out = Vec::new();
-    let first = desk.fleet.create_evacuation(&asked, desk.now, &mut out);
-    desk.take(out);
+    let first = desk.try_evacuate(&asked);
     desk.restart();
     let mut out = Vec::new();
     assert_eq!(desk.fleet.create_evacuation(&asked, desk.now, &mut out), first);
@@ -385,7 +366,7 @@ fn progress_never_runs_backwards() {
     let (mut desk, a, _) = started(&["web"]);
     desk.say(a, Said::Progress(M1, progress(0.6)));
     desk.say(a, Said::Progress(M1, progress(0.4)));
-    let ratio = desk.fleet.migration(M1).expect("known").progress.pass1_ratio;
+    let ratio = desk.migration(M1).progress.pass1_ratio;
     assert_eq!(ratio, 0.6);
 }
 
@@ -476,8 +457,7 @@ fn words_of_an_old_connection_do_not_count() {
     let (mut desk, a, _) = started(&["web"]);
     desk.connect("a1", "a", "boot-a", vec![moving("web", RunState::Running, 1)]);
     desk.told();
-    let generation = generation(&desk, M1);
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     desk.handle(rackferry_fleet::Event::Disconnected(a));
     assert_eq!(desk.told(), []);
     assert_eq!(desk.vm("web").standing, OwnerState::Moving(M1));
@@ -488,7 +468,7 @@ fn a_vm_that_ends_while_it_waits_is_not_moved() {
     let (mut desk, a, _) = two_racks(&["v1", "v2", "v3"]);
     let id = desk.evacuate("a", "b");
     desk.report(a, vec![vm("v1", RunState::Running), vm("v2", RunState::Running)]);
-    let view = desk.fleet.evacuation(id).expect("known");
+    let view = desk.evacuation(id);
     assert_eq!(
         (view.migrations[2].phase, view.migrations[2].reason),
         (Phase::Done, "the VM has ended")
@@ -502,7 +482,7 @@ fn a_source_that_does_not_answer_its_new_agent_is_waited_for() {
     // Its agent was killed before it said a word of the session.
     let a = desk.connect("a1", "a", "boot-a2", vec![moving("web", RunState::Unknown, 1)]);
     assert_eq!(desk.phase(1), Phase::Copying);
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     desk.report(a, vec![moving("web", RunState::Running, 1)]);
     assert_eq!(desk.phase(1), Phase::RolledBack);
     assert_eq!(desk.vm("web").owner.as_str(), "a1");
@@ -511,14 +491,13 @@ fn a_source_that_does_not_answer_its_new_agent_is_waited_for() {
 #[test]
 fn after_the_commit_a_source_that_does_not_answer_may_still_run() {
     let (mut desk, a, _) = started(&["web"]);
-    let generation = generation(&desk, M1);
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     desk.told();
     let a = desk.connect("a1", "a", "boot-a2", vec![moving("web", RunState::Unknown, 1)]);
     let resumes = |order: &Order| matches!(order, Order::ResumeTarget(..));
-    assert!(!orders(&mut desk).iter().any(resumes));
+    assert!(!desk.move_orders().iter().any(resumes));
     desk.report(a, vec![moving("web", RunState::MovedOut, 1)]);
-    assert!(orders(&mut desk).iter().any(resumes));
+    assert!(desk.move_orders().iter().any(resumes));
 }
 
 #[test]

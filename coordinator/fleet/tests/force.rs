@@ -1,12 +1,10 @@
 //! Deadlines and forced switchovers.
 
-use crate::common::{Desk, SECOND, ended, progress, request, vm};
+use crate::common::{Desk, M1, SECOND, ended, progress, request, vm};
 use rackferry_fleet::{
     AskedOptions, Connection, Disruption, EvacuationId, EvacuationRequest, EvacuationState, Event,
     MigrationId, Order, Outcome, Refusal, RunState, Said,
 };
-
-const M1: MigrationId = MigrationId(1);
 
 /// An evacuation whose one move copies.
 fn copying(disruption: Disruption, deadline: Option<u64>) -> (Desk, Connection, EvacuationId) {
@@ -16,9 +14,7 @@ fn copying(disruption: Disruption, deadline: Option<u64>) -> (Desk, Connection, 
     let options = AskedOptions { disruption: Some(disruption), ..AskedOptions::default() };
     let mut asked = EvacuationRequest { options, ..request("a", "b") };
     asked.evacuation_options.deadline_ms = deadline.unwrap_or(0) * 1000;
-    let mut out = Vec::new();
-    let id = desk.fleet.create_evacuation(&asked, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    let id = desk.try_evacuate(&asked).expect("it is possible");
     desk.say(b, Said::TargetReady(M1));
     desk.told();
     (desk, a, id)
@@ -26,18 +22,14 @@ fn copying(disruption: Disruption, deadline: Option<u64>) -> (Desk, Connection, 
 
 /// The move comes to its end.
 fn moves(desk: &mut Desk, a: Connection) {
-    let generation = desk.fleet.migration(M1).expect("known").record.generation;
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     desk.say(a, Said::SourceStopped(M1));
     desk.say(Connection(2), Said::TargetRunning(M1));
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
 }
 
 fn force(desk: &mut Desk, id: MigrationId) -> Result<(), Refusal> {
-    let mut out = Vec::new();
-    let answer = desk.fleet.force_switchover(id, desk.now, &mut out);
-    desk.take(out);
-    answer
+    desk.ask(|fleet, now, out| fleet.force_switchover(id, now, out))
 }
 
 fn forced(desk: &mut Desk) -> usize {
@@ -45,7 +37,7 @@ fn forced(desk: &mut Desk) -> usize {
 }
 
 fn overdue(desk: &Desk, id: EvacuationId) -> bool {
-    desk.fleet.evacuation(id).expect("known").overdue
+    desk.evacuation(id).overdue
 }
 
 #[test]
@@ -58,10 +50,10 @@ fn after_a_deadline_work_goes_on_and_it_is_said_once() {
     desk.pass(SECOND);
     assert!(overdue(&desk, id));
     assert_eq!(desk.notices.len(), 1, "{:?}", desk.notices);
-    assert_eq!(desk.fleet.evacuation(id).expect("known").state, EvacuationState::Running);
+    assert_eq!(desk.state(id), EvacuationState::Running);
     assert_eq!(forced(&mut desk), 0, "its stops have a limit");
     moves(&mut desk, a);
-    assert_eq!(desk.fleet.evacuation(id).expect("known").state, EvacuationState::Done);
+    assert_eq!(desk.state(id), EvacuationState::Done);
     desk.restart();
     assert!(overdue(&desk, id), "a restart forgets no deadline");
 }
@@ -104,7 +96,7 @@ fn a_single_move_is_forced_whatever_its_options() {
     assert_eq!((forced(&mut desk), &desk.log), (0, &before), "said again, it changes nothing");
     // The next attempt knows it too.
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
-    assert!(desk.fleet.migration(MigrationId(2)).expect("known").record.forced);
+    assert!(desk.migration(MigrationId(2)).record.forced);
 }
 
 #[test]

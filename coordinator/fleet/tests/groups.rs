@@ -11,7 +11,7 @@ use rackferry_model::control::{GuestOrder, GuestReport, Step, StepState};
 use crate::common::{Desk, SECOND, ended, moving, vm};
 
 /// v1 and v2 are on a1 and move to b1; v3 is on c1 and stays. All are one group.
-struct Site {
+struct Group {
     desk: Desk,
     a: Connection,
     b: Connection,
@@ -31,7 +31,7 @@ fn failed() -> StepState {
     StepState::Failed { why: "no".to_owned() }
 }
 
-impl Site {
+impl Group {
     /// Both sources have started.
     fn new() -> Self {
         Self::with_job(false)
@@ -46,14 +46,12 @@ impl Site {
         let c = desk.connect("c1", "c", "c1", vec![running("v3")]);
         let labels = || ALL.map(|vm| (vm.into(), "mpi".to_owned())).into();
         let topology = Topology { suspend_groups: labels(), jobs: labels(), ..Topology::default() };
-        let mut out = Vec::new();
-        desk.fleet.import_inventory("groups".to_owned(), topology, desk.now, &mut out);
-        desk.take(out);
+        desk.import("groups", topology);
         desk.evacuate("a", "b");
         for JobCall { job, order, .. } in desk.fleet.job_calls(desk.now) {
-            let mut out = Vec::new();
-            desk.fleet.job_answered(&job, order, Ok(JobState::Idle), desk.now, &mut out);
-            desk.take(out);
+            desk.ask(|fleet, now, out| {
+                fleet.job_answered(&job, order, Ok(JobState::Idle), now, out)
+            });
         }
         for id in [1, 2] {
             desk.say(b, Said::TargetReady(MigrationId(id)));
@@ -63,11 +61,11 @@ impl Site {
 
     /// All guests have done these steps, and both targets are seeded.
     fn after(steps: &[Step]) -> Self {
-        let mut site = Self::new();
-        site.seeded(1);
-        site.seeded(2);
-        steps.iter().for_each(|step| site.all_do(*step));
-        site
+        let mut group = Self::new();
+        group.seeded(1);
+        group.seeded(2);
+        steps.iter().for_each(|step| group.all_do(*step));
+        group
     }
 
     fn order(&mut self, vm: &str) -> (Connection, GuestOrder) {
@@ -133,137 +131,137 @@ impl Site {
 
 #[test]
 fn a_group_is_suspended_only_when_its_targets_are_seeded_and_resumed_with_new_addresses() {
-    let mut site = Site::new();
+    let mut group = Group::new();
     let held = |order: &Order| {
         matches!(order, Order::StartSource(StartSource { hold: Some(Hold { seed: true }), .. }))
     };
-    assert_eq!(site.count(held), 2);
-    site.seeded(1);
-    site.all_do(Step::Prepare);
-    let wait = site.desk.fleet.migration(MigrationId(1)).unwrap().wait.unwrap();
-    assert_eq!((wait.code, site.steps()), (WaitCode::GroupSuspension, [Step::Prepare; 3]));
-    site.seeded(2);
-    site.all_do(Step::Suspend);
-    site.answer("v1", done(""));
-    site.answer("v2", done(""));
-    site.seeded(1);
-    assert_eq!(site.released(), 0, "v3 has not closed its devices");
-    site.answer("v3", done(""));
-    assert_eq!(site.released(), 2);
-    site.desk.complete(site.a, site.b, 1);
-    site.desk.pass(SECOND);
-    assert_eq!(site.steps(), [Step::Close; 3], "leases are renewed while v2 moves");
-    site.desk.complete(site.a, site.b, 2);
-    assert_eq!(ALL.map(|vm| site.order(vm).0), [site.b, site.b, site.c]);
-    site.all_do(Step::Reopen);
-    let table = site.order("v3").1.table;
+    assert_eq!(group.count(held), 2);
+    group.seeded(1);
+    group.all_do(Step::Prepare);
+    let wait = group.desk.migration(MigrationId(1)).wait.unwrap();
+    assert_eq!((wait.code, group.steps()), (WaitCode::GroupSuspension, [Step::Prepare; 3]));
+    group.seeded(2);
+    group.all_do(Step::Suspend);
+    group.answer("v1", done(""));
+    group.answer("v2", done(""));
+    group.seeded(1);
+    assert_eq!(group.released(), 0, "v3 has not closed its devices");
+    group.answer("v3", done(""));
+    assert_eq!(group.released(), 2);
+    group.desk.complete(group.a, group.b, 1);
+    group.desk.pass(SECOND);
+    assert_eq!(group.steps(), [Step::Close; 3], "leases are renewed while v2 moves");
+    group.desk.complete(group.a, group.b, 2);
+    assert_eq!(ALL.map(|vm| group.order(vm).0), [group.b, group.b, group.c]);
+    group.all_do(Step::Reopen);
+    let table = group.order("v3").1.table;
     assert_eq!(table.values().collect::<Vec<_>>(), ["at v1", "at v2", "at v3"]);
-    site.all_do(Step::Resume);
-    assert!(site.is_quiet() && site.desk.fleet.vms_apart().is_empty());
+    group.all_do(Step::Resume);
+    assert!(group.is_quiet() && group.desk.fleet.vms_apart().is_empty());
 }
 
 #[test]
 fn a_guest_that_refuses_keeps_all_vms_where_they_are_and_disturbs_none() {
-    let mut site = Site::after(&[]);
-    site.answer("v3", failed());
-    assert_eq!(site.reasons(), ["suspension of group mpi: in v3, prepare failed: no"; 2]);
-    assert_eq!((site.steps(), site.released()), ([Step::Prepare; 3], 0));
-    assert!(site.is_quiet());
+    let mut group = Group::after(&[]);
+    group.answer("v3", failed());
+    assert_eq!(group.reasons(), ["suspension of group mpi: in v3, prepare failed: no"; 2]);
+    assert_eq!((group.steps(), group.released()), ([Step::Prepare; 3], 0));
+    assert!(group.is_quiet());
 }
 
 #[test]
 fn a_guest_that_has_fallen_silent_during_the_seeding_is_waited_for() {
-    let mut site = Site::new();
-    site.all_do(Step::Prepare);
-    site.desk.pass(20 * SECOND);
-    site.seeded(1);
-    site.seeded(2);
-    assert_eq!(site.steps(), [Step::Prepare; 3]);
-    site.all_do(Step::Prepare);
-    assert_eq!(site.steps(), [Step::Suspend; 3]);
+    let mut group = Group::new();
+    group.all_do(Step::Prepare);
+    group.desk.pass(20 * SECOND);
+    group.seeded(1);
+    group.seeded(2);
+    assert_eq!(group.steps(), [Step::Prepare; 3]);
+    group.all_do(Step::Prepare);
+    assert_eq!(group.steps(), [Step::Suspend; 3]);
 }
 
 #[test]
 fn all_keep_their_connections_if_one_does_not_suspend_in_time() {
-    let mut site = Site::after(&[Step::Prepare]);
-    site.answer("v1", done(""));
-    site.answer("v2", done(""));
-    site.answer("v3", StepState::Busy);
-    site.desk.pass(10 * SECOND);
-    assert!(site.reasons()[0].contains("in v3, suspend was not done within"));
-    site.all_do(Step::Cancel);
-    assert!(site.is_quiet() && site.released() == 0);
+    let mut group = Group::after(&[Step::Prepare]);
+    group.answer("v1", done(""));
+    group.answer("v2", done(""));
+    group.answer("v3", StepState::Busy);
+    group.desk.pass(10 * SECOND);
+    assert!(group.reasons()[0].contains("in v3, suspend was not done within"));
+    group.all_do(Step::Cancel);
+    assert!(group.is_quiet() && group.released() == 0);
 }
 
 #[test]
 fn moves_that_take_too_long_are_cancelled() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
-    site.desk.pass(600 * SECOND);
-    assert_eq!((site.steps(), site.desk.phase(1)), ([Step::Reopen; 3], Phase::Cancelling));
-    site.seeded(1);
-    assert_eq!(site.released(), 2, "none is let go again");
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    group.desk.pass(600 * SECOND);
+    assert_eq!((group.steps(), group.desk.phase(1)), ([Step::Reopen; 3], Phase::Cancelling));
+    group.seeded(1);
+    assert_eq!(group.released(), 2, "none is let go again");
 }
 
 #[test]
 fn a_guest_that_was_left_out_is_fetched_back_when_it_answers() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
-    site.desk.handle(Event::Disconnected(site.c));
-    site.move_both();
-    site.answer("v1", done("one"));
-    site.answer("v2", done("two"));
-    site.desk.pass(31 * SECOND);
-    assert_eq!(site.order("v1").1.table.len(), 2);
-    site.answer("v1", done(""));
-    site.answer("v2", done(""));
-    let apart = site.desk.fleet.vms_apart();
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    group.desk.handle(Event::Disconnected(group.c));
+    group.move_both();
+    group.answer("v1", done("one"));
+    group.answer("v2", done("two"));
+    group.desk.pass(31 * SECOND);
+    assert_eq!(group.order("v1").1.table.len(), 2);
+    group.answer("v1", done(""));
+    group.answer("v2", done(""));
+    let apart = group.desk.fleet.vms_apart();
     assert!(matches!(&apart[..], [(vm, _, why)] if vm.as_str() == "v3" && why.contains("c1")));
-    site.desk.pass(600 * SECOND);
-    assert!(site.is_quiet(), "the others are not disturbed meanwhile");
+    group.desk.pass(600 * SECOND);
+    assert!(group.is_quiet(), "the others are not disturbed meanwhile");
 
-    site.desk.connect("c1", "c", "again", vec![vm("v3", RunState::Running)]);
-    site.desk.pass(SECOND);
+    group.desk.connect("c1", "c", "again", vec![vm("v3", RunState::Running)]);
+    group.desk.pass(SECOND);
     for step in [Step::Prepare, Step::Suspend, Step::Close, Step::Reopen, Step::Resume] {
-        site.all_do(step);
+        group.all_do(step);
     }
-    assert!(site.is_quiet() && site.desk.fleet.vms_apart().is_empty());
+    assert!(group.is_quiet() && group.desk.fleet.vms_apart().is_empty());
 }
 
 #[test]
 fn the_next_leader_continues_with_the_same_table() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
-    site.move_both();
-    site.all_do(Step::Reopen);
-    let before = site.order("v3").1;
-    site.desk.restart();
-    site.orders.clear();
-    site.desk.connect("c1", "c", "c1", vec![vm("v3", RunState::Running)]);
-    site.desk.pass(SECOND);
-    assert_eq!(site.order("v3").1, before);
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    group.move_both();
+    group.all_do(Step::Reopen);
+    let before = group.order("v3").1;
+    group.desk.restart();
+    group.orders.clear();
+    group.desk.connect("c1", "c", "c1", vec![vm("v3", RunState::Running)]);
+    group.desk.pass(SECOND);
+    assert_eq!(group.order("v3").1, before);
 }
 
 #[test]
 fn only_its_owner_answers_for_a_guest() {
-    let mut site = Site::after(&[Step::Prepare]);
-    site.desk.report(
-        site.b,
+    let mut group = Group::after(&[Step::Prepare]);
+    group.desk.report(
+        group.b,
         vec![moving("v1", RunState::Incoming, 1), moving("v2", RunState::Incoming, 2)],
     );
-    let GuestOrder { vm, suspension, step, .. } = site.order("v3").1;
-    site.desk.say(site.b, Said::Guest(vm, GuestReport { suspension, step, state: failed() }));
-    assert_eq!((site.steps(), site.reasons()), ([Step::Suspend; 3], vec![]));
+    let GuestOrder { vm, suspension, step, .. } = group.order("v3").1;
+    group.desk.say(group.b, Said::Guest(vm, GuestReport { suspension, step, state: failed() }));
+    assert_eq!((group.steps(), group.reasons()), ([Step::Suspend; 3], vec![]));
 }
 
-impl Site {
+impl Group {
     /// Both VMs have moved, and v3 has failed to reopen.
     fn without_v3() -> Self {
-        let mut site = Self::after(&[Step::Prepare, Step::Suspend, Step::Close]);
-        site.move_both();
-        site.answer("v1", done("one"));
-        site.answer("v2", done("two"));
-        site.answer("v3", failed());
-        ["v1", "v2"].into_iter().for_each(|vm| site.answer(vm, done("")));
-        assert_eq!(site.desk.fleet.vms_apart().len(), 1);
-        site
+        let mut group = Self::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+        group.move_both();
+        group.answer("v1", done("one"));
+        group.answer("v2", done("two"));
+        group.answer("v3", failed());
+        ["v1", "v2"].into_iter().for_each(|vm| group.answer(vm, done("")));
+        assert_eq!(group.desk.fleet.vms_apart().len(), 1);
+        group
     }
 
     /// A second passes, and guests answer what they are ordered in it. Gives those orders.
@@ -291,32 +289,31 @@ impl Site {
     /// Imports an inventory in which these VMs have these groups.
     fn label(&mut self, groups: impl IntoIterator<Item = (String, String)>) {
         let suspend_groups = groups.into_iter().map(|(vm, of)| (vm.as_str().into(), of)).collect();
-        let (topology, mut out) = (Topology { suspend_groups, ..Topology::default() }, Vec::new());
-        self.desk.fleet.import_inventory("other".to_owned(), topology, self.desk.now, &mut out);
-        self.desk.take(out);
+        let topology = Topology { suspend_groups, ..Topology::default() };
+        self.desk.import("other", topology);
     }
 }
 
 #[test]
 fn a_guest_that_takes_five_seconds_to_prepare_is_fetched_back() {
-    let mut site = Site::without_v3();
+    let mut group = Group::without_v3();
     let mut asked = BTreeMap::new();
     for now in 0..3600 {
-        site.second(|order| {
+        group.second(|order| {
             let is_slow = order.vm.as_str() == "v3" && order.step == Step::Prepare;
             let since = *asked.entry(order.suspension).or_insert(now);
             if is_slow && now - since < 5 { StepState::Busy } else { done("here") }
         });
     }
-    assert_eq!(site.desk.fleet.vms_apart(), []);
+    assert_eq!(group.desk.fleet.vms_apart(), []);
 }
 
 #[test]
 fn a_guest_that_never_reopens_stops_the_others_ever_more_rarely() {
-    let mut site = Site::without_v3();
+    let mut group = Group::without_v3();
     let mut stopped = 0;
     for now in 0..9 * 3600 {
-        let orders = site.second(|order| match (order.vm.as_str(), order.step) {
+        let orders = group.second(|order| match (order.vm.as_str(), order.step) {
             ("v3", Step::Reopen) => StepState::Busy,
             _ => done("here"),
         });
@@ -328,57 +325,57 @@ fn a_guest_that_never_reopens_stops_the_others_ever_more_rarely() {
 
 #[test]
 fn a_vm_that_joins_during_a_long_seeding_is_asked_before_it_is_late() {
-    let mut site = Site::new();
-    site.desk.connect("d1", "d", "d1", vec![vm("v4", RunState::Running)]);
-    (0..60).for_each(|_| drop(site.second(|_| done(""))));
-    site.label(["v1", "v2", "v3", "v4"].map(|vm| (vm.to_owned(), "mpi".to_owned())));
-    site.second(|_| done(""));
+    let mut group = Group::new();
+    group.desk.connect("d1", "d", "d1", vec![vm("v4", RunState::Running)]);
+    (0..60).for_each(|_| drop(group.second(|_| done(""))));
+    group.label(["v1", "v2", "v3", "v4"].map(|vm| (vm.to_owned(), "mpi".to_owned())));
+    group.second(|_| done(""));
     let cancels: Vec<_> =
-        site.others.iter().filter(|one| matches!(one, Order::Cancel(..))).collect();
+        group.others.iter().filter(|one| matches!(one, Order::Cancel(..))).collect();
     assert!(cancels.is_empty(), "{cancels:?}");
 }
 
 #[test]
 fn a_guest_that_fails_to_cancel_is_not_said_to_work_again() {
-    let mut site = Site::after(&[Step::Prepare]);
-    site.answer("v3", failed());
-    assert_eq!(site.steps(), [Step::Cancel; 3]);
-    site.answer("v1", done(""));
-    site.answer("v2", done(""));
-    site.answer("v3", failed());
-    assert_eq!(site.desk.fleet.vms_apart().len(), 1);
+    let mut group = Group::after(&[Step::Prepare]);
+    group.answer("v3", failed());
+    assert_eq!(group.steps(), [Step::Cancel; 3]);
+    group.answer("v1", done(""));
+    group.answer("v2", done(""));
+    group.answer("v3", failed());
+    assert_eq!(group.desk.fleet.vms_apart().len(), 1);
 }
 
 #[test]
 fn a_vm_does_not_leave_its_devices_when_its_guest_has_resumed_by_itself() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
     // The coordinator was away for longer than a lease, and its last orders were lost.
-    ALL.into_iter().for_each(|vm| site.answer(vm, failed()));
-    site.seeded(1);
-    assert_eq!(site.released(), 2, "the applications have opened their devices again");
+    ALL.into_iter().for_each(|vm| group.answer(vm, failed()));
+    group.seeded(1);
+    assert_eq!(group.released(), 2, "the applications have opened their devices again");
 }
 
 #[test]
 fn a_suspended_guest_is_not_ordered_by_the_group_that_it_gets_meanwhile() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
-    site.order("v1");
-    site.label(ALL.map(|vm| (vm.to_owned(), "renamed".to_owned())));
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    group.order("v1");
+    group.label(ALL.map(|vm| (vm.to_owned(), "renamed".to_owned())));
     let mut steps = Vec::new();
     for _ in 0..40 {
-        steps.extend(site.second(|_| done("")).into_iter().map(|order| order.step));
+        steps.extend(group.second(|_| done("")).into_iter().map(|order| order.step));
     }
     let cancels: Vec<_> =
-        site.others.iter().filter(|one| matches!(one, Order::Cancel(..))).collect();
+        group.others.iter().filter(|one| matches!(one, Order::Cancel(..))).collect();
     assert!(cancels.is_empty() && !steps.contains(&Step::Prepare), "{cancels:?}");
 }
 
 #[test]
 fn the_table_is_not_repeated_for_guests_that_have_resumed() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
-    site.move_both();
-    site.all_do(Step::Reopen);
-    site.answer("v1", done(""));
-    let orders = site.second(|order| match order.vm.as_str() {
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    group.move_both();
+    group.all_do(Step::Reopen);
+    group.answer("v1", done(""));
+    let orders = group.second(|order| match order.vm.as_str() {
         "v1" => done(""),
         _ => StepState::Busy,
     });
@@ -387,50 +384,50 @@ fn the_table_is_not_repeated_for_guests_that_have_resumed() {
 
 #[test]
 fn a_group_that_is_whole_leaves_no_record() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
-    site.move_both();
-    site.all_do(Step::Reopen);
-    site.all_do(Step::Resume);
-    assert!(!site.desk.log.keys().any(|key| matches!(key, Key::Suspension(_))));
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    group.move_both();
+    group.all_do(Step::Reopen);
+    group.all_do(Step::Resume);
+    assert!(!group.desk.log.keys().any(|key| matches!(key, Key::Suspension(_))));
 }
 
 #[test]
 fn a_job_is_resumed_only_when_its_group_works_again() {
-    let mut site = Site::with_job(true);
-    site.seeded(1);
-    site.seeded(2);
-    [Step::Prepare, Step::Suspend, Step::Close].into_iter().for_each(|step| site.all_do(step));
-    assert_eq!(site.desk.fleet.group_stage(&"v3".into()).as_deref(), Some("move"));
-    site.move_both();
+    let mut group = Group::with_job(true);
+    group.seeded(1);
+    group.seeded(2);
+    [Step::Prepare, Step::Suspend, Step::Close].into_iter().for_each(|step| group.all_do(step));
+    assert_eq!(group.desk.fleet.group_stage(&"v3".into()).as_deref(), Some("move"));
+    group.move_both();
     for step in [Step::Reopen, Step::Resume] {
-        assert_eq!(site.desk.fleet.job_calls(site.desk.now), []);
-        site.all_do(step);
+        assert_eq!(group.desk.fleet.job_calls(group.desk.now), []);
+        group.all_do(step);
     }
-    assert_eq!(site.desk.fleet.job_calls(site.desk.now)[0].order, JobOrder::Resume);
-    assert_eq!(site.desk.fleet.group_stage(&"v3".into()), None);
+    assert_eq!(group.desk.fleet.job_calls(group.desk.now)[0].order, JobOrder::Resume);
+    assert_eq!(group.desk.fleet.group_stage(&"v3".into()), None);
 }
 
 #[test]
 fn a_cluster_that_begins_anew_fetches_back_the_guests_of_a_suspension() {
-    let mut site = Site::after(&[Step::Prepare, Step::Suspend, Step::Close]);
+    let mut group = Group::after(&[Step::Prepare, Step::Suspend, Step::Close]);
     let is_lost = |key: &Key| matches!(key, Key::Vm(_) | Key::Migration(_) | Key::Evacuation(_));
-    site.desk.log.retain(|key, _| !is_lost(key));
-    site.desk.restart();
-    (0..5).for_each(|_| site.desk.pass(SECOND));
+    group.desk.log.retain(|key, _| !is_lost(key));
+    group.desk.restart();
+    (0..5).for_each(|_| group.desk.pass(SECOND));
     let running = |name| vm(name, RunState::Running);
-    site.desk.connect("a1", "a", "a1", vec![running("v1"), running("v2")]);
-    site.desk.connect("c1", "c", "c1", vec![running("v3")]);
+    group.desk.connect("a1", "a", "a1", vec![running("v1"), running("v2")]);
+    group.desk.connect("c1", "c", "c1", vec![running("v3")]);
     // Their leases have ended, so they work without their peers.
-    let orders: Vec<_> = (0..10).flat_map(|_| site.second(|_| done("here"))).collect();
+    let orders: Vec<_> = (0..10).flat_map(|_| group.second(|_| done("here"))).collect();
     assert_eq!(orders.iter().filter(|order| order.table.len() == 3).count(), 3);
-    assert!(!site.desk.log.keys().any(|key| matches!(key, Key::Suspension(_))));
+    assert!(!group.desk.log.keys().any(|key| matches!(key, Key::Suspension(_))));
 }
 
 #[test]
 fn the_first_group_waits_until_all_coordinators_know_groups() {
     let suspend_groups = [("v1".into(), "mpi".to_owned())].into();
     let topology = Topology { suspend_groups, ..Topology::default() };
-    let (mut first, mut later) = (Desk::new().fleet, Site::new().desk.fleet);
+    let (mut first, mut later) = (Desk::new().fleet, Group::new().desk.fleet);
     first.set_log_version(log_version::GROUPS - 1);
     later.set_log_version(log_version::GROUPS - 1);
     assert!(first.may_import(&topology).is_err() && first.may_import(&Topology::default()).is_ok());
@@ -439,29 +436,29 @@ fn the_first_group_waits_until_all_coordinators_know_groups() {
 
 #[test]
 fn guests_keep_their_connections_if_the_moves_end_before_they_close() {
-    let mut site = Site::after(&[Step::Prepare]);
+    let mut group = Group::after(&[Step::Prepare]);
     for id in [1, 2] {
-        site.desk.say(site.a, Said::Ended(MigrationId(id), ended(Outcome::RolledBack)));
+        group.desk.say(group.a, Said::Ended(MigrationId(id), ended(Outcome::RolledBack)));
     }
-    site.all_do(Step::Cancel);
-    assert!(site.is_quiet());
+    group.all_do(Step::Cancel);
+    assert!(group.is_quiet());
 }
 
 #[test]
 fn operators_see_which_guest_is_waited_for() {
-    let mut site = Site::after(&[Step::Prepare]);
-    site.answer("v1", done(""));
-    site.seeded(1);
-    let wait = site.desk.fleet.migration(MigrationId(1)).unwrap().wait.unwrap();
+    let mut group = Group::after(&[Step::Prepare]);
+    group.answer("v1", done(""));
+    group.seeded(1);
+    let wait = group.desk.migration(MigrationId(1)).wait.unwrap();
     assert_eq!(wait.detail, "mpi: suspend in v2 and 1 more");
-    site.answer("v2", done(""));
-    site.answer("v3", done(""));
-    site.all_do(Step::Close);
-    site.move_both();
-    site.answer("v1", done("one"));
-    site.answer("v3", done("three"));
-    site.desk.pass(11 * SECOND);
-    let apart = site.desk.fleet.vms_apart();
+    group.answer("v2", done(""));
+    group.answer("v3", done(""));
+    group.all_do(Step::Close);
+    group.move_both();
+    group.answer("v1", done("one"));
+    group.answer("v3", done("three"));
+    group.desk.pass(11 * SECOND);
+    let apart = group.desk.fleet.vms_apart();
     assert!(
         matches!(&apart[..], [(_, host, why)] if host.as_str() == "b1" && why.contains("VM v2"))
     );
@@ -469,10 +466,10 @@ fn operators_see_which_guest_is_waited_for() {
 
 #[test]
 fn a_paused_member_is_named_at_once() {
-    let mut site = Site::after(&[]);
-    site.desk.report(site.c, vec![vm("v3", RunState::Paused)]);
-    let obstacle = site.desk.fleet.candidate(&"v1".into()).unwrap().group_obstacle;
+    let mut group = Group::after(&[]);
+    group.desk.report(group.c, vec![vm("v3", RunState::Paused)]);
+    let obstacle = group.desk.fleet.candidate(&"v1".into()).unwrap().group_obstacle;
     assert_eq!(obstacle.unwrap(), "its group mpi cannot be suspended: v3 is paused");
-    site.desk.pass(SECOND);
-    assert!(site.reasons()[0].ends_with("in v3, prepare failed: the VM is paused"));
+    group.desk.pass(SECOND);
+    assert!(group.reasons()[0].ends_with("in v3, prepare failed: the VM is paused"));
 }

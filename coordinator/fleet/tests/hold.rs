@@ -1,9 +1,9 @@
 //! Paused evacuations and cordoned hosts.
 
-use crate::common::{Desk, moving, request, vm};
+use crate::common::{Desk, migration_request, moving, request, vm};
 use rackferry_fleet::{
-    AskedOptions, Connection, EvacuationId, EvacuationRequest, EvacuationState, HostName,
-    MigrationId, MigrationRequest, Order, Phase, Refusal, RunState, Said, WaitCode,
+    Connection, EvacuationId, EvacuationRequest, EvacuationState, HostName, MigrationId, Order,
+    Phase, Refusal, RunState, Said, WaitCode,
 };
 
 /// Rack a with a host and three VMs, rack b with two hosts.
@@ -16,60 +16,43 @@ fn site() -> (Desk, Connection, [Connection; 2]) {
     (desk, a, b)
 }
 
-fn pause(desk: &mut Desk, id: EvacuationId, paused: bool) -> Result<(), Refusal> {
-    let mut out = Vec::new();
-    let answer = desk.fleet.pause_evacuation(id, paused, desk.now, &mut out);
-    desk.take(out);
-    answer
-}
-
 fn cordon(desk: &mut Desk, place: &str, cordoned: bool) -> Result<Vec<HostName>, Refusal> {
-    let mut out = Vec::new();
-    let answer = desk.fleet.cordon(&[place.to_owned()], cordoned, desk.now, &mut out);
-    desk.take(out);
-    answer
-}
-
-fn state(desk: &Desk, id: EvacuationId) -> EvacuationState {
-    desk.fleet.evacuation(id).expect("known").state
+    desk.ask(|fleet, now, out| fleet.cordon(&[place.to_owned()], cordoned, now, out))
 }
 
 #[test]
 fn a_paused_evacuation_starts_nothing_and_goes_on() {
     let (mut desk, a, _) = site();
     let id = desk.evacuate("a", "b");
-    pause(&mut desk, id, true).expect("it runs");
+    desk.pause(id, true).expect("it runs");
     let before = desk.log.clone();
-    pause(&mut desk, id, true).expect("it runs");
+    desk.pause(id, true).expect("it runs");
     assert_eq!(desk.log, before, "said again, it changes nothing");
-    assert_eq!(state(&desk, id), EvacuationState::Paused);
+    assert_eq!(desk.state(id), EvacuationState::Paused);
     desk.told();
     desk.say(a, Said::Ended(MigrationId(1), crate::common::ended(rackferry_fleet::Outcome::Moved)));
-    let queued = desk.fleet.migration(MigrationId(3)).expect("known");
+    let queued = desk.migration(MigrationId(3));
     let wait = queued.wait.expect("it waits");
     assert_eq!((wait.code, wait.detail.as_str()), (WaitCode::EvacuationPaused, "evac-1"));
     let started = desk.told().iter().any(|(_, order)| matches!(order, Order::PrepareTarget { .. }));
     assert!(!started);
 
     desk.restart();
-    assert_eq!(state(&desk, id), EvacuationState::Paused, "a restart resumes nothing");
-    pause(&mut desk, id, false).expect("it runs");
-    assert_eq!(state(&desk, id), EvacuationState::Running);
+    assert_eq!(desk.state(id), EvacuationState::Paused, "a restart resumes nothing");
+    desk.pause(id, false).expect("it runs");
+    assert_eq!(desk.state(id), EvacuationState::Running);
 }
 
 #[test]
 fn what_is_paused_can_be_cancelled_and_what_is_over_cannot_be_paused() {
     let (mut desk, ..) = site();
-    assert_eq!(
-        pause(&mut desk, EvacuationId(7), true),
-        Err(Refusal::UnknownEvacuation(EvacuationId(7)))
-    );
+    assert_eq!(desk.pause(EvacuationId(7), true), Err(Refusal::UnknownEvacuation(EvacuationId(7))));
     let id = desk.evacuate("a", "b");
-    pause(&mut desk, id, true).expect("it runs");
+    desk.pause(id, true).expect("it runs");
     desk.cancel(id);
     assert_eq!(desk.phase(3), Phase::RolledBack);
-    assert_eq!(state(&desk, id), EvacuationState::Cancelled);
-    assert_eq!(pause(&mut desk, id, false), Err(Refusal::Ended(id)));
+    assert_eq!(desk.state(id), EvacuationState::Cancelled);
+    assert_eq!(desk.pause(id, false), Err(Refusal::Ended(id)));
 }
 
 #[test]
@@ -82,12 +65,7 @@ fn a_cordoned_host_is_no_target() {
     let plan = desk.fleet.plan_evacuation(&request("a", "b")).expect("b2 is there").moves;
     assert!(plan.iter().all(|step| step.target.as_str() == "b2"));
 
-    let single = MigrationRequest {
-        request: String::new(),
-        vm: "vm0".into(),
-        target: "b1".into(),
-        options: AskedOptions::default(),
-    };
+    let single = migration_request("vm0", "b1");
     let refused = desk.fleet.create_migration(&single, desk.now, &mut Vec::new());
     assert_eq!(refused, Err(Refusal::Cordoned(vec!["b1".into()])));
     assert_eq!(cordon(&mut desk, "b", true), Ok(vec!["b1".into(), "b2".into()]));
@@ -150,7 +128,7 @@ fn what_is_queued_for_a_cordoned_host_goes_elsewhere_or_waits() {
     let (mut desk, _, targets) = site();
     let id = desk.evacuate("a", "b");
     let queued = MigrationId(3);
-    let target = desk.fleet.migration(queued).expect("known").record.target.clone();
+    let target = desk.migration(queued).record.target.clone();
     cordon(&mut desk, target.as_str(), true).expect("it is known");
     desk.say(targets[0], Said::TargetReady(MigrationId(1)));
     cordon(&mut desk, "b", true).expect("it is known");
@@ -158,12 +136,12 @@ fn what_is_queued_for_a_cordoned_host_goes_elsewhere_or_waits() {
         desk.report(Connection(1), vec![vm("vm2", RunState::Running)]);
         assert_ne!(desk.phase(id), Phase::Queued);
     }
-    let wait = desk.fleet.migration(queued).expect("known").wait.expect("it waits");
+    let wait = desk.migration(queued).wait.expect("it waits");
     assert_eq!(wait.code, WaitCode::TargetCordoned);
     let other = if target.as_str() == "b1" { "b2" } else { "b1" };
     cordon(&mut desk, other, false).expect("it is known");
-    assert_eq!(desk.fleet.migration(queued).expect("known").record.target.as_str(), other);
-    assert_eq!(state(&desk, id), EvacuationState::Running);
+    assert_eq!(desk.migration(queued).record.target.as_str(), other);
+    assert_eq!(desk.state(id), EvacuationState::Running);
 }
 
 /// It is emptied once more, for something was left there.

@@ -1,6 +1,6 @@
 //! Time limits of waiting migrations.
 
-use crate::common::{Desk, SECOND, moving, request, vm};
+use crate::common::{Desk, SECOND, moving, request, running, vm};
 use rackferry_fleet::{
     AskedOptions, Connection, EvacuationId, EvacuationState, Event, Limits, MigrationId, Phase,
     RestoreRequest, RunState, Said,
@@ -12,26 +12,16 @@ fn one_at_a_time() -> Desk {
     Desk::with(Limits { outgoing_per_host: 1, incoming_per_host: 1, ..Limits::default() })
 }
 
-fn running(names: &[&str]) -> Vec<rackferry_fleet::VmReport> {
-    names.iter().map(|name| vm(name, RunState::Running)).collect()
-}
-
-fn state(desk: &Desk, id: u64) -> EvacuationState {
-    desk.fleet.evacuation(EvacuationId(id)).expect("known").state
-}
-
 /// A migration has ended for a reason.
 fn ended(desk: &Desk, id: u64) -> String {
-    let view = desk.fleet.migration(MigrationId(id)).expect("known");
+    let view = desk.migration(MigrationId(id));
     assert_eq!(view.phase, Phase::RolledBack, "{:?} {:?}", view.record, view.wait);
     view.reason.to_owned()
 }
 
 fn declare_dead(desk: &mut Desk, host: &str, connection: Connection) {
     desk.handle(Event::Disconnected(connection));
-    let mut out = Vec::new();
-    desk.fleet.declare_dead(&host.into(), None, desk.now, &mut out).expect("it is away");
-    desk.take(out);
+    desk.declare_dead(host).expect("it is away");
 }
 
 #[test]
@@ -43,13 +33,13 @@ fn a_source_that_stays_silent_is_given_up_after_an_hour() {
     desk.say(b1, Said::TargetReady(MigrationId(1)));
     desk.handle(Event::Disconnected(a1));
     desk.pass(HOUR / 2);
-    assert_eq!(state(&desk, 1), EvacuationState::Running, "it may come back");
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Running, "it may come back");
     desk.pass(HOUR);
     desk.pass(SECOND);
-    assert_eq!(state(&desk, 1), EvacuationState::Incomplete);
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Incomplete);
     assert_eq!(ended(&desk, 1), "the agent of a1 was disconnected for an hour");
     assert_eq!(ended(&desk, 2), "it waited for an hour: the agent of a1 was not connected");
-    let remains = &desk.fleet.evacuation(EvacuationId(1)).expect("known").record.remains;
+    let remains = &desk.evacuation(EvacuationId(1)).record.remains;
     assert_eq!(remains.silent, ["a1".into()]);
     assert_eq!(desk.fleet.migrations().count(), 2, "nothing is tried again");
 }
@@ -105,13 +95,12 @@ fn vms_whose_home_is_dead_are_not_brought_back() {
         evacuation: EvacuationId(1),
         options: AskedOptions::default(),
     };
-    let mut out = Vec::new();
-    desk.fleet.restore_evacuation(&back, desk.now, &mut out).expect("nothing is in the way");
-    desk.take(out);
+    desk.ask(|fleet, now, out| fleet.restore_evacuation(&back, now, out))
+        .expect("nothing is in the way");
     declare_dead(&mut desk, "a1", a1);
     desk.pass(SECOND);
     assert_eq!([ended(&desk, 3), ended(&desk, 4)], ["a1 was declared dead"; 2]);
-    assert_eq!(state(&desk, 2), EvacuationState::Incomplete);
+    assert_eq!(desk.state(EvacuationId(2)), EvacuationState::Incomplete);
 }
 
 #[test]
@@ -123,9 +112,7 @@ fn an_evacuation_ends_whose_targets_another_one_has_emptied() {
     desk.evacuate("a", "b");
     let second =
         rackferry_fleet::EvacuationRequest { request: "2".to_owned(), ..request("b", "c") };
-    let mut out = Vec::new();
-    desk.fleet.create_evacuation(&second, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    desk.try_evacuate(&second).expect("it is possible");
     desk.complete(a1, b1, 1);
     desk.report(a1, running(&["two"]));
     desk.report(b1, [running(&["old"]), vec![moving("one", RunState::Running, 1)]].concat());
@@ -135,10 +122,10 @@ fn an_evacuation_ends_whose_targets_another_one_has_emptied() {
     desk.report(c1, vec![moving("old", RunState::Running, 3)]);
     assert_eq!(ended(&desk, 2), "evac-2 has emptied b1");
     assert_eq!(
-        (state(&desk, 1), state(&desk, 2)),
+        (desk.state(EvacuationId(1)), desk.state(EvacuationId(2))),
         (EvacuationState::Incomplete, EvacuationState::Incomplete)
     );
-    let remains = &desk.fleet.evacuation(EvacuationId(2)).expect("known").record.remains;
+    let remains = &desk.evacuation(EvacuationId(2)).record.remains;
     assert_eq!(remains.vms[0].vm.as_str(), "one", "it arrived meanwhile");
 }
 
@@ -153,7 +140,7 @@ fn a_vm_that_its_user_has_paused_does_not_keep_an_evacuation_for_ever() {
     desk.report(a1, vec![vm("two", RunState::Paused)]);
     desk.pass(HOUR + SECOND);
     assert_eq!(ended(&desk, 2), "it waited for an hour: the VM did not run on a1");
-    assert_eq!(state(&desk, 1), EvacuationState::Incomplete);
+    assert_eq!(desk.state(EvacuationId(1)), EvacuationState::Incomplete);
 }
 
 #[test]
@@ -162,9 +149,7 @@ fn a_paused_evacuation_waits_for_its_operator() {
     let a1 = desk.connect("a1", "a", "a1", running(&["one", "two"]));
     desk.connect("b1", "b", "b1", vec![]);
     let id = desk.evacuate("a", "b");
-    let mut out = Vec::new();
-    desk.fleet.pause_evacuation(id, true, desk.now, &mut out).unwrap();
-    desk.take(out);
+    desk.pause(id, true).unwrap();
     desk.report(a1, running(&["one", "two"]));
     desk.pass(100 * HOUR);
     assert_eq!(desk.phase(2), Phase::Queued);

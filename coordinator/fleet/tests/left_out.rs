@@ -1,6 +1,6 @@
 //! VMs that an evacuation leaves in place and names.
 
-use crate::common::{Desk, request, vm};
+use crate::common::{Desk, migration_request, request, vm};
 use rackferry_fleet::{
     Connection, EvacuationId, EvacuationOptions, EvacuationRequest, EvacuationState, Event, Fleet,
     MigrationId, Plan, Refusal, RunState, StayingVm, VmName,
@@ -38,13 +38,6 @@ fn staying(vms: &[StayingVm]) -> Vec<String> {
     vms.iter().map(StayingVm::to_string).collect()
 }
 
-fn start(desk: &mut Desk, request: &EvacuationRequest) -> EvacuationId {
-    let mut out = Vec::new();
-    let id = desk.fleet.create_evacuation(request, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
-    id
-}
-
 fn left_out(fleet: &Fleet, id: EvacuationId) -> Vec<String> {
     staying(&fleet.evacuation(id).expect("it is known").record.left_out)
 }
@@ -67,15 +60,8 @@ fn one_vm_that_cannot_move_keeps_the_others_only_if_it_is_not_left_out() {
 #[test]
 fn vms_that_move_already_or_whose_agent_is_away_are_skipped_too() {
     let (mut desk, [_, a2, _]) = site();
-    let single = rackferry_fleet::MigrationRequest {
-        request: String::new(),
-        vm: "four".into(),
-        target: "b1".into(),
-        options: Default::default(),
-    };
-    let mut out = Vec::new();
-    desk.fleet.create_migration(&single, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    let single = migration_request("four", "b1");
+    desk.ask(|fleet, now, out| fleet.create_migration(&single, now, out)).expect("it is possible");
     let refused = desk.fleet.plan_evacuation(&excluding(&["two"])).expect_err("it moves");
     assert_eq!(refused, Refusal::VmBusy { vm: "four".into(), migration: MigrationId(1) });
     desk.handle(Event::Disconnected(a2));
@@ -120,13 +106,13 @@ fn an_evacuation_with_vms_left_out_ends_incomplete_and_names_them_after_a_failov
     let vms = || vec![vm("one", RunState::Running), vm("two", RunState::Paused)];
     let a = desk.connect("a1", "a", "boot-a", vms());
     let b = desk.connect("b1", "b", "boot-b", vec![]);
-    let id = start(&mut desk, &skipping(&[]));
-    assert_eq!(start(&mut desk, &skipping(&[])), id, "the same request");
+    let id = desk.try_evacuate(&skipping(&[])).unwrap();
+    assert_eq!(desk.try_evacuate(&skipping(&[])).unwrap(), id, "the same request");
     let other = desk.fleet.create_evacuation(&excluding(&["two"]), desk.now, &mut Vec::new());
     assert_eq!(other, Err(Refusal::RequestReused("r".to_owned())));
     desk.complete(a, b, 1);
     desk.restart();
-    let view = desk.fleet.evacuation(id).expect("it is known");
+    let view = desk.evacuation(id);
     assert_eq!((view.totals.done, view.totals.vms), (1, 1));
     assert_eq!(view.state, EvacuationState::Incomplete);
     assert_eq!(left_out(&desk.fleet, id), ["VM two (it is paused)"]);
@@ -139,9 +125,9 @@ fn a_plan_stays_valid_for_what_it_leaves_out() {
     // It could move now, and is left out all the same.
     desk.report(a1, vec![vm("one", RunState::Running), vm("two", RunState::Running)]);
     let apply = EvacuationRequest { request: "plan".to_owned(), ..request("a", "b") };
-    let mut out = Vec::new();
-    let id = desk.fleet.apply_evacuation(&apply, &plan, desk.now, &mut out).expect("as planned");
-    desk.take(out);
+    let id = desk
+        .ask(|fleet, now, out| fleet.apply_evacuation(&apply, &plan, now, out))
+        .expect("as planned");
     assert_eq!(left_out(&desk.fleet, id), ["VM three (excluded)", "VM two (it is paused)"]);
     let again = desk.fleet.apply_evacuation(&apply, &plan, desk.now, &mut Vec::new());
     assert_eq!(again, Ok(id));
@@ -164,8 +150,8 @@ fn a_vm_that_came_after_the_plan_is_still_named() {
 #[test]
 fn a_record_of_an_earlier_version_leaves_nothing_out() {
     let (mut desk, _) = site();
-    let id = start(&mut desk, &skipping(&["two"]));
-    let record = desk.fleet.evacuation(id).expect("it is known").record;
+    let id = desk.try_evacuate(&skipping(&["two"])).unwrap();
+    let record = desk.evacuation(id).record;
     let mut old = serde_json::to_value(record).expect("it is plain");
     for field in ["exclude", "skip_blocked", "left_out", "no_cordon", "remains"] {
         assert!(old.as_object_mut().expect("an object").remove(field).is_some(), "{field}");

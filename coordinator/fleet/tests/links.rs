@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::common::{Desk, SECOND, ended, progress, request, vm};
 use rackferry_fleet::{
-    AskedOptions, Connection, Effect, Link, LinkLimit, LinkName, MigrationId, Order, Outcome,
+    AskedOptions, Connection, Link, LinkLimit, LinkName, MigrationId, Order, Outcome,
     PrepareTarget, Progress, Refusal, RunState, Said, StartSource, Topology, WaitCode,
 };
 
@@ -33,18 +33,12 @@ fn site() -> (Desk, [Connection; 2], [Connection; 2]) {
 }
 
 fn import(desk: &mut Desk, rate: u64) -> bool {
-    let mut out = Vec::new();
     let text = format!("core0: {rate}");
-    let changed = desk.fleet.import_inventory(text, core(rate), desk.now, &mut out);
-    desk.take(out);
-    changed
+    desk.import(&text, core(rate))
 }
 
 fn limit(desk: &mut Desk, link: &str, limit: Option<LinkLimit>) -> Result<(), Refusal> {
-    let mut out = Vec::new();
-    let answer = desk.fleet.set_limits(&[(LinkName::from(link), limit)], desk.now, &mut out);
-    desk.take(out);
-    answer
+    desk.ask(|fleet, now, out| fleet.set_limits(&[(LinkName::from(link), limit)], now, out))
 }
 
 fn core0(desk: &mut Desk, rate: u64) {
@@ -182,12 +176,10 @@ fn what_one_does_not_use_others_get_and_it_gets_it_back() {
 #[test]
 fn an_evacuation_may_have_a_limit_of_its_own() {
     let (mut desk, _, targets) = site();
-    let mut out = Vec::new();
     let own = BTreeMap::from([("core0".into(), LinkLimit::Rate(16 * MB))]);
     let mut asked = request("a1", "b");
     asked.evacuation_options.link_limits = own;
-    let id = desk.fleet.create_evacuation(&asked, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    let id = desk.try_evacuate(&asked).expect("it is possible");
     desk.evacuate("a2", "b");
     let told = start_all(&mut desk, targets);
     let own = desk.fleet.migrations().filter(|view| view.record.evacuation == Some(id));
@@ -208,10 +200,9 @@ fn the_limit_in_force_is_the_lower_of_the_links_and_those_of_its_evacuations() {
         Some((limit.bytes_per_second / MB, limit.evacuations))
     };
     assert_eq!(in_force(&desk), None);
-    let (mut asked, mut out) = (request("a1", "b"), Vec::new());
+    let mut asked = request("a1", "b");
     asked.evacuation_options.link_limits = [("core0".into(), LinkLimit::Percent(16))].into();
-    let id = desk.fleet.create_evacuation(&asked, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    let id = desk.try_evacuate(&asked).expect("it is possible");
     assert_eq!(in_force(&desk), Some((16, vec![id])));
     core0(&mut desk, 10 * MB);
     assert_eq!(in_force(&desk), Some((10, vec![])));
@@ -262,9 +253,7 @@ fn an_inventory_replaces_the_one_before() {
     assert!(import(&mut desk, 50 * MB));
     assert_eq!(desk.fleet.links()[0].link.as_ref().expect("it is there").rate, 50 * MB);
 
-    let mut out: Vec<Effect> = Vec::new();
-    desk.fleet.import_inventory(String::new(), Topology::default(), desk.now, &mut out);
-    desk.take(out);
+    desk.import("", Topology::default());
     let lost = &desk.fleet.links()[0];
     assert_eq!((lost.link.clone(), lost.limit), (None, Some(LinkLimit::Rate(40 * MB))));
     limit(&mut desk, "core0", None).expect("what is left of it can be removed");
@@ -296,18 +285,12 @@ fn a_link_or_a_preference_for_bytes_forces_compression_unless_it_is_off() {
         (Off, true, true, Off),
     ];
     for (asked, by_link, prefer_bytes, expected) in cases {
-        let ((mut desk, _, targets), mut out) = (site(), Vec::new());
+        let (mut desk, _, targets) = site();
         let compressed = by_link.then(|| "core0".into()).into_iter().collect();
-        desk.fleet.import_inventory(
-            String::new(),
-            Topology { compressed, ..core(MB) },
-            desk.now,
-            &mut out,
-        );
+        desk.import("", Topology { compressed, ..core(MB) });
         let mut request = request("a", "b");
         (request.options.compress, request.evacuation_options.prefer_bytes) = (asked, prefer_bytes);
-        desk.fleet.create_evacuation(&request, desk.now, &mut out).unwrap();
-        desk.take(out);
+        desk.try_evacuate(&request).unwrap();
         for target in targets {
             desk.say(target, Said::TargetReady(MigrationId(1)));
         }

@@ -46,9 +46,7 @@ fn a_namesake_does_not_inherit_the_record_of_a_dead_host() {
     let (mut desk, [a1, a2, _]) = site(vec![second()]);
     let specs = desk.fleet.vm_specs(&"web".into()).expect("known");
     desk.handle(Event::Disconnected(a1));
-    let mut out = Vec::new();
-    desk.fleet.declare_dead(&"a1".into(), None, desk.now, &mut out).expect("it is silent");
-    desk.take(out);
+    desk.declare_dead("a1").expect("it is silent");
     desk.restart();
     desk.handle(Event::Disconnected(a2));
     let a2 = desk.connect("a2", "a", "boot-a2", vec![second()]);

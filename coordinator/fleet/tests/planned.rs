@@ -97,9 +97,7 @@ fn a_plan_is_started_as_it_is_and_once() {
     }
     let id = apply(&mut desk, &moves).expect("nothing has changed");
     let started: Vec<Move> = desk
-        .fleet
         .evacuation(id)
-        .expect("it is known")
         .migrations
         .iter()
         .map(|view| Move {
@@ -178,9 +176,8 @@ fn targets_that_changed_are_named() {
     moves[2].target = "a2".into();
     let free = rackferry_fleet::Said::Report { memory_free_bytes: 30 * MIB, vms: vec![] };
     desk.say(b1, free);
-    let mut out = Vec::new();
-    desk.fleet.cordon(&["b2".to_owned()], true, desk.now, &mut out).expect("it is known");
-    desk.take(out);
+    desk.ask(|fleet, now, out| fleet.cordon(&["b2".to_owned()], true, now, out))
+        .expect("it is known");
     let told = changes(&mut desk, &moves);
     assert_eq!(
         told,

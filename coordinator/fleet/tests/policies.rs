@@ -35,9 +35,7 @@ fn policies() -> Vec<MovePolicy> {
 
 fn import(desk: &mut Desk, policies: Vec<MovePolicy>) {
     let topology = Topology { policies, ..Topology::default() };
-    let mut out = Vec::new();
-    desk.fleet.import_inventory(format!("{topology:?}"), topology, desk.now, &mut out);
-    desk.take(out);
+    desk.import(&format!("{topology:?}"), topology);
 }
 
 /// What the migration of a VM is done with: its longest pause, and what else it may be subjected
@@ -53,9 +51,8 @@ fn moved_with(desk: &Desk, name: &str) -> (u32, Disruption) {
 fn the_lowest_priority_goes_first() {
     let mut desk = site();
     desk.evacuate("a", "b");
-    let order: Vec<String> = (1..5)
-        .map(|id| desk.fleet.migration(MigrationId(id)).expect("one a VM").record.vm.to_string())
-        .collect();
+    let order: Vec<String> =
+        (1..5).map(|id| desk.migration(MigrationId(id)).record.vm.to_string()).collect();
     assert_eq!(order, ["db", "usual", "web", "batch"]);
     let started = desk.told_of_moves().into_iter().filter_map(|(_, order)| match order {
         Order::PrepareTarget(PrepareTarget { vm, options, .. }) => {
@@ -100,9 +97,7 @@ fn what_was_asked_for_wins() {
         ..AskedOptions::default()
     };
     let asked = EvacuationRequest { options, ..request("a", "b") };
-    let mut out = Vec::new();
-    desk.fleet.create_evacuation(&asked, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    desk.try_evacuate(&asked).expect("it is possible");
     assert_eq!(moved_with(&desk, "db"), (300, Disruption::Allow));
 }
 

@@ -1,9 +1,9 @@
 //! Problems of the site, and their repair.
 
-use crate::common::{Desk, ended, moving, vm};
+use crate::common::{Desk, M1, ended, moving, two_hosts, vm, web_committed};
 use rackferry_fleet::{
-    Connection, Event, MigrationId, Order, Outcome, Phase, Problem, ProblemCode, RunState, Said,
-    Topology, VmReport,
+    Event, MigrationId, Order, Outcome, Phase, Problem, ProblemCode, RunState, Said, Topology,
+    VmReport,
 };
 
 const VERSION: &str = "0.1.0";
@@ -24,9 +24,7 @@ fn found(desk: &Desk) -> Vec<(ProblemCode, String)> {
 }
 
 fn repair(desk: &mut Desk) -> Vec<(ProblemCode, String)> {
-    let mut out = Vec::new();
-    let repaired = desk.fleet.repair(desk.now, &mut out);
-    desk.take(out);
+    let repaired = desk.ask(|fleet, now, out| fleet.repair(now, out));
     told(&repaired)
 }
 
@@ -42,20 +40,6 @@ fn beside(copy: VmReport) -> Desk {
     desk.connect("b1", "b", "boot-b", vec![copy]);
     desk.told();
     desk
-}
-
-const M1: MigrationId = MigrationId(1);
-
-/// `web` of a1 on its way to b1, as far as the request to commit; with the connections of both.
-fn committed() -> (Desk, Connection, Connection) {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
-    desk.evacuate("a", "b");
-    desk.say(b, Said::TargetReady(M1));
-    let generation = desk.fleet.migration(M1).expect("known").record.generation;
-    desk.say(a, Said::CommitRequest(M1, generation));
-    (desk, a, b)
 }
 
 /// The advice about the most urgent problem.
@@ -104,18 +88,14 @@ fn advice_names_commands_with_their_arguments() {
     assert!(fix.contains("the copies on a1 and b1: rackferry-agent vm list"), "{fix}");
     assert!(fix.contains("rackferry-agent vm destroy web"), "{fix}");
 
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, _) = two_hosts(vec![vm("web", RunState::Running)]);
     desk.handle(Event::Disconnected(a));
     assert!(advice(&desk).starts_with("on a1: systemctl start rackferry-agent"));
 }
 
 #[test]
 fn a_clean_fleet_has_no_problems() {
-    let mut desk = Desk::new();
-    desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, _, b) = two_hosts(vec![vm("web", RunState::Running)]);
     assert_eq!(found(&desk), []);
     desk.evacuate("a", "b");
     desk.report(b, vec![moving("web", RunState::Incoming, 1)]);
@@ -196,7 +176,7 @@ fn a_vm_that_runs_twice_is_the_first_thing_told() {
 
 #[test]
 fn an_owner_that_is_uncertain_and_a_vm_that_waits_are_told() {
-    let (mut desk, a, b) = committed();
+    let (mut desk, a, b) = web_committed();
     desk.handle(Event::Disconnected(a));
     assert_eq!(desk.phase(1), Phase::OwnerUnknown);
     assert_eq!(found(&desk)[0], (ProblemCode::OwnerUncertain, "web on b1".to_owned()));
@@ -217,17 +197,13 @@ fn a_qemu_that_does_not_answer_is_told() {
 
 #[test]
 fn hosts_that_are_not_as_they_should_be_are_told() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![]);
-    desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, _) = two_hosts(vec![]);
     desk.connect("c1", "c", "boot-c", vec![]);
     let rack =
         |name: &str, hosts: &[&str]| (name.into(), hosts.iter().map(|&host| host.into()).collect());
     let racks = [rack("a", &["a1", "a2"]), rack("b", &["c1"])].into_iter().collect();
-    let mut out = Vec::new();
     let topology = Topology { racks, ..Topology::default() };
-    desk.fleet.import_inventory("x".to_owned(), topology, desk.now, &mut out);
-    desk.take(out);
+    desk.import("x", topology);
     desk.handle(Event::Disconnected(a));
     assert_eq!(
         found(&desk),
@@ -250,7 +226,7 @@ fn hosts_that_are_not_as_they_should_be_are_told() {
 
 #[test]
 fn repairing_takes_no_old_list_for_news() {
-    let (mut desk, a, b) = committed();
+    let (mut desk, a, b) = web_committed();
     desk.say(a, Said::SourceStopped(M1));
     desk.say(b, Said::TargetRunning(M1));
     // Both lists are from before the move: a1 still lists the VM, b1 does not.
@@ -264,7 +240,7 @@ fn repairing_takes_no_old_list_for_news() {
 /// too.
 #[test]
 fn a_source_that_runs_after_its_vm_has_settled_is_astray_until_it_does_not() {
-    let (mut desk, a, b) = committed();
+    let (mut desk, a, b) = web_committed();
     desk.handle(Event::Disconnected(a));
     desk.say(b, Said::TargetRunning(M1));
     desk.report(b, vec![vm("web", RunState::Running)]);
@@ -284,7 +260,7 @@ fn a_source_that_runs_after_its_vm_has_settled_is_astray_until_it_does_not() {
 /// Its session says only after the end that it undid the switchover.
 #[test]
 fn a_source_that_runs_after_all_is_astray() {
-    let (mut desk, a, b) = committed();
+    let (mut desk, a, b) = web_committed();
     desk.say(b, Said::TargetRunning(M1));
     desk.report(b, vec![vm("web", RunState::Running)]);
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
@@ -321,9 +297,7 @@ fn vms_that_are_down_since_their_host_was_are_told() {
     assert!(advice(&desk).contains("rackferry-agent vm start"), "{}", advice(&desk));
 
     desk.handle(Event::Disconnected(a));
-    let mut out = Vec::new();
-    desk.fleet.declare_dead(&"a1".into(), None, desk.now, &mut out).expect("it is away");
-    desk.take(out);
+    desk.declare_dead("a1").expect("it is away");
     assert_eq!(found(&desk), [(ProblemCode::VmDown, "web on a1".to_owned())]);
     assert!(advice(&desk).contains("rackferry vm spec web"), "{}", advice(&desk));
 }

@@ -2,9 +2,9 @@
 
 use crate::common::{Desk, SECOND, vm};
 use rackferry_fleet::{
-    Connection, Effect, EvacuationId, Event, Fleet, Key, Link, LinkLimit, MigrationId, Moment,
-    Order, Pair, PairStage, Phase, ProblemCode, ProtectRequest, Record, Refusal, RunState, Said,
-    Topology, VmReport, log_version,
+    Connection, EvacuationId, Event, Key, Link, LinkLimit, MigrationId, Moment, Order, Pair,
+    PairStage, Phase, ProblemCode, ProtectRequest, Record, Refusal, RunState, Said, Topology,
+    VmReport, log_version,
 };
 use rackferry_model::protection::{
     DISK_ERROR, Duty,
@@ -24,33 +24,18 @@ pub fn join(desk: &mut Desk, host: &str, vms: Vec<VmReport>) -> Connection {
     connection
 }
 
-pub fn ask<T>(
-    desk: &mut Desk,
-    request: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T,
-) -> T {
-    let mut out = Vec::new();
-    let answer = request(&mut desk.fleet, desk.now, &mut out);
-    desk.take(out);
-    answer
-}
-
 fn protect(desk: &mut Desk, mode: ProtectionMode, to: &[&str]) -> Result<bool, Refusal> {
     let (places, mode) = (to.iter().map(|&place| place.to_owned()).collect(), Some(mode));
     let request = ProtectRequest { vm: "db".into(), places, mode, budget_percent: None };
-    ask(desk, |fleet, now, out| fleet.protect(request, now, out))
+    desk.ask(|fleet, now, out| fleet.protect(request, now, out))
 }
 
 pub fn fail_over(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
-    ask(desk, |fleet, now, out| fleet.fail_over(&"db".into(), &"b1".into(), force, now, out))
+    desk.ask(|fleet, now, out| fleet.fail_over(&"db".into(), &"b1".into(), force, now, out))
 }
 
 pub fn unprotect(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
-    ask(desk, |fleet, now, out| fleet.unprotect(&"db".into(), force, now, out))
-}
-
-fn declare_a1_dead(desk: &mut Desk) {
-    let host = "a1".into();
-    ask(desk, |fleet, now, out| fleet.declare_dead(&host, None, now, out)).expect("allowed");
+    desk.ask(|fleet, now, out| fleet.unprotect(&"db".into(), force, now, out))
 }
 
 pub fn pair(desk: &Desk) -> Option<Pair> {
@@ -180,9 +165,9 @@ fn a_primary_gets_the_rate_of_its_link_also_from_a_new_leader() {
     let links = vec![Link { name: "core0".into(), a, b, rate: 100_000_000, cost: 1 }];
     let racks = [("a", "a1"), ("b", "b1")].map(|(rack, host)| (rack.into(), [host.into()].into()));
     let topology = Topology { racks: racks.into(), links, ..Topology::default() };
-    ask(&mut desk, |fleet, now, out| fleet.import_inventory("core0".into(), topology, now, out));
+    desk.import("core0", topology);
     let limits = [("core0".into(), Some(LinkLimit::Percent(40)))];
-    ask(&mut desk, |fleet, now, out| fleet.set_limits(&limits, now, out)).unwrap();
+    desk.ask(|fleet, now, out| fleet.set_limits(&limits, now, out)).unwrap();
     let rate = Order::SetRate(pair(&desk).unwrap().session, Some(40_000_000));
     assert!(desk.told().contains(&(a1, rate.clone())));
     desk.restart();
@@ -228,7 +213,7 @@ fn a_lost_backup_is_a_problem_and_is_made_again() {
 fn a_new_installation_of_the_primarys_host_does_not_cost_the_backup() {
     let (mut desk, a1, b1) = protected(Standby);
     lose_primary(&mut desk, a1, b1);
-    declare_a1_dead(&mut desk);
+    desk.declare_dead("a1").unwrap();
     // As its admission leaves the record.
     let Some(Record::Host(host)) = desk.log.get_mut(&Key::Host("a1".into())) else { panic!() };
     host.installation = Some("new".into());
@@ -271,9 +256,9 @@ fn a_replaced_primary_is_not_released_when_its_forgotten_host_returns() {
     let (mut desk, a1, b1) = protected(Full);
     let session = pair(&desk).unwrap().session;
     take_over(&mut desk, a1, b1);
-    declare_a1_dead(&mut desk);
+    desk.declare_dead("a1").unwrap();
     desk.pass(SECOND);
-    ask(&mut desk, |fleet, now, out| fleet.forget_host(&"a1".into(), now, out)).unwrap();
+    desk.ask(|fleet, now, out| fleet.forget_host(&"a1".into(), now, out)).unwrap();
     let a1 = desk.connect("a1", "a", "a1", db(RunState::Running));
     say_of(&mut desk, a1, session, Failed, 0);
     assert!(duties(&desk, a1).is_none_or(|list| list.iter().any(|it| it.session == session)));

@@ -1,42 +1,27 @@
 //! Reconciliation of the log with the reports of hosts, at any moment.
 
-use crate::common::{Desk, SECOND, ended, moving, progress, vm};
+use crate::common::{
+    Desk, M1, SECOND, ended, moving, progress, two_hosts, vm, web_committed, web_started,
+};
 use rackferry_fleet::{
     Condition, Connection, Event, Generation, MigrationId, Notice, Order, Outcome, OwnerState,
     Phase, PrepareTarget, RunState, Said, SessionEnd, VmReport,
 };
 
-const M1: MigrationId = MigrationId(1);
-
-/// Racks a and b with a host each, and a VM that moves; the source was told to start.
 fn started() -> (Desk, Connection, Connection) {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
-    desk.evacuate("a", "b");
-    desk.say(b, Said::TargetReady(M1));
+    let (mut desk, a, b) = web_started();
     desk.told();
     (desk, a, b)
 }
 
 fn committed() -> (Desk, Connection, Connection) {
-    let (mut desk, a, b) = started();
-    let generation = generation(&desk);
-    desk.say(a, Said::CommitRequest(M1, generation));
+    let (mut desk, a, b) = web_committed();
     desk.told();
     (desk, a, b)
 }
 
-fn generation(desk: &Desk) -> Generation {
-    desk.fleet.migration(M1).expect("known").record.generation
-}
-
 fn list(run_state: RunState) -> Vec<VmReport> {
     vec![moving("web", run_state, 1)]
-}
-
-fn orders(desk: &mut Desk) -> Vec<Order> {
-    desk.told_of_moves().into_iter().map(|(_, order)| order).collect()
 }
 
 fn urgent(desk: &Desk) -> Vec<&Notice> {
@@ -61,12 +46,12 @@ fn a_host_that_takes_its_vm_for_one_that_arrives_hears_that_it_owns_it() {
     let (mut desk, a, b) = committed();
     desk.complete(a, b, 1);
     desk.report(a, vec![]);
-    let generation = generation(&desk);
+    let generation = desk.generation(M1);
     desk.told();
     let b = desk.connect("b1", "b", "boot-b2", list(RunState::Running));
-    assert_eq!(orders(&mut desk), [Order::ResumeTarget(M1, generation)]);
+    assert_eq!(desk.move_orders(), [Order::ResumeTarget(M1, generation)]);
     desk.report(b, vec![vm("web", RunState::Running)]);
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
 }
 
 #[test]
@@ -86,8 +71,8 @@ fn a_request_to_commit_that_the_end_of_its_session_has_overtaken_is_refused() {
     let (mut desk, a, _) = started();
     desk.report(a, list(RunState::Running));
     desk.report(a, vec![vm("web", RunState::Running)]);
-    desk.say(a, Said::CommitRequest(M1, generation(&desk)));
-    let told = orders(&mut desk);
+    desk.say(a, Said::CommitRequest(M1, desk.generation(M1)));
+    let told = desk.move_orders();
     assert!(matches!(told[..], [Order::CommitDecision { refusal: Some(_), .. }]), "{told:?}");
 }
 
@@ -97,11 +82,10 @@ fn a_coordinator_that_restarts_lets_sessions_go_on() {
     desk.restart();
     let a = desk.connect("a1", "a", "boot-a", list(RunState::Running));
     desk.connect("b1", "b", "boot-b", list(RunState::Incoming));
-    assert_eq!(orders(&mut desk), []);
-    let generation = generation(&desk);
-    desk.say(a, Said::CommitRequest(M1, generation));
+    assert_eq!(desk.move_orders(), []);
+    let generation = desk.request_commit(a, M1);
     let decision = Order::CommitDecision { migration: M1, generation, refusal: None };
-    assert_eq!(orders(&mut desk), [decision]);
+    assert_eq!(desk.move_orders(), [decision]);
 }
 
 #[test]
@@ -113,9 +97,9 @@ fn a_slot_that_was_lost_with_the_coordinator_is_given_again() {
     desk.told();
     let activity = rackferry_fleet::Activity::Switching;
     desk.say(a, Said::Progress(M1, rackferry_fleet::Progress { activity, ..progress(1.0) }));
-    assert_eq!(orders(&mut desk), [Order::SwitchoverGrant(M1)]);
+    assert_eq!(desk.move_orders(), [Order::SwitchoverGrant(M1)]);
     desk.say(a, Said::Progress(M1, rackferry_fleet::Progress { activity, ..progress(1.0) }));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
 }
 
 #[test]
@@ -124,7 +108,7 @@ fn a_restarted_source_agent_whose_vm_runs_rolls_back() {
     desk.connect("a1", "a", "boot-a2", list(RunState::Running));
     // It is tried again on the only target.
     desk.pass(2 * SECOND);
-    let told = orders(&mut desk);
+    let told = desk.move_orders();
     assert!(
         matches!(
             &told[..],
@@ -144,12 +128,11 @@ fn a_restarted_target_agent_calls_the_move_off() {
     let (mut desk, a, _) = started();
     desk.say(a, Said::Progress(M1, progress(0.5)));
     desk.connect("b1", "b", "boot-b2", list(RunState::Loaded));
-    assert!(matches!(&orders(&mut desk)[..], [Order::Cancel(M1, _)]));
+    assert!(matches!(&desk.move_orders()[..], [Order::Cancel(M1, _)]));
     assert_eq!(desk.phase(1), Phase::Cancelling);
     // Nor is it committed any more.
-    let generation = generation(&desk);
-    desk.say(a, Said::CommitRequest(M1, generation));
-    assert!(matches!(&orders(&mut desk)[..], [Order::CommitDecision { refusal: Some(_), .. }]));
+    desk.request_commit(a, M1);
+    assert!(matches!(&desk.move_orders()[..], [Order::CommitDecision { refusal: Some(_), .. }]));
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
     assert_stays(&desk);
 }
@@ -158,7 +141,7 @@ fn a_restarted_target_agent_calls_the_move_off() {
 fn a_source_that_died_before_the_commit_is_lost() {
     let (mut desk, a, _) = started();
     desk.say(a, Said::Ended(M1, ended(Outcome::VmLost)));
-    assert!(matches!(&orders(&mut desk)[..], [Order::DiscardTarget(M1, _)]));
+    assert!(matches!(&desk.move_orders()[..], [Order::DiscardTarget(M1, _)]));
     assert_eq!(desk.phase(1), Phase::Failed);
     assert_eq!(urgent(&desk).len(), 1);
 }
@@ -166,18 +149,17 @@ fn a_source_that_died_before_the_commit_is_lost() {
 #[test]
 fn a_commit_is_answered_the_same_when_asked_again() {
     let (mut desk, a, _) = committed();
-    let generation = generation(&desk);
-    desk.say(a, Said::CommitRequest(M1, generation));
+    let generation = desk.request_commit(a, M1);
     let granted = Order::CommitDecision { migration: M1, generation, refusal: None };
-    assert_eq!(orders(&mut desk), [granted]);
+    assert_eq!(desk.move_orders(), [granted]);
     desk.say(a, Said::CommitRequest(M1, Generation(generation.0 + 1)));
-    assert!(matches!(&orders(&mut desk)[..], [Order::CommitDecision { refusal: Some(_), .. }]));
+    assert!(matches!(&desk.move_orders()[..], [Order::CommitDecision { refusal: Some(_), .. }]));
 }
 
 #[test]
 fn a_source_that_rolled_back_after_the_commit_owns_again() {
     let (mut desk, a, b) = committed();
-    let old = generation(&desk);
+    let old = desk.generation(M1);
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
     assert!(matches!(desk.told_of_moves()[..], [
         (to, Order::DiscardTarget(M1, _)), ..
@@ -186,14 +168,14 @@ fn a_source_that_rolled_back_after_the_commit_owns_again() {
     assert!(desk.vm("web").generation > old);
     // What it asks late is refused.
     desk.say(a, Said::CommitRequest(M1, old));
-    assert!(matches!(&orders(&mut desk)[..], [Order::CommitDecision { refusal: Some(_), .. }]));
+    assert!(matches!(&desk.move_orders()[..], [Order::CommitDecision { refusal: Some(_), .. }]));
 }
 
 #[test]
 fn a_list_with_the_session_is_no_reason_to_abort() {
     let (mut desk, a, _) = committed();
     desk.report(a, list(RunState::Running));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     assert_eq!(desk.phase(1), Phase::Switching);
 }
 
@@ -205,7 +187,7 @@ fn silence_after_the_commit_waits() {
     assert_eq!(desk.phase(1), Phase::OwnerUnknown);
     desk.handle(Event::Disconnected(b));
     desk.pass(3600 * crate::common::SECOND);
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     assert_eq!(desk.vm("web").owner.as_str(), "b1");
     assert_eq!(desk.vm("web").condition, Condition::Unknown);
 }
@@ -217,17 +199,17 @@ fn a_stopped_source_and_a_silent_target_are_paused_until_the_target_is_back() {
     desk.say(a, Said::SourceStopped(M1));
     desk.pass(3600 * crate::common::SECOND);
     assert_eq!(desk.phase(1), Phase::PausedRecoverable);
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     desk.restart();
     desk.connect("b1", "b", "boot-b2", list(RunState::Loaded));
-    assert_eq!(orders(&mut desk), [Order::ResumeTarget(M1, generation(&desk))]);
+    assert_eq!(desk.move_orders(), [Order::ResumeTarget(M1, desk.generation(M1))]);
 }
 
 #[test]
 fn a_stopped_source_runs_again_when_the_target_lost_its_copy() {
     for word in [Said::TargetDiscarded(M1), Said::Ended(M1, ended(Outcome::VmLost))] {
         let (mut desk, a, b) = committed();
-        let old = generation(&desk);
+        let old = desk.generation(M1);
         desk.say(a, Said::SourceStopped(M1));
         desk.told();
         desk.say(b, word);
@@ -249,7 +231,7 @@ fn a_source_that_stops_after_the_commit_was_undone_runs_again() {
     desk.say(b, Said::TargetDiscarded(M1));
     desk.told();
     desk.say(a, Said::SourceStopped(M1));
-    let told = orders(&mut desk);
+    let told = desk.move_orders();
     assert!(
         matches!(&told[..], [Order::ReleaseSource { migration: M1, resume: true, .. }]),
         "{told:?}"
@@ -260,7 +242,7 @@ fn a_source_that_stops_after_the_commit_was_undone_runs_again() {
 fn a_dead_source_after_the_commit_lets_the_target_run() {
     let (mut desk, _, _) = committed();
     desk.connect("a1", "a", "boot-a2", vec![]);
-    assert_eq!(orders(&mut desk), [Order::ResumeTarget(M1, generation(&desk))]);
+    assert_eq!(desk.move_orders(), [Order::ResumeTarget(M1, desk.generation(M1))]);
 }
 
 #[test]
@@ -269,7 +251,7 @@ fn a_target_that_did_not_want_to_run_is_told_again() {
     desk.say(a, Said::SourceStopped(M1));
     desk.told();
     desk.say(b, Said::Ended(M1, ended(Outcome::Stopped)));
-    assert_eq!(orders(&mut desk), [Order::ResumeTarget(M1, generation(&desk))]);
+    assert_eq!(desk.move_orders(), [Order::ResumeTarget(M1, desk.generation(M1))]);
     assert_eq!(desk.vm("web").owner.as_str(), "b1");
 }
 
@@ -285,7 +267,7 @@ fn both_gone_is_lost() {
 fn a_target_that_runs_unasked_is_a_conflict_and_nothing_is_ordered() {
     let (mut desk, _, b) = started();
     desk.report(b, list(RunState::Running));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     assert_eq!(desk.phase(1), Phase::OwnerUnknown);
     assert_eq!(urgent(&desk).len(), 1);
     desk.report(b, list(RunState::Running));
@@ -352,9 +334,9 @@ fn a_target_is_ordered_to_finish_only_after_it_has_reconnected() {
     let (mut desk, b) = source_finished_first(RunState::Loaded);
     desk.told();
     desk.report(b, list(RunState::Running));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     let b = desk.connect("b1", "b", "boot-b", list(RunState::Running));
-    assert_eq!(orders(&mut desk), [Order::ResumeTarget(M1, generation(&desk))]);
+    assert_eq!(desk.move_orders(), [Order::ResumeTarget(M1, desk.generation(M1))]);
     desk.say(b, Said::TargetRunning(M1));
     assert_eq!(desk.phase(1), Phase::Done);
 }
@@ -371,7 +353,7 @@ fn figures_are_waited_for_a_moment() {
     assert_eq!(desk.phase(1), Phase::Announcing);
     desk.say(a, Said::Ended(M1, ended(Outcome::Moved)));
     assert_eq!(desk.phase(1), Phase::Done);
-    assert_eq!(desk.fleet.migration(M1).expect("known").record.result.figures.blackout_ms, 30);
+    assert_eq!(desk.migration(M1).record.result.figures.blackout_ms, 30);
 }
 
 #[test]
@@ -390,7 +372,7 @@ fn a_reason_that_comes_late_is_kept() {
     desk.report(a, vec![vm("web", RunState::Running)]);
     let end = SessionEnd { reason: "no route".to_owned(), ..ended(Outcome::RolledBack) };
     desk.say(a, Said::Ended(M1, end));
-    assert_eq!(desk.fleet.migration(M1).expect("known").reason, "no route");
+    assert_eq!(desk.migration(M1).reason, "no route");
 }
 
 #[test]
@@ -403,9 +385,9 @@ fn what_is_left_of_a_source_is_removed_when_it_comes_back() {
     desk.told();
     desk.restart();
     desk.connect("a1", "a", "boot-a2", list(RunState::MovedOut));
-    let generation = generation(&desk);
+    let generation = desk.generation(M1);
     let release = Order::ReleaseSource { migration: M1, generation, resume: false };
-    assert_eq!(orders(&mut desk), [release]);
+    assert_eq!(desk.move_orders(), [release]);
 }
 
 #[test]
@@ -415,7 +397,7 @@ fn what_is_left_of_a_target_is_removed_when_it_comes_back() {
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
     desk.told();
     desk.connect("b1", "b", "boot-b", list(RunState::Loaded));
-    let told = orders(&mut desk);
+    let told = desk.move_orders();
     assert!(matches!(&told[..], [Order::DiscardTarget(M1, _)]), "{told:?}");
     // The second attempt waits until it is gone.
     desk.pass(2 * SECOND);
@@ -431,7 +413,7 @@ fn a_copy_that_died_is_removed_so_that_its_name_is_free() {
     desk.say(a, Said::Ended(M1, ended(Outcome::RolledBack)));
     desk.told();
     desk.connect("b1", "b", "boot-b", list(RunState::Dead));
-    let told = orders(&mut desk);
+    let told = desk.move_orders();
     assert!(told.iter().any(|order| matches!(order, Order::DiscardTarget(M1, _))), "{told:?}");
     // At the source, after the move.
     let (mut desk, a, b) = committed();
@@ -440,8 +422,8 @@ fn a_copy_that_died_is_removed_so_that_its_name_is_free() {
     desk.told();
     desk.connect("a1", "a", "boot-a", list(RunState::Dead));
     let release =
-        Order::ReleaseSource { migration: M1, generation: generation(&desk), resume: false };
-    assert_eq!(orders(&mut desk), [release]);
+        Order::ReleaseSource { migration: M1, generation: desk.generation(M1), resume: false };
+    assert_eq!(desk.move_orders(), [release]);
 }
 
 #[test]
@@ -450,14 +432,12 @@ fn a_vm_that_died_where_it_belongs_is_left_to_its_user() {
     desk.say(a, Said::Ended(M1, ended(Outcome::VmLost)));
     desk.told();
     desk.report(a, list(RunState::Dead));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
 }
 
 #[test]
 fn a_target_that_cannot_prepare_is_given_up_though_the_source_is_silent() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![vm("web", RunState::Running)]);
     desk.evacuate("a", "b");
     desk.handle(Event::Disconnected(a));
     desk.say(b, Said::Ended(M1, ended(Outcome::RolledBack)));
@@ -468,33 +448,31 @@ fn a_target_that_cannot_prepare_is_given_up_though_the_source_is_silent() {
 
 #[test]
 fn a_target_whose_word_was_lost_is_asked_again() {
-    let mut desk = Desk::new();
-    desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, _, b) = two_hosts(vec![vm("web", RunState::Running)]);
     desk.evacuate("a", "b");
     desk.told();
     desk.report(b, list(RunState::Incoming));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     desk.pass(crate::common::SECOND);
-    let told = orders(&mut desk);
+    let told = desk.move_orders();
     assert!(
         matches!(&told[..], [Order::PrepareTarget(PrepareTarget { migration: M1, .. })]),
         "{told:?}"
     );
     desk.say(b, Said::TargetReady(M1));
-    assert!(matches!(&orders(&mut desk)[..], [Order::StartSource { .. }]));
+    assert!(matches!(&desk.move_orders()[..], [Order::StartSource { .. }]));
     desk.pass(crate::common::SECOND);
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
 }
 
 #[test]
 fn an_unreachable_qemu_is_not_gone() {
     let (mut desk, _, b) = committed();
     desk.connect("a1", "a", "boot-a2", list(RunState::Unknown));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
     assert_eq!(desk.vm("web").owner.as_str(), "b1");
     desk.report(b, list(RunState::Unknown));
-    assert_eq!(orders(&mut desk), []);
+    assert_eq!(desk.move_orders(), []);
 }
 
 #[test]

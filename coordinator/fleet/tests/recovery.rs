@@ -11,16 +11,16 @@ use rackferry_model::protection::{ProtectionMode, ReplicaState, ReplicaTask, Res
 
 use crate::common::{Desk, SECOND, domain, shut_off, vm};
 use crate::protection::{
-    ask, db, duties, fail_over, hand_over, join, pair, protected, refused, say, unprotect,
+    db, duties, fail_over, hand_over, join, pair, protected, refused, say, unprotect,
 };
 
 fn answer(desk: &mut Desk, task: &RecoveryTask, answer: RecoveryAnswer) {
-    ask(desk, |fleet, now, out| fleet.recovery_answered(task, answer, now, out));
+    desk.ask(|fleet, now, out| fleet.recovery_answered(task, answer, now, out));
 }
 
 /// The one task that is due. Definitions are saved on the way.
 fn task(desk: &mut Desk) -> Option<RecoveryTask> {
-    let mut all = ask(desk, Fleet::recovery_tasks);
+    let mut all = desk.ask(Fleet::recovery_tasks);
     all.retain(|task| {
         let RecoveryStep::Save(vms) = &task.step else { return true };
         let saved = SavedDefinition { packed: "disks".into(), ..Default::default() };
@@ -40,7 +40,7 @@ fn obey(desk: &mut Desk, host: &str, with: RecoveryAnswer) -> RecoveryStep {
 }
 
 fn recover(desk: &mut Desk, force: bool) -> Result<(), Refusal> {
-    ask(desk, |fleet, now, out| fleet.recover(&"a1".into(), vec![], force, now, out))
+    desk.ask(|fleet, now, out| fleet.recover(&"a1".into(), vec![], force, now, out))
 }
 
 fn state(desk: &Desk) -> RestartState {
@@ -138,7 +138,7 @@ fn a_protected_vm_continues_from_its_backup() {
 fn obey_all(desk: &mut Desk) -> Vec<RecoveryTask> {
     let mut done = Vec::new();
     for _ in 0..5 {
-        for task in ask(desk, Fleet::recovery_tasks) {
+        for task in desk.ask(Fleet::recovery_tasks) {
             answer(desk, &task, Done);
             done.push(task);
         }
@@ -156,7 +156,7 @@ fn a_start_that_its_host_has_not_reported_is_repeated_when_that_dies_too() {
     recover(&mut desk, true).unwrap();
     obey(&mut desk, "b1", Done);
     desk.handle(Event::Disconnected(b1));
-    ask(&mut desk, |fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+    desk.ask(|fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
     desk.pass(61 * SECOND);
     recover(&mut desk, true).unwrap();
     assert!(starts(&obey_all(&mut desk)));
@@ -342,7 +342,7 @@ fn a_vm_boots_from_its_replaced_primary_if_its_new_host_dies_before_the_next_bac
     fail_over(&mut desk, false).unwrap();
     hand_over(&mut desk, a1, b1);
     desk.handle(Event::Disconnected(b1));
-    ask(&mut desk, |fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+    desk.ask(|fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
     desk.pass(SECOND);
     assert!(matches!(obey(&mut desk, "a1", Done), RecoveryStep::Start { copy: Some(_), .. }));
 }
@@ -369,7 +369,7 @@ fn only_an_operator_falls_back_to_a_copy_that_the_vm_has_long_outlived() {
 }
 
 fn recover_b1(desk: &mut Desk) {
-    ask(desk, |fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
+    desk.ask(|fleet, now, out| fleet.recover(&"b1".into(), vec![], true, now, out)).unwrap();
 }
 
 #[test]

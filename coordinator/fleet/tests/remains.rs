@@ -1,13 +1,12 @@
 //! Evacuated hosts: cordoned, and remaining VMs named.
 
-use crate::common::{Desk, SECOND, moving, request, vm};
+use crate::common::{Desk, M1, SECOND, migration_request, moving, request, vm};
 use rackferry_fleet::{
-    Connection, EvacuationId, EvacuationRequest, EvacuationState, Event, HostName, MigrationId,
-    Refusal, RestoreRequest, RunState, Said, StayingVm, Strangers, Topology, VmReport,
+    Connection, EvacuationId, EvacuationRequest, EvacuationState, Event, HostName, Refusal,
+    RestoreRequest, RunState, Said, StayingVm, Strangers, Topology, VmReport,
 };
 
 const FIRST: EvacuationId = EvacuationId(1);
-const M1: MigrationId = MigrationId(1);
 
 /// Racks a and b with two hosts each; VM `one` is on a1, and an evacuation moves it.
 fn evacuating() -> (Desk, [Connection; 4]) {
@@ -19,16 +18,14 @@ fn evacuating_as(request: &EvacuationRequest) -> (Desk, [Connection; 4]) {
     let a1 = desk.connect("a1", "a", "boot-a1", vec![vm("one", RunState::Running)]);
     let a2 = desk.connect("a2", "a", "boot-a2", vec![]);
     let [b1, b2] = ["b1", "b2"].map(|host| desk.connect(host, "b", host, vec![]));
-    let mut out = Vec::new();
-    let id = desk.fleet.create_evacuation(request, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    let id = desk.try_evacuate(request).expect("it is possible");
     assert_eq!(id, FIRST);
     (desk, [a1, a2, b1, b2])
 }
 
 /// The target that was chosen for `one`.
 fn target(desk: &Desk, [.., b1, b2]: [Connection; 4]) -> Connection {
-    let view = desk.fleet.evacuation(FIRST).expect("it is known");
+    let view = desk.evacuation(FIRST);
     if view.migrations[0].record.target.as_str() == "b1" { b1 } else { b2 }
 }
 
@@ -37,35 +34,26 @@ fn end(desk: &mut Desk, agents: [Connection; 4]) {
     desk.complete(agents[0], target, 1);
 }
 
-fn state(desk: &Desk) -> EvacuationState {
-    desk.fleet.evacuation(FIRST).expect("it is known").state
-}
-
 fn remains(desk: &Desk) -> (Vec<String>, Vec<HostName>) {
-    let record = desk.fleet.evacuation(FIRST).expect("it is known").record;
+    let record = desk.evacuation(FIRST).record;
     let vms = record.remains.vms.iter().map(StayingVm::to_string).collect();
     (vms, record.remains.silent.clone())
-}
-
-fn cordoned(desk: &Desk) -> Vec<String> {
-    let hosts = desk.fleet.hosts().into_iter().filter(|host| host.cordoned);
-    hosts.map(|host| host.name.to_string()).collect()
 }
 
 #[test]
 fn empty_sources_are_done_and_stay_cordoned() {
     let (mut desk, agents) = evacuating();
-    assert_eq!(cordoned(&desk), ["a1", "a2"]);
+    assert_eq!(desk.cordoned(), ["a1", "a2"]);
     // The list of a1 is older than the end of the move.
     end(&mut desk, agents);
-    assert_eq!((state(&desk), remains(&desk)), (EvacuationState::Done, (vec![], vec![])));
+    assert_eq!((desk.state(FIRST), remains(&desk)), (EvacuationState::Done, (vec![], vec![])));
     desk.restart();
     desk.connect("a1", "a", "boot-a1", vec![]);
-    assert_eq!(cordoned(&desk), ["a1", "a2"]);
+    assert_eq!(desk.cordoned(), ["a1", "a2"]);
     let refused = desk.fleet.plan_evacuation(&request("b", "a"));
     assert!(matches!(refused, Err(Refusal::Disconnected(_) | Refusal::NotEmpty(_))), "{refused:?}");
     desk.cordon("a", false);
-    assert_eq!(cordoned(&desk), [""; 0]);
+    assert_eq!(desk.cordoned(), [""; 0]);
 }
 
 #[test]
@@ -79,7 +67,7 @@ fn whatever_is_on_a_source_is_named() {
         vec![vm("new", RunState::Running), vm("held", RunState::Paused), unknown, dead],
     );
     end(&mut desk, agents);
-    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    assert_eq!(desk.state(FIRST), EvacuationState::Incomplete);
     let named = [
         "VM dead (it is shut off, but its disks and spec are still here)",
         "VM dumb (its QEMU does not answer)",
@@ -88,7 +76,7 @@ fn whatever_is_on_a_source_is_named() {
     ];
     assert_eq!(remains(&desk), (named.map(str::to_owned).into(), vec![]));
     desk.restart();
-    assert_eq!(state(&desk), EvacuationState::Incomplete, "it is on record");
+    assert_eq!(desk.state(FIRST), EvacuationState::Incomplete, "it is on record");
     assert_eq!(remains(&desk).0.len(), 4);
 }
 
@@ -100,7 +88,7 @@ fn a_copy_that_another_host_owns_is_named() {
     desk.report(a2, vec![vm("twin", RunState::Running)]);
     end(&mut desk, agents);
     assert_eq!(remains(&desk).0, ["VM twin (it runs here, but belongs to b1)"]);
-    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    assert_eq!(desk.state(FIRST), EvacuationState::Incomplete);
 }
 
 #[test]
@@ -110,15 +98,8 @@ fn a_vm_on_its_way_to_a_source_is_named() {
     desk.connect("a2", "a", "boot-a2", vec![]);
     desk.connect("c1", "c", "boot-c1", vec![vm("late", RunState::Running)]);
     let b1 = desk.connect("b1", "b", "boot-b1", vec![]);
-    let mut out = Vec::new();
-    let single = rackferry_fleet::MigrationRequest {
-        request: String::new(),
-        vm: "late".into(),
-        target: "a2".into(),
-        options: Default::default(),
-    };
-    desk.fleet.create_migration(&single, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    let single = migration_request("late", "a2");
+    desk.ask(|fleet, now, out| fleet.create_migration(&single, now, out)).expect("it is possible");
     assert_eq!(desk.evacuate("a", "b"), FIRST);
     desk.complete(a1, b1, 2);
     assert_eq!(remains(&desk).0, ["VM late (mig-1 brings it here)"]);
@@ -129,16 +110,16 @@ fn a_silent_source_is_waited_for_then_named() {
     let (mut desk, agents) = evacuating();
     desk.handle(Event::Disconnected(agents[1]));
     end(&mut desk, agents);
-    assert_eq!(state(&desk), EvacuationState::Running, "its list may come");
+    assert_eq!(desk.state(FIRST), EvacuationState::Running, "its list may come");
     desk.pass(20 * SECOND);
     desk.connect("a2", "a", "boot-2", vec![]);
-    assert_eq!(state(&desk), EvacuationState::Done);
+    assert_eq!(desk.state(FIRST), EvacuationState::Done);
 
     let (mut desk, agents) = evacuating();
     desk.handle(Event::Disconnected(agents[1]));
     end(&mut desk, agents);
     desk.pass(31 * SECOND);
-    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    assert_eq!(desk.state(FIRST), EvacuationState::Incomplete);
     assert_eq!(remains(&desk), (vec![], vec!["a2".into()]));
 }
 
@@ -146,16 +127,15 @@ fn a_silent_source_is_waited_for_then_named() {
 fn a_new_leader_waits_for_the_lists_of_all_sources() {
     let (mut desk, agents) = evacuating();
     let to = target(&desk, agents);
-    let host = desk.fleet.evacuation(FIRST).expect("known").migrations[0].record.target.to_string();
+    let host = desk.evacuation(FIRST).migrations[0].record.target.to_string();
     desk.say(to, Said::TargetReady(M1));
-    let generation = desk.fleet.migration(M1).expect("known").record.generation;
-    desk.say(agents[0], Said::CommitRequest(M1, generation));
+    desk.request_commit(agents[0], M1);
     desk.restart();
     let to = desk.connect(&host, "b", &host, vec![moving("one", RunState::Running, 1)]);
     desk.say(to, Said::TargetRunning(M1));
     desk.connect("a1", "a", "boot-a1", vec![]);
     desk.pass(SECOND);
-    assert_eq!(state(&desk), EvacuationState::Running);
+    assert_eq!(desk.state(FIRST), EvacuationState::Running);
     desk.connect("a2", "a", "boot-a2", vec![vm("new", RunState::Running)]);
     desk.pass(SECOND);
     assert!(remains(&desk).0[0].starts_with("VM new"), "{:?}", remains(&desk));
@@ -166,9 +146,7 @@ fn a_host_that_the_inventory_lists_and_that_never_came_is_named() {
     let (mut desk, agents) = evacuating();
     let racks = [("a".into(), ["a1".into(), "a2".into(), "a3".into()].into())].into();
     let topology = Topology { racks, ..Topology::default() };
-    let mut out = Vec::new();
-    desk.fleet.import_inventory("x".to_owned(), topology, desk.now, &mut out);
-    desk.take(out);
+    desk.import("x", topology);
     end(&mut desk, agents);
     assert_eq!(remains(&desk), (vec![], vec!["a3".into()]));
 }
@@ -196,12 +174,12 @@ fn a_cancelled_evacuation_lifts_its_own_cordon_only() {
     desk.connect("b1", "b", "boot-b1", vec![]);
     desk.cordon("a2", true);
     let id = desk.evacuate("a", "b");
-    assert_eq!(cordoned(&desk), ["a1", "a2"]);
+    assert_eq!(desk.cordoned(), ["a1", "a2"]);
     desk.restart();
     desk.connect("a1", "a", "boot-a1", vec![vm("one", RunState::Running)]);
     desk.cancel(id);
-    assert_eq!(state(&desk), EvacuationState::Cancelled);
-    assert_eq!(cordoned(&desk), ["a2"]);
+    assert_eq!(desk.state(FIRST), EvacuationState::Cancelled);
+    assert_eq!(desk.cordoned(), ["a2"]);
 }
 
 #[test]
@@ -212,7 +190,7 @@ fn what_an_operator_cordons_again_is_the_operators() {
     desk.cordon("a1", true);
     assert_eq!(desk.log, log, "said again, it changes nothing");
     desk.cancel(FIRST);
-    assert_eq!(cordoned(&desk), ["a1"]);
+    assert_eq!(desk.cordoned(), ["a1"]);
 }
 
 #[test]
@@ -221,9 +199,9 @@ fn a_cordon_is_handed_on_to_a_later_evacuation() {
     desk.report(a2, vec![vm("two", RunState::Running)]);
     let second = desk.evacuate("a2", "b");
     desk.cancel(FIRST);
-    assert_eq!(cordoned(&desk), ["a2"]);
+    assert_eq!(desk.cordoned(), ["a2"]);
     desk.cancel(second);
-    assert_eq!(cordoned(&desk), [""; 0]);
+    assert_eq!(desk.cordoned(), [""; 0]);
 }
 
 #[test]
@@ -231,10 +209,14 @@ fn no_cordon_is_set_if_none_is_wanted() {
     let mut asked = request("a", "b");
     asked.evacuation_options.no_cordon = true;
     let (mut desk, agents) = evacuating_as(&asked);
-    assert_eq!(cordoned(&desk), [""; 0]);
+    assert_eq!(desk.cordoned(), [""; 0]);
     desk.report(agents[1], vec![vm("new", RunState::Running)]);
     end(&mut desk, agents);
-    assert_eq!(state(&desk), EvacuationState::Incomplete, "the sources are looked at all the same");
+    assert_eq!(
+        desk.state(FIRST),
+        EvacuationState::Incomplete,
+        "the sources are looked at all the same"
+    );
 }
 
 #[test]
@@ -249,13 +231,12 @@ fn vms_come_back_to_hosts_that_their_evacuation_has_cordoned() {
         evacuation: FIRST,
         options: Default::default(),
     };
-    let mut out = Vec::new();
-    let (id, staying) =
-        desk.fleet.restore_evacuation(&back, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
-    assert_eq!((staying, cordoned(&desk)), (vec![], vec!["a2".to_owned()]));
+    let (id, staying) = desk
+        .ask(|fleet, now, out| fleet.restore_evacuation(&back, now, out))
+        .expect("it is possible");
+    assert_eq!((staying, desk.cordoned()), (vec![], vec!["a2".to_owned()]));
     desk.complete(to, agents[0], 2);
-    let view = desk.fleet.evacuation(id).expect("it is known");
+    let view = desk.evacuation(id);
     assert_eq!(view.state, EvacuationState::Done, "the hosts it leaves need not be empty");
 }
 
@@ -265,9 +246,7 @@ fn list(desk: &mut Desk, racks: &[(&str, &[&str])]) {
         .iter()
         .map(|(rack, hosts)| ((*rack).into(), hosts.iter().map(|&host| host.into()).collect()));
     let topology = Topology { racks: racks.collect(), ..Topology::default() };
-    let mut out = Vec::new();
-    desk.fleet.import_inventory("x".to_owned(), topology, desk.now, &mut out);
-    desk.take(out);
+    desk.import("x", topology);
 }
 
 /// Why nothing can be moved off rack a.
@@ -286,7 +265,7 @@ fn a_host_that_says_it_is_elsewhere_is_looked_at_too() {
     end(&mut desk, agents);
     let why = "VM left (it runs, but is not part of the evacuation; a3 reports rack z, the inventory has it in a)";
     assert_eq!(
-        (state(&desk), remains(&desk).0),
+        (desk.state(FIRST), remains(&desk).0),
         (EvacuationState::Incomplete, vec![why.to_owned()])
     );
 }
@@ -330,7 +309,10 @@ fn an_empty_rack_is_cordoned() {
     desk.connect("a1", "a", "boot-a1", vec![]);
     desk.connect("b1", "b", "boot-b1", vec![vm("one", RunState::Running)]);
     assert_eq!(desk.evacuate("a", "b"), FIRST);
-    assert_eq!((state(&desk), cordoned(&desk)), (EvacuationState::Done, vec!["a1".to_owned()]));
+    assert_eq!(
+        (desk.state(FIRST), desk.cordoned()),
+        (EvacuationState::Done, vec!["a1".to_owned()])
+    );
     let again = desk.fleet.create_evacuation(&request("a", "b"), desk.now, &mut Vec::new());
     assert_eq!(again, Err(Refusal::NothingToMove), "there is nothing left to do");
 }
@@ -356,11 +338,11 @@ fn qemus_of_others_on_a_source_that_comes_back_last_are_named() {
     desk.handle(Event::Disconnected(agents[1]));
     end(&mut desk, agents);
     let a2 = desk.greet("a2", "a", "boot-a2", vec![]);
-    assert_eq!(state(&desk), EvacuationState::Running);
+    assert_eq!(desk.state(FIRST), EvacuationState::Running);
     desk.say(a2, Said::Strangers(strangers));
     desk.report(a2, vec![]);
     desk.pass(SECOND);
-    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    assert_eq!(desk.state(FIRST), EvacuationState::Incomplete);
 }
 
 #[test]

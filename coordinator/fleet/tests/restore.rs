@@ -17,7 +17,7 @@ fn moved() -> (Desk, [Connection; 3]) {
     assert_eq!(desk.evacuate("a", "b"), FIRST);
     arrive(&mut desk, a1, b1, "one", 1, &[], &[]);
     arrive(&mut desk, a2, b1, "two", 2, &["one"], &[]);
-    assert_eq!(desk.fleet.evacuation(FIRST).expect("known").state, EvacuationState::Done);
+    assert_eq!(desk.state(FIRST), EvacuationState::Done);
     desk.told();
     (desk, [a1, a2, b1])
 }
@@ -48,10 +48,7 @@ fn wanted(id: &str) -> RestoreRequest {
 }
 
 fn restore(desk: &mut Desk, id: &str) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
-    let mut out = Vec::new();
-    let result = desk.fleet.restore_evacuation(&wanted(id), desk.now, &mut out);
-    desk.take(out);
-    result
+    desk.ask(|fleet, now, out| fleet.restore_evacuation(&wanted(id), now, out))
 }
 
 fn staying(vms: &[StayingVm]) -> Vec<String> {
@@ -63,7 +60,7 @@ fn each_vm_goes_home_once() {
     let (mut desk, [a1, a2, b1]) = moved();
     let (id, left) = restore(&mut desk, "back").expect("nothing is in the way");
     assert_eq!((id, left), (EvacuationId(2), vec![]));
-    let view = desk.fleet.evacuation(id).expect("known");
+    let view = desk.evacuation(id);
     assert_eq!(view.record.restores, Some(FIRST));
     assert_eq!(
         (&view.record.sources[..], &view.record.targets[..]),
@@ -82,7 +79,7 @@ fn each_vm_goes_home_once() {
     assert_eq!(restore(&mut desk, "back"), Ok((id, vec![])), "asked again it is the same");
     arrive(&mut desk, b1, a1, "one", 3, &[], &["two"]);
     arrive(&mut desk, b1, a2, "two", 4, &[], &[]);
-    assert_eq!(desk.fleet.evacuation(id).expect("known").state, EvacuationState::Done);
+    assert_eq!(desk.state(id), EvacuationState::Done);
     assert_eq!(desk.vm("one").owner.as_str(), "a1");
     let again = restore(&mut desk, "again").expect_err("they are home");
     assert_eq!(
@@ -98,7 +95,7 @@ fn those_who_cannot_go_back_are_named_and_the_others_go() {
     let (id, left) = restore(&mut desk, "back").expect("one can go");
     assert_eq!(staying(&left), ["VM one (the agent of a1 is not connected)"]);
     assert_eq!(left[0].host.as_ref().map(|host| host.as_str()), Some("b1"));
-    assert_eq!(desk.fleet.evacuation(id).expect("known").migrations.len(), 1);
+    assert_eq!(desk.evacuation(id).migrations.len(), 1);
     let (same, left) = restore(&mut desk, "back").expect("it is the same");
     assert_eq!((same, staying(&left).len()), (id, 1));
 }
@@ -120,9 +117,8 @@ fn a_vm_that_has_left_or_ended_stays_what_it_is() {
 fn a_home_without_room_or_cordoned_takes_nobody() {
     let (mut desk, [a1, ..]) = moved();
     desk.say(a1, Said::Report { memory_free_bytes: 99 * MIB, vms: vec![] });
-    let mut out = Vec::new();
-    desk.fleet.cordon(&["a2".to_owned()], true, desk.now, &mut out).expect("it is known");
-    desk.take(out);
+    desk.ask(|fleet, now, out| fleet.cordon(&["a2".to_owned()], true, now, out))
+        .expect("it is known");
     let refused = restore(&mut desk, "back").expect_err("no VM can go");
     assert_eq!(
         refused.to_string(),
@@ -151,12 +147,10 @@ fn only_what_has_ended_is_restored() {
 #[test]
 fn a_request_id_of_something_else_is_refused() {
     let (mut desk, _) = moved();
-    let mut out = Vec::new();
     desk.cordon("a", false);
     let mut other = request("b", "a");
     other.request = "back".to_owned();
-    desk.fleet.create_evacuation(&other, desk.now, &mut out).expect("it is possible");
-    desk.take(out);
+    desk.try_evacuate(&other).expect("it is possible");
     assert_eq!(restore(&mut desk, "back"), Err(Refusal::RequestReused("back".to_owned())));
 }
 
@@ -166,7 +160,7 @@ fn a_vm_that_does_not_go_back_keeps_the_restore_from_being_done() {
     desk.handle(Event::Disconnected(a2));
     let (id, _) = restore(&mut desk, "back").expect("one can go");
     arrive(&mut desk, b1, a1, "one", 3, &[], &["two"]);
-    let view = desk.fleet.evacuation(id).expect("known");
+    let view = desk.evacuation(id);
     assert_eq!(view.state, EvacuationState::Incomplete);
     assert_eq!(staying(&view.record.left_out), ["VM two (the agent of a2 is not connected)"]);
 
@@ -175,7 +169,7 @@ fn a_vm_that_does_not_go_back_keeps_the_restore_from_being_done() {
     let (id, left) = restore(&mut desk, "again").expect("two can go");
     assert_eq!(left, []);
     arrive(&mut desk, b1, a2, "two", 4, &[], &[]);
-    assert_eq!(desk.fleet.evacuation(id).expect("known").state, EvacuationState::Done);
+    assert_eq!(desk.state(id), EvacuationState::Done);
 }
 
 #[test]
@@ -186,7 +180,7 @@ fn a_way_back_that_fails_is_tried_again() {
     desk.say(b1, Said::Ended(MigrationId(3), crate::common::ended(Outcome::RolledBack)));
     desk.say(a1, Said::TargetDiscarded(MigrationId(3)));
     desk.pass(5 * SECOND);
-    let view = desk.fleet.evacuation(id).expect("known");
+    let view = desk.evacuation(id);
     let again = view.migrations[0].record;
     assert_eq!((again.vm.as_str(), again.target.as_str(), again.attempt), ("one", "a1", 2));
 }

@@ -23,11 +23,11 @@ fn undone(not_converged: bool) -> SessionEnd {
 }
 
 fn wait(desk: &Desk, id: u64) -> Option<Wait> {
-    desk.fleet.migration(MigrationId(id)).expect("known").wait
+    desk.migration(MigrationId(id)).wait
 }
 
 fn target(desk: &Desk, id: u64) -> String {
-    desk.fleet.migration(MigrationId(id)).expect("known").record.target.to_string()
+    desk.migration(MigrationId(id)).record.target.to_string()
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_vm_that_does_not_converge_waits_longer_and_goes_to_the_same_host() {
     let (mut desk, a) = started();
     desk.say(a, Said::Ended(MigrationId(1), undone(true)));
     assert_eq!(target(&desk, 2), "b1");
-    let record = desk.fleet.migration(MigrationId(2)).expect("known").record;
+    let record = desk.migration(MigrationId(2)).record;
     assert_eq!(record.not_before, Some(Moment(desk.now.0 + 30 * SECOND)));
 }
 

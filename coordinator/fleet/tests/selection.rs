@@ -22,21 +22,9 @@ fn start(
     source: &str,
     change: impl Fn(&mut EvacuationRequest),
 ) -> Result<EvacuationId, Refusal> {
-    let (mut wanted, mut out) =
-        (EvacuationRequest { targets: vec![], ..request(source, "") }, Vec::new());
+    let mut wanted = EvacuationRequest { targets: vec![], ..request(source, "") };
     change(&mut wanted);
-    let id = desk.fleet.create_evacuation(&wanted, desk.now, &mut out);
-    desk.take(out);
-    id
-}
-
-fn cordoned(desk: &Desk) -> Vec<String> {
-    desk.fleet
-        .hosts()
-        .iter()
-        .filter(|host| host.cordoned)
-        .map(|host| host.name.to_string())
-        .collect()
+    desk.try_evacuate(&wanted)
 }
 
 #[test]
@@ -47,8 +35,8 @@ fn without_targets_vms_go_to_open_hosts_of_other_racks() {
     assert_eq!(start(&mut desk, "a1", |_| {}), Err(Refusal::NoTargets));
     desk.cordon("b1", false);
     let id = start(&mut desk, "a1", |_| {}).expect("b1 is open");
-    assert_eq!(desk.fleet.evacuation(id).expect("known").record.target_hosts, ["b1".into()]);
-    assert_eq!(cordoned(&desk), ["a1", "b2", "c1"]);
+    assert_eq!(desk.evacuation(id).record.target_hosts, ["b1".into()]);
+    assert_eq!(desk.cordoned(), ["a1", "b2", "c1"]);
 }
 
 #[test]
@@ -62,13 +50,12 @@ fn a_site_of_one_rack_moves_vms_within_it() {
 fn a_selector_leaves_other_vms_out() {
     let (mut desk, ..) = site(&["b1"]);
     let labels = [("v3".into(), Arc::new([("tier".into(), "web".into())].into()))].into();
-    let (topology, mut out) = (Topology { labels, ..Topology::default() }, Vec::new());
-    desk.fleet.import_inventory(String::new(), topology, desk.now, &mut out);
-    desk.take(out);
+    let topology = Topology { labels, ..Topology::default() };
+    desk.import("", topology);
     let none = start(&mut desk, "a", |it| it.evacuation_options.selector = "tier=db".into());
     assert!(matches!(none, Err(Refusal::NoneMovable(_))), "{none:?}");
     let id = start(&mut desk, "a", |it| it.evacuation_options.selector = "tier=web".into());
-    let record = desk.fleet.evacuation(id.expect("v3 moves")).expect("known").record;
+    let record = desk.evacuation(id.expect("v3 moves")).record;
     assert!(record.vms.keys().eq([&"v3".into()]));
     assert_eq!(record.left_out.iter().filter(|one| one.is_unwanted()).count(), 4);
 }
@@ -84,31 +71,30 @@ fn after_its_last_failure_an_evacuation_starts_nothing_and_keeps_its_cordon() {
     }
     assert_eq!(desk.phase(3), Phase::Preparing, "it began after the first failure");
     desk.complete(source, targets[0], 3);
-    let view = desk.fleet.evacuation(id).expect("known");
+    let view = desk.evacuation(id);
     assert_eq!((view.state, view.totals.done), (EvacuationState::Incomplete, 1));
     assert!(view.migrations[4].reason.contains("--max-failures"));
     assert!(view.migrations[0].reason.contains("mig-1 to b1 failed"));
     assert_eq!(desk.fleet.migrations().filter(|one| one.record.started.is_some()).count(), 3);
-    assert_eq!(cordoned(&desk), ["a1"]);
+    assert_eq!(desk.cordoned(), ["a1"]);
 }
 
 #[test]
 fn a_host_with_its_own_reason_outlasts_the_cordon_of_its_rack() {
     let (mut desk, ..) = site(&["b1", "b2", "b3"]);
     for (place, reason) in [("b1", "bad DIMM"), ("b2", ""), ("b", "new switch"), ("b1", "")] {
-        let mut out = Vec::new();
-        desk.fleet
-            .cordon_as(("ops", reason), &[place.into()], true, desk.now, &mut out)
-            .expect("known");
-        desk.take(out);
+        desk.ask(|fleet, now, out| {
+            fleet.cordon_as(("ops", reason), &[place.into()], true, now, out)
+        })
+        .expect("known");
     }
     desk.restart();
     desk.cordon("b", false);
-    assert_eq!(cordoned(&desk), ["b1"]);
+    assert_eq!(desk.cordoned(), ["b1"]);
     let note = desk.fleet.host(&"b1".into()).and_then(|host| host.cordon).expect("it has one");
     assert_eq!((note.by.as_deref(), note.reason.as_deref()), (Some("ops"), Some("bad DIMM")));
     desk.cordon("b1", false);
-    assert!(cordoned(&desk).is_empty());
+    assert!(desk.cordoned().is_empty());
 }
 
 #[test]
@@ -118,9 +104,7 @@ fn changes_name_what_is_new_and_what_is_forgotten() {
     assert_eq!(first.changes(&Published::default()).vms.len(), 5);
     let state = |n| [RunState::Dead, RunState::Paused].get(n).copied().unwrap_or(RunState::Running);
     desk.report(source, (0..5).map(|n| vm(&format!("v{n}"), state(n))).collect());
-    let mut out = Vec::new();
-    desk.fleet.forget_vm(&"v0".into(), desk.now, &mut out).expect("it is dead");
-    desk.take(out);
+    desk.ask(|fleet, now, out| fleet.forget_vm(&"v0".into(), now, out)).expect("it is dead");
     desk.report(source, (1..5).map(|n| vm(&format!("v{n}"), state(n))).collect());
     let second = desk.fleet.published();
     let changes = second.changes(&first);

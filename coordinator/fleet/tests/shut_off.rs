@@ -1,6 +1,6 @@
 //! Evacuations and domains that are shut off. The steps of their moves are the coordinator's.
 
-use crate::common::{Desk, SECOND, domain, request, shut_off};
+use crate::common::{Desk, SECOND, domain, request, shut_off, two_hosts};
 use rackferry_fleet::{
     Connection, DefinitionMove, DefinitionStage, EvacuationId, EvacuationState, Event, Reach,
     RunState, Said, Strangers,
@@ -13,9 +13,7 @@ fn lists(desk: &mut Desk, host: Connection, off: Strangers) {
 }
 
 fn begun() -> (Desk, Connection) {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![]);
     desk.connect("b2", "b", "boot-of-an-earlier-version", vec![]);
     lists(&mut desk, a, shut_off("web", "1"));
     lists(&mut desk, b, Strangers::default());
@@ -27,26 +25,20 @@ fn begun() -> (Desk, Connection) {
 fn advance(desk: &mut Desk, stage: DefinitionStage) {
     let (which, task) = desk.fleet.definitions_due().remove(0);
     let next = DefinitionMove { stage, target: Some("b1".into()), ..task.of.clone() };
-    let mut out = Vec::new();
-    desk.fleet.advance_definition(which, &task.of.stage, next, desk.now, &mut out);
-    desk.take(out);
-}
-
-fn state(desk: &Desk) -> EvacuationState {
-    desk.fleet.evacuation(ID).expect("known").state
+    desk.ask(|fleet, now, out| fleet.advance_definition(which, &task.of.stage, next, now, out));
 }
 
 #[test]
 fn an_evacuation_ends_when_its_source_reports_no_definition() {
     let (mut desk, a) = begun();
     advance(&mut desk, DefinitionStage::Moved);
-    assert_eq!(state(&desk), EvacuationState::Running);
+    assert_eq!(desk.state(ID), EvacuationState::Running);
     // Its guest has powered itself off meanwhile.
     lists(&mut desk, a, shut_off("db", "2"));
     assert_eq!(desk.fleet.definitions_due()[0].1.of.vm, "db".into());
     advance(&mut desk, DefinitionStage::Moved);
     lists(&mut desk, a, Strangers::default());
-    assert_eq!(state(&desk), EvacuationState::Done);
+    assert_eq!(desk.state(ID), EvacuationState::Done);
 }
 
 #[test]
@@ -56,9 +48,9 @@ fn a_move_that_has_begun_outlasts_its_evacuation_and_its_leader() {
     advance(&mut desk, stage.clone());
     desk.handle(Event::Disconnected(a));
     desk.cancel(ID);
-    assert_eq!(state(&desk), EvacuationState::Cancelling);
+    assert_eq!(desk.state(ID), EvacuationState::Cancelling);
     desk.pass(121 * SECOND);
-    assert_eq!(state(&desk), EvacuationState::Cancelled);
+    assert_eq!(desk.state(ID), EvacuationState::Cancelled);
     desk.restart();
     let (_, task) = desk.fleet.definitions_due().remove(0);
     assert_eq!((task.of.stage, task.source), (stage, Reach::Away));
@@ -68,7 +60,10 @@ fn a_move_that_has_begun_outlasts_its_evacuation_and_its_leader() {
 fn a_move_that_has_not_begun_ends_with_its_evacuation() {
     let (mut desk, _) = begun();
     desk.cancel(ID);
-    assert_eq!((state(&desk), desk.fleet.definitions_due()), (EvacuationState::Cancelled, vec![]));
+    assert_eq!(
+        (desk.state(ID), desk.fleet.definitions_due()),
+        (EvacuationState::Cancelled, vec![])
+    );
 }
 
 #[test]
@@ -107,7 +102,7 @@ fn a_definition_that_was_left_gets_no_autostart_while_its_domain_runs_elsewhere(
         advance(&mut desk, stage);
         desk.handle(Event::Disconnected(b));
         desk.pass(121 * SECOND);
-        assert_eq!(state(&desk), EvacuationState::Incomplete);
+        assert_eq!(desk.state(ID), EvacuationState::Incomplete);
 
         // The host has to be emptied: its operator starts the domain, and it moves while it runs.
         let running = || vec![domain("web", "1", RunState::Running)];
@@ -134,7 +129,7 @@ fn an_evacuation_that_has_lost_a_definition_is_not_done() {
     lists(&mut desk, a, Strangers::default());
     desk.handle(Event::Disconnected(b));
     advance(&mut desk, DefinitionStage::Stays { why: "neither host has it any more".to_owned() });
-    assert_ne!(state(&desk), EvacuationState::Done);
+    assert_ne!(desk.state(ID), EvacuationState::Done);
 }
 
 /// Its source has removed it, and its target is gone before it has got autostart.
@@ -146,7 +141,7 @@ fn an_evacuation_whose_definition_is_on_its_way_is_not_done() {
     lists(&mut desk, a, Strangers::default());
     desk.handle(Event::Disconnected(b));
     desk.pass(121 * SECOND);
-    assert_ne!(state(&desk), EvacuationState::Done);
+    assert_ne!(desk.state(ID), EvacuationState::Done);
 }
 
 #[test]
@@ -160,9 +155,7 @@ fn a_host_is_not_empty_while_a_definition_comes_to_it() {
 
 #[test]
 fn a_restore_names_the_definitions_that_it_does_not_bring_back() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![]);
     lists(&mut desk, a, shut_off("web", "1"));
     lists(&mut desk, b, Strangers::default());
     desk.evacuate("a", "b");
@@ -170,7 +163,7 @@ fn a_restore_names_the_definitions_that_it_does_not_bring_back() {
     lists(&mut desk, a, shut_off("db", "2"));
     advance(&mut desk, DefinitionStage::Moved);
     lists(&mut desk, a, Strangers::default());
-    assert_eq!(state(&desk), EvacuationState::Done);
+    assert_eq!(desk.state(ID), EvacuationState::Done);
 
     // One of both has been started since.
     lists(&mut desk, b, shut_off("db", "2"));
@@ -186,9 +179,9 @@ fn a_host_whose_libvirt_does_not_answer_is_not_empty() {
     let (mut desk, a) = begun();
     advance(&mut desk, DefinitionStage::Moved);
     lists(&mut desk, a, Strangers { domains_unknown: true, ..Strangers::default() });
-    assert_eq!(state(&desk), EvacuationState::Running);
+    assert_eq!(desk.state(ID), EvacuationState::Running);
     desk.pass(120 * SECOND);
-    assert_eq!(state(&desk), EvacuationState::Incomplete);
+    assert_eq!(desk.state(ID), EvacuationState::Incomplete);
     let again = desk.fleet.plan_evacuation(&request("a", "b")).expect_err("nothing can move");
     assert!(again.to_string().contains("libvirt does not answer"), "{again}");
 }

@@ -1,6 +1,6 @@
 //! Registered specs: later reports reach no other host by themselves.
 
-use crate::common::{Desk, moving, request, vm};
+use crate::common::{Desk, moving, request, two_hosts, vm};
 use rackferry_fleet::{
     Act, Action, Caller, Change, Condition, Done, Effect, Event, MigrationId, Order, PrepareTarget,
     ProblemCode, Record, Refusal, RunState, VmReport,
@@ -30,7 +30,8 @@ fn changed(desk: &Desk) -> bool {
 
 /// An operator accepts a spec, as the service does it.
 fn accept(desk: &mut Desk, seen: &str) -> Result<(), Refusal> {
-    let (now, mut out) = (desk.now, Vec::new());
+    let now = desk.now;
+    let mut out = Vec::new();
     let act = Act::new(Caller::new("operator", "anna"), Action::VmAcceptSpec, "VM web");
     let answer = desk.fleet.act(act, now, &mut out, |fleet, now, out| {
         let host = fleet.accept_spec(&"web".into(), seen, now, out)?;
@@ -58,9 +59,7 @@ fn registered(desk: &Desk) -> Option<String> {
 
 #[test]
 fn a_target_gets_the_registered_spec_whatever_the_source_says_later() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![with_spec(GOOD)]);
-    desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, _) = two_hosts(vec![with_spec(GOOD)]);
     desk.evacuate("a", "b");
     assert_eq!(prepared(&mut desk), [GOOD]);
     // Before the target is ready, the agent is taken over; a restarted target is told once more.
@@ -75,9 +74,7 @@ fn a_target_gets_the_registered_spec_whatever_the_source_says_later() {
 
 #[test]
 fn a_vm_with_another_spec_stays_until_a_person_accepts_it() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![with_spec(GOOD)]);
-    desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, _) = two_hosts(vec![with_spec(GOOD)]);
     desk.report(a, vec![with_spec(POISONED)]);
     assert!(changed(&desk));
     let refused = desk.fleet.plan_evacuation(&request("a", "b"));
@@ -115,9 +112,7 @@ fn another_host_registers_nothing_for_a_vm_it_does_not_own() {
     assert_eq!(registered(&desk).as_deref(), Some(GOOD));
     // A person gives the owner up: it is the other's now, its spec still the registered one.
     desk.handle(Event::Disconnected(a));
-    let (now, mut out) = (desk.now, Vec::new());
-    desk.fleet.declare_dead(&"a1".into(), None, now, &mut out).unwrap();
-    desk.take(out);
+    desk.declare_dead("a1").unwrap();
     desk.report(b, vec![with_spec(POISONED)]);
     assert_eq!(desk.vm("web").owner.to_string(), "b1");
     assert_eq!(registered(&desk).as_deref(), Some(GOOD));
@@ -144,7 +139,8 @@ fn a_dead_vms_spec_outlives_its_hosts_reboot_until_it_is_forgotten() {
     assert!(changed(&desk));
 
     desk.report(a, vec![dead(POISONED)]);
-    let (now, mut out) = (desk.now, Vec::new());
+    let now = desk.now;
+    let mut out = Vec::new();
     desk.fleet.forget_vm(&"web".into(), now, &mut out).unwrap();
     desk.take(out);
     let unknown = Err(Refusal::UnknownVm("web".into()));
@@ -162,9 +158,7 @@ fn a_dead_hosts_specs_are_kept_to_start_its_vms_elsewhere() {
     desk.handle(Event::Disconnected(a));
     let away = Err(Refusal::Disconnected("a1".into()));
     assert_eq!(accept(&mut desk, GOOD), away, "no agent stands behind it");
-    let (now, mut out) = (desk.now, Vec::new());
-    desk.fleet.declare_dead(&"a1".into(), None, now, &mut out).unwrap();
-    desk.take(out);
+    desk.declare_dead("a1").unwrap();
     desk.restart();
     assert_eq!(registered(&desk).as_deref(), Some(GOOD));
     desk.connect("b1", "b", "boot-b", vec![with_spec(GOOD)]);
@@ -175,9 +169,7 @@ fn a_dead_hosts_specs_are_kept_to_start_its_vms_elsewhere() {
 
 #[test]
 fn a_vm_that_has_moved_keeps_its_spec_at_its_new_owner() {
-    let mut desk = Desk::new();
-    let a = desk.connect("a1", "a", "boot-a", vec![with_spec(GOOD)]);
-    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    let (mut desk, a, b) = two_hosts(vec![with_spec(GOOD)]);
     desk.evacuate("a", "b");
     desk.complete(a, b, 1);
     desk.report(b, vec![with_spec(POISONED)]);

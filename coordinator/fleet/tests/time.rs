@@ -12,14 +12,14 @@ const DAY: u64 = 24 * HOUR;
 const BEGIN: u64 = 1_800_000_000 * SECOND;
 
 /// A fleet with the clocks of the machine that leads.
-struct Site {
+struct Leader {
     desk: Desk,
     clocks: Clocks,
     begun: Mark,
     agents: [Connection; 2],
 }
 
-impl Site {
+impl Leader {
     fn new() -> Self {
         Self::of(Desk::new(), Clocks { boot: 1, uptime_ns: DAY, unix_ns: BEGIN }, None)
     }
@@ -88,15 +88,13 @@ impl Site {
 
     /// An evacuation that may stop its VM after eight hours, under way.
     fn with_deadline() -> Self {
-        let mut site = Self::new();
+        let mut leader = Self::new();
         let mut wanted = request("a", "b");
         wanted.options.disruption = Some(Disruption::Allow);
         wanted.evacuation_options.deadline_ms = 8 * HOUR / 1_000_000;
-        let mut out = Vec::new();
-        site.desk.fleet.create_evacuation(&wanted, site.desk.now, &mut out).unwrap();
-        site.desk.take(out);
-        site.copy();
-        site
+        leader.desk.try_evacuate(&wanted).unwrap();
+        leader.copy();
+        leader
     }
 
     fn copy(&mut self) {
@@ -132,123 +130,127 @@ fn written(desk: &Desk) -> Option<Mark> {
 
 #[test]
 fn a_clock_that_is_set_back_prolongs_no_pause() {
-    let mut site = Site::new();
-    site.fail_once();
-    site.set_clock(BEGIN - HOUR);
-    assert!(site.waits() <= 2);
-    assert!(!site.desk.fleet.awaits_agents(site.desk.now, 1), "they are there");
+    let mut leader = Leader::new();
+    leader.fail_once();
+    leader.set_clock(BEGIN - HOUR);
+    assert!(leader.waits() <= 2);
+    assert!(!leader.desk.fleet.awaits_agents(leader.desk.now, 1), "they are there");
 }
 
 #[test]
 fn the_next_leader_keeps_pauses_whatever_its_clock_shows() {
     for unix_ns in [BEGIN - 2 * HOUR, BEGIN + 2 * HOUR, 0] {
-        let mut site = Site::new();
-        site.fail_once();
-        let mut site = site.lead_elsewhere(unix_ns);
-        assert_eq!(site.waits(), 2, "its clock shows {unix_ns}");
+        let mut leader = Leader::new();
+        leader.fail_once();
+        let mut leader = leader.lead_elsewhere(unix_ns);
+        assert_eq!(leader.waits(), 2, "its clock shows {unix_ns}");
     }
 }
 
 #[test]
 fn the_record_of_events_outlives_a_clock_that_was_ahead() {
-    let mut site = Site::new();
+    let mut leader = Leader::new();
     for n in 0..5 {
         let act = Act::new(Caller::new("operator", "anna"), Action::Cordon, format!("rack {n}"));
         let mut out = Vec::new();
         let done = |_: &mut _, _, _: &mut _| Ok(Done::new((), ""));
-        site.desk.fleet.act(act, site.desk.now, &mut out, done).unwrap();
-        site.desk.take(out);
+        leader.desk.fleet.act(act, leader.desk.now, &mut out, done).unwrap();
+        leader.desk.take(out);
     }
-    let before = site.events();
-    site.set_clock(BEGIN + 91 * DAY);
-    site.pass(SECOND);
-    site.set_clock(BEGIN);
+    let before = leader.events();
+    leader.set_clock(BEGIN + 91 * DAY);
+    leader.pass(SECOND);
+    leader.set_clock(BEGIN);
     // That the clock was set is an event, too.
-    assert_eq!(site.events(), before + 1);
+    assert_eq!(leader.events(), before + 1);
 }
 
 #[test]
 fn a_clock_that_is_ahead_stops_no_vm() {
-    let mut site = Site::with_deadline();
-    site.pass(SECOND);
-    site.set_clock(BEGIN + 9 * HOUR);
-    site.pass(HOUR);
-    assert!(!site.forces());
-    site.pass(7 * HOUR);
-    assert!(site.forces(), "eight hours have passed");
+    let mut leader = Leader::with_deadline();
+    leader.pass(SECOND);
+    leader.set_clock(BEGIN + 9 * HOUR);
+    leader.pass(HOUR);
+    assert!(!leader.forces());
+    leader.pass(7 * HOUR);
+    assert!(leader.forces(), "eight hours have passed");
 }
 
 #[test]
 fn a_deadline_comes_when_it_should_under_the_next_leader() {
     for unix_ns in [BEGIN, BEGIN + 100 * DAY] {
-        let mut site = Site::with_deadline();
+        let mut leader = Leader::with_deadline();
         for _ in 0..3 {
-            site.pass(HOUR);
+            leader.pass(HOUR);
         }
         // Since the last mark that was written.
-        site.pass(40 * SECOND);
-        let mut site = site.lead_elsewhere(unix_ns);
-        site.copy();
-        site.pass(5 * HOUR - 42 * SECOND);
-        assert!(!site.forces());
-        site.pass(3 * SECOND);
-        assert!(site.forces(), "its clock began at {unix_ns}");
+        leader.pass(40 * SECOND);
+        let mut leader = leader.lead_elsewhere(unix_ns);
+        leader.copy();
+        leader.pass(5 * HOUR - 42 * SECOND);
+        assert!(!leader.forces());
+        leader.pass(3 * SECOND);
+        assert!(leader.forces(), "its clock began at {unix_ns}");
     }
 }
 
 #[test]
 fn a_leader_that_is_restarted_on_its_machine_counts_the_time_between() {
-    let mut site = Site::new();
-    site.pass(SECOND);
-    let heard = written(&site.desk);
-    let before = site.desk.now;
-    let up = site.clocks.uptime_ns + 3 * HOUR;
-    let clocks = Clocks { uptime_ns: up, unix_ns: 0, ..site.clocks };
-    let site = Site::of(site.desk, clocks, heard);
-    assert_eq!(site.desk.now, Moment(before.0 + 3 * HOUR));
+    let mut leader = Leader::new();
+    leader.pass(SECOND);
+    let heard = written(&leader.desk);
+    let before = leader.desk.now;
+    let up = leader.clocks.uptime_ns + 3 * HOUR;
+    let clocks = Clocks { uptime_ns: up, unix_ns: 0, ..leader.clocks };
+    let leader = Leader::of(leader.desk, clocks, heard);
+    assert_eq!(leader.desk.now, Moment(before.0 + 3 * HOUR));
 }
 
 #[test]
 fn time_without_any_machine_does_not_count() {
-    let mut site = Site::new();
-    site.pass(90 * SECOND);
-    site.pass(59 * SECOND);
-    let (before, heard) = (site.desk.now, written(&site.desk));
+    let mut leader = Leader::new();
+    leader.pass(90 * SECOND);
+    leader.pass(59 * SECOND);
+    let (before, heard) = (leader.desk.now, written(&leader.desk));
     let clocks = Clocks { boot: 7, uptime_ns: 5 * SECOND, unix_ns: BEGIN + 10 * HOUR };
-    let mut site = Site::of(site.desk, clocks, heard);
-    let lost = before.since(site.desk.now);
-    assert!(site.desk.now <= before && lost <= 60 * SECOND, "{lost}");
-    let now = site.desk.now;
-    assert_eq!(site.shown_at(now), 10, "people see what the clock shows");
+    let mut leader = Leader::of(leader.desk, clocks, heard);
+    let lost = before.since(leader.desk.now);
+    assert!(leader.desk.now <= before && lost <= 60 * SECOND, "{lost}");
+    let now = leader.desk.now;
+    assert_eq!(leader.shown_at(now), 10, "people see what the clock shows");
 }
 
 #[test]
 fn people_see_times_as_their_clock_had_them() {
-    let mut site = Site::new();
-    site.pass(HOUR);
-    let first = site.desk.now;
-    site.set_clock(BEGIN + 5 * HOUR);
-    site.pass(HOUR);
-    let second = site.desk.now;
-    site.pass(SECOND);
-    assert_eq!([first, second].map(|moment| site.shown_at(moment)), [1, 6]);
-    let mut site = site.lead_elsewhere(BEGIN + 2 * HOUR);
-    site.pass(60 * SECOND);
-    let third = site.desk.now;
-    assert_eq!([first, second, third].map(|moment| site.shown_at(moment)), [1, 6, 2]);
+    let mut leader = Leader::new();
+    leader.pass(HOUR);
+    let first = leader.desk.now;
+    leader.set_clock(BEGIN + 5 * HOUR);
+    leader.pass(HOUR);
+    let second = leader.desk.now;
+    leader.pass(SECOND);
+    assert_eq!([first, second].map(|moment| leader.shown_at(moment)), [1, 6]);
+    let mut leader = leader.lead_elsewhere(BEGIN + 2 * HOUR);
+    leader.pass(60 * SECOND);
+    let third = leader.desk.now;
+    assert_eq!([first, second, third].map(|moment| leader.shown_at(moment)), [1, 6, 2]);
 }
 
 #[test]
 fn a_clock_that_is_set_is_reported_and_does_not_fill_the_record() {
-    let mut site = Site::new();
+    let mut leader = Leader::new();
     for n in 0..200 {
-        site.set_clock(BEGIN + (n % 2) * HOUR + n * 61 * SECOND);
-        site.pass(60 * SECOND);
+        leader.set_clock(BEGIN + (n % 2) * HOUR + n * 61 * SECOND);
+        leader.pass(60 * SECOND);
     }
     assert!(
-        site.desk.notices.iter().any(|notice| notice.urgent && notice.text.contains(" 1 h ahead"))
+        leader
+            .desk
+            .notices
+            .iter()
+            .any(|notice| notice.urgent && notice.text.contains(" 1 h ahead"))
     );
-    let steps = site.desk.log.values().filter(|record| match record {
+    let steps = leader.desk.log.values().filter(|record| match record {
         Record::Event(event) => {
             event.outcome == EventOutcome::Happened && event.act.action == "clock-step"
         }
@@ -259,8 +261,8 @@ fn a_clock_that_is_set_is_reported_and_does_not_fill_the_record() {
 
 /// What a coordinator of an earlier version left: no mark, and the moments are those of its wall
 /// clock.
-fn older(site: Site) -> Desk {
-    let mut desk = site.desk;
+fn older(leader: Leader) -> Desk {
+    let mut desk = leader.desk;
     if let Some(Record::Numbers(numbers)) = desk.log.get_mut(&Key::Numbers) {
         *numbers = Numbers { time: None, calendar: Default::default(), ..numbers.clone() };
     }
@@ -269,21 +271,21 @@ fn older(site: Site) -> Desk {
 
 #[test]
 fn logs_of_earlier_versions_go_on_by_the_clock_unless_it_is_behind() {
-    let mut site = Site::with_deadline();
-    site.pass(HOUR);
+    let mut leader = Leader::with_deadline();
+    leader.pass(HOUR);
     let clocks = Clocks { boot: 3, uptime_ns: SECOND, unix_ns: BEGIN + 2 * HOUR };
-    let mut site = Site::of(older(site), clocks, None);
-    site.copy();
-    site.pass(6 * HOUR - 2 * SECOND);
-    assert!(!site.forces());
-    site.pass(3 * SECOND);
-    assert!(site.forces(), "two of eight hours had passed");
+    let mut leader = Leader::of(older(leader), clocks, None);
+    leader.copy();
+    leader.pass(6 * HOUR - 2 * SECOND);
+    assert!(!leader.forces());
+    leader.pass(3 * SECOND);
+    assert!(leader.forces(), "two of eight hours had passed");
 
-    let mut site = Site::new();
-    site.fail_once();
+    let mut leader = Leader::new();
+    leader.fail_once();
     let clocks = Clocks { boot: 3, uptime_ns: SECOND, unix_ns: BEGIN - DAY };
-    let mut site = Site::of(older(site), clocks, None);
-    assert_eq!(site.waits(), 2);
+    let mut leader = Leader::of(older(leader), clocks, None);
+    assert_eq!(leader.waits(), 2);
 }
 
 #[test]

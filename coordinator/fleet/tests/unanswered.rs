@@ -1,13 +1,7 @@
 //! VMs whose QEMU does not answer, and migrations that wait for them.
 
-use crate::common::{Desk, SECOND, moving, vm};
-use rackferry_fleet::{Connection, Limits, MigrationId, Order, Phase, RunState, Said, VmReport};
-
-const M1: MigrationId = MigrationId(1);
-
-fn reason(desk: &Desk, id: u64) -> String {
-    desk.fleet.migration(MigrationId(id)).expect("known").reason.to_owned()
-}
+use crate::common::{Desk, M1, SECOND, moving, vm};
+use rackferry_fleet::{Connection, Limits, Order, Phase, RunState, Said, VmReport};
 
 fn single_attempt() -> Desk {
     Desk::with(Limits { attempts: 1, ..Limits::default() })
@@ -25,7 +19,7 @@ fn a_queued_move_ends_when_its_vm_does_not_answer_for_long() {
     assert_eq!(desk.phase(2), Phase::Queued, "it may answer yet");
     desk.pass(11 * SECOND);
     assert_eq!((desk.phase(1), desk.phase(2)), (Phase::Preparing, Phase::RolledBack));
-    assert!(reason(&desk, 2).contains("QEMU on a1 does not answer"), "{}", reason(&desk, 2));
+    assert!(desk.reason(2).contains("QEMU on a1 does not answer"), "{}", desk.reason(2));
 }
 
 /// What an earlier move left there keeps the VM's name, and hangs.
@@ -39,7 +33,7 @@ fn a_queued_move_ends_when_a_copy_at_its_target_does_not_answer_for_long() {
     assert_eq!(desk.phase(1), Phase::Queued);
     desk.pass(11 * SECOND);
     assert_eq!(desk.phase(1), Phase::RolledBack);
-    assert!(reason(&desk, 1).contains("QEMU on b1 does not answer"), "{}", reason(&desk, 1));
+    assert!(desk.reason(1).contains("QEMU on b1 does not answer"), "{}", desk.reason(1));
 }
 
 /// Its target is ready, and a new leader has not heard that the source runs the VM.
@@ -55,7 +49,7 @@ fn a_move_that_has_not_begun_ends_when_an_end_does_not_answer() {
     desk.say(b, Said::TargetReady(M1));
     desk.pass(31 * SECOND);
     assert_eq!((desk.phase(1), desk.vm("web").owner.as_str()), (Phase::RolledBack, "a1"));
-    assert!(reason(&desk, 1).contains("QEMU on a1 does not answer"), "{}", reason(&desk, 1));
+    assert!(desk.reason(1).contains("QEMU on a1 does not answer"), "{}", desk.reason(1));
 }
 
 fn started() -> (Desk, Connection, Connection) {
@@ -95,8 +89,7 @@ fn a_move_whose_source_never_heard_of_it_ends_when_its_qemu_answers() {
 #[test]
 fn after_the_commit_a_person_is_told_what_to_do() {
     let (mut desk, a, _) = started();
-    let generation = desk.fleet.migration(M1).unwrap().record.generation;
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     let a = desk.connect("a1", "a", "a1-again", vec![moving("web", RunState::Unknown, 1)]);
     desk.told();
     desk.pass(3600 * SECOND);
@@ -111,8 +104,7 @@ fn after_the_commit_a_person_is_told_what_to_do() {
 #[test]
 fn a_move_ends_though_what_is_left_at_its_source_does_not_answer() {
     let (mut desk, a, b) = started();
-    let generation = desk.fleet.migration(M1).unwrap().record.generation;
-    desk.say(a, Said::CommitRequest(M1, generation));
+    desk.request_commit(a, M1);
     let hangs = VmReport { may_have_run: true, ..moving("web", RunState::Unknown, 1) };
     let a = desk.connect("a1", "a", "a1-again", vec![hangs.clone()]);
     desk.say(b, Said::TargetRunning(M1));
@@ -122,7 +114,7 @@ fn a_move_ends_though_what_is_left_at_its_source_does_not_answer() {
     }
     desk.report(a, vec![hangs]);
     assert_eq!(desk.phase(1), Phase::Done);
-    let view = desk.fleet.evacuation(rackferry_fleet::EvacuationId(1)).expect("known");
+    let view = desk.evacuation(rackferry_fleet::EvacuationId(1));
     assert_eq!(view.state, rackferry_fleet::EvacuationState::Incomplete);
 }
 
@@ -170,7 +162,7 @@ fn a_vm_goes_elsewhere_if_a_copy_at_its_target_hangs() {
         vec![vm("other", RunState::Running), vm("more", RunState::Running)],
     );
     desk.evacuate("a", "b");
-    assert_eq!(desk.fleet.migration(M1).unwrap().record.target.as_str(), "b1");
+    assert_eq!(desk.migration(M1).record.target.as_str(), "b1");
     (0..120).for_each(|_| desk.pass(SECOND));
     let last = desk.fleet.migrations().last().expect("there is one");
     assert_eq!((last.phase, last.record.target.as_str()), (Phase::Preparing, "b2"));

@@ -1,11 +1,7 @@
 //! The view of one VM.
 
-use crate::common::{Desk, SECOND, moving, vm};
-use rackferry_fleet::{
-    CopyRole, CopyView, Event, MigrationId, Moment, ProblemCode, RunState, Said, VmDetail,
-};
-
-const M1: MigrationId = MigrationId(1);
+use crate::common::{Desk, M1, SECOND, moving, vm};
+use rackferry_fleet::{CopyRole, CopyView, Event, Moment, ProblemCode, RunState, Said, VmDetail};
 
 fn detail(desk: &Desk) -> VmDetail<'_> {
     desk.fleet.vm_detail(&"web".into(), "0.1.0").expect("known")

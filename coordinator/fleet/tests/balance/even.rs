@@ -4,7 +4,7 @@ use rackferry_fleet::{
     BalanceLimits, Bounds, Limits, LoadedSite, RunState, SiteRequest, Verdict, VmReport, Wish,
 };
 
-use super::{Site, wanted, wish};
+use super::{four_hosts, wanted, wish};
 use crate::common::{Desk, MIB, vm};
 
 /// Three full hosts, and three without VMs.
@@ -46,10 +46,10 @@ fn as_many_moves_are_planned_as_a_balancer_may_have() {
 #[test]
 fn a_host_that_has_had_its_moves_for_an_hour_is_left_out() {
     let balance = BalanceLimits { moves_per_host_hour: 1, ..BalanceLimits::default() };
-    let mut site = Site::with(Limits { balance, ..Limits::default() });
-    site.submit(wanted("balancer", vec![wish("one", &["b1"])]));
-    site.complete("one");
-    let (loaded, _) = site.desk.fleet.loaded_site(&SiteRequest::default()).unwrap();
+    let mut desk = four_hosts(Limits { balance, ..Limits::default() });
+    desk.submit(wanted("balancer", vec![wish("one", &["b1"])]));
+    desk.complete_move("one");
+    let (loaded, _) = desk.fleet.loaded_site(&SiteRequest::default()).unwrap();
     let hosts: Vec<&str> = loaded.hosts.iter().map(|host| host.name.as_str()).collect();
     assert_eq!(hosts, ["a2", "b2"]);
 }

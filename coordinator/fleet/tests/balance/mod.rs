@@ -7,23 +7,12 @@ mod restored;
 mod verdicts;
 
 use rackferry_fleet::{
-    AskedOptions, BatchAdmission, BatchId, BatchPriority, BatchRequest, Checked, Connection,
-    Limits, MoveOutcome, OnFailure, Outcome, Refusal, Rejected, RejectionReason, RunState, Said,
-    Verdict, Wish, unchecked,
+    AskedOptions, BatchAdmission, BatchId, BatchPriority, BatchRequest, Checked, Limits,
+    MoveOutcome, OnFailure, Outcome, Refusal, Rejected, RejectionReason, RunState, Said, Verdict,
+    Wish, unchecked,
 };
 
-use crate::common::{Desk, ended, moving, vm};
-
-/// Two racks of two hosts with 1000 MiB each. VMs have 100 MiB: one, two and three on a1, four on
-/// b1.
-pub struct Site {
-    pub desk: Desk,
-    pub a1: Connection,
-    pub a2: Connection,
-    pub b1: Connection,
-    pub b2: Connection,
-    requests: u32,
-}
+use crate::common::{Desk, ended, moving, running, vm};
 
 pub fn wish(vm: &str, targets: &[&str]) -> Wish {
     let targets = targets.iter().map(|&place| place.to_owned()).collect();
@@ -48,37 +37,27 @@ pub fn wanted(origin: &str, wishes: Vec<Wish>) -> BatchRequest {
     }
 }
 
-impl Site {
-    pub fn new() -> Self {
-        Self::with(Limits::default())
-    }
+/// Two racks of two hosts with 1000 MiB each. VMs have 100 MiB: one, two and three on a1, four on
+/// b1.
+pub fn four_hosts(limits: Limits) -> Desk {
+    let mut desk = Desk::with(limits);
+    desk.connect("a1", "a", "boot-a1", running(&["one", "two", "three"]));
+    desk.connect("a2", "a", "boot-a2", vec![]);
+    desk.connect("b1", "b", "boot-b1", running(&["four"]));
+    desk.connect("b2", "b", "boot-b2", vec![]);
+    desk
+}
 
-    pub fn with(limits: Limits) -> Self {
-        let mut desk = Desk::with(limits);
-        let running = |names: &[&str]| -> Vec<_> {
-            names.iter().map(|name| vm(name, RunState::Running)).collect()
-        };
-        let a1 = desk.connect("a1", "a", "boot-a1", running(&["one", "two", "three"]));
-        let a2 = desk.connect("a2", "a", "boot-a2", vec![]);
-        let b1 = desk.connect("b1", "b", "boot-b1", running(&["four"]));
-        let b2 = desk.connect("b2", "b", "boot-b2", vec![]);
-        Self { desk, a1, a2, b1, b2, requests: 0 }
-    }
+fn site() -> Desk {
+    four_hosts(Limits::default())
+}
 
-    fn connection(&self, host: &str) -> Connection {
-        match host {
-            "a1" => self.a1,
-            "a2" => self.a2,
-            "b1" => self.b1,
-            _ => self.b2,
-        }
-    }
-
+impl Desk {
     /// Agents find nothing in the way of any move.
     pub fn checked(&self, request: &BatchRequest) -> Result<(Vec<Verdict>, Checked), Refusal> {
         let mut checked = Checked::default();
         loop {
-            let verdicts = self.desk.fleet.admit_batch(request, &checked)?;
+            let verdicts = self.fleet.admit_batch(request, &checked)?;
             let open = unchecked(request, &verdicts, &checked);
             if open.is_empty() {
                 return Ok((verdicts, checked));
@@ -93,10 +72,7 @@ impl Site {
             request.request = format!("request-{}", self.requests);
         }
         let (_, checked) = self.checked(&request)?;
-        let mut out = Vec::new();
-        let id = self.desk.fleet.submit_moves(&request, &checked, self.desk.now, &mut out);
-        self.desk.take(out);
-        id
+        self.ask(|fleet, now, out| fleet.submit_moves(&request, &checked, now, out))
     }
 
     pub fn submit(&mut self, request: BatchRequest) -> BatchId {
@@ -117,38 +93,38 @@ impl Site {
     }
 
     /// Plays the latest migration of a VM to its end, and what both hosts list then.
-    pub fn complete(&mut self, name: &str) {
+    pub fn complete_move(&mut self, name: &str) {
         let (id, source, target) = self.latest(name);
-        let (from, to) = (self.connection(&source), self.connection(&target));
-        self.desk.complete(from, to, id);
+        let (from, to) = (self.agent(&source), self.agent(&target));
+        self.complete(from, to, id);
         for host in [source, target] {
             self.list(&host);
         }
     }
 
     /// The latest migration of a VM fails at its source.
-    pub fn fail(&mut self, name: &str) {
+    pub fn fail_move(&mut self, name: &str) {
         let (id, source, target) = self.latest(name);
         let id = rackferry_fleet::MigrationId(id);
-        self.desk.say(self.connection(&target), Said::TargetReady(id));
+        self.say(self.agent(&target), Said::TargetReady(id));
         let end = ended(Outcome::RolledBack);
-        self.desk.say(self.connection(&source), Said::Ended(id, end));
-        self.desk.say(self.connection(&target), Said::TargetDiscarded(id));
+        self.say(self.agent(&source), Said::Ended(id, end));
+        self.say(self.agent(&target), Said::TargetDiscarded(id));
     }
 
     /// The number of the latest migration of a VM, and its hosts.
     pub fn latest(&self, name: &str) -> (u64, String, String) {
-        let all = self.desk.fleet.migrations().filter(|one| one.record.vm.as_str() == name);
+        let all = self.fleet.migrations().filter(|one| one.record.vm.as_str() == name);
         let last = all.last().expect("it has moved").record;
         (last.id.0, last.source.to_string(), last.target.to_string())
     }
 
     /// A host lists what it owns.
     pub fn list(&mut self, host: &str) {
-        let all = self.desk.fleet.vms().into_iter().filter(|vm| vm.owner.as_str() == host);
+        let all = self.fleet.vms().into_iter().filter(|vm| vm.owner.as_str() == host);
         let all: Vec<_> = all.map(|vm| vm.name.to_string()).collect();
         let listed = all.iter().map(|name| {
-            let moves = self.desk.fleet.migrations().any(|one| one.record.vm.as_str() == *name);
+            let moves = self.fleet.migrations().any(|one| one.record.vm.as_str() == *name);
             if moves {
                 moving(name, RunState::Running, self.latest(name).0)
             } else {
@@ -156,22 +132,20 @@ impl Site {
             }
         });
         let listed = listed.collect();
-        self.desk.report(self.connection(host), listed);
+        self.report(self.agent(host), listed);
     }
 
     pub fn owner(&self, name: &str) -> String {
-        self.desk.vm(name).owner.to_string()
+        self.vm(name).owner.to_string()
     }
 
     pub fn outcomes(&self, id: BatchId) -> Vec<Option<MoveOutcome>> {
-        let view = self.desk.fleet.batch(id).expect("it is known");
+        let view = self.fleet.batch(id).expect("it is known");
         view.moves.iter().map(|one| one.outcome).collect()
     }
 
-    pub fn cancel(&mut self, id: BatchId, vms: &[&str]) {
+    pub fn cancel_batch(&mut self, id: BatchId, vms: &[&str]) {
         let vms: Vec<_> = vms.iter().map(|&vm| vm.into()).collect();
-        let mut out = Vec::new();
-        self.desk.fleet.cancel_batch(id, &vms, self.desk.now, &mut out).expect("it is known");
-        self.desk.take(out);
+        self.ask(|fleet, now, out| fleet.cancel_batch(id, &vms, now, out)).expect("it is known");
     }
 }

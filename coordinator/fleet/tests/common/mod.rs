@@ -1,25 +1,31 @@
 //! A fleet with agents played by hand.
-#![allow(dead_code, reason = "each test file uses some of it")]
+
+use std::collections::BTreeMap;
 
 use rackferry_fleet::{
     AskedOptions, BootId, Change, Connection, Counters, Effect, EvacuationId, EvacuationRequest,
-    Event, Fleet, Hello, HostName, Key, Limits, MigrationId, MigrationRequest, Moment, Notice,
-    Order, Outcome, OwnedElsewhere, Progress, Record, Refusal, RunState, Said, SessionEnd,
-    SessionFigures, Strangers, VmName, VmReport,
+    EvacuationState, EvacuationView, Event, Fleet, Generation, Hello, HostName, Key, Limits,
+    MigrationId, MigrationRequest, MigrationView, Moment, Notice, Order, Outcome, OwnedElsewhere,
+    Progress, Record, Refusal, RunState, Said, SessionEnd, SessionFigures, Strangers, Topology,
+    VmName, VmReport,
 };
 
 pub const SECOND: u64 = 1_000_000_000;
+pub const M1: MigrationId = MigrationId(1);
 pub const MIB: u64 = 1 << 20;
 
 /// Everything around a fleet: what it persisted, told and noted.
 pub struct Desk {
     pub fleet: Fleet,
     pub limits: Limits,
-    pub log: std::collections::BTreeMap<Key, Record>,
+    pub log: BTreeMap<Key, Record>,
     pub orders: Vec<(Connection, Order)>,
     pub notices: Vec<Notice>,
     pub now: Moment,
+    /// Numbers the batches that have no request ID.
+    pub requests: u32,
     connections: u64,
+    agents: BTreeMap<String, Connection>,
 }
 
 impl Desk {
@@ -35,7 +41,9 @@ impl Desk {
             orders: Vec::new(),
             notices: Vec::new(),
             now: Moment(1),
+            requests: 0,
             connections: 0,
+            agents: BTreeMap::new(),
         }
     }
 
@@ -73,14 +81,20 @@ impl Desk {
         }
     }
 
+    /// Calls the fleet, and executes the effects.
+    pub fn ask<T>(&mut self, call: impl FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> T) -> T {
+        let mut out = Vec::new();
+        let answer = call(&mut self.fleet, self.now, &mut out);
+        self.take(out);
+        answer
+    }
+
     pub fn handle(&mut self, event: Event) {
         if matches!(event, Event::Disconnected(_)) {
             // Later than this leader has begun.
             self.now = Moment(self.now.0 + 1);
         }
-        let mut out = Vec::new();
-        self.fleet.handle(event, self.now, &mut out);
-        self.take(out);
+        self.ask(|fleet, now, out| fleet.handle(event, now, out));
     }
 
     /// An agent connects, and runs no QEMUs of others. Its boot is named after `boot`.
@@ -100,6 +114,7 @@ impl Desk {
     pub fn greet(&mut self, host: &str, rack: &str, boot: &str, vms: Vec<VmReport>) -> Connection {
         self.connections += 1;
         let connection = Connection(self.connections);
+        self.agents.insert(host.to_owned(), connection);
         let hello = Hello {
             host: host.into(),
             rack: rack.into(),
@@ -112,6 +127,11 @@ impl Desk {
         };
         self.handle(Event::Connected(connection, hello));
         connection
+    }
+
+    /// The latest connection of a host.
+    pub fn agent(&self, host: &str) -> Connection {
+        self.agents[host]
     }
 
     pub fn say(&mut self, connection: Connection, said: Said) {
@@ -128,54 +148,60 @@ impl Desk {
     }
 
     pub fn evacuate(&mut self, source: &str, target: &str) -> EvacuationId {
-        let mut out = Vec::new();
         let request = request(source, target);
-        let id =
-            self.fleet.create_evacuation(&request, self.now, &mut out).expect("it is possible");
-        self.take(out);
-        id
+        self.try_evacuate(&request).expect("it is possible")
+    }
+
+    pub fn try_evacuate(&mut self, request: &EvacuationRequest) -> Result<EvacuationId, Refusal> {
+        self.ask(|fleet, now, out| fleet.create_evacuation(request, now, out))
+    }
+
+    pub fn pause(&mut self, id: EvacuationId, paused: bool) -> Result<(), Refusal> {
+        self.ask(|fleet, now, out| fleet.pause_evacuation(id, paused, now, out))
+    }
+
+    /// Returns whether the inventory has changed.
+    pub fn import(&mut self, text: &str, topology: Topology) -> bool {
+        self.ask(|fleet, now, out| fleet.import_inventory(text.to_owned(), topology, now, out))
+    }
+
+    pub fn declare_dead(&mut self, host: &str) -> Result<(), Refusal> {
+        self.ask(|fleet, now, out| fleet.declare_dead(&host.into(), None, now, out))
     }
 
     /// An operator moves a VM.
     pub fn migrate(&mut self, vm: &str, target: &str) -> Result<MigrationId, Refusal> {
         let request = MigrationRequest {
             request: format!("{vm} to {target}"),
-            vm: vm.into(),
-            target: target.into(),
-            options: AskedOptions::default(),
+            ..migration_request(vm, target)
         };
-        let mut out = Vec::new();
-        let begun = self.fleet.create_migration(&request, self.now, &mut out);
-        self.take(out);
-        begun
+        self.ask(|fleet, now, out| fleet.create_migration(&request, now, out))
     }
 
     pub fn start(&mut self, vm: &VmName, host: &HostName) -> Option<OwnedElsewhere> {
-        let mut out = Vec::new();
-        let refused = self.fleet.begin_start(vm, host, self.now, &mut out);
-        self.take(out);
-        refused
+        self.ask(|fleet, now, out| fleet.begin_start(vm, host, now, out))
     }
 
     pub fn cancel(&mut self, id: EvacuationId) {
-        let mut out = Vec::new();
-        self.fleet.cancel_evacuation(id, self.now, &mut out).expect("it is known");
-        self.take(out);
+        self.ask(|fleet, now, out| fleet.cancel_evacuation(id, now, out)).expect("it is known");
     }
 
     pub fn cordon(&mut self, place: &str, cordoned: bool) {
-        let mut out = Vec::new();
         let places = [place.to_owned()];
-        self.fleet.cordon(&places, cordoned, self.now, &mut out).expect("it is known");
-        self.take(out);
+        self.ask(|fleet, now, out| fleet.cordon(&places, cordoned, now, out)).expect("it is known");
+    }
+
+    pub fn request_commit(&mut self, source: Connection, id: MigrationId) -> Generation {
+        let generation = self.generation(id);
+        self.say(source, Said::CommitRequest(id, generation));
+        generation
     }
 
     /// A move from the target's word that it is ready to its end; no host lists anything.
     pub fn complete(&mut self, from: Connection, to: Connection, id: u64) {
         let migration = MigrationId(id);
         self.say(to, Said::TargetReady(migration));
-        let generation = self.fleet.migration(migration).expect("known").record.generation;
-        self.say(from, Said::CommitRequest(migration, generation));
+        self.request_commit(from, migration);
         self.say(from, Said::SourceStopped(migration));
         self.say(to, Said::TargetRunning(migration));
         self.say(from, Said::Ended(migration, ended(Outcome::Moved)));
@@ -193,12 +219,81 @@ impl Desk {
         told
     }
 
+    /// [`Self::told_of_moves`] without the connections.
+    pub fn move_orders(&mut self) -> Vec<Order> {
+        self.told_of_moves().into_iter().map(|(_, order)| order).collect()
+    }
+
+    pub fn cordoned(&self) -> Vec<String> {
+        let hosts = self.fleet.hosts().into_iter().filter(|host| host.cordoned);
+        hosts.map(|host| host.name.to_string()).collect()
+    }
+
+    #[track_caller]
+    pub fn evacuation(&self, id: EvacuationId) -> EvacuationView<'_> {
+        self.fleet.evacuation(id).expect("the evacuation is known")
+    }
+
+    pub fn state(&self, id: EvacuationId) -> EvacuationState {
+        self.evacuation(id).state
+    }
+
+    #[track_caller]
+    pub fn migration(&self, id: MigrationId) -> MigrationView<'_> {
+        self.fleet.migration(id).expect("the migration is known")
+    }
+
+    pub fn generation(&self, id: MigrationId) -> Generation {
+        self.migration(id).record.generation
+    }
+
+    pub fn reason(&self, id: u64) -> &str {
+        self.migration(MigrationId(id)).reason
+    }
+
     pub fn vm(&self, name: &str) -> rackferry_fleet::VmView {
         self.fleet.vm(&name.into()).expect("the VM is known")
     }
 
     pub fn phase(&self, id: u64) -> rackferry_fleet::Phase {
-        self.fleet.migration(MigrationId(id)).expect("the migration is known").phase
+        self.migration(MigrationId(id)).phase
+    }
+}
+
+/// a1 has these VMs, and b1 none.
+pub fn two_hosts(vms: Vec<VmReport>) -> (Desk, Connection, Connection) {
+    let mut desk = Desk::new();
+    let a = desk.connect("a1", "a", "boot-a", vms);
+    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    (desk, a, b)
+}
+
+/// `web` moves from a1 to b1 as [`M1`]; its source was told to start.
+pub fn web_started() -> (Desk, Connection, Connection) {
+    web_started_in(Desk::new())
+}
+
+pub fn web_started_in(mut desk: Desk) -> (Desk, Connection, Connection) {
+    let a = desk.connect("a1", "a", "boot-a", vec![vm("web", RunState::Running)]);
+    let b = desk.connect("b1", "b", "boot-b", vec![]);
+    desk.evacuate("a", "b");
+    desk.say(b, Said::TargetReady(M1));
+    (desk, a, b)
+}
+
+/// [`web_started`], and the source has asked to commit.
+pub fn web_committed() -> (Desk, Connection, Connection) {
+    let (mut desk, a, b) = web_started();
+    desk.request_commit(a, M1);
+    (desk, a, b)
+}
+
+pub fn migration_request(vm: &str, target: &str) -> MigrationRequest {
+    MigrationRequest {
+        request: String::new(),
+        vm: vm.into(),
+        target: target.into(),
+        options: AskedOptions::default(),
     }
 }
 
@@ -231,6 +326,10 @@ pub fn vm(name: &str, run_state: RunState) -> VmReport {
         devices: Default::default(),
         cpu_properties: ["sse2".to_owned()].into(),
     }
+}
+
+pub fn running(names: &[&str]) -> Vec<VmReport> {
+    names.iter().map(|name| vm(name, RunState::Running)).collect()
 }
 
 pub fn moving(name: &str, run_state: RunState, migration: u64) -> VmReport {
