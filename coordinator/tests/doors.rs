@@ -3,7 +3,9 @@
 use std::{fs, sync::Arc, time::Duration};
 
 use crate::common::{
-    Agent, LIMIT, free_port,
+    Agent, LIMIT,
+    coordinators::peer,
+    free_port,
     site::{Site, endpoint},
 };
 use rackferry_proto::{
@@ -189,10 +191,7 @@ async fn an_agent_speaks_for_its_own_host_only() {
 async fn three_coordinators_lead_each_other_over_tls() {
     let site = Site::new();
     let ports = [site.port, free_port(), free_port()];
-    let peers: Vec<_> = (1..)
-        .zip(ports)
-        .map(|(id, port)| format!("{{ id = {id}, addr = '127.0.0.1:{port}' }}"))
-        .collect();
+    let peers: Vec<_> = (0..3).map(|n| peer(n, ports[n])).collect();
     let mut coordinators = Vec::new();
     for (id, port) in (1..).zip(ports) {
         let name = format!("c{id}");

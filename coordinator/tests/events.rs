@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{Agent, Coordinator, LIMIT, free_port};
+use crate::common::{Agent, LIMIT, channel, coordinators::Site};
 use rackferry_proto::v1::{
     CordonHostsRequest, Event, ListEventsRequest, UncordonHostsRequest, WatchEventsRequest,
     WatchEventsResponse, event_service_client::EventServiceClient,
@@ -11,35 +11,13 @@ use rackferry_proto::v1::{
 use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 
-struct Three {
-    _dir: tempfile::TempDir,
-    ports: Vec<u16>,
-    nodes: Vec<Option<Coordinator>>,
-}
-
-impl Three {
-    async fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
-        let peer = |n: usize| format!("{{ id = {}, addr = '127.0.0.1:{}' }}", n + 1, ports[n]);
-        let peers = (0..3).map(peer).collect::<Vec<_>>().join(", ");
-        let mut nodes = Vec::new();
-        for (n, &port) in ports.iter().enumerate() {
-            let folder = dir.path().join(format!("n{n}"));
-            std::fs::create_dir_all(&folder).unwrap();
-            let settings = format!("[cluster]\nid = {}\npeers = [{peers}]", n + 1);
-            nodes.push(Some(Coordinator::start_with(&folder, port, &settings).await));
-        }
-        Self { _dir: dir, ports, nodes }
-    }
-
+impl Site {
     /// Events behind one, the latest first, from whichever coordinator leads; and which that is.
     async fn events(&self, after: &str) -> (usize, Vec<Event>) {
         let begin = Instant::now();
         while begin.elapsed() < LIMIT {
-            for n in (0..3).filter(|&n| self.nodes[n].is_some()) {
-                let mut client =
-                    EventServiceClient::new(crate::common::channel(self.ports[n]).await);
+            for n in self.living() {
+                let mut client = EventServiceClient::new(channel(self.ports[n]).await);
                 let request = ListEventsRequest { after: after.to_owned(), ..Default::default() };
                 if let Ok(answer) = client.list_events(request).await {
                     return (n, answer.into_inner().events);
@@ -54,8 +32,7 @@ impl Three {
         let begin = Instant::now();
         loop {
             let (leader, _) = self.events("").await;
-            let mut client =
-                InventoryServiceClient::new(crate::common::channel(self.ports[leader]).await);
+            let mut client = InventoryServiceClient::new(channel(self.ports[leader]).await);
             let places = vec!["a".to_owned()];
             let done = if cordoned {
                 client
@@ -76,8 +53,7 @@ impl Three {
         let begin = Instant::now();
         loop {
             let (leader, _) = self.events("").await;
-            let mut client =
-                EventServiceClient::new(crate::common::channel(self.ports[leader]).await);
+            let mut client = EventServiceClient::new(channel(self.ports[leader]).await);
             match client.watch_events(WatchEventsRequest { after: after.to_owned() }).await {
                 Ok(stream) => return stream.into_inner(),
                 Err(status) => assert!(begin.elapsed() < LIMIT, "{status}"),
@@ -100,7 +76,7 @@ async fn until(stream: &mut Streaming<WatchEventsResponse>, told: &mut Vec<Event
 
 #[tokio::test]
 async fn a_watch_goes_on_at_the_next_leader_without_a_gap_and_nothing_twice() {
-    let mut site = Three::start().await;
+    let mut site = Site::start(3, "").await;
     // The record begins once each has said that it reads it.
     let begin = Instant::now();
     while site.events("").await.1.is_empty() {
@@ -120,7 +96,7 @@ async fn a_watch_goes_on_at_the_next_leader_without_a_gap_and_nothing_twice() {
     let known = told.last().unwrap().id.clone();
     site.cordon(true).await;
     let (leader, _) = site.events("").await;
-    site.nodes[leader].take().unwrap().kill();
+    site.kill(leader);
     drop(stream);
     site.cordon(false).await;
     let mut stream = site.watch(&known).await;

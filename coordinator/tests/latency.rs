@@ -1,9 +1,9 @@
-//! Latency of durable answers. Not a test: `cargo test -p rackferry-coordinator --test all latency --
-//! --ignored --nocapture`. `COORDINATOR` in the environment names another binary to compare with.
+//! Latency of durable answers. Not a test: `cargo test -p rackferry-coordinator --test all latency
+//! -- --ignored --nocapture`. `COORDINATOR` in the environment names another binary to compare with.
 
 use std::time::{Duration, Instant};
 
-use crate::common::{Agent, Coordinator, free_port};
+use crate::common::{Agent, Coordinator, coordinators::Site, free_port};
 use rackferry_proto::v1::connect_response as down;
 
 /// Hellos one after the other; each makes a record of a host.
@@ -41,22 +41,8 @@ async fn from_hello_to_welcome() {
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn from_hello_to_welcome_of_three() {
-    let dir = tempfile::tempdir().unwrap();
-    let ports = [free_port(), free_port(), free_port()];
-    let peers: Vec<String> = ports
-        .iter()
-        .enumerate()
-        .map(|(n, port)| format!("{{ id = {}, addr = '127.0.0.1:{port}' }}", n + 1))
-        .collect();
-    let mut nodes = Vec::new();
-    for (n, port) in ports.into_iter().enumerate() {
-        let folder = dir.path().join(n.to_string());
-        std::fs::create_dir(&folder).unwrap();
-        let settings = format!("[cluster]\nid = {}\npeers = [{}]", n + 1, peers.join(", "));
-        nodes.push(Some(Coordinator::start_with(&folder, port, &settings).await));
-    }
-    // The first elections are over by then.
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    let mut site = Site::start(3, "").await;
+    let ports = site.ports.clone();
     let leader = leader(&ports).await;
     let mut times = Vec::new();
     for n in 0..ONE_BY_ONE {
@@ -69,8 +55,8 @@ async fn from_hello_to_welcome_of_three() {
         times[ONE_BY_ONE * 99 / 100]
     );
     let begin = Instant::now();
-    nodes[leader].take().unwrap().kill();
-    let others: Vec<u16> = ports.into_iter().filter(|&port| port != ports[leader]).collect();
+    site.kill(leader);
+    let others: Vec<u16> = ports.iter().copied().filter(|&port| port != ports[leader]).collect();
     let next = self::leader(&others).await;
     welcome(others[next], "after".to_owned()).await;
     println!("three, from the leader's death to the next answer: {:?}", begin.elapsed());

@@ -4,6 +4,7 @@
 mod assess;
 mod assess_large;
 mod certificates;
+mod common;
 mod exit_codes;
 mod files;
 mod leader;

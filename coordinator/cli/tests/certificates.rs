@@ -2,145 +2,20 @@
 
 use std::{os::unix::fs::PermissionsExt, path::Path, process::Output};
 
-use rackferry_proto::{
-    Reason, refuse,
-    v1::{
-        self, ListHostsRequest, ListHostsResponse, ListVmsRequest, ListVmsResponse,
-        inventory_service_server::{InventoryService, InventoryServiceServer},
-    },
-};
+use rackferry_proto::v1::inventory_service_server::InventoryServiceServer;
 use rackferry_tls::{Admission, Role, Tls, grpc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, transport::Server};
+use tonic::transport::Server;
 
-/// An older coordinator, without the newer methods: it lists hosts, and lets no caller list VMs.
-struct Played;
-
-#[tonic::async_trait]
-impl InventoryService for Played {
-    async fn list_hosts(
-        &self,
-        _: Request<ListHostsRequest>,
-    ) -> Result<Response<ListHostsResponse>, Status> {
-        Ok(Response::new(ListHostsResponse::default()))
-    }
-
-    async fn list_vms(
-        &self,
-        _: Request<ListVmsRequest>,
-    ) -> Result<Response<ListVmsResponse>, Status> {
-        Err(refuse(Reason::NotPermitted, "this is for another role"))
-    }
-
-    async fn declare_host_dead(
-        &self,
-        _: Request<v1::DeclareHostDeadRequest>,
-    ) -> Result<Response<v1::DeclareHostDeadResponse>, Status> {
-        Err(older())
-    }
-
-    async fn forget_host(
-        &self,
-        _: Request<v1::ForgetHostRequest>,
-    ) -> Result<Response<v1::ForgetHostResponse>, Status> {
-        Err(older())
-    }
-
-    async fn get_vm(
-        &self,
-        _: Request<v1::GetVmRequest>,
-    ) -> Result<Response<v1::GetVmResponse>, Status> {
-        Err(older())
-    }
-
-    async fn get_rack(
-        &self,
-        _: Request<v1::GetRackRequest>,
-    ) -> Result<Response<v1::GetRackResponse>, Status> {
-        Err(older())
-    }
-
-    async fn forget_vm(
-        &self,
-        _: Request<v1::ForgetVmRequest>,
-    ) -> Result<Response<v1::ForgetVmResponse>, Status> {
-        Err(older())
-    }
-
-    async fn accept_vm_spec(
-        &self,
-        _: Request<v1::AcceptVmSpecRequest>,
-    ) -> Result<Response<v1::AcceptVmSpecResponse>, Status> {
-        Err(older())
-    }
-
-    async fn list_problems(
-        &self,
-        _: Request<v1::ListProblemsRequest>,
-    ) -> Result<Response<v1::ListProblemsResponse>, Status> {
-        Err(older())
-    }
-
-    async fn repair_problems(
-        &self,
-        _: Request<v1::RepairProblemsRequest>,
-    ) -> Result<Response<v1::RepairProblemsResponse>, Status> {
-        Err(older())
-    }
-
-    async fn import_inventory(
-        &self,
-        _: Request<v1::ImportInventoryRequest>,
-    ) -> Result<Response<v1::ImportInventoryResponse>, Status> {
-        Err(older())
-    }
-
-    async fn get_inventory(
-        &self,
-        _: Request<v1::GetInventoryRequest>,
-    ) -> Result<Response<v1::GetInventoryResponse>, Status> {
-        Err(older())
-    }
-
-    async fn list_links(
-        &self,
-        _: Request<v1::ListLinksRequest>,
-    ) -> Result<Response<v1::ListLinksResponse>, Status> {
-        Err(older())
-    }
-
-    async fn set_link_limits(
-        &self,
-        _: Request<v1::SetLinkLimitsRequest>,
-    ) -> Result<Response<v1::SetLinkLimitsResponse>, Status> {
-        Err(older())
-    }
-
-    async fn cordon_hosts(
-        &self,
-        _: Request<v1::CordonHostsRequest>,
-    ) -> Result<Response<v1::CordonHostsResponse>, Status> {
-        Err(older())
-    }
-
-    async fn uncordon_hosts(
-        &self,
-        _: Request<v1::UncordonHostsRequest>,
-    ) -> Result<Response<v1::UncordonHostsResponse>, Status> {
-        Err(older())
-    }
-}
-
-fn older() -> Status {
-    Status::unimplemented("of a later version")
-}
+use crate::leader::Fake;
 
 async fn serve(site: &Path) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let tls = Tls::open(&site.join("coordinator"), &[Role::Coordinator]).unwrap();
     let (members, _newcomers) = grpc::incoming(listener, Some(tls), Admission::default());
-    let server = Server::builder().add_service(InventoryServiceServer::new(Played));
+    let server =
+        Server::builder().add_service(InventoryServiceServer::new(Fake::without_vm_list()));
     tokio::spawn(server.serve_with_incoming(ReceiverStream::new(members)));
     address
 }

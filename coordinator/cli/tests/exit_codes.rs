@@ -1,7 +1,7 @@
 //! Every exit code, against a scripted coordinator.
 
 use std::{
-    process::{Command, Output},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -17,8 +17,10 @@ use rackferry_proto::{
         evacuation_service_server::{EvacuationService, EvacuationServiceServer},
     },
 };
-use tokio_stream::{StreamExt, wrappers::TcpListenerStream};
+use tokio_stream::StreamExt;
 use tonic::{Request, Response, Status, transport::Server};
+
+use crate::common::{Reply, listen, rackferry};
 
 type Snapshots = std::pin::Pin<
     Box<dyn tokio_stream::Stream<Item = Result<WatchEvacuationResponse, Status>> + Send>,
@@ -76,7 +78,7 @@ impl EvacuationService for Fake {
     async fn create_evacuation(
         &self,
         request: Request<CreateEvacuationRequest>,
-    ) -> Result<Response<CreateEvacuationResponse>, Status> {
+    ) -> Reply<CreateEvacuationResponse> {
         let mut evacuation = self.evacuation()?;
         let request = request.into_inner();
         let skips = request.skip_blocked;
@@ -119,7 +121,7 @@ impl EvacuationService for Fake {
     async fn restore_evacuation(
         &self,
         _: Request<RestoreEvacuationRequest>,
-    ) -> Result<Response<RestoreEvacuationResponse>, Status> {
+    ) -> Reply<RestoreEvacuationResponse> {
         let stays = v1::StayingVm {
             vm: "db-3".to_owned(),
             reason: "it is gone".to_owned(),
@@ -133,24 +135,21 @@ impl EvacuationService for Fake {
     async fn get_evacuation(
         &self,
         _: Request<GetEvacuationRequest>,
-    ) -> Result<Response<GetEvacuationResponse>, Status> {
+    ) -> Reply<GetEvacuationResponse> {
         Ok(Response::new(GetEvacuationResponse { evacuation: Some(self.evacuation()?) }))
     }
 
     async fn list_evacuations(
         &self,
         _: Request<ListEvacuationsRequest>,
-    ) -> Result<Response<ListEvacuationsResponse>, Status> {
+    ) -> Reply<ListEvacuationsResponse> {
         Ok(Response::new(ListEvacuationsResponse {
             evacuations: vec![self.evacuation()?],
             ..Default::default()
         }))
     }
 
-    async fn watch_evacuation(
-        &self,
-        _: Request<WatchEvacuationRequest>,
-    ) -> Result<Response<Snapshots>, Status> {
+    async fn watch_evacuation(&self, _: Request<WatchEvacuationRequest>) -> Reply<Snapshots> {
         let snapshot = Ok(WatchEvacuationResponse {
             evacuation: Some(self.evacuation()?),
             ..Default::default()
@@ -167,42 +166,29 @@ impl EvacuationService for Fake {
     async fn cancel_evacuation(
         &self,
         _: Request<CancelEvacuationRequest>,
-    ) -> Result<Response<CancelEvacuationResponse>, Status> {
+    ) -> Reply<CancelEvacuationResponse> {
         Ok(Response::new(CancelEvacuationResponse { evacuation: Some(self.evacuation()?) }))
     }
 
     async fn pause_evacuation(
         &self,
         _: Request<PauseEvacuationRequest>,
-    ) -> Result<Response<PauseEvacuationResponse>, Status> {
+    ) -> Reply<PauseEvacuationResponse> {
         Ok(Response::new(PauseEvacuationResponse { evacuation: Some(self.evacuation()?) }))
     }
 
     async fn resume_evacuation(
         &self,
         _: Request<ResumeEvacuationRequest>,
-    ) -> Result<Response<ResumeEvacuationResponse>, Status> {
+    ) -> Reply<ResumeEvacuationResponse> {
         Ok(Response::new(ResumeEvacuationResponse { evacuation: Some(self.evacuation()?) }))
     }
 }
 
 async fn serve(acts: Acts) -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("bound").to_string();
     let service = EvacuationServiceServer::new(Fake(acts));
     let server = Server::builder().add_service(service);
-    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    address
-}
-
-/// Runs the program; it never waits for an answer from us.
-async fn rackferry(address: &str, args: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_rackferry"));
-    command.env("RACKFERRY_TLS", "off");
-    command.arg("--coordinator").arg(address).args(args).stdin(std::process::Stdio::null());
-    tokio::task::spawn_blocking(move || command.output().expect("it starts"))
-        .await
-        .expect("no panic")
+    listen(server).await
 }
 
 const EVACUATE: [&str; 5] = ["evacuate", "r1", "--to", "r2", "--yes"];

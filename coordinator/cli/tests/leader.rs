@@ -14,12 +14,14 @@ use rackferry_proto::v1::{
     inventory_service_server::{InventoryService, InventoryServiceServer},
 };
 use rackferry_proto::{Reason, refuse, refuse_not_leader};
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
+
+use crate::common::{Reply, listen, rackferry};
 
 /// A coordinator; it leads if no other is named.
 #[derive(Clone, Default)]
-struct Fake {
+pub struct Fake {
+    refuses_vm_list: bool,
     leader_addr: Option<String>,
     problems: Vec<v1::Problem>,
     /// What its clock shows; 0: it does not say it.
@@ -27,6 +29,11 @@ struct Fake {
 }
 
 impl Fake {
+    /// A leader that lets no caller list VMs.
+    pub fn without_vm_list() -> Self {
+        Self { refuses_vm_list: true, ..Self::default() }
+    }
+
     fn cluster(&self) -> Cluster {
         match &self.leader_addr {
             None => Cluster { node_id: 1, leader_id: 1, ..Cluster::default() },
@@ -56,25 +63,19 @@ impl ClusterService for Fake {
     async fn backup_cluster(
         &self,
         _: Request<v1::BackupClusterRequest>,
-    ) -> Result<Response<Self::BackupClusterStream>, Status> {
+    ) -> Reply<Self::BackupClusterStream> {
         self.admit()?;
         let part = |part: &[u8]| Ok(v1::BackupClusterResponse { part: part.to_vec() });
         let parts = vec![part(b"a back"), part(b"up")];
         Ok(Response::new(tokio_stream::iter(parts)))
     }
 
-    async fn get_cluster(
-        &self,
-        _: Request<GetClusterRequest>,
-    ) -> Result<Response<GetClusterResponse>, Status> {
+    async fn get_cluster(&self, _: Request<GetClusterRequest>) -> Reply<GetClusterResponse> {
         let (cluster, clock_unix_ms) = (Some(self.cluster()), self.clock_unix_ms);
         Ok(Response::new(GetClusterResponse { cluster, clock_unix_ms, api_level: 0 }))
     }
 
-    async fn add_node(
-        &self,
-        request: Request<AddNodeRequest>,
-    ) -> Result<Response<AddNodeResponse>, Status> {
+    async fn add_node(&self, request: Request<AddNodeRequest>) -> Reply<AddNodeResponse> {
         self.admit()?;
         if request.into_inner().id == 9 {
             return Err(refuse(Reason::MembershipBusy, "another change is under way"));
@@ -82,10 +83,7 @@ impl ClusterService for Fake {
         Ok(Response::new(AddNodeResponse { cluster: Some(self.cluster()) }))
     }
 
-    async fn remove_node(
-        &self,
-        _: Request<RemoveNodeRequest>,
-    ) -> Result<Response<RemoveNodeResponse>, Status> {
+    async fn remove_node(&self, _: Request<RemoveNodeRequest>) -> Reply<RemoveNodeResponse> {
         self.admit()?;
         Err(refuse(Reason::UnknownNode, "there is no such coordinator"))
     }
@@ -93,27 +91,24 @@ impl ClusterService for Fake {
 
 #[tonic::async_trait]
 impl InventoryService for Fake {
-    async fn list_hosts(
-        &self,
-        _: Request<ListHostsRequest>,
-    ) -> Result<Response<ListHostsResponse>, Status> {
+    async fn list_hosts(&self, _: Request<ListHostsRequest>) -> Reply<ListHostsResponse> {
         self.admit()?;
         let host = v1::Host { name: "r1-h1".to_owned(), ..v1::Host::default() };
         Ok(Response::new(ListHostsResponse { hosts: vec![host], ..Default::default() }))
     }
 
-    async fn list_vms(
-        &self,
-        _: Request<ListVmsRequest>,
-    ) -> Result<Response<ListVmsResponse>, Status> {
+    async fn list_vms(&self, _: Request<ListVmsRequest>) -> Reply<ListVmsResponse> {
         self.admit()?;
+        if self.refuses_vm_list {
+            return Err(refuse(Reason::NotPermitted, "this is for another role"));
+        }
         Ok(Response::new(ListVmsResponse::default()))
     }
 
     async fn declare_host_dead(
         &self,
         request: Request<v1::DeclareHostDeadRequest>,
-    ) -> Result<Response<v1::DeclareHostDeadResponse>, Status> {
+    ) -> Reply<v1::DeclareHostDeadResponse> {
         self.admit()?;
         let host = v1::Host { name: request.into_inner().host, vms: 3, ..v1::Host::default() };
         Ok(Response::new(v1::DeclareHostDeadResponse { host: Some(host) }))
@@ -122,15 +117,12 @@ impl InventoryService for Fake {
     async fn forget_host(
         &self,
         _: Request<v1::ForgetHostRequest>,
-    ) -> Result<Response<v1::ForgetHostResponse>, Status> {
+    ) -> Reply<v1::ForgetHostResponse> {
         self.admit()?;
         Ok(Response::new(v1::ForgetHostResponse {}))
     }
 
-    async fn get_vm(
-        &self,
-        request: Request<v1::GetVmRequest>,
-    ) -> Result<Response<v1::GetVmResponse>, Status> {
+    async fn get_vm(&self, request: Request<v1::GetVmRequest>) -> Reply<v1::GetVmResponse> {
         self.admit()?;
         let vm = v1::Vm { name: request.into_inner().vm, ..v1::Vm::default() };
         let problems = self.problems.clone();
@@ -142,19 +134,13 @@ impl InventoryService for Fake {
         Ok(Response::new(v1::GetVmResponse { vm, copies, problems, specs, ..Default::default() }))
     }
 
-    async fn get_rack(
-        &self,
-        request: Request<v1::GetRackRequest>,
-    ) -> Result<Response<v1::GetRackResponse>, Status> {
+    async fn get_rack(&self, request: Request<v1::GetRackRequest>) -> Reply<v1::GetRackResponse> {
         self.admit()?;
         let rack = request.into_inner().rack;
         Ok(Response::new(v1::GetRackResponse { rack, ..Default::default() }))
     }
 
-    async fn forget_vm(
-        &self,
-        _: Request<v1::ForgetVmRequest>,
-    ) -> Result<Response<v1::ForgetVmResponse>, Status> {
+    async fn forget_vm(&self, _: Request<v1::ForgetVmRequest>) -> Reply<v1::ForgetVmResponse> {
         self.admit()?;
         Ok(Response::new(v1::ForgetVmResponse {}))
     }
@@ -162,16 +148,13 @@ impl InventoryService for Fake {
     async fn accept_vm_spec(
         &self,
         request: Request<v1::AcceptVmSpecRequest>,
-    ) -> Result<Response<v1::AcceptVmSpecResponse>, Status> {
+    ) -> Reply<v1::AcceptVmSpecResponse> {
         self.admit()?;
         assert_eq!(request.into_inner().spec_toml, "cpus = 2", "what was shown");
         Ok(Response::new(v1::AcceptVmSpecResponse {}))
     }
 
-    async fn list_problems(
-        &self,
-        _: Request<ListProblemsRequest>,
-    ) -> Result<Response<ListProblemsResponse>, Status> {
+    async fn list_problems(&self, _: Request<ListProblemsRequest>) -> Reply<ListProblemsResponse> {
         self.admit()?;
         Ok(Response::new(ListProblemsResponse { problems: self.problems.clone() }))
     }
@@ -179,7 +162,7 @@ impl InventoryService for Fake {
     async fn repair_problems(
         &self,
         _: Request<RepairProblemsRequest>,
-    ) -> Result<Response<RepairProblemsResponse>, Status> {
+    ) -> Reply<RepairProblemsResponse> {
         self.admit()?;
         let repaired = vec![v1::Problem { vm: "web".to_owned(), ..v1::Problem::default() }];
         Ok(Response::new(RepairProblemsResponse { repaired }))
@@ -188,24 +171,18 @@ impl InventoryService for Fake {
     async fn import_inventory(
         &self,
         _: Request<ImportInventoryRequest>,
-    ) -> Result<Response<ImportInventoryResponse>, Status> {
+    ) -> Reply<ImportInventoryResponse> {
         self.admit()?;
         let summary = Some(v1::InventorySummary::default());
         Ok(Response::new(ImportInventoryResponse { changed: true, summary }))
     }
 
-    async fn get_inventory(
-        &self,
-        _: Request<GetInventoryRequest>,
-    ) -> Result<Response<GetInventoryResponse>, Status> {
+    async fn get_inventory(&self, _: Request<GetInventoryRequest>) -> Reply<GetInventoryResponse> {
         self.admit()?;
         Ok(Response::new(GetInventoryResponse::default()))
     }
 
-    async fn list_links(
-        &self,
-        _: Request<ListLinksRequest>,
-    ) -> Result<Response<ListLinksResponse>, Status> {
+    async fn list_links(&self, _: Request<ListLinksRequest>) -> Reply<ListLinksResponse> {
         self.admit()?;
         Ok(Response::new(ListLinksResponse::default()))
     }
@@ -213,15 +190,12 @@ impl InventoryService for Fake {
     async fn set_link_limits(
         &self,
         _: Request<SetLinkLimitsRequest>,
-    ) -> Result<Response<SetLinkLimitsResponse>, Status> {
+    ) -> Reply<SetLinkLimitsResponse> {
         self.admit()?;
         Err(refuse(Reason::UnknownLink, "there is no such link"))
     }
 
-    async fn cordon_hosts(
-        &self,
-        _: Request<CordonHostsRequest>,
-    ) -> Result<Response<CordonHostsResponse>, Status> {
+    async fn cordon_hosts(&self, _: Request<CordonHostsRequest>) -> Reply<CordonHostsResponse> {
         self.admit()?;
         Ok(Response::new(CordonHostsResponse::default()))
     }
@@ -229,7 +203,7 @@ impl InventoryService for Fake {
     async fn uncordon_hosts(
         &self,
         _: Request<UncordonHostsRequest>,
-    ) -> Result<Response<UncordonHostsResponse>, Status> {
+    ) -> Reply<UncordonHostsResponse> {
         self.admit()?;
         Ok(Response::new(UncordonHostsResponse::default()))
     }
@@ -240,20 +214,10 @@ async fn serve(leader_addr: Option<&str>) -> String {
 }
 
 async fn serve_as(fake: Fake) -> String {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
     let server = Server::builder()
         .add_service(ClusterServiceServer::new(fake.clone()))
         .add_service(InventoryServiceServer::new(fake));
-    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    address
-}
-
-async fn rackferry(coordinators: &str, args: &[&str]) -> Output {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_rackferry"));
-    command.env("RACKFERRY_TLS", "off");
-    command.arg("--coordinator").arg(coordinators).args(args).stdin(std::process::Stdio::null());
-    command.output().await.unwrap()
+    listen(server).await
 }
 
 #[track_caller]

@@ -1,7 +1,7 @@
 //! `migrate` against a scripted coordinator, with an interrupted watch.
 
 use std::{
-    process::{Command, Output},
+    process::Output,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -15,8 +15,10 @@ use rackferry_proto::v1::{
     Phase, WatchMigrationsRequest, WatchMigrationsResponse,
     migration_service_server::{MigrationService, MigrationServiceServer},
 };
-use tokio_stream::{StreamExt, wrappers::TcpListenerStream};
+use tokio_stream::StreamExt;
 use tonic::{Request, Response, Status, transport::Server};
+
+use crate::common::{self, Reply, listen};
 
 type Snapshots = std::pin::Pin<
     Box<dyn tokio_stream::Stream<Item = Result<WatchMigrationsResponse, Status>> + Send>,
@@ -42,7 +44,7 @@ impl Fake {
     }
 }
 
-fn not_asked<T>() -> Result<Response<T>, Status> {
+fn not_asked<T>() -> Reply<T> {
     Err(Status::unimplemented("migrate does not ask for it"))
 }
 
@@ -53,16 +55,13 @@ impl MigrationService for Fake {
     async fn create_migration(
         &self,
         _: Request<CreateMigrationRequest>,
-    ) -> Result<Response<CreateMigrationResponse>, Status> {
+    ) -> Reply<CreateMigrationResponse> {
         let migration = Some(Self::migration(Phase::Queued));
         Ok(Response::new(CreateMigrationResponse { migration, ..Default::default() }))
     }
 
     /// The first stream breaks off in the middle.
-    async fn watch_migrations(
-        &self,
-        request: Request<WatchMigrationsRequest>,
-    ) -> Result<Response<Snapshots>, Status> {
+    async fn watch_migrations(&self, request: Request<WatchMigrationsRequest>) -> Reply<Snapshots> {
         assert_eq!(request.into_inner().ids, ["mig-7"]);
         let first = self.watches.fetch_add(1, Relaxed) == 0;
         let copying = Self::migration(Phase::Copying);
@@ -82,10 +81,7 @@ impl MigrationService for Fake {
         Ok(Response::new(stream))
     }
 
-    async fn get_migration(
-        &self,
-        _: Request<GetMigrationRequest>,
-    ) -> Result<Response<GetMigrationResponse>, Status> {
+    async fn get_migration(&self, _: Request<GetMigrationRequest>) -> Reply<GetMigrationResponse> {
         let (phase, end) = self.ends.unwrap_or((Phase::Copying, MigrationEnd::Unspecified));
         let migration = Some(Migration { end: end.into(), ..Self::migration(phase) });
         Ok(Response::new(GetMigrationResponse { migration }))
@@ -95,7 +91,7 @@ impl MigrationService for Fake {
     async fn list_migrations(
         &self,
         request: Request<ListMigrationsRequest>,
-    ) -> Result<Response<ListMigrationsResponse>, Status> {
+    ) -> Reply<ListMigrationsResponse> {
         let mut migrations = vec![Self::migration(Phase::Copying)];
         if !request.into_inner().active_only {
             migrations.push(Migration { id: "mig-8".to_owned(), ..Self::migration(Phase::Done) });
@@ -106,14 +102,14 @@ impl MigrationService for Fake {
     async fn cancel_migration(
         &self,
         _: Request<CancelMigrationRequest>,
-    ) -> Result<Response<CancelMigrationResponse>, Status> {
+    ) -> Reply<CancelMigrationResponse> {
         not_asked()
     }
 
     async fn force_switchover(
         &self,
         _: Request<ForceSwitchoverRequest>,
-    ) -> Result<Response<ForceSwitchoverResponse>, Status> {
+    ) -> Reply<ForceSwitchoverResponse> {
         not_asked()
     }
 }
@@ -125,16 +121,11 @@ async fn migrate(ends: Option<(Phase, MigrationEnd)>, more: &[&str]) -> (Output,
 
 /// Runs a command, and says how often it watched.
 async fn rackferry(ends: Option<(Phase, MigrationEnd)>, args: &[&str]) -> (Output, usize) {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
     let fake = Fake { ends, watches: Arc::default() };
     let watches = fake.watches.clone();
     let server = Server::builder().add_service(MigrationServiceServer::new(fake));
-    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    let mut command = Command::new(env!("CARGO_BIN_EXE_rackferry"));
-    command.env("RACKFERRY_TLS", "off").args(["--coordinator", &address]);
-    command.args(args).stdin(std::process::Stdio::null());
-    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    let address = listen(server).await;
+    let output = common::rackferry(&address, args).await;
     (output, watches.load(Relaxed))
 }
 
