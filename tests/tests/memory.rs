@@ -13,7 +13,7 @@ use rackferry_tests::procs::{MARK, Process};
 use rackferry_tests::trials::faults::strike::qemus;
 use serde_json::{Value, json};
 
-use crate::common::{libvirt_lab, test_lab};
+use crate::common::{libvirt_lab, test_lab, two_libvirts};
 
 /// Firmware leaves memory alone from here on.
 const USED_FROM: u64 = 24 << 20;
@@ -90,7 +90,7 @@ fn a_large_vm_beside_stock_qemu() {
 fn a_large_domain_beside_virsh() {
     const MIB: u64 = 16 << 10;
     let Some(lab) = libvirt_lab(1) else { return };
-    let [a, b] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let [a, b] = two_libvirts(&lab);
     let three = |name: &str, pause: &dyn Fn(&Libvirt<'_>, &Libvirt<'_>) -> u64| {
         a.start_xml(name, &domain(&lab, (name, MIB, "", ""))).unwrap();
         use_some(&Ram::of(pid_of(&a, name), MIB << 20).unwrap(), name);
@@ -110,7 +110,7 @@ fn a_large_domain_beside_virsh() {
         let pause = job.lines().find_map(|line| line.strip_prefix("Total downtime:")).unwrap();
         pause.split_whitespace().next().unwrap().parse().unwrap()
     });
-    let settings = Settings { libvirt: true, guest_memory_mib: MIB, ..Settings::default() };
+    let settings = Settings { guest_memory_mib: MIB, ..Settings::with_libvirt() };
     let site = Site::up(&lab, settings).unwrap();
     let ours = three("idle", &|_, to| {
         site.wait_listed(&["idle"]).unwrap();
@@ -205,8 +205,8 @@ fn pid_of(host: &Libvirt<'_>, name: &str) -> u32 {
 #[test]
 fn domains_arrive_with_their_memory_however_it_is_laid_out() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
-    let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
+    let [here, there] = two_libvirts(&lab);
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     for kind @ (name, ..) in DOMAINS {
         here.start_xml(name, &domain(&lab, kind)).unwrap();
         for (n, block) in Ram::all(pid_of(&here, name), 64 << 20).unwrap().iter().enumerate() {

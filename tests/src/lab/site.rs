@@ -113,6 +113,11 @@ impl Settings {
         }
     }
 
+    /// Every agent manages the domains of its host.
+    pub fn with_libvirt() -> Self {
+        Self { qemu: [libvirt::QEMU; 2], libvirt: true, ..Self::default() }
+    }
+
     /// Every agent carries the migrations of others.
     pub fn with_carriers() -> Self {
         Self { agent: ["carrier = { divert = \"pre-copy\" }"; 2], ..Self::default() }

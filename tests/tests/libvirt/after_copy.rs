@@ -12,7 +12,7 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::Value;
 
 use super::{BEAT, BOOT, CHECK, GUEST, wait_for};
-use crate::common::libvirt_lab;
+use crate::common::{libvirt_lab, two_libvirts};
 
 /// What the source's agent logs when its session comes to each of these phases: everything is
 /// loaded and the commit is asked for; QEMU is told that it is stopped for good; the target may
@@ -50,14 +50,9 @@ const DOWN: Duration = Duration::from_millis(300);
 fn a_domain_runs_once_whatever_is_killed_after_its_copy() {
     let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
-    let hosts = [lab.host("a", 1), lab.host("b", 1)];
-    let mut hosts = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
-    let settings = Settings {
-        qemu: [libvirt::QEMU; 2],
-        libvirt: true,
-        log: "info,rackferry_migrator=debug".into(),
-        ..Settings::default()
-    };
+    let mut hosts = two_libvirts(&lab);
+    let settings =
+        Settings { log: "info,rackferry_migrator=debug".into(), ..Settings::with_libvirt() };
     let mut site = Site::up(&lab, settings).unwrap();
     hosts[0].start_domain(&def).unwrap();
     lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();

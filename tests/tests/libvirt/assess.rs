@@ -3,7 +3,7 @@
 use std::fs;
 
 use rackferry_tests::lab::site::Settings;
-use rackferry_tests::libvirt::{self, DISKS};
+use rackferry_tests::libvirt::DISKS;
 use rackferry_tests::real::{Disks, Hosts};
 use serde_json::{Value, json};
 
@@ -58,7 +58,7 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
     let sent = ["stock", "stock_zstd", "rackferry"].map(|by| copies(&report["core_bytes"][by]));
     assert_eq!(sent, [2.0, 2.0, 1.0], "{report:#}");
 
-    let settings = Settings { libvirt: true, may_have: &["loader"], ..Settings::default() };
+    let settings = Settings { may_have: &["loader"], ..Settings::with_libvirt() };
     let site = rackferry_tests::lab::site::Site::up(&lab, settings).unwrap();
     site.wait_listed(&["local", "plain", "split", "unlinked"]).unwrap();
     let file = lab.folder().join("plan.json");

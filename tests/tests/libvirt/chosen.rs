@@ -1,12 +1,12 @@
 //! Which VMs of a host Rackferry may move: domains by their labels, and none of other managers.
 
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::{self, Libvirt};
+use rackferry_tests::libvirt::{self};
 use rackferry_tests::procs::MARK;
 use serde_json::Value;
 
 use super::wait_for;
-use crate::common::libvirt_lab;
+use crate::common::{libvirt_lab, two_libvirts};
 
 /// The findings of `rackferry check` for a VM or another QEMU, as text; none if it is not on that
 /// list.
@@ -20,8 +20,8 @@ fn findings(site: &Site<'_>, list: &str, name: &str) -> Option<String> {
 fn only_labelled_domains_move_and_no_vm_of_proxmox() {
     let Some(lab) = libvirt_lab(1) else { return };
     let (prefix, folder) = (lab.prefix().to_string(), lab.folder().to_path_buf());
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
-    let settings = Settings { libvirt: true, label: Some("batch"), ..Settings::default() };
+    let [here, there] = two_libvirts(&lab);
+    let settings = Settings { label: Some("batch"), ..Settings::with_libvirt() };
     let site = Site::up(&lab, settings).unwrap();
     let qemu = libvirt::QEMU.binary();
     let xml = format!(

@@ -8,11 +8,11 @@ use std::process::Command;
 use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::lab::vm::VmDef;
-use rackferry_tests::libvirt::{self, DISKS, Libvirt, QEMU_USER};
+use rackferry_tests::libvirt::{self, DISKS, QEMU_USER};
 use serde_json::Value;
 
 use super::{BEAT, BOOT, CHECK, GUEST, has_ended, wait_for};
-use crate::common::libvirt_lab;
+use crate::common::{libvirt_lab, two_libvirts};
 
 const MIB: usize = 1 << 20;
 /// Of each disk; the rest is empty.
@@ -58,8 +58,7 @@ fn disks_are_copied_beside_pipelines() {
 fn copies_disks(settings: Settings) {
     let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(96) };
-    let hosts = [lab.host("a", 1), lab.host("b", 1)];
-    let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
+    let [here, there] = two_libvirts(&lab);
     let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..settings };
     let site = Site::up(&lab, settings).unwrap();
     let [from, to] = [here.disks().unwrap(), there.disks().unwrap()];

@@ -60,7 +60,7 @@ impl<'a> Pair<'a> {
             libvirt::show_cards(lab, host).unwrap();
             Libvirt::start(lab, host).unwrap()
         });
-        let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
+        let settings = Settings::with_libvirt();
         hosts[1].disks().unwrap();
         let pair = Self { site: Site::up(lab, settings).unwrap(), hosts, volumes };
         let (mut disk, raw) = (WRITER.to_vec(), lab.folder().join("raw"));

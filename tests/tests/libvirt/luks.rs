@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use rackferry_tests::lab::site::{Settings, Site};
-use rackferry_tests::libvirt::{self, DISKS, Libvirt};
+use rackferry_tests::libvirt::DISKS;
 use rackferry_tests::procs::MARK;
 
-use crate::common::libvirt_lab;
+use crate::common::{libvirt_lab, two_libvirts};
 
 const SECRET: &str = "5ec2e700-0000-4000-8000-000000000002";
 const OBJECT: &str = "--object secret,id=s,data=example";
@@ -41,7 +41,7 @@ pub fn create(folder: &Path, options: &str) {
 #[test]
 fn encrypted_disks_arrive_encrypted_by_the_same_secret() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let hosts = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let hosts = two_libvirts(&lab);
     let secret = lab.folder().join("secret.xml");
     fs::write(&secret, format!("<secret private='yes'><uuid>{SECRET}</uuid></secret>")).unwrap();
     let [from, to] = hosts.each_ref().map(|host| {
@@ -69,7 +69,7 @@ fn encrypted_disks_arrive_encrypted_by_the_same_secret() {
         lab.prefix()
     );
     hosts[0].start_xml("vault", &xml).unwrap();
-    let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&["vault"]).unwrap();
 
     let moved = site.cli_json(&["migrate", "vault", "--to", "b-1"]).unwrap();

@@ -38,7 +38,7 @@ use relay::Relay;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use crate::common::libvirt_lab;
+use crate::common::{libvirt_lab, two_libvirts};
 
 const GUEST: &str = "ordinary";
 const BOOT: Duration = Duration::from_secs(300);
@@ -122,10 +122,9 @@ async fn a_domain_runs_once_whichever_daemon_is_killed() {
 fn an_ordinary_domain_is_moved_and_evacuated_by_the_agents() {
     let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(128) };
-    let hosts = [lab.host("a", 1), lab.host("b", 1)];
-    let [here, there] = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
+    let [here, there] = two_libvirts(&lab);
     let hook = Hook::new(&lab);
-    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
+    let settings = Settings::with_libvirt();
     let site = Site::up(&lab, Settings { agent: [hook.setting(); 2], ..settings }).unwrap();
     here.start_domain(&def).unwrap();
     here.virsh(&["autostart", GUEST]).unwrap();
@@ -183,8 +182,7 @@ fn a_domain_moves_between_releases_of_libvirt() {
     let hosts = hosts.map(|(rack, number, release)| {
         Libvirt::start_with(&lab, lab.host(rack, number), release, libvirt::QEMU).unwrap()
     });
-    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
-    let site = Site::up(&lab, settings).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     hosts[0].start_domain(&def).unwrap();
     lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
     site.wait_listed(&[GUEST]).unwrap();
@@ -243,10 +241,8 @@ enum Victim {
 fn a_domain_of_the_agents_runs_once_whatever_is_killed() {
     let Some(lab) = libvirt_lab(1) else { return };
     let def = VmDef { qemu: libvirt::QEMU, ..VmDef::named(GUEST).memory_mib(128) };
-    let hosts = [lab.host("a", 1), lab.host("b", 1)];
-    let mut hosts = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
-    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
-    let mut site = Site::up(&lab, settings).unwrap();
+    let mut hosts = two_libvirts(&lab);
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     hosts[0].start_domain(&def).unwrap();
     lab.heartbeats().wait_ready(&[GUEST], BOOT).unwrap();
     site.wait_listed(&[GUEST]).unwrap();

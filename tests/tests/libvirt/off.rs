@@ -14,7 +14,7 @@ use rackferry_tests::procs::MARK;
 use serde_json::{Value, json};
 
 use super::{has_ended, wait_for};
-use crate::common::libvirt_lab;
+use crate::common::{libvirt_lab, two_libvirts};
 
 const UEFI: &str = "<loader readonly='yes' type='pflash'>FOLDER/code.fd</loader>\
                     <nvram template='FOLDER/vars.fd'>/var/lib/libvirt/qemu/nvram/whole_VARS.fd</nvram>";
@@ -69,7 +69,7 @@ fn names(list: &Value) -> Vec<&str> {
 #[test]
 fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let [here, there] = two_libvirts(&lab);
     for (name, fill) in [("code.fd", 0), ("vars.fd", 7), ("shared.img", 0)] {
         fs::write(lab.folder().join(name), vec![fill; 128 << 10]).unwrap();
     }
@@ -81,8 +81,7 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
     define(&lab, &here, "excluded", ("", ""));
     here.virsh(&["start whole --paused; destroy whole; autostart whole"]).unwrap();
     let was = kept(&here);
-    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
-    let site = Site::up(&lab, settings).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     let check = || site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
     wait_for(|| !names(&check()["vms"]).is_empty());
     assert_eq!(names(&check()["vms"]), ["excluded", "whole"]);
@@ -124,7 +123,7 @@ fn a_domain_that_is_shut_off_moves_if_its_disks_can() {
 #[test]
 fn a_target_discards_no_qemu_but_its_own() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let [here, there] = two_libvirts(&lab);
     let file = define(&lab, &here, "web", ("", ""));
     fs::write(&file, here.virsh(&["dumpxml", "web"]).unwrap()).unwrap();
     here.virsh(&["start", "web"]).unwrap();
@@ -152,11 +151,10 @@ fn a_target_discards_no_qemu_but_its_own() {
 #[test]
 fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let [here, there] = two_libvirts(&lab);
     define(&lab, &here, "web", ("", ""));
     here.virsh(&["start", "web"]).unwrap();
-    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
-    let mut site = Site::up(&lab, settings).unwrap();
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&["web"]).unwrap();
     lab.core().shape(Rate::mbit(1)).unwrap();
     let begun = site.cli_json(&["evacuate", "a", "--to", "b", "--yes", "--detach"]).unwrap();
@@ -183,7 +181,7 @@ fn a_target_keeps_a_definition_that_somebody_else_has_brought() {
 #[test]
 fn a_definition_does_not_replace_the_variables_of_another_domain() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let [here, there] = two_libvirts(&lab);
     fs::write(lab.folder().join("code.fd"), vec![0; 128 << 10]).unwrap();
     for (host, fill) in [(&here, 1), (&there, 2)] {
         fs::write(lab.folder().join("vars.fd"), vec![fill; 128 << 10]).unwrap();
@@ -195,8 +193,7 @@ fn a_definition_does_not_replace_the_variables_of_another_domain() {
     let variables = || fs::read(there.folder().join("lib/qemu/nvram/web_VARS.fd")).unwrap()[0];
     assert_eq!(variables(), 2);
     here.virsh(&["domrename", "web", "other"]).unwrap();
-    let settings = Settings { qemu: [libvirt::QEMU; 2], libvirt: true, ..Settings::default() };
-    let site = Site::up(&lab, settings).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     let check = || site.cli_outcome(&["check", "a", "--to", "b"]).unwrap();
     wait_for(|| check().to_string().contains("\"other\""));
     let ended = site.cli_outcome(&["evacuate", "a", "--to", "b", "--yes"]);
@@ -210,7 +207,7 @@ fn a_definition_does_not_replace_the_variables_of_another_domain() {
 #[test]
 fn persistent_memory_is_neither_changed_nor_left_behind() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let [here, there] = two_libvirts(&lab);
     let content = vec![b'D'; 16 << 20];
     for folder in [lab.folder().to_owned(), here.disks().unwrap(), there.disks().unwrap()] {
         fs::write(folder.join("pmem"), &content).unwrap();
@@ -224,7 +221,7 @@ fn persistent_memory_is_neither_changed_nor_left_behind() {
         define_with(&lab, &here, name, ["", &nvdimm, slots]);
     }
     here.virsh(&["start", "shared"]).unwrap();
-    let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&["shared"]).unwrap();
 
     define(&lab, &there, "shared", ("", ""));
@@ -241,7 +238,7 @@ fn persistent_memory_is_neither_changed_nor_left_behind() {
 #[test]
 fn data_files_are_compared_and_a_copy_belongs_to_the_user_of_its_domain() {
     let Some(lab) = libvirt_lab(1) else { return };
-    let [here, there] = ["a", "b"].map(|rack| Libvirt::start(&lab, lab.host(rack, 1)).unwrap());
+    let [here, there] = two_libvirts(&lab);
     let script = format!(
         "qemu-img create -q -f qcow2 -o data_file=data $0/top 1M && cp data $1 &&
          qemu-img amend -o data_file={DISKS}/data $0/top && truncate -s 1M own && chown 1235 own"
@@ -257,7 +254,7 @@ fn data_files_are_compared_and_a_copy_belongs_to_the_user_of_its_domain() {
         "<seclabel type='static' model='dac' relabel='yes'><label>+1235:+1235</label></seclabel>";
     define_with(&lab, &here, "own", ["", &own, user]);
     here.virsh(&["start", "own"]).unwrap();
-    let site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
+    let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&["own"]).unwrap();
 
     assert_eq!(site.cli_json(&["migrate", "own", "--to", "b-1"]).unwrap()["phase"], "done");

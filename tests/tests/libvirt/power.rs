@@ -15,6 +15,7 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::kinds::guest;
 use super::{CHECK, wait_for};
+use crate::common::two_libvirts;
 
 pub(super) const NAME: &str = "web";
 /// What the source's agent logs as its session comes to each phase.
@@ -85,14 +86,9 @@ fn run(test: &str, strikes: &[Strike]) -> Option<Vec<String>> {
         return None;
     }
     let lab = Lab::up(&Topology::of(1)).unwrap();
-    let hosts = [lab.host("a", 1), lab.host("b", 1)];
-    let mut hosts = hosts.map(|host| Libvirt::start(&lab, host).unwrap());
-    let settings = Settings {
-        qemu: [libvirt::QEMU; 2],
-        libvirt: true,
-        log: "info,rackferry_migrator=debug".into(),
-        ..Settings::default()
-    };
+    let mut hosts = two_libvirts(&lab);
+    let settings =
+        Settings { log: "info,rackferry_migrator=debug".into(), ..Settings::with_libvirt() };
     let mut site = Site::up(&lab, settings).unwrap();
     hosts[TARGET].disks().unwrap();
     fs::write(disk(&hosts[SOURCE]), guest::disk()).unwrap();

@@ -96,8 +96,7 @@ fn a_vm_gets_the_disks_that_it_had_or_stays() {
     let script = format!("[ $3 != begin ] || cp -r {}/. {DISKS}", provided.display());
     rackferry_test_support::write_script(&hook, &script);
     let agent = ["", format!("hooks = {{ program = {hook:?} }}").leak()];
-    let settings =
-        Settings { qemu: [libvirt::QEMU; 2], libvirt: true, agent, ..Settings::default() };
+    let settings = Settings { agent, ..Settings::with_libvirt() };
     let site = Site::up(&lab, settings).unwrap();
 
     fs::write(from.join("data"), vec![5; MIB]).unwrap();

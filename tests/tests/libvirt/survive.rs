@@ -19,8 +19,7 @@ fn up<'a>(lab: &'a Lab, coordinator: &'static str) -> ([Libvirt<'a>; 2], Site<'a
     let hosts = [lab.host("a", 1), lab.host("b", 1)].map(|host| Libvirt::start(lab, host).unwrap());
     hosts[1].disks().unwrap();
     fs::write(disk(&hosts[0]), guest::disk()).unwrap();
-    let settings =
-        Settings { qemu: [libvirt::QEMU; 2], libvirt: true, coordinator, ..Settings::default() };
+    let settings = Settings { coordinator, ..Settings::with_libvirt() };
     (hosts, Site::up(lab, settings).unwrap())
 }
 

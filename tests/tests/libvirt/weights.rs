@@ -65,7 +65,7 @@ fn run() {
     fs::set_permissions(&image, fs::Permissions::from_mode(0o600)).unwrap();
     chown(&image, Some(QEMU_USER), Some(QEMU_USER)).unwrap();
     hosts[0].start_xml(NAME, &xml).unwrap();
-    let mut site = Site::up(&lab, Settings { libvirt: true, ..Settings::default() }).unwrap();
+    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     for host in &hosts {
         // All services have CPU groups as soon as one has a weight.
         host.machine().unwrap().run("systemctl set-property libvirtd CPUWeight=50").unwrap();

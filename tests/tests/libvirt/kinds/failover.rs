@@ -46,7 +46,7 @@ fn fail_over(kinds: &[Kind]) -> Vec<String> {
     if kinds.iter().any(|kind| kind.devices.contains("<encryption")) {
         stage.files.encrypt(&stage.hosts);
     }
-    let settings = Settings { libvirt: true, may_have: &["virtio-rng-pci"], ..Settings::default() };
+    let settings = Settings { may_have: &["virtio-rng-pci"], ..Settings::with_libvirt() };
     let site = Site::up(&lab, Settings { qemu: [libvirt::QEMU; 2], ..settings }).unwrap();
     let listed = || site.cli_json(&["vm", "list"]).unwrap()["vms"][0]["name"].clone();
     let mut faults = Vec::new();

@@ -322,10 +322,10 @@ impl<'a> Stage<'a> {
     ) -> Vec<String> {
         let settings = Settings {
             qemu: [self.qemu; 2],
-            libvirt: true,
+
             may_have: &["virtio-rng-pci"],
 
-            ..Settings::default()
+            ..Settings::with_libvirt()
         };
         let site = Site::up(self.lab, settings).unwrap();
         let listed = || site.cli_json(&["vm", "list"]).unwrap()["vms"].as_array().unwrap().len();
