@@ -3,19 +3,17 @@
 use std::fs;
 
 use rackferry_tests::lab::site::Settings;
-use rackferry_tests::libvirt::{self, DISKS};
+use rackferry_tests::libvirt::DISKS;
 use rackferry_tests::real::{Disks, Hosts};
-use rackferry_tests::{Lab, Topology};
 use serde_json::{Value, json};
+
+use crate::common::libvirt_lab;
 
 const NOISE: usize = 16 << 20;
 
 #[test]
 fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
-    if !libvirt::is_here("assess_changes_nothing") {
-        return;
-    }
-    let lab = Lab::up(&Topology::of(1)).unwrap();
+    let Some(lab) = libvirt_lab(1) else { return };
     let hosts = Hosts::start(&lab, Disks::Local).unwrap();
     let source = hosts.libvirts().of(lab.host("a", 1)).unwrap();
     let mut noise = vec![0; NOISE];
@@ -60,7 +58,7 @@ fn assess_changes_nothing_and_agrees_with_the_site_that_follows() {
     let sent = ["stock", "stock_zstd", "rackferry"].map(|by| copies(&report["core_bytes"][by]));
     assert_eq!(sent, [2.0, 2.0, 1.0], "{report:#}");
 
-    let settings = Settings { libvirt: true, may_have: &["loader"], ..Settings::default() };
+    let settings = Settings { may_have: &["loader"], ..Settings::with_libvirt() };
     let site = rackferry_tests::lab::site::Site::up(&lab, settings).unwrap();
     site.wait_listed(&["local", "plain", "split", "unlinked"]).unwrap();
     let file = lab.folder().join("plan.json");
