@@ -5,7 +5,7 @@ mod input;
 mod simgrid;
 mod work;
 
-use std::{fmt::Display, io, path::PathBuf, process::ExitCode};
+use std::{io, path::PathBuf, process::ExitCode};
 
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use rackferry_model::{ResultCode, simulation::SimulatedAnswer};
@@ -88,22 +88,16 @@ enum Output {
 }
 
 /// Why there is no answer.
+#[derive(Debug, thiserror::Error)]
 enum Failure {
-    Unreadable(Unreadable),
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
+    #[error("standard input is not a coordinator's plan: {0}")]
     NoPlan(serde_json::Error),
-    Impossible(Impossible),
+    #[error("the VMs do not fit there: {0}")]
+    Impossible(#[from] Impossible),
+    #[error("cannot write {}: {}", .0.display(), .1)]
     Write(PathBuf, io::Error),
-}
-
-impl Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Unreadable(why) => write!(f, "{why}"),
-            Self::NoPlan(why) => write!(f, "standard input is not a coordinator's plan: {why}"),
-            Self::Impossible(why) => write!(f, "the VMs do not fit there: {why}"),
-            Self::Write(path, why) => write!(f, "cannot write {}: {why}", path.display()),
-        }
-    }
 }
 
 impl Failure {
@@ -177,16 +171,16 @@ fn carry_out(command: &Command) -> Result<ResultCode, Failure> {
 }
 
 fn find_out(question: &Question, questions: Questions) -> Result<(Input, Study), Failure> {
-    let mut input = Input::read(&question.scenario).map_err(Failure::Unreadable)?;
+    let mut input = Input::read(&question.scenario)?;
     input.scenario.seeds = question.seeds.unwrap_or(input.scenario.seeds);
-    let study = work::study(&input.scenario, questions).map_err(Failure::Impossible)?;
+    let study = work::study(&input.scenario, questions)?;
     Ok((input, study))
 }
 
 fn trace(question: &Question) -> Result<ResultCode, Failure> {
-    let Input { scenario, .. } = Input::read(&question.scenario).map_err(Failure::Unreadable)?;
+    let Input { scenario, .. } = Input::read(&question.scenario)?;
     let outcome = run(&scenario, &scenario.strategies[0], 0);
-    part(csv::trace(&outcome.map_err(Failure::Impossible)?));
+    part(csv::trace(&outcome?));
     Ok(ResultCode::Done)
 }
 
@@ -194,7 +188,7 @@ fn trace(question: &Question) -> Result<ResultCode, Failure> {
 fn plan() -> Result<ResultCode, Failure> {
     let plan = serde_json::from_reader(io::stdin().lock()).map_err(Failure::NoPlan)?;
     let (scenario, assumed) = Scenario::of_plan(plan);
-    let study = work::study(&scenario, Questions::default()).map_err(Failure::Impossible)?;
+    let study = work::study(&scenario, Questions::default())?;
     let text = text::answer(&scenario, &study);
     let answer = SimulatedAnswer { text, assumed, answer: study.answer };
     part(serde_json::to_string(&answer).unwrap_or_default());

@@ -11,6 +11,18 @@ use crate::{content::Way, fair::Resource, scenario::Ecmp};
 /// Lanes by their numbers, with the part of a move's bytes that takes each.
 pub type Path = Vec<(u32, f64)>;
 
+/// The links of an inventory, as the fleet knows them.
+pub(crate) fn links_of(site: &Inventory) -> Vec<Link> {
+    let link = |link: &rackferry_inventory::Link| Link {
+        name: link.name.as_str().into(),
+        a: link.a.clone(),
+        b: link.b.clone(),
+        rate: link.rate,
+        cost: link.cost,
+    };
+    site.links.iter().map(link).collect()
+}
+
 /// Everything that has a capacity. Link `n` is lanes `2n` (from its end a to b) and `2n + 1`.
 #[derive(Clone, Debug)]
 pub struct Network {
@@ -46,14 +58,7 @@ impl Network {
     /// A site's; `limit` says what all moves together may put on a link, `per_host` is what hosts
     /// get through, bytes per second.
     pub fn new(site: &Inventory, limit: impl Fn(&str) -> Option<LinkLimit>, per_host: u64) -> Self {
-        let link = |link: &rackferry_inventory::Link| Link {
-            name: link.name.as_str().into(),
-            a: link.a.clone(),
-            b: link.b.clone(),
-            rate: link.rate,
-            cost: link.cost,
-        };
-        let links: Vec<Link> = site.links.iter().map(link).collect();
+        let links = links_of(site);
         let of_link = |link: &Link| limit(link.name.as_str()).map(|limit| limit.of(link.rate));
         let limits: Vec<Option<u64>> = links.iter().map(of_link).collect();
         let rates = links.iter().flat_map(|link| [link.rate as f64; 2]);
@@ -97,9 +102,7 @@ impl Network {
 
     /// The name of a lane: from where to where.
     pub fn lane_name(&self, lane: u32) -> String {
-        let link = &self.links[lane as usize / 2];
-        let (from, to) =
-            if lane.is_multiple_of(2) { (&link.a, &link.b) } else { (&link.b, &link.a) };
+        let (from, to) = self.ends(lane);
         format!("{from} \u{2192} {to}")
     }
 

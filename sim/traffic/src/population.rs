@@ -25,7 +25,7 @@ pub struct Host {
     pub staying: u64,
     /// Part of its memory that is kept free, percent.
     pub headroom: u8,
-    /// It takes VMs.
+    /// The host takes VMs.
     pub takes: bool,
 }
 

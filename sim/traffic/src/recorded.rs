@@ -12,16 +12,16 @@ use crate::content::{Memory, PAGE, PoolId, Zstd};
 /// Why a text is no trace.
 #[derive(Debug, Error)]
 pub enum NoTrace {
-    /// It is no JSON, or has other fields.
+    /// The trace is no JSON, or has other fields.
     #[error("it is not a trace: {0}")]
     Json(#[from] serde_json::Error),
-    /// It is of a later program.
+    /// The trace is of a later program.
     #[error("the trace has version {0}, this program reads version {VERSION}")]
     Version(u32),
-    /// It names VMs that it has not.
+    /// The trace names VMs that it has not.
     #[error("entry {0} of `shared` names VMs that are not in the trace, or not in order")]
     Vms(usize),
-    /// It has no VM.
+    /// The trace has no VM.
     #[error("the trace contains no VMs")]
     Empty,
 }

@@ -33,7 +33,7 @@ impl Check {
         self.ours / self.theirs - 1.0
     }
 
-    /// It is near enough.
+    /// The result is near enough.
     pub fn holds(&self) -> bool {
         self.error().abs() <= self.tolerance
     }

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use rackferry_fleet::{
     AskedOptions, BootId, Connection, EvacuationRequest, Fleet, Generation, Hello, HostId,
-    HostName, HostRecord, InventoryRecord, Leader, LimitRecord, Limits, Link, MigrationId, Moment,
-    Numbers, Order as FleetOrder, Outcome, OwnerState, PrepareTarget, Progress, Record, Refusal,
-    RunState, Said as AgentSaid, SessionEnd, StartSource, Topology, VmName, VmRecord, VmReport,
+    HostName, HostRecord, InventoryRecord, Leader, LimitRecord, Limits, MigrationId, Moment,
+    Numbers, Order as FleetOrder, Outcome, PrepareTarget, Progress, Record, Refusal, RunState,
+    Said as AgentSaid, SessionEnd, StartSource, Topology, VmName, VmRecord, VmReport,
 };
 use rackferry_model::{Compress, EvacuationId};
 
 use super::{Admission, HostNumber, Impossible, Order, Said, VmNumber, placing};
-use crate::{population::Population, scenario::Scenario, strategy::Strategy};
+use crate::{network::links_of, population::Population, scenario::Scenario, strategy::Strategy};
 
 /// A move as the fleet knows it.
 #[derive(Clone, Copy, Debug)]
@@ -352,14 +352,7 @@ fn topology(scenario: &Scenario, population: &Population) -> Topology {
         }
         topology.racks.entry(rack.as_str().into()).or_default().insert(name);
     }
-    let link = |link: &rackferry_inventory::Link| Link {
-        name: link.name.as_str().into(),
-        a: link.a.clone(),
-        b: link.b.clone(),
-        rate: link.rate,
-        cost: link.cost,
-    };
-    topology.links = scenario.site.links.iter().map(link).collect();
+    topology.links = links_of(&scenario.site);
     topology
 }
 
@@ -374,17 +367,10 @@ fn records(scenario: &Scenario, population: &Population, topology: &Topology) ->
     }
     for (vm, number) in population.vms.iter().zip(1..) {
         let name: VmName = vm.name.as_str().into();
+        let owner = population.hosts[vm.host as usize].name.as_str().into();
         records.push(Record::Vm(VmRecord {
-            memory_bytes: vm.memory.total(),
-            owner: population.hosts[vm.host as usize].name.as_str().into(),
-            generation: Generation(number),
-            standing: OwnerState::Stable,
             spec: Some(report(name.clone(), 0).spec_toml),
-            found_in: None,
-            starting_on: None,
-            saved: None,
-            uuid: None,
-            name,
+            ..VmRecord::new(name, vm.memory.total(), owner, Generation(number))
         }));
     }
     let limited = topology.links.iter().filter_map(|link| {

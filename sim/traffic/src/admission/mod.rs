@@ -8,7 +8,7 @@ use rackferry_fleet::placement::{Demand, Placer, Room, Spread};
 use thiserror::Error;
 
 use crate::{
-    population::Population,
+    population::{Host, Population, Vm},
     scenario::Scenario,
     strategy::{Control, Strategy},
 };
@@ -32,9 +32,9 @@ pub enum Said {
     Sends(VmNumber, u64),
     /// A VM could stop now.
     WantsStop(VmNumber),
-    /// It runs at its target.
+    /// The VM runs at its target.
     Moved(VmNumber),
-    /// It does not converge, and stays.
+    /// The VM does not converge, and stays.
     GaveUp(VmNumber),
 }
 
@@ -49,7 +49,7 @@ pub enum Order {
     Rate(VmNumber, Option<u64>),
     /// Stop it as soon as its rest is small enough.
     Stop(VmNumber),
-    /// It stays where it is for good.
+    /// The admission stays where it is for good.
     Leave(VmNumber),
 }
 
@@ -59,7 +59,7 @@ pub trait Admission {
     fn begin(&mut self, out: &mut Vec<Order>);
     /// What follows from something; `now` in nanoseconds.
     fn hear(&mut self, said: Said, now: u64, out: &mut Vec<Order>);
-    /// It wants to hear of every second, and what is sent.
+    /// The admission wants to hear of every second, and what is sent.
     fn ticks(&self) -> bool;
 }
 
@@ -87,27 +87,13 @@ pub fn of(
 
 /// Targets by free memory: stock tools know nothing of contents.
 fn spread(population: &Population) -> Result<Vec<HostNumber>, Impossible> {
-    let demands: Vec<Demand> = population
-        .vms
-        .iter()
-        .map(|vm| Demand {
-            vm: vm.name.as_str().into(),
-            memory_bytes: vm.memory.total(),
-            group: None,
-            avoid: Default::default(),
-            devices: Default::default(),
-        })
-        .collect();
-    let taking = population.hosts.iter().filter(|host| host.takes);
-    let rooms: Vec<Room> = taking
-        .map(|host| Room {
-            host: host.name.as_str().into(),
-            free_bytes: (host.memory / 100 * u64::from(100 - host.headroom.min(100)))
-                .saturating_sub(host.staying),
-            groups: Default::default(),
-            devices: Default::default(),
-        })
-        .collect();
+    let demand = |vm: &Vm| Demand::new(vm.name.as_str().into(), vm.memory.total());
+    let demands: Vec<Demand> = population.vms.iter().map(demand).collect();
+    let room = |host: &Host| {
+        let usable = host.memory / 100 * u64::from(100 - host.headroom.min(100));
+        Room::new(host.name.as_str().into(), usable.saturating_sub(host.staying))
+    };
+    let rooms: Vec<Room> = population.hosts.iter().filter(|host| host.takes).map(room).collect();
     let places = Spread.place(&demands, &rooms).map_err(|why| Impossible(why.to_string()))?;
     let hosts = population.hosts.iter().zip(0..);
     let numbers: std::collections::BTreeMap<&str, HostNumber> =

@@ -65,6 +65,5 @@ fn given(planned: &BTreeMap<&str, (usize, &str)>, survey: Survey) -> Result<Plan
 fn routes(survey: &Survey, topology: &Topology) -> BTreeMap<(RackName, RackName), Route> {
     let from: BTreeSet<&RackName> = survey.leaving.iter().map(|one| &one.rack).collect();
     let to: BTreeSet<&RackName> = survey.rooms.iter().map(|(rack, _)| rack).collect();
-    let pairs = from.iter().flat_map(|&from| to.iter().map(move |&to| (from, to)));
-    pairs.map(|(from, to)| ((from.clone(), to.clone()), topology.route(from, to))).collect()
+    topology.routes(&from, &to)
 }

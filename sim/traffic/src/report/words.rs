@@ -31,7 +31,8 @@ pub fn of(scenario: &Scenario, study: &Study) -> Words {
         places.truncate(NAMED);
         places.push(&others);
     }
-    let (places, are) = (list(&places), if places.len() == 1 { "is" } else { "are" });
+    let are = if places.len() == 1 { "is" } else { "are" };
+    let places = list(&places);
     let took = time(answer.seconds);
     let deadline = study.deadline_seconds.map(time);
     let verdict = match answer.verdict {

@@ -143,7 +143,7 @@ impl Outcome {
         self.moved == self.vms
     }
 
-    /// It was done in time.
+    /// The run was done in time.
     pub fn keeps(&self, deadline_ns: u64) -> bool {
         self.emptied() && self.seconds <= deadline_ns as f64 / SECOND as f64
     }

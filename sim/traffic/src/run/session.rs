@@ -19,7 +19,7 @@ use crate::{
 /// Where a move stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It has not begun, or has to begin anew.
+    /// The migration has not begun, or has to begin anew.
     Waiting,
     /// Its target starts.
     Preparing,
@@ -33,9 +33,9 @@ pub enum Phase {
     Last,
     /// Device state, commit, start.
     Starting,
-    /// It runs at its target.
+    /// The VM runs at its target.
     Moved,
-    /// It stays.
+    /// The migration stays.
     Left,
 }
 
@@ -85,9 +85,9 @@ pub struct Session {
     pub allowed: Option<u64>,
     /// What the coordinator knows of its rate.
     pub told: Option<u64>,
-    /// It asked for its stop.
+    /// The migration asked for its stop.
     pub asked: bool,
-    /// It may stop.
+    /// The migration may stop.
     pub granted: bool,
     /// When the VM stopped.
     pub stopped: u64,
@@ -107,7 +107,7 @@ pub enum Verdict {
     Fits,
     /// Another pass.
     Again,
-    /// It does not converge.
+    /// The migration does not converge.
     GiveUp,
 }
 
