@@ -143,7 +143,7 @@ fn authority(host: &CheckReport, site: &Authorities) -> Option<(&'static str, &'
 }
 
 /// A coordinator that does not answer the leader: one more, and there may be no majority.
-pub fn coordinator_away((id, addr): (NodeId, &str)) -> Problem {
+pub fn coordinator_away(id: NodeId, addr: &str) -> Problem {
     Problem {
         code: ProblemCode::CoordinatorAway.into(),
         cause: format!("coordinator {id} at {addr} does not answer the leader"),

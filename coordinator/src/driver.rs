@@ -11,8 +11,10 @@ use rackferry_fleet::{
 use rackferry_proto::v1::CheckReport;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
 use crate::{
+    convert,
     gate::{Away, LeaderGate, leads},
     inputs::{Input, Link, Orders, Turn},
     leadership::{Leadership, Seat, Setup},
@@ -110,15 +112,16 @@ impl Handle {
     /// Cancel safe: the turn runs or it does not.
     ///
     /// # Errors
-    /// [`Away`]; the turn may have been committed all the same.
-    pub async fn act<T, F>(&self, act: Act, turn: F) -> Result<Result<T, Refusal>, Away>
+    /// The refusal, or [`Away`], after which the turn may have been committed all the same.
+    pub async fn act<T, F>(&self, act: Act, turn: F) -> Result<T, Status>
     where
         T: Send + 'static,
         F: FnOnce(&mut Fleet, Moment, &mut Vec<Effect>) -> Result<Done<T>, Refusal>
             + Send
             + 'static,
     {
-        self.turn(move |fleet, now, out| fleet.act(act, now, out, turn)).await
+        let done = self.turn(move |fleet, now, out| fleet.act(act, now, out, turn)).await?;
+        done.map_err(|refusal| convert::refusal(&refusal))
     }
 
     /// Lets a host start a VM, or says which one has it; or hears that the start has failed. Cancel

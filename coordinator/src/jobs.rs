@@ -10,12 +10,13 @@ use rackferry_fleet::{
     Fleet, JOB_CALLS, JobCall, JobOrder, JobState, Published, VmName, job_window,
 };
 use rackferry_hook::{Call, Settings};
-use rackferry_proto::v1::{Finding, FindingCode, Problem, ProblemCode, Severity, VmCheck};
+use rackferry_proto::v1::{FindingCode, Problem, ProblemCode, VmCheck};
 use tokio::time::timeout;
 
 use crate::{
     driver::{Handle, Work},
     gate::Away,
+    preflight::warning,
 };
 
 /// How often it is looked whether a call is due.
@@ -113,9 +114,7 @@ impl Jobs {
                     ),
                 ),
             };
-            let severity = Severity::Warns.into();
-            let code = FindingCode::VmState.into();
-            let finding = Finding { severity, code, cause, fix };
+            let finding = warning(FindingCode::VmState, &cause, &fix);
             found.extend(vms.into_iter().map(|vm| (vm.to_string(), finding.clone())));
         }
         for check in checks.iter_mut() {

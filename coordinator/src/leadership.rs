@@ -245,11 +245,9 @@ impl<'a> Leadership<'a> {
                 let begun = Instant::now();
                 log.change(changes).await?;
                 metrics::committed(begun.elapsed());
-                self.leader
-                    .fleet_mut()
-                    .take_ended()
-                    .into_iter()
-                    .for_each(metrics::migrations_ended);
+                for (end, count) in self.leader.fleet_mut().take_ended() {
+                    metrics::migrations_ended(end, count);
+                }
             }
             Gate::Barrier => log.confirm().await?,
             Gate::Open => {}

@@ -152,27 +152,32 @@ async fn run(config: Config) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let forecaster = Forecaster::new(config.placement.by);
     let jobs = Jobs::new(config.jobs.as_ref());
-    let services = service::Services {
-        id: node.id,
-        identity: node.identity.clone(),
-        raft: node.raft.clone(),
-        network: node.network.clone(),
-        applied: node.applied.clone(),
-        forecaster: forecaster.clone(),
-        jobs: jobs.clone(),
-        tls: tls.clone(),
-        admission: Admission::new(config.admission),
-        shutdown: shutdown.clone(),
-    };
+    let id = node.id;
+    let identity = node.identity.clone();
+    let network = node.network.clone();
+    let applied = node.applied.clone();
     let raft = node.raft.clone();
-    let admission = services.admission.clone();
-    if let Some(tls) = &services.tls {
+    let admission = Admission::new(config.admission);
+    if let Some(tls) = &tls {
         let keep = expelled::keep(tls.clone(), node.applied.clone(), raft.metrics());
         tokio::spawn(keep);
     }
     let key_path = dir.join("domain.key");
     let (handle, driver) =
         Driver::start(Setup { limits: config.fleet_limits(), node, key_path }, &shutdown);
+    let services = service::Services {
+        handle: handle.clone(),
+        id,
+        identity,
+        raft: raft.clone(),
+        network,
+        applied,
+        forecaster: forecaster.clone(),
+        jobs: jobs.clone(),
+        tls: tls.clone(),
+        admission: admission.clone(),
+        shutdown: shutdown.clone(),
+    };
     tokio::spawn(stop_on_signal(shutdown.clone())?);
     tokio::spawn(forecaster::count_down(forecaster.clone(), handle.clone()));
     tokio::spawn(forecaster::learn(forecaster, handle.clone()));
@@ -182,7 +187,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     tokio::spawn(definitions::run(handle.clone()));
     tokio::spawn(metrics::sample(handle.clone(), raft.clone(), tls, admission));
     let serving = async {
-        let served = service::serve(handle, services, listener).await;
+        let served = service::serve(services, listener).await;
         shutdown.cancel();
         served.context("serving gRPC")
     };

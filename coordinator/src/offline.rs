@@ -82,7 +82,7 @@ fn recover(dir: &Path, members: &Members, yes: bool) -> anyhow::Result<()> {
         confirm("recover")?;
     }
     let incarnation = offline::incarnation_after(&found.seed.records, unix_seconds());
-    let before = offline::begin_anew(dir, (members.id, &members.addr), found.seed, incarnation)?;
+    let before = offline::begin_anew(dir, members.id, &members.addr, found.seed, incarnation)?;
     print::line(format_args!(
         "coordinator {} is the only member of a new cluster (incarnation {incarnation}); the old files are in {}.\n\
          Start it, and once agents are connected, run: rackferry doctor\nAdd other coordinators with empty folders, \
@@ -106,7 +106,7 @@ fn restore(file: &Path, dir: &Path, members: &Members) -> anyhow::Result<()> {
     let age = unix_seconds().saturating_sub(backup.taken_unix_ms / 1000);
     let incarnation = offline::incarnation_after(&backup.seed.records, unix_seconds());
     let last = backup.seed.last.index;
-    offline::begin_anew(dir, (members.id, &members.addr), backup.seed, incarnation)?;
+    offline::begin_anew(dir, members.id, &members.addr, backup.seed, incarnation)?;
     print::line(format_args!(
         "coordinator {} has the backup of the cluster {}, {age} s old, up to entry {last}, as the only member of a new \
          cluster (incarnation {incarnation}).\nRepeat the changes made since the backup: expelled certificates, dead hosts, \

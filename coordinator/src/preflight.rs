@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use rackferry_fleet::{
     AskedOptions, Candidate, Checked, Connection, Fleet, HostName, ManagedCandidate, Move,
-    OTHER_SPEC, Plan, StayingVm, Stranger, VmName,
+    OTHER_SPEC, Plan, StayingVm, Stranger, VmName, shorten,
 };
 use rackferry_proto::{
     Reason, refuse,
@@ -27,8 +27,6 @@ const TARGETS: usize = 16;
 const A_TURN: usize = 512;
 /// Clocks that differ by more make logs of several hosts unreadable.
 const CLOCK: Duration = Duration::from_secs(2);
-/// VMs named in a refusal.
-const NAMED: usize = 20;
 /// What to do about a VM with two copies.
 const SEE_DOCTOR: &str = "start, resume and end no copy before you have read: rackferry doctor";
 
@@ -40,7 +38,7 @@ pub struct Wish {
     pub candidate: Candidate,
     /// The hosts, and their agents.
     pub targets: Vec<(HostName, Option<Connection>)>,
-    /// It moves in verify mode.
+    /// The VM moves in verify mode.
     pub verify: bool,
 }
 
@@ -82,12 +80,7 @@ pub fn refuse_if(checks: &[VmCheck]) -> Result<(), Status> {
     if blocked.is_empty() {
         return Ok(());
     }
-    let more = match blocked.len().saturating_sub(NAMED) {
-        0 => String::new(),
-        more => format!("; and {more} more"),
-    };
-    let named = blocked[..blocked.len().min(NAMED)].join("; ");
-    Err(refuse(Reason::VmNotMovable, format!("cannot move: {named}{more}")))
+    Err(refuse(Reason::VmNotMovable, format!("cannot move: {}", shorten(&blocked))))
 }
 
 /// The moves that cannot be, with all that was found. Cancel safe.
@@ -140,7 +133,7 @@ pub async fn of_moves(
 /// Checks these VMs against each of these hosts. Cancel safe.
 pub async fn everywhere(
     handle: &Handle,
-    vms: BTreeSet<VmName>,
+    vms: Vec<VmName>,
     hosts: Vec<HostName>,
     options: &AskedOptions,
 ) -> Result<Vec<VmCheck>, Status> {
@@ -166,10 +159,9 @@ pub fn without(plan: Plan, blocked: &[VmCheck]) -> Plan {
 
 /// VMs that could leave, and the targets that cannot run them.
 pub fn unfit_targets(blocked: &[VmCheck]) -> Vec<(VmName, HostName)> {
-    let blocks = |all: &[Finding]| all.iter().any(|one| one.severity() == Severity::Blocks);
-    let leaving = blocked.iter().filter(|check| !blocks(&check.findings));
+    let leaving = blocked.iter().filter(|check| !is_blocked(&check.findings));
     let unfit = leaving.flat_map(|check| {
-        let targets = check.targets.iter().filter(|target| blocks(&target.findings));
+        let targets = check.targets.iter().filter(|target| is_blocked(&target.findings));
         targets.map(|target| (check.vm.as_str().into(), target.host.as_str().into()))
     });
     unfit.collect()
@@ -192,7 +184,7 @@ pub async fn look(
             continue;
         };
         let why = against(check).unwrap_or_default();
-        if check.findings.iter().any(|finding| finding.severity() == Severity::Blocks) {
+        if is_blocked(&check.findings) {
             checked.stuck.insert(vm, why);
         } else {
             checked.blocked.insert((vm, target), why);
@@ -203,13 +195,7 @@ pub async fn look(
 
 /// VMs that cannot leave, each with what was found where it is. Cancel safe.
 pub async fn stuck(handle: &Handle, vms: Vec<VmName>) -> Result<Vec<VmCheck>, Status> {
-    let wishes = move |fleet: &Fleet| {
-        let all = vms.iter().filter_map(|vm| fleet.candidate(vm));
-        all.map(|candidate| Wish { candidate, targets: Vec::new(), verify: false })
-            .collect::<Vec<_>>()
-    };
-    let wishes = handle.ask(move |fleet, _| wishes(fleet)).await?;
-    Ok(all(handle, wishes).await)
+    everywhere(handle, vms, Vec::new(), &AskedOptions::default()).await
 }
 
 fn has_warnings(check: &VmCheck) -> bool {
@@ -236,27 +222,22 @@ pub fn against(check: &VmCheck) -> Option<String> {
 fn protected(candidate: &Candidate) -> VmCheck {
     let mut findings = Vec::new();
     add_obstacles(candidate, &mut findings);
-    let can_move = findings.iter().all(|finding| finding.severity() != Severity::Blocks);
-    let cause = "it is protected: it moves by a failover, and then needs a new backup".to_owned();
-    let fix = "none needed; a target that lacks its backup is checked when it gets one".to_owned();
-    findings.push(finding(Severity::Warns, FindingCode::VmState, cause, fix));
+    let can_move = !is_blocked(&findings);
+    let cause = "it is protected: it moves by a failover, and then needs a new backup";
+    let fix = "none needed; a target that lacks its backup is checked when it gets one";
+    findings.push(warning(FindingCode::VmState, cause, fix));
     let vm = candidate.vm.to_string();
-    let host = candidate.host.to_string();
-    VmCheck { vm, host, findings, targets: Vec::new(), can_move }
+    VmCheck { vm, host: candidate.host.to_string(), findings, targets: Vec::new(), can_move }
 }
 
 /// A manager checks CPUs, disks and networks itself, when it is asked.
 fn of_manager(wish: &Wish, managed: &ManagedCandidate) -> VmCheck {
     let Wish { candidate, targets, verify } = wish;
-    let blocks = |cause: &str, fix: &str| {
-        finding(Severity::Blocks, FindingCode::VmState, cause.to_owned(), fix.to_owned())
-    };
+    let blocks = |cause: &str, fix: &str| blocker(FindingCode::VmState, cause, fix);
     let uncarried = |host| {
         let cause = "no carrier works here: it migrates without dedup, limit or Rackferry's TLS";
         let fix = "add [carrier] to agent.toml, or see rackferry doctor";
-        managed.uncarried.contains(host).then(|| {
-            finding(Severity::Warns, FindingCode::Network, cause.to_owned(), fix.to_owned())
-        })
+        managed.uncarried.contains(host).then(|| warning(FindingCode::Network, cause, fix))
     };
     let mut findings: Vec<_> = managed.obstacle.iter().map(|(why, fix)| blocks(why, fix)).collect();
     findings.extend(verify.then(|| {
@@ -346,9 +327,8 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
         }
     }
     targets.iter_mut().for_each(|target| correct_name_taken(&candidate, target));
-    let free = |findings: &[Finding]| !findings.iter().any(|f| f.severity() == Severity::Blocks);
-    let can_move =
-        free(&findings) && (targets.is_empty() || targets.iter().any(|t| free(&t.findings)));
+    let can_move = !is_blocked(&findings)
+        && (targets.is_empty() || targets.iter().any(|t| !is_blocked(&t.findings)));
     VmCheck {
         vm: candidate.vm.to_string(),
         host: candidate.host.to_string(),
@@ -360,16 +340,14 @@ async fn one(handle: &Handle, wish: Wish, addresses: &Addresses) -> VmCheck {
 
 /// Adds what the coordinator itself knows against a move.
 fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
-    let blocks = |why: &String, fix: &str| {
-        finding(Severity::Blocks, FindingCode::VmState, why.clone(), fix.to_owned())
-    };
+    let blocks = |why: &String, fix: &str| blocker(FindingCode::VmState, why, fix);
     if candidate.has_rival {
         // Its agent would advise to resume or start it.
         findings.clear();
     }
     // The agent says the same in its own words.
     if let Some(why) = &candidate.obstacle
-        && !findings.iter().any(|finding| finding.severity() == Severity::Blocks)
+        && !is_blocked(findings)
     {
         let fix = match why.as_str() {
             OTHER_SPEC => "if its user has changed it: rackferry vm accept-spec",
@@ -382,7 +360,7 @@ fn add_obstacles(candidate: &Candidate, findings: &mut Vec<Finding>) {
     findings.extend(candidate.group_obstacle.as_ref().map(|why| blocks(why, fix)));
     findings.extend(candidate.namesakes.iter().map(|(host, fix)| {
         let cause = format!("another domain of this name, with another UUID, is on {host}");
-        finding(Severity::Warns, FindingCode::NameTaken, cause, fix.clone())
+        warning(FindingCode::NameTaken, &cause, fix)
     }));
 }
 
@@ -403,21 +381,24 @@ pub fn stranger(stranger: Stranger) -> VmCheck {
     VmCheck {
         vm: vm.to_string(),
         host: host.map(|host| host.to_string()).unwrap_or_default(),
-        findings: vec![finding(Severity::Blocks, code, why, fix)],
+        findings: vec![blocker(code, &why, &fix)],
         ..VmCheck::default()
     }
 }
 
 /// Verify mode would copy such a VM, pause it, and only then roll back.
 fn unreadable(verify: bool) -> Finding {
-    let (severity, cause, fix) = if verify {
+    if verify {
         let cause = "--verify needs memory that the agent can read, and it cannot read this VM's";
-        (Severity::Blocks, cause, "see the agent's log for the reason, or move it without --verify")
+        blocker(
+            FindingCode::VmState,
+            cause,
+            "see the agent's log for the reason, or move it without --verify",
+        )
     } else {
         let cause = "the agent cannot read its memory, so its pages serve no other VM";
-        (Severity::Warns, cause, "see the agent's log for the reason")
-    };
-    finding(severity, FindingCode::VmState, cause.to_owned(), fix.to_owned())
+        warning(FindingCode::VmState, cause, "see the agent's log for the reason")
+    }
 }
 
 /// What verify mode finds out by itself, and takes the move back for, blocks none.
@@ -442,8 +423,8 @@ async fn target(
                     "its agent has version {theirs} of the page protocol, the agent of the VM's host has version \
                      {protocol}"
                 );
-                let fix = "update the older agent".to_owned();
-                finding(Severity::Blocks, FindingCode::Protocol, cause, fix)
+                let fix = "update the older agent";
+                blocker(FindingCode::Protocol, &cause, fix)
             });
             let clock = clock(&report);
             report.findings.into_iter().chain(differs).chain(clock).collect()
@@ -459,8 +440,8 @@ async fn ask(
     question: Question,
 ) -> Result<CheckReport, Finding> {
     let silent = |cause: &str| {
-        let fix = "start the agent, or read its log: journalctl -u rackferry-agent".to_owned();
-        finding(Severity::Blocks, FindingCode::Silent, cause.to_owned(), fix)
+        let fix = "start the agent, or read its log: journalctl -u rackferry-agent";
+        blocker(FindingCode::Silent, cause, fix)
     };
     let connection = whom.ok_or_else(|| silent("its agent is not connected"))?;
     handle.check(connection, question).await.ok_or_else(|| silent("its agent does not answer"))
@@ -472,14 +453,24 @@ pub fn clock(report: &CheckReport) -> Option<Finding> {
     (apart > CLOCK).then(|| {
         let cause =
             format!("its clock and the coordinator's are {:.1} s apart", apart.as_secs_f64());
-        let fix = "synchronise both clocks with NTP".to_owned();
-        finding(Severity::Warns, FindingCode::Clock, cause, fix)
+        let fix = "synchronise both clocks with NTP";
+        warning(FindingCode::Clock, &cause, fix)
     })
 }
 
-/// A finding of the coordinator's own.
-pub fn finding(severity: Severity, code: FindingCode, cause: String, fix: String) -> Finding {
-    Finding { severity: severity.into(), code: code.into(), cause, fix }
+/// A finding that keeps the VM from moving.
+pub fn blocker(code: FindingCode, cause: &str, fix: &str) -> Finding {
+    Finding { severity: Severity::Blocks.into(), ..warning(code, cause, fix) }
+}
+
+/// A finding that lets the VM move.
+pub fn warning(code: FindingCode, cause: &str, fix: &str) -> Finding {
+    let severity = Severity::Warns.into();
+    Finding { severity, code: code.into(), cause: cause.to_owned(), fix: fix.to_owned() }
+}
+
+fn is_blocked(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| finding.severity() == Severity::Blocks)
 }
 
 #[cfg(test)]
@@ -487,7 +478,7 @@ mod tests {
     use super::*;
 
     fn found(severity: Severity, code: FindingCode) -> Finding {
-        finding(severity, code, "the disk is away".into(), "bring it".into())
+        Finding { severity: severity.into(), ..warning(code, "the disk is away", "bring it") }
     }
 
     fn check(findings: Vec<Finding>) -> VmCheck {

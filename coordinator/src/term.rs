@@ -32,10 +32,8 @@ pub struct Term {
 
 impl Term {
     pub fn new(node: &Node, term: u64) -> Self {
-        let id = node.id;
         let raft = node.raft.clone();
-        let network = node.network.clone();
-        Self { id, metrics: raft.metrics(), raft, network, term }
+        Self { id: node.id, metrics: raft.metrics(), raft, network: node.network.clone(), term }
     }
 
     /// Returns when the leadership is lost. Cancel safe.

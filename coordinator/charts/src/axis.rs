@@ -5,7 +5,7 @@ use plotters::coord::{ranged1d::Ranged, types::RangedCoordf64};
 /// Positions on an axis.
 pub(crate) const STEPS: i32 = 10_000;
 
-/// It begins at 0, or at 1 if it is logarithmic.
+/// An axis begins at 0, or at 1 if it is logarithmic.
 pub struct Axis {
     end: f64,
     is_logarithmic: bool,

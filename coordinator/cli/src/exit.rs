@@ -8,7 +8,7 @@ use tonic::Status;
 
 pub use rackferry_model::ResultCode as Code;
 
-use crate::plan_file::PlanFileError;
+use crate::plan_file::PlanError;
 
 /// Whether all VMs are known, and can move. Unmanaged QEMUs do not count.
 pub fn of_checks(vms: &[view::VmCheck], unmanaged: &[view::VmCheck]) -> Code {
@@ -40,13 +40,6 @@ pub enum Failure {
     /// A step of `setup` or `dashboard` has failed on this machine.
     #[error("{0}")]
     Local(String),
-    /// A file of loads has a mistake.
-    #[error("{}: {why}", path.display())]
-    Loads {
-        path: std::path::PathBuf,
-        /// The line, and what is wrong with it.
-        why: String,
-    },
     /// The name is neither an evacuation's nor a migration's nor a batch's.
     #[error(
         "{0:?} is not the id of an evacuation (evac-N), a migration (mig-N) or a batch of moves (batch-N)"
@@ -62,22 +55,14 @@ pub enum Failure {
     #[error("{0}")]
     Inventory(Box<rackferry_inventory::Mistakes>),
     /// A plan file cannot be read or written, or is not as it was written.
-    #[error(transparent)]
-    PlanFile(#[from] PlanFileError),
+    #[error("{} cannot be applied: {why}", path.display())]
+    NoPlan { path: std::path::PathBuf, why: PlanError },
     /// A file cannot be read.
     #[error("cannot read {}", path.display())]
-    File {
-        path: std::path::PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    File { path: std::path::PathBuf, source: std::io::Error },
     /// A file cannot be written.
     #[error("cannot write {}", path.display())]
-    Write {
-        path: std::path::PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Write { path: std::path::PathBuf, source: std::io::Error },
     /// The simulator refused the plan.
     #[error("the plan cannot be simulated: {0}")]
     Simulation(String),
@@ -129,9 +114,8 @@ impl Failure {
             | Self::Migration(_)
             | Self::NotConfirmed(_)
             | Self::Inventory(_)
-            | Self::PlanFile(_)
+            | Self::NoPlan { .. }
             | Self::File { .. }
-            | Self::Loads { .. }
             | Self::Write { .. } => Code::Usage,
             Self::Local(_)
             | Self::Simulation(_)

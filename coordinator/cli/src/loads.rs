@@ -8,7 +8,7 @@ use std::{
 use rackferry_proto::v1::VmLoad;
 use rackferry_text::{file, print};
 
-use crate::exit::Failure;
+use crate::{exit::Failure, units::first_names};
 
 /// The largest file: a long line for each of 100,000 VMs.
 const SIZE_LIMIT: u64 = 16 << 20;
@@ -22,7 +22,7 @@ const NAMED: usize = 5;
 pub fn read(path: &Path) -> Result<Vec<VmLoad>, Failure> {
     let text = file::read(path, SIZE_LIMIT)
         .map_err(|source| Failure::File { path: path.to_owned(), source })?;
-    let loads = parse(&text).map_err(|why| Failure::Loads { path: path.to_owned(), why })?;
+    let loads = parse(&text).map_err(|why| Failure::Usage(format!("{}: {why}", path.display())))?;
     if loads.is_empty() {
         print::note(format!("{}: the file has no loads: the plan is by memory", path.display()));
     }
@@ -36,14 +36,9 @@ pub fn compare(path: &Path, loads: &[VmLoad], site: &BTreeSet<String>) -> Result
     if foreign.is_empty() {
         return Ok(());
     }
-    let named = foreign[..foreign.len().min(NAMED)].join(", ");
-    let more = match foreign.len().saturating_sub(NAMED) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    let why = format!("these VMs are not at this site: {named}{more}");
+    let why = format!("these VMs are not at this site: {}", first_names(&foreign, NAMED));
     if foreign.len() == loads.len() {
-        return Err(Failure::Loads { path: path.to_owned(), why });
+        return Err(Failure::Usage(format!("{}: {why}", path.display())));
     }
     print::note(format!("{}: {why}", path.display()));
     Ok(())

@@ -1,10 +1,6 @@
 //! Plan files, written by `plan` and started by `apply`; a digest detects changes.
 
-use std::{
-    collections::BTreeSet,
-    io, mem,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeSet, mem, path::Path};
 
 use rackferry_model::{AskedOptions, EvacuationOptions, view};
 use rackferry_proto::v1;
@@ -12,6 +8,8 @@ use rackferry_text::file::{read, save};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use thiserror::Error;
+
+use crate::exit::Failure;
 
 /// The version of the format that is written.
 const VERSION: u32 = 3;
@@ -25,15 +23,15 @@ const BEGINNING: &str = "{\"plan\":{\"version\":";
 /// Why a file is no plan.
 #[derive(Debug, Error)]
 pub enum PlanError {
-    /// It cannot be read as one.
+    /// The file is not a plan.
     #[error("{0}")]
     Format(#[from] serde_json::Error),
-    /// It is of another version.
+    /// The plan is of another version.
     #[error(
         "its format is version {0}, this program reads versions {OLDEST} to {VERSION}; make a new plan"
     )]
     Version(u32),
-    /// It moves nothing: the coordinator would take that for a wish to plan.
+    /// The plan moves nothing: the coordinator would take that for a wish to plan.
     #[error("it moves no VMs")]
     Empty,
     #[error(
@@ -45,28 +43,6 @@ pub enum PlanError {
         /// What stands in it.
         told: String,
     },
-}
-
-/// A file that cannot be read or written as a plan.
-#[derive(Debug, Error)]
-pub enum PlanFileError {
-    /// It cannot be read.
-    #[error("cannot read {}", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
-    /// It cannot be written.
-    #[error("cannot write {}", path.display())]
-    Write {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
-    /// Its content is no plan.
-    #[error("{} cannot be applied: {why}", path.display())]
-    NoPlan { path: PathBuf, why: PlanError },
 }
 
 /// A plan and the digest of its text.
@@ -133,17 +109,16 @@ impl Plan {
     }
 
     /// Writes it in place of an earlier plan; with `force` in place of anything.
-    pub fn write(&self, path: &Path, force: bool) -> Result<(), PlanFileError> {
+    pub fn write(&self, path: &Path, force: bool) -> Result<(), Failure> {
         save(path, &file(self), BEGINNING, force)
-            .map_err(|source| PlanFileError::Write { path: path.to_owned(), source })
+            .map_err(|source| Failure::Write { path: path.to_owned(), source })
     }
 
     /// Reads one that was not changed.
-    pub fn read(path: &Path) -> Result<Self, PlanFileError> {
+    pub fn read(path: &Path) -> Result<Self, Failure> {
         let text = read(path, SIZE_LIMIT)
-            .map_err(|source| PlanFileError::Read { path: path.to_owned(), source })?;
-        Self::parse(text.as_bytes())
-            .map_err(|why| PlanFileError::NoPlan { path: path.to_owned(), why })
+            .map_err(|source| Failure::File { path: path.to_owned(), source })?;
+        Self::parse(text.as_bytes()).map_err(|why| Failure::NoPlan { path: path.to_owned(), why })
     }
 
     fn parse(text: &[u8]) -> Result<Self, PlanError> {

@@ -22,13 +22,8 @@ impl FromStr for Millis {
 pub fn utc(unix_ms: u64) -> String {
     let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
     let Ok(at) = OffsetDateTime::from_unix_timestamp(seconds) else { return "-".to_owned() };
-    let year = at.year();
-    let month = u8::from(at.month());
-    let day = at.day();
-    let hour = at.hour();
-    let minute = at.minute();
-    let second = at.second();
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+    let (hour, minute, second) = at.to_hms();
+    format!("{}T{hour:02}:{minute:02}:{second:02}Z", at.date())
 }
 
 /// A time in milliseconds, as messages have it.
@@ -60,6 +55,14 @@ pub fn millis(ms: u64) -> String {
         1_000..60_000 => format!("{}.{} s", seconds, ms % 1000 / 100),
         60_000..3_600_000 => format!("{}:{:02}", seconds / 60, seconds % 60),
         _ => format!("{}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60),
+    }
+}
+
+/// At most `limit` names, and the number of the others: `a, b and 3 more`.
+pub fn first_names(names: &[&str], limit: usize) -> String {
+    match names.len().saturating_sub(limit) {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names[..limit].join(", ")),
     }
 }
 

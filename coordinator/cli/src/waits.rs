@@ -34,7 +34,7 @@ pub fn of(migrations: &[Migration]) -> String {
     named.join("; ")
 }
 
-/// It waits for others of its kind, and they go on.
+/// The migration waits for others of its kind, and they go on.
 pub fn is_turn(reason: &WaitReason) -> bool {
     matches!(
         reason.code.0,

@@ -76,13 +76,11 @@ impl Client {
         places: Vec<String>,
         reason: String,
     ) -> Result<Vec<view::Host>, Error> {
-        let needs = ((!reason.is_empty()).into(), "cordons with a reason");
+        let level = (!reason.is_empty()).into();
+        let request = v1::CordonHostsRequest { places, reason };
         let send =
             |to: Connection, request| async move { to.inventory().cordon_hosts(request).await };
-        Ok(all(self
-            .call_needing(needs, v1::CordonHostsRequest { places, reason }, send)
-            .await?
-            .hosts))
+        Ok(all(self.call_needing(level, "cordons with a reason", request, send).await?.hosts))
     }
 
     /// Also returns the hosts that stay cordoned for a reason of their own.
@@ -132,12 +130,11 @@ impl Client {
         }
         let is_new =
             request.targets.is_empty() || !request.selector.is_empty() || request.max_failures > 0;
-        let needs =
-            (is_new.into(), "selectors, limits of failures and evacuations without targets");
+        let feature = "selectors, limits of failures and evacuations without targets";
         let send = |to: Connection, request| async move {
             to.evacuations().create_evacuation(request).await
         };
-        let answer = Box::pin(self.call_needing(needs, request, send)).await?;
+        let answer = Box::pin(self.call_needing(is_new.into(), feature, request, send)).await?;
         Ok(view::Plan {
             evacuation: one(answer.evacuation, "evacuation")?,
             blocked: all(answer.blocked),

@@ -77,13 +77,14 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_needing((0, ""), request, send).await
+        self.call_needing(0, "", request, send).await
     }
 
     /// During an upgrade the next leader may be older, so each is checked.
     pub(crate) async fn call_needing<R: Clone, T, F>(
         &self,
-        (api_level, feature): (u32, &'static str),
+        api_level: u32,
+        feature: &'static str,
         request: R,
         send: impl Fn(Connection, R) -> F,
     ) -> Result<T, Error>
@@ -101,7 +102,7 @@ impl Client {
         }
     }
 
-    /// It reports that, or is gone while there are others.
+    /// The coordinator reports that, or is gone while there are others.
     fn leads_no_more(&self, status: &Status) -> bool {
         match reason_of(status) {
             Some(reason) => reason == Reason::NotLeader,

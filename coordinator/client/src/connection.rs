@@ -114,7 +114,7 @@ impl Connection {
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 return Ok(Found::Leader(client));
             }
-            // It hung up at the first words.
+            // The coordinator hung up at the first words.
             Ok(Err(status)) if known.tls.is_none() && reason_of(&status).is_none() => {
                 return Err(Error::NoTls(address.to_owned()));
             }

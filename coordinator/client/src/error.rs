@@ -14,7 +14,6 @@ pub enum Error {
     Unreachable {
         /// Where it should be.
         address: String,
-        #[source]
         source: tonic::transport::Error,
     },
     /// There are coordinators, and none of them leads.
@@ -34,7 +33,7 @@ pub enum Error {
     /// We speak without TLS, and were not understood.
     #[error("the coordinator at {0} does not answer without TLS: remove --tls off")]
     NoTls(String),
-    /// It would ignore a part of the request.
+    /// The coordinator would ignore a part of the request.
     #[error("the coordinator is too old for {0}: upgrade all coordinators first")]
     TooOld(&'static str),
 }

@@ -89,6 +89,7 @@ pub use records::{
     ProtectionRecord, RecentMove, RecentRecord, Record, Recovery, RecoveryStage, Rejected, Remains,
     Revision, Route, SUBJECT_LIMIT, SavedDefinition, Stage, StayingVm, SuspensionRecord,
     SuspensionStage, TokenRecord, Topology, Verdict, VmRecord, WallClock, Way, Wish, log_version,
+    shorten,
 };
 pub use recovery::{RecoveryAnswer, RecoveryStep, RecoveryTask};
 pub use refusal::{Difference, Refusal};

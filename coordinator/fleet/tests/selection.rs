@@ -98,7 +98,7 @@ fn a_host_with_its_own_reason_outlasts_the_cordon_of_its_rack() {
     for (place, reason) in [("b1", "bad DIMM"), ("b2", ""), ("b", "new switch"), ("b1", "")] {
         let mut out = Vec::new();
         desk.fleet
-            .cordon_as(("ops", reason), &[place.into()], true, desk.now, &mut out)
+            .cordon_as("ops", reason, &[place.into()], true, desk.now, &mut out)
             .expect("known");
         desk.take(out);
     }

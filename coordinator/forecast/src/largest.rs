@@ -15,7 +15,7 @@ pub fn largest(figures: impl IntoIterator<Item = Estimate>) -> Estimate {
     let known: Vec<(f64, f64, f64)> = figures
         .map(|one| {
             let width = |ratio: f64| ratio.ln().max(f64::EPSILON);
-            // It is 0 for the downtime of a VM that may not converge.
+            // The lower bound is 0 for the downtime of a VM that may not converge.
             let low = one.low.max(one.expected / 100.0);
             (one.expected.ln(), width(one.expected / low), width(one.high / one.expected))
         })

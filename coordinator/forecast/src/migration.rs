@@ -56,7 +56,7 @@ pub enum Ending {
     Converges,
     /// Its limit is raised first, to so many milliseconds; `u32::MAX`: to as long as it takes.
     Disrupts(u32),
-    /// It writes faster than is sent, and the migration is given up.
+    /// The guest writes faster than is sent, and the migration is given up.
     GivesUp {
         /// The least rate of the link at which it converges, bytes per second; none if its hosts
         /// are too slow.

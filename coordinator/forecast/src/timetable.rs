@@ -173,8 +173,7 @@ impl<'a> Waiting<'a> {
         let heads = heads.collect();
         let leaving = BTreeMap::new();
         let reaching = BTreeMap::new();
-        let limits = site.limits;
-        Self { jobs, limits, by_source, heads, leaving, reaching, under_way: 0 }
+        Self { jobs, limits: site.limits, by_source, heads, leaving, reaching, under_way: 0 }
     }
 
     /// The first that may begin.

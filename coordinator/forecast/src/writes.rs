@@ -124,7 +124,7 @@ mod tests {
         // 25,600 pages/s over 16,384 pages in a circle: complete in both windows.
         let circle = Writes::fit(&windows(&[(1000, 16_384), (10_000, 16_384)])).unwrap();
         assert!(circle.cold_rate == 0.0 && circle.within(60.0) < 18_000.0, "{circle:?}");
-        // It was complete sooner, but not at once.
+        // The circle was complete sooner, but not at once.
         assert!((1000.0..6000.0).contains(&circle.within(0.1)), "{circle:?}");
         let new = Writes::fit(&windows(&[(1000, 1000), (10_000, 10_000)])).unwrap();
         assert!((new.within(60.0) - 60_000.0).abs() < 60.0, "{new:?}");

@@ -47,7 +47,7 @@ pub(crate) struct Rack {
     pub(crate) hosts: Vec<Host>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Uplink {
     pub(crate) to: Text,

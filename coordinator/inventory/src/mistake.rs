@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use serde_saphyr::{Location, Spanned};
+use serde_saphyr::Spanned;
 
 /// The most mistakes that are told: a file with more has one that is behind many of them.
 const TOLD: usize = 20;
@@ -27,16 +27,12 @@ impl Mistake {
         Self { line, column, what: visible(&what.into()), advice: advice.into() }
     }
 
-    pub(crate) fn at(place: Location, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self::new(place.line(), place.column(), what, advice)
-    }
-
     pub(crate) fn of<T>(
         value: &Spanned<T>,
         what: impl Into<String>,
         advice: impl Into<String>,
     ) -> Self {
-        Self::at(value.referenced, what, advice)
+        Self::new(value.referenced.line(), value.referenced.column(), what, advice)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use rackferry_model::Disruption;
+use rackferry_model::{Disruption, view::Summary};
 
 use crate::Mistake;
 
@@ -23,6 +23,20 @@ pub struct Inventory {
     pub vms: Vec<VmLabels>,
     /// What has no effect in it, and once had a meaning.
     pub warnings: Vec<Mistake>,
+}
+
+impl Inventory {
+    /// The number of entries of each kind.
+    pub fn summary(&self) -> Summary {
+        Summary {
+            racks: self.racks.len() as u32,
+            hosts: self.racks.iter().map(|rack| rack.hosts.len() as u32).sum(),
+            spines: self.spines.len() as u32,
+            links: self.links.len() as u32,
+            policies: self.policies.len() as u32,
+            vms: self.vms.len() as u32,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]

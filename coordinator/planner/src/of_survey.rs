@@ -51,8 +51,7 @@ impl Problem {
             let demand = one.demand.clone();
             let source = one.rack.clone();
             let disk_bytes = one.disk_bytes;
-            let priority = one.manner.priority;
-            Vm { demand, disk_bytes, source, content, priority, is_last }
+            Vm { demand, disk_bytes, source, content, priority: one.manner.priority, is_last }
         });
         Self {
             vms: vms.collect(),

@@ -47,7 +47,7 @@ impl Load {
 }
 
 impl Pace {
-    /// It is known how fast hosts are.
+    /// Whether the speed of hosts is known.
     pub(crate) fn is_known(&self) -> bool {
         self.host_rate > 0.0
     }

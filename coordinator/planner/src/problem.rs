@@ -42,7 +42,7 @@ pub struct Vm {
     pub content: Option<Arc<VmContent>>,
     /// The lowest goes first, 0 to 100.
     pub priority: u8,
-    /// It is not expected to converge: it goes last, when the links are empty.
+    /// The VM is not expected to converge: it goes last, when the links are empty.
     pub is_last: bool,
 }
 

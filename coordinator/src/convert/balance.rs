@@ -8,7 +8,7 @@ use rackferry_fleet::{
 };
 use rackferry_model::{BatchState, ResultCode};
 use rackferry_proto::{
-    convert::{FromNumber, Invalid, name},
+    convert::{Invalid, chosen, name},
     v1,
 };
 
@@ -34,40 +34,20 @@ const CPUS_MAX: f64 = 1e6;
 
 /// Checks a request for moves.
 pub fn batch_request(message: v1::SubmitMovesRequest) -> Result<BatchRequest, BadMoves> {
-    let v1::SubmitMovesRequest {
-        origin,
-        request_id,
-        moves,
-        validate_only,
-        options: how,
-        admission,
-        on_failure,
-        priority,
-        basis_revision,
-        allow_detour,
-    } = message;
     Ok(BatchRequest {
-        origin: name(origin, "origin")?,
-        request: text(request_id, "request_id", usize::from(!validate_only))?,
-        wishes: wishes(moves)?,
-        options: options(how)?,
-        admission: chosen(admission, "admission")?,
-        on_failure: chosen(on_failure, "on_failure")?,
-        priority: chosen(priority, "priority")?,
-        basis: match basis_revision.as_str() {
+        origin: name(message.origin, "origin")?,
+        request: text(message.request_id, "request_id", usize::from(!message.validate_only))?,
+        wishes: wishes(message.moves)?,
+        options: options(message.options)?,
+        admission: chosen(message.admission, "admission")?,
+        on_failure: chosen(message.on_failure, "on_failure")?,
+        priority: chosen(message.priority, "priority")?,
+        basis: match message.basis_revision.as_str() {
             "" => None,
             text => Some(text.parse().map_err(|_| Invalid("basis_revision"))?),
         },
-        allow_detour,
+        allow_detour: message.allow_detour,
     })
-}
-
-/// What was chosen; the default if nothing was.
-fn chosen<T: FromNumber + Default>(number: i32, field: &'static str) -> Result<T, Invalid> {
-    match number {
-        0 => Ok(T::default()),
-        number => T::from_number(number).ok_or(Invalid(field)),
-    }
 }
 
 /// What a plan is made for.
@@ -97,10 +77,7 @@ pub fn rebalance_request(
         return Err(Invalid("min_gain"));
     }
     let site = SiteRequest {
-        places: match message.places {
-            places if places.is_empty() => places,
-            places => super::places(places, "places")?,
-        },
+        places: super::places_or_none(message.places, "places")?,
         loads: amounts(message.loads.into_iter().map(|one| (one.vm, one.cpus)), "loads")?,
         cpus: amounts(message.cpus.into_iter().map(|one| (one.host, one.cpus)), "cpus")?,
         hold: message.hold.iter().map(|vm| vm.as_str().into()).collect(),

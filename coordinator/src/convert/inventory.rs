@@ -52,7 +52,7 @@ pub fn import(
         if name.is_empty() || name.len() > RECEIVED_NAME_LIMIT { "inventory" } else { &name };
     let inventory = rackferry_inventory::read(name, &text)
         .map_err(|mistakes| refuse(Reason::InvalidInventory, mistakes.to_string()))?;
-    Ok((text, topology(&inventory), summary(&inventory)))
+    Ok((text, topology(&inventory), inventory.summary().into()))
 }
 
 fn topology(inventory: &Inventory) -> Topology {
@@ -102,20 +102,9 @@ fn policy(policy: &Policy, vms: &[VmLabels]) -> MovePolicy {
     }
 }
 
-fn summary(inventory: &Inventory) -> v1::InventorySummary {
-    v1::InventorySummary {
-        racks: inventory.racks.len() as u32,
-        hosts: inventory.racks.iter().map(|rack| rack.hosts.len() as u32).sum(),
-        spines: inventory.spines.len() as u32,
-        links: inventory.links.len() as u32,
-        policies: inventory.policies.len() as u32,
-        vms: inventory.vms.len() as u32,
-    }
-}
-
 /// How much is in a file that was imported.
 pub fn summary_of(text: &str) -> Option<v1::InventorySummary> {
-    rackferry_inventory::read("inventory", text).ok().as_ref().map(summary)
+    rackferry_inventory::read("inventory", text).ok().map(|read| read.summary().into())
 }
 
 /// The inventory as it stands, against what agents say; without its summary, for a file takes time

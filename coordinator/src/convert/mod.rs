@@ -25,8 +25,8 @@ pub use incoming::{check_report, said};
 pub use inventory::{add_labels, import, inventory, links, summary_of};
 pub use outgoing::order;
 pub use request::{
-    REASON_LIMIT, check_request, evacuation_request, link_limits, migration_request, places,
-    protect_request, refusal, restore_request, trace_request,
+    REASON_LIMIT, evacuation_request, link_limits, migration_request, places, places_or_none,
+    protect_request, refusal, restore_request,
 };
 pub use view::{evacuation, host, migration, plan, problem, restore_plan, staying, vm, vm_detail};
 pub use vms::Details;

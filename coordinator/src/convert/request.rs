@@ -61,11 +61,7 @@ pub fn evacuation_request(
     let request = EvacuationRequest {
         request: text(message.request_id, "request_id", 0)?,
         sources: places(message.sources, "sources")?,
-        targets: if message.targets.is_empty() {
-            Vec::new()
-        } else {
-            places(message.targets, "targets")?
-        },
+        targets: places_or_none(message.targets, "targets")?,
         options: options(message.options)?,
         evacuation_options,
     };
@@ -175,24 +171,6 @@ pub fn migration_request(message: v1::CreateMigrationRequest) -> Result<Migratio
     })
 }
 
-/// Checks a request to look at VMs: their places, and the targets.
-pub fn check_request(message: v1::CheckVmsRequest) -> Result<(Vec<String>, Vec<String>), Invalid> {
-    let targets = match message.targets {
-        targets if targets.is_empty() => targets,
-        targets => places(targets, "targets")?,
-    };
-    Ok((places(message.places, "places")?, targets))
-}
-
-/// Checks whose VMs are to be recorded, and the targets.
-pub fn trace_request(message: v1::GetTraceRequest) -> Result<(Vec<String>, Vec<String>), Invalid> {
-    check_request(v1::CheckVmsRequest {
-        places: message.places,
-        targets: message.targets,
-        ..v1::CheckVmsRequest::default()
-    })
-}
-
 pub fn protect_request(message: v1::ProtectVmRequest) -> Result<ProtectRequest, Invalid> {
     let v1::ProtectVmRequest { vm, targets, mode, budget_percent } = message;
     if budget_percent > *BUDGET_PERCENT.end() {
@@ -200,7 +178,7 @@ pub fn protect_request(message: v1::ProtectVmRequest) -> Result<ProtectRequest, 
     }
     Ok(ProtectRequest {
         vm: VmName::new(text(vm, "vm", 1)?),
-        places: if targets.is_empty() { targets } else { places(targets, "targets")? },
+        places: places_or_none(targets, "targets")?,
         mode: (mode != 0).then(|| word(mode).ok_or(Invalid("mode"))).transpose()?,
         budget_percent: (budget_percent != 0).then_some(budget_percent),
     })
@@ -216,11 +194,13 @@ pub(super) fn text(text: String, field: &'static str, shortest: usize) -> Result
 
 /// Checks names of racks and hosts.
 pub fn places(places: Vec<String>, field: &'static str) -> Result<Vec<String>, Invalid> {
+    if places.is_empty() { Err(Invalid(field)) } else { places_or_none(places, field) }
+}
+
+/// Like [`places`], but the list may be empty.
+pub fn places_or_none(places: Vec<String>, field: &'static str) -> Result<Vec<String>, Invalid> {
     if places.len() > PLACES_LIMIT {
         return Err(TOO_MANY_PLACES);
-    }
-    if places.is_empty() {
-        return Err(Invalid(field));
     }
     places.into_iter().map(|place| text(place, field, 1)).collect()
 }

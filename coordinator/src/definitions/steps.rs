@@ -12,8 +12,8 @@ use rackferry_proto::v1::{
     TargetCheck, VmCheck,
 };
 
-use crate::convert::REASON_LIMIT;
-use crate::preflight::{against, finding};
+use crate::preflight::against;
+use crate::{convert::REASON_LIMIT, preflight::blocker};
 
 /// The agents of the site.
 pub trait Agents: Sync {
@@ -40,14 +40,16 @@ enum Failure {
     Absent,
     /// Nothing was changed.
     Refused(Vec<Finding>),
-    /// It may have been done.
+    /// The step may have been done.
     Unknown(Vec<Finding>),
 }
 
 impl Failure {
     fn findings(self) -> Vec<Finding> {
         match self {
-            Self::Absent => vec![blocks(FindingCode::VmState, "the domain is gone", "check again")],
+            Self::Absent => {
+                vec![blocker(FindingCode::VmState, "the domain is gone", "check again")]
+            }
             Self::Refused(findings) | Self::Unknown(findings) => findings,
         }
     }
@@ -56,10 +58,6 @@ impl Failure {
         let findings = self.findings();
         why_not(&VmCheck { host: host.to_string(), findings, ..VmCheck::default() })
     }
-}
-
-fn blocks(code: FindingCode, cause: &str, fix: &str) -> Finding {
-    finding(Severity::Blocks, code, cause.to_owned(), fix.to_owned())
 }
 
 fn is_free(findings: &[Finding]) -> bool {
@@ -87,7 +85,7 @@ impl<A: Agents> At<'_, A> {
         };
         let Some(report) = report else {
             let fix = "start the agent, or read its log: journalctl -u rackferry-agent";
-            let silent = blocks(FindingCode::Silent, "its agent does not answer", fix);
+            let silent = blocker(FindingCode::Silent, "its agent does not answer", fix);
             return Err(Failure::Unknown(vec![silent]));
         };
         if report.no_domain {
@@ -132,9 +130,8 @@ impl<A: Agents> At<'_, A> {
 /// Checks a domain and its targets; also whether it starts with its host. Changes nothing.
 pub async fn check(agents: &impl Agents, task: &DefinitionTask, which: Targets) -> (VmCheck, bool) {
     let at = |reach| At { agents, reach, uuid: &task.of.uuid };
-    let vm = task.of.vm.to_string();
     let host = task.of.source.to_string();
-    let mut check = VmCheck { vm, host, ..VmCheck::default() };
+    let mut check = VmCheck { vm: task.of.vm.to_string(), host, ..VmCheck::default() };
     let definition;
     (definition, check.findings) = match at(task.source).read().await {
         Ok(read) => read,
@@ -242,8 +239,7 @@ impl<A: Agents> Ends<'_, A> {
             Err(failure) => return undo(Digests::default(), failure.text(&self.task.of.source)),
         };
         let xml = definition.xml_digest.clone();
-        let firmware = definition.firmware_digest.clone();
-        let digests = Digests { xml, firmware };
+        let digests = Digests { xml, firmware: definition.firmware_digest.clone() };
         match self.target.send(DefinitionStep::Define, definition).await {
             Ok(_) => DefinitionStage::Committed { autostart, digests },
             Err(failure) => undo(digests, failure.text(self.to)),

@@ -2,12 +2,10 @@
 
 use parking_lot::Mutex;
 use rackferry_fleet::{Connection, DefinitionMove, DefinitionStage, DefinitionTask, Moment, Reach};
-use rackferry_proto::v1::{
-    CheckReport, Definition, DefinitionOrder, DefinitionStep, FindingCode, Severity,
-};
+use rackferry_proto::v1::{CheckReport, Definition, DefinitionOrder, DefinitionStep, FindingCode};
 
 use super::steps::{Agents, advance};
-use crate::preflight::finding;
+use crate::preflight::blocker;
 
 const SOURCE: usize = 0;
 const TARGET: usize = 1;
@@ -57,8 +55,7 @@ impl World {
             (DefinitionStep::Find, _) => {}
             (DefinitionStep::Autostart, Some(here)) => here.autostart = order.autostart,
             (_, Some(here)) if !["", &here.version.to_string()].contains(&&*order.xml_digest) => {
-                let (cause, fix) = Default::default();
-                report.findings.push(finding(Severity::Blocks, FindingCode::VmState, cause, fix));
+                report.findings.push(blocker(FindingCode::VmState, "", ""));
             }
             (_, here) => *here = None,
         }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_dedup_index::VmContent;
 use rackferry_fleet::{HostName, Leaving, VmName};
 use rackferry_forecast::{Measurements, windows};
@@ -62,11 +62,11 @@ impl Heard {
 
 impl Measurements for Contents {
     fn sample(&self, vm: &VmName) -> Option<MemorySample> {
-        self.state().vms.get(vm)?.sample.clone()
+        self.0.lock().vms.get(vm)?.sample.clone()
     }
 
     fn cpus(&self, host: &HostName) -> Option<Cpus> {
-        self.state().hosts.get(host)?.cpus.clone()
+        self.0.lock().hosts.get(host)?.cpus.clone()
     }
 }
 
@@ -79,30 +79,30 @@ impl rackferry_planner::Memories for Contents {
 impl Contents {
     /// Notes what a VM's memory holds.
     pub fn put_vm(&self, vm: VmName, content: VmContent) {
-        self.state().put(vm, |heard| heard.content = Some(Arc::new(content)), BYTES_MAX);
+        self.0.lock().put(vm, |heard| heard.content = Some(Arc::new(content)), BYTES_MAX);
     }
 
     pub fn put_sample(&self, vm: VmName, sample: MemorySample) {
-        self.state().put(vm, |heard| heard.sample = Some(sample), BYTES_MAX);
+        self.0.lock().put(vm, |heard| heard.sample = Some(sample), BYTES_MAX);
     }
 
     pub fn put_host(&self, host: &HostName, cpus: Option<Cpus>, is_pending: bool) {
-        self.state().hosts.insert(host.clone(), Host { cpus, is_pending });
+        self.0.lock().hosts.insert(host.clone(), Host { cpus, is_pending });
     }
 
     pub fn forget_host(&self, host: &HostName) {
-        self.state().hosts.remove(host);
+        self.0.lock().hosts.remove(host);
     }
 
     /// Whether any agent is about to report on new VMs.
     pub fn is_pending(&self) -> bool {
-        self.state().hosts.values().any(|host| host.is_pending)
+        self.0.lock().hosts.values().any(|host| host.is_pending)
     }
 
     /// Waits a little while the host of one of these VMs is. Cancel safe.
     pub async fn wait_for(&self, vms: &[Leaving]) {
         let deadline = Instant::now() + SCANS_WAIT;
-        let is_pending = |host| self.state().hosts.get(host).is_some_and(|host| host.is_pending);
+        let is_pending = |host| self.0.lock().hosts.get(host).is_some_and(|host| host.is_pending);
         for vm in vms {
             while is_pending(&vm.source) && Instant::now() < deadline {
                 sleep(LOOK_EVERY).await;
@@ -112,12 +112,7 @@ impl Contents {
 
     /// What a VM's memory holds, if that is known.
     pub fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
-        self.state().vms.get(vm)?.content.clone()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Held for a few map operations, never across an await.
-        self.0.lock()
+        self.0.lock().vms.get(vm)?.content.clone()
     }
 }
 

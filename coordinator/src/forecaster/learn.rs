@@ -86,7 +86,7 @@ impl Forecaster {
     }
 
     fn note(&self, class: Class, before: &Forecast, shown: &Forecast, measured: &Measured) {
-        self.kept().calibration.observe(class, before, measured);
+        self.kept.lock().calibration.observe(class, before, measured);
         let of = match class {
             Class::Migration(..) => "migration",
             Class::Evacuation(..) => "evacuation",

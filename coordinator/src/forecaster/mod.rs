@@ -8,8 +8,10 @@ mod time_left;
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-use parking_lot::{Mutex, MutexGuard};
-use rackferry_fleet::{BatchId, Dedup, EvacuationId, Plan, RackName, Survey, VmName};
+use parking_lot::Mutex;
+use rackferry_fleet::{
+    BatchId, Dedup, EvacuationId, EvacuationRequest, Plan, RackName, Survey, VmName,
+};
 use rackferry_forecast::{Calibration, Class, PlanForecast, Planning, TimeLeft, core_bytes};
 use serde::Deserialize;
 use tonic::Status;
@@ -80,9 +82,10 @@ impl Forecaster {
     pub async fn plan(
         &self,
         survey: Survey,
-        dedup: Dedup,
-        prefer_bytes: bool,
+        request: &EvacuationRequest,
     ) -> Result<(Plan, PlanForecast), Status> {
+        let dedup = request.options.dedup;
+        let prefer_bytes = request.evacuation_options.prefer_bytes;
         let this = self.clone();
         let turn = self.plans.turn().await;
         let planned = turn.run(move || this.planning(dedup).plan(survey, prefer_bytes)).await?;
@@ -91,7 +94,7 @@ impl Forecaster {
 
     fn planning(&self, dedup: Dedup) -> Planning<'_, Contents> {
         let by_content = self.placement == Placement::Content;
-        let calibration = self.kept().calibration.clone();
+        let calibration = self.kept.lock().calibration.clone();
         Planning { memories: &self.contents, by_content, dedup, calibration }
     }
 
@@ -106,7 +109,7 @@ impl Forecaster {
 
     /// Keeps what was forecast for an evacuation that begins.
     pub fn keep(&self, id: EvacuationId, forecast: PlanForecast) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         let left = TimeLeft { all: forecast.all.seconds, vms: BTreeMap::new() };
         kept.left.insert(id, (Instant::now(), Arc::new(left)));
         kept.forecasts.insert(id, Arc::new(forecast));
@@ -129,7 +132,7 @@ impl Forecaster {
 
     /// Keeps what was forecast for a batch of moves that begins.
     pub fn keep_batch(&self, id: BatchId, forecast: PlanForecast) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         kept.batches.insert(id, Arc::new(forecast));
         while kept.batches.len() > BATCH_FORECASTS {
             kept.batches.pop_first();
@@ -138,23 +141,18 @@ impl Forecaster {
 
     /// What was forecast for a batch of moves, if that is known.
     pub fn batch_forecast(&self, id: BatchId) -> Option<Arc<PlanForecast>> {
-        self.kept().batches.get(&id).cloned()
+        self.kept.lock().batches.get(&id).cloned()
     }
 
     /// The time left of an evacuation, from now on.
     pub fn time_left(&self, id: EvacuationId) -> Option<TimeLeft> {
-        let (estimated, left) = self.kept().left.get(&id).cloned()?;
+        let (estimated, left) = self.kept.lock().left.get(&id).cloned()?;
         let age = estimated.elapsed().as_secs_f64();
         (age < left.all.high).then(|| left.after(age))
     }
 
     /// What was forecast for an evacuation, if that is known.
     pub fn forecast(&self, id: EvacuationId) -> Option<Arc<PlanForecast>> {
-        self.kept().forecasts.get(&id).cloned()
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        // Held for a few map operations, never across an await.
-        self.kept.lock()
+        self.kept.lock().forecasts.get(&id).cloned()
     }
 }

@@ -19,7 +19,7 @@ impl Default for PlanQueue {
 impl PlanQueue {
     /// Waits for the turn to plan. What is planned by is best looked at after that. Cancel safe.
     pub async fn turn(&self) -> Turn {
-        // It is never closed.
+        // The semaphore is never closed.
         Turn { _place: self.0.clone().acquire_owned().await.ok() }
     }
 }

@@ -26,11 +26,11 @@ pub async fn count_down(forecaster: Forecaster, handle: Handle) {
     let mut countdowns = Countdowns::new();
     loop {
         tokio::time::sleep(EVERY).await;
-        if countdowns.is_empty() && forecaster.kept().left.is_empty() {
+        if countdowns.is_empty() && forecaster.kept.lock().left.is_empty() {
             continue;
         }
         let Ok((published, links)) = snapshot(&handle).await else {
-            forecaster.kept().left.clear();
+            forecaster.kept.lock().left.clear();
             continue;
         };
         tokio::task::block_in_place(|| {
@@ -53,7 +53,7 @@ impl Forecaster {
         began: Instant,
     ) {
         let now = Instant::now();
-        let begun: Vec<_> = self.kept().left.keys().copied().collect();
+        let begun: Vec<_> = self.kept.lock().left.keys().copied().collect();
         for (id, forecast) in begun.into_iter().filter_map(|id| Some((id, self.forecast(id)?))) {
             countdowns.entry(id).or_insert_with(|| (Countdown::new(forecast), now));
         }
@@ -63,7 +63,7 @@ impl Forecaster {
                 return true;
             }
             let start = Instant::now();
-            // It may have begun after the snapshot.
+            // The evacuation may have begun after the snapshot.
             let Some(view) = published.evacuation(id) else { return false };
             countdown.set_rates(|name: &LinkName| {
                 let LinkView { link, limit, .. } = links.get(name)?;
@@ -75,8 +75,8 @@ impl Forecaster {
             let vms = view.migrations.iter().map(|one| (&one.record.vm, Transfer::from(one)));
             let runs = view.record.ended.is_none();
             match countdown.observe((now - began).as_secs_f64(), &vms.collect()).filter(|_| runs) {
-                Some(left) => self.kept().left.insert(id, (now, Arc::new(left))),
-                None => self.kept().left.remove(&id),
+                Some(left) => self.kept.lock().left.insert(id, (now, Arc::new(left))),
+                None => self.kept.lock().left.remove(&id),
             };
             *due = start + start.elapsed() * REST;
             runs

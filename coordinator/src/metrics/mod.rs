@@ -162,6 +162,6 @@ fn no_verdicts() {
 }
 
 /// Migrations have ended so, and that is committed.
-pub fn migrations_ended((end, count): (End, u64)) {
+pub fn migrations_ended(end: End, count: u64) {
     ::metrics::counter!(ENDED, "outcome" => end.to_string()).increment(count);
 }

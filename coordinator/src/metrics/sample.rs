@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use metrics::gauge;
-use rackferry_fleet::{Figures, HostState, LinkFigures, Phase, Problem, ProblemCode};
+use rackferry_fleet::{Figures, HostState, LaneView, LinkFigures, Phase, Problem, ProblemCode};
 use rackferry_metrics::{certificates, refused};
 use rackferry_model::Word;
 use rackferry_tls::{Admission, Tls};
@@ -87,7 +87,7 @@ impl Shown {
             gauge!(MIGRATIONS, "phase" => phase.as_str()).set(count);
         }
         for &end in rackferry_fleet::End::ALL {
-            // It is there from the start: a rate needs a value from before the first end.
+            // The counter is there from the start: a rate needs a value from before the first end.
             ::metrics::counter!(ENDED, "outcome" => end.as_str()).increment(0);
         }
         super::no_verdicts();
@@ -113,27 +113,23 @@ impl Shown {
         for LinkFigures { view, limit } in links {
             let link = view.name.to_string();
             gone.remove(&link);
-            gauge!(LINK_LIMIT, "link" => link.clone()).set(limit.unwrap_or_default() as f64);
             let allowed = view.in_force.as_ref().map_or(0, |limit| limit.bytes_per_second);
-            gauge!(LINK_ALLOWED, "link" => link.clone()).set(allowed as f64);
-            for (direction, lane) in ["forth", "back"].into_iter().zip(view.lanes) {
-                let labels = [("link", link.clone()), ("direction", direction.to_owned())];
-                gauge!(LINK_MIGRATIONS, &labels).set(lane.moves);
-                gauge!(LINK_RESERVED, &labels).set(lane.allotted as f64);
-                gauge!(LINK_SENT, &labels).set(lane.sent as f64);
-            }
-            self.links.insert(link);
+            self.show_link(link, limit.unwrap_or_default(), allowed, view.lanes);
         }
         for link in gone {
-            gauge!(LINK_LIMIT, "link" => link.clone()).set(0.0);
-            gauge!(LINK_ALLOWED, "link" => link.clone()).set(0.0);
-            for direction in ["forth", "back"] {
-                let labels = [("link", link.clone()), ("direction", direction.to_owned())];
-                for metric in [LINK_MIGRATIONS, LINK_RESERVED, LINK_SENT] {
-                    gauge!(metric, &labels).set(0.0);
-                }
-            }
-            self.links.insert(link);
+            self.show_link(link, 0, 0, Default::default());
         }
+    }
+
+    fn show_link(&mut self, link: String, limit: u64, allowed: u64, lanes: [LaneView; 2]) {
+        gauge!(LINK_LIMIT, "link" => link.clone()).set(limit as f64);
+        gauge!(LINK_ALLOWED, "link" => link.clone()).set(allowed as f64);
+        for (direction, lane) in ["forth", "back"].into_iter().zip(lanes) {
+            let labels = [("link", link.clone()), ("direction", direction.to_owned())];
+            gauge!(LINK_MIGRATIONS, &labels).set(lane.moves);
+            gauge!(LINK_RESERVED, &labels).set(lane.allotted as f64);
+            gauge!(LINK_SENT, &labels).set(lane.sent as f64);
+        }
+        self.links.insert(link);
     }
 }

@@ -54,7 +54,7 @@ fn all() -> String {
         describe(&METRICS, VERSION);
         turned(Duration::from_millis(3));
         committed(Duration::from_millis(2));
-        migrations_ended((End::Moved, 2));
+        migrations_ended(End::Moved, 2);
         let one = Estimate::exact(2.0);
         let (core_bytes, seconds, stop_ms) = (one, one, one);
         let forecast = Forecast { core_bytes, seconds, stop_ms, ending: Ending::Converges };
@@ -104,7 +104,7 @@ fn a_coordinator_that_leads_no_more_shows_nothing_of_the_fleet() {
         shown.fleet(&figures(), &[problem()]);
         shown.raft(false, 4, vec![]);
         shown.fleet(&Figures::default(), &[]);
-        migrations_ended((End::Moved, 2));
+        migrations_ended(End::Moved, 2);
     });
     for line in text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
         let (what, value) = line.rsplit_once(' ').unwrap();

@@ -97,8 +97,7 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
     let frame: Frame<Box<RawValue>> = serde_json::from_slice(&text)?;
     let contents = Contents::decode(frame.contents.get().as_bytes())?;
     let domain_key = contents.domain_key;
-    let records = contents.records;
-    let seed = Seed { domain_key, records, last: frame.last };
+    let seed = Seed { domain_key, records: contents.records, last: frame.last };
     Ok(Backup { taken_unix_ms: frame.taken_unix_ms, cluster: frame.cluster, seed })
 }
 

@@ -30,17 +30,12 @@ pub enum DatabaseError {
     Database(#[source] Box<redb::Error>),
     /// A file cannot be opened.
     #[error("opening {path}")]
-    File {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     /// A value in a file cannot be read, or not be written.
     #[error("reading or writing {what}")]
     Value {
         /// The value.
         what: String,
-        #[source]
         source: serde_json::Error,
     },
     /// The folder is another coordinator's.
@@ -150,6 +145,13 @@ pub fn put_meta(
 ) -> Result<(), DatabaseError> {
     write.open_table(META)?.insert(name, encode(value, name)?.as_slice())?;
     Ok(())
+}
+
+/// Writes one value durably, in a transaction of its own.
+pub fn save_meta(to: &Database, name: &str, value: &impl Serialize) -> Result<(), DatabaseError> {
+    let write = to.begin_write()?;
+    put_meta(&write, name, value)?;
+    Ok(write.commit()?)
 }
 
 /// Reads JSON of something that the error names.

@@ -81,12 +81,7 @@ impl LogStore {
     /// # Errors
     /// If it may not be durable.
     pub async fn save_cluster(&self, name: String) -> Result<(), DatabaseError> {
-        self.blocking(move |database| {
-            let write = database.begin_write()?;
-            database::put_meta(&write, CLUSTER, &name)?;
-            Ok(write.commit()?)
-        })
-        .await
+        self.blocking(move |database| database::save_meta(database, CLUSTER, &name)).await
     }
 
     /// Every entry from an index on, for a coordinator that does not run.
@@ -121,10 +116,7 @@ impl LogStore {
         work: impl FnOnce(&Database) -> Result<T, DatabaseError> + Send + 'static,
     ) -> Result<T, DatabaseError> {
         let database = self.database.clone();
-        match tokio::task::spawn_blocking(move || work(&database)).await {
-            Ok(result) => result,
-            Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
-        }
+        super::blocking(move || work(&database)).await
     }
 
     fn committed(&self) -> Option<LogId> {
@@ -215,11 +207,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let vote = *vote;
-        let saved = self.blocking(move |database| {
-            let write = database.begin_write()?;
-            database::put_meta(&write, VOTE, &vote)?;
-            Ok(write.commit()?)
-        });
+        let saved = self.blocking(move |database| database::save_meta(database, VOTE, &vote));
         Ok(saved.await.map_err(|error| StorageIoError::write_vote(&error))?)
     }
 

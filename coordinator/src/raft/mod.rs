@@ -75,3 +75,9 @@ pub const MESSAGE_VERSION: u32 = 1;
 pub const MESSAGE_LIMIT: usize = 128 << 20;
 /// The largest snapshot: a KiB for each of 1,000,000 records.
 pub const SNAPSHOT_LIMIT: u64 = 1 << 30;
+
+/// Runs disk work on a thread that may block, and passes its panic on.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked.into_panic()))
+}

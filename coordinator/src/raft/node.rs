@@ -71,7 +71,7 @@ pub struct Node {
     pub network: Network,
     /// The cluster that the coordinator is in.
     pub identity: Identity,
-    /// What the log has come to.
+    /// State after the last applied entry.
     pub applied: Applied,
     /// The file of the log.
     pub log: LogStore,

@@ -67,11 +67,7 @@ pub enum OfflineError {
     Unfinished(PathBuf),
     /// A file cannot be moved or written.
     #[error("{}", path.display())]
-    File {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> OfflineError {
@@ -176,7 +172,8 @@ fn kept(records: Vec<Record>, incarnation: u64) -> Vec<Record> {
 /// start until it is run again.
 pub fn begin_anew(
     dir: &Path,
-    (node, addr): (NodeId, &str),
+    node: NodeId,
+    addr: &str,
     seed: Seed,
     incarnation: u64,
 ) -> Result<PathBuf, OfflineError> {
@@ -233,7 +230,7 @@ pub fn finish(dir: &Path) -> Result<bool, OfflineError> {
     }
     sync(dir)?;
     fs::remove_file(&marker).map_err(at(&marker))?;
-    // It is empty by now, and in no one's way.
+    // The folder is empty by now, and in no one's way.
     let _ = fs::remove_dir(&new);
     sync(dir)?;
     Ok(true)
@@ -317,7 +314,7 @@ mod tests {
     fn a_folder_begins_anew_and_can_be_examined_again() {
         let dir = tempfile::tempdir().unwrap();
         let seed = Seed { domain_key: None, records: records(), last: log_id(4, 2, 30) };
-        begin_anew(dir.path(), (1, "c1:7400"), seed, 8).unwrap();
+        begin_anew(dir.path(), 1, "c1:7400", seed, 8).unwrap();
         let found = examine(dir.path(), 1).unwrap();
         assert_eq!(found.cluster, "1@c1:7400, incarnation 8");
         assert_eq!(found.seed.last, log_id(4, 2, 30));
@@ -332,10 +329,10 @@ mod tests {
     fn one_that_was_cut_short_is_finished() {
         let dir = tempfile::tempdir().unwrap();
         let seed = |last| Seed { domain_key: None, records: records(), last };
-        begin_anew(dir.path(), (1, "c1:7400"), seed(log_id(4, 2, 30)), 8).unwrap();
+        begin_anew(dir.path(), 1, "c1:7400", seed(log_id(4, 2, 30)), 8).unwrap();
         // As it is after the first of two files was moved.
         let new = dir.path().join(NEW);
-        begin_anew(&new, (1, "c1:7400"), seed(log_id(5, 2, 40)), 9).unwrap();
+        begin_anew(&new, 1, "c1:7400", seed(log_id(5, 2, 40)), 9).unwrap();
         fs::rename(new.join(FILES[0]), dir.path().join(FILES[0])).unwrap();
         fs::write(dir.path().join(UNFINISHED), "").unwrap();
         assert!(matches!(check_finished(dir.path()), Err(OfflineError::Unfinished(_))));

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, io::Cursor, path::Path, sync::Arc};
 
 use openraft::{
-    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageError, StorageIOError,
+    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
     storage::RaftStateMachine,
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -14,7 +14,7 @@ use rackferry_fleet::{Change, ExpelledRecord, Key, Mark, Record};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Command, Entry, LogId, Membership, NodeId, SnapshotMeta, Types,
+    Command, Entry, LogId, Membership, SnapshotMeta, StorageError, Types, blocking,
     snapshot::{Contents, SnapshotError, SnapshotStore},
     staged::Staged,
 };
@@ -23,10 +23,10 @@ use crate::{clock, key::DomainKey};
 /// What a command came to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It counts, or will with the last of its parts.
+    /// The entry counts, or will with the last of its parts.
     #[default]
     Counts,
-    /// It says nothing: another leader began before it.
+    /// The entry says nothing: another leader began before it.
     Void,
 }
 
@@ -130,7 +130,7 @@ pub struct Kept {
     pub records: Vec<Record>,
 }
 
-/// What the log has come to, for reading.
+/// State after the last applied entry, for reading.
 #[derive(Clone)]
 pub struct Applied {
     /// Held for a copy or an apply, never over an await.
@@ -228,12 +228,12 @@ impl StateMachine {
 impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError<NodeId>> {
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
         let state = self.applied.state();
         Ok((state.last_applied, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Verdict>, StorageError<NodeId>>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Verdict>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -246,9 +246,7 @@ impl RaftStateMachine<Types> for StateMachine {
         Builder { state: self.applied.state().clone(), snapshots: self.snapshots.clone() }
     }
 
-    async fn begin_receiving_snapshot(
-        &mut self,
-    ) -> Result<Box<Cursor<Vec<u8>>>, StorageError<NodeId>> {
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
         Ok(Box::default())
     }
 
@@ -256,10 +254,10 @@ impl RaftStateMachine<Types> for StateMachine {
         &mut self,
         meta: &SnapshotMeta,
         snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError<NodeId>> {
+    ) -> Result<(), StorageError> {
         let snapshots = self.snapshots.clone();
         let known = meta.clone();
-        let installed = blocking(move || {
+        let installed = blocking(move || -> Result<_, SnapshotError> {
             let state = State::from_snapshot(&known, snapshot.get_ref())?;
             snapshots.keep(&known, snapshot.get_ref())?;
             Ok(state)
@@ -271,11 +269,9 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<Types>>, StorageError<NodeId>> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
         let snapshots = self.snapshots.clone();
-        let kept = blocking(move || Ok(snapshots.kept()?)).await;
+        let kept = blocking(move || snapshots.kept()).await;
         Ok(kept.map_err(|error| StorageIOError::read_snapshot(None, &error))?)
     }
 }
@@ -287,7 +283,7 @@ pub struct Builder {
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError<NodeId>> {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let State { last_applied, membership, domain_key, records, staged, heard: _ } =
             std::mem::take(&mut self.state);
         let snapshot_id = last_applied.map_or_else(|| "none".to_owned(), |id| id.to_string());
@@ -295,7 +291,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             SnapshotMeta { last_log_id: last_applied, last_membership: membership, snapshot_id };
         let snapshots = self.snapshots.clone();
         let known = meta.clone();
-        let built = blocking(move || {
+        let built = blocking(move || -> Result<_, SnapshotError> {
             let data = Contents::new(domain_key, own(records), staged).encode()?;
             snapshots.keep(&known, &data)?;
             Ok(data)
@@ -310,15 +306,6 @@ impl RaftSnapshotBuilder<Types> for Builder {
 /// The records alone, for a reader of its own.
 fn own(records: BTreeMap<Key, Arc<Record>>) -> Vec<Record> {
     records.into_values().map(Arc::unwrap_or_clone).collect()
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
-) -> Result<T, SnapshotError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
-    }
 }
 
 #[cfg(test)]

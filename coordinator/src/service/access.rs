@@ -16,7 +16,7 @@ use rackferry_tls::{
 };
 use tokio_util::either::Either;
 use tonic::{Status, body::Body, codegen::http};
-use tower::{Layer, Service};
+use tower::Service;
 
 use super::audit;
 use crate::refusals::Refusals;
@@ -70,8 +70,8 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
         | ("MigrationService", "CreateMigration" | "CancelMigration" | "ForceSwitchover")
         | ("ProtectionService", "ProtectVm" | "UnprotectVm" | "FailOverVm")
         | ("BalanceService", "SubmitMoves" | "CancelMoveBatch")
-        // It tells which VMs have the same contents: a tenant's viewer could ask whether others
-        // have what it has.
+        // A trace tells which VMs have the same contents: a tenant's viewer could ask whether
+        // others have what it has.
         | ("TraceService", "GetTrace") => MOVE,
         ("ClusterService", "AddNode" | "RemoveNode" | "BackupCluster")
         | ("ProtectionService", "RecoverHost")
@@ -108,31 +108,11 @@ fn denied(path: &str) -> &str {
     ours.unwrap_or("unknown method")
 }
 
-/// Puts the table before services.
-#[derive(Clone)]
-pub struct Guarded {
-    refusals: Refusals,
-}
-
-impl Guarded {
-    pub const fn new(refusals: Refusals) -> Self {
-        Self { refusals }
-    }
-}
-
-impl<S> Layer<S> for Guarded {
-    type Service = Guard<S>;
-
-    fn layer(&self, inner: S) -> Guard<S> {
-        Guard { inner, refusals: self.refusals.clone() }
-    }
-}
-
 /// Services behind the table.
 #[derive(Clone)]
 pub struct Guard<S> {
-    inner: S,
-    refusals: Refusals,
+    pub inner: S,
+    pub refusals: Refusals,
 }
 
 type Answer<S> = Result<http::Response<Body>, <S as Service<http::Request<Body>>>::Error>;

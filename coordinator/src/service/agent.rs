@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::audit;
+use super::{Reply, Services, audit};
 use crate::{
     convert::{self, Details},
     driver::{Handle, ORDERS},
@@ -29,27 +29,14 @@ use crate::{
 /// How long an agent may take to introduce itself.
 const HELLO_WITHIN: Duration = Duration::from_secs(10);
 
-/// The service for agents.
-pub struct Agents {
-    handle: Handle,
-    contents: Contents,
-    shutdown: CancellationToken,
-}
-
-impl Agents {
-    pub fn new(handle: Handle, contents: Contents, shutdown: CancellationToken) -> Self {
-        Self { handle, contents, shutdown }
-    }
-}
-
 #[tonic::async_trait]
-impl AgentService for Agents {
+impl AgentService for Services {
     type ConnectStream = ReceiverStream<Result<ConnectResponse, Status>>;
 
     async fn connect(
         &self,
         request: Request<Streaming<ConnectRequest>>,
-    ) -> Result<Response<Self::ConnectStream>, Status> {
+    ) -> Reply<Self::ConnectStream> {
         let caller = request.extensions().get::<Caller>().cloned();
         let by = audit::caller(request.extensions());
         // Led to the leader at once, before anything is read.
@@ -75,7 +62,7 @@ impl AgentService for Agents {
         let host = hello.host.clone();
         let (orders, to_agent) = mpsc::channel(ORDERS);
         let handle = self.handle.clone();
-        let contents = self.contents.clone();
+        let contents = self.forecaster.contents().clone();
         let shutdown = self.shutdown.clone();
         // On its own: a dropped request must not leave a link behind.
         tokio::spawn(async move {
@@ -99,10 +86,7 @@ impl AgentService for Agents {
         Ok(Response::new(ReceiverStream::new(to_agent)))
     }
 
-    async fn get_vm_owner(
-        &self,
-        request: Request<GetVmOwnerRequest>,
-    ) -> Result<Response<GetVmOwnerResponse>, Status> {
+    async fn get_vm_owner(&self, request: Request<GetVmOwnerRequest>) -> Reply<GetVmOwnerResponse> {
         let caller = request.extensions().get::<Caller>().cloned();
         let GetVmOwnerRequest { vm, host, start_failed } = request.into_inner();
         speaks_for(caller.as_ref(), &host)?;

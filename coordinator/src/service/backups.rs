@@ -3,10 +3,8 @@
 use rackferry_proto::v1::BackupClusterResponse;
 use tonic::Status;
 
-use crate::{
-    clock,
-    raft::{Applied, Identity, backup},
-};
+use super::Services;
+use crate::{clock, raft::backup};
 
 /// A part of a backup, in bytes.
 const PART: usize = 1 << 20;
@@ -14,19 +12,9 @@ const PART: usize = 1 << 20;
 /// Parts of a backup, for a client.
 pub type Parts = tokio_stream::Iter<std::vec::IntoIter<Result<BackupClusterResponse, Status>>>;
 
-/// Makes backups.
-pub struct Backups {
-    applied: Applied,
-    identity: Identity,
-}
-
-impl Backups {
-    pub fn new(applied: Applied, identity: Identity) -> Self {
-        Self { applied, identity }
-    }
-
+impl Services {
     /// What is applied by now, in parts.
-    pub async fn make(&self) -> Result<Parts, Status> {
+    pub async fn make_backup(&self) -> Result<Parts, Status> {
         let kept = self.applied.kept();
         let cluster = self.identity.name().to_owned();
         let taken = clock::unix_ms();

@@ -6,11 +6,9 @@ use rackferry_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{agents_back, answer, listed_anew};
+use super::{Reply, Services, agents_back, answer, listed_anew};
 use crate::{
     convert, definitions,
-    driver::Handle,
-    jobs::Jobs,
     preflight::{self, Wish},
 };
 
@@ -24,44 +22,27 @@ fn too_many(vms: usize, targets: usize) -> Status {
     refuse(Reason::InvalidArgument, text)
 }
 
-/// The door for looking ahead.
-pub struct Checks {
-    handle: Handle,
-    jobs: Jobs,
-}
-
-impl Checks {
-    pub fn new(handle: Handle, jobs: Jobs) -> Self {
-        Self { handle, jobs }
-    }
-}
-
 #[tonic::async_trait]
-impl CheckService for Checks {
-    async fn check_vms(
-        &self,
-        request: Request<CheckVmsRequest>,
-    ) -> Result<Response<CheckVmsResponse>, Status> {
-        let request = request.into_inner();
-        let verify = request.verify;
-        let (places, targets) = convert::check_request(request)?;
+impl CheckService for Services {
+    async fn check_vms(&self, request: Request<CheckVmsRequest>) -> Reply<CheckVmsResponse> {
+        let CheckVmsRequest { places, targets, verify } = request.into_inner();
+        let targets = convert::places_or_none(targets, "targets")?;
+        let places = convert::places(places, "places")?;
         agents_back(&self.handle).await?;
         listed_anew(&self.handle).await?;
         let wishes = self.handle.ask(move |fleet, _| {
-            let targets = fleet.places(&targets)?;
-            let names = fleet.candidate_names(&places)?;
+            let targets = answer(fleet.places(&targets))?;
+            let names = answer(fleet.candidate_names(&places))?;
             if names.len().saturating_mul(targets.len().max(1)) > QUESTIONS {
-                return Ok(Err((names.len(), targets.len())));
+                return Err(too_many(names.len(), targets.len()));
             }
             let all = names.iter().filter_map(|name| fleet.candidate(name));
             let wishes = all.map(|candidate| Wish { candidate, targets: targets.clone(), verify });
             let hosts: Vec<_> = targets.iter().map(|(host, _)| host.clone()).collect();
             let off = fleet.definition_tasks(fleet.definitions_at(&places), &hosts);
-            Ok(Ok((wishes.collect(), off, fleet.strangers_on(&places), !hosts.is_empty())))
+            Ok((wishes.collect(), off, fleet.strangers_on(&places), !hosts.is_empty()))
         });
-        let wishes = answer(wishes.await?)?;
-        let (wishes, off, strangers, has_targets) =
-            wishes.map_err(|(vms, targets)| too_many(vms, targets))?;
+        let (wishes, off, strangers, has_targets) = wishes.await??;
         let mut vms = preflight::all(&self.handle, wishes).await;
         let names = vms.iter().map(|check| check.vm.as_str().into()).collect();
         self.jobs.warn(&self.handle, names, 0, &mut vms).await?;

@@ -21,17 +21,11 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     clock,
-    driver::Handle,
     gate::leader_elsewhere,
-    raft::{Metrics, Network, NodeId, Raft},
+    raft::{Metrics, Network, NodeId},
 };
 
-use super::{
-    answer,
-    audit::recorded,
-    backups::{Backups, Parts},
-    majority::Voters,
-};
+use super::{Reply, Services, audit::recorded, backups::Parts};
 
 /// How long a change of the members may take. What was begun goes on; asked again, it is finished.
 const CHANGE_WITHIN: Duration = Duration::from_secs(20);
@@ -47,31 +41,19 @@ const BEGUN: &str = "begun";
 /// The same of one that is complete.
 const DONE: &str = "done";
 
-/// The service for the members of the cluster.
-pub struct Clusters {
-    handle: Handle,
-    raft: Raft,
-    network: Network,
-    backups: Backups,
-}
-
-impl Clusters {
-    pub fn new(handle: Handle, raft: Raft, network: Network, backups: Backups) -> Self {
-        Self { handle, raft, network, backups }
-    }
-
-    fn view(&self) -> Cluster {
+impl Services {
+    fn cluster(&self) -> Cluster {
         view(&self.raft.metrics().borrow(), &self.network)
     }
 
     /// Writes down what is about to begin, and later that it is done: members are no records of the
     /// fleet, so no write has both. The coordinator that is removed may not be there to write the
     /// second.
-    async fn tell(&self, act: &Act, detail: &'static str) -> Result<(), Status> {
-        answer(self.handle.act(act.clone(), move |_, _, _| Ok(Done::new((), detail))).await?)
+    pub(super) async fn record(&self, act: &Act, detail: &'static str) -> Result<(), Status> {
+        self.handle.act(act.clone(), move |_, _, _| Ok(Done::new((), detail))).await
     }
 
-    async fn add(&self, id: NodeId, addr: String, act: &Act) -> Result<(), Status> {
+    async fn add_member(&self, id: NodeId, addr: String, act: &Act) -> Result<(), Status> {
         let members = self.raft.metrics().borrow().membership_config.membership().clone();
         let clash = members.nodes().find(|(known, node)| (**known == id) != (node.addr == addr));
         if let Some((known, node)) = clash {
@@ -93,7 +75,7 @@ impl Clusters {
         if members.get_node(&id).is_none() {
             answers(&addr).await?;
         }
-        self.tell(act, BEGUN).await?;
+        self.record(act, BEGUN).await?;
         self.raft.add_learner(id, BasicNode::new(addr), false).await.map_err(refused)?;
         let mut metrics = self.raft.metrics();
         let close = metrics.wait_for(|seen| matched(seen, id).is_some_and(|at| is_close(seen, at)));
@@ -103,14 +85,14 @@ impl Clusters {
         Ok(())
     }
 
-    async fn remove(&self, id: NodeId, act: &Act) -> Result<(), Status> {
+    async fn remove_member(&self, id: NodeId, act: &Act) -> Result<(), Status> {
         let members = self.raft.metrics().borrow().membership_config.membership().clone();
         if members.get_node(&id).is_none() {
             return Err(refuse(Reason::UnknownNode, format!("there is no coordinator {id}")));
         }
         let ids = BTreeSet::from([id]);
         let change = if members.voter_ids().any(|voter| voter == id) {
-            let left = Voters::of(&self.raft.metrics().borrow(), &self.network).without(id);
+            let left = self.voters().without(id);
             left.check_majority(
                 &format!("removing coordinator {id}"),
                 "Remove those first, or bring them back.",
@@ -119,7 +101,7 @@ impl Clusters {
         } else {
             ChangeMembers::RemoveNodes(ids)
         };
-        self.tell(act, BEGUN).await?;
+        self.record(act, BEGUN).await?;
         self.raft.change_membership(change, false).await.map_err(refused)?;
         Ok(())
     }
@@ -214,39 +196,30 @@ fn view(metrics: &Metrics, network: &Network) -> Cluster {
 }
 
 #[tonic::async_trait]
-impl ClusterService for Clusters {
+impl ClusterService for Services {
     type BackupClusterStream = Parts;
 
-    async fn backup_cluster(
-        &self,
-        request: Request<BackupClusterRequest>,
-    ) -> Result<Response<Parts>, Status> {
+    async fn backup_cluster(&self, request: Request<BackupClusterRequest>) -> Reply<Parts> {
         self.handle.admit().await?;
         recorded(&self.handle, request, |_, act| async move {
             // Who took the key of the domain is written down. Whatever was answered before is in
             // the backup.
-            answer(self.handle.act(act, |_, _, _| Ok(Done::new((), ""))).await?)?;
-            self.backups.make().await
+            self.record(&act, "").await?;
+            self.make_backup().await
         })
         .await
     }
 
-    async fn get_cluster(
-        &self,
-        _: Request<GetClusterRequest>,
-    ) -> Result<Response<GetClusterResponse>, Status> {
+    async fn get_cluster(&self, _: Request<GetClusterRequest>) -> Reply<GetClusterResponse> {
         let clock_unix_ms = clock::unix_ms();
         Ok(Response::new(GetClusterResponse {
-            cluster: Some(self.view()),
+            cluster: Some(self.cluster()),
             clock_unix_ms,
             api_level: rackferry_proto::API_LEVEL,
         }))
     }
 
-    async fn add_node(
-        &self,
-        request: Request<AddNodeRequest>,
-    ) -> Result<Response<AddNodeResponse>, Status> {
+    async fn add_node(&self, request: Request<AddNodeRequest>) -> Reply<AddNodeResponse> {
         self.handle.admit().await?;
         recorded(&self.handle, request, |message, act| async move {
             let AddNodeRequest { id, addr } = message;
@@ -258,23 +231,20 @@ impl ClusterService for Clusters {
                 let text = "a coordinator needs a number above 0 and an address HOST or HOST:PORT";
                 return Err(refuse(Reason::InvalidArgument, text));
             }
-            timeout(CHANGE_WITHIN, self.add(id, addr, &act)).await.map_err(late)??;
-            self.tell(&act, DONE).await?;
-            Ok(AddNodeResponse { cluster: Some(self.view()) })
+            timeout(CHANGE_WITHIN, self.add_member(id, addr, &act)).await.map_err(late)??;
+            self.record(&act, DONE).await?;
+            Ok(AddNodeResponse { cluster: Some(self.cluster()) })
         })
         .await
     }
 
-    async fn remove_node(
-        &self,
-        request: Request<RemoveNodeRequest>,
-    ) -> Result<Response<RemoveNodeResponse>, Status> {
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Reply<RemoveNodeResponse> {
         self.handle.admit().await?;
         recorded(&self.handle, request, |message, act| async move {
-            timeout(CHANGE_WITHIN, self.remove(message.id, &act)).await.map_err(late)??;
-            // It may have removed itself.
-            let _ = self.tell(&act, DONE).await;
-            Ok(RemoveNodeResponse { cluster: Some(self.view()) })
+            timeout(CHANGE_WITHIN, self.remove_member(message.id, &act)).await.map_err(late)??;
+            // The leader may have removed itself.
+            let _ = self.record(&act, DONE).await;
+            Ok(RemoveNodeResponse { cluster: Some(self.cluster()) })
         })
         .await
     }

@@ -17,56 +17,28 @@ use rackferry_proto::{
 };
 use rackferry_text::causes;
 use rackferry_tls::{
-    Authority, Expelled, Identity, Role, Tls, Token,
+    Authority, Expelled, Identity, Role, Token,
     authorities::fingerprint,
     authority::{AuthorityError, LIFE},
     grpc::Caller,
     identity::NAME_LIMIT,
     token::digest_of_secret,
 };
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::{
-    answer,
+    Reply, Services, answer,
     audit::{self, recorded},
     expulsion,
-    majority::Voters,
 };
-use crate::{
-    convert,
-    driver::Handle,
-    raft::{Metrics, Network},
-};
+use crate::convert;
 
 /// How long a token lasts, unless the admin says otherwise.
 const TOKEN_LIFE: Duration = Duration::from_secs(3600);
 /// The longest: a token that lies about is a way in.
 const TOKEN_LIFE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-/// The door for hosts that come.
-#[derive(Clone)]
-pub struct Enrolments {
-    handle: Handle,
-    tls: Option<Tls>,
-    metrics: watch::Receiver<Metrics>,
-    network: Network,
-}
-
-impl Enrolments {
-    pub fn new(
-        handle: Handle,
-        tls: Option<Tls>,
-        metrics: watch::Receiver<Metrics>,
-        network: Network,
-    ) -> Self {
-        Self { handle, tls, metrics, network }
-    }
-
-    fn voters(&self) -> Voters {
-        Voters::of(&self.metrics.borrow(), &self.network)
-    }
-
+impl Services {
     /// The CA, if its key is here: looked for each time, so that it can come and go.
     fn authority(&self) -> Result<Authority, Status> {
         let tls = self.tls.as_ref().ok_or_else(|| {
@@ -88,16 +60,14 @@ impl Enrolments {
         let text = "the leader still has the old CA's key; reissue its certificate from the new CA";
         Err(refuse(Reason::NoAuthority, text))
     }
-}
 
-impl Enrolments {
     async fn token(
         &self,
         message: CreateTokenRequest,
         act: Act,
     ) -> Result<CreateTokenResponse, Status> {
         let CreateTokenRequest { host, ttl_seconds } = message;
-        check_name(&host)?;
+        check_name(&host, "host")?;
         let life = match ttl_seconds {
             0 => TOKEN_LIFE,
             seconds => Duration::from_secs(seconds.into()),
@@ -117,47 +87,44 @@ impl Enrolments {
             fleet.create_token(token, now, out)?;
             Ok(Done::new(fleet.calendar().present().unix_ms(expires), lasts))
         });
-        let expires_unix_ms = answer(expires.await?)?;
+        let expires_unix_ms = expires.await?;
         tracing::info!(%host, "a token was made");
         Ok(CreateTokenResponse { token: token.expose(), expires_unix_ms })
     }
 
     /// `by` is the caller as far as its connection says.
-    async fn admit(&self, message: JoinRequest, by: By) -> Result<JoinResponse, Status> {
+    async fn admit_host(&self, message: JoinRequest, by: By) -> Result<JoinResponse, Status> {
         let JoinRequest { secret, host, request_pem } = message;
-        // It is logged, whoever calls.
-        check_name(&host)?;
+        // The name is logged, whoever calls.
+        check_name(&host, "host")?;
         let name = HostName::new(host.clone());
         let digest = digest_of_secret(&secret);
-        let refused = |refusal| {
-            tracing::warn!(%host, "a token was refused");
-            convert::refusal(&refusal)
-        };
+        let warn = |host: &HostName| tracing::warn!(%host, "a token was refused");
         // For any caller that reaches the port: no key is read and nothing is signed for one
         // without a token.
         let of = name.clone();
         let its = digest.clone();
         let held = self.handle.ask(move |fleet, now| fleet.check_token(&of, &its, now)).await?;
-        held.map_err(refused)?;
+        answer(held).inspect_err(|_| warn(&name))?;
         // Made before the token is used up: what can fail has failed by then.
         let authority = self.authority()?;
         let certificate_pem = sign(&authority, &request_pem, &host)?;
         let by = By { role: "token".to_owned(), name: host.clone(), ..by };
         let act = Act::new(by, Action::Join, host.clone());
         let used = self.handle.act(act, move |fleet, now, out| {
-            fleet.use_token(&name, &digest, now, out)?;
+            fleet.use_token(&name, &digest, now, out).inspect_err(|_| warn(&name))?;
             Ok(Done::new((), "a certificate was issued"))
         });
-        used.await?.map_err(refused)?;
+        used.await?;
         tracing::info!(%host, "joined the site");
         Ok(JoinResponse { certificate_pem, ca_pem: authority.pem })
     }
 }
 
-fn check_name(host: &str) -> Result<(), Status> {
-    let length = host.chars().count();
-    if length == 0 || length > NAME_LIMIT || host.chars().any(char::is_control) {
-        let text = format!("a host's name has 1 to {NAME_LIMIT} characters");
+pub(super) fn check_name(name: &str, of: &str) -> Result<(), Status> {
+    let length = name.chars().count();
+    if length == 0 || length > NAME_LIMIT || name.chars().any(char::is_control) {
+        let text = format!("a {of}'s name has 1 to {NAME_LIMIT} characters");
         return Err(refuse(Reason::InvalidArgument, text));
     }
     Ok(())
@@ -174,19 +141,16 @@ fn sign(authority: &Authority, request: &str, host: &str) -> Result<String, Stat
 }
 
 #[tonic::async_trait]
-impl EnrolmentService for Enrolments {
+impl EnrolmentService for Services {
     async fn create_token(
         &self,
         request: Request<CreateTokenRequest>,
-    ) -> Result<Response<CreateTokenResponse>, Status> {
+    ) -> Reply<CreateTokenResponse> {
         self.handle.admit().await?;
         recorded(&self.handle, request, |message, act| self.token(message, act)).await
     }
 
-    async fn renew(
-        &self,
-        request: Request<RenewRequest>,
-    ) -> Result<Response<RenewResponse>, Status> {
+    async fn renew(&self, request: Request<RenewRequest>) -> Reply<RenewResponse> {
         self.handle.admit().await?;
         self.signs_as(&request.get_ref().authority)?;
         let caller = request.extensions().get::<Caller>().cloned();
@@ -201,7 +165,7 @@ impl EnrolmentService for Enrolments {
             }
             let authority = self.authority()?;
             let certificate_pem = sign(&authority, &request_pem, &identity.name)?;
-            answer(self.handle.act(act, |_, _, _| Ok(Done::new((), ""))).await?)?;
+            self.record(&act, "").await?;
             tracing::info!(host = identity.name, "its certificate was renewed");
             Ok(RenewResponse { certificate_pem, ca_pem: authority.pem })
         })
@@ -211,7 +175,7 @@ impl EnrolmentService for Enrolments {
     async fn expel_certificate(
         &self,
         request: Request<ExpelCertificateRequest>,
-    ) -> Result<Response<ExpelCertificateResponse>, Status> {
+    ) -> Reply<ExpelCertificateResponse> {
         self.handle.admit().await?;
         let caller = request.extensions().get::<Caller>().cloned();
         recorded(&self.handle, request, |request, act| async move {
@@ -224,7 +188,7 @@ impl EnrolmentService for Enrolments {
                 let record = convert::expelled(record, fleet.calendar());
                 Ok(Done::new(record, if request.force { "forced" } else { "" }))
             };
-            let certificate = Some(answer(self.handle.act(act, turn).await?)?);
+            let certificate = Some(self.handle.act(act, turn).await?);
             Ok(ExpelCertificateResponse { certificate })
         })
         .await
@@ -233,7 +197,7 @@ impl EnrolmentService for Enrolments {
     async fn readmit_certificate(
         &self,
         request: Request<ReadmitCertificateRequest>,
-    ) -> Result<Response<ReadmitCertificateResponse>, Status> {
+    ) -> Reply<ReadmitCertificateResponse> {
         self.handle.admit().await?;
         recorded(&self.handle, request, |request, act| async move {
             let Expelled { name, serial } = expulsion::requested(request.name, &request.serial)?;
@@ -241,7 +205,7 @@ impl EnrolmentService for Enrolments {
                 fleet.readmit(&name, serial.as_deref(), now, out)?;
                 Ok(Done::new((), ""))
             };
-            answer(self.handle.act(act, turn).await?)?;
+            self.handle.act(act, turn).await?;
             Ok(ReadmitCertificateResponse {})
         })
         .await
@@ -250,7 +214,7 @@ impl EnrolmentService for Enrolments {
     async fn list_expelled_certificates(
         &self,
         _: Request<ListExpelledCertificatesRequest>,
-    ) -> Result<Response<ListExpelledCertificatesResponse>, Status> {
+    ) -> Reply<ListExpelledCertificatesResponse> {
         self.handle.admit().await?;
         let listed = |fleet: &Fleet| {
             let shown = |one: &ExpelledRecord| convert::expelled(one.clone(), fleet.calendar());
@@ -262,10 +226,10 @@ impl EnrolmentService for Enrolments {
 }
 
 #[tonic::async_trait]
-impl JoinService for Enrolments {
-    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+impl JoinService for Services {
+    async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinResponse> {
         self.handle.admit().await?;
         let by = audit::caller(request.extensions());
-        recorded(&self.handle, request, |message, _| self.admit(message, by)).await
+        recorded(&self.handle, request, |message, _| self.admit_host(message, by)).await
     }
 }

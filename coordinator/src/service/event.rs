@@ -8,10 +8,10 @@ use rackferry_proto::{
         event_service_server::EventService,
     },
 };
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::{
+    Reply, Services,
     page::ROWS,
     watch::{Answers, Client, Looks, serve},
 };
@@ -19,18 +19,6 @@ use crate::{convert, driver::Handle};
 
 /// Events in one answer of a watch.
 const EVENTS: usize = 1000;
-
-/// The service for events.
-pub struct Events {
-    handle: Handle,
-    shutdown: CancellationToken,
-}
-
-impl Events {
-    pub fn new(handle: Handle, shutdown: CancellationToken) -> Self {
-        Self { handle, shutdown }
-    }
-}
 
 /// The event of a field that may be empty.
 fn id(text: &str, field: &str) -> Result<Option<EventId>, Status> {
@@ -43,13 +31,10 @@ fn id(text: &str, field: &str) -> Result<Option<EventId>, Status> {
 }
 
 #[tonic::async_trait]
-impl EventService for Events {
+impl EventService for Services {
     type WatchEventsStream = Answers<WatchEventsResponse>;
 
-    async fn list_events(
-        &self,
-        request: Request<ListEventsRequest>,
-    ) -> Result<Response<ListEventsResponse>, Status> {
+    async fn list_events(&self, request: Request<ListEventsRequest>) -> Reply<ListEventsResponse> {
         let ListEventsRequest { since_unix_ms, after, page_size, page_token } =
             request.into_inner();
         let after = id(&after, "after")?;
@@ -77,7 +62,7 @@ impl EventService for Events {
     async fn watch_events(
         &self,
         request: Request<WatchEventsRequest>,
-    ) -> Result<Response<Self::WatchEventsStream>, Status> {
+    ) -> Reply<Self::WatchEventsStream> {
         let known = id(&request.into_inner().after, "after")?;
         // Refused at once rather than in the stream; and what comes from now on is told.
         let published = self.handle.published().await?;

@@ -2,18 +2,14 @@
 
 use rackferry_fleet::{ExpelledRecord, Moment};
 use rackferry_proto::{Reason, refuse, v1::ExpelCertificateRequest};
-use rackferry_tls::{Expelled, Tls, grpc::Caller, identity::NAME_LIMIT, trust};
+use rackferry_tls::{Expelled, Tls, grpc::Caller, trust};
 use tonic::Status;
 
-use super::majority::Voters;
+use super::{enrolment::check_name, majority::Voters};
 
 /// What is asked for, checked.
 pub fn requested(name: String, serial: &str) -> Result<Expelled, Status> {
-    let length = name.chars().count();
-    if length == 0 || length > NAME_LIMIT || name.chars().any(char::is_control) {
-        let text = format!("a certificate's name has 1 to {NAME_LIMIT} characters");
-        return Err(refuse(Reason::InvalidArgument, text));
-    }
+    check_name(&name, "certificate")?;
     let serial = match serial {
         "" => None,
         text => Some(trust::serial(text).ok_or_else(|| {

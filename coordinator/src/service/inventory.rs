@@ -19,44 +19,21 @@ use rackferry_proto::v1::{
     RepairProblemsRequest, RepairProblemsResponse, SetLinkLimitsRequest, SetLinkLimitsResponse,
     UncordonHostsRequest, UncordonHostsResponse, inventory_service_server::InventoryService,
 };
-use rackferry_tls::Tls;
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::{answer, audit::recorded, majority::Voters, page::Page};
-use crate::{
-    convert, doctor,
-    driver::Handle,
-    forecaster::Contents,
-    jobs::Jobs,
-    raft::{Metrics, Network},
+use super::{
+    Reply, Services, answer,
+    audit::{applied, recorded},
+    page::Page,
 };
+use crate::{convert, doctor};
 
-/// The door for what there is.
-pub struct Inventory {
-    handle: Handle,
-    contents: Contents,
-    jobs: Jobs,
-    tls: Option<Tls>,
-    cluster: (watch::Receiver<Metrics>, Network),
-}
-
-impl Inventory {
-    pub fn new(
-        handle: Handle,
-        contents: Contents,
-        jobs: Jobs,
-        tls: Option<Tls>,
-        cluster: (watch::Receiver<Metrics>, Network),
-    ) -> Self {
-        Self { handle, contents, jobs, tls, cluster }
-    }
-
+impl Services {
     pub async fn problems(&self) -> Result<ListProblemsResponse, Status> {
         let mut problems = doctor::problems(&self.handle, self.tls.as_ref()).await?;
         problems.extend(self.jobs.problem());
-        let voters = Voters::of(&self.cluster.0.borrow(), &self.cluster.1);
-        problems.extend(voters.silent().map(doctor::coordinator_away));
+        problems
+            .extend(self.voters().silent().map(|(id, addr)| doctor::coordinator_away(id, addr)));
         Ok(ListProblemsResponse { problems })
     }
 
@@ -73,14 +50,14 @@ impl Inventory {
         }
         let by = act.by.name.clone();
         let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-            let named = fleet.cordon_as((&by, &reason), &places, cordoned, now, out)?;
+            let named = fleet.cordon_as(&by, &reason, &places, cordoned, now, out)?;
             let hosts = named.iter().filter_map(|host| fleet.host(host));
             let hosts: Vec<Host> = hosts.map(convert::host).collect();
             let count = hosts.iter().filter(|host| cordoned || !host.cordoned).count();
             let colon = if reason.is_empty() { "" } else { ": " };
             Ok(Done::new(hosts, format!("{}{colon}{reason}", counted(count, "host"))))
         };
-        answer(self.handle.act(act, turn).await?)
+        self.handle.act(act, turn).await
     }
 }
 
@@ -90,11 +67,8 @@ fn warnings(published: &Published, rack: &str, host: &str) -> Vec<String> {
 }
 
 #[tonic::async_trait]
-impl InventoryService for Inventory {
-    async fn list_hosts(
-        &self,
-        request: Request<ListHostsRequest>,
-    ) -> Result<Response<ListHostsResponse>, Status> {
+impl InventoryService for Services {
+    async fn list_hosts(&self, request: Request<ListHostsRequest>) -> Reply<ListHostsResponse> {
         let ListHostsRequest { rack, page_size, page_token } = request.into_inner();
         let page = Page::new(page_size, &page_token, |token| Some(HostName::from(token)))?;
         let published = self.handle.published().await?;
@@ -107,10 +81,7 @@ impl InventoryService for Inventory {
         Ok(Response::new(ListHostsResponse { hosts, next_page_token, revision, warnings }))
     }
 
-    async fn list_vms(
-        &self,
-        request: Request<ListVmsRequest>,
-    ) -> Result<Response<ListVmsResponse>, Status> {
+    async fn list_vms(&self, request: Request<ListVmsRequest>) -> Reply<ListVmsResponse> {
         let ListVmsRequest { rack, host, page_size, page_token } = request.into_inner();
         let page = Page::new(page_size, &page_token, |token| Some(VmName::from(token)))?;
         let published = self.handle.published().await?;
@@ -125,13 +96,10 @@ impl InventoryService for Inventory {
         Ok(Response::new(ListVmsResponse { vms, next_page_token, revision, warnings }))
     }
 
-    async fn get_vm(
-        &self,
-        request: Request<GetVmRequest>,
-    ) -> Result<Response<GetVmResponse>, Status> {
+    async fn get_vm(&self, request: Request<GetVmRequest>) -> Reply<GetVmResponse> {
         let name = VmName::new(request.into_inner().vm);
         let published = self.handle.published().await?;
-        let sharing = Sharing::of(&name, &self.contents, &published);
+        let sharing = Sharing::of(&name, self.forecaster.contents(), &published);
         drop(published);
         let look = move |fleet: &Fleet, _| {
             let detail = fleet.vm_detail(&name, crate::VERSION);
@@ -148,17 +116,14 @@ impl InventoryService for Inventory {
         Ok(Response::new(answer))
     }
 
-    async fn get_rack(
-        &self,
-        request: Request<GetRackRequest>,
-    ) -> Result<Response<GetRackResponse>, Status> {
+    async fn get_rack(&self, request: Request<GetRackRequest>) -> Reply<GetRackResponse> {
         let rack = RackName::new(request.into_inner().rack);
         let published = self.handle.published().await?;
         let hosts = published.hosts().into_iter().filter(|host| host.rack == rack).count();
         if hosts == 0 {
             return answer(Err(Refusal::UnknownPlace(rack.to_string())));
         }
-        let contents = self.contents.clone();
+        let contents = self.forecaster.contents().clone();
         let look = tokio::task::spawn_blocking(move || {
             let sharing = RackSharing::of(&rack, &contents, &published);
             let vms = published.vms().into_iter().filter(|vm| vm.rack == rack);
@@ -177,7 +142,7 @@ impl InventoryService for Inventory {
     async fn import_inventory(
         &self,
         request: Request<ImportInventoryRequest>,
-    ) -> Result<Response<ImportInventoryResponse>, Status> {
+    ) -> Reply<ImportInventoryResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let (text, topology, summary) = convert::import(message)?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
@@ -185,25 +150,19 @@ impl InventoryService for Inventory {
                 let changed = fleet.import_inventory(text, topology, now, out);
                 Ok(Done::new(changed, if changed { "" } else { "the same as before" }))
             };
-            let changed = answer(self.handle.act(act, turn).await?)?;
+            let changed = self.handle.act(act, turn).await?;
             Ok(ImportInventoryResponse { changed, summary: Some(summary) })
         })
         .await
     }
 
-    async fn get_inventory(
-        &self,
-        _: Request<GetInventoryRequest>,
-    ) -> Result<Response<GetInventoryResponse>, Status> {
+    async fn get_inventory(&self, _: Request<GetInventoryRequest>) -> Reply<GetInventoryResponse> {
         let mut inventory = self.handle.ask(|fleet, _| convert::inventory(fleet)).await?;
         inventory.summary = convert::summary_of(&inventory.text);
         Ok(Response::new(inventory))
     }
 
-    async fn list_links(
-        &self,
-        _: Request<ListLinksRequest>,
-    ) -> Result<Response<ListLinksResponse>, Status> {
+    async fn list_links(&self, _: Request<ListLinksRequest>) -> Reply<ListLinksResponse> {
         let links = self.handle.ask(|fleet, _| convert::links(fleet)).await?;
         Ok(Response::new(ListLinksResponse { links }))
     }
@@ -211,14 +170,14 @@ impl InventoryService for Inventory {
     async fn set_link_limits(
         &self,
         request: Request<SetLinkLimitsRequest>,
-    ) -> Result<Response<SetLinkLimitsResponse>, Status> {
+    ) -> Reply<SetLinkLimitsResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let limits = convert::link_limits(message.limits)?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
                 fleet.set_limits(&limits, now, out)?;
                 Ok(Done::new(convert::links(fleet), ""))
             };
-            let links = answer(self.handle.act(act, turn).await?)?;
+            let links = self.handle.act(act, turn).await?;
             Ok(SetLinkLimitsResponse { links })
         })
         .await
@@ -227,7 +186,7 @@ impl InventoryService for Inventory {
     async fn cordon_hosts(
         &self,
         request: Request<CordonHostsRequest>,
-    ) -> Result<Response<CordonHostsResponse>, Status> {
+    ) -> Reply<CordonHostsResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let hosts =
                 self.cordon(message.places, true, message.reason.trim().to_owned(), act).await?;
@@ -239,7 +198,7 @@ impl InventoryService for Inventory {
     async fn uncordon_hosts(
         &self,
         request: Request<UncordonHostsRequest>,
-    ) -> Result<Response<UncordonHostsResponse>, Status> {
+    ) -> Reply<UncordonHostsResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let hosts = self.cordon(message.places, false, String::new(), act).await?;
             Ok(UncordonHostsResponse { hosts })
@@ -250,48 +209,30 @@ impl InventoryService for Inventory {
     async fn declare_host_dead(
         &self,
         request: Request<DeclareHostDeadRequest>,
-    ) -> Result<Response<DeclareHostDeadResponse>, Status> {
-        recorded(&self.handle, request, |message, act| async move {
+    ) -> Reply<DeclareHostDeadResponse> {
+        applied(&self.handle, request, |message, fleet, now, out| {
             let DeclareHostDeadRequest { host, installation_id } = message;
             let name = HostName::new(host);
             let meant = Some(installation_id).filter(|id| !id.is_empty()).map(Installation::new);
-            let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-                fleet.declare_dead(&name, meant.as_ref(), now, out)?;
-                let host = fleet.host(&name);
-                Ok(Done::new(host.map(convert::host), ""))
-            };
-            let host = answer(self.handle.act(act, turn).await?)?;
-            Ok(DeclareHostDeadResponse { host })
+            fleet.declare_dead(&name, meant.as_ref(), now, out)?;
+            let host = fleet.host(&name).map(convert::host);
+            Ok(Done::new(DeclareHostDeadResponse { host }, ""))
         })
         .await
     }
 
-    async fn forget_host(
-        &self,
-        request: Request<ForgetHostRequest>,
-    ) -> Result<Response<ForgetHostResponse>, Status> {
-        recorded(&self.handle, request, |message, act| async move {
-            let name = HostName::new(message.host);
-            let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-                fleet.forget_host(&name, now, out).map(|()| Done::new((), ""))
-            };
-            answer(self.handle.act(act, turn).await?)?;
-            Ok(ForgetHostResponse {})
+    async fn forget_host(&self, request: Request<ForgetHostRequest>) -> Reply<ForgetHostResponse> {
+        applied(&self.handle, request, |message, fleet, now, out| {
+            fleet.forget_host(&HostName::new(message.host), now, out)?;
+            Ok(Done::new(ForgetHostResponse {}, ""))
         })
         .await
     }
 
-    async fn forget_vm(
-        &self,
-        request: Request<ForgetVmRequest>,
-    ) -> Result<Response<ForgetVmResponse>, Status> {
-        recorded(&self.handle, request, |message, act| async move {
-            let name = VmName::new(message.vm);
-            let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-                fleet.forget_vm(&name, now, out).map(|()| Done::new((), ""))
-            };
-            answer(self.handle.act(act, turn).await?)?;
-            Ok(ForgetVmResponse {})
+    async fn forget_vm(&self, request: Request<ForgetVmRequest>) -> Reply<ForgetVmResponse> {
+        applied(&self.handle, request, |message, fleet, now, out| {
+            fleet.forget_vm(&VmName::new(message.vm), now, out)?;
+            Ok(Done::new(ForgetVmResponse {}, ""))
         })
         .await
     }
@@ -299,40 +240,26 @@ impl InventoryService for Inventory {
     async fn accept_vm_spec(
         &self,
         request: Request<AcceptVmSpecRequest>,
-    ) -> Result<Response<AcceptVmSpecResponse>, Status> {
-        recorded(&self.handle, request, |message, act| async move {
-            let AcceptVmSpecRequest { vm, spec_toml } = message;
-            let name = VmName::new(vm);
-            let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-                let host = fleet.accept_spec(&name, &spec_toml, now, out)?;
-                Ok(Done::new((), format!("as {host} reports it")))
-            };
-            answer(self.handle.act(act, turn).await?)?;
-            Ok(AcceptVmSpecResponse {})
+    ) -> Reply<AcceptVmSpecResponse> {
+        applied(&self.handle, request, |message, fleet, now, out| {
+            let host = fleet.accept_spec(&VmName::new(message.vm), &message.spec_toml, now, out)?;
+            Ok(Done::new(AcceptVmSpecResponse {}, format!("as {host} reports it")))
         })
         .await
     }
 
-    async fn list_problems(
-        &self,
-        _: Request<ListProblemsRequest>,
-    ) -> Result<Response<ListProblemsResponse>, Status> {
+    async fn list_problems(&self, _: Request<ListProblemsRequest>) -> Reply<ListProblemsResponse> {
         self.problems().await.map(Response::new)
     }
 
     async fn repair_problems(
         &self,
         request: Request<RepairProblemsRequest>,
-    ) -> Result<Response<RepairProblemsResponse>, Status> {
-        recorded(&self.handle, request, |_, act| async move {
-            let turn = |fleet: &mut Fleet, now, out: &mut _| {
-                let repaired = fleet.repair(now, out);
-                let count = repaired.len();
-                Ok(Done::new(repaired, format!("{} removed", counted(count, "leftover"))))
-            };
-            let repaired = answer(self.handle.act(act, turn).await?)?;
-            let repaired = repaired.into_iter().map(convert::problem).collect();
-            Ok(RepairProblemsResponse { repaired })
+    ) -> Reply<RepairProblemsResponse> {
+        applied(&self.handle, request, |_, fleet, now, out| {
+            let repaired = Vec::from_iter(fleet.repair(now, out).into_iter().map(convert::problem));
+            let detail = format!("{} removed", counted(repaired.len(), "leftover"));
+            Ok(Done::new(RepairProblemsResponse { repaired }, detail))
         })
         .await
     }

@@ -16,12 +16,12 @@ use rackferry_proto::{
         migration_service_server::MigrationService,
     },
 };
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Begun, agents_back, answer,
+    Reply, Services, agents_back, answer,
     audit::recorded,
+    evacuation,
     page::Page,
     planned_anew, reopening,
     watch::{Answers, Client, Looks, known_revision, serve},
@@ -30,18 +30,6 @@ use crate::{convert, driver::Handle, preflight};
 
 /// The most moves that are watched by name.
 const IDS_LIMIT: usize = 1000;
-
-/// The service for single migrations.
-pub struct Migrations {
-    handle: Handle,
-    shutdown: CancellationToken,
-}
-
-impl Migrations {
-    pub fn new(handle: Handle, shutdown: CancellationToken) -> Self {
-        Self { handle, shutdown }
-    }
-}
 
 fn id(text: &str) -> Result<MigrationId, Status> {
     text.parse()
@@ -53,33 +41,37 @@ fn view(fleet: &Fleet, id: MigrationId) -> Result<Migration, Refusal> {
     Ok(convert::migration(&view, fleet.calendar()))
 }
 
-impl Migrations {
+impl Services {
     /// Plans, looks at what was planned, and starts that and nothing else.
-    async fn begin(&self, request: MigrationRequest, act: Act) -> Result<Migration, Begun> {
+    async fn begin_migration(
+        &self,
+        request: MigrationRequest,
+        act: Act,
+    ) -> Result<Migration, Status> {
         let wanted = request.clone();
-        let moves = self.handle.ask(move |fleet, _| fleet.new_move(&wanted)).await??;
+        let moves = answer(self.handle.ask(move |fleet, _| fleet.new_move(&wanted)).await?)?;
         preflight::before(&self.handle, moves.clone(), &request.options).await?;
         let start = move |fleet: &mut Fleet, now, out: &mut _| {
             let id = fleet.start_migration(&request, moves.first(), now, out)?;
             Ok(Done::new(view(fleet, id)?, format!("as {id}")))
         };
-        Ok(self.handle.act(act, start).await??)
+        self.handle.act(act, start).await
     }
 }
 
 #[tonic::async_trait]
-impl MigrationService for Migrations {
+impl MigrationService for Services {
     type WatchMigrationsStream = Answers<WatchMigrationsResponse>;
 
     async fn create_migration(
         &self,
         request: Request<CreateMigrationRequest>,
-    ) -> Result<Response<CreateMigrationResponse>, Status> {
+    ) -> Reply<CreateMigrationResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let request = convert::migration_request(message)?;
             agents_back(&self.handle).await?;
             let target = vec![request.target.to_string()];
-            let start = planned_anew(|| self.begin(request.clone(), act.clone()));
+            let start = planned_anew(|| self.begin_migration(request.clone(), act.clone()));
             let (migration, uncordoned_hosts) = reopening(&self.handle, target, start).await?;
             Ok(CreateMigrationResponse { migration: Some(migration), uncordoned_hosts })
         })
@@ -89,7 +81,7 @@ impl MigrationService for Migrations {
     async fn get_migration(
         &self,
         request: Request<GetMigrationRequest>,
-    ) -> Result<Response<GetMigrationResponse>, Status> {
+    ) -> Reply<GetMigrationResponse> {
         let id = id(&request.into_inner().id)?;
         let published = self.handle.published().await?;
         let view = published.migration(id).ok_or(Refusal::UnknownMigration(id));
@@ -100,7 +92,7 @@ impl MigrationService for Migrations {
     async fn list_migrations(
         &self,
         request: Request<ListMigrationsRequest>,
-    ) -> Result<Response<ListMigrationsResponse>, Status> {
+    ) -> Reply<ListMigrationsResponse> {
         let ListMigrationsRequest { evacuation_id, active_only, page_size, page_token } =
             request.into_inner();
         let page = Page::new(page_size, &page_token, |token| token.parse::<MigrationId>().ok())?;
@@ -125,7 +117,7 @@ impl MigrationService for Migrations {
     async fn watch_migrations(
         &self,
         request: Request<WatchMigrationsRequest>,
-    ) -> Result<Response<Self::WatchMigrationsStream>, Status> {
+    ) -> Reply<Self::WatchMigrationsStream> {
         let WatchMigrationsRequest { evacuation_id, ids, changes_only, since } =
             request.into_inner();
         let known = known_revision(changes_only, &since)?;
@@ -134,9 +126,7 @@ impl MigrationService for Migrations {
         }
         let evacuation = match evacuation_id.as_str() {
             "" => None,
-            text => Some(text.parse().map_err(|_| {
-                refuse(Reason::UnknownEvacuation, format!("there is no evacuation {text}"))
-            })?),
+            text => Some(evacuation::id(text)?),
         };
         let ids = ids.iter().map(|text| id(text)).collect::<Result<BTreeSet<_>, _>>()?;
         let watched = Watched { evacuation, ids, changes_only };
@@ -152,14 +142,14 @@ impl MigrationService for Migrations {
     async fn cancel_migration(
         &self,
         request: Request<CancelMigrationRequest>,
-    ) -> Result<Response<CancelMigrationResponse>, Status> {
+    ) -> Reply<CancelMigrationResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let id = id(&message.id)?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
                 fleet.cancel_migration(id, now, out)?;
                 Ok(Done::new(view(fleet, id)?, ""))
             };
-            let migration = Some(answer(self.handle.act(act, turn).await?)?);
+            let migration = Some(self.handle.act(act, turn).await?);
             Ok(CancelMigrationResponse { migration })
         })
         .await
@@ -168,14 +158,14 @@ impl MigrationService for Migrations {
     async fn force_switchover(
         &self,
         request: Request<ForceSwitchoverRequest>,
-    ) -> Result<Response<ForceSwitchoverResponse>, Status> {
+    ) -> Reply<ForceSwitchoverResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let id = id(&message.id)?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
                 fleet.force_switchover(id, now, out)?;
                 Ok(Done::new(view(fleet, id)?, ""))
             };
-            let migration = Some(answer(self.handle.act(act, turn).await?)?);
+            let migration = Some(self.handle.act(act, turn).await?);
             Ok(ForceSwitchoverResponse { migration })
         })
         .await

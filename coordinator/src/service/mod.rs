@@ -22,11 +22,11 @@ mod site;
 mod trace;
 mod watch;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use rackferry_fleet::Refusal;
 use rackferry_proto::{
-    FILE_DESCRIPTOR_SET, Reason, refuse, refuse_not_leader,
+    FILE_DESCRIPTOR_SET, Reason, reason_of, refuse, refuse_not_leader,
     v1::{
         agent_service_server::AgentServiceServer, balance_service_server::BalanceServiceServer,
         check_service_server::CheckServiceServer, cluster_service_server::ClusterServiceServer,
@@ -42,8 +42,9 @@ use rackferry_tls::{Admission, Tls, grpc};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, service::Routes, transport::Server};
+use tonic::{Response, Status, service::Routes, transport::Server};
 use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
+use tower::layer::layer_fn;
 
 use crate::{
     convert,
@@ -51,7 +52,7 @@ use crate::{
     forecaster::Forecaster,
     gate::Away,
     jobs::Jobs,
-    raft::{Applied, Identity, MESSAGE_LIMIT, Metrics, Network, NodeId, Raft},
+    raft::{Applied, Identity, MESSAGE_LIMIT, Network, NodeId, Raft},
 };
 
 /// How often a silent peer is asked whether it is there, and how long it may take to answer. A peer
@@ -65,8 +66,14 @@ const KEEPALIVE_ANSWER: Duration = Duration::from_secs(10);
 /// How long answers may take after the shutdown.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// What the services need beside the fleet.
+type Reply<T> = Result<Response<T>, Status>;
+
+/// What the services share. Each module implements one service for it; those that plan have
+/// structs of their own.
+#[derive(Clone)]
 pub struct Services {
+    /// Access to the fleet.
+    pub handle: Handle,
     /// Which coordinator this is.
     pub id: NodeId,
     /// The cluster that the coordinator is in.
@@ -89,60 +96,35 @@ pub struct Services {
     pub shutdown: CancellationToken,
 }
 
+impl Services {
+    fn voters(&self) -> majority::Voters {
+        majority::Voters::of(&self.raft.metrics().borrow(), &self.network)
+    }
+}
+
 /// Serves every service until the shutdown. Not cancel safe.
-pub async fn serve(
-    handle: Handle,
-    services: Services,
-    listener: TcpListener,
-) -> anyhow::Result<()> {
-    let Services {
-        id,
-        identity,
-        raft,
-        network,
-        applied,
-        forecaster,
-        jobs,
-        tls,
-        admission,
-        shutdown,
-    } = services;
+pub async fn serve(services: Services, listener: TcpListener) -> anyhow::Result<()> {
+    let Services { handle, raft, tls, admission, shutdown, .. } = services.clone();
     let (reporter, health_service) = tonic_health::server::health_reporter();
     let health = health::Health::of(&raft, reporter).await;
     tokio::spawn(health.keep(shutdown.clone()));
     let refusals = handle.refusals().clone();
-    let members = (raft.metrics(), network.clone());
-    let of_fleet = of_fleet(&handle, forecaster, jobs, tls.clone(), members, &shutdown);
-    let enrolment =
-        enrolment::Enrolments::new(handle.clone(), tls.clone(), raft.metrics(), network.clone());
-    let enrolments = EnrolmentServiceServer::new(enrolment.clone());
-    let cluster = ClusterServiceServer::new(cluster::Clusters::new(
-        handle,
-        raft.clone(),
-        network,
-        backups::Backups::new(applied, identity.clone()),
-    ));
-    let log = RaftServiceServer::new(raft::Log::new(id, identity, raft))
-        .max_decoding_message_size(MESSAGE_LIMIT);
     let (members, newcomers) = grpc::incoming(listener, tls, admission);
     // A caller without a certificate finds this one service, on a server of its own.
     let joining = Server::builder()
         .concurrency_limit_per_connection(1)
-        .add_service(JoinServiceServer::new(enrolment))
+        .add_service(JoinServiceServer::new(services.clone()))
         .serve_with_incoming_shutdown(
             ReceiverStream::new(newcomers),
             shutdown.clone().cancelled_owned(),
         );
     let serving = Server::builder()
-        .layer(access::Guarded::new(refusals))
+        .layer(layer_fn(move |inner| access::Guard { inner, refusals: refusals.clone() }))
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE_ANSWER))
-        .add_routes(of_fleet)
+        .add_routes(routes(&services))
         .add_service(health_service)
         .add_service(reflection()?)
-        .add_service(cluster)
-        .add_service(enrolments)
-        .add_service(log)
         .serve_with_incoming_shutdown(
             ReceiverStream::new(members),
             shutdown.clone().cancelled_owned(),
@@ -162,37 +144,31 @@ async fn kept_open(shutdown: CancellationToken) {
     tokio::time::sleep(GRACE).await;
 }
 
-/// The services that read and change the fleet.
-fn of_fleet(
-    handle: &Handle,
-    forecaster: Forecaster,
-    jobs: Jobs,
-    tls: Option<Tls>,
-    cluster: (tokio::sync::watch::Receiver<Metrics>, Network),
-    shutdown: &CancellationToken,
-) -> Routes {
-    let handle = || handle.clone();
-    let shutdown = || shutdown.clone();
-    let contents = forecaster.contents().clone();
-    let agents = agent::Agents::new(handle(), contents.clone(), shutdown());
-    let batches = balance::Batches::new(handle(), forecaster.beside(), shutdown());
-    let evacuations =
-        evacuation::Evacuations::new(handle(), forecaster.clone(), jobs.clone(), shutdown());
-    let inventory =
-        Arc::new(inventory::Inventory::new(handle(), contents.clone(), jobs.clone(), tls, cluster));
-    let inventories = InventoryServiceServer::from_arc(inventory.clone())
+/// Rackferry's own services for callers with a certificate.
+fn routes(services: &Services) -> Routes {
+    let Services { handle, forecaster, jobs, shutdown, .. } = services.clone();
+    let batches = balance::Batches {
+        handle: handle.clone(),
+        forecaster: forecaster.beside(),
+        shutdown: shutdown.clone(),
+    };
+    let evacuations = evacuation::Evacuations { handle, forecaster, jobs, shutdown };
+    let inventory = InventoryServiceServer::new(services.clone())
         .max_decoding_message_size(rackferry_inventory::SIZE_LIMIT + ROOM);
-    let sites = site::Sites { handle: handle(), forecaster, inventory, shutdown: shutdown() };
-    Routes::new(AgentServiceServer::new(agents))
+    let log = RaftServiceServer::new(services.clone()).max_decoding_message_size(MESSAGE_LIMIT);
+    Routes::new(log)
+        .add_service(inventory)
         .add_service(EvacuationServiceServer::new(evacuations))
-        .add_service(MigrationServiceServer::new(migration::Migrations::new(handle(), shutdown())))
-        .add_service(ProtectionServiceServer::new(protection::Protections(handle())))
         .add_service(BalanceServiceServer::new(batches))
-        .add_service(inventories)
-        .add_service(CheckServiceServer::new(check::Checks::new(handle(), jobs)))
-        .add_service(EventServiceServer::new(event::Events::new(handle(), shutdown())))
-        .add_service(TraceServiceServer::new(trace::Traces::new(handle(), contents)))
-        .add_service(SiteServiceServer::new(sites))
+        .add_service(AgentServiceServer::new(services.clone()))
+        .add_service(CheckServiceServer::new(services.clone()))
+        .add_service(ClusterServiceServer::new(services.clone()))
+        .add_service(EnrolmentServiceServer::new(services.clone()))
+        .add_service(EventServiceServer::new(services.clone()))
+        .add_service(MigrationServiceServer::new(services.clone()))
+        .add_service(ProtectionServiceServer::new(services.clone()))
+        .add_service(SiteServiceServer::new(services.clone()))
+        .add_service(TraceServiceServer::new(services.clone()))
 }
 
 /// What the services are like, for clients that ask at run time.
@@ -201,10 +177,6 @@ fn reflection() -> anyhow::Result<ServerReflectionServer<impl ServerReflection>>
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
     Ok(described.build_v1()?)
-}
-
-fn going_down() -> Status {
-    Away::ShuttingDown.into()
 }
 
 impl From<Away> for Status {
@@ -280,47 +252,16 @@ async fn reopening<T>(
 /// start.
 const PLANS: usize = 3;
 
-/// Why moves did not start.
-enum Begun {
-    /// What they were planned by has changed.
-    Changed(Refusal),
-    /// The moves are refused.
-    Refused(Status),
-}
-
-impl From<Refusal> for Begun {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::PlanChanged(_) => Self::Changed(refusal),
-            other => Self::Refused(convert::refusal(&other)),
-        }
-    }
-}
-
-impl From<Away> for Begun {
-    fn from(away: Away) -> Self {
-        Self::Refused(away.into())
-    }
-}
-
-impl From<Status> for Begun {
-    fn from(status: Status) -> Self {
-        Self::Refused(status)
-    }
-}
-
 /// Plans, checks and starts: the moves that were checked are those that start. If the site has
 /// changed in between, all of it is done again.
-async fn planned_anew<T, F: Future<Output = Result<T, Begun>>>(
+async fn planned_anew<T, F: Future<Output = Result<T, Status>>>(
     begin: impl Fn() -> F,
 ) -> Result<T, Status> {
-    let mut plans = 1;
-    loop {
+    for _ in 1..PLANS {
         match begin().await {
-            Ok(value) => return Ok(value),
-            Err(Begun::Refused(status)) => return Err(status),
-            Err(Begun::Changed(_)) if plans < PLANS => plans += 1,
-            Err(Begun::Changed(refusal)) => return Err(convert::refusal(&refusal)),
+            Err(status) if reason_of(&status) == Some(Reason::PlanChanged) => {}
+            ended => return ended,
         }
     }
+    begin().await
 }

@@ -9,24 +9,22 @@ use rackferry_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{agents_back, answer, audit::recorded};
-use crate::{convert, driver::Handle};
-
-pub struct Protections(pub Handle);
+use super::{
+    Reply, Services, agents_back,
+    audit::{applied, recorded},
+};
+use crate::convert;
 
 #[tonic::async_trait]
-impl ProtectionService for Protections {
-    async fn protect_vm(
-        &self,
-        request: Request<ProtectVmRequest>,
-    ) -> Result<Response<ProtectVmResponse>, Status> {
-        recorded(&self.0, request, |message, act| async move {
+impl ProtectionService for Services {
+    async fn protect_vm(&self, request: Request<ProtectVmRequest>) -> Reply<ProtectVmResponse> {
+        recorded(&self.handle, request, |message, act| async move {
             let request = convert::protect_request(message)?;
-            agents_back(&self.0).await?;
+            agents_back(&self.handle).await?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
                 fleet.protect(request, now, out).map(|created| Done::new(created, ""))
             };
-            Ok(ProtectVmResponse { created: answer(self.0.act(act, turn).await?)? })
+            Ok(ProtectVmResponse { created: self.handle.act(act, turn).await? })
         })
         .await
     }
@@ -34,29 +32,23 @@ impl ProtectionService for Protections {
     async fn unprotect_vm(
         &self,
         request: Request<UnprotectVmRequest>,
-    ) -> Result<Response<UnprotectVmResponse>, Status> {
-        recorded(&self.0, request, |UnprotectVmRequest { vm, force }, act| async move {
-            let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-                fleet.unprotect(&VmName::new(vm), force, now, out)?;
-                Ok(Done::new(UnprotectVmResponse {}, forced(force)))
-            };
-            answer(self.0.act(act, turn).await?)
+    ) -> Reply<UnprotectVmResponse> {
+        applied(&self.handle, request, |UnprotectVmRequest { vm, force }, fleet, now, out| {
+            fleet.unprotect(&VmName::new(vm), force, now, out)?;
+            Ok(Done::new(UnprotectVmResponse {}, forced(force)))
         })
         .await
     }
 
-    async fn fail_over_vm(
-        &self,
-        request: Request<FailOverVmRequest>,
-    ) -> Result<Response<FailOverVmResponse>, Status> {
-        recorded(&self.0, request, |message, act| async move {
+    async fn fail_over_vm(&self, request: Request<FailOverVmRequest>) -> Reply<FailOverVmResponse> {
+        recorded(&self.handle, request, |message, act| async move {
             let FailOverVmRequest { vm, backup_host, force } = message;
-            agents_back(&self.0).await?;
+            agents_back(&self.handle).await?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
                 fleet.fail_over(&VmName::new(vm), &HostName::new(backup_host), force, now, out)?;
                 Ok(Done::new(FailOverVmResponse {}, forced(force)))
             };
-            answer(self.0.act(act, turn).await?)
+            self.handle.act(act, turn).await
         })
         .await
     }
@@ -64,7 +56,7 @@ impl ProtectionService for Protections {
     async fn list_protections(
         &self,
         request: Request<ListProtectionsRequest>,
-    ) -> Result<Response<ListProtectionsResponse>, Status> {
+    ) -> Reply<ListProtectionsResponse> {
         let vm = Some(request.into_inner().vm).filter(|vm| !vm.is_empty()).map(VmName::new);
         let list = move |fleet: &Fleet, _| {
             let unknown = vm.iter().filter(|vm| fleet.vm(vm).is_none());
@@ -73,32 +65,35 @@ impl ProtectionService for Protections {
                 warnings: unknown.map(|vm| format!("there is no VM {vm}")).collect(),
             }
         };
-        Ok(Response::new(self.0.ask(list).await?))
+        Ok(Response::new(self.handle.ask(list).await?))
     }
 
     async fn recover_host(
         &self,
         request: Request<RecoverHostRequest>,
-    ) -> Result<Response<RecoverHostResponse>, Status> {
-        recorded(&self.0, request, |RecoverHostRequest { host, targets, force }, act| async move {
-            let places =
-                if targets.is_empty() { targets } else { convert::places(targets, "targets")? };
-            agents_back(&self.0).await?;
-            let turn = move |fleet: &mut Fleet, now, out: &mut _| {
-                fleet.recover(&HostName::new(host), places, force, now, out)?;
-                Ok(Done::new(RecoverHostResponse {}, forced(force)))
-            };
-            answer(self.0.act(act, turn).await?)
-        })
+    ) -> Reply<RecoverHostResponse> {
+        recorded(
+            &self.handle,
+            request,
+            |RecoverHostRequest { host, targets, force }, act| async move {
+                let places = convert::places_or_none(targets, "targets")?;
+                agents_back(&self.handle).await?;
+                let turn = move |fleet: &mut Fleet, now, out: &mut _| {
+                    fleet.recover(&HostName::new(host), places, force, now, out)?;
+                    Ok(Done::new(RecoverHostResponse {}, forced(force)))
+                };
+                self.handle.act(act, turn).await
+            },
+        )
         .await
     }
 
     async fn get_recovery(
         &self,
         request: Request<GetRecoveryRequest>,
-    ) -> Result<Response<GetRecoveryResponse>, Status> {
+    ) -> Reply<GetRecoveryResponse> {
         let host = HostName::new(request.into_inner().host);
-        let recovery = self.0.ask(move |fleet, _| fleet.recovery(&host).cloned()).await?;
+        let recovery = self.handle.ask(move |fleet, _| fleet.recovery(&host).cloned()).await?;
         let recovery = recovery.ok_or_else(|| Status::not_found("that host was not recovered"))?;
         let over = recovery.is_over();
         let restarts = recovery.restarts.into_iter().map(|(vm, restart)| Restart {

@@ -9,21 +9,11 @@ use rackferry_proto::{
 use serde::{Serialize, de::DeserializeOwned};
 use tonic::{Request, Response, Status};
 
-use crate::raft::{Identity, MESSAGE_VERSION, NodeId, Raft, SNAPSHOT_LIMIT, Types};
+use super::{Reply, Services};
+use crate::raft::{MESSAGE_VERSION, NodeId, SNAPSHOT_LIMIT, Types};
 
-/// The service of the replicated log.
-pub struct Log {
-    id: NodeId,
-    identity: Identity,
-    raft: Raft,
-}
-
-impl Log {
-    pub fn new(id: NodeId, identity: Identity, raft: Raft) -> Self {
-        Self { id, identity, raft }
-    }
-
-    async fn open<T: DeserializeOwned>(
+impl Services {
+    async fn decode<T: DeserializeOwned>(
         &self,
         version: u32,
         to: NodeId,
@@ -47,45 +37,42 @@ impl Log {
     }
 }
 
-fn close(answer: &impl Serialize) -> Result<Vec<u8>, Status> {
+fn encode(answer: &impl Serialize) -> Result<Vec<u8>, Status> {
     serde_json::to_vec(answer).map_err(|error| Status::internal(error.to_string()))
 }
 
 #[tonic::async_trait]
-impl RaftService for Log {
+impl RaftService for Services {
     async fn append_entries(
         &self,
         request: Request<v1::AppendEntriesRequest>,
-    ) -> Result<Response<v1::AppendEntriesResponse>, Status> {
+    ) -> Reply<v1::AppendEntriesResponse> {
         let v1::AppendEntriesRequest { version, to, cluster, message } = request.into_inner();
-        let message = self.open(version, to, &cluster, &message).await?;
+        let message = self.decode(version, to, &cluster, &message).await?;
         let answer = self.raft.append_entries(message).await;
-        Ok(Response::new(v1::AppendEntriesResponse { message: close(&answer)?, reads: LATEST }))
+        Ok(Response::new(v1::AppendEntriesResponse { message: encode(&answer)?, reads: LATEST }))
     }
 
-    async fn vote(
-        &self,
-        request: Request<v1::VoteRequest>,
-    ) -> Result<Response<v1::VoteResponse>, Status> {
+    async fn vote(&self, request: Request<v1::VoteRequest>) -> Reply<v1::VoteResponse> {
         let v1::VoteRequest { version, to, cluster, message } = request.into_inner();
-        let answer = self.raft.vote(self.open(version, to, &cluster, &message).await?).await;
-        Ok(Response::new(v1::VoteResponse { message: close(&answer)? }))
+        let answer = self.raft.vote(self.decode(version, to, &cluster, &message).await?).await;
+        Ok(Response::new(v1::VoteResponse { message: encode(&answer)? }))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<v1::InstallSnapshotRequest>,
-    ) -> Result<Response<v1::InstallSnapshotResponse>, Status> {
+    ) -> Reply<v1::InstallSnapshotResponse> {
         let v1::InstallSnapshotRequest { version, to, cluster, message, data } =
             request.into_inner();
         let mut part: InstallSnapshotRequest<Types> =
-            self.open(version, to, &cluster, &message).await?;
+            self.decode(version, to, &cluster, &message).await?;
         part.data = data;
         // Room is made for everything up to the end of the part.
         if part.offset.saturating_add(part.data.len() as u64) > SNAPSHOT_LIMIT {
             return Err(refuse(Reason::InvalidArgument, "a snapshot beyond all bounds"));
         }
         let answer = self.raft.install_snapshot(part).await;
-        Ok(Response::new(v1::InstallSnapshotResponse { message: close(&answer)? }))
+        Ok(Response::new(v1::InstallSnapshotResponse { message: encode(&answer)? }))
     }
 }

@@ -11,16 +11,15 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
 };
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::{
+    Reply, Services,
     evacuation::with_rest,
-    inventory::Inventory,
     page::ROWS,
     watch::{Answers, Client, serve},
 };
-use crate::{convert, driver::Handle, forecaster::Forecaster, gate::Away};
+use crate::{convert, gate::Away};
 
 const PACE: Duration = Duration::from_secs(1);
 const EVENTS: usize = 100;
@@ -28,22 +27,11 @@ const EVENTS: usize = 100;
 const PROBLEMS_PAUSE: u32 = 20;
 const PROBLEMS_PAUSE_MAX: Duration = Duration::from_secs(20);
 
-#[derive(Clone)]
-pub struct Sites {
-    pub handle: Handle,
-    pub forecaster: Forecaster,
-    pub inventory: Arc<Inventory>,
-    pub shutdown: CancellationToken,
-}
-
 #[tonic::async_trait]
-impl SiteService for Sites {
+impl SiteService for Services {
     type WatchSiteStream = Answers<WatchSiteResponse>;
 
-    async fn watch_site(
-        &self,
-        _: Request<WatchSiteRequest>,
-    ) -> Result<Response<Self::WatchSiteStream>, Status> {
+    async fn watch_site(&self, _: Request<WatchSiteRequest>) -> Reply<Self::WatchSiteStream> {
         // Refused at once rather than in the stream.
         let term = self.handle.published().await?.revision().term;
         let this = self.clone();
@@ -62,11 +50,11 @@ impl SiteService for Sites {
     }
 }
 
-impl Sites {
+impl Services {
     async fn find_problems(&self, found: mpsc::Sender<ListProblemsResponse>) -> Result<(), Status> {
         while let Ok(room) = found.reserve().await {
             let began = Instant::now();
-            room.send(self.inventory.problems().await?);
+            room.send(self.problems().await?);
             sleep((began.elapsed() * PROBLEMS_PAUSE).clamp(2 * PACE, PROBLEMS_PAUSE_MAX)).await;
         }
         Ok(())

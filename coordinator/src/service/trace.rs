@@ -11,28 +11,15 @@ use rackferry_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::answer;
-use crate::{convert, driver::Handle, forecaster::Contents};
-
-/// The door for simulations.
-pub struct Traces {
-    handle: Handle,
-    contents: Contents,
-}
-
-impl Traces {
-    pub fn new(handle: Handle, contents: Contents) -> Self {
-        Self { handle, contents }
-    }
-}
+use super::{Reply, Services, answer};
+use crate::convert;
 
 #[tonic::async_trait]
-impl TraceService for Traces {
-    async fn get_trace(
-        &self,
-        request: Request<GetTraceRequest>,
-    ) -> Result<Response<GetTraceResponse>, Status> {
-        let (places, targets) = convert::trace_request(request.into_inner())?;
+impl TraceService for Services {
+    async fn get_trace(&self, request: Request<GetTraceRequest>) -> Reply<GetTraceResponse> {
+        let GetTraceRequest { places, targets } = request.into_inner();
+        let targets = convert::places_or_none(targets, "targets")?;
+        let places = convert::places(places, "places")?;
         let look = self.handle.ask(move |fleet, _| -> Result<_, Refusal> {
             let names = fleet.candidate_names(&places)?;
             let vms: Vec<VmView> = names.iter().filter_map(|name| fleet.vm(name)).collect();
@@ -44,7 +31,7 @@ impl TraceService for Traces {
             Ok((vms, racks, *fleet.limits()))
         });
         let (vms, racks, limits) = answer(look.await?)?;
-        let contents = self.contents.clone();
+        let contents = self.forecaster.contents().clone();
         // Thousands of sketches take a second.
         let compare = tokio::task::spawn_blocking(move || {
             let known: Vec<_> = vms.iter().map(|vm| contents.vm(&vm.name)).collect();

@@ -10,8 +10,7 @@ use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::going_down;
-use crate::{driver::Handle, reads::Shown};
+use crate::{driver::Handle, gate::Away, reads::Shown};
 
 /// The shortest time between two looks.
 const PACE: Duration = Duration::from_millis(200);
@@ -36,8 +35,8 @@ where
         tokio::select! {
             () = watch => {}
             () = shutdown.cancelled() => {
-                // It goes to another coordinator, or comes back later.
-                let _ = client.try_send(Err(going_down()));
+                // The client goes to another coordinator, or comes back later.
+                let _ = client.try_send(Err(Away::ShuttingDown.into()));
             }
         }
     });

@@ -14,13 +14,13 @@ use crate::unit::show_size;
 /// The file holds no text that can be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NotText {
-    /// It is larger than any such file.
+    /// The file is larger than any such file.
     #[error("the file has more than {}", show_size(*.0))]
     TooLarge(u64),
-    /// It begins as UTF-16, and goes on as something else.
+    /// The file begins as UTF-16, and goes on as something else.
     #[error("the file is damaged UTF-16: save it as UTF-8")]
     Utf16,
-    /// It has another encoding.
+    /// The file has another encoding.
     #[error("line {0} is not UTF-8: save the file as UTF-8")]
     Encoding(usize),
 }

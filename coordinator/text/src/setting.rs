@@ -105,17 +105,11 @@ pub fn some_address<'de, D: Deserializer<'de>>(
     Option::<String>::deserialize(deserializer)?.as_deref().map(parse_address).transpose()
 }
 
-/// An IP address as it stands before a port.
-fn bracketed(host: IpAddr) -> String {
-    if host.is_ipv6() { format!("[{host}]") } else { host.to_string() }
-}
-
 fn parse_address<E: Error>(text: &str) -> Result<SocketAddr, E> {
     text.parse().map_err(|_| {
         let what = match text.parse::<IpAddr>() {
-            Ok(host) => {
-                format!("has no port: write \"{}:PORT\"", bracketed(host))
-            }
+            Ok(IpAddr::V4(host)) => format!("has no port: write \"{host}:PORT\""),
+            Ok(IpAddr::V6(host)) => format!("has no port: write \"[{host}]:PORT\""),
             Err(_) => "is not an IP address with a port, such as \"10.12.0.1:7401\"".to_owned(),
         };
         E::custom(format!("{text:?} {what}"))

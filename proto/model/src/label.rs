@@ -49,7 +49,7 @@ pub fn selects(selector: &str, labels: &Labels) -> bool {
 /// A term of a selector that names what no VM has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Doubt {
-    /// It can hardly be meant, so nothing may move by it.
+    /// The term can hardly be meant, so nothing may move by it.
     pub is_mistake: bool,
     text: String,
 }

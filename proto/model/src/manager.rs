@@ -42,7 +42,7 @@ pub enum ManagerError {
     Refused(String),
     /// Nothing was done, and another request to migrate this VM would be refused, too.
     Unmovable(String),
-    /// It may have been done.
+    /// The call may have been done.
     Unknown(String),
 }
 
@@ -85,7 +85,7 @@ pub enum ManagedHostState {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct ManagedVm {
     pub name: VmName,
-    /// That of its QEMU.
+    /// The UUID of its QEMU.
     pub uuid: String,
     pub host: HostName,
     pub memory_bytes: u64,
@@ -102,9 +102,9 @@ pub enum ManagedVmState {
     Paused,
     /// Its manager is working on it.
     Busy,
-    /// It has no QEMU.
+    /// The VM has no QEMU.
     Off,
-    /// It is well, but its user has put it into a state in which it cannot move.
+    /// The VM is well, but its user has put it into a state in which it cannot move.
     Pinned,
     /// Something is wrong with it, and it cannot move until an operator acts.
     Blocked,

@@ -101,13 +101,7 @@ mod stored_compress {
 
 impl Default for MoveOptions {
     fn default() -> Self {
-        Self {
-            dedup: Dedup::default(),
-            compress: Compress::default(),
-            max_downtime_ms: DEFAULT_MAX_DOWNTIME_MS,
-            verify: false,
-            disruption: Disruption::default(),
-        }
+        AskedOptions::default().or(None, None)
     }
 }
 
@@ -251,27 +245,16 @@ pub struct EvacuationOptions<L = BTreeMap<LinkName, LinkLimit>> {
 impl<L> EvacuationOptions<L> {
     /// The same options with these limits of links.
     pub fn with_limits<M>(self, link_limits: M) -> EvacuationOptions<M> {
-        let Self {
-            link_limits: _,
-            deadline_ms,
-            exclude,
-            skip_blocked,
-            no_cordon,
-            prefer_bytes,
-            job_window_ms,
-            selector,
-            max_failures,
-        } = self;
         EvacuationOptions {
             link_limits,
-            deadline_ms,
-            exclude,
-            skip_blocked,
-            no_cordon,
-            prefer_bytes,
-            job_window_ms,
-            selector,
-            max_failures,
+            deadline_ms: self.deadline_ms,
+            exclude: self.exclude,
+            skip_blocked: self.skip_blocked,
+            no_cordon: self.no_cordon,
+            prefer_bytes: self.prefer_bytes,
+            job_window_ms: self.job_window_ms,
+            selector: self.selector,
+            max_failures: self.max_failures,
         }
     }
 }

@@ -42,13 +42,13 @@ words! {
     /// Of a VM whose host is recovered.
     #[serde(rename_all = "snake_case")]
     RestartState {
-        /// It has no new host yet.
+        /// The VM has no new host yet.
         Waiting = "waiting",
         /// A host is ordered to start it.
         Starting = "starting",
-        /// It has booted there, or has failed over.
+        /// The VM has booted there, or has failed over.
         Started = "started",
-        /// It stays down.
+        /// The replica stays down.
         Failed = "failed",
     }
 
@@ -70,9 +70,9 @@ words! {
 
     /// What an agent reports of one copy.
     ReplicaState {
-        /// It has no checkpoint that its mode can rely on.
+        /// The replica has no checkpoint that its mode can rely on.
         Seeding = "seeding",
-        /// It has sent or received such a checkpoint.
+        /// The replica has sent or received such a checkpoint.
         Ready = "ready",
         /// Primary: it stays paused at its last checkpoint.
         HandedOver = "handed_over",

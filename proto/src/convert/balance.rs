@@ -67,13 +67,6 @@ impl From<v1::PlanRebalanceResponse> for view::Rebalance {
     }
 }
 
-impl From<v1::HostLoad> for view::HostLoad {
-    fn from(one: v1::HostLoad) -> Self {
-        let v1::HostLoad { host, memory_before, memory_after, cpus_before, cpus_after } = one;
-        Self { host, memory_before, memory_after, cpus_before, cpus_after }
-    }
-}
-
 impl From<v1::LoadSpread> for view::LoadSpread {
     fn from(one: v1::LoadSpread) -> Self {
         Self { memory: one.memory, cpus: one.cpus.unwrap_or_default() }

@@ -4,13 +4,6 @@ use rackferry_model::view;
 
 use crate::v1;
 
-impl From<v1::Estimate> for view::Estimate {
-    fn from(one: v1::Estimate) -> Self {
-        let v1::Estimate { expected, low, high } = one;
-        Self { expected, low, high }
-    }
-}
-
 impl From<v1::EvacuationForecast> for view::EvacuationForecast {
     fn from(one: v1::EvacuationForecast) -> Self {
         Self {
@@ -19,14 +12,8 @@ impl From<v1::EvacuationForecast> for view::EvacuationForecast {
             longest_stop_ms: one.longest_stop_ms.unwrap_or_default().into(),
             bound_bytes: one.bound_bytes,
             saved_bytes: one.saved_bytes,
-            busiest_link: one.busiest_link.map(|link| view::LinkForecast {
-                link: link.link,
-                bytes: link.bytes,
-                seconds: link.seconds,
-            }),
-            fewer_bytes: one.fewer_bytes.map(|v1::FewerBytes { saved_bytes, more_seconds }| {
-                view::FewerBytes { saved_bytes, more_seconds }
-            }),
+            busiest_link: one.busiest_link.map(Into::into),
+            fewer_bytes: one.fewer_bytes.map(Into::into),
             busy_jobs: one.busy_jobs,
             vms_waiting: one.vms_waiting,
             stock_bytes: one.stock_bytes,

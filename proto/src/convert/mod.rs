@@ -13,6 +13,7 @@ mod options;
 mod order;
 mod protection;
 mod report;
+mod same;
 mod sample;
 mod view;
 mod words;
@@ -20,6 +21,7 @@ mod words;
 use rackferry_model::{MigrationId, name::is_received_name};
 use thiserror::Error;
 
+pub use options::chosen;
 pub use report::{STRANGERS_NAMED, cards, devices, host_report, message};
 pub use view::all;
 

@@ -2,24 +2,14 @@
 
 use std::mem;
 
-use rackferry_model::{
-    AskedOptions, Counters, EvacuationOptions, MoveOptions, Saving, VmName,
-    options::max_downtime_or_default,
-};
+use rackferry_model::{AskedOptions, Counters, EvacuationOptions, MoveOptions, Saving, VmName};
 
 use super::{FromNumber, Invalid};
 use crate::v1;
 
 impl From<MoveOptions> for v1::MigrationOptions {
     fn from(options: MoveOptions) -> Self {
-        let MoveOptions { dedup, compress, max_downtime_ms, verify, disruption } = options;
-        Self {
-            dedup: v1::DedupMode::from(dedup).into(),
-            compress: v1::CompressMode::from(compress).into(),
-            max_downtime_ms,
-            verify,
-            disruption: v1::Disruption::from(disruption).into(),
-        }
+        AskedOptions::from(options).into()
     }
 }
 
@@ -27,14 +17,7 @@ impl TryFrom<v1::MigrationOptions> for MoveOptions {
     type Error = Invalid;
 
     fn try_from(message: v1::MigrationOptions) -> Result<Self, Invalid> {
-        let v1::MigrationOptions { dedup, compress, max_downtime_ms, verify, disruption } = message;
-        Ok(Self {
-            dedup: chosen(dedup, "options.dedup")?,
-            compress: chosen(compress, "options.compress")?,
-            max_downtime_ms: max_downtime_or_default(max_downtime_ms),
-            verify,
-            disruption: chosen(disruption, "options.disruption")?,
-        })
+        Ok(AskedOptions::try_from(message)?.or(None, None))
     }
 }
 
@@ -68,7 +51,7 @@ impl TryFrom<v1::MigrationOptions> for AskedOptions {
 }
 
 /// What was chosen; the default if nothing was.
-fn chosen<T: FromNumber + Default>(number: i32, field: &'static str) -> Result<T, Invalid> {
+pub fn chosen<T: FromNumber + Default>(number: i32, field: &'static str) -> Result<T, Invalid> {
     match number {
         0 => Ok(T::default()),
         number => T::from_number(number).ok_or(Invalid(field)),
@@ -145,37 +128,23 @@ impl From<Counters> for v1::TransferCounters {
             supplied_bytes: supplied,
             repeated_bytes: repeated,
             forgone_bytes: forgone,
-            saving: (saving != Saving::default()).then_some(v1::Saving {
-                stock_bytes: saving.stock_bytes,
-                memory_wire_bytes: saving.memory_wire_bytes,
-                disk_wire_bytes: saving.disk_wire_bytes,
-                deduplication_bytes: saving.deduplication_bytes,
-                compression_bytes: saving.compression_bytes,
-            }),
+            saving: (saving != Saving::default()).then_some(saving.into()),
         }
     }
 }
 
 impl From<v1::TransferCounters> for Counters {
     fn from(message: v1::TransferCounters) -> Self {
-        let v1::TransferCounters {
-            logical_bytes: logical,
-            zero_bytes: zero,
-            duplicate_bytes: duplicate,
-            raw_bytes: raw,
-            wire_bytes: wire,
-            supplied_bytes: supplied,
-            repeated_bytes: repeated,
-            forgone_bytes: forgone,
-            saving,
-        } = message;
-        let saving = saving.map_or_else(Saving::default, |saving| Saving {
-            stock_bytes: saving.stock_bytes,
-            memory_wire_bytes: saving.memory_wire_bytes,
-            disk_wire_bytes: saving.disk_wire_bytes,
-            deduplication_bytes: saving.deduplication_bytes,
-            compression_bytes: saving.compression_bytes,
-        });
-        Self { logical, zero, duplicate, raw, wire, supplied, repeated, forgone, saving }
+        Self {
+            logical: message.logical_bytes,
+            zero: message.zero_bytes,
+            duplicate: message.duplicate_bytes,
+            raw: message.raw_bytes,
+            wire: message.wire_bytes,
+            supplied: message.supplied_bytes,
+            repeated: message.repeated_bytes,
+            forgone: message.forgone_bytes,
+            saving: message.saving.unwrap_or_default().into(),
+        }
     }
 }

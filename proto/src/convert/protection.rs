@@ -1,8 +1,6 @@
 //! Conversion of duties, reports and views of protected VMs.
 
-use rackferry_model::protection::{
-    Duty, Protection, Recovery, ReplicaFigures, ReplicaReport, Restart,
-};
+use rackferry_model::protection::{Duty, Protection, Recovery, ReplicaReport, Restart};
 use rackferry_model::view::Received;
 use rackferry_model::{Crossing, Generation, HostName, MigrationId, VmName};
 
@@ -91,24 +89,6 @@ impl TryFrom<v1::Replica> for ReplicaReport {
         })
     }
 }
-
-macro_rules! figures {
-    ($from:ty => $to:ty) => {
-        impl From<$from> for $to {
-            fn from(figures: $from) -> Self {
-                Self {
-                    checkpoints: figures.checkpoints,
-                    paused_us: figures.paused_us,
-                    logical_bytes: figures.logical_bytes,
-                    wire_bytes: figures.wire_bytes,
-                    send_bytes_per_second: figures.send_bytes_per_second,
-                }
-            }
-        }
-    };
-}
-figures!(ReplicaFigures => v1::ReplicaFigures);
-figures!(v1::ReplicaFigures => ReplicaFigures);
 
 impl From<Protection> for v1::Protection {
     fn from(view: Protection) -> Self {

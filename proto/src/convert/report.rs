@@ -147,23 +147,6 @@ pub fn cards(listed: &[v1::Card]) -> Vec<Card> {
     listed.iter().take(KINDS_LIMIT).map(card).collect()
 }
 
-impl From<Card> for v1::Card {
-    fn from(card: Card) -> Self {
-        Self {
-            kind: card.kind,
-            address: card.address,
-            interface: card.interface,
-            model: card.model,
-            driver: card.driver,
-            firmware: card.firmware,
-            link_up: card.link_up,
-            functions: card.functions,
-            free: card.free,
-            iommu_groups: card.iommu_groups,
-        }
-    }
-}
-
 /// Everything on a host: [`Said::Report`], [`Said::Strangers`], [`Said::Devices`] and
 /// [`Said::Cards`] in one message.
 pub fn host_report(

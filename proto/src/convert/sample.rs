@@ -5,12 +5,6 @@ use rackferry_model::sample::{Cpus, MemorySample};
 use super::Invalid;
 use crate::v1;
 
-impl From<Cpus> for v1::Cpus {
-    fn from(Cpus { kernel, cores, idle_cores, page_ns }: Cpus) -> Self {
-        Self { kernel, cores, idle_cores, page_ns }
-    }
-}
-
 impl TryFrom<v1::Cpus> for Cpus {
     type Error = Invalid;
 

@@ -138,12 +138,6 @@ impl From<v1::Evacuation> for view::Evacuation {
     }
 }
 
-impl From<v1::MovedDefinition> for view::MovedDefinition {
-    fn from(v1::MovedDefinition { vm, source_host, target_host }: v1::MovedDefinition) -> Self {
-        Self { vm, source_host, target_host }
-    }
-}
-
 impl From<v1::StayingVm> for view::Staying {
     fn from(one: v1::StayingVm) -> Self {
         Self { vm: one.vm, host: text(one.host), reason: one.reason }
@@ -260,19 +254,6 @@ impl From<view::Limit> for v1::LinkLimit {
     }
 }
 
-impl From<v1::LaneStatus> for view::Lane {
-    fn from(lane: v1::LaneStatus) -> Self {
-        let v1::LaneStatus { moves, allotted_bytes_per_second, sent_bytes_per_second } = lane;
-        Self { moves, allotted_bytes_per_second, sent_bytes_per_second }
-    }
-}
-
-impl From<v1::EvacuationLimit> for view::EvacuationLimit {
-    fn from(v1::EvacuationLimit { evacuation, bytes_per_second }: v1::EvacuationLimit) -> Self {
-        Self { evacuation, bytes_per_second }
-    }
-}
-
 impl From<v1::LinkStatus> for view::Link {
     fn from(link: v1::LinkStatus) -> Self {
         Self {
@@ -283,27 +264,11 @@ impl From<v1::LinkStatus> for view::Link {
             bytes_per_second: link.bytes_per_second,
             cost: link.cost,
             limit: link.limit.map(Into::into),
-            in_force: link.in_force.map(|v1::LimitInForce { bytes_per_second, evacuations }| {
-                view::LimitInForce { bytes_per_second, evacuations }
-            }),
+            in_force: link.in_force.map(Into::into),
             evacuation_limits: all(link.evacuation_limits),
             forth: link.forth.unwrap_or_default().into(),
             back: link.back.unwrap_or_default().into(),
         }
-    }
-}
-
-impl From<v1::InventorySummary> for view::Summary {
-    fn from(summary: v1::InventorySummary) -> Self {
-        let v1::InventorySummary { racks, hosts, spines, links, policies, vms } = summary;
-        Self { racks, hosts, spines, links, policies, vms }
-    }
-}
-
-impl From<v1::InventoryRack> for view::Rack {
-    fn from(rack: v1::InventoryRack) -> Self {
-        let v1::InventoryRack { name, hosts, away } = rack;
-        Self { name, hosts, away }
     }
 }
 
@@ -364,27 +329,16 @@ impl From<v1::VmCopy> for view::VmCopy {
 
 impl From<v1::GetVmResponse> for view::VmDetail {
     fn from(answer: v1::GetVmResponse) -> Self {
-        let v1::GetVmResponse {
-            vm,
-            copies,
-            migration,
-            problems,
-            specs,
-            memory,
-            job,
-            suspend_group,
-            group_stage,
-        } = answer;
         Self {
-            vm: vm.unwrap_or_default().into(),
-            copies: copies.into_iter().map(Into::into).collect(),
-            migration: migration.map(Into::into),
-            problems: problems.into_iter().map(Into::into).collect(),
-            specs: specs.unwrap_or_default().into(),
-            memory: memory.map(Into::into),
-            job,
-            suspend_group,
-            group_stage,
+            vm: answer.vm.unwrap_or_default().into(),
+            copies: all(answer.copies),
+            migration: answer.migration.map(Into::into),
+            problems: all(answer.problems),
+            specs: answer.specs.unwrap_or_default().into(),
+            memory: answer.memory.map(Into::into),
+            job: answer.job,
+            suspend_group: answer.suspend_group,
+            group_stage: answer.group_stage,
         }
     }
 }
@@ -400,27 +354,6 @@ impl From<v1::GetRackResponse> for view::RackDetail {
             alone_bytes: rack.alone_bytes,
             together_bytes: rack.together_bytes,
             elsewhere: all(rack.elsewhere),
-        }
-    }
-}
-
-impl From<v1::ServedPart> for view::ServedPart {
-    fn from(part: v1::ServedPart) -> Self {
-        let v1::ServedPart { rack, bytes } = part;
-        Self { rack, bytes }
-    }
-}
-
-impl From<v1::VmMemory> for view::VmMemory {
-    fn from(memory: v1::VmMemory) -> Self {
-        Self {
-            taken_unix_ms: memory.taken_unix_ms,
-            zero_bytes: memory.zero_bytes,
-            duplicate_bytes: memory.duplicate_bytes,
-            distinct_bytes: memory.distinct_bytes,
-            compressed_bytes: memory.compressed_bytes,
-            shared_ratio: memory.shared_ratio,
-            written_bytes_per_minute: memory.written_bytes_per_minute,
         }
     }
 }
@@ -479,12 +412,5 @@ impl From<v1::VmCheck> for view::VmCheck {
     fn from(vm: v1::VmCheck) -> Self {
         let v1::VmCheck { vm, host, findings, targets, can_move } = vm;
         Self { vm, host, can_move, findings: all(findings), targets: all(targets) }
-    }
-}
-
-impl From<view::PlannedMove> for v1::PlannedMove {
-    fn from(step: view::PlannedMove) -> Self {
-        let view::PlannedMove { vm, source_host, target_host, memory_bytes } = step;
-        Self { vm, source_host, target_host, memory_bytes }
     }
 }

@@ -12,7 +12,7 @@ use time::{Duration, OffsetDateTime};
 use crate::{
     authorities::{of_key, united},
     files::{self, CA, CA_KEY, CERTIFICATE, FileError, KEY},
-    identity::{Identity, NAME_LIMIT, Role},
+    identity::{Identity, NAME_LIMIT},
 };
 
 /// How long a CA lasts.
@@ -193,12 +193,6 @@ impl Request {
         files::write(&dir.join(CA), ca.as_bytes())?;
         files::write(&dir.join(CERTIFICATE), certificate.as_bytes())
     }
-}
-
-/// Whether an admin may give this role to a person by name alone; hosts and coordinators have
-/// folders of their own.
-pub const fn is_person(role: Role) -> bool {
-    matches!(role, Role::Viewer | Role::Operator | Role::Admin)
 }
 
 #[cfg(test)]

@@ -30,18 +30,10 @@ pub enum FileError {
     /// The file cannot be read.
     #[error("cannot read {}; `rackferry init`, `rackferry issue` and `rackferry-agent join` make these files, and \
          this program's user must be able to read them", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     /// The file cannot be written.
     #[error("cannot write {}", path.display())]
-    Write {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Write { path: PathBuf, source: io::Error },
     /// The file of a key can be read by others than its owner.
     #[error("other users can read {} (mode {mode:o}): use chmod 600", path.display())]
     Open { path: PathBuf, mode: u32 },
@@ -54,11 +46,7 @@ pub enum FileError {
     },
     /// The certificate states no identity.
     #[error("{} is not a certificate of a site", path.display())]
-    Identity {
-        path: PathBuf,
-        #[source]
-        source: IdentityError,
-    },
+    Identity { path: PathBuf, source: IdentityError },
     /// The certificate is of a role that this program does not have.
     #[error("{} is the certificate of {holder}, but this program does not have the role {}", path.display(), holder.role)]
     Role {

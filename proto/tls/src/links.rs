@@ -159,8 +159,7 @@ impl Tls {
         let trust = Trust::default();
         let loaded = RwLock::new(Arc::new(Loaded::read(dir, roles, &trust)?));
         let dir = dir.to_owned();
-        let roles = roles.to_owned();
-        Ok(Self { inner: Arc::new(Inner { dir, roles, trust, loaded }) })
+        Ok(Self { inner: Arc::new(Inner { dir, roles: roles.to_owned(), trust, loaded }) })
     }
 
     /// Expels exactly these from now on: ends their connections, and makes none with them. Returns

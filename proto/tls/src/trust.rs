@@ -11,7 +11,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::CertificateDer;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -99,7 +99,7 @@ impl Trust {
     /// Expels exactly these, and ends their connections; returns how many.
     pub(crate) fn expel(&self, all: BTreeSet<Expelled>) -> usize {
         *self.inner.expelled.write() = Arc::new(all);
-        let open = self.open();
+        let open = self.inner.open.lock();
         let denied = open.values().filter(|one| self.denies(&one.shown));
         denied
             .map(|one| {
@@ -111,7 +111,7 @@ impl Trust {
 
     /// The peer of an open connection that was dialled to this address.
     pub(crate) fn dialled(&self, address: &str) -> Option<Shown> {
-        let open = self.open();
+        let open = self.inner.open.lock();
         let there = open.values().find(|one| one.dialled.as_deref() == Some(address));
         there.map(|one| one.shown.clone())
     }
@@ -121,16 +121,12 @@ impl Trust {
         let cut = Arc::new(Cut::default());
         let id = self.inner.last.fetch_add(1, Ordering::Relaxed);
         let open = Open { shown: shown.clone(), dialled: None, cut: cut.clone() };
-        self.open().insert(id, open);
+        self.inner.open.lock().insert(id, open);
         let waits = || Box::pin(cut.token.clone().cancelled_owned());
         let guard =
             Guard { trust: self.clone(), id, read: waits(), write: waits(), cut: cut.clone() };
-        // It may have been expelled between the handshake and now.
+        // The certificate may have been expelled between the handshake and now.
         (!self.denies(&shown)).then_some(guard)
-    }
-
-    fn open(&self) -> MutexGuard<'_, HashMap<u64, Open>> {
-        self.inner.open.lock()
     }
 }
 
@@ -154,7 +150,7 @@ pub(crate) enum Half {
 impl Guard {
     /// Notes where the peer was called.
     pub(crate) fn dialled(&self, address: &str) {
-        if let Some(open) = self.trust.open().get_mut(&self.id) {
+        if let Some(open) = self.trust.inner.open.lock().get_mut(&self.id) {
             open.dialled = Some(address.to_owned());
         }
     }
@@ -174,7 +170,7 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.trust.open().remove(&self.id);
+        self.trust.inner.open.lock().remove(&self.id);
     }
 }
 
@@ -210,9 +206,9 @@ mod tests {
         assert!(open.is_cut() && !other.is_cut());
         assert!(trust.denies(&shown("h1", "9")) && trust.denies(&shown("h2", "3")));
         assert!(trust.enter(shown("h1", "1")).is_none());
-        assert_eq!(trust.open().len(), 2, "what is refused is not kept");
+        assert_eq!(trust.inner.open.lock().len(), 2, "what is refused is not kept");
         drop((open, other));
         trust.expel(BTreeSet::new());
-        assert!(trust.enter(shown("h1", "1")).is_some() && trust.open().is_empty());
+        assert!(trust.enter(shown("h1", "1")).is_some() && trust.inner.open.lock().is_empty());
     }
 }

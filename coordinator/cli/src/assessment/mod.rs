@@ -66,7 +66,7 @@ impl Report {
             host.warnings.iter().for_each(|text| warn(text));
             let mut source = None;
             for (vm, content) in host.vms.into_iter().zip(contents) {
-                // It has moved between the samples, and would share all pages with itself.
+                // The VM has moved between the samples, and would share all pages with itself.
                 if !vm.uuid.is_empty()
                     && vm.memory.is_some()
                     && let Some(first) = uuids.insert(vm.uuid.clone(), host.host.clone())

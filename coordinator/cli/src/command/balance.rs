@@ -50,7 +50,7 @@ pub async fn rebalance(context: &Context, args: Rebalance) -> Result<Code, Failu
     let Some(plan) = plan(context, ask).await? else { return Ok(Code::Done) };
     let shown = view::Rebalance::from(plan.clone());
     if args.dry_run {
-        context.print(|| render::balance::plan(&shown), || render::json::rebalance(&shown));
+        context.print(|| render::balance::plan(&shown), || render::json::done(&shown));
         return Ok(Code::Done);
     }
     if !args.yes {
@@ -80,7 +80,7 @@ async fn plan(
             let text = failure.to_string();
             context.print(
                 || format!("Nothing to do: {text}."),
-                || render::json::rebalance(&PlanRebalanceResponse::default().into()),
+                || render::json::done(&view::Rebalance::from(PlanRebalanceResponse::default())),
             );
             Ok(None)
         }
@@ -119,13 +119,16 @@ async fn to_the_end(
     });
     let last = last.await?;
     progress.finish();
-    let batch = last.unwrap_or(batch);
-    let code = ending::of_batch(&batch);
+    Ok(show(context, &last.unwrap_or(batch)))
+}
+
+fn show(context: &Context, batch: &view::Batch) -> Code {
+    let code = ending::of_batch(batch);
     context.print(
-        || render::balance::detail(&batch, context.client.now_unix_ms()),
-        || render::json::batch(&batch, code),
+        || render::balance::detail(batch, context.client.now_unix_ms()),
+        || render::json::batch(batch, code),
     );
-    Ok(code)
+    code
 }
 
 pub async fn batch(context: &Context, args: Batch) -> Result<Code, Failure> {
@@ -136,12 +139,7 @@ pub async fn batch(context: &Context, args: Batch) -> Result<Code, Failure> {
             if watch {
                 return to_the_end(context, batch, None).await;
             }
-            let code = ending::of_batch(&batch);
-            context.print(
-                || render::balance::detail(&batch, context.client.now_unix_ms()),
-                || render::json::batch(&batch, code),
-            );
-            Ok(code)
+            Ok(show(context, &batch))
         }
         Batch::Cancel { id, vm } => cancel(context, id, vm).await,
     }

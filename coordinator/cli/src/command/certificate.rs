@@ -1,4 +1,4 @@
-//! Command `certificate`: expel, readmit, list.
+//! `token` and `certificate`: who may join the site, and who is expelled.
 
 use rackferry_client::{Error, rpc};
 use rackferry_proto::v1::{
@@ -8,7 +8,7 @@ use rackferry_text::print;
 
 use super::{Context, confirm};
 use crate::{
-    args::Certificate,
+    args::{Certificate, Token},
     exit::{Code, Failure},
     render,
 };
@@ -50,5 +50,14 @@ pub async fn run(context: &Context, args: Certificate) -> Result<Code, Failure> 
             context.print(table, || render::json::expelled(&all));
         }
     }
+    Ok(Code::Done)
+}
+
+pub async fn token(context: &Context, args: Token) -> Result<Code, Failure> {
+    let Token::Create { host, ttl } = args;
+    let ttl_seconds = u32::try_from(ttl.as_secs().max(1)).unwrap_or(u32::MAX);
+    let created = context.client.create_token(&host, ttl_seconds).await?;
+    // The token and nothing else: it goes into a file or a pipe.
+    context.print(|| created.token.clone(), || render::json::token(&created));
     Ok(Code::Done)
 }

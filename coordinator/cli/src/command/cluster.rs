@@ -37,7 +37,7 @@ pub async fn run(context: &Context, args: Cluster) -> Result<Code, Failure> {
         }
     };
     let cluster = cluster.ok_or(Error::Answer("cluster"))?.into();
-    context.print(|| render::cluster::status(&cluster), || render::json::cluster(&cluster));
+    context.print(|| render::cluster::status(&cluster), || render::json::done(&cluster));
     Ok(Code::Done)
 }
 
@@ -66,7 +66,7 @@ async fn backup(context: &Context, file: &Path) -> Result<Code, Failure> {
             Ok(Code::Done)
         }
         Err(failure) => {
-            // It says nothing that this does not.
+            // A failed removal says nothing that this does not.
             let _ = std::fs::remove_file(file);
             Err(failure)
         }

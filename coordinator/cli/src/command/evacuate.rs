@@ -100,7 +100,7 @@ pub async fn follow(
         );
         return Ok(Code::Done);
     }
-    watch::to_the_deadline(context, &evacuation.id, staying, how.timeout).await
+    watch::show(context, &evacuation.id, staying, how.timeout, watch::Until::Deadline).await
 }
 
 /// Nothing to move is as good as done.

@@ -20,7 +20,7 @@ pub async fn run(context: &Context, args: Events) -> Result<Code, Failure> {
     // A name that was forgotten may still have events; one without any may be mistyped.
     if events.is_empty() {
         match are_known(context, &query).await {
-            // It may be about to appear.
+            // The host or VM may be about to appear.
             Err(unknown) if args.follow => super::warn([unknown.text()]),
             known => known?,
         }

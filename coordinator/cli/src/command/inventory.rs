@@ -1,4 +1,4 @@
-//! Commands `inventory import`, `show` and `check`.
+//! `inventory` and `limit`: racks, links and their limits.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use rackferry_text::file;
 
 use super::Context;
 use crate::{
-    args::{Inventory, Output},
+    args::{Inventory, Limit, Output},
     exit::{Code, Failure},
     render,
 };
@@ -44,7 +44,7 @@ async fn import(context: &Context, path: &Path) -> Result<Code, Failure> {
 
 async fn show(context: &Context) -> Result<Code, Failure> {
     let inventory = context.client.inventory().await?;
-    context.print(|| render::site::inventory(&inventory), || render::json::inventory(&inventory));
+    context.print(|| render::site::inventory(&inventory), || render::json::done(&inventory));
     Ok(Code::Done)
 }
 
@@ -55,17 +55,19 @@ fn load(path: &Path) -> Result<(String, String, Summary), Failure> {
     let name = path.display().to_string();
     let inventory =
         read(&name, &text).map_err(|mistakes| Failure::Inventory(Box::new(mistakes)))?;
+    let summary = inventory.summary();
     if !inventory.warnings.is_empty() {
         let warnings = Mistakes::new(&name, inventory.warnings);
         rackferry_text::print::note(format!("warning: {warnings}"));
     }
-    let summary = Summary {
-        racks: inventory.racks.len() as u32,
-        hosts: inventory.racks.iter().map(|rack| rack.hosts.len() as u32).sum(),
-        spines: inventory.spines.len() as u32,
-        links: inventory.links.len() as u32,
-        policies: inventory.policies.len() as u32,
-        vms: inventory.vms.len() as u32,
-    };
     Ok((name, text, summary))
+}
+
+pub async fn limit(context: &Context, args: Limit) -> Result<Code, Failure> {
+    let links = match args {
+        Limit::Set { limits } => crate::limit::set(&context.client, limits).await?,
+        Limit::Show => context.client.links().await?,
+    };
+    context.print(|| render::site::links(&links), || render::json::links(&links));
+    Ok(Code::Done)
 }

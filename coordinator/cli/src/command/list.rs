@@ -1,4 +1,4 @@
-//! Commands `vm list`, `host list` and `host show`.
+//! Lists and details of VMs, hosts and racks.
 
 use rackferry_model::{
     label::{doubts, selects},
@@ -8,7 +8,7 @@ use rackferry_model::{
 
 use super::{Context, warn};
 use crate::{
-    exit::{Code, Failure},
+    exit::{self, Code, Failure},
     render,
 };
 
@@ -63,5 +63,20 @@ pub async fn host(context: &Context, name: &str) -> Result<Code, Failure> {
         || render::inventory::host(&host, &vms, &problems),
         || render::json::host(&host, &vms, &problems),
     );
-    Ok(crate::exit::of_problems(&problems))
+    Ok(exit::of_problems(&problems))
+}
+
+pub async fn rack(context: &Context, rack: String) -> Result<Code, Failure> {
+    let detail = context.client.rack(&rack).await?;
+    context.print(|| render::rack::detail(&detail), || render::json::done(&detail));
+    Ok(Code::Done)
+}
+
+pub async fn vm(context: &Context, vm: String) -> Result<Code, Failure> {
+    let detail = context.client.vm(&vm).await?;
+    context.print(
+        || render::vm::detail(&detail, context.client.now_unix_ms()),
+        || render::json::vm(&detail),
+    );
+    Ok(exit::of_problems(&detail.problems))
 }

@@ -1,11 +1,12 @@
-//! Commands `migration list` and `migration show`.
+//! Commands on single migrations: start, force, list and show.
 
 use rackferry_client::ending;
 use rackferry_model::MigrationId;
+use rackferry_proto::v1::CreateMigrationRequest;
 
-use super::{Context, watch_one};
+use super::{Context, request_id, watch_one};
 use crate::{
-    args::Migration,
+    args::{Migrate, Migration},
     exit::{Code, Failure},
     render,
 };
@@ -31,9 +32,7 @@ async fn list(context: &Context, all: bool, vm: Option<String>) -> Result<Code, 
 }
 
 async fn show(context: &Context, id: String, watch: bool) -> Result<Code, Failure> {
-    if id.parse::<MigrationId>().is_err() {
-        return Err(Failure::Migration(id));
-    }
+    id.parse::<MigrationId>().map_err(|_| Failure::Migration(id.clone()))?;
     let migration = context.client.migration(&id).await?;
     if watch {
         return watch_one::to_the_end(context, migration, None).await;
@@ -44,4 +43,33 @@ async fn show(context: &Context, id: String, watch: bool) -> Result<Code, Failur
         || render::json::migration(&migration, code),
     );
     Ok(code)
+}
+
+pub async fn force_switchover(context: &Context, id: String) -> Result<Code, Failure> {
+    id.parse::<MigrationId>().map_err(|_| Failure::Migration(id.clone()))?;
+    let migration = context.client.force_switchover(&id).await?;
+    context.print(
+        || render::migration::forced(&migration),
+        || render::json::migration(&migration, Code::Done),
+    );
+    Ok(Code::Done)
+}
+
+pub async fn start(context: &Context, args: Migrate) -> Result<Code, Failure> {
+    let request = CreateMigrationRequest {
+        vm: args.vm,
+        target_host: args.to,
+        options: Some(args.how.options().into()),
+        request_id: request_id(args.wait.request_id),
+    };
+    let (migration, uncordoned) = context.client.migrate(request).await?;
+    super::tell_uncordoned(&uncordoned, false);
+    if args.wait.follow.detach {
+        context.print(
+            || render::migration::detached(&migration),
+            || render::json::detached_migration(&migration),
+        );
+        return Ok(Code::Done);
+    }
+    watch_one::to_the_end(context, migration, args.wait.follow.timeout).await
 }

@@ -12,18 +12,14 @@ mod doctor;
 mod evacuate;
 mod events;
 mod follow;
-mod force;
 mod gone;
 mod hold;
 mod inventory;
-mod limit;
 mod list;
 mod manual;
-mod migrate;
 mod migration;
 mod plan;
 mod protection;
-mod rack;
 mod recover;
 mod report;
 mod restore;
@@ -32,9 +28,7 @@ mod simulate;
 mod some_vms;
 mod spec;
 mod status;
-mod token;
 mod trace;
-mod vm;
 mod watch;
 mod watch_one;
 
@@ -96,7 +90,7 @@ async fn connected(context: &Context, command: Command) -> Result<Code, Failure>
         Command::Restore(restore) => restore::run(context, restore).await,
         Command::Rebalance(args) => balance::rebalance(context, args).await,
         Command::Batch(args) => balance::batch(context, args).await,
-        Command::Migrate(migrate) => migrate::run(context, migrate).await,
+        Command::Migrate(migrate) => migration::start(context, migrate).await,
         Command::Protect(args) => protection::protect(context, args).await,
         Command::Unprotect(args) => protection::unprotect(context, args).await,
         Command::Failover(args) => protection::fail_over(context, args).await,
@@ -110,14 +104,16 @@ async fn connected(context: &Context, command: Command) -> Result<Code, Failure>
         Command::Host(Host::Show { host }) => list::host(context, &host).await,
         Command::Migration(migration) => migration::run(context, migration).await,
         Command::Cancel(cancel) => cancel::run(context, cancel).await,
-        Command::ForceSwitchover(args) => force::run(context, args.migration).await,
+        Command::ForceSwitchover(args) => {
+            migration::force_switchover(context, args.migration).await
+        }
         Command::Pause(args) => hold::pause(context, args.evacuation, true).await,
         Command::Resume(args) => hold::pause(context, args.evacuation, false).await,
         Command::Cordon(args) => hold::cordon(context, args).await,
         Command::Uncordon(args) => hold::uncordon(context, args).await,
-        Command::Limit(limit) => limit::run(context, limit).await,
+        Command::Limit(limit) => inventory::limit(context, limit).await,
         Command::Inventory(inventory) => inventory::run(context, inventory).await,
-        Command::Vm(Vm::Show { vm }) => vm::show(context, vm).await,
+        Command::Vm(Vm::Show { vm }) => list::vm(context, vm).await,
         Command::Vm(Vm::Forget { vms, yes }) => gone::forget_vms(context, vms, yes).await,
         Command::Vm(Vm::Spec { vm }) => spec::show(context, vm).await,
         Command::Vm(Vm::AcceptSpec { vms, yes }) => spec::accept(context, vms, yes).await,
@@ -132,10 +128,10 @@ async fn connected(context: &Context, command: Command) -> Result<Code, Failure>
         Command::Trace(Trace::Record { places, out, force }) => {
             trace::record(context, Names::all(places), &out, force).await
         }
-        Command::Rack(Rack::Show { rack }) => rack::show(context, rack).await,
+        Command::Rack(Rack::Show { rack }) => list::rack(context, rack).await,
         Command::Events(args) => events::run(context, args).await,
         Command::Cluster(cluster) => cluster::run(context, cluster).await,
-        Command::Token(token) => token::run(context, token).await,
+        Command::Token(token) => certificate::token(context, token).await,
         Command::Certificate(args) => certificate::run(context, args).await,
         Command::Assess(_)
         | Command::Setup(_)

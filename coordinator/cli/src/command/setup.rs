@@ -88,7 +88,7 @@ fn issue_certificates(ca: &Path) -> Result<(), Failure> {
     local("chown", &["-R", "rackferry", TLS]).map(drop)
 }
 
-/// That of the default route's interface, or the only one.
+/// The address of the default route's interface, or the only one.
 fn own_address() -> Option<String> {
     let ip =
         |arguments: &[&str]| serde_json::from_str::<Vec<Value>>(&local("ip", arguments).ok()?).ok();

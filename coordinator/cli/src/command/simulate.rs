@@ -4,7 +4,7 @@ use std::{io, process::Stdio};
 
 use rackferry_model::{
     AskedOptions, LinkLimit,
-    simulation::{Accepted, MovesAtOnce, SimulatedMove, SimulatedPlan},
+    simulation::{Accepted, SimulatedMove, SimulatedPlan},
     view::{Evacuation, Limit, Migration},
 };
 use rackferry_proto::v1::CreateEvacuationRequest;
@@ -39,13 +39,7 @@ pub async fn run(
         trace,
         link_limits: link_limits.collect(),
         inventory: inventory.text,
-        limits: Some(MovesAtOnce {
-            moves_total: limits.moves_total,
-            outgoing_per_host: limits.outgoing_per_host,
-            incoming_per_host: limits.incoming_per_host,
-            switchovers_total: limits.switchovers_total,
-            switchovers_per_host: limits.switchovers_per_host,
-        }),
+        limits: Some(limits.into()),
         options: options.or(None, None),
         deadline_ms: request.deadline_ms,
         host_speed,

@@ -12,7 +12,7 @@ use crate::{
 pub async fn run(context: &Context, args: Status) -> Result<Code, Failure> {
     let Some(id) = args.evacuation else { return all(context, args.watch).await };
     if args.watch {
-        return watch::to_the_end(context, &id, &[], None).await;
+        return watch::show(context, &id, &[], None, watch::Until::End).await;
     }
     let evacuation = context.client.evacuation(&id).await?;
     let code = ending::of_evacuation(&evacuation);
@@ -32,7 +32,7 @@ async fn all(context: &Context, watch_latest: bool) -> Result<Code, Failure> {
     if watch_latest {
         let active = evacuations.iter().rev().find(|one| !ending::is_over(one));
         if let Some(latest) = active {
-            return watch::to_the_end(context, &latest.id, &[], None).await;
+            return watch::show(context, &latest.id, &[], None, watch::Until::End).await;
         }
     }
     // Earlier coordinators refuse the call.

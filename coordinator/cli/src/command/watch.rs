@@ -18,38 +18,27 @@ use crate::{
     render,
 };
 
-/// Shows an evacuation until it has ended, then what became of it. `staying` were left out of it.
-pub async fn to_the_end(
-    context: &Context,
-    id: &str,
-    staying: &[Staying],
-    timeout: Option<Duration>,
-) -> Result<Code, Failure> {
-    show(context, id, staying, timeout, false).await
+/// When a watch of an evacuation ends, unless its timeout passes first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Until {
+    End,
+    /// The evacuation's deadline, or its end if that comes first.
+    Deadline,
 }
 
-/// The same, and no longer than to its deadline.
-pub async fn to_the_deadline(
+/// Shows the progress of an evacuation, then its outcome. `staying` are VMs that it leaves out.
+pub async fn show(
     context: &Context,
     id: &str,
     staying: &[Staying],
     timeout: Option<Duration>,
-) -> Result<Code, Failure> {
-    show(context, id, staying, timeout, true).await
-}
-
-async fn show(
-    context: &Context,
-    id: &str,
-    staying: &[Staying],
-    timeout: Option<Duration>,
-    to_the_deadline: bool,
+    until: Until,
 ) -> Result<Code, Failure> {
     let mut progress = Progress::new(context.shown());
     let work = watch::Evacuation(id.to_owned());
     let last = follow(context, work, timeout, async |snapshot| {
         progress.show(snapshot);
-        if ending::is_over(snapshot) || to_the_deadline && snapshot.overdue {
+        if ending::is_over(snapshot) || until == Until::Deadline && snapshot.overdue {
             return Next::Ends;
         }
         context.print_snapshot(|| render::json::evacuation(snapshot, staying, Code::StillRunning));
@@ -68,7 +57,7 @@ async fn show(
             render::evacuation::outcome(&evacuation)
         } else if ending::is_stuck(&evacuation) {
             render::evacuation::stuck(&evacuation)
-        } else if to_the_deadline && evacuation.overdue {
+        } else if until == Until::Deadline && evacuation.overdue {
             render::evacuation::troubles(&evacuation) + &render::evacuation::overdue(&evacuation)
         } else {
             render::evacuation::troubles(&evacuation) + &render::follow::goes_on(&evacuation.id)

@@ -57,7 +57,7 @@ pub struct Planned {
     start: Option<Evacuate>,
 }
 
-/// It has no id if there was nothing to move.
+/// The work has no id if there was nothing to move.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Started{T}"))]
 pub struct Started<T> {
@@ -141,15 +141,7 @@ fn new_id() -> String {
 
 impl Evacuate {
     async fn request(self, mirror: &Mirror) -> Result<v1::CreateEvacuationRequest, Refusal> {
-        let Self {
-            max_failures,
-            max_downtime_ms,
-            skip_blocked,
-            no_cordon,
-            prefer_bytes,
-            verify,
-            ..
-        } = self;
+        let Self { max_downtime_ms, verify, .. } = self;
         if self.selector.as_deref().is_some_and(|text| !label::is_selector(text)) {
             return Err(Refusal::usage(label::NOT_A_SELECTOR));
         }
@@ -164,10 +156,10 @@ impl Evacuate {
             moves: self.moves.into_iter().map(Into::into).collect(),
             left_out: self.left_out.into_iter().map(Into::into).collect(),
             selector: self.selector.unwrap_or_default(),
-            max_failures,
-            skip_blocked,
-            no_cordon,
-            prefer_bytes,
+            max_failures: self.max_failures,
+            skip_blocked: self.skip_blocked,
+            no_cordon: self.no_cordon,
+            prefer_bytes: self.prefer_bytes,
             ..Default::default()
         })
     }

@@ -143,7 +143,7 @@ pub async fn evacuation(
 ) -> Answer<EvacuationDetail> {
     let mut site = mirror.site()?;
     if !site.evacuations.contains_key(id.as_str()) {
-        // It may have started since the last answer of the watch.
+        // The evacuation may have started since the last answer of the watch.
         let mut new = mirror.client.evacuation(&id).await?;
         let site = Arc::make_mut(&mut site);
         site.migrations.extend(new.vms.drain(..).map(|one| (one.id.as_str().into(), one.into())));

@@ -68,25 +68,19 @@ pub fn started(batch: &Batch, now_unix_ms: u64) -> String {
 
 /// A batch with every move.
 pub fn detail(batch: &Batch, now_unix_ms: u64) -> String {
-    let BatchMoves { all, done } = count(batch);
+    let done = moved(batch);
     format!(
         "{}  {}  {}  {done} of {} moved\n{}",
         batch.id.as_deref().unwrap_or_default(),
         batch.origin,
         batch.state,
-        counted(all, "VM"),
+        counted(batch.moves.len(), "VM"),
         moves(batch, now_unix_ms)
     )
 }
 
-struct BatchMoves {
-    all: usize,
-    done: usize,
-}
-
-fn count(batch: &Batch) -> BatchMoves {
-    let done = batch.moves.iter().filter(|one| one.outcome == Some(MoveOutcome::Moved)).count();
-    BatchMoves { all: batch.moves.len(), done }
+fn moved(batch: &Batch) -> usize {
+    batch.moves.iter().filter(|one| one.outcome == Some(MoveOutcome::Moved)).count()
 }
 
 fn moves(batch: &Batch, now_unix_ms: u64) -> String {
@@ -138,14 +132,14 @@ pub fn list(batches: &[Batch]) -> String {
         return "No batches of moves.".to_owned();
     }
     let rows = batches.iter().map(|batch| {
-        let BatchMoves { all, done } = count(batch);
+        let done = moved(batch);
         let rejected = |one: &&BatchMove| one.verdict == MoveVerdict::Rejected;
         let rejected = batch.moves.iter().filter(rejected).count();
         vec![
             batch.id.clone().unwrap_or_default(),
             batch.origin.clone(),
             batch.state.to_string(),
-            all.to_string(),
+            batch.moves.len().to_string(),
             done.to_string(),
             rejected.to_string(),
         ]

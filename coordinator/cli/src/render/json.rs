@@ -30,6 +30,11 @@ pub fn resulting(result_code: Code, value: impl Serialize) -> String {
     text(&Resulting { result_code, value })
 }
 
+/// The answer of a command that has succeeded.
+pub fn done<T: Serialize>(value: &T) -> String {
+    resulting(Code::Done, value)
+}
+
 /// A list under its name.
 pub fn list(name: &str, all: &[impl Serialize]) -> String {
     resulting(Code::Done, BTreeMap::from([(name, all)]))
@@ -93,11 +98,6 @@ pub fn batches(all: &[view::Batch]) -> String {
     list("batches", all)
 }
 
-/// Moves that would even out loads.
-pub fn rebalance(plan: &view::Rebalance) -> String {
-    resulting(Code::Done, plan)
-}
-
 pub fn events(all: &[view::Event]) -> String {
     list("events", all)
 }
@@ -107,11 +107,6 @@ pub fn event(one: &view::Event) -> String {
     text(one)
 }
 
-/// The coordinators.
-pub fn cluster(cluster: &view::Cluster) -> String {
-    resulting(Code::Done, cluster)
-}
-
 pub fn vms(all: &[view::Vm]) -> String {
     list("vms", all)
 }
@@ -119,11 +114,6 @@ pub fn vms(all: &[view::Vm]) -> String {
 /// One VM with every copy of it.
 pub fn vm(detail: &view::VmDetail) -> String {
     resulting(exit::of_problems(&detail.problems), detail)
-}
-
-/// What the VMs of a rack have in common.
-pub fn rack(detail: &view::RackDetail) -> String {
-    resulting(Code::Done, detail)
 }
 
 pub fn hosts(all: &[view::Host]) -> String {
@@ -143,11 +133,6 @@ pub fn links(all: &[view::Link]) -> String {
     list("links", all)
 }
 
-/// The inventory, and hosts that differ from it.
-pub fn inventory(inventory: &view::Inventory) -> String {
-    resulting(Code::Done, inventory)
-}
-
 /// What an import has done.
 pub fn imported(changed: bool, summary: &view::Summary) -> String {
     #[derive(Serialize)]
@@ -165,13 +150,7 @@ pub fn checked(summary: &view::Summary) -> String {
 
 /// Problems of the site, and what was removed.
 pub fn problems(all: &[view::Problem], repaired: &[view::Problem]) -> String {
-    #[derive(Serialize)]
-    struct All {
-        problems: Vec<view::Problem>,
-        repaired: Vec<view::Problem>,
-    }
-    let value = All { problems: all.to_vec(), repaired: repaired.to_vec() };
-    resulting(exit::of_problems(all), value)
+    resulting(exit::of_problems(all), BTreeMap::from([("problems", all), ("repaired", repaired)]))
 }
 
 /// What keeps VMs from moving. `unmanaged`: QEMUs that no agent manages.

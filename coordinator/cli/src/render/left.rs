@@ -8,6 +8,7 @@ use rackferry_model::{
 };
 
 use super::plan::{shut_off, stays};
+use crate::units::first_names;
 
 /// So many of each kind are named in a headline.
 const NAMED: usize = 3;
@@ -27,15 +28,9 @@ pub fn besides_moved(evacuation: &Evacuation) -> String {
         ("ended, or moved by others", with(End::Ended).filter(elsewhere).collect()),
         ("hosts with unknown VMs", silent_hosts.iter().map(String::as_str).collect()),
     ];
-    let part = |(what, names): (&str, BTreeSet<&str>)| {
-        let named = Vec::from_iter(names.iter().copied().take(NAMED)).join(", ");
-        match names.len() {
-            0 => String::new(),
-            1..=NAMED => format!("; {what}: {named}"),
-            all => format!("; {what}: {named} and {} more", all - NAMED),
-        }
-    };
-    parts.map(part).concat()
+    let parts = parts.into_iter().filter(|(_, names)| !names.is_empty());
+    let part = |(what, names)| format!("; {what}: {}", first_names(&Vec::from_iter(names), NAMED));
+    parts.map(part).collect()
 }
 
 /// Domains that are shut off, and whose definitions have moved.

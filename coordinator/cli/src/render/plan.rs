@@ -8,7 +8,7 @@ use rackferry_model::{
 };
 
 use super::{forecast, table};
-use crate::units::bytes;
+use crate::units::{bytes, first_names};
 
 /// VMs that a warning names.
 const NAMED: usize = 5;
@@ -126,12 +126,8 @@ pub fn warnings(warned: &[VmCheck]) -> String {
         }
     }
     let texts = all.into_iter().map(|((cause, fix), vms)| {
-        let named = vms.iter().take(NAMED).copied().collect::<Vec<_>>().join(", ");
-        let more = match vms.len().saturating_sub(NAMED) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        format!("\n  warning: {cause}\n    for {named}{more}; fix: {fix}")
+        let named = first_names(&vms, NAMED);
+        format!("\n  warning: {cause}\n    for {named}; fix: {fix}")
     });
     texts.collect()
 }

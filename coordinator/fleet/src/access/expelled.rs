@@ -40,11 +40,6 @@ pub(crate) fn readmit(state: &mut State, name: &str, serial: Option<&str>) -> Re
     Ok(())
 }
 
-/// Those who are expelled, by name.
-pub(crate) fn expelled(state: &State) -> impl Iterator<Item = &ExpelledRecord> {
-    state.store.expelled().values()
-}
-
 fn notice(record: &ExpelledRecord) -> String {
     let ExpelledRecord { name, serial, by, .. } = record;
     match serial {

@@ -127,7 +127,7 @@ impl<'a> BatchCheck<'a> {
         if let Some(first) = self.rejected_before(at) {
             return Verdict::Rejected(behind(first));
         }
-        let Some(vm) = self.state.store.vms().get(&wish.vm) else {
+        let Some(vm) = self.state.store.vm(&wish.vm) else {
             let detail = format!("there is no VM {}", wish.vm);
             return Verdict::Rejected(Rejected::new(Reason::UnknownVm, detail));
         };
@@ -158,7 +158,7 @@ impl<'a> BatchCheck<'a> {
 
     /// What a wish comes to whose VM moves already.
     fn beside(&self, id: MigrationId, may_be_at: impl Fn(&HostName) -> bool) -> Verdict {
-        let Some(migration) = self.state.store.migrations().get(&id) else {
+        let Some(migration) = self.state.store.migration(id) else {
             return Verdict::Rejected(Rejected::new(Reason::VmBusy, id.to_string()).by(id));
         };
         let target = &migration.target;
@@ -166,7 +166,7 @@ impl<'a> BatchCheck<'a> {
             return Verdict::Merged(id, target.clone());
         }
         let detail = format!("{id} moves it from {} to {target}", migration.source);
-        let batch = migration.batch.and_then(|id| self.state.store.batches().get(&id));
+        let batch = migration.batch.and_then(|id| self.state.store.batch(id));
         let other = batch.filter(|batch| batch.request.origin != self.request.origin);
         Verdict::Rejected(match (migration.evacuation, other) {
             (Some(evacuation), _) => Rejected::new(Reason::VmBusy, detail).by(evacuation),
@@ -278,7 +278,7 @@ impl<'a> BatchCheck<'a> {
                 }
                 next.push(first);
                 let sure = matches!(self.verdicts[first], Some(Verdict::Accepted(_)));
-                let vm = self.state.store.vms().get(&self.request.wishes[first].vm);
+                let vm = self.state.store.vm(&self.request.wishes[first].vm);
                 let vm = vm.filter(|_| sure || by_detour);
                 let Some((vm, host)) = vm.and_then(|vm| Some((vm, self.ends.number(&vm.owner)?)))
                 else {

@@ -25,18 +25,16 @@ impl Balance {
         remember_move(state, migration, *end);
         let counts_on =
             |one: &BatchMove| matches!(&one.verdict, Verdict::Merged(id, _) if *id == migration.id);
-        let running = state.store.index().running_batches();
-        let running = running.filter_map(|id| state.store.batches().get(&id));
+        let running = state.store.running_batches();
         let merged = running.filter(|batch| batch.moves.iter().any(counts_on)).map(|one| one.id);
         let merged = merged.filter(|_| !planted!(state, MergedForgotten));
-        let batches: Vec<BatchId> = merged.chain(migration.batch).collect();
-        batches.into_iter().for_each(|id| self.may_close(id));
+        self.closing.extend(merged.chain(migration.batch));
     }
 
     /// Goes on with batches of which a migration has ended. True if more may start.
     pub(crate) fn close_batches(&mut self, state: &mut State, scheduling: &mut Scheduling) -> bool {
         let mut more = false;
-        for id in self.take_closing() {
+        for id in std::mem::take(&mut self.closing) {
             more |= go_on(state, scheduling, id);
         }
         more
@@ -44,16 +42,16 @@ impl Balance {
 
     /// Time has passed: moves that waited for too long end, and moves of yesterday are forgotten.
     pub(crate) fn tidy_batches(&mut self, state: &mut State) {
-        if !self.is_due(state.now, TIDY_NS) {
+        if state.now.since(self.tidied) < TIDY_NS {
             return;
         }
+        self.tidied = state.now;
         let within = state.limits.balance.start_within_ns;
         let old = |batch: &&BatchRecord| {
             batch.request.priority == BatchPriority::Balance
                 && state.now.since(batch.created) > within
         };
-        let running = state.store.index().running_batches();
-        let running = running.filter_map(|id| state.store.batches().get(&id)).filter(old);
+        let running = state.store.running_batches().filter(old);
         let late: Vec<MigrationId> = running.flat_map(BatchRecord::migrations).collect();
         for id in late {
             if capacity::gives_way(state, id) && !goes_home(state, id) {
@@ -69,21 +67,21 @@ impl Balance {
 }
 
 fn go_on(state: &mut State, scheduling: &mut Scheduling, id: BatchId) -> bool {
-    let Some(batch) = state.store.batches().get(&id).filter(|one| one.ended.is_none()) else {
+    let Some(batch) = state.store.batch(id).filter(|one| one.ended.is_none()) else {
         return false;
     };
     let batch = batch.clone();
     let mut more = go_on_behind_detours(state, scheduling, &batch);
     // What has just been queued may have to stop at once.
-    let batch = state.store.batches().get(&id).cloned().unwrap_or(batch);
+    let batch = state.store.batch(id).cloned().unwrap_or(batch);
     skip_what_cannot_come(state, scheduling, &batch);
     let failed = batch.moves.iter().any(|one| has_failed(state, one.migrations.last().copied()));
-    let migrations = batch.migrations().filter_map(|id| state.store.migrations().get(&id));
+    let migrations = batch.migrations().filter_map(|id| state.store.migration(id));
     let harms = migrations.filter_map(|one| state.harm(one)).count() >= HARMED;
     if failed && (batch.request.on_failure != OnFailure::Continue || harms) && !batch.stopped {
         stop_batch(state, scheduling, &batch);
     }
-    let batch = state.store.batches().get(&id).cloned().unwrap_or(batch);
+    let batch = state.store.batch(id).cloned().unwrap_or(batch);
     scheduling.release(&Blocker::Batch(id));
     if batch.migrations().any(|one| state.live.contains_key(&one)) {
         return true;
@@ -91,7 +89,7 @@ fn go_on(state: &mut State, scheduling: &mut Scheduling, id: BatchId) -> bool {
     if batch.stopped && batch.request.on_failure == OnFailure::Restore && !batch.cancelled {
         more |= take_back(state, scheduling, &batch);
     }
-    let batch = state.store.batches().get(&id).cloned().unwrap_or(batch);
+    let batch = state.store.batch(id).cloned().unwrap_or(batch);
     if batch.migrations().any(|one| state.live.contains_key(&one)) {
         return more;
     }
@@ -158,7 +156,7 @@ fn skip(
     let Verdict::Accepted(Way { source, via: Some(via), memory_bytes, .. }) = &one.verdict else {
         return;
     };
-    let Some(vm) = state.store.migrations().get(&queued).map(|one| one.vm.clone()) else {
+    let Some(vm) = state.store.migration(queued).map(|one| one.vm.clone()) else {
         return;
     };
     // The host on its way may not have listed it yet.
@@ -203,7 +201,7 @@ fn take_back(state: &mut State, scheduling: &mut Scheduling, batch: &BatchRecord
     for at in (0..batch.moves.len()).rev() {
         let Some((step, attempt)) = way_home(state, batch, at) else { continue };
         let pause = retry::pause_after(state, attempt - 1, false);
-        let not_before = (attempt > 1).then(|| Moment(state.now.0.saturating_add(pause)));
+        let not_before = (attempt > 1).then(|| state.now.after(pause));
         let id = go_back(state, scheduling, batch, step);
         state.store.change_migration(id, |record| {
             record.attempt = attempt;
@@ -227,7 +225,7 @@ fn way_home(state: &State, batch: &BatchRecord, at: usize) -> Option<(Move, u32)
         }
         _ => return None,
     };
-    let vm = state.store.vms().get(&batch.request.wishes[at].vm)?;
+    let vm = state.store.vm(&batch.request.wishes[at].vm)?;
     let is_there = vm.owner == *host && state.move_of(&vm.name).is_none();
     let source = vm.owner.clone();
     let target = way.source.clone();
@@ -242,7 +240,7 @@ fn ended(state: &State, id: MigrationId) -> Option<End> {
     }
 }
 
-/// It was neither moved nor ended from outside. What an evacuation has taken over is its care.
+/// The VM was neither moved nor ended from outside. What an evacuation has taken over is its care.
 fn has_failed(state: &State, id: Option<MigrationId>) -> bool {
     let end = id.filter(|&id| submit::is_own(state, id)).and_then(|id| ended(state, id));
     matches!(end, Some(End::RolledBack | End::Lost))
@@ -250,7 +248,7 @@ fn has_failed(state: &State, id: Option<MigrationId>) -> bool {
 
 /// Keeps what balancers are held back by, once a migration of a batch has ended.
 fn remember_move(state: &mut State, migration: &MigrationRecord, end: End) {
-    let Some(batch) = migration.batch.and_then(|id| state.store.batches().get(&id)) else {
+    let Some(batch) = migration.batch.and_then(|id| state.store.batch(id)) else {
         return;
     };
     let Some(began) = migration.started else { return };
@@ -273,8 +271,8 @@ fn remember_move(state: &mut State, migration: &MigrationRecord, end: End) {
 
 /// A migration that ends a detour, or brings its VM back.
 fn goes_home(state: &State, id: MigrationId) -> bool {
-    let migration = state.store.migrations().get(&id);
-    let batch = migration.and_then(|one| state.store.batches().get(&one.batch?));
+    let migration = state.store.migration(id);
+    let batch = migration.and_then(|one| state.store.batch(one.batch?));
     batch.is_some_and(|batch| {
         batch
             .moves

@@ -42,22 +42,4 @@ impl Balance {
         let closing = store.index().running_batches().collect();
         Self { closing, tidied: Moment(0) }
     }
-
-    /// A migration has ended that a batch counts on.
-    pub(crate) fn may_close(&mut self, batch: BatchId) {
-        self.closing.insert(batch);
-    }
-
-    fn take_closing(&mut self) -> BTreeSet<BatchId> {
-        std::mem::take(&mut self.closing)
-    }
-
-    /// So much time has passed since this was true.
-    fn is_due(&mut self, now: Moment, every_ns: u64) -> bool {
-        let due = now.since(self.tidied) >= every_ns;
-        if due {
-            self.tidied = now;
-        }
-        due
-    }
 }

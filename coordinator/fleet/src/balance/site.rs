@@ -31,12 +31,6 @@ pub struct SiteRequest {
 /// A host without known processors has so much more than the mean load of a host.
 const ASSUMED: f64 = 2.0;
 
-/// Looks for VMs that a client wants to stay: one that was misspelt would move.
-pub(crate) fn know_vms(state: &State, vms: &BTreeSet<VmName>) -> Result<(), Refusal> {
-    let unknown = vms.iter().find(|vm| !state.store.vms().contains_key(vm));
-    unknown.map_or(Ok(()), |vm| Err(Refusal::UnknownVm(vm.clone())))
-}
-
 /// How many more moves a balancer may have now.
 pub(crate) fn moves_left(state: &State, origin: &str) -> usize {
     let usage = usage::usage(state);
@@ -77,13 +71,12 @@ pub(crate) fn loaded_site(
                 continue;
             }
             let name = vm.name.clone();
-            let memory_bytes = vm.memory_bytes;
-            site.vms.push(LoadedVm { name, host: at, uses, memory_bytes });
+            site.vms.push(LoadedVm { name, host: at, uses, memory_bytes: vm.memory_bytes });
         }
         if !all_move {
             others.push(name.clone());
         }
-        let whole = state.store.hosts().get(&name).map_or(0, |host| host.memory_bytes);
+        let whole = state.store.host(&name).map_or(0, |host| host.memory_bytes);
         site.hosts.push(LoadedHost {
             rack: state.rack_of(&name),
             has: [whole as f64, request.cpus.get(&name).copied().unwrap_or(0.0)],

@@ -62,7 +62,7 @@ impl Balance {
         id: BatchId,
         vms: &[VmName],
     ) -> Result<(), Refusal> {
-        let record = state.store.batches().get(&id).ok_or(Refusal::UnknownBatch(id))?;
+        let record = state.store.batch(id).ok_or(Refusal::UnknownBatch(id))?;
         let chosen: BTreeSet<usize> = vms
             .iter()
             .map(|vm| record.position(vm).ok_or_else(|| Refusal::UnknownVm(vm.clone())))
@@ -84,7 +84,7 @@ impl Balance {
             }
         });
         migrations.into_iter().for_each(|migration| evacuate::cancel(state, migration));
-        self.may_close(id);
+        self.closing.insert(id);
         Ok(())
     }
 }
@@ -95,7 +95,7 @@ pub(crate) fn known_batch(
     request: &BatchRequest,
 ) -> Result<Option<BatchId>, Refusal> {
     let known = state.store.index().batch_of_request(&request.origin, &request.request);
-    let Some(known) = known.and_then(|id| state.store.batches().get(&id)) else {
+    let Some(known) = known.and_then(|id| state.store.batch(id)) else {
         return Ok(None);
     };
     let same = known.request.options.repeats(request.options)
@@ -153,7 +153,7 @@ pub(super) fn queue_of_batch(
 
 /// A migration of a batch that no evacuation has taken over.
 pub(super) fn is_own(state: &State, id: MigrationId) -> bool {
-    state.store.migrations().get(&id).is_some_and(|one| one.evacuation.is_none())
+    state.store.migration(id).is_some_and(|one| one.evacuation.is_none())
 }
 
 /// The first migration of an accepted move.

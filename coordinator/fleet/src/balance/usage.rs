@@ -48,7 +48,7 @@ impl Usage {
     }
 
     fn count(&mut self, taken: &Taken<'_>) {
-        let until = Moment(taken.at.0.saturating_add(HOUR_NS));
+        let until = taken.at.after(HOUR_NS);
         for host in taken.ends {
             self.hosts.entry(host.clone()).or_default().push(until);
         }
@@ -132,12 +132,9 @@ pub(super) fn usage(state: &State) -> Usage {
     for one in recent.filter(|one| one.ended > begins) {
         let ends = [&one.source, &one.target];
         let origin = one.origin.as_str();
-        let core_bytes = one.core_bytes;
-        let at = one.ended;
-        usage.count(&Taken { origin, ends, core_bytes, at });
+        usage.count(&Taken { origin, ends, core_bytes: one.core_bytes, at: one.ended });
     }
-    let running = state.store.index().running_batches();
-    let running = running.filter_map(|id| state.store.batches().get(&id));
+    let running = state.store.running_batches();
     for batch in running.filter(|batch| batch.request.priority == BatchPriority::Balance) {
         count_batch(state, batch, &mut usage);
     }
@@ -164,7 +161,7 @@ fn count_batch(state: &State, batch: &BatchRecord, usage: &mut Usage) {
 fn core_bytes(state: &State, one: &MigrationRecord, verdict: &Verdict) -> u64 {
     match verdict {
         Verdict::Accepted(way) if way.target == one.target => way.core_bytes,
-        // It goes by a detour, or back.
+        // The VM goes by a detour, or back.
         _ if state.rack_of(&one.source) == state.rack_of(&one.target) => 0,
         _ => one.memory_bytes,
     }

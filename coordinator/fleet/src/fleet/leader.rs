@@ -167,7 +167,7 @@ impl<A> Leader<A> {
         }
     }
 
-    /// What this turn has come to so far, or what is held back.
+    /// The outputs of this turn so far, or what is held back.
     pub fn outputs(&self) -> &Outputs<A> {
         self.held.as_ref().unwrap_or(&self.outputs)
     }

@@ -128,15 +128,9 @@ impl Fleet {
         if self.in_batch {
             return self.flush_outbox(out);
         }
-        #[cfg_attr(
-            not(feature = "planted-bugs"),
-            expect(unused_mut, reason = "only a bug changes it")
-        )]
-        let mut changes = self.state.store.take_changes();
+        let changes = self.state.store.take_changes();
         #[cfg(feature = "planted-bugs")]
-        if self.state.has(crate::planted::PlantedBug::CommitWrittenLate) {
-            self.hold_commits(&mut changes);
-        }
+        let changes = self.hold_commits(changes);
         self.state.outbox.publish |= !changes.is_empty();
         self.state.unpublish(&changes);
         debug_assert_eq!(self.fault(&changes), None);
@@ -218,7 +212,7 @@ impl Fleet {
 
     fn fault_of_vm(&self, vm: &VmRecord) -> Option<String> {
         let id = vm.standing.migration()?;
-        let Some(migration) = self.state.store.migrations().get(&id) else {
+        let Some(migration) = self.state.store.migration(id) else {
             return Some(format!("{} stands in {id}, which is not known", vm.name));
         };
         let moves = migration.is_ordered() && migration.vm == vm.name;
@@ -226,35 +220,30 @@ impl Fleet {
     }
 
     fn said(&mut self, host: &HostName, said: Said) {
+        let state = &mut self.state;
         match said {
             Said::Report { memory_free_bytes, vms } => {
-                self.ownership.report(&mut self.state, host, memory_free_bytes, vms)
+                self.ownership.report(state, host, memory_free_bytes, vms)
             }
-            Said::Strangers(strangers) => {
-                unmanaged::see_strangers(&mut self.state, host, strangers)
-            }
-            Said::Devices(free) => agents::see_devices(&mut self.state, host, free),
-            Said::Cards(cards) => agents::see_cards(&mut self.state, host, cards),
-            Said::Guest(vm, report) => self.groups.guest_reported(&self.state, host, &vm, report),
-            Said::AwaitsGroup(id) => self.groups.awaits_group(&mut self.state, host, id),
-            Said::Replicas(all) => self.protector.reported(&mut self.state, host, all),
+            Said::Strangers(strangers) => unmanaged::see_strangers(state, host, strangers),
+            Said::Devices(free) => agents::see_devices(state, host, free),
+            Said::Cards(cards) => agents::see_cards(state, host, cards),
+            Said::Guest(vm, report) => self.groups.guest_reported(state, host, &vm, report),
+            Said::AwaitsGroup(id) => self.groups.awaits_group(state, host, id),
+            Said::Replicas(all) => self.protector.reported(state, host, all),
             Said::Carrier(report) => {
-                self.managed.carrier_reported(&mut self.state, &mut self.scheduling, host, report)
+                self.managed.carrier_reported(state, &mut self.scheduling, host, report)
             }
-            Said::TargetReady(id) => sessions::target_ready(&mut self.state, host, id),
-            Said::Progress(id, progress) => {
-                sessions::progressed(&mut self.state, host, id, progress)
-            }
+            Said::TargetReady(id) => sessions::target_ready(state, host, id),
+            Said::Progress(id, progress) => sessions::progressed(state, host, id, progress),
             Said::CommitRequest(id, generation) => {
-                sessions::commit_requested(&mut self.state, host, id, generation)
+                sessions::commit_requested(state, host, id, generation)
             }
-            Said::SourceStopped(id) => sessions::source_stopped(&mut self.state, host, id),
-            Said::TargetRunning(id) => sessions::target_running(&mut self.state, host, id),
-            Said::Ended(id, end) => sessions::session_ended(&mut self.state, host, id, end),
-            Said::TargetDiscarded(id) => sessions::target_discarded(&mut self.state, host, id),
-            Said::SwitchoverRequest(id) => {
-                sessions::switchover_requested(&mut self.state, host, id)
-            }
+            Said::SourceStopped(id) => sessions::source_stopped(state, host, id),
+            Said::TargetRunning(id) => sessions::target_running(state, host, id),
+            Said::Ended(id, end) => sessions::session_ended(state, host, id, end),
+            Said::TargetDiscarded(id) => sessions::target_discarded(state, host, id),
+            Said::SwitchoverRequest(id) => sessions::switchover_requested(state, host, id),
         }
     }
 }

@@ -24,8 +24,7 @@ impl Fleet {
     ) -> (Gate, Outputs<A>, Outputs<A>) {
         match gate {
             Gate::Write(_) if self.state.has(PlantedBug::SaysBeforeDurable) => {
-                let notices = at_once.notices;
-                (gate, Outputs { notices, ..held }, Outputs::default())
+                (gate, Outputs { notices: at_once.notices, ..held }, Outputs::default())
             }
             Gate::Barrier if self.state.has(PlantedBug::NoBarrier) => (Gate::Open, at_once, held),
             gate => (gate, at_once, held),
@@ -33,13 +32,12 @@ impl Fleet {
     }
 
     /// Keeps the record of a commit back until the next turn.
-    pub(super) fn hold_commits(&mut self, changes: &mut Vec<Change>) {
-        let mut held = std::mem::take(&mut self.held);
-        let (late, now) = std::mem::take(changes).into_iter().partition(is_commit);
-        self.held = late;
-        *changes = now;
-        held.append(changes);
-        *changes = held;
+    pub(super) fn hold_commits(&mut self, changes: Vec<Change>) -> Vec<Change> {
+        if !self.state.has(PlantedBug::CommitWrittenLate) {
+            return changes;
+        }
+        let (late, now) = changes.into_iter().partition(is_commit);
+        [std::mem::replace(&mut self.held, late), now].concat()
     }
 }
 

@@ -10,15 +10,14 @@ use rackferry_model::{
 
 use super::Fleet;
 use crate::{
-    access::{expelled, tokens},
+    access::tokens,
     balance::{
         admit,
         rebalance::LoadedSite,
         site::{self, SiteRequest},
         submit,
     },
-    groups,
-    groups::Groups,
+    groups::{self, Groups},
     hosts::cordoned,
     ownership::{
         reconcile,
@@ -65,7 +64,7 @@ impl Fleet {
     }
 
     pub fn calendar(&self) -> &Calendar {
-        self.state.calendar()
+        self.state.store.calendar()
     }
 
     pub fn inventory(&self) -> Option<&InventoryRecord> {
@@ -136,7 +135,9 @@ impl Fleet {
     }
 
     pub fn problems(&self, version: &str) -> Vec<Problem> {
-        problems::problems(&self.state, version)
+        let (mut found, _) = self.problems_behind(None, usize::MAX, version);
+        Problem::sort(&mut found);
+        found
     }
 
     pub fn problems_behind(
@@ -153,7 +154,7 @@ impl Fleet {
     }
 
     pub fn evacuations(&self) -> impl Iterator<Item = EvacuationView<'_>> {
-        views::evacuations(&self.state)
+        self.state.store.evacuations().keys().filter_map(|&id| self.evacuation(id))
     }
 
     pub fn migration(&self, id: MigrationId) -> Option<MigrationView<'_>> {
@@ -161,11 +162,11 @@ impl Fleet {
     }
 
     pub fn migrations(&self) -> impl Iterator<Item = MigrationView<'_>> {
-        views::migrations(&self.state)
+        self.state.store.migrations().keys().filter_map(|&id| self.migration(id))
     }
 
     pub fn hosts(&self) -> Vec<HostView> {
-        views::hosts(&self.state)
+        self.state.store.hosts().keys().filter_map(|name| self.host(name)).collect()
     }
 
     pub fn host(&self, name: &HostName) -> Option<HostView> {
@@ -173,7 +174,7 @@ impl Fleet {
     }
 
     pub fn vms(&self) -> Vec<VmView> {
-        views::vms(&self.state)
+        self.state.store.vms().keys().filter_map(|name| self.vm(name)).collect()
     }
 
     pub fn vm(&self, name: &VmName) -> Option<VmView> {
@@ -272,7 +273,8 @@ impl Fleet {
     }
 
     pub fn know_vms(&self, vms: &BTreeSet<VmName>) -> Result<(), Refusal> {
-        site::know_vms(&self.state, vms)
+        let unknown = vms.iter().find(|vm| !self.state.store.vms().contains_key(vm));
+        unknown.map_or(Ok(()), |vm| Err(Refusal::UnknownVm(vm.clone())))
     }
 
     pub fn moves_left(&self, origin: &str) -> usize {
@@ -299,7 +301,7 @@ impl Fleet {
     }
 
     pub fn expelled(&self) -> impl Iterator<Item = &ExpelledRecord> {
-        expelled::expelled(&self.state)
+        self.state.store.expelled().values()
     }
 
     pub fn check_token(&self, host: &HostName, digest: &str, now: Moment) -> Result<(), Refusal> {

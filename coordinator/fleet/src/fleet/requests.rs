@@ -20,7 +20,7 @@ use crate::{
         definitions,
         evacuate::{self, EvacuationRequest, MigrationRequest, Move},
         left_out::Plan,
-        repair,
+        planned, repair,
         restore::RestoreRequest,
     },
     protection::ProtectRequest,
@@ -215,19 +215,22 @@ impl Fleet {
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> Result<Vec<HostName>, Refusal> {
-        self.cordon_as(("", ""), places, cordoned, now, out)
+        self.cordon_as("", "", places, cordoned, now, out)
     }
 
     /// The same, with the caller's name and reason.
     pub fn cordon_as(
         &mut self,
-        note: (&str, &str),
+        by: &str,
+        reason: &str,
         places: &[String],
         cordoned: bool,
         now: Moment,
         out: &mut Vec<Effect>,
     ) -> Result<Vec<HostName>, Refusal> {
-        self.request(now, out, |it| it.scheduling.cordon(&mut it.state, places, cordoned, note))
+        self.request(now, out, |it| {
+            it.scheduling.cordon(&mut it.state, places, cordoned, by, reason)
+        })
     }
 
     /// Keeps the first forecast of an evacuation for its report.
@@ -340,7 +343,15 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<EvacuationId, Refusal> {
         self.request(now, out, |fleet| {
-            fleet.planning.create_evacuation(&mut fleet.state, &mut fleet.scheduling, request)
+            let plan = match fleet.new_plan(request) {
+                // Empty hosts may still need their cordon.
+                Err(Refusal::NothingToMove) => Plan::default(),
+                plan => plan?,
+            };
+            if let Some(known) = fleet.begun(request)? {
+                return Ok(known.id);
+            }
+            fleet.planning.start_exactly(&mut fleet.state, &mut fleet.scheduling, request, &plan)
         })
     }
 
@@ -352,7 +363,10 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<EvacuationId, Refusal> {
         self.request(now, out, |fleet| {
-            fleet.planning.start_evacuation(&mut fleet.state, &mut fleet.scheduling, request, plan)
+            if let Some(known) = fleet.begun(request)? {
+                return Ok(known.id);
+            }
+            fleet.planning.start_exactly(&mut fleet.state, &mut fleet.scheduling, request, plan)
         })
     }
 
@@ -363,7 +377,13 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<MigrationId, Refusal> {
         self.request(now, out, |fleet| {
-            evacuate::create_migration(&mut fleet.state, &mut fleet.scheduling, request)
+            let moves = fleet.new_move(request)?;
+            evacuate::start_migration(
+                &mut fleet.state,
+                &mut fleet.scheduling,
+                request,
+                moves.first(),
+            )
         })
     }
 
@@ -405,7 +425,10 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<EvacuationId, Refusal> {
         self.request(now, out, |fleet| {
-            fleet.planning.apply_evacuation(&mut fleet.state, &mut fleet.scheduling, request, plan)
+            if let Some(id) = planned::applied(&fleet.state, request, plan)? {
+                return Ok(id);
+            }
+            fleet.planning.start_exactly(&mut fleet.state, &mut fleet.scheduling, request, plan)
         })
     }
 
@@ -416,7 +439,8 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
         self.request(now, out, |fleet| {
-            fleet.planning.restore_evacuation(&mut fleet.state, &mut fleet.scheduling, request)
+            let moves = fleet.new_restore(request)?.moves;
+            fleet.planning.start_restore(&mut fleet.state, &mut fleet.scheduling, request, &moves)
         })
     }
 
@@ -444,13 +468,8 @@ impl Fleet {
         out: &mut Vec<Effect>,
     ) -> Result<BatchId, Refusal> {
         self.request(now, out, |fleet| {
-            Balance::submit_moves(
-                &mut fleet.state,
-                &mut fleet.scheduling,
-                &fleet.publisher,
-                request,
-                checked,
-            )
+            let Self { state, scheduling, publisher, .. } = fleet;
+            Balance::submit_moves(state, scheduling, publisher, request, checked)
         })
     }
 

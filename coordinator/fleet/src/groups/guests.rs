@@ -38,8 +38,7 @@ impl Groups {
         let mut orders = Vec::new();
         let all = self.heard.entry(group.to_owned()).or_default();
         for vm in guests {
-            let (Some(known), Some(step)) = (state.store.vms().get(&vm), record.step_for(&vm))
-            else {
+            let (Some(known), Some(step)) = (state.store.vm(&vm), record.step_for(&vm)) else {
                 continue;
             };
             let heard = all.entry(vm.clone()).or_insert(Heard { state: None, at: state.now });
@@ -68,7 +67,7 @@ impl Groups {
         vm: &VmName,
         report: GuestReport,
     ) {
-        let is_owner = state.store.vms().get(vm).is_some_and(|known| known.owner == *host);
+        let is_owner = state.store.vm(vm).is_some_and(|known| known.owner == *host);
         let mut records = state.store.suspensions().values();
         let record = records.find(|record| record.number == report.suspension);
         let record = record.filter(|one| is_owner && one.step_for(vm) == Some(report.step));
@@ -87,7 +86,7 @@ impl Groups {
 
     pub(super) fn sight(&self, state: &State, record: &SuspensionRecord) -> Sight {
         let since = match self.began {
-            began if record.since < began => Moment(began.0.saturating_add(HANDOVER_NS)),
+            began if record.since < began => began.after(HANDOVER_NS),
             _ => record.since,
         };
         let members = ordered(state, record);
@@ -95,8 +94,7 @@ impl Groups {
             members.iter().map(|vm| (vm.clone(), self.answer(state, record, vm))).collect();
         let under_way = |id: &MigrationId| {
             let one = state.store.migrations().get(id).filter(|one| one.is_ordered())?;
-            let is_heard =
-                !is_written_off(state, &one.source) && !is_written_off(state, &one.target);
+            let is_heard = !state.is_written_off(&one.source) && !state.is_written_off(&one.target);
             is_heard.then(|| (*id, (one.vm.clone(), true)))
         };
         let moves = match record.stage {
@@ -129,8 +127,8 @@ impl Groups {
         // A VM whose move was undone is paused for a moment.
         let is_paused = run_state_of(state, vm) == Some(RunState::Paused)
             && (age > FRESH_NS || record.stage == SuspensionStage::At(Step::Prepare));
-        let owner = state.store.vms().get(vm).map(|vm| &vm.owner);
-        match (said, owner.filter(|owner| is_written_off(state, owner))) {
+        let owner = state.store.vm(vm).map(|vm| &vm.owner);
+        match (said, owner.filter(|owner| state.is_written_off(owner))) {
             (Some(StepState::Failed { why }), _) => Answer::Failed(why.clone()),
             (Some(StepState::Done { address }), _) if !ages || age <= FRESH_NS => {
                 Answer::Done(address.clone())
@@ -162,7 +160,7 @@ pub(super) fn members_of(state: &State, group: &str) -> BTreeSet<VmName> {
 }
 
 fn has_ended(state: &State, name: &VmName) -> bool {
-    let Some(vm) = state.store.vms().get(name) else { return true };
+    let Some(vm) = state.store.vm(name) else { return true };
     match run_state_of(state, name) {
         // A migration may still find another copy.
         Some(run_state) => run_state == RunState::Dead && vm.standing == OwnerState::Stable,
@@ -171,10 +169,5 @@ fn has_ended(state: &State, name: &VmName) -> bool {
 }
 
 pub(super) fn run_state_of(state: &State, name: &VmName) -> Option<RunState> {
-    Some(state.listed_vm(&state.store.vms().get(name)?.owner, name)?.run_state)
-}
-
-/// A host has been silent for so long that nothing waits for it.
-fn is_written_off(state: &State, host: &HostName) -> bool {
-    state.silent_for(host).is_some_and(|ns| ns > state.limits.host_silence_timeout_ns)
+    Some(state.listed_vm(&state.store.vm(name)?.owner, name)?.run_state)
 }

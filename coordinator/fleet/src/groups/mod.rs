@@ -18,6 +18,7 @@ use self::{
     suspension::{Answer, Next, Sight},
 };
 use crate::{
+    ownership::reconcile::give_up,
     records::{Moment, Record, SuspensionRecord, SuspensionStage, Topology, log_version},
     refusal::Refusal,
     state::{Signal, State},
@@ -67,7 +68,7 @@ impl Groups {
             }
             all.extend(apart.into_iter().filter_map(|(vm, why)| {
                 let why = format!("VM {vm} has not rejoined its group {}: {why}", record.group);
-                Some((vm.clone(), state.store.vms().get(&vm)?.owner.clone(), why))
+                Some((vm.clone(), state.store.vm(&vm)?.owner.clone(), why))
             }));
         }
         all
@@ -91,7 +92,7 @@ impl Groups {
 
     /// Time has passed: limits may have, and orders are repeated.
     pub(crate) fn watch_groups(&mut self, state: &mut State) {
-        let moving = state.store.index().begun().filter_map(|id| state.store.migrations().get(&id));
+        let moving = state.store.index().begun().filter_map(|id| state.store.migration(id));
         let mut groups: BTreeSet<String> =
             moving.filter_map(|one| suspend_group_of(state, &one.vm).cloned()).collect();
         groups.extend(state.store.suspensions().keys().cloned());
@@ -123,15 +124,11 @@ impl Groups {
         for id in moves.collect::<BTreeSet<_>>() {
             match (&failure, stage) {
                 (Some(why), _) => {
-                    moves::give_up(state, id, &format!("suspension of group {group}: {why}"))
+                    give_up(state, id, &format!("suspension of group {group}: {why}"))
                 }
                 (None, SuspensionStage::Moving) => moves::let_move(state, id),
                 (None, SuspensionStage::At(Step::Reopen)) => {
-                    moves::give_up(
-                        state,
-                        id,
-                        &format!("group {group} could not wait for it any longer"),
-                    );
+                    give_up(state, id, &format!("group {group} could not wait for it any longer"));
                 }
                 (None, _) => {}
             }

@@ -9,7 +9,7 @@ use rackferry_model::{
 
 use super::{Groups, guests, suspend_group_of, suspension::Answer};
 use crate::{
-    ownership::reconcile,
+    ownership::reconcile::give_up,
     records::{MigrationRecord, OwnerState, Stage, SuspensionStage},
     state::{Signal, State, Wait},
 };
@@ -55,7 +55,7 @@ impl Groups {
             Some(format!("{group}: {} in {first}{more}", record.step_for(first)?))
         });
         let detail = step.unwrap_or_else(|| group.to_owned());
-        Wait { code: WaitCode::GroupSuspension, detail, limit: 0, used: 0 }
+        Wait::new(WaitCode::GroupSuspension, detail)
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn hold(state: &State, migration: &MigrationRecord) -> Option<Hold> {
 }
 
 pub(super) fn let_move(state: &mut State, id: MigrationId) {
-    let Some(migration) = state.store.migrations().get(&id) else { return };
+    let Some(migration) = state.store.migration(id) else { return };
     if can_move(state, migration) {
         state.tell(&migration.source.clone(), Order::GroupSuspended(id));
         state.show_wait(id, None);
@@ -86,9 +86,9 @@ pub(super) fn moves_of(
     vms: &BTreeSet<VmName>,
 ) -> BTreeMap<MigrationId, (VmName, bool)> {
     let of = |name: &VmName| {
-        let OwnerState::Moving(id) = state.store.vms().get(name)?.standing else { return None };
-        let migration = state.store.migrations().get(&id)?;
-        let is_heard = state.reports.agents.contains_key(&migration.source);
+        let OwnerState::Moving(id) = state.store.vm(name)?.standing else { return None };
+        let migration = state.store.migration(id)?;
+        let is_heard = state.is_connected(&migration.source);
         let is_ready = state.live.get(&id)?.awaits_group;
         (is_heard && can_move(state, migration)).then(|| (id, (name.clone(), is_ready)))
     };
@@ -98,22 +98,4 @@ pub(super) fn moves_of(
 fn can_move(state: &State, migration: &MigrationRecord) -> bool {
     let live = state.live.get(&migration.id);
     !migration.cancelled && live.is_some_and(|live| live.call_off.why().is_none())
-}
-
-/// Ends a move that has not committed.
-pub(super) fn give_up(state: &mut State, id: MigrationId, why: &str) {
-    let Some((migration, live)) = state.active(id) else { return };
-    match migration.stage {
-        Stage::Preparing { .. } => {
-            live.reason = Some(why.to_owned());
-            reconcile::roll_back(state, id);
-        }
-        Stage::Started { .. } => {
-            let standing = state.store.vms().get(&migration.vm).map(|vm| vm.standing);
-            if standing == Some(OwnerState::Moving(id)) {
-                reconcile::call_off(state, id, why);
-            }
-        }
-        _ => {}
-    }
 }

@@ -24,14 +24,14 @@ const IN_VAIN_NS: u64 = 24 * 3600 * SECOND;
 pub(super) enum Answer {
     /// Nothing final, or nothing lately.
     Open {
-        /// It has said that it works on it.
+        /// The guest has said that it works on the step.
         is_busy: bool,
         /// For so long.
         for_ns: u64,
     },
-    /// It is done; after `reopen` with its address.
+    /// The guest is done; after `reopen` with its address.
     Done(String),
-    /// It has failed, or no answer can come.
+    /// The guest has failed, or no answer can come.
     Failed(String),
 }
 
@@ -91,7 +91,7 @@ impl SuspensionRecord {
         match self.stage {
             SuspensionStage::Over => None,
             SuspensionStage::Moving => Some(Step::Close),
-            // It would connect to guests that do not expect it.
+            // The guest would connect to guests that do not expect it.
             SuspensionStage::At(Step::Resume) if !self.table.contains_key(vm) => Some(Step::Cancel),
             SuspensionStage::At(step) => Some(step),
         }

@@ -11,7 +11,7 @@ use crate::{records::MigrationRecord, state::State};
 /// `except` one.
 pub(crate) fn room_bytes(state: &State, host: &HostName, except: Option<MigrationId>) -> u64 {
     let percent = state.topology().and_then(|topology| topology.headroom.get(host)).copied();
-    let whole = state.store.hosts().get(host).map_or(0, |record| record.memory_bytes);
+    let whole = state.store.host(host).map_or(0, |record| record.memory_bytes);
     let headroom = u128::from(whole) * u128::from(percent.unwrap_or(0)) / 100;
     let headroom = u64::try_from(headroom).unwrap_or(u64::MAX);
     capacity::free_bytes(state, host, except).saturating_sub(headroom)
@@ -54,9 +54,8 @@ fn hosts_of_vm(
     vm: &VmName,
     of_kind: impl Fn(&MigrationRecord) -> bool,
 ) -> Vec<HostName> {
-    let owner = state.store.vms().get(vm).map(|vm| vm.owner.clone());
-    let moves = state.store.index().attempts_of_vm(vm);
-    let moves = moves.filter_map(|id| state.store.migrations().get(&id));
+    let owner = state.store.vm(vm).map(|vm| vm.owner.clone());
+    let moves = state.store.attempts(vm);
     let targets = moves.filter(|one| one.is_active() && of_kind(one));
     owner.into_iter().chain(targets.map(|one| one.target.clone())).collect()
 }

@@ -26,14 +26,13 @@ pub(crate) fn busy_to(state: &State, host: &HostName) -> u32 {
 }
 
 pub(crate) fn counts(state: &State, id: MigrationId) -> bool {
-    let migration = state.store.migrations().get(&id);
-    migration.is_some_and(|one| one.is_ordered() && state.reports.agents.contains_key(&one.source))
+    let migration = state.store.migration(id);
+    migration.is_some_and(|one| one.is_ordered() && state.is_connected(&one.source))
 }
 
 /// Memory a host can still take. Moves on their way to it are off, `except` one.
 pub(crate) fn free_bytes(state: &State, host: &HostName, except: Option<MigrationId>) -> u64 {
-    let (Some(agent), Some(record)) =
-        (state.reports.agents.get(host), state.store.hosts().get(host))
+    let (Some(agent), Some(record)) = (state.reports.agents.get(host), state.store.host(host))
     else {
         return 0;
     };
@@ -48,7 +47,7 @@ pub(crate) fn free_bytes(state: &State, host: &HostName, except: Option<Migratio
     // no others away.
     let reserved: u64 = coming
         .filter(|&id| !gives_way(state, id))
-        .filter_map(|id| state.store.migrations().get(&id))
+        .filter_map(|id| state.store.migration(id))
         .filter(|migration| !agent.vms.contains_key(&migration.vm))
         .filter(|migration| {
             state.manager.vms().get(&migration.vm).is_none_or(|vm| vm.host != *host)
@@ -63,7 +62,7 @@ pub(crate) fn free_bytes(state: &State, host: &HostName, except: Option<Migratio
 /// for it.
 pub(crate) fn unpromised_bytes(state: &State, host: &HostName) -> u64 {
     let queued = state.store.index().reaching(host).filter(|&id| gives_way(state, id));
-    let queued = queued.filter_map(|id| state.store.migrations().get(&id));
+    let queued = queued.filter_map(|id| state.store.migration(id));
     let promised: u64 = queued.map(|migration| migration.memory_bytes).sum();
     anti_affinity::room_bytes(state, host, None).saturating_sub(promised)
 }
@@ -76,7 +75,7 @@ fn free_devices(state: &State, host: &HostName, except: Option<MigrationId>) -> 
     if !free.is_empty() {
         let coming = state.store.index().reaching(host).filter(|&id| Some(id) != except);
         let coming = coming.filter(|&id| !gives_way(state, id));
-        let coming = coming.filter_map(|id| state.store.migrations().get(&id));
+        let coming = coming.filter_map(|id| state.store.migration(id));
         for migration in coming.filter(|one| !agent.vms.contains_key(&one.vm)) {
             take_devices(&mut free, &devices_of(state, &migration.vm));
         }
@@ -88,7 +87,7 @@ fn free_devices(state: &State, host: &HostName, except: Option<MigrationId>) -> 
 pub(crate) fn unpromised_devices(state: &State, host: &HostName) -> Devices {
     let mut free = free_devices(state, host, None);
     let queued = state.store.index().reaching(host).filter(|&id| gives_way(state, id));
-    for migration in queued.filter_map(|id| state.store.migrations().get(&id)) {
+    for migration in queued.filter_map(|id| state.store.migration(id)) {
         take_devices(&mut free, &devices_of(state, &migration.vm));
     }
     free
@@ -96,7 +95,7 @@ pub(crate) fn unpromised_devices(state: &State, host: &HostName) -> Devices {
 
 /// Devices that a VM has, as its owner's agent last said.
 pub(crate) fn devices_of(state: &State, vm: &VmName) -> Devices {
-    let owner = state.store.vms().get(vm).map(|record| &record.owner);
+    let owner = state.store.vm(vm).map(|record| &record.owner);
     let listed = owner.and_then(|owner| state.listed_vm(owner, vm));
     listed.map(|listed| listed.devices.clone()).unwrap_or_default()
 }
@@ -104,7 +103,7 @@ pub(crate) fn devices_of(state: &State, vm: &VmName) -> Devices {
 /// Those of the hosts that a request names as its targets which are connected and take VMs,
 /// with what they can take.
 pub(crate) fn rooms(state: &State, hosts: &[HostName]) -> Vec<Room> {
-    let connected = hosts.iter().filter(|host| state.reports.agents.contains_key(host));
+    let connected = hosts.iter().filter(|host| state.is_connected(host));
     let connected = connected.filter(|host| !cordoned::is_closed(state, host));
     let mut groups = anti_affinity::groups_at_hosts(state);
     connected
@@ -161,7 +160,7 @@ pub(crate) fn place_one(
 ) -> Option<HostName> {
     let demand = demand(state, vm, need);
 
-    let open = hosts.iter().filter(|host| state.reports.agents.contains_key(host));
+    let open = hosts.iter().filter(|host| state.is_connected(host));
     let rooms: Vec<Room> = open
         .filter(|host| !cordoned::is_cordoned(state, host))
         .map(|host| room_for(state, &demand, host, None, MigrationRecord::is_active))
@@ -171,8 +170,8 @@ pub(crate) fn place_one(
 
 /// A queued migration that only a balancer wants: other work takes its place.
 pub(crate) fn gives_way(state: &State, id: MigrationId) -> bool {
-    let Some(migration) = state.store.migrations().get(&id) else { return false };
-    let batch = migration.batch.and_then(|id| state.store.batches().get(&id));
+    let Some(migration) = state.store.migration(id) else { return false };
+    let batch = migration.batch.and_then(|id| state.store.batch(id));
     migration.stage == Stage::Queued
         && migration.evacuation.is_none()
         && batch.is_some_and(|batch| batch.request.priority == BatchPriority::Balance)

@@ -9,28 +9,22 @@ use crate::{refusal::Refusal, state::State};
 /// The hosts that VMs may go to, of racks and hosts. One that claims another rack than the
 /// inventory has it in is no part of a rack; a person can still name it.
 pub(crate) fn resolve_targets(state: &State, places: &[String]) -> Result<Vec<HostName>, Refusal> {
-    let mut hosts = places::resolve(state, places)?;
+    let hosts = places::resolve(state, places)?;
     let named = |host: &HostName| places.iter().any(|place| place == host.as_str());
-    let mut misplaced = Vec::new();
-    hosts.retain(|host| {
-        let stays = !is_misplaced(state, host) || named(host);
-        if !stays {
-            misplaced.push(host.clone());
-        }
-        stays
-    });
+    let (hosts, misplaced): (Vec<_>, Vec<_>) =
+        hosts.into_iter().partition(|host| !is_misplaced(state, host) || named(host));
     if hosts.is_empty() { Err(Refusal::Misplaced(misplaced)) } else { Ok(hosts) }
 }
 
 /// The inventory has a host in another rack than its agent says.
 pub(crate) fn is_misplaced(state: &State, host: &HostName) -> bool {
-    let listed = state.inventory().and_then(|known| known.topology.rack_of(host));
+    let listed = state.topology().and_then(|known| known.rack_of(host));
     listed.is_some_and(|rack| *rack != state.rack_of(host))
 }
 
 /// Memory that a host has free, as far as the inventory lets it have so much.
 pub(super) fn believable_bytes(state: &State, host: &HostName, free: u64) -> u64 {
-    let listed = state.inventory().and_then(|known| known.topology.memory.get(host));
+    let listed = state.topology().and_then(|known| known.memory.get(host));
     let (Some(whole), Some(agent)) = (listed, state.reports.agents.get(host)) else {
         return free;
     };

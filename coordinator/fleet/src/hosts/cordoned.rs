@@ -7,8 +7,7 @@ use crate::{refusal::Refusal, state::State};
 
 /// Hosts that evacuations empty by now.
 pub(crate) fn emptied(state: &State) -> std::collections::BTreeMap<HostName, EvacuationId> {
-    let running = state.store.index().running();
-    let running = running.filter_map(|id| state.store.evacuations().get(&id));
+    let running = state.store.running_evacuations();
     let hosts = running.flat_map(|one| one.source_hosts.iter().map(|host| (host.clone(), one.id)));
     hosts.collect()
 }
@@ -22,12 +21,11 @@ pub(crate) fn reopened_as(state: &State, targets: &[String]) -> Vec<HostName> {
 
 /// Whether an evacuation that is over has cordoned a host, and nothing else keeps VMs away.
 pub(crate) fn is_left_cordoned(state: &State, host: &HostName) -> bool {
-    let Some(record) = state.store.hosts().get(host) else { return false };
+    let Some(record) = state.store.host(host) else { return false };
     let is_left = record.cordoned_by.is_some() && !record.declared_dead;
     // The one that runs may be another than the one that has cordoned it: a rack is emptied
     // again if something was left.
-    let mut running =
-        state.store.index().running().filter_map(|id| state.store.evacuations().get(&id));
+    let mut running = state.store.running_evacuations();
     is_left
         && !running.any(|one| !one.evacuation_options.no_cordon && one.source_hosts.contains(host))
 }
@@ -38,12 +36,12 @@ pub(crate) fn is_closed(state: &State, host: &HostName) -> bool {
 }
 
 pub(crate) fn is_cordoned(state: &State, host: &HostName) -> bool {
-    state.store.hosts().get(host).is_some_and(|record| record.cordoned || record.declared_dead)
+    state.store.host(host).is_some_and(|record| record.cordoned || record.declared_dead)
 }
 
 /// The evacuation that has cordoned a host, if an evacuation has.
 pub(crate) fn cordoned_by(state: &State, host: &HostName) -> Option<EvacuationId> {
-    state.store.hosts().get(host)?.cordoned_by
+    state.store.host(host)?.cordoned_by
 }
 
 /// Why no VM can go to any of these hosts.

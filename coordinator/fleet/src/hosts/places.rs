@@ -41,7 +41,7 @@ pub(crate) fn spelled<'a>(state: &'a State, place: &'a str) -> &'a str {
 }
 
 fn unknown_place(state: &State, place: &str) -> Refusal {
-    let racks = state.inventory().map(|known| &known.topology.racks);
+    let racks = state.topology().map(|known| &known.racks);
     let listed = racks.and_then(|racks| match racks.get(&RackName::from(place)) {
         Some(hosts) => Some(hosts.len()),
         None => racks.values().any(|hosts| hosts.contains(&place.into())).then_some(1),

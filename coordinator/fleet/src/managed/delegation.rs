@@ -150,12 +150,12 @@ fn asked_for(state: &State) -> Vec<MigrationRecord> {
 }
 
 fn wait(why: &str) -> Wait {
-    Wait { code: WaitCode::Manager, detail: why.to_owned(), limit: 0, used: 0 }
+    Wait::new(WaitCode::Manager, why)
 }
 
 /// The manager would take the call: it is not working on the VM, and has lifted the target's cordon.
 fn is_ready(state: &State, record: &MigrationRecord) -> bool {
-    let is_lifting = state.store.hosts().get(&record.target).is_some_and(|host| !host.cordoned)
+    let is_lifting = state.store.host(&record.target).is_some_and(|host| !host.cordoned)
         && state
             .manager
             .hosts
@@ -166,7 +166,7 @@ fn is_ready(state: &State, record: &MigrationRecord) -> bool {
         vm.host == record.source
             && matches!(vm.state, ManagedVmState::Running | ManagedVmState::Paused)
     });
-    let evacuation = record.evacuation.and_then(|id| state.store.evacuations().get(&id));
+    let evacuation = record.evacuation.and_then(|id| state.store.evacuation(id));
     is_idle && !is_lifting && !evacuation.is_some_and(|it| it.paused)
 }
 

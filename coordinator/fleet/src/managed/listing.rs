@@ -195,7 +195,7 @@ impl Lister {
 
 /// Whether a host is to be disabled or enabled. What others have disabled stays so.
 fn switch(state: &State, host: &HostName, is: ManagedHostState) -> Option<bool> {
-    match (state.store.hosts().get(host)?.cordoned, is) {
+    match (state.store.host(host)?.cordoned, is) {
         (true, ManagedHostState::Enabled | ManagedHostState::Down) => Some(true),
         (false, ManagedHostState::Cordoned) => Some(false),
         _ => None,

@@ -126,7 +126,7 @@ impl Managed {
 }
 
 fn under_way(state: &State) -> impl Iterator<Item = (&MigrationRecord, &Delegation)> {
-    state.store.index().begun().filter_map(|id| match state.store.migrations().get(&id)? {
+    state.store.index().begun().filter_map(|id| match state.store.migration(id)? {
         record @ MigrationRecord { stage: Stage::Managed(delegation), .. } => {
             Some((record, delegation))
         }

@@ -50,7 +50,7 @@ pub(super) struct Shown {
     /// None if it has no record of the request.
     pub migration: Option<Its>,
     pub vm: Vm,
-    /// It has the VM on another host than the source.
+    /// The manager has the VM on another host than the source.
     pub is_away: bool,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct Seen<'a> {
     pub lasts_ns: u64,
     /// Whether the source's agent sees a QEMU of the VM, if that is known.
     pub at_source: Option<bool>,
-    /// That is not known, and the agent may still tell.
+    /// The source's state is not known, and the agent may still tell.
     pub is_source_awaited: bool,
     /// The VM had a QEMU, and has none where the manager has it.
     pub lacks_qemu: bool,
@@ -174,7 +174,7 @@ impl Seen<'_> {
 /// A VM that has left its source after a request of ours, and breaks before its evacuation has
 /// ended, is lost. It may have left late, when its next attempt was queued.
 pub(super) fn revise(state: &mut State) {
-    let running = state.store.index().running().filter_map(|id| state.store.evacuations().get(&id));
+    let running = state.store.running_evacuations();
     let broken = |attempts: &Vec<MigrationId>| {
         let one = state.store.migrations().get(attempts.last()?)?;
         let Stage::Ended { end: End::Moved | End::Ended, at, .. } = one.stage else { return None };

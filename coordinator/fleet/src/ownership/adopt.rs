@@ -52,7 +52,7 @@ impl Ownership {
                 state.reports.namesakes.insert(vm.name.clone(), host.clone());
             }
             RunState::Unknown => {
-                let others = state.store.vms().get(&vm.name).is_some_and(|one| one.owner != *host);
+                let others = state.store.vm(&vm.name).is_some_and(|one| one.owner != *host);
                 if others && vm.may_have_run {
                     state.reports.unclear.insert(vm.name.clone(), host.clone());
                 }
@@ -96,7 +96,7 @@ impl Ownership {
         moved_by: Option<MigrationRecord>,
         is_news: bool,
     ) {
-        let Some(record) = state.store.vms().get(&vm.name).cloned() else {
+        let Some(record) = state.store.vm(&vm.name).cloned() else {
             return self.adopt(state, host, vm);
         };
         if record.owner == *host {
@@ -132,8 +132,7 @@ impl Ownership {
             }
             return;
         }
-        let takes_part = state.active_on(host).into_iter().any(|id| moves(state, id, &vm.name));
-        if !takes_part {
+        if sessions_of(state, host, &vm.name).next().is_none() {
             astray::running_elsewhere(state, host, &record);
         }
     }
@@ -142,11 +141,10 @@ impl Ownership {
 /// The migration by which a host came to have a copy in this state.
 fn migration_of(state: &State, host: &HostName, vm: &VmReport) -> Option<MigrationRecord> {
     if let Some(id) = vm.migration {
-        let found = state.store.migrations().get(&id).filter(|found| found.vm == vm.name);
+        let found = state.store.migration(id).filter(|found| found.vm == vm.name);
         return found.cloned();
     }
-    let attempts = state.store.index().attempts_of_vm(&vm.name).rev();
-    let mut attempts = attempts.filter_map(|id| state.store.migrations().get(&id));
+    let mut attempts = state.store.attempts(&vm.name).rev();
     attempts.find(|one| one.source == *host || one.target == *host).cloned()
 }
 
@@ -155,7 +153,7 @@ fn sweep_copy(state: &mut State, host: &HostName, migration: &MigrationRecord) {
     if migration.target != *host || migration.is_ordered() {
         return;
     }
-    let owns = state.store.vms().get(&migration.vm).is_some_and(|vm| {
+    let owns = state.store.vm(&migration.vm).is_some_and(|vm| {
         vm.owner == *host
             && vm.generation == migration.generation
             && vm.standing == OwnerState::Stable
@@ -266,10 +264,10 @@ pub(super) fn keep_dead(
 /// settled by that first; then neither its record nor the host's word that it was there is
 /// needed any more.
 fn sweep_destroyed(state: &mut State, host: &HostName, vm: &VmReport) {
-    if expected(state, host, &vm.name) || leaves(state, host, &vm.name) {
+    if sessions_of(state, host, &vm.name).next().is_some() {
         return;
     }
-    let record = state.store.vms().get(&vm.name);
+    let record = state.store.vm(&vm.name);
     if record.is_some_and(|vm| vm.owner == *host && vm.standing == OwnerState::Stable) {
         state.store.remove_vm(&vm.name);
         state.raise(Signal::VmChanged(vm.name.clone()));
@@ -280,12 +278,6 @@ fn sweep_destroyed(state: &mut State, host: &HostName, vm: &VmReport) {
         );
     }
     state.tell(host, Order::ForgetVm(vm.name.clone()));
-}
-
-fn leaves(state: &State, host: &HostName, vm: &VmName) -> bool {
-    let active = state.active_on(host).into_iter();
-    let mut active = active.filter_map(|id| state.store.migrations().get(&id));
-    active.any(|one| one.source == *host && one.vm == *vm)
 }
 
 /// A copy that cannot run by itself any more.
@@ -302,7 +294,7 @@ fn sweep_moved_out(state: &mut State, host: &HostName, vm: &VmReport, migration:
 }
 
 pub(crate) fn runs_at_owner(state: &State, vm: &VmName) -> bool {
-    let Some(record) = state.store.vms().get(vm) else { return false };
+    let Some(record) = state.store.vm(vm) else { return false };
     let listed = state.listed_vm(&record.owner, vm);
     listed.is_some_and(|vm| matches!(vm.run_state, RunState::Running | RunState::Paused))
 }
@@ -365,10 +357,6 @@ fn cancel_what_is_over(
     }
 }
 
-fn moves(state: &State, id: MigrationId, vm: &VmName) -> bool {
-    state.store.migrations().get(&id).is_some_and(|migration| migration.vm == *vm)
-}
-
 /// VMs this host owns and lists no more have ended.
 fn forget_gone(state: &mut State, host: &HostName) {
     let Some(agent) = state.reports.agents.get(host) else { return };
@@ -376,12 +364,13 @@ fn forget_gone(state: &mut State, host: &HostName) {
         .store
         .index()
         .vms_of_host(host)
-        .filter_map(|vm| state.store.vms().get(vm))
+        .filter_map(|vm| state.store.vm(vm))
         .filter(|vm| vm.standing == OwnerState::Stable && !state.store.is_managed(&vm.name))
         .filter(|vm| !agent.vms.contains_key(&vm.name))
         // Its disks may be somewhere: a person forgets it, or starts it again.
         .filter(|vm| !state.store.lost(host, vm.generation))
-        .filter(|vm| !expected(state, host, &vm.name))
+        // A VM that has just come to this host is missing from an older list.
+        .filter(|vm| !sessions_of(state, host, &vm.name).any(|one| one.target == *host))
         // A backup may be all that is left of it, and is listed only once it runs.
         .filter(|vm| state.store.pair(&vm.name).is_none())
         .filter(|vm| {
@@ -401,13 +390,12 @@ fn forget_gone(state: &mut State, host: &HostName) {
     state.note(false, format!("gone from {host}: {}", shorten(&gone)));
 }
 
-/// It has just come to this host, whose list is older.
-fn expected(state: &State, host: &HostName, vm: &VmName) -> bool {
-    state.active_on(host).into_iter().any(|id| {
-        state
-            .store
-            .migrations()
-            .get(&id)
-            .is_some_and(|migration| migration.vm == *vm && migration.target == *host)
-    })
+/// The migrations of a VM that have begun, and of which this host is the source or the target.
+fn sessions_of<'a>(
+    state: &'a State,
+    host: &HostName,
+    vm: &VmName,
+) -> impl Iterator<Item = &'a MigrationRecord> {
+    let active = state.active_on(host).into_iter();
+    active.filter_map(|id| state.store.migration(id)).filter(move |one| one.vm == *vm)
 }

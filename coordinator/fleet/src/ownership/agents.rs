@@ -18,7 +18,7 @@ impl Ownership {
     pub(crate) fn connected(&mut self, state: &mut State, connection: Connection, hello: Hello) {
         let Hello { host, rack, page_addr, memory_bytes, agent_version, boot, installation, vms } =
             hello;
-        let before = state.store.hosts().get(&host).cloned();
+        let before = state.store.host(&host).cloned();
         let mut record = before.clone().unwrap_or_else(|| {
             HostRecord::new(host.clone(), state.store.next(), rack.clone(), memory_bytes)
         });
@@ -65,7 +65,7 @@ impl Ownership {
         self.racks_due.insert(rack);
         self.listed(state, &host, true);
         state.raise(Signal::RoomFreed(host.clone()));
-        // It may have come back with less.
+        // The host may have come back with less.
         state.raise(Signal::RoomTaken(host.clone()));
     }
 
@@ -78,7 +78,7 @@ impl Ownership {
         state.reports.unclear.take(&host);
         state.reports.namesakes.take(&host);
         unmanaged::forget_strangers(state, &host);
-        self.racks_due.extend(state.store.hosts().get(&host).map(|record| record.rack.clone()));
+        self.racks_due.extend(state.store.host(&host).map(|record| record.rack.clone()));
         for id in state.active_on(&host) {
             reconcile::reconcile(state, id);
         }
@@ -144,7 +144,7 @@ impl Ownership {
         }
         self.sweep(state, host, hello);
         state.unpublished.host(host);
-        touch_moves(state, host);
+        state.unpublished.migrations.extend(state.active_on(host));
         if hello {
             state.unpublish_host(host);
         }
@@ -185,13 +185,6 @@ fn miss_ready(state: &mut State, id: MigrationId) {
     let live = state.live.get(&id);
     if live.is_some_and(|live| live.target == Target::Paused && !live.ready) {
         prepare::repeat_prepare(state, id);
-    }
-}
-
-/// What is shown of moves that a host takes part in may have changed.
-fn touch_moves(state: &mut State, host: &HostName) {
-    for id in state.active_on(host) {
-        state.unpublished.migration(id);
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
 /// What a host attested came through a stream that is gone.
 pub(super) fn forget_words(state: &mut State, host: &HostName) {
     for id in state.active_on(host) {
-        let Some(migration) = state.store.migrations().get(&id) else { continue };
+        let Some(migration) = state.store.migration(id) else { continue };
         let Some(live) = state.live.get_mut(&id) else { continue };
         if migration.source == *host {
             live.source = Source::Unknown;
@@ -36,7 +36,7 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
     let died_is_gone = planted!(state, DiedIsGone);
     let early_counts = planted!(state, EarlyListsCount);
     let is_uncommitted = reconcile::passed(state, id) == Some(Passed::Copying);
-    let Some(migration) = state.store.migrations().get(&id) else { return };
+    let Some(migration) = state.store.migration(id) else { return };
     let Some(agent) = state.reports.agents.get(host) else { return };
     let lost = state.store.lost(host, migration.generation);
     let Some(live) = state.live.get_mut(&id) else { return };
@@ -96,7 +96,7 @@ pub(super) fn hear_list(state: &mut State, id: MigrationId, host: &HostName, hel
 /// Notes that a source's list shows the VM running after the commit, by an order that was not
 /// Rackferry's. That stays true when this copy has ended again.
 pub(super) fn notice_restart(state: &mut State, id: MigrationId, host: &HostName) {
-    let Some(migration) = state.store.migrations().get(&id) else { return };
+    let Some(migration) = state.store.migration(id) else { return };
     let passed = reconcile::passed(state, id).filter(|_| migration.source == *host);
     let runs = |vm: &VmReport| vm.is_domain() && vm.run_state == RunState::Running;
     let unmanaged = || unmanaged::unmanaged_copies(state, &migration.vm).any(|at| at == host);

@@ -61,12 +61,12 @@ pub(crate) fn declare_dead(
     host: &HostName,
     installation: Option<&Installation>,
 ) -> Result<(), Refusal> {
-    let record = state.store.hosts().get(host);
+    let record = state.store.host(host);
     let record = record.ok_or_else(|| Refusal::UnknownHost(host.clone()))?;
     if installation.is_some() && installation != record.installation.as_ref() {
         return Ok(());
     }
-    if state.reports.agents.contains_key(host) {
+    if state.is_connected(host) {
         return Err(Refusal::Connected(host.clone()));
     }
     if record.declared_dead {
@@ -101,7 +101,7 @@ pub(super) fn attest_for_dead_hosts(state: &mut State) {
 fn attest_for_dead(state: &mut State, host: &HostName) {
     let arrived = if planted!(state, DeadIsGone) { Target::Gone } else { Target::Died };
     for id in state.active_on(host) {
-        let Some(migration) = state.store.migrations().get(&id) else { continue };
+        let Some(migration) = state.store.migration(id) else { continue };
         let Some(live) = state.live.get_mut(&id) else { continue };
         if migration.source == *host {
             live.source = Source::Gone;
@@ -118,7 +118,7 @@ fn attest_for_dead(state: &mut State, host: &HostName) {
 /// # Errors
 /// If it is not known, moves, may run, or has a copy left that could; then nothing happens.
 pub(crate) fn forget_vm(state: &mut State, name: &VmName) -> Result<(), Refusal> {
-    let record = state.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
+    let record = state.known_vm(name)?;
     if let Some(migration) = state.move_of(name) {
         return Err(Refusal::VmBusy { vm: name.clone(), migration });
     }
@@ -131,7 +131,7 @@ pub(crate) fn forget_vm(state: &mut State, name: &VmName) -> Result<(), Refusal>
         return Err(Refusal::Protection(name.clone(), why));
     }
     let owner = record.owner.clone();
-    let connected = state.reports.agents.contains_key(&owner);
+    let connected = state.is_connected(&owner);
     if !connected && !state.is_declared_dead(&owner) {
         return Err(Refusal::Disconnected(owner));
     }
@@ -156,9 +156,7 @@ pub(crate) fn forget_vm(state: &mut State, name: &VmName) -> Result<(), Refusal>
 pub(super) fn silent_end(state: &State, name: &VmName) -> Option<HostName> {
     let lost = leftovers::loss_of(state, name)?;
     let mut ends = [&lost.source, &lost.target].into_iter();
-    let silent = |host: &&HostName| {
-        !state.reports.agents.contains_key(host) && !state.is_declared_dead(host)
-    };
+    let silent = |host: &&HostName| !state.is_connected(host) && !state.is_declared_dead(host);
     ends.find(silent).cloned()
 }
 
@@ -176,7 +174,7 @@ pub(super) fn has_copy(state: &State, name: &VmName) -> Option<HostName> {
 
 /// Its host was declared dead, or has a new installation since, which does not have it.
 pub(crate) fn is_lost_with_its_host(state: &State, record: &VmRecord) -> bool {
-    let replaced = state.reports.agents.contains_key(&record.owner)
-        && state.store.lost(&record.owner, record.generation);
+    let replaced =
+        state.is_connected(&record.owner) && state.store.lost(&record.owner, record.generation);
     (state.is_declared_dead(&record.owner) || replaced) && !state.store.is_managed(&record.name)
 }

@@ -5,7 +5,7 @@ use rackferry_model::{HostName, control::VmReport};
 
 use super::{Ownership, spec};
 use crate::{
-    records::{Moment, OwnerState, Record, VmRecord},
+    records::{Moment, Record, VmRecord},
     state::State,
 };
 
@@ -20,7 +20,7 @@ const ONE_IN_NS: u64 = 100_000_000;
 pub(crate) struct Allowance {
     left: u32,
     since: Moment,
-    /// It was used up, and that was reported.
+    /// The allowance was used up, and that was reported.
     reported: bool,
 }
 
@@ -62,18 +62,8 @@ impl Ownership {
         }
         let unknown = |id: &_| !state.store.migrations().contains_key(id);
         let found_in = vm.migration.filter(unknown);
-        let record = VmRecord {
-            name: vm.name.clone(),
-            memory_bytes: vm.memory_bytes,
-            owner: host.clone(),
-            generation: state.store.next(),
-            standing: OwnerState::Stable,
-            spec: None,
-            found_in,
-            starting_on: None,
-            saved: None,
-            uuid: vm.uuid.clone(),
-        };
+        let new = VmRecord::new(vm.name.clone(), vm.memory_bytes, host.clone(), state.store.next());
+        let record = VmRecord { found_in, uuid: vm.uuid.clone(), ..new };
         state.store.put(Record::Vm(record));
         spec::register_spec(state, vm);
     }

@@ -28,8 +28,8 @@ pub(super) fn sweep_forgotten(state: &mut State, host: &HostName, vm: &VmReport)
     let owns = record.owner == *host;
     let generation = record.generation;
     let stable = record.standing == OwnerState::Stable;
-    // It never ran, or died, and the VM is another host's. On which side of its move it was is
-    // not known any more.
+    // The copy never ran, or died, and the VM is another host's. On which side of its move it was
+    // is not known any more.
     let useless = matches!(vm.run_state, RunState::Incoming | RunState::Loaded | RunState::Dead);
     if !owns && useless {
         state.tell(host, Order::DiscardTarget(id, "it is over".to_owned()));

@@ -23,7 +23,7 @@ const THERE_NS: u64 = 60_000_000_000;
 /// Lets an agent speak for its host, or says why not; then what is known of the host stays as
 /// it is.
 pub(crate) fn admit(state: &mut State, hello: &Hello, now: Moment) -> Result<(), Refusal> {
-    let Some(record) = state.store.hosts().get(&hello.host) else { return Ok(()) };
+    let Some(record) = state.store.host(&hello.host) else { return Ok(()) };
     let known = record.installation.as_ref().zip(hello.installation.as_ref());
     let same = known.is_none_or(|(known, this)| known == this);
     let refusal = match (same, record.declared_dead) {
@@ -59,7 +59,7 @@ pub(super) fn end_recovery(host: &mut HostRecord, installation: Option<&Installa
         host.recovery = None;
     } else if recovery.stage == RecoveryStage::Fenced {
         recovery.stage = RecoveryStage::Returned;
-        // It knows all VMs that it still owns.
+        // The host knows all VMs that it still owns.
         host.lost_up_to = Generation::default();
     }
 }

@@ -29,8 +29,7 @@ pub(crate) fn is_superseded(state: &State, migration: &MigrationRecord, copy: &V
 /// A migration has just ended that leaves nothing of its VM on a host: what the agent still
 /// reports of it is about to go.
 pub(crate) fn is_being_removed(state: &State, host: &HostName, agent: &Agent, vm: &VmName) -> bool {
-    let attempts = state.store.index().attempts_of_vm(vm).rev();
-    let mut attempts = attempts.filter_map(|id| state.store.migrations().get(&id));
+    let mut attempts = state.store.attempts(vm).rev();
     let last = attempts.find_map(|one| match one.stage {
         Stage::Ended { at, .. } if one.source == *host => Some((one.has_moved(), at)),
         Stage::Ended { at, .. } if one.target == *host => Some((!one.has_moved(), at)),
@@ -52,9 +51,9 @@ pub(crate) fn removes_domains(state: &State, host: &HostName, agent: &Agent) -> 
 /// A move that lost its VM, which is still as that move left it: started again, it needs no
 /// trace of the move.
 pub(crate) fn is_loss(state: &State, id: MigrationId) -> bool {
-    let Some(migration) = state.store.migrations().get(&id) else { return false };
+    let Some(migration) = state.store.migration(id) else { return false };
     let lost = matches!(migration.stage, Stage::Ended { end: End::Lost, .. });
-    let vm = state.store.vms().get(&migration.vm).filter(|_| lost && migration.managed.is_none());
+    let vm = state.store.vm(&migration.vm).filter(|_| lost && migration.managed.is_none());
     vm.is_some_and(|vm| {
         vm.generation <= migration.generation && !adopt::runs_at_owner(state, &vm.name)
     })
@@ -63,5 +62,5 @@ pub(crate) fn is_loss(state: &State, id: MigrationId) -> bool {
 /// The move that lost a VM: what is left of it is on that move's hosts.
 pub(super) fn loss_of<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
     let lost = state.store.index().attempts_of_vm(vm).rev().find(|&id| is_loss(state, id))?;
-    state.store.migrations().get(&lost)
+    state.store.migration(lost)
 }

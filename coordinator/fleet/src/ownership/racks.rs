@@ -17,7 +17,7 @@ impl Ownership {
     /// Tells agents of their neighbours where these have changed.
     pub(crate) fn show_racks(&mut self, state: &mut State) {
         for host in state.store.take_receivers_changed() {
-            let rack = state.store.hosts().get(&host).map(|record| record.rack.clone());
+            let rack = state.store.host(&host).map(|record| record.rack.clone());
             self.racks_due.extend(rack);
         }
         let due = std::mem::take(&mut self.racks_due);
@@ -43,7 +43,7 @@ impl Ownership {
         if let Signal::Ended { migration: last, .. } = signal
             && !state.store.index().is_open(last.crossing)
         {
-            let rack = state.store.hosts().get(&last.source).map(|host| host.rack.clone());
+            let rack = state.store.host(&last.source).map(|host| host.rack.clone());
             self.racks_due.extend(rack);
         }
     }
@@ -64,19 +64,16 @@ fn show_rack(state: &mut State, rack: &RackName) {
     let open: Arc<[_]> =
         state.store.index().open_crossings().chain(seeding).chain(carried).collect();
     for member in members.iter() {
-        let members = members.clone();
-        let open = open.clone();
-        let order = Order::RackView { epoch, members, open };
+        let order = Order::RackView { epoch, members: members.clone(), open: open.clone() };
         state.tell(&member.host, order);
     }
 }
 
 /// A host as others are told of it, if its agent is connected.
 pub(crate) fn member(state: &State, host: &HostName) -> Option<Member> {
-    let record = state.store.hosts().get(host)?;
+    let record = state.store.host(host)?;
     let agent = state.reports.agents.get(host)?;
     let receives = state.store.index().begun_to(host).next().is_some()
         || state.store.pairs().any(|(_, pair)| pair.backup == *host);
-    let page_addr = agent.page_addr.clone();
-    Some(Member { id: record.id, host: host.clone(), page_addr, receives })
+    Some(Member { id: record.id, host: host.clone(), page_addr: agent.page_addr.clone(), receives })
 }

@@ -63,8 +63,8 @@ pub(crate) fn reconcile(state: &mut State, id: MigrationId) {
 }
 
 pub(super) fn passed(state: &State, id: MigrationId) -> Option<Passed> {
-    let migration = state.store.migrations().get(&id)?;
-    let standing = state.store.vms().get(&migration.vm)?.standing;
+    let migration = state.store.migration(id)?;
+    let standing = state.store.vm(&migration.vm)?.standing;
     match (&migration.stage, standing) {
         (Stage::Preparing { .. }, _) => Some(Passed::Preparing),
         (Stage::Started { .. }, OwnerState::Committed { source_stopped, .. }) => {
@@ -105,7 +105,7 @@ fn resume_target(state: &mut State, id: MigrationId) {
 /// The source of a domain has just connected, and its first report is yet to say whether
 /// libvirt has started the domain.
 fn may_have_restarted(state: &State, migration: &MigrationRecord) -> bool {
-    let is_domain = state.store.vms().get(&migration.vm).is_some_and(VmRecord::is_domain);
+    let is_domain = state.store.vm(&migration.vm).is_some_and(VmRecord::is_domain);
     let source = state.reports.agents.get(&migration.source);
     is_domain && source.is_some_and(|agent| agent.is_heard_in_part(state.now))
 }
@@ -130,8 +130,7 @@ fn go_on_cancelling(state: &mut State, id: MigrationId, passed: Passed) {
     if live.source != Source::Unknown {
         return call_off(state, id, "cancelled");
     }
-    let timeout = state.limits.host_silence_timeout_ns;
-    if migration.cancelled && state.silent_for(&migration.source).is_some_and(|ns| ns > timeout) {
+    if migration.cancelled && state.is_written_off(&migration.source) {
         roll_back(state, id);
     }
 }
@@ -143,6 +142,26 @@ pub(crate) fn roll_back(state: &mut State, id: MigrationId) {
     let end = if migration.cancelled { End::Cancelled } else { End::RolledBack };
     stand_stable(state, &migration, &migration.source.clone());
     leave_source(state, &migration, reason, end);
+}
+
+fn roll_back_for(state: &mut State, id: MigrationId, why: String) {
+    if let Some(live) = state.live.get_mut(&id) {
+        live.reason = Some(why);
+    }
+    roll_back(state, id);
+}
+
+/// Turns back a session that has begun, unless it has committed.
+pub(crate) fn give_up(state: &mut State, id: MigrationId, why: &str) {
+    let Some((migration, _)) = state.active(id) else { return };
+    let standing = state.store.vm(&migration.vm).map(|vm| vm.standing);
+    match migration.stage {
+        Stage::Preparing { .. } => roll_back_for(state, id, why.to_owned()),
+        Stage::Started { .. } if standing == Some(OwnerState::Moving(id)) => {
+            call_off(state, id, why)
+        }
+        _ => {}
+    }
 }
 
 /// The commit is undone.
@@ -189,7 +208,7 @@ fn reconcile_settling(state: &mut State, id: MigrationId) {
                 release(state, &migration, &migration.source, false);
             }
         }
-        Source::Unknown if state.reports.agents.contains_key(&migration.source) => {}
+        Source::Unknown if state.is_connected(&migration.source) => {}
         Source::Runs => {
             let MigrationRecord { vm, source, target, .. } = &migration;
             state.note(
@@ -214,7 +233,7 @@ fn reconcile_settling(state: &mut State, id: MigrationId) {
 fn awaits_source(state: &State, migration: &MigrationRecord) -> bool {
     let Some(live) = state.live.get(&migration.id) else { return false };
     let listed = state.listed_vm(&migration.source, &migration.vm);
-    state.reports.agents.contains_key(&migration.source)
+    state.is_connected(&migration.source)
         && (live.session != Session::Ended || listed.is_some_and(ends_by_report))
 }
 
@@ -225,7 +244,7 @@ fn awaits_target(state: &State, migration: &MigrationRecord) -> bool {
     let has_finished = live.arrived
         || matches!(live.target, Target::Gone | Target::Died)
         || state.listed_vm(&migration.target, &migration.vm).is_some_and(is_own);
-    state.reports.agents.contains_key(&migration.target) && !has_finished
+    state.is_connected(&migration.target) && !has_finished
 }
 
 fn lose(state: &mut State, id: MigrationId) {
@@ -242,7 +261,7 @@ fn lose(state: &mut State, id: MigrationId) {
         }
         (None, false) => "its QEMU died".to_owned(),
     };
-    let owner = state.store.vms().get(&migration.vm).map(|vm| vm.owner.clone());
+    let owner = state.store.vm(&migration.vm).map(|vm| vm.owner.clone());
     let mut owner = owner.unwrap_or_else(|| migration.source.clone());
     if ran_on && !died && owner != migration.source {
         // What died last is what is left of it: the commit is undone.
@@ -273,8 +292,8 @@ fn lose(state: &mut State, id: MigrationId) {
 /// The source's operator has removed the VM: a host lists what has died by itself.
 fn was_removed(state: &State, migration: &MigrationRecord) -> bool {
     let source = &migration.source;
-    let generation = state.store.vms().get(&migration.vm).map(|vm| vm.generation);
-    state.reports.agents.contains_key(source)
+    let generation = state.store.vm(&migration.vm).map(|vm| vm.generation);
+    state.is_connected(source)
         && state.listed_vm(source, &migration.vm).is_none()
         && generation.is_some_and(|generation| !state.store.lost(source, generation))
 }
@@ -287,13 +306,8 @@ fn conflict(state: &mut State, id: MigrationId) {
     let source = live.source;
     let target = live.target;
     let MigrationRecord { vm, source: from, target: to, .. } = &migration;
-    state.note(
-        true,
-        format!(
-            "{id}: the owner of VM {vm} is uncertain: {from} says {source:?}, {to} says {target:?}"
-        ),
-    );
     let detail = format!("{from} says {source:?}, {to} says {target:?}");
+    state.note(true, format!("{id}: the owner of VM {vm} is uncertain: {detail}"));
     state.happened(Action::OwnerUncertain, format!("VM {vm} in {id}"), &detail);
     state.outbox.publish = true;
 }
@@ -310,8 +324,7 @@ fn stand_stable(state: &mut State, migration: &MigrationRecord, owner: &HostName
 fn stays_with(state: &State, host: &HostName, vm: &VmName) -> bool {
     state
         .store
-        .vms()
-        .get(vm)
+        .vm(vm)
         .is_some_and(|vm| vm.owner == *host && !matches!(vm.standing, OwnerState::Committed { .. }))
 }
 
@@ -333,7 +346,7 @@ pub(super) fn release(
     if resume && astray::alive_beside(state, &migration.vm, &[host]).is_some() {
         return;
     }
-    let vm = state.store.vms().get(&migration.vm);
+    let vm = state.store.vm(&migration.vm);
     let generation = vm.map_or(migration.generation, |vm| vm.generation);
     let order = Order::ReleaseSource { migration: migration.id, generation, resume };
     state.tell(host, order);
@@ -356,7 +369,7 @@ pub(crate) fn end_migration(state: &mut State, id: MigrationId, end: End, reason
         record.stage = Stage::Ended { end, reason, at };
     });
 
-    let Some(record) = state.store.migrations().get(&id).cloned() else { return };
+    let Some(record) = state.store.migration(id).cloned() else { return };
     if end == End::Lost || was_uncertain {
         tell_of_end(state, &record, was_uncertain);
     }
@@ -383,15 +396,11 @@ pub(super) fn give_up_silent(state: &mut State, id: MigrationId) {
         && state.listed_vm(&migration.source, &migration.vm).is_some_and(VmReport::is_domain);
     let limit = if removes_domain { DOMAIN_REMOVED_WITHIN_NS } else { LAST_MESSAGE_WITHIN_NS };
     let overdue = since.is_some_and(|since| now.since(since) > limit);
-    let timeout = state.limits.host_silence_timeout_ns;
-    let target_silent = state.silent_for(&migration.target).is_some_and(|ns| ns > timeout);
-    let source_silent = state.silent_for(&migration.source).is_some_and(|ns| ns > timeout);
+    let target_silent = state.is_written_off(&migration.target);
+    let source_silent = state.is_written_off(&migration.source);
     match migration.stage {
         Stage::Preparing { .. } if target_silent => {
-            if let Some(live) = state.live.get_mut(&id) {
-                live.reason = Some(format!("the agent of {} disconnected", migration.target));
-            }
-            roll_back(state, id);
+            roll_back_for(state, id, format!("the agent of {} disconnected", migration.target));
         }
         Stage::Started { .. }
             if source_silent
@@ -403,10 +412,7 @@ pub(super) fn give_up_silent(state: &mut State, id: MigrationId) {
         }
         Stage::Preparing { .. } | Stage::Started { .. } if is_left(state, id) => {
             let why = format!("the agent of {} was disconnected for an hour", migration.source);
-            if let Some(live) = state.live.get_mut(&id) {
-                live.reason = Some(why);
-            }
-            roll_back(state, id);
+            roll_back_for(state, id, why);
         }
         Stage::Started { .. } if source_silent => {
             if let Some(passed) = passed(state, id) {
@@ -429,7 +435,7 @@ pub(super) fn give_up_silent(state: &mut State, id: MigrationId) {
 /// source owns the VM, and its commit will be refused.
 fn is_left(state: &State, id: MigrationId) -> bool {
     let unheard = state.live.get(&id).is_some_and(|live| live.source == Source::Unknown);
-    let source = state.store.migrations().get(&id).map(|one| &one.source);
+    let source = state.store.migration(id).map(|one| &one.source);
     let before = matches!(passed(state, id), Some(Passed::Preparing | Passed::Copying));
     unheard && before && source.is_some_and(|source| is_given_up(state, source))
 }

@@ -16,13 +16,11 @@ use crate::{
 
 /// The migration, if this host is its source and was told so.
 fn as_source(state: &State, host: &HostName, id: MigrationId) -> Option<MigrationRecord> {
-    let migration = state.store.migrations().get(&id)?;
-    (migration.source == *host).then(|| migration.clone())
+    state.store.migration(id).filter(|one| one.source == *host).cloned()
 }
 
 fn as_target(state: &State, host: &HostName, id: MigrationId) -> Option<MigrationRecord> {
-    let migration = state.store.migrations().get(&id)?;
-    (migration.target == *host).then(|| migration.clone())
+    state.store.migration(id).filter(|one| one.target == *host).cloned()
 }
 
 pub(crate) fn target_ready(state: &mut State, host: &HostName, id: MigrationId) {
@@ -138,8 +136,8 @@ fn doubt(state: &State, id: MigrationId, migration: &MigrationRecord) -> Option<
 
 /// How the VM of a migration stands.
 fn standing(state: &State, id: MigrationId) -> Option<OwnerState> {
-    let migration = state.store.migrations().get(&id)?;
-    state.store.vms().get(&migration.vm).map(|vm| vm.standing)
+    let migration = state.store.migration(id)?;
+    state.store.vm(&migration.vm).map(|vm| vm.standing)
 }
 
 pub(crate) fn source_stopped(state: &mut State, host: &HostName, id: MigrationId) {
@@ -163,7 +161,7 @@ pub(crate) fn target_running(state: &mut State, host: &HostName, id: MigrationId
         state.reports.agents.copy_runs(host, &migration.vm, id, state.now);
         return reconcile::reconcile(state, id);
     }
-    let vm = state.store.vms().get(&migration.vm);
+    let vm = state.store.vm(&migration.vm);
     if vm.is_some_and(|vm| vm.owner != *host && vm.generation < migration.generation) {
         state.note(
             true,
@@ -203,7 +201,7 @@ fn target_stuck(state: &mut State, id: MigrationId, reason: Option<String>) {
 }
 
 pub(crate) fn session_ended(state: &mut State, host: &HostName, id: MigrationId, end: SessionEnd) {
-    let Some(migration) = state.store.migrations().get(&id).cloned() else { return };
+    let Some(migration) = state.store.migration(id).cloned() else { return };
     let reason = (!end.reason.is_empty()).then(|| end.reason.clone());
     if migration.source == *host {
         keep_figures(state, id, &end);
@@ -253,7 +251,7 @@ fn source_ended(
     };
     let copy = state.listed_vm(&migration.source, &migration.vm);
     if outcome == Outcome::Moved && copy.is_some_and(|copy| !ends_by_report(copy)) {
-        // It is released before the source says so: its memory takes the next VM, or the same
+        // The copy is released before the source says so: its memory takes the next VM, or the same
         // one back.
         state.reports.agents.forget_copy(&migration.source, &migration.vm);
         state.raise(Signal::RoomFreed(migration.source.clone()));

@@ -28,7 +28,7 @@ pub struct VmSpecs {
 }
 
 pub(crate) fn vm_specs(state: &State, name: &VmName) -> Result<VmSpecs, Refusal> {
-    let record = state.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
+    let record = state.known_vm(name)?;
     let reported = state.listed_vm(&record.owner, name).map(|vm| vm.spec_toml.clone().into());
     Ok(VmSpecs {
         host: record.owner.clone(),
@@ -52,7 +52,7 @@ pub(crate) fn accept_spec(
     if let Some(migration) = state.move_of(name) {
         return Err(Refusal::VmBusy { vm: name.clone(), migration });
     }
-    if !state.reports.agents.contains_key(&specs.host) {
+    if !state.is_connected(&specs.host) {
         return Err(Refusal::Disconnected(specs.host));
     }
     let seen = match &specs.reported {
@@ -72,7 +72,7 @@ pub(crate) fn accept_spec(
 /// Registers what the owner reports, if nothing is registered, as in records of earlier
 /// versions, or if it gives a domain no new resource of a host.
 pub(super) fn register_spec(state: &mut State, listed: &VmReport) {
-    let Some(record) = state.store.vms().get(&listed.name) else { return };
+    let Some(record) = state.store.vm(&listed.name) else { return };
     let reported = &listed.spec_toml;
     let is_free = |spec: &SpecText| spec != reported && are_no_more(spec, reported);
     if !reported.is_empty()
@@ -84,7 +84,7 @@ pub(super) fn register_spec(state: &mut State, listed: &VmReport) {
 
 /// What a target is told of how to start a VM.
 pub(crate) fn spec_for_target(state: &State, listed: &VmReport) -> String {
-    let record = state.store.vms().get(&listed.name);
+    let record = state.store.vm(&listed.name);
     let registered = record.and_then(|record| record.spec.clone());
     let registered = registered.filter(|_| !planted!(state, PassesReportedSpec));
     registered.unwrap_or_else(|| listed.spec_toml.clone()).into()
@@ -95,7 +95,7 @@ pub(crate) fn spec_differs(state: &State, host: &HostName, listed: &VmReport) ->
     let lives = matches!(listed.run_state, RunState::Running | RunState::Paused);
     lives
         && !listed.spec_toml.is_empty()
-        && state.store.vms().get(&listed.name).is_some_and(|record| {
+        && state.store.vm(&listed.name).is_some_and(|record| {
             let other = |spec: &SpecText| *spec != listed.spec_toml;
             record.owner == *host && record.spec.as_ref().is_some_and(other)
         })

@@ -63,7 +63,7 @@ impl Ownership {
         name: &VmName,
         host: &HostName,
     ) -> Option<OwnedElsewhere> {
-        let owned = state.store.vms().get(name).filter(|vm| !state.is_declared_dead(&vm.owner));
+        let owned = state.store.vm(name).filter(|vm| !state.is_declared_dead(&vm.owner));
         let elsewhere = |host, advice| Some(OwnedElsewhere { host, advice });
         if let Some(pair) = state.store.pair(name) {
             if let Some(there) = astray::alive_beside(state, name, &[]) {
@@ -78,8 +78,7 @@ impl Ownership {
             );
             return elsewhere(pair.backup.clone(), advice);
         }
-        if let Some(vm) = state.store.vms().get(name).filter(|_| state.store.is_fenced(host, name))
-        {
+        if let Some(vm) = state.store.vm(name).filter(|_| state.store.is_fenced(host, name)) {
             return elsewhere(
                 vm.owner.clone(),
                 "it has failed over; its disks here are outdated".into(),
@@ -103,7 +102,7 @@ impl Ownership {
             };
             return elsewhere(other, advice);
         }
-        let allowed = state.store.vms().get(name).and_then(|vm| vm.starting_on.clone());
+        let allowed = state.store.vm(name).and_then(|vm| vm.starting_on.clone());
         if let Some(other) = allowed.filter(|other| other != host && is_silent(state, other)) {
             let advice = format!(
                 "{other} was allowed to start it, and its agent is not connected; if {other} is \
@@ -124,7 +123,7 @@ impl Ownership {
     /// A host that was let start a VM has failed to.
     pub(crate) fn give_up_start(&mut self, state: &mut State, name: &VmName, host: &HostName) {
         self.starting.0.retain(|vm, (by, _)| vm != name || by != host);
-        if state.store.vms().get(name).is_some_and(|vm| vm.starting_on.as_ref() == Some(host)) {
+        if state.store.vm(name).is_some_and(|vm| vm.starting_on.as_ref() == Some(host)) {
             record_start(state, name, None);
         }
     }
@@ -132,7 +131,7 @@ impl Ownership {
 
 /// The permission must outlive the leader and any silence of that host: the VM may run there.
 fn record_start(state: &mut State, name: &VmName, host: Option<&HostName>) {
-    let Some(vm) = state.store.vms().get(name) else { return };
+    let Some(vm) = state.store.vm(name) else { return };
     let other = host.filter(|host| **host != vm.owner).cloned();
     if vm.starting_on != other {
         state.store.change_vm(name, |vm| vm.starting_on = other);
@@ -141,7 +140,7 @@ fn record_start(state: &mut State, name: &VmName, host: Option<&HostName>) {
 
 fn is_silent(state: &State, host: &HostName) -> bool {
     let is_known = state.store.hosts().contains_key(host) && !state.is_declared_dead(host);
-    is_known && !state.reports.agents.contains_key(host)
+    is_known && !state.is_connected(host)
 }
 
 /// A host was allowed to start a VM that is still dead at its owner.
@@ -152,7 +151,7 @@ pub(super) fn was_let_start(state: &State, host: &HostName, vm: &VmRecord) -> bo
 /// What keeps a VM with its owner when another host wants to start it, and what to do.
 fn why_bound(state: &State, vm: &VmRecord, host: &HostName) -> Option<String> {
     let VmRecord { name, owner, .. } = vm;
-    if !state.reports.agents.contains_key(owner) {
+    if !state.is_connected(owner) {
         return Some(format!(
             "the agent of {owner} is not connected, and the VM may run there; if {owner} is \
              dead for good: rackferry host declare-dead {owner}"

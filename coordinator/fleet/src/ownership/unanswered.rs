@@ -33,7 +33,7 @@ pub(crate) fn unanswered(state: &State, migration: &MigrationRecord) -> Option<S
 
 /// Ends a move that waits for a QEMU, if no session lives that would end it by itself.
 pub(super) fn give_up_unanswered(state: &mut State, id: MigrationId) {
-    let Some(migration) = state.store.migrations().get(&id) else { return };
+    let Some(migration) = state.store.migration(id) else { return };
     let Some(why) = unanswered(state, migration) else { return };
     let cancelled = migration.cancelled;
     let passed = reconcile::passed(state, id);
@@ -47,6 +47,6 @@ pub(super) fn give_up_unanswered(state: &mut State, id: MigrationId) {
         live.reason.get_or_insert(why);
         return reconcile::roll_back(state, id);
     }
-    // It is shown as one that needs a person by now.
+    // The migration is shown as one that needs a person by now.
     state.touch(id);
 }

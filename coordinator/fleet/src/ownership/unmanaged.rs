@@ -42,7 +42,7 @@ pub(crate) fn is_namesake(state: &State, host: &HostName, listed: &VmReport) -> 
     let is_other = |record: &VmRecord| {
         record.owner != *host && differ(record.uuid.as_ref(), listed.uuid.as_ref())
     };
-    listed.uuid.is_some() && state.store.vms().get(&listed.name).is_some_and(is_other)
+    listed.uuid.is_some() && state.store.vm(&listed.name).is_some_and(is_other)
 }
 
 /// The record of what a host lists. A namesake has none.
@@ -51,7 +51,7 @@ pub(crate) fn record_of<'a>(
     host: &HostName,
     listed: &VmReport,
 ) -> Option<&'a VmRecord> {
-    state.store.vms().get(&listed.name).filter(|_| !is_namesake(state, host, listed))
+    state.store.vm(&listed.name).filter(|_| !is_namesake(state, host, listed))
 }
 
 /// Hosts that run a QEMU of this name which their agents do not manage, each with its UUID.
@@ -74,7 +74,7 @@ pub(crate) fn unmanaged_copies<'a>(
     state: &'a State,
     vm: &'a VmName,
 ) -> impl Iterator<Item = &'a HostName> {
-    let own = move || state.store.vms().get(vm).and_then(|record| record.uuid.as_ref());
+    let own = move || state.store.vm(vm).and_then(|record| record.uuid.as_ref());
     unmanaged_of(state, vm).filter(move |(_, uuid)| !differ(own(), *uuid)).map(|(host, _)| host)
 }
 

@@ -19,6 +19,13 @@ pub struct Demand {
     pub devices: Devices,
 }
 
+impl Demand {
+    /// A VM that needs nothing but memory.
+    pub fn new(vm: VmName, memory_bytes: u64) -> Self {
+        Self { vm, memory_bytes, group: None, avoid: BTreeSet::new(), devices: Devices::new() }
+    }
+}
+
 /// A host that takes VMs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Room {
@@ -82,6 +89,11 @@ pub fn take_devices(free: &mut Devices, needed: &Devices) {
 }
 
 impl Room {
+    /// A host without devices or VMs of anti-affinity groups.
+    pub fn new(host: HostName, free_bytes: u64) -> Self {
+        Self { host, free_bytes, groups: BTreeMap::new(), devices: Devices::new() }
+    }
+
     /// Whether the host takes a VM beside all that is reserved there.
     pub(crate) fn admit(&self, demand: &Demand) -> Result<(), Obstacle> {
         if demand.avoid.contains(&self.host) {

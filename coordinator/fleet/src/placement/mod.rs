@@ -59,7 +59,7 @@ pub struct KeptApart {
 pub struct Mate {
     pub vm: VmName,
     pub host: HostName,
-    /// It is not there yet: the same plan sends it there.
+    /// The VM is not there yet: the same plan sends it there.
     pub comes: bool,
 }
 
@@ -172,25 +172,15 @@ fn refuse(demands: &[Demand], rooms: &[Room], first: &Demand, left: &[Room]) -> 
     {
         return NoDevice { vm: first.vm.clone(), kind: kind.clone() }.into();
     }
-    let largest = left.iter().map(|room| room.free_bytes).max();
-    does_not_fit(demands, rooms, first, largest.unwrap_or(0)).into()
-}
-
-fn does_not_fit(
-    demands: &[Demand],
-    rooms: &[Room],
-    first: &Demand,
-    largest_bytes: u64,
-) -> DoesNotFit {
-    DoesNotFit {
+    Unplaceable::DoesNotFit(DoesNotFit {
         vms: demands.len(),
         needed_bytes: demands.iter().map(|demand| demand.memory_bytes).sum(),
         hosts: rooms.len(),
         free_bytes: rooms.iter().map(|room| room.free_bytes).sum(),
         vm: first.vm.clone(),
         vm_bytes: first.memory_bytes,
-        largest_bytes,
-    }
+        largest_bytes: left.iter().map(|room| room.free_bytes).max().unwrap_or(0),
+    })
 }
 
 #[cfg(test)]

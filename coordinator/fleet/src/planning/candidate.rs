@@ -42,7 +42,7 @@ pub struct Candidate {
     pub group_obstacle: Option<String>,
     /// Another copy of it runs, or may: its agent, which knows only one, cannot give advice.
     pub has_rival: bool,
-    /// It moves by a failover.
+    /// The VM moves by a failover.
     pub is_protected: bool,
     /// Hosts that run another domain of its name, each with what to do about that.
     pub namesakes: Vec<(HostName, String)>,
@@ -105,7 +105,7 @@ pub(crate) fn candidate_names(state: &State, places: &[String]) -> Result<Vec<Vm
 
 /// A VM that is known.
 pub(crate) fn candidate(state: &State, name: &VmName) -> Option<Candidate> {
-    let vm = state.store.vms().get(name)?;
+    let vm = state.store.vm(name)?;
     let obstacle = match movable_alone(state, name) {
         Ok(why) => why.map(str::to_owned),
         Err(refusal) => Some(refusal.to_string()),

@@ -17,7 +17,7 @@ impl Planning {
     pub(crate) fn hear(&mut self, state: &mut State, scheduling: &mut Scheduling, signal: &Signal) {
         let Signal::Ended { migration, end, not_converged, setback } = signal else { return };
         let Some(evacuation) = migration.evacuation else { return };
-        self.may_close(Some(evacuation));
+        self.closing.insert(evacuation);
         let is_left = *end == End::RolledBack && *setback == Setback::Lasting;
         if migration.batch.is_some() {
             yielding::follow_adopted(
@@ -33,7 +33,7 @@ impl Planning {
             let mut failed = migration.clone();
             // A client's options were for the one attempt that it asked for.
             if failed.request.is_some()
-                && let Some(record) = state.store.evacuations().get(&evacuation)
+                && let Some(record) = state.store.evacuation(evacuation)
             {
                 failed.options = policy::manner(state, &failed.vm, record.options).options;
             }
@@ -54,7 +54,7 @@ impl Planning {
         scheduling: &mut Scheduling,
     ) -> bool {
         let mut more = false;
-        for id in self.take_closing() {
+        for id in std::mem::take(&mut self.closing) {
             more |= self.close_evacuation(state, scheduling, id);
         }
         more
@@ -67,18 +67,18 @@ impl Planning {
         id: EvacuationId,
     ) -> bool {
         let goes_on = state.store.index().moves_of_evacuation(id).next().is_some();
-        let Some(record) = state.store.evacuations().get(&id) else { return false };
+        let Some(record) = state.store.evacuation(id) else { return false };
         if goes_on || record.ended.is_some() {
             return false;
         }
         if awaits_lists(state, record) || definitions::awaits_definitions(state, record) {
-            self.may_close(Some(id));
+            self.closing.insert(id);
             return false;
         }
         let late = definitions::definitions_since(state, record);
         if !late.is_empty() && !has_failed_enough(state, id) {
             state.store.change_evacuation(id, |record| record.definitions.extend(late));
-            self.may_close(Some(id));
+            self.closing.insert(id);
             return false;
         }
         let mut remains = remains::remains_of(state, record);
@@ -102,7 +102,7 @@ impl Planning {
 
 /// `max_failures` attempts have failed. They are counted in the log, so a new leader agrees.
 fn has_failed_enough(state: &State, id: EvacuationId) -> bool {
-    let Some(record) = state.store.evacuations().get(&id) else { return false };
+    let Some(record) = state.store.evacuation(id) else { return false };
     let attempts = record.vms.values().flatten().filter_map(|id| state.store.migrations().get(id));
     let failed = attempts
         .filter(|one| matches!(one.stage, Stage::Ended { end: End::RolledBack | End::Lost, .. }));
@@ -114,7 +114,7 @@ fn has_failed_enough(state: &State, id: EvacuationId) -> bool {
 fn give_up_queued(state: &mut State, id: EvacuationId) {
     let why = format!("{id} has reached its limit of failures (--max-failures)");
     for one in state.store.index().moves_of_evacuation(id).collect::<Vec<_>>() {
-        let record = state.store.migrations().get(&one);
+        let record = state.store.migration(one);
         if let Some(record) =
             record.filter(|it| it.stage == Stage::Queued && !is_under_way(state, it))
         {
@@ -131,7 +131,7 @@ fn give_up_queued(state: &mut State, id: EvacuationId) {
 
 /// Results show only a VM's latest attempt, which would hide the failure before it.
 fn last_failure(state: &State, id: EvacuationId, vm: &VmName) -> Option<String> {
-    let before = state.store.evacuations().get(&id)?.vms.get(vm)?.iter().nth_back(1)?;
+    let before = state.store.evacuation(id)?.vms.get(vm)?.iter().nth_back(1)?;
     let failed = state.store.migrations().get(before)?;
     let Stage::Ended { reason, .. } = &failed.stage else { return None };
     Some(format!("; {before} to {} failed: {reason}", failed.target))

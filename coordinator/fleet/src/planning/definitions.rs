@@ -51,8 +51,8 @@ pub struct DefinitionTask {
     /// Hosts that run or own the domain by now, and third hosts that have a definition of it: no
     /// other host may get autostart.
     pub used_on: BTreeSet<HostName>,
-    /// It may still wait for an agent that does not answer: one that is restarted is back in a
-    /// moment.
+    /// The move may still wait for an agent that does not answer: one that is restarted is back in
+    /// a moment.
     pub is_patient: bool,
 }
 
@@ -125,8 +125,7 @@ pub(super) fn definitions_back(
             None => {
                 let why = "it has been started or moved since, or its host is not connected";
                 let vm = one.vm.clone();
-                let host = one.target.clone();
-                staying.push(StayingVm { vm, host, why: why.to_owned() });
+                staying.push(StayingVm { vm, host: one.target.clone(), why: why.to_owned() });
             }
         }
     }
@@ -185,7 +184,7 @@ fn takes_definition(state: &State, host: &HostName, of: &DefinitionMove) -> bool
 
 fn used_on(state: &State, of: &DefinitionMove) -> BTreeSet<HostName> {
     let is_it = |uuid: Option<&String>| !differ(uuid, Some(&of.uuid));
-    let record = state.store.vms().get(&of.vm);
+    let record = state.store.vm(&of.vm);
     let owner = record.filter(|vm| vm.is_domain() && is_it(vm.uuid.as_ref())).map(|vm| &vm.owner);
     let runs = unmanaged::unmanaged_of(state, &of.vm)
         .filter(|(_, uuid)| is_it(*uuid))
@@ -254,7 +253,7 @@ pub(crate) fn advance_definition(
     from: &DefinitionStage,
     mut next: DefinitionMove,
 ) {
-    let Some(record) = state.store.evacuations().get(&id) else { return };
+    let Some(record) = state.store.evacuation(id) else { return };
     let Some(known) = record.definitions.get(number).filter(|known| known.stage == *from) else {
         return;
     };
@@ -281,9 +280,7 @@ pub(crate) fn advance_definition(
 /// that it is gone.
 pub(super) fn awaits_definitions(state: &State, record: &EvacuationRecord) -> bool {
     record.definitions.iter().any(|one| match one.stage {
-        DefinitionStage::Waiting => {
-            !record.cancelled && state.reports.agents.contains_key(&one.source)
-        }
+        DefinitionStage::Waiting => !record.cancelled && state.is_connected(&one.source),
         DefinitionStage::Moved => {
             state.now.since(one.since) <= REPORTED_WITHIN_NS
                 && unmanaged::definitions_of(state, &one.vm, Some(&one.uuid))
@@ -295,8 +292,8 @@ pub(super) fn awaits_definitions(state: &State, record: &EvacuationRecord) -> bo
 }
 
 impl EvacuationRecord {
-    /// It ends: moves that have not begun never will. Each definition that has not moved gets its
-    /// reason among the `remains`.
+    /// The evacuation ends: moves that have not begun never will. Each definition that has not
+    /// moved gets its reason among the `remains`.
     pub(crate) fn end_definitions(&mut self, remains: &mut Remains) {
         let why = if self.cancelled { "cancelled" } else { "its agent is not connected" };
         for one in &mut self.definitions {

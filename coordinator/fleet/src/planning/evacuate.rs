@@ -7,7 +7,7 @@ use rackferry_model::{
 };
 
 use super::{
-    Planning, candidate, definitions,
+    Planning, definitions,
     left_out::Plan,
     movable::{held_by_job, movable_alone},
     planned,
@@ -23,8 +23,8 @@ use crate::{
         DefinitionMove, Delegation, EvacuationRecord, MigrationRecord, OwnerState, Record, Stage,
     },
     refusal::{Difference, Refusal},
-    scheduling::{Scheduling, begin, class, jobs, links},
-    state::{Live, State},
+    scheduling::{Scheduling, begin, jobs, links},
+    state::State,
 };
 
 /// Empty these racks or hosts.
@@ -66,7 +66,7 @@ pub struct Move {
 /// What a migration is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// It empties a host, or brings a VM back.
+    /// The migration empties a host, or brings a VM back.
     Evacuation(EvacuationId),
     /// A balancer wants it.
     Batch(BatchId),
@@ -83,45 +83,8 @@ pub(crate) struct Resolved {
 }
 
 impl Planning {
-    /// Starts an evacuation, or finds the one this request has started already.
-    ///
-    /// # Errors
-    /// If it cannot be done as a whole; then nothing happens.
-    pub(crate) fn create_evacuation(
-        &mut self,
-        state: &mut State,
-        scheduling: &mut Scheduling,
-        request: &EvacuationRequest,
-    ) -> Result<EvacuationId, Refusal> {
-        let plan = match candidate::new_plan(state, request) {
-            // Its hosts are cordoned all the same.
-            Err(Refusal::NothingToMove) => Plan::default(),
-            plan => plan?,
-        };
-        self.start_evacuation(state, scheduling, request, &plan)
-    }
-
-    /// Starts exactly this plan, which `new_plan` has made for it, or finds the evacuation
-    /// that this request has started already.
-    ///
-    /// # Errors
-    /// [`Refusal::PlanChanged`] if something is not as it was when it was made; others as
-    /// `create_evacuation`. Then nothing happens.
-    pub(crate) fn start_evacuation(
-        &mut self,
-        state: &mut State,
-        scheduling: &mut Scheduling,
-        request: &EvacuationRequest,
-        plan: &Plan,
-    ) -> Result<EvacuationId, Refusal> {
-        if let Some(known) = begun(state, request)? {
-            return Ok(known.id);
-        }
-        self.start_exactly(state, scheduling, request, plan)
-    }
-
     /// Starts a plan if nothing has changed since it was made.
-    pub(super) fn start_exactly(
+    pub(crate) fn start_exactly(
         &mut self,
         state: &mut State,
         scheduling: &mut Scheduling,
@@ -194,7 +157,7 @@ impl Planning {
         }
         state.store.change_evacuation(id, |record| record.vms = vms);
         yielding::make_way(state, id);
-        self.may_close(Some(id));
+        self.closing.insert(id);
         prune::prune(state);
         id
     }
@@ -252,22 +215,6 @@ pub(crate) fn begun<'a>(
     }
 }
 
-/// Starts a single move, or finds the one this request has started already.
-///
-/// # Errors
-/// If it cannot be done; then nothing happens.
-pub(crate) fn create_migration(
-    state: &mut State,
-    scheduling: &mut Scheduling,
-    request: &MigrationRequest,
-) -> Result<MigrationId, Refusal> {
-    let step = match migration_by_request(state, &request.request) {
-        Some(_) => None,
-        None => Some(plan_move(state, &request.vm, &request.target)?),
-    };
-    start_migration(state, scheduling, request, step.as_ref())
-}
-
 /// Starts exactly this move, which `new_move` has planned, or finds the one this
 /// request has started already.
 ///
@@ -284,11 +231,8 @@ pub(crate) fn start_migration(
         let same = known.vm == request.vm
             && known.target == request.target
             && request.options.may_be(known.options);
-        return if same {
-            Ok(known.id)
-        } else {
-            Err(Refusal::RequestReused(request.request.clone()))
-        };
+        let reused = || Refusal::RequestReused(request.request.clone());
+        return same.then_some(known.id).ok_or_else(reused);
     }
     let planned = plan_move(state, &request.vm, &request.target)?;
     if step != Some(&planned) {
@@ -324,7 +268,7 @@ fn may_redirect(
         return Err(Refusal::BeingEmptied(target.to_string(), by));
     }
     let MigrationRecord { id, vm, target: home, .. } = waiting;
-    let record = waiting.evacuation.and_then(|id| state.store.evacuations().get(&id));
+    let record = waiting.evacuation.and_then(|id| state.store.evacuation(id));
     if home != target && record.is_some_and(|record| record.restores.is_some()) {
         let why = format!(
             "{id} brings it back to {home}; to move it elsewhere, first: rackferry cancel {id}"
@@ -360,7 +304,7 @@ fn expedite(
 /// Stops an evacuation: what is not committed stays at its source. Saying it again changes
 /// nothing.
 pub(crate) fn cancel_evacuation(state: &mut State, id: EvacuationId) -> Result<(), Refusal> {
-    let record = state.store.evacuations().get(&id).ok_or(Refusal::UnknownEvacuation(id))?;
+    let record = state.store.evacuation(id).ok_or(Refusal::UnknownEvacuation(id))?;
     if record.ended.is_some() {
         return Ok(());
     }
@@ -374,7 +318,7 @@ pub(crate) fn cancel_evacuation(state: &mut State, id: EvacuationId) -> Result<(
 
 /// Stops one migration, unless it is committed: then it goes on to its end.
 pub(crate) fn cancel_migration(state: &mut State, id: MigrationId) -> Result<(), Refusal> {
-    let known = state.store.migrations().get(&id).ok_or(Refusal::UnknownMigration(id))?;
+    let known = state.store.migration(id).ok_or(Refusal::UnknownMigration(id))?;
     if matches!(known.stage, Stage::Managed(Delegation::Observed(_))) {
         return Err(Refusal::OfManager(
             known.vm.clone(),
@@ -387,7 +331,7 @@ pub(crate) fn cancel_migration(state: &mut State, id: MigrationId) -> Result<(),
 
 pub(crate) fn cancel(state: &mut State, id: MigrationId) {
     let Some((migration, _)) = state.active(id) else { return };
-    let standing = state.store.vms().get(&migration.vm).map(|vm| vm.standing);
+    let standing = state.store.vm(&migration.vm).map(|vm| vm.standing);
     match migration.stage {
         Stage::Queued if moves::is_under_way(state, &migration) => mark_cancelled(state, id),
         Stage::Managed(Delegation::Asked { .. } | Delegation::Observed(_)) => {
@@ -402,7 +346,7 @@ pub(crate) fn cancel(state: &mut State, id: MigrationId) {
         }
         Stage::Started { .. } if standing == Some(OwnerState::Moving(id)) => {
             mark_cancelled(state, id);
-            if state.reports.agents.contains_key(&migration.source) {
+            if state.is_connected(&migration.source) {
                 reconcile::reconcile(state, id);
             } else {
                 reconcile::roll_back(state, id);
@@ -449,10 +393,10 @@ pub(crate) fn queue(
         job,
         request,
         managed: state.manager.vms().get(&step.vm).map(|vm| vm.uuid.clone()),
+        options: policy::manner(state, &step.vm, asked).options,
         attempt: 1,
         not_before: None,
         crossing,
-        options: policy::manner(state, &step.vm, asked).options,
         generation: Default::default(),
         stage: Stage::Queued,
         cancelled: false,
@@ -461,11 +405,7 @@ pub(crate) fn queue(
         started: None,
         result: Default::default(),
     };
-    let class = class(&state.store, &migration);
-    state.store.put(Record::Migration(Box::new(migration)));
-    state.live.insert(id, Live::default());
-    scheduling.enter(id, class);
-    scheduling.tighten(state, &step.target);
+    scheduling.enter(state, migration);
     id
 }
 
@@ -481,11 +421,7 @@ pub(super) fn plan_hosts(
         return Ok((source_hosts, target_hosts));
     }
     let mut target_hosts = claims::resolve_targets(state, &request.targets)?;
-    let running = state.store.index().running();
-    let running = running.filter_map(|id| state.store.evacuations().get(&id));
-    let emptied: BTreeMap<&HostName, EvacuationId> = running
-        .flat_map(|other| other.source_hosts.iter().map(move |host| (host, other.id)))
-        .collect();
+    let emptied = cordoned::emptied(state);
     target_hosts.retain(|host| !source_hosts.contains(host));
     let by = target_hosts.iter().find_map(|host| emptied.get(host).copied());
     target_hosts.retain(|host| !emptied.contains_key(host));
@@ -500,7 +436,7 @@ pub(super) fn plan_hosts(
 }
 
 pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Result<Move, Refusal> {
-    let vm = state.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
+    let vm = state.known_vm(name)?;
     if !state.store.hosts().contains_key(target) {
         return Err(Refusal::UnknownHost(target.clone()));
     }
@@ -511,7 +447,7 @@ pub(super) fn plan_move(state: &State, name: &VmName, target: &HostName) -> Resu
     if vm.owner == *target {
         return Err(Refusal::SameHost(target.to_string()));
     }
-    if cordoned::is_closed(state, target) || !state.reports.agents.contains_key(target) {
+    if cordoned::is_closed(state, target) || !state.is_connected(target) {
         return Err(cordoned::no_rooms(state, std::slice::from_ref(target)));
     }
     if state.store.is_managed(name) && state.manager.closed.contains(target) {
@@ -541,7 +477,7 @@ pub(super) fn evacuation_by_request<'a>(
     request: &str,
 ) -> Option<&'a EvacuationRecord> {
     let id = state.store.index().evacuation_of_request(request)?;
-    state.store.evacuations().get(&id)
+    state.store.evacuation(id)
 }
 
 pub(super) fn migration_by_request<'a>(
@@ -549,5 +485,5 @@ pub(super) fn migration_by_request<'a>(
     request: &str,
 ) -> Option<&'a MigrationRecord> {
     let id = state.store.index().migration_of_request(request)?;
-    state.store.migrations().get(&id)
+    state.store.migration(id)
 }

@@ -116,7 +116,7 @@ pub(super) fn sort_out(
             }
             // Nothing is left of a VM whose QEMU died; it does not keep the others.
             Ok(Some(DEAD)) => {}
-            // It leaves by a balancer's wish; the evacuation waits for it.
+            // The VM leaves by a balancer's wish; the evacuation waits for it.
             Err(Refusal::VmBusy { migration, .. })
                 if yielding::can_be_adopted(state, migration) => {}
             stuck => {
@@ -144,7 +144,7 @@ pub(super) fn are_there(
     source_hosts: &[HostName],
 ) -> Result<(), Refusal> {
     let is_there = |vm: &&VmName| {
-        let owner = state.store.vms().get(*vm).map(|vm| &vm.owner);
+        let owner = state.store.vm(vm).map(|vm| &vm.owner);
         let mut hosts = owner.into_iter().chain(unmanaged::definitions_of(state, vm, None));
         hosts.any(|host| source_hosts.binary_search(host).is_ok())
     };

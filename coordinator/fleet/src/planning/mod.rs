@@ -35,14 +35,4 @@ impl Planning {
         let closing = store.index().running().collect();
         Self { closing }
     }
-
-    /// The last move of an evacuation may have ended.
-    pub(crate) fn may_close(&mut self, evacuation: Option<EvacuationId>) {
-        self.closing.extend(evacuation);
-    }
-
-    /// Evacuations to look at; each is named again if it must be looked at again.
-    pub(crate) fn take_closing(&mut self) -> BTreeSet<EvacuationId> {
-        std::mem::take(&mut self.closing)
-    }
 }

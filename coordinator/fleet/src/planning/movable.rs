@@ -40,11 +40,11 @@ pub(super) fn movable_alone(state: &State, name: &VmName) -> Result<Option<&'sta
 }
 
 fn why_immovable(state: &State, name: &VmName) -> Result<Option<&'static str>, Refusal> {
-    let vm = state.store.vms().get(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))?;
+    let vm = state.known_vm(name)?;
     if state.is_declared_dead(&vm.owner) {
         return Ok(Some(DEAD));
     }
-    if !state.reports.agents.contains_key(&vm.owner) {
+    if !state.is_connected(&vm.owner) {
         return Err(Refusal::Disconnected(vm.owner.clone()));
     }
     if let Some(vm) = state.manager.vms().get(name) {
@@ -87,7 +87,7 @@ fn why_immovable(state: &State, name: &VmName) -> Result<Option<&'static str>, R
 
 /// The migration of a VM that waits for its job, in an evacuation that is not paused.
 pub(super) fn held_by_job<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
-    let migration = state.store.migrations().get(&state.move_of(vm)?)?;
+    let migration = state.store.migration(state.move_of(vm)?)?;
     jobs::busy_job(state, migration)?;
     (!pause::is_paused(state, migration.evacuation?)).then_some(migration)
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use rackferry_model::{EvacuationId, HostName, VmName};
 
 use super::{
-    Planning,
     evacuate::{self, EvacuationRequest, Move},
     left_out::Plan,
     movable::{DEAD, movable},
@@ -16,7 +15,6 @@ use crate::{
     placement::{Obstacle, Room},
     records::{StayingVm, VmRecord},
     refusal::{Difference, Refusal},
-    scheduling::Scheduling,
     state::State,
 };
 
@@ -29,27 +27,6 @@ impl Difference {
         } else {
             Self::Elsewhere { vm, planned: planned.source.clone(), now: now.source.clone() }
         }
-    }
-}
-
-impl Planning {
-    /// Starts an evacuation as it was planned, or finds the one this request has started already. A
-    /// move that fails is tried again like any other.
-    ///
-    /// # Errors
-    /// [`Refusal::PlanChanged`] with everything that is not as it was planned; then nothing
-    /// happens. Others as `create_evacuation`.
-    pub(crate) fn apply_evacuation(
-        &mut self,
-        state: &mut State,
-        scheduling: &mut Scheduling,
-        request: &EvacuationRequest,
-        plan: &Plan,
-    ) -> Result<EvacuationId, Refusal> {
-        if let Some(id) = applied(state, request, plan)? {
-            return Ok(id);
-        }
-        self.start_exactly(state, scheduling, request, plan)
     }
 }
 
@@ -81,7 +58,7 @@ pub(crate) fn without_changed(state: &State, request: &EvacuationRequest, mut pl
     let is_there = |vm: &VmRecord| {
         sources.binary_search(&vm.owner).is_ok() && movable(state, &vm.name) != Ok(Some(DEAD))
     };
-    plan.moves.retain(|step| state.store.vms().get(&step.vm).is_some_and(is_there));
+    plan.moves.retain(|step| state.store.vm(&step.vm).is_some_and(is_there));
     let changed = plan.moves.iter().filter_map(|step| {
         let why = match moved_otherwise(state, step, &sources)? {
             Difference::Stuck(_, why) => why,
@@ -95,7 +72,7 @@ pub(crate) fn without_changed(state: &State, request: &EvacuationRequest, mut pl
 }
 
 /// The evacuation that this request has started with these VMs.
-fn applied(
+pub(crate) fn applied(
     state: &State,
     request: &EvacuationRequest,
     plan: &Plan,
@@ -135,19 +112,17 @@ pub(super) fn compare(
 /// What is not as planned with one VM.
 fn moved_otherwise(state: &State, step: &Move, sources: &[HostName]) -> Option<Difference> {
     let name = step.vm.clone();
-    let Some(vm) = state.store.vms().get(&name) else { return Some(Difference::Gone(name)) };
+    let Some(vm) = state.store.vm(&name) else { return Some(Difference::Gone(name)) };
     if vm.owner != step.source {
         let planned = step.source.clone();
-        let now = vm.owner.clone();
-        return Some(Difference::Elsewhere { vm: name, planned, now });
+        return Some(Difference::Elsewhere { vm: name, planned, now: vm.owner.clone() });
     }
     if sources.binary_search(&vm.owner).is_err() {
         return Some(Difference::NoSource(name, vm.owner.clone()));
     }
     if vm.memory_bytes != step.memory_bytes {
         let planned = step.memory_bytes;
-        let now = vm.memory_bytes;
-        return Some(Difference::Resized { vm: name, planned, now });
+        return Some(Difference::Resized { vm: name, planned, now: vm.memory_bytes });
     }
     match movable(state, &name) {
         Ok(None) => None,

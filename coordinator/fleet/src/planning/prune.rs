@@ -15,7 +15,7 @@ pub(crate) fn prune(state: &mut State) {
         })
     };
     for id in state.store.index().stale_evacuations(history) {
-        let record = state.store.evacuations().get(&id);
+        let record = state.store.evacuation(id);
         if record.is_some_and(|record| record.holds_jobs() || record.moves_definitions()) {
             continue;
         }
@@ -27,7 +27,7 @@ pub(crate) fn prune(state: &mut State) {
         }
     }
     for id in state.store.index().stale_batches(history) {
-        let own = state.store.batches().get(&id).into_iter().flat_map(|one| one.migrations());
+        let own = state.store.batch(id).into_iter().flat_map(|one| one.migrations());
         let migrations: Vec<_> = own.filter(|&one| is_of_no_evacuation(state, one)).collect();
         if state.store.is_written(&Key::Batch(id)) && over(state, &migrations) {
             migrations.into_iter().for_each(|migration| state.store.remove_migration(migration));
@@ -44,9 +44,9 @@ pub(crate) fn prune(state: &mut State) {
 /// No evacuation lists a migration, and forgets it: a batch's own one, or one that an
 /// evacuation has turned back.
 fn is_of_no_evacuation(state: &State, id: MigrationId) -> bool {
-    let migration = state.store.migrations().get(&id);
+    let migration = state.store.migration(id);
     migration.is_some_and(|one| {
-        let evacuation = one.evacuation.and_then(|id| state.store.evacuations().get(&id));
+        let evacuation = one.evacuation.and_then(|id| state.store.evacuation(id));
         let attempts = evacuation.and_then(|record| record.vms.get(&one.vm));
         attempts.is_none_or(|attempts| !attempts.contains(&id))
     })

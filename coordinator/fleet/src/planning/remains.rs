@@ -30,7 +30,7 @@ pub(crate) fn strangers_on(state: &State, places: &[String]) -> Vec<Stranger> {
     let is_vm = |place: &String| state.store.vms().contains_key(&VmName::from(place.as_str()));
     let places: Vec<String> = places.iter().filter(|place| !is_vm(place)).cloned().collect();
     let of_host = |host: &HostName| {
-        let is_known = state.reports.agents.contains_key(host) || state.is_declared_dead(host);
+        let is_known = state.is_connected(host) || state.is_declared_dead(host);
         if is_known { unrecorded::strangers_of(state, host) } else { vec![Stranger::unknown(host)] }
     };
     hosts_to_empty(state, &places, &[]).iter().flat_map(of_host).collect()
@@ -125,7 +125,7 @@ pub(super) fn hosts_to_empty(
         // Of a place that is gone there is nothing more to know.
         hosts.extend(places::resolve(state, std::slice::from_ref(place)).unwrap_or_default());
         let rack = RackName::from(places::spelled(state, place));
-        let listed = state.inventory().and_then(|one| one.topology.racks.get(&rack));
+        let listed = state.topology().and_then(|one| one.racks.get(&rack));
         hosts.extend(listed.into_iter().flatten().cloned());
     }
     hosts
@@ -150,7 +150,7 @@ pub(super) fn remains_on(
                 (vm.name.clone(), why.unwrap_or_else(|| "its manager has it here".to_owned()))
             }));
         } else if state.is_declared_dead(host) {
-            // It was no corpse: what its agent lists is not heard.
+            // The host is not dead after all: what its agent lists is not heard.
             let dials_in =
                 installation::refused_installations(state).any(|(refused, _)| refused == host);
             remains.silent.extend(dials_in.then(|| host.clone()));
@@ -189,7 +189,7 @@ pub(super) fn remains_on(
 fn coming_to(state: &State, host: &HostName) -> impl Iterator<Item = (MigrationId, VmName)> {
     let open = !cordoned::is_cordoned(state, host);
     let coming = state.store.index().reaching(host);
-    let coming = coming.filter_map(|id| state.store.migrations().get(&id));
+    let coming = coming.filter_map(|id| state.store.migration(id));
     let comes =
         move |one: &&MigrationRecord| one.stage != Stage::Queued || open && one.batch.is_none();
     coming.filter(comes).map(|one| (one.id, one.vm.clone()))
@@ -197,7 +197,7 @@ fn coming_to(state: &State, host: &HostName) -> impl Iterator<Item = (MigrationI
 
 /// Where a host is, if its agent and the inventory disagree.
 fn doubt_of_rack(state: &State, host: &HostName) -> String {
-    let Some(record) = state.store.hosts().get(host) else { return String::new() };
+    let Some(record) = state.store.host(host) else { return String::new() };
     match views::listed_as(state, record) {
         Listed::Elsewhere(rack) => {
             format!("; {host} reports rack {}, the inventory has it in {rack}", record.rack)
@@ -210,7 +210,7 @@ fn doubt_of_rack(state: &State, host: &HostName) -> String {
 /// use.
 fn is_on(state: &State, host: &HostName, vm: &VmReport) -> Option<String> {
     if state.reports.namesakes.is_at(&vm.name, host) {
-        // It is among the strangers.
+        // The domain is among the strangers.
         return None;
     }
     let record = unmanaged::record_of(state, host, vm);
@@ -246,9 +246,8 @@ fn is_on(state: &State, host: &HostName, vm: &VmReport) -> Option<String> {
 
 /// The list is older than the end of the move that took the VM away.
 fn has_left(state: &State, host: &HostName, vm: &VmReport) -> bool {
-    let is_owner = state.store.vms().get(&vm.name).is_some_and(|record| record.owner == *host);
-    let attempts = state.store.index().attempts_of_vm(&vm.name).rev();
-    let mut attempts = attempts.filter_map(|id| state.store.migrations().get(&id));
+    let is_owner = state.store.vm(&vm.name).is_some_and(|record| record.owner == *host);
+    let mut attempts = state.store.attempts(&vm.name).rev();
     let last = attempts.find(|one| one.source == *host);
     !is_owner
         && last.is_some_and(|one| {

@@ -46,7 +46,7 @@ pub struct Restore {
 
 /// Why a VM is not brought back.
 enum Stays {
-    /// It is where it came from.
+    /// The VM is where it came from.
     Home(StayingVm),
     /// Something is in the way.
     Away(StayingVm),
@@ -69,21 +69,6 @@ fn changed(planned: &[Move], moves: &[Move], staying: &[StayingVm]) -> Vec<Diffe
 }
 
 impl Planning {
-    /// Brings the VMs of an ended evacuation back, as an evacuation of its own, or finds the one
-    /// this request has started already. Each VM goes to the host it came from and to no other.
-    ///
-    /// # Errors
-    /// As `plan_restore`; [`Refusal::RequestReused`]. Then nothing happens.
-    pub(crate) fn restore_evacuation(
-        &mut self,
-        state: &mut State,
-        scheduling: &mut Scheduling,
-        request: &RestoreRequest,
-    ) -> Result<(EvacuationId, Vec<StayingVm>), Refusal> {
-        let moves = new_restore(state, request)?.moves;
-        self.start_restore(state, scheduling, request, &moves)
-    }
-
     /// Brings exactly these moves about, which `new_restore` has planned, or finds the
     /// evacuation this request has started already.
     ///
@@ -166,7 +151,7 @@ fn restored<'a>(
 
 /// The VMs that an ended evacuation has moved: which can go back and which cannot.
 fn restorable(state: &State, id: EvacuationId) -> Result<Restore, Refusal> {
-    let record = state.store.evacuations().get(&id).ok_or(Refusal::UnknownEvacuation(id))?;
+    let record = state.store.evacuation(id).ok_or(Refusal::UnknownEvacuation(id))?;
     if record.ended.is_none() {
         return Err(Refusal::Running(id));
     }
@@ -196,7 +181,7 @@ fn way_back(
 ) -> Result<Move, Stays> {
     let name = migration.vm.clone();
     let home = migration.source.clone();
-    let Some(vm) = state.store.vms().get(&name) else {
+    let Some(vm) = state.store.vm(&name) else {
         let gone = StayingVm { vm: name, host: None, why: "it is gone".to_owned() };
         return Err(Stays::Away(gone));
     };
@@ -214,8 +199,7 @@ fn way_back(
         Ok(Some(why)) => return stays(why.to_owned()),
         Err(refusal) => return stays(refusal.to_string()),
     }
-    let running = state.store.index().running();
-    let mut running = running.filter_map(|id| state.store.evacuations().get(&id));
+    let mut running = state.store.running_evacuations();
     if running.any(|other| other.source_hosts.contains(&home)) {
         return stays(format!("{home} is being emptied"));
     }

@@ -20,7 +20,7 @@ pub(super) fn why_unwanted(
     options: &EvacuationOptions,
     vm: &VmName,
 ) -> Option<&'static str> {
-    let labels = state.inventory().and_then(|known| known.topology.labels.get(vm));
+    let labels = state.topology().and_then(|known| known.labels.get(vm));
     if options.exclude.contains(vm) {
         Some(StayingVm::EXCLUDED)
     } else if selects(&options.selector, labels.map_or(&Labels::new(), |labels| labels)) {

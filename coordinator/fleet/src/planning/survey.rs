@@ -194,7 +194,7 @@ fn end_survey(state: &State, surveying: Surveying) -> Result<Survey, Refusal> {
     let rooms: Vec<_> = rooms.into_iter().map(|room| (state.rack_of(&room.host), room)).collect();
     let from: BTreeSet<&RackName> = racks.iter().collect();
     let to: BTreeSet<&RackName> = rooms.iter().map(|(rack, _)| rack).collect();
-    let routes = routes_between(state, &from, &to);
+    let routes = state.topology().map(|known| known.routes(&from, &to)).unwrap_or_default();
     let own = &request.evacuation_options.link_limits;
     let lanes = lane_rates(state, own, routes.values().flat_map(Route::keys));
     let residents = residents(state, &to, |vm| leaving.contains_key(vm));
@@ -225,33 +225,25 @@ pub(crate) fn survey_batch(state: &State, request: &BatchRequest) -> Survey {
     let hosts =
         places.into_iter().flat_map(|place| places::resolve(state, std::slice::from_ref(place)));
     let hosts: BTreeSet<HostName> = hosts.flatten().collect();
-    let room = |host: HostName| {
-        let (groups, devices) = Default::default();
-        (state.rack_of(&host), Room { host, free_bytes: ANY_ROOM, groups, devices })
-    };
-    let vms = request.wishes.iter().filter_map(|wish| state.store.vms().get(&wish.vm));
+    let room = |host| (state.rack_of(&host), Room::new(host, ANY_ROOM));
+    let vms = request.wishes.iter().filter_map(|wish| state.store.vm(&wish.vm));
     let leaving = vms.map(|vm| Leaving {
         disk_bytes: disk_bytes(state, vm),
-        demand: Demand {
-            vm: vm.name.clone(),
-            memory_bytes: vm.memory_bytes,
-            group: None,
-            avoid: Default::default(),
-            devices: Default::default(),
-        },
+        demand: Demand::new(vm.name.clone(), vm.memory_bytes),
         source: vm.owner.clone(),
         rack: state.rack_of(&vm.owner),
         manner: policy::manner(state, &vm.name, request.options),
     });
-    let (leaving, rooms): (Vec<_>, Vec<_>) =
-        (leaving.collect(), hosts.into_iter().map(room).collect());
+    let leaving: Vec<_> = leaving.collect();
+    let rooms: Vec<_> = hosts.into_iter().map(room).collect();
     let from = leaving.iter().map(|one| &one.rack).collect();
     let to = rooms.iter().map(|(rack, _)| rack).collect();
-    let routes = routes_between(state, &from, &to);
+    let routes = state.topology().map(|known| known.routes(&from, &to)).unwrap_or_default();
     let lanes = lane_rates(state, &BTreeMap::new(), routes.values().flat_map(Route::keys));
     let moving: HashSet<&VmName> = leaving.iter().map(|one| &one.demand.vm).collect();
     let residents = residents(state, &to, |vm| moving.contains(vm));
-    let (failovers, left_out) = Default::default();
+    let failovers = Vec::new();
+    let left_out = Vec::new();
     let limits = limits_for(state, &leaving);
     let survey =
         Survey { leaving, failovers, rooms, residents, left_out, routes, lanes, limits, cores: 0 };
@@ -293,19 +285,6 @@ fn residents(
         ((*rack).clone(), vms.filter(|vm| !leaves(vm)).cloned().collect())
     };
     racks.iter().map(of_rack).collect()
-}
-
-fn routes_between(
-    state: &State,
-    from: &BTreeSet<&RackName>,
-    to: &BTreeSet<&RackName>,
-) -> BTreeMap<(RackName, RackName), Route> {
-    let Some(known) = state.store.inventory() else { return BTreeMap::new() };
-    let pairs = from.iter().flat_map(|from| to.iter().map(|to| (*from, *to)));
-    let route = |(from, to): (&RackName, &RackName)| {
-        ((from.clone(), to.clone()), known.topology.route(from, to))
-    };
-    pairs.map(route).collect()
 }
 
 /// What moves may put on lanes: the least of the link's rate, its limit and their own.

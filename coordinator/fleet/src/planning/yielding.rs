@@ -13,7 +13,7 @@ use super::evacuate::{self, Move, Purpose};
 use crate::{
     hosts::capacity,
     ownership::reconcile,
-    records::{Aside, MigrationRecord, OwnerState, Record, Stage},
+    records::{Aside, MigrationRecord, Record, Stage},
     scheduling::Scheduling,
     state::State,
 };
@@ -21,7 +21,7 @@ use crate::{
 /// A migration of a batch that is under way: an evacuation of its source need not wait for its
 /// end to begin.
 pub(super) fn can_be_adopted(state: &State, id: MigrationId) -> bool {
-    let migration = state.store.migrations().get(&id);
+    let migration = state.store.migration(id);
     migration.is_some_and(|one| {
         one.batch.is_some()
             && one.evacuation.is_none()
@@ -48,7 +48,7 @@ pub(super) fn supersede(state: &mut State, vm: &VmName, by: &str) {
 /// An evacuation has begun: moves of batches to its sources end, and those from there are its
 /// own.
 pub(super) fn make_way(state: &mut State, evacuation: EvacuationId) {
-    let Some(record) = state.store.evacuations().get(&evacuation) else { return };
+    let Some(record) = state.store.evacuation(evacuation) else { return };
     let hosts = record.source_hosts.clone();
     let options = record.evacuation_options.clone();
     let index = state.store.index();
@@ -63,7 +63,7 @@ pub(super) fn make_way(state: &mut State, evacuation: EvacuationId) {
         }
     }
     for id in leaving {
-        let vm = state.store.migrations().get(&id).map(|one| &one.vm);
+        let vm = state.store.migration(id).map(|one| &one.vm);
         if can_be_adopted(state, id)
             && vm.is_some_and(|vm| super::selection::why_unwanted(state, &options, vm).is_none())
         {
@@ -73,7 +73,7 @@ pub(super) fn make_way(state: &mut State, evacuation: EvacuationId) {
 }
 
 fn is_queued_of_batch(state: &State, id: MigrationId) -> bool {
-    let migration = state.store.migrations().get(&id);
+    let migration = state.store.migration(id);
     migration.is_some_and(|one| one.batch.is_some() && one.stage == Stage::Queued)
 }
 
@@ -81,7 +81,7 @@ fn is_queued_of_batch(state: &State, id: MigrationId) -> bool {
 /// just cancelled it, its VM leaves all the same: the cancelled migration has failed for the
 /// evacuation.
 fn take_over(state: &mut State, id: MigrationId, evacuation: EvacuationId) {
-    let Some(migration) = state.store.migrations().get(&id).cloned() else { return };
+    let Some(migration) = state.store.migration(id).cloned() else { return };
     let vm = migration.vm.clone();
     let adopted = MigrationRecord { evacuation: Some(evacuation), cancelled: false, ..migration };
     state.store.put(Record::Migration(Box::new(adopted)));
@@ -92,21 +92,9 @@ fn take_over(state: &mut State, id: MigrationId, evacuation: EvacuationId) {
 
 /// The target takes no VM any more. What is committed arrives.
 fn turn_back(state: &mut State, id: MigrationId, evacuation: EvacuationId) {
-    let Some(migration) = state.store.migrations().get(&id) else { return };
+    let Some(migration) = state.store.migration(id) else { return };
     let why = format!("{evacuation} empties {}", migration.target);
-    let standing = state.store.vms().get(&migration.vm).map(|vm| vm.standing);
-    match migration.stage {
-        Stage::Preparing { .. } => {
-            if let Some(live) = state.live.get_mut(&id) {
-                live.reason = Some(why);
-            }
-            reconcile::roll_back(state, id);
-        }
-        Stage::Started { .. } if standing == Some(OwnerState::Moving(id)) => {
-            reconcile::call_off(state, id, &why);
-        }
-        _ => {}
-    }
+    reconcile::give_up(state, id, &why);
 }
 
 /// What an evacuation does about a migration that it had adopted, and that has ended.
@@ -118,7 +106,7 @@ pub(super) fn follow_adopted(
     evacuation: EvacuationId,
     not_converged: bool,
 ) {
-    let Some(record) = state.store.evacuations().get(&evacuation) else { return };
+    let Some(record) = state.store.evacuation(evacuation) else { return };
     let empties = |host: &HostName| record.source_hosts.contains(host);
     match end {
         End::Moved if empties(&ended.target) && !record.cancelled => {
@@ -128,7 +116,7 @@ pub(super) fn follow_adopted(
             scheduling.retry(state, ended, evacuation, not_converged);
         }
         End::RolledBack | End::Cancelled if !empties(&ended.source) => {
-            // It stays where it is, on a host that is not emptied.
+            // The VM stays where it is, on a host that is not emptied.
             state.store.change_evacuation(evacuation, |record| {
                 record.vms.remove(&ended.vm);
             });
@@ -144,7 +132,7 @@ fn move_on(
     arrived: &MigrationRecord,
     evacuation: EvacuationId,
 ) {
-    let Some(record) = state.store.evacuations().get(&evacuation) else { return };
+    let Some(record) = state.store.evacuation(evacuation) else { return };
     let hosts = record.target_hosts.clone();
     let options = record.options;
     let vm = arrived.vm.clone();
@@ -161,7 +149,7 @@ fn move_on(
 
 /// Ends a queued migration of a batch, and says why.
 pub(crate) fn put_aside(state: &mut State, id: MigrationId, why: Aside) {
-    let Some(migration) = state.store.migrations().get(&id).cloned() else { return };
+    let Some(migration) = state.store.migration(id).cloned() else { return };
     let text = match &why {
         Aside::Superseded(by) => format!("superseded by {by}"),
         Aside::Skipped(why) => format!("skipped: {why}"),

@@ -39,7 +39,7 @@ pub(crate) fn can_protect(state: &State, host: &HostName) -> bool {
 }
 
 fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Duty> {
-    let vm = state.store.vms().get(&record.vm);
+    let vm = state.store.vm(&record.vm);
     let duty = |session, task, peer: &HostName, crossing| Duty {
         vm: record.vm.clone(),
         session,
@@ -47,7 +47,7 @@ fn duty(state: &State, record: &ProtectionRecord, host: &HostName) -> Option<Dut
         mode: record.mode,
         budget_percent: record.budget_percent,
         peer: Member {
-            id: state.store.hosts().get(peer).map_or(HostId(0), |peer| peer.id),
+            id: state.store.host(peer).map_or(HostId(0), |peer| peer.id),
             host: peer.clone(),
             page_addr: state.page_addr_of(peer).unwrap_or_default().to_owned(),
             receives: true,

@@ -21,7 +21,7 @@ pub(super) fn give_up(state: &State, record: &mut ProtectionRecord) -> Option<Pa
         _ => !planted!(state, BackupDiscarded),
     };
     // A host that was recovered may return with its disks.
-    let recovery = state.store.hosts().get(&pair.backup).and_then(|host| host.recovery.as_ref());
+    let recovery = state.store.host(&pair.backup).and_then(|host| host.recovery.as_ref());
     let may_return = recovery.is_some_and(|it| it.stage == RecoveryStage::Fenced);
     if is_usable && (may_return || !state.is_declared_dead(&pair.backup)) {
         let silent_ms = state.silent_for(&pair.backup).unwrap_or(0) / MS_NS;
@@ -46,7 +46,7 @@ fn copy(state: &State, pair: &Pair, [host, owner]: [&HostName; 2], age_ms: u64) 
 pub(super) fn follow_owner(state: &State, record: &mut ProtectionRecord) {
     let Some(mut kept) = record.kept.take() else { return };
     kept.is_last &= state.listed_vm(&kept.owner, &record.vm).is_none();
-    let Some(vm) = state.store.vms().get(&record.vm) else { return };
+    let Some(vm) = state.store.vm(&record.vm) else { return };
     if vm.owner == kept.host {
         if !planted!(state, OwnerOfCopyNotFenced) {
             record.fenced.insert(kept.owner.clone(), kept.session);
@@ -64,7 +64,7 @@ pub(super) fn follow_owner(state: &State, record: &mut ProtectionRecord) {
 /// The copy that a VM would boot from, unless its host is known to be dead.
 pub(crate) fn usable<'a>(state: &'a State, vm: &VmName) -> Option<&'a KeptCopy> {
     let kept = state.store.protections().get(vm)?.kept.as_ref()?;
-    state.store.hosts().get(&kept.host).is_some_and(|host| !host.declared_dead).then_some(kept)
+    state.store.host(&kept.host).is_some_and(|host| !host.declared_dead).then_some(kept)
 }
 
 pub(crate) fn describe(state: &State, kept: &KeptCopy) -> String {

@@ -12,7 +12,7 @@ use crate::{
 };
 
 fn queued<'a>(state: &'a State, vm: &VmName) -> Option<&'a MigrationRecord> {
-    state.store.migrations().get(&state.move_of(vm)?).filter(|it| it.stage == Stage::Queued)
+    state.store.migration(state.move_of(vm)?).filter(|it| it.stage == Stage::Queued)
 }
 
 fn has_turn(state: &State, migration: &MigrationRecord) -> bool {
@@ -23,12 +23,12 @@ fn has_turn(state: &State, migration: &MigrationRecord) -> bool {
 pub(crate) fn is_under_way(state: &State, migration: &MigrationRecord) -> bool {
     let Some(record) = state.store.protections().get(&migration.vm) else { return false };
     record.pair.as_ref().is_some_and(Pair::is_failing_over)
-        || state.store.vms().get(&migration.vm).is_some_and(|vm| vm.owner != migration.source)
+        || state.store.vm(&migration.vm).is_some_and(|vm| vm.owner != migration.source)
 }
 
 /// The planned one first.
 fn targets(state: &State, migration: &MigrationRecord) -> Vec<HostName> {
-    let evacuation = migration.placed_by().and_then(|id| state.store.evacuations().get(&id));
+    let evacuation = migration.placed_by().and_then(|id| state.store.evacuation(id));
     let others = evacuation.into_iter().flat_map(|it| &it.target_hosts);
     let others = others.filter(|host| **host != migration.target);
     [&migration.target].into_iter().chain(others).cloned().collect()
@@ -37,7 +37,7 @@ fn targets(state: &State, migration: &MigrationRecord) -> Vec<HostName> {
 /// Takes the next step of a VM's migration, if it has one.
 pub(super) fn steer(state: &mut State, record: &mut ProtectionRecord) {
     let Some(migration) = queued(state, &record.vm).cloned() else { return };
-    let Some(owner) = state.store.vms().get(&record.vm).map(|vm| vm.owner.clone()) else { return };
+    let Some(owner) = state.store.vm(&record.vm).map(|vm| vm.owner.clone()) else { return };
     if record.pair.as_ref().is_some_and(Pair::is_failing_over) {
         return;
     }
@@ -45,7 +45,7 @@ pub(super) fn steer(state: &mut State, record: &mut ProtectionRecord) {
     let now = state.now;
     if owner != *source {
         // Its source is empty only when the old copy is gone.
-        if record.fenced.contains_key(source) && state.reports.agents.contains_key(source) {
+        if record.fenced.contains_key(source) && state.is_connected(source) {
             return;
         }
         if !targets(state, &migration).contains(&owner) {
@@ -126,7 +126,7 @@ fn refuge(state: &State, record: &ProtectionRecord) -> Option<HostName> {
         return None;
     }
     place::choose(state, record, &place::allowed(state, record)).ok().or_else(|| {
-        let evacuation = state.store.evacuations().get(&cordoned::cordoned_by(state, host)?)?;
+        let evacuation = state.store.evacuation(cordoned::cordoned_by(state, host)?)?;
         place::choose(state, record, &evacuation.target_hosts).ok()
     })
 }

@@ -21,7 +21,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 
 /// The record of a VM that can get a backup now, or why it cannot.
 pub(super) fn protectable<'a>(state: &'a State, name: &VmName) -> Result<&'a VmRecord, String> {
-    let vm = state.store.vms().get(name).ok_or("it is not known")?;
+    let vm = state.store.vm(name).ok_or("it is not known")?;
     if state.store.is_managed(name) {
         return Err("it belongs to a manager, which would not follow a failover".into());
     }
@@ -90,7 +90,7 @@ pub(super) fn choose(
             let group = anti_affinity::group_of(state, other);
             room.groups.extend(group.map(|group| (group.clone(), other.clone())));
             // Its agent may not have deducted it yet.
-            if let (PairStage::Seeding, Some(other)) = (pair.stage, state.store.vms().get(other)) {
+            if let (PairStage::Seeding, Some(other)) = (pair.stage, state.store.vm(other)) {
                 room.free_bytes = room.free_bytes.saturating_sub(other.memory_bytes);
             }
         }
@@ -132,7 +132,7 @@ pub(super) fn pair_with(state: &mut State, vm: &VmName, backup: HostName) -> Pai
     let crossing = shared.unwrap_or_else(|| state.store.next());
     let session = state.store.next();
     let stage = PairStage::Seeding;
-    let installation = state.store.hosts().get(&primary).and_then(|it| it.installation.clone());
+    let installation = state.store.host(&primary).and_then(|it| it.installation.clone());
     Pair { session, primary, installation, backup, crossing, stage, since: state.now }
 }
 

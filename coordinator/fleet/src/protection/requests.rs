@@ -120,7 +120,7 @@ impl Protector {
         let record = record_of(state, vm)?;
         let mut record =
             record.ok_or_else(|| refused(format!("is not protected: rackferry protect {vm}")))?;
-        if state.store.vms().get(vm).is_some_and(|vm| vm.owner == *to) {
+        if state.store.vm(vm).is_some_and(|vm| vm.owner == *to) {
             return Ok(());
         }
         let not_ready = || {
@@ -186,6 +186,6 @@ fn may_discard(state: &State, vm: &VmName, pair: Option<&Pair>) -> Result<(), Re
 }
 
 fn record_of(state: &State, vm: &VmName) -> Result<Option<ProtectionRecord>, Refusal> {
-    state.store.vms().get(vm).ok_or_else(|| Refusal::UnknownVm(vm.clone()))?;
+    state.known_vm(vm)?;
     Ok(state.store.protections().get(vm).cloned())
 }

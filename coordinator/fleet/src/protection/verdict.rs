@@ -55,7 +55,7 @@ impl Side {
             let age_ms = report.map_or(0, |report| report.age_ms);
             Self { state: report.map(|report| report.state), age_ms, silent_ms }
         });
-        let host = state.store.hosts().get(&pair.primary);
+        let host = state.store.host(&pair.primary);
         if host.is_some_and(|host| host.declared_dead || host.installation != pair.installation) {
             both[0].state = Some(Died);
         }
@@ -79,7 +79,7 @@ pub(super) fn of(state: &State, record: &ProtectionRecord, pair: &Pair) -> Verdi
         let report = state.replica(host, vm, pair.session);
         Verdict::Alone(format!("on {host}: {}", report.map_or("", |report| &report.reason)))
     };
-    let owner = state.store.vms().get(vm).map(|vm| &vm.owner);
+    let owner = state.store.vm(vm).map(|vm| &vm.owner);
     let is_down = match primary.state {
         Some(Died) => is_full || backup.age_ms <= OUTDATED_MS,
         // Silence proves nothing, but a primary in full mode is mute without its backup.

@@ -47,12 +47,12 @@ pub struct Wish {
 /// The answer to a wish.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It moves.
+    /// The VM moves.
     Accepted(Way),
     AlreadyThere(HostName),
     /// Another migration brings it to this host.
     Merged(MigrationId, HostName),
-    /// It does not start.
+    /// The move does not start.
     Rejected(Rejected),
 }
 
@@ -143,7 +143,7 @@ pub enum Aside {
     Superseded(String),
     /// Another move of its batch failed.
     Skipped(String),
-    /// It did not start in time.
+    /// The move did not start in time.
     Expired,
     /// The VM goes back, or has gone back.
     Restored,

@@ -31,19 +31,19 @@ pub enum DefinitionStage {
     Waiting,
     /// The source turns autostart off, and the target defines the domain without it.
     Copying {
-        /// It starts with its host.
+        /// The domain starts with its host.
         autostart: bool,
     },
     /// The target has all of it. The source removes its definition, then the target gets autostart.
     Committed {
-        /// It starts with its host.
+        /// The domain starts with its host.
         autostart: bool,
         /// Of what the target has: the source removes nothing else.
         digests: Digests,
     },
     /// The source gets autostart back.
     Undoing {
-        /// It starts with its host.
+        /// The domain starts with its host.
         autostart: bool,
         /// Of what the target may have.
         digests: Digests,
@@ -57,9 +57,9 @@ pub enum DefinitionStage {
         /// As before.
         why: String,
     },
-    /// It is on its target alone.
+    /// The domain is on its target alone.
     Moved,
-    /// It has not moved.
+    /// The domain has not moved.
     Stays {
         /// For people.
         why: String,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Delegation {
-    /// It has its turn. The manager has not been asked.
+    /// The migration has its turn. The manager has not been asked.
     Due,
     /// The manager may have been asked, and is not asked again.
     Asked {
@@ -20,7 +20,7 @@ pub enum Delegation {
 /// How a VM was when its manager was asked. It must not arrive worse.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Before {
-    /// It was not paused.
+    /// The VM was not paused.
     pub ran: bool,
     /// The source's agent saw its QEMU, so the target's can.
     pub had_qemu: bool,

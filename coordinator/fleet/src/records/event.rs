@@ -84,8 +84,8 @@ pub struct EventRecord {
 }
 
 impl EventRecord {
-    /// It may be refused or repeated at will by callers that may change nothing: it has a part of
-    /// the history of its own.
+    /// The action may be refused or repeated at will by callers that may change nothing: it has a
+    /// part of the history of its own.
     pub(crate) fn is_minor(&self) -> bool {
         self.outcome == EventOutcome::Refused || !self.act.by.is_trusted()
     }
@@ -196,9 +196,7 @@ impl History {
 pub(crate) fn cut(mut text: String, limit: usize) -> String {
     const MARK: &str = " ...";
     if text.len() > limit {
-        let whole = |end: &usize| text.is_char_boundary(*end);
-        let end = (0..=limit - MARK.len()).rev().find(whole).unwrap_or_default();
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(limit - MARK.len()));
         text.push_str(MARK);
     }
     text

@@ -17,7 +17,7 @@ pub struct HostRecord {
     pub rack: RackName,
     /// Its whole memory.
     pub memory_bytes: u64,
-    /// It takes no more VMs.
+    /// The host takes no more VMs.
     #[serde(default)]
     pub cordoned: bool,
     /// The evacuation that has cordoned it; none: an operator.

@@ -177,7 +177,7 @@ impl Index {
         self.place_evacuation(evacuation);
     }
 
-    /// It may have ended.
+    /// The evacuation may have ended.
     pub(crate) fn place_evacuation(&mut self, evacuation: &EvacuationRecord) {
         let (is, other) = match evacuation.ended {
             None => (&mut self.running, &mut self.ended_evacuations),
@@ -204,7 +204,7 @@ impl Index {
         self.place_batch(batch);
     }
 
-    /// It may have ended.
+    /// The batch may have ended.
     pub(crate) fn place_batch(&mut self, batch: &BatchRecord) {
         let (is, other) = match batch.ended {
             None => (&mut self.running_batches, &mut self.ended_batches),
@@ -228,7 +228,8 @@ impl Index {
     pub(crate) fn note_crossing(
         &mut self,
         evacuation: EvacuationId,
-        (from, to): (RackName, RackName),
+        from: RackName,
+        to: RackName,
         crossing: Crossing,
     ) {
         self.crossings.entry((evacuation, from, to)).or_insert(crossing);
@@ -272,8 +273,8 @@ impl Index {
 
     /// Queued migrations from a host.
     pub(crate) fn queued_from(&self, host: &HostName) -> impl Iterator<Item = MigrationId> {
-        let waiting = |moves: &Moves| moves.range(WAITING..).map(|(_, id)| *id).collect::<Vec<_>>();
-        self.leaving.get(host).map(waiting).unwrap_or_default().into_iter()
+        let moves = self.leaving.get(host).into_iter();
+        moves.flat_map(|moves| moves.range(WAITING..)).map(|(_, id)| *id)
     }
 
     /// Migrations from a host that have begun.

@@ -27,7 +27,7 @@ pub use definition::{DefinitionMove, DefinitionStage, Digests};
 pub use delegation::{Before, Delegation};
 pub use event::{Act, Caller, DETAIL_LIMIT, EventRecord, SUBJECT_LIMIT};
 pub use host::{CordonNote, HostRecord};
-pub use name::Moment;
+pub use name::{Moment, shorten};
 pub use protection::{KeptCopy, Pair, PairFailure, PairStage, ProtectionRecord};
 pub use recent::{RecentMove, RecentRecord};
 pub use record::{
@@ -43,6 +43,5 @@ pub use time::{Calendar, Clocks, Mark, WallClock};
 pub use topology::{Link, LinkDirection, MovePolicy, Route, Topology};
 
 pub(crate) use event::{Same, cut};
-pub(crate) use name::shorten;
 pub(crate) use store::Store;
 pub(crate) use time::{MINUTE_NS, span};

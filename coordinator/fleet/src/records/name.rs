@@ -20,6 +20,11 @@ impl Moment {
         Self(self.0.saturating_add(ms.saturating_mul(1_000_000)))
     }
 
+    /// This many nanoseconds later.
+    pub const fn after(self, ns: u64) -> Self {
+        Self(self.0.saturating_add(ns))
+    }
+
     /// Nanoseconds since an earlier moment; 0 if it is not earlier.
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -27,7 +32,7 @@ impl Moment {
 }
 
 /// The first items, and how many more there are.
-pub(crate) fn shorten(items: &[impl std::fmt::Display]) -> String {
+pub fn shorten(items: &[impl std::fmt::Display]) -> String {
     let named: Vec<_> = items.iter().take(NAMED).map(ToString::to_string).collect();
     match items.len().saturating_sub(NAMED) {
         0 => named.join("; "),

@@ -23,7 +23,7 @@ pub struct RecentMove {
     pub source: HostName,
     /// The host it was to reach.
     pub target: HostName,
-    /// It did reach it.
+    /// The VM reached its target.
     pub moved: bool,
     /// What it put on links between racks, bytes.
     pub core_bytes: u64,
@@ -83,7 +83,7 @@ impl RecentRecord {
     /// Until when the VM does not go back to a host that it has left, and the move by which it did.
     pub(crate) fn left(&self, host: &HostName, now: Moment) -> Option<(Moment, &RecentMove)> {
         let left = self.counting(now).rfind(|one| one.moved && one.source == *host)?;
-        Some((Moment(left.ended.0.saturating_add(DAY_NS)), left))
+        Some((left.ended.after(DAY_NS), left))
     }
 }
 

@@ -250,6 +250,22 @@ pub struct VmRecord {
 }
 
 impl VmRecord {
+    /// A VM at rest, without spec or UUID.
+    pub fn new(name: VmName, memory_bytes: u64, owner: HostName, generation: Generation) -> Self {
+        Self {
+            name,
+            memory_bytes,
+            owner,
+            generation,
+            standing: OwnerState::Stable,
+            spec: None,
+            found_in: None,
+            starting_on: None,
+            uuid: None,
+            saved: None,
+        }
+    }
+
     /// Another host could boot it, if that has its disks.
     pub(crate) fn is_restartable(&self) -> bool {
         self.saved.as_ref().is_some_and(|saved| !saved.packed.is_empty())
@@ -302,7 +318,7 @@ pub struct MigrationRecord {
     pub managed: Option<String>,
     /// 1 for the first attempt.
     pub attempt: u32,
-    /// It must not begin before.
+    /// The migration must not begin before.
     #[serde(default)]
     pub not_before: Option<Moment>,
     /// What claims are kept for.
@@ -346,7 +362,7 @@ pub enum Stage {
     Managed(Delegation),
     /// The VM runs at the target, the source was not yet heard of.
     Settling,
-    /// It is over.
+    /// The migration is over.
     Ended {
         end: End,
         /// Why, for people; empty when moved.
@@ -488,7 +504,7 @@ impl EvacuationRecord {
         self.deadline.is_some_and(|deadline| deadline <= self.ended.unwrap_or(now))
     }
 
-    /// It has a definition to move, or to put back.
+    /// The evacuation has a definition to move, or to put back.
     pub fn moves_definitions(&self) -> bool {
         self.definitions.iter().any(|one| !one.is_over())
     }
@@ -503,7 +519,7 @@ impl EvacuationRecord {
         options
     }
 
-    /// It has a job drained, or waits for that, and has not had it resumed.
+    /// The evacuation has a job drained, or waits for that, and has not had it resumed.
     pub fn holds_jobs(&self) -> bool {
         self.jobs.values().any(|&stage| stage != JobStage::Resumed)
     }
@@ -519,7 +535,7 @@ impl MigrationRecord {
         self.evacuation.filter(|_| self.request.is_none())
     }
 
-    /// It is not over.
+    /// The migration is not over.
     pub const fn is_active(&self) -> bool {
         !matches!(self.stage, Stage::Ended { .. })
     }

@@ -275,20 +275,56 @@ impl Store {
         &self.hosts
     }
 
+    pub(crate) fn host(&self, name: &HostName) -> Option<&HostRecord> {
+        self.hosts.get(name)
+    }
+
     pub(crate) fn vms(&self) -> &BTreeMap<VmName, VmRecord> {
         &self.vms
+    }
+
+    pub(crate) fn vm(&self, name: &VmName) -> Option<&VmRecord> {
+        self.vms.get(name)
     }
 
     pub(crate) fn migrations(&self) -> &BTreeMap<MigrationId, MigrationRecord> {
         &self.migrations
     }
 
+    pub(crate) fn migration(&self, id: MigrationId) -> Option<&MigrationRecord> {
+        self.migrations.get(&id)
+    }
+
     pub(crate) fn evacuations(&self) -> &BTreeMap<EvacuationId, EvacuationRecord> {
         &self.evacuations
     }
 
+    pub(crate) fn evacuation(&self, id: EvacuationId) -> Option<&EvacuationRecord> {
+        self.evacuations.get(&id)
+    }
+
     pub(crate) fn batches(&self) -> &BTreeMap<BatchId, BatchRecord> {
         &self.batches
+    }
+
+    pub(crate) fn batch(&self, id: BatchId) -> Option<&BatchRecord> {
+        self.batches.get(&id)
+    }
+
+    pub(crate) fn running_evacuations(&self) -> impl Iterator<Item = &EvacuationRecord> {
+        self.index.running().filter_map(|id| self.evacuation(id))
+    }
+
+    pub(crate) fn running_batches(&self) -> impl Iterator<Item = &BatchRecord> {
+        self.index.running_batches().filter_map(|id| self.batch(id))
+    }
+
+    /// The migrations of a VM, the oldest first.
+    pub(crate) fn attempts(
+        &self,
+        vm: &VmName,
+    ) -> impl DoubleEndedIterator<Item = &MigrationRecord> {
+        self.index.attempts_of_vm(vm).filter_map(|id| self.migration(id))
     }
 
     /// Moves of batches within a day, by VM.
@@ -342,7 +378,7 @@ impl Store {
         self.protections.get(vm).is_some_and(|one| one.is_wanted || one.pair.is_some())
     }
 
-    /// It needs no further room there.
+    /// The VM needs no further room there.
     pub(crate) fn has_backup_on(&self, vm: &VmName, host: &HostName) -> bool {
         self.pair(vm).is_some_and(|pair| pair.backup == *host)
     }
@@ -430,8 +466,9 @@ impl Store {
     fn note_crossing(&mut self, id: MigrationId) {
         let Some(migration) = self.migrations.get(&id) else { return };
         let Some(evacuation) = migration.evacuation else { return };
-        let racks = (self.rack_of(&migration.source), self.rack_of(&migration.target));
-        self.index.note_crossing(evacuation, racks, migration.crossing);
+        let from = self.rack_of(&migration.source);
+        let to = self.rack_of(&migration.target);
+        self.index.note_crossing(evacuation, from, to, migration.crossing);
     }
 
     fn find_crossings(&mut self) {
@@ -461,17 +498,13 @@ impl Store {
                 self.vms.get(name).filter(|_| !self.is_managed(name)).cloned().map(Record::Vm)
             }
             Key::Migration(id) => {
-                self.migrations.get(id).cloned().map(|record| Record::Migration(Box::new(record)))
+                self.migrations.get(id).cloned().map(Box::new).map(Record::Migration)
             }
             Key::Evacuation(id) => {
-                self.evacuations.get(id).cloned().map(|record| Record::Evacuation(Box::new(record)))
+                self.evacuations.get(id).cloned().map(Box::new).map(Record::Evacuation)
             }
-            Key::Batch(id) => {
-                self.batches.get(id).cloned().map(|record| Record::Batch(Box::new(record)))
-            }
-            Key::Recent(vm) => {
-                self.recent.get(vm).cloned().map(|record| Record::Recent(Box::new(record)))
-            }
+            Key::Batch(id) => self.batches.get(id).cloned().map(Box::new).map(Record::Batch),
+            Key::Recent(vm) => self.recent.get(vm).cloned().map(Box::new).map(Record::Recent),
             Key::Inventory => self.inventory.clone().map(Record::Inventory),
             Key::Limit(link) => self
                 .limits
@@ -483,14 +516,12 @@ impl Store {
             }
             Key::Token(host) => self.tokens.get(host).cloned().map(Record::Token),
             Key::Suspension(group) => {
-                self.suspensions.get(group).cloned().map(|one| Record::Suspension(Box::new(one)))
+                self.suspensions.get(group).cloned().map(Box::new).map(Record::Suspension)
             }
             Key::Protection(vm) => {
-                self.protections.get(vm).cloned().map(|one| Record::Protection(Box::new(one)))
+                self.protections.get(vm).cloned().map(Box::new).map(Record::Protection)
             }
-            Key::Event(id) => {
-                self.events.get(*id).cloned().map(|event| Record::Event(Box::new(event)))
-            }
+            Key::Event(id) => self.events.get(*id).cloned().map(Box::new).map(Record::Event),
         };
         record.map_or(Change::Remove(key), Change::Put)
     }

@@ -112,6 +112,16 @@ impl Topology {
         route
     }
 
+    /// The routes from each of these racks to each of those.
+    pub fn routes(
+        &self,
+        from: &BTreeSet<&RackName>,
+        to: &BTreeSet<&RackName>,
+    ) -> BTreeMap<(RackName, RackName), Route> {
+        let pairs = from.iter().flat_map(|&from| to.iter().map(move |&to| (from, to)));
+        pairs.map(|(from, to)| ((from.clone(), to.clone()), self.route(from, to))).collect()
+    }
+
     fn hops(&self) -> BTreeMap<&str, Vec<Hop<'_>>> {
         let mut hops: BTreeMap<&str, Vec<Hop<'_>>> = BTreeMap::new();
         for link in &self.links {

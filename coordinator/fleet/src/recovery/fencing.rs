@@ -27,9 +27,9 @@ pub(crate) fn recover(
     places: Vec<String>,
     force: bool,
 ) -> Result<(), Refusal> {
-    state.store.hosts().get(host).ok_or_else(|| Refusal::UnknownHost(host.clone()))?;
+    state.store.host(host).ok_or_else(|| Refusal::UnknownHost(host.clone()))?;
     places::resolve(state, &places)?;
-    if state.reports.agents.contains_key(host) {
+    if state.is_connected(host) {
         return Err(Refusal::Connected(host.clone()));
     }
     let is_dead = force || state.is_declared_dead(host);
@@ -54,7 +54,7 @@ fn begin(state: &mut State, host: &HostName, places: Vec<String>, is_automatic: 
 /// Its VMs, unless they are known to be powered off.
 fn running<'a>(state: &'a State, host: &'a HostName) -> impl Iterator<Item = &'a VmRecord> {
     let vms = state.store.index().vms_of_host(host).filter(|vm| !state.store.is_managed(vm));
-    let vms = vms.filter_map(|vm| state.store.vms().get(vm));
+    let vms = vms.filter_map(|vm| state.store.vm(vm));
     vms.filter(|vm| {
         vm.saved.as_ref().is_none_or(|it| !it.packed.is_empty() || !it.obstacle.is_empty())
     })
@@ -66,14 +66,12 @@ fn fenced(state: &mut State, host: &HostName) -> Result<(), Refusal> {
     change(state, host, |recovery| {
         recovery.stage = RecoveryStage::Fenced;
         for (vm, uuid) in vms {
-            let state = RestartState::Waiting;
-            let (host, refused_by, reason) = Default::default();
             recovery.restarts.entry(vm).or_insert(Restart {
                 uuid,
-                state,
-                host,
-                refused_by,
-                reason,
+                state: RestartState::Waiting,
+                host: None,
+                refused_by: Vec::new(),
+                reason: String::new(),
                 copy: None,
             });
         }

@@ -41,7 +41,7 @@ pub enum RecoveryStep {
         from: HostName,
         spec: String,
         packed: String,
-        /// It boots from the disks that this pair has left on the host.
+        /// The VM boots from the disks that this pair has left on the host.
         copy: Option<MigrationId>,
         is_repeated: bool,
     },
@@ -99,7 +99,7 @@ impl Recoverer {
                     self.order(state, &host, RecoveryStep::Fence(recovery.since))
                 }
                 RecoveryStage::Fenced => {
-                    self.restart(state, (ownership, protector), &host, &recovery)
+                    self.restart(state, ownership, protector, &host, &recovery)
                 }
                 _ => self.remove_old_copies(state, &host, &recovery),
             }
@@ -134,7 +134,7 @@ impl Recoverer {
                 if matches!(answer, RecoveryAnswer::Locked(_)) {
                     self.locked.insert(vm.clone(), state.now);
                 }
-                restarts::answered(state, ownership, (vm, from), host, answer)
+                restarts::answered(state, ownership, vm, from, host, answer)
             }
             RecoveryStep::Remove { vm, .. } => self.removed(state, host, vm, answer),
         }
@@ -143,7 +143,7 @@ impl Recoverer {
 }
 
 pub(crate) fn of<'a>(state: &'a State, host: &HostName) -> Option<&'a Recovery> {
-    state.store.hosts().get(host)?.recovery.as_deref()
+    state.store.host(host)?.recovery.as_deref()
 }
 
 fn change(state: &mut State, host: &HostName, change: impl FnOnce(&mut Recovery)) {

@@ -31,15 +31,16 @@ impl Recoverer {
     pub(super) fn restart(
         &mut self,
         state: &mut State,
-        (ownership, protector): (&mut Ownership, &mut Protector),
+        ownership: &mut Ownership,
+        protector: &mut Protector,
         dead: &HostName,
         recovery: &Recovery,
     ) {
         let mut open: Vec<_> = recovery.restarts.iter().filter(|(_, it)| !it.is_over()).collect();
         // Large VMs have the fewest places.
-        open.sort_by_key(|(vm, _)| Reverse(state.store.vms().get(*vm).map(|vm| vm.memory_bytes)));
+        open.sort_by_key(|(vm, _)| Reverse(state.store.vm(vm).map(|vm| vm.memory_bytes)));
         for (name, restart) in open {
-            let Some(vm) = state.store.vms().get(name).cloned() else {
+            let Some(vm) = state.store.vm(name).cloned() else {
                 end(state, dead, name, Err("it was forgotten".into()));
                 continue;
             };
@@ -58,7 +59,7 @@ impl Recoverer {
                         "that host is silent, or another copy runs: see rackferry doctor".into(),
                     );
                 } else if state.move_of(name).is_none() {
-                    self.start(state, &vm, (dead, host), true);
+                    self.start(state, &vm, dead, host, true);
                 }
             } else if vm.owner != *dead {
                 end(state, dead, name, Ok(vm.owner));
@@ -106,7 +107,7 @@ impl Recoverer {
         if let Some(other) = ownership.begin_start(state, &vm.name, &host) {
             return Err(format!("on {}: {}", other.host, other.advice));
         }
-        self.start(state, vm, (&vm.owner, &host), false);
+        self.start(state, vm, &vm.owner, &host, false);
         let from = kept::usable(state, &vm.name).map(|it| kept::describe(state, it));
         update(state, &vm.owner, &vm.name, |it| {
             (it.state, it.host) = (Starting, Some(host));
@@ -185,19 +186,24 @@ impl Recoverer {
         &mut self,
         state: &State,
         vm: &VmRecord,
-        (dead, host): (&HostName, &HostName),
+        dead: &HostName,
+        host: &HostName,
         is_repeated: bool,
     ) {
         if can_protect(state, host) {
             let spec = vm.spec.clone().map(String::from).unwrap_or_default();
             let packed = vm.saved.as_ref().map(|saved| saved.packed.clone()).unwrap_or_default();
             let copy = kept::usable(state, &vm.name).map(|kept| kept.session);
-            let (vm, uuid, from) = (vm.name.clone(), vm.uuid.clone(), dead.clone());
-            self.order(
-                state,
-                host,
-                RecoveryStep::Start { vm, uuid, from, spec, packed, copy, is_repeated },
-            );
+            let step = RecoveryStep::Start {
+                vm: vm.name.clone(),
+                uuid: vm.uuid.clone(),
+                from: dead.clone(),
+                spec,
+                packed,
+                copy,
+                is_repeated,
+            };
+            self.order(state, host, step);
         }
     }
 
@@ -216,7 +222,7 @@ impl Recoverer {
                 definitions_of(state, name, restart.uuid.as_ref())
                     .any(|at| Some(at) == restart.host.as_ref())
             };
-            let is_outdated = match state.store.vms().get(name) {
+            let is_outdated = match state.store.vm(name) {
                 Some(vm) => vm.uuid == restart.uuid && (vm.owner != *host || is_off_there()),
                 // A domain that is shut off on its new host is on no record.
                 None => restart.state == Started && restart.uuid.is_some(),
@@ -256,10 +262,10 @@ impl Recoverer {
 }
 
 fn is_alive(state: &State, host: &HostName) -> bool {
-    state.store.hosts().get(host).is_some_and(|host| !host.declared_dead)
+    state.store.host(host).is_some_and(|host| !host.declared_dead)
 }
 
-/// It takes no orders, and is not worth waiting for.
+/// The host takes no orders, and is not worth waiting for.
 fn is_gone(state: &State, host: &HostName) -> bool {
     let connected = state.reports.agents.get(host).map(|agent| state.now.since(agent.connected));
     let is_new = connected.or(state.silent_for(host)).is_some_and(|ns| ns < AGENTS_BACK_NS);
@@ -269,7 +275,8 @@ fn is_gone(state: &State, host: &HostName) -> bool {
 pub(super) fn answered(
     state: &mut State,
     ownership: &mut Ownership,
-    (vm, dead): (&VmName, &HostName),
+    vm: &VmName,
+    dead: &HostName,
     host: &HostName,
     answer: RecoveryAnswer,
 ) {
@@ -277,12 +284,12 @@ pub(super) fn answered(
     if restart.is_none_or(|it| it.is_over() || it.host.as_ref() != Some(host)) {
         return;
     }
-    let is_owner = state.store.vms().get(vm).is_some_and(|vm| vm.owner == *host);
+    let is_owner = state.store.vm(vm).is_some_and(|vm| vm.owner == *host);
     let has_died = state.listed_vm(host, vm).is_some_and(|vm| vm.run_state == RunState::Dead);
     let is_leased = of(state, dead).is_some_and(|it| state.now.since(it.since) < LEASE_NS);
     match answer {
         RecoveryAnswer::Unknown(why) if planted!(state, SilenceIsRefusal) => {
-            answered(state, ownership, (vm, dead), host, RecoveryAnswer::Refused(why))
+            answered(state, ownership, vm, dead, host, RecoveryAnswer::Refused(why))
         }
         RecoveryAnswer::Unknown(why) => explain(state, dead, vm, why),
         RecoveryAnswer::Locked(why) if is_leased => {

@@ -49,7 +49,7 @@ impl Saver {
     ) -> Vec<RecoveryTask> {
         let mut asked: BTreeMap<&HostName, BTreeMap<_, _>> = BTreeMap::new();
         self.due.retain(|name| {
-            let vm = state.store.vms().get(name).filter(|vm| can_protect(state, &vm.owner));
+            let vm = state.store.vm(name).filter(|vm| can_protect(state, &vm.owner));
             let Some(vm) = vm else { return false };
             let waits = busy.contains(&vm.owner) || vm.standing.migration().is_some();
             if !waits {
@@ -80,7 +80,7 @@ pub(super) fn store(
     // Else they are asked for in the next round.
     let RecoveryAnswer::Saved(all) = answer else { return };
     for (name, saved) in all.into_iter().filter(|(name, _)| asked.contains_key(name)) {
-        if state.store.vms().get(&name).is_some_and(|vm| vm.owner == *host) {
+        if state.store.vm(&name).is_some_and(|vm| vm.owner == *host) {
             state.store.change_vm(&name, |vm| vm.saved = Some(Arc::new(saved)));
         }
     }

@@ -39,7 +39,7 @@ pub enum Difference {
     /// An agent is not connected.
     #[error("the agent of {0} is not connected")]
     Away(HostName),
-    /// It would go to a host whose agent was not asked about it.
+    /// The VM would go to a host whose agent was not asked about it.
     #[error("VM {0} would now go to {1}")]
     Unchecked(VmName, HostName),
     /// A target takes no more VMs.
@@ -48,7 +48,7 @@ pub enum Difference {
     /// A host is none of the targets, or is being emptied.
     #[error("{0} is no longer a target, or is being emptied")]
     NoTarget(HostName),
-    /// It would come to a host that has one of its anti-affinity group.
+    /// The VM would come to a host that has one of its anti-affinity group.
     #[error("VM {vm} would share {host} with {other} of its anti-affinity group {group}")]
     Together {
         vm: VmName,

@@ -64,7 +64,7 @@ pub enum Refusal {
          settings, or name the hosts themselves as targets", join(.0)
     )]
     Misplaced(Vec<HostName>),
-    /// It has ended and cannot be paused.
+    /// The evacuation has ended and cannot be paused.
     #[error("{0} has ended")]
     Ended(EvacuationId),
     /// Everything asked for is where it should go.
@@ -133,7 +133,7 @@ pub enum Refusal {
     /// What was planned is not as it was.
     #[error("the site has changed since the plan: {}; make a new plan", shorten(.0))]
     PlanChanged(Vec<Difference>),
-    /// It has not ended, so its VMs cannot be brought back.
+    /// The evacuation has not ended, so its VMs cannot be brought back.
     #[error("{0} has not ended; wait for it, or cancel it")]
     Running(EvacuationId),
     /// No VM can be brought back, each for its reason.

@@ -18,9 +18,9 @@ pub(crate) fn has_come(state: &State, batch: &BatchRecord, vm: &VmName) -> Optio
         Verdict::Merged(id, _) => *id,
         Verdict::Accepted(_) => *one.migrations.first()?,
     };
-    let Some(first) = state.store.migrations().get(&first) else {
-        // It was other work's, and is forgotten.
-        let owner = state.store.vms().get(vm).map(|vm| &vm.owner);
+    let Some(first) = state.store.migration(first) else {
+        // The migration was other work's, and is forgotten.
+        let owner = state.store.vm(vm).map(|vm| &vm.owner);
         return Some(match &one.verdict {
             Verdict::Accepted(way) => owner != Some(&way.source),
             Verdict::Merged(_, target) => owner == Some(target),
@@ -35,7 +35,7 @@ pub(crate) fn has_come(state: &State, batch: &BatchRecord, vm: &VmName) -> Optio
 
 /// Why a migration must not start yet: others of its batch come first.
 pub(super) fn awaits_others(state: &State, migration: &MigrationRecord) -> Option<(Wait, Blocker)> {
-    let batch = state.store.batches().get(&migration.batch?)?;
+    let batch = state.store.batch(migration.batch?)?;
     let at = batch.position(&migration.vm)?;
     let one = &batch.moves[at];
     // A detour's first part frees the room that the others wait for; the way back waits for
@@ -45,7 +45,5 @@ pub(super) fn awaits_others(state: &State, migration: &MigrationRecord) -> Optio
     }
     let after = &batch.request.wishes[at].after;
     let first = after.iter().find(|vm| has_come(state, batch, vm) != Some(true))?;
-    let code = WaitCode::AfterMove;
-    let detail = first.to_string();
-    Some((Wait { code, detail, limit: 0, used: 0 }, Blocker::Batch(batch.id)))
+    Some((Wait::new(WaitCode::AfterMove, first), Blocker::Batch(batch.id)))
 }

@@ -34,18 +34,15 @@ impl Scheduling {
         let now = state.now;
         let elsewhere = target != migration.target;
         state.store.change_migration(id, |record| {
-            record.target = target;
+            record.target = target.clone();
             record.crossing = crossing;
             (record.generation, record.stage) = (generation, stage);
             record.started = Some(now);
         });
-        let target = state.store.migrations().get(&id).map(|one| one.target.clone());
         if elsewhere {
             self.free_room(&migration.target);
         }
-        if let Some(target) =
-            target.filter(|_| elsewhere || anti_affinity::group_of(state, &migration.vm).is_some())
-        {
+        if elsewhere || anti_affinity::group_of(state, &migration.vm).is_some() {
             self.tighten(state, &target);
         }
         if let Some(live) = state.live.get_mut(&id) {

@@ -28,13 +28,14 @@ impl Scheduling {
         state: &mut State,
         places: &[String],
         cordoned: bool,
-        (by, reason): (&str, &str),
+        by: &str,
+        reason: &str,
     ) -> Result<Vec<HostName>, Refusal> {
         let hosts = places::resolve(state, places)?;
         let named: BTreeSet<HostName> =
             places.iter().map(|place| places::spelled(state, place).into()).collect();
         for host in &hosts {
-            let old = state.store.hosts().get(host).and_then(|record| record.cordon_note.clone());
+            let old = state.store.host(host).and_then(|record| record.cordon_note.clone());
             if old.as_ref().is_some_and(|note| note.is_own) && !named.contains(host) {
                 continue;
             }

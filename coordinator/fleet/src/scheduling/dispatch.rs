@@ -1,7 +1,7 @@
 //! Starts queued migrations within limits and memory; examines only those whose blocker has
 //! cleared.
 
-use rackferry_model::{End, EvacuationId, HostName, MigrationId, RunState, VmName, WaitCode};
+use rackferry_model::{End, HostName, MigrationId, RunState, VmName, WaitCode};
 
 use super::{Scheduling, batch_order, links::Loads, managed, pause, queue::Blocker, retry};
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     },
     placement::Obstacle,
     protection::moves,
-    records::{MigrationRecord, Moment, Stage},
+    records::{MigrationRecord, Stage},
     state::{State, Wait},
 };
 
@@ -101,7 +101,7 @@ impl Scheduling {
     ) {
         pass.looks = pass.looks.saturating_sub(1);
         let before = self.queue.blocker(id).cloned();
-        let Some(migration) = state.store.migrations().get(&id).cloned() else {
+        let Some(migration) = state.store.migration(id).cloned() else {
             return self.queue.remove(id);
         };
         if migration.stage != Stage::Queued {
@@ -131,7 +131,7 @@ impl Scheduling {
                 }
                 return self.prepare(state, id, target);
             }
-            Ok(Start::Failover) => (Wait::host(WaitCode::Failover, &migration.target), soon(state)),
+            Ok(Start::Failover) => (Wait::new(WaitCode::Failover, &migration.target), soon(state)),
             Err(blocked) => blocked,
         };
         if before.as_ref() == Some(&blocker) {
@@ -161,9 +161,7 @@ impl Scheduling {
             return Ok(Start::Failover);
         }
         if let Some(paused) = migration.evacuation.filter(|&id| pause::is_paused(state, id)) {
-            let code = WaitCode::EvacuationPaused;
-            let detail = paused.to_string();
-            return Err((Wait { code, detail, limit: 0, used: 0 }, Blocker::Paused(paused)));
+            return Err((Wait::new(WaitCode::EvacuationPaused, paused), Blocker::Paused(paused)));
         }
         let held = migration.evacuation.and_then(|id| self.holds_in_outage(state, id));
         if let Some((wait, until)) = held.or_else(|| retry::backs_off(state, migration)) {
@@ -176,13 +174,13 @@ impl Scheduling {
             return Err(busy);
         }
         let at_source = Blocker::Host(source.clone());
-        if !state.reports.agents.contains_key(source) {
-            return Err((Wait::host(WaitCode::SourceDisconnected, source), at_source));
+        if !state.is_connected(source) {
+            return Err((Wait::new(WaitCode::SourceDisconnected, source), at_source));
         }
         if migration.managed.is_some() {
             managed::may_start(state, migration)?;
         } else if !state.listed_vm(source, &migration.vm).is_some_and(can_leave) {
-            return Err((Wait::host(WaitCode::VmNotRunning, source), at_source));
+            return Err((Wait::new(WaitCode::VmNotRunning, source), at_source));
         }
         if state.store.is_protected(&migration.vm) {
             return Ok(Start::Failover);
@@ -218,17 +216,17 @@ impl Scheduling {
         pass: &mut Pass,
     ) -> Result<(), Wait> {
         if state.is_declared_dead(target) {
-            return Err(Wait::host(WaitCode::TargetCordoned, target));
+            return Err(Wait::new(WaitCode::TargetCordoned, target));
         }
         let Some(agent) = state.reports.agents.get(target) else {
-            return Err(Wait::host(WaitCode::TargetDisconnected, target));
+            return Err(Wait::new(WaitCode::TargetDisconnected, target));
         };
         if cordoned::is_cordoned(state, target) && !planted!(state, CordonOverlooked) {
-            return Err(Wait::host(WaitCode::TargetCordoned, target));
+            return Err(Wait::new(WaitCode::TargetCordoned, target));
         }
         let left = agent.vms.get(&migration.vm);
         if left.is_some_and(|vm| vm.run_state != RunState::Dead) {
-            return Err(Wait::host(WaitCode::TargetDiscard, target));
+            return Err(Wait::new(WaitCode::TargetDiscard, target));
         }
         let demand = capacity::demand(state, &migration.vm, migration.memory_bytes);
         // Of two queued moves of one group the first may begin.
@@ -271,10 +269,7 @@ impl Scheduling {
             | WaitCode::TargetCordoned
             | WaitCode::AntiAffinity => (false, Blocker::Room(target.clone())),
             WaitCode::TargetDisconnected => {
-                let silent = state.silent_for(target);
-                let patient =
-                    silent.is_none_or(|silent| silent <= state.limits.host_silence_timeout_ns);
-                (patient, Blocker::Host(target.clone()))
+                (!state.is_written_off(target), Blocker::Host(target.clone()))
             }
             WaitCode::TargetBusy => (true, Blocker::Reaching(target.clone())),
             WaitCode::CardBusy => (true, soon(state)),
@@ -284,33 +279,28 @@ impl Scheduling {
             }
             _ => (true, Blocker::Host(target.clone())),
         };
-        let others = match migration.placed_by().filter(|_| !patient) {
-            Some(evacuation) => target_hosts(state, evacuation),
-            None => Vec::new(),
-        };
-        let (Some(evacuation), false) = (migration.evacuation, others.is_empty()) else {
+        let evacuation = migration.placed_by().and_then(|id| state.store.evacuation(id));
+        let Some(evacuation) = evacuation.filter(|it| !patient && !it.target_hosts.is_empty())
+        else {
             return Err((wait, blocker));
         };
-        let looked_at = match towards {
-            Some(host) => vec![host.clone()],
-            None => others,
-        };
+        let looked_at = towards.map_or(&evacuation.target_hosts[..], std::slice::from_ref);
         let mut open = Vec::new();
-        for host in looked_at.into_iter().filter(|host| host != target) {
+        for host in looked_at.iter().filter(|host| *host != target) {
             pass.looks = pass.looks.saturating_sub(1);
-            if self.may_reach(state, migration, &host, pass).is_ok() {
-                open.push(host);
+            if self.may_reach(state, migration, host, pass).is_ok() {
+                open.push(host.clone());
             }
         }
         let found = capacity::place_one(state, &migration.vm, migration.memory_bytes, &open);
-        found.ok_or((wait, Blocker::Targets(evacuation)))
+        found.ok_or((wait, Blocker::Targets(evacuation.id)))
     }
 
     /// Moves that found no target go to hosts that may take them now.
     fn fill_freed_hosts(&mut self, state: &mut State, pass: &mut Pass) {
         while let Some(host) = self.queue.take_freed_host() {
             for evacuation in self.queue.without_targets() {
-                let record = state.store.evacuations().get(&evacuation);
+                let record = state.store.evacuation(evacuation);
                 if !record.is_some_and(|record| record.target_hosts.contains(&host)) {
                     continue;
                 }
@@ -318,7 +308,7 @@ impl Scheduling {
                     if is_full(state, pass) || pass.looks == 0 {
                         return self.queue.keep_freed_host(host);
                     }
-                    let own = state.store.migrations().get(&id).is_some_and(|m| m.target == host);
+                    let own = state.store.migration(id).is_some_and(|m| m.target == host);
                     let room = anti_affinity::room_bytes(state, &host, own.then_some(id));
                     if room >= memory
                         && capacity::busy_to(state, &host) < state.limits.incoming_per_host
@@ -366,9 +356,7 @@ impl Scheduling {
 
     /// Queued moves that shall go to a host are looked at again: it takes none, or is away.
     pub(super) fn look_at_reaching(&mut self, state: &State, host: &HostName) {
-        for id in state.store.index().reaching(host).collect::<Vec<_>>() {
-            self.queue.look_again(id);
-        }
+        self.queue.look_again_at(state.store.index().reaching(host));
     }
 
     /// Queued moves that might go to a host are looked at again: it takes none any more, and it may
@@ -384,23 +372,18 @@ impl Scheduling {
 
     /// Queued moves of a VM are looked at again.
     pub(super) fn look_at_vm(&mut self, state: &State, vm: &VmName) {
-        for id in state.store.index().attempts_of_vm(vm).collect::<Vec<_>>() {
-            self.queue.look_again(id);
-        }
+        self.queue.look_again_at(state.store.index().attempts_of_vm(vm));
     }
 
     /// Everything that waits is looked at again.
     pub(super) fn look_at_all(&mut self, state: &State) {
-        for id in state.live.keys().copied().collect::<Vec<_>>() {
-            self.queue.look_again(id);
-        }
+        self.queue.look_again_at(state.live.keys().copied());
     }
 
     /// Time has passed: the silence time-out of hosts and QEMUs may have.
     pub(super) fn dispatch_tick(&mut self, state: &State) {
         for host in self.queue.hosts_waited_for() {
-            let silent = state.silent_for(&host);
-            if silent.is_some_and(|silent| silent > state.limits.host_silence_timeout_ns) {
+            if state.is_written_off(&host) {
                 let migrations = state.store.migrations();
                 let elsewhere = |id: MigrationId, _: u64| {
                     migrations
@@ -410,7 +393,7 @@ impl Scheduling {
                 self.queue.release_if(&Blocker::Host(host.clone()), elsewhere);
             }
             for (id, _) in self.queue.list(&Blocker::Host(host)) {
-                let migration = state.store.migrations().get(&id);
+                let migration = state.store.migration(id);
                 if migration.is_some_and(|one| unanswered::unanswered(state, one).is_some()) {
                     self.queue.look_again(id);
                 }
@@ -433,7 +416,7 @@ impl Scheduling {
         let waiting: Vec<MigrationId> = waiting.collect();
         let mut overlooked = Vec::new();
         for id in waiting {
-            let Some(migration) = state.store.migrations().get(&id).cloned() else { continue };
+            let Some(migration) = state.store.migration(id).cloned() else { continue };
             let gone = self.why_over(state, &migration).is_some();
             if gone
                 || matches!(
@@ -459,7 +442,7 @@ fn vm_gone(state: &State, migration: &MigrationRecord) -> Option<(End, String)> 
     }
     let lost = |why: String| Some((End::Lost, why));
     // Its user has ended it, or it has found another way: nobody is to look for it.
-    let Some(vm) = state.store.vms().get(&migration.vm) else {
+    let Some(vm) = state.store.vm(&migration.vm) else {
         return Some((End::Ended, "the VM has ended".to_owned()));
     };
     if vm.owner != migration.source {
@@ -486,7 +469,7 @@ fn cards_busy(state: &State, migration: &MigrationRecord, host: &HostName) -> Op
     };
     let own = Some(devices(migration)).filter(|own| *own > 0)?;
     let others = state.active_on(host).into_iter();
-    let others = others.filter_map(|id| state.store.migrations().get(&id));
+    let others = others.filter_map(|id| state.store.migration(id));
     let used = others.filter(|one| one.is_ordered()).map(devices).fold(0, u32::saturating_add);
     let limit = state.limits.device_migrations_per_host;
     (used > 0 && used.saturating_add(own) > limit)
@@ -495,12 +478,7 @@ fn cards_busy(state: &State, migration: &MigrationRecord, host: &HostName) -> Op
 
 /// With the next tick.
 const fn soon(state: &State) -> Blocker {
-    Blocker::Until(Moment(state.now.0.saturating_add(1_000_000_000)))
-}
-
-fn target_hosts(state: &State, evacuation: EvacuationId) -> Vec<HostName> {
-    let record = state.store.evacuations().get(&evacuation);
-    record.map(|record| record.target_hosts.clone()).unwrap_or_default()
+    Blocker::Until(state.now.after(1_000_000_000))
 }
 
 fn wait_for(obstacle: Obstacle, host: &HostName) -> Wait {

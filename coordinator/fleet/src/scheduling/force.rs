@@ -14,8 +14,7 @@ use crate::{
 impl Scheduling {
     /// Tells of deadlines that have passed, and sources that must switch over now.
     pub(super) fn watch_deadlines(&mut self, state: &mut State) {
-        let running = state.store.index().running();
-        let running = running.filter_map(|id| state.store.evacuations().get(&id));
+        let running = state.store.running_evacuations();
         let overdue: BTreeSet<EvacuationId> =
             running.filter(|one| one.is_overdue(state.now)).map(|one| one.id).collect();
         let passed: Vec<EvacuationId> = overdue.difference(&self.overdue).copied().collect();
@@ -34,7 +33,7 @@ impl Scheduling {
 /// for as long as it takes; later attempts too. To say it again, or of a migration that is
 /// over, changes nothing.
 pub(crate) fn force_switchover(state: &mut State, id: MigrationId) -> Result<(), Refusal> {
-    let known = state.store.migrations().get(&id).ok_or(Refusal::UnknownMigration(id))?;
+    let known = state.store.migration(id).ok_or(Refusal::UnknownMigration(id))?;
     if let Some(job) = jobs::busy_job(state, known) {
         let MigrationRecord { vm, target, .. } = known;
         let why = format!(
@@ -73,7 +72,7 @@ fn force(state: &mut State, id: MigrationId) {
 }
 
 fn must_force(state: &State, migration: &MigrationRecord) -> bool {
-    let evacuation = migration.evacuation.and_then(|id| state.store.evacuations().get(&id));
+    let evacuation = migration.evacuation.and_then(|id| state.store.evacuation(id));
     let any = planted!(state, ForcesDespiteLimit);
     migration.forced
         || evacuation.is_some_and(|evacuation| {

@@ -116,7 +116,7 @@ impl Scheduling {
             asked.outdated = asked.under_way.is_some();
             asked.next = state.now;
         }
-        let record = state.store.evacuations().get(&evacuation);
+        let record = state.store.evacuation(evacuation);
         if record.is_some_and(|record| record.jobs.get(job) != Some(&JobStage::Draining)) {
             set_job_stage(state, evacuation, job, JobStage::Draining);
         }
@@ -129,15 +129,16 @@ impl Scheduling {
         migration: &MigrationRecord,
     ) -> Option<(Wait, Blocker)> {
         let job = busy_job(state, migration)?;
-        let end = self.job_window_end(state.store.evacuations().get(&migration.evacuation?)?);
+        let end = self.job_window_end(state.store.evacuation(migration.evacuation?)?);
         let left = end.since(state.now).div_ceil(MINUTE_NS).max(1).saturating_mul(MINUTE_NS);
         let said = match self.job_said(job) {
             "" => "no answer yet",
             said => said,
         };
         let detail = format!("{job}: {said}; the window closes within {}", span(left));
-        let wait = Wait { code: WaitCode::JobBusy, detail, limit: 0, used: 0 };
-        // It is looked at again when a minute less is left, so that the reason stays true.
+        let wait = Wait::new(WaitCode::JobBusy, detail);
+        // The migration is looked at again when a minute less is left, so that the reason stays
+        // true.
         Some((wait, Blocker::Until(Moment(end.0.saturating_sub(left - MINUTE_NS)))))
     }
 
@@ -153,7 +154,7 @@ impl Scheduling {
     ) -> Option<String> {
         let job = busy_job(state, migration)?;
         let id = migration.evacuation?;
-        let record = state.store.evacuations().get(&id)?;
+        let record = state.store.evacuation(id)?;
         if state.now < self.job_window_end(record) {
             return None;
         }
@@ -239,7 +240,7 @@ impl Scheduling {
     }
 
     fn ask_later(&mut self, state: &State, job: &str, said: String, pause: u64) {
-        let next = Moment(state.now.0.saturating_add(pause));
+        let next = state.now.after(pause);
         let Some(asked) = self.jobs.asked.get_mut(job) else { return };
         asked.next = next;
         if asked.said != said {
@@ -264,9 +265,7 @@ impl Scheduling {
 
     /// Moves that wait for a job are looked at again.
     fn look_at_job(&mut self, state: &State, job: &str) {
-        for id in state.store.index().moves_of_job(job).collect::<Vec<_>>() {
-            self.queue.look_again(id);
-        }
+        self.queue.look_again_at(state.store.index().moves_of_job(job));
     }
 }
 
@@ -285,7 +284,7 @@ fn set_job_stage(state: &mut State, evacuation: EvacuationId, job: &str, stage: 
 pub(crate) fn busy_job<'a>(state: &State, migration: &'a MigrationRecord) -> Option<&'a String> {
     let waits = migration.stage == Stage::Queued && migration.request.is_none();
     let job = migration.job.as_ref().filter(|_| waits)?;
-    let record = state.store.evacuations().get(&migration.evacuation?)?;
+    let record = state.store.evacuation(migration.evacuation?)?;
     let is_idle = record.jobs.get(job) == Some(&JobStage::Idle);
     (!is_idle && !planted!(state, JobOverlooked)).then_some(job)
 }
@@ -294,8 +293,8 @@ pub(crate) fn busy_job<'a>(state: &State, migration: &'a MigrationRecord) -> Opt
 /// their group.
 fn order_for(state: &State, job: &str) -> Option<JobOrder> {
     let moves = state.store.index().moves_of_job(job);
-    let moves = moves.filter_map(|id| state.store.migrations().get(&id)?.evacuation);
-    let needed = moves.filter_map(|id| state.store.evacuations().get(&id));
+    let moves = moves.filter_map(|id| state.store.migration(id)?.evacuation);
+    let needed = moves.filter_map(|id| state.store.evacuation(id));
     let stages = needed.filter(|record| record.holds(job)).map(|record| record.jobs.get(job));
     let stages: Vec<_> = stages.collect();
     if stages.contains(&Some(&JobStage::Draining)) {
@@ -315,7 +314,7 @@ fn name_vms<'a>(state: &'a State, due: &mut BTreeMap<String, (JobOrder, BTreeSet
     }
     for (job, (_, vms)) in due.iter_mut().filter(|(_, (order, _))| *order == JobOrder::Drain) {
         let moves = state.store.index().moves_of_job(job);
-        vms.extend(moves.filter_map(|id| Some(&state.store.migrations().get(&id)?.vm)));
+        vms.extend(moves.filter_map(|id| Some(&state.store.migration(id)?.vm)));
     }
     let holding = state.store.evacuations().values().filter(|record| record.holds_jobs());
     for record in holding {

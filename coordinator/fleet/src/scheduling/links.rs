@@ -24,9 +24,9 @@ use crate::{
 /// A source that uses less than this part of its rate (in percent) has not enough to send, and
 /// others get what it leaves.
 const THRIFTY_PERCENT: u64 = 75;
-/// It keeps as much more than it uses, in percent, so that it can show that it wants more.
+/// A migration keeps as much more than it uses, in percent, so that it can show that it wants more.
 const HEADROOM_PERCENT: u64 = 150;
-/// It keeps this part of what would be fair, whatever it uses.
+/// The limit keeps this part of what would be fair, whatever it uses.
 const KEPT: u64 = 4;
 /// A source is not judged by its use before it has had its rate for so long.
 const SETTLED_NS: u64 = 900_000_000;
@@ -60,7 +60,7 @@ pub struct LinkView {
 pub struct LimitInForce {
     /// In each direction.
     pub bytes_per_second: u64,
-    /// It is the sum of their limits; empty: it is the link's own.
+    /// The limit is the sum of their limits; empty: it is the link's own.
     pub evacuations: Vec<EvacuationId>,
 }
 
@@ -118,8 +118,7 @@ impl Scheduling {
             return false;
         }
         self.routes.clear();
-        let imported = state.now;
-        let record = InventoryRecord { text, topology, imported };
+        let record = InventoryRecord { text, topology, imported: state.now };
         state.store.put(Record::Inventory(Box::new(record)));
 
         self.look_at_all(state);
@@ -177,8 +176,7 @@ impl Scheduling {
             })
             .collect();
         let mut users: BTreeMap<&LinkName, [BTreeSet<Owner>; 2]> = BTreeMap::new();
-        let crossing = crossing_links(state);
-        for migration in crossing.iter().filter_map(|id| state.store.migrations().get(id)) {
+        for migration in crossing_links(state) {
             let live = state.live.get(&migration.id);
             let told = live.and_then(|live| live.told?.rate).unwrap_or(0);
             let sent = live.map_or(0, |live| live.progress.send_bytes_per_second);
@@ -219,8 +217,7 @@ impl Scheduling {
                 if moves > 0 && (budget as f64) < share_min * (parts + part) {
                     let limit = ((budget as f64 / share_min / part) as u32).max(1);
                     let code = WaitCode::LinkFull;
-                    let detail = lane.link.to_string();
-                    return Err(Wait { code, detail, limit, used: moves });
+                    return Err(Wait { code, detail: lane.link.to_string(), limit, used: moves });
                 }
             }
         }
@@ -230,10 +227,8 @@ impl Scheduling {
     /// What crosses lanes that have a budget.
     pub(super) fn loads(&mut self, state: &State) -> Loads {
         let mut loads = Loads::new();
-        for id in crossing_links(state) {
-            if let Some(migration) = state.store.migrations().get(&id).cloned() {
-                self.add_load(state, &migration, &migration.target, &mut loads);
-            }
+        for migration in crossing_links(state) {
+            self.add_load(state, migration, &migration.target, &mut loads);
         }
         loads
     }
@@ -270,7 +265,7 @@ impl Scheduling {
         let racks = (state.rack_of(&migration.source), state.rack_of(&migration.target));
         self.learn_route(state, &racks.0, &racks.1);
         let route = state.store.inventory().zip(self.routes.get(&racks));
-        let evacuation = migration.evacuation.and_then(|id| state.store.evacuations().get(&id));
+        let evacuation = migration.evacuation.and_then(|id| state.store.evacuation(id));
         let mut options = migration.options;
         if evacuation.is_some_and(|it| it.evacuation_options.prefer_bytes)
             || route.is_some_and(|(known, route)| known.topology.compresses(route))
@@ -300,9 +295,9 @@ impl Scheduling {
         let rates = self.rates(state);
         self.send_pair_rates(state, &rates);
         for (id, rate) in rates {
-            let Some(record) = state.store.migrations().get(&id) else { continue };
+            let Some(record) = state.store.migration(id) else { continue };
             let source = record.source.clone();
-            if !state.reports.agents.contains_key(&source) {
+            if !state.is_connected(&source) {
                 continue;
             }
             let since = state.now;
@@ -344,8 +339,8 @@ impl Scheduling {
     /// What every move that sends may send: a fair share, but not more than it has a use for.
     fn rates(&mut self, state: &State) -> BTreeMap<MigrationId, Option<u64>> {
         let mut started = Vec::new();
-        for id in crossing_links(state) {
-            let Some(migration) = state.store.migrations().get(&id) else { continue };
+        for migration in crossing_links(state) {
+            let id = migration.id;
             let is_carried = migration.managed.is_some()
                 && state
                     .live
@@ -443,9 +438,7 @@ pub(crate) fn check_links<'a>(
 fn budget(state: &State, owner: Owner, link: &LinkName) -> Option<u64> {
     let limits = match owner {
         None => state.store.limits(),
-        Some(evacuation) => {
-            &state.store.evacuations().get(&evacuation)?.evacuation_options.link_limits
-        }
+        Some(evacuation) => &state.store.evacuation(evacuation)?.evacuation_options.link_limits,
     };
     let limit = limits.get(link)?;
     Some(limit.of(state.store.inventory()?.topology.link(link)?.rate))
@@ -453,15 +446,9 @@ fn budget(state: &State, owner: Owner, link: &LinkName) -> Option<u64> {
 
 /// Moves under way. One whose source is silent may still send, but does not keep others away
 /// for ever.
-fn crossing_links(state: &State) -> Vec<MigrationId> {
-    let crosses = |id: &MigrationId| {
-        state.store.migrations().get(id).is_some_and(|migration| {
-            let silent = state.silent_for(&migration.source);
-            migration.is_ordered()
-                && silent.is_none_or(|ns| ns <= state.limits.host_silence_timeout_ns)
-        })
-    };
-    state.store.index().begun().filter(crosses).collect()
+fn crossing_links(state: &State) -> impl Iterator<Item = &MigrationRecord> {
+    let begun = state.store.index().begun().filter_map(|id| state.store.migration(id));
+    begun.filter(|one| one.is_ordered() && !state.is_written_off(&one.source))
 }
 
 /// A move that sends, and what it crosses.

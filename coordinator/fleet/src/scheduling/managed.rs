@@ -22,7 +22,7 @@ pub(super) fn may_start(state: &State, migration: &MigrationRecord) -> Result<()
     let busy = vm.filter(|vm| vm.state == ManagedVmState::Busy).map(|_| "it is working on the VM");
     let down = state.manager.down.get(source).map(|_| "it reports the source as down");
     if let Some(why) = state.manager.silence().or(down).or(busy) {
-        let wait = Wait { code: WaitCode::Manager, detail: why.to_owned(), limit: 0, used: 0 };
+        let wait = Wait::new(WaitCode::Manager, why);
         return Err((wait, Blocker::Host(source.clone())));
     }
     // The manager checks the next migration while it cleans up after one whose stream has arrived,

@@ -22,7 +22,7 @@ mod wait_limits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::{BatchPriority, Connection, EvacuationId, HostName, MigrationId, RackName};
+use rackferry_model::{BatchPriority, Connection, EvacuationId, MigrationId, RackName};
 
 use self::{
     jobs::Jobs,
@@ -31,10 +31,13 @@ use self::{
     slots::Slots,
     wait_limits::WaitLimits,
 };
-use crate::records::{MigrationRecord, Moment, OwnerState, Route, Stage, Store};
+use crate::{
+    records::{MigrationRecord, Moment, OwnerState, Record, Route, Stage, Store},
+    state::{Live, State},
+};
 
 /// What waits, and what must be divided anew. Others say what has changed; only this decides.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Scheduling {
     /// What is queued, and what it waits for.
     queue: Queue,
@@ -62,9 +65,9 @@ pub(crate) struct Scheduling {
 
 /// The class of a migration among those that wait.
 pub(crate) fn class(store: &Store, migration: &MigrationRecord) -> Class {
-    let restores = |id| store.evacuations().get(&id).is_some_and(|one| one.restores.is_some());
+    let restores = |id| store.evacuation(id).is_some_and(|one| one.restores.is_some());
     let balances = |id| {
-        let batch = store.batches().get(&id);
+        let batch = store.batch(id);
         batch.is_some_and(|one| one.request.priority == BatchPriority::Balance)
     };
     match (migration.evacuation, migration.batch) {
@@ -88,20 +91,8 @@ impl Scheduling {
                 slots.seize(migration);
             }
         }
-        Self {
-            queue,
-            more: false,
-            slots,
-            slots_due: true,
-            rates_due: true,
-            pair_rates: BTreeMap::new(),
-            routes: BTreeMap::new(),
-            overdue: BTreeSet::new(),
-            outages: Outages::new(),
-            harmed: Harmed::new(),
-            wait_limits: WaitLimits::default(),
-            jobs: Jobs::new(store, now),
-        }
+        let jobs = Jobs::new(store, now);
+        Self { queue, slots, slots_due: true, rates_due: true, jobs, ..Self::default() }
     }
 
     /// More may start than was looked at: another turn is worth while, whatever comes.
@@ -115,9 +106,13 @@ impl Scheduling {
         self.rates_due = true;
     }
 
-    /// A move is queued.
-    pub(crate) fn enter(&mut self, id: MigrationId, class: Class) {
-        self.queue.enter(id, class);
+    /// Records a new migration, and queues it.
+    pub(crate) fn enter(&mut self, state: &mut State, migration: MigrationRecord) {
+        let target = migration.target.clone();
+        self.queue.enter(migration.id, class(&state.store, &migration));
+        state.live.insert(migration.id, Live::default());
+        state.store.put(Record::Migration(Box::new(migration)));
+        self.tighten(state, &target);
     }
 
     /// What waits for something is looked at.
@@ -130,22 +125,10 @@ impl Scheduling {
         self.queue.look_again(id);
     }
 
-    /// What a host's agent or list was in the way of is looked at.
-    fn release_host(&mut self, host: &HostName) {
-        self.queue.release(&Blocker::Host(host.clone()));
-    }
-
     /// Asks for a switchover slot. True if it is held already.
     fn ask_slot(&mut self, id: MigrationId) -> bool {
         self.review();
         self.slots.ask(id)
-    }
-
-    /// A move has ended.
-    fn forget(&mut self, id: MigrationId) {
-        self.slots.free(id);
-        self.queue.remove(id);
-        self.wait_limits.forget(id);
     }
 
     /// An evacuation has ended.

@@ -87,7 +87,7 @@ impl Scheduling {
 
     /// A VM has changed, or its migration has ended. A manager may show harm before or after that.
     pub(super) fn watch_harm(&mut self, state: &mut State, vm: &VmName) {
-        let begun = |id| state.store.migrations().get(&id).filter(|one| one.started.is_some());
+        let begun = |id| state.store.migration(id).filter(|one| one.started.is_some());
         let Some(last) = state.store.index().attempts_of_vm(vm).rev().find_map(begun) else {
             return;
         };
@@ -146,7 +146,7 @@ impl Scheduling {
         let first = state.limits.retry_pause_ns.saturating_mul(FIRST);
         let outage = evacuation.and_then(|id| self.outages.get_mut(&id));
         if let Some(outage) = outage.filter(|outage| outage.holds > 0) {
-            outage.until = Moment(state.now.0.saturating_add(first));
+            outage.until = state.now.after(first);
         }
     }
 
@@ -158,11 +158,11 @@ impl Scheduling {
     ) -> Option<(Wait, Moment)> {
         let outage = self.outages.get(&id).filter(|it| it.awaits_resume || state.now < it.until)?;
         let detail = format!("{id} is on hold: {}", outage.reason);
-        let wait = Wait { code: WaitCode::EvacuationOnHold, detail, limit: 0, used: 0 };
+        let wait = Wait::new(WaitCode::EvacuationOnHold, detail);
         if outage.awaits_resume {
             let used = self.harmed.get(&id).map_or(0, BTreeMap::len) as u32;
-            // It is looked at now and then, to be given up after an hour.
-            let again = Moment(state.now.0.saturating_add(PAUSE_MAX_NS));
+            // The migration is looked at now and then, to be given up after an hour.
+            let again = state.now.after(PAUSE_MAX_NS);
             return Some((Wait { limit: HARMED as u32, used, ..wait }, again));
         }
         Some((wait, outage.until))
@@ -187,8 +187,6 @@ impl Scheduling {
 
     /// Queued moves of an evacuation are looked at again.
     pub(super) fn look_at_evacuation(&mut self, state: &State, id: EvacuationId) {
-        for migration in state.store.index().moves_of_evacuation(id).collect::<Vec<MigrationId>>() {
-            self.queue.look_again(migration);
-        }
+        self.queue.look_again_at(state.store.index().moves_of_evacuation(id));
     }
 }

@@ -17,7 +17,7 @@ impl Scheduling {
         id: EvacuationId,
         paused: bool,
     ) -> Result<(), Refusal> {
-        let record = state.store.evacuations().get(&id).ok_or(Refusal::UnknownEvacuation(id))?;
+        let record = state.store.evacuation(id).ok_or(Refusal::UnknownEvacuation(id))?;
         if record.ended.is_some() {
             return Err(Refusal::Ended(id));
         }
@@ -27,9 +27,7 @@ impl Scheduling {
         // Who resumes it says that it is worth another try.
         self.end_outage(state, id);
         state.store.change_evacuation(id, |record| record.paused = paused);
-        for migration in state.store.index().moves_of_evacuation(id).collect::<Vec<_>>() {
-            self.queue.look_again(migration);
-        }
+        self.look_at_evacuation(state, id);
         Ok(())
     }
 }
@@ -38,5 +36,5 @@ pub(crate) fn is_paused(state: &State, id: EvacuationId) -> bool {
     if planted!(state, PauseOverlooked) {
         return false;
     }
-    state.store.evacuations().get(&id).is_some_and(|record| record.paused)
+    state.store.evacuation(id).is_some_and(|record| record.paused)
 }

@@ -95,6 +95,10 @@ impl Queue {
         }
     }
 
+    pub(crate) fn look_again_at(&mut self, all: impl Iterator<Item = MigrationId>) {
+        all.for_each(|id| self.look_again(id));
+    }
+
     /// A move waits for something.
     pub(crate) fn wait(&mut self, id: MigrationId, memory_bytes: u64, blocker: Blocker) {
         self.leave_list(id);
@@ -194,7 +198,7 @@ impl Queue {
         self.freed_hosts.pop_first()
     }
 
-    /// It comes to its turn later.
+    /// The host comes to its turn later.
     pub(crate) fn keep_freed_host(&mut self, host: HostName) {
         self.freed_hosts.insert(host);
     }

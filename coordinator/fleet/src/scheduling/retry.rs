@@ -2,12 +2,12 @@
 
 use rackferry_model::{EvacuationId, MigrationId, WaitCode};
 
-use super::{Scheduling, begin, class, jobs};
+use super::{Scheduling, begin, jobs};
 use crate::{
     hosts::capacity,
     ownership::{reconcile, unanswered},
-    records::{MigrationRecord, Moment, Record, Stage},
-    state::{Live, State, Wait},
+    records::{MigrationRecord, Moment, Stage},
+    state::{State, Wait},
 };
 
 /// The longest pause that doubling comes to.
@@ -23,7 +23,7 @@ impl Scheduling {
         evacuation: EvacuationId,
         not_converged: bool,
     ) {
-        let Some(record) = state.store.evacuations().get(&evacuation) else { return };
+        let Some(record) = state.store.evacuation(evacuation) else { return };
         // One that never began has waited in vain: the next would, too. But a QEMU may answer
         // again.
         let hangs = unanswered::unanswered(state, failed).is_some();
@@ -66,7 +66,7 @@ impl Scheduling {
             job,
             crossing,
             attempt: failed.attempt + 1,
-            not_before: Some(Moment(state.now.0.saturating_add(pause))),
+            not_before: Some(state.now.after(pause)),
             generation: Default::default(),
             stage: Stage::Queued,
             created: state.now,
@@ -74,13 +74,7 @@ impl Scheduling {
             result: Default::default(),
             ..failed.clone()
         };
-        let class = class(&state.store, &again);
-        state.store.put(Record::Migration(Box::new(again)));
-        state.live.insert(id, Live::default());
-        self.enter(id, class);
-        if let Some(target) = state.store.migrations().get(&id).map(|one| one.target.clone()) {
-            self.tighten(state, &target);
-        }
+        self.enter(state, again);
         state.store.change_evacuation(evacuation, |record| {
             record.vms.entry(failed.vm.clone()).or_default().push(id);
         });
@@ -109,7 +103,7 @@ pub(super) fn backs_off(state: &State, migration: &MigrationRecord) -> Option<(W
 
 /// Why the attempt before was undone.
 fn last_failure<'a>(state: &'a State, migration: &MigrationRecord) -> Option<&'a str> {
-    let evacuation = state.store.evacuations().get(&migration.evacuation?)?;
+    let evacuation = state.store.evacuation(migration.evacuation?)?;
     let attempts = evacuation.vms.get(&migration.vm)?;
     let before = attempts.iter().rev().find(|&&id| id < migration.id)?;
     match &state.store.migrations().get(before)?.stage {

@@ -2,7 +2,7 @@
 
 use rackferry_model::{HostName, RunState, control::Order};
 
-use super::Scheduling;
+use super::{Scheduling, queue::Blocker};
 use crate::state::{Setback, Signal, State};
 
 impl Scheduling {
@@ -20,7 +20,7 @@ impl Scheduling {
                 self.look_at_bound_for(state, host);
                 self.look_at_leaving(state, host);
             }
-            Signal::CopyDiscarded(host) => self.release_host(host),
+            Signal::CopyDiscarded(host) => self.queue.release(&Blocker::Host(host.clone())),
             Signal::SourceMayStart(id) => self.start_source(state, *id),
             Signal::SourceStarted(_) | Signal::RackChanged(_) | Signal::VmReported(_) => {}
             Signal::ActivityChanged => self.rates_due = true,
@@ -44,7 +44,9 @@ impl Scheduling {
                 self.free_ends(state, &migration.source, &migration.target);
             }
             Signal::Ended { migration, not_converged, setback, .. } => {
-                self.forget(migration.id);
+                self.slots.free(migration.id);
+                self.queue.remove(migration.id);
+                self.wait_limits.forget(migration.id);
                 self.free_ends(state, &migration.source, &migration.target);
                 self.watch_harm(state, &migration.vm);
                 self.watch_outage(state, migration, *not_converged || *setback != Setback::Failure);
@@ -61,10 +63,9 @@ impl Scheduling {
     }
 
     fn host_listed(&mut self, state: &State, host: &HostName, hello: bool) {
-        self.release_host(host);
+        self.queue.release(&Blocker::Host(host.clone()));
         for id in state.store.index().queued_from(host) {
-            let vm =
-                state.store.migrations().get(&id).and_then(|one| state.listed_vm(host, &one.vm));
+            let vm = state.store.migration(id).and_then(|one| state.listed_vm(host, &one.vm));
             if vm.is_none_or(|vm| vm.run_state != RunState::Running) {
                 self.look_again(id);
             }
@@ -79,7 +80,7 @@ impl Scheduling {
     fn agent_left(&mut self, state: &State, host: &HostName) {
         // Its moves hold up no others while it is silent.
         for id in state.store.index().begun_from(host) {
-            if let Some(migration) = state.store.migrations().get(&id) {
+            if let Some(migration) = state.store.migration(id) {
                 self.free_ends(state, host, &migration.target);
             }
         }

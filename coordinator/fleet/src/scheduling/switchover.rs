@@ -24,8 +24,8 @@ impl Scheduling {
         let mut usage = self.slot_usage(state);
         for id in waiting {
             let Some((migration, _)) = state.active(id) else { continue };
-            // It would not hear of it, and when it is back its slot may be another's.
-            if !state.reports.agents.contains_key(&migration.source) {
+            // The source would not hear of it, and when it is back its slot may be another's.
+            if !state.is_connected(&migration.source) {
                 continue;
             }
             let room = usage.room(&migration.source, &migration.target);
@@ -51,8 +51,8 @@ impl Scheduling {
     fn slot_usage(&self, state: &State) -> Usage<HostName> {
         let Limits { switchovers_total, switchovers_per_host, .. } = state.limits;
         let mut usage = Usage::new(switchovers_total, switchovers_per_host);
-        let held = self.slots.held().filter_map(|id| state.store.migrations().get(&id));
-        for holder in held.filter(|holder| state.reports.agents.contains_key(&holder.source)) {
+        let held = self.slots.held().filter_map(|id| state.store.migration(id));
+        for holder in held.filter(|holder| state.is_connected(&holder.source)) {
             usage.count(&holder.source, &holder.target);
         }
         usage

@@ -113,7 +113,7 @@ impl Scheduling {
 /// Why no host will ever take the VM of a move.
 fn has_no_target(state: &State, migration: &MigrationRecord) -> Option<String> {
     let why = takes_none(state, &migration.target)?;
-    let evacuation = migration.placed_by().and_then(|id| state.store.evacuations().get(&id));
+    let evacuation = migration.placed_by().and_then(|id| state.store.evacuation(id));
     let mut others = evacuation.into_iter().flat_map(|record| &record.target_hosts);
     others.all(|host| takes_none(state, host).is_some()).then_some(why)
 }
@@ -127,6 +127,6 @@ fn takes_none(state: &State, host: &HostName) -> Option<String> {
         return Some(format!("{host} was declared dead"));
     }
     let by = cordoned::cordoned_by(state, host)?;
-    let goes_on = state.store.evacuations().get(&by).is_some_and(|one| one.ended.is_none());
+    let goes_on = state.store.evacuation(by).is_some_and(|one| one.ended.is_none());
     (!goes_on).then(|| format!("{by} has emptied {host}"))
 }

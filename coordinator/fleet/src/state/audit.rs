@@ -49,10 +49,10 @@ pub struct Refused {
 }
 
 /// Minor events that wait for their write. They are lost with their leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Audit {
-    /// Minor events that may still be written.
-    budget: u32,
+    /// How much of [`BURST`] is used up.
+    spent: u32,
     /// The last time that the budget rose.
     raised: Moment,
     counted: BTreeMap<Same, Counted>,
@@ -67,18 +67,6 @@ struct Counted {
     first: Moment,
     last: Moment,
     count: u64,
-}
-
-impl Default for Audit {
-    fn default() -> Self {
-        Self {
-            budget: BURST,
-            raised: Moment(0),
-            counted: BTreeMap::new(),
-            others: 0,
-            begins: false,
-        }
-    }
 }
 
 impl Audit {
@@ -145,8 +133,8 @@ fn write_or_count(state: &mut State, same: Same, counted: Counted) {
     if let Some(known) = state.audit.counted.get_mut(&same) {
         known.last = counted.last;
         known.count += counted.count;
-    } else if state.audit.budget > 0 {
-        state.audit.budget -= 1;
+    } else if state.audit.spent < BURST {
+        state.audit.spent += 1;
         put_event(state, event(state, same, counted));
     } else if state.audit.takes(&same) {
         state.audit.counted.insert(same, counted);
@@ -197,7 +185,7 @@ pub(crate) fn tick(state: &mut State) {
         return put_event(state, event(state, same, counted));
     }
     match std::mem::take(&mut state.audit.others) {
-        0 => state.audit.budget = (state.audit.budget + 1).min(BURST),
+        0 => state.audit.spent = state.audit.spent.saturating_sub(1),
         others => {
             let text = format!("{others} more requests were refused; their kinds were not counted");
             state.happened(Action::Refusals, "", &cut(text, DETAIL_LIMIT));

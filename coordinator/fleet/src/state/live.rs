@@ -49,10 +49,10 @@ pub(crate) struct Live {
 /// Why a manager has not moved a VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Setback {
-    /// It has tried and failed, as in an outage.
+    /// The manager has tried and failed, as in an outage.
     #[default]
     Failure,
-    /// It has not accepted this request or this target.
+    /// The manager has not accepted this request or this target.
     Veto,
     /// Another attempt would not help.
     Lasting,
@@ -64,7 +64,7 @@ pub(crate) enum Session {
     /// Nothing: a list without the session may be older than the order to start it.
     #[default]
     Unheard,
-    /// It has spoken of it: a list without the session means that it is over.
+    /// The source has spoken of it: a list without the session means that it is over.
     Heard,
     /// Its last word.
     Ended,
@@ -91,7 +91,7 @@ pub(crate) enum CallOff {
     No,
     /// The source must cancel, for this reason, and its present agent has not been told.
     Due(String),
-    /// It has been told.
+    /// The source has been told.
     Told(String),
 }
 
@@ -187,8 +187,9 @@ pub struct Wait {
 }
 
 impl Wait {
-    pub(crate) fn host(code: WaitCode, host: &HostName) -> Self {
-        Self { code, detail: host.to_string(), limit: 0, used: 0 }
+    /// A wait that no limit causes.
+    pub(crate) fn new(code: WaitCode, detail: impl ToString) -> Self {
+        Self { code, detail: detail.to_string(), limit: 0, used: 0 }
     }
 
     pub(crate) fn full(code: WaitCode, host: &HostName, limit: u32, used: u32) -> Self {

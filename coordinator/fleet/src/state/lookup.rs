@@ -9,7 +9,7 @@ use rackferry_model::{
 
 use super::{State, live::Live};
 use crate::{
-    records::{Calendar, InventoryRecord, MigrationRecord, Stage, Topology, VmRecord},
+    records::{InventoryRecord, MigrationRecord, Stage, Topology, VmRecord},
     refusal::Refusal,
 };
 
@@ -44,22 +44,35 @@ impl State {
     }
 
     pub(crate) fn is_declared_dead(&self, host: &HostName) -> bool {
-        self.store.hosts().get(host).is_some_and(|record| record.declared_dead)
+        self.store.host(host).is_some_and(|record| record.declared_dead)
     }
 
     pub(crate) fn stage(&self, id: MigrationId) -> Option<&Stage> {
-        self.store.migrations().get(&id).map(|migration| &migration.stage)
+        self.store.migration(id).map(|migration| &migration.stage)
     }
 
     /// A migration with what is known of it, if it is active.
     pub(crate) fn active(&mut self, id: MigrationId) -> Option<(MigrationRecord, &mut Live)> {
-        let migration = self.store.migrations().get(&id)?.clone();
+        let migration = self.store.migration(id)?.clone();
         Some((migration, self.live.get_mut(&id)?))
     }
 
     /// How long a host has had no agent.
     pub(crate) fn silent_for(&self, host: &HostName) -> Option<u64> {
         self.reports.silent_since.get(host).map(|&since| self.now.since(since))
+    }
+
+    pub(crate) fn is_connected(&self, host: &HostName) -> bool {
+        self.reports.agents.get(host).is_some()
+    }
+
+    /// Whether the host's agent has been away for longer than migrations wait for it.
+    pub(crate) fn is_written_off(&self, host: &HostName) -> bool {
+        self.silent_for(host).is_some_and(|ns| ns > self.limits.host_silence_timeout_ns)
+    }
+
+    pub(crate) fn known_vm(&self, name: &VmName) -> Result<&VmRecord, Refusal> {
+        self.store.vm(name).ok_or_else(|| Refusal::UnknownVm(name.clone()))
     }
 
     pub(crate) fn topology(&self) -> Option<&Topology> {
@@ -80,7 +93,7 @@ impl State {
     pub(crate) fn owned_by(&self, hosts: &[HostName]) -> Vec<&VmRecord> {
         let names = hosts.iter().flat_map(|host| self.store.index().vms_of_host(host));
         let names: BTreeSet<&VmName> = names.collect();
-        names.into_iter().filter_map(|name| self.store.vms().get(name)).collect()
+        names.into_iter().filter_map(|name| self.store.vm(name)).collect()
     }
 
     /// The migration that a VM takes part in.
@@ -92,11 +105,6 @@ impl State {
     pub(crate) fn check_not_expelled(&self, name: &str) -> Result<(), Refusal> {
         let is = self.store.expelled().contains_key(&(name.to_owned(), None));
         if is { Err(Refusal::Expelled(name.to_owned())) } else { Ok(()) }
-    }
-
-    /// How moments are shown to people.
-    pub(crate) fn calendar(&self) -> &Calendar {
-        self.store.calendar()
     }
 
     /// The inventory that was imported.

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rackferry_model::manager::{ManagedHostState, ManagedVm, ManagedVmState};
 use rackferry_model::{Crossing, End, HostName, VmName};
+use rackferry_model::{
+    Generation,
+    manager::{ManagedHostState, ManagedVm, ManagedVmState},
+};
 
 use super::{Signal, State};
-use crate::records::{EvacuationRecord, MigrationRecord, Moment, OwnerState, Stage, VmRecord};
+use crate::records::{EvacuationRecord, MigrationRecord, Moment, Stage, VmRecord};
 
 #[derive(Debug, Default)]
 pub(crate) struct Manager {
@@ -46,7 +49,7 @@ pub(crate) const HARMED: usize = 2;
 /// What a manager's migration has done to its VM. The worse is the greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Harm {
-    /// It needs an operator, though its guest may run as before.
+    /// The VM needs an operator, though its guest may run as before.
     Blocked,
     /// Its guest may be down, or cut off.
     Lost,
@@ -128,8 +131,7 @@ impl State {
     pub(crate) fn not_yet_disabled(&self, host: &HostName) -> Option<&KnownHost> {
         let known =
             self.manager.hosts.get(host).filter(|it| it.state == ManagedHostState::Enabled)?;
-        (self.manager.silence().is_none() && self.store.hosts().get(host)?.cordoned)
-            .then_some(known)
+        (self.manager.silence().is_none() && self.store.host(host)?.cordoned).then_some(known)
     }
 
     pub(crate) fn managed_on(&self, host: &HostName) -> impl Iterator<Item = &ManagedVm> {
@@ -158,18 +160,8 @@ impl State {
         }
         self.forget_managed(&vm.uuid);
         self.drop_managed(&vm.name);
-        self.store.put_managed(VmRecord {
-            name: vm.name.clone(),
-            memory_bytes: vm.memory_bytes,
-            owner: vm.host.clone(),
-            generation: Default::default(),
-            standing: OwnerState::Stable,
-            spec: None,
-            found_in: None,
-            starting_on: None,
-            uuid: Some(vm.uuid.clone()),
-            saved: None,
-        });
+        let new = VmRecord::new(vm.name.clone(), vm.memory_bytes, vm.host.clone(), Generation(0));
+        self.store.put_managed(VmRecord { uuid: Some(vm.uuid.clone()), ..new });
         self.managed_changed(&vm, Signal::RoomTaken(vm.host.clone()));
         self.manager.names.insert(vm.uuid.clone(), vm.name.clone());
         self.manager.vms.insert(vm.name.clone(), vm);

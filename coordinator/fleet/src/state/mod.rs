@@ -30,6 +30,7 @@ pub(crate) use reports::Agent;
 pub(crate) use signal::Signal;
 pub(crate) use unpublished::Unpublished;
 
+#[derive(Default)]
 pub(crate) struct State {
     pub(crate) limits: Limits,
     pub(crate) store: Store,
@@ -55,16 +56,10 @@ impl State {
             limits,
             live: unfinished.map(|migration| (migration.id, Live::default())).collect(),
             reports: Reports::new(&store, now),
-            manager: Manager::default(),
             store,
             log_version: log_version::LATEST,
             now,
-            outbox: Outbox::default(),
-            unpublished: Unpublished::default(),
-            audit: Audit::default(),
-            signals: VecDeque::new(),
-            #[cfg(feature = "planted-bugs")]
-            planted: None,
+            ..Self::default()
         }
     }
 
@@ -78,7 +73,7 @@ impl State {
     }
 
     pub(crate) fn begin(&mut self, now: Moment) {
-        let wall = || Moment(self.calendar().present().unix_ns(now));
+        let wall = || Moment(self.store.calendar().present().unix_ns(now));
         let now = if planted!(self, TimeByWallClock) { wall() } else { now };
         self.now = self.now.max(now);
     }

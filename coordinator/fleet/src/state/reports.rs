@@ -45,12 +45,12 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// It has only just connected, and says in a moment what runs beside its VMs.
+    /// The agent has only just connected, and says in a moment what runs beside its VMs.
     pub(crate) fn is_heard_in_part(&self, now: Moment) -> bool {
         self.strangers.is_none() && now.since(self.connected) <= HEARD_WITHIN_NS
     }
 
-    /// It has connected less than `limit_ns` ago, and its libvirt has not answered yet.
+    /// The agent has connected less than `limit_ns` ago, and its libvirt has not answered yet.
     pub(crate) fn awaits_libvirt(&self, now: Moment, limit_ns: u64) -> bool {
         let is_unknown = self.strangers.as_ref().is_some_and(|all| all.domains_unknown);
         is_unknown && now.since(self.connected) <= limit_ns
@@ -72,10 +72,6 @@ pub(crate) struct Agents {
 impl Agents {
     pub(crate) fn get(&self, host: &HostName) -> Option<&Agent> {
         self.by_host.get(host)
-    }
-
-    pub(crate) fn contains_key(&self, host: &HostName) -> bool {
-        self.by_host.contains_key(host)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&HostName, &Agent)> {
@@ -206,7 +202,7 @@ impl Astray {
 }
 
 /// What agents have reported to this leader. The rules of ownership write it; all others read it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Reports {
     pub(crate) agents: Agents,
     /// When this leader began: every host was silent then.
@@ -231,17 +227,7 @@ pub(crate) struct Reports {
 impl Reports {
     /// Every host is silent until its agent connects.
     pub(crate) fn new(store: &Store, now: Moment) -> Self {
-        Self {
-            agents: Agents::default(),
-            began: now,
-            silent_since: store.hosts().keys().map(|host| (host.clone(), now)).collect(),
-            astray: Astray::default(),
-            unclear: Astray::default(),
-            namesakes: Astray::default(),
-            unmanaged: Astray::default(),
-            shut_off: Astray::default(),
-
-            refused_installations: BTreeMap::new(),
-        }
+        let silent_since = store.hosts().keys().map(|host| (host.clone(), now)).collect();
+        Self { began: now, silent_since, ..Self::default() }
     }
 }

@@ -27,60 +27,34 @@ impl State {
     /// Records have changed, and with them what is shown.
     pub(crate) fn unpublish(&mut self, changes: &[Change]) {
         for change in changes {
-            match change {
-                Change::Put(Record::Host(host)) => self.unpublished.host(&host.name),
-                Change::Put(Record::Vm(vm)) => {
-                    self.unpublished.vm(&vm.name);
-                    self.unpublished.host(&vm.owner);
-                    self.unpublished.migrations.extend(self.move_of(&vm.name));
-                }
-                Change::Put(Record::Migration(migration)) => {
-                    self.unpublished.migration(migration.id);
-                    self.unpublished.vm(&migration.vm);
-                    self.unpublished.host(&migration.source);
-                    self.unpublished.host(&migration.target);
-                }
-                Change::Put(Record::Evacuation(one)) => {
-                    self.unpublished.evacuations.insert(one.id);
-                }
-                Change::Put(Record::Batch(one)) => {
-                    self.unpublished.batches.insert(one.id);
-                }
-                Change::Remove(Key::Batch(id)) => {
-                    self.unpublished.batches.insert(*id);
-                }
-                Change::Put(Record::Inventory(_)) => self.republish(),
-                Change::Put(Record::Event(event)) => {
-                    self.unpublished.events.insert(event.id);
-                }
-                Change::Remove(Key::Event(id)) => {
-                    self.unpublished.events.insert(*id);
-                }
-                Change::Remove(Key::Host(host)) => self.unpublished.host(host),
-                Change::Remove(Key::Vm(vm)) => self.unpublished.vm(vm),
-                Change::Remove(Key::Migration(id)) => self.unpublished.migration(*id),
-                Change::Remove(Key::Evacuation(id)) => {
-                    self.unpublished.evacuations.insert(*id);
-                }
-                Change::Put(
-                    Record::Numbers(_)
-                    | Record::Recent(_)
-                    | Record::Limit(_)
-                    | Record::Token(_)
-                    | Record::Suspension(_)
-                    | Record::Protection(_)
-                    | Record::Expelled(_),
-                )
-                | Change::Remove(
-                    Key::Numbers
-                    | Key::Inventory
-                    | Key::Recent(_)
-                    | Key::Limit(_)
-                    | Key::Token(_)
-                    | Key::Suspension(_)
-                    | Key::Protection(_)
-                    | Key::Expelled(..),
-                ) => {}
+            let key = match change {
+                Change::Put(record) => record.key(),
+                Change::Remove(key) => key.clone(),
+            };
+            match key {
+                Key::Host(host) => self.unpublished.host(&host),
+                Key::Vm(vm) => self.unpublished.vm(&vm),
+                Key::Migration(id) => self.unpublished.migration(id),
+                Key::Evacuation(id) => _ = self.unpublished.evacuations.insert(id),
+                Key::Batch(id) => _ = self.unpublished.batches.insert(id),
+                Key::Event(id) => _ = self.unpublished.events.insert(id),
+                Key::Inventory => self.republish(),
+                Key::Numbers
+                | Key::Recent(_)
+                | Key::Limit(_)
+                | Key::Token(_)
+                | Key::Suspension(_)
+                | Key::Protection(_)
+                | Key::Expelled(..) => {}
+            }
+            // Other rows show parts of these records.
+            if let Change::Put(Record::Vm(vm)) = change {
+                self.unpublished.host(&vm.owner);
+                self.unpublished.migrations.extend(self.move_of(&vm.name));
+            } else if let Change::Put(Record::Migration(migration)) = change {
+                self.unpublished.vm(&migration.vm);
+                self.unpublished.host(&migration.source);
+                self.unpublished.host(&migration.target);
             }
         }
     }

@@ -101,14 +101,14 @@ pub(crate) fn rename(vm: &VmName, first: &HostName, second: &HostName) -> String
 /// A QEMU that Rackferry does not know.
 pub(crate) fn unmanaged() -> String {
     "move it by other means, or have its host's agent manage it: libvirt.domains in agent.toml; its log says what is in \
-     the way"
-        .to_owned()
+     the way".to_owned()
 }
 
 /// The same, with the name of a VM of another host.
 pub(crate) fn unmanaged_copy(
     vm: &VmName,
-    (owner, host): (&HostName, &HostName),
+    owner: &HostName,
+    host: &HostName,
     is_certain: bool,
     both_run: bool,
 ) -> String {
@@ -133,8 +133,7 @@ pub(crate) fn unmanaged_copy(
 /// A domain that is shut off, and is nowhere else as far as agents report.
 pub(crate) fn shut_off() -> String {
     "if it is to move and runs on no other host, start it: it moves like any domain that runs. Keep it defined here until then: \
-     libvirt deletes the state of a TPM with the definition, also in virsh migrate --offline"
-        .to_owned()
+     libvirt deletes the state of a TPM with the definition, also in virsh migrate --offline".to_owned()
 }
 
 /// A domain that is shut off on several hosts.
@@ -148,7 +147,8 @@ pub(crate) fn two_definitions(vm: &VmName) -> String {
 /// A definition of a domain that runs elsewhere.
 pub(crate) fn left_definition(
     vm: &VmName,
-    (runs, host): (&HostName, &HostName),
+    runs: &HostName,
+    host: &HostName,
     is_certain: bool,
 ) -> String {
     format!(

@@ -31,7 +31,7 @@ pub struct BatchMoveView<'a> {
 
 /// A batch of moves.
 pub(crate) fn batch(state: &State, id: BatchId) -> Option<BatchView<'_>> {
-    let record = state.store.batches().get(&id)?;
+    let record = state.store.batch(id)?;
     Some(batch_view(record, |id| views::migration(state, id)))
 }
 

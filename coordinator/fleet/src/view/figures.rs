@@ -32,7 +32,7 @@ pub enum HostState {
     Connected,
     /// Its agent is not.
     Away,
-    /// It was declared dead.
+    /// The host was declared dead.
     Dead,
 }
 

@@ -51,12 +51,8 @@ fn carrier_problems(state: &State) -> Vec<Problem> {
             "" => continue,
             trouble => format!("it diverts no migration: {trouble}"),
         };
-        found.push(about(
-            ProblemCode::Carrier,
-            host,
-            cause,
-            "if its agent is stopping, wait; otherwise correct that, and restart it".to_owned(),
-        ));
+        let fix = "if its agent is stopping, wait; otherwise correct that, and restart it";
+        found.push(about(ProblemCode::Carrier, host, cause, fix.to_owned()));
     }
     found
 }
@@ -66,29 +62,20 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
     let problem = |host, cause, fix: &str| about(ProblemCode::Manager, host, cause, fix.to_owned());
     let nowhere = HostName::new("");
     if let Some(why) = state.manager_silence() {
-        found.push(problem(
-            &nowhere,
-            format!("the manager's VMs are not known: {why}"),
-            CHECK_MANAGER,
-        ));
+        let cause = format!("the manager's VMs are not known: {why}");
+        found.push(problem(&nowhere, cause, CHECK_MANAGER));
         return found;
     }
     for host in &state.manager.without_agent {
         let fix = "install an agent there, and set its host to this name";
-        found.push(problem(
-            host,
-            "the manager has this host, and no agent has its name".to_owned(),
-            fix,
-        ));
+        let cause = "the manager has this host, and no agent has its name".to_owned();
+        found.push(problem(host, cause, fix));
     }
     for (host, why) in
         state.manager.hosts.iter().filter_map(|(host, it)| Some((host, it.failure.as_ref()?)))
     {
-        found.push(problem(
-            host,
-            format!("the manager does not follow its cordon: {why}"),
-            CHECK_MANAGER,
-        ));
+        let cause = format!("the manager does not follow its cordon: {why}");
+        found.push(problem(host, cause, CHECK_MANAGER));
     }
     let is_stuck =
         |vm: &&ManagedVm| matches!(vm.state, ManagedVmState::Pinned | ManagedVmState::Blocked);
@@ -115,8 +102,7 @@ pub(super) fn problems(state: &State) -> Vec<Problem> {
 }
 
 fn has_vanished(state: &State, vm: &ManagedVm) -> bool {
-    let last = state.store.index().attempts_of_vm(&vm.name).next_back();
-    let last = last.and_then(|id| state.store.migrations().get(&id));
+    let last = state.store.attempts(&vm.name).next_back();
     last.is_some_and(|one| state.harm(one) == Some(Harm::Lost))
         && matches!(vm.state, ManagedVmState::Running | ManagedVmState::Paused)
         && state.lacks_qemu(&vm.host, &vm.uuid)

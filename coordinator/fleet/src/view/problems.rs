@@ -41,14 +41,6 @@ impl Problem {
     }
 }
 
-/// Everything that is not as it should be, the most urgent first. `version` is the
-/// coordinator's.
-pub(crate) fn problems(state: &State, version: &str) -> Vec<Problem> {
-    let (mut found, _) = problems_behind(state, None, usize::MAX, version);
-    Problem::sort(&mut found);
-    found
-}
-
 /// The same in parts, in no order: a look at all VMs of a large site would keep the others
 /// waiting. Each part is about the hosts behind one, with about so many VMs, and names the last
 /// of them; none if there are no more. The first part also has what is no agent's.
@@ -102,7 +94,7 @@ pub(super) fn problems_without_agents(state: &State) -> Vec<Problem> {
 fn with_uuid(state: &State, mut problem: Problem) -> Problem {
     if let Some(vm) = &problem.vm {
         let listed = state.listed_vm(&problem.host, vm).and_then(|copy| copy.uuid.as_ref());
-        let recorded = || state.store.vms().get(vm)?.uuid.as_ref();
+        let recorded = || state.store.vm(vm)?.uuid.as_ref();
         advice::add_uuid(&mut problem.fix, vm, listed.or_else(recorded));
     }
     problem
@@ -113,7 +105,7 @@ fn lost_with_hosts(state: &State) -> impl Iterator<Item = Problem> {
     let hosts = state.store.hosts().values();
     let hosts = hosts.filter(|host| host.declared_dead || host.lost_up_to > Generation(0));
     let vms = hosts.flat_map(|host| state.store.index().vms_of_host(&host.name));
-    let vms = vms.filter_map(|vm| state.store.vms().get(vm));
+    let vms = vms.filter_map(|vm| state.store.vm(vm));
     let lost = vms.filter(|vm| state.store.pair(&vm.name).is_none()).filter(|vm| {
         dead::is_lost_with_its_host(state, vm) && state.listed_vm(&vm.owner, &vm.name).is_none()
     });
@@ -171,13 +163,13 @@ fn uncertain(state: &State) -> Vec<Problem> {
                 format!(
                     "{id}: it is switching to {target}, but {source} does not report that it has stopped"
                 ),
-                if state.reports.agents.contains_key(source) {
+                if state.is_connected(source) {
                     advice::hung_source(vm, source, target)
                 } else {
                     advice::start_agent(source) + "; do not start the VM by hand"
                 },
             ),
-            Phase::PausedRecoverable if state.reports.agents.contains_key(target) => (
+            Phase::PausedRecoverable if state.is_connected(target) => (
                 ProblemCode::Halted,
                 format!("{id}: it is paused, and its QEMU on {target} does not answer"),
                 advice::hung_target(vm, source, target),
@@ -204,7 +196,7 @@ fn is_contested(state: &State, migration: &MigrationRecord) -> bool {
 fn contest(state: &State, migration: &MigrationRecord) -> (String, String) {
     let MigrationRecord { id, vm, source, target, .. } = migration;
     let run_state = |host: &HostName| match state.listed_vm(host, vm).map(|vm| vm.run_state) {
-        _ if !state.reports.agents.contains_key(host) => RunState::Unknown,
+        _ if !state.is_connected(host) => RunState::Unknown,
         _ if unmanaged::unmanaged_copies(state, vm).any(|at| at == host) => RunState::Running,
         Some(RunState::Paused) => RunState::Running,
         run_state => run_state.unwrap_or(RunState::Dead),
@@ -239,16 +231,16 @@ fn contest(state: &State, migration: &MigrationRecord) -> (String, String) {
 /// What a VM is. `hosts` have the copies that are compared.
 fn kind(state: &State, vm: &VmName, hosts: &[&HostName]) -> Kind {
     let listed = || hosts.iter().map(|host| state.listed_vm(host, vm));
-    let is_domain = state.store.vms().get(vm).is_some_and(VmRecord::is_domain)
+    let is_domain = state.store.vm(vm).is_some_and(VmRecord::is_domain)
         || listed().flatten().any(VmReport::is_domain);
     let is_certain = listed().all(|copy| copy.is_some_and(|copy| copy.uuid.is_some()));
     if is_domain { Kind::Domain { is_certain } } else { Kind::Own }
 }
 
 fn stray(state: &State, vm: &VmName, host: &HostName) -> Problem {
-    let owner = state.store.vms().get(vm).map_or(host, |vm| &vm.owner);
+    let owner = state.store.vm(vm).map_or(host, |vm| &vm.owner);
     let (cause, fix) = match state.listed_vm(owner, vm).map(|vm| vm.run_state) {
-        _ if !state.reports.agents.contains_key(owner) => {
+        _ if !state.is_connected(owner) => {
             let cause =
                 format!("it runs here, but belongs to {owner}, whose agent is not connected");
             let fix = if is_same_installation(state, owner, host) {
@@ -277,7 +269,7 @@ fn stray(state: &State, vm: &VmName, host: &HostName) -> Problem {
 /// Both names were used by one installation of the agent: the host was renamed, or one is a
 /// clone of the other.
 fn is_same_installation(state: &State, one: &HostName, other: &HostName) -> bool {
-    let of = |host| state.store.hosts().get(host).and_then(|record| record.installation.as_ref());
+    let of = |host| state.store.host(host).and_then(|record| record.installation.as_ref());
     of(one).is_some() && of(one) == of(other)
 }
 
@@ -318,7 +310,7 @@ pub(crate) fn copy_problem(state: &State, host: &HostName, vm: &VmReport) -> Opt
             );
             (ProblemCode::Leftover, cause, fix)
         }
-        // It has ended; that is no problem.
+        // The VM has ended; that is no problem.
         RunState::Dead if vm.destroyed || owner == Some(host) && vm.powered_off => return None,
         RunState::Dead if owner == Some(host) => (
             ProblemCode::VmDown,
@@ -374,7 +366,7 @@ fn leftover_domain(state: &State, host: &HostName, vm: &VmReport) -> String {
     if removal(state, host, vm).is_some() {
         return "rackferry doctor --repair".to_owned();
     }
-    let migration = vm.migration.and_then(|id| state.store.migrations().get(&id));
+    let migration = vm.migration.and_then(|id| state.store.migration(id));
     let left = migration.filter(|one| one.source == *host);
     let record = unmanaged::record_of(state, host, vm);
     let owner = record.map(|record| &record.owner).or(left.map(|one| &one.target));
@@ -404,15 +396,12 @@ fn died_at(state: &State, owner: &HostName, vm: &VmName) -> bool {
 /// needed that it has the VM, not only the log's.
 pub(crate) fn removal(state: &State, host: &HostName, vm: &VmReport) -> Option<Order> {
     let record = unmanaged::record_of(state, host, vm)?;
-    let owner_has_it = state
-        .listed_vm(&record.owner, &vm.name)
-        .is_some_and(|theirs| matches!(theirs.run_state, RunState::Running | RunState::Paused));
     let certain = record.owner != *host
         && !matches!(record.standing, OwnerState::Committed { .. })
-        && owner_has_it
+        && adopt::runs_at_owner(state, &vm.name)
         && !state.reports.astray.contains(&vm.name);
     let id = vm.migration.filter(|_| certain)?;
-    if state.store.migrations().get(&id).is_some_and(MigrationRecord::is_active) {
+    if state.store.migration(id).is_some_and(MigrationRecord::is_active) {
         return None;
     }
     match vm.run_state {
@@ -433,7 +422,7 @@ fn hosts_amiss(state: &State) -> Vec<Problem> {
     let mut found = Vec::new();
     for record in state.store.hosts().values() {
         let host = &record.name;
-        if !state.reports.agents.contains_key(host) && !record.declared_dead {
+        if !state.is_connected(host) && !record.declared_dead {
             let seconds = state.silent_for(host).unwrap_or_default() / 1_000_000_000;
             let vms: Vec<&VmName> = state.store.index().vms_of_host(host).collect();
             let named = if vms.is_empty() { String::new() } else { format!(": {}", shorten(&vms)) };
@@ -503,7 +492,7 @@ fn spec_problem(state: &State, host: &HostName, listed: &VmReport) -> Option<Pro
         return None;
     }
     let name = &listed.name;
-    let registered = state.store.vms().get(name)?.spec.as_ref()?;
+    let registered = state.store.vm(name)?.spec.as_ref()?;
     let (cause, changed) = match other_machine(registered.as_str(), listed.spec_toml.as_str()) {
         Some((then, now)) => (
             format!("it was restarted with {now}, but its registered spec has {then}"),

@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub(crate) fn view(state: &State, record: &ProtectionRecord) -> Option<Protection> {
-    let vm = state.store.vms().get(&record.vm).filter(|_| record.is_wanted)?;
+    let vm = state.store.vm(&record.vm).filter(|_| record.is_wanted)?;
     let mut view = Protection {
         vm: vm.name.clone(),
         mode: Received(Some(record.mode)),

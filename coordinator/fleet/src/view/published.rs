@@ -122,11 +122,6 @@ impl Published {
             && known.number <= self.revision.number
     }
 
-    /// What time it was at the site.
-    pub const fn now(&self) -> Moment {
-        self.now
-    }
-
     /// How moments are shown to people.
     pub const fn calendar(&self) -> &Calendar {
         &self.calendar
@@ -227,16 +222,6 @@ impl Published {
     pub fn events_before(&self, id: Option<EventId>) -> impl Iterator<Item = &EventRecord> {
         self.events.before(id.unwrap_or(EventId(u64::MAX)))
     }
-
-    /// How many rows there are: hosts, VMs, moves.
-    pub fn len(&self) -> [usize; 3] {
-        [self.hosts.len(), self.vms.len(), self.migrations.len()]
-    }
-
-    /// There is nothing.
-    pub fn is_empty(&self) -> bool {
-        self.len() == [0; 3]
-    }
 }
 
 impl Publisher {
@@ -272,13 +257,13 @@ impl Publisher {
         }
         for id in evacuations {
             news = true;
-            match state.store.evacuations().get(&id) {
+            match state.store.evacuation(id) {
                 Some(record) => drop(rows.evacuations.insert(id, Arc::new(record.clone()))),
                 None => drop(rows.evacuations.remove(&id)),
             }
         }
         for id in batches {
-            news |= rows.batches.set(id, state.store.batches().get(&id).cloned(), number);
+            news |= rows.batches.set(id, state.store.batch(id).cloned(), number);
         }
         for id in events {
             news |= rows.events.set(id, state.store.events().get(id).cloned(), number);

@@ -58,33 +58,26 @@ fn hash(name: &str) -> u64 {
 /// A revision, and the row since then.
 type Row<V> = (u64, Arc<V>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Bucket<K, V> {
     /// Of its latest change.
     revision: u64,
     rows: BTreeMap<K, Row<V>>,
 }
 
-impl<K: Ord + Clone, V> Clone for Bucket<K, V> {
-    fn clone(&self) -> Self {
-        Self { revision: self.revision, rows: self.rows.clone() }
-    }
-}
-
 /// Rows by key.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows<K, V> {
     parts: BTreeMap<u64, Arc<Bucket<K, V>>>,
-    len: usize,
 }
 
 impl<K, V> Default for Rows<K, V> {
     fn default() -> Self {
-        Self { parts: BTreeMap::new(), len: 0 }
+        Self { parts: BTreeMap::new() }
     }
 }
 
-impl<K: Part, V: PartialEq> Rows<K, V> {
+impl<K: Part, V: Clone + PartialEq> Rows<K, V> {
     /// Puts a row in the place of the one before, or removes it. False if it says the same.
     pub(crate) fn set(&mut self, key: K, value: Option<V>, revision: u64) -> bool {
         if self.get(&key) == value.as_ref() {
@@ -93,36 +86,25 @@ impl<K: Part, V: PartialEq> Rows<K, V> {
         let new = || Arc::new(Bucket { revision, rows: BTreeMap::new() });
         let part = Arc::make_mut(self.parts.entry(key.part()).or_insert_with(new));
         part.revision = revision;
-        let before = match value {
-            Some(value) => part.rows.insert(key, (revision, Arc::new(value))),
-            None => {
-                self.len -= 1;
-                let number = key.part();
-                part.rows.remove(&key);
-                if part.rows.is_empty() {
-                    self.parts.remove(&number);
-                }
-                return true;
+        if let Some(value) = value {
+            part.rows.insert(key, (revision, Arc::new(value)));
+        } else {
+            part.rows.remove(&key);
+            if part.rows.is_empty() {
+                self.parts.remove(&key.part());
             }
-        };
-        self.len += usize::from(before.is_none());
+        }
         true
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        let (_, row) = self.parts.get(&key.part())?.rows.get(key)?;
-        Some(row)
+        self.row(key).map(|(_, row)| row)
     }
 
     /// A row, and the revision since which it is like that.
     pub(crate) fn row(&self, key: &K) -> Option<(u64, &V)> {
         let (revision, row) = self.parts.get(&key.part())?.rows.get(key)?;
         Some((*revision, row))
-    }
-
-    /// How many there are.
-    pub(crate) fn len(&self) -> usize {
-        self.len
     }
 
     /// Rows of a later revision than one, in no order.
@@ -178,9 +160,9 @@ mod tests {
         assert!(!rows.set(MigrationId(7), Some(7), 2), "it says the same");
         assert!(rows.set(MigrationId(7), Some(8), 3));
         assert!(rows.set(MigrationId(9), None, 4));
-        assert_eq!((before.get(&MigrationId(7)), before.len()), (Some(&7), 200));
+        assert_eq!((before.get(&MigrationId(7)), before.sorted().len()), (Some(&7), 200));
         assert_eq!((rows.get(&MigrationId(7)), rows.get(&MigrationId(9))), (Some(&8), None));
-        assert_eq!(rows.len(), 199);
+        assert_eq!(rows.sorted().len(), 199);
         assert_eq!(rows.since(1).copied().collect::<Vec<_>>(), [8]);
         assert_eq!(rows.since(4).count(), 0);
         assert!(rows.sorted().windows(2).all(|pair| pair[0].0 < pair[1].0));
@@ -211,6 +193,6 @@ mod tests {
             rows.set(EventId(id), Some(id), id);
             rows.set(EventId(id), None, id);
         }
-        assert_eq!((rows.parts.len(), rows.len()), (0, 0));
+        assert_eq!((rows.parts.len(), rows.sorted().len()), (0, 0));
     }
 }

@@ -27,27 +27,25 @@ pub struct Stranger {
     pub staying: StayingVm,
     /// What to do.
     pub fix: String,
-    /// It stands for VMs that an agent or a manager has not reported.
+    /// The entry stands for VMs that an agent or a manager has not reported.
     pub is_unknown: bool,
-    /// It is a problem also while its host is not to be emptied.
+    /// The stranger is a problem also while its host is not to be emptied.
     problem: Option<ProblemCode>,
-    /// It is a domain that is shut off, and no other host has it.
+    /// The stranger is a domain that is shut off, and no other host has it.
     is_only_definition: bool,
 }
 
 impl Stranger {
-    fn new(vm: &VmName, host: &HostName, why: impl Into<String>, fix: String) -> Self {
+    fn new(vm: &VmName, host: &HostName, why: impl Into<String>, fix: impl ToString) -> Self {
         let staying = StayingVm { vm: vm.clone(), host: Some(host.clone()), why: why.into() };
+        let fix = fix.to_string();
         Self { staying, fix, is_unknown: false, problem: None, is_only_definition: false }
     }
 
     /// Stands for what may be on a host whose agent is not connected.
     pub(crate) fn unknown(host: &HostName) -> Self {
         let why = "its agent is not connected, so they are not known";
-        Self {
-            is_unknown: true,
-            ..Self::new(&"its VMs".into(), host, why, "start the agent".to_owned())
-        }
+        Self { is_unknown: true, ..Self::new(&"its VMs".into(), host, why, "start the agent") }
     }
 
     fn namesake(record: &VmRecord, host: &HostName) -> Self {
@@ -62,7 +60,7 @@ impl Stranger {
 pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
     let Some(agent) = state.reports.agents.get(host) else { return Vec::new() };
     let namesakes = state.reports.namesakes.iter().filter(|(_, at)| *at == host);
-    let namesakes = namesakes.filter_map(|(vm, _)| state.store.vms().get(vm));
+    let namesakes = namesakes.filter_map(|(vm, _)| state.store.vm(vm));
     let mut found: Vec<_> = namesakes.map(|vm| Stranger::namesake(vm, host)).collect();
     found.extend(kept_by_manager(state, host));
     let Some(all) = &agent.strangers else { return found };
@@ -72,12 +70,8 @@ pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
                 if vm.host == *host || attempts(state, &vm.name).any(|it| it.target == *host) => {}
             Some(vm) => {
                 let why = format!("its QEMU is here, but its manager has it on {}", vm.host);
-                found.push(Stranger::new(
-                    &vm.name,
-                    host,
-                    why,
-                    "unless it is migrating, correct the manager's record".to_owned(),
-                ));
+                let fix = "unless it is migrating, correct the manager's record";
+                found.push(Stranger::new(&vm.name, host, why, fix));
             }
             None if state.manager_silence().is_some() && all.managers.contains_key(name) => {}
             None => found.push(running(state, host, all, &name.as_str().into())),
@@ -92,21 +86,12 @@ pub(crate) fn strangers_of(state: &State, host: &HostName) -> Vec<Stranger> {
             .is_none_or(|it| it.host != *host && it.state == ManagedVmState::Busy)
     }) {
         found.retain(|it| it.staying.vm != *vm);
-        found.push(Stranger::new(
-            vm,
-            host,
-            "its manager is moving it here",
-            "wait for that, then move it".to_owned(),
-        ));
+        let fix = "wait for that, then move it";
+        found.push(Stranger::new(vm, host, "its manager is moving it here", fix));
     }
     if let Some(why) = state.not_yet_disabled(host).and_then(|it| it.failure.as_ref()) {
         let why = format!("its manager has not disabled the host: {why}");
-        found.push(Stranger::new(
-            &"placement".into(),
-            host,
-            why,
-            managed::CHECK_MANAGER.to_owned(),
-        ));
+        found.push(Stranger::new(&"placement".into(), host, why, managed::CHECK_MANAGER));
     }
     let more = (all.count as usize).saturating_sub(all.names.len());
     if more > 0 {
@@ -133,7 +118,7 @@ fn kept_by_manager(state: &State, host: &HostName) -> Vec<Stranger> {
     if let Some(why) = state.manager_silence().or(down) {
         let what = "list of the manager".into();
         let why = format!("it is not known: {why}");
-        let list = Stranger::new(&what, host, why, managed::CHECK_MANAGER.to_owned());
+        let list = Stranger::new(&what, host, why, managed::CHECK_MANAGER);
         return vec![Stranger { is_unknown: true, ..list }];
     }
     let leaving = state.manager.hosts.get(host).into_iter().flat_map(|it| &it.leaving);
@@ -142,7 +127,7 @@ fn kept_by_manager(state: &State, host: &HostName) -> Vec<Stranger> {
         let advice = state.manager.vms().get(vm).map(|it| it.advice.as_str());
         let fix =
             advice.filter(|it| !it.is_empty()).unwrap_or("wait for that, or confirm it there");
-        Stranger::new(vm, host, why, fix.to_owned())
+        Stranger::new(vm, host, why, fix)
     };
     leaving.map(kept).collect()
 }
@@ -157,7 +142,7 @@ pub(crate) fn only_definitions(state: &State, host: &HostName) -> Vec<(VmName, S
         let uuid = all.off_uuids.get(vm.as_str())?;
         let is_it =
             |record: &VmRecord| record.is_domain() && !differ(record.uuid.as_ref(), Some(uuid));
-        (!state.store.vms().get(&vm).is_some_and(is_it)).then(|| (vm, uuid.clone()))
+        (!state.store.vm(&vm).is_some_and(is_it)).then(|| (vm, uuid.clone()))
     };
     only.filter_map(with_uuid).collect()
 }
@@ -179,7 +164,7 @@ pub(crate) fn has_other_of(state: &State, host: &HostName, vm: &VmName) -> bool 
     let Some(agent) = state.reports.agents.get(host) else { return false };
     let mut others = agent.strangers.iter().flat_map(|all| all.names.iter().chain(&all.off));
     let has = agent.vms.contains_key(vm) || others.any(|name| name == vm.as_str());
-    let owns = state.store.vms().get(vm).is_some_and(|record| record.owner == *host);
+    let owns = state.store.vm(vm).is_some_and(|record| record.owner == *host);
     has && !owns && !takes_part(state, host, vm)
 }
 
@@ -189,8 +174,7 @@ pub(crate) fn takes_part(state: &State, host: &HostName, vm: &VmName) -> bool {
 }
 
 fn attempts<'a>(state: &'a State, vm: &'a VmName) -> impl Iterator<Item = &'a MigrationRecord> {
-    let all = state.store.index().attempts_of_vm(vm);
-    all.filter_map(|id| state.store.migrations().get(&id)).filter(|one| one.is_active())
+    state.store.attempts(vm).filter(|one| one.is_active())
 }
 
 /// The list of VMs has a domain that is shut off, and what is reported of that covers its
@@ -207,9 +191,9 @@ fn is_accounted_for(state: &State, host: &HostName, agent: &Agent, name: &VmName
 fn running(state: &State, host: &HostName, all: &Strangers, name: &VmName) -> Stranger {
     if let Some(who) = all.managers.get(name.as_str()) {
         let why = format!("it belongs to {who}, which would start it again where it came from");
-        return Stranger::new(name, host, why, "have its manager move it".to_owned());
+        return Stranger::new(name, host, why, "have its manager move it");
     }
-    let record = state.store.vms().get(name).filter(|record| record.owner != *host);
+    let record = state.store.vm(name).filter(|record| record.owner != *host);
     match record.zip(unmanaged::unmanaged_of(state, name).find(|(at, _)| *at == host)) {
         Some((record, (_, uuid))) if differ(record.uuid.as_ref(), uuid) => {
             Stranger::namesake(record, host)
@@ -219,7 +203,7 @@ fn running(state: &State, host: &HostName, all: &Strangers, name: &VmName) -> St
             let why = format!("it runs here, not managed by the agent, but belongs to {owner}");
             let is_certain = record.uuid.is_some() && uuid.is_some();
             let both_run = adopt::runs_at_owner(state, name);
-            let fix = advice::unmanaged_copy(name, (owner, host), is_certain, both_run);
+            let fix = advice::unmanaged_copy(name, owner, host, is_certain, both_run);
             Stranger { problem: Some(ProblemCode::Astray), ..Stranger::new(name, host, why, fix) }
         }
         None => Stranger::new(name, host, UNMANAGED, advice::unmanaged()),
@@ -234,9 +218,9 @@ fn shut_off(state: &State, host: &HostName, name: &VmName, uuid: Option<&String>
     if let Some((there, its)) = runner_of(state, host, name, uuid) {
         let why = format!("its definition is left here, and the domain runs on {there}");
         let is_certain = uuid.is_some() && its.is_some();
-        return leftover(why, advice::left_definition(name, (there, host), is_certain));
+        return leftover(why, advice::left_definition(name, there, host, is_certain));
     }
-    let record = state.store.vms().get(name).filter(|record| record.owner != *host);
+    let record = state.store.vm(name).filter(|record| record.owner != *host);
     let record = record.filter(|vm| vm.is_domain() && !differ(vm.uuid.as_ref(), uuid));
     // With a host that is lost this may be the last definition: the problem of its VM says what
     // to do.
@@ -264,7 +248,7 @@ fn runner_of<'a>(
     name: &'a VmName,
     uuid: Option<&String>,
 ) -> Option<(&'a HostName, Option<&'a String>)> {
-    let owner = state.store.vms().get(name).map(|record| &record.owner);
+    let owner = state.store.vm(name).map(|record| &record.owner);
     let others = state.reports.astray.hosts_of(name);
     let others = others.chain(state.reports.namesakes.hosts_of(name));
     let listed = owner.into_iter().chain(others).filter_map(|there| {

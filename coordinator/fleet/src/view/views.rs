@@ -71,10 +71,10 @@ pub struct HostView {
     pub outgoing: u32,
     /// Moves reaching it.
     pub incoming: u32,
-    /// It takes no VMs.
+    /// The host takes no VMs.
     pub cordoned: bool,
     pub cordon: Option<Cordon>,
-    /// It was declared dead.
+    /// The host was declared dead.
     pub declared_dead: bool,
     /// The installation that speaks for it.
     pub installation: Option<Installation>,
@@ -91,11 +91,11 @@ pub struct HostView {
 pub enum Listed {
     /// There is no inventory.
     NoInventory,
-    /// It is there.
+    /// The host is there.
     Yes,
-    /// It is not there.
+    /// The host is not there.
     No,
-    /// It is there, in another rack than its agent says.
+    /// The host is there, in another rack than its agent says.
     Elsewhere(RackName),
 }
 
@@ -123,48 +123,17 @@ pub struct VmView {
 }
 
 pub(crate) fn evacuation(state: &State, id: EvacuationId) -> Option<EvacuationView<'_>> {
-    state.store.evacuations().get(&id).map(|record| view_evacuation(state, record))
-}
-
-/// Every evacuation that is remembered, the oldest first.
-pub(crate) fn evacuations(state: &State) -> impl Iterator<Item = EvacuationView<'_>> {
-    state.store.evacuations().values().map(|record| view_evacuation(state, record))
+    Some(evacuation_view(state.store.evacuation(id)?, state.now, |id| migration(state, id)))
 }
 
 pub(crate) fn migration(state: &State, id: MigrationId) -> Option<MigrationView<'_>> {
-    state.store.migrations().get(&id).map(|record| view_migration(state, record))
-}
-
-/// Every migration that is remembered, the oldest first.
-pub(crate) fn migrations(state: &State) -> impl Iterator<Item = MigrationView<'_>> {
-    state.store.migrations().values().map(|record| view_migration(state, record))
-}
-
-/// Every host, by name.
-pub(crate) fn hosts(state: &State) -> Vec<HostView> {
-    state.store.hosts().values().map(|record| view_host(state, record)).collect()
-}
-
-pub(crate) fn host(state: &State, name: &HostName) -> Option<HostView> {
-    state.store.hosts().get(name).map(|record| view_host(state, record))
-}
-
-/// Every VM, by name.
-pub(crate) fn vms(state: &State) -> Vec<VmView> {
-    state.store.vms().keys().filter_map(|name| vm(state, name)).collect()
-}
-
-fn view_evacuation<'a>(state: &'a State, record: &'a EvacuationRecord) -> EvacuationView<'a> {
-    evacuation_view(record, state.now, |id| migration(state, id))
-}
-
-fn view_migration<'a>(state: &'a State, record: &'a MigrationRecord) -> MigrationView<'a> {
+    let record = state.store.migration(id)?;
     let live = state.live.get(&record.id);
     let reason = match &record.stage {
         Stage::Ended { reason, .. } => reason.as_str(),
         _ => live.and_then(|live| live.call_off.why()).unwrap_or_default(),
     };
-    MigrationView {
+    Some(MigrationView {
         record,
         source_rack: state.rack_of(&record.source),
         target_rack: state.rack_of(&record.target),
@@ -175,7 +144,7 @@ fn view_migration<'a>(state: &'a State, record: &'a MigrationRecord) -> Migratio
             .map(|wait| counted(state, record, wait))
             .or_else(|| silence(state, record)),
         reason,
-    }
+    })
 }
 
 /// A paused evacuation shows how many of its moves are still under way.
@@ -183,7 +152,7 @@ fn counted(state: &State, record: &MigrationRecord, wait: Wait) -> Wait {
     match (wait.code, record.evacuation) {
         (WaitCode::EvacuationPaused, Some(id)) => {
             let begun = state.store.index().begun().filter(|&one| capacity::counts(state, one));
-            let begun = begun.filter_map(|one| state.store.migrations().get(&one));
+            let begun = begun.filter_map(|one| state.store.migration(one));
             let used = begun.filter(|one| one.evacuation == Some(id)).count() as u32;
             Wait { used, ..wait }
         }
@@ -196,11 +165,11 @@ fn silence(state: &State, record: &MigrationRecord) -> Option<Wait> {
     if !record.is_ordered() || record.managed.is_some() {
         return None;
     }
-    if !state.reports.agents.contains_key(&record.source) {
-        return Some(Wait::host(WaitCode::SourceDisconnected, &record.source));
+    if !state.is_connected(&record.source) {
+        return Some(Wait::new(WaitCode::SourceDisconnected, &record.source));
     }
-    let silent = !state.reports.agents.contains_key(&record.target);
-    silent.then(|| Wait::host(WaitCode::TargetDisconnected, &record.target))
+    let silent = !state.is_connected(&record.target);
+    silent.then(|| Wait::new(WaitCode::TargetDisconnected, &record.target))
 }
 
 fn phase(state: &State, record: &MigrationRecord) -> Phase {
@@ -214,13 +183,12 @@ fn phase(state: &State, record: &MigrationRecord) -> Phase {
     if live.conflict {
         return Phase::OwnerUnknown;
     }
-    let standing = state.store.vms().get(&record.vm).map(|vm| vm.standing);
+    let standing = state.store.vm(&record.vm).map(|vm| vm.standing);
     match (&record.stage, standing) {
         (Stage::Queued, _) => Phase::Queued,
         (Stage::Settling | Stage::Ended { .. }, _) => Phase::Announcing,
         (_, Some(OwnerState::Committed { source_stopped: true, .. })) => {
-            let away = live.target == Target::Unknown
-                && !state.reports.agents.contains_key(&record.target);
+            let away = live.target == Target::Unknown && !state.is_connected(&record.target);
             if away || unanswered::is_unanswered(state, &record.target, &record.vm) {
                 Phase::PausedRecoverable
             } else {
@@ -228,8 +196,7 @@ fn phase(state: &State, record: &MigrationRecord) -> Phase {
             }
         }
         (_, Some(OwnerState::Committed { .. })) => {
-            let silent = live.source == Source::Unknown
-                && !state.reports.agents.contains_key(&record.source);
+            let silent = live.source == Source::Unknown && !state.is_connected(&record.source);
             let hangs = unanswered::is_unanswered(state, &record.source, &record.vm);
             if silent || hangs || live.source == Source::Died {
                 Phase::OwnerUnknown
@@ -249,9 +216,10 @@ fn phase(state: &State, record: &MigrationRecord) -> Phase {
     }
 }
 
-fn view_host(state: &State, record: &HostRecord) -> HostView {
+pub(crate) fn host(state: &State, name: &HostName) -> Option<HostView> {
+    let record = state.store.host(name)?;
     let agent = state.reports.agents.get(&record.name);
-    HostView {
+    Some(HostView {
         manager_note: super::managed::closure(state, &record.name),
         name: record.name.clone(),
         rack: record.rack.clone(),
@@ -271,13 +239,13 @@ fn view_host(state: &State, record: &HostRecord) -> HostView {
         installation: record.installation.clone(),
         listed: listed_as(state, record),
         cards: agent.map(|agent| agent.cards.clone()).unwrap_or_default(),
-    }
+    })
 }
 
 fn cordon(state: &State, record: &HostRecord) -> Option<Cordon> {
     let (by, reason, since) = match (record.cordoned_by, &record.cordon_note) {
         (Some(id), _) => {
-            (id.to_string(), String::new(), state.store.evacuations().get(&id).map(|it| it.created))
+            (id.to_string(), String::new(), state.store.evacuation(id).map(|it| it.created))
         }
         (None, Some(note)) => (note.by.clone(), note.reason.clone(), Some(note.since)),
         (None, None) => return None,
@@ -296,11 +264,11 @@ pub(crate) fn listed_as(state: &State, record: &HostRecord) -> Listed {
 }
 
 pub(crate) fn vm(state: &State, name: &VmName) -> Option<VmView> {
-    let record = state.store.vms().get(name)?;
+    let record = state.store.vm(name)?;
     let listed = state.listed_vm(&record.owner, name);
     Some(VmView {
         is_managed: state.store.is_managed(name),
-        labels: state.inventory().and_then(|known| known.topology.labels.get(name)).cloned(),
+        labels: state.topology().and_then(|known| known.labels.get(name)).cloned(),
         name: name.clone(),
         owner: record.owner.clone(),
         rack: state.rack_of(&record.owner),

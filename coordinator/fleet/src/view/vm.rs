@@ -43,7 +43,7 @@ pub struct CopyView {
     pub connected: bool,
     /// What that agent lists.
     pub listed: Option<VmReport>,
-    /// It is so at least since then: listed in this state, not listed, or without agent.
+    /// The copy is so at least since then: listed in this state, not listed, or without agent.
     pub since: Moment,
     /// Of the ownership that it has, or would get.
     pub generation: Option<Generation>,

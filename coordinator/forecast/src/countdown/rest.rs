@@ -15,11 +15,11 @@ const BUFFERED: f64 = 32e6;
 /// The state of a VM's migration, as far as it bears on the time left.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Transfer {
-    /// It starts when other migrations make room.
+    /// The migration starts when other migrations make room.
     Queued,
     /// Its target is being started.
     Preparing,
-    /// It waits for something that no forecast covers: a job, an operator, an agent.
+    /// The migration waits for something that no forecast covers: a job, an operator, an agent.
     Blocked,
     Sending(Progress),
     /// With the bytes that it has put on the wire.

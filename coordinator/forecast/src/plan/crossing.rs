@@ -26,7 +26,7 @@ pub fn core_bytes(
         let memory_bytes = vm.demand.memory_bytes;
         let bytes = |rack, new_bytes| {
             // Contents are compressed for slow links only.
-            let link = link_rate(survey, (&one.rack, rack), together);
+            let link = link_rate(survey, &one.rack, rack, together);
             let rates = Rates { link, host: HOST_RATE };
             let compressors = compressors(survey, contents.cpus(&one.source), rates);
             let guest = Guest { compressors, ..Guest::known(memory_bytes, content, new_bytes) };

@@ -14,8 +14,8 @@ use crate::{Guest, Measurements, Rates};
 /// from the same host to the same host, for they are similar: what idle guests of one image save
 /// (docs/decisions/0042-similar-pages.md).
 const SIMILAR: f64 = 0.4;
-/// It is no more than this part of what the VM has in common with others: what is random resembles
-/// nothing.
+/// The saving is no more than this part of what the VM has in common with others: what is random
+/// resembles nothing.
 const SIMILAR_MOST: f64 = 0.25;
 /// Of the pages of a VM that is only sampled, the part that no other page equals. Guests that take
 /// long to scan are large, and mostly hold data of their own.

@@ -241,7 +241,7 @@ fn filled_bytes(vm: &Vm, known: &impl Measurements) -> f64 {
 }
 
 /// What the links from one rack to another carry for each of so many migrations, bytes per second.
-fn link_rate(survey: &Survey, (from, to): (&RackName, &RackName), together: f64) -> f64 {
+fn link_rate(survey: &Survey, from: &RackName, to: &RackName, together: f64) -> f64 {
     let route = survey.routes.get(&(from.clone(), to.clone())).into_iter().flatten();
     let known = route.filter(|(lane, _)| survey.lanes.contains_key(lane));
     let most = LINK_RATE.max(host_rate(survey.cores));
@@ -304,7 +304,7 @@ impl Ways {
         let stays_in_rack = pairs.clone().map(|(one, target)| one.rack == *racks[target]).collect();
         let together = survey.together() as f64;
         let link =
-            |(one, target): (&Leaving, _)| link_rate(survey, (&one.rack, racks[target]), together);
+            |(one, target): (&Leaving, _)| link_rate(survey, &one.rack, racks[target], together);
         let links = pairs.map(link).collect();
         let rates = lanes.iter().map(|lane| rate(survey, lane)).collect();
         let site = Site {

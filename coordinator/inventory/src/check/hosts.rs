@@ -8,7 +8,6 @@ use super::{Check, Kind};
 use crate::{
     Host, Rack,
     file::{self, Defaults, File, Text},
-    mistake::Mistake,
 };
 
 /// The most processors of a host.
@@ -35,11 +34,11 @@ impl Check {
         let found = known.into_iter().find(|host| host.name == name.value).cloned();
         if found.is_none() {
             let what = format!("there is no host {} before this one", name.value);
-            self.found(Mistake::of(
+            self.found(
                 name,
                 what,
                 "put the template before the hosts that use it, or correct its name",
-            ));
+            );
         }
         found
     }
@@ -100,13 +99,13 @@ impl Check {
             let what = format!("{} addresses for {hosts} hosts", each.len());
             let advice =
                 "write a range with one address per host, like 10.12.0.[2-20], or leave it out";
-            self.found(Mistake::of(text, what, advice));
+            self.found(text, what, advice);
         }
         let mut addresses = Vec::new();
         for one in each {
             let Ok(address) = one.parse::<IpAddr>() else {
                 let what = format!("{one:?} is not an IP address");
-                self.found(Mistake::of(text, what, "write it like 10.12.0.1 or fd00::1"));
+                self.found(text, what, "write it like 10.12.0.1 or fd00::1");
                 return Vec::new();
             };
             self.unique(text, address.to_string(), Kind::Address);

@@ -32,7 +32,7 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
         Check { default_labels: Arc::new(file.defaults.labels.clone()), ..Check::default() };
     if file.version.value != VERSION {
         let what = format!("version {} is not supported", file.version.value);
-        check.found(Mistake::of(&file.version, what, format!("write version: {VERSION}")));
+        check.found(&file.version, what, format!("write version: {VERSION}"));
     }
     let mut inventory = Inventory::default();
     for spine in &file.spines {
@@ -53,11 +53,7 @@ pub(crate) fn check(file: File) -> Result<Inventory, Vec<Mistake>> {
             let size = sizes.entry(group).or_insert(0);
             if (*size..*size + names.len()).contains(&GROUP_VMS_MAX) {
                 let what = format!("the {SUSPEND_GROUP} {group} has more than {GROUP_VMS_MAX} VMs");
-                check.found(Mistake::of(
-                    &vm.name,
-                    what,
-                    "split it into groups that do not talk to each other",
-                ));
+                check.found(&vm.name, what, "split it into groups that do not talk to each other");
             }
             *size += names.len();
         }
@@ -95,8 +91,8 @@ struct Check {
 }
 
 impl Check {
-    fn found(&mut self, mistake: Mistake) {
-        self.mistakes.push(mistake);
+    fn found<T>(&mut self, at: &Spanned<T>, what: impl Into<String>, advice: impl Into<String>) {
+        self.mistakes.push(Mistake::of(at, what, advice));
     }
 
     /// Names of jobs and groups become arguments of the site's programs.
@@ -130,7 +126,7 @@ impl Check {
             let advice = format!(
                 "use 1 to {WRITTEN_NAME_LIMIT} characters of a-z A-Z 0-9 - _ . : and begin with a letter or a digit"
             );
-            self.found(Mistake::of(place, what, advice));
+            self.found(place, what, advice);
             return false;
         }
         self.unique(place, name, kind)
@@ -139,7 +135,7 @@ impl Check {
     fn unique(&mut self, place: &Text, name: String, kind: Kind) -> bool {
         if let Some(first) = self.taken.get(&(kind, name.clone())) {
             let what = format!("{name} is already in line {}", first.line());
-            self.found(Mistake::of(place, what, "use each name once"));
+            self.found(place, what, "use each name once");
             return false;
         }
         self.taken.insert((kind, name), place.referenced);
@@ -166,12 +162,12 @@ impl Check {
         if *counted > limit {
             if before <= limit {
                 let what = format!("more than {limit} {what}");
-                self.found(Mistake::of(range, what, "split the site into smaller ones"));
+                self.found(range, what, "split the site into smaller ones");
             }
             return Vec::new();
         }
         expand(&range.value).unwrap_or_else(|what| {
-            self.found(Mistake::of(range, what, "write ranges like r12-h[02-20]"));
+            self.found(range, what, "write ranges like r12-h[02-20]");
             Vec::new()
         })
     }
@@ -181,7 +177,7 @@ impl Check {
         read(&text.value)
             .map_err(|error| {
                 let what = format!("{:?} is {error}", text.value);
-                self.found(Mistake::of(text, what, "write it like that"));
+                self.found(text, what, "write it like that");
             })
             .ok()
     }
@@ -198,7 +194,7 @@ impl Check {
     fn within(&mut self, number: &Spanned<u32>, least: u32, most: u32, what: &str) -> u32 {
         if !(least..=most).contains(&number.value) {
             let found = format!("{what} {} is out of range", number.value);
-            self.found(Mistake::of(number, found, format!("use {least} to {most}")));
+            self.found(number, found, format!("use {least} to {most}"));
         }
         number.value
     }
@@ -207,21 +203,12 @@ impl Check {
         let mut links = Vec::new();
         for rack in &file.racks {
             for uplink in &rack.uplinks {
-                let file::Uplink { to, rate, name, cost, compress } = uplink;
-                let ends = (&rack.name, to);
-                links.extend(self.link(
-                    ends,
-                    rate,
-                    name.as_ref(),
-                    cost.as_ref(),
-                    compress.as_ref(),
-                ));
+                let file::Uplink { to, rate, name, cost, compress } = uplink.clone();
+                let link = file::Link { a: rack.name.clone(), b: to, rate, name, cost, compress };
+                links.extend(self.link(&link));
             }
         }
-        for link in &file.links {
-            let file::Link { a, b, rate, name, cost, compress } = link;
-            links.extend(self.link((a, b), rate, name.as_ref(), cost.as_ref(), compress.as_ref()));
-        }
+        links.extend(file.links.iter().filter_map(|link| self.link(link)));
         links
     }
 
@@ -238,41 +225,33 @@ impl Check {
         }
     }
 
-    fn link(
-        &mut self,
-        (a, b): (&Text, &Text),
-        rate: &Text,
-        name: Option<&Text>,
-        cost: Option<&Spanned<u32>>,
-        compress: Option<&Text>,
-    ) -> Option<Link> {
+    fn link(&mut self, link: &file::Link) -> Option<Link> {
+        let file::Link { a, b, rate, name, cost, compress } = link;
         for end in [a, b] {
             if !self.nodes.contains(&end.value) {
                 let what = format!("there is no rack or spine {}", end.value);
-                self.found(Mistake::of(
-                    end,
-                    what,
-                    "add it to racks or spines, or correct the name",
-                ));
+                self.found(end, what, "add it to racks or spines, or correct the name");
             }
         }
         if a.value == b.value {
             let what = format!("a link from {} to itself", a.value);
-            self.found(Mistake::of(b, what, "name two ends"));
+            self.found(b, what, "name two ends");
         }
         let own = Spanned { value: format!("{}-{}", a.value, b.value), ..b.clone() };
-        let named = self.name(name.unwrap_or(&own), Kind::Link);
+        let named = self.name(name.as_ref().unwrap_or(&own), Kind::Link);
         let rate = self.read(rate, unit::link_rate)?;
-        let cost = cost.map_or(1, |cost| self.within(cost, 1, COST_LIMIT, "cost"));
+        let cost = cost.as_ref().map_or(1, |cost| self.within(cost, 1, COST_LIMIT, "cost"));
         let a = a.value.clone();
         let b = b.value.clone();
-        let name = name.unwrap_or(&own).value.clone();
+        let name = name.as_ref().unwrap_or(&own).value.clone();
         let is = |text: &Text, word| text.value.eq_ignore_ascii_case(word);
-        if let Some(other) = compress.filter(|text| !is(text, "always") && !is(text, "zstd")) {
+        if let Some(other) =
+            compress.as_ref().filter(|text| !is(text, "always") && !is(text, "zstd"))
+        {
             let what = format!("a link cannot have compress: {}", other.value);
-            self.found(Mistake::of(other, what, "write always, or zstd"));
+            self.found(other, what, "write always, or zstd");
         }
-        let compress_always = compress.is_some_and(|text| is(text, "always"));
+        let compress_always = compress.as_ref().is_some_and(|text| is(text, "always"));
         named.then_some(Link { name, a, b, rate, cost, compress_always })
     }
 
@@ -280,13 +259,13 @@ impl Check {
         self.name(&policy.name, Kind::Policy);
         if policy.matches.is_empty() {
             let what = format!("policy {} matches nothing", policy.name.value);
-            self.found(Mistake::of(&policy.name, what, "add match: {label: value}"));
+            self.found(&policy.name, what, "add match: {label: value}");
         }
         let disruption = policy.disruption.as_ref().and_then(|text| {
             let read = text.value.parse().ok();
             if read.is_none() {
                 let what = format!("{:?} is not a value of disruption", text.value);
-                self.found(Mistake::of(text, what, "use none, brief or allow"));
+                self.found(text, what, "use none, brief or allow");
             }
             read
         });

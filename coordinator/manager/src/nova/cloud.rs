@@ -104,7 +104,7 @@ impl Sources {
     }
 }
 
-/// It has no `Debug`: it holds a secret.
+/// This type has no `Debug`: it holds a secret.
 #[derive(Default)]
 pub(super) struct Cloud(BTreeMap<String, String>);
 

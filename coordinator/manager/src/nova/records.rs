@@ -72,7 +72,8 @@ mod power {
 }
 
 impl Server {
-    /// It runs somewhere, and Nova does not show where: its cell is down, or a policy hides that.
+    /// The server runs somewhere, and Nova does not show where: its cell is down, or a policy hides
+    /// that.
     pub fn is_hidden(&self) -> bool {
         let runs = ["UNKNOWN", "ACTIVE", "PAUSED", "MIGRATING"].contains(&self.status.as_str());
         self.host.is_none() && runs
@@ -142,7 +143,7 @@ fn after_error(id: &str, host: &str) -> String {
 /// shares (the decorators of `live_migrate` in `nova/compute/api.py`).
 pub(super) fn is_lasting_refusal(status: u16, message: &str, target: &HostName) -> bool {
     match status {
-        // It does not find a host of another cell.
+        // Nova does not find a host of another cell.
         400 => !message.contains(&format!("host {target}")),
         403 | 409 => message.contains("not supported") || message.contains("accelerators"),
         _ => false,

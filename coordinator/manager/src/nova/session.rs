@@ -15,7 +15,7 @@ const MICROVERSION: &str = "compute 2.84";
 const ANSWER: Duration = Duration::from_secs(60);
 const CONNECT: Duration = Duration::from_secs(10);
 
-/// It has no `Debug`: it holds a token.
+/// This type has no `Debug`: it holds a token.
 pub(super) struct Session {
     agent: ureq::Agent,
     token: String,

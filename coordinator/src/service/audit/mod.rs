@@ -6,10 +6,11 @@
 
 mod subject;
 
-use rackferry_fleet::{Act, Action, Caller};
+use rackferry_fleet::{Act, Action, Caller, Done, Effect, Fleet, Moment, Refusal};
 use rackferry_tls::grpc;
 use tonic::{Extensions, Request, Response, Status};
 
+use super::Reply;
 use crate::driver::Handle;
 
 /// A request that changes the site.
@@ -21,7 +22,7 @@ pub trait Mutation {
     /// any length.
     fn subject(&self) -> String;
 
-    /// It only asks what would be.
+    /// The request only asks what would be.
     fn is_question(&self) -> bool {
         false
     }
@@ -46,7 +47,7 @@ pub async fn recorded<M: Mutation, T, F>(
     handle: &Handle,
     request: Request<M>,
     run: impl FnOnce(M, Act) -> F,
-) -> Result<Response<T>, Status>
+) -> Reply<T>
 where
     F: Future<Output = Result<T, Status>>,
 {
@@ -60,4 +61,15 @@ where
         handle.refusals().put(act, status);
     }
     answer.map(Response::new)
+}
+
+/// Like [`recorded`], for a request that needs nothing but one turn of the fleet.
+pub async fn applied<M, T, F>(handle: &Handle, request: Request<M>, turn: F) -> Reply<T>
+where
+    M: Mutation + Send + 'static,
+    T: Send + 'static,
+    F: FnOnce(M, &mut Fleet, Moment, &mut Vec<Effect>) -> Result<Done<T>, Refusal> + Send + 'static,
+{
+    let run = |message, act| handle.act(act, |fleet, now, out| turn(message, fleet, now, out));
+    recorded(handle, request, run).await
 }

@@ -16,7 +16,7 @@ use super::Mutation;
 
 /// Requests whose subject is a few of their fields.
 macro_rules! mutations {
-    ($($request:ty = $action:ident, $subject:expr;)*) => {$(
+    ($($request:ty = $action:ident, $subject:expr $(, unless $question:ident)?;)*) => {$(
         impl Mutation for $request {
             const ACTION: Action = Action::$action;
 
@@ -24,11 +24,18 @@ macro_rules! mutations {
                 let subject: fn(&Self) -> String = $subject;
                 subject(self)
             }
+
+            $(fn is_question(&self) -> bool {
+                self.$question
+            })?
         }
     )*};
 }
 
 mutations! {
+    CreateEvacuationRequest = Evacuate, evacuation, unless validate_only;
+    RestoreEvacuationRequest = Restore, |request| request.id.clone(), unless validate_only;
+    SubmitMovesRequest = SubmitMoves, moves, unless validate_only;
     CancelEvacuationRequest = Cancel, |request| request.id.clone();
     CancelMigrationRequest = Cancel, |request| request.id.clone();
     CancelMoveBatchRequest = Cancel, |request| match request.vms.len() {
@@ -72,44 +79,15 @@ fn certificate(name: &str, serial: &str) -> String {
     if serial.is_empty() { name.to_owned() } else { format!("{name}, serial {serial}") }
 }
 
-impl Mutation for CreateEvacuationRequest {
-    const ACTION: Action = Action::Evacuate;
-
-    fn subject(&self) -> String {
-        let planned = if self.moves.is_empty() { "" } else { ", as planned" };
-        let to = if self.targets.is_empty() { "" } else { " to " };
-        format!("{}{to}{}{planned}", self.sources.join(", "), self.targets.join(", "))
-    }
-
-    fn is_question(&self) -> bool {
-        self.validate_only
-    }
+fn evacuation(request: &CreateEvacuationRequest) -> String {
+    let planned = if request.moves.is_empty() { "" } else { ", as planned" };
+    let to = if request.targets.is_empty() { "" } else { " to " };
+    format!("{}{to}{}{planned}", request.sources.join(", "), request.targets.join(", "))
 }
 
-impl Mutation for SubmitMovesRequest {
-    const ACTION: Action = Action::SubmitMoves;
-
-    fn subject(&self) -> String {
-        let vms =
-            self.moves.iter().map(|one| format!("{} to {}", one.vm, one.targets.join(" or ")));
-        format!("{}: {}", self.origin, vms.collect::<Vec<_>>().join(", "))
-    }
-
-    fn is_question(&self) -> bool {
-        self.validate_only
-    }
-}
-
-impl Mutation for RestoreEvacuationRequest {
-    const ACTION: Action = Action::Restore;
-
-    fn subject(&self) -> String {
-        self.id.clone()
-    }
-
-    fn is_question(&self) -> bool {
-        self.validate_only
-    }
+fn moves(request: &SubmitMovesRequest) -> String {
+    let vms = request.moves.iter().map(|one| format!("{} to {}", one.vm, one.targets.join(" or ")));
+    format!("{}: {}", request.origin, vms.collect::<Vec<_>>().join(", "))
 }
 
 fn limits(limits: &[LinkLimit]) -> String {

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Begun, agents_back, answer,
+    Reply, agents_back, answer,
     audit::recorded,
     page::Page,
     planned_anew,
@@ -34,16 +34,10 @@ const LOOKS: usize = 8;
 
 /// The service for load balancers.
 pub struct Batches {
-    handle: Handle,
+    pub handle: Handle,
     /// Beside that of evacuations: whoever may look may ask for verdicts and plans.
-    forecaster: Forecaster,
-    shutdown: CancellationToken,
-}
-
-impl Batches {
-    pub fn new(handle: Handle, forecaster: Forecaster, shutdown: CancellationToken) -> Self {
-        Self { handle, forecaster, shutdown }
-    }
+    pub forecaster: Forecaster,
+    pub shutdown: CancellationToken,
 }
 
 fn id(text: &str) -> Result<BatchId, Status> {
@@ -114,7 +108,7 @@ fn with_forecasts(forecaster: &Forecaster, id: BatchId, batch: MoveBatch) -> Mov
 impl Batches {
     /// Weighs a batch until agents have looked at every move that would start; with what these
     /// moves will take.
-    async fn weigh(&self, request: &BatchRequest) -> Result<Ready, Begun> {
+    async fn weigh(&self, request: &BatchRequest) -> Result<Ready, Status> {
         let wanted = request.clone();
         let survey = self.handle.ask(move |fleet, _| fleet.survey_batch(&wanted)).await?;
         let core_bytes = self.forecaster.core_bytes(survey.clone(), request.options.dedup).await?;
@@ -137,12 +131,13 @@ impl Batches {
         &self,
         request: &BatchRequest,
         mut checked: Checked,
-    ) -> Result<(Weighed, Checked), Begun> {
+    ) -> Result<(Weighed, Checked), Status> {
         let mut looks = 0;
         loop {
             let wanted = request.clone();
             let known = checked.clone();
-            let weighed = self.handle.ask(move |fleet, _| weigh(fleet, &wanted, &known)).await??;
+            let weighed =
+                answer(self.handle.ask(move |fleet, _| weigh(fleet, &wanted, &known)).await?)?;
             if weighed.unchecked.is_empty() {
                 return Ok((weighed, checked));
             }
@@ -160,13 +155,13 @@ impl Batches {
     }
 
     /// Weighs a batch, has agents look at it, and starts what was looked at and nothing else.
-    async fn begin(&self, request: BatchRequest, act: Act) -> Result<MoveBatch, Begun> {
+    async fn begin(&self, request: BatchRequest, act: Act) -> Result<MoveBatch, Status> {
         let wanted = request.clone();
         let known = move |fleet: &Fleet, _| {
             let known = fleet.known_batch(&wanted)?;
             known.map(|id| view(fleet, id).map(|batch| (id, batch))).transpose()
         };
-        if let Some((id, known)) = self.handle.ask(known).await?? {
+        if let Some((id, known)) = answer(self.handle.ask(known).await?)? {
             return Ok(with_forecasts(&self.forecaster, id, known));
         }
         let Ready { batch, checked, forecast, starts } = self.weigh(&request).await?;
@@ -178,7 +173,7 @@ impl Batches {
             let id = fleet.submit_moves(&request, &checked, now, out)?;
             Ok(Done::new((id, view(fleet, id)?), format!("as {id}")))
         };
-        let (id, batch) = self.handle.act(act, start).await??;
+        let (id, batch) = self.handle.act(act, start).await?;
         metrics::answered(&batch);
         if let Some(forecast) = forecast {
             self.forecaster.keep_batch(id, forecast);
@@ -191,8 +186,7 @@ impl Batches {
         let request = convert::batch_request(message)?;
         agents_back(&self.handle).await?;
         if validate_only {
-            let weigh = async || Ok(self.weigh(&request).await?.batch);
-            return planned_anew(weigh).await;
+            return Ok(planned_anew(|| self.weigh(&request)).await?.batch);
         }
         planned_anew(|| self.begin(request.clone(), act.clone())).await
     }
@@ -205,7 +199,7 @@ impl BalanceService for Batches {
     async fn submit_moves(
         &self,
         request: Request<SubmitMovesRequest>,
-    ) -> Result<Response<SubmitMovesResponse>, Status> {
+    ) -> Reply<SubmitMovesResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let batch = Some(self.submit(message, act).await?);
             Ok(SubmitMovesResponse { batch })
@@ -216,7 +210,7 @@ impl BalanceService for Batches {
     async fn plan_rebalance(
         &self,
         request: Request<PlanRebalanceRequest>,
-    ) -> Result<Response<PlanRebalanceResponse>, Status> {
+    ) -> Reply<PlanRebalanceResponse> {
         agents_back(&self.handle).await?;
         self.rebalance(request.into_inner()).await.map(Response::new)
     }
@@ -224,7 +218,7 @@ impl BalanceService for Batches {
     async fn get_move_batch(
         &self,
         request: Request<GetMoveBatchRequest>,
-    ) -> Result<Response<GetMoveBatchResponse>, Status> {
+    ) -> Reply<GetMoveBatchResponse> {
         let id = id(&request.into_inner().id)?;
         let published = self.handle.published().await?;
         let view = answer(published.batch(id).ok_or(Refusal::UnknownBatch(id)))?;
@@ -236,7 +230,7 @@ impl BalanceService for Batches {
     async fn list_move_batches(
         &self,
         request: Request<ListMoveBatchesRequest>,
-    ) -> Result<Response<ListMoveBatchesResponse>, Status> {
+    ) -> Reply<ListMoveBatchesResponse> {
         let ListMoveBatchesRequest { origin, active_only, page_size, page_token } =
             request.into_inner();
         let page = Page::new(page_size, &page_token, |token| token.parse::<BatchId>().ok())?;
@@ -261,7 +255,7 @@ impl BalanceService for Batches {
     async fn watch_move_batch(
         &self,
         request: Request<WatchMoveBatchRequest>,
-    ) -> Result<Response<Self::WatchMoveBatchStream>, Status> {
+    ) -> Reply<Self::WatchMoveBatchStream> {
         let WatchMoveBatchRequest { id: text, since } = request.into_inner();
         let id = id(&text)?;
         let known = known_revision(true, &since)?;
@@ -279,7 +273,7 @@ impl BalanceService for Batches {
     async fn cancel_move_batch(
         &self,
         request: Request<CancelMoveBatchRequest>,
-    ) -> Result<Response<CancelMoveBatchResponse>, Status> {
+    ) -> Reply<CancelMoveBatchResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let id = id(&message.id)?;
             let vms: Vec<_> = message.vms.iter().map(|vm| vm.as_str().into()).collect();
@@ -287,7 +281,7 @@ impl BalanceService for Batches {
                 fleet.cancel_batch(id, &vms, now, out)?;
                 Ok(Done::new(view(fleet, id)?, ""))
             };
-            let batch = answer(self.handle.act(act, turn).await?)?;
+            let batch = self.handle.act(act, turn).await?;
             let batch = Some(with_forecasts(&self.forecaster, id, batch));
             Ok(CancelMoveBatchResponse { batch })
         })

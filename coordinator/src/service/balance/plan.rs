@@ -100,8 +100,7 @@ impl Batches {
         goal: &Goal,
     ) -> Result<(MoveBatch, BTreeMap<String, String>), Status> {
         let request = BatchRequest { wishes: wishes(&planned.steps), ..goal.batch.clone() };
-        let weigh = async || Ok(self.weigh(&request).await?.batch);
-        let batch = planned_anew(weigh).await?;
+        let batch = planned_anew(|| self.weigh(&request)).await?.batch;
         let refused = batch.moves.iter().filter(|one| one.verdict() == MoveVerdict::Rejected);
         let why = |one: &BatchMove| one.rejection.clone().unwrap_or_default().detail;
         let refused = refused.map(|one| (one.vm.clone(), why(one))).collect();

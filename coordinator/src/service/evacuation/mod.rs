@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::{
-    PLANS, agents_back, answer,
+    PLANS, Reply, agents_back, answer,
     audit::recorded,
     page::Page,
     planned_anew, reopened_as, reopening,
@@ -39,24 +39,13 @@ use crate::{convert, definitions, driver::Handle, forecaster::Forecaster, jobs::
 
 /// The service for evacuations.
 pub struct Evacuations {
-    handle: Handle,
-    forecaster: Forecaster,
-    jobs: Jobs,
-    shutdown: CancellationToken,
+    pub handle: Handle,
+    pub forecaster: Forecaster,
+    pub jobs: Jobs,
+    pub shutdown: CancellationToken,
 }
 
-impl Evacuations {
-    pub fn new(
-        handle: Handle,
-        forecaster: Forecaster,
-        jobs: Jobs,
-        shutdown: CancellationToken,
-    ) -> Self {
-        Self { handle, forecaster, jobs, shutdown }
-    }
-}
-
-fn id(text: &str) -> Result<EvacuationId, Status> {
+pub(super) fn id(text: &str) -> Result<EvacuationId, Status> {
     text.parse()
         .map_err(|_| refuse(Reason::UnknownEvacuation, format!("there is no evacuation {text}")))
 }
@@ -78,7 +67,7 @@ impl Evacuations {
             fleet.pause_evacuation(id, paused, now, out)?;
             Ok(Done::new(view(fleet, id)?, ""))
         };
-        answer(self.handle.act(act, turn).await?)
+        self.handle.act(act, turn).await
     }
 
     /// An evacuation as it is now, with what is left of it.
@@ -207,21 +196,21 @@ impl EvacuationService for Evacuations {
     async fn create_evacuation(
         &self,
         request: Request<CreateEvacuationRequest>,
-    ) -> Result<Response<CreateEvacuationResponse>, Status> {
+    ) -> Reply<CreateEvacuationResponse> {
         recorded(&self.handle, request, |message, act| self.create(message, act)).await
     }
 
     async fn restore_evacuation(
         &self,
         request: Request<RestoreEvacuationRequest>,
-    ) -> Result<Response<RestoreEvacuationResponse>, Status> {
+    ) -> Reply<RestoreEvacuationResponse> {
         recorded(&self.handle, request, |message, act| self.restore(message, act)).await
     }
 
     async fn get_evacuation(
         &self,
         request: Request<GetEvacuationRequest>,
-    ) -> Result<Response<GetEvacuationResponse>, Status> {
+    ) -> Reply<GetEvacuationResponse> {
         let evacuation = Some(self.get(id(&request.into_inner().id)?).await?);
         Ok(Response::new(GetEvacuationResponse { evacuation }))
     }
@@ -229,7 +218,7 @@ impl EvacuationService for Evacuations {
     async fn list_evacuations(
         &self,
         request: Request<ListEvacuationsRequest>,
-    ) -> Result<Response<ListEvacuationsResponse>, Status> {
+    ) -> Reply<ListEvacuationsResponse> {
         let ListEvacuationsRequest { active_only, page_size, page_token } = request.into_inner();
         let page = Page::new(page_size, &page_token, |token| token.parse::<EvacuationId>().ok())?;
         let published = self.handle.published().await?;
@@ -245,7 +234,7 @@ impl EvacuationService for Evacuations {
     async fn watch_evacuation(
         &self,
         request: Request<WatchEvacuationRequest>,
-    ) -> Result<Response<Self::WatchEvacuationStream>, Status> {
+    ) -> Reply<Self::WatchEvacuationStream> {
         let WatchEvacuationRequest { id: text, changes_only, since } = request.into_inner();
         let id = id(&text)?;
         let known = known_revision(changes_only, &since)?;
@@ -265,14 +254,14 @@ impl EvacuationService for Evacuations {
     async fn cancel_evacuation(
         &self,
         request: Request<CancelEvacuationRequest>,
-    ) -> Result<Response<CancelEvacuationResponse>, Status> {
+    ) -> Reply<CancelEvacuationResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let id = id(&message.id)?;
             let turn = move |fleet: &mut Fleet, now, out: &mut _| {
                 fleet.cancel_evacuation(id, now, out)?;
                 Ok(Done::new(view(fleet, id)?, ""))
             };
-            let evacuation = Some(answer(self.handle.act(act, turn).await?)?);
+            let evacuation = Some(self.handle.act(act, turn).await?);
             Ok(CancelEvacuationResponse { evacuation })
         })
         .await
@@ -281,7 +270,7 @@ impl EvacuationService for Evacuations {
     async fn pause_evacuation(
         &self,
         request: Request<PauseEvacuationRequest>,
-    ) -> Result<Response<PauseEvacuationResponse>, Status> {
+    ) -> Reply<PauseEvacuationResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let evacuation = Some(self.pause(&message.id, true, act).await?);
             Ok(PauseEvacuationResponse { evacuation })
@@ -292,7 +281,7 @@ impl EvacuationService for Evacuations {
     async fn resume_evacuation(
         &self,
         request: Request<ResumeEvacuationRequest>,
-    ) -> Result<Response<ResumeEvacuationResponse>, Status> {
+    ) -> Reply<ResumeEvacuationResponse> {
         recorded(&self.handle, request, |message, act| async move {
             let evacuation = Some(self.pause(&message.id, false, act).await?);
             Ok(ResumeEvacuationResponse { evacuation })

@@ -17,7 +17,7 @@ use super::Evacuations;
 use crate::{
     convert, definitions,
     preflight::{self, Found},
-    service::{Begun, answer},
+    service::answer,
 };
 
 /// VMs looked at in one turn of the driver: stopped VMs wait for it.
@@ -65,10 +65,7 @@ impl Evacuations {
         }
         Ok(match self.survey(wanted).await? {
             Ok(Some(survey)) => {
-                let (plan, forecast) = self
-                    .forecaster
-                    .plan(survey, request.options.dedup, request.evacuation_options.prefer_bytes)
-                    .await?;
+                let (plan, forecast) = self.forecaster.plan(survey, request).await?;
                 Ok((plan, Some(forecast)))
             }
             Ok(None) => Ok((Plan::default(), None)),
@@ -121,6 +118,7 @@ impl Evacuations {
             let vms: BTreeSet<VmName> = unfit.iter().map(|(vm, _)| vm.clone()).collect();
             if vms.len() * survey.rooms.len() <= QUESTIONS {
                 let hosts = survey.rooms.iter().map(|(_, room)| room.host.clone()).collect();
+                let vms = Vec::from_iter(vms);
                 let checks = preflight::everywhere(&self.handle, vms, hosts, options).await?;
                 unfit.extend(preflight::unfit_targets(&checks));
             }
@@ -131,11 +129,7 @@ impl Evacuations {
                 one.demand.avoid = avoid.get(&one.demand.vm).cloned().unwrap_or_default();
             }
             // No other target has room, or can run it.
-            let Ok((plan, forecast)) = self
-                .forecaster
-                .plan(survey, options.dedup, request.evacuation_options.prefer_bytes)
-                .await
-            else {
+            let Ok((plan, forecast)) = self.forecaster.plan(survey, request).await else {
                 break;
             };
             let Found { blocked, warned } =
@@ -292,16 +286,16 @@ impl Evacuations {
         request: EvacuationRequest,
         act: Act,
         last: bool,
-    ) -> Result<Evacuation, Begun> {
+    ) -> Result<Evacuation, Status> {
         let (plan, forecast) = match self.new_plan(&request, &Plan::default()).await? {
             // Hosts without VMs are cordoned.
             Err(Refusal::NothingToMove) => (Plan::default(), None),
-            planned => planned?,
+            planned => answer(planned)?,
         };
         let Checked { mut plan, forecast, blocked, .. } =
             self.check(&request, plan, forecast).await?;
         if request.evacuation_options.skip_blocked {
-            plan = some_move(preflight::without(plan, &blocked))?;
+            plan = answer(some_move(preflight::without(plan, &blocked)))?;
         } else {
             preflight::refuse_if(&blocked)?;
         }
@@ -314,8 +308,8 @@ impl Evacuations {
             }
             Ok(Done::new(id, format!("as {id}")))
         };
-        let id = self.handle.act(act, start).await??;
-        Ok(self.begun(id, forecast).await?)
+        let id = self.handle.act(act, start).await?;
+        self.begun(id, forecast).await
     }
 
     /// Looks at moves that a client has planned, and starts those and nothing else. With
@@ -329,14 +323,11 @@ impl Evacuations {
         let skips = request.evacuation_options.skip_blocked;
         if skips {
             let wanted = request.clone();
-            let plan = planned;
-            planned = self
-                .handle
-                .ask(move |fleet, _| match fleet.begun(&wanted) {
-                    Ok(Some(_)) => plan,
-                    _ => fleet.without_changed(&wanted, plan),
-                })
-                .await?;
+            let unchanged = move |fleet: &Fleet, _| match fleet.begun(&wanted) {
+                Ok(Some(_)) => planned,
+                _ => fleet.without_changed(&wanted, planned),
+            };
+            planned = self.handle.ask(unchanged).await?;
             if planned.moves.is_empty() {
                 return Err(convert::refusal(&Refusal::NoneMovable(planned.left_out)));
             }
@@ -357,7 +348,7 @@ impl Evacuations {
             }
             Ok(Done::new(id, format!("as {id}")))
         };
-        let id = answer(self.handle.act(act, start).await?)?;
+        let id = self.handle.act(act, start).await?;
         self.begun(id, forecast).await
     }
 
@@ -366,16 +357,16 @@ impl Evacuations {
         &self,
         request: RestoreRequest,
         act: Act,
-    ) -> Result<(Evacuation, Vec<StayingVm>), Begun> {
+    ) -> Result<(Evacuation, Vec<StayingVm>), Status> {
         let wanted = request.clone();
         let restore = self.handle.ask(move |fleet, _| fleet.new_restore(&wanted)).await?;
-        let moves = restore?.moves;
+        let moves = answer(restore)?.moves;
         preflight::before(&self.handle, moves.clone(), &request.options).await?;
         let start = move |fleet: &mut Fleet, now, out: &mut _| {
             let (id, staying) = fleet.start_restore(&request, &moves, now, out)?;
             Ok(Done::new((id, staying), format!("as {id}")))
         };
-        let (id, staying) = self.handle.act(act, start).await??;
+        let (id, staying) = self.handle.act(act, start).await?;
         Ok((self.begun(id, None).await?, staying))
     }
 }

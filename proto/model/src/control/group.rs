@@ -70,14 +70,14 @@ pub struct GuestReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum StepState {
-    /// It is under way.
+    /// The step is under way.
     Busy,
     Done {
         /// With [`Step::Reopen`]: how the others reach the guest, in its application's own words.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         address: String,
     },
-    /// It has failed, or the guest has ended the suspension by itself.
+    /// The step has failed, or the guest has ended the suspension by itself.
     Failed {
         /// For people.
         why: String,

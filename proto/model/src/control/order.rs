@@ -10,7 +10,7 @@ use crate::{Crossing, Generation, HostId, HostName, MigrationId, MoveOptions, Vm
 /// What an agent is told. Each order may come more than once, and late.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Order {
-    /// It is accepted: its host has this number, and moves may begin.
+    /// The agent is accepted: its host has this number, and moves may begin.
     Welcome(HostId),
     /// A VM died where it belongs: it takes part in the migration no more.
     KeepDead(MigrationId, Generation),

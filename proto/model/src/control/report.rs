@@ -55,7 +55,7 @@ pub struct VmReport {
     /// The operator of its host has ended it. It is dead, and listed until the host is told to
     /// forget it.
     pub destroyed: bool,
-    /// It is dead because its guest powered itself off.
+    /// The VM is dead because its guest powered itself off.
     pub powered_off: bool,
     /// Properties that its CPU has where it is, sorted; empty: not known. A target that lacks one
     /// must not take it.
@@ -66,7 +66,7 @@ pub struct VmReport {
     pub migrating_devices: u32,
     /// The UUID of a domain of libvirt. Earlier agents report none.
     pub uuid: Option<String>,
-    /// It is paused, and can move so.
+    /// The VM is paused, and can move so.
     pub moves_paused: bool,
 }
 

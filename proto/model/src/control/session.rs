@@ -31,15 +31,11 @@ impl Progress {
     /// Of a session that has so much to send, and has not begun.
     pub fn none(remaining_bytes: u64) -> Self {
         Self {
-            activity: Activity::Copying,
-            pass1_ratio: 0.0,
             round: 1,
             remaining_bytes,
-            dirty_bytes_per_second: 0,
-            send_bytes_per_second: 0,
-            counters: Counters::default(),
             predicted_stop_ms: u32::MAX,
             stop_limit_ms: u32::MAX,
+            ..Self::default()
         }
     }
 }

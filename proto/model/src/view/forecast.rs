@@ -86,7 +86,7 @@ pub struct MigrationForecast {
     pub seconds: Estimate,
     /// How long the VM stops.
     pub stop_ms: Estimate,
-    /// It is not expected to converge.
+    /// The migration is not expected to converge.
     pub diverges: bool,
     /// Why the VM goes there; none if its contents are not known.
     pub contents: Option<ContentForecast>,

@@ -65,7 +65,7 @@ pub struct Migration {
     pub predicted_stop_ms: Option<u32>,
     /// How long it may be stopped, if that has a limit.
     pub stop_limit_ms: Option<u32>,
-    /// It does not begin before.
+    /// The migration does not begin before.
     pub not_before_unix_ms: Option<u64>,
     /// Its switchover was forced.
     pub forced: bool,

@@ -47,7 +47,7 @@ pub struct VmCopy {
     pub connected: bool,
     /// What its QEMU does; none if that is not known, or its host has no copy.
     pub run_state: Option<RunState>,
-    /// It is so at least since then.
+    /// The copy is so at least since then.
     pub since_unix_ms: u64,
     /// Of the ownership that it has or would get; none: no ownership.
     pub generation: Option<u64>,
@@ -167,7 +167,7 @@ pub struct Host {
     pub outgoing: u32,
     /// Migrations that reach it.
     pub incoming: u32,
-    /// It takes no VMs.
+    /// The host takes no VMs.
     pub cordoned: bool,
     /// An operator has declared it dead.
     pub declared_dead: bool,
@@ -279,7 +279,7 @@ pub struct Link {
 pub struct LimitInForce {
     /// In each direction.
     pub bytes_per_second: u64,
-    /// It is the sum of their limits; empty: it is the link's own.
+    /// The limit is the sum of their limits; empty: it is the link's own.
     pub evacuations: Vec<String>,
 }
 
@@ -353,7 +353,7 @@ pub struct Node {
     pub role: Received<NodeRole>,
     /// Its log up to here is the leader's; known to the leader alone.
     pub matched_index: Option<u64>,
-    /// It does not answer the leader; only the leader knows.
+    /// The coordinator does not answer the leader; only the leader knows.
     pub silent: bool,
 }
 

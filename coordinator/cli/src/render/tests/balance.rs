@@ -100,10 +100,16 @@ fn rebalance() {
         ..v1::PlanRebalanceResponse::default()
     };
     assert_snapshot!("rebalance", balance::plan(&view(&plan)));
-    assert_snapshot!("json_rebalance", json::rebalance(&view(&plan)));
+    assert_snapshot!(
+        "json_rebalance",
+        json::done::<rackferry_model::view::Rebalance>(&view(&plan))
+    );
     let assumed = v1::PlanRebalanceResponse { cpus_assumed: true, ..plan.clone() };
     assert!(balance::plan(&view(&assumed)).ends_with("cpus not known"));
-    assert_eq!(json::rebalance(&view(&assumed)), json::rebalance(&view(&plan)));
+    assert_eq!(
+        json::done::<rackferry_model::view::Rebalance>(&view(&assumed)),
+        json::done::<rackferry_model::view::Rebalance>(&view(&plan))
+    );
     let host = v1::HostLoad { cpus_before: None, cpus_after: None, ..load("r1-h1", 0.8, 0.6) };
     let spread = |memory| Some(v1::LoadSpread { memory, cpus: None });
     let hosts = vec![host];

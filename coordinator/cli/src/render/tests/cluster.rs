@@ -34,7 +34,10 @@ fn coordinators() -> v1::Cluster {
 #[test]
 fn the_coordinators() {
     assert_snapshot!("cluster", cluster::status(&view(&coordinators())));
-    assert_snapshot!("json_cluster", json::cluster(&view(&coordinators())));
+    assert_snapshot!(
+        "json_cluster",
+        json::done::<rackferry_model::view::Cluster>(&view(&coordinators()))
+    );
     let leaderless = v1::Cluster { leader_id: 0, ..coordinators() };
     assert!(cluster::status(&view(&leaderless)).starts_with("No coordinator is the leader"));
 }

@@ -120,7 +120,7 @@ fn every_reason_to_wait_has_words() {
         let reason =
             v1::WaitReason { code: code.into(), detail: "host h1".to_owned(), limit: 4, used: 4 };
         let words = evacuation::wait(&view(&reason));
-        // It is about no single host.
+        // This wait is about no single host.
         let everywhere = code == v1::WaitCode::FleetBusy;
         assert!(everywhere || words.contains("h1"), "{code:?}");
         assert!(words.len() > 6, "{code:?}: {words}");

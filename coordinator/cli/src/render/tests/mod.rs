@@ -200,3 +200,11 @@ fn neither_zero_pages_nor_disks_count_as_saved() {
         assert!(!of_earlier_agent.contains('%'), "{of_earlier_agent}");
     }
 }
+
+#[test]
+fn an_early_cancel_shows_no_negative_saving() {
+    let saving = Some(v1::Saving { stock_bytes: 80, memory_wire_bytes: 900, ..Default::default() });
+    let counters = v1::TransferCounters { wire_bytes: 900, saving, ..Default::default() };
+    let text = super::evacuation::transfer(&view(&counters));
+    assert!(text.contains(" 0.0 %"), "{text}");
+}

@@ -20,7 +20,7 @@ fn racks() {
         elsewhere: vec![part("r13", 300 * GIB), part("r14", 9 * GIB)],
     };
     assert_snapshot!("rack", rack::detail(&view(&known)));
-    assert_snapshot!("json_rack", json::rack(&view(&known)));
+    assert_snapshot!("json_rack", json::done::<rackferry_model::view::RackDetail>(&view(&known)));
     let unknown =
         GetRackResponse { rack: "r12".to_owned(), hosts: 1, vms: 3, ..Default::default() };
     assert_snapshot!("rack_unknown", rack::detail(&view(&unknown)));

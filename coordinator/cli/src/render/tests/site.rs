@@ -64,7 +64,10 @@ fn the_inventory() {
         strangers: vec![hosts()[2].clone(), hosts()[3].clone()],
     };
     assert_snapshot!("inventory", site::inventory(&view(&inventory)));
-    assert_snapshot!("json_inventory", json::inventory(&view(&inventory)));
+    assert_snapshot!(
+        "json_inventory",
+        json::done::<rackferry_model::view::Inventory>(&view(&inventory))
+    );
     let none = v1::GetInventoryResponse::default();
     assert_eq!(
         site::inventory(&view(&none)),
