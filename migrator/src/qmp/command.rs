@@ -1,4 +1,4 @@
-//! QMP commands whose arguments or answers differ between QEMU versions.
+//! QMP commands and the parts of their answers that Rackferry reads.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,68 +20,64 @@ macro_rules! command {
 }
 pub(super) use command;
 
-/// A command with its arguments as JSON, where `qapi`'s types need dozens of unused fields.
+/// A command with its arguments as JSON.
 macro_rules! json_command {
     ($type:ident, $name:literal, $ok:ty) => {
-        #[derive(Debug, serde::Serialize)]
-        struct $type(serde_json::Value);
+        #[derive(serde::Serialize)]
+        pub(super) struct $type(pub serde_json::Value);
         super::command::command!($type, $name, $ok);
     };
 }
 pub(super) use json_command;
 
-#[derive(Debug, Serialize)]
-pub(super) struct QueryMigrate {}
-command!(QueryMigrate, "query-migrate", MigrationInfo);
+/// A command without arguments.
+macro_rules! plain_command {
+    ($type:ident, $name:literal, $ok:ty) => {
+        #[derive(serde::Serialize)]
+        pub(super) struct $type {}
+        super::command::command!($type, $name, $ok);
+    };
+}
+pub(super) use plain_command;
 
-#[derive(Debug, Serialize)]
-pub(super) struct QueryStatus {}
-command!(QueryStatus, "query-status", StatusInfo);
+plain_command!(QmpCapabilities, "qmp_capabilities", Empty);
+
+plain_command!(QueryMigrate, "query-migrate", MigrationInfo);
+
+plain_command!(QueryStatus, "query-status", StatusInfo);
 
 #[derive(Debug, Deserialize)]
 pub(super) struct StatusInfo {
     pub(super) status: RunState,
 }
 
-/// Not in QEMU 10.0 and earlier; those have `query-kvm`.
-#[derive(Debug, Serialize)]
-pub(super) struct QueryAccelerators {}
-command!(QueryAccelerators, "query-accelerators", AcceleratorInfo);
+// Not in QEMU 10.0 and earlier; those have `query-kvm`.
+plain_command!(QueryAccelerators, "query-accelerators", AcceleratorInfo);
 
 #[derive(Debug, Deserialize)]
 pub(super) struct AcceleratorInfo {
     pub(super) enabled: String,
 }
 
-#[derive(Debug, Serialize)]
-pub(super) struct QueryKvm {}
-command!(QueryKvm, "query-kvm", KvmInfo);
+plain_command!(QueryKvm, "query-kvm", KvmInfo);
 
 #[derive(Debug, Deserialize)]
 pub(super) struct KvmInfo {
     pub(super) enabled: bool,
 }
 
-#[derive(Debug, Serialize)]
-pub(super) struct QueryCapabilities {}
-command!(QueryCapabilities, "query-migrate-capabilities", Vec<Capability>);
+plain_command!(QueryCapabilities, "query-migrate-capabilities", Vec<Capability>);
 
-#[derive(Debug, Serialize)]
-pub(super) struct SetCapabilities {
-    pub(super) capabilities: Vec<Capability>,
-}
-command!(SetCapabilities, "migrate-set-capabilities", Empty);
+json_command!(SetCapabilities, "migrate-set-capabilities", Empty);
 
-/// Names as text: `compress` left QEMU in 9.1, others came after the `qapi` crate.
+/// Names as text: `compress` left QEMU in 9.1, others came later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Capability {
     pub(super) capability: String,
     pub(super) state: bool,
 }
 
-#[derive(Debug, Serialize)]
-pub(super) struct QueryParameters {}
-command!(QueryParameters, "query-migrate-parameters", Parameters);
+plain_command!(QueryParameters, "query-migrate-parameters", Parameters);
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -90,15 +86,10 @@ pub(super) struct Parameters {
     pub(super) tls_creds: Option<String>,
 }
 
-/// All parameters, in QEMU's own words.
-#[derive(Debug, Serialize)]
-pub(super) struct QueryAllParameters {}
-command!(QueryAllParameters, "query-migrate-parameters", Map<String, Value>);
+// All parameters, in QEMU's own words.
+plain_command!(QueryAllParameters, "query-migrate-parameters", Map<String, Value>);
 
-/// See [`QueryAllParameters`].
-#[derive(Debug, Serialize)]
-pub(super) struct SetAllParameters(pub(super) Map<String, Value>);
-command!(SetAllParameters, "migrate-set-parameters", Empty);
+json_command!(SetAllParameters, "migrate-set-parameters", Empty);
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -135,23 +126,12 @@ pub(super) struct MigrateIncoming {
 }
 command!(MigrateIncoming, "migrate-incoming", Empty);
 
-/// Names the descriptor that comes with it.
-#[derive(Debug, Serialize)]
-pub(super) struct GetFd {
-    pub(super) fdname: &'static str,
-}
-command!(GetFd, "getfd", Empty);
+// Names the descriptor that comes with the command.
+json_command!(GetFd, "getfd", Empty);
 
-#[derive(Debug, Serialize)]
-pub(super) struct QomGet {
-    pub(super) path: Cow<'static, str>,
-    pub(super) property: &'static str,
-}
-command!(QomGet, "qom-get", Value);
+json_command!(QomGet, "qom-get", Value);
 
-#[derive(Debug, Serialize)]
-pub(super) struct QueryMemorySize {}
-command!(QueryMemorySize, "query-memory-size-summary", MemorySize);
+plain_command!(QueryMemorySize, "query-memory-size-summary", MemorySize);
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]

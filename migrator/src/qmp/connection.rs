@@ -45,6 +45,7 @@ pub(super) struct Refusal {
 }
 
 /// What the handles keep of the task.
+#[derive(Debug)]
 pub(super) struct Ends {
     pub(super) requests: mpsc::Sender<Request>,
     pub(super) events: broadcast::Receiver<TimedEvent>,
@@ -62,11 +63,11 @@ pub(super) struct Senders {
 impl Ends {
     pub(super) fn new() -> (Self, mpsc::Receiver<Request>, Senders) {
         let (requests, queue) = mpsc::channel(QUEUED_MAX);
-        let (passes, closed) = Default::default();
-        let task = Senders { events: broadcast::Sender::new(EVENTS_MAX), passes, closed };
-        let events = task.events.subscribe();
-        let passes = task.passes.subscribe();
-        (Self { requests, events, passes, closed: task.closed.subscribe() }, queue, task)
+        let events = broadcast::channel(EVENTS_MAX);
+        let passes = watch::channel(0);
+        let closed = watch::channel(None);
+        let ends = Self { requests, events: events.1, passes: passes.1, closed: closed.1 };
+        (ends, queue, Senders { events: events.0, passes: passes.0, closed: closed.0 })
     }
 }
 
@@ -150,30 +151,29 @@ impl Task {
     /// Runs until the socket or all handles are gone. The reason is published before the waiting
     /// callers are released, so that they can tell it.
     async fn run(mut self, closed: watch::Sender<Option<Arc<str>>>) {
-        loop {
+        let reason = loop {
             let unsent = self.outbox.is_unsent();
             let has_room = !unsent && self.unanswered.len() < UNANSWERED_MAX;
-            let ended = tokio::select! {
+            tokio::select! {
                 line = self.connection.lines.next() => match line {
-                    Some(Ok(line)) => { self.handle_line(&line); None }
-                    Some(Err(error)) => Some(error.to_string()),
-                    None => Some("QEMU closed the connection".to_owned()),
+                    Some(Ok(line)) => self.handle_line(&line),
+                    Some(Err(error)) => break error.to_string(),
+                    None => break "QEMU closed the connection".to_owned(),
                 },
                 request = self.requests.recv(), if has_room => match request {
-                    Some(request) => { self.accept(request); None }
-                    None => Some("all handles dropped".to_owned()),
+                    Some(request) => self.accept(request),
+                    None => break "all handles dropped".to_owned(),
                 },
-                written = self.outbox.write(&mut self.connection.writer), if unsent => match written {
-                    Ok(_) => None,
-                    Err(error) => { self.read_rest().await; Some(error.to_string()) }
-                },
-            };
-            if let Some(reason) = ended {
-                debug!(reason, "QMP connection ends");
-                closed.send_replace(Some(reason.into()));
-                return;
+                written = self.outbox.write(&mut self.connection.writer), if unsent => {
+                    if let Err(error) = written {
+                        self.read_rest().await;
+                        break error.to_string();
+                    }
+                }
             }
-        }
+        };
+        debug!(reason, "QMP connection ends");
+        closed.send_replace(Some(reason.into()));
     }
 
     /// A write fails as soon as QEMU has ended, while its last answers and the reason for its end
@@ -194,24 +194,23 @@ impl Task {
     }
 
     fn handle_line(&mut self, line: &str) {
-        let received_at = Instant::now();
         let value: Value = match serde_json::from_str(line) {
             Ok(value) => value,
             Err(error) => return warn!(%error, "line from QEMU is not JSON"),
         };
         if value.get("event").is_some() {
-            self.handle_event(value, received_at);
+            self.handle_event(value);
         } else {
             self.handle_answer(value);
         }
     }
 
-    fn handle_event(&self, value: Value, received_at: Instant) {
+    fn handle_event(&self, value: Value) {
         let raw: RawEvent = match serde_json::from_value(value) {
             Ok(raw) => raw,
             Err(error) => return warn!(%error, "event from QEMU not understood"),
         };
-        match raw.parse(received_at) {
+        match raw.parse() {
             Parsed::Event(event) => {
                 debug!(event = ?event.event, "QEMU event");
                 // No receiver is fine: no task waits for events at the moment.

@@ -5,29 +5,20 @@ use std::collections::{BTreeMap, HashSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::command::{QomGet, command};
+use super::command::{QomGet, command, json_command, plain_command};
 use super::{Qmp, QmpError};
 
-#[derive(Debug, Serialize)]
-struct QueryCpus {}
-command!(QueryCpus, "query-cpus-fast", Vec<Cpu>);
+plain_command!(QueryCpus, "query-cpus-fast", Vec<Cpu>);
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Cpu {
+pub(super) struct Cpu {
     qom_path: String,
 }
 
-#[derive(Debug, Serialize)]
-struct Expand {
-    r#type: &'static str,
-    model: Value,
-}
-command!(Expand, "query-cpu-model-expansion", Expansion);
+json_command!(Expand, "query-cpu-model-expansion", Expansion);
 
-#[derive(Debug, Serialize)]
-struct QueryDefinitions {}
-command!(QueryDefinitions, "query-cpu-definitions", Vec<CpuDefinition>);
+plain_command!(QueryDefinitions, "query-cpu-definitions", Vec<CpuDefinition>);
 
 /// Answer to `query-cpu-model-expansion`.
 #[derive(Debug, Deserialize)]
@@ -69,11 +60,11 @@ impl Qmp {
     pub async fn cpu_features(&self) -> Result<Vec<String>, QmpError> {
         let cpus = self.execute(QueryCpus {}).await?;
         let Some(Cpu { qom_path }) = cpus.into_iter().next() else { return Ok(Vec::new()) };
-        let name = self.execute(QomGet { path: qom_path.into(), property: "type" }).await?;
+        let name = self.execute(QomGet(json!({"path": qom_path, "property": "type"}))).await?;
         let name = name.as_str().and_then(|name| name.strip_suffix("-x86_64-cpu"));
         let name = name.unwrap_or_default();
         // With the options that this QEMU was started with.
-        let expand = Expand { r#type: "static", model: json!({ "name": name }) };
+        let expand = Expand(json!({"type": "static", "model": {"name": name}}));
         let expansion = self.execute(expand).await?;
         let definitions = self.execute(QueryDefinitions {}).await?;
         Ok(expansion.available(name, &definitions))

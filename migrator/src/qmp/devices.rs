@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use qapi::qmp::{self, ShutdownAction};
+use qapi::Empty;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
-use super::command::command;
-use super::hardware::QomList;
+use super::command::{command, json_command, plain_command};
+use super::hardware::{Child, QomList};
 use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState, TimedEvent};
 
 /// Devices with an id.
@@ -18,17 +18,12 @@ const NAMED: &str = "/machine/peripheral";
 /// large VM with small pages.
 const PLUG_LIMIT: Duration = Duration::from_secs(600);
 
-#[derive(Debug, Serialize)]
-struct ListProperties {
-    typename: String,
-}
-command!(ListProperties, "device-list-properties", Vec<Property>);
-
-#[derive(Debug, Deserialize)]
-struct Property {
-    name: String,
-    r#type: String,
-}
+json_command!(DeviceAdd, "device_add", Empty);
+json_command!(DeviceDel, "device_del", Empty);
+json_command!(SetAction, "set-action", Empty);
+plain_command!(SystemPowerdown, "system_powerdown", Empty);
+plain_command!(SystemReset, "system_reset", Empty);
+json_command!(ListProperties, "device-list-properties", Vec<Child>);
 
 /// A value of `-device` as JSON of the property's type: from 9.2 on, QEMU takes no text for numbers
 /// and switches.
@@ -52,25 +47,26 @@ fn typed(value: &str, kind: &str) -> Value {
 impl Qmp {
     /// Ids of the VM's devices. Cancel safe.
     pub async fn devices(&self) -> Result<Vec<String>, QmpError> {
-        let found = self.execute(QomList { path: NAMED }).await?;
+        let found = self.execute(QomList(json!({"path": NAMED}))).await?;
         Ok(found.into_iter().map(|child| child.name).collect())
     }
 
     /// Gives the VM a device, described as for QEMU's option `-device`.
     pub async fn plug(&self, id: &str, bus: &str, device: &str) -> Result<(), QmpError> {
         let mut words = device.split(',');
-        let driver = words.next().unwrap_or_default().to_owned();
+        let driver = words.next().unwrap_or_default();
         // If QEMU does not know the driver, it says so below.
         let known =
-            self.execute(ListProperties { typename: driver.clone() }).await.unwrap_or_default();
+            self.execute(ListProperties(json!({"typename": driver}))).await.unwrap_or_default();
         let kind_of = |key| known.iter().find(|one| one.name == key).map_or("", |one| &one.r#type);
-        let arguments: Map<String, Value> = words
+        let mut arguments: Value = words
             .map(|word| word.split_once('=').unwrap_or((word, "on")))
             .map(|(key, value)| (key.to_owned(), typed(value, kind_of(key))))
             .collect();
-        let id = Some(id.to_owned());
-        let bus = Some(bus.to_owned());
-        self.within(PLUG_LIMIT).execute(qmp::device_add { driver, id, bus, arguments }).await?;
+        arguments["driver"] = driver.into();
+        arguments["id"] = id.into();
+        arguments["bus"] = bus.into();
+        self.within(PLUG_LIMIT).execute(DeviceAdd(arguments)).await?;
         Ok(())
     }
 
@@ -80,7 +76,7 @@ impl Qmp {
     /// # Errors
     /// QEMU refuses: the guest is being asked already, or the device cannot be unplugged.
     pub async fn unplug(&self, id: &str) -> Result<(), QmpError> {
-        self.execute(qmp::device_del { id: id.to_owned() }).await.map(drop)
+        self.execute(DeviceDel(json!({"id": id}))).await.map(drop)
     }
 
     /// Waits until none of these devices is left. Cancel safe.
@@ -95,22 +91,19 @@ impl Qmp {
     /// What becomes of QEMU when its guest shuts down: it ends, or stays with the VM's devices as
     /// they are.
     pub async fn outlives_guest(&self, stays: bool) -> Result<(), QmpError> {
-        let shutdown = Some(if stays { ShutdownAction::pause } else { ShutdownAction::poweroff });
-        let panic = None;
-        let reboot = None;
-        let watchdog = None;
-        self.execute(qmp::set_action { panic, reboot, shutdown, watchdog }).await.map(drop)
+        let shutdown = if stays { "pause" } else { "poweroff" };
+        self.execute(SetAction(json!({"shutdown": shutdown}))).await.map(drop)
     }
 
     /// Presses the VM's power button.
     pub async fn press_power_button(&self) -> Result<(), QmpError> {
-        self.execute(qmp::system_powerdown {}).await.map(drop)
+        self.execute(SystemPowerdown {}).await.map(drop)
     }
 
     /// Resets a stopped VM. It stays stopped, as before its first start.
     pub async fn reset(&self) -> Result<(), QmpError> {
         let mut events = self.events();
-        self.execute(qmp::system_reset {}).await?;
+        self.execute(SystemReset {}).await?;
         let is_reset = async {
             while !matches!(
                 events.recv().await,

@@ -7,8 +7,6 @@ use super::MigrationStatus;
 /// One event of QEMU with its times.
 #[derive(Clone, Debug)]
 pub struct TimedEvent {
-    /// When this process read it.
-    pub received_at: Instant,
     /// When QEMU sent it: microseconds since the epoch by this host's wall clock.
     pub sent_at_us: u64,
     pub event: Event,
@@ -58,7 +56,7 @@ pub(super) enum Parsed {
 }
 
 impl RawEvent {
-    pub(super) fn parse(self, received_at: Instant) -> Parsed {
+    pub(super) fn parse(self) -> Parsed {
         let text = |key: &str| self.data.get(key).and_then(|v| v.as_str()).unwrap_or_default();
         let event = match self.event.as_str() {
             "MIGRATION" => Event::Migration(MigrationStatus::from_name(text("status"))),
@@ -75,6 +73,6 @@ impl RawEvent {
         let RawTimestamp { seconds, microseconds } = self.timestamp;
         let sent_at_us = seconds.saturating_mul(1_000_000).saturating_add(microseconds);
         let sent_at_us = u64::try_from(sent_at_us).unwrap_or(0);
-        Parsed::Event(TimedEvent { received_at, sent_at_us, event })
+        Parsed::Event(TimedEvent { sent_at_us, event })
     }
 }

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 
 use bytes::Buf;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use serde_json::json;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::unix::OwnedWriteHalf;
 
@@ -57,7 +58,7 @@ impl Qmp {
         let failed = |source| QmpError::Connect { path: self.path().to_owned(), source };
         let (ours, qemus) = UnixStream::pair().map_err(failed)?;
         ours.set_nonblocking(true).map_err(failed)?;
-        self.execute_with(GetFd { fdname: STREAM }, Some(qemus.into())).await?;
+        self.execute_with(GetFd(json!({"fdname": STREAM})), Some(qemus.into())).await?;
         self.migrate_to(format!("fd:{STREAM}")).await?;
         tokio::net::UnixStream::from_std(ours).map_err(failed)
     }

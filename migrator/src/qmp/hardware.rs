@@ -4,8 +4,9 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use super::command::{QomGet, command};
+use super::command::{QomGet, command, json_command};
 use super::{Qmp, QmpError};
 
 /// How a VM's CPUs are arranged: a guest sees it.
@@ -32,26 +33,18 @@ fn one() -> u32 {
     1
 }
 
-#[derive(Debug, Serialize)]
-pub(super) struct QomList {
-    pub(super) path: &'static str,
-}
-command!(QomList, "qom-list", Vec<Child>);
+json_command!(QomList, "qom-list", Vec<Child>);
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Child {
     pub(super) name: String,
-    r#type: String,
+    pub(super) r#type: String,
 }
 
-#[derive(Debug, Serialize)]
-struct QueryNodes {
-    flat: bool,
-}
-command!(QueryNodes, "query-named-block-nodes", Vec<Node>);
+json_command!(QueryNodes, "query-named-block-nodes", Vec<Node>);
 
 #[derive(Debug, Deserialize)]
-struct Node {
+pub(super) struct Node {
     drv: String,
     file: PathBuf,
     ro: bool,
@@ -60,7 +53,7 @@ struct Node {
 impl Qmp {
     /// How the VM's CPUs are arranged. Cancel safe.
     pub async fn topology(&self) -> Result<Topology, QmpError> {
-        let value = self.execute(QomGet { path: "/machine".into(), property: "smp" }).await?;
+        let value = self.execute(QomGet(json!({"path": "/machine", "property": "smp"}))).await?;
         serde_json::from_value(value)
             .map_err(|source| QmpError::Answer { command: "qom-get", source })
     }
@@ -69,7 +62,7 @@ impl Qmp {
     pub async fn peripherals(&self) -> Result<Vec<(String, String)>, QmpError> {
         let mut found = Vec::new();
         for path in ["/machine/peripheral", "/machine/peripheral-anon"] {
-            for Child { name, r#type } in self.execute(QomList { path }).await? {
+            for Child { name, r#type } in self.execute(QomList(json!({"path": path}))).await? {
                 let kind = r#type.strip_prefix("child<").and_then(|rest| rest.strip_suffix('>'));
                 found.extend(kind.map(|kind| (format!("{path}/{name}"), kind.to_owned())));
             }
@@ -82,7 +75,7 @@ impl Qmp {
         let mut found = Vec::new();
         for (path, kind) in self.peripherals().await? {
             let name = path.rsplit('/').next().unwrap_or_default().to_owned();
-            match self.execute(QomGet { path: path.into(), property: "hotplugged" }).await {
+            match self.execute(QomGet(json!({"path": path, "property": "hotplugged"}))).await {
                 Ok(serde_json::Value::Bool(true)) => found.push((name, kind)),
                 // No device, or one that has just gone.
                 Ok(_) | Err(QmpError::Refused { .. }) => {}
@@ -95,7 +88,7 @@ impl Qmp {
     /// Files and devices that the VM's disks are written to, by the names that QEMU has for them.
     /// Cancel safe.
     pub async fn written_files(&self) -> Result<Vec<PathBuf>, QmpError> {
-        let nodes = self.execute(QueryNodes { flat: true }).await?;
+        let nodes = self.execute(QueryNodes(json!({"flat": true}))).await?;
         let is_file = |node: &Node| !node.ro && matches!(&*node.drv, "file" | "host_device");
         Ok(nodes.into_iter().filter(is_file).map(|node| node.file).collect())
     }

@@ -7,13 +7,14 @@ use qapi::Empty;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::command::{GetFd, json_command};
+use super::command::{GetFd, json_command, plain_command};
 use super::{DEFAULT_TIMEOUT, Qmp, QmpError};
 
 const SOCKET: &str = "rackferry-nbd";
 /// The names of our jobs and of their targets begin with this.
 const MIRROR: &str = "rackferry-mirror-";
 
+plain_command!(NbdServerStop, "nbd-server-stop", Empty);
 json_command!(QueryBlock, "query-block", Vec<Drive>);
 json_command!(QueryNodes, "query-named-block-nodes", Vec<Node>);
 json_command!(QueryJobs, "query-block-jobs", Vec<Job>);
@@ -25,14 +26,14 @@ json_command!(StartServer, "nbd-server-start", Empty);
 json_command!(AddExport, "block-export-add", Empty);
 
 #[derive(Debug, Deserialize)]
-struct Drive {
+pub(super) struct Drive {
     qdev: Option<String>,
     inserted: Option<Node>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Node {
+pub(super) struct Node {
     node_name: String,
     ro: bool,
     image: Image,
@@ -52,7 +53,7 @@ struct Snapshot {
 }
 
 #[derive(Debug, Deserialize)]
-struct Job {
+pub(super) struct Job {
     device: String,
     ready: bool,
 }
@@ -133,7 +134,7 @@ impl Qmp {
 
     /// Serves disks for writing by NBD. The name of each is its position.
     pub async fn export(&self, disks: &[WritableDisk], listener: OwnedFd) -> Result<(), QmpError> {
-        self.execute_with(GetFd { fdname: SOCKET }, Some(listener)).await?;
+        self.execute_with(GetFd(json!({"fdname": SOCKET})), Some(listener)).await?;
         self.execute(StartServer(json!({"addr": {"type": "fd", "data": {"str": SOCKET}}}))).await?;
         for (number, disk) in disks.iter().enumerate() {
             let export = json!({
@@ -146,6 +147,6 @@ impl Qmp {
     }
 
     pub async fn end_exports(&self) -> Result<(), QmpError> {
-        self.execute(qapi::qmp::nbd_server_stop {}).await.map(drop)
+        self.execute(NbdServerStop {}).await.map(drop)
     }
 }

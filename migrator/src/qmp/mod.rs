@@ -4,9 +4,9 @@
 //! a caller that stops waiting (a QEMU in its completion phase holds its big lock and answers no
 //! command) leaves the connection intact, its late answer is dropped.
 //!
-//! Commands are those of the `qapi` crate or small types of our own implementing its `Command`
-//! trait, where QEMU versions differ from its schema. Its connection is not used: it closes on an
-//! unknown event or enum value, and a command that is given up breaks it.
+//! Commands are small types of our own that implement `qapi`'s `Command`. That crate's schema is slow
+//! to compile and differs between QEMU versions. Its connection closes on an unknown event or enum
+//! value, and a command that is given up breaks it.
 
 mod checkpoint;
 mod command;
@@ -76,11 +76,7 @@ struct Shared {
     version: QemuVersion,
     peer_pid: Option<u32>,
     next_id: AtomicU64,
-    requests: mpsc::Sender<Request>,
-    /// Never read; kept to be cloned from, so that receivers see the end of the channel.
-    events: broadcast::Receiver<TimedEvent>,
-    passes: watch::Receiver<u64>,
-    closed: watch::Receiver<Option<Arc<str>>>,
+    ends: Ends,
 }
 
 impl Qmp {
@@ -103,21 +99,12 @@ impl Qmp {
             waited: DEFAULT_TIMEOUT,
         })??;
         let qmp = Self::new(path.to_owned(), version, peer_pid, connection.spawn());
-        qmp.execute(qapi::qmp::qmp_capabilities { enable: None }).await?;
+        qmp.execute(command::QmpCapabilities {}).await?;
         Ok(qmp)
     }
 
     fn new(path: PathBuf, version: QemuVersion, peer_pid: Option<u32>, ends: Ends) -> Self {
-        let shared = Arc::new(Shared {
-            path,
-            version,
-            peer_pid,
-            next_id: AtomicU64::new(0),
-            requests: ends.requests,
-            events: ends.events,
-            passes: ends.passes,
-            closed: ends.closed,
-        });
+        let shared = Arc::new(Shared { path, version, peer_pid, next_id: AtomicU64::new(0), ends });
         Self { shared, timeout: DEFAULT_TIMEOUT, files: FdSets::default() }
     }
 
@@ -183,24 +170,24 @@ impl Qmp {
     /// 256 is told so and must query.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<TimedEvent> {
-        self.shared.events.resubscribe()
+        self.shared.ends.events.resubscribe()
     }
 
     /// Last MIGRATION_PASS seen. Kept out of [`Qmp::events`]: a held QEMU makes thousands a second.
     #[must_use]
     pub fn passes(&self) -> watch::Receiver<u64> {
-        self.shared.passes.clone()
+        self.shared.ends.passes.clone()
     }
 
     /// True once the connection is lost; every command fails from then on.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.shared.closed.borrow().is_some()
+        self.shared.ends.closed.borrow().is_some()
     }
 
     /// Waits until the connection is lost and says why. Cancel safe.
     pub async fn closed(&self) -> Arc<str> {
-        let mut closed = self.shared.closed.clone();
+        let mut closed = self.shared.ends.closed.clone();
         let reason = closed.wait_for(Option::is_some).await;
         reason.ok().and_then(|reason| reason.clone()).unwrap_or_else(|| "task ended".into())
     }
@@ -222,26 +209,37 @@ impl Qmp {
         let mut line = serde_json::to_vec(&Execute::with_id(command, id))
             .map_err(|source| QmpError::Encode { command: C::NAME, source })?;
         line.push(b'\n');
-        let (reply, answer) = oneshot::channel();
-        let request = Request { id, line, fd, reply };
-        self.shared.requests.try_send(request).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => QmpError::Busy { command: C::NAME },
-            mpsc::error::TrySendError::Closed(_) => self.lost(),
-        })?;
-        let answer = timeout(self.timeout, answer)
-            .await
-            .map_err(|_| QmpError::Timeout { what: C::NAME, waited: self.timeout })?;
-        let value = answer.map_err(|_| self.lost())?.map_err(|refusal| QmpError::Refused {
-            command: C::NAME,
-            class: refusal.class,
-            desc: self.files.explain(&refusal.desc),
-        })?;
+        let value = self.exchange(C::NAME, id, line, fd).await?;
         serde_json::from_value(value)
             .map_err(|source| QmpError::Answer { command: C::NAME, source })
     }
 
+    /// Not generic, so that it is compiled once for all commands.
+    async fn exchange(
+        &self,
+        command: &'static str,
+        id: u64,
+        line: Vec<u8>,
+        fd: Option<OwnedFd>,
+    ) -> Result<serde_json::Value, QmpError> {
+        let (reply, answer) = oneshot::channel();
+        let request = Request { id, line, fd, reply };
+        self.shared.ends.requests.try_send(request).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => QmpError::Busy { command },
+            mpsc::error::TrySendError::Closed(_) => self.lost(),
+        })?;
+        let answer = timeout(self.timeout, answer)
+            .await
+            .map_err(|_| QmpError::Timeout { what: command, waited: self.timeout })?;
+        answer.map_err(|_| self.lost())?.map_err(|refusal| QmpError::Refused {
+            command,
+            class: refusal.class,
+            desc: self.files.explain(&refusal.desc),
+        })
+    }
+
     fn lost(&self) -> QmpError {
-        let reason = self.shared.closed.borrow().clone();
+        let reason = self.shared.ends.closed.borrow().clone();
         QmpError::Closed { reason: reason.unwrap_or_else(|| "connection task ended".into()) }
     }
 

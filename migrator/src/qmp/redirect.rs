@@ -3,17 +3,26 @@
 use std::os::fd::OwnedFd;
 
 use qapi::Empty;
-use qapi::qmp::{chardev_remove, object_del, qom_list, query_chardev};
+use serde::Deserialize;
 use serde_json::json;
 
-use super::command::{GetFd, json_command};
+use super::command::{GetFd, json_command, plain_command};
+use super::hardware::QomList;
 use super::{Qmp, QmpError};
 
 /// The names of our filters and sockets begin with this.
 const GATE: &str = "rackferry-gate";
 
+json_command!(ObjectDel, "object-del", Empty);
+plain_command!(QueryChardev, "query-chardev", Vec<Chardev>);
+json_command!(ChardevRemove, "chardev-remove", Empty);
 json_command!(AddChardev, "chardev-add", Empty);
 json_command!(AddObject, "object-add", Empty);
+
+#[derive(Deserialize)]
+pub(super) struct Chardev {
+    label: String,
+}
 
 impl Qmp {
     /// The ids of the VM's network back ends, once per queue.
@@ -31,7 +40,7 @@ impl Qmp {
     ) -> Result<(), QmpError> {
         let [id, outdev, indev] = ["filter", "out", "in"].map(|it| format!("{GATE}-{it}-{netdev}"));
         for (id, socket) in [(&outdev, out), (&indev, back)] {
-            self.execute_with(GetFd { fdname: GATE }, Some(socket)).await?;
+            self.execute_with(GetFd(json!({"fdname": GATE})), Some(socket)).await?;
             let data = json!({"addr": {"type": "fd", "data": {"str": GATE}}, "server": false});
             let backend = json!({"type": "socket", "data": data});
             self.execute(AddChardev(json!({"id": id, "backend": backend}))).await?;
@@ -45,13 +54,13 @@ impl Qmp {
 
     /// Removes all redirections, also those that a killed agent has left.
     pub async fn end_redirections(&self) -> Result<(), QmpError> {
-        let objects = self.execute(qom_list { path: "/objects".into() }).await?;
+        let objects = self.execute(QomList(json!({"path": "/objects"}))).await?;
         for id in objects.into_iter().map(|it| it.name).filter(|id| id.starts_with(GATE)) {
-            self.execute(object_del { id }).await?;
+            self.execute(ObjectDel(json!({"id": id}))).await?;
         }
-        let sockets = self.execute(query_chardev {}).await?;
+        let sockets = self.execute(QueryChardev {}).await?;
         for id in sockets.into_iter().map(|it| it.label).filter(|id| id.starts_with(GATE)) {
-            self.execute(chardev_remove { id }).await?;
+            self.execute(ChardevRemove(json!({"id": id}))).await?;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! VM stays.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::command::{
     Capability, QueryAllParameters, QueryCapabilities, SetAllParameters, SetCapabilities,
@@ -30,7 +30,7 @@ impl Qmp {
         settings: MigrationSettings,
     ) -> Result<(), QmpError> {
         let MigrationSettings { capabilities, parameters } = settings;
-        self.execute(SetCapabilities { capabilities }).await?;
-        self.execute(SetAllParameters(parameters)).await.map(drop)
+        self.execute(SetCapabilities(json!({"capabilities": capabilities}))).await?;
+        self.execute(SetAllParameters(parameters.into())).await.map(drop)
     }
 }

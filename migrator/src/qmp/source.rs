@@ -3,9 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use qapi::Empty;
+use serde_json::json;
+
 use super::command::{
     Capabilities, Capability, QomGet, QueryCapabilities, QueryMemorySize, QueryMigrate,
-    QueryParameters, QueryStatus, SetCapabilities, SetParameters,
+    QueryParameters, QueryStatus, SetCapabilities, SetParameters, json_command, plain_command,
 };
 use super::{
     Accelerator, MigrationInfo, MigrationStatus, QemuVersion, Qmp, QmpError, Rest, RunState, Valve,
@@ -59,6 +62,12 @@ const THROTTLE_STEP: u8 = 20;
 
 /// Longest path a unix socket can have.
 const SOCKET_PATH_MAX: usize = 107;
+
+json_command!(Migrate, "migrate", Empty);
+plain_command!(MigrateCancel, "migrate_cancel", Empty);
+plain_command!(Cont, "cont", Empty);
+plain_command!(Stop, "stop", Empty);
+plain_command!(Quit, "quit", Empty);
 
 /// How an outgoing migration is to be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,11 +202,7 @@ impl Qmp {
     }
 
     pub(super) async fn migrate_to(&self, uri: String) -> Result<(), QmpError> {
-        let channels = None;
-        let detach = None;
-        let resume = None;
-        let command = qapi::qmp::migrate { channels, detach, resume, uri: Some(uri) };
-        self.execute(command).await.map(drop)
+        self.execute(Migrate(json!({"uri": uri}))).await.map(drop)
     }
 
     /// Lets QEMU take up to half of a guest's time, in steps, as long as it writes faster than is
@@ -220,7 +225,7 @@ impl Qmp {
     ///
     /// In the completion phase QEMU may hang until its socket is read or closed.
     pub async fn cancel(&self) -> Result<(), QmpError> {
-        self.execute(qapi::qmp::migrate_cancel {}).await.map(drop)
+        self.execute(MigrateCancel {}).await.map(drop)
     }
 
     /// Run state of the VM. Cancel safe.
@@ -275,17 +280,17 @@ impl Qmp {
 
     /// Lets the VM run.
     pub async fn cont(&self) -> Result<(), QmpError> {
-        self.execute(qapi::qmp::cont {}).await.map(drop)
+        self.execute(Cont {}).await.map(drop)
     }
 
     /// Stops the VM.
     pub async fn stop(&self) -> Result<(), QmpError> {
-        self.execute(qapi::qmp::stop {}).await.map(drop)
+        self.execute(Stop {}).await.map(drop)
     }
 
     /// Asks QEMU to end. A connection that closes instead of an answer counts as done.
     pub async fn quit(&self) -> Result<(), QmpError> {
-        match self.execute(qapi::qmp::quit {}).await {
+        match self.execute(Quit {}).await {
             Ok(_) | Err(QmpError::Closed { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -293,7 +298,7 @@ impl Qmp {
 
     /// Machine type with its version, e.g. `pc-q35-7.2`. Cancel safe.
     pub async fn machine_type(&self) -> Result<String, QmpError> {
-        let value = self.execute(QomGet { path: "/machine".into(), property: "type" }).await?;
+        let value = self.execute(QomGet(json!({"path": "/machine", "property": "type"}))).await?;
         let name = value.as_str().unwrap_or_default();
         Ok(name.strip_suffix("-machine").unwrap_or(name).to_owned())
     }
@@ -315,12 +320,12 @@ impl Qmp {
         known: &Capabilities,
         states: &[(&str, bool)],
     ) -> Result<(), QmpError> {
-        let capabilities = states
+        let capabilities: Vec<_> = states
             .iter()
             .filter(|(name, state)| *state || known.contains_key(*name))
             .map(|(name, state)| Capability { capability: (*name).to_owned(), state: *state })
             .collect();
-        self.execute(SetCapabilities { capabilities }).await.map(drop)
+        self.execute(SetCapabilities(json!({"capabilities": capabilities}))).await.map(drop)
     }
 }
 

@@ -3,9 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::command::MigrateIncoming;
+use qapi::Empty;
+use serde_json::json;
+
+use super::command::{MigrateIncoming, json_command};
 use super::source::unix_uri;
 use super::{MigrationStatus, Qmp, QmpError, RunState};
+
+json_command!(AnnounceSelf, "announce-self", Empty);
 
 impl Qmp {
     /// Sets capabilities for an incoming migration. Cancel safe: may be repeated.
@@ -43,14 +48,7 @@ impl Qmp {
     /// Tells the network where the VM now is; to be called after [`Qmp::cont`], since what QEMU
     /// sends by itself goes out before the VM runs.
     pub async fn announce_self(&self) -> Result<(), QmpError> {
-        let parameters = qapi::qmp::AnnounceParameters {
-            initial: 50,
-            max: 550,
-            rounds: 5,
-            step: 100,
-            id: None,
-            interfaces: None,
-        };
-        self.execute(qapi::qmp::announce_self(parameters)).await.map(drop)
+        let timing = json!({"initial": 50, "max": 550, "rounds": 5, "step": 100});
+        self.execute(AnnounceSelf(timing)).await.map(drop)
     }
 }

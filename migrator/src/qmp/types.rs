@@ -176,10 +176,6 @@ pub struct MigrationInfo {
     pub ram: Option<RamInfo>,
     /// Milliseconds the VM was stopped, once completed.
     pub downtime: Option<u64>,
-    /// Milliseconds QEMU believes a stop would last now.
-    pub expected_downtime: Option<u64>,
-    /// Milliseconds since the start.
-    pub total_time: Option<u64>,
     /// Why it failed; 7.2 rarely says.
     pub error_desc: Option<String>,
     /// Why this VM cannot be migrated at the moment.
@@ -220,8 +216,4 @@ pub struct RamInfo {
     pub dirty_pages_rate: u64,
     /// Rounds begun.
     pub dirty_sync_count: u64,
-    /// Megabits per second.
-    pub mbps: f64,
-    /// Bytes of a page.
-    pub page_size: u64,
 }
