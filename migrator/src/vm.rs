@@ -7,6 +7,7 @@ use std::fmt::Debug;
 use std::io;
 use std::sync::atomic::AtomicBool;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::net::UnixStream;
@@ -14,54 +15,56 @@ use tokio::net::UnixStream;
 use crate::channel::Channel;
 
 /// A VM that leaves.
+#[async_trait]
 pub trait LeavingVm: Debug + Send + Sync {
     /// Has its QEMU send it, if it can leave. It is not stopped before [`LeavingVm::allow_stop`],
     /// if its QEMU can wait.
-    fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>>;
+    async fn perform(&self, how: Perform) -> Result<Performing, String>;
 
     /// Tells whenever it is stopped, as long as its QEMU is there.
     fn stops(&self) -> BoxStream<'static, Stop>;
 
     /// How far its QEMU is; none if that does not answer.
-    fn sent(&self) -> BoxFuture<'_, Option<Sent>>;
+    async fn sent(&self) -> Option<Sent>;
 
     /// Why its QEMU has closed its stream too early, if it says.
-    fn why_closed(&self) -> BoxFuture<'_, Option<String>>;
+    async fn why_closed(&self) -> Option<String>;
 
     /// It may be stopped for the last pass with so much left to send. Later there may be more.
-    fn allow_stop(&self, left: Left) -> BoxFuture<'_, Result<(), String>>;
+    async fn allow_stop(&self, left: Left) -> Result<(), String>;
 
     /// Its guest may be slowed down while it writes faster than is sent, if that was announced.
-    fn slow_down(&self) -> BoxFuture<'_, ()>;
+    async fn slow_down(&self);
 
     /// Completes when it cannot run by itself any more, or with the reason for which its migration
     /// has failed. Waits as long as neither is known.
-    fn moved_out(&self) -> BoxFuture<'_, Result<(), String>>;
+    async fn moved_out(&self) -> Result<(), String>;
 
     /// Its stream is closed and it stays: has it run again, unless others have stopped it. An error
     /// if it is left stopped against that.
-    fn stays<'a>(&'a self, stopped: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>>;
+    async fn stays(&self, stopped: &AtomicBool) -> Result<(), String>;
 
     /// How long it was stopped by its QEMU's reckoning, milliseconds.
-    fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>>;
+    async fn downtime_ms(&self) -> Option<u64>;
 }
 
 /// A VM that arrives. Its QEMU waits for the stream.
+#[async_trait]
 pub trait ArrivingVm: Debug + Send + Sync {
     /// Connects to its QEMU.
-    fn connect(&self) -> BoxFuture<'_, io::Result<UnixStream>>;
+    async fn connect(&self) -> io::Result<UnixStream>;
 
     /// Waits until everything is loaded and it is paused. An error if it must not run.
-    fn loaded(&self) -> BoxFuture<'_, Result<(), String>>;
+    async fn loaded(&self) -> Result<(), String>;
 
     /// Lets it run: ownership has passed.
-    fn finish(&self) -> BoxFuture<'_, Result<(), String>>;
+    async fn finish(&self) -> Result<(), String>;
 
     /// Completes when its QEMU does not answer any more.
-    fn hangs(&self) -> BoxFuture<'_, ()>;
+    async fn hangs(&self);
 
     /// Completes when its QEMU has ended after a failure, or should have.
-    fn ends(&self) -> BoxFuture<'_, ()>;
+    async fn ends(&self);
 
     /// What has failed, with what its QEMU has said last.
     fn explain(&self, what: &str) -> String;

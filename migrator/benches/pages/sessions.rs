@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, once};
 use rackferry_dedup_index::DomainKey;
@@ -60,17 +61,16 @@ async fn connect(path: &Path) -> io::Result<UnixStream> {
     }
 }
 
+#[async_trait]
 impl LeavingVm for Leaving {
-    fn perform(&self, _: Perform) -> BoxFuture<'_, Result<Performing, String>> {
-        Box::pin(async {
-            let main = connect(&self.folder.join(qemu::STREAM)).await.map_err(|e| e.to_string())?;
-            Ok(Performing {
-                main,
-                channels: Vec::new(),
-                memory_bytes: self.bytes,
-                awaits_ack: false,
-                is_stopped: false,
-            })
+    async fn perform(&self, _: Perform) -> Result<Performing, String> {
+        let main = connect(&self.folder.join(qemu::STREAM)).await.map_err(|e| e.to_string())?;
+        Ok(Performing {
+            main,
+            channels: Vec::new(),
+            memory_bytes: self.bytes,
+            awaits_ack: false,
+            is_stopped: false,
         })
     }
 
@@ -84,32 +84,30 @@ impl LeavingVm for Leaving {
         once(stopped).boxed()
     }
 
-    fn sent(&self) -> BoxFuture<'_, Option<Sent>> {
-        Box::pin(async { Some(Sent::Unknown) })
+    async fn sent(&self) -> Option<Sent> {
+        Some(Sent::Unknown)
     }
 
-    fn why_closed(&self) -> BoxFuture<'_, Option<String>> {
-        Box::pin(async { None })
+    async fn why_closed(&self) -> Option<String> {
+        None
     }
 
-    fn allow_stop(&self, _: Left) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { Ok(()) })
+    async fn allow_stop(&self, _: Left) -> Result<(), String> {
+        Ok(())
     }
 
-    fn slow_down(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
+    async fn slow_down(&self) {}
+
+    async fn moved_out(&self) -> Result<(), String> {
+        Ok(())
     }
 
-    fn moved_out(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { Ok(()) })
+    async fn stays(&self, _: &AtomicBool) -> Result<(), String> {
+        Ok(())
     }
 
-    fn stays<'a>(&'a self, _: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>> {
-        Box::pin(async { None })
+    async fn downtime_ms(&self) -> Option<u64> {
+        None
     }
 }
 
@@ -119,26 +117,25 @@ struct Arriving {
     folder: PathBuf,
 }
 
+#[async_trait]
 impl ArrivingVm for Arriving {
-    fn connect(&self) -> BoxFuture<'_, io::Result<UnixStream>> {
-        Box::pin(async { connect(&self.folder.join(qemu::INCOMING)).await })
+    async fn connect(&self) -> io::Result<UnixStream> {
+        connect(&self.folder.join(qemu::INCOMING)).await
     }
 
-    fn loaded(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { Ok(()) })
+    async fn loaded(&self) -> Result<(), String> {
+        Ok(())
     }
 
-    fn finish(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { Ok(()) })
+    async fn finish(&self) -> Result<(), String> {
+        Ok(())
     }
 
-    fn hangs(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
+    async fn hangs(&self) {
+        std::future::pending().await
     }
 
-    fn ends(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
+    async fn ends(&self) {}
 
     fn explain(&self, what: &str) -> String {
         what.to_owned()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use rackferry_text::causes;
 use tokio::net::UnixStream;
@@ -45,55 +46,46 @@ pub struct ArrivingQemu {
     pub is_paused: bool,
 }
 
+#[async_trait]
 impl ArrivingVm for ArrivingQemu {
-    fn connect(&self) -> BoxFuture<'_, io::Result<UnixStream>> {
-        Box::pin(async move { timeout(CONNECT_LIMIT, self.socket.connect()).await? })
+    async fn connect(&self) -> io::Result<UnixStream> {
+        timeout(CONNECT_LIMIT, self.socket.connect()).await?
     }
 
     /// What is loaded may run only if it ran at its source.
-    fn loaded(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            match self.qmp.wait_loaded(LOADED_LIMIT).await {
-                Ok(state) if state == RunState::Paused || state.is_live() => Ok(()),
-                Ok(RunState::Prelaunch) if self.is_off => Ok(()),
-                Ok(state) => {
-                    Err(format!("the VM was already stopped before its last pass ({state})"))
-                }
-                Err(error) => Err(self.explain(&error.to_string())),
-            }
-        })
+    async fn loaded(&self) -> Result<(), String> {
+        match self.qmp.wait_loaded(LOADED_LIMIT).await {
+            Ok(state) if state == RunState::Paused || state.is_live() => Ok(()),
+            Ok(RunState::Prelaunch) if self.is_off => Ok(()),
+            Ok(state) => Err(format!("the VM was already stopped before its last pass ({state})")),
+            Err(error) => Err(self.explain(&error.to_string())),
+        }
     }
 
-    fn finish(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            self.let_run.store(true, Ordering::SeqCst);
-            if self.is_paused {
-                return Ok(());
+    async fn finish(&self) -> Result<(), String> {
+        self.let_run.store(true, Ordering::SeqCst);
+        if self.is_paused {
+            return Ok(());
+        }
+        let ran = self.qmp.cont().await;
+        let qmp = self.qmp.clone();
+        tokio::spawn(async move {
+            if let Err(error) = qmp.announce_self().await {
+                warn!(qmp = %qmp.path().display(), error = %causes(&error), "announce-self");
             }
-            let ran = self.qmp.cont().await;
-            let qmp = self.qmp.clone();
-            tokio::spawn(async move {
-                if let Err(error) = qmp.announce_self().await {
-                    warn!(qmp = %qmp.path().display(), error = %causes(&error), "announce-self");
-                }
-            });
-            ran.map_err(|error| self.explain(&format!("cont: {error}")))
-        })
+        });
+        ran.map_err(|error| self.explain(&format!("cont: {error}")))
     }
 
-    fn hangs(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let asked = self.qmp.within(HANGS_AFTER);
-            while !matches!(asked.run_state().await, Err(QmpError::Timeout { .. })) {
-                sleep(ASKED_EVERY).await;
-            }
-        })
+    async fn hangs(&self) {
+        let asked = self.qmp.within(HANGS_AFTER);
+        while !matches!(asked.run_state().await, Err(QmpError::Timeout { .. })) {
+            sleep(ASKED_EVERY).await;
+        }
     }
 
-    fn ends(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let _ = timeout(LAST_WORDS, self.qmp.closed()).await;
-        })
+    async fn ends(&self) {
+        let _ = timeout(LAST_WORDS, self.qmp.closed()).await;
     }
 
     /// QEMU tells the reason in its log alone: the last lines as one, for tables.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use rackferry_dedup_index::PAGE_SIZE;
@@ -157,9 +158,10 @@ impl LeavingQemu {
     }
 }
 
+#[async_trait]
 impl LeavingVm for LeavingQemu {
-    fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>> {
-        Box::pin(async move { self.begin(how).await.map_err(|error| causes(&error)) })
+    async fn perform(&self, how: Perform) -> Result<Performing, String> {
+        self.begin(how).await.map_err(|error| causes(&error))
     }
 
     fn stops(&self) -> BoxStream<'static, Stop> {
@@ -187,85 +189,71 @@ impl LeavingVm for LeavingQemu {
         stops.boxed()
     }
 
-    fn sent(&self) -> BoxFuture<'_, Option<Sent>> {
-        Box::pin(async move {
-            let info = self.qmp.within(ANSWER_LIMIT).migration_status().await.ok()?;
-            Some(match info.status() {
-                MigrationStatus::Active => Sent::Pages(pages(&info)),
-                MigrationStatus::Completed => Sent::All,
-                status if status.is_failure() => Sent::Failed(reason(&status, info.error_desc)),
-                _ => Sent::Unknown,
-            })
+    async fn sent(&self) -> Option<Sent> {
+        let info = self.qmp.within(ANSWER_LIMIT).migration_status().await.ok()?;
+        Some(match info.status() {
+            MigrationStatus::Active => Sent::Pages(pages(&info)),
+            MigrationStatus::Completed => Sent::All,
+            status if status.is_failure() => Sent::Failed(reason(&status, info.error_desc)),
+            _ => Sent::Unknown,
         })
     }
 
-    fn why_closed(&self) -> BoxFuture<'_, Option<String>> {
-        Box::pin(async move {
-            let ended = |status: &MigrationStatus| *status == MigrationStatus::Completed;
-            match self.qmp.wait_migration(LAST_WORDS, ended).await {
-                Err(QmpError::Ended { status, desc }) => Some(reason(&status, desc)),
-                _ => None,
+    async fn why_closed(&self) -> Option<String> {
+        let ended = |status: &MigrationStatus| *status == MigrationStatus::Completed;
+        match self.qmp.wait_migration(LAST_WORDS, ended).await {
+            Err(QmpError::Ended { status, desc }) => Some(reason(&status, desc)),
+            _ => None,
+        }
+    }
+
+    async fn allow_stop(&self, left: Left) -> Result<(), String> {
+        let counts_bytes = self.facts.get().is_some_and(SourceFacts::counts_bytes);
+        let rest = if counts_bytes { Rest::Bytes(left.bytes) } else { Rest::Millis(left.ms) };
+        self.qmp.allow_rest(rest).await.map_err(|error| causes(&error))
+    }
+
+    async fn slow_down(&self) {
+        // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
+        // in the middle of a pass.
+        if self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm) {
+            // Nothing depends on it.
+            let _ = self.qmp.slow_guest_down().await;
+        }
+    }
+
+    async fn moved_out(&self) -> Result<(), String> {
+        loop {
+            match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
+                Ok(()) => return Ok(()),
+                Err(error @ QmpError::Ended { .. }) => return Err(causes(&error)),
+                // The process's end is told by its own watcher, a slow answer by the next
+                // round.
+                Err(_) if self.qmp.is_closed() => return pending().await,
+                Err(_) => {}
             }
-        })
+        }
     }
 
-    fn allow_stop(&self, left: Left) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let counts_bytes = self.facts.get().is_some_and(SourceFacts::counts_bytes);
-            let rest = if counts_bytes { Rest::Bytes(left.bytes) } else { Rest::Millis(left.ms) };
-            self.qmp.allow_rest(rest).await.map_err(|error| causes(&error))
-        })
-    }
-
-    fn slow_down(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
-            // in the middle of a pass.
-            if self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm) {
-                // Nothing depends on it.
-                let _ = self.qmp.slow_guest_down().await;
+    async fn stays(&self, stopped: &AtomicBool) -> Result<(), String> {
+        self.rolls_back.store(true, Ordering::SeqCst);
+        let until = Instant::now() + ROLLBACK_TRIES_END;
+        while let Err(error) = self.goes_on(stopped).await {
+            if self.qmp.is_closed() {
+                return pending().await;
             }
-        })
-    }
-
-    fn moved_out(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            loop {
-                match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
-                    Ok(()) => return Ok(()),
-                    Err(error @ QmpError::Ended { .. }) => return Err(causes(&error)),
-                    // The process's end is told by its own watcher, a slow answer by the next
-                    // round.
-                    Err(_) if self.qmp.is_closed() => return pending().await,
-                    Err(_) => {}
-                }
+            if Instant::now() > until {
+                warn!(qmp = %self.qmp.path().display(), %error, "the VM is left stopped");
+                return Err(error.to_string());
             }
-        })
+            sleep(Duration::from_millis(20)).await;
+        }
+        self.rolls_back.store(false, Ordering::SeqCst);
+        Ok(())
     }
 
-    fn stays<'a>(&'a self, stopped: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            self.rolls_back.store(true, Ordering::SeqCst);
-            let until = Instant::now() + ROLLBACK_TRIES_END;
-            while let Err(error) = self.goes_on(stopped).await {
-                if self.qmp.is_closed() {
-                    return pending().await;
-                }
-                if Instant::now() > until {
-                    warn!(qmp = %self.qmp.path().display(), %error, "the VM is left stopped");
-                    return Err(error.to_string());
-                }
-                sleep(Duration::from_millis(20)).await;
-            }
-            self.rolls_back.store(false, Ordering::SeqCst);
-            Ok(())
-        })
-    }
-
-    fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>> {
-        Box::pin(async move {
-            self.qmp.within(LAST_WORDS).migration_status().await.ok().and_then(|info| info.downtime)
-        })
+    async fn downtime_ms(&self) -> Option<u64> {
+        self.qmp.within(LAST_WORDS).migration_status().await.ok().and_then(|info| info.downtime)
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
@@ -188,47 +189,44 @@ impl Arriving {
     }
 }
 
+#[async_trait]
 impl ArrivingVm for Arriving {
-    fn connect(&self) -> BoxFuture<'_, io::Result<UnixStream>> {
+    async fn connect(&self) -> io::Result<UnixStream> {
         let connect = UnixStream::connect(sockets::arrival(&self.domain));
-        Box::pin(async move { timeout(CONNECT_LIMIT, connect).await? })
+        timeout(CONNECT_LIMIT, connect).await?
     }
 
-    fn loaded(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            if let Some(folder) = variables::tpm_folder(&self.domain) {
-                let synced = spawn_blocking(move || variables::sync_all(&folder)).await;
-                let synced = synced.map_err(io::Error::other).flatten();
-                synced.map_err(|error| format!("cannot save the state of its TPM: {error}"))?;
-            }
-            let dir = self.dir.clone();
-            let lost = spawn_blocking(move || copies::lost(&dir)).await;
-            if let Some(path) = lost.map_err(|error| error.to_string())? {
-                return Err(format!("{} was deleted or replaced during its copy", path.display()));
-            }
-            if self.connection.is_closed() {
-                return Err(LOST.to_owned());
-            }
-            self.stage.send_if_modified(|stage| {
-                let was_loading = *stage == Stage::Loading;
-                *stage = if was_loading { Stage::Loaded } else { *stage };
-                was_loading
-            });
-            Ok(())
-        })
+    async fn loaded(&self) -> Result<(), String> {
+        if let Some(folder) = variables::tpm_folder(&self.domain) {
+            let synced = spawn_blocking(move || variables::sync_all(&folder)).await;
+            let synced = synced.map_err(io::Error::other).flatten();
+            synced.map_err(|error| format!("cannot save the state of its TPM: {error}"))?;
+        }
+        let dir = self.dir.clone();
+        let lost = spawn_blocking(move || copies::lost(&dir)).await;
+        if let Some(path) = lost.map_err(|error| error.to_string())? {
+            return Err(format!("{} was deleted or replaced during its copy", path.display()));
+        }
+        if self.connection.is_closed() {
+            return Err(LOST.to_owned());
+        }
+        self.stage.send_if_modified(|stage| {
+            let was_loading = *stage == Stage::Loading;
+            *stage = if was_loading { Stage::Loaded } else { *stage };
+            was_loading
+        });
+        Ok(())
     }
 
-    fn finish(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(self.let_run())
+    async fn finish(&self) -> Result<(), String> {
+        self.let_run().await
     }
 
-    fn hangs(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { drop(self.connection.closed().await) })
+    async fn hangs(&self) {
+        drop(self.connection.closed().await)
     }
 
-    fn ends(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
+    async fn ends(&self) {}
 
     fn explain(&self, what: &str) -> String {
         match self.connection.is_closed() {

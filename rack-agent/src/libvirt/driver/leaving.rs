@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
@@ -309,22 +310,21 @@ async fn perform(
     }
 }
 
+#[async_trait]
 impl LeavingVm for Leaving {
-    fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>> {
-        Box::pin(async move {
-            let stream = self.held.lock().stream.take();
-            let (main, channels) = match stream {
-                Some(stream) => stream,
-                None => {
-                    let connected = timeout(CONNECT_LIMIT, self.connect(how.channels)).await;
-                    connected.map_err(|_| "libvirt has not begun to send the domain")??
-                }
-            };
-            let memory_bytes = self.memory_bytes;
-            let awaits_ack = self.awaits_ack;
-            // libvirt decides whether it runs afterwards, by its state at the beginning.
-            Ok(Performing { main, channels, memory_bytes, awaits_ack, is_stopped: true })
-        })
+    async fn perform(&self, how: Perform) -> Result<Performing, String> {
+        let stream = self.held.lock().stream.take();
+        let (main, channels) = match stream {
+            Some(stream) => stream,
+            None => {
+                let connected = timeout(CONNECT_LIMIT, self.connect(how.channels)).await;
+                connected.map_err(|_| "libvirt has not begun to send the domain")??
+            }
+        };
+        let memory_bytes = self.memory_bytes;
+        let awaits_ack = self.awaits_ack;
+        // libvirt decides whether it runs afterwards, by its state at the beginning.
+        Ok(Performing { main, channels, memory_bytes, awaits_ack, is_stopped: true })
     }
 
     fn stops(&self) -> BoxStream<'static, Stop> {
@@ -357,79 +357,69 @@ impl LeavingVm for Leaving {
         stops.boxed()
     }
 
-    fn sent(&self) -> BoxFuture<'_, Option<Sent>> {
-        Box::pin(async move {
-            Some(match self.stage() {
-                Stage::Prepared => Sent::Unknown,
-                Stage::Sent => Sent::All,
-                Stage::Failing(why) | Stage::Failed { why, .. } => Sent::Failed(why),
-                Stage::Sending => {
-                    let asked = self.link.call(call::job_statistics(&self.domain));
-                    let (_, figures) = timeout(ANSWER_LIMIT, asked).await.ok()?.ok()?;
-                    pages(&figures).map_or(Sent::Unknown, Sent::Pages)
-                }
-            })
+    async fn sent(&self) -> Option<Sent> {
+        Some(match self.stage() {
+            Stage::Prepared => Sent::Unknown,
+            Stage::Sent => Sent::All,
+            Stage::Failing(why) | Stage::Failed { why, .. } => Sent::Failed(why),
+            Stage::Sending => {
+                let asked = self.link.call(call::job_statistics(&self.domain));
+                let (_, figures) = timeout(ANSWER_LIMIT, asked).await.ok()?.ok()?;
+                pages(&figures).map_or(Sent::Unknown, Sent::Pages)
+            }
         })
     }
 
-    fn why_closed(&self) -> BoxFuture<'_, Option<String>> {
-        Box::pin(async move { Some(timeout(LAST_WORDS, self.failure()).await.ok()?.0) })
+    async fn why_closed(&self) -> Option<String> {
+        Some(timeout(LAST_WORDS, self.failure()).await.ok()?.0)
     }
 
     /// In milliseconds: QEMU makes bytes of them by the rate that it has measured.
-    fn allow_stop(&self, left: Left) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
-            // for the session.
-            let link = self.link.clone();
-            let name = self.domain.name.clone();
-            let limit = self.pause_limit(left.ms);
-            let stage = self.stage.subscribe();
-            tokio::spawn(async move {
-                if let Err(error) = link.call(limit).await
-                    && *stage.borrow() == Stage::Sending
-                {
-                    Fallback::DowntimeLimit.report(&name, error);
-                }
-            });
-            Ok(())
-        })
+    async fn allow_stop(&self, left: Left) -> Result<(), String> {
+        // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
+        // for the session.
+        let link = self.link.clone();
+        let name = self.domain.name.clone();
+        let limit = self.pause_limit(left.ms);
+        let stage = self.stage.subscribe();
+        tokio::spawn(async move {
+            if let Err(error) = link.call(limit).await
+                && *stage.borrow() == Stage::Sending
+            {
+                Fallback::DowntimeLimit.report(&name, error);
+            }
+        });
+        Ok(())
     }
 
-    fn slow_down(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if self.converges && !self.is_throttled.swap(true, Ordering::SeqCst) {
-                self.throttle(THROTTLE).await;
-            }
-        })
+    async fn slow_down(&self) {
+        if self.converges && !self.is_throttled.swap(true, Ordering::SeqCst) {
+            self.throttle(THROTTLE).await;
+        }
     }
 
-    fn moved_out(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let (why, has_ended) = tokio::select! {
-                _ = self.until(|stage| *stage == Stage::Sent) => return Ok(()),
-                failure = self.failure() => failure,
-            };
-            if has_ended {
-                sleep(END_SEEN_WITHIN).await;
-            }
-            Err(why)
-        })
+    async fn moved_out(&self) -> Result<(), String> {
+        let (why, has_ended) = tokio::select! {
+            _ = self.until(|stage| *stage == Stage::Sent) => return Ok(()),
+            failure = self.failure() => failure,
+        };
+        if has_ended {
+            sleep(END_SEEN_WITHIN).await;
+        }
+        Err(why)
     }
 
     /// libvirt resumes a domain that ran when its migration began, even if others have stopped it
     /// since.
-    fn stays<'a>(&'a self, _: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            if self.go_back().await? {
-                sleep(END_SEEN_WITHIN).await;
-            }
-            Ok(())
-        })
+    async fn stays(&self, _: &AtomicBool) -> Result<(), String> {
+        if self.go_back().await? {
+            sleep(END_SEEN_WITHIN).await;
+        }
+        Ok(())
     }
 
-    fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>> {
-        Box::pin(async { None })
+    async fn downtime_ms(&self) -> Option<u64> {
+        None
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
@@ -31,7 +32,7 @@ use tracing::warn;
 use super::{Libvirt, functions, pid};
 use crate::metrics::Fallback;
 use crate::spec::VmSpec;
-use crate::vm::driver::{Driven, Driver, Event, SessionSetup, may_crash};
+use crate::vm::driver::{Driver, Event, SessionSetup, may_crash};
 use crate::vm::state_dir::note;
 use crate::vm::{DriverError, Role, Vm, VmDir, VmError, identity};
 use arriving::Arriving;
@@ -334,6 +335,7 @@ async fn within<T>(
     timeout(limit, call).await.unwrap_or_else(|_| Err("libvirt does not answer".into()))
 }
 
+#[async_trait]
 impl Driver for DomainDriver {
     fn version(&self) -> QemuVersion {
         self.version
@@ -347,37 +349,29 @@ impl Driver for DomainDriver {
         self.monitor.get_or_init(|| self.link.monitor(&self.domain, self.pid, self.version)).clone()
     }
 
-    fn description<'a>(&'a self, _: &'a Vm) -> Driven<'a, String> {
-        Box::pin(async {
-            Ok(self.libvirt.connect().await?.call(call::migratable_xml(&self.domain)).await?)
-        })
+    async fn description(&self, _: &Vm) -> Result<String, DriverError> {
+        Ok(self.libvirt.connect().await?.call(call::migratable_xml(&self.domain)).await?)
     }
 
-    fn group_socket<'a>(&'a self, _: &'a Vm) -> Driven<'a, Option<PathBuf>> {
-        Box::pin(async {
-            let client = self.libvirt.connect().await?;
-            Ok(port_socket(&client.call(call::live_xml(&self.domain)).await?, GROUP_PORT))
-        })
+    async fn group_socket(&self, _: &Vm) -> Result<Option<PathBuf>, DriverError> {
+        let client = self.libvirt.connect().await?;
+        Ok(port_socket(&client.call(call::live_xml(&self.domain)).await?, GROUP_PORT))
     }
 
-    fn moves_paused<'a>(&'a self, _: &'a Vm) -> BoxFuture<'a, bool> {
-        Box::pin(async {
-            let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
-            matches!(state, Ok(Ok(DomainState::Paused(Reason::Operator))))
-                && !may_crash(self.version, self.pid)
-        })
+    async fn moves_paused(&self, _: &Vm) -> bool {
+        let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
+        matches!(state, Ok(Ok(DomainState::Paused(Reason::Operator))))
+            && !may_crash(self.version, self.pid)
     }
 
-    fn has_disk_error(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async {
-            const IO_ERROR: i32 = 5;
-            let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
-            matches!(state, Ok(Ok(DomainState::Paused(Reason::Other(IO_ERROR)))))
-        })
+    async fn has_disk_error(&self) -> bool {
+        const IO_ERROR: i32 = 5;
+        let state = timeout(SETTINGS_LIMIT, self.link.call(call::state(&self.domain))).await;
+        matches!(state, Ok(Ok(DomainState::Paused(Reason::Other(IO_ERROR)))))
     }
 
-    fn look(&self, limit: Duration) -> Driven<'_, Seen> {
-        Box::pin(within(limit, self.seen()))
+    async fn look(&self, limit: Duration) -> Result<Seen, DriverError> {
+        within(limit, self.seen()).await
     }
 
     fn events(&self) -> BoxStream<'static, Event> {
@@ -403,27 +397,28 @@ impl Driver for DomainDriver {
         events.boxed()
     }
 
-    fn resume(&self) -> Driven<'_, ()> {
-        Box::pin(within(RESUME_LIMIT, self.let_run()))
+    async fn resume(&self) -> Result<(), DriverError> {
+        within(RESUME_LIMIT, self.let_run()).await
     }
 
     /// libvirt knows whether a domain was paused.
-    fn stay_paused(&self) -> Driven<'_, ()> {
-        self.resume()
+    async fn stay_paused(&self) -> Result<(), DriverError> {
+        self.resume().await
     }
 
     /// QEMU does that itself after a migration, but a backup is still paused then.
-    fn announce(&self) -> Driven<'_, ()> {
-        Box::pin(within(SETTINGS_LIMIT, async {
+    async fn announce(&self) -> Result<(), DriverError> {
+        within(SETTINGS_LIMIT, async {
             if self.saved()?.is_backup() {
                 self.link.call(call::announce(&self.domain)).await?;
             }
             Ok(())
-        }))
+        })
+        .await
     }
 
-    fn quit(&self, has_moved: bool) -> Driven<'_, ()> {
-        Box::pin(self.end(has_moved))
+    async fn quit(&self, has_moved: bool) -> Result<(), DriverError> {
+        self.end(has_moved).await
     }
 
     fn quit_limit(&self) -> Duration {
@@ -439,59 +434,55 @@ impl Driver for DomainDriver {
     }
 
     /// Of a QEMU that dies during Finish, only libvirt's answer shows that its guest has not run.
-    fn finished(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            if let Part::Arrives(arriving) = self.current()
-                && timeout(SETTINGS_LIMIT, arriving.finished()).await.is_err()
-            {
-                warn!(
-                    domain = self.domain.name,
-                    "Finish has no answer, so the domain may have run"
-                );
-            }
-        })
+    async fn finished(&self) {
+        if let Part::Arrives(arriving) = self.current()
+            && timeout(SETTINGS_LIMIT, arriving.finished()).await.is_err()
+        {
+            warn!(domain = self.domain.name, "Finish has no answer, so the domain may have run");
+        }
     }
 
-    fn check_source(&self) -> Driven<'_, Accelerator> {
-        Box::pin(async move {
-            let is_over = match self.current() {
-                Part::None => true,
-                // libvirt has taken longer for its rollback than its session has waited.
-                Part::Leaves(leaving) => matches!(leaving.stage(), Stage::Failed { .. }),
-                Part::Arrives(_) | Part::Orphaned => false,
-            };
-            if is_over {
-                return Ok(self.accelerator);
-            }
-            Err(QmpError::Blocked { reasons: vec![MIGRATES_ALREADY.to_owned()] }.into())
-        })
+    async fn check_source(&self) -> Result<Accelerator, DriverError> {
+        let is_over = match self.current() {
+            Part::None => true,
+            // libvirt has taken longer for its rollback than its session has waited.
+            Part::Leaves(leaving) => matches!(leaving.stage(), Stage::Failed { .. }),
+            Part::Arrives(_) | Part::Orphaned => false,
+        };
+        if is_over {
+            return Ok(self.accelerator);
+        }
+        Err(QmpError::Blocked { reasons: vec![MIGRATES_ALREADY.to_owned()] }.into())
     }
 
-    fn settings(&self) -> Driven<'_, Value> {
-        Box::pin(within(SETTINGS_LIMIT, async move {
+    async fn settings(&self) -> Result<Value, DriverError> {
+        within(SETTINGS_LIMIT, async move {
             let millis = self.link.call(call::max_downtime(&self.domain)).await?;
             Ok(json!({ "capabilities": [], "parameters": { DOWNTIME: millis } }))
-        }))
+        })
+        .await
     }
 
-    fn restore_settings(&self, settings: Value) -> Driven<'_, ()> {
-        Box::pin(within(SETTINGS_LIMIT, async move {
+    async fn restore_settings(&self, settings: Value) -> Result<(), DriverError> {
+        within(SETTINGS_LIMIT, async move {
             let millis = serde_json::from_value(settings["parameters"][DOWNTIME].clone())?;
             Ok(self.link.call(call::set_max_downtime(&self.domain, millis)).await?)
-        }))
+        })
+        .await
     }
 
-    fn end_migration(&self, limit: Duration) -> Driven<'_, ()> {
-        Box::pin(within(limit, async move {
+    async fn end_migration(&self, limit: Duration) -> Result<(), DriverError> {
+        within(limit, async move {
             if let Part::Leaves(leaving) = self.current() {
                 leaving.abort().await;
             }
             Ok(())
-        }))
+        })
+        .await
     }
 
-    fn release_devices<'a>(&'a self, vm: &'a Arc<Vm>) -> BoxFuture<'a, anyhow::Result<()>> {
-        Box::pin(functions::release(&self.libvirt, vm))
+    async fn release_devices(&self, vm: &Arc<Vm>) -> anyhow::Result<()> {
+        functions::release(&self.libvirt, vm).await
     }
 
     /// Its sockets lie in a folder that belongs to QEMU's user.
@@ -499,13 +490,11 @@ impl Driver for DomainDriver {
         true
     }
 
-    fn undo_departure(&self) -> Driven<'_, ()> {
-        Box::pin(async {
-            let Part::Leaves(leaving) = self.current() else { return Ok(()) };
-            leaving.go_back().await.map_err(DriverError::State)?;
-            *self.part() = Part::None;
-            Ok(())
-        })
+    async fn undo_departure(&self) -> Result<(), DriverError> {
+        let Part::Leaves(leaving) = self.current() else { return Ok(()) };
+        leaving.go_back().await.map_err(DriverError::State)?;
+        *self.part() = Part::None;
+        Ok(())
     }
 
     fn optional_media(&self) -> &[Source] {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use rackferry_agent_core::adopt::Seen;
@@ -28,10 +29,8 @@ pub(super) const AGAIN: Duration = Duration::from_secs(1);
 /// How long a migration whose session died with the agent may take to come to an end.
 pub(super) const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
-/// The result of a driver's call.
-pub(crate) type Driven<'a, T> = BoxFuture<'a, Result<T, DriverError>>;
-
 /// Controls one VM. All calls are cancel safe.
+#[async_trait]
 pub(crate) trait Driver: Debug + Send + Sync {
     /// The version of its QEMU.
     fn version(&self) -> QemuVersion;
@@ -45,35 +44,35 @@ pub(crate) trait Driver: Debug + Send + Sync {
     fn monitor(&self) -> Qmp;
 
     /// The VM as the programs of its site know it: its spec, or its XML.
-    fn description<'a>(&'a self, vm: &'a Vm) -> Driven<'a, String>;
+    async fn description(&self, vm: &Vm) -> Result<String, DriverError>;
 
     /// Where QEMU listens for the port by which the guest's group is suspended.
-    fn group_socket<'a>(&'a self, vm: &'a Vm) -> Driven<'a, Option<PathBuf>>;
+    async fn group_socket(&self, vm: &Vm) -> Result<Option<PathBuf>, DriverError>;
 
     /// Whether the VM is paused, and can move so: by its operator, not by a fault.
-    fn moves_paused<'a>(&'a self, vm: &'a Vm) -> BoxFuture<'a, bool>;
+    async fn moves_paused(&self, vm: &Vm) -> bool;
 
     /// Whether an error of a disk has paused the VM, such as a full file system.
-    fn has_disk_error(&self) -> BoxFuture<'_, bool>;
+    async fn has_disk_error(&self) -> bool;
 
     /// What the VM does now. An error if that is not known within `limit`.
-    fn look(&self, limit: Duration) -> Driven<'_, Seen>;
+    async fn look(&self, limit: Duration) -> Result<Seen, DriverError>;
 
     /// What happens to the VM from now on. Never ends.
     fn events(&self) -> BoxStream<'static, Event>;
 
     /// Lets the guest run, also after a migration.
-    fn resume(&self) -> Driven<'_, ()>;
+    async fn resume(&self) -> Result<(), DriverError>;
 
     /// Ends the state that a migration has left a paused VM in.
-    fn stay_paused(&self) -> Driven<'_, ()>;
+    async fn stay_paused(&self) -> Result<(), DriverError>;
 
     /// Announces the guest's addresses on its networks.
-    fn announce(&self) -> Driven<'_, ()>;
+    async fn announce(&self) -> Result<(), DriverError>;
 
     /// Ends the VM's QEMU. `has_moved`: the VM runs on another host, and nothing of it is to stay
     /// here.
-    fn quit(&self, has_moved: bool) -> Driven<'_, ()>;
+    async fn quit(&self, has_moved: bool) -> Result<(), DriverError>;
 
     /// How long QEMU may take to end after [`Driver::quit`].
     fn quit_limit(&self) -> Duration;
@@ -87,31 +86,29 @@ pub(crate) trait Driver: Debug + Send + Sync {
     }
 
     /// After QEMU's death, waits until it is known whether the guest has run.
-    fn finished(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
+    async fn finished(&self) {}
 
     /// Checks that the VM can begin a migration; what runs its CPUs.
-    fn check_source(&self) -> Driven<'_, Accelerator>;
+    async fn check_source(&self) -> Result<Accelerator, DriverError>;
 
     /// The settings that a migration changes, as JSON.
-    fn settings(&self) -> Driven<'_, serde_json::Value>;
+    async fn settings(&self) -> Result<serde_json::Value, DriverError>;
 
     /// Restores what [`Driver::settings`] has read.
-    fn restore_settings(&self, settings: serde_json::Value) -> Driven<'_, ()>;
+    async fn restore_settings(&self, settings: serde_json::Value) -> Result<(), DriverError>;
 
     /// Cancels a migration whose session is gone, and waits for its end.
-    fn end_migration(&self, limit: Duration) -> Driven<'_, ()>;
+    async fn end_migration(&self, limit: Duration) -> Result<(), DriverError>;
 
     /// Has the guest release the host's devices that do not migrate. It gets them back if it stays.
-    fn release_devices<'a>(&'a self, vm: &'a Arc<Vm>) -> BoxFuture<'a, anyhow::Result<()>>;
+    async fn release_devices(&self, vm: &Arc<Vm>) -> anyhow::Result<()>;
 
     /// Whether QEMU can open further connections to the agent, as multifd channels need.
     fn opens_channels(&self, vm: &Vm) -> bool;
 
     /// Ends a migration that is rolled back, if its session has not done that.
-    fn undo_departure(&self) -> Driven<'_, ()> {
-        Box::pin(async { Ok(()) })
+    async fn undo_departure(&self) -> Result<(), DriverError> {
+        Ok(())
     }
 
     /// The media that the VM may arrive without.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{Driven, Driver, Event, SessionSetup, may_crash};
+use super::{Driver, Event, SessionSetup, may_crash};
 use crate::host::scope;
 use crate::vm::machine::OBSERVE_LIMIT;
 use crate::vm::{DriverError, Vm, VmError};
@@ -58,6 +59,7 @@ impl QemuDriver {
     }
 }
 
+#[async_trait]
 impl Driver for QemuDriver {
     fn version(&self) -> QemuVersion {
         self.monitor().version()
@@ -67,48 +69,42 @@ impl Driver for QemuDriver {
         self.qmp.lock().clone()
     }
 
-    fn description<'a>(&'a self, vm: &'a Vm) -> Driven<'a, String> {
-        Box::pin(async { Ok(vm.spec().text().to_owned()) })
+    async fn description(&self, vm: &Vm) -> Result<String, DriverError> {
+        Ok(vm.spec().text().to_owned())
     }
 
-    fn group_socket<'a>(&'a self, vm: &'a Vm) -> Driven<'a, Option<PathBuf>> {
+    async fn group_socket(&self, vm: &Vm) -> Result<Option<PathBuf>, DriverError> {
         let has_port = vm.spec().has_group_port() && !vm.status().attached;
-        Box::pin(async move { Ok(has_port.then(|| vm.dir().group_socket())) })
+        Ok(has_port.then(|| vm.dir().group_socket()))
     }
 
-    fn moves_paused<'a>(&'a self, vm: &'a Vm) -> BoxFuture<'a, bool> {
-        Box::pin(async {
-            let qmp = self.monitor();
-            let pid = vm.process().map(|process| process.id().pid);
-            // A paused guest releases no device.
-            vm.spec().devices().is_empty()
-                && matches!(qmp.within(OBSERVE_LIMIT).run_state().await, Ok(RunState::Paused))
-                && !may_crash(qmp.version(), pid)
-        })
+    async fn moves_paused(&self, vm: &Vm) -> bool {
+        let qmp = self.monitor();
+        let pid = vm.process().map(|process| process.id().pid);
+        // A paused guest releases no device.
+        vm.spec().devices().is_empty()
+            && matches!(qmp.within(OBSERVE_LIMIT).run_state().await, Ok(RunState::Paused))
+            && !may_crash(qmp.version(), pid)
     }
 
-    fn has_disk_error(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async {
-            matches!(self.monitor().within(OBSERVE_LIMIT).run_state().await, Ok(RunState::IoError))
-        })
+    async fn has_disk_error(&self) -> bool {
+        matches!(self.monitor().within(OBSERVE_LIMIT).run_state().await, Ok(RunState::IoError))
     }
 
-    fn look(&self, limit: Duration) -> Driven<'_, Seen> {
-        Box::pin(async move {
-            let qmp = self.monitor().within(limit);
-            let rolls_back = || self.rolls_back.load(Ordering::SeqCst);
-            let rolled_back = rolls_back();
-            // In this order: a VM runs on a moment after its migration has failed.
-            let (migration, state) = tokio::try_join!(qmp.migration_status(), qmp.run_state())?;
-            let seen = seen(&state, &migration.status());
-            let is_out = state == RunState::PostMigrate || seen.migration == Migration::Completed;
-            if is_out && (rolled_back || rolls_back()) {
-                // It is about to be resumed: reported as moved out, its target would be resumed,
-                // too.
-                return Ok(Seen { migration: Migration::None, ..seen });
-            }
-            Ok(seen)
-        })
+    async fn look(&self, limit: Duration) -> Result<Seen, DriverError> {
+        let qmp = self.monitor().within(limit);
+        let rolls_back = || self.rolls_back.load(Ordering::SeqCst);
+        let rolled_back = rolls_back();
+        // In this order: a VM runs on a moment after its migration has failed.
+        let (migration, state) = tokio::try_join!(qmp.migration_status(), qmp.run_state())?;
+        let seen = seen(&state, &migration.status());
+        let is_out = state == RunState::PostMigrate || seen.migration == Migration::Completed;
+        if is_out && (rolled_back || rolls_back()) {
+            // It is about to be resumed: reported as moved out, its target would be resumed,
+            // too.
+            return Ok(Seen { migration: Migration::None, ..seen });
+        }
+        Ok(seen)
     }
 
     fn events(&self) -> BoxStream<'static, Event> {
@@ -130,25 +126,23 @@ impl Driver for QemuDriver {
         events.boxed()
     }
 
-    fn resume(&self) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.monitor().let_run().await?) })
+    async fn resume(&self) -> Result<(), DriverError> {
+        Ok(self.monitor().let_run().await?)
     }
 
-    fn stay_paused(&self) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.monitor().stay_paused().await?) })
+    async fn stay_paused(&self) -> Result<(), DriverError> {
+        Ok(self.monitor().stay_paused().await?)
     }
 
-    fn announce(&self) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.monitor().announce_self().await?) })
+    async fn announce(&self) -> Result<(), DriverError> {
+        Ok(self.monitor().announce_self().await?)
     }
 
-    fn quit(&self, _has_moved: bool) -> Driven<'_, ()> {
-        Box::pin(async move {
-            let qmp = self.monitor();
-            qmp.within(QUIT_LIMIT).quit().await?;
-            qmp.closed().await;
-            Ok(())
-        })
+    async fn quit(&self, _has_moved: bool) -> Result<(), DriverError> {
+        let qmp = self.monitor();
+        qmp.within(QUIT_LIMIT).quit().await?;
+        qmp.closed().await;
+        Ok(())
     }
 
     fn quit_limit(&self) -> Duration {
@@ -159,30 +153,26 @@ impl Driver for QemuDriver {
         VmError::NotOurs { name }
     }
 
-    fn check_source(&self) -> Driven<'_, Accelerator> {
-        Box::pin(async move { Ok(self.monitor().check_can_migrate().await?.accelerator) })
+    async fn check_source(&self) -> Result<Accelerator, DriverError> {
+        Ok(self.monitor().check_can_migrate().await?.accelerator)
     }
 
-    fn settings(&self) -> Driven<'_, serde_json::Value> {
-        Box::pin(async move {
-            let settings = self.monitor().within(SETTINGS_LIMIT).migration_settings().await?;
-            Ok(serde_json::to_value(settings)?)
-        })
+    async fn settings(&self) -> Result<serde_json::Value, DriverError> {
+        let settings = self.monitor().within(SETTINGS_LIMIT).migration_settings().await?;
+        Ok(serde_json::to_value(settings)?)
     }
 
-    fn restore_settings(&self, settings: serde_json::Value) -> Driven<'_, ()> {
-        Box::pin(async move {
-            let settings = serde_json::from_value(settings)?;
-            Ok(self.monitor().within(SETTINGS_LIMIT).set_migration_settings(settings).await?)
-        })
+    async fn restore_settings(&self, settings: serde_json::Value) -> Result<(), DriverError> {
+        let settings = serde_json::from_value(settings)?;
+        Ok(self.monitor().within(SETTINGS_LIMIT).set_migration_settings(settings).await?)
     }
 
-    fn end_migration(&self, limit: Duration) -> Driven<'_, ()> {
-        Box::pin(async move { Ok(self.monitor().end_migration(limit).await.map(drop)?) })
+    async fn end_migration(&self, limit: Duration) -> Result<(), DriverError> {
+        Ok(self.monitor().end_migration(limit).await.map(drop)?)
     }
 
-    fn release_devices<'a>(&'a self, vm: &'a Arc<Vm>) -> BoxFuture<'a, anyhow::Result<()>> {
-        Box::pin(async { Ok(vm.unplug_devices().await?) })
+    async fn release_devices(&self, vm: &Arc<Vm>) -> anyhow::Result<()> {
+        Ok(vm.unplug_devices().await?)
     }
 
     fn opens_channels(&self, vm: &Vm) -> bool {
