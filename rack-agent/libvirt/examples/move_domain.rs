@@ -32,8 +32,7 @@ async fn main() {
 
     let target = Client::connect(&tap(target, folder, "target")).await.unwrap();
     let sockets = ["leaves", "arrives"].map(|name| folder.join(name));
-    let prepared =
-        Arrival::prepare(target, (&domain, &offer), &sockets[1], &Disks::default()).await;
+    let prepared = Arrival::prepare(target, &domain, &offer, &sockets[1], &Disks::default()).await;
     let (mut arrival, cookie) = prepared.unwrap();
     let listener = UnixListener::bind(&sockets[0]).unwrap();
     let [leaves, arrives] = sockets;

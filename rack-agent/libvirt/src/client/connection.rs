@@ -55,7 +55,7 @@ impl Waiting {
     /// Waits for the answer of this number; None if none can come any more.
     pub(super) fn add(&self, serial: u32) -> Option<oneshot::Receiver<Packet>> {
         let (answer, waits) = oneshot::channel();
-        let mut calls = self.calls();
+        let mut calls = self.calls.lock();
         let calls = calls.as_mut()?;
         calls.retain(|_, waits| !waits.is_closed());
         calls.insert(serial, answer);
@@ -64,7 +64,7 @@ impl Waiting {
 
     /// The connection lives, and no call waits for its answer.
     pub(super) fn is_idle(&self) -> bool {
-        self.calls().as_ref().is_some_and(HashMap::is_empty)
+        self.calls.lock().as_ref().is_some_and(HashMap::is_empty)
     }
 
     /// From now on a silent daemon is asked whether it lives.
@@ -73,23 +73,21 @@ impl Waiting {
     }
 
     fn answered(&self, packet: Packet) {
-        let answer = self.calls().as_mut().and_then(|calls| calls.remove(&packet.header.serial));
+        let answer =
+            self.calls.lock().as_mut().and_then(|calls| calls.remove(&packet.header.serial));
         // The caller may have given up.
         let _ = answer.map(|answer| answer.send(packet));
-    }
-
-    fn calls(&self) -> MutexGuard<'_, Option<HashMap<u32, oneshot::Sender<Packet>>>> {
-        self.calls.lock()
     }
 }
 
 /// What the handles keep of the tasks.
+#[derive(Debug)]
 pub(super) struct Connection {
     pub(super) waiting: Arc<Waiting>,
     pub(super) packets: mpsc::Sender<Outgoing>,
     pub(super) events: broadcast::Receiver<Event>,
     pub(super) closed: watch::Receiver<Option<Arc<str>>>,
-    pub(super) tasks: [AbortOnDropHandle<()>; 2],
+    pub(super) tasks: Vec<AbortOnDropHandle<()>>,
 }
 
 pub(super) fn start(stream: UnixStream) -> Connection {
@@ -98,7 +96,7 @@ pub(super) fn start(stream: UnixStream) -> Connection {
     let (event_sender, events) = broadcast::channel(EVENTS);
     let (closing, closed) = watch::channel(None);
     let waiting = Arc::new(Waiting::default());
-    *waiting.calls() = Some(HashMap::new());
+    *waiting.calls.lock() = Some(HashMap::new());
     let mut read = Reading {
         reader,
         waiting: waiting.clone(),
@@ -111,10 +109,10 @@ pub(super) fn start(stream: UnixStream) -> Connection {
         debug!(%why, "connection to libvirt ends");
         // Published before the waiting callers are released, so that they can tell it.
         closing.send_replace(Some(why));
-        read.waiting.calls().take();
+        read.waiting.calls.lock().take();
     };
     let tasks = [tokio::spawn(reads), tokio::spawn(write(writer, queue))];
-    let tasks = tasks.map(AbortOnDropHandle::new);
+    let tasks = tasks.map(AbortOnDropHandle::new).into();
     Connection { waiting, packets, events, closed, tasks }
 }
 

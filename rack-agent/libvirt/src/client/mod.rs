@@ -37,11 +37,7 @@ pub struct Client {
 struct Shared {
     path: PathBuf,
     serial: AtomicU32,
-    waiting: Arc<Waiting>,
-    packets: mpsc::Sender<Outgoing>,
-    events: broadcast::Receiver<Event>,
-    closed: watch::Receiver<Option<Arc<str>>>,
-    tasks: Vec<AbortOnDropHandle<()>>,
+    connection: connection::Connection,
 }
 
 impl Shared {
@@ -50,7 +46,10 @@ impl Shared {
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
         let Call { program, procedure, .. } = *call;
         let header = Header { program, procedure, kind: Kind::Call, serial, failed: false };
-        Some((Packet { header, payload: call.arguments.clone() }, self.waiting.add(serial)?))
+        Some((
+            Packet { header, payload: call.arguments.clone() },
+            self.connection.waiting.add(serial)?,
+        ))
     }
 }
 
@@ -58,12 +57,13 @@ impl Drop for Shared {
     /// libvirt logs an error for a connection that ends unannounced. With an abandoned call it still
     /// ends at once, so that the call is not sent late.
     fn drop(&mut self) {
-        if self.waiting.is_idle()
+        if self.connection.waiting.is_idle()
             && let Ok(runtime) = Handle::try_current()
             && let Some((packet, answer)) = self.register(&call::close())
-            && self.packets.try_send((packet, None)).is_ok()
+            && self.connection.packets.try_send((packet, None)).is_ok()
         {
-            let open = (self.packets.clone(), std::mem::take(&mut self.tasks));
+            let open =
+                (self.connection.packets.clone(), std::mem::take(&mut self.connection.tasks));
             runtime.spawn(async move {
                 let _open = open;
                 timeout(CLOSE_WITHIN, answer).await
@@ -88,24 +88,15 @@ impl Client {
             |source| Error::NoDaemon { path: path.to_owned(), source: Arc::new(source) };
         let stream = UnixStream::connect(path).await.map_err(no_daemon)?;
         let connection = connection::start(stream);
-        let client = Self {
-            shared: Arc::new(Shared {
-                path: path.to_owned(),
-                serial: AtomicU32::new(1),
-                waiting: connection.waiting,
-                packets: connection.packets,
-                events: connection.events,
-                closed: connection.closed,
-                tasks: connection.tasks.into(),
-            }),
-        };
+        let shared = Shared { path: path.to_owned(), serial: AtomicU32::new(1), connection };
+        let client = Self { shared: Arc::new(shared) };
         // 0: no proof is asked for.
         if client.call(call::auth_list()).await?.iter().any(|way| *way != 0) {
             return Err(Error::Authentication { path: path.to_owned() });
         }
         client.call(call::open(URI)).await?;
         if client.call(call::supports_keep_alive()).await? {
-            client.shared.waiting.ask_for_life();
+            client.shared.connection.waiting.ask_for_life();
         }
         Ok(client)
     }
@@ -132,7 +123,7 @@ impl Client {
         let shared = &self.shared;
         let lost = || self.lost(call.name);
         let (packet, answer) = shared.register(&call).ok_or_else(lost)?;
-        shared.packets.send((packet, attachment)).await.map_err(|_| lost())?;
+        shared.connection.packets.send((packet, attachment)).await.map_err(|_| lost())?;
         let Packet { header, payload } = answer.await.map_err(|_| lost())?;
         let unclear = |source| Error::Answer { call: call.name, source };
         if header.failed {
@@ -153,12 +144,12 @@ impl Client {
     /// What happens to domains from now on. Nothing comes before [`call::subscribe`] was called.
     #[must_use]
     pub fn events(&self) -> broadcast::Receiver<Event> {
-        self.shared.events.resubscribe()
+        self.shared.connection.events.resubscribe()
     }
 
     /// Waits until the connection is lost, and says why. Cancel safe.
     pub async fn closed(&self) -> Arc<str> {
-        let mut closed = self.shared.closed.clone();
+        let mut closed = self.shared.connection.closed.clone();
         let why = closed.wait_for(Option::is_some).await;
         why.ok().and_then(|why| why.clone()).unwrap_or_else(|| "it was closed".into())
     }
@@ -166,11 +157,11 @@ impl Client {
     /// The connection is lost: every call fails from now on.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.shared.closed.borrow().is_some()
+        self.shared.connection.closed.borrow().is_some()
     }
 
     fn lost(&self, call: &'static str) -> Error {
-        let why = self.shared.closed.borrow().clone();
+        let why = self.shared.connection.closed.borrow().clone();
         Error::Lost { call, why: why.unwrap_or_else(|| "it was closed".into()) }
     }
 }

@@ -122,9 +122,9 @@ struct Disk {
 }
 
 #[derive(Deserialize)]
-struct Target {
+pub struct Target {
     #[serde(rename = "@dev")]
-    name: String,
+    pub name: String,
 }
 
 #[derive(Deserialize)]
@@ -134,17 +134,17 @@ struct Alias {
 }
 
 #[derive(Default, Deserialize)]
-struct Driver {
+pub struct Driver {
     #[serde(rename = "@type")]
-    format: Option<String>,
+    pub format: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
-struct Named {
+pub struct Named {
     #[serde(rename = "@file")]
-    file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     #[serde(rename = "@dev")]
-    dev: Option<PathBuf>,
+    pub dev: Option<PathBuf>,
     #[serde(rename = "@pool")]
     pool: Option<String>,
     #[serde(rename = "@volume")]
@@ -152,7 +152,7 @@ struct Named {
     #[serde(rename = "@startupPolicy", default)]
     startup: String,
     #[serde(rename = "@mode", default)]
-    mode: String,
+    pub mode: String,
     encryption: Option<IgnoredAny>,
 }
 

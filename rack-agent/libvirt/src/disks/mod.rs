@@ -1,7 +1,7 @@
 //! The disks of a domain, and those that QEMU copies along as the phases of its migration name
 //! them.
 
-mod drives;
+pub(crate) mod drives;
 mod pools;
 
 use std::path::PathBuf;

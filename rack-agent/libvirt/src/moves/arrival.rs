@@ -42,7 +42,8 @@ impl Arrival {
     /// [`super::Departure::perform`] needs. Files for `disks` must be there.
     pub async fn prepare(
         client: Client,
-        (domain, offer): (&Domain, &Offer),
+        domain: &Domain,
+        offer: &Offer,
         socket: &Path,
         disks: &Disks,
     ) -> Result<(Self, Cookie), Error> {

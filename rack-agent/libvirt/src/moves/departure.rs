@@ -74,8 +74,17 @@ impl Departure {
     }
 
     fn new(client: Client, domain: Domain, flags: u32, rules: Source) -> Self {
-        let (disks, shut, awaits_ack, unconfirmed) = Default::default();
-        Self { client, domain, flags, disks, channels: 0, rules, shut, awaits_ack, unconfirmed }
+        Self {
+            client,
+            domain,
+            flags,
+            disks: Disks::default(),
+            channels: 0,
+            rules,
+            shut: Arc::default(),
+            awaits_ack: false,
+            unconfirmed: None,
+        }
     }
 
     /// The target has defined the domain: the last cookie, which is sent while the domain is

@@ -34,7 +34,8 @@ pub enum WireError {
 }
 
 /// libvirt's answer to a call that failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Fault {
     /// `VIR_ERR_*`.
     pub code: i32,
@@ -53,11 +54,5 @@ impl Fault {
         let _origin = reader.i32()?;
         let message = reader.option(Reader::string)?.unwrap_or_else(|| format!("error {code}"));
         Ok(Self { code, message })
-    }
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }

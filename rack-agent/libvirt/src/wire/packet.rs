@@ -14,26 +14,26 @@ const VERSION: u32 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
     /// The procedures of domains and hosts.
-    Remote,
+    Remote = 0x2000_8086,
     /// Those that only QEMU's driver has.
-    Qemu,
+    Qemu = 0x2000_8087,
     /// Tells both sides that the other one lives.
-    KeepAlive,
+    KeepAlive = 0x6b65_6570,
 }
 
 /// What a packet is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Asks for something.
-    Call,
+    Call = 0,
     /// Answers a call.
-    Reply,
+    Reply = 1,
     /// Tells something unasked.
-    Event,
+    Event = 2,
     /// Its payload begins with the number of descriptors that follow it.
-    CallWithFiles,
+    CallWithFiles = 4,
     /// The same.
-    ReplyWithFiles,
+    ReplyWithFiles = 5,
 }
 
 /// What stands before the values.
@@ -56,21 +56,6 @@ pub struct Packet {
     pub header: Header,
     /// Its values.
     pub payload: Vec<u8>,
-}
-
-impl Program {
-    const ALL: [(Self, u32); 3] =
-        [(Self::Remote, 0x2000_8086), (Self::Qemu, 0x2000_8087), (Self::KeepAlive, 0x6b65_6570)];
-}
-
-impl Kind {
-    const ALL: [(Self, i32); 5] = [
-        (Self::Call, 0),
-        (Self::Reply, 1),
-        (Self::Event, 2),
-        (Self::CallWithFiles, 4),
-        (Self::ReplyWithFiles, 5),
-    ];
 }
 
 impl Packet {
@@ -98,14 +83,12 @@ impl Packet {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Header { program, procedure, kind, serial, failed } = self.header;
-        let program = Program::ALL.iter().find(|(p, _)| *p == program);
-        let kind = Kind::ALL.iter().find(|(k, _)| *k == kind);
         Writer::default()
             .u32((HEADER + self.payload.len()) as u32)
-            .u32(program.map_or(0, |(_, number)| *number))
+            .u32(program as u32)
             .u32(VERSION)
             .i32(procedure)
-            .i32(kind.map_or(0, |(_, number)| *number))
+            .i32(kind as i32)
             .u32(serial)
             .u32(failed.into())
             .fixed(&self.payload)
@@ -149,16 +132,18 @@ impl Packets {
 fn read_header(reader: &mut Reader<'_>) -> Result<Header, WireError> {
     let unknown = |what, value: i64| WireError::Unknown { what, value };
     let program = reader.u32()?;
-    let known = Program::ALL.iter().find(|(_, number)| *number == program);
-    let program = known.ok_or(unknown("program", program.into()))?.0;
+    let programs = [Program::Remote, Program::Qemu, Program::KeepAlive];
+    let known = programs.into_iter().find(|known| *known as u32 == program);
+    let program = known.ok_or(unknown("program", program.into()))?;
     let version = reader.u32()?;
     if version != VERSION {
         return Err(unknown("version", version.into()));
     }
     let procedure = reader.i32()?;
     let kind = reader.i32()?;
-    let known = Kind::ALL.iter().find(|(_, number)| *number == kind);
-    let kind = known.ok_or(unknown("kind of packet", kind.into()))?.0;
+    let kinds = [Kind::Call, Kind::Reply, Kind::Event, Kind::CallWithFiles, Kind::ReplyWithFiles];
+    let known = kinds.into_iter().find(|known| *known as i32 == kind);
+    let kind = known.ok_or(unknown("kind of packet", kind.into()))?;
     let serial = reader.u32()?;
     let status = reader.u32()?;
     // 2: more of a stream follows; this side never opens one.

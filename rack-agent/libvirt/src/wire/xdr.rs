@@ -7,6 +7,7 @@ const VALUE_MAX: usize = 4 << 20;
 
 /// Writes values one after the other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use]
 pub struct Writer(Vec<u8>);
 
 impl Writer {
@@ -16,45 +17,38 @@ impl Writer {
         self.0
     }
 
-    #[must_use]
     pub fn u32(self, value: u32) -> Self {
         self.fixed(&value.to_be_bytes())
     }
 
     /// A signed number.
-    #[must_use]
     pub fn i32(self, value: i32) -> Self {
         self.fixed(&value.to_be_bytes())
     }
 
     /// A long number.
-    #[must_use]
     pub fn u64(self, value: u64) -> Self {
         self.fixed(&value.to_be_bytes())
     }
 
     /// Bytes of a length that both sides know, a multiple of four.
-    #[must_use]
     pub fn fixed(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self
     }
 
     /// Bytes with their length.
-    #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Self {
         let mut out = self.u32(bytes.len() as u32).fixed(bytes);
         out.0.resize(out.0.len().next_multiple_of(4), 0);
         out
     }
 
-    #[must_use]
     pub fn string(self, text: &str) -> Self {
         self.bytes(text.as_bytes())
     }
 
     /// A text, or that there is none.
-    #[must_use]
     pub fn some_string(self, text: Option<&str>) -> Self {
         match text {
             Some(text) => self.u32(1).string(text),

@@ -307,8 +307,7 @@ impl Launcher<'_> {
         offer.persistent &= definition.is_none();
         definitions.accept(name, (&domain, &offer.xml), autostart, definition).await?;
         let client = libvirt.connect().await?;
-        let (arrival, cookie) =
-            Arrival::prepare(client, (&domain, &offer), &socket, &disks).await?;
+        let (arrival, cookie) = Arrival::prepare(client, &domain, &offer, &socket, &disks).await?;
         definitions.save_owners(name, own).await?;
         let driver =
             DomainDriver::new(libvirt, libvirt.connect().await?, domain, spec, dir).await?;

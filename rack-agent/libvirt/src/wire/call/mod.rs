@@ -22,6 +22,7 @@ const DOMAINS_MAX: usize = 16 << 10;
 const LIVE: u32 = 1;
 
 /// A call with its arguments.
+#[must_use]
 pub struct Call<A> {
     /// The procedure's name, for messages.
     pub name: &'static str,
@@ -74,44 +75,37 @@ fn cookie(reader: &mut Reader<'_>) -> Result<Cookie, WireError> {
 }
 
 /// The ways to say who one is; must come first. 0: none is asked for.
-#[must_use]
 pub fn auth_list() -> Call<Vec<i32>> {
     call("AuthList", 66, none(), |r| r.list(20, Reader::i32))
 }
 
 /// Opens a driver, such as `qemu:///system`.
-#[must_use]
 pub fn open(uri: &str) -> Call<()> {
     call("ConnectOpen", 1, none().some_string(Some(uri)).u32(0), nothing)
 }
 
 /// Announces the end of the connection.
-#[must_use]
 pub fn close() -> Call<()> {
     call("ConnectClose", 2, none(), nothing)
 }
 
 /// Whether the daemon takes part in keepalive. From then on it asks, too.
-#[must_use]
 pub fn supports_keep_alive() -> Call<bool> {
     call("ConnectSupportsFeature", 60, none().i32(10), yes)
 }
 
 /// The version of the QEMU that domains get: a million for the first number, a thousand for the
 /// second.
-#[must_use]
 pub fn qemu_version() -> Call<u64> {
     call("ConnectGetVersion", 4, none(), |r| r.u64())
 }
 
 /// The domains that have a QEMU.
-#[must_use]
 pub fn list_active() -> Call<Vec<Domain>> {
     list(1)
 }
 
 /// The domains that are defined and have none.
-#[must_use]
 pub fn list_inactive() -> Call<Vec<Domain>> {
     list(2)
 }
@@ -126,64 +120,54 @@ fn list(which: u32) -> Call<Vec<Domain>> {
 }
 
 /// The domain of this name.
-#[must_use]
 pub fn lookup(name: &str) -> Call<Domain> {
     call("DomainLookupByName", 23, none().string(name), Domain::read)
 }
 
 /// What a domain does.
-#[must_use]
 pub fn state(domain: &Domain) -> Call<DomainState> {
     let read = |r: &mut Reader<'_>| Ok(DomainState::of(r.i32()?, r.i32()?));
     call("DomainGetState", 212, domain.write().u32(0), read)
 }
 
 /// A domain's XML as another host can take it.
-#[must_use]
 pub fn migratable_xml(domain: &Domain) -> Call<String> {
     call("DomainGetXMLDesc", 14, domain.write().u32(8), |r| r.string())
 }
 
 /// A domain's XML with what it has on this host.
-#[must_use]
 pub fn live_xml(domain: &Domain) -> Call<String> {
     call("DomainGetXMLDesc", 14, domain.write().u32(0), |r| r.string())
 }
 
 /// A domain's definition, passwords included, as another host can take it.
-#[must_use]
 pub fn definition(domain: &Domain) -> Call<String> {
     const SECURE_INACTIVE_MIGRATABLE: u32 = 1 | 2 | 8;
     call("DomainGetXMLDesc", 14, domain.write().u32(SECURE_INACTIVE_MIGRATABLE), |r| r.string())
 }
 
 /// Defines a domain, or replaces its definition.
-#[must_use]
 pub fn define(xml: &str) -> Call<Domain> {
     call("DomainDefineXMLFlags", 350, none().string(xml).u32(0), Domain::read)
 }
 
 /// Starts a domain that is shut off.
-#[must_use]
 pub fn start(domain: &Domain) -> Call<()> {
     call("DomainCreate", 9, domain.write(), nothing)
 }
 
 /// Gives a running domain a device; its definition stays as it is.
-#[must_use]
 pub fn attach(domain: &Domain, device: &str) -> Call<()> {
     call("DomainAttachDeviceFlags", 160, domain.write().string(device).u32(LIVE), nothing)
 }
 
 /// Asks the guest of a running domain to release a device. The answer comes after at most 5 s,
 /// whether or not it has.
-#[must_use]
 pub fn detach(domain: &Domain, device: &str) -> Call<()> {
     call("DomainDetachDeviceFlags", 161, domain.write().string(device).u32(LIVE), nothing)
 }
 
 /// Has the guest of a running domain announce its addresses on its virtio cards. Taints the domain.
-#[must_use]
 pub fn announce(domain: &Domain) -> Call<String> {
     let command =
         r#"{"execute":"announce-self","arguments":{"initial":50,"max":550,"rounds":5,"step":100}}"#;
@@ -192,14 +176,12 @@ pub fn announce(domain: &Domain) -> Call<String> {
 
 /// Sets how much of its time a migration may take from a guest that writes too fast, and in what
 /// steps, percent. Taints the domain.
-#[must_use]
 pub fn limit_throttle(domain: &Domain, most: u8, step: u8) -> Call<String> {
     let arguments = format!(r#"{{"max-cpu-throttle":{most},"cpu-throttle-increment":{step}}}"#);
     monitor(domain, &format!(r#"{{"execute":"migrate-set-parameters","arguments":{arguments}}}"#))
 }
 
 /// A QMP command without an id, and QEMU's answer. It marks the domain as tainted.
-#[must_use]
 pub fn monitor(domain: &Domain, command: &str) -> Call<String> {
     let arguments = domain.write().string(command).u32(0);
     let call = call("DomainMonitorCommand", 1, arguments, |r| r.string());
@@ -207,13 +189,11 @@ pub fn monitor(domain: &Domain, command: &str) -> Call<String> {
 }
 
 /// The same with a descriptor for QEMU. Since libvirt 8.2.
-#[must_use]
 pub fn monitor_with_file(domain: &Domain, command: &str) -> Call<String> {
     Call { name: "DomainMonitorCommandWithFiles", procedure: 7, ..monitor(domain, command) }
 }
 
 /// Replaces or removes the [note](crate::functions::note) of a running domain.
-#[must_use]
 pub fn set_note(domain: &Domain, note: Option<&str>) -> Call<()> {
     const ELEMENT: i32 = 2;
     let arguments = domain.write().i32(ELEMENT).some_string(note);
@@ -222,38 +202,32 @@ pub fn set_note(domain: &Domain, note: Option<&str>) -> Call<()> {
 }
 
 /// Whether a domain is defined, and not only running.
-#[must_use]
 pub fn is_persistent(domain: &Domain) -> Call<bool> {
     call("DomainIsPersistent", 151, domain.write(), yes)
 }
 
 /// Whether a domain starts with its host.
-#[must_use]
 pub fn autostart(domain: &Domain) -> Call<bool> {
     call("DomainGetAutostart", 15, domain.write(), yes)
 }
 
 /// Has a domain start with its host, or not.
-#[must_use]
 pub fn set_autostart(domain: &Domain, on: bool) -> Call<()> {
     call("DomainSetAutostart", 29, domain.write().i32(on.into()), nothing)
 }
 
 /// Lets a paused domain run.
-#[must_use]
 pub fn resume(domain: &Domain) -> Call<()> {
     call("DomainResume", 28, domain.write(), nothing)
 }
 
 /// Kills a domain's QEMU.
-#[must_use]
 pub fn destroy(domain: &Domain) -> Call<()> {
     call("DomainDestroy", 12, domain.write(), nothing)
 }
 
 /// Removes a domain's definition. Its UEFI variables stay, for they may be another host's too. Its
 /// TPM's state and checkpoints go, as after libvirt's own migration.
-#[must_use]
 pub fn undefine(domain: &Domain) -> Call<()> {
     const KEEP_NVRAM: u32 = 8;
     const CHECKPOINTS_METADATA: u32 = 16;
@@ -262,40 +236,34 @@ pub fn undefine(domain: &Domain) -> Call<()> {
 
 /// Figures of a domain's memory, for the sake of the wait: libvirt answers when nobody else changes
 /// the domain.
-#[must_use]
 pub fn memory_statistics(domain: &Domain) -> Call<()> {
     let read = |r: &mut Reader<'_>| r.list(1024, |r| Ok((r.i32()?, r.u64()?))).map(drop);
     call("DomainMemoryStats", 159, domain.write().u32(16).u32(0), read)
 }
 
 /// Figures of the job under way. The first number is 0 if there is none.
-#[must_use]
 pub fn job_statistics(domain: &Domain) -> Call<(i32, Vec<Parameter>)> {
     let read = |r: &mut Reader<'_>| Ok((r.i32()?, read_parameters(r)?));
     call("DomainGetJobStats", 298, domain.write().u32(0), read)
 }
 
 /// How long a domain may be stopped by its migration.
-#[must_use]
 pub fn set_max_downtime(domain: &Domain, millis: u64) -> Call<()> {
     call("DomainMigrateSetMaxDowntime", 166, domain.write().u64(millis).u32(0), nothing)
 }
 
 /// What [`set_max_downtime`] has set, or QEMU's default.
-#[must_use]
 pub fn max_downtime(domain: &Domain) -> Call<u64> {
     call("DomainMigrateGetMaxDowntime", 387, domain.write().u32(0), |r| r.u64())
 }
 
 /// Takes a migration back.
-#[must_use]
 pub fn abort_job(domain: &Domain) -> Call<()> {
     call("DomainAbortJob", 164, domain.write(), nothing)
 }
 
 /// Whether the host's QEMU can make a CPU: 0 if it cannot. `explains`: that is an error then, which
 /// names what is missing.
-#[must_use]
 pub fn compare_cpu(cpu: &Cpu, explains: bool) -> Call<i32> {
     let what = [&cpu.emulator, &cpu.arch, &cpu.machine, &cpu.kind];
     let arguments = what.into_iter().fold(none(), |arguments, text| {
@@ -306,13 +274,11 @@ pub fn compare_cpu(cpu: &Cpu, explains: bool) -> Call<i32> {
 }
 
 /// The network of this name.
-#[must_use]
 pub fn network(name: &str) -> Call<Named> {
     call("NetworkLookupByName", 46, none().string(name), Named::read)
 }
 
 /// The networks that are active.
-#[must_use]
 pub fn active_networks() -> Call<Vec<Named>> {
     call("ConnectListAllNetworks", 283, none().i32(1).u32(2), |r| {
         let networks = r.list(DOMAINS_MAX, Named::read)?;
@@ -321,19 +287,16 @@ pub fn active_networks() -> Call<Vec<Named>> {
     })
 }
 
-#[must_use]
 pub fn network_xml(network: &Named) -> Call<String> {
     call("NetworkGetXMLDesc", 43, network.write().u32(0), |r| r.string())
 }
 
 /// Whether a network is active.
-#[must_use]
 pub fn is_network_active(network: &Named) -> Call<bool> {
     call("NetworkIsActive", 152, network.write(), yes)
 }
 
 /// Whether libvirt has the secret of this number.
-#[must_use]
 pub fn secret(uuid: [u8; 16]) -> Call<()> {
     let read = |r: &mut Reader<'_>| {
         let _uuid = r.fixed::<16>()?;
@@ -344,31 +307,26 @@ pub fn secret(uuid: [u8; 16]) -> Call<()> {
 }
 
 /// The network filter of this name.
-#[must_use]
 pub fn filter(name: &str) -> Call<Named> {
     call("NWFilterLookupByName", 175, none().string(name), Named::read)
 }
 
 /// The domain of this UUID.
-#[must_use]
 pub fn lookup_by_uuid(uuid: [u8; 16]) -> Call<Domain> {
     call("DomainLookupByUUID", 24, none().fixed(&uuid), Domain::read)
 }
 
 /// Whether a domain that is shut off goes on from saved memory at its next start.
-#[must_use]
 pub fn has_saved_memory(domain: &Domain) -> Call<bool> {
     call("DomainHasManagedSaveImage", 183, domain.write().u32(0), yes)
 }
 
 /// How many snapshots of a domain libvirt knows.
-#[must_use]
 pub fn snapshots(domain: &Domain) -> Call<u32> {
     call("DomainSnapshotNum", 187, domain.write().u32(0), |r| r.u32())
 }
 
 /// The names of a domain's checkpoints: its next backup begins with the last of them.
-#[must_use]
 pub fn checkpoints(domain: &Domain) -> Call<Vec<String>> {
     // 1: a list is wanted, not its length alone.
     call("DomainListAllCheckpoints", 413, domain.write().i32(1).u32(0), |r| {
@@ -382,20 +340,17 @@ pub fn checkpoints(domain: &Domain) -> Call<Vec<String>> {
 }
 
 /// Asks for lifecycle events of all domains; the callback's number.
-#[must_use]
 pub fn subscribe() -> Call<i32> {
     call("ConnectDomainEventCallbackRegisterAny", 316, none().i32(0).u32(0), |r| r.i32())
 }
 
 /// First phase, at the source: locks the domain, and gives its XML.
-#[must_use]
 pub fn begin(domain: &Domain, parameters: &[Parameter], flags: u32) -> Call<(Cookie, String)> {
     let read = |r: &mut Reader<'_>| Ok((cookie(r)?, r.string()?));
     call("DomainMigrateBegin3Params", 302, domain.write().parameters(parameters).u32(flags), read)
 }
 
 /// Second phase, at the target: starts a QEMU that waits for the stream.
-#[must_use]
 pub fn prepare(
     parameters: &[Parameter],
     from: &[u8],
@@ -407,14 +362,12 @@ pub fn prepare(
 }
 
 /// Third phase, at the source: sends the stream. Answered when the domain is stopped for good.
-#[must_use]
 pub fn perform(domain: &Domain, parameters: &[Parameter], from: &[u8], flags: u32) -> Call<Cookie> {
     let arguments = domain.write().some_string(None).parameters(parameters);
     call("DomainMigratePerform3Params", 305, arguments.bytes(from).u32(flags), cookie)
 }
 
 /// Fourth phase, at the target: lets the domain run, or kills it.
-#[must_use]
 pub fn finish(
     name: &Parameter,
     from: &[u8],
@@ -428,7 +381,6 @@ pub fn finish(
 }
 
 /// Last phase, at the source: ends the domain there, or lets it run again.
-#[must_use]
 pub fn confirm(domain: &Domain, from: &[u8], flags: u32, cancelled: bool) -> Call<()> {
     let arguments = domain.write().parameters(&[]).bytes(from).u32(flags).i32(cancelled.into());
     call("DomainMigrateConfirm3Params", 307, arguments, nothing)

@@ -12,24 +12,20 @@ pub struct Volume {
 }
 
 /// The pool of this name.
-#[must_use]
 pub fn pool(name: &str) -> Call<Named> {
     call("StoragePoolLookupByName", 84, none().string(name), Named::read)
 }
 
-#[must_use]
 pub fn pool_xml(pool: &Named) -> Call<String> {
     call("StoragePoolGetXMLDesc", 88, pool.write().u32(0), |r| r.string())
 }
 
 /// Has libvirt list a pool's volumes anew.
-#[must_use]
 pub fn refresh(pool: &Named) -> Call<()> {
     call("StoragePoolRefresh", 83, pool.write().u32(0), nothing)
 }
 
 /// The volume of this name in an active pool.
-#[must_use]
 pub fn volume(pool: &Named, name: &str) -> Call<Volume> {
     call("StorageVolLookupByName", 95, pool.write().string(name), |r| {
         Ok(Volume { pool: r.string()?, name: r.string()?, key: r.string()? })
@@ -37,13 +33,11 @@ pub fn volume(pool: &Named, name: &str) -> Call<Volume> {
 }
 
 /// Where a volume is.
-#[must_use]
 pub fn volume_path(Volume { pool, name, key }: &Volume) -> Call<String> {
     call("StorageVolGetPath", 100, none().string(pool).string(name).string(key), |r| r.string())
 }
 
 /// The XML that a domain has at its next start, without passwords.
-#[must_use]
 pub fn next_xml(domain: &Domain) -> Call<String> {
     call("DomainGetXMLDesc", 14, domain.write().u32(2), |r| r.string())
 }
