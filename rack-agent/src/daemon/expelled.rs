@@ -12,6 +12,7 @@ use rackferry_tls::{Expelled, Tls, trust};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+use crate::host::files::read_json;
 use crate::vm::write_durably;
 
 const FILE: &str = "expelled.json";
@@ -47,11 +48,7 @@ impl ExpelledList {
                 path.display()
             )
         };
-        let lines: Vec<Line> = match std::fs::read(&path) {
-            Ok(text) => serde_json::from_slice(&text).with_context(advice)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(error).with_context(advice),
-        };
+        let lines: Vec<Line> = read_json(&path).with_context(advice)?.unwrap_or_default();
         tls.expel(lines.into_iter().map(|Line { name, serial }| Expelled { name, serial }));
         let state_dir = state_dir.to_owned();
         let file = Mutex::default();

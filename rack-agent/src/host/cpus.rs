@@ -13,6 +13,8 @@ use rackferry_migrator::stats::CpuMoment;
 use rackferry_migrator_protocol::session::shortage::Effort;
 use rackferry_model::sample::Cpus;
 
+use crate::host::BOOT_ID;
+
 /// The weight of earlier readings beside the latest.
 const REMEMBERED: f64 = 0.6;
 const TIMED_PAGES: usize = 32;
@@ -46,7 +48,7 @@ impl Ticks {
 impl CpuMeter {
     /// Blocks for some milliseconds.
     pub fn start() -> Result<Self> {
-        let boot = blake3::hash(&fs::read("/proc/sys/kernel/random/boot_id")?);
+        let boot = blake3::hash(&fs::read(BOOT_ID)?);
         let cores = available_parallelism()?.get() as u32;
         let kernel = short_id(boot.as_bytes());
         let cpus = Cpus { kernel, cores, idle_cores: cores.into(), page_ns: page_ns()? };

@@ -2,6 +2,7 @@
 
 pub(crate) mod cpus;
 pub mod devices;
+pub(crate) mod files;
 pub mod programs;
 pub(crate) mod qemu_probe;
 pub(crate) mod scope;
@@ -16,3 +17,6 @@ use std::path::PathBuf;
 pub(crate) fn own_path(number: RawFd) -> PathBuf {
     format!("/proc/self/fd/{number}").into()
 }
+
+/// The file whose content changes with every boot. Saved notes and hashes include its newline.
+pub(crate) const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";

@@ -22,6 +22,7 @@ use tracing::{info, warn};
 
 use super::owners::Owners;
 use super::{FILES_WITHIN, Libvirt, pid, variables};
+use crate::host::files::read_json;
 use crate::host::storage::Storage;
 use crate::metrics::Fallback;
 use crate::vm::identity::{Saved, uuid};
@@ -158,7 +159,8 @@ impl<'a> Definitions<'a> {
     pub(crate) async fn accept(
         &self,
         name: &str,
-        (domain, live): (&Domain, &str),
+        domain: &Domain,
+        live: &str,
         autostart: bool,
         definition: Option<Definition>,
     ) -> Result<()> {
@@ -320,11 +322,7 @@ impl<'a> Definitions<'a> {
 
     fn read(&self, name: &str) -> Result<Option<Held>> {
         let file = self.file(name);
-        let read = match fs::read(&file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            read => read.and_then(|text| Ok(serde_json::from_slice(&text)?)),
-        };
-        read.with_context(|| format!("cannot read {}", file.display()))
+        read_json(&file).with_context(|| format!("cannot read {}", file.display()))
     }
 
     async fn write(&self, name: &str, held: &Held) -> Result<()> {
@@ -357,16 +355,13 @@ impl<'a> Definitions<'a> {
 
 impl Held {
     fn new(domain: &Domain, autostart: bool, leaves: Leaves) -> io::Result<Self> {
-        let domain = Saved::of(domain);
-        let boot = boot_id()?;
-        let owners = Owners::default();
         Ok(Self {
-            domain,
+            domain: Saved::of(domain),
             autostart,
-            boot,
+            boot: boot_id()?,
             autostarted: autostarted(),
             leaves,
-            owners,
+            owners: Owners::default(),
             defined: None,
         })
     }

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::Libvirt;
+use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
 
@@ -31,10 +32,7 @@ impl Libvirt {
 /// The folder's own file system counts whatever its kind: the settings say so. Blocks.
 pub(super) fn is_own(folder: &Path, path: &Path) -> io::Result<bool> {
     for path in path.ancestors().take_while(|path| path.starts_with(folder)) {
-        let place = match place(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            place => place?,
-        };
+        let Some(place) = unless_missing(place(path))? else { continue };
         let device = |path| permitted(|| fs::metadata(path)).map(|about| about.dev());
         let is_beside = device(path)? == device(folder)?;
         return Ok(!place.is_device && (is_beside || !place.is_shared()));

@@ -14,6 +14,7 @@ use rackferry_proto::v1::{Definition, TpmFile};
 
 use super::FILES_WITHIN;
 use super::variables::{self, TPMS};
+use crate::host::files::unless_missing;
 use crate::host::storage::Storage;
 use crate::vm::identity::uuid;
 
@@ -79,13 +80,9 @@ fn read_variables(domain: &Domain, path: &Path) -> io::Result<Vec<u8>> {
 
 /// libvirt keeps a folder for each version of TPMs, and swtpm its files in that.
 fn read_tpm(folder: &Path) -> io::Result<Vec<TpmFile>> {
-    let versions = match fs::read_dir(folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        versions => versions?,
-    };
     let mut files = Vec::new();
     let mut bytes = 0;
-    for version in versions {
+    for version in unless_missing(fs::read_dir(folder))?.into_iter().flatten() {
         for file in fs::read_dir(version?.path())? {
             let file = file?;
             let about = file.metadata()?;

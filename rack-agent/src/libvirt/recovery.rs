@@ -72,7 +72,7 @@ impl Backend for Domains {
         let removed = remove_domain(supervisor, libvirt, name, &order.uuid).await;
         supervisor.table.forget_unused(name, busy);
         removed?;
-        if let Some(_taken) = supervisor.table.take(name).await? {
+        if let Some(_taken) = supervisor.table.take(name).await {
             supervisor.remove(name).await?;
         }
         Ok(())

@@ -19,7 +19,6 @@ struct Spec<'a> {
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     extra_args: &'a [String],
     qemu: Qemu<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     boot: Option<Boot<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     disk: Vec<Disk<'a>>,
@@ -35,14 +34,12 @@ struct Qemu<'a> {
 #[derive(Serialize)]
 struct Boot<'a> {
     kernel: &'a Path,
-    #[serde(skip_serializing_if = "Option::is_none")]
     initrd: Option<&'a Path>,
 }
 
 #[derive(Serialize)]
 struct Disk<'a> {
     path: &'a Path,
-    #[serde(skip_serializing_if = "Option::is_none")]
     format: Option<&'a str>,
     readonly: bool,
 }

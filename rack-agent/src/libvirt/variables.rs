@@ -11,6 +11,7 @@ use rackferry_libvirt::domain::Obstacle;
 use rackferry_libvirt::wire::{Domain, call};
 
 use super::OF_QEMU;
+use crate::host::files::unless_missing;
 use crate::host::storage::disk_identity::place;
 use crate::host::storage::users::permitted;
 use crate::host::storage::{image, open_files, real};
@@ -80,10 +81,8 @@ pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 /// The variables that a domain's QEMU has, if their file was replaced, renamed or deleted under it;
 /// else as [`read`].
 pub(super) fn read_current(domain: &Domain, path: &Path) -> io::Result<Option<Vec<u8>>> {
-    let open = match super::pid(domain).map(open_files::of_process) {
-        Some(Err(error)) if error.kind() == ErrorKind::NotFound => Vec::new(),
-        open => open.transpose()?.unwrap_or_default(),
-    };
+    let open = unless_missing(super::pid(domain).map(open_files::of_process).transpose())?;
+    let open = open.flatten().unwrap_or_default();
     let file = real(path);
     let folder = path.parent().and_then(real);
     let mut beside =
@@ -102,10 +101,7 @@ pub(super) fn read_current(domain: &Domain, path: &Path) -> io::Result<Option<Ve
 }
 
 fn is_shared(path: &Path) -> io::Result<bool> {
-    match place(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        place => Ok(place?.is_shared()),
-    }
+    Ok(unless_missing(place(path))?.is_some_and(|place| place.is_shared()))
 }
 
 /// Saves the variables of a domain that arrives, unless their file is the source's. QEMU writes
@@ -148,7 +144,7 @@ pub(super) fn sync_all(folder: &Path) -> io::Result<()> {
             _ => Ok(()),
         };
         // swtpm replaces its files.
-        synced.or_else(|error| (error.kind() == ErrorKind::NotFound).then_some(()).ok_or(error))?;
+        unless_missing(synced)?;
     }
     File::open(folder)?.sync_all()
 }

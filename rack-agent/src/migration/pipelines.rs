@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::thread::available_parallelism;
 
 use parking_lot::Mutex;
+use procfs::{Current, LoadAverage};
 use rackferry_agent_core::MigrationId;
 use rackferry_migrator::conn::{self, ConnError, Framed};
 use rackferry_migrator_protocol::session::pipelines::{CORES, MOST, count};
@@ -42,8 +43,8 @@ impl Pipelines {
         target: &str,
         limit: Option<u64>,
     ) -> (u8, Option<OwnedSemaphorePermit>) {
-        let free =
-            cores().saturating_sub(load().unwrap_or(0)).min(self.unused.available_permits() as u32);
+        let load = LoadAverage::current().map_or(0, |load| load.one as u32);
+        let free = cores().saturating_sub(load).min(self.unused.available_permits() as u32);
         if count(memory_bytes, free, f64::INFINITY) == 0 {
             return (0, None);
         }
@@ -92,10 +93,6 @@ impl Pipelines {
 
 fn cores() -> u32 {
     available_parallelism().map_or(1, |cores| cores.get() as u32)
-}
-
-fn load() -> Option<u32> {
-    fs::read_to_string("/proc/loadavg").ok()?.split('.').next()?.parse().ok()
 }
 
 /// Bytes per second of the device whose address is used towards `target`. Sends nothing.

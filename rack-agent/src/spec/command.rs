@@ -57,7 +57,7 @@ impl VmSpec {
             argv.option("-sandbox", SANDBOX);
         }
         let open = launch.descriptors;
-        argv.option("-add-fd", log_argument(open.log, launch.log));
+        argv.option("-add-fd", added(open.log, LOG_SET, &escaped(launch.log)));
         argv.option("-object", self.memory_backend(open.memory));
         let fields = &self.fields;
         let machine = &fields.machine;
@@ -216,15 +216,11 @@ fn added(number: RawFd, set: usize, what: &OsString) -> OsString {
     value
 }
 
-fn log_argument(fd: RawFd, log: &Path) -> OsString {
-    added(fd, LOG_SET, &escaped(log))
-}
-
 /// Whether an argument tells the QEMU with this log and this monitor from all others. Those of
 /// earlier agents have the monitor in theirs.
 pub(crate) fn is_of(argument: &[u8], log: &Path, monitor: &Path) -> bool {
-    let log = joined([",opaque=".as_ref(), &escaped(log)]);
-    let earlier = joined(["unix:".as_ref(), &escaped(monitor), ON.as_ref()]);
+    let log = OsString::from_iter([OsStr::new(",opaque="), &escaped(log)]);
+    let earlier = OsString::from_iter([OsStr::new("unix:"), &escaped(monitor), ON.as_ref()]);
     let start = format!(",set={LOG_SET},");
     let has_set = argument.windows(start.len()).any(|part| part == start.as_bytes());
     (has_set && argument.ends_with(log.as_encoded_bytes()))
@@ -281,10 +277,6 @@ impl Argv {
         self.0.push(name.into());
         self.0.push(value.as_ref().to_owned());
     }
-}
-
-fn joined<const N: usize>(parts: [&OsStr; N]) -> OsString {
-    parts.into_iter().collect()
 }
 
 /// QEMU takes two commas for one inside of a value.

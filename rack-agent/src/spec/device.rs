@@ -18,16 +18,13 @@ pub struct Device {
     /// Its kind, as the settings of agents name it.
     pub kind: Spanned<String>,
     /// When it can be detached; if that is not said and it does not migrate, the VM does not move.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detach: Option<Detach>,
     /// It is not detached: QEMU moves its state to the other one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub migrates: bool,
     /// The hardware address of a virtual function of a network card.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Spanned<String>>,
     /// The VLAN that the network puts such a function into.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vlan: Option<Spanned<u16>>,
 }
 

@@ -102,29 +102,19 @@ struct Fields {
     machine: String,
     #[serde(default = "default_accel")]
     accel: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     dirty_ring: Option<Spanned<u32>>,
-    #[serde(default = "default_cpus")]
+    #[serde(default = "one")]
     cpus: Spanned<u32>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     cpu: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     hugepages: Option<Spanned<String>>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     serial: Option<Spanned<String>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     group_port: bool,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     extra_args: Option<Spanned<Vec<String>>>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     numa: Option<Numa>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     qemu: Option<Qemu>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     boot: Option<Boot>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     uefi: Option<Uefi>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     attach: Option<Attach>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     libvirt: bool,
@@ -162,10 +152,9 @@ impl Default for Qemu {
 /// Direct boot of a Linux kernel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Boot {
-    kernel: PathBuf,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    initrd: Option<PathBuf>,
+pub(crate) struct Boot {
+    pub kernel: PathBuf,
+    pub initrd: Option<PathBuf>,
     #[serde(default)]
     append: String,
 }
@@ -177,7 +166,6 @@ pub struct Disk {
     /// Image file or block device.
     pub path: PathBuf,
     /// `raw` or `qcow2`; raw if it is not there.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<DiskFormat>,
     /// Never written.
     #[serde(default)]
@@ -211,15 +199,15 @@ pub struct Nic {
     /// Hardware address; part of the VM, so never made up.
     pub mac: String,
     /// Pairs of queues that the guest sees.
-    #[serde(default = "one_queue", skip_serializing_if = "is_one_queue")]
+    #[serde(default = "one", skip_serializing_if = "is_one_queue")]
     pub queues: Spanned<u16>,
     /// The guest uses it while a device with the same address is detached.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub standby: bool,
 }
 
-fn one_queue() -> Spanned<u16> {
-    Spanned::new(0..0, 1)
+fn one<T: From<u8>>() -> Spanned<T> {
+    Spanned::new(0..0, 1.into())
 }
 
 fn is_one_queue(queues: &Spanned<u16>) -> bool {
@@ -242,23 +230,12 @@ pub(crate) enum Serial {
     Unix(PathBuf),
 }
 
-/// What a Linux guest is booted from.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BootFiles<'a> {
-    pub(crate) kernel: &'a Path,
-    pub(crate) initrd: Option<&'a Path>,
-}
-
 fn default_machine() -> String {
     "q35".to_owned()
 }
 
 fn default_accel() -> String {
     "tcg".to_owned()
-}
-
-fn default_cpus() -> Spanned<u32> {
-    Spanned::new(0..0, 1)
 }
 
 impl VmSpec {
@@ -363,9 +340,8 @@ impl VmSpec {
         &self.serial
     }
 
-    pub(crate) fn boot_files(&self) -> Option<BootFiles<'_>> {
-        let boot = self.fields.boot.as_ref()?;
-        Some(BootFiles { kernel: &boot.kernel, initrd: boot.initrd.as_deref() })
+    pub(crate) fn boot_files(&self) -> Option<&Boot> {
+        self.fields.boot.as_ref()
     }
 
     fn extra_args(&self) -> &[String] {

@@ -10,6 +10,7 @@ use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
 use super::{VmDir, write_durably};
+use crate::host::files::read_json;
 
 /// In the folder of the VM.
 const FILE: &str = "domain.json";
@@ -58,17 +59,12 @@ pub fn vm_name(domain: &Domain) -> String {
 
 /// The domain that is saved in a VM's folder. Agents of earlier versions have saved none.
 pub fn read(dir: &VmDir) -> Result<Option<Domain>> {
-    match fs::read(dir.path().join(FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => serde_json::from_slice::<Saved>(&text?)?.domain().map(Some),
-    }
+    read_json(&dir.path().join(FILE))?.as_ref().map(Saved::domain).transpose()
 }
 
 /// Saves which domain a VM is.
 pub async fn write(dir: &VmDir, domain: &Domain) -> Result<()> {
-    let dir = dir.clone();
-    let text = serde_json::to_vec(&Saved::of(domain))?;
-    Ok(spawn_blocking(move || write_durably(dir.path(), FILE, &text)).await??)
+    Ok(dir.save(FILE, serde_json::to_vec(&Saved::of(domain))?).await?)
 }
 
 #[cfg(test)]

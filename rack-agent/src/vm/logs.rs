@@ -16,6 +16,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 
+use crate::host::files::{unless_missing, with_suffix};
+
 /// A log that is longer is cut; with its predecessor a log takes twice that.
 pub const LOG_BYTES_MAX: u64 = 8 << 20;
 /// Time between two looks at all logs: a serial port brings less than the limit meanwhile.
@@ -33,11 +35,8 @@ pub(super) async fn keep_small(logs: impl Fn() -> Option<Vec<PathBuf>>) {
 }
 
 fn keep_one(log: &Path) {
-    match cut(log, LOG_BYTES_MAX) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            warn!(log = %log.display(), %error, "a log could not be truncated");
-        }
-        _ => {}
+    if let Err(error) = unless_missing(cut(log, LOG_BYTES_MAX)) {
+        warn!(log = %log.display(), %error, "a log could not be truncated");
     }
 }
 
@@ -51,12 +50,9 @@ fn cut(log: &Path, limit: u64) -> io::Result<bool> {
     if about.len() <= limit {
         return Ok(false);
     }
-    let new = named(log, ".1.new");
-    let old = named(log, ".1");
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    let new = with_suffix(log, ".1.new");
+    let old = with_suffix(log, ".1");
+    unless_missing(fs::remove_file(&new))?;
     let mut copy = File::create_new(&new)?;
     copy.set_permissions(about.permissions())?;
     io::copy(&mut file, &mut copy)?;
@@ -69,16 +65,12 @@ fn cut(log: &Path, limit: u64) -> io::Result<bool> {
 /// The last `limit` bytes of a log, and of what was in it before it was cut.
 pub fn end_of(log: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let mut end = Vec::new();
-    for log in [log, &named(log, ".1")] {
+    for log in [log, &with_suffix(log, ".1")] {
         let mut part = Vec::new();
-        match careful(log, OpenOptions::new().read(true)) {
-            Ok(mut file) => {
-                let rest = limit - end.len() as u64;
-                file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(rest)))?;
-                file.take(rest).read_to_end(&mut part)?;
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+        if let Some(mut file) = unless_missing(careful(log, OpenOptions::new().read(true)))? {
+            let rest = limit - end.len() as u64;
+            file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(rest)))?;
+            file.take(rest).read_to_end(&mut part)?;
         }
         part.append(&mut end);
         end = part;
@@ -88,7 +80,7 @@ pub fn end_of(log: &Path, limit: u64) -> io::Result<Vec<u8>> {
 
 /// Puts this in the place of what was in a log before it was cut. What is there already stays.
 pub fn precede(log: &Path, words: &[u8]) -> io::Result<()> {
-    let old = named(log, ".1");
+    let old = with_suffix(log, ".1");
     File::options().write(true).create_new(true).mode(0o600).open(old)?.write_all(words)
 }
 
@@ -104,12 +96,6 @@ fn careful(log: &Path, options: &mut OpenOptions) -> io::Result<File> {
     } else {
         Err(io::Error::other("it is not a plain file, or has a hard link"))
     }
-}
-
-fn named(log: &Path, more: &str) -> PathBuf {
-    let mut name = OsString::from(log);
-    name.push(more);
-    name.into()
 }
 
 #[cfg(test)]

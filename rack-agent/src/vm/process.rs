@@ -21,6 +21,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
 use super::VmError;
+use crate::host::BOOT_ID;
 use crate::host::user::{self, User};
 
 /// A killed process ends within this, or is stuck in the kernel.
@@ -224,7 +225,7 @@ impl Stat {
 }
 
 pub(crate) fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(fs::read_to_string(BOOT_ID)?.trim().to_owned())
 }
 
 #[cfg(test)]

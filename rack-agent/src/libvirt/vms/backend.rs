@@ -95,7 +95,7 @@ impl Toolstack for Libvirt {
         for name in self.definitions(supervisor).held() {
             let is_kept =
                 supervisor.table.standing(&name).is_some_and(|vm| definition::is_kept(&vm));
-            if is_kept && let Ok(Some(_taken)) = supervisor.table.take(&name).await {
+            if is_kept && let Some(_taken) = supervisor.table.take(&name).await {
                 supervisor.restore_definition(&name).await;
             }
         }
@@ -134,7 +134,7 @@ impl Libvirt {
         for vm in supervisor.table.all().into_iter().filter(|vm| is_due(vm)) {
             let Some(driver) = self.driver(&vm) else { continue };
             let name = vm.name();
-            let Ok(Some(_taken)) = supervisor.table.take(name).await else { continue };
+            let Some(_taken) = supervisor.table.take(name).await else { continue };
             if vm.is_dead() || vm.status().standing.mark.is_none() || !is_due(&vm) {
                 continue;
             }

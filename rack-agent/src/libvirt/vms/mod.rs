@@ -187,7 +187,7 @@ impl Launcher<'_> {
     /// Manages a domain by another spec.
     async fn renew(&self, spec: VmSpec) -> Result<bool, VmError> {
         let name = spec.name().to_owned();
-        let Some((_busy, Taken::Vm(vm))) = self.supervisor.table.take(&name).await? else {
+        let Some((_busy, Taken::Vm(vm))) = self.supervisor.table.take(&name).await else {
             return Ok(false);
         };
         if !may_change(&vm) {
@@ -196,12 +196,10 @@ impl Launcher<'_> {
         let status = vm.status();
         let state = vm.run_state().await;
         let dir = vm.dir().clone();
-        let text = spec.text().to_owned();
-        let written = dir.clone();
-        blocking(move || written.write_spec(&text)).await?;
+        dir.save_spec(&spec).await?;
         let driver = self.libvirt.domain_driver(&spec, &dir).await?;
         let vm = self.domain(spec, dir, driver, status, state).await?;
-        self.supervisor.table.insert(&name, vm.spec().needed_bytes(), Some(vm));
+        self.supervisor.table.insert(&name, vm);
         info!(vm = name, "the domain has changed");
         Ok(true)
     }
@@ -231,21 +229,8 @@ impl Launcher<'_> {
             self.supervisor.table.vacate(&name);
             return Err(error);
         }
-        self.supervisor.insert_left(VmSummary {
-            name,
-            uuid: None,
-            memory_bytes: spec.needed_bytes(),
-            run_state: VmState::Incoming,
-            standing: status.standing,
-            may_have_run: false,
-            powered_off: false,
-            moves_paused: false,
-            qemu_version: String::new(),
-            machine: spec.machine().to_owned(),
-            spec_toml: spec.text().to_owned(),
-            devices: spec.device_kinds(),
-            migrating_devices: 0,
-        });
+        let expected = VmSummary::without_qemu(&name, Some(&spec), VmState::Incoming, standing);
+        self.supervisor.insert_left(expected);
         Ok(())
     }
 
@@ -265,7 +250,7 @@ impl Launcher<'_> {
         handover: Handover,
     ) -> Result<(Arc<Vm>, Cookie), VmError> {
         let failed = of_domain(name);
-        let (_busy, standing) = match self.supervisor.table.take(name).await? {
+        let (_busy, standing) = match self.supervisor.table.take(name).await {
             Some((busy, Taken::Left(left)))
                 if left.standing.mark.map(|mark| mark.migration) == migration =>
             {
@@ -282,7 +267,7 @@ impl Launcher<'_> {
         let vm = self.domain(spec, dir, driver, status, VmState::Incoming).await?;
         // It may have been detached here before it left by other means.
         self.supervisor.attach_again(name).await?;
-        self.supervisor.table.insert(name, vm.spec().needed_bytes(), Some(vm.clone()));
+        self.supervisor.table.insert(name, vm.clone());
         info!(vm = name, "libvirt waits for a domain");
         Ok((vm, cookie))
     }
@@ -305,7 +290,7 @@ impl Launcher<'_> {
         let disks = CopiedDisk::along(&copied, libvirt::disk_socket(&domain)).arriving();
         let own = self.make_disks(name, &offer.xml, copied).await?;
         offer.persistent &= definition.is_none();
-        definitions.accept(name, (&domain, &offer.xml), autostart, definition).await?;
+        definitions.accept(name, &domain, &offer.xml, autostart, definition).await?;
         let client = libvirt.connect().await?;
         let (arrival, cookie) = Arrival::prepare(client, &domain, &offer, &socket, &disks).await?;
         definitions.save_owners(name, own).await?;
@@ -345,11 +330,8 @@ impl Launcher<'_> {
         status.process = Some(process.id().clone());
         let process = Some(process);
         let memory = Memory::find(&spec, None, process.as_ref()).await?;
-        let written = dir.clone();
-        let kept = status.clone();
-        blocking(move || written.write_status(&kept)).await?;
+        dir.save_status(&status).await?;
         let machine = spec.machine().to_owned();
-        let driver = driver as Arc<dyn Driver>;
         let changes = self.supervisor.table.changes.clone();
         let let_run = state == VmState::Running;
         let parts =

@@ -23,6 +23,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use crate::host::files::names_in;
 use crate::metrics;
 use crate::vm::{VmManager, write_durably};
 
@@ -86,10 +87,7 @@ pub struct Hooks {
 
 /// How many migrations still wait for their last call.
 pub fn pending(state_dir: &Path) -> io::Result<usize> {
-    match fs::read_dir(state_dir.join(FOLDER)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        notes => notes?.map(|note| Ok(usize::from(note?.file_name() != RUNNING))).sum(),
-    }
+    Ok(names_in(&state_dir.join(FOLDER))?.iter().filter(|name| *name != RUNNING).count())
 }
 
 impl Hooks {

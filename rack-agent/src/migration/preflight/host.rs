@@ -1,5 +1,7 @@
 //! Resources of this host.
 
+use procfs::{Current, Meminfo};
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -31,10 +33,7 @@ pub fn free_huge_pages(page_bytes: u64) -> Vec<(String, u64)> {
 
 /// Bytes of the huge pages that this host gives unless a size is named.
 pub fn usual_huge_page() -> u64 {
-    let about = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = about.lines().find_map(|line| line.strip_prefix("Hugepagesize:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    kib.map_or(2 << 20, |kib| kib << 10)
+    Meminfo::current().ok().and_then(|memory| memory.hugepagesize).unwrap_or(2 << 20)
 }
 
 fn free_huge_pages_in(nodes: &Path, page_bytes: u64) -> Vec<(String, u64)> {

@@ -10,23 +10,25 @@ use super::Vm;
 use crate::vm::DriverError;
 use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT};
 
-/// What QEMU makes of a migration whose source session was lost with its task; waits as long as it
-/// does not answer.
-pub(super) async fn after_loss(vm: &Vm) -> Outcome {
-    loop {
-        let seen = tokio::select! {
-            () = vm.died() => None,
-            seen = look_after_loss(&*vm.driver) => match seen {
-                Ok(seen) => Some(seen),
-                Err(error) => {
-                    warn!(vm = vm.name(), %error, "a session was lost, and QEMU does not report its result");
-                    sleep(AGAIN).await;
-                    continue;
-                }
-            },
-        };
-        if let Some(outcome) = silent::after_loss(seen) {
-            return outcome;
+impl Vm {
+    /// What became of it after its source session was lost with its task, as its QEMU says; waits
+    /// until it does. Cancel safe.
+    pub async fn after_loss(&self) -> Outcome {
+        loop {
+            let seen = tokio::select! {
+                () = self.died() => None,
+                seen = look_after_loss(&*self.driver) => match seen {
+                    Ok(seen) => Some(seen),
+                    Err(error) => {
+                        warn!(vm = self.name(), %error, "a session was lost, and QEMU does not report its result");
+                        sleep(AGAIN).await;
+                        continue;
+                    }
+                },
+            };
+            if let Some(outcome) = silent::after_loss(seen) {
+                return outcome;
+            }
         }
     }
 }

@@ -76,6 +76,32 @@ pub struct VmSummary {
     pub migrating_devices: u32,
 }
 
+impl VmSummary {
+    /// What is known of a VM without its QEMU. `spec` is `None` if it is unreadable.
+    pub(crate) fn without_qemu(
+        name: &str,
+        spec: Option<&VmSpec>,
+        run_state: VmState,
+        standing: LocalRole,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            uuid: None,
+            memory_bytes: spec.map_or(0, VmSpec::needed_bytes),
+            run_state,
+            standing,
+            may_have_run: false,
+            powered_off: false,
+            moves_paused: false,
+            qemu_version: String::new(),
+            machine: spec.map_or("", VmSpec::machine).to_owned(),
+            spec_toml: spec.map_or("", VmSpec::text).to_owned(),
+            devices: spec.map(VmSpec::device_kinds).unwrap_or_default(),
+            migrating_devices: spec.map_or(0, VmSpec::migrating_devices),
+        }
+    }
+}
+
 /// A VM. Its QEMU lives on when this is dropped.
 #[derive(Debug)]
 pub struct Vm {
@@ -419,21 +445,12 @@ impl Vm {
         self.known.lock().answered(asked, answer)
     }
 
-    /// What became of it after its source session was lost with its task, as its QEMU says; waits
-    /// until it does. Cancel safe.
-    pub async fn after_loss(&self) -> Outcome {
-        lost::after_loss(self).await
-    }
-
     /// Everything about it. Cancel safe.
     pub async fn summary(&self) -> VmSummary {
         let run_state = self.run_state().await;
+        let standing = self.status().standing;
         VmSummary {
-            name: self.name().to_owned(),
             uuid: self.driver.uuid(),
-            memory_bytes: self.spec.needed_bytes(),
-            run_state,
-            standing: self.status().standing,
             may_have_run: self.may_have_run(),
             powered_off: run_state == VmState::Dead && self.powered_off(),
             moves_paused: run_state == VmState::Paused
@@ -441,9 +458,7 @@ impl Vm {
                 && self.moves_paused().await,
             qemu_version: self.driver.version().to_string(),
             machine: self.machine.clone(),
-            spec_toml: self.spec.text().to_owned(),
-            devices: self.spec.device_kinds(),
-            migrating_devices: self.spec.migrating_devices(),
+            ..VmSummary::without_qemu(self.name(), Some(&self.spec), run_state, standing)
         }
     }
 
@@ -543,7 +558,7 @@ async fn watch_vm(
     }
 }
 
-async fn gone(process: Option<&QemuProcess>) -> Result<(), VmError> {
+pub(super) async fn gone(process: Option<&QemuProcess>) -> Result<(), VmError> {
     match process {
         Some(process) => process.gone().await,
         None => std::future::pending().await,

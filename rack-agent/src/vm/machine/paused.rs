@@ -27,10 +27,7 @@ impl Vm {
     /// Notes that it stays paused in the migration that it takes part in.
     pub async fn note_paused(self: &Arc<Self>) -> Result<(), VmError> {
         let migration = self.status().standing.mark.map(|mark| mark.migration.to_string());
-        let vm = self.clone();
-        let text = migration.unwrap_or_default();
-        let write = move || write_durably(vm.dir().path(), note::PAUSED, text.as_bytes());
-        spawn_blocking(write).await.unwrap_or(Err(VmError::Ending))
+        self.dir.save(note::PAUSED, migration.unwrap_or_default().into()).await
     }
 
     /// See [`Vm::note_paused`].

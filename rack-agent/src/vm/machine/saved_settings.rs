@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::ErrorKind;
 
+use crate::host::files::read_json;
 use crate::vm::driver::Driver;
 use crate::vm::error::{Named, blocking};
 use crate::vm::state_dir::{at, write_durably};
@@ -22,12 +23,7 @@ pub(in crate::vm) async fn keep(
         return Ok(());
     }
     let settings = driver.settings().await.of_vm(name)?;
-    let dir = dir.path().to_owned();
-    blocking(move || {
-        let text = serde_json::to_vec(&settings).map_err(|error| at(&dir)(error.into()))?;
-        write_durably(&dir, FILE, &text)
-    })
-    .await
+    dir.save(FILE, settings.to_string().into()).await
 }
 
 /// Gives a QEMU back what [`keep`] has written down, if there is something.
@@ -37,11 +33,7 @@ pub(in crate::vm) async fn give_back(
     dir: &VmDir,
 ) -> Result<(), VmError> {
     let path = dir.path().join(FILE);
-    let text = match fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(at(&path))?,
-    };
-    let settings = serde_json::from_slice(&text).map_err(|error| at(&path)(error.into()))?;
+    let Some(settings) = read_json(&path).map_err(at(&path))? else { return Ok(()) };
     driver.restore_settings(settings).await.of_vm(name)?;
     fs::remove_file(&path).map_err(at(&path))
 }

@@ -16,7 +16,7 @@ use crate::vm::{Supervisor, Vm, VmError, VmState};
 impl Supervisor {
     pub(super) async fn act(&self, act: &Act) -> Result<bool, VmError> {
         let Some(name) = self.table.concerned(act) else { return Ok(false) };
-        let Some((_busy, taken)) = self.table.take(&name).await? else { return Ok(false) };
+        let Some((_busy, taken)) = self.table.take(&name).await else { return Ok(false) };
         let facts = match &taken {
             Taken::Vm(vm) if act.looks() => vm.facts().await,
             Taken::Vm(vm) => vm.last_facts(),

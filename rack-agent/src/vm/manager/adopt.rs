@@ -15,7 +15,7 @@ use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT};
 use crate::vm::error::{Named, blocking};
 use crate::vm::machine::devices::Given;
 use crate::vm::machine::memory::Memory;
-use crate::vm::machine::{Parts, paused, saved_settings};
+use crate::vm::machine::{Parts, gone, paused, saved_settings};
 use crate::vm::state_dir::find_process;
 use crate::vm::{
     LocalRole, QemuProcess, Status, Supervisor, Vm, VmDir, VmError, VmState, VmSummary, Writing,
@@ -52,20 +52,13 @@ pub(super) async fn adopt_all(supervisor: &Arc<Supervisor>) -> Result<Adoption, 
     precedence::end_of_daemons();
     let state = Arc::clone(&supervisor.state);
     let dirs = blocking(move || state.all()).await?;
-    let found = join_all(dirs.into_iter().map(|(name, dir)| {
-        let supervisor = Arc::clone(supervisor);
-        async move {
-            let found = adopt(&supervisor, &name, &dir).await;
-            (name, dir, found)
-        }
-    }))
-    .await;
+    let found = join_all(dirs.iter().map(|(name, dir)| adopt(supervisor, name, dir))).await;
     let mut adoption = Adoption::default();
-    for (name, dir, found) in found {
+    for ((name, dir), found) in dirs.into_iter().zip(found) {
         match found {
             Ok(Found::Alive(vm)) => {
                 info!(vm = name, "VM adopted");
-                supervisor.table.insert(&name, vm.spec().needed_bytes(), Some(vm));
+                supervisor.table.insert(&name, vm);
                 adoption.adopted.push(name);
             }
             Ok(Found::Dead(status)) => {
@@ -101,19 +94,11 @@ fn left(name: &str, dir: &VmDir, run_state: VmState) -> VmSummary {
     let status = dir.read_status().ok();
     let standing = status.as_ref().map_or(UNREADABLE, |status| status.standing);
     VmSummary {
-        name: name.to_owned(),
         uuid: identity::read(dir).ok().flatten().as_ref().map(identity::uuid),
-        memory_bytes: spec.as_ref().map_or(0, VmSpec::memory_bytes),
-        run_state,
-        standing,
+
         may_have_run: standing.may_have_run(true),
         powered_off: run_state == VmState::Dead && status.is_some_and(|status| status.powered_off),
-        moves_paused: false,
-        qemu_version: String::new(),
-        machine: spec.as_ref().map_or_else(String::new, |spec| spec.machine().to_owned()),
-        devices: spec.as_ref().map(VmSpec::device_kinds).unwrap_or_default(),
-        migrating_devices: spec.as_ref().map_or(0, VmSpec::migrating_devices),
-        spec_toml: spec.map_or_else(String::new, |spec| spec.text().to_owned()),
+        ..VmSummary::without_qemu(name, spec.as_ref(), run_state, standing)
     }
 }
 
@@ -123,14 +108,14 @@ async fn look_again(supervisor: Weak<Supervisor>, name: String, dir: VmDir) {
         sleep(AGAIN).await;
         let Some(supervisor) = supervisor.upgrade() else { return };
         let found = adopt(&supervisor, &name, &dir).await;
-        if !supervisor.table.is_left(&name) {
+        if supervisor.table.left(&name).is_none() {
             // It was ended meanwhile.
             return;
         }
         match found {
             Ok(Found::Alive(vm)) => {
                 info!(vm = name, "VM adopted at last");
-                return supervisor.table.insert(&name, vm.spec().needed_bytes(), Some(vm));
+                return supervisor.table.insert(&name, vm);
             }
             Ok(Found::Dead(_)) => {
                 warn!(vm = name, log = dir.log_tail(), "QEMU died before it could be adopted");
@@ -155,7 +140,7 @@ async fn adopt(supervisor: &Arc<Supervisor>, name: &str, dir: &VmDir) -> Result<
     precedence::of(name, dir, process.as_ref().map(|process| process.id().pid)).end_of_before();
     let connected = tokio::select! {
         connected = async { supervisor.backend(&spec)?.adopt(&spec, dir, &status).await } => connected?,
-        () = gone(process.as_ref()) => return Ok(Found::Dead(status)),
+        _ = gone(process.as_ref()) => return Ok(Found::Dead(status)),
     };
     let Connected { driver, memfd } = connected;
     let backend = supervisor.backend(&spec)?;
@@ -169,9 +154,7 @@ async fn adopt(supervisor: &Arc<Supervisor>, name: &str, dir: &VmDir) -> Result<
     if (&id, uid) != (&status.process, status.uid) {
         status.process = id;
         status.uid = uid;
-        let dir = dir.clone();
-        let status = status.clone();
-        blocking(move || dir.write_status(&status)).await?;
+        dir.save_status(&status).await?;
     }
     let state = settle(&*driver, &spec, dir, &mut status).await?;
     let memory = Memory::find(&spec, memfd.as_deref(), process.as_ref()).await?;
@@ -219,9 +202,7 @@ async fn settle(
             Next::LetRun => paused::go_on(driver, dir, &status.standing).await.of_vm(name)?,
             Next::Write(writing) => {
                 writing.apply(&mut status.standing);
-                let dir = dir.clone();
-                let status = status.clone();
-                match blocking(move || dir.write_status(&status)).await {
+                match dir.save_status(status).await {
                     // A full disk must not hide a VM that runs where it belongs.
                     Err(error) if writing == Writing::Unmarked => {
                         warn!(vm = name, error = %causes(&error), "cannot save the VM's new state");
@@ -231,12 +212,5 @@ async fn settle(
             }
             Next::Adopt(state) => return Ok(state),
         }
-    }
-}
-
-async fn gone(process: Option<&QemuProcess>) {
-    match process {
-        Some(process) => drop(process.gone().await),
-        None => std::future::pending().await,
     }
 }

@@ -107,12 +107,11 @@ impl Supervisor {
         }
         let backend = self.backend(&spec)?;
         status.devices = self.reserve(&spec, status.attached)?;
-        let bytes = spec.needed_bytes();
         let comes = backend.launch(self, spec, status, confined);
         let come = if replaces { self.replace(&name, comes).await } else { comes.await };
         match &come {
             Ok(vm) => {
-                self.table.insert(&name, bytes, Some(Arc::clone(vm)));
+                self.table.insert(&name, Arc::clone(vm));
                 info!(vm = name, "VM added");
             }
             Err(_) => self.table.vacate(&name),
@@ -137,7 +136,7 @@ impl Supervisor {
         let lent = status.clone();
         let dir = self.create_dir(&spec, &status).await?;
         let mut started = None;
-        let booted = self.boot_in(&dir, spec.clone(), (status, hold), &mut started).await;
+        let booted = self.boot_in(&dir, spec.clone(), status, hold, &mut started).await;
         let Err(error) = booted else { return booted };
         if let Some(process) = started {
             process.kill().await?;
@@ -153,7 +152,8 @@ impl Supervisor {
         &self,
         dir: &VmDir,
         spec: VmSpec,
-        (mut status, hold): (Status, Hold),
+        mut status: Status,
+        hold: Hold,
         started: &mut Option<QemuProcess>,
     ) -> Result<Arc<Vm>, VmError> {
         let name = spec.name().to_owned();
@@ -163,9 +163,7 @@ impl Supervisor {
         let process =
             started.insert(self.spawn(dir, &spec, file.as_deref(), incoming, hold).await?);
         status.process = Some(process.id().clone());
-        let dir_ = dir.clone();
-        let status_ = status.clone();
-        blocking(move || dir_.write_status(&status_)).await?;
+        dir.save_status(&status).await?;
         scope::for_vm(&name, process.id().pid).await;
         let qmp = tokio::select! {
             connected = Qmp::connect_within(dir.qmp_socket(), START_LIMIT) => {
@@ -182,9 +180,7 @@ impl Supervisor {
         };
         let machine = qmp.machine_type().await.of_vm(&name)?;
         let spec = pinned(spec, &machine, incoming);
-        let dir_ = dir.clone();
-        let text = spec.text().to_owned();
-        blocking(move || dir_.write_spec(&text)).await?;
+        dir.save_spec(&spec).await?;
         let memory = match &file {
             Some(file) => Memory::of(file.clone()),
             None => Memory::find(&spec, status.memfd.as_deref(), Some(process)).await?,
@@ -224,8 +220,8 @@ impl Supervisor {
     ) -> Result<QemuProcess, VmError> {
         let debug_threads = self.needs_debug_threads(spec).await;
         let log = dir.open_log()?;
-        let way = (&self.storage, &self.config.policy);
-        let opened = Opened::of(spec, dir, memory, &log, way, incoming).await?;
+        let policy = &self.config.policy;
+        let opened = Opened::of(spec, dir, memory, &log, &self.storage, policy, incoming).await?;
         let argv = spec.to_command(&Launch {
             qemu: &self.config.qemu,
             descriptors: &opened.numbers,

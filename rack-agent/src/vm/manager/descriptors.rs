@@ -20,7 +20,8 @@ use crate::host::own_path;
 use crate::host::storage::Storage;
 use crate::host::storage::image::{Base, is_qcow2, relative_base};
 use crate::policy::{Policy, folder_beneath, open_beneath};
-use crate::spec::{BootFiles, Descriptors, Disk, DiskFormat, Firmware, OpenDisk, Serial, VmSpec};
+use crate::spec::{Boot, Descriptors, Disk, DiskFormat, Firmware, OpenDisk, Serial, VmSpec};
+use crate::vm::state_dir::at;
 use crate::vm::{VmDir, VmError};
 
 /// Longest kernel or initrd that is copied.
@@ -45,31 +46,28 @@ impl Opened {
         dir: &VmDir,
         memory: Option<&MemoryFile>,
         log: &File,
-        (storage, policy): (&Storage, &Policy),
+        storage: &Storage,
+        policy: &Policy,
         incoming: bool,
     ) -> Result<Self, VmError> {
         let opening = Opening { vm: spec.name(), storage, policy, incoming };
         let mut opened = Self::default();
-        let own = |path: &Path| {
-            let path = path.to_owned();
-            move |source: io::Error| VmError::State { path, source }
-        };
         let qmp = dir.qmp_socket();
-        opened.numbers.qmp = opened.keep(bind(&qmp).map_err(own(&qmp))?);
+        opened.numbers.qmp = opened.keep(bind(&qmp).map_err(at(&qmp))?);
         if let Some(memory) = memory.map(MemoryFile::proc_path) {
             // Opened anew: flags of the agent's own descriptor are not QEMU's to set.
             let again = File::options().read(true).write(true).open(&memory);
-            opened.numbers.memory = Some(opened.keep(again.map_err(own(&memory))?));
+            opened.numbers.memory = Some(opened.keep(again.map_err(at(&memory))?));
         }
-        opened.numbers.log = opened.keep(log.try_clone().map_err(own(dir.path()))?);
+        opened.numbers.log = opened.keep(log.try_clone().map_err(at(dir.path()))?);
         if let Some(serial) = opening.serial(spec.serial(), dir.path()).await? {
             opened.numbers.serial = Some(opened.keep(serial));
         }
         if spec.has_group_port() {
             let socket = dir.group_socket();
-            opened.numbers.group = Some(opened.keep(bind(&socket).map_err(own(&socket))?));
+            opened.numbers.group = Some(opened.keep(bind(&socket).map_err(at(&socket))?));
         }
-        if let Some(BootFiles { kernel, initrd }) = spec.boot_files() {
+        if let Some(Boot { kernel, initrd, .. }) = spec.boot_files() {
             let kernel = opened.keep(opening.readable(kernel).await?);
             let initrd = match initrd {
                 Some(initrd) => Some(opened.keep(opening.readable(initrd).await?)),

@@ -11,6 +11,7 @@ use tracing::info;
 
 use super::end::may_destroy;
 use super::table::Taken;
+use crate::host::files::unless_missing;
 use crate::vm::error::blocking;
 use crate::vm::machine::saved_settings;
 use crate::vm::state_dir::{at, write_durably};
@@ -63,15 +64,12 @@ impl Supervisor {
     /// Whether a domain was on the list of those that are left alone; it is not any more.
     pub(crate) async fn attach_again(&self, name: &str) -> Result<bool, VmError> {
         let path = self.left_alone().join(name);
-        let remove = move || match fs::remove_file(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            removed => removed.map(|()| true).map_err(at(&path)),
-        };
-        blocking(remove).await
+        blocking(move || Ok(unless_missing(fs::remove_file(&path)).map_err(at(&path))?.is_some()))
+            .await
     }
 
     async fn detach(&self, name: &str) -> Result<(), VmError> {
-        let (_busy, vm) = match self.table.take(name).await? {
+        let (_busy, vm) = match self.table.take(name).await {
             Some((busy, Taken::Vm(vm))) => (busy, vm),
             Some((_, Taken::Left(left))) if left.run_state != VmState::Dead => {
                 return Err(VmError::Unreachable { name: name.to_owned() });
@@ -106,9 +104,7 @@ impl Supervisor {
         let process = ProcessId { pid: 0, start_time: 0, boot_id: String::new() };
         let mut status = Status { process: Some(process), ..vm.status() };
         Writing::Destroyed.apply(&mut status.standing);
-        let dir = vm.dir().clone();
-        let written = status.clone();
-        blocking(move || dir.write_status(&written)).await?;
+        vm.dir().save_status(&status).await?;
         let run_state = VmState::Dead;
         let standing = status.standing;
         self.insert_left(VmSummary { run_state, standing, ..summary });

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use super::kept;
-use super::replicas::{self, read_notes, unless_missing};
+use super::replicas::{self, read_notes};
+use crate::host::files::names_in;
 use crate::vm::state_dir::{DEFINITIONS, at, find_process};
 use crate::vm::{StateDir, VmError};
 
@@ -24,9 +25,8 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
         }
     }
     let held = state_dir.join(DEFINITIONS);
-    for entry in unless_missing(fs::read_dir(&held)).map_err(at(&held))?.into_iter().flatten() {
-        let file = entry.map_err(at(&held))?.file_name();
-        found.extend(file.to_string_lossy().strip_suffix(".json").map(migrates));
+    for file in names_in(&held).map_err(at(&held))? {
+        found.extend(file.strip_suffix(".json").map(migrates));
     }
     for (vm, _) in read_notes(&state_dir.join(replicas::FOLDER))? {
         found.push(format!(
@@ -66,8 +66,7 @@ mod tests {
             ("domain", LocalRole::owned(1), true, alive),
             ("arriving", LocalRole::incoming(mark), true, None),
         ] {
-            let (memfd, uid, powered_off, devices) = Default::default();
-            let status = Status { standing, process, memfd, attached, uid, powered_off, devices };
+            let status = Status { process, ..Status::new(standing, attached) };
             state.create(vm, "", &status).unwrap();
         }
         for file in [

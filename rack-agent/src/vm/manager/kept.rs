@@ -13,7 +13,8 @@ use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, openat, renameat, renameat_
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes, unless_missing};
+use super::replicas::{IMAGE_LIMIT, ReplicaNote, read_note, read_notes};
+use crate::host::files::{unless_missing, with_suffix};
 use crate::metrics::Fallback;
 use crate::vm::error::blocking;
 use crate::vm::state_dir::{at, sync_dir};
@@ -115,7 +116,7 @@ impl Supervisor {
             let suffix = if is_whole { note.suffix() } else { OF_PART.to_owned() };
             let rename = move |folder: &File, file: &Path| {
                 let renamed = renameat(folder, file, folder, with_suffix(file, &suffix));
-                unless_missing(renamed.map_err(Into::into)).map(drop)
+                unless_missing(renamed).map(drop)
             };
             self.in_folder(name, path, rename).await?;
         }
@@ -198,7 +199,7 @@ impl Supervisor {
         let remove = move |folder: &File, _: &Path| {
             let removed =
                 unlinkat(folder, journal.file_name().unwrap_or_default(), AtFlags::empty());
-            unless_missing(removed.map_err(Into::into)).map(drop)
+            unless_missing(removed).map(drop)
         };
         self.in_folder(name, &image.path, remove).await
     }
@@ -221,15 +222,9 @@ impl ReplicaNote {
     }
 }
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
-}
-
 fn metadata(folder: &File, file: &Path) -> io::Result<Option<Metadata>> {
     let opened = openat(folder, file, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-    unless_missing(opened.map_err(Into::into))?.map(|it| File::from(it).metadata()).transpose()
+    unless_missing(opened)?.map(|it| File::from(it).metadata()).transpose()
 }
 
 #[cfg(test)]

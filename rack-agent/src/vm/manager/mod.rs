@@ -207,7 +207,7 @@ impl VmManager {
     /// Bytes still free for guests.
     #[must_use]
     pub fn memory_free_bytes(&self) -> u64 {
-        self.supervisor.memory_free_bytes()
+        self.supervisor.free_bytes(&self.supervisor.table.lock())
     }
 
     /// Rises whenever [`VmManager::list`] may have changed.
@@ -239,7 +239,7 @@ impl VmManager {
         let name = name.to_owned();
         self.detached(async move |supervisor| {
             // With the name taken: a migration cannot begin meanwhile.
-            match supervisor.table.take(&name).await? {
+            match supervisor.table.take(&name).await {
                 None => Ok(()),
                 Some((_busy, taken)) => supervisor.destroy(&taken, force).await,
             }
@@ -254,7 +254,7 @@ impl VmManager {
     pub async fn resume(&self, name: &str) -> Result<(), VmError> {
         let name = name.to_owned();
         self.detached(async move |supervisor| {
-            let taken = supervisor.table.take(&name).await?;
+            let taken = supervisor.table.take(&name).await;
             if supervisor.replica_note(&name)?.is_some_and(|note| note.is_handed_over) {
                 return Err(VmError::HandedOver { name });
             }
@@ -276,11 +276,8 @@ impl VmManager {
     pub async fn forget(&self, name: &str) -> Result<(), VmError> {
         let name = name.to_owned();
         self.detached(async move |supervisor| {
-            let Some((_busy, taken)) = supervisor.table.take(&name).await? else { return Ok(()) };
-            let facts = match &taken {
-                Taken::Vm(vm) => vm.facts().await,
-                Taken::Left(left) => left::facts(left),
-            };
+            let Some((_busy, taken)) = supervisor.table.take(&name).await else { return Ok(()) };
+            let facts = taken.facts().await;
             if start(Some(&facts)) != Preparation::Replace {
                 return Err(VmError::NotDead { name });
             }

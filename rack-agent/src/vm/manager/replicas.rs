@@ -15,6 +15,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
 use serde::{Deserialize, Serialize};
 
 use super::kept::ImageMark;
+use crate::host::files::{names_in, read_json, unless_missing};
 use crate::host::storage::blank;
 use crate::metrics::Fallback;
 use crate::spec::{Disk, DiskFormat};
@@ -184,7 +185,7 @@ impl VmManager {
         session: MigrationId,
     ) -> Result<(), VmError> {
         let supervisor = &self.supervisor;
-        let taken = supervisor.table.take(name).await?;
+        let taken = supervisor.table.take(name).await;
         let Some(note) = supervisor.replica_note(name)?.filter(|note| note.session == session)
         else {
             return Ok(());
@@ -208,8 +209,7 @@ impl VmManager {
         supervisor.remove_journal(name, &note).await?;
         for path in &note.images {
             let remove = |folder: &fs::File, file: &Path| {
-                let removed = unlinkat(folder, file, AtFlags::empty());
-                unless_missing(removed.map_err(Into::into)).map(drop)
+                unless_missing(unlinkat(folder, file, AtFlags::empty())).map(drop)
             };
             supervisor.in_folder(name, path, remove).await?;
         }
@@ -219,7 +219,7 @@ impl VmManager {
     /// Makes a loaded backup the VM, also if it has died since. May be repeated. Not cancel safe.
     pub(crate) async fn run_backup(&self, name: &str, generation: u64) -> Result<(), VmError> {
         let supervisor = &self.supervisor;
-        if let Some((_busy, taken)) = supervisor.table.take(name).await?
+        if let Some((_busy, taken)) = supervisor.table.take(name).await
             && let Some(vm) = self.summary(name).await.filter(|vm| vm.standing.is_backup())
         {
             // A redo would undo the guest's writes. Only a copy that is set aside gets one.
@@ -280,9 +280,8 @@ impl Supervisor {
     }
 
     pub(super) async fn remove_replica_note(&self, name: &str) -> Result<(), VmError> {
-        let (Some(path), folder) = (self.replica_path(name), self.replicas()) else {
-            return Ok(());
-        };
+        let Some(path) = self.replica_path(name) else { return Ok(()) };
+        let folder = self.replicas();
         let remove = move || {
             let removed = unless_missing(fs::remove_file(&path)).map_err(at(&path))?;
             removed.map_or(Ok(()), |()| sync_dir(&folder))
@@ -324,9 +323,8 @@ fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
 /// By VM.
 pub(super) fn read_notes(folder: &Path) -> Result<Vec<(String, ReplicaNote)>, VmError> {
     let mut notes = Vec::new();
-    for entry in unless_missing(fs::read_dir(folder)).map_err(at(folder))?.into_iter().flatten() {
-        let file = entry.map_err(at(folder))?.file_name();
-        if let Some(name) = file.to_str().and_then(|file| file.strip_suffix(NOTE)) {
+    for file in names_in(folder).map_err(at(folder))? {
+        if let Some(name) = file.strip_suffix(NOTE) {
             notes.extend(read_note(&folder.join(&file))?.map(|note| (name.to_owned(), note)));
         }
     }
@@ -334,15 +332,7 @@ pub(super) fn read_notes(folder: &Path) -> Result<Vec<(String, ReplicaNote)>, Vm
 }
 
 pub(super) fn read_note(path: &Path) -> Result<Option<ReplicaNote>, VmError> {
-    let note = fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?));
-    unless_missing(note).map_err(at(path))
-}
-
-pub(super) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
+    read_json(path).map_err(at(path))
 }
 
 #[cfg(test)]

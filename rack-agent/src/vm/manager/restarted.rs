@@ -29,7 +29,7 @@ impl VmManager {
         if listed.is_some_and(|vm| vm.run_state != VmState::Dead) {
             ran_twice(name);
         }
-        if let Some((_busy, taken)) = self.supervisor.table.take(name).await? {
+        if let Some((_busy, taken)) = self.supervisor.table.take(name).await {
             self.supervisor.step_of(&taken, Step::Kill).await?;
         }
         Ok(())

@@ -52,12 +52,8 @@ impl Supervisor {
         if !spec.is_domain() {
             return Ok(&Direct);
         }
-        match &self.toolstack {
-            Some(toolstack) => Ok(&**toolstack),
-            None => {
-                Err(VmError::Domain { name: spec.name().to_owned(), why: NO_LIBVIRT.to_owned() })
-            }
-        }
+        let missing = || VmError::Domain { name: spec.name().to_owned(), why: NO_LIBVIRT.into() };
+        Ok(self.toolstack.as_deref().ok_or_else(missing)?)
     }
 
     pub(super) async fn breaches(&self, spec: &VmSpec) -> Result<Vec<Breach>, Unseen> {
@@ -74,10 +70,6 @@ impl Supervisor {
             }
         }
         managed
-    }
-
-    pub(super) fn memory_free_bytes(&self) -> u64 {
-        self.free_bytes(&self.table.lock())
     }
 
     pub(super) fn free_bytes(&self, table: &HashMap<String, Entry>) -> u64 {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use rackferry_agent_core::Facts;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::host::devices::key;
@@ -44,7 +45,21 @@ pub enum Taken {
     Left(Box<VmSummary>),
 }
 
+impl Taken {
+    pub async fn facts(&self) -> Facts {
+        match self {
+            Self::Vm(vm) => vm.facts().await,
+            Self::Left(left) => super::left::facts(left),
+        }
+    }
+}
+
 impl Entry {
+    fn standing(&self) -> Option<LocalRole> {
+        let left = self.left.as_ref().map(|left| left.standing);
+        self.vm.as_ref().map(|vm| vm.status().standing).or(left)
+    }
+
     pub fn counted_bytes(&self) -> u64 {
         if self.is_dead() { 0 } else { self.reserved }
     }
@@ -68,10 +83,7 @@ impl Table {
     }
 
     pub fn standing(&self, name: &str) -> Option<LocalRole> {
-        let table = self.lock();
-        let Entry { vm, left, .. } = table.get(name)?;
-        let left = left.as_ref().map(|left| left.standing);
-        vm.as_ref().map(|vm| vm.status().standing).or(left)
+        self.lock().get(name)?.standing()
     }
 
     /// Logs that grow with what QEMUs write.
@@ -88,14 +100,14 @@ impl Table {
         used_devices(&self.lock())
     }
 
-    pub fn insert(&self, name: &str, bytes: u64, vm: Option<Arc<Vm>>) {
+    pub fn insert(&self, name: &str, vm: Arc<Vm>) {
         let mut table = self.lock();
         let entry = table.entry(name.to_owned()).or_default();
-        entry.reserved = bytes;
-        let status = vm.as_ref().map(|vm| vm.status());
-        entry.uid = status.as_ref().and_then(|status| status.uid);
-        entry.devices = status.map(|status| status.devices).unwrap_or_default();
-        entry.vm = vm;
+        let status = vm.status();
+        entry.reserved = vm.spec().needed_bytes();
+        entry.uid = status.uid;
+        entry.devices = status.devices;
+        entry.vm = Some(vm);
         entry.left = None;
         drop(table);
         self.changed();
@@ -111,19 +123,19 @@ impl Table {
     }
 
     /// The VM, once no other task starts or ends it.
-    pub async fn take(&self, name: &str) -> Result<Option<(OwnedMutexGuard<()>, Taken)>, VmError> {
+    pub async fn take(&self, name: &str) -> Option<(OwnedMutexGuard<()>, Taken)> {
         if !self.lock().contains_key(name) {
-            return Ok(None);
+            return None;
         }
         let busy = self.busy(name).await;
         if let Some(left) = self.left(name) {
-            return Ok(Some((busy, Taken::Left(Box::new(left)))));
+            return Some((busy, Taken::Left(Box::new(left))));
         }
         match self.get(name) {
-            Some(vm) => Ok(Some((busy, Taken::Vm(vm)))),
+            Some(vm) => Some((busy, Taken::Vm(vm))),
             None => {
                 self.forget_unused(name, busy);
-                Ok(None)
+                None
             }
         }
     }
@@ -154,20 +166,10 @@ impl Table {
         self.lock().get(name)?.left.clone()
     }
 
-    /// An earlier agent has left a VM of this name, and nothing has become of it yet.
-    pub fn is_left(&self, name: &str) -> bool {
-        self.left(name).is_some()
-    }
-
     pub fn concerned(&self, act: &Act) -> Option<String> {
         let table = self.lock();
         let concerned = |(name, entry): (&String, &Entry)| {
-            let standing = match (&entry.vm, &entry.left) {
-                (Some(vm), _) => vm.status().standing,
-                (None, Some(left)) => left.standing,
-                (None, None) => return None,
-            };
-            act.concerns(name, &standing).then(|| name.clone())
+            act.concerns(name, &entry.standing()?).then(|| name.clone())
         };
         table.iter().find_map(concerned)
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::{StateDir, at, find_process, sync_dir};
+use crate::host::files::unless_missing;
 use crate::vm::{Status, VmError};
 
 /// Begin of the names of folders that are set aside.
@@ -26,15 +27,12 @@ impl StateDir {
     /// Removes what was set aside, if there is something: another VM is there in its place.
     pub fn drop_aside(&self, name: &str) -> Result<(), VmError> {
         let path = self.aside(name);
-        match fs::remove_dir_all(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(at(&path)),
-        }
+        unless_missing(fs::remove_dir_all(&path)).map(drop).map_err(at(&path))
     }
 
     /// Puts back what an agent that was killed had set aside, unless another VM has come.
     pub(super) fn put_all_back(&self) -> Result<(), VmError> {
-        let entries = self.entries()?;
+        let entries = super::entries(&self.vms)?;
         let aside = entries.iter().filter_map(|entry| entry.strip_prefix(ASIDE));
         aside.filter(|name| !self.has_come(name)).try_for_each(|name| self.put_back(name))
     }

@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{at, write_durably};
+use crate::host::files::read_json;
 use crate::vm::VmError;
 
 const FILE: &str = "installation.json";
@@ -17,7 +18,7 @@ const MACHINE: &str = "/sys/class/dmi/id/product_uuid";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Installation {
-    id: String,
+    pub id: String,
     /// Identity of the machine that it was made on; empty if that has none.
     machine: String,
 }
@@ -31,29 +32,18 @@ impl Installation {
 
     fn open_on(state_dir: &Path, machine: String) -> Result<Self, VmError> {
         let path = state_dir.join(FILE);
-        match fs::read(&path) {
-            Ok(text) => {
-                let known: Self =
-                    serde_json::from_slice(&text).map_err(|error| at(&path)(error.into()))?;
-                let comparable = !known.machine.is_empty() && !machine.is_empty();
-                if comparable && known.machine != machine {
-                    return Err(VmError::OtherMachine { path });
-                }
-                Ok(known)
+        if let Some(known) = read_json::<Self>(&path).map_err(at(&path))? {
+            let comparable = !known.machine.is_empty() && !machine.is_empty();
+            if comparable && known.machine != machine {
+                return Err(VmError::OtherMachine { path });
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let id = uuid::Uuid::new_v4().to_string();
-                let new = Self { id, machine };
-                let text = serde_json::to_vec_pretty(&new).map_err(|e| at(&path)(e.into()))?;
-                write_durably(state_dir, FILE, &text)?;
-                Ok(new)
-            }
-            Err(error) => Err(at(&path)(error)),
+            return Ok(known);
         }
-    }
-
-    pub(super) fn id(&self) -> &str {
-        &self.id
+        let id = uuid::Uuid::new_v4().to_string();
+        let new = Self { id, machine };
+        let text = serde_json::to_vec_pretty(&new).map_err(|e| at(&path)(e.into()))?;
+        write_durably(state_dir, FILE, &text)?;
+        Ok(new)
     }
 }
 

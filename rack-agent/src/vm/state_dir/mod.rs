@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::{ProcessId, QemuProcess, VmError};
+use crate::host::files::unless_missing;
 use crate::spec::{VmSpec, is_of};
+use crate::vm::error::blocking;
 use installation::Installation;
 
 /// The folder of the definitions that migrations hold.
@@ -102,7 +104,7 @@ impl StateDir {
         let installation = Installation::open(path)?;
         let state = Self { vms, installation, _lock: lock };
         state.put_all_back()?;
-        for name in state.entries()?.iter().filter(|name| name.starts_with(UNFINISHED)) {
+        for name in entries(&state.vms)?.iter().filter(|name| name.starts_with(UNFINISHED)) {
             let path = state.vms.join(name);
             // It is no VM's, and must not keep the agent from starting.
             if let Err(error) = fs::remove_dir_all(&path) {
@@ -115,7 +117,7 @@ impl StateDir {
     /// What tells this agent from another one with the name of this host.
     #[must_use]
     pub fn installation(&self) -> &str {
-        self.installation.id()
+        &self.installation.id
     }
 
     /// Folders of all VMs.
@@ -130,10 +132,6 @@ impl StateDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             found => folders(&found.map_err(at(&vms))?),
         }
-    }
-
-    fn entries(&self) -> Result<Vec<String>, VmError> {
-        entries(&self.vms)
     }
 
     /// Folder of a VM, whether there is one or not.
@@ -156,12 +154,7 @@ impl StateDir {
             return Err(VmError::Exists { name: name.to_owned() });
         }
         let new = VmDir { path: self.vms.join(format!("{UNFINISHED}new-{name}")) };
-        match fs::remove_dir_all(&new.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(at(&new.path)(error));
-            }
-            _ => {}
-        }
+        unless_missing(fs::remove_dir_all(&new.path)).map_err(at(&new.path))?;
         // A QEMU with a uid of its own may pass, to the one file that is made for it; all others
         // are the agent's. No other user comes even here.
         let mode = if status.uid.is_some() { 0o711 } else { 0o700 };
@@ -278,8 +271,8 @@ impl VmDir {
     }
 
     /// Replaces the spec's text, durably.
-    pub fn write_spec(&self, spec: &str) -> Result<(), VmError> {
-        write_durably(&self.path, "spec.toml", spec.as_bytes())
+    pub async fn save_spec(&self, spec: &VmSpec) -> Result<(), VmError> {
+        self.save("spec.toml", spec.text().into()).await
     }
 
     pub fn read_status(&self) -> Result<Status, VmError> {
@@ -297,6 +290,19 @@ impl VmDir {
     pub fn write_status(&self, status: &Status) -> Result<(), VmError> {
         let text = serde_json::to_vec_pretty(status).map_err(|e| at(&self.path)(e.into()))?;
         write_durably(&self.path, "status.json", &text)
+    }
+
+    /// [`VmDir::write_status`] on a thread that may block.
+    pub(crate) async fn save_status(&self, status: &Status) -> Result<(), VmError> {
+        let dir = self.clone();
+        let status = status.clone();
+        blocking(move || dir.write_status(&status)).await
+    }
+
+    /// Replaces a file of the folder durably, on a thread that may block.
+    pub(crate) async fn save(&self, file: &'static str, content: Vec<u8>) -> Result<(), VmError> {
+        let path = self.path.clone();
+        blocking(move || write_durably(&path, file, &content)).await
     }
 }
 
@@ -332,10 +338,7 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
 
 /// Removes a file, if there is one.
 pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    unless_missing(fs::remove_file(path)).map(drop)
 }
 
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), VmError> {
@@ -397,7 +400,7 @@ mod tests {
         assert!(!temp.path().join("vms/.new-b").exists());
         state.remove("a").unwrap();
         state.remove("a").unwrap();
-        assert!(state.entries().unwrap().is_empty());
+        assert!(entries(&state.vms).unwrap().is_empty());
     }
 
     /// Agents before and after this one read it too.

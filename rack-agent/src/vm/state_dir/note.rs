@@ -15,6 +15,7 @@ use rackferry_receipt::{Receipt, may_be_sent};
 use tokio::task::spawn_blocking;
 
 use super::remove_if_there;
+use crate::host::BOOT_ID;
 use crate::vm::{LocalRole, VmDir, write_durably};
 
 const NAME: &str = "not-let-run";
@@ -23,13 +24,10 @@ const RECEIPT: &str = "finish-sent";
 const SENT: &str = "sent";
 /// The same.
 pub(in crate::vm) const PAUSED: &str = "paused";
-/// What the note says: it holds until the host boots again, for its removal may not have reached
-/// the disk by then.
-const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Makes the note.
 pub fn make(dir: &VmDir) -> io::Result<()> {
-    fs::write(dir.path().join(NAME), fs::read(BOOT)?)?;
+    fs::write(dir.path().join(NAME), fs::read(BOOT_ID)?)?;
     remove_if_there(&dir.path().join(RECEIPT))
 }
 
@@ -47,7 +45,7 @@ pub fn remove(dir: &VmDir) -> io::Result<()> {
 #[must_use]
 pub fn holds(dir: &VmDir) -> bool {
     let note = fs::read(dir.path().join(NAME)).ok();
-    note.is_some() && note == fs::read(BOOT).ok() && !may_be_sent(&dir.path().join(RECEIPT))
+    note.is_some() && note == fs::read(BOOT_ID).ok() && !may_be_sent(&dir.path().join(RECEIPT))
 }
 
 /// Notes that the stream of a paused domain is sent.
@@ -67,18 +65,21 @@ pub(crate) fn unsend(dir: &VmDir) -> io::Result<()> {
 
 /// Whether the stream of the migration that a paused domain takes part in is sent.
 pub(crate) fn is_sent(dir: &VmDir, standing: &LocalRole) -> bool {
-    let noted = || fs::read_to_string(dir.path().join(SENT)).ok();
-    migration(standing).is_some_and(|migration| noted() == Some(migration))
+    names_migration(dir, SENT, standing)
 }
 
 /// Whether the VM stays paused in the migration that it takes part in.
 pub(in crate::vm) fn is_paused(dir: &VmDir, standing: &LocalRole) -> bool {
-    let noted = || fs::read_to_string(dir.path().join(PAUSED)).ok();
-    standing.mark.is_some_and(|mark| noted() == Some(mark.migration.to_string()))
+    names_migration(dir, PAUSED, standing)
 }
 
 fn migration(standing: &LocalRole) -> Option<String> {
     standing.mark.map(|mark| mark.migration.to_string())
+}
+
+fn names_migration(dir: &VmDir, file: &str, standing: &LocalRole) -> bool {
+    let noted = || fs::read_to_string(dir.path().join(file)).ok();
+    migration(standing).is_some_and(|migration| noted() == Some(migration))
 }
 
 #[cfg(test)]
