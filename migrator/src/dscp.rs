@@ -19,7 +19,7 @@ pub struct Dscp {
     pub stopped: u8,
 }
 
-fn code_point<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u8, D::Error> {
+pub fn code_point<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u8, D::Error> {
     let code_point = u8::deserialize(deserializer)?;
     if code_point < 64 {
         Ok(code_point)

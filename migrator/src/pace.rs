@@ -49,8 +49,7 @@ pub struct Pace {
 
 impl Default for Pace {
     fn default() -> Self {
-        let (rate, bucket) = Default::default();
-        Self { rate, bucket, began: Instant::now() }
+        Self { rate: AtomicU64::new(0), bucket: Mutex::default(), began: Instant::now() }
     }
 }
 
@@ -67,11 +66,7 @@ impl Pace {
 
     fn allow(&self, rate: u64, want: usize) -> Result<usize, Duration> {
         let now = self.began.elapsed().as_nanos() as u64;
-        self.bucket().allow(rate, now, want)
-    }
-
-    fn bucket(&self) -> MutexGuard<'_, Bucket> {
-        self.bucket.lock()
+        self.bucket.lock().allow(rate, now, want)
     }
 
     /// What a connection that could carry `rate` carries with the limit, in its own bytes per
@@ -227,13 +222,17 @@ impl<W> Paced<W> {
     fn count(&self, limited: bool, bytes: usize) {
         add(&self.counters.wire_bytes, bytes);
         if limited {
-            self.pace.bucket().spend(bytes);
+            self.pace.bucket.lock().spend(bytes);
         }
     }
 }
 
-impl<W: AsyncWrite + Unpin> Paced<W> {
-    fn poll_one(&mut self, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+impl<W: AsyncWrite + Unpin> AsyncWrite for Paced<W> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let allowed = ready!(self.poll_allow(cx, buf.len()));
         let part = &buf[..allowed.unwrap_or(buf.len())];
         let result = Pin::new(&mut self.inner).poll_write(cx, part);
@@ -241,8 +240,8 @@ impl<W: AsyncWrite + Unpin> Paced<W> {
         Poll::Ready(self.written(allowed.is_some(), result))
     }
 
-    fn poll_several(
-        &mut self,
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
@@ -255,24 +254,6 @@ impl<W: AsyncWrite + Unpin> Paced<W> {
         };
         let result = ready!(self.note(result));
         Poll::Ready(self.written(allowed.is_some(), result))
-    }
-}
-
-impl<W: AsyncWrite + Unpin> AsyncWrite for Paced<W> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_one(cx, buf)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_several(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -273,7 +273,7 @@ impl Config {
 }
 
 /// `[libvirt]` in the agent's settings.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LibvirtSettings {
     /// The domains that Rackferry manages, by name; `*` at the end stands for any rest. Default:

@@ -61,12 +61,6 @@ impl ReadBatch {
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
-
-    /// The slots, not posted.
-    #[must_use]
-    pub fn into_slots(self) -> Vec<Slot<Landing>> {
-        self.slots
-    }
 }
 
 /// A batch that was not posted, or not wholly.

@@ -16,27 +16,7 @@ pub(crate) const HASH_THREADS: usize = 2;
 
 /// Keyed BLAKE3 over the digests of all 1 MiB batches. Equal for equal content, whether zeros are
 /// written or holes.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct MemoryDigest([u8; 32]);
-
-impl MemoryDigest {
-    #[must_use]
-    pub fn as_bytes(&self) -> &[u8; 32] {
-        &self.0
-    }
-}
-
-impl fmt::Display for MemoryDigest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        blake3::Hash::from_bytes(self.0).to_hex().fmt(f)
-    }
-}
-
-impl fmt::Debug for MemoryDigest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
+pub type MemoryDigest = blake3::Hash;
 
 impl GuestMemory {
     /// Hashes all memory with `threads` threads. Blocks; the guest must be stopped for a digest
@@ -62,7 +42,7 @@ impl GuestMemory {
         for digest in digests {
             hasher.update(digest.as_bytes());
         }
-        Ok(MemoryDigest(*hasher.finalize().as_bytes()))
+        Ok(hasher.finalize())
     }
 
     /// One digest over the digests of the pages of these RAM blocks. `amend` may replace some: it

@@ -42,14 +42,15 @@ pub struct LeavingQemu {
     /// Where it connects to; none if it reaches no socket of the agent.
     socket: Option<StreamSocket>,
     /// Its guest was shut down for the move.
-    is_off: bool,
+    pub is_off: bool,
     /// Its operator has paused it, and has not resumed it since.
-    is_paused: Arc<AtomicBool>,
+    pub is_paused: Arc<AtomicBool>,
     /// What it has said of itself and of the VM when it was to begin.
     facts: OnceLock<SourceFacts>,
     /// See [`LeavingQemu::reporting`].
-    rolls_back: Arc<AtomicBool>,
-    on_channels: fn(&[Channel]),
+    pub rolls_back: Arc<AtomicBool>,
+    /// `on_channels` is called when QEMU has connected its multifd channels.
+    pub on_channels: fn(&[Channel]),
 }
 
 impl LeavingQemu {
@@ -57,35 +58,15 @@ impl LeavingQemu {
     /// stream.
     #[must_use]
     pub fn new(qmp: Qmp, socket: Option<StreamSocket>) -> Self {
-        let (is_paused, facts, rolls_back) = Default::default();
-        Self { qmp, socket, is_off: false, is_paused, facts, rolls_back, on_channels: |_| () }
-    }
-
-    /// `on_channels` is called when QEMU has connected its multifd channels.
-    #[must_use]
-    pub fn on_channels(self, on_channels: fn(&[Channel])) -> Self {
-        Self { on_channels, ..self }
-    }
-
-    /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next
-    /// migration begins. QEMU may be in `postmigrate` meanwhile, and the VM must not be reported as
-    /// moved out: its target would be resumed, too.
-    #[must_use]
-    pub fn reporting(self, rolls_back: Arc<AtomicBool>) -> Self {
-        Self { rolls_back, ..self }
-    }
-
-    /// Its guest was shut down for the move, or is not: a VM that does not run for another reason
-    /// does not move.
-    #[must_use]
-    pub fn switched_off(self, is_off: bool) -> Self {
-        Self { is_off, ..self }
-    }
-
-    /// Its target knows that it is paused, and stays so.
-    #[must_use]
-    pub fn paused(self, is_paused: bool) -> Self {
-        Self { is_paused: Arc::new(is_paused.into()), ..self }
+        Self {
+            qmp,
+            socket,
+            is_off: false,
+            is_paused: Arc::default(),
+            facts: OnceLock::new(),
+            rolls_back: Arc::default(),
+            on_channels: |_| (),
+        }
     }
 
     async fn begin(&self, how: Perform) -> Result<Performing, QmpError> {
@@ -307,7 +288,7 @@ mod tests {
     #[tokio::test]
     async fn a_vm_that_is_off_is_not_let_run_before_it_has_its_devices() {
         let (qmp, mut monitor) = Monitor::connected().await;
-        let vm = LeavingQemu::new(qmp, None).switched_off(true);
+        let vm = LeavingQemu { is_off: true, ..LeavingQemu::new(qmp, None) };
         let serve = async {
             for _ in 0..2 {
                 monitor.answer("query-migrate", r#"{"status": "failed"}"#).await;
@@ -323,7 +304,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_vm_that_is_off_is_freed_from_finish_migrate() {
         let (qmp, mut monitor) = Monitor::connected().await;
-        let vm = LeavingQemu::new(qmp, None).switched_off(true);
+        let vm = LeavingQemu { is_off: true, ..LeavingQemu::new(qmp, None) };
         let stopped = AtomicBool::new(false);
         tokio::select! {
             ended = vm.goes_on(&stopped) => panic!("it is left there: {ended:?}"),

@@ -36,9 +36,16 @@ impl Backup {
     ) -> Result<Self> {
         let stream = vm.connect().await.map_err(cannot("connect to the backup's QEMU"))?;
         receiver.applier.qemu = Some(stream.into_split().1);
-        let (devices, checkpoint, began) = Default::default();
         let checkpoints = watch::Sender::new(Instant::now());
-        Ok(Self { vm, receiver, disks, devices, checkpoint, checkpoints, began })
+        Ok(Self {
+            vm,
+            receiver,
+            disks,
+            devices: Vec::new(),
+            checkpoint: None,
+            checkpoints,
+            began: None,
+        })
     }
 
     /// When the VM was paused for the last checkpoint, approximately.

@@ -63,9 +63,13 @@ impl OutputGate {
     }
 
     fn new() -> Self {
-        let (cuts, awaited, released, dropped) = Default::default();
-        let room = Semaphore::new(HELD_BYTES as usize);
-        let marks = Arc::new(Marks { cuts, awaited, released, room, dropped });
+        let marks = Arc::new(Marks {
+            cuts: AtomicU64::new(0),
+            awaited: watch::Sender::new(0),
+            released: watch::Sender::new(0),
+            room: Semaphore::new(HELD_BYTES as usize),
+            dropped: AtomicU64::new(0),
+        });
         Self { marks, relays: JoinSet::new() }
     }
 

@@ -89,9 +89,11 @@ impl Primary {
     /// to `socket` for its disks. After an error the VM is as it was.
     pub async fn start(
         qmp: Qmp,
-        (pid, pidfd): (u32, OwnedFd),
+        pid: u32,
+        pidfd: OwnedFd,
         socket: &StreamSocket,
-        (framed, route): (Framed, Route),
+        framed: Framed,
+        route: Route,
         settings: Settings,
     ) -> Result<Self> {
         let hardware = Hardware::check(&qmp, pid).await?;

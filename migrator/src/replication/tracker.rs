@@ -133,16 +133,16 @@ impl Tracker {
 
     /// Slows the guest down once it has written so many pages since the last pause. None: never.
     pub fn brake(&self, pages: Option<u64>) {
-        self.shared.lock().brake = pages;
+        self.shared.state.lock().brake = pages;
     }
 
     pub fn pages_written(&self) -> u64 {
-        self.shared.lock().ledger.written()
+        self.shared.state.lock().ledger.written()
     }
 
     /// Of this epoch, by [`Tracker::read`].
     pub fn pages_read(&self) -> u64 {
-        self.shared.lock().ledger.settled()
+        self.shared.state.lock().ledger.settled()
     }
 
     fn protect(&self, pages: Range<u32>) -> Result<()> {
@@ -168,7 +168,7 @@ impl Tracker {
 
     /// An error if writes may have been missed.
     fn state(&self) -> Result<MutexGuard<'_, State>> {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.failure.take().map_or_else(|| self.faults().map(|_| state), Err)
     }
 }
@@ -184,10 +184,6 @@ impl Drop for Tracker {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn serve(&self, faults: &Userfault, ended: &PipeReader) {
         let mut waiting = VecDeque::new();
         loop {
@@ -196,7 +192,7 @@ impl Shared {
             let limit = if waiting.is_empty() { PollTimeout::NONE } else { 1_u8.into() };
             let polled = poll(&mut fds, limit);
             // Before the read: that lets a discard proceed, which `verdict` must then see.
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.failure = match polled {
                 Ok(_) if fds[1].any() == Some(true) => return,
                 Ok(_) | Err(Errno::EINTR) => self.handle(faults, &mut state, &mut waiting).err(),

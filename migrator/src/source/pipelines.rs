@@ -35,7 +35,8 @@ impl Pipeline {
     pub async fn open(
         rack: &Rack,
         session: u64,
-        (addr, host): (&str, &str),
+        addr: &str,
+        host: &str,
         dscp: Dscp,
         count: u8,
     ) -> Result<Vec<Self>, ConnError> {

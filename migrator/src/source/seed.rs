@@ -56,7 +56,7 @@ impl Session {
         self.tasks.spawn(async move {
             let seeded = async {
                 if let Some((memory, out)) = parts {
-                    send(&memory, &feeder, (&out, &flow), reports).await?;
+                    send(&memory, &feeder, &out, &flow, reports).await?;
                 }
                 then.into_inner().await
             };
@@ -72,7 +72,8 @@ impl Session {
 async fn send(
     memory: &GuestMemory,
     feeder: &Feeder,
-    (out, flow): (&mpsc::Sender<Parsed>, &Flow),
+    out: &mpsc::Sender<Parsed>,
+    flow: &Flow,
     mut reports: Reports,
 ) -> Result<(), String> {
     let pages = memory.bytes() / PAGE_SIZE as u64;

@@ -58,8 +58,9 @@ impl Hosts {
         let (compress, similar, lane) = (Compress::Off, None, None);
         let route = Route { rack, pace, claiming, compress, asks: false, similar, lane };
         let socket = StreamSocket { uid: Some(NOBODY), ..StreamSocket::shared(vm.path("mirror")) };
+        let (pid, pidfd) = vm.process();
         let primary =
-            Primary::start(vm.qmp.clone(), vm.process(), &socket, (near, route), self.settings);
+            Primary::start(vm.qmp.clone(), pid, pidfd, &socket, near, route, self.settings);
         Ok((Box::pin(primary).await.map_err(|error| causes(&error))?, standby))
     }
 

@@ -35,7 +35,7 @@ impl Core {
             welcomed: false,
             stream: Stream::new(outbox_bound),
             sources: Sources::new(),
-            targets: Targets::new(),
+            targets: Targets::default(),
             acting: BTreeSet::new(),
             discarded: BTreeMap::new(),
         }

@@ -42,7 +42,7 @@ impl Preparing {
 }
 
 /// All of them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Targets {
     preparing: BTreeMap<MigrationId, Preparing>,
     expected: BTreeMap<MigrationId, PrepareTarget>,
@@ -55,11 +55,6 @@ pub(crate) struct Targets {
 }
 
 impl Targets {
-    pub(crate) fn new() -> Self {
-        let (preparing, expected, sessions, called) = Default::default();
-        Self { preparing, expected, sessions, called }
-    }
-
     /// A new stream has no late orders, and a cluster that has begun anew uses the same numbers
     /// again.
     pub(crate) fn dialling(&mut self) {

@@ -39,28 +39,23 @@ const MIB: usize = 1 << 20;
 const MANAGER_LISTED: std::time::Duration = std::time::Duration::from_secs(30);
 const CPUS_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
+/// The parts of the agent that its tasks share.
 #[derive(Debug)]
-struct Inner {
-    context: AgentContext,
-    protector: Protector,
-    recovery: Recovery,
-    domains: Arc<Domains>,
-    carrier: Option<Carrier>,
+pub struct Agent {
+    pub(super) context: AgentContext,
+    pub(super) protector: Protector,
+    pub(super) recovery: Recovery,
+    pub(super) domains: Arc<Domains>,
+    pub(super) carrier: Option<Carrier>,
     boot_id: String,
-    admission: Admission,
+    pub(super) admission: Admission,
     expelled: Option<Arc<ExpelledList>>,
-    contents: Arc<Contents>,
-    ports: Arc<Ports>,
+    pub(super) contents: Arc<Contents>,
+    pub(super) ports: Arc<Ports>,
     cards: Cards,
     connected: AtomicBool,
     /// Coordinators as a leader has named them.
     coordinators: Mutex<Vec<String>>,
-}
-
-/// The agent. Clones share it.
-#[derive(Debug, Clone)]
-pub struct Agent {
-    inner: Arc<Inner>,
 }
 
 impl Agent {
@@ -69,7 +64,7 @@ impl Agent {
         config: Config,
         vms: VmManager,
         tls: Option<Tls>,
-    ) -> anyhow::Result<(Self, mpsc::Receiver<Input>)> {
+    ) -> anyhow::Result<(Arc<Self>, mpsc::Receiver<Input>)> {
         Self::with_libvirt(config, vms, tls, None)
     }
 
@@ -79,7 +74,7 @@ impl Agent {
         vms: VmManager,
         tls: Option<Tls>,
         libvirt: Option<Libvirt>,
-    ) -> anyhow::Result<(Self, mpsc::Receiver<Input>)> {
+    ) -> anyhow::Result<(Arc<Self>, mpsc::Receiver<Input>)> {
         let domains = Arc::new(Domains(libvirt));
         let (inputs, queue) = Inputs::new();
         let list = |tls: &Tls| ExpelledList::open(tls.clone(), &config.state_dir);
@@ -113,7 +108,7 @@ impl Agent {
             inputs,
             backends: Backends { direct: Arc::new(Direct), libvirt: domains.clone() },
         };
-        let inner = Inner {
+        let agent = Self {
             admission: Admission::new(context.config.admission),
             carrier: Carrier::start(&context)?,
             protector: Protector::start(&context, domains.clone())?,
@@ -128,88 +123,58 @@ impl Agent {
             connected: AtomicBool::new(false),
             coordinators: Mutex::default(),
         };
-        Ok((Self { inner: Arc::new(inner) }, queue))
+        Ok((Arc::new(agent), queue))
     }
 
     /// The agent's settings.
     pub fn config(&self) -> &Config {
-        &self.inner.context.config
+        &self.context.config
     }
 
     /// The VMs of this host.
     pub fn vms(&self) -> &VmManager {
-        &self.inner.context.vms
+        &self.context.vms
     }
 
     /// The way to the agent's task.
     pub fn inputs(&self) -> &Inputs {
-        &self.inner.context.inputs
-    }
-
-    pub(crate) fn context(&self) -> &AgentContext {
-        &self.inner.context
-    }
-
-    pub(crate) fn protector(&self) -> &Protector {
-        &self.inner.protector
-    }
-
-    pub(crate) fn recovery(&self) -> &Recovery {
-        &self.inner.recovery
-    }
-
-    pub(crate) fn domains(&self) -> &Domains {
-        &self.inner.domains
-    }
-
-    pub fn carrier(&self) -> Option<&Carrier> {
-        self.inner.carrier.as_ref()
+        &self.context.inputs
     }
 
     pub(crate) fn peers(&self) -> &Peers {
-        &self.inner.context.peers
-    }
-
-    /// Memory statistics for the coordinator.
-    pub(crate) fn contents(&self) -> &Contents {
-        &self.inner.contents
-    }
-
-    /// The connections to guests of groups.
-    pub(crate) fn ports(&self) -> &Ports {
-        &self.inner.ports
+        &self.context.peers
     }
 
     /// Begins to look for domains, to scan guests and to sample metrics, until the agent ends.
-    pub fn watch_host(&self) -> std::io::Result<()> {
-        let AgentContext { config, vms, peers, memories, .. } = self.context().clone();
+    pub fn watch_host(self: &Arc<Self>) -> std::io::Result<()> {
+        let AgentContext { config, vms, peers, memories, .. } = self.context.clone();
         tokio::spawn(self.clone().sample());
         tokio::spawn(self.clone().watch_cpus());
-        if let Domains(Some(libvirt)) = self.domains() {
+        if let Some(libvirt) = &self.domains.0 {
             tokio::spawn(discovery::watch(vms, libvirt.clone()));
         }
-        scan::start(config.scan.cpu_percent, peers, memories, self.inner.contents.clone())
+        scan::start(config.scan.cpu_percent, peers, memories, self.contents.clone())
     }
 
-    async fn watch_cpus(self) {
+    async fn watch_cpus(self: Arc<Self>) {
         let watch = async {
             let mut meter = tokio::task::spawn_blocking(CpuMeter::start).await??;
             loop {
-                let was_moving = self.context().memories.is_moving();
+                let was_moving = self.context.memories.is_moving();
                 tokio::time::sleep(CPUS_EVERY).await;
-                let cpus = meter.read(was_moving || self.context().memories.is_moving())?;
-                self.contents().put_cpus(Some(cpus));
+                let cpus = meter.read(was_moving || self.context.memories.is_moving())?;
+                self.contents.put_cpus(Some(cpus));
             }
         };
         let Err(error): anyhow::Result<std::convert::Infallible> = watch.await;
-        self.contents().put_cpus(None);
+        self.contents.put_cpus(None);
         Fallback::CpusUnmeasured.report("", format!("{error:#}"));
     }
 
-    async fn sample(self) {
-        let AgentContext { peers, memories, .. } = self.context();
+    async fn sample(self: Arc<Self>) {
+        let AgentContext { peers, memories, .. } = &self.context;
         loop {
-            metrics::sample_connections(self.is_connected(), peers.tls(), self.admission());
+            metrics::sample_connections(self.is_connected(), peers.tls(), &self.admission);
             if let Some(rack) = peers.rack() {
                 metrics::sample_rack(rack, memories.left_bytes());
             }
@@ -220,32 +185,27 @@ impl Agent {
         }
     }
 
-    /// Which callers the page server takes.
-    pub fn admission(&self) -> &Admission {
-        &self.inner.admission
-    }
-
     /// Addresses of coordinators: those in the settings, then others that a leader has named.
     pub fn coordinators(&self) -> Vec<String> {
         let mut all = self.config().coordinator.clone();
-        let named = self.inner.coordinators.lock();
+        let named = self.coordinators.lock();
         all.extend(named.iter().filter(|one| !self.config().coordinator.contains(one)).cloned());
         all
     }
 
     /// Takes the coordinators that a leader names.
     pub fn learn_coordinators(&self, named: Vec<String>) {
-        *self.inner.coordinators.lock() = named;
+        *self.coordinators.lock() = named;
     }
 
     /// Whether the stream to the coordinator is up.
     pub fn is_connected(&self) -> bool {
-        self.inner.connected.load(Ordering::Relaxed)
+        self.connected.load(Ordering::Relaxed)
     }
 
     /// Notes whether the coordinator's stream is up.
     pub fn set_connected(&self, connected: bool) {
-        self.inner.connected.store(connected, Ordering::Relaxed);
+        self.connected.store(connected, Ordering::Relaxed);
     }
 
     /// Makes the first message of a stream.
@@ -257,7 +217,7 @@ impl Agent {
             page_addr: config.page_addr().to_string(),
             memory_bytes: config.guest_memory_mib * MIB as u64,
             agent_version: crate::VERSION.to_owned(),
-            boot: BootId::new(self.inner.boot_id.as_str()),
+            boot: BootId::new(self.boot_id.as_str()),
             installation: Some(Installation::new(self.vms().installation())),
             vms: self.vm_reports().await,
         };
@@ -274,7 +234,7 @@ impl Agent {
         list.into_iter()
             .zip(disks)
             .map(|(vm, disks)| {
-                let known = self.context().preflight.known_properties(&vm);
+                let known = self.context.preflight.known_properties(&vm);
                 convert::vm_report(vm, known.as_ref().map_or(&[], |known| &known.features), disks)
             })
             .collect()
@@ -283,7 +243,7 @@ impl Agent {
     /// Makes a report of all VMs of this host.
     pub async fn report(&self) -> v1::HostReport {
         let free = self.vms().memory_free_bytes();
-        let cards = self.inner.cards.list(self.vms().functions());
+        let cards = self.cards.list(self.vms().functions());
         // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
         let vms = self.vm_reports().await;
         let strangers = self.vms().unmanaged().await;
@@ -318,10 +278,10 @@ impl Agent {
                 "the coordinator has changed this host's number: restart the agent"
             );
         }
-        self.protector().welcomed(welcome.protects);
-        if let Some(carrier) = self.carrier() {
+        self.protector.welcomed(welcome.protects);
+        if let Some(carrier) = &self.carrier {
             carrier.set_connected(true);
-            let contents = self.inner.contents.clone();
+            let contents = self.contents.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(MANAGER_LISTED).await;
                 contents.tell_again();
@@ -332,7 +292,7 @@ impl Agent {
 
     /// Takes the list of expelled certificates from the coordinator.
     pub fn expelled(&self, list: v1::Expelled) {
-        if let Some(expelled) = &self.inner.expelled {
+        if let Some(expelled) = &self.expelled {
             expelled.take(list);
         }
     }

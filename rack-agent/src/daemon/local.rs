@@ -6,6 +6,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_text::causes;
@@ -96,7 +97,7 @@ pub fn listen(state_dir: &Path) -> std::io::Result<UnixListener> {
 }
 
 /// Serves until the agent ends.
-pub async fn run(agent: Agent, listener: UnixListener) {
+pub async fn run(agent: Arc<Agent>, listener: UnixListener) {
     loop {
         let stream = accept(&listener).await;
         let agent = agent.clone();
@@ -120,7 +121,7 @@ async fn accept(listener: &UnixListener) -> UnixStream {
     }
 }
 
-async fn serve(agent: Agent, stream: UnixStream) -> std::io::Result<()> {
+async fn serve(agent: Arc<Agent>, stream: UnixStream) -> std::io::Result<()> {
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
     BufReader::new(read.take(MAX_ORDER)).read_line(&mut line).await?;
@@ -155,7 +156,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
                      agent reaches a coordinator. If it has not failed over, add --force"
                 ));
             }
-            agent.context().memories.make_room(spec.memory_bytes());
+            agent.context.memories.make_room(spec.memory_bytes());
             let started = agent.vms().start(spec, 0).await;
             if started.is_err() && !force {
                 owner::start_failed(agent, &name).await;
@@ -178,9 +179,9 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
             Ok(Answer::Vms(vms.chain(detached).collect()))
         }
         Order::Detach { name } => {
-            agent.context().hooks.settle(agent.vms(), &name).await;
+            agent.context.hooks.settle(agent.vms(), &name).await;
             agent.vms().detach(&name).await.map_err(|error| causes(&error))?;
-            agent.context().memories.memory_gone(&name);
+            agent.context.memories.memory_gone(&name);
             Ok(Answer::Done)
         }
         Order::Attach { name } => {
@@ -197,7 +198,7 @@ async fn obey(agent: &Agent, order: Order) -> Result<Answer, String> {
         Order::Destroy { name, force } => {
             let ended = agent.vms().destroy(&name, force).await;
             if !matches!(ended, Err(VmError::InMigration { .. })) {
-                agent.context().memories.memory_gone(&name);
+                agent.context.memories.memory_gone(&name);
             }
             ended.map_err(|error| causes(&error))?;
             info!(vm = name, force, "destroyed by an operator");

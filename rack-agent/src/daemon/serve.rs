@@ -84,7 +84,7 @@ async fn end_on_signal(agent: &Agent) -> std::io::Result<()> {
     let mut int = signal(SignalKind::interrupt())?;
     let mut signalled = async || tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} };
     signalled().await;
-    if let Some(carrier) = agent.carrier() {
+    if let Some(carrier) = &agent.carrier {
         tokio::select! { () = carrier.drain() => {}, () = signalled() => {} }
     }
     info!("ending; the VMs keep running");
@@ -92,7 +92,7 @@ async fn end_on_signal(agent: &Agent) -> std::io::Result<()> {
 }
 
 /// The first check should not wait for the host's QEMU to be loaded from a cold disk.
-async fn know_own_qemu(agent: Agent) {
+async fn know_own_qemu(agent: Arc<Agent>) {
     let asked =
         agent.vms().programs().get(agent.vms().storage(), &agent.config().qemu.binary).await;
     if let Err(error) = asked {

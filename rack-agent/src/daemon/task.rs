@@ -8,12 +8,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use rackferry_agent_core::{Core, Effect, Event, MigrationId, Moment, OUTBOX, TargetEnd};
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::{source, target};
 use rackferry_model::HostId;
 use rackferry_model::control::{Order, PrepareTarget, StartSource};
+use rackferry_proto::convert::message;
 use rackferry_proto::v1;
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
@@ -41,7 +43,7 @@ struct Source {
 
 /// The task's state. Nothing else has any of it.
 struct Task {
-    agent: Agent,
+    agent: Arc<Agent>,
     core: Core,
     control: Control,
     inputs: mpsc::Receiver<Input>,
@@ -81,7 +83,7 @@ enum Next {
 }
 
 /// Runs until the agent ends.
-pub async fn run(agent: Agent, inputs: mpsc::Receiver<Input>) -> anyhow::Result<()> {
+pub async fn run(agent: Arc<Agent>, inputs: mpsc::Receiver<Input>) -> anyhow::Result<()> {
     let cluster = Cluster::open(&agent.config().state_dir)?;
     agent.learn_coordinators(cluster.coordinators(&agent.config().coordinator).to_vec());
     let control = Control::new(agent.clone());
@@ -102,7 +104,7 @@ pub async fn run(agent: Agent, inputs: mpsc::Receiver<Input>) -> anyhow::Result<
         began: Instant::now(),
         agent,
     };
-    let AgentContext { config, vms, peers, hooks, .. } = task.agent.context().clone();
+    let AgentContext { config, vms, peers, hooks, .. } = task.agent.context.clone();
     tokio::spawn(console::send_left(peers, config.state_dir.clone()));
     tokio::spawn(hooks::watch(hooks, vms));
     loop {
@@ -115,14 +117,15 @@ impl Task {
     async fn next(&mut self) -> Next {
         let deadline = self.core.deadline().map(|at| self.began + Duration::from_nanos(at.0));
         let writable = self.up.as_ref().filter(|_| self.core.has_word());
+        let room = OptionFuture::from(writable.map(Sender::reserve));
         tokio::select! {
             happened = self.control.next() => Next::Stream(happened),
             Some(input) = self.inputs.recv() => Next::Input(input),
             Ok(()) = self.changes.changed() => Next::Changed,
-            list = made(&mut self.listing) => Next::Listed(Box::new(list)),
-            lists = made(&mut self.report) => Next::Reported(lists),
-            open = room(writable) => Next::Writable(open),
-            () = until(deadline) => Next::Tick,
+            Some(list) = OptionFuture::from(self.listing.as_mut()) => Next::Listed(Box::new(list)),
+            Some(lists) = OptionFuture::from(self.report.as_mut()) => Next::Reported(lists),
+            Some(room) = room => Next::Writable(room.is_ok()),
+            Some(()) = OptionFuture::from(deadline.map(sleep_until)) => Next::Tick,
         }
     }
 
@@ -131,7 +134,7 @@ impl Task {
             Next::Stream(Happened::Dialling) => self.handle(Event::Dialling, None),
             Next::Stream(Happened::Connected(taken)) => {
                 (self.up, self.lists) = (Some(taken.up), taken.lists);
-                self.agent.contents().tell_again();
+                self.agent.contents.tell_again();
                 self.handle(Event::Connected, None);
                 self.ordered(taken.first);
             }
@@ -147,9 +150,7 @@ impl Task {
             }
             Next::Input(Input::Say(said)) => {
                 if let Some(Ok(room)) = self.up.as_ref().map(Sender::try_reserve) {
-                    room.send(v1::ConnectRequest {
-                        message: rackferry_proto::convert::message(said),
-                    });
+                    room.send(v1::ConnectRequest { message: message(said) });
                 }
             }
             Next::Input(Input::Report(sent)) => {
@@ -188,7 +189,7 @@ impl Task {
     }
 
     fn drop_stream(&mut self) {
-        self.agent.carrier().inspect(|carrier| carrier.set_connected(false));
+        self.agent.carrier.as_ref().inspect(|carrier| carrier.set_connected(false));
         (self.up, self.listing, self.report) = (None, None, None);
         self.awaiting_this_report.clear();
         self.awaiting_report.clear();
@@ -200,7 +201,7 @@ impl Task {
             && let Ok(room) = up.try_reserve()
             && let Some(word) = self.core.next_word()
         {
-            room.send(v1::ConnectRequest { message: rackferry_proto::convert::message(word) });
+            room.send(v1::ConnectRequest { message: message(word) });
         }
     }
 
@@ -232,24 +233,18 @@ impl Task {
             Down::Expelled(list) => self.agent.expelled(list),
             Down::Coordinators(list) => self.named(list.addresses),
             Down::CheckSource(order) => {
-                let agent = self.agent.clone();
-                self.answer(async move {
-                    preflight::check_source(&agent.context().preflight, order).await
-                });
+                self.answer(preflight::check_source(self.agent.context.preflight.clone(), order));
             }
             Down::CheckTarget(order) => {
-                let agent = self.agent.clone();
-                self.answer(async move {
-                    preflight::check_target(&agent.context().preflight, order).await
-                });
+                self.answer(preflight::check_target(self.agent.context.preflight.clone(), order));
             }
             Down::RecoveryOrder(order) => {
-                self.answer(recovery::obey(self.agent.recovery().clone(), order))
+                self.answer(recovery::obey(self.agent.recovery.clone(), order))
             }
             Down::DefinitionOrder(order) => {
                 let agent = self.agent.clone();
                 self.answer(async move {
-                    off::obey(agent.domains(), &agent.context().preflight, order).await
+                    off::obey(&agent.domains, &agent.context.preflight, order).await
                 });
             }
             order => {
@@ -261,18 +256,19 @@ impl Task {
                     (Ok(Order::RackView { epoch, members, open }), _) => {
                         self.agent.rack_view(epoch, &members, &open);
                     }
-                    (Ok(order), _) if self.agent.carrier().is_some_and(|it| it.obey(&order)) => {}
-                    (Ok(Order::Duties(all)), _) => self.agent.protector().set_duties(all),
+                    (Ok(order), _)
+                        if self.agent.carrier.as_ref().is_some_and(|it| it.obey(&order)) => {}
+                    (Ok(Order::Duties(all)), _) => self.agent.protector.set_duties(all),
                     (Ok(Order::SetRate(id, rate)), _)
-                        if self.agent.protector().set_rate(id, rate) => {}
-                    (Ok(Order::Guest(order)), _) => self.agent.ports().order(order),
+                        if self.agent.protector.set_rate(id, rate) => {}
+                    (Ok(Order::Guest(order)), _) => self.agent.ports.order(order),
                     (Ok(Order::GroupSuspended(id)), _) => {
                         self.sources.get(&id).inspect(|source| source.suspended.notify_one());
                     }
                     (Ok(order), _) => self.handle(Event::Ordered(order), None),
                     // A later coordinator wants the VM to leave in a way that is not known here.
                     (Err(invalid), Some(id)) => {
-                        self.handle(moves::not_supported(self.agent.context(), id, invalid), None);
+                        self.handle(moves::not_supported(&self.agent.context, id, invalid), None);
                     }
                     (Err(invalid), None) => {
                         warn!(%invalid, "an order of the coordinator is not understood")
@@ -317,11 +313,11 @@ impl Task {
         match effect {
             Effect::Prepare(order) => {
                 let lost = ready(Event::Prepared(order.migration, Err(ENDED.to_owned())));
-                self.begin(lost, async move { moves::prepare(agent.context(), &order).await });
+                self.begin(lost, async move { moves::prepare(&agent.context, &order).await });
             }
             Effect::Act(act) => {
                 let lost = ready(Event::Acted(act.clone(), Err(ENDED.to_owned())));
-                self.begin(lost, async move { moves::act(agent.context(), act).await });
+                self.begin(lost, async move { moves::act(&agent.context, act).await });
             }
             Effect::Send(order) => self.send(order),
             Effect::Receive(order) => {
@@ -397,7 +393,7 @@ impl Task {
         let agent = self.agent.clone();
         let lost = moves::lost(self.agent.vms().clone(), order.migration, order.vm.clone());
         self.begin(lost, async move {
-            moves::send(agent.context(), order, pace, suspended, queue).await
+            moves::send(&agent.context, order, pace, suspended, queue).await
         });
     }
 
@@ -406,46 +402,26 @@ impl Task {
         self.targets.insert(order.migration, commands);
         let agent = self.agent.clone();
         let lost = ready(Event::TargetOver(order.migration, TargetEnd::LeftLoaded));
-        self.begin(
-            lost,
-            async move { moves::receive(agent.context(), order, framed, queue).await },
-        );
+        self.begin(lost, async move { moves::receive(&agent.context, order, framed, queue).await });
     }
 }
 
 const ENDED: &str = "its task in the agent ended";
 
-async fn report(agent: Agent, up: Option<Sender>, mut lists: Lists, list: v1::HostReport) -> Lists {
+async fn report(
+    agent: Arc<Agent>,
+    up: Option<Sender>,
+    mut lists: Lists,
+    list: v1::HostReport,
+) -> Lists {
     // Nothing to send it to: the stream ends.
     let Some(up) = up else { return lists };
-    let samples = Some(agent.contents().take_samples(&agent.context().memories.readable()));
+    let samples = Some(agent.contents.take_samples(&agent.context.memories.readable()));
     let report = lists.report(v1::HostReport { samples, ..list });
-    let contents = agent.contents().take_untold().into_iter().map(Up::VmContent);
+    let contents = agent.contents.take_untold().into_iter().map(Up::VmContent);
     for message in report.into_iter().chain(contents) {
         // A stream that is gone says so itself.
         let _ = up.send(v1::ConnectRequest { message: Some(message) }).await;
     }
     lists
-}
-
-async fn made<T>(report: &mut Option<Pending<T>>) -> T {
-    match report {
-        Some(report) => report.await,
-        None => pending().await,
-    }
-}
-
-/// Waits until the stream takes a message; false if it is gone.
-async fn room(up: Option<&Sender>) -> bool {
-    match up {
-        Some(up) => up.reserve().await.is_ok(),
-        None => pending().await,
-    }
-}
-
-async fn until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => sleep_until(deadline).await,
-        None => pending().await,
-    }
 }

@@ -7,6 +7,7 @@ pub mod programs;
 pub(crate) mod qemu_probe;
 pub(crate) mod scope;
 pub mod storage;
+pub(crate) mod tool;
 pub mod user;
 pub(crate) mod watchdog;
 

@@ -89,7 +89,7 @@ where
             let asked = tokio::spawn(async move {
                 let _asking = asking;
                 let answer = Arc::new(timeout(ANSWER, ask).await.context(silent)??);
-                known(&all).entry(question).or_default().answer = Some((file, answer.clone()));
+                all.lock().entry(question).or_default().answer = Some((file, answer.clone()));
                 Ok(answer)
             });
             asked.await.context("the question was given up")?
@@ -104,21 +104,17 @@ where
     }
 
     fn answer(&self, question: &K) -> Option<(FileId, Arc<V>)> {
-        known(&self.known).get(question)?.answer.clone()
+        self.known.lock().get(question)?.answer.clone()
     }
 
     fn lock_of(&self, question: &K) -> Arc<tokio::sync::Mutex<()>> {
-        let mut all = known(&self.known);
+        let mut all = self.known.lock();
         if all.len() >= ANSWERS && !all.contains_key(question) {
             // Those that are being asked stay, or they would be asked twice at a time.
             all.retain(|_, one| Arc::strong_count(&one.asking) > 1);
         }
         all.entry(question.clone()).or_default().asking.clone()
     }
-}
-
-fn known<K, V>(all: &Mutex<HashMap<K, Question<V>>>) -> MutexGuard<'_, HashMap<K, Question<V>>> {
-    all.lock()
 }
 
 #[cfg(test)]
@@ -215,7 +211,7 @@ mod tests {
         let told = Probes::<usize, ()>::default();
         let asked = told.lock_of(&0);
         (1..=ANSWERS).for_each(|question| drop(told.lock_of(&question)));
-        assert!(known(&told.known).len() <= ANSWERS);
+        assert!(told.known.lock().len() <= ANSWERS);
         assert!(Arc::ptr_eq(&told.lock_of(&0), &asked), "it is being asked");
     }
 }

@@ -95,7 +95,7 @@ impl Domains {
 }
 
 /// This host's libvirt. Clones share it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Libvirt {
     settings: Arc<LibvirtSettings>,
     /// Its networks of virtual functions, as last seen. Held for a copy only.
@@ -109,12 +109,7 @@ impl Libvirt {
     /// With these settings. Nothing is done yet.
     #[must_use]
     pub fn new(settings: LibvirtSettings) -> Self {
-        Self {
-            settings: Arc::new(settings),
-            pools: Arc::default(),
-            turn: Arc::default(),
-            drivers: Arc::default(),
-        }
+        Self { settings: Arc::new(settings), ..Self::default() }
     }
 
     /// As if it managed all domains, and copied every disk that is not on shared storage.

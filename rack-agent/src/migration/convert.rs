@@ -17,14 +17,13 @@ pub fn source_end(report: SourceReport) -> SessionEnd {
             qemu_downtime_ms: report.qemu_downtime_ms.unwrap_or_default() as u32,
             blackout_ms: report.blackout.map_or(0, |b| b.as_millis() as u32),
         },
-        memory_digest: report.digest.map(|d| hex(&d)).unwrap_or_default(),
+        memory_digest: report
+            .digest
+            .map(|digest| blake3::Hash::from(digest).to_string())
+            .unwrap_or_default(),
         not_converged: report.not_converged,
         ..report.outcome.into()
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// What a source session tells, as the agent's rules take it.

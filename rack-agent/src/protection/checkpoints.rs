@@ -131,8 +131,9 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     };
     session.set_note(Some(note)).await?;
     vms.note_complete(vm.name()).await?;
-    let qemu = (process.id().pid, process.pidfd()?);
-    Ok(Primary::start(qmp.clone(), qemu, &socket, (framed, route), Settings::default()).await?)
+    let pid = process.id().pid;
+    let pidfd = process.pidfd()?;
+    Ok(Primary::start(qmp.clone(), pid, pidfd, &socket, framed, route, Settings::default()).await?)
 }
 
 async fn set_pausing(session: &Session, vm: &Vm, is_pausing: bool) -> Result<()> {

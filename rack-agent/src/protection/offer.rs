@@ -93,9 +93,7 @@ pub async fn note_backup(
     let name = session.vm.as_str();
     ensure!(spec.name() == name, "its spec is of another VM");
     ensure!(context.vms.standing(name).is_none(), "there is already a VM of that name");
-    if let Some(refusal) = preflight::refusals(&context.preflight, spec).await.first() {
-        bail!("{}: {}", refusal.cause, refusal.fix);
-    }
+    preflight::ensure_allowed(&context.preflight, spec).await?;
     let note = ReplicaNote { session: session.id, is_backup: true, domain, ..Default::default() };
     session.set_note(Some(note)).await
 }

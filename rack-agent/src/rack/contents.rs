@@ -146,55 +146,51 @@ impl<T> Latest<T> {
 }
 
 impl Contents {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
-    }
-
     /// Replaces what is known of a VM.
     pub fn put(&self, vm: &str, content: VmContent) {
-        self.state().contents.0.insert(vm.to_owned(), ((content, Instant::now()), false));
+        self.0.lock().contents.0.insert(vm.to_owned(), ((content, Instant::now()), false));
     }
 
     /// Replaces a VM's sample, unless that has more windows.
     pub fn put_sample(&self, vm: &str, sample: MemorySample) {
-        let samples = &mut self.state().samples.0;
+        let samples = &mut self.0.lock().samples.0;
         if samples.get(vm).is_none_or(|(last, _)| last.written.len() <= sample.written.len()) {
             samples.insert(vm.to_owned(), (sample, false));
         }
     }
 
     pub fn put_cpus(&self, cpus: Option<Cpus>) {
-        self.state().cpus = cpus;
+        self.0.lock().cpus = cpus;
     }
 
     pub fn set_quick(&self, is_quick: bool) {
-        self.state().is_quick = is_quick;
+        self.0.lock().is_quick = is_quick;
     }
 
     /// Only these VMs run here.
     pub fn retain(&self, runs: impl Fn(&str) -> bool) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.contents.0.retain(|vm, _| runs(vm));
         state.samples.0.retain(|vm, _| runs(vm));
     }
 
     /// A new stream knows nothing.
     pub fn tell_again(&self) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.contents.tell_again();
         state.samples.tell_again();
     }
 
     /// What is to be told next, a few at a time.
     pub fn take_untold(&self) -> Vec<v1::VmContent> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let untold = state.contents.take_untold().take(TOLD_AT_ONCE);
         untold.map(|(vm, (content, taken))| message(vm, content, taken.elapsed())).collect()
     }
 
     /// For the next report of a host that scans these VMs.
     pub fn take_samples(&self, scanned: &[String]) -> v1::Samples {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let untold = state.samples.take_untold();
         let memories = untold.map(|(vm, sample)| (vm.clone(), sample.clone().into())).collect();
         let is_known = |vm: &String| {

@@ -34,7 +34,7 @@ pub struct Memories {
     known: DashMap<String, Known>,
     /// Of QEMUs that a manager runs, by process.
     foreign: DashMap<u32, Foreign>,
-    left: Mutex<VecDeque<Left>>,
+    left: Mutex<Vec<Left>>,
     /// Sessions under way.
     moving: AtomicUsize,
 }
@@ -97,8 +97,15 @@ impl Offered {
 
 impl Memories {
     pub fn new(vms: VmManager, peers: Peers, left_ceiling: u64) -> Arc<Self> {
-        let (known, foreign, left, moving) = Default::default();
-        Arc::new(Self { vms, peers, left_ceiling, known, foreign, left, moving })
+        Arc::new(Self {
+            vms,
+            peers,
+            left_ceiling,
+            known: DashMap::new(),
+            foreign: DashMap::new(),
+            left: Mutex::default(),
+            moving: AtomicUsize::new(0),
+        })
     }
 
     /// The memory that a session places the pages of an arriving VM in.
@@ -233,13 +240,7 @@ impl Memories {
                 None => hidden.push(it.vm.clone()),
             }
         }
-        self.left.lock().retain(|left| {
-            let stays = left.since.elapsed() < LEFT_LIMIT;
-            if !stays {
-                self.drop_memory(left.id);
-            }
-            stays
-        });
+        self.drop_left(|left| left.since.elapsed() >= LEFT_LIMIT);
         let left = self.left.lock();
         let offer = |left: &Left| Offered::of(left.id, left.vm.clone(), &left.memory, false);
         offered.extend(left.iter().map(offer));
@@ -279,7 +280,7 @@ impl Memories {
         // A new number: what it holds has changed since it was scanned, and is scanned next.
         let id = rack.store.add_memory(memory.clone());
         debug!(vm, "its memory is kept in case it returns");
-        self.left.lock().push_back(Left { vm: vm.to_owned(), id, memory, since: Instant::now() });
+        self.left.lock().push(Left { vm: vm.to_owned(), id, memory, since: Instant::now() });
         self.make_room(0);
     }
 
@@ -295,13 +296,11 @@ impl Memories {
 
     /// The VM is here again, or was ended for good: its old memory goes.
     pub fn forget_left(&self, vm: &str) {
-        self.left.lock().retain(|left| {
-            let stays = left.vm != vm;
-            if !stays {
-                self.drop_memory(left.id);
-            }
-            stays
-        });
+        self.drop_left(|left| left.vm == vm);
+    }
+
+    fn drop_left(&self, goes: impl FnMut(&mut Left) -> bool) {
+        self.left.lock().extract_if(.., goes).for_each(|left| self.drop_memory(left.id));
     }
 
     /// Bytes kept of VMs that have moved away.
@@ -312,9 +311,8 @@ impl Memories {
     /// Drops the oldest until the rest takes no more than `ceiling` bytes.
     fn shrink_left(&self, ceiling: u64) {
         let mut left = self.left.lock();
-        while left.iter().map(|left| left.memory.bytes()).sum::<u64>() > ceiling
-            && let Some(oldest) = left.pop_front()
-        {
+        while left.iter().map(|left| left.memory.bytes()).sum::<u64>() > ceiling {
+            let oldest = left.remove(0);
             info!(vm = oldest.vm, "its kept memory is released: other VMs need the room");
             self.drop_memory(oldest.id);
         }

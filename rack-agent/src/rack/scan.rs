@@ -51,9 +51,23 @@ pub fn start(
     let Some(share) = Share::of(cpu_percent) else { return Ok(()) };
     let handle = Handle::current();
     contents.set_quick(true);
+    let scanner = Scanner {
+        peers,
+        guests,
+        contents,
+        handle,
+        budget: Budget::new(share),
+        sample_pause: share.rest_after(SAMPLE_PER),
+        sampled: Instant::now(),
+        rota: Rota::default(),
+        memories: Vec::new(),
+        skipped: HashSet::new(),
+        began: Instant::now(),
+        scratch: Scratch::default(),
+    };
     thread::Builder::new().name("scan".into()).spawn(move || {
         lower_priority();
-        Scanner::new(peers, guests, contents, handle, share).run();
+        scanner.run();
     })?;
     Ok(())
 }
@@ -132,29 +146,6 @@ struct Scratch {
 }
 
 impl Scanner {
-    fn new(
-        peers: Peers,
-        guests: Arc<Memories>,
-        contents: Arc<Contents>,
-        handle: Handle,
-        share: Share,
-    ) -> Self {
-        Self {
-            peers,
-            guests,
-            contents,
-            handle,
-            budget: Budget::new(share),
-            sample_pause: share.rest_after(SAMPLE_PER),
-            sampled: Instant::now(),
-            rota: Rota::default(),
-            memories: Vec::new(),
-            skipped: HashSet::new(),
-            began: Instant::now(),
-            scratch: Scratch::default(),
-        }
-    }
-
     fn run(mut self) {
         // Memories are watched by tasks.
         let handle = self.handle.clone();

@@ -32,7 +32,7 @@ pub struct Stream {
 
 /// A host whose agent runs in this process.
 pub struct Host {
-    pub agent: Agent,
+    pub agent: std::sync::Arc<Agent>,
     pub page_addr: String,
     streams: mpsc::Receiver<Stream>,
     folder: tempfile::TempDir,

@@ -75,11 +75,6 @@ impl Blocks {
         self.list.is_empty()
     }
 
-    /// Pages of all blocks together.
-    pub fn total_pages(&self) -> u64 {
-        self.list.iter().map(|block| u64::from(block.pages())).sum()
-    }
-
     /// Checks that a page exists.
     pub fn contains(&self, block: u16, page: u32) -> bool {
         self.get(block).is_some_and(|block| page < block.pages())

@@ -106,11 +106,6 @@ impl MemoryFile {
         Self::new(file, name, false)
     }
 
-    /// Takes memory that exists; what it holds is unknown.
-    pub fn from_fd(name: &str, fd: OwnedFd) -> Result<Self, MemoryError> {
-        Self::new(File::from(fd), name, true)
-    }
-
     /// Opens the memfd `name` of a running process: how an agent finds a VM's memory again. The
     /// process may be in foreign hands, so memory of another size than `bytes` is not taken: what
     /// is kept of a memory grows with it.

@@ -97,7 +97,8 @@ fn zeroing_finds_what_others_wrote() {
     let theirs = memory(1 << 20);
     theirs.write_page(1, &PAGE).unwrap();
     let memory =
-        MemoryFile::from_fd("again", theirs.as_fd().try_clone_to_owned().unwrap()).unwrap();
+        MemoryFile::new(theirs.as_fd().try_clone_to_owned().unwrap().into(), "again", true)
+            .unwrap();
     memory.zero_page(1).unwrap();
     let mut content = PAGE;
     memory.read_page(1, &mut content).unwrap();
@@ -192,7 +193,7 @@ fn memory_that_can_become_shorter_is_never_mapped() {
     let file = File::from(fd.try_clone().unwrap());
     file.set_len(1 << 20).unwrap();
     file.write_all_at(&PAGE, 4096).unwrap();
-    let memory = MemoryFile::from_fd("rackferry-test", fd).unwrap();
+    let memory = MemoryFile::new(fd.into(), "rackferry-test", true).unwrap();
     let mut content = [0; PAGE_BYTES];
     memory.read_present(1, &mut content).unwrap();
     assert_eq!(content, PAGE);

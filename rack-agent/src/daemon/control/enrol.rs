@@ -1,6 +1,7 @@
 //! This host's certificate: the first one in exchange for a token, later ones by renewal.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
@@ -40,10 +41,7 @@ pub async fn join(config: &Config, token: &Token) -> anyhow::Result<()> {
         host: config.host.clone(),
         request_pem: request.pem().to_owned(),
     };
-    let dial = |endpoint: Endpoint| {
-        let token = token.clone();
-        async move { grpc::join(&endpoint, &token).await }
-    };
+    let dial = |endpoint| async move { grpc::join(&endpoint, token).await };
     let call = |channel: Channel| {
         let message = message.clone();
         async move { JoinServiceClient::new(channel).join(message).await }
@@ -81,7 +79,7 @@ pub fn check_name(tls: Option<&Tls>, host: &str) -> anyhow::Result<()> {
 
 /// Renews the certificate before it expires, or when its CA is replaced, for as long as the agent
 /// lives.
-pub async fn keep_renewed(agent: Agent, tls: Tls) {
+pub async fn keep_renewed(agent: Arc<Agent>, tls: Tls) {
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let expires = tls.expires().unsigned_abs() < now + RENEW_BEFORE;
@@ -102,10 +100,7 @@ pub async fn keep_renewed(agent: Agent, tls: Tls) {
 async fn renew(coordinators: &[String], tls: &Tls, authority: String) -> anyhow::Result<()> {
     let request = Request::new()?;
     let message = RenewRequest { request_pem: request.pem().to_owned(), authority };
-    let dial = |endpoint: Endpoint| {
-        let tls = tls.clone();
-        async move { grpc::connect(&endpoint, Some(&tls)).await }
-    };
+    let dial = |endpoint| async move { grpc::connect(&endpoint, Some(tls)).await };
     let call = |channel: Channel| {
         let message = message.clone();
         async move { EnrolmentServiceClient::new(channel).renew(message).await }

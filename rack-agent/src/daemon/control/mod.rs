@@ -7,6 +7,7 @@ pub(crate) mod lists;
 pub(crate) mod owner;
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_proto::v1::agent_service_client::AgentServiceClient;
@@ -70,7 +71,7 @@ enum State {
 
 /// The stream to the coordinator that leads.
 pub struct Control {
-    agent: Agent,
+    agent: Arc<Agent>,
     coordinators: Coordinators,
     state: State,
     /// Whether the log says already that no coordinator can be reached.
@@ -79,7 +80,7 @@ pub struct Control {
 
 impl Control {
     /// Makes a stream that will be dialled at once.
-    pub fn new(agent: Agent) -> Self {
+    pub fn new(agent: Arc<Agent>) -> Self {
         let coordinators = Coordinators::new(agent.coordinators());
         let state = State::Resting(Box::pin(sleep(Duration::ZERO)));
         Self { agent, coordinators, state, reported: false }
@@ -163,7 +164,7 @@ pub async fn channel(agent: &Agent, coordinator: &str) -> Result<Channel, Status
         .map_err(|error| Status::unavailable(causes(&error)))
 }
 
-async fn dial(agent: Agent, coordinator: String) -> Result<Connection, Status> {
+async fn dial(agent: Arc<Agent>, coordinator: String) -> Result<Connection, Status> {
     let connection = greet(&agent, &coordinator).await;
     let is_refused =
         connection.as_ref().err().and_then(reason_of) == Some(Reason::InstallationRefused);

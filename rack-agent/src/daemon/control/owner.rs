@@ -74,10 +74,16 @@ async fn ask(
     start_failed: bool,
     last: &mut Status,
 ) -> Option<GetVmOwnerResponse> {
+    let host = agent.config().host.clone();
+    let request = GetVmOwnerRequest { vm: vm.to_owned(), host, start_failed };
     let mut coordinators = Coordinators::new(agent.coordinators());
     loop {
-        match ask_one(agent, vm, start_failed, coordinators.current()).await {
-            Ok(answer) => return Some(answer),
+        let answer = async {
+            let channel = channel(agent, coordinators.current()).await?;
+            AgentServiceClient::new(channel).get_vm_owner(request.clone()).await
+        };
+        match answer.await {
+            Ok(answer) => return Some(answer.into_inner()),
             // With TLS an earlier version refuses what it does not know.
             Err(status)
                 if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
@@ -91,16 +97,4 @@ async fn ask(
             }
         }
     }
-}
-
-async fn ask_one(
-    agent: &Agent,
-    vm: &str,
-    start_failed: bool,
-    at: &str,
-) -> Result<GetVmOwnerResponse, Status> {
-    let host = agent.config().host.clone();
-    let request = GetVmOwnerRequest { vm: vm.to_owned(), host, start_failed };
-    let mut client = AgentServiceClient::new(channel(agent, at).await?);
-    Ok(client.get_vm_owner(request).await?.into_inner())
 }

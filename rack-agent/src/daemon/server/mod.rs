@@ -60,9 +60,9 @@ pub async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves until the agent ends.
-pub async fn run(agent: Agent, listener: TcpListener) {
+pub async fn run(agent: Arc<Agent>, listener: TcpListener) {
     loop {
-        let (stream, peer, ticket) = agent.admission().accept(&listener).await;
+        let (stream, peer, ticket) = agent.admission.accept(&listener).await;
         let agent = agent.clone();
         tokio::spawn(async move {
             match connection(agent, stream, peer, ticket).await {
@@ -77,37 +77,35 @@ pub async fn run(agent: Agent, listener: TcpListener) {
 }
 
 async fn connection(
-    agent: Agent,
+    agent: Arc<Agent>,
     stream: TcpStream,
     from: SocketAddr,
     ticket: Ticket,
 ) -> Result<(), CallError> {
     let (hello, peer, mut framed) = conn::greeting(stream, agent.peers().tls(), ticket).await?;
-    let AgentContext { vms, peers, pipelines, .. } = agent.context();
+    let AgentContext { vms, peers, pipelines, .. } = &agent.context;
     let id = |text: String| text.parse::<MigrationId>().map_err(|_| not_expected());
-    let age_limit = agent.admission().age_limit(from);
-    let Some(rack) = agent.peers().rack().cloned() else {
-        return Err(not_expected());
-    };
+    let age_limit = agent.admission.age_limit(from);
+    let rack = peers.rack().cloned().ok_or_else(not_expected)?;
     match hello.role {
         Role::Session { session, generation, migration_id, .. } => {
             // A session has the number of its migration.
             let id = migration_id.parse().ok().filter(|id: &MigrationId| id.0 == session);
-            let Some(migration) = id else {
-                return Err(not_expected());
-            };
+            let migration = id.ok_or_else(not_expected)?;
             let caller = peer.name();
             let framed = Box::new(framed);
             agent.inputs().send(Input::Called { migration, generation, caller, framed }).await;
             Ok(())
         }
         Role::Replica { session } => {
-            agent.protector().called(MigrationId(session), &peer, framed).await;
+            agent.protector.called(MigrationId(session), &peer, framed).await;
             Ok(())
         }
         Role::Carried { session, to } => {
-            Box::pin(agent.carrier().ok_or_else(not_expected)?.receive(rack, session, to, framed))
-                .await;
+            Box::pin(
+                agent.carrier.as_ref().ok_or_else(not_expected)?.receive(rack, session, to, framed),
+            )
+            .await;
             Ok(())
         }
         Role::Neighbour => {
@@ -118,9 +116,7 @@ async fn connection(
             Ok(timeout(age_limit, serving).await.unwrap_or(Ok(()))?)
         }
         Role::Reader => {
-            let Some(rdma) = agent.peers().rdma() else {
-                return Err(not_expected());
-            };
+            let rdma = peers.rdma().ok_or_else(not_expected)?;
             welcome_member(&rack, hello.host_id, &peer, &mut framed.1).await?;
             let serving = rdma.serve(rack, hello.host_id, framed);
             Ok(timeout(age_limit, serving).await.unwrap_or(Ok(()))?)
@@ -129,18 +125,25 @@ async fn connection(
             console::receive(vms, peers, id(migration_id)?, &peer, framed).await
         }
         Role::Domain { migration_id } => {
-            receive_offer(agent.domains(), agent.context(), id(migration_id)?, &peer, framed).await
+            receive_offer(&agent.domains, &agent.context, id(migration_id)?, &peer, framed).await
         }
         Role::Disk { migration_id } => {
-            receive_disk(agent.domains(), vms, peers, id(migration_id)?, &peer, framed).await
+            receive_disk(&agent.domains, vms, peers, id(migration_id)?, &peer, framed).await
         }
         Role::Compare { migration_id } => {
             preflight::answer_disks(vms, peers, id(migration_id)?, &peer, framed).await
         }
         Role::Lane { migration_id, pipeline } => {
-            accept_lane(&agent, &rack, (id(migration_id)?, pipeline), &peer, framed)
-                .await
-                .ok_or_else(not_expected)
+            let id = id(migration_id)?;
+            let expected = match pipeline {
+                // The main lane comes last, and ends the setup.
+                0 => peers.expected().take(Purpose::Setup, id, &peer),
+                1..=pipelines::MOST => peers.expected().get(Purpose::Setup, id, &peer),
+                _ => None,
+            };
+            let rdma = expected.and(peers.rdma()).ok_or_else(not_expected)?;
+            rdma.accept_lane(&rack, (id, pipeline), framed).await;
+            Ok(())
         }
         Role::Pipeline { session, number } => {
             let id = MigrationId(session);
@@ -149,24 +152,6 @@ async fn connection(
         }
         Role::Accepted => Err(not_expected()),
     }
-}
-
-/// None if it is not awaited. The lane of the session's own connection is the last call.
-async fn accept_lane(
-    agent: &Agent,
-    rack: &Rack,
-    (id, pipeline): (MigrationId, u8),
-    peer: &Peer,
-    framed: Framed,
-) -> Option<()> {
-    let expected = agent.peers().expected();
-    match pipeline {
-        0 => expected.take(Purpose::Setup, id, peer)?,
-        1..=pipelines::MOST => expected.get(Purpose::Setup, id, peer)?,
-        _ => return None,
-    };
-    agent.peers().rdma()?.accept_lane(rack, (id, pipeline), framed).await;
-    Some(())
 }
 
 /// Lets a rack neighbour in, if it is the one that it says it is.
@@ -198,7 +183,16 @@ async fn is_member(rack: &Rack, host_id: u32, peer: &Identity) -> bool {
 
 /// Answers a rack neighbour that was let in, until its connection ends.
 pub async fn neighbour(rack: Arc<Rack>, host_id: u32, framed: Framed) -> Result<(), ConnError> {
-    Neighbour::new(rack, host_id, framed).run().await
+    let (mut reader, writer) = framed;
+    let mut neighbour = Neighbour { rack, host_id, writer, store_reader: StoreReader::default() };
+    let mut payload = Vec::new();
+    loop {
+        match reader.next(&mut payload).await {
+            Ok(kind) => neighbour.answer(kind, &payload).await?,
+            Err(ConnError::Closed) => return Ok(()),
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 /// One neighbour's connection; its requests are answered in order.
@@ -206,27 +200,11 @@ struct Neighbour {
     rack: Arc<Rack>,
     /// Its host's number; over TLS its certificate said so.
     host_id: u32,
-    reader: FrameReader<PageRead>,
     writer: FrameWriter<PageWrite>,
     store_reader: StoreReader,
 }
 
 impl Neighbour {
-    fn new(rack: Arc<Rack>, host_id: u32, (reader, writer): Framed) -> Self {
-        Self { rack, host_id, reader, writer, store_reader: StoreReader::default() }
-    }
-
-    async fn run(mut self) -> Result<(), ConnError> {
-        let mut payload = Vec::new();
-        loop {
-            match self.reader.next(&mut payload).await {
-                Ok(kind) => self.answer(kind, &payload).await?,
-                Err(ConnError::Closed) => return Ok(()),
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
     async fn answer(&mut self, kind: Kind, payload: &[u8]) -> Result<(), ConnError> {
         match kind {
             Kind::Claim => {
@@ -261,23 +239,15 @@ impl Neighbour {
             return Ok(());
         }
         let digests: Vec<Digest> = request.wanted.iter().map(|w| w.0).collect();
-        let mut states: Vec<u8> = request
-            .wanted
-            .iter()
-            .map(
-                |(_, session)| {
-                    if self.rack.expects(*session) { FETCH_PENDING } else { FETCH_ABSENT }
-                },
-            )
-            .collect();
+        let expected: Vec<bool> = request.wanted.iter().map(|w| self.rack.expects(w.1)).collect();
         self.rack.store.read(&self.rack.hasher, &digests, &mut self.store_reader);
-        for (state, found) in states.iter_mut().zip(self.store_reader.states()) {
-            match found {
-                Found::Here => *state = FETCH_PRESENT,
-                Found::Gone => *state = FETCH_ABSENT,
-                Found::Unknown => {}
-            }
-        }
+        let states =
+            expected.into_iter().zip(self.store_reader.states()).map(|state| match state {
+                (_, Found::Here) => FETCH_PRESENT,
+                (true, Found::Unknown) => FETCH_PENDING,
+                (_, Found::Gone | Found::Unknown) => FETCH_ABSENT,
+            });
+        let states = states.collect();
         let mut head = Vec::new();
         FetchReplyHead { request: request.request, states }.encode(&mut head);
         let pages = self.store_reader.pages().as_flattened();

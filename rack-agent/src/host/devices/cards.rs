@@ -13,11 +13,10 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::{PCI, in_kernel, linked};
+use crate::host::tool;
 
 /// A card is asked for its firmware again after this: it may be updated while its host runs.
 const FIRMWARE_AGE: Duration = Duration::from_secs(600);
-/// A driver answers within this.
-const ASK_LIMIT: Duration = Duration::from_secs(2);
 
 /// A PCI device that VMs can have.
 #[derive(Clone, Debug)]
@@ -38,7 +37,7 @@ impl Cards {
     pub fn list(&self, functions: Vec<Function>) -> Vec<Card> {
         let mut cards = cards(Path::new(PCI), functions);
         for card in &mut cards {
-            let mut known = self.known();
+            let mut known = self.0.lock();
             let (firmware, asked) = known.get(&card.address).cloned().unzip();
             card.firmware = firmware.unwrap_or_default();
             if asked.is_none_or(|asked| asked.elapsed() > FIRMWARE_AGE) {
@@ -47,15 +46,11 @@ impl Cards {
                 let address = card.address.clone();
                 tokio::spawn(async move {
                     let firmware = firmware_of(&Path::new(PCI).join(&address)).await;
-                    cards.known().insert(address, (firmware, Instant::now()));
+                    cards.0.lock().insert(address, (firmware, Instant::now()));
                 });
             }
         }
         cards
-    }
-
-    fn known(&self) -> MutexGuard<'_, HashMap<String, (String, Instant)>> {
-        self.0.lock()
     }
 }
 
@@ -112,10 +107,7 @@ async fn firmware_of(card: &Path) -> String {
         return format!("{} {}", of("fw_ver"), of("board_id")).trim().to_owned();
     }
     let Some(interface) = uplink(card) else { return String::new() };
-    let mut command = Command::new("ethtool");
-    command.args(["--driver", &interface]).stdin(Stdio::null()).kill_on_drop(true);
-    let Ok(Ok(output)) = timeout(ASK_LIMIT, command.output()).await else { return String::new() };
-    let output = String::from_utf8_lossy(&output.stdout);
+    let output = tool::output("ethtool", &["--driver", &interface]).await.unwrap_or_default();
     let version = output.lines().find_map(|line| line.strip_prefix("firmware-version:"));
     version.unwrap_or_default().trim().to_owned()
 }

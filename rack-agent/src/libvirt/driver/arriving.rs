@@ -54,7 +54,7 @@ pub(super) struct Arriving {
 }
 
 /// What waits for Finish. Locked for a move only.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Held {
     arrival: Option<Arrival>,
     /// The source's last one.
@@ -68,12 +68,7 @@ struct Held {
 impl Arriving {
     pub(super) fn new(domain: Domain, dir: VmDir, arrival: Arrival) -> Self {
         let connection = arrival.connection().clone();
-        let held = Held {
-            arrival: Some(arrival),
-            cookie: None,
-            let_run: Arc::default(),
-            is_finishing: false,
-        };
+        let held = Held { arrival: Some(arrival), ..Held::default() };
         let stage = watch::Sender::new(Stage::Loading);
         Self { domain, dir, connection, stage, held: Mutex::new(held) }
     }

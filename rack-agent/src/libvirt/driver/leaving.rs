@@ -36,9 +36,9 @@ const HOLDING_MS: u64 = 1;
 const DOWNTIME_MAX_MS: u64 = 2_000_000;
 /// The most of its time that is taken from a guest that writes too fast, and the steps to that,
 /// percent.
-const THROTTLE: (u8, u8) = (50, 20);
+const THROTTLE: Throttle = Throttle { most: 50, step: 20 };
 /// QEMU's own values.
-const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
+const THROTTLE_DEFAULT: Throttle = Throttle { most: 99, step: 10 };
 /// libvirt connects within this when it has no disks to copy first.
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);
 /// libvirt answers within this, except while QEMU stops the domain.
@@ -123,16 +123,12 @@ impl std::fmt::Debug for Leaving {
 }
 
 impl Leaving {
-    pub(super) fn new(
-        link: Link,
-        (domain, dir, memory_bytes): (Domain, VmDir, u64),
-        mut departs: Departs,
-    ) -> Self {
+    pub(super) fn new(driver: &super::DomainDriver, mut departs: Departs) -> Self {
         Self {
-            link,
-            domain,
-            dir,
-            memory_bytes,
+            link: driver.link.clone(),
+            domain: driver.domain.clone(),
+            dir: driver.dir.clone(),
+            memory_bytes: driver.memory_bytes,
             definition: departs.definition.take(),
             awaits_ack: departs.departure.awaits_ack(&departs.cookie),
             converges: departs.converges,
@@ -182,8 +178,8 @@ impl Leaving {
             self.held.lock().departs.take().ok_or("its migration has begun already")?;
         departs.departure.use_channels(channels);
         self.stage.send_replace(Stage::Sending);
-        let places = (self.stage.clone(), self.held.clone(), self.dir.clone());
-        tokio::spawn(perform(departs, socket.clone(), places));
+        let stage = self.stage.clone();
+        tokio::spawn(perform(departs, socket.clone(), stage, self.held.clone(), self.dir.clone()));
         let all =
             async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
         let connected = tokio::select! {
@@ -272,7 +268,7 @@ impl Leaving {
         Ok(has_ended)
     }
 
-    async fn throttle(&self, (most, step): (u8, u8)) {
+    async fn throttle(&self, Throttle { most, step }: Throttle) {
         if let Err(error) = self.link.call(call::limit_throttle(&self.domain, most, step)).await {
             Fallback::Throttle.report(&self.domain.name, error);
         }
@@ -283,7 +279,9 @@ impl Leaving {
 async fn perform(
     Departs { mut departure, cookie, hand, is_paused, .. }: Departs,
     socket: std::path::PathBuf,
-    (stage, held, dir): (watch::Sender<Stage>, Arc<Mutex<Held>>, VmDir),
+    stage: watch::Sender<Stage>,
+    held: Arc<Mutex<Held>>,
+    dir: VmDir,
 ) {
     let why = match departure.perform(&socket, &cookie).await {
         Ok(cookie) => {
@@ -437,6 +435,12 @@ fn pages(figures: &[Parameter]) -> Option<Pages> {
         dirty_rate: figure("memory_dirty_rate") * PAGE_SIZE as u64,
     };
     (pages.total_bytes > 0).then_some(pages)
+}
+
+/// Limits of auto-converge, in percent of CPU time.
+struct Throttle {
+    most: u8,
+    step: u8,
 }
 
 #[cfg(test)]

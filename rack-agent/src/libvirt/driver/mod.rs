@@ -127,9 +127,8 @@ impl DomainDriver {
 
     /// Its target is prepared.
     pub fn departs(&self, departs: Departs) -> Arc<Leaving> {
-        let about = (self.domain.clone(), self.dir.clone(), self.memory_bytes);
-        let leaving = Arc::new(Leaving::new(self.link.clone(), about, departs));
-        *self.part() = Part::Leaves(leaving.clone());
+        let leaving = Arc::new(Leaving::new(self, departs));
+        *self.part.lock() = Part::Leaves(leaving.clone());
         leaving
     }
 
@@ -137,12 +136,12 @@ impl DomainDriver {
     pub(crate) fn arrives(&self, arrival: Arrival, optional_media: Vec<Source>) {
         self.optional_media.get_or_init(|| optional_media);
         let arriving = Arriving::new(self.domain.clone(), self.dir.clone(), arrival);
-        *self.part() = Part::Arrives(Arc::new(arriving));
+        *self.part.lock() = Part::Arrives(Arc::new(arriving));
     }
 
     /// The source's last cookie has come.
     pub fn hear(&self, cookie: Cookie) {
-        if let Part::Arrives(arriving) = &*self.part() {
+        if let Part::Arrives(arriving) = &*self.part.lock() {
             arriving.hear(cookie);
         }
     }
@@ -152,13 +151,9 @@ impl DomainDriver {
         self.is_confirmed.load(Ordering::SeqCst)
     }
 
-    fn part(&self) -> MutexGuard<'_, Part> {
-        self.part.lock()
-    }
-
     /// Its part, without one that is over.
     fn current(&self) -> Part {
-        let mut part = self.part();
+        let mut part = self.part.lock();
         if matches!(&*part, Part::Arrives(arriving) if arriving.runs()) {
             *part = Part::None;
         }
@@ -199,7 +194,7 @@ impl DomainDriver {
             // Its operator has resumed it after libvirt lost its lock: its next pause is not its
             // migration's.
             (Some(Stage::Sent), DomainState::Running) => {
-                *self.part() = Part::None;
+                *self.part.lock() = Part::None;
                 self.unsend()?;
                 Stage::Prepared
             }
@@ -222,7 +217,7 @@ impl DomainDriver {
         match self.settled().await? {
             _ if self.is_replaced() => {}
             state @ (DomainState::Running | DomainState::Paused(Reason::Operator)) => {
-                *self.part() = Part::None;
+                *self.part.lock() = Part::None;
                 let waits = state != DomainState::Running && self.saved()?.is_backup();
                 return Ok(if waits { LOADED } else { RUNS });
             }
@@ -266,7 +261,7 @@ impl DomainDriver {
         }
         if let Some(mut departure) = self.stopped().await? {
             self.unsend()?;
-            *self.part() = Part::None;
+            *self.part.lock() = Part::None;
             let copy = departure.stays().await;
             return (copy == Copy::Runs).then_some(()).ok_or_else(|| "it has ended".into());
         }
@@ -493,7 +488,7 @@ impl Driver for DomainDriver {
     async fn undo_departure(&self) -> Result<(), DriverError> {
         let Part::Leaves(leaving) = self.current() else { return Ok(()) };
         leaving.go_back().await.map_err(DriverError::State)?;
-        *self.part() = Part::None;
+        *self.part.lock() = Part::None;
         Ok(())
     }
 

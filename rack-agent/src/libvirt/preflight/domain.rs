@@ -46,23 +46,6 @@ pub async fn slow_host_name() -> Option<v1::Finding> {
     Some(warns(FindingCode::Network, cause, fix))
 }
 
-/// What keeps a domain of this host from leaving, and its XML for the checks of targets. `names`:
-/// disks that go along.
-pub async fn leaves(
-    domains: &Domains,
-    vms: &VmManager,
-    vm: &Vm,
-    names: Vec<String>,
-) -> (Vec<v1::Finding>, String) {
-    let (Ok(libvirt), Ok(driver)) = (domains.libvirt(), domains.driver(vm)) else {
-        return (Vec::new(), String::new());
-    };
-    let has_functions = !vm.spec().devices().is_empty();
-    Departure { libvirt, storage: vms.storage(), domain: driver.domain(), has_functions }
-        .check(Consent::Ask(names), blocked_by)
-        .await
-}
-
 /// A domain that is to leave, whether or not an agent manages it.
 pub(crate) struct Departure<'a> {
     pub libvirt: &'a Libvirt,
@@ -195,37 +178,27 @@ fn unread(error: &dyn std::error::Error) -> v1::Finding {
 fn refused(error: &Error) -> v1::Finding {
     let text = error.to_string();
     let has = |word: &str| text.contains(word);
-    let (code, fix) = if matches!(error, Error::Busy { .. }) {
-        (
-            FindingCode::QemuBlocks,
-            "wait until that is over (virsh domjobinfo), or end it: virsh domjobabort",
-        )
+    let fix = if matches!(error, Error::Busy { .. }) {
+        "wait until that is over (virsh domjobinfo), or end it: virsh domjobabort"
     } else if has("block job") {
-        (FindingCode::QemuBlocks, "wait until that is over, or end it: virsh blockjob")
+        "wait until that is over, or end it: virsh blockjob"
     } else if has("napshot") {
-        (
-            FindingCode::QemuBlocks,
-            "delete its snapshots, or with --metadata only what libvirt knows of them: virsh snapshot-delete",
-        )
+        "delete its snapshots, or with --metadata only what libvirt knows of them: virsh snapshot-delete"
     } else if has("heckpoint") {
-        (FindingCode::QemuBlocks, "delete its checkpoints: virsh checkpoint-delete")
+        "delete its checkpoints: virsh checkpoint-delete"
     } else if has("nsafe migration") {
-        (
-            FindingCode::File,
-            "move its disks to storage that all hosts share, with cache='none', or have them copied: libvirt.local_disks \
-             in agent.toml",
-        )
+        let fix = "move its disks to storage that all hosts share, with cache='none', or have them copied: libvirt.local_disks \
+             in agent.toml";
+        return blocks(FindingCode::File, text, fix);
     } else if has("VIR_MIGRATE_TLS") {
-        (FindingCode::QemuBlocks, NO_FORCED_TLS)
+        NO_FORCED_TLS
     } else if error.code().is_none() {
-        (FindingCode::Silent, "look at the daemon of libvirt on this host")
+        let fix = "look at the daemon of libvirt on this host";
+        return blocks(FindingCode::Silent, text, fix);
     } else {
-        (
-            FindingCode::QemuBlocks,
-            "remove that from the VM, or shut it down and start it on the other host",
-        )
+        "remove that from the VM, or shut it down and start it on the other host"
     };
-    blocks(code, text, fix)
+    blocks(FindingCode::QemuBlocks, text, fix)
 }
 
 /// What this host lacks for a domain. What is in use now does not matter for one that `is_off`.
@@ -300,7 +273,7 @@ fn own(needs: &Needs) -> Vec<v1::Finding> {
         let cause = format!("network device {name}: {error}");
         blocks(FindingCode::Network, cause, "create it as on the VM's host")
     });
-    let listens = needs.listens.iter().filter_map(|at| Some((at, bind(*at).err()?)));
+    let listens = needs.listens.iter().filter_map(|at| Some((at, TcpListener::bind(*at).err()?)));
     let listens = listens.map(|((ip, port), error)| {
         let cause = format!("a console or port of the VM is served at {ip}, port {port}: {error}");
         let fix = "serve it at 0.0.0.0, 127.0.0.1 or a network of libvirt, with autoport='yes'";
@@ -317,11 +290,6 @@ fn own(needs: &Needs) -> Vec<v1::Finding> {
         blocks(FindingCode::Memory, cause, OTHER_TARGET)
     });
     links.chain(listens).chain(cpu).chain(node).collect()
-}
-
-/// Port 0: any.
-fn bind(at: (IpAddr, u16)) -> std::io::Result<()> {
-    TcpListener::bind(at).map(drop)
 }
 
 fn huge_pages(needs: &Needs, xml: &str) -> Vec<v1::Finding> {
@@ -348,35 +316,37 @@ async fn known(client: &Client, needs: &Needs) -> Result<Vec<v1::Finding>, Error
             let network = client.call(call::network(name)).await?;
             client.call(call::is_network_active(&network)).await
         };
-        let is_active = is_active.await;
-        findings.extend(inactive(is_active, name)?);
+        let (cause, fix) = match answered(is_active.await)? {
+            Ok(true) => continue,
+            Ok(false) => (
+                format!("network {name} of libvirt is not active here"),
+                format!("virsh net-start {name}"),
+            ),
+            Err(_) => (
+                format!("libvirt here has no network {name}"),
+                "define it as on the VM's host".to_owned(),
+            ),
+        };
+        findings.push(blocks(FindingCode::Network, cause, fix));
     }
     if let Some(cpu) = &needs.cpu {
         findings.extend(lacks_cpu(client, cpu).await?);
     }
     for name in &needs.filters {
-        match client.call(call::filter(name)).await {
-            Ok(_) => {}
-            Err(error) if error.code().is_some() => {
-                let fix = "define it as on the VM's host: virsh nwfilter-define";
-                findings.push(blocks(
-                    FindingCode::Network,
-                    format!("its network filter: {error}"),
-                    fix,
-                ));
-            }
-            Err(error) => return Err(error),
+        if let Err(error) = answered(client.call(call::filter(name)).await)? {
+            let fix = "define it as on the VM's host: virsh nwfilter-define";
+            findings.push(blocks(
+                FindingCode::Network,
+                format!("its network filter: {error}"),
+                fix,
+            ));
         }
     }
     for uuid in &needs.secrets {
-        match client.call(call::secret(*uuid)).await {
-            Ok(()) => {}
-            Err(error) if error.code().is_some() => {
-                let cause = format!("the secret of a disk or TPM: {error}");
-                let fix = "define it as on the VM's host: virsh secret-define, secret-set-value";
-                findings.push(blocks(FindingCode::File, cause, fix));
-            }
-            Err(error) => return Err(error),
+        if let Err(error) = answered(client.call(call::secret(*uuid)).await)? {
+            let cause = format!("the secret of a disk or TPM: {error}");
+            let fix = "define it as on the VM's host: virsh secret-define, secret-set-value";
+            findings.push(blocks(FindingCode::File, cause, fix));
         }
     }
     Ok(findings)
@@ -401,19 +371,10 @@ async fn lacks_cpu(client: &Client, cpu: &Cpu) -> Result<Option<v1::Finding>, Er
     }
 }
 
-/// A network of libvirt that is not there.
-fn inactive(is_active: Result<bool, Error>, name: &str) -> Result<Option<v1::Finding>, Error> {
-    let (cause, fix) = match is_active {
-        Ok(true) => return Ok(None),
-        Ok(false) => (
-            format!("network {name} of libvirt is not active here"),
-            format!("virsh net-start {name}"),
-        ),
-        Err(error) if error.code().is_some() => (
-            format!("libvirt here has no network {name}"),
-            "define it as on the VM's host".to_owned(),
-        ),
-        Err(error) => return Err(error),
-    };
-    Ok(Some(blocks(FindingCode::Network, cause, fix)))
+/// Separates libvirt's refusal, which makes a finding, from a failure to ask.
+fn answered<T>(result: Result<T, Error>) -> Result<Result<T, Error>, Error> {
+    match result {
+        Err(error) if error.code().is_none() => Err(error),
+        answer => Ok(answer),
+    }
 }

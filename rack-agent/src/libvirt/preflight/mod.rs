@@ -9,6 +9,7 @@ use rackferry_libvirt::disks::{Source, Startup};
 use rackferry_libvirt::domain::Description;
 use rackferry_proto::v1::{self, FindingCode};
 
+use self::domain::{Consent, Departure, blocked_by};
 use super::copied::Survey;
 use super::{Domains, note_user, optional_media};
 use crate::migration::preflight::{
@@ -43,7 +44,13 @@ impl Backend for Domains {
             images::check(vms, libvirt, vm, &survey).await
         };
         let (mut findings, disks) = disks::check(vms, found).await;
-        let (obstacles, domain_xml) = domain::leaves(self, vms, vm, along).await;
+        let (Ok(libvirt), Ok(driver)) = (self.libvirt(), self.driver(vm)) else {
+            return SourceCheck { findings, disks, ..SourceCheck::default() };
+        };
+        let has_functions = !vm.spec().devices().is_empty();
+        let departure =
+            Departure { libvirt, storage: vms.storage(), domain: driver.domain(), has_functions };
+        let (obstacles, domain_xml) = departure.check(Consent::Ask(along), blocked_by).await;
         findings.extend(obstacles);
         let has_host_cpu = Description::read(&domain_xml).is_ok_and(|domain| domain.has_host_cpu);
         SourceCheck { findings, disks, domain_xml, has_host_cpu }

@@ -46,13 +46,6 @@ pub struct MirroredDisks {
     pub counters: Arc<Counters>,
 }
 
-impl MirroredDisks {
-    /// Bytes that were sent for them.
-    pub fn wire_bytes(&self) -> u64 {
-        self.counters.totals().wire_bytes
-    }
-}
-
 #[async_trait]
 pub(crate) trait Backend: Debug + Send + Sync {
     /// Makes this host ready for the source's first call.
@@ -119,9 +112,7 @@ async fn begins_to_arrive(
     if context.hooks.program().is_none() {
         return Ok(Begun::default());
     }
-    if let Some(refusal) = preflight::refusals(&context.preflight, spec).await.first() {
-        anyhow::bail!("{}: {}", refusal.cause, refusal.fix);
-    }
+    preflight::ensure_allowed(&context.preflight, spec).await?;
     let migration = order.migration;
     let generation = order.generation.0;
     let note = Note {

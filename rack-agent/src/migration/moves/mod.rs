@@ -86,12 +86,7 @@ pub async fn admit(
     spec: &VmSpec,
     cpu_properties: &[String],
 ) -> anyhow::Result<()> {
-    if let Some(blocker) = preflight::blockers(preflight, spec).await.first() {
-        anyhow::bail!("{}: {}", blocker.cause, blocker.fix);
-    }
-    if let Some(lack) = preflight::cpu_lacks(preflight, spec, cpu_properties).await {
-        anyhow::bail!("{}: {}", lack.cause, lack.fix);
-    }
+    preflight::ensure_ready(preflight, spec, cpu_properties).await?;
     memories.make_room(spec.needed_bytes());
     Ok(())
 }

@@ -97,7 +97,7 @@ async fn open_pipelines(
         Some(count) => (count.min(pipelines::MOST), None),
         None => context.pipelines.reserve(vm.spec().needed_bytes(), target.page_addr, order.rate),
     };
-    match Pipeline::open(rack, id.0, (target.page_addr, target.host), context.config.dscp, count)
+    match Pipeline::open(rack, id.0, target.page_addr, target.host, context.config.dscp, count)
         .await
     {
         Ok(pipelines) => (pipelines, cores),
@@ -149,21 +149,14 @@ async fn get_ready(
     let free_pages = free_pages(order, vm).await?;
     let (pipelines, cores) = open_pipelines(context, order, vm).await;
     let channels = pipelines.len() as u8;
-    let mut ready = Ready {
-        vm: vm.leaving()?,
-        shut: offered.shut,
-        disks: None,
-        pipelines,
-        cores,
-        last_look,
-        free_pages,
-    };
-    if let Some(disks) = offered.disks {
-        let copied = disks.run(vm, channels, queue).await;
+    let leaving = vm.leaving()?;
+    let mut disks = None;
+    if let Some(copy) = offered.disks {
+        let copied = copy.run(vm, channels, queue).await;
         vm.note_channels_failed(channels > 0 && copied.is_err());
-        ready.disks = Some(copied?);
+        disks = Some(copied?);
     }
-    Ok(ready)
+    Ok(Ready { vm: leaving, shut: offered.shut, disks, pipelines, cores, last_look, free_pages })
 }
 
 /// What verify mode must know of the guest's free pages.
@@ -263,7 +256,7 @@ pub async fn send(
         (Some(rack), Ok(vm)) => (rack.clone(), vm),
         (_, vm) => {
             let why = vm.map_or_else(|error| causes(&error), |_| "not welcomed".to_owned());
-            return not_begun(context, id, &why);
+            return Event::SourceOver(id, Outcome::RolledBack(why_not(context, id, &why)).into());
         }
     };
     let target = Address::from(&order.target);
@@ -309,7 +302,7 @@ pub async fn send(
         tokio::join!(session, pass_notices(&context.inputs, id, &vm, notice_queue));
     // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and
     // libvirt for that.
-    report.totals.disk_bytes = disks.map_or(0, |disks| disks.wire_bytes());
+    report.totals.disk_bytes = disks.map_or(0, |disks| disks.counters.totals().wire_bytes);
     report.totals.wire_bytes += report.totals.disk_bytes;
     if report.outcome == Outcome::Moved {
         console::follow(&context.peers, &context.config.state_dir, id, &vm, target).await;
@@ -361,10 +354,6 @@ pub async fn lost(vms: VmManager, id: MigrationId, vm: VmName) -> Event {
     warn!(%id, ?outcome, "a source session was lost");
     metrics::migration_ended(Side::Source, source_word(&outcome));
     Event::SourceOver(id, outcome.into())
-}
-
-fn not_begun(context: &AgentContext, id: MigrationId, why: &str) -> Event {
-    Event::SourceOver(id, Outcome::RolledBack(why_not(context, id, why)).into())
 }
 
 /// A VM cannot leave as a later coordinator wants it to.

@@ -100,17 +100,13 @@ async fn ask(model: Model, user: Option<User>) -> Result<Properties> {
     }
     let program = model.qemu.binary.display();
     let mut qemu = command.spawn().with_context(|| format!("cannot start {program}"))?;
-    let input = qemu.stdin.take();
-    let output = qemu.stdout.take();
-    let errors = qemu.stderr.take();
     let mut said = Vec::new();
     let mut complaints = Vec::new();
     let questions = questions(name);
     let talk = async {
-        let (mut input, output, errors) =
-            input.zip(output).zip(errors).map(|((i, o), e)| (i, o, e))?;
-        let mut output = output.take(ANSWER_BYTES_MAX);
-        let mut errors = errors.take(ANSWER_BYTES_MAX);
+        let mut input = qemu.stdin.take()?;
+        let mut output = qemu.stdout.take()?.take(ANSWER_BYTES_MAX);
+        let mut errors = qemu.stderr.take()?.take(ANSWER_BYTES_MAX);
         let read = async {
             tokio::join!(output.read_to_end(&mut said), errors.read_to_end(&mut complaints))
         };

@@ -40,7 +40,7 @@ pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_r
 pub(crate) use disks::{READS_ON, refused as disks_refused};
 pub use source::free_pages;
 pub(crate) use source::{crashes, loses_writes};
-pub use target::{blockers, cpu_lacks, refusals};
+pub use target::{ensure_allowed, ensure_ready};
 
 /// A state that usually passes in a moment blocks a migration only if it lasts this long.
 const PASSES_WITHIN: Duration = Duration::from_secs(3);
@@ -117,24 +117,25 @@ impl Preflight {
 }
 
 /// Answers whether a VM could leave.
-pub async fn check_source(preflight: &Preflight, order: v1::CheckSource) -> v1::CheckReport {
+pub async fn check_source(preflight: Arc<Preflight>, order: v1::CheckSource) -> v1::CheckReport {
     let v1::CheckSource { check, vm, targets, suspend_group } = order;
-    let found = source::findings(preflight, &vm, &suspend_group);
-    let (found, targets) =
+    let found = source::findings(&preflight, &vm, &suspend_group);
+    let (mut found, targets) =
         tokio::join!(found, preflight.reach.findings(targets, preflight.tls.as_ref()));
     let authorities = preflight.tls.as_ref().map(Tls::authorities).unwrap_or_default();
-    let authority = authorities.own;
-    let authorities = authorities.trusted;
-    let devices_missing =
-        if vm.is_empty() { devices::missing(&preflight.vms) } else { Default::default() };
-    let disk_errors = if vm.is_empty() { preflight.vms.disk_errors().await } else { Vec::new() };
-    let report = v1::CheckReport { authorities, authority, targets, devices_missing, ..found };
-    answer(check, v1::CheckReport { disk_errors, ..report })
+    found.authority = authorities.own;
+    found.authorities = authorities.trusted;
+    found.targets = targets;
+    if vm.is_empty() {
+        found.devices_missing = devices::missing(&preflight.vms);
+        found.disk_errors = preflight.vms.disk_errors().await;
+    }
+    answer(check, found)
 }
 
 /// Answers whether a VM could run here.
-pub async fn check_target(preflight: &Preflight, order: v1::CheckTarget) -> v1::CheckReport {
-    let findings = target::findings(preflight, &order).await;
+pub async fn check_target(preflight: Arc<Preflight>, order: v1::CheckTarget) -> v1::CheckReport {
+    let findings = target::findings(&preflight, &order).await;
     answer(order.check, v1::CheckReport { findings, ..Default::default() })
 }
 
@@ -196,4 +197,12 @@ pub(crate) fn listed(names: &[impl Borrow<str>]) -> String {
 
 fn not_allowed(breach: &Breach) -> v1::Finding {
     blocks(FindingCode::Policy, breach.to_string(), breach.fix())
+}
+
+/// Fails with the first finding that blocks.
+pub(crate) fn ensure_unblocked(findings: &[v1::Finding]) -> anyhow::Result<()> {
+    match findings.iter().find(|finding| finding.severity() == Severity::Blocks) {
+        Some(v1::Finding { cause, fix, .. }) => anyhow::bail!("{cause}: {fix}"),
+        None => Ok(()),
+    }
 }

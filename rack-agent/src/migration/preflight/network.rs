@@ -13,6 +13,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::{finding, warns};
+use crate::host::tool;
 
 /// The kernel's folder of network devices.
 const DEVICES: &str = "/sys/class/net";
@@ -20,8 +21,6 @@ const DEVICES: &str = "/sys/class/net";
 const UP: u32 = 1;
 /// The device by which the kernel shows all bridges of Open vSwitch.
 const OPEN_VSWITCH: &str = "ovs-system";
-/// Tools that know of VLANs answer within this.
-const ANSWER: Duration = Duration::from_secs(2);
 /// How a site says that it connects taps itself.
 const ALLOW: &str = "or, if taps are connected only after VMs have arrived, set allow_unconnected_taps in this host's agent.toml";
 
@@ -143,14 +142,14 @@ async fn link(tap: &str) -> Option<v1::TapLink> {
     match switch {
         Switch::Other => {}
         Switch::Filtering => {
-            let said = run("bridge", &["-j", "vlan", "show", "dev", tap]).await;
+            let said = tool::output("bridge", &["-j", "vlan", "show", "dev", tap]).await;
             link.vlans = said.and_then(|said| bridge_vlans(&said)).unwrap_or_default();
         }
         Switch::OpenVswitch => {
             let asked =
                 ["--timeout=2", "iface-to-br", tap, "--", "get", "port", tap, "tag", "trunks"];
             if let Some((bridge, vlans)) =
-                run("ovs-vsctl", &asked).await.and_then(|said| ovs(&said))
+                tool::output("ovs-vsctl", &asked).await.and_then(|said| ovs(&said))
             {
                 (link.bridge, link.vlans) = (bridge, vlans);
             }
@@ -202,14 +201,6 @@ fn link_in(devices: &Path, tap: &str) -> Option<(v1::TapLink, Switch)> {
         bridge_down,
     };
     Some((link, switch))
-}
-
-/// What a tool says; none if it is not installed, fails or hangs.
-async fn run(program: &str, arguments: &[&str]) -> Option<String> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(ANSWER, command.output()).await.ok()?.ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[derive(Deserialize)]

@@ -9,8 +9,8 @@ use rackferry_libvirt::disks::Source;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
 use super::{
-    Preflight, blocks, devices, disks, files, free_space, hook, host, listed, local, network,
-    not_allowed, settled, unless_late, warns,
+    Preflight, blocks, devices, disks, ensure_unblocked, files, free_space, hook, host, listed,
+    local, network, not_allowed, settled, unless_late, warns,
 };
 use crate::host::programs::Program;
 use crate::host::user::{Access, kvm_barrier};
@@ -81,57 +81,35 @@ async fn properties(
             return vec![blocks(FindingCode::CpuFeatures, cause, unless_late(&error, fix))];
         }
     };
-    let mut findings = Vec::new();
     let fewer = missing(wanted, &own.all);
+    let more = if needs.host_cpu { missing(&own.features, wanted) } else { Vec::new() };
+    cpu_differs(&fewer, format!("the VM's CPU would lack {} here", listed(&fewer)), &more)
+}
+
+/// Judges the features that the VM's CPU would lose and gain here. `lacks` describes the loss.
+fn cpu_differs(fewer: &[&str], lacks: String, more: &[&str]) -> Vec<v1::Finding> {
+    let mut findings = Vec::new();
     if !fewer.is_empty() {
-        findings.push(blocks(
-            FindingCode::CpuFeatures,
-            format!("the VM's CPU would lack {} here", listed(&fewer)),
-            "choose another target, or give the VM a CPU model that both hosts have",
-        ));
+        let fix = format!("choose another target, or {GIVE_MODEL}");
+        findings.push(blocks(FindingCode::CpuFeatures, lacks, fix));
     }
-    let more = missing(&own.features, wanted);
-    if needs.host_cpu && !more.is_empty() {
-        findings.push(warns(FindingCode::CpuFeatures, more_here(&more), GIVE_MODEL));
+    if !more.is_empty() {
+        let cause = format!(
+            "this host's CPU also has {}: after a restart here, the VM cannot move back",
+            listed(more)
+        );
+        findings.push(warns(FindingCode::CpuFeatures, cause, GIVE_MODEL));
     }
     findings
-}
-
-/// Why a VM whose CPU has these properties cannot run here; none if they are not known.
-pub async fn cpu_lacks(
-    preflight: &Preflight,
-    spec: &VmSpec,
-    wanted: &[String],
-) -> Option<v1::Finding> {
-    if wanted.is_empty() {
-        return None;
-    }
-    let found = properties(preflight, &spec.needs(), wanted).await;
-    found.into_iter().find(is_blocker)
-}
-
-fn more_here(more: &[&str]) -> String {
-    format!(
-        "this host's CPU also has {}: after a restart here, the VM cannot move back",
-        listed(more)
-    )
 }
 
 /// The same by the names of the kernel: all that sources of an earlier version tell.
 fn features(order: &v1::CheckTarget) -> Vec<v1::Finding> {
-    let mut findings = Vec::new();
+    let wanted = &order.cpu_features;
     let own = host::cpu_features();
-    let fewer = missing(&order.cpu_features, &own);
-    if !fewer.is_empty() {
-        let cause = format!("this host's CPU has no {}", listed(&fewer));
-        let fix = "choose another target, or give the VM a CPU model that both hosts have";
-        findings.push(blocks(FindingCode::CpuFeatures, cause, fix));
-    }
-    let more = missing(&own, &order.cpu_features);
-    if !order.cpu_features.is_empty() && !more.is_empty() {
-        findings.push(warns(FindingCode::CpuFeatures, more_here(&more), GIVE_MODEL));
-    }
-    findings
+    let fewer = missing(wanted, &own);
+    let more = if wanted.is_empty() { Vec::new() } else { missing(&own, wanted) };
+    cpu_differs(&fewer, format!("this host's CPU has no {}", listed(&fewer)), &more)
 }
 
 /// A VM of that name is here, and stays.
@@ -204,24 +182,27 @@ fn no_node(spec: &VmSpec) -> Option<v1::Finding> {
     Some(blocks(FindingCode::Memory, cause, fix))
 }
 
-/// What of a spec this host does not allow, whatever is made ready for it.
-pub async fn refusals(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
-    let mut refused = judged(&preflight.vms, spec).await;
-    refused.retain(is_blocker);
-    refused
+/// Fails if this host's policy refuses the spec.
+pub async fn ensure_allowed(preflight: &Preflight, spec: &VmSpec) -> anyhow::Result<()> {
+    ensure_unblocked(&judged(&preflight.vms, spec).await)
 }
 
-/// What keeps a QEMU of this spec from running on this host.
-pub async fn blockers(preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {
-    let refused = refusals(preflight, spec).await;
-    if !refused.is_empty() {
-        return refused;
+/// Fails if the VM cannot start here now. `cpu`: the features that it needs, if they are known.
+pub async fn ensure_ready(
+    preflight: &Preflight,
+    spec: &VmSpec,
+    cpu: &[String],
+) -> anyhow::Result<()> {
+    // First, as the other checks open the spec's files and run its QEMU.
+    ensure_allowed(preflight, spec).await?;
+    let mut findings = preflight.backends.of(spec).check_arrival(preflight, spec).await;
+    findings.extend(local::presumed(preflight, spec, 0).await);
+    findings.extend(free_space::finding(&preflight.config.state_dir));
+    ensure_unblocked(&findings)?;
+    if cpu.is_empty() {
+        return Ok(());
     }
-    let mut blockers = preflight.backends.of(spec).check_arrival(preflight, spec).await;
-    blockers.extend(local::presumed(preflight, spec, 0).await);
-    blockers.extend(free_space::finding(&preflight.config.state_dir));
-    blockers.retain(is_blocker);
-    blockers
+    ensure_unblocked(&properties(preflight, &spec.needs(), cpu).await)
 }
 
 /// The programs, files and networks that a VM would miss now. `optional`: images that need not be
@@ -300,7 +281,8 @@ async fn parts(preflight: &Preflight, spec: &VmSpec, optional: &[Source]) -> Par
             return Parts { missing: findings, program: None };
         }
     }
-    let program = program(preflight, &needs).await;
+    let qemu = needs.qemu.unwrap_or(&preflight.config.qemu);
+    let program = preflight.vms.programs().get(preflight.vms.storage(), &qemu.binary).await;
     match &program {
         Ok(program) if program.machines.contains(needs.machine) => {}
         Ok(program) => {
@@ -356,11 +338,6 @@ async fn barriers(preflight: &Preflight, needs: &Needs<'_>) -> Vec<v1::Finding> 
         findings.push(blocks(FindingCode::Kvm, cause, fix));
     }
     findings
-}
-
-async fn program(preflight: &Preflight, needs: &Needs<'_>) -> anyhow::Result<Arc<Program>> {
-    let own = &preflight.config.qemu;
-    preflight.vms.programs().get(preflight.vms.storage(), &needs.qemu.unwrap_or(own).binary).await
 }
 
 /// A QEMU may be able to take a VM of a newer one, if both have the machine type; its developers do

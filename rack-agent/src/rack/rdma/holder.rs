@@ -10,7 +10,7 @@ use rackferry_migrator_protocol::frame::{
     ArenaRegion, FetchRequest, FrameError, Kind, LeaseAnswer, LeaseEnd, LeaseReply, RdmaEnd,
     RdmaOffer, RdmaReady,
 };
-use rackferry_rdma::{Endpoint, Gid, RdmaError, Serving};
+use rackferry_rdma::{Endpoint, Gid, RdmaError, Serving, ServingSetup};
 use rackferry_text::causes;
 use tracing::{debug, warn};
 
@@ -112,9 +112,9 @@ impl<'a> Holder<'a> {
             let why = "this host currently has no RDMA device".to_owned();
             return Err(RdmaError::Unsupported(why));
         };
-        let setup = opened.serving()?;
+        let setup = ServingSetup::new(&opened.export)?;
         let end = told(setup.local());
-        let region = setup.offer(opened.arena())?;
+        let region = setup.offer(&opened.arena)?;
         self.serving = Some(setup.connect(&checked(peer)?)?);
         self.count.fetch_add(1, Ordering::Relaxed);
         let region = ArenaRegion { base: region.base(), slots: region.slots(), key: region.rkey() };

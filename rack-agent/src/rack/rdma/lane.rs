@@ -54,7 +54,8 @@ impl RdmaLanes {
     pub(super) async fn accept(
         &self,
         opened: Arc<Opened>,
-        (id, own_host): (Key, u32),
+        id: Key,
+        own_host: u32,
         mut control: Framed,
     ) {
         let (set_up, coming) = oneshot::channel();

@@ -20,8 +20,8 @@ use super::reader::Reader;
 pub(super) struct Opened {
     pub(super) device: Device,
     /// What neighbours read by.
-    export: Domain<Export>,
-    arena: Region<Export>,
+    pub(super) export: Domain<Export>,
+    pub(super) arena: Region<Export>,
     /// What this host reads by.
     pub(super) landing: Domain<Landing>,
     pub(super) ring: Region<Landing>,
@@ -57,16 +57,6 @@ impl Opened {
         let ring =
             Region::register(&landing, Memory::new(settings.landing_pages(), Pages::Small)?)?;
         Ok(Self { device, export, arena, landing, ring, readers: Mutex::default() })
-    }
-
-    /// A queue pair by which a neighbour may read the arena.
-    pub(super) fn serving(&self) -> Result<ServingSetup, RdmaError> {
-        ServingSetup::new(&self.export)
-    }
-
-    /// The arena as neighbours read it.
-    pub(super) fn arena(&self) -> &Region<Export> {
-        &self.arena
     }
 
     /// What this host reads from a neighbour.

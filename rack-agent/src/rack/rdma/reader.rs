@@ -71,13 +71,6 @@ pub(super) struct Reader {
     connecting: tokio::sync::Mutex<()>,
 }
 
-/// The outcome of a lease.
-struct Leased {
-    request: u64,
-    /// One a wanted digest.
-    answers: Vec<LeaseAnswer>,
-}
-
 /// The regions that a peer has offered, checked.
 pub(super) fn remote(regions: &[ArenaRegion]) -> Result<RemoteArena, RdmaError> {
     let region = |region: &ArenaRegion| RemoteRegion::new(region.base, region.slots, region.key);
@@ -149,17 +142,9 @@ impl Reader {
         if !self.retry.lock().may_try(Instant::now()) {
             return Err(Fallback::Paused);
         }
-        match self.connect(opened, rack).await {
-            Ok(fetching) => {
-                let fetching = Arc::new(fetching);
-                *self.fetching.lock() = Some(fetching.clone());
-                Ok(fetching)
-            }
-            Err(why) => {
-                self.retry.lock().failed(Instant::now());
-                Err(why)
-            }
-        }
+        let connected = self.connect(opened, rack).await;
+        let fetching = connected.inspect_err(|_| self.retry.lock().failed(Instant::now()))?;
+        Ok(self.fetching.lock().insert(Arc::new(fetching)).clone())
     }
 
     async fn connect(&self, opened: &Opened, rack: &Rack) -> Result<Fetching, Fallback> {
@@ -180,7 +165,7 @@ impl Reader {
         rack: &Rack,
         fetching: &Arc<Fetching>,
         wanted: &[(Digest, u64)],
-    ) -> Result<Leased, Fallback> {
+    ) -> Result<LeaseReply, Fallback> {
         let lease = FetchRequest { request: rack.next_request(), wanted: wanted.to_vec() };
         let mut payload = Vec::with_capacity(16 + wanted.len() * 24);
         lease.encode(&mut payload);
@@ -188,7 +173,7 @@ impl Reader {
         let reply = asked.answer().await.and_then(|answer| LeaseReply::decode(&answer).ok());
         match reply {
             Some(reply) if reply.answers.len() == wanted.len() => {
-                Ok(Leased { request: lease.request, answers: reply.answers })
+                Ok(LeaseReply { request: lease.request, ..reply })
             }
             Some(reply) if reply.answers.is_empty() => {
                 // The link has broken since, and the holder's queue pair with it: the next one
@@ -213,32 +198,20 @@ impl Reader {
         let slots = opened.ring.take(places.len()).ok_or(Fallback::Landing)?;
         let mut batch = ReadBatch::default();
         places.iter().zip(slots).for_each(|((_, place), slot)| batch.add(*place, slot));
-        let ticket = match fetching.post(batch) {
-            Ok(ticket) => ticket,
-            Err(refused) if matches!(refused.error, RdmaError::Full { .. }) => {
-                return Err(refused.error.into());
-            }
-            Err(refused) => {
-                self.failed(fetching);
-                return Err(refused.error.into());
-            }
+        let read = async {
+            let ticket = fetching.post(batch).map_err(|refused| refused.error)?;
+            let done = timeout(READ, ticket).await.map_err(|_| Fallback::Late)?;
+            metrics::rdma_ended(done.status.label());
+            Ok(done.ok()?)
         };
-        // A ticket that is dropped frees nothing: the pages are the device's until it has flushed.
-        let Ok(done) = timeout(READ, ticket).await else {
-            self.failed(fetching);
-            return Err(Fallback::Late);
-        };
-        metrics::rdma_ended(done.status.label());
-        match done.ok() {
-            Ok(slots) => {
-                self.retry.lock().worked();
-                Ok(slots)
-            }
-            Err(error) => {
-                self.failed(fetching);
-                Err(error.into())
-            }
+        let read = read.await;
+        match &read {
+            Ok(_) => self.retry.lock().worked(),
+            // A full queue is busy, not broken.
+            Err(Fallback::Rdma(RdmaError::Full { .. })) => {}
+            Err(_) => self.failed(fetching),
         }
+        read
     }
 
     /// The queue pair has failed: it ends when its last user drops it, and the next one is made
@@ -252,12 +225,7 @@ impl Reader {
 
     /// Whether it was the current one.
     fn forget(&self, fetching: &Arc<Fetching>) -> bool {
-        let mut current = self.fetching.lock();
-        let is_current = current.as_ref().is_some_and(|known| Arc::ptr_eq(known, fetching));
-        if is_current {
-            *current = None;
-        }
-        is_current
+        self.fetching.lock().take_if(|known| Arc::ptr_eq(known, fetching)).is_some()
     }
 
     fn end(&self, lease: &LeaseEnd) {

@@ -37,7 +37,7 @@ pub struct Settings {
     #[serde(deserialize_with = "setting::mib")]
     pub landing_mib: u32,
     /// DSCP of the packets, 0 to 63.
-    #[serde(deserialize_with = "six_bits")]
+    #[serde(deserialize_with = "rackferry_migrator::dscp::code_point")]
     pub dscp: u8,
 }
 
@@ -80,13 +80,6 @@ impl Settings {
 /// Zero counts as one: without any memory the device would be of no use.
 fn pages(mib: u32) -> u32 {
     mib.max(1).saturating_mul(PAGES_PER_MIB)
-}
-
-fn six_bits<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u8, D::Error> {
-    match u8::deserialize(deserializer)? {
-        dscp @ 0..64 => Ok(dscp),
-        other => Err(de::Error::custom(format!("{other} is not a DSCP: write 0 to 63"))),
-    }
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ const REOPEN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// The agent's RDMA. Without a device it does nothing, and neighbours are asked over their links.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Rdma {
     device: watch::Sender<Option<Arc<Opened>>>,
     /// Neighbours' connections so far.
@@ -51,12 +51,8 @@ impl Rdma {
             super::say_what_is_unused();
             return None;
         }
-        let rdma = Arc::new(Self {
-            device: watch::Sender::new(None),
-            connections: AtomicU64::new(0),
-            serving: AtomicU64::new(0),
-            lanes: (settings.core != Fabric::Off).then(RdmaLanes::default),
-        });
+        let lanes = (settings.core != Fabric::Off).then(RdmaLanes::default);
+        let rdma = Arc::new(Self { lanes, ..Self::default() });
         rack.set_reads(rdma.clone());
         tokio::spawn(keep(rdma.clone(), settings.clone(), address, rack.clone()));
         Some(rdma)
@@ -108,7 +104,7 @@ impl Rdma {
     /// link it closes the connection.
     pub async fn accept_lane(&self, rack: &Rack, id: (MigrationId, u8), control: Framed) {
         if let (Some(lanes), Some(opened)) = (&self.lanes, self.opened()) {
-            lanes.accept(opened, (id, rack.own_host), control).await;
+            lanes.accept(opened, id, rack.own_host, control).await;
         }
     }
 
@@ -122,7 +118,7 @@ impl Rdma {
         let opened = self.opened();
         let bytes = |pages: u32| u64::from(pages) * PAGE_BYTES as u64;
         let [arena, landing, fetching] = opened.map_or([0; 3], |opened| {
-            let regions = [opened.arena().slots(), opened.ring.slots()].map(bytes);
+            let regions = [opened.arena.slots(), opened.ring.slots()].map(bytes);
             [regions[0], regions[1], opened.fetching() as u64]
         });
         metrics::rdma_sizes([arena, landing], [self.serving.load(Ordering::Relaxed), fetching]);

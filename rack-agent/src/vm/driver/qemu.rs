@@ -180,9 +180,12 @@ impl Driver for QemuDriver {
     }
 
     fn leave(&self, setup: SessionSetup) -> Result<Arc<dyn LeavingVm>, DriverError> {
-        let qemu = LeavingQemu::new(self.monitor(), setup.socket).switched_off(setup.is_off);
-        let qemu = qemu.on_channels(scope::for_keepers);
-        Ok(Arc::new(qemu.paused(setup.is_paused).reporting(self.rolls_back.clone())))
+        let mut qemu = LeavingQemu::new(self.monitor(), setup.socket);
+        qemu.is_off = setup.is_off;
+        qemu.is_paused = Arc::new(setup.is_paused.into());
+        qemu.rolls_back = self.rolls_back.clone();
+        qemu.on_channels = scope::for_keepers;
+        Ok(Arc::new(qemu))
     }
 
     fn arrive(&self, setup: SessionSetup) -> Result<Arc<dyn ArrivingVm>, DriverError> {
