@@ -7,14 +7,7 @@
 
 use hashbrown::HashMap;
 
-/// A page of the VM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PageId {
-    /// Index into the block list.
-    pub block: u16,
-    /// Offset / 4096.
-    pub page: u32,
-}
+pub use crate::stream::PageId;
 
 /// Names one reference of the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

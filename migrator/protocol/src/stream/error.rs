@@ -189,9 +189,3 @@ pub enum Malformed {
     #[error("end of stream before the end of guest memory")]
     EarlyEnd,
 }
-
-impl From<Malformed> for Problem {
-    fn from(malformed: Malformed) -> Self {
-        Self::Malformed(malformed)
-    }
-}

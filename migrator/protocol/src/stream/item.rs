@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use super::wire::Cursor;
+
 /// A piece of the stream. Ranges and positions are indices into the buffer given to the same call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
@@ -90,26 +92,35 @@ pub enum FallbackReason {
     Device(Box<str>),
 }
 
-/// Where the parser puts what it finds.
+/// The input of one call of the parser, how far it is consumed, and the items found in it.
 #[derive(Debug)]
-pub(crate) struct Sink<'a> {
+pub(crate) struct Chunk<'a> {
+    pub(crate) buf: &'a [u8],
+    pub(crate) at: usize,
     items: &'a mut Vec<Item>,
-    /// Items before this index belong to another buffer.
+    /// Items before this index belong to earlier calls, and are never extended.
     own: usize,
 }
 
-impl<'a> Sink<'a> {
-    pub(crate) fn new(items: &'a mut Vec<Item>) -> Self {
+impl<'a> Chunk<'a> {
+    pub(crate) fn new(buf: &'a [u8], items: &'a mut Vec<Item>) -> Self {
         let own = items.len();
-        Self { items, own }
+        Self { buf, at: 0, items, own }
+    }
+
+    /// Reads ahead without consuming.
+    pub(crate) fn cursor(&self) -> Cursor<'a> {
+        Cursor::new(self.buf, self.at)
     }
 
     pub(crate) fn push(&mut self, item: Item) {
         self.items.push(item);
     }
 
-    /// Adds bytes to forward, to those before them where they touch.
-    pub(crate) fn forward(&mut self, from: usize, to: usize, boundary: bool) {
+    /// Consumes the input up to `to`, as bytes to pass on. Adjacent bytes become one item.
+    /// Consumes the input up to `to`, as bytes to pass on. Adjacent bytes become one item.
+    pub(crate) fn forward(&mut self, to: usize, boundary: bool) {
+        let from = std::mem::replace(&mut self.at, to);
         if from == to {
             return;
         }

@@ -217,8 +217,7 @@ impl StreamWriter {
         self.block_of(id)?;
         if !self.open {
             self.open = true;
-            out.push(SECTION_PART);
-            out.extend_from_slice(&self.section_id.to_be_bytes());
+            self.head(SECTION_PART, out);
         }
         let word = (u64::from(id.page) * PAGE_SIZE as u64) | flags;
         if self.last == Some(id.block) {

@@ -264,13 +264,9 @@ impl Source {
                 out.push(Effect::StartMigrate);
                 Phase::Copying
             }
-            (Phase::Copying, Event::Ready { predicted_ms }) => {
-                out.push(Effect::AskSlot { predicted_ms });
-                Phase::AwaitingSlot
-            }
             // The coordinator that was asked may have been restarted; it takes a second question
             // for the first.
-            (Phase::AwaitingSlot, Event::Ready { predicted_ms }) => {
+            (Phase::Copying | Phase::AwaitingSlot, Event::Ready { predicted_ms }) => {
                 out.push(Effect::AskSlot { predicted_ms });
                 Phase::AwaitingSlot
             }
@@ -336,10 +332,7 @@ impl Source {
                 out.push(Effect::ForwardShut);
                 Phase::Stopping { lost: None }
             }
-            (true, true) => {
-                out.extend([Effect::AttestStopped, Effect::SendGo]);
-                Phase::Handed { dead: true }
-            }
+            (true, true) => handed(None, true, out),
             (false, dead) => {
                 self.phase = Phase::Committing { dead };
                 return self.failed(format!("the coordinator refused the commit: {reason}"), out);

@@ -6,7 +6,7 @@ mod setup;
 
 use super::blocks::{Blocks, MAX_HEAD, RamHead, Rest, SectionHead};
 use super::error::{Malformed, Problem, Refusal, StreamError};
-use super::item::{FallbackReason, Item, Sink};
+use super::item::{Chunk, FallbackReason, Item};
 use super::wire::{
     Cursor, Halt, PAGE_SIZE, RAM, SECTION_COMMAND, SECTION_END, SECTION_EOF, SECTION_FOOTER,
     SECTION_FULL, SECTION_PART, SECTION_START, Step,
@@ -109,17 +109,16 @@ impl StreamParser {
             return Err(error.clone());
         }
         items.extend(self.ram.interval.map(Item::Interval));
-        let mut sink = Sink::new(items);
-        let mut at = 0;
+        let mut chunk = Chunk::new(buf, items);
         loop {
-            match self.step(buf, &mut at, &mut sink) {
+            match self.step(&mut chunk) {
                 Ok(()) => {}
                 Err(Halt::More) => break,
-                Err(Halt::Stop(problem)) => return Err(self.fail(problem, at)),
+                Err(Halt::Stop(problem)) => return Err(self.fail(problem, chunk.at)),
             }
         }
-        self.offset += at as u64;
-        Ok(at)
+        self.offset += chunk.at as u64;
+        Ok(chunk.at)
     }
 
     /// To be called at the end of the source's connection.
@@ -127,7 +126,7 @@ impl StreamParser {
         match (&self.failed, self.state) {
             (Some(error), _) => Err(error.clone()),
             (None, State::Verbatim) => Ok(()),
-            (None, _) => Err(StreamError::at(Malformed::EarlyEnd.into(), self.offset)),
+            (None, _) => Err(StreamError::at(Problem::Malformed(Malformed::EarlyEnd), self.offset)),
         }
     }
 
@@ -159,46 +158,45 @@ impl StreamParser {
     }
 
     /// Reads one thing; `at` moves behind it only if it was complete.
-    fn step(&mut self, buf: &[u8], at: &mut usize, sink: &mut Sink<'_>) -> Step<()> {
+    fn step(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
         match self.state {
-            State::Header => self.header(buf, at, sink),
-            State::Configuration => self.configuration(buf, at, sink),
-            State::Subsections => self.subsection(buf, at, sink),
-            State::Between => self.section(buf, at, sink),
+            State::Header => self.header(chunk),
+            State::Configuration => self.configuration(chunk),
+            State::Subsections => self.subsection(chunk),
+            State::Between => self.section(chunk),
             State::Command { left } => {
-                let left = forward_some(left, buf, at, sink, true)?;
+                let left = forward_some(left, chunk, true)?;
                 self.state = if left == 0 { State::Between } else { State::Command { left } };
                 Ok(())
             }
             State::Records { end } => {
-                self.ram.records(buf, at, sink)?;
-                sink.push(Item::SectionEnd);
+                self.ram.records(chunk)?;
+                chunk.push(Item::SectionEnd);
                 self.state = State::RamFooter { end };
                 Ok(())
             }
-            State::RamFooter { end } => self.ram_footer(end, buf, at, sink),
+            State::RamFooter { end } => self.ram_footer(end, chunk),
             State::Opaque(opaque) => {
-                self.state = match opaque.step(buf, at, sink)? {
+                self.state = match opaque.step(chunk)? {
                     Some(opaque) => State::Opaque(opaque),
                     None => State::Between,
                 };
                 Ok(())
             }
-            State::Verbatim if *at < buf.len() => {
-                sink.forward(*at, buf.len(), false);
-                *at = buf.len();
+            State::Verbatim if chunk.at < chunk.buf.len() => {
+                chunk.forward(chunk.buf.len(), false);
                 Ok(())
             }
             State::Verbatim => Err(Halt::More),
         }
     }
 
-    fn section(&mut self, buf: &[u8], at: &mut usize, sink: &mut Sink<'_>) -> Step<()> {
-        let mut cursor = Cursor::new(buf, *at);
+    fn section(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
+        let mut cursor = chunk.cursor();
         match cursor.peek_u8()? {
-            SECTION_COMMAND => self.command(buf, at, sink),
-            SECTION_START => self.start(buf, at, sink),
-            SECTION_FULL => self.full(buf, at, sink),
+            SECTION_COMMAND => self.command(chunk),
+            SECTION_START => self.start(chunk),
+            SECTION_FULL => self.full(chunk),
             kind @ (SECTION_PART | SECTION_END) => {
                 cursor.u8()?;
                 let id = cursor.be32()?;
@@ -210,9 +208,9 @@ impl StreamParser {
                     Iterable::Vfio => State::Opaque(Opaque::vfio(id)),
                 };
                 if iterable != Iterable::Ram {
-                    sink.forward(*at, cursor.at, false);
+                    chunk.forward(cursor.at, false);
                 }
-                *at = cursor.at;
+                chunk.at = cursor.at;
                 Ok(())
             }
             SECTION_EOF => Err(Malformed::EarlyEnd.into()),
@@ -225,8 +223,8 @@ impl StreamParser {
         Ok(known.ok_or(Malformed::UnknownSection(id))?.1)
     }
 
-    fn start(&mut self, buf: &[u8], at: &mut usize, sink: &mut Sink<'_>) -> Step<()> {
-        let mut cursor = Cursor::new(buf, *at);
+    fn start(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
+        let mut cursor = chunk.cursor();
         let head = SectionHead::read(&mut cursor)?;
         let iterable = match head.name {
             RAM => Iterable::Ram,
@@ -237,7 +235,7 @@ impl StreamParser {
                 return Err(Refusal::Architecture(lossy(name)).into());
             }
             name => {
-                self.fall_back(FallbackReason::Iterable(lossy(name)), sink);
+                self.fall_back(FallbackReason::Iterable(lossy(name)), chunk);
                 return Ok(());
             }
         };
@@ -249,13 +247,12 @@ impl StreamParser {
         }
         let id = head.id;
         match iterable {
-            Iterable::Ram => return self.ram_start(&head, cursor, at, sink),
+            Iterable::Ram => return self.ram_start(&head, cursor, chunk),
             Iterable::DirtyBitmap => self.state = State::Opaque(Opaque::dirty_bitmap(id)),
             Iterable::Vfio => self.state = State::Opaque(Opaque::vfio(id)),
         }
         self.sections.push((id, iterable));
-        sink.forward(*at, cursor.at, false);
-        *at = cursor.at;
+        chunk.forward(cursor.at, false);
         Ok(())
     }
 
@@ -263,8 +260,7 @@ impl StreamParser {
         &mut self,
         section: &SectionHead<'_>,
         mut cursor: Cursor<'_>,
-        at: &mut usize,
-        sink: &mut Sink<'_>,
+        chunk: &mut Chunk<'_>,
     ) -> Step<()> {
         if self.ram.started {
             return Err(Malformed::BlockList.into());
@@ -272,52 +268,44 @@ impl StreamParser {
         let head = RamHead::read(section, &mut cursor, Rest::Records)?;
         self.ram.start(head.blocks);
         self.sections.push((head.section_id, Iterable::Ram));
-        sink.push(Item::RamStart { section_id: head.section_id, head: *at..cursor.at });
-        *at = cursor.at;
+        chunk.push(Item::RamStart { section_id: head.section_id, head: chunk.at..cursor.at });
+        chunk.at = cursor.at;
         self.state = State::Records { end: false };
         Ok(())
     }
 
-    fn full(&mut self, buf: &[u8], at: &mut usize, sink: &mut Sink<'_>) -> Step<()> {
-        let mut cursor = Cursor::new(buf, *at);
+    fn full(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
+        let mut cursor = chunk.cursor();
         let head = SectionHead::read(&mut cursor)?;
         if !head.name.ends_with(b"virtio-mem-device-early") {
-            self.fall_back(FallbackReason::Device(lossy(head.name)), sink);
+            self.fall_back(FallbackReason::Device(lossy(head.name)), chunk);
             return Ok(());
         }
-        sink.forward(*at, cursor.at, false);
-        *at = cursor.at;
+        chunk.forward(cursor.at, false);
         self.state = State::Opaque(Opaque::virtio_mem(head.id));
         Ok(())
     }
 
-    fn ram_footer(
-        &mut self,
-        end: bool,
-        buf: &[u8],
-        at: &mut usize,
-        sink: &mut Sink<'_>,
-    ) -> Step<()> {
+    fn ram_footer(&mut self, end: bool, chunk: &mut Chunk<'_>) -> Step<()> {
         let ram = self.sections.iter().find(|(_, iterable)| *iterable == Iterable::Ram);
         let (id, _) = *ram.ok_or(Malformed::BlockList)?;
-        *at = read_footer(id, buf, *at)?;
+        chunk.at = read_footer(id, chunk.cursor())?;
         self.state = State::Between;
         if end {
-            sink.push(Item::RamEnd);
+            chunk.push(Item::RamEnd);
             self.state = State::Verbatim;
         }
         Ok(())
     }
 
-    fn fall_back(&mut self, reason: FallbackReason, sink: &mut Sink<'_>) {
-        sink.push(Item::Fallback { reason, last: self.ram.last });
+    fn fall_back(&mut self, reason: FallbackReason, chunk: &mut Chunk<'_>) {
+        chunk.push(Item::Fallback { reason, last: self.ram.last });
         self.state = State::Verbatim;
     }
 }
 
 /// Checks the footer at `at`; returns where it ends.
-fn read_footer(expected: u32, buf: &[u8], at: usize) -> Step<usize> {
-    let mut cursor = Cursor::new(buf, at);
+fn read_footer(expected: u32, mut cursor: Cursor<'_>) -> Step<usize> {
     if cursor.u8()? != SECTION_FOOTER {
         return Err(Refusal::NoFooter.into());
     }
@@ -329,21 +317,14 @@ fn read_footer(expected: u32, buf: &[u8], at: usize) -> Step<usize> {
 }
 
 /// Forwards as many of `left` bytes as there are; returns how many are still left.
-fn forward_some(
-    left: u64,
-    buf: &[u8],
-    at: &mut usize,
-    sink: &mut Sink<'_>,
-    boundary: bool,
-) -> Step<u64> {
-    let here = (buf.len() - *at) as u64;
+fn forward_some(left: u64, chunk: &mut Chunk<'_>, boundary: bool) -> Step<u64> {
+    let here = (chunk.buf.len() - chunk.at) as u64;
     if here == 0 && left > 0 {
         return Err(Halt::More);
     }
     let some = left.min(here);
-    let to = *at + some as usize;
-    sink.forward(*at, to, boundary && some == left);
-    *at = to;
+    let to = chunk.at + some as usize;
+    chunk.forward(to, boundary && some == left);
     Ok(left - some)
 }
 

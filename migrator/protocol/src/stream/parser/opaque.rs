@@ -2,7 +2,7 @@
 
 use super::{forward_some, read_footer};
 use crate::stream::error::Malformed;
-use crate::stream::item::Sink;
+use crate::stream::item::Chunk;
 use crate::stream::wire::{Cursor, Step};
 
 /// Longest piece of data inside such a section. QEMU's own pieces are at most some MiB.
@@ -40,33 +40,26 @@ impl Opaque {
     }
 
     /// Forwards one piece. Returns what is left of the section, or nothing after its footer.
-    pub(super) fn step(
-        self,
-        buf: &[u8],
-        at: &mut usize,
-        sink: &mut Sink<'_>,
-    ) -> Step<Option<Self>> {
+    pub(super) fn step(self, chunk: &mut Chunk<'_>) -> Step<Option<Self>> {
         if self.data > 0 {
-            let data = forward_some(self.data, buf, at, sink, false)?;
+            let data = forward_some(self.data, chunk, false)?;
             return Ok(Some(Self { data, ..self }));
         }
-        let mut cursor = Cursor::new(buf, *at);
+        let mut cursor = chunk.cursor();
         let (body, data) = match self.body {
             Body::DirtyBitmap => dirty_bitmap_chunk(&mut cursor)?,
             Body::Vfio => vfio_mark(&mut cursor)?,
             Body::VirtioMem => (Body::Over, virtio_mem_head(&mut cursor)?),
             Body::Over => {
-                let end = read_footer(self.section, buf, *at)?;
-                sink.forward(*at, end, true);
-                *at = end;
+                let end = read_footer(self.section, chunk.cursor())?;
+                chunk.forward(end, true);
                 return Ok(None);
             }
         };
         if data > MAX_DATA {
             return Err(Malformed::Length { what: "section data", len: data }.into());
         }
-        sink.forward(*at, cursor.at, false);
-        *at = cursor.at;
+        chunk.forward(cursor.at, false);
         Ok(Some(Self { section: self.section, body, data }))
     }
 }

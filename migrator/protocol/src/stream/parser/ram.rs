@@ -2,7 +2,7 @@
 
 use crate::stream::blocks::Blocks;
 use crate::stream::error::{Malformed, Refusal};
-use crate::stream::item::{Item, PageId, Sink};
+use crate::stream::item::{Chunk, Item, PageId};
 use crate::stream::multifd::pass_barrier;
 use crate::stream::wire::{
     Cursor, Halt, PAGE_SIZE, RAM_COMPRESS_PAGE, RAM_CONTINUE, RAM_EOS, RAM_FLAGS, RAM_HOOK,
@@ -31,9 +31,9 @@ impl RamReader {
     }
 
     /// Reads records up to the end of the section's body.
-    pub(super) fn records(&mut self, buf: &[u8], at: &mut usize, sink: &mut Sink<'_>) -> Step<()> {
+    pub(super) fn records(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
         loop {
-            let mut cursor = Cursor::new(buf, *at);
+            let mut cursor = chunk.cursor();
             let word = cursor.be64()?;
             match word & RAM_FLAGS & !RAM_CONTINUE {
                 RAM_PAGE => {
@@ -41,7 +41,7 @@ impl RamReader {
                     let content = cursor.at;
                     cursor.take(PAGE_SIZE)?;
                     self.last = Some(PageId { block, page });
-                    sink.push(Item::Page { block, page, at: content });
+                    chunk.push(Item::Page { block, page, at: content });
                 }
                 RAM_ZERO => {
                     let PageId { block, page } = self.page(word, &mut cursor)?;
@@ -50,7 +50,7 @@ impl RamReader {
                         return Err(Malformed::Fill(fill).into());
                     }
                     self.last = Some(PageId { block, page });
-                    sink.push(Item::Zero { block, page });
+                    chunk.push(Item::Zero { block, page });
                 }
                 RAM_XBZRLE if self.is_onlooker => {
                     let page = self.page(word, &mut cursor)?;
@@ -61,29 +61,29 @@ impl RamReader {
                     }
                     cursor.take(len)?;
                     self.last = Some(page);
-                    sink.forward(*at, cursor.at, false);
+                    chunk.forward(cursor.at, false);
                 }
                 RAM_MULTIFD_FLUSH if self.is_onlooker => {}
                 RAM_MULTIFD_FLUSH if self.interval.is_some() => {
                     self.has_flushes = true;
-                    self.barrier(sink)?;
+                    self.barrier(chunk)?;
                 }
                 _ if word & RAM_FLAGS == RAM_EOS => {
                     if !self.has_flushes {
-                        self.barrier(sink)?;
+                        self.barrier(chunk)?;
                     }
-                    *at = cursor.at;
+                    chunk.at = cursor.at;
                     return Ok(());
                 }
                 _ => return Err(refuse(word & RAM_FLAGS)),
             }
-            *at = cursor.at;
+            chunk.at = cursor.at;
         }
     }
 
-    fn barrier(&mut self, sink: &mut Sink<'_>) -> Step<()> {
+    fn barrier(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
         if let Some(interval) = &mut self.interval {
-            sink.push(pass_barrier(interval)?);
+            chunk.push(pass_barrier(interval)?);
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use super::{State, StreamParser, lossy};
 use crate::stream::blocks::read_name;
 use crate::stream::error::{Malformed, Refusal};
-use crate::stream::item::{FallbackReason, Sink};
+use crate::stream::item::{Chunk, FallbackReason};
 use crate::stream::wire::{
     COMMAND_ENABLE_COLO, COMMAND_OPEN_RETURN_PATH, COMMAND_PACKAGED, COMMAND_POSTCOPY_ADVISE,
     COMMAND_POSTCOPY_LISTEN, COMMAND_POSTCOPY_RESUME, COMMAND_RECV_BITMAP, Cursor, PAGE_SIZE,
@@ -18,8 +18,8 @@ const MAX_CAPABILITIES: usize = 8;
 const UUID: usize = 16;
 
 impl StreamParser {
-    pub(super) fn header(&mut self, buf: &[u8], at: &mut usize, sink: &mut Sink<'_>) -> Step<()> {
-        let mut cursor = Cursor::new(buf, *at);
+    pub(super) fn header(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
+        let mut cursor = chunk.cursor();
         let magic = cursor.be32()?;
         if magic != STREAM_MAGIC {
             return Err(Malformed::Magic(magic).into());
@@ -28,19 +28,13 @@ impl StreamParser {
         if version != STREAM_VERSION {
             return Err(Malformed::Version(version).into());
         }
-        sink.forward(*at, cursor.at, false);
-        *at = cursor.at;
+        chunk.forward(cursor.at, false);
         self.state = State::Configuration;
         Ok(())
     }
 
-    pub(super) fn configuration(
-        &mut self,
-        buf: &[u8],
-        at: &mut usize,
-        sink: &mut Sink<'_>,
-    ) -> Step<()> {
-        let mut cursor = Cursor::new(buf, *at);
+    pub(super) fn configuration(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
+        let mut cursor = chunk.cursor();
         if cursor.u8()? != SECTION_CONFIGURATION {
             return Err(Refusal::NoConfiguration.into());
         }
@@ -49,20 +43,14 @@ impl StreamParser {
             return Err(Malformed::Length { what: "machine name", len: len as u64 }.into());
         }
         self.machine = Some(lossy(cursor.take(len)?));
-        sink.forward(*at, cursor.at, false);
-        *at = cursor.at;
+        chunk.forward(cursor.at, false);
         self.state = State::Subsections;
         Ok(())
     }
 
     /// The configuration has no footer: it is over where no subsection follows.
-    pub(super) fn subsection(
-        &mut self,
-        buf: &[u8],
-        at: &mut usize,
-        sink: &mut Sink<'_>,
-    ) -> Step<()> {
-        let mut cursor = Cursor::new(buf, *at);
+    pub(super) fn subsection(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
+        let mut cursor = chunk.cursor();
         if cursor.peek_u8()? != SUBSECTION {
             self.state = State::Between;
             return Ok(());
@@ -82,22 +70,21 @@ impl StreamParser {
             }
             b"configuration/capabilities" => {
                 if let Some(unknown) = read_capabilities(&mut cursor)? {
-                    self.fall_back(FallbackReason::Configuration(unknown), sink);
+                    self.fall_back(FallbackReason::Configuration(unknown), chunk);
                     return Ok(());
                 }
             }
             _ => {
-                self.fall_back(FallbackReason::Configuration(lossy(name)), sink);
+                self.fall_back(FallbackReason::Configuration(lossy(name)), chunk);
                 return Ok(());
             }
         }
-        sink.forward(*at, cursor.at, false);
-        *at = cursor.at;
+        chunk.forward(cursor.at, false);
         Ok(())
     }
 
-    pub(super) fn command(&mut self, buf: &[u8], at: &mut usize, sink: &mut Sink<'_>) -> Step<()> {
-        let mut cursor = Cursor::new(buf, *at);
+    pub(super) fn command(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
+        let mut cursor = chunk.cursor();
         let _section = cursor.u8()?;
         let command = cursor.be16()?;
         let len = cursor.be16()?;
@@ -115,8 +102,7 @@ impl StreamParser {
             }
             _ => {}
         }
-        sink.forward(*at, cursor.at, len == 0);
-        *at = cursor.at;
+        chunk.forward(cursor.at, len == 0);
         self.state = State::Command { left: u64::from(len) };
         Ok(())
     }
