@@ -306,9 +306,7 @@ pub async fn dial_marked(
         let (framed, _) = call(stream, host, &hello.role, tls).await?;
         Ok((greet(framed, hello).await?, marks))
     };
-    tokio::time::timeout(GREETING_LIMIT, greeting)
-        .await
-        .unwrap_or(Err(ConnError::Greeting(GREETING_LIMIT)))
+    in_time(greeting).await
 }
 
 /// As [`dial`], with a role that agents know `since` a version of the protocol; none if the peer is
@@ -332,9 +330,7 @@ pub async fn dial_if_known(
             greeted => greeted.map(Some),
         }
     };
-    tokio::time::timeout(GREETING_LIMIT, greeting)
-        .await
-        .unwrap_or(Err(ConnError::Greeting(GREETING_LIMIT)))
+    in_time(greeting).await
 }
 
 async fn greet((mut reader, mut writer): Framed, hello: &Hello) -> Result<Framed, ConnError> {
@@ -362,9 +358,7 @@ pub async fn greeting(
             got => Err(FrameError::Unexpected { got }.into()),
         }
     };
-    tokio::time::timeout(GREETING_LIMIT, read)
-        .await
-        .unwrap_or(Err(ConnError::Greeting(GREETING_LIMIT)))
+    in_time(read).await
 }
 
 /// Welcomes the caller of a greeted connection.
@@ -376,4 +370,9 @@ pub async fn accept<W: AsyncWrite + Unpin>(
     Hello { host_id, role: Role::Accepted }.encode(&mut payload);
     writer.send(Kind::Hello, &[&payload]).await?;
     Ok(())
+}
+
+async fn in_time<T>(greeting: impl Future<Output = Result<T, ConnError>>) -> Result<T, ConnError> {
+    let greeted = tokio::time::timeout(GREETING_LIMIT, Box::pin(greeting)).await;
+    greeted.unwrap_or(Err(ConnError::Greeting(GREETING_LIMIT)))
 }

@@ -66,30 +66,26 @@ impl Priority {
 
     /// The VM has stopped: the other sessions of the rack leave this one the way.
     pub fn begin(&self) {
-        *self.lock() = Some(self.rack.uplink.stopped());
+        *self.stopped.lock() = Some(self.rack.uplink.stopped());
         self.rack.hold_back(STOP_MAX);
     }
 
     /// All is sent: the others go on.
     pub fn end(&self) {
-        if self.lock().take().is_some() {
+        if self.stopped.lock().take().is_some() {
             self.rack.hold_back(Duration::ZERO);
         }
     }
 
     /// Others hold back.
     pub fn is_held(&self) -> bool {
-        self.lock().is_some()
+        self.stopped.lock().is_some()
     }
 
     /// How the session itself holds back for others.
     #[must_use]
     pub fn yielding(&self) -> Yielding {
         Yielding::new(self.rack.uplink.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Stopped>> {
-        self.stopped.lock()
     }
 }
 

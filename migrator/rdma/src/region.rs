@@ -97,7 +97,7 @@ impl<K: Kind> Region<K> {
         let start = memory.start();
         let bytes = memory.bytes();
         let region = Self::own(domain, Owned::Exclusive(Box::new(memory)), start, bytes)?;
-        region.inner.free().extend((0..region.slots()).rev());
+        region.inner.free.lock().extend((0..region.slots()).rev());
         Ok(region)
     }
 
@@ -136,13 +136,13 @@ impl<K: Kind> Region<K> {
     /// How many of them are free.
     #[must_use]
     pub fn free(&self) -> usize {
-        self.inner.free().len()
+        self.inner.free.lock().len()
     }
 
     /// Hands out slots, none if there are not as many. They come back by being dropped.
     #[must_use]
     pub fn take(&self, count: usize) -> Option<Vec<Slot<K>>> {
-        let mut free = self.inner.free();
+        let mut free = self.inner.free.lock();
         let rest = free.len().checked_sub(count)?;
         let slot = |index| Slot { inner: Arc::clone(&self.inner), index, kind: PhantomData };
         Some(free.drain(rest..).rev().map(slot).collect())
@@ -166,12 +166,6 @@ impl Region<Export> {
         let base = self.inner.start.as_ptr() as u64;
         let ours = Arc::ptr_eq(&self.inner.pd, pd);
         ours.then(|| RemoteRegion::new(base, self.inner.slots, self.inner.rkey).ok()).flatten()
-    }
-}
-
-impl Registered {
-    fn free(&self) -> parking_lot::MutexGuard<'_, Vec<u32>> {
-        self.free.lock()
     }
 }
 
@@ -228,7 +222,7 @@ impl Slot<Landing> {
 
 impl<K: Kind> Drop for Slot<K> {
     fn drop(&mut self) {
-        self.inner.free().push(self.index);
+        self.inner.free.lock().push(self.index);
     }
 }
 

@@ -48,6 +48,7 @@ pub(super) struct Refusal {
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) requests: mpsc::Sender<Request>,
+    /// Never read; kept to be cloned from, so that receivers see the end of the channel.
     pub(super) events: broadcast::Receiver<TimedEvent>,
     pub(super) passes: watch::Receiver<u64>,
     pub(super) closed: watch::Receiver<Option<Arc<str>>>,

@@ -27,12 +27,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_migrator_protocol::session::source::{Effect, Event, Outcome, Phase, Source};
 use rackferry_migrator_protocol::session::stop::{DECISION_TIMEOUT, Share, Stop};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tracing::{debug, info, warn};
 
 use crate::limits::SESSION_EVENTS;
@@ -105,7 +106,7 @@ struct Session {
     inputs: mpsc::Sender<Input>,
     return_path: Option<OwnedWriteHalf>,
     tasks: JoinSet<()>,
-    pump: Option<tokio::task::AbortHandle>,
+    pump: Option<AbortHandle>,
     asked_at: Option<Instant>,
     stopped_at: Option<Instant>,
     stop_parts: StopParts,
@@ -130,22 +131,18 @@ pub async fn run(
     notices: mpsc::Sender<Notice>,
 ) -> SourceReport {
     let has_memory = parts.memory.is_some();
-    let connected = match dial(&spec, &parts.rack, has_memory).await {
+    let ((framed, marks), greeting) = match dial(&spec, &parts.rack, has_memory).await {
         Ok(connected) => connected,
         Err(error) => {
             let why = format!("cannot reach the target at {}: {error}", spec.target_addr);
             // Pipelines may have taken the target's last places for connections.
             let channels_failed = error.is_hang_up() && !parts.pipelines.is_empty();
-            return SourceReport {
-                channels_failed,
-                ..SourceReport::nothing_happened(Outcome::RolledBack(why))
-            };
+            return SourceReport::not_begun(why, channels_failed);
         }
     };
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
-    let (((_, writer), _), _) = &connected;
-    let verifies_by_page = writer.verifies_by_page();
-    let senders = Senders::start(&spec, &mut parts, connected, inputs.clone());
+    let verifies_by_page = framed.1.verifies_by_page();
+    let senders = Senders::start(&spec, &mut parts, framed, marks, greeting, inputs.clone());
     let verified = parts.memory.as_ref().filter(|_| spec.options.verify);
     let recording = verified
         .map(|memory| Arc::new(Recorder::new(parts.rack.hasher.clone(), memory.guest_bytes())));
@@ -178,7 +175,7 @@ pub async fn run(
         left_stopped: None,
         stays_stopped: Arc::default(),
     };
-    session.watch_end(died);
+    session.spawn(died.map(|()| Input::Event(Event::QemuDied)));
     let mut outcome = session.begin().await;
     while outcome.is_none() {
         let input = tokio::select! {
@@ -362,11 +359,13 @@ impl Session {
 
     /// Something for this session after a while.
     fn later(&mut self, pause: Duration, input: Input) {
+        self.spawn(tokio::time::sleep(pause).map(|()| input));
+    }
+
+    /// Runs `work` beside the session, which gets its result as an input.
+    fn spawn(&mut self, work: impl Future<Output = Input> + Send + 'static) -> AbortHandle {
         let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
-            tokio::time::sleep(pause).await;
-            let _ = inputs.send(input).await;
-        });
+        self.tasks.spawn(async move { drop(inputs.send(work.await).await) })
     }
 
     async fn finish(mut self, outcome: Outcome) -> (SourceReport, Sender) {

@@ -52,17 +52,15 @@ impl Session {
         let reports = Reports::new(counters, self.notices.clone());
         let memory = self.parts.memory.clone().filter(|memory| memory.is_one_block());
         let parts = memory.zip(self.senders.queue.clone());
-        let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let seeded = async {
                 if let Some((memory, out)) = parts {
                     send(&memory, &feeder, &out, &flow, reports).await?;
                 }
                 then.into_inner().await
             };
-            let input =
-                seeded.await.map_or_else(|why| Input::Event(Event::Cancel(why)), |()| Input::Begin);
-            let _ = inputs.send(input).await;
+
+            seeded.await.map_or_else(|why| Input::Event(Event::Cancel(why)), |()| Input::Begin)
         });
     }
 }

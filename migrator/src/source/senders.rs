@@ -34,7 +34,9 @@ impl Senders {
     pub fn start(
         spec: &SourceSpec,
         parts: &mut SourceParts,
-        ((framed, marks), Greeting { asks, similar }): ((Framed, Marks), Greeting),
+        framed: Framed,
+        marks: Marks,
+        Greeting { asks, similar }: Greeting,
         inputs: mpsc::Sender<Input>,
     ) -> Self {
         let rack = &parts.rack;

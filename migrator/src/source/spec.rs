@@ -115,16 +115,15 @@ pub struct SourceParts {
 }
 
 impl SourceReport {
-    pub(super) fn nothing_happened(outcome: Outcome) -> Self {
-        let totals = Totals::default();
+    pub(super) fn not_begun(why: String, channels_failed: bool) -> Self {
         Self {
-            outcome,
-            totals,
+            outcome: Outcome::RolledBack(why),
+            totals: Totals::default(),
             qemu_downtime_ms: None,
             blackout: None,
             digest: None,
             not_converged: false,
-            channels_failed: false,
+            channels_failed,
             busiest_task: Duration::ZERO,
         }
     }

@@ -38,7 +38,8 @@ pub(super) async fn carry(
                     return Err(PumpError::Opaque(reason.to_string()));
                 }
                 // What precedes the end must not wait: the pipelines may need its blocks.
-                let (rest, last) = (piece.split_off(end), *pump.interval().borrow());
+                let rest = piece.split_off(end);
+                let last = *pump.interval().borrow();
                 out.send(std::mem::replace(&mut piece, rest))
                     .await
                     .map_err(|_| PumpError::Ended)?;

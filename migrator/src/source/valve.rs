@@ -103,15 +103,14 @@ impl Session {
             return self.open_valve().await;
         }
         self.senders.supply_due().await;
-        let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let settled = async {
                 for flow in flows {
                     flow.settled().await;
                 }
             };
             let _ = tokio::time::timeout(SETTLE_LIMIT, settled).await;
-            let _ = inputs.send(Input::Settled).await;
+            Input::Settled
         });
         Ok(())
     }

@@ -18,15 +18,6 @@ use crate::stats::timed;
 use crate::vm::{LeavingVm, Perform, Performing, Stop, Stopped};
 
 impl Session {
-    /// Tells the machine when QEMU has ended.
-    pub(super) fn watch_end(&mut self, died: impl Future<Output = ()> + Send + 'static) {
-        let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
-            died.await;
-            let _ = inputs.send(Input::Event(Event::QemuDied)).await;
-        });
-    }
-
     /// Tells the machine when the VM is stopped.
     pub(super) fn watch_stops(&mut self) {
         let inputs = self.inputs.clone();
@@ -65,12 +56,11 @@ impl Session {
         for (channel, (sender, out)) in channels.into_iter().zip(pipelines) {
             pumps.add(channel, sender, out, self.recording.clone());
         }
-        let inputs = self.inputs.clone();
         let asked = vm.clone();
         let stays_stopped = self.stays_stopped.clone();
-        self.pump = Some(self.tasks.spawn(async move {
+        self.pump = Some(self.spawn(async move {
             let carried = stream::carry(pump, out, &mut pumps, !is_stopped);
-            let input = match timed(&counters.input_task, carried).await {
+            match timed(&counters.input_task, carried).await {
                 // Not dropped yet: the channels' keepers would start programs during the downtime.
                 Ok(None) => std::future::pending().await,
                 Err(error @ (PumpError::Opaque(_) | PumpError::Stream(_)))
@@ -80,8 +70,7 @@ impl Session {
                 }
                 Ok(Some(state)) => does_not_move((&state).into(), &stays_stopped),
                 Err(error) => Input::Trouble(explained(&*asked, error).await),
-            };
-            let _ = inputs.send(input).await;
+            }
         }));
         let sampler = sampler::Sampler {
             vm,
@@ -117,33 +106,24 @@ impl Session {
         look: impl FnOnce(&GuestMemory, &Recorder) -> Result<Event, MemoryError> + Send + 'static,
     ) {
         let parts = self.parts.memory.clone().zip(self.recording.clone());
-        let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
-            let event = match parts {
-                None => Err("verify mode needs a VM whose memory this agent can read".to_owned()),
-                Some((memory, recorder)) => match spawn_blocking(move || look(&memory, &recorder))
-                    .await
-                {
-                    Ok(Ok(event)) => Ok(event),
-                    Ok(Err(error)) => Err(format!("cannot hash guest memory: {}", causes(&error))),
-                    Err(error) => Err(format!("cannot hash guest memory: {error}")),
-                },
-            };
-            let _ = inputs.send(Input::Event(event.unwrap_or_else(Event::Cancel))).await;
-        });
+        let looked = async move {
+            let (memory, recorder) =
+                parts.ok_or("verify mode needs a VM whose memory this agent can read")?;
+            let looked = spawn_blocking(move || look(&memory, &recorder)).await;
+            let looked = looked.map_err(|error| format!("cannot hash guest memory: {error}"))?;
+            looked.map_err(|error| format!("cannot hash guest memory: {}", causes(&error)))
+        };
+        self.spawn(async { Input::Event(looked.await.unwrap_or_else(Event::Cancel)) });
     }
 
     /// Waits for the word that everything is sent and the VM stopped for good, for as long as it
     /// takes.
     pub(super) fn await_postmigrate(&mut self) {
         let vm = self.parts.vm.clone();
-        let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
-            let event = match vm.moved_out().await {
-                Ok(()) => Event::Postmigrate,
-                Err(why) => Event::QemuFailed(why),
-            };
-            let _ = inputs.send(Input::Event(event)).await;
+        self.spawn(async move {
+            Input::Event(
+                vm.moved_out().await.map_or_else(Event::QemuFailed, |()| Event::Postmigrate),
+            )
         });
     }
 

@@ -14,6 +14,7 @@ mod vm;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_migrator_protocol::session::target::{Effect, Event, Target};
@@ -91,8 +92,6 @@ pub struct TargetReport {
     pub totals: Totals,
     /// See [`Totals::busiest_task`]; the longest of all connections.
     pub busiest_task: Duration,
-    /// Digest of the memory before the resume, in verify mode.
-    pub digest: Option<[u8; 32]>,
     /// Why QEMU had to load main memory itself, although the session was given that memory.
     pub unplaced: Option<String>,
 }
@@ -134,9 +133,7 @@ pub async fn run(
     mut commands: mpsc::Receiver<Command>,
 ) -> TargetReport {
     let (inputs, mut queue) = mpsc::channel(SESSION_EVENTS);
-    let mut tasks = JoinSet::new();
     let lane = std::mem::take(&mut parts.lane);
-    tasks.spawn(tell_end(died, parts.vm.clone(), inputs.clone()));
     let start = |(framed, lane)| {
         Receiver::start(framed, lane, parts.rack.clone(), spec.session, spec.placed.clone())
     };
@@ -150,12 +147,14 @@ pub async fn run(
         inputs,
         receiver,
         pipelines,
-        tasks,
+        tasks: JoinSet::new(),
         about_to_run: Some(Box::pin(about_to_run)),
         verifies_by_page,
         outcome: None,
         over: false,
     };
+    let vm = session.parts.vm.clone();
+    session.spawn(died.map(move |()| vm::failed("its process ended", &*vm)));
     if let Err(error) = session.connect_qemu().await {
         session.check(Err(ReceiveError::Qemu(error))).await;
     }
@@ -183,16 +182,6 @@ pub async fn run(
     }
     session.tell_rack();
     session.report()
-}
-
-/// Tells the session that its QEMU's process is gone.
-async fn tell_end(
-    died: impl Future<Output = ()>,
-    vm: Arc<dyn ArrivingVm>,
-    inputs: mpsc::Sender<Input>,
-) {
-    died.await;
-    let _ = inputs.send(Input::Event(vm::failed("its process ended", &*vm))).await;
 }
 
 /// What cannot be received, with QEMU's own reason if it is QEMU that does not take it.
@@ -294,9 +283,8 @@ impl Session {
     fn hash_memory(&mut self) {
         let main = self.receiver.applier.placer.main_memory();
         let rack = self.parts.rack.clone();
-        let inputs = self.inputs.clone();
         let by_page = self.verifies_by_page;
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let hash = move || {
                 let (memory, blocks) = main?;
                 let digest = match by_page {
@@ -306,24 +294,22 @@ impl Session {
                 digest.map_err(|error| causes(&error))
             };
             let hashed = tokio::task::spawn_blocking(hash).await;
-            let event = match hashed.unwrap_or_else(|error| Err(error.to_string())) {
+            match hashed.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(digest) => Event::Hashed(digest),
                 Err(why) => Event::QemuFailed(format!("cannot hash guest memory: {why}")),
-            };
-            let _ = inputs.send(Input::Event(event)).await;
+            }
         });
     }
 
     fn write_about_to_run(&mut self) {
         let Some(write) = self.about_to_run.take() else { return };
+        self.spawn(async { write.await.map_or_else(Event::NotWritten, |()| Event::AboutToRun) });
+    }
+
+    /// Runs `work` beside the session, which gets its result as an event.
+    fn spawn(&mut self, work: impl Future<Output = Event> + Send + 'static) {
         let inputs = self.inputs.clone();
-        self.tasks.spawn(async move {
-            let event = match write.await {
-                Ok(()) => Event::AboutToRun,
-                Err(why) => Event::NotWritten(why),
-            };
-            let _ = inputs.send(Input::Event(event)).await;
-        });
+        self.tasks.spawn(async move { drop(inputs.send(Input::Event(work.await)).await) });
     }
 
     fn resume(&mut self) {
@@ -363,12 +349,6 @@ impl Session {
             self.pipelines.counters.iter().chain([&self.receiver.counters]).map(|it| it.totals());
         let busiest_task =
             all.clone().map(|totals| totals.busiest_task()).max().unwrap_or_default();
-        TargetReport {
-            outcome,
-            totals: all.sum(),
-            busiest_task,
-            digest: self.machine.digest(),
-            unplaced,
-        }
+        TargetReport { outcome, totals: all.sum(), busiest_task, unplaced }
     }
 }

@@ -1,11 +1,12 @@
 //! The rules of one agent.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rackferry_model::Generation;
 use rackferry_model::control::{Order, PrepareTarget, Said, SessionEnd, StartSource};
 
-use crate::sources::{Command, Source, Sources, State};
+use crate::sources::{Source, State};
 use crate::stream::Stream;
 use crate::targets::{Prepared, Targets};
 use crate::{
@@ -19,7 +20,7 @@ pub struct Core {
     /// The coordinator has given this host its number.
     welcomed: bool,
     stream: Stream,
-    sources: Sources,
+    sources: BTreeMap<MigrationId, Source>,
     targets: Targets,
     /// What is being done to VMs: the same is not begun twice.
     acting: BTreeSet<Act>,
@@ -34,7 +35,7 @@ impl Core {
         Self {
             welcomed: false,
             stream: Stream::new(outbox_bound),
-            sources: Sources::new(),
+            sources: BTreeMap::new(),
             targets: Targets::default(),
             acting: BTreeSet::new(),
             discarded: BTreeMap::new(),
@@ -46,7 +47,7 @@ impl Core {
         match event {
             Event::Ordered(order) => self.obey(order, out),
             Event::NotSupported(migration, why) => {
-                if self.sources.get(migration).is_none() {
+                if !self.sources.contains_key(&migration) {
                     self.end(migration, Outcome::RolledBack, why, out);
                 }
             }
@@ -105,7 +106,7 @@ impl Core {
 
     /// Migrations whose VMs leave.
     pub fn sources(&self) -> impl Iterator<Item = MigrationId> {
-        self.sources.ids()
+        self.sources.keys().copied()
     }
 
     /// Migrations whose VMs are received.
@@ -167,7 +168,7 @@ impl Core {
                 }
             }
             // A session may still stop its VM, and then the mark is needed. The order is repeated.
-            Order::KeepDead(migration, _) if self.sources.get(migration).is_some() => {}
+            Order::KeepDead(migration, _) if self.sources.contains_key(&migration) => {}
             Order::KeepDead(migration, Generation(generation)) => {
                 self.act(migration, What::KeepDead(generation), out);
             }
@@ -220,9 +221,8 @@ impl Core {
         let migration = order.migration;
         let generation = order.generation.0;
         let vm = order.vm.to_string();
-        if !self.sources.start(order) {
-            return;
-        }
+        let Entry::Vacant(new) = self.sources.entry(migration) else { return };
+        new.insert(Source::new(order));
         if self.welcomed {
             self.act(migration, What::Leave { vm, generation }, out);
         } else {
@@ -231,12 +231,12 @@ impl Core {
     }
 
     fn not_begun(&mut self, id: MigrationId, why: impl Into<String>, out: &mut Vec<Effect>) {
-        self.sources.remove(id);
+        self.sources.remove(&id);
         self.end(id, Outcome::RolledBack, why, out);
     }
 
     fn set_rate(&mut self, id: MigrationId, new: Option<u64>, out: &mut Vec<Effect>) {
-        match self.sources.get_mut(id).map(|source| &mut source.state) {
+        match self.sources.get_mut(&id).map(|source| &mut source.state) {
             Some(State::Marking { start, .. }) => start.rate = new,
             Some(State::Running) => out.push(Effect::SetRate(id, new)),
             Some(State::Ending(_)) | None => {}
@@ -244,7 +244,8 @@ impl Core {
     }
 
     fn tell_source(&mut self, id: MigrationId, command: SourceCommand, out: &mut Vec<Effect>) {
-        if let Command::Deliver(command) = self.sources.command(id, command) {
+        if let Some(command) = self.sources.get_mut(&id).and_then(|source| source.command(command))
+        {
             out.push(Effect::TellSource(id, command));
         }
     }
@@ -256,7 +257,9 @@ impl Core {
         now: Moment,
         out: &mut Vec<Effect>,
     ) {
-        let Some(generation) = self.sources.get(id).map(|source| source.generation) else { return };
+        let Some(generation) = self.sources.get(&id).map(|source| source.generation) else {
+            return;
+        };
         match word {
             SourceWord::AskSlot => self.ask(id, Said::SwitchoverRequest(id), out),
             SourceWord::AskCommit => {
@@ -271,7 +274,7 @@ impl Core {
     }
 
     fn source_over(&mut self, migration: MigrationId, end: SessionEnd, out: &mut Vec<Effect>) {
-        let Some(source) = self.sources.get_mut(migration) else { return };
+        let Some(source) = self.sources.get_mut(&migration) else { return };
         let outcome = end.outcome;
         source.state = State::Ending(end);
         match outcome {
@@ -285,10 +288,10 @@ impl Core {
     /// What was left to do after a source session is done, as far as it can be.
     fn source_ended(&mut self, migration: MigrationId, out: &mut Vec<Effect>) {
         let ending = |s: &Source| matches!(s.state, State::Ending(_));
-        if !self.sources.get(migration).is_some_and(ending) {
+        if !self.sources.get(&migration).is_some_and(ending) {
             return;
         }
-        let source = self.sources.remove(migration);
+        let source = self.sources.remove(&migration);
         self.stream.answered(migration);
         if let Some(State::Ending(end)) = source.map(|source| source.state) {
             self.tell(Said::Ended(migration, end), out);
@@ -344,9 +347,8 @@ impl Core {
     }
 
     fn begin_source(&mut self, migration: MigrationId, out: &mut Vec<Effect>) {
-        if let Some((start, early)) = self.sources.begin(migration) {
-            out.push(Effect::Send(start));
-            out.extend(early.into_iter().map(|one| Effect::TellSource(migration, one)));
+        if let Some(source) = self.sources.get_mut(&migration) {
+            source.begin(out);
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rackferry_model::Generation;
 use rackferry_model::control::{SessionEnd, StartSource};
 
-use crate::{MigrationId, SourceCommand};
+use crate::{Effect, MigrationId, SourceCommand};
 
 /// A VM that leaves.
 #[derive(Debug)]
@@ -31,86 +31,33 @@ pub(crate) enum State {
     Ending(SessionEnd),
 }
 
-/// What becomes of a command.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Command {
-    /// The session gets it.
-    Deliver(SourceCommand),
-    /// The session gets it when it begins, or there is none that could use it.
-    Kept,
-}
-
-/// All of them.
-#[derive(Debug)]
-pub(crate) struct Sources(BTreeMap<MigrationId, Source>);
-
-impl Sources {
-    pub(crate) fn new() -> Self {
-        Self(BTreeMap::new())
+impl Source {
+    pub(crate) fn new(start: StartSource) -> Self {
+        let generation = start.generation;
+        Self { generation, state: State::Marking { start, cancelled: None, forced: false } }
     }
 
-    pub(crate) fn ids(&self) -> impl Iterator<Item = MigrationId> {
-        self.0.keys().copied()
-    }
-
-    pub(crate) fn get(&self, migration: MigrationId) -> Option<&Source> {
-        self.0.get(&migration)
-    }
-
-    pub(crate) fn get_mut(&mut self, migration: MigrationId) -> Option<&mut Source> {
-        self.0.get_mut(&migration)
-    }
-
-    pub(crate) fn remove(&mut self, migration: MigrationId) -> Option<Source> {
-        self.0.remove(&migration)
-    }
-
-    /// A VM is to leave; false if it leaves already.
-    pub(crate) fn start(&mut self, start: StartSource) -> bool {
-        let fresh = !self.0.contains_key(&start.migration);
-        if fresh {
-            let migration = start.migration;
-            let generation = start.generation;
-            let state = State::Marking { start, cancelled: None, forced: false };
-            self.0.insert(migration, Source { generation, state });
-        }
-        fresh
-    }
-
-    /// A command for a session; the answers to its questions cannot come before it begins.
-    pub(crate) fn command(&mut self, migration: MigrationId, command: SourceCommand) -> Command {
-        match self.0.get_mut(&migration).map(|source| &mut source.state) {
-            Some(State::Running) => return Command::Deliver(command),
-            Some(State::Marking { cancelled, forced, .. }) => match command {
+    /// Returns the command if the session runs. Before that, a cancel or a forced switchover is kept.
+    pub(crate) fn command(&mut self, command: SourceCommand) -> Option<SourceCommand> {
+        match &mut self.state {
+            State::Running => return Some(command),
+            State::Marking { cancelled, forced, .. } => match command {
                 SourceCommand::Cancel(why) => *cancelled = Some(why),
                 SourceCommand::ForceSwitchover => *forced = true,
                 SourceCommand::SlotGranted | SourceCommand::Decision { .. } => {}
             },
-            Some(State::Ending(_)) | None => {}
+            State::Ending(_) => {}
         }
-        Command::Kept
+        None
     }
 
-    /// It is written down that the VM leaves: the session begins, and gets what was ordered
-    /// meanwhile.
-    pub(crate) fn begin(
-        &mut self,
-        migration: MigrationId,
-    ) -> Option<(StartSource, Vec<SourceCommand>)> {
-        let source = self.0.get_mut(&migration)?;
-        if !matches!(source.state, State::Marking { .. }) {
-            return None;
-        }
-        let State::Marking { start, cancelled, forced } =
-            std::mem::replace(&mut source.state, State::Running)
-        else {
-            return None;
-        };
-        let mut early: Vec<SourceCommand> =
-            cancelled.map(SourceCommand::Cancel).into_iter().collect();
-        if forced {
-            early.push(SourceCommand::ForceSwitchover);
-        }
-        Some((start, early))
+    /// The VM's mark is saved: the session begins, and gets the commands that were kept for it.
+    pub(crate) fn begin(&mut self, out: &mut Vec<Effect>) {
+        let State::Marking { start, cancelled, forced } = &self.state else { return };
+        let tell = |command| Effect::TellSource(start.migration, command);
+        out.push(Effect::Send(start.clone()));
+        out.extend(cancelled.clone().map(SourceCommand::Cancel).map(tell));
+        out.extend(forced.then_some(SourceCommand::ForceSwitchover).map(tell));
+        self.state = State::Running;
     }
 }

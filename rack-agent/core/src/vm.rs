@@ -49,17 +49,13 @@ impl LocalRole {
     /// Of a VM that belongs here and takes part in no migration.
     #[must_use]
     pub const fn owned(generation: u64) -> Self {
-        let about_to_run = false;
-        let destroyed = false;
-        Self { role: Role::Run, generation, mark: None, about_to_run, destroyed }
+        Self { role: Role::Run, generation, mark: None, about_to_run: false, destroyed: false }
     }
 
     /// Of a VM that arrives.
     #[must_use]
     pub fn incoming(mark: Mark) -> Self {
-        let about_to_run = false;
-        let destroyed = false;
-        Self { role: Role::Incoming, generation: 0, mark: Some(mark), about_to_run, destroyed }
+        Self { role: Role::Incoming, mark: Some(mark), ..Self::owned(0) }
     }
 
     /// Of the backup of a protected VM: it arrives, but by no migration.

@@ -138,21 +138,15 @@ impl Qp {
         to.rq_psn = peer.psn();
         to.max_dest_rd_atomic = reads;
         to.min_rnr_timer = RNR_TIMER;
-        to.ah_attr = ibv_ah_attr {
-            grh: ibv_global_route {
-                dgid: ibv_gid { raw: peer.gid().0 },
-                flow_label: 0,
-                sgid_index: local.gid_index,
-                hop_limit: HOPS,
-                traffic_class: local.traffic_class,
-            },
-            is_global: 1,
-            port_num: local.port,
-            dlid: 0,
-            sl: 0,
-            src_path_bits: 0,
-            static_rate: 0,
+        to.ah_attr.grh = ibv_global_route {
+            dgid: ibv_gid { raw: peer.gid().0 },
+            flow_label: 0,
+            sgid_index: local.gid_index,
+            hop_limit: HOPS,
+            traffic_class: local.traffic_class,
         };
+        to.ah_attr.is_global = 1;
+        to.ah_attr.port_num = local.port;
         self.modify(
             to,
             ibv_qp_attr_mask::IBV_QP_AV

@@ -192,9 +192,7 @@ impl MemoryFile {
 
     /// Writes a whole page.
     pub fn write_page(&self, page: u64, content: &[u8; PAGE_BYTES]) -> Result<(), MemoryError> {
-        let offset = self.check(page, PAGE_BYTES)?;
-        self.mark(page);
-        self.write_at(offset, content)
+        self.write_pages(page, std::slice::from_ref(content))
     }
 
     /// Writes whole pages from page `first` on.

@@ -108,28 +108,29 @@ fn unconnected(
 /// racks and mean one network.
 fn differences(here: &v1::TapLink, there: &v1::TapLink) -> Vec<v1::Finding> {
     let tap = &here.tap;
-    let differs = |what: String, fix: &str| Some(warns(FindingCode::Network, what, fix));
-    let bridge = (here.bridge != there.bridge).then(|| {
+    let mut findings = Vec::new();
+    let mut differs = |cause: String, fix| findings.push(warns(FindingCode::Network, cause, fix));
+    if here.bridge != there.bridge {
         let named = |name: &str| if name.is_empty() { "none".to_owned() } else { name.to_owned() };
         let own = named(&here.bridge);
         let other = named(&there.bridge);
         let cause = format!("tap device {tap} is in bridge {own}; on the VM's host in {other}");
-        differs(cause, "make sure that both are the same network")
-    });
+        differs(cause, "make sure that both are the same network");
+    }
     let known = !here.vlans.is_empty() && !there.vlans.is_empty();
-    let vlans = (known && here.vlans != there.vlans).then(|| {
+    if known && here.vlans != there.vlans {
         let cause =
             format!("tap device {tap} has VLANs {}; on the VM's host {}", here.vlans, there.vlans);
-        differs(cause, "make sure that both are the same network")
-    });
-    let mtu = (here.mtu < there.mtu).then(|| {
+        differs(cause, "make sure that both are the same network");
+    }
+    if here.mtu < there.mtu {
         let cause = format!(
             "tap device {tap} has an MTU of {} bytes; on the VM's host {}: longer packets would be lost",
             here.mtu, there.mtu
         );
-        differs(cause, "raise the MTU of the tap device, its bridge and the network behind it")
-    });
-    [bridge, vlans, mtu].into_iter().flatten().flatten().collect()
+        differs(cause, "raise the MTU of the tap device, its bridge and the network behind it");
+    }
+    findings
 }
 
 /// VLANs of a device that has none, in a bridge that looks at them.

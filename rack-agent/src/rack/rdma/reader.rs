@@ -200,6 +200,7 @@ impl Reader {
         places.iter().zip(slots).for_each(|((_, place), slot)| batch.add(*place, slot));
         let read = async {
             let ticket = fetching.post(batch).map_err(|refused| refused.error)?;
+            // A ticket that is dropped frees nothing: the pages are the device's until it has flushed.
             let done = timeout(READ, ticket).await.map_err(|_| Fallback::Late)?;
             metrics::rdma_ended(done.status.label());
             Ok(done.ok()?)

@@ -126,7 +126,7 @@ async fn look_again(supervisor: Weak<Supervisor>, name: String, dir: VmDir) {
     }
 }
 
-async fn adopt(supervisor: &Arc<Supervisor>, name: &str, dir: &VmDir) -> Result<Found, VmError> {
+async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found, VmError> {
     let mut status = dir.read_status()?;
     let spec = parse(dir)?;
     let mut process = find_process(dir, &status)?;

@@ -18,21 +18,12 @@ pub(crate) fn facts(left: &VmSummary) -> Facts {
 impl Supervisor {
     /// Keeps the name of a VM that is left, and the memory of one whose QEMU may run.
     pub(crate) fn insert_left(&self, left: VmSummary) {
-        let devices = match left.run_state {
-            VmState::Dead => Vec::new(),
-            _ => self
-                .state
-                .vm(&left.name)
-                .read_status()
-                .map_or_else(|_| Vec::new(), |status| status.devices),
-        };
+        let is_dead = left.run_state == VmState::Dead;
+        let status = if is_dead { None } else { self.state.vm(&left.name).read_status().ok() };
+        let devices = status.map(|status| status.devices).unwrap_or_default();
         let mut table = self.table.lock();
         let entry = table.entry(left.name.clone()).or_default();
-        entry.reserved = match left.run_state {
-            VmState::Dead => 0,
-            // One byte keeps the name when the size is not known.
-            _ => left.memory_bytes.max(1),
-        };
+        entry.reserved = if is_dead { 0 } else { left.memory_bytes.max(1) };
         (entry.vm, entry.uid, entry.left, entry.devices) = (None, None, Some(left), devices);
         drop(table);
         self.table.changed();
