@@ -23,7 +23,7 @@ pub struct Holder {
 pub enum ClaimAnswer {
     /// The claimer sends the content.
     Yours,
-    /// It was claimed before, perhaps by the claimer itself: send a reference.
+    /// The page was claimed before, perhaps by the claimer itself: send a reference.
     Taken(Holder),
 }
 

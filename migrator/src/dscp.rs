@@ -47,7 +47,7 @@ impl Marks {
         Ok(Self { socket: Some(socket), dscp })
     }
 
-    /// It is stopped from now on. A mark that cannot be set costs time at most.
+    /// The VM is stopped from now on. A mark that cannot be set costs time at most.
     pub fn stopped(&self) {
         let _ = self.socket.as_ref().map(|socket| mark(socket, self.dscp.stopped));
     }

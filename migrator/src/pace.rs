@@ -194,7 +194,7 @@ impl<W> Paced<W> {
         if allowed.is_pending() {
             self.held.get_or_insert_with(Instant::now);
         } else if let Some(since) = self.held.take() {
-            // It was held back until then, however late a core noticed.
+            // The writer was held back until then, however late a core noticed.
             self.waited += self.sleep.deadline().saturating_duration_since(since);
         }
         allowed

@@ -30,7 +30,7 @@ pub trait LeavingVm: Debug + Send + Sync {
     /// Why its QEMU has closed its stream too early, if it says.
     async fn why_closed(&self) -> Option<String>;
 
-    /// It may be stopped for the last pass with so much left to send. Later there may be more.
+    /// The VM may be stopped for the last pass with so much left to send. Later there may be more.
     async fn allow_stop(&self, left: Left) -> Result<(), String>;
 
     /// Its guest may be slowed down while it writes faster than is sent, if that was announced.
@@ -91,7 +91,7 @@ pub struct Performing {
     pub memory_bytes: u64,
     /// Before its QEMU stops it, that waits for a word on the return path.
     pub awaits_ack: bool,
-    /// It moves although its guest does not run.
+    /// The VM moves although its guest does not run.
     pub is_stopped: bool,
 }
 
@@ -100,7 +100,7 @@ pub struct Performing {
 pub enum Stop {
     /// Perhaps for the last pass.
     Seen,
-    /// That was not its migration.
+    /// The cause was not its migration.
     ByOthers(Stopped),
 }
 
@@ -109,7 +109,7 @@ pub enum Stop {
 pub struct Stopped {
     /// Why it does not move.
     pub why: String,
-    /// It stays so.
+    /// The VM stays so.
     pub stays: bool,
 }
 
@@ -127,11 +127,11 @@ pub struct Left {
 pub enum Sent {
     /// Nothing can be said at the moment.
     Unknown,
-    /// It sends pages.
+    /// QEMU sends pages.
     Pages(Pages),
-    /// It has sent everything.
+    /// QEMU has sent everything.
     All,
-    /// It has given up.
+    /// QEMU has given up.
     Failed(String),
 }
 

@@ -102,7 +102,7 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CarrierSettings {
-    /// It has no default: a connection shows its kind only when it cannot be handed back.
+    /// The setting has no default: a connection shows its kind only when it cannot be handed back.
     pub divert: Divert,
     #[serde(default)]
     pub undiverted: Undiverted,
@@ -280,7 +280,7 @@ pub struct LibvirtSettings {
     /// all, unless there are labels.
     #[serde(default, deserialize_with = "patterns")]
     pub domains: Option<Vec<String>>,
-    /// It also manages those that have one of these labels in their metadata.
+    /// The agent also manages those that have one of these labels in their metadata.
     #[serde(default, deserialize_with = "words")]
     pub labels: Option<Vec<String>>,
     /// Folders whose disks are this host's own: they are copied when their domains move.

@@ -38,7 +38,7 @@ proptest! {
         prop_assert_eq!(x.contents().expected, a.len() as f64);
     }
 
-    /// It does not matter when the threshold rises.
+    /// The result does not depend on when the threshold rises.
     #[test]
     fn thresholds_nest(
         a in prop::collection::btree_set(0u64..3000, 0..600),

@@ -88,7 +88,7 @@ impl RdmaError {
 pub enum Status {
     /// The bytes are there.
     Success,
-    /// It was not tried, or not finished: the queue pair had failed or was closed.
+    /// The READ was not tried, or not finished: the queue pair had failed or was closed.
     Flushed,
     /// The peer's device does not let us read there.
     RemoteAccess,

@@ -66,7 +66,7 @@ pub(crate) struct Registered {
 enum Owned {
     /// Slots are pieces of it.
     Exclusive(#[expect(dead_code, reason = "kept, not used")] Box<dyn Backing>),
-    /// It has no slots.
+    /// A shared file has no slots.
     Shared(#[expect(dead_code, reason = "kept, not used")] SharedFile),
 }
 

@@ -45,7 +45,7 @@ impl ServingSetup {
     /// ```
     pub fn new(domain: &Domain<Export>) -> Result<Self, RdmaError> {
         let device = domain.device().clone();
-        // It never posts, so it needs no room in the completion queue.
+        // The queue pair never posts, so it needs no room in the completion queue.
         let qp = Qp::new(domain.pd(), device.inner.engine.completions(), 1, 1)?;
         qp.init(device.inner.local.port, true)?;
         let local = device.endpoint(qp.number(), random_psn(), device.limits().serves)?;

@@ -71,7 +71,7 @@ pub enum MemoryError {
         /// Size of the guest's memory.
         bytes: u64,
     },
-    /// It is not known where a RAM block of QEMU lies.
+    /// The place of one of QEMU's RAM blocks is unknown.
     #[error("the agent cannot identify RAM block {block} in QEMU's address space")]
     Unidentified {
         /// QEMU's name of it.
@@ -184,7 +184,7 @@ impl GuestMemory {
         }
     }
 
-    /// It is one mapping, and no other can be the guest's main memory.
+    /// The memory is one mapping, and no other can be the guest's main memory.
     #[must_use]
     pub fn is_one_block(&self) -> bool {
         self.bytes() == self.guest_bytes() && self.mappings_of(self.bytes()).len() == 1

@@ -47,7 +47,8 @@ pub type Report = fn(&str, String);
 struct Process {
     main: Pid,
     folder: OwnedFd,
-    /// It has a session of its own. False if whoever started an attached VM is in there, too.
+    /// The process has a session of its own. False if whoever started an attached VM is in there,
+    /// too.
     has_session: bool,
 }
 

@@ -42,7 +42,7 @@ pub struct ArrivingQemu {
     pub let_run: Arc<AtomicBool>,
     /// Its guest is shut down for the move.
     pub is_off: bool,
-    /// It is paused at its source, and stays so.
+    /// The VM is paused at its source, and stays so.
     pub is_paused: bool,
 }
 

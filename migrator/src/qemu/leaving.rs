@@ -126,7 +126,8 @@ impl LeavingQemu {
     async fn goes_on(&self, stopped: &AtomicBool) -> Result<(), QmpError> {
         let state = self.qmp.end_migration(ROLLBACK_LIMIT).await?;
         if self.is_off && state != RunState::FinishMigrate {
-            // It boots when it has its devices again; only `let_run` leads out of `finish-migrate`.
+            // The VM boots when it has its devices again; only `let_run` leads out of
+            // `finish-migrate`.
             return Ok(());
         }
         if !state.is_migration() {

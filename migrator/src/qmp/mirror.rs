@@ -116,7 +116,7 @@ impl Qmp {
     pub async fn end_mirrors(&self) -> Result<(), QmpError> {
         for Job { device, .. } in self.mirror_jobs().await? {
             match self.execute(CancelJob(json!({"device": device, "force": true}))).await {
-                // It is ending by itself.
+                // The job is ending by itself.
                 Ok(_) | Err(QmpError::Refused { .. }) => {}
                 Err(error) => return Err(error),
             }

@@ -66,7 +66,7 @@ impl Link {
             self.send(piece).await?;
         }
         watching(&mut self.heard, &self.progress, self.sender.flow.placed(self.pages)).await?;
-        // That wait also ends when only the way back breaks.
+        // The wait above also ends when only the way back breaks.
         if self.sender.flow.is_broken() {
             return Err(failure(self.heard.recv().await));
         }

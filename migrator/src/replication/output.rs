@@ -122,7 +122,7 @@ impl OutputGate {
 
 async fn relay(marks: Arc<Marks>, from: UnixStream, to: UnixStream) -> io::Result<()> {
     let (queue, mut held) = mpsc::channel(HELD_PACKETS);
-    // It never waits for room: QEMU's main loop blocks while the socket is full.
+    // The relay never waits for room: QEMU's main loop blocks while the socket is full.
     let hold = async {
         let mut packets = FramedRead::new(from, LengthDelimitedCodec::new());
         while let Some(packet) = packets.next().await.transpose()? {

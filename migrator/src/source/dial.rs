@@ -11,9 +11,9 @@ use crate::rack::Rack;
 /// What a target knows that older agents do not.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Greeting {
-    /// It can be asked which contents its rack has.
+    /// The target can be asked which contents its rack has.
     pub asks: bool,
-    /// It takes what differs from contents of other VMs.
+    /// The target takes what differs from contents of other VMs.
     pub similar: bool,
 }
 

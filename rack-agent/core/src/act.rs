@@ -22,11 +22,11 @@ pub enum What {
     },
     /// Its move is undone: it stays.
     Stay,
-    /// It runs here, with this generation.
+    /// The VM runs here, with this generation.
     Own(u64),
     /// The log says that the loaded VM runs here, with this generation.
     Resume(u64),
-    /// It belongs here with this generation, and its migration is over: it died here, or was
+    /// The VM belongs here with this generation, and its migration is over: it died here, or was
     /// resumed by hand.
     KeepDead(u64),
     /// What was to arrive is removed.
@@ -55,22 +55,22 @@ pub enum Step {
 /// A change of what is written down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writing {
-    /// It takes part in a migration.
+    /// The VM takes part in a migration.
     Marked(Mark),
     /// Its migration is undone: it takes part in none any more.
     Unmarked,
-    /// It arrived and is about to be let run: if it dies from now on, what it wrote may be newer
-    /// than what its source has.
+    /// The VM arrived and is about to be let run: if it dies from now on, what it wrote may be
+    /// newer than what its source has.
     AboutToRun,
-    /// It belongs here with this generation and takes part in no migration.
+    /// The VM belongs here with this generation and takes part in no migration.
     Owned(u64),
     /// The operator of this host has ended it.
     Destroyed,
 }
 
 impl Writing {
-    /// It is so, whether the disk takes it or not. Else a list would name a session that is over,
-    /// and the coordinator would wait for its end.
+    /// The change holds, whether the disk takes it or not. Else a list would name a session that is
+    /// over, and the coordinator would wait for its end.
     pub fn is_fact(self) -> bool {
         !matches!(self, Self::Marked(_) | Self::AboutToRun)
     }
@@ -100,7 +100,7 @@ pub enum Refusal {
     /// Its QEMU does not answer: it may run.
     #[error("the QEMU of VM {0} does not answer; the VM may be running")]
     Unreachable(String),
-    /// It belongs to something else by now.
+    /// The VM belongs to something else by now.
     #[error("VM {0} no longer belongs to {1}")]
     OtherMigration(String, MigrationId),
     /// Not in this state.
@@ -237,7 +237,7 @@ pub fn preparation(found: Option<&Facts>, migration: MigrationId) -> Preparation
     let Some(vm) = found else { return Preparation::Boot };
     let ours = vm.standing.mark.is_some_and(|mark| mark.migration == migration);
     match (vm.state, vm.standing.role) {
-        // It is the evidence that this migration's VM may have run here.
+        // The dead VM is the evidence that this migration's VM may have run here.
         (VmState::Dead, _) if ours && vm.standing.about_to_run && !planted!(EvidenceReplaced) => {
             Preparation::Taken
         }

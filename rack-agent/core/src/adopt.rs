@@ -17,15 +17,15 @@ use crate::{LocalRole, Role, VmState, Writing};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guest {
     Running,
-    /// It has suspended itself.
+    /// The guest has suspended itself.
     Suspended,
     /// Stopped for the last pass of a migration.
     FinishMigrate,
     /// Stopped for good after a migration.
     PostMigrate,
-    /// It waits for its migration stream, or reads it.
+    /// QEMU waits for its migration stream, or reads it.
     InMigrate,
-    /// It has never been let run.
+    /// The guest has never been let run.
     Prelaunch,
     /// Stopped in some other way.
     Stopped,
@@ -38,7 +38,7 @@ pub enum Migration {
     None,
     /// Under way.
     Active,
-    /// It succeeded.
+    /// The migration succeeded.
     Completed,
 }
 
@@ -82,7 +82,7 @@ pub enum Adoption {
     LetRun,
     /// Write this down.
     Write(Writing),
-    /// It lasts: manage it. It does this.
+    /// The VM has settled in this state: manage it.
     Adopt(VmState),
 }
 

@@ -47,7 +47,7 @@ pub struct Piece {
     pub first: u32,
     /// How many: at most [`PIECE_PAGES`].
     pub pages: u32,
-    /// It is the first of a pass.
+    /// The piece is the first of a pass.
     pub begins: bool,
 }
 

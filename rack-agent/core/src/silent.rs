@@ -37,7 +37,7 @@ impl Known {
         }
     }
 
-    /// It is asked now.
+    /// QEMU is asked now.
     #[must_use]
     pub const fn asked(self) -> Asked {
         Asked(self.noted)
@@ -105,7 +105,7 @@ mod tests {
         known.note(VmState::MovedOut);
         assert_eq!(known.answered(asked, Some(VmState::Running)), VmState::MovedOut);
         assert_eq!(known.answered(known.asked(), None), VmState::MovedOut);
-        // It is let run, and does not say whether it does.
+        // The VM is let run, and does not say whether it does.
         known.note(VmState::Unknown);
         assert_eq!(known.answered(known.asked(), None), VmState::Unknown);
         assert_eq!(known.answered(known.asked(), Some(VmState::Running)), VmState::Running);

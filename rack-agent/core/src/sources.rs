@@ -18,7 +18,7 @@ pub(crate) struct Source {
 /// How far it is.
 #[derive(Debug)]
 pub(crate) enum State {
-    /// It is being written down that it leaves.
+    /// The VM's mark is being saved.
     Marking {
         start: StartSource,
         /// What was ordered meanwhile, each at most once.

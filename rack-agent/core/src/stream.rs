@@ -35,7 +35,7 @@ enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Report {
     At(Moment),
-    /// It is being made; true: the list has changed meanwhile.
+    /// The report is being made; true: the list has changed meanwhile.
     UnderWay(bool),
 }
 

@@ -14,7 +14,7 @@ const CALLED_MAX: usize = 1024;
 #[derive(Debug)]
 struct Preparing {
     order: PrepareTarget,
-    /// It is to be removed as soon as it is made.
+    /// The copy is to be removed as soon as it is made.
     unwanted: bool,
     /// Its source has called meanwhile: the order was a repetition.
     obsolete: bool,
@@ -25,7 +25,7 @@ struct Preparing {
 pub(crate) enum Prepared {
     /// Its result is reported.
     Wanted,
-    /// It is to be removed.
+    /// The copy is to be removed.
     Unwanted,
     /// Its result is dropped.
     Obsolete,
@@ -85,7 +85,7 @@ impl Targets {
         Some(end)
     }
 
-    /// It could not be prepared.
+    /// The copy could not be prepared.
     pub(crate) fn not_prepared(&mut self, migration: MigrationId) -> Option<Prepared> {
         self.preparing.remove(&migration).map(|preparing| preparing.end())
     }

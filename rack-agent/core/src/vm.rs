@@ -8,9 +8,9 @@ use crate::{MigrationId, Side, VmState};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// It belongs here, as far as this host knows.
+    /// The VM belongs here, as far as this host knows.
     Run,
-    /// It arrives.
+    /// The VM arrives.
     Incoming,
 }
 
@@ -36,7 +36,7 @@ pub struct LocalRole {
     /// Migration under way.
     #[serde(rename = "migration")]
     pub mark: Option<Mark>,
-    /// It arrived, and was about to be let run: written down before it is.
+    /// The VM arrived, and was about to be let run: written down before it is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub about_to_run: bool,
     /// The operator of this host has ended it. The coordinator must hear of that: a copy elsewhere

@@ -141,7 +141,7 @@ impl Application {
                 (Err(Silence::Late), _) => {
                     return Err(format!("{self} did not answer within {} s", limit.as_secs()));
                 }
-                // It still runs, and would work without its peers.
+                // The application still runs, and would work without its peers.
                 (Err(Silence::Gone), Some(why)) => {
                     return Err(format!("{self} is disconnected: {why}"));
                 }
@@ -206,7 +206,7 @@ impl Application {
         Err(Silence::Gone)
     }
 
-    /// It can join again, and say how far it is.
+    /// The application can join again, and say how far it is.
     fn drop_connection(&mut self, why: &'static str) {
         log(format_args!("{self} is disconnected: {why}"));
         let _ = self.stream.get_ref().shutdown(Shutdown::Both);

@@ -127,7 +127,7 @@ impl Output {
     }
 
     fn read(&mut self) {
-        // It fails when the pipe is empty, and keeps what it has read.
+        // The read fails when the pipe is empty, and keeps what it has read.
         let _ = (&self.pipe).take(READ_MAX).read_to_end(&mut self.end);
         self.end.drain(..self.end.len().saturating_sub(KEPT));
     }

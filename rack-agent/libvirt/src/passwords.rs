@@ -2,7 +2,7 @@
 //!
 //! The XML is as libvirt writes it: attributes have single quotes, and text has no `<`, `>` or `'`.
 
-/// It has expired, so a host that defines the XML as it is admits nobody.
+/// The password has expired, so a host that defines the XML as it is admits nobody.
 const WITHHELD: &str = " passwd='withheld' passwdValidTo='2000-01-01T00:00:00'";
 
 /// The XML without the passwords of its displays. They stay locked.

@@ -212,7 +212,7 @@ pub fn kvm_barrier() -> Option<String> {
 /// What a QEMU does with a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It is its program.
+    /// The file is QEMU's program.
     Execute,
     Read,
 }

@@ -88,7 +88,7 @@ async fn follow(
                     info!(vm = name, "{PAUSED_AS_MIGRATING}");
                     continue;
                 }
-                // It comes, or goes.
+                // The domain comes, or goes.
                 _ => continue,
             }
             if has_died(&domain) {

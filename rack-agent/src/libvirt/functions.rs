@@ -80,7 +80,7 @@ pub async fn release(libvirt: &Libvirt, vm: &Vm) -> anyhow::Result<()> {
     running.note(functions.iter()).await?;
     let mut refusal = None;
     for function in functions.iter().filter(|function| function.is_attached) {
-        // It may be asked since an earlier attempt.
+        // The guest may be asked since an earlier attempt.
         let asked = running.client.call(call::detach(&running.domain, &function.xml)).await;
         refusal = refusal.or(asked.err());
     }

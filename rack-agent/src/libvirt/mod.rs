@@ -64,7 +64,7 @@ pub use variables::{TPMS, in_the_way as variables_in_the_way};
 const FILES_WITHIN: Duration = Duration::from_secs(10);
 /// Where libvirt keeps the process ids of QEMUs.
 const PIDS: &str = "/run/libvirt/qemu";
-/// It belongs to the user that libvirt runs QEMUs as.
+/// This folder belongs to the user that libvirt runs QEMUs as.
 const OF_QEMU: &str = "/var/lib/libvirt/qemu";
 
 /// What the source of a domain sends its target before the stream.

@@ -60,7 +60,7 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
         hasher.update(blake3::hash(part).as_bytes());
     }
     Ok(Definition {
-        // It reaches the log, where it would let a short password be guessed.
+        // The digest reaches the log, where it would let a short password be guessed.
         xml_digest: blake3::hash(passwords::withhold(&xml).as_bytes()).to_string(),
         firmware_digest: hasher.finalize().to_string(),
         autostart: client.call(call::autostart(domain)).await?,

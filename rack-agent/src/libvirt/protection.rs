@@ -141,7 +141,7 @@ async fn check(
             "{} is shared, or not in libvirt.local_disks; each copy needs a file on its own host",
             disk.path.display()
         );
-        // It is renamed after a failover.
+        // The image is renamed after a failover.
         if let Some(breach) = vms.breach_of_disk(&disk.path).await? {
             bail!("{breach}: {}", breach.fix());
         }

@@ -47,7 +47,7 @@ impl Inputs {
 
     /// Wakes the agent's task.
     pub async fn send(&self, input: Input) {
-        // It ends with the agent only.
+        // The receiver ends with the agent only.
         let _ = self.0.send(input).await;
     }
 

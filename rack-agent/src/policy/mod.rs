@@ -189,8 +189,8 @@ impl Policy {
         if !breaches.iter().any(|breach| matches!(breach, Breach::Link { .. })) {
             return Ok(breaches);
         }
-        // It may lead into another folder that is allowed by the name of a link. One that does not
-        // answer counts by its name.
+        // A link may lead into another folder that is allowed by the name of a link. One that does
+        // not answer counts by its name.
         let folders = self
             .paths
             .iter()

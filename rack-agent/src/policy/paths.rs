@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_devices_name_may_lead_to_any_node_and_to_nothing_else() {
-        // It leads to /proc/self/fd.
+        // A link leads to /proc/self/fd.
         assert!(!inside(&["/dev/fd".into()], Path::new("/dev/fd")));
         assert!(inside(&["/dev/null".into()], Path::new("/dev/null")));
         assert!(!inside(&["/dev/null".into()], Path::new("/dev/zero")));

@@ -54,7 +54,7 @@ async fn save(recovery: &Recovery, vm: &Vm) -> Result<SavedDefinition> {
             Ok(packed) => saved.packed = packed,
             Err(error) => {
                 let obstacle: Obstacle = error.downcast()?;
-                // That passes, and must not replace what is saved.
+                // This obstacle passes, and must not replace what is saved.
                 ensure!(obstacle.remedy != preflight::READS_ON, "{}", obstacle.cause);
                 saved.obstacle = obstacle.cause;
             }

@@ -19,7 +19,7 @@ pub struct Device {
     pub kind: Spanned<String>,
     /// When it can be detached; if that is not said and it does not migrate, the VM does not move.
     pub detach: Option<Detach>,
-    /// It is not detached: QEMU moves its state to the other one.
+    /// The device is not detached: QEMU moves its state to the other one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub migrates: bool,
     /// The hardware address of a virtual function of a network card.

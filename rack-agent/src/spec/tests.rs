@@ -220,7 +220,7 @@ fn a_named_cpu_is_whole_under_kvm_or_does_not_start() {
         let spec = VmSpec::parse(&text).unwrap();
         let started = command(&spec, false);
         assert!(started.contains(&format!(" -cpu {expected} ")), "{started}");
-        // It runs already, perhaps without a feature of its model.
+        // The VM runs already, perhaps without a feature of its model.
         let arrives = command(&spec, true);
         assert!(arrives.contains(&format!(" -cpu {cpu} ")), "{arrives}");
     }

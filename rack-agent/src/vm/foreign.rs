@@ -92,7 +92,7 @@ impl ForeignQemu {
             .find(|qemu| qemu.was_incoming && !qemu.descriptors(&inodes).is_empty()))
     }
 
-    /// It runs in this network namespace.
+    /// QEMU runs in this network namespace.
     pub fn is_here(&self) -> bool {
         self.is_here
     }

@@ -145,7 +145,7 @@ impl QemuProcess {
         self.pidfd.get_ref().try_clone().map_err(|source| VmError::Process { pid, source })
     }
 
-    /// It is dead, or has let go of its memory on its way there.
+    /// The process is dead, or has let go of its memory on its way there.
     pub(crate) fn has_ended(&self) -> bool {
         let pid = self.id.pid;
         start_time(pid) != Some(self.id.start_time)

@@ -26,7 +26,7 @@ pub enum Hurry {
     /// The VM is copied.
     #[default]
     None,
-    /// It holds its switchover slot.
+    /// The VM holds its switchover slot.
     StopsSoon,
     Stopped,
 }

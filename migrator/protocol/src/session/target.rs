@@ -25,7 +25,7 @@ pub enum Event {
     Hashed([u8; 32]),
     /// [`Effect::WriteAboutToRun`] is durable.
     AboutToRun,
-    /// It could not be written.
+    /// The note could not be written.
     NotWritten(String),
     /// The target QEMU failed to load, or died.
     QemuFailed(String),
@@ -90,7 +90,7 @@ pub struct Target {
     phase: Phase,
     verify: bool,
     digest: Option<[u8; 32]>,
-    /// It is written down that the guest may run.
+    /// A note on disk says that the guest may run.
     written: bool,
 }
 
@@ -169,13 +169,13 @@ impl Target {
             // Loaded, and the session does not know which host owns the VM: leave it paused, the
             // coordinator asks.
             Event::PeerLost(_) if phase == Phase::Loaded => out.push(Effect::Finish),
-            // It was never let run: the source may go on.
+            // The copy was never let run: the source may go on.
             Event::QemuFailed(why) if phase != Phase::Resuming => {
                 let why = format!("the target QEMU failed in phase {phase:?}: {why}");
                 discard(why, out);
             }
-            // It may be the VM's only copy by now: the coordinator says what becomes of it, and has
-            // it tried again.
+            // The copy may be the VM's only copy by now: the coordinator says what becomes of it,
+            // and has it tried again.
             Event::NotWritten(why) if matches!(phase, Phase::Loaded | Phase::Going) => {
                 let why = format!("cannot write down that the VM may run here: {why}");
                 out.extend([Effect::SendAbort(why), Effect::Finish]);
@@ -228,8 +228,8 @@ mod tests {
         assert_eq!(out[2..], [Effect::Resume]);
     }
 
-    /// It has not run. One that died lets its source go on; one that lives may be the only copy by
-    /// now.
+    /// The copy has not run. One that died lets its source go on; one that lives may be the only
+    /// copy by now.
     #[test]
     fn a_copy_that_was_not_written_down_is_left_and_one_that_died_is_discarded() {
         for before in [&[Event::QemuLoaded][..], &[Event::QemuLoaded, Event::Go]] {

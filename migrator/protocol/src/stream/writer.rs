@@ -92,7 +92,7 @@ impl StreamWriter {
         self.boundary = boundary && self.phase != Phase::Opaque;
         if self.boundary {
             for (id, content) in std::mem::take(&mut self.late) {
-                // It was checked when it was kept, and this is between sections.
+                // The page was checked when it was kept, and this is between sections.
                 if self.record(id, RAM_PAGE, out).is_ok() {
                     out.extend_from_slice(&*content);
                 }

@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Posture {
-    /// It sends and receives.
+    /// The application sends and receives.
     #[default]
     Working,
-    /// It has its old connections, and sends nothing new.
+    /// The application has its old connections, and sends nothing new.
     Suspended,
-    /// It has no device open.
+    /// The application has no device open.
     Closed,
-    /// It has a new address, and waits for those of the others.
+    /// The application has a new address, and waits for those of the others.
     Reopened,
 }
 

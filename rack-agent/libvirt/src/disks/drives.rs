@@ -44,11 +44,11 @@ pub struct Base {
 /// What libvirt does if a host lacks the medium of a CD-ROM or floppy drive (`startupPolicy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Startup {
-    /// It refuses the domain. Other disks count as this: a migration needs them.
+    /// libvirt refuses the domain. Other disks count as this: a migration needs them.
     Mandatory,
-    /// It leaves the drive empty in a migration, and refuses to boot.
+    /// libvirt leaves the drive empty in a migration, and refuses to boot.
     Requisite,
-    /// It leaves the drive empty.
+    /// libvirt leaves the drive empty.
     Optional,
 }
 

@@ -38,7 +38,7 @@ pub struct Description {
     pub disks: Vec<Image>,
     /// Arguments for QEMU that libvirt does not understand.
     pub arguments: Vec<String>,
-    /// It has a TPM, whose state is a file on its host.
+    /// The domain has a TPM, whose state is a file on its host.
     pub has_tpm: bool,
     /// The network of each interface that is on one of libvirt, also while it is detached for a
     /// move.

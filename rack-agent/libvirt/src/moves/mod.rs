@@ -126,7 +126,7 @@ async fn look_once(client: &Client, domain: &Domain) -> Result<Option<DomainStat
     Ok(match standing {
         DomainState::Off(_) => Some(standing),
         _ if domain.id < 0 || now.id == domain.id => Some(standing),
-        // It has just ended, or another QEMU is being started and has no number yet.
+        // The domain has just ended, or another QEMU is being started and has no number yet.
         _ if now.id < 0 => Some(ENDING),
         _ => None,
     })

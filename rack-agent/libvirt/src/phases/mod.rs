@@ -20,7 +20,7 @@ pub enum Copy {
     /// Its guest runs, or runs again by itself. One that its operator has paused stands, and runs
     /// when he says so.
     Runs,
-    /// It stands still until its host lets it run.
+    /// The copy stands still until its host lets it run.
     Stopped,
     /// There is none, and none has run here since the migration began.
     Gone,
@@ -160,7 +160,7 @@ impl Source {
 pub fn after_confirm(standing: DomainState, cancelled: bool) -> Option<Step> {
     match standing {
         DomainState::Paused(Reason::Migration) if cancelled => Some(Step::Back),
-        // It runs, or stays as its operator or a fault has left it.
+        // The copy runs, or stays as its operator or a fault has left it.
         _ if cancelled => None,
         DomainState::Off(_) => None,
         _ => Some(Step::End),
@@ -247,7 +247,7 @@ impl Target {
             Some(DomainState::Paused(_) | DomainState::Other(_)) => {
                 (Copy::Unknown, Some(Step::Look))
             }
-            // It has a definition, so libvirt keeps why it ended.
+            // The domain has a definition, so libvirt keeps why it ended.
             Some(DomainState::Off(reason)) if reason == Reason::NeverRan || !self.may_run => {
                 (Copy::Gone, (!self.was_defined).then_some(Step::Undefine))
             }

@@ -171,7 +171,7 @@ impl World {
                 ends.push(self.there);
             }
             if self.at_target == Some(Step::Finish) && self.there == Guest::Stands {
-                // It was told, and does it after all.
+                // libvirt was told, and does it after all.
                 ends.push(Guest::Runs);
                 next.push(lost(&|w| {
                     w.there = Guest::Dead;
@@ -274,8 +274,8 @@ fn a_source_that_was_not_told_of_the_commit_runs_again() {
     assert_eq!(source.copy(), Copy::Runs);
 }
 
-/// It is defined before it arrives, so libvirt lists it as shut off for whatever reason its QEMU
-/// has ended.
+/// The domain is defined before it arrives, so libvirt lists it as shut off for whatever reason its
+/// QEMU has ended.
 #[test]
 fn a_copy_that_was_never_resumed_is_gone_however_it_ended() {
     let crashed = TargetEvent::Seen(Some(DomainState::Off(Reason::Other(3))));

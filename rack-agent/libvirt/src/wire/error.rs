@@ -7,7 +7,7 @@ use super::xdr::Reader;
 /// Bytes that are not libvirt's protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// It ends before its last value does.
+    /// The packet ends before its last value does.
     #[error("the packet ends too early")]
     Short,
     /// Bytes follow its last value.

@@ -116,7 +116,7 @@ pub enum DomainState {
     Running,
     /// Its guest stands still.
     Paused(Reason),
-    /// It has no QEMU.
+    /// The domain has no QEMU.
     Off(Reason),
     /// Anything else: on its way down, or crashed.
     Other(i32),
@@ -125,11 +125,11 @@ pub enum DomainState {
 /// Why a domain is in its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// It is on its way to or from another host.
+    /// The domain is on its way to or from another host.
     Migration,
     /// Its operator has paused it.
     Operator,
-    /// It was killed, or never came to run.
+    /// The domain was killed, or never came to run.
     NeverRan,
     Other(i32),
 }
@@ -163,9 +163,9 @@ pub struct Event {
 /// What has happened to a domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lifecycle {
-    /// It was defined, or its definition was replaced.
+    /// The domain was defined, or its definition was replaced.
     Defined,
-    /// It has a QEMU.
+    /// The domain has a QEMU.
     Started,
     /// Its guest stands still.
     Suspended,

@@ -36,7 +36,7 @@ impl Coordinators {
     pub fn replace(&mut self, addresses: &[String]) {
         let current = self.current().to_owned();
         self.addresses = each_once(addresses);
-        // It stays the current one, also if it is in no list.
+        // The address stays the current one, also if it is in no list.
         let at = self.addresses.iter().position(|one| *one == current);
         self.hint = at.is_none().then_some(current);
         self.at = at.unwrap_or(0);

@@ -111,8 +111,8 @@ async fn connection(
         Role::Neighbour => {
             welcome_member(&rack, hello.host_id, &peer, &mut framed.1).await?;
             let serving = neighbour(rack, hello.host_id, framed);
-            // It calls again, and shows its certificate anew. Sessions go on for as long as their
-            // VM takes.
+            // The neighbour calls again, and shows its certificate anew. Sessions go on for as long
+            // as their VM takes.
             Ok(timeout(age_limit, serving).await.unwrap_or(Ok(()))?)
         }
         Role::Reader => {

@@ -47,7 +47,7 @@ enum Stage {
 pub(super) struct Arriving {
     domain: Domain,
     dir: VmDir,
-    /// It has prepared the domain. libvirt kills that when it is lost.
+    /// This connection has prepared the domain. libvirt kills that when it is lost.
     connection: Client,
     stage: watch::Sender<Stage>,
     held: Mutex<Held>,

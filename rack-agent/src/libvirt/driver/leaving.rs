@@ -327,7 +327,7 @@ impl LeavingVm for Leaving {
 
     fn stops(&self) -> BoxStream<'static, Stop> {
         let about = Arc::new((self.link.clone(), self.domain.clone(), self.definition.clone()));
-        // It may have been edited while its disks were copied.
+        // The definition may have been edited while its disks were copied.
         let events = stream::iter([None]).chain(self.link.events(&self.domain));
         let stops = events.filter_map(move |what| {
             let about = about.clone();
@@ -337,7 +337,7 @@ impl LeavingVm for Leaving {
                     (Some(Lifecycle::Suspended), _) => Some(Stop::Seen),
                     (Some(Lifecycle::Defined) | None, Some(sent)) => {
                         let now = match link.call(call::definition(domain)).await {
-                            // It has left.
+                            // The domain has left.
                             Err(error) if error.is_no_domain() => return None,
                             Err(error) => {
                                 Fallback::DefinitionNotCompared.report(&domain.name, error);

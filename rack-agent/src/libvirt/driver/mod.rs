@@ -79,8 +79,8 @@ enum Part {
     None,
     Leaves(Arc<Leaving>),
     Arrives(Arc<Arriving>),
-    /// It was to arrive at an earlier agent: libvirt lets it run if that agent has said so, and
-    /// kills it else.
+    /// The domain was to arrive at an earlier agent: libvirt lets it run if that agent has said so,
+    /// and kills it else.
     Orphaned,
 }
 
@@ -203,7 +203,7 @@ impl DomainDriver {
             (None, DomainState::Paused(Reason::Migration)) => Stage::Sent,
             (None, DomainState::Paused(Reason::Operator)) => match self.saved()? {
                 saved if saved.is_backup() => return Ok(LOADED),
-                // It has arrived, though that is not saved yet.
+                // The domain has arrived, though that is not saved yet.
                 saved if saved.role == Role::Incoming => return Ok(RUNS),
                 saved if note::is_sent(&self.dir, &saved) => Stage::Sent,
                 _ => Stage::Prepared,

@@ -35,7 +35,7 @@ const NO_FORCED_TLS: &str = "set migrate_tls_force = 0 in qemu.conf and restart 
 pub async fn slow_host_name() -> Option<v1::Finding> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
     let name = name.trim();
-    // That it is not found does no harm: only the wait does.
+    // A failed lookup does no harm: only the wait does.
     if timeout(FOUND_WITHIN, lookup_host((name, 0))).await.is_ok() {
         return None;
     }
@@ -51,7 +51,7 @@ pub(crate) struct Departure<'a> {
     pub libvirt: &'a Libvirt,
     pub storage: &'a Storage,
     pub domain: &'a Domain,
-    /// It has virtual functions that are detached for a move.
+    /// The domain has virtual functions that are detached for a move.
     pub has_functions: bool,
 }
 

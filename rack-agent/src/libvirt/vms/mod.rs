@@ -54,7 +54,7 @@ impl Libvirt {
             return Ok(false);
         };
         let now = match self.launcher(vms.supervisor()).describe(driver.domain()).await {
-            // It has ended meanwhile, or has begun to move.
+            // The domain has ended meanwhile, or has begun to move.
             Err(_) if !may_change(&vm) || vm.process().is_some_and(QemuProcess::has_ended) => {
                 return Ok(false);
             }
@@ -265,7 +265,7 @@ impl Launcher<'_> {
         let status = Status::new(standing, true);
         // Without its driver libvirt kills it.
         let vm = self.domain(spec, dir, driver, status, VmState::Incoming).await?;
-        // It may have been detached here before it left by other means.
+        // The domain may have been detached here before it left by other means.
         self.supervisor.attach_again(name).await?;
         self.supervisor.table.insert(name, vm.clone());
         info!(vm = name, "libvirt waits for a domain");

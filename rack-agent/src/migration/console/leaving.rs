@@ -53,7 +53,7 @@ pub async fn send_left(peers: Peers, state_dir: PathBuf) {
         let id = path.file_name().and_then(|name| name.to_str()?.parse().ok());
         match id {
             Some(id) => send(&peers, id, &path).await,
-            // It was being written.
+            // The file was being written.
             None => drop(fs::remove_file(&path)),
         }
     }

@@ -223,7 +223,7 @@ mod tests {
             (Side::Source, marked(LocalRole::owned(2), Side::Source), None),
             (Side::Source, Some(LocalRole::owned(2)), Some(When::Undo)),
             (Side::Source, None, Some(When::End)),
-            // It comes back already.
+            // The VM comes back already.
             (Side::Source, Some(LocalRole::incoming(other)), Some(When::End)),
             (Side::Target, Some(LocalRole::incoming(note(Side::Target).migration)), None),
             (Side::Target, Some(LocalRole::owned(3)), Some(When::End)),

@@ -110,7 +110,7 @@ async fn ask(model: Model, user: Option<User>) -> Result<Properties> {
         let read = async {
             tokio::join!(output.read_to_end(&mut said), errors.read_to_end(&mut complaints))
         };
-        // It may end before it has read everything: its answers say why.
+        // QEMU may end before it has read everything: its answers say why.
         let _ = tokio::join!(input.write_all(questions.as_bytes()), read);
         qemu.wait().await.ok()
     };

@@ -63,7 +63,7 @@ impl Reach {
         let mut known = self.known.lock();
         known.retain(|_, answer| match answer.get() {
             Some((at, found)) => at.elapsed() < if found.is_some() { FRESH_IF_BAD } else { FRESH },
-            // It is being called.
+            // The target is being called.
             None => Arc::strong_count(answer) > 1,
         });
         known.entry(target.clone()).or_default().clone()

@@ -277,7 +277,7 @@ async fn parts(preflight: &Preflight, spec: &VmSpec, optional: &[Source]) -> Par
     if confined {
         findings.extend(barriers(preflight, &needs).await);
         if !findings.is_empty() {
-            // It would not say its version either.
+            // QEMU would not say its version either.
             return Parts { missing: findings, program: None };
         }
     }

@@ -22,7 +22,7 @@ impl Retry {
         self.until.is_none_or(|until| until <= now)
     }
 
-    /// It failed. What was under way together fails together, and counts once.
+    /// An attempt failed. What was under way together fails together, and counts once.
     pub(super) fn failed(&mut self, now: Instant) {
         if self.may_try(now) {
             self.pause = (self.pause * 4).clamp(FIRST, LONGEST);

@@ -132,7 +132,7 @@ pub(crate) struct SessionSetup {
     pub(crate) log: PathBuf,
     /// Its guest is shut down for the move.
     pub(crate) is_off: bool,
-    /// It is paused, and stays so.
+    /// The VM is paused, and stays so.
     pub(crate) is_paused: bool,
     /// To be set before its guest is resumed.
     pub(crate) let_run: Arc<AtomicBool>,

@@ -100,7 +100,7 @@ impl Driver for QemuDriver {
         let seen = seen(&state, &migration.status());
         let is_out = state == RunState::PostMigrate || seen.migration == Migration::Completed;
         if is_out && (rolled_back || rolls_back()) {
-            // It is about to be resumed: reported as moved out, its target would be resumed,
+            // The VM is about to be resumed: reported as moved out, its target would be resumed,
             // too.
             return Ok(Seen { migration: Migration::None, ..seen });
         }

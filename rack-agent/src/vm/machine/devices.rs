@@ -163,7 +163,7 @@ impl Vm {
         }
         for id in &present {
             match qmp.unplug(id).await {
-                // It is being asked since an earlier attempt.
+                // The guest is being asked since an earlier attempt.
                 Err(QmpError::Refused { .. }) | Ok(()) => {}
                 Err(error) => return Err(error).of_vm(self.name()),
             }
@@ -298,7 +298,7 @@ impl Vm {
                 }
                 match vm.complete_now().await {
                     Ok(()) => return vm.set_device_failure(None),
-                    // It ends, or its monitor comes back.
+                    // QEMU ends, or its monitor comes back.
                     Err(DriverError::Qmp(QmpError::Closed { .. })) => {}
                     Err(error) => {
                         warn!(vm = vm.name(), error = %causes(&error), "the VM lacks a device");

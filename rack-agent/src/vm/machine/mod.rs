@@ -60,9 +60,10 @@ pub struct VmSummary {
     pub standing: LocalRole,
     /// Its guest may have run on this host.
     pub may_have_run: bool,
-    /// It is dead because its guest powered itself off. Not known to an agent that was not there.
+    /// The VM is dead because its guest powered itself off. Not known to an agent that was not
+    /// there.
     pub powered_off: bool,
-    /// It is paused, and can move so. Not reported of domains.
+    /// The VM is paused, and can move so. Not reported of domains.
     pub moves_paused: bool,
     /// Version of its QEMU.
     pub qemu_version: String,
@@ -122,7 +123,7 @@ pub struct Vm {
     /// QEMU's word for its shutdown, after which it lives on with `-no-shutdown`. Held for a copy
     /// only.
     shutdown: Mutex<Option<String>>,
-    /// It was to run here, and nobody can tell whether it did.
+    /// The VM was to run here, and nobody can tell whether it did.
     in_doubt: AtomicBool,
     /// Its last migration may have failed because of its multifd channels.
     channels_failed: AtomicBool,
@@ -152,7 +153,7 @@ pub(crate) struct Parts {
     pub(crate) status: Status,
     /// What its QEMU was last seen to do.
     pub(crate) state: VmState,
-    /// It may have been let run already.
+    /// The VM may have been let run already.
     pub(crate) let_run: bool,
     /// Raised with every change worth a report.
     pub(crate) changes: watch::Sender<u64>,
@@ -361,7 +362,7 @@ impl Vm {
         }
     }
 
-    /// It belongs here, and no session moves it without its devices.
+    /// The VM belongs here, and no session moves it without its devices.
     pub(crate) fn is_settled(&self) -> bool {
         let is_here = self.status().standing.role == Role::Run && !self.is_dead();
         is_here && !self.without_devices.load(Ordering::SeqCst)

@@ -109,7 +109,7 @@ async fn look_again(supervisor: Weak<Supervisor>, name: String, dir: VmDir) {
         let Some(supervisor) = supervisor.upgrade() else { return };
         let found = adopt(&supervisor, &name, &dir).await;
         if supervisor.table.left(&name).is_none() {
-            // It was ended meanwhile.
+            // The VM was ended meanwhile.
             return;
         }
         match found {
@@ -195,7 +195,7 @@ async fn settle(
         match adoption(&status.standing, status.attached, seen) {
             // If SHUT had been forwarded it ends in `postmigrate`, else the VM runs on.
             Next::Cancel => driver.end_migration(SETTLE_LIMIT).await.of_vm(name)?,
-            // It boots as soon as it has its devices, which may take minutes.
+            // The VM boots as soon as it has its devices, which may take minutes.
             Next::LetRun if spec.moves_off() && seen.guest == Guest::Prelaunch => {
                 return Ok(VmState::Paused);
             }

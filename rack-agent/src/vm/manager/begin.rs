@@ -78,7 +78,7 @@ impl Supervisor {
             Some(vm) => Some(vm.facts().await),
             None => self.table.left(&name).as_ref().map(super::left::facts),
         };
-        // It is its owner's still: what another host has of it stays older.
+        // The VM is its owner's still: what another host has of it stays older.
         if let (Some(facts), None) = (&facts, status.standing.mark) {
             let owned = &mut status.standing.generation;
             *owned = facts.standing.generation.max(*owned);

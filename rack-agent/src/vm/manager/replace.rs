@@ -67,7 +67,7 @@ mod tests {
         let config = ManagerConfig {
             state_dir: folder.to_owned(),
             memory_ceiling_bytes: 100 << 20,
-            // It ends as soon as it is started.
+            // QEMU ends as soon as it is started.
             qemu: Qemu { binary: "/bin/false".into(), firmware: Vec::new() },
             preallocate: None,
             policy: Policy::default(),

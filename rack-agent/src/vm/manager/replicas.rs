@@ -39,7 +39,7 @@ pub(crate) struct ReplicaNote {
     pub is_complete: bool,
     /// If the VM is paused, the agent has paused it.
     pub is_pausing: bool,
-    /// It must stay paused until the log decides.
+    /// The VM must stay paused until the log decides.
     pub is_handed_over: bool,
     /// An operator has ended it, which is no reason for a failover.
     pub is_destroyed: bool,
@@ -191,7 +191,7 @@ impl VmManager {
             return Ok(());
         };
         if note.is_backup && supervisor.table.standing(name).is_some_and(|it| !it.is_backup()) {
-            // It has become the VM.
+            // The backup has become the VM.
             return supervisor.remove_replica_note(name).await;
         }
         supervisor.set_elsewhere(name, true).await;

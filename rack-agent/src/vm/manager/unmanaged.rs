@@ -38,7 +38,7 @@ pub struct UnmanagedQemu {
     pub manager: Option<&'static str>,
     /// Its UUID, if it has one: libvirt gives every QEMU that of its domain.
     pub uuid: Option<String>,
-    /// It runs in another network namespace, as those of containers do.
+    /// The process runs in another network namespace, as those of containers do.
     pub is_contained: bool,
     pid: u32,
 }
@@ -131,7 +131,7 @@ impl Unmanaged {
 /// A process that matters here.
 struct Process {
     pid: u32,
-    /// It is an agent, or else a QEMU.
+    /// The process is an agent, or else a QEMU.
     is_agent: bool,
     /// Where several agents run on one machine, each answers for a network namespace.
     network: Option<PathBuf>,
@@ -152,7 +152,7 @@ fn seen(proc: &Path, agent: u32, managed: &Managed) -> Vec<UnmanagedQemu> {
         let command = fs::read(proc.join(one.pid.to_string()).join("cmdline")).ok()?;
         let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
         let strange = if arguments.iter().any(|argument| is_of_an_agent(argument)) {
-            // It runs where its agent does, or did.
+            // QEMU runs where its agent does, or did.
             one.network == own && !managed.has(&arguments)
         } else {
             stat.parent != agent && !runs_no_guest(&arguments)
@@ -201,7 +201,7 @@ impl Managed {
     }
 }
 
-/// It is only asked what it can do: by others, or by an agent that has ended since.
+/// QEMU is only asked what it can do: by others, or by an agent that has ended since.
 pub(in crate::vm) fn runs_no_guest(arguments: &[&[u8]]) -> bool {
     let is_asked = arguments.windows(2).any(|pair| pair == [b"-qmp".as_slice(), b"stdio"]);
     if is_asked && arguments.contains(&b"-S".as_slice()) {

@@ -106,7 +106,7 @@ impl StateDir {
         state.put_all_back()?;
         for name in entries(&state.vms)?.iter().filter(|name| name.starts_with(UNFINISHED)) {
             let path = state.vms.join(name);
-            // It is no VM's, and must not keep the agent from starting.
+            // The folder is no VM's, and must not keep the agent from starting.
             if let Err(error) = fs::remove_dir_all(&path) {
                 warn!(path = %path.display(), %error, "an unfinished folder cannot be removed");
             }
