@@ -181,8 +181,6 @@ impl CpuMoment {
         Self(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
     }
 
-    /// CPU time that this thread has used since.
-
     /// CPU time of this thread since then.
     pub fn elapsed(self) -> Duration {
         Duration::from_nanos(Self::now().0.saturating_sub(self.0))

@@ -8,7 +8,6 @@ use std::io;
 use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::net::UnixStream;
 

@@ -1,6 +1,5 @@
 //! Digest of a whole guest memory, to compare source and target while the VM is paused.
 
-use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
 use rackferry_text::causes;
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};

@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_text::causes;

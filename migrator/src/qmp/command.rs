@@ -1,6 +1,5 @@
 //! QMP commands and the parts of their answers that Rackferry reads.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use qapi::Empty;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::command::{QomGet, command, json_command, plain_command};
+use super::command::{QomGet, json_command, plain_command};
 use super::{Qmp, QmpError};
 
 plain_command!(QueryCpus, "query-cpus-fast", Vec<Cpu>);

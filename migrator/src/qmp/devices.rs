@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use qapi::Empty;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::command::{command, json_command, plain_command};
+use super::command::{json_command, plain_command};
 use super::hardware::{Child, QomList};
 use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState, TimedEvent};
 

@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
 
-use super::command::{QomGet, command, json_command};
+use super::command::{QomGet, json_command};
 use super::{Qmp, QmpError};
 
 /// How a VM's CPUs are arranged: a guest sees it.

@@ -1,11 +1,9 @@
 //! Departing VMs: their orders and the reports of their sessions.
 
-use std::collections::BTreeMap;
-
 use rackferry_model::Generation;
 use rackferry_model::control::{SessionEnd, StartSource};
 
-use crate::{Effect, MigrationId, SourceCommand};
+use crate::{Effect, SourceCommand};
 
 /// A VM that leaves.
 #[derive(Debug)]

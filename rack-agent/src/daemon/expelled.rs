@@ -1,7 +1,6 @@
 //! The list of expelled certificates, kept in the state directory, so that an agent that starts
 //! without a coordinator refuses them, too.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

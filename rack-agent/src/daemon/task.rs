@@ -2,7 +2,7 @@
 //! Slow operations run in tasks of their own, which report their results.
 
 use std::collections::HashMap;
-use std::future::{pending, ready};
+use std::future::ready;
 use std::mem::take;
 use std::pin::Pin;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_agent_core::scan::Pass;
 use rackferry_dedup_index::{
     Digest, DirtyWindow, PAGE_SIZE, Page, PageHasher, SketchBuilder, VmContent, is_zero,

@@ -1,6 +1,5 @@
 //! Guest memories of this host in which contents are looked up: running, arriving and departed VMs.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

@@ -52,7 +52,7 @@ fn descriptors(spec: &VmSpec) -> Descriptors {
         log: 12,
         group: spec.has_group_port().then_some(18),
         serial: (*spec.serial() != Serial::None).then_some(13),
-        boot: spec.boot_files().map(|boot| (14, boot.initrd.map(|_| 15))),
+        boot: spec.boot_files().map(|boot| (14, boot.initrd.as_ref().map(|_| 15))),
         firmware: spec.firmware().iter().map(|_| 17).collect(),
         flash: spec.flash().iter().enumerate().map(disk).collect(),
         disks: spec.disks().iter().enumerate().map(disk).collect(),

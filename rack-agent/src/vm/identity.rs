@@ -1,15 +1,12 @@
 //! Which domain a VM is. libvirt is always asked by UUID: a name may be another domain's by now.
 
-use std::{fs, io};
-
 use anyhow::Result;
 use rackferry_libvirt::wire::Domain;
 use rackferry_model::name::is_written_name;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
-use super::{VmDir, write_durably};
+use super::VmDir;
 use crate::host::files::read_json;
 
 /// In the folder of the VM.

@@ -4,7 +4,6 @@
 //! place of the one before, and cut to nothing: what a dying guest said last is on the disk. What
 //! is written in the moment between copy and cut is lost.
 
-use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};

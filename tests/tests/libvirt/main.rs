@@ -349,7 +349,7 @@ async fn attempt(lab: &Lab, [from, to]: [&mut Libvirt<'_>; 2], strike: Strike) -
     let (mut departure, offer) =
         Departure::begin(client, &domain, Disks::default(), false).await.unwrap();
     let client = Client::connect(&to.socket()).await.unwrap();
-    let prepared = Arrival::prepare(client, (&domain, &offer), &arrives, &Disks::default()).await;
+    let prepared = Arrival::prepare(client, &domain, &offer, &arrives, &Disks::default()).await;
     let (mut arrival, cookie) = prepared.unwrap();
     let mut relay = Relay::new(&leaves, arrives);
     let shut = departure.shut();

@@ -140,8 +140,7 @@ fn a_target_discards_no_qemu_but_its_own() {
         let (_locked, offer) =
             Departure::begin(client, &domain, Disks::default(), false).await.unwrap();
         let client = Client::connect(&there.socket()).await.unwrap();
-        let prepared =
-            Arrival::prepare(client, (&domain, &offer), &socket, &Disks::default()).await;
+        let prepared = Arrival::prepare(client, &domain, &offer, &socket, &Disks::default()).await;
         let (mut arrival, _) = prepared.unwrap();
         there.virsh(&["destroy", "web"]).unwrap();
         there.virsh(&["create", "--paused", &file]).unwrap();

@@ -10,12 +10,10 @@ use std::time::Duration;
 
 use tokio::net::UnixStream;
 use tokio::runtime::Handle;
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::wire::{Call, Domain, DomainState, Event, Fault, Header, Kind, Packet, call};
-use connection::{Outgoing, Waiting};
 
 pub use connection::Attachment;
 pub use error::Error;

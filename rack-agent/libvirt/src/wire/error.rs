@@ -1,7 +1,5 @@
 //! What can be wrong with a packet, and what libvirt says is wrong with a call.
 
-use std::fmt;
-
 use super::xdr::Reader;
 
 /// Bytes that are not libvirt's protocol.

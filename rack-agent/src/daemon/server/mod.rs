@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use rackferry_agent_core::MigrationId;
 use rackferry_dedup_index::Digest;
-use rackferry_migrator::conn::{
-    self, ConnError, FrameReader, FrameWriter, Framed, PageRead, PageWrite, Peer,
-};
+use rackferry_migrator::conn::{self, ConnError, FrameWriter, Framed, PageWrite, Peer};
 use rackferry_migrator::rack::{Found, Rack, StoreReader};
 use rackferry_migrator_protocol::frame::{
     ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead,

@@ -40,7 +40,7 @@ async fn serve(rack: Arc<Rack>) -> String {
         let (hello, _peer, (reader, mut writer)) =
             conn::greeting(stream, None, ticket).await.unwrap();
         conn::accept(&mut writer, rack.own_host).await.unwrap();
-        Neighbour::new(rack, hello.host_id, (reader, writer)).run().await
+        super::neighbour(rack, hello.host_id, (reader, writer)).await
     });
     addr
 }

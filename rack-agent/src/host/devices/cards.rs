@@ -3,14 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_model::view::Card;
-use tokio::process::Command;
-use tokio::time::timeout;
 
 use super::{PCI, in_kernel, linked};
 use crate::host::tool;

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_libvirt::client::Client;

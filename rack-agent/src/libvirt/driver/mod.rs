@@ -11,9 +11,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rackferry_agent_core::adopt::{Guest, Migration, Seen};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::Source;

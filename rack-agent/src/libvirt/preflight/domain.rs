@@ -1,6 +1,6 @@
 //! What libvirt and a domain's XML have against its move.
 
-use std::net::{IpAddr, TcpListener};
+use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::host::storage::Storage;
-use crate::libvirt::{Domains, Libvirt, TPMS, qemu_conf, variables_in_the_way};
+use crate::libvirt::{Libvirt, TPMS, qemu_conf, variables_in_the_way};
 use crate::migration::preflight::{blocks, files, host, listed, network, warns};
-use crate::vm::{Vm, VmManager};
+use crate::vm::VmManager;
 
 /// A name that a host knows by itself is found within this.
 const FOUND_WITHIN: Duration = Duration::from_millis(500);

@@ -17,8 +17,7 @@ use tracing::info;
 
 use crate::libvirt::{self, CopiedDisk, DomainDriver, Handover, Libvirt};
 use crate::spec::VmSpec;
-use crate::vm::driver::Driver;
-use crate::vm::error::{blocking, of_domain};
+use crate::vm::error::of_domain;
 use crate::vm::machine::Parts;
 use crate::vm::machine::memory::Memory;
 use crate::vm::manager::left;

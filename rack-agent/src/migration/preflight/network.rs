@@ -2,15 +2,11 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
 
 use dashmap::DashMap;
 use futures::future::join_all;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 use serde::Deserialize;
-use tokio::process::Command;
-use tokio::time::timeout;
 
 use super::{finding, warns};
 use crate::host::tool;

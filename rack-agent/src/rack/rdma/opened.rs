@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rackferry_migrator::rack::{Member, Rack};
-use rackferry_rdma::{
-    Device, Domain, Export, Landing, Memory, Pages, RdmaError, Region, ServingSetup, Which,
-};
+use rackferry_rdma::{Device, Domain, Export, Landing, Memory, Pages, RdmaError, Region, Which};
 
 use super::Settings;
 use super::reader::Reader;

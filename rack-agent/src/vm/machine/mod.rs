@@ -20,7 +20,6 @@ use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
-use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::control::Devices;
 use rackferry_text::causes;
 use tokio::sync::watch;

@@ -3,11 +3,9 @@
 
 use std::sync::Arc;
 
-use tokio::task::spawn_blocking;
-
 use crate::vm::driver::Driver;
 use crate::vm::state_dir::note;
-use crate::vm::{DriverError, LocalRole, Vm, VmDir, VmError, write_durably};
+use crate::vm::{DriverError, LocalRole, Vm, VmDir, VmError};
 
 /// Has a VM that its migration has stopped do what it did before.
 pub(in crate::vm) async fn go_on(

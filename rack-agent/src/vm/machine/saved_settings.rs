@@ -2,12 +2,11 @@
 //! the VM stays. If an agent is killed in between, the next one restores them.
 
 use std::fs;
-use std::io::ErrorKind;
 
 use crate::host::files::read_json;
 use crate::vm::driver::Driver;
-use crate::vm::error::{Named, blocking};
-use crate::vm::state_dir::{at, write_durably};
+use crate::vm::error::Named;
+use crate::vm::state_dir::at;
 use crate::vm::{VmDir, VmError};
 
 const FILE: &str = "migration-settings.json";

@@ -1,7 +1,7 @@
 //! VMs that their operator takes away from the agent: they run on, without anything of the agent's.
 
 use std::fs::{self, DirBuilder};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;

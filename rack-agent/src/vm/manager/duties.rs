@@ -1,7 +1,6 @@
 //! What a host still needs its agent for. It is read from the state directory alone, without its
 //! lock, so the agent may be running or stopped.
 
-use std::fs;
 use std::path::Path;
 
 use super::kept;
@@ -49,6 +48,8 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::vm::{LocalRole, Mark, MigrationId, QemuProcess, ReplicaNote, Side, Status};
 

@@ -23,6 +23,7 @@ impl Supervisor {
         let devices = status.map(|status| status.devices).unwrap_or_default();
         let mut table = self.table.lock();
         let entry = table.entry(left.name.clone()).or_default();
+        // One byte keeps the name when the size is not known.
         entry.reserved = if is_dead { 0 } else { left.memory_bytes.max(1) };
         (entry.vm, entry.uid, entry.left, entry.devices) = (None, None, Some(left), devices);
         drop(table);

@@ -5,7 +5,7 @@
 //! unless a newer one replaces it, and no outdated image stays where a spec would boot it.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

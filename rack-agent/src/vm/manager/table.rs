@@ -10,7 +10,7 @@ use rackferry_agent_core::Facts;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::host::devices::key;
-use crate::vm::{Act, LocalRole, Vm, VmError, VmSummary};
+use crate::vm::{Act, LocalRole, Vm, VmSummary};
 
 #[derive(Debug, Default)]
 pub struct Table {

@@ -96,6 +96,6 @@ mod tests {
         let spec = |name| state.vm(name).read_spec().unwrap();
         let specs = ["back", "killed", "unstarted", "replaced"].map(spec);
         assert_eq!(specs, ["old", "old", "old", "new"]);
-        assert_eq!(state.entries().unwrap().len(), 4);
+        assert_eq!(super::super::entries(&state.vms).unwrap().len(), 4);
     }
 }

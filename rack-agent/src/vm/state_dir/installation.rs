@@ -3,7 +3,6 @@
 //! distinguishes it.
 
 use std::fs;
-use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
