@@ -1,6 +1,6 @@
 //! Memory statistics of a VM before its migration.
 
-use crate::{PAGE_SIZE, Sketch};
+use crate::Sketch;
 
 /// What a VM's memory holds and how fast it changes, as a scan or a migration last found it.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,10 +33,5 @@ impl VmContent {
     /// Pages whose content the VM has elsewhere too, beside zero pages.
     pub const fn duplicate_pages(&self) -> u64 {
         self.pages.saturating_sub(self.zero_pages).saturating_sub(self.distinct_pages)
-    }
-
-    /// Bytes that were looked at.
-    pub const fn memory_bytes(&self) -> u64 {
-        self.pages.saturating_mul(PAGE_SIZE as u64)
     }
 }

@@ -171,12 +171,6 @@ impl Device {
         self.inner.limits
     }
 
-    /// Whether it was removed or has failed.
-    #[must_use]
-    pub fn is_gone(&self) -> bool {
-        self.inner.engine.is_gone()
-    }
-
     /// Waits until it is. Everything of it is to be dropped then: the kernel waits for that. Cancel
     /// safe: yes.
     pub async fn gone(&self) {

@@ -105,11 +105,6 @@ impl Target {
         self.phase
     }
 
-    /// Digest of this side's memory, once it is hashed.
-    pub fn digest(&self) -> Option<[u8; 32]> {
-        self.digest
-    }
-
     /// Whether the state of devices is held back: nothing that follows it may be taken.
     pub fn holds_back(&self) -> bool {
         self.phase == Phase::Hashing

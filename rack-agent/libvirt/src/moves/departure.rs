@@ -111,12 +111,6 @@ impl Departure {
         self.shut.clone()
     }
 
-    /// What is known of the domain here.
-    #[must_use]
-    pub fn copy(&self) -> Copy {
-        self.rules.copy()
-    }
-
     /// Whether QEMU will wait for an acknowledgement before it stops the domain, by the cookie of
     /// the target's libvirt.
     #[must_use]

@@ -1,6 +1,7 @@
 //! Access to contents by digest.
 
 use rackferry_dedup_index::{DomainKey, PAGE_SIZE};
+use rackferry_migrator::conn::{FrameReader, PageRead};
 use rackferry_migrator::rack::Member;
 use rackferry_migrator::uplink::{Priority, STOP_MAX};
 use rackferry_migrator_protocol::frame::FetchReplyView;
