@@ -19,7 +19,7 @@ pub struct Dscp {
     pub stopped: u8,
 }
 
-fn code_point<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u8, D::Error> {
+pub fn code_point<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u8, D::Error> {
     let code_point = u8::deserialize(deserializer)?;
     if code_point < 64 {
         Ok(code_point)
@@ -47,7 +47,7 @@ impl Marks {
         Ok(Self { socket: Some(socket), dscp })
     }
 
-    /// It is stopped from now on. A mark that cannot be set costs time at most.
+    /// The VM is stopped from now on. A mark that cannot be set costs time at most.
     pub fn stopped(&self) {
         let _ = self.socket.as_ref().map(|socket| mark(socket, self.dscp.stopped));
     }

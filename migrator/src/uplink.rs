@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::rack::Rack;
@@ -66,30 +66,26 @@ impl Priority {
 
     /// The VM has stopped: the other sessions of the rack leave this one the way.
     pub fn begin(&self) {
-        *self.lock() = Some(self.rack.uplink.stopped());
+        *self.stopped.lock() = Some(self.rack.uplink.stopped());
         self.rack.hold_back(STOP_MAX);
     }
 
     /// All is sent: the others go on.
     pub fn end(&self) {
-        if self.lock().take().is_some() {
+        if self.stopped.lock().take().is_some() {
             self.rack.hold_back(Duration::ZERO);
         }
     }
 
     /// Others hold back.
     pub fn is_held(&self) -> bool {
-        self.lock().is_some()
+        self.stopped.lock().is_some()
     }
 
     /// How the session itself holds back for others.
     #[must_use]
     pub fn yielding(&self) -> Yielding {
         Yielding::new(self.rack.uplink.clone())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Stopped>> {
-        self.stopped.lock()
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt, unfold};
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_text::causes;
@@ -41,14 +41,15 @@ pub struct LeavingQemu {
     /// Where it connects to; none if it reaches no socket of the agent.
     socket: Option<StreamSocket>,
     /// Its guest was shut down for the move.
-    is_off: bool,
+    pub is_off: bool,
     /// Its operator has paused it, and has not resumed it since.
-    is_paused: Arc<AtomicBool>,
+    pub is_paused: Arc<AtomicBool>,
     /// What it has said of itself and of the VM when it was to begin.
     facts: OnceLock<SourceFacts>,
     /// See [`LeavingQemu::reporting`].
-    rolls_back: Arc<AtomicBool>,
-    on_channels: fn(&[Channel]),
+    pub rolls_back: Arc<AtomicBool>,
+    /// `on_channels` is called when QEMU has connected its multifd channels.
+    pub on_channels: fn(&[Channel]),
 }
 
 impl LeavingQemu {
@@ -56,35 +57,15 @@ impl LeavingQemu {
     /// stream.
     #[must_use]
     pub fn new(qmp: Qmp, socket: Option<StreamSocket>) -> Self {
-        let (is_paused, facts, rolls_back) = Default::default();
-        Self { qmp, socket, is_off: false, is_paused, facts, rolls_back, on_channels: |_| () }
-    }
-
-    /// `on_channels` is called when QEMU has connected its multifd channels.
-    #[must_use]
-    pub fn on_channels(self, on_channels: fn(&[Channel])) -> Self {
-        Self { on_channels, ..self }
-    }
-
-    /// `rolls_back` is true from the start of a rollback until the VM is resumed or its next
-    /// migration begins. QEMU may be in `postmigrate` meanwhile, and the VM must not be reported as
-    /// moved out: its target would be resumed, too.
-    #[must_use]
-    pub fn reporting(self, rolls_back: Arc<AtomicBool>) -> Self {
-        Self { rolls_back, ..self }
-    }
-
-    /// Its guest was shut down for the move, or is not: a VM that does not run for another reason
-    /// does not move.
-    #[must_use]
-    pub fn switched_off(self, is_off: bool) -> Self {
-        Self { is_off, ..self }
-    }
-
-    /// Its target knows that it is paused, and stays so.
-    #[must_use]
-    pub fn paused(self, is_paused: bool) -> Self {
-        Self { is_paused: Arc::new(is_paused.into()), ..self }
+        Self {
+            qmp,
+            socket,
+            is_off: false,
+            is_paused: Arc::default(),
+            facts: OnceLock::new(),
+            rolls_back: Arc::default(),
+            on_channels: |_| (),
+        }
     }
 
     async fn begin(&self, how: Perform) -> Result<Performing, QmpError> {
@@ -144,7 +125,8 @@ impl LeavingQemu {
     async fn goes_on(&self, stopped: &AtomicBool) -> Result<(), QmpError> {
         let state = self.qmp.end_migration(ROLLBACK_LIMIT).await?;
         if self.is_off && state != RunState::FinishMigrate {
-            // It boots when it has its devices again; only `let_run` leads out of `finish-migrate`.
+            // The VM boots when it has its devices again; only `let_run` leads out of
+            // `finish-migrate`.
             return Ok(());
         }
         if !state.is_migration() {
@@ -157,9 +139,10 @@ impl LeavingQemu {
     }
 }
 
+#[async_trait]
 impl LeavingVm for LeavingQemu {
-    fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>> {
-        Box::pin(async move { self.begin(how).await.map_err(|error| causes(&error)) })
+    async fn perform(&self, how: Perform) -> Result<Performing, String> {
+        self.begin(how).await.map_err(|error| causes(&error))
     }
 
     fn stops(&self) -> BoxStream<'static, Stop> {
@@ -187,85 +170,71 @@ impl LeavingVm for LeavingQemu {
         stops.boxed()
     }
 
-    fn sent(&self) -> BoxFuture<'_, Option<Sent>> {
-        Box::pin(async move {
-            let info = self.qmp.within(ANSWER_LIMIT).migration_status().await.ok()?;
-            Some(match info.status() {
-                MigrationStatus::Active => Sent::Pages(pages(&info)),
-                MigrationStatus::Completed => Sent::All,
-                status if status.is_failure() => Sent::Failed(reason(&status, info.error_desc)),
-                _ => Sent::Unknown,
-            })
+    async fn sent(&self) -> Option<Sent> {
+        let info = self.qmp.within(ANSWER_LIMIT).migration_status().await.ok()?;
+        Some(match info.status() {
+            MigrationStatus::Active => Sent::Pages(pages(&info)),
+            MigrationStatus::Completed => Sent::All,
+            status if status.is_failure() => Sent::Failed(reason(&status, info.error_desc)),
+            _ => Sent::Unknown,
         })
     }
 
-    fn why_closed(&self) -> BoxFuture<'_, Option<String>> {
-        Box::pin(async move {
-            let ended = |status: &MigrationStatus| *status == MigrationStatus::Completed;
-            match self.qmp.wait_migration(LAST_WORDS, ended).await {
-                Err(QmpError::Ended { status, desc }) => Some(reason(&status, desc)),
-                _ => None,
+    async fn why_closed(&self) -> Option<String> {
+        let ended = |status: &MigrationStatus| *status == MigrationStatus::Completed;
+        match self.qmp.wait_migration(LAST_WORDS, ended).await {
+            Err(QmpError::Ended { status, desc }) => Some(reason(&status, desc)),
+            _ => None,
+        }
+    }
+
+    async fn allow_stop(&self, left: Left) -> Result<(), String> {
+        let counts_bytes = self.facts.get().is_some_and(SourceFacts::counts_bytes);
+        let rest = if counts_bytes { Rest::Bytes(left.bytes) } else { Rest::Millis(left.ms) };
+        self.qmp.allow_rest(rest).await.map_err(|error| causes(&error))
+    }
+
+    async fn slow_down(&self) {
+        // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
+        // in the middle of a pass.
+        if self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm) {
+            // Nothing depends on it.
+            let _ = self.qmp.slow_guest_down().await;
+        }
+    }
+
+    async fn moved_out(&self) -> Result<(), String> {
+        loop {
+            match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
+                Ok(()) => return Ok(()),
+                Err(error @ QmpError::Ended { .. }) => return Err(causes(&error)),
+                // The process's end is told by its own watcher, a slow answer by the next
+                // round.
+                Err(_) if self.qmp.is_closed() => return pending().await,
+                Err(_) => {}
             }
-        })
+        }
     }
 
-    fn allow_stop(&self, left: Left) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let counts_bytes = self.facts.get().is_some_and(SourceFacts::counts_bytes);
-            let rest = if counts_bytes { Rest::Bytes(left.bytes) } else { Rest::Millis(left.ms) };
-            self.qmp.allow_rest(rest).await.map_err(|error| causes(&error))
-        })
-    }
-
-    fn slow_down(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
-            // in the middle of a pass.
-            if self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm) {
-                // Nothing depends on it.
-                let _ = self.qmp.slow_guest_down().await;
+    async fn stays(&self, stopped: &AtomicBool) -> Result<(), String> {
+        self.rolls_back.store(true, Ordering::SeqCst);
+        let until = Instant::now() + ROLLBACK_TRIES_END;
+        while let Err(error) = self.goes_on(stopped).await {
+            if self.qmp.is_closed() {
+                return pending().await;
             }
-        })
-    }
-
-    fn moved_out(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            loop {
-                match self.qmp.wait_moved_out(Duration::from_secs(60)).await {
-                    Ok(()) => return Ok(()),
-                    Err(error @ QmpError::Ended { .. }) => return Err(causes(&error)),
-                    // The process's end is told by its own watcher, a slow answer by the next
-                    // round.
-                    Err(_) if self.qmp.is_closed() => return pending().await,
-                    Err(_) => {}
-                }
+            if Instant::now() > until {
+                warn!(qmp = %self.qmp.path().display(), %error, "the VM is left stopped");
+                return Err(error.to_string());
             }
-        })
+            sleep(Duration::from_millis(20)).await;
+        }
+        self.rolls_back.store(false, Ordering::SeqCst);
+        Ok(())
     }
 
-    fn stays<'a>(&'a self, stopped: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            self.rolls_back.store(true, Ordering::SeqCst);
-            let until = Instant::now() + ROLLBACK_TRIES_END;
-            while let Err(error) = self.goes_on(stopped).await {
-                if self.qmp.is_closed() {
-                    return pending().await;
-                }
-                if Instant::now() > until {
-                    warn!(qmp = %self.qmp.path().display(), %error, "the VM is left stopped");
-                    return Err(error.to_string());
-                }
-                sleep(Duration::from_millis(20)).await;
-            }
-            self.rolls_back.store(false, Ordering::SeqCst);
-            Ok(())
-        })
-    }
-
-    fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>> {
-        Box::pin(async move {
-            self.qmp.within(LAST_WORDS).migration_status().await.ok().and_then(|info| info.downtime)
-        })
+    async fn downtime_ms(&self) -> Option<u64> {
+        self.qmp.within(LAST_WORDS).migration_status().await.ok().and_then(|info| info.downtime)
     }
 }
 
@@ -319,7 +288,7 @@ mod tests {
     #[tokio::test]
     async fn a_vm_that_is_off_is_not_let_run_before_it_has_its_devices() {
         let (qmp, mut monitor) = Monitor::connected().await;
-        let vm = LeavingQemu::new(qmp, None).switched_off(true);
+        let vm = LeavingQemu { is_off: true, ..LeavingQemu::new(qmp, None) };
         let serve = async {
             for _ in 0..2 {
                 monitor.answer("query-migrate", r#"{"status": "failed"}"#).await;
@@ -335,7 +304,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_vm_that_is_off_is_freed_from_finish_migrate() {
         let (qmp, mut monitor) = Monitor::connected().await;
-        let vm = LeavingQemu::new(qmp, None).switched_off(true);
+        let vm = LeavingQemu { is_off: true, ..LeavingQemu::new(qmp, None) };
         let stopped = AtomicBool::new(false);
         tokio::select! {
             ended = vm.goes_on(&stopped) => panic!("it is left there: {ended:?}"),

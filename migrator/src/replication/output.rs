@@ -63,9 +63,13 @@ impl OutputGate {
     }
 
     fn new() -> Self {
-        let (cuts, awaited, released, dropped) = Default::default();
-        let room = Semaphore::new(HELD_BYTES as usize);
-        let marks = Arc::new(Marks { cuts, awaited, released, room, dropped });
+        let marks = Arc::new(Marks {
+            cuts: AtomicU64::new(0),
+            awaited: watch::Sender::new(0),
+            released: watch::Sender::new(0),
+            room: Semaphore::new(HELD_BYTES as usize),
+            dropped: AtomicU64::new(0),
+        });
         Self { marks, relays: JoinSet::new() }
     }
 
@@ -118,7 +122,7 @@ impl OutputGate {
 
 async fn relay(marks: Arc<Marks>, from: UnixStream, to: UnixStream) -> io::Result<()> {
     let (queue, mut held) = mpsc::channel(HELD_PACKETS);
-    // It never waits for room: QEMU's main loop blocks while the socket is full.
+    // The relay never waits for room: QEMU's main loop blocks while the socket is full.
     let hold = async {
         let mut packets = FramedRead::new(from, LengthDelimitedCodec::new());
         while let Some(packet) = packets.next().await.transpose()? {

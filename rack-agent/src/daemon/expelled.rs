@@ -1,7 +1,6 @@
 //! The list of expelled certificates, kept in the state directory, so that an agent that starts
 //! without a coordinator refuses them, too.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use rackferry_tls::{Expelled, Tls, trust};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+use crate::host::files::read_json;
 use crate::vm::write_durably;
 
 const FILE: &str = "expelled.json";
@@ -47,11 +47,7 @@ impl ExpelledList {
                 path.display()
             )
         };
-        let lines: Vec<Line> = match std::fs::read(&path) {
-            Ok(text) => serde_json::from_slice(&text).with_context(advice)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(error).with_context(advice),
-        };
+        let lines: Vec<Line> = read_json(&path).with_context(advice)?.unwrap_or_default();
         tls.expel(lines.into_iter().map(|Line { name, serial }| Expelled { name, serial }));
         let state_dir = state_dir.to_owned();
         let file = Mutex::default();

@@ -2,10 +2,12 @@
 
 pub(crate) mod cpus;
 pub mod devices;
+pub(crate) mod files;
 pub mod programs;
 pub(crate) mod qemu_probe;
 pub(crate) mod scope;
 pub mod storage;
+pub(crate) mod tool;
 pub mod user;
 pub(crate) mod watchdog;
 
@@ -16,3 +18,6 @@ use std::path::PathBuf;
 pub(crate) fn own_path(number: RawFd) -> PathBuf {
     format!("/proc/self/fd/{number}").into()
 }
+
+/// The file whose content changes with every boot. Saved notes and hashes include its newline.
+pub(crate) const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";

@@ -64,7 +64,7 @@ pub use variables::{TPMS, in_the_way as variables_in_the_way};
 const FILES_WITHIN: Duration = Duration::from_secs(10);
 /// Where libvirt keeps the process ids of QEMUs.
 const PIDS: &str = "/run/libvirt/qemu";
-/// It belongs to the user that libvirt runs QEMUs as.
+/// This folder belongs to the user that libvirt runs QEMUs as.
 const OF_QEMU: &str = "/var/lib/libvirt/qemu";
 
 /// What the source of a domain sends its target before the stream.
@@ -95,7 +95,7 @@ impl Domains {
 }
 
 /// This host's libvirt. Clones share it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Libvirt {
     settings: Arc<LibvirtSettings>,
     /// Its networks of virtual functions, as last seen. Held for a copy only.
@@ -109,12 +109,7 @@ impl Libvirt {
     /// With these settings. Nothing is done yet.
     #[must_use]
     pub fn new(settings: LibvirtSettings) -> Self {
-        Self {
-            settings: Arc::new(settings),
-            pools: Arc::default(),
-            turn: Arc::default(),
-            drivers: Arc::default(),
-        }
+        Self { settings: Arc::new(settings), ..Self::default() }
     }
 
     /// As if it managed all domains, and copied every disk that is not on shared storage.

@@ -2,7 +2,7 @@
 //! TPM.
 
 use std::fs::{self, DirBuilder};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -14,6 +14,7 @@ use rackferry_proto::v1::{Definition, TpmFile};
 
 use super::FILES_WITHIN;
 use super::variables::{self, TPMS};
+use crate::host::files::unless_missing;
 use crate::host::storage::Storage;
 use crate::vm::identity::uuid;
 
@@ -59,7 +60,7 @@ pub async fn read(client: &Client, storage: &Storage, domain: &Domain) -> Result
         hasher.update(blake3::hash(part).as_bytes());
     }
     Ok(Definition {
-        // It reaches the log, where it would let a short password be guessed.
+        // The digest reaches the log, where it would let a short password be guessed.
         xml_digest: blake3::hash(passwords::withhold(&xml).as_bytes()).to_string(),
         firmware_digest: hasher.finalize().to_string(),
         autostart: client.call(call::autostart(domain)).await?,
@@ -79,13 +80,9 @@ fn read_variables(domain: &Domain, path: &Path) -> io::Result<Vec<u8>> {
 
 /// libvirt keeps a folder for each version of TPMs, and swtpm its files in that.
 fn read_tpm(folder: &Path) -> io::Result<Vec<TpmFile>> {
-    let versions = match fs::read_dir(folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        versions => versions?,
-    };
     let mut files = Vec::new();
     let mut bytes = 0;
-    for version in versions {
+    for version in unless_missing(fs::read_dir(folder))?.into_iter().flatten() {
         for file in fs::read_dir(version?.path())? {
             let file = file?;
             let about = file.metadata()?;

@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io;
 use std::mem;
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -106,11 +106,6 @@ impl MemoryFile {
         Self::new(file, name, false)
     }
 
-    /// Takes memory that exists; what it holds is unknown.
-    pub fn from_fd(name: &str, fd: OwnedFd) -> Result<Self, MemoryError> {
-        Self::new(File::from(fd), name, true)
-    }
-
     /// Opens the memfd `name` of a running process: how an agent finds a VM's memory again. The
     /// process may be in foreign hands, so memory of another size than `bytes` is not taken: what
     /// is kept of a memory grows with it.
@@ -197,9 +192,7 @@ impl MemoryFile {
 
     /// Writes a whole page.
     pub fn write_page(&self, page: u64, content: &[u8; PAGE_BYTES]) -> Result<(), MemoryError> {
-        let offset = self.check(page, PAGE_BYTES)?;
-        self.mark(page);
-        self.write_at(offset, content)
+        self.write_pages(page, std::slice::from_ref(content))
     }
 
     /// Writes whole pages from page `first` on.

@@ -44,11 +44,11 @@ pub struct Base {
 /// What libvirt does if a host lacks the medium of a CD-ROM or floppy drive (`startupPolicy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Startup {
-    /// It refuses the domain. Other disks count as this: a migration needs them.
+    /// libvirt refuses the domain. Other disks count as this: a migration needs them.
     Mandatory,
-    /// It leaves the drive empty in a migration, and refuses to boot.
+    /// libvirt leaves the drive empty in a migration, and refuses to boot.
     Requisite,
-    /// It leaves the drive empty.
+    /// libvirt leaves the drive empty.
     Optional,
 }
 
@@ -122,9 +122,9 @@ struct Disk {
 }
 
 #[derive(Deserialize)]
-struct Target {
+pub struct Target {
     #[serde(rename = "@dev")]
-    name: String,
+    pub name: String,
 }
 
 #[derive(Deserialize)]
@@ -134,17 +134,17 @@ struct Alias {
 }
 
 #[derive(Default, Deserialize)]
-struct Driver {
+pub struct Driver {
     #[serde(rename = "@type")]
-    format: Option<String>,
+    pub format: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
-struct Named {
+pub struct Named {
     #[serde(rename = "@file")]
-    file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     #[serde(rename = "@dev")]
-    dev: Option<PathBuf>,
+    pub dev: Option<PathBuf>,
     #[serde(rename = "@pool")]
     pool: Option<String>,
     #[serde(rename = "@volume")]
@@ -152,7 +152,7 @@ struct Named {
     #[serde(rename = "@startupPolicy", default)]
     startup: String,
     #[serde(rename = "@mode", default)]
-    mode: String,
+    pub mode: String,
     encryption: Option<IgnoredAny>,
 }
 

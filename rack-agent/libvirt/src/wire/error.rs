@@ -1,13 +1,11 @@
 //! What can be wrong with a packet, and what libvirt says is wrong with a call.
 
-use std::fmt;
-
 use super::xdr::Reader;
 
 /// Bytes that are not libvirt's protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// It ends before its last value does.
+    /// The packet ends before its last value does.
     #[error("the packet ends too early")]
     Short,
     /// Bytes follow its last value.
@@ -34,7 +32,8 @@ pub enum WireError {
 }
 
 /// libvirt's answer to a call that failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Fault {
     /// `VIR_ERR_*`.
     pub code: i32,
@@ -53,11 +52,5 @@ impl Fault {
         let _origin = reader.i32()?;
         let message = reader.option(Reader::string)?.unwrap_or_else(|| format!("error {code}"));
         Ok(Self { code, message })
-    }
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }

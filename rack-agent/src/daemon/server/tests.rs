@@ -1,6 +1,7 @@
 //! Access to contents by digest.
 
 use rackferry_dedup_index::{DomainKey, PAGE_SIZE};
+use rackferry_migrator::conn::{FrameReader, PageRead};
 use rackferry_migrator::rack::Member;
 use rackferry_migrator::uplink::{Priority, STOP_MAX};
 use rackferry_migrator_protocol::frame::FetchReplyView;
@@ -40,7 +41,7 @@ async fn serve(rack: Arc<Rack>) -> String {
         let (hello, _peer, (reader, mut writer)) =
             conn::greeting(stream, None, ticket).await.unwrap();
         conn::accept(&mut writer, rack.own_host).await.unwrap();
-        Neighbour::new(rack, hello.host_id, (reader, writer)).run().await
+        super::neighbour(rack, hello.host_id, (reader, writer)).await
     });
     addr
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
@@ -35,9 +36,9 @@ const HOLDING_MS: u64 = 1;
 const DOWNTIME_MAX_MS: u64 = 2_000_000;
 /// The most of its time that is taken from a guest that writes too fast, and the steps to that,
 /// percent.
-const THROTTLE: (u8, u8) = (50, 20);
+const THROTTLE: Throttle = Throttle { most: 50, step: 20 };
 /// QEMU's own values.
-const THROTTLE_DEFAULT: (u8, u8) = (99, 10);
+const THROTTLE_DEFAULT: Throttle = Throttle { most: 99, step: 10 };
 /// libvirt connects within this when it has no disks to copy first.
 const CONNECT_LIMIT: Duration = Duration::from_secs(30);
 /// libvirt answers within this, except while QEMU stops the domain.
@@ -122,16 +123,12 @@ impl std::fmt::Debug for Leaving {
 }
 
 impl Leaving {
-    pub(super) fn new(
-        link: Link,
-        (domain, dir, memory_bytes): (Domain, VmDir, u64),
-        mut departs: Departs,
-    ) -> Self {
+    pub(super) fn new(driver: &super::DomainDriver, mut departs: Departs) -> Self {
         Self {
-            link,
-            domain,
-            dir,
-            memory_bytes,
+            link: driver.link.clone(),
+            domain: driver.domain.clone(),
+            dir: driver.dir.clone(),
+            memory_bytes: driver.memory_bytes,
             definition: departs.definition.take(),
             awaits_ack: departs.departure.awaits_ack(&departs.cookie),
             converges: departs.converges,
@@ -181,8 +178,8 @@ impl Leaving {
             self.held.lock().departs.take().ok_or("its migration has begun already")?;
         departs.departure.use_channels(channels);
         self.stage.send_replace(Stage::Sending);
-        let places = (self.stage.clone(), self.held.clone(), self.dir.clone());
-        tokio::spawn(perform(departs, socket.clone(), places));
+        let stage = self.stage.clone();
+        tokio::spawn(perform(departs, socket.clone(), stage, self.held.clone(), self.dir.clone()));
         let all =
             async { Ok((listener.accept().await?.0, Channel::accept(&listener, channels).await?)) };
         let connected = tokio::select! {
@@ -271,7 +268,7 @@ impl Leaving {
         Ok(has_ended)
     }
 
-    async fn throttle(&self, (most, step): (u8, u8)) {
+    async fn throttle(&self, Throttle { most, step }: Throttle) {
         if let Err(error) = self.link.call(call::limit_throttle(&self.domain, most, step)).await {
             Fallback::Throttle.report(&self.domain.name, error);
         }
@@ -282,7 +279,9 @@ impl Leaving {
 async fn perform(
     Departs { mut departure, cookie, hand, is_paused, .. }: Departs,
     socket: std::path::PathBuf,
-    (stage, held, dir): (watch::Sender<Stage>, Arc<Mutex<Held>>, VmDir),
+    stage: watch::Sender<Stage>,
+    held: Arc<Mutex<Held>>,
+    dir: VmDir,
 ) {
     let why = match departure.perform(&socket, &cookie).await {
         Ok(cookie) => {
@@ -309,27 +308,26 @@ async fn perform(
     }
 }
 
+#[async_trait]
 impl LeavingVm for Leaving {
-    fn perform(&self, how: Perform) -> BoxFuture<'_, Result<Performing, String>> {
-        Box::pin(async move {
-            let stream = self.held.lock().stream.take();
-            let (main, channels) = match stream {
-                Some(stream) => stream,
-                None => {
-                    let connected = timeout(CONNECT_LIMIT, self.connect(how.channels)).await;
-                    connected.map_err(|_| "libvirt has not begun to send the domain")??
-                }
-            };
-            let memory_bytes = self.memory_bytes;
-            let awaits_ack = self.awaits_ack;
-            // libvirt decides whether it runs afterwards, by its state at the beginning.
-            Ok(Performing { main, channels, memory_bytes, awaits_ack, is_stopped: true })
-        })
+    async fn perform(&self, how: Perform) -> Result<Performing, String> {
+        let stream = self.held.lock().stream.take();
+        let (main, channels) = match stream {
+            Some(stream) => stream,
+            None => {
+                let connected = timeout(CONNECT_LIMIT, self.connect(how.channels)).await;
+                connected.map_err(|_| "libvirt has not begun to send the domain")??
+            }
+        };
+        let memory_bytes = self.memory_bytes;
+        let awaits_ack = self.awaits_ack;
+        // libvirt decides whether it runs afterwards, by its state at the beginning.
+        Ok(Performing { main, channels, memory_bytes, awaits_ack, is_stopped: true })
     }
 
     fn stops(&self) -> BoxStream<'static, Stop> {
         let about = Arc::new((self.link.clone(), self.domain.clone(), self.definition.clone()));
-        // It may have been edited while its disks were copied.
+        // The definition may have been edited while its disks were copied.
         let events = stream::iter([None]).chain(self.link.events(&self.domain));
         let stops = events.filter_map(move |what| {
             let about = about.clone();
@@ -339,7 +337,7 @@ impl LeavingVm for Leaving {
                     (Some(Lifecycle::Suspended), _) => Some(Stop::Seen),
                     (Some(Lifecycle::Defined) | None, Some(sent)) => {
                         let now = match link.call(call::definition(domain)).await {
-                            // It has left.
+                            // The domain has left.
                             Err(error) if error.is_no_domain() => return None,
                             Err(error) => {
                                 Fallback::DefinitionNotCompared.report(&domain.name, error);
@@ -357,79 +355,69 @@ impl LeavingVm for Leaving {
         stops.boxed()
     }
 
-    fn sent(&self) -> BoxFuture<'_, Option<Sent>> {
-        Box::pin(async move {
-            Some(match self.stage() {
-                Stage::Prepared => Sent::Unknown,
-                Stage::Sent => Sent::All,
-                Stage::Failing(why) | Stage::Failed { why, .. } => Sent::Failed(why),
-                Stage::Sending => {
-                    let asked = self.link.call(call::job_statistics(&self.domain));
-                    let (_, figures) = timeout(ANSWER_LIMIT, asked).await.ok()?.ok()?;
-                    pages(&figures).map_or(Sent::Unknown, Sent::Pages)
-                }
-            })
+    async fn sent(&self) -> Option<Sent> {
+        Some(match self.stage() {
+            Stage::Prepared => Sent::Unknown,
+            Stage::Sent => Sent::All,
+            Stage::Failing(why) | Stage::Failed { why, .. } => Sent::Failed(why),
+            Stage::Sending => {
+                let asked = self.link.call(call::job_statistics(&self.domain));
+                let (_, figures) = timeout(ANSWER_LIMIT, asked).await.ok()?.ok()?;
+                pages(&figures).map_or(Sent::Unknown, Sent::Pages)
+            }
         })
     }
 
-    fn why_closed(&self) -> BoxFuture<'_, Option<String>> {
-        Box::pin(async move { Some(timeout(LAST_WORDS, self.failure()).await.ok()?.0) })
+    async fn why_closed(&self) -> Option<String> {
+        Some(timeout(LAST_WORDS, self.failure()).await.ok()?.0)
     }
 
     /// In milliseconds: QEMU makes bytes of them by the rate that it has measured.
-    fn allow_stop(&self, left: Left) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
-            // for the session.
-            let link = self.link.clone();
-            let name = self.domain.name.clone();
-            let limit = self.pause_limit(left.ms);
-            let stage = self.stage.subscribe();
-            tokio::spawn(async move {
-                if let Err(error) = link.call(limit).await
-                    && *stage.borrow() == Stage::Sending
-                {
-                    Fallback::DowntimeLimit.report(&name, error);
-                }
-            });
-            Ok(())
-        })
+    async fn allow_stop(&self, left: Left) -> Result<(), String> {
+        // Not waited for: libvirt answers late while QEMU stops the domain, and QEMU may wait
+        // for the session.
+        let link = self.link.clone();
+        let name = self.domain.name.clone();
+        let limit = self.pause_limit(left.ms);
+        let stage = self.stage.subscribe();
+        tokio::spawn(async move {
+            if let Err(error) = link.call(limit).await
+                && *stage.borrow() == Stage::Sending
+            {
+                Fallback::DowntimeLimit.report(&name, error);
+            }
+        });
+        Ok(())
     }
 
-    fn slow_down(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if self.converges && !self.is_throttled.swap(true, Ordering::SeqCst) {
-                self.throttle(THROTTLE).await;
-            }
-        })
+    async fn slow_down(&self) {
+        if self.converges && !self.is_throttled.swap(true, Ordering::SeqCst) {
+            self.throttle(THROTTLE).await;
+        }
     }
 
-    fn moved_out(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let (why, has_ended) = tokio::select! {
-                _ = self.until(|stage| *stage == Stage::Sent) => return Ok(()),
-                failure = self.failure() => failure,
-            };
-            if has_ended {
-                sleep(END_SEEN_WITHIN).await;
-            }
-            Err(why)
-        })
+    async fn moved_out(&self) -> Result<(), String> {
+        let (why, has_ended) = tokio::select! {
+            _ = self.until(|stage| *stage == Stage::Sent) => return Ok(()),
+            failure = self.failure() => failure,
+        };
+        if has_ended {
+            sleep(END_SEEN_WITHIN).await;
+        }
+        Err(why)
     }
 
     /// libvirt resumes a domain that ran when its migration began, even if others have stopped it
     /// since.
-    fn stays<'a>(&'a self, _: &'a AtomicBool) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            if self.go_back().await? {
-                sleep(END_SEEN_WITHIN).await;
-            }
-            Ok(())
-        })
+    async fn stays(&self, _: &AtomicBool) -> Result<(), String> {
+        if self.go_back().await? {
+            sleep(END_SEEN_WITHIN).await;
+        }
+        Ok(())
     }
 
-    fn downtime_ms(&self) -> BoxFuture<'_, Option<u64>> {
-        Box::pin(async { None })
+    async fn downtime_ms(&self) -> Option<u64> {
+        None
     }
 }
 
@@ -447,6 +435,12 @@ fn pages(figures: &[Parameter]) -> Option<Pages> {
         dirty_rate: figure("memory_dirty_rate") * PAGE_SIZE as u64,
     };
     (pages.total_bytes > 0).then_some(pages)
+}
+
+/// Limits of auto-converge, in percent of CPU time.
+struct Throttle {
+    most: u8,
+    step: u8,
 }
 
 #[cfg(test)]

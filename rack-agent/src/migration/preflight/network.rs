@@ -2,17 +2,14 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
 
 use dashmap::DashMap;
 use futures::future::join_all;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 use serde::Deserialize;
-use tokio::process::Command;
-use tokio::time::timeout;
 
 use super::{finding, warns};
+use crate::host::tool;
 
 /// The kernel's folder of network devices.
 const DEVICES: &str = "/sys/class/net";
@@ -20,8 +17,6 @@ const DEVICES: &str = "/sys/class/net";
 const UP: u32 = 1;
 /// The device by which the kernel shows all bridges of Open vSwitch.
 const OPEN_VSWITCH: &str = "ovs-system";
-/// Tools that know of VLANs answer within this.
-const ANSWER: Duration = Duration::from_secs(2);
 /// How a site says that it connects taps itself.
 const ALLOW: &str = "or, if taps are connected only after VMs have arrived, set allow_unconnected_taps in this host's agent.toml";
 
@@ -109,28 +104,29 @@ fn unconnected(
 /// racks and mean one network.
 fn differences(here: &v1::TapLink, there: &v1::TapLink) -> Vec<v1::Finding> {
     let tap = &here.tap;
-    let differs = |what: String, fix: &str| Some(warns(FindingCode::Network, what, fix));
-    let bridge = (here.bridge != there.bridge).then(|| {
+    let mut findings = Vec::new();
+    let mut differs = |cause: String, fix| findings.push(warns(FindingCode::Network, cause, fix));
+    if here.bridge != there.bridge {
         let named = |name: &str| if name.is_empty() { "none".to_owned() } else { name.to_owned() };
         let own = named(&here.bridge);
         let other = named(&there.bridge);
         let cause = format!("tap device {tap} is in bridge {own}; on the VM's host in {other}");
-        differs(cause, "make sure that both are the same network")
-    });
+        differs(cause, "make sure that both are the same network");
+    }
     let known = !here.vlans.is_empty() && !there.vlans.is_empty();
-    let vlans = (known && here.vlans != there.vlans).then(|| {
+    if known && here.vlans != there.vlans {
         let cause =
             format!("tap device {tap} has VLANs {}; on the VM's host {}", here.vlans, there.vlans);
-        differs(cause, "make sure that both are the same network")
-    });
-    let mtu = (here.mtu < there.mtu).then(|| {
+        differs(cause, "make sure that both are the same network");
+    }
+    if here.mtu < there.mtu {
         let cause = format!(
             "tap device {tap} has an MTU of {} bytes; on the VM's host {}: longer packets would be lost",
             here.mtu, there.mtu
         );
-        differs(cause, "raise the MTU of the tap device, its bridge and the network behind it")
-    });
-    [bridge, vlans, mtu].into_iter().flatten().flatten().collect()
+        differs(cause, "raise the MTU of the tap device, its bridge and the network behind it");
+    }
+    findings
 }
 
 /// VLANs of a device that has none, in a bridge that looks at them.
@@ -143,14 +139,14 @@ async fn link(tap: &str) -> Option<v1::TapLink> {
     match switch {
         Switch::Other => {}
         Switch::Filtering => {
-            let said = run("bridge", &["-j", "vlan", "show", "dev", tap]).await;
+            let said = tool::output("bridge", &["-j", "vlan", "show", "dev", tap]).await;
             link.vlans = said.and_then(|said| bridge_vlans(&said)).unwrap_or_default();
         }
         Switch::OpenVswitch => {
             let asked =
                 ["--timeout=2", "iface-to-br", tap, "--", "get", "port", tap, "tag", "trunks"];
             if let Some((bridge, vlans)) =
-                run("ovs-vsctl", &asked).await.and_then(|said| ovs(&said))
+                tool::output("ovs-vsctl", &asked).await.and_then(|said| ovs(&said))
             {
                 (link.bridge, link.vlans) = (bridge, vlans);
             }
@@ -202,14 +198,6 @@ fn link_in(devices: &Path, tap: &str) -> Option<(v1::TapLink, Switch)> {
         bridge_down,
     };
     Some((link, switch))
-}
-
-/// What a tool says; none if it is not installed, fails or hangs.
-async fn run(program: &str, arguments: &[&str]) -> Option<String> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(ANSWER, command.output()).await.ok()?.ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[derive(Deserialize)]

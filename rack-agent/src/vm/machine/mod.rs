@@ -20,7 +20,6 @@ use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::qmp::{Accelerator, QemuVersion, Qmp};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
-use rackferry_migrator_protocol::session::source::Outcome;
 use rackferry_model::control::Devices;
 use rackferry_text::causes;
 use tokio::sync::watch;
@@ -60,9 +59,10 @@ pub struct VmSummary {
     pub standing: LocalRole,
     /// Its guest may have run on this host.
     pub may_have_run: bool,
-    /// It is dead because its guest powered itself off. Not known to an agent that was not there.
+    /// The VM is dead because its guest powered itself off. Not known to an agent that was not
+    /// there.
     pub powered_off: bool,
-    /// It is paused, and can move so. Not reported of domains.
+    /// The VM is paused, and can move so. Not reported of domains.
     pub moves_paused: bool,
     /// Version of its QEMU.
     pub qemu_version: String,
@@ -74,6 +74,32 @@ pub struct VmSummary {
     pub devices: Devices,
     /// How many of them migrate with it.
     pub migrating_devices: u32,
+}
+
+impl VmSummary {
+    /// What is known of a VM without its QEMU. `spec` is `None` if it is unreadable.
+    pub(crate) fn without_qemu(
+        name: &str,
+        spec: Option<&VmSpec>,
+        run_state: VmState,
+        standing: LocalRole,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            uuid: None,
+            memory_bytes: spec.map_or(0, VmSpec::needed_bytes),
+            run_state,
+            standing,
+            may_have_run: false,
+            powered_off: false,
+            moves_paused: false,
+            qemu_version: String::new(),
+            machine: spec.map_or("", VmSpec::machine).to_owned(),
+            spec_toml: spec.map_or("", VmSpec::text).to_owned(),
+            devices: spec.map(VmSpec::device_kinds).unwrap_or_default(),
+            migrating_devices: spec.map_or(0, VmSpec::migrating_devices),
+        }
+    }
 }
 
 /// A VM. Its QEMU lives on when this is dropped.
@@ -96,7 +122,7 @@ pub struct Vm {
     /// QEMU's word for its shutdown, after which it lives on with `-no-shutdown`. Held for a copy
     /// only.
     shutdown: Mutex<Option<String>>,
-    /// It was to run here, and nobody can tell whether it did.
+    /// The VM was to run here, and nobody can tell whether it did.
     in_doubt: AtomicBool,
     /// Its last migration may have failed because of its multifd channels.
     channels_failed: AtomicBool,
@@ -126,7 +152,7 @@ pub(crate) struct Parts {
     pub(crate) status: Status,
     /// What its QEMU was last seen to do.
     pub(crate) state: VmState,
-    /// It may have been let run already.
+    /// The VM may have been let run already.
     pub(crate) let_run: bool,
     /// Raised with every change worth a report.
     pub(crate) changes: watch::Sender<u64>,
@@ -335,7 +361,7 @@ impl Vm {
         }
     }
 
-    /// It belongs here, and no session moves it without its devices.
+    /// The VM belongs here, and no session moves it without its devices.
     pub(crate) fn is_settled(&self) -> bool {
         let is_here = self.status().standing.role == Role::Run && !self.is_dead();
         is_here && !self.without_devices.load(Ordering::SeqCst)
@@ -419,21 +445,12 @@ impl Vm {
         self.known.lock().answered(asked, answer)
     }
 
-    /// What became of it after its source session was lost with its task, as its QEMU says; waits
-    /// until it does. Cancel safe.
-    pub async fn after_loss(&self) -> Outcome {
-        lost::after_loss(self).await
-    }
-
     /// Everything about it. Cancel safe.
     pub async fn summary(&self) -> VmSummary {
         let run_state = self.run_state().await;
+        let standing = self.status().standing;
         VmSummary {
-            name: self.name().to_owned(),
             uuid: self.driver.uuid(),
-            memory_bytes: self.spec.needed_bytes(),
-            run_state,
-            standing: self.status().standing,
             may_have_run: self.may_have_run(),
             powered_off: run_state == VmState::Dead && self.powered_off(),
             moves_paused: run_state == VmState::Paused
@@ -441,9 +458,7 @@ impl Vm {
                 && self.moves_paused().await,
             qemu_version: self.driver.version().to_string(),
             machine: self.machine.clone(),
-            spec_toml: self.spec.text().to_owned(),
-            devices: self.spec.device_kinds(),
-            migrating_devices: self.spec.migrating_devices(),
+            ..VmSummary::without_qemu(self.name(), Some(&self.spec), run_state, standing)
         }
     }
 
@@ -543,7 +558,7 @@ async fn watch_vm(
     }
 }
 
-async fn gone(process: Option<&QemuProcess>) -> Result<(), VmError> {
+pub(super) async fn gone(process: Option<&QemuProcess>) -> Result<(), VmError> {
     match process {
         Some(process) => process.gone().await,
         None => std::future::pending().await,

@@ -3,11 +3,9 @@
 
 use std::sync::Arc;
 
-use tokio::task::spawn_blocking;
-
 use crate::vm::driver::Driver;
 use crate::vm::state_dir::note;
-use crate::vm::{DriverError, LocalRole, Vm, VmDir, VmError, write_durably};
+use crate::vm::{DriverError, LocalRole, Vm, VmDir, VmError};
 
 /// Has a VM that its migration has stopped do what it did before.
 pub(in crate::vm) async fn go_on(
@@ -27,10 +25,7 @@ impl Vm {
     /// Notes that it stays paused in the migration that it takes part in.
     pub async fn note_paused(self: &Arc<Self>) -> Result<(), VmError> {
         let migration = self.status().standing.mark.map(|mark| mark.migration.to_string());
-        let vm = self.clone();
-        let text = migration.unwrap_or_default();
-        let write = move || write_durably(vm.dir().path(), note::PAUSED, text.as_bytes());
-        spawn_blocking(write).await.unwrap_or(Err(VmError::Ending))
+        self.dir.save(note::PAUSED, migration.unwrap_or_default().into()).await
     }
 
     /// See [`Vm::note_paused`].

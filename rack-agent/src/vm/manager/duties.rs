@@ -1,11 +1,11 @@
 //! What a host still needs its agent for. It is read from the state directory alone, without its
 //! lock, so the agent may be running or stopped.
 
-use std::fs;
 use std::path::Path;
 
 use super::kept;
-use super::replicas::{self, read_notes, unless_missing};
+use super::replicas::{self, read_notes};
+use crate::host::files::names_in;
 use crate::vm::state_dir::{DEFINITIONS, at, find_process};
 use crate::vm::{StateDir, VmError};
 
@@ -24,9 +24,8 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
         }
     }
     let held = state_dir.join(DEFINITIONS);
-    for entry in unless_missing(fs::read_dir(&held)).map_err(at(&held))?.into_iter().flatten() {
-        let file = entry.map_err(at(&held))?.file_name();
-        found.extend(file.to_string_lossy().strip_suffix(".json").map(migrates));
+    for file in names_in(&held).map_err(at(&held))? {
+        found.extend(file.strip_suffix(".json").map(migrates));
     }
     for (vm, _) in read_notes(&state_dir.join(replicas::FOLDER))? {
         found.push(format!(
@@ -49,6 +48,8 @@ pub fn duties(state_dir: &Path) -> Result<Vec<String>, VmError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::vm::{LocalRole, Mark, MigrationId, QemuProcess, ReplicaNote, Side, Status};
 
@@ -66,8 +67,7 @@ mod tests {
             ("domain", LocalRole::owned(1), true, alive),
             ("arriving", LocalRole::incoming(mark), true, None),
         ] {
-            let (memfd, uid, powered_off, devices) = Default::default();
-            let status = Status { standing, process, memfd, attached, uid, powered_off, devices };
+            let status = Status { process, ..Status::new(standing, attached) };
             state.create(vm, "", &status).unwrap();
         }
         for file in [
