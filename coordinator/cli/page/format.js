@@ -30,8 +30,8 @@ export const date = (unixMs) => (unixMs ? `${new Date(unixMs).toISOString().slic
 /** @param {number} number @param {string} noun */
 export const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
-/** Against stock QEMU. @param {{stock_bytes: number, memory_wire_bytes: number} | null} saving */
-export const saved = (saving) => (saving?.stock_bytes ? `${Math.round(100 * Math.max(0, 1 - saving.memory_wire_bytes / saving.stock_bytes))} %` : "–");
+/** Against stock QEMU; greetings alone are no loss. @param {{stock_bytes: number, memory_wire_bytes: number} | null} saving */
+export const saved = (saving) => (saving?.stock_bytes && saving.stock_bytes >= Math.min(saving.memory_wire_bytes, 2 ** 20) ? `${Math.round(100 * (1 - saving.memory_wire_bytes / saving.stock_bytes))} %` : "–");
 
 /** @param {{deduplication_bytes: number, compression_bytes: number}} saving */
 export const savedBy = (saving) => `${bytes(saving.deduplication_bytes)} by deduplication, ${bytes(saving.compression_bytes)} by compression`;

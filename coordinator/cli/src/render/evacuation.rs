@@ -344,8 +344,9 @@ fn excess(counters: &Counters) -> String {
 
 fn saved(saving: &Saving) -> Option<String> {
     let percent = saved_percent(saving.stock_bytes, saving.memory_wire_bytes)?;
-    // A migration that is cancelled early has paid for seeding and greetings, and gained nothing.
-    Some(format!("{:.1} %", percent.max(0.0)))
+    // Before the first pages, greetings alone would look like a loss.
+    (percent >= 0.0 || saving.stock_bytes >= 1 << 20)
+        .then(|| format!("{percent:.1} %").replace("-0.0", "0.0"))
 }
 
 /// A migration is also done if its VM has ended on the way.

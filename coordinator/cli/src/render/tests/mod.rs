@@ -202,9 +202,16 @@ fn neither_zero_pages_nor_disks_count_as_saved() {
 }
 
 #[test]
-fn an_early_cancel_shows_no_negative_saving() {
-    let saving = Some(v1::Saving { stock_bytes: 80, memory_wire_bytes: 900, ..Default::default() });
-    let counters = v1::TransferCounters { wire_bytes: 900, saving, ..Default::default() };
-    let text = super::evacuation::transfer(&view(&counters));
-    assert!(text.contains(" 0.0 %"), "{text}");
+fn a_loss_is_shown_unless_no_pages_were_sent() {
+    let text = |stock_bytes, wire_bytes| {
+        let saving =
+            Some(v1::Saving { stock_bytes, memory_wire_bytes: wire_bytes, ..Default::default() });
+        super::evacuation::transfer(&view(&v1::TransferCounters {
+            wire_bytes,
+            saving,
+            ..Default::default()
+        }))
+    };
+    assert!(!text(80, 900).contains('%'));
+    assert!(text(2 * GIB, 3 * GIB).contains("-50.0 %"));
 }
