@@ -145,7 +145,7 @@ fn a_slow_evacuation_is_not_given_up_for_one_vm_that_fails() {
         desk.pass(30 * SECOND);
     }
     let view = desk.evacuation(FIRST);
-    let given_up = view.migrations.iter().filter(|one| one.reason.contains("every move"));
+    let given_up = view.migrations.iter().filter(|one| one.reason.contains("all migrations of"));
     let given_up: Vec<_> = given_up.map(|one| one.record.vm.to_string()).collect();
     assert_eq!(given_up, [""; 0]);
 }

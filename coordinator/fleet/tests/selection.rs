@@ -83,10 +83,8 @@ fn after_its_last_failure_an_evacuation_starts_nothing_and_keeps_its_cordon() {
 fn a_host_with_its_own_reason_outlasts_the_cordon_of_its_rack() {
     let (mut desk, ..) = site(&["b1", "b2", "b3"]);
     for (place, reason) in [("b1", "bad DIMM"), ("b2", ""), ("b", "new switch"), ("b1", "")] {
-        desk.ask(|fleet, now, out| {
-            fleet.cordon_as("ops", reason, &[place.into()], true, now, out)
-        })
-        .expect("known");
+        desk.ask(|fleet, now, out| fleet.cordon_as("ops", reason, &[place.into()], true, now, out))
+            .expect("known");
     }
     desk.restart();
     desk.cordon("b", false);

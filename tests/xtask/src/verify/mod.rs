@@ -5,6 +5,7 @@ mod domains;
 mod layers;
 mod limits;
 mod metadata;
+mod unlisted;
 mod unused;
 mod watching;
 
@@ -95,6 +96,9 @@ pub fn consistency() -> Result<()> {
     found.extend(layers::breaches(root())?);
     found.extend(domains::breach(root())?);
     found.extend(unused::found(&packages)?);
+    for package in packages.values() {
+        found.extend(unlisted::found(package)?);
+    }
     found.extend(limits::differences(&page("internals/limits.md")?, root()));
     let read = |path: &str| fs::read_to_string(root().join(path));
     let (dashboard, rules) = (read(watching::DASHBOARD)?, read(watching::RULES)?);
