@@ -54,7 +54,7 @@ pub enum Failure {
     /// The inventory file has mistakes.
     #[error("{0}")]
     Inventory(Box<rackferry_inventory::Mistakes>),
-    /// A plan file cannot be read or written, or is not as it was written.
+    /// A plan file is not as it was written.
     #[error("{} cannot be applied: {why}", path.display())]
     NoPlan { path: std::path::PathBuf, why: PlanError },
     /// A file cannot be read.

@@ -1,8 +1,8 @@
 //! Worlds that the generated fleets do not have: links of very different rates, hosts and racks of
 //! very different size, VMs that have nothing in common, VMs of which nothing is known.
 
-#[allow(dead_code, reason = "fleets are for other tests")]
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey, VmContent};
 use rackferry_fleet::{

@@ -46,9 +46,11 @@ pub struct LeavingQemu {
     pub is_paused: Arc<AtomicBool>,
     /// What it has said of itself and of the VM when it was to begin.
     facts: OnceLock<SourceFacts>,
-    /// See [`LeavingQemu::reporting`].
+    /// True from the start of a rollback until the VM is resumed or its next migration begins. QEMU
+    /// may be in `postmigrate` meanwhile, and the VM must not be reported as moved out: its target
+    /// would be resumed, too.
     pub rolls_back: Arc<AtomicBool>,
-    /// `on_channels` is called when QEMU has connected its multifd channels.
+    /// Called when QEMU has connected its multifd channels.
     pub on_channels: fn(&[Channel]),
 }
 

@@ -48,7 +48,7 @@ words! {
         Starting = "starting",
         /// The VM has booted there, or has failed over.
         Started = "started",
-        /// The replica stays down.
+        /// The VM stays down.
         Failed = "failed",
     }
 

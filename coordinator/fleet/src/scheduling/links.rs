@@ -26,7 +26,7 @@ use crate::{
 const THRIFTY_PERCENT: u64 = 75;
 /// A migration keeps as much more than it uses, in percent, so that it can show that it wants more.
 const HEADROOM_PERCENT: u64 = 150;
-/// The limit keeps this part of what would be fair, whatever it uses.
+/// A migration keeps this part of what would be fair, whatever it uses.
 const KEPT: u64 = 4;
 /// A source is not judged by its use before it has had its rate for so long.
 const SETTLED_NS: u64 = 900_000_000;

@@ -41,7 +41,7 @@ impl Problem {
     }
 }
 
-/// The same in parts, in no order: a look at all VMs of a large site would keep the others
+/// Problems in parts, in no order: a look at all VMs of a large site would keep the others
 /// waiting. Each part is about the hosts behind one, with about so many VMs, and names the last
 /// of them; none if there are no more. The first part also has what is no agent's.
 pub(crate) fn problems_behind(

@@ -118,7 +118,6 @@ impl<'a> Chunk<'a> {
     }
 
     /// Consumes the input up to `to`, as bytes to pass on. Adjacent bytes become one item.
-    /// Consumes the input up to `to`, as bytes to pass on. Adjacent bytes become one item.
     pub(crate) fn forward(&mut self, to: usize, boundary: bool) {
         let from = std::mem::replace(&mut self.at, to);
         if from == to {

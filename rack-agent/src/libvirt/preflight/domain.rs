@@ -67,7 +67,8 @@ pub fn blocked_by(obstacle: Obstacle) -> v1::Finding {
 }
 
 impl Departure<'_> {
-    /// As [`leaves`]. `judge` makes the finding for each obstacle in the domain's XML.
+    /// What keeps the domain from leaving, and its XML for the checks of targets.
+    /// `judge` makes the finding for each obstacle in the domain's XML.
     pub async fn check(
         self,
         consent: Consent,

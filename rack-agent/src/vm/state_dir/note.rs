@@ -25,7 +25,7 @@ const SENT: &str = "sent";
 /// The same.
 pub(in crate::vm) const PAUSED: &str = "paused";
 
-/// Makes the note.
+/// The note holds until the host boots again: its removal may not have reached the disk by then.
 pub fn make(dir: &VmDir) -> io::Result<()> {
     fs::write(dir.path().join(NAME), fs::read(BOOT_ID)?)?;
     remove_if_there(&dir.path().join(RECEIPT))

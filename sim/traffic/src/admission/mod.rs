@@ -49,7 +49,7 @@ pub enum Order {
     Rate(VmNumber, Option<u64>),
     /// Stop it as soon as its rest is small enough.
     Stop(VmNumber),
-    /// The admission stays where it is for good.
+    /// The VM stays where it is for good.
     Leave(VmNumber),
 }
 

@@ -35,7 +35,7 @@ pub enum Phase {
     Starting,
     /// The VM runs at its target.
     Moved,
-    /// The migration stays.
+    /// The VM stays.
     Left,
 }
 

@@ -157,7 +157,7 @@ impl StreamParser {
         error
     }
 
-    /// Reads one thing; `at` moves behind it only if it was complete.
+    /// Reads one thing; it is consumed only if it was complete.
     fn step(&mut self, chunk: &mut Chunk<'_>) -> Step<()> {
         match self.state {
             State::Header => self.header(chunk),
@@ -304,7 +304,7 @@ impl StreamParser {
     }
 }
 
-/// Checks the footer at `at`; returns where it ends.
+/// Checks the footer at the cursor; returns where it ends.
 fn read_footer(expected: u32, mut cursor: Cursor<'_>) -> Step<usize> {
     if cursor.u8()? != SECTION_FOOTER {
         return Err(Refusal::NoFooter.into());
