@@ -16,10 +16,13 @@ use crate::setup;
 /// What the demo starts.
 const DAEMONS: [&str; 3] = ["rackferry-agent", "rackferry-coordinator", "rackferry"];
 /// The first build is most of the demo's time. None of these rebuilds a dependency of this program.
-const PROFILE: [&str; 5] = [
+const PROFILE: [&str; 8] = [
     "debug=false",
     "incremental=false",
-    "package.rackferry-migrator.opt-level=1",
+    "debug-assertions=false",
+    "overflow-checks=false",
+    "package.'*'.debug-assertions=true",
+    "package.'*'.overflow-checks=true",
     "package.redb.opt-level=0",
     "package.rustls.opt-level=0",
 ];
@@ -87,7 +90,7 @@ fn seconds_since_start() -> Result<u64> {
 }
 
 /// Begins to build the daemons in the profile of the tests, which has most of their dependencies
-/// already. The crate that moves pages is optimized, RDMA and what it is built with are left out.
+/// already. RDMA and what it is built with are left out.
 fn begin_build() -> Result<Child> {
     let mut build: Command = cargo(["build", "--quiet", "--no-default-features"]);
     build.args(PROFILE.map(|setting| format!("--config=profile.dev.{setting}")));
