@@ -134,6 +134,10 @@ impl PageHasher {
         tokens
     }
 
+    pub fn fingerprints(&self, digests: &[Digest]) -> Vec<crate::Fingerprint> {
+        self.tokens(digests).into_iter().map(crate::Fingerprint::of).collect()
+    }
+
     /// Up to `LANES` pages: their chunks, then the parents level by level.
     fn digest_group(&self, pages: &[&Page], out: &mut Vec<Digest>) {
         // Idle lanes are filled: a full vector takes one pass, an odd number of pages one for each

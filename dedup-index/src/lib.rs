@@ -7,6 +7,7 @@
 //!   crossing.
 //! * [`PresentIndex`] is its part of what the rack has already, whichever host has it.
 //! * [`ContentMap`] knows where content lies in this host's own memory.
+//! * [`BlockIndex`] knows where it lies in this host's disk images.
 //! * [`SimilarPages`] finds pages of which a page differs little.
 //! * [`Sketch`] tells what VMs and racks have in common, from a sample of their contents;
 //!   [`VmContent`] has a VM's.
@@ -15,6 +16,7 @@
 //! both refuse entries rather than grow past their ceiling.
 
 mod batch;
+mod blocks;
 mod content;
 mod digest;
 mod estimate;
@@ -29,6 +31,7 @@ mod vm_content;
 mod zero;
 
 pub use batch::PageHasher;
+pub use blocks::{Block, BlockIndex, Fingerprint, SEGMENT_BLOCKS};
 pub use content::{ContentMap, ContentStats, Location};
 pub use digest::{Digest, DigestBuildHasher, DigestHasher, DomainKey};
 pub use estimate::{Estimate, Tally};

@@ -235,7 +235,10 @@ async fn call(
     tls: Option<&Tls>,
 ) -> Result<(Framed, Option<usize>), ConnError> {
     prepare(&stream)?;
-    if matches!(role, Role::Session { .. } | Role::Disk { .. } | Role::Carried { .. }) {
+    if matches!(
+        role,
+        Role::Session { .. } | Role::Blocks { .. } | Role::Disk { .. } | Role::Carried { .. }
+    ) {
         SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_MAX)?;
     }
     let Some(tls) = tls else { return Ok((plain(stream), None)) };

@@ -14,6 +14,7 @@ mod cpu_wait;
 pub mod dscp;
 pub mod limits;
 pub mod memory;
+pub mod nbd;
 pub mod pace;
 pub mod precedence;
 pub mod qemu;

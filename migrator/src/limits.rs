@@ -123,3 +123,12 @@ pub const WRITE_STALL: Duration = Duration::from_secs(3);
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(30);
 /// A carried connection is broken if its guest is paused and it delivers nothing for so long.
 pub const CARRIED_STALL: Duration = Duration::from_secs(20);
+
+/// Requests for blocks that wait for one image.
+pub const IMAGE_LOADS: usize = 256;
+
+/// An image offers no further blocks while one has waited so long: the link is then the faster way.
+pub const SLOW_IMAGE: Duration = Duration::from_secs(1);
+
+/// A host's shard of the blocks that are on their way to its rack: at least the last GiB.
+pub const ARRIVING_INDEX_BYTES: usize = 16 << 20;

@@ -16,6 +16,8 @@ pub struct Reading {
     straight: watch::Sender<bool>,
     /// A carrier reads more slowly than it could, so compression costs no time.
     has_time: AtomicBool,
+    /// The pages are the blocks of a disk.
+    is_disk: AtomicBool,
 }
 
 impl Reading {
@@ -30,6 +32,14 @@ impl Reading {
 
     pub(crate) fn has_time(&self) -> bool {
         self.has_time.load(Relaxed)
+    }
+
+    pub(crate) fn set_disk(&self) {
+        self.is_disk.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_disk(&self) -> bool {
+        self.is_disk.load(Relaxed)
     }
 
     pub(crate) fn is_braked(&self) -> bool {

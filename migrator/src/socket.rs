@@ -6,7 +6,13 @@ use std::io;
 use std::os::unix::fs::lchown;
 use std::path::PathBuf;
 
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
+
+/// A connection to QEMU, of any kind.
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Duplex for T {}
 
 /// Where QEMU and its agent meet.
 #[derive(Debug, Clone, PartialEq, Eq)]

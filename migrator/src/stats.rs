@@ -63,11 +63,12 @@ impl Totals {
 
     /// Those of one carried connection. If it copies a disk, it is no part of a saving.
     #[must_use]
-    pub const fn with_disk_apart(self) -> Self {
-        if self.of_disk == 0 {
+    pub fn with_disk_apart(self) -> Self {
+        if self.disk_data_bytes == 0 {
             return self;
         }
-        Self { disk_bytes: self.wire_bytes, as_stream: 0, ..self }
+        let Self { wire_bytes, disk_data_bytes, .. } = self;
+        Self { wire_bytes, disk_bytes: wire_bytes, disk_data_bytes, ..Self::default() }
     }
 
     /// Bytes that equal and similar pages have saved.
@@ -128,8 +129,8 @@ counters! {
     /// The length in QEMU's stream of what was written, seeded pages included. Unlike pages by
     /// kind, it does not run ahead of a slow link.
     as_stream,
-    /// What a carrier has read of a disk's connection.
-    of_disk,
+    /// Copied disks as QEMU has sent them, bytes.
+    disk_data_bytes,
     /// Bytes of contents that written references and similar pages have left out.
     referred,
     /// Contents sent again because the target could not resolve a reference, bytes.

@@ -162,11 +162,27 @@ pub struct Scan {
     /// needs the room, MiB.
     #[serde(deserialize_with = "setting::mib")]
     pub left_mib: u64,
+    /// Folders of images that arriving VMs may take blocks from, beside `libvirt.local_disks`.
+    #[serde(deserialize_with = "folders")]
+    pub images: Vec<PathBuf>,
+    /// Ceiling of the index of their blocks, MiB; 0: no image is used.
+    #[serde(deserialize_with = "setting::mib")]
+    pub images_index_mib: usize,
+    /// MiB of images that are read per second; 0: only disks that arrive are used.
+    #[serde(deserialize_with = "setting::mib")]
+    pub images_read_mib: u64,
 }
 
 impl Default for Scan {
     fn default() -> Self {
-        Self { cpu_percent: 1.0, index_mib: default_index_mib(), left_mib: 0 }
+        Self {
+            cpu_percent: 1.0,
+            index_mib: default_index_mib(),
+            left_mib: 0,
+            images: Vec::new(),
+            images_index_mib: 128,
+            images_read_mib: 50,
+        }
     }
 }
 
@@ -264,6 +280,17 @@ impl Config {
         );
         let key = if config.advertise.is_some() { "advertise" } else { "listen" };
         Err(Box::new(figment::Error::from(what).with_path(key)))
+    }
+
+    pub fn image_folders(&self) -> Vec<PathBuf> {
+        let local = self.libvirt.iter().flat_map(|libvirt| &libvirt.local_disks);
+        local.chain(&self.scan.images).cloned().collect()
+    }
+
+    /// 0 if this host uses no images.
+    pub fn images_index_bytes(&self) -> usize {
+        let has_some = self.carrier.is_some() || !self.image_folders().is_empty();
+        if has_some && self.scan.cpu_percent > 0.0 { self.scan.images_index_mib << 20 } else { 0 }
     }
 
     /// Where others reach the page server.

@@ -83,6 +83,6 @@ pub fn machine_nspawn() -> PathBuf {
 }
 
 /// A path as QEMU's command line takes it.
-pub(crate) fn text(path: &Path) -> String {
+pub fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

@@ -6,5 +6,6 @@
 
 pub mod carried;
 pub mod frame;
+pub mod nbd;
 pub mod session;
 pub mod stream;

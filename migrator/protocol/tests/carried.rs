@@ -7,6 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rackferry_migrator_protocol::carried::{PieceError, QUEUE_PIECES, Reassembly, Splitter};
+use rackferry_migrator_protocol::nbd;
 use rackferry_migrator_protocol::stream::{PAGE_SIZE, synthetic};
 
 use crate::support::captures;
@@ -39,9 +40,34 @@ fn records(zeros: u64) -> Vec<u8> {
     [&out[..], &0x28_u64.to_be_bytes(), &[7; PAGE_SIZE]].concat()
 }
 
+/// A handshake, and writes of so many bytes at these offsets.
+fn mirror(writes: &[(u64, u64)]) -> Vec<u8> {
+    let mut out =
+        b"\0\0\0\x03IHAVEOPT\0\0\0\x08\0\0\0\0IHAVEOPT\0\0\0\x07\0\0\0\x09\0\0\0\x03vda\0\0"
+            .to_vec();
+    for &(offset, length) in writes {
+        for command in [nbd::WRITE_ZEROES, nbd::WRITE] {
+            out.extend(nbd::Request { command, cookie: 7, offset, length }.encode());
+        }
+        out.extend((0..length).map(|at| (at / 9000) as u8));
+    }
+    out
+}
+
+#[test]
+fn blocks_are_cut_by_their_place_on_the_disk() {
+    let blocks = |writes| carry(&mirror(writes), repeat((30_001, false))).0;
+    assert_eq!(blocks(&[(0, 512), (1 << 45, 4096), (8192, 4 << 20)]), 1025);
+    assert_eq!(blocks(&[(512, 4096), (512, 8192)]), 1);
+    let handshake = mirror(&[]);
+    assert_eq!(nbd::export(&handshake), Some("vda"));
+    assert!((0..handshake.len()).all(|end| nbd::export(&handshake[..end]).is_none()));
+}
+
 static INPUTS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let real = captures::all().into_iter().map(|capture| capture.main[..100_000].to_vec());
     real.chain([multifd(&[3, 0, 9], 1), records(500), b"\x16\x03\x01".repeat(999), b"QEV".into()])
+        .chain([mirror(&[(0, 100), (512, 20_000), (u64::MAX - 4095, 30_000)])])
         .collect()
 });
 

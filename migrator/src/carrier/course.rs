@@ -19,6 +19,8 @@ pub struct Seen {
     /// Passes that have ended. Short ones may be missed.
     pub passes: u32,
     pub has_paused: bool,
+    /// The first copy of disks is over.
+    pub disks_are_equal: bool,
     /// Why a broken connection could lose this VM.
     pub risk: Option<&'static str>,
     /// Why pages were copied without a look.
@@ -61,6 +63,16 @@ impl StreamProgress {
 
     pub fn seen(&self) -> Seen {
         self.state().seen.clone()
+    }
+
+    /// For a migration whose memory goes another way, like [`Self::set_paused`].
+    pub fn set_disks_equal(&self) {
+        self.state().seen.disks_are_equal = true;
+    }
+
+    pub fn set_paused(&self) {
+        self.state().seen.has_paused = true;
+        self.paused.send_replace(true);
     }
 
     /// Waits until the guest is paused. Cancel safe.
@@ -112,6 +124,7 @@ impl StreamProgress {
 
 impl State {
     fn begin(&mut self, traits: Traits<'_>) {
+        self.seen.disks_are_equal = true;
         self.blocks = traits.blocks.clone();
         self.ahead = vec![(0, 0); self.blocks.len()];
         for (index, block) in guest_blocks(&self.blocks, u64::MAX) {

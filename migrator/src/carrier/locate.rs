@@ -42,7 +42,7 @@ impl Locator {
     }
 
     pub fn delivered(&mut self, piece: &Piece) {
-        for (id, digest) in piece.labelled() {
+        for (id, digest) in piece.new_contents() {
             let block = self.blocks.entry(id.block).or_default();
             if block.pages.len() < WAITING {
                 block.pages.push((digest, id.page));

@@ -12,13 +12,13 @@ mod target;
 
 use rackferry_migrator_protocol::carried::PieceError;
 use thiserror::Error;
-use tokio::io::AsyncWriteExt;
-use tokio::net::tcp::WriteHalf;
+use tokio::io::{AsyncWriteExt, WriteHalf};
 
 use crate::receiver::apply::ReceiveError;
+use crate::socket::Duplex;
 pub use course::{Seen, StreamProgress};
 pub use source::Outbound;
-pub use target::Inbound;
+pub use target::{Copied, Inbound};
 
 #[derive(Debug, Error)]
 pub enum CarryError {
@@ -35,7 +35,7 @@ pub enum CarryError {
 }
 
 /// Passes on the end of one direction. QEMU may have closed both already.
-async fn end(qemu: &mut WriteHalf<'_>) -> Result<(), CarryError> {
+async fn end(qemu: &mut WriteHalf<&mut dyn Duplex>) -> Result<(), CarryError> {
     match qemu.shutdown().await {
         Err(error) if error.kind() != std::io::ErrorKind::NotConnected => {
             Err(CarryError::Qemu(error))

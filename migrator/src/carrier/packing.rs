@@ -1,4 +1,4 @@
-//! Compression of layouts, and so of device state and copied disks.
+//! Compression of layouts, and so of device state.
 
 use std::io;
 

@@ -1,20 +1,18 @@
 //! The source's end of a carried connection.
 
 use std::convert::Infallible;
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BufMut;
+use futures::FutureExt;
 use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_migrator_protocol::carried::{QUEUE_BYTES, Splitter};
 use rackferry_migrator_protocol::frame::FromTarget;
 use rackferry_migrator_protocol::session::open::{Hurry, OPEN_LIMIT};
 use rackferry_migrator_protocol::stream::Item;
 use rackferry_model::Compress;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
-use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -23,11 +21,13 @@ use super::course::{Position, StreamProgress};
 use super::packing::Packer;
 use super::queue::Queue;
 use crate::conn::Framed;
-use crate::limits::{CARRIED_STALL, SESSION_EVENTS, STREAMING};
+use crate::limits::{self, CARRIED_STALL, SESSION_EVENTS, STREAMING};
 use crate::pace::Pace;
+use crate::rack::PendingClaims;
 use crate::sender::pump::{Feeder, Parsed};
 use crate::sender::{Heard, Route, Sender};
-use crate::stats::{Counters, CpuMoment, PAGE_RECORD, add, lap};
+use crate::socket::Duplex;
+use crate::stats::{Counters, CpuMoment, PAGE_RECORD, add, lap, timed};
 use crate::uplink::STOP_MAX;
 
 /// What looks like half a record is held back no longer: its sender may wait for an answer.
@@ -38,7 +38,7 @@ const GATHER: Duration = Duration::from_millis(25);
 const QUEUED_PART: u64 = 8;
 /// Bytes per second that a link is taken to have at least.
 const SLOWEST: f64 = 1e6;
-/// Above so many bytes per second, compression would slow down a copied disk.
+/// Above so many bytes per second, compression would slow down what has no pages.
 const FAST: f64 = 100e6;
 
 pub struct Outbound {
@@ -47,15 +47,17 @@ pub struct Outbound {
     heard: mpsc::Receiver<Heard>,
     pace: Arc<Pace>,
     compresses: bool,
+    asks: bool,
 }
 
 impl Outbound {
     pub fn start(framed: Framed, route: Route) -> Self {
         let pace = route.pace.clone();
         let compresses = route.compress != Compress::Off;
+        let asks = route.asks;
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
-        Self { sender, pieces, heard, pace, compresses }
+        Self { sender, pieces, heard, pace, compresses, asks }
     }
 
     pub fn counters(&self) -> Arc<Counters> {
@@ -65,28 +67,28 @@ impl Outbound {
     /// Runs until both directions have ended. Returns the checksum of what QEMU has sent.
     pub async fn run(
         self,
-        qemu: &mut TcpStream,
+        qemu: &mut dyn Duplex,
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
-        let Self { sender, pieces, heard, pace, compresses } = self;
-        let (read, write) = qemu.split();
+        let Self { sender, pieces, heard, pace, compresses, asks } = self;
+        let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
         let shared = Shared { sender: &sender, course, queue: &queue };
         let feeder = sender.feeder();
         let packer = Packer::new().map_err(Packing)?;
-        let (splitter, position, buf, layout) = Default::default();
         let mut reader = Reader {
             shared,
             read,
             pace,
             compresses,
+            asks,
             feeder,
             pieces,
             packer,
-            splitter,
-            position,
-            buf,
-            layout,
+            splitter: Splitter::default(),
+            position: Position::default(),
+            buf: Vec::new(),
+            layout: Vec::new(),
         };
         let ended = watch::Sender::new(false);
         let both = async {
@@ -116,7 +118,7 @@ impl Shared<'_> {
     async fn hear(
         self,
         mut heard: mpsc::Receiver<Heard>,
-        mut qemu: WriteHalf<'_>,
+        mut qemu: WriteHalf<&mut dyn Duplex>,
         ended: &watch::Sender<bool>,
     ) -> Result<Infallible, CarryError> {
         loop {
@@ -142,7 +144,10 @@ impl Shared<'_> {
     /// A paused guest goes first, and does not wait for ever.
     async fn watch_pause(self) -> Result<Infallible, CarryError> {
         self.course.paused().await;
-        self.sender.hurry().await;
+        match self.sender.reading.is_disk() {
+            true => self.sender.hurry_along().await,
+            false => self.sender.hurry().await,
+        }
         let idle = async {
             sleep(OPEN_LIMIT).await;
             let _ = self.queue.subscribe().wait_for(Queue::is_empty).await;
@@ -163,9 +168,10 @@ impl Shared<'_> {
 
 struct Reader<'a> {
     shared: Shared<'a>,
-    read: ReadHalf<'a>,
+    read: ReadHalf<&'a mut dyn Duplex>,
     pace: Arc<Pace>,
     compresses: bool,
+    asks: bool,
     feeder: Feeder,
     pieces: mpsc::Sender<Parsed>,
     packer: Packer,
@@ -204,6 +210,11 @@ impl Reader<'_> {
         loop {
             let seen = course.seen();
             let (allowed, gather) = match seen.remaining_bytes {
+                // The mirror bounds what it has under way.
+                _ if self.splitter.is_disk() && seen.disks_are_equal => {
+                    (QUEUE_BYTES, Duration::ZERO)
+                }
+                _ if self.splitter.is_disk() => (QUEUE_BYTES, limits::GATHER),
                 _ if !has_pages => (0, Duration::ZERO),
                 _ if seen.has_paused => (QUEUE_BYTES, Duration::ZERO),
                 0 => (0, Duration::ZERO),
@@ -227,29 +238,24 @@ impl Reader<'_> {
         let start = Instant::now();
         self.buf.reserve(end - before);
         while self.buf.len() < end {
-            let room = end - self.buf.len();
-            let cpu = CpuMoment::now();
-            let read = self.read.try_read_buf(&mut (&mut self.buf).limit(room));
-            lap(&self.shared.sender.counters.read_ns, cpu);
-            match read {
-                Ok(0) => return Ok(false),
-                Ok(_) => continue,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error),
-            }
             let patience = match self.buf.len() - before {
-                0 if self.splitter.holds_back(&self.buf) => HOLD,
-                0 => {
-                    self.read.readable().await?;
-                    continue;
-                }
-                STREAMING.. if !gather.is_zero() => gather,
-                _ => break,
+                0 => self.splitter.holds_back(&self.buf).then_some(HOLD),
+                STREAMING.. => Some(gather),
+                _ => Some(Duration::ZERO),
             };
-            let Ok(readable) = timeout_at(start + patience, self.read.readable()).await else {
-                break;
+            let room = end - self.buf.len();
+            let mut room = (&mut self.buf).limit(room);
+            let read = timed(&self.shared.sender.counters.read_ns, self.read.read_buf(&mut room));
+            let read = match patience {
+                None => Some(read.await),
+                Some(Duration::ZERO) => read.now_or_never(),
+                Some(patience) => timeout_at(start + patience, read).await.ok(),
             };
-            readable?;
+            match read.transpose()? {
+                Some(0) => return Ok(false),
+                Some(_) => {}
+                None => break,
+            }
         }
         Ok(true)
     }
@@ -264,7 +270,8 @@ impl Reader<'_> {
             return Ok(());
         }
         if self.splitter.is_disk() {
-            add(&sender.counters.of_disk, cut.bytes);
+            sender.reading.set_disk();
+            add(&sender.counters.disk_data_bytes, cut.bytes);
         }
         add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
         queue.send_modify(|queue| queue.push(cut.bytes, Instant::now()));
@@ -294,7 +301,16 @@ impl Reader<'_> {
             std::mem::swap(empty, &mut self.buf);
             Ok::<_, Infallible>(items)
         };
-        let Ok(piece) = self.feeder.piece(swap).await;
+        let Ok(mut piece) = self.feeder.unclaimed(swap).await;
+        match self.splitter.is_disk() {
+            // The guest may be waiting for this write.
+            true if self.shared.course.seen().disks_are_equal => {}
+            // Disks would fill the shards of this rack, so the target alone finds holders.
+            true if self.asks => {
+                piece.claims = Some(PendingClaims::answered(vec![None; piece.digests.len()]))
+            }
+            _ => self.feeder.claim(&mut piece).await,
+        }
         if self.pieces.send(piece).await.is_err() {
             // What the target has sent before must still reach QEMU. The failure follows it.
             std::future::pending().await

@@ -3,25 +3,45 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rackferry_dedup_index::Digest;
 use rackferry_migrator_protocol::carried::{Piece, Reassembly};
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
+use rackferry_migrator_protocol::nbd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, split};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
 
 use super::CarryError::{self, Packing, Peer, Qemu};
 use super::locate::Locator;
 use super::packing::Unpacker;
 use crate::conn::Framed;
+use crate::limits::{CARRIED_STALL, SESSION_EVENTS};
 use crate::rack::Rack;
 use crate::receiver::{Placed, Ready, Receiver, lane::Awaited};
+use crate::socket::Duplex;
 use crate::stats::Counters;
 
 const RETURN_BYTES: usize = 64 << 10;
 /// The source closes first, within this: a reset could overtake the last frames.
 const LINGER: Duration = Duration::from_secs(5);
 
+/// An NBD client has chosen its disk within so many bytes.
+const HANDSHAKE_BYTES: usize = 16 << 10;
+
+/// What QEMU was sent by a connection that copies a disk.
+#[derive(Debug)]
+pub enum Copied {
+    /// The disk's name at QEMU's NBD server.
+    Export(String),
+    /// With their numbers on the disk.
+    Blocks(Vec<(u32, Digest)>),
+}
+
 pub struct Inbound {
+    /// The first bytes of the connection.
+    handshake: Vec<u8>,
+    is_disk: bool,
+    copied: Option<mpsc::Sender<Copied>>,
     receiver: Receiver,
     locator: Option<Locator>,
     unpacker: Unpacker,
@@ -39,6 +59,9 @@ impl Inbound {
         let mut receiver = Receiver::start(framed, Awaited::None, rack, session, None);
         receiver.applier.placer.pieces = Some(Reassembly::default());
         Self {
+            handshake: Vec::new(),
+            is_disk: false,
+            copied: None,
             receiver,
             locator,
             unpacker: Unpacker::default(),
@@ -46,6 +69,13 @@ impl Inbound {
             delivered: 0,
             is_complete: false,
         }
+    }
+
+    /// Reports the copy of a disk, which waits for the queue unless that is dropped.
+    pub fn watch_disk(&mut self) -> mpsc::Receiver<Copied> {
+        let (sender, queue) = mpsc::channel(SESSION_EVENTS);
+        self.copied = Some(sender);
+        queue
     }
 
     pub fn counters(&self) -> Arc<Counters> {
@@ -58,9 +88,10 @@ impl Inbound {
     }
 
     /// Runs until both directions have ended. Returns the checksum of what QEMU was sent.
-    pub async fn run(&mut self, mut qemu: TcpStream) -> Result<u64, CarryError> {
+    pub async fn run(&mut self, mut qemu: impl Duplex) -> Result<u64, CarryError> {
         let result = self.carry(&mut qemu).await;
         self.locator.iter_mut().for_each(|locator| locator.enter(true));
+        self.copied = None;
         drop(qemu);
         if let Err(error) = &result {
             self.receiver.send(&FromTarget::Abort(error.to_string())).await;
@@ -77,8 +108,8 @@ impl Inbound {
         self.receiver.applier.placer.pieces.get_or_insert_default()
     }
 
-    async fn carry(&mut self, qemu: &mut TcpStream) -> Result<(), CarryError> {
-        let (mut read, mut write) = qemu.split();
+    async fn carry(&mut self, qemu: &mut dyn Duplex) -> Result<(), CarryError> {
+        let (mut read, mut write) = split::<&mut dyn Duplex>(qemu);
         let mut back = vec![0; RETURN_BYTES];
         let mut reads = true;
         let mut writes = true;
@@ -98,6 +129,9 @@ impl Inbound {
                     Err(error) => (result, writes) = (Err(Qemu(error)), false),
                 },
                 ready = self.receiver.ready(true) => self.receive(ready).await?,
+                () = sleep(CARRIED_STALL), if self.is_disk && !reads => {
+                    return Err(Peer("it stays open, although QEMU has closed the disk".into()));
+                }
             }
             if self.writing.is_none() {
                 self.writing = self.pieces().take()?.map(|piece| (piece, 0));
@@ -132,7 +166,27 @@ impl Inbound {
         let Some((piece, _)) = whole else { return };
         self.confirm().await;
         self.locator.iter_mut().for_each(|locator| locator.delivered(&piece));
+        if let Some(copied) = self.of_disk(&piece)
+            && let Some(watcher) = &self.copied
+            && watcher.send(copied).await.is_err()
+        {
+            self.copied = None;
+        }
         self.pieces().give_back(piece);
+    }
+
+    fn of_disk(&mut self, piece: &Piece) -> Option<Copied> {
+        if self.is_disk {
+            // The index has the first 16 TiB of a disk.
+            let blocks = piece.labelled().filter(|(id, _)| id.block == 0);
+            return Some(Copied::Blocks(blocks.map(|(id, digest)| (id.page, digest)).collect()));
+        }
+        self.handshake.extend(piece.bytes.iter().take(HANDSHAKE_BYTES - self.handshake.len()));
+        let export = nbd::export(&self.handshake)?.to_owned();
+        self.is_disk = true;
+        self.locator = None;
+        self.receiver.set_disk();
+        Some(Copied::Export(export))
     }
 
     async fn confirm(&mut self) {

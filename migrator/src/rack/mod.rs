@@ -3,6 +3,7 @@
 mod arena;
 mod bases;
 mod breaker;
+pub mod images;
 mod link;
 mod present;
 mod reads;
@@ -18,7 +19,7 @@ use std::time::Duration;
 
 use dashmap::DashSet;
 use futures::future::join_all;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rackferry_dedup_index::{
     ClaimAnswer, Digest, DomainKey, IndexShard, PageHasher, PresentIndex, Rendezvous,
 };
@@ -32,12 +33,12 @@ use rackferry_tls::Tls;
 pub use arena::{ArenaUse, LeaseId, Leased};
 pub use bases::{Base, Bases, Candidate};
 pub use link::{Answer, Link, Pending};
-pub use present::{PRESENT, SCANNED};
+pub use present::{ARRIVING, PRESENT, SCANNED};
 pub use reads::{Fetched, Reads};
 pub use store::{ContentStore, Found, StoreReader};
 
 use crate::cores::Cores;
-use crate::limits::{CLAIM_TIMEOUT, FETCH_TIMEOUT};
+use crate::limits::{ARRIVING_INDEX_BYTES, CLAIM_TIMEOUT, FETCH_TIMEOUT};
 use crate::memory::{GuestMemory, HASH_THREADS, MemoryError};
 use crate::uplink::Uplink;
 
@@ -60,6 +61,10 @@ pub struct Rack {
     pub shard: IndexShard,
     /// This host's shard of what the rack has already.
     pub present: PresentIndex,
+    /// The same for blocks of disks that are on their way, so that they displace no pages.
+    arriving: PresentIndex,
+    /// None on a host that uses no images.
+    search: Option<Mutex<images::Search>>,
     /// Contents in this host's guest memories.
     pub store: ContentStore,
     /// What VMs of this host have sent, for what others differ in.
@@ -125,6 +130,8 @@ impl Rack {
             hasher: PageHasher::new(key),
             shard: IndexShard::with_ceiling(index_bytes),
             present: PresentIndex::with_ceiling(0),
+            arriving: PresentIndex::with_ceiling(ARRIVING_INDEX_BYTES),
+            search: None,
             store: ContentStore::with_ceiling(content_bytes),
             bases: Bases::default(),
             cores: Cores::default(),
@@ -143,6 +150,13 @@ impl Rack {
     #[must_use]
     pub fn with_arena(self, pages: u32) -> Self {
         Self { store: self.store.with_arena(pages), ..self }
+    }
+
+    /// Contents are also taken from the rack's images. The index of this host's has this ceiling.
+    #[must_use]
+    pub fn with_images(mut self, index_bytes: usize) -> Self {
+        self.store.images = images::ImageStore::with_ceiling(index_bytes);
+        Self { search: (index_bytes > 0).then(Mutex::default), ..self }
     }
 
     /// From now on contents of neighbours are looked for by this way first. Only the first one
@@ -294,10 +308,10 @@ impl Rack {
         tokens: &[Digest],
     ) -> Vec<Option<Holder>> {
         let mut answers = Vec::with_capacity(tokens.len());
-        if crossing == PRESENT {
-            self.present.enter(claimant, tokens, &mut answers);
-        } else {
-            self.shard.claim(crossing, claimant, tokens, &mut answers);
+        match crossing {
+            PRESENT => self.present.enter(claimant, tokens, &mut answers),
+            ARRIVING => self.arriving.enter(claimant, tokens, &mut answers),
+            _ => self.shard.claim(crossing, claimant, tokens, &mut answers),
         }
         answers
             .into_iter()
@@ -348,6 +362,7 @@ impl Rack {
     pub fn revoke_here(&self, session: u64) {
         self.shard.revoke(session);
         self.present.revoke(session);
+        self.arriving.revoke(session);
     }
 
     /// Asks the neighbours to leave this host the way to other racks for so long, because a VM is

@@ -2,6 +2,8 @@
 //! guests, and those of VMs that arrive. Stored like claims, by token over the rack's shards, under
 //! a crossing of its own.
 
+use std::sync::Arc;
+
 use rackferry_dedup_index::{Digest, PresentIndex, SketchBuilder, SketchKey, threshold_bits};
 use rackferry_migrator_protocol::frame::Holder;
 
@@ -10,6 +12,9 @@ use super::{Rack, Scope};
 /// The crossing under which hosts claim what they have for their own rack. Coordinators count
 /// theirs from 1.
 pub const PRESENT: u64 = u64::MAX;
+
+/// The same for blocks of disks that are on their way to the rack.
+pub const ARRIVING: u64 = u64::MAX - 1;
 
 /// The epoch of sketches: all agents of a site have the same.
 const SKETCH_EPOCH: u32 = 0;
@@ -59,8 +64,14 @@ impl Rack {
     /// it has to bring them, and the rack knows from now on that it will. Waits for the shards, not
     /// beyond a claim's deadline.
     ///
-    /// The answer is a hint: contents are verified when they are used.
-    pub async fn whereabouts(&self, session: u64, digests: &[Digest]) -> Vec<Option<Holder>> {
+    /// The answer is a hint: contents are verified when they are used. `index` is [`PRESENT`] or
+    /// [`ARRIVING`].
+    pub async fn whereabouts(
+        self: &Arc<Self>,
+        index: u64,
+        session: u64,
+        digests: &[Digest],
+    ) -> Vec<Option<Holder>> {
         let here = Holder { host: self.own_host, session: SCANNED };
         let known = self.store.knows(digests);
         let mut holders: Vec<Option<Holder>> = known.iter().map(|k| k.then_some(here)).collect();
@@ -71,13 +82,18 @@ impl Rack {
             return holders;
         }
         let own = Holder { host: self.own_host, session };
-        let claims = self.claim(Scope::Rack, PRESENT, own, &asked).await.finish().await;
-        for (holder, claim) in holders.iter_mut().filter(|h| open(h)).zip(claims) {
-            // What this host was said to have, and has not; what this session itself was to bring.
+        let claims = self.claim(Scope::Rack, index, own, &asked).await;
+        let (claims, stored) = tokio::join!(claims.finish(), self.in_images(&asked));
+        for ((holder, claim), stored) in
+            holders.iter_mut().filter(|h| open(h)).zip(claims).zip(stored)
+        {
+            // What this host was said to have, and has not.
             let is_scanned =
                 |claim: &Holder| claim.session == SCANNED || claim.session & MEMORY != 0;
             let is_stale = |claim: &Holder| claim.host == self.own_host && is_scanned(claim);
-            *holder = claim.filter(|claim| !is_stale(claim) && *claim != own);
+            // A source knows the pages that it has sent, so it asks only about lost ones again.
+            let is_lost = |claim: &Holder| index == PRESENT && *claim == own;
+            *holder = stored.or(claim.filter(|claim| !is_stale(claim) && !is_lost(claim)));
         }
         holders
     }

@@ -8,6 +8,7 @@ use parking_lot::RwLock;
 use rackferry_dedup_index::{ContentMap, Digest, Location, PAGE_SIZE, PageHasher};
 
 use super::arena::{ARENA, Arena, KEPT, Open};
+use super::images::ImageStore;
 use crate::limits::KEPT_PAGES;
 use crate::memory::{GuestMemory, MemoryFile};
 
@@ -25,6 +26,7 @@ pub struct ContentStore {
     pub(super) kept: Arena,
     /// Verified copies that neighbours read.
     pub(super) arena: Arena,
+    pub images: ImageStore,
 }
 
 /// A guest's memory.
@@ -45,6 +47,8 @@ impl std::fmt::Debug for ContentStore {
 pub enum Found {
     /// It is here, verified.
     Here,
+    /// It is being read from an image.
+    Coming,
     /// It was here and has been overwritten.
     Gone,
     /// It has not come yet, if it comes at all.
@@ -109,6 +113,7 @@ impl ContentStore {
             // No guest's memory can have such a name: those begin with "rackferry-".
             kept: Arena::new("rackferry.kept", KEPT_PAGES),
             arena: Arena::new("rackferry.arena", 0),
+            images: ImageStore::default(),
         }
     }
 
@@ -279,6 +284,7 @@ impl ContentStore {
             good += 1;
         }
         found.truncate(good);
+        self.images.load(hasher, wanted, states);
     }
 
     /// A page has another content than was noted. Whether that is forgotten: not while its VM

@@ -6,20 +6,22 @@ use rackferry_migrator_protocol::frame::{Ask, Present};
 use tokio::task::JoinSet;
 
 use crate::limits::QUESTIONS;
-use crate::rack::Rack;
+use crate::rack::{PRESENT, Rack};
 
 /// The questions of one session that wait for the rack's shards.
 #[derive(Debug)]
 pub struct Questions {
     rack: Arc<Rack>,
     session: u64,
+    /// See [`Rack::whereabouts`].
+    pub index: u64,
     tasks: JoinSet<Present>,
 }
 
 impl Questions {
     /// None yet.
     pub fn new(rack: Arc<Rack>, session: u64) -> Self {
-        Self { rack, session, tasks: JoinSet::new() }
+        Self { rack, session, index: PRESENT, tasks: JoinSet::new() }
     }
 
     /// Looks for the answer in the background. A question beyond [`QUESTIONS`] is answered at once:
@@ -27,10 +29,11 @@ impl Questions {
     pub fn ask(&mut self, ask: Ask) {
         let rack = self.rack.clone();
         let session = self.session;
+        let index = self.index;
         let free = self.tasks.len() < QUESTIONS;
         self.tasks.spawn(async move {
             let holders = if free {
-                rack.whereabouts(session, &ask.digests).await
+                rack.whereabouts(index, session, &ask.digests).await
             } else {
                 vec![None; ask.digests.len()]
             };

@@ -31,7 +31,7 @@ use tracing::debug;
 
 use crate::conn::{FrameWriter, Framed, PageWrite};
 use crate::limits::PENDING_RETRY;
-use crate::rack::{Fetched, Rack};
+use crate::rack::{ARRIVING, Fetched, Rack};
 use crate::stats::{Counters, timed};
 use apply::{Applier, ReceiveError};
 use asked::Questions;
@@ -94,6 +94,11 @@ impl Receiver {
             frames,
             writer,
         }
+    }
+
+    /// Its pages are the blocks of a disk.
+    pub fn set_disk(&mut self) {
+        self.questions.index = ARRIVING;
     }
 
     /// Waits for work. Cancel safe.

@@ -77,10 +77,16 @@ impl Questions {
 
     /// A question about those of `digests` that no other session sends, if there is one, and what
     /// is to be waited for.
-    fn ask(&self, digests: &[Digest], claims: &Answer) -> (Option<Ask>, Option<Asked>) {
+    fn ask(
+        &self,
+        digests: &[Digest],
+        claims: &Answer,
+        is_disk: bool,
+    ) -> (Option<Ask>, Option<Asked>) {
         let own = |i: &usize| claims.get(*i).is_none_or(Option::is_none);
         let question = self.with(|open| {
-            let pays = open.asking.pays();
+            // For blocks, the question is also the claim.
+            let pays = is_disk || open.asking.pays();
             let step = if pays { 1 } else { SAMPLE };
             let positions: Vec<u32> =
                 (0..digests.len()).filter(own).step_by(step).map(|i| i as u32).collect();
@@ -135,7 +141,7 @@ pub async fn run(
                 () = reading.straight() => Vec::new(),
             };
             if !reading.is_straight() {
-                let (ask, asked) = questions.ask(&piece.digests, &answers);
+                let (ask, asked) = questions.ask(&piece.digests, &answers, reading.is_disk());
                 if let Some(ask) = ask {
                     // Before the batch, so that the emitter sends it before it waits for the
                     // answer.

@@ -121,7 +121,11 @@ async fn what_this_host_was_said_to_have_and_has_not_has_to_come() {
         let digest = Digest([content; 16]);
         let here = Holder { host: 1, session: scan };
         rack.claim_here(PRESENT, here, &rack.hasher.tokens(&[digest]));
-        assert_eq!(rack.whereabouts(SESSION, &[digest]).await, [None], "{scan:#x}");
+        assert_eq!(
+            rack.whereabouts(crate::rack::PRESENT, SESSION, &[digest]).await,
+            [None],
+            "{scan:#x}"
+        );
     }
 }
 

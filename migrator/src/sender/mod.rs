@@ -33,9 +33,9 @@ pub(crate) mod stop_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget, Holder};
 use rackferry_migrator_protocol::session::open::Hurry;
-use rackferry_model::Compress;
+use rackferry_model::{Compress, Dedup, MoveOptions};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -46,7 +46,7 @@ use tracing::debug;
 use crate::conn::Framed;
 use crate::limits::{ASKED_BATCHES, CLAIMED_BATCHES, SESSION_EVENTS};
 use crate::pace::Pace;
-use crate::rack::Rack;
+use crate::rack::{Rack, Scope};
 use crate::reading::Reading;
 use crate::stats::{Counters, timed};
 use crate::uplink::Priority;
@@ -75,6 +75,28 @@ pub struct Route {
     pub similar: Option<Similar>,
     /// If pages cross the core link by RDMA.
     pub lane: Option<Lane>,
+}
+
+impl Route {
+    /// By TCP, and without similar pages.
+    pub fn new(
+        rack: Arc<Rack>,
+        pace: Arc<Pace>,
+        options: &MoveOptions,
+        crossing: u64,
+        claimant: Holder,
+    ) -> Self {
+        let claiming = |scope| Claiming { rack: rack.clone(), scope, crossing, claimant };
+        Self {
+            claiming: Scope::of(options.dedup).map(claiming),
+            compress: options.compress,
+            asks: options.dedup == Dedup::Rack && rack.present.ceiling() > 0,
+            similar: None,
+            lane: None,
+            rack,
+            pace,
+        }
+    }
 }
 
 /// What a sender passes to its owner.

@@ -21,6 +21,7 @@ use super::shared::{NoMigration, Shared};
 use super::sockets;
 use crate::metrics::{Fallback, Meter};
 use crate::peer::Call;
+use crate::rack::images::Arrival;
 use crate::vm::foreign::ForeignQemu;
 
 const ANSWER: Duration = Duration::from_secs(10);
@@ -33,16 +34,19 @@ pub(super) async fn receive(
     framed: Framed,
 ) -> Result<()> {
     let mut call = shared.peers.accept(framed).await?;
-    let (vm, stream, placed) = match connect(shared, session, to, &mut call).await {
-        Ok(connected) => connected,
-        Err(why) => {
-            return send(&mut call, &FromTarget::Abort(format!("{why:#}"))).await.and(Err(why));
-        }
-    };
+    let (Listener { name: vm, pid, .. }, stream, placed) =
+        match connect(shared, session, to, &mut call).await {
+            Ok(connected) => connected,
+            Err(why) => {
+                return send(&mut call, &FromTarget::Abort(format!("{why:#}"))).await.and(Err(why));
+            }
+        };
     let _moving = shared.memories.begins_to_move();
     let mut meter = Meter::new(Side::Target);
     let memory = placed.as_ref().map(|placed| placed.id);
     let mut inbound = Inbound::start(call.into_framed(), rack.clone(), session, placed);
+    let arrival = Arrival { rack: rack.clone(), vm: vm.clone(), pid, session };
+    shared.images.follow(arrival, &mut inbound, sockets::connect(to));
     let result = inbound.run(stream).await;
     meter.read(&inbound.counters().totals());
     memory.into_iter().for_each(|id| rack.store.runs(id));
@@ -59,7 +63,7 @@ async fn connect(
     session: u64,
     to: SocketAddr,
     call: &mut Call,
-) -> Result<(String, TcpStream, Option<Placed>)> {
+) -> Result<(Listener, TcpStream, Option<Placed>)> {
     // It may belong to a migration that is under way.
     ensure!(!shared.connections.is_closed() || shared.connections.len() > 1, "it is stopping");
     ensure!(session / CARRIED == 1, "{session} is not the session of a carrier");
@@ -73,13 +77,12 @@ async fn connect(
         anyhow::Ok((listener, memories.of_foreign(qemu, Some(session))))
     };
     let (listener, placed) = spawn_blocking(find).await??;
-    let vm = listener.name.clone();
-    send(call, &FromTarget::Listener(listener)).await?;
+    send(call, &FromTarget::Listener(listener.clone())).await?;
     // Until then the source may go the stock way, and QEMU takes any connection for the migration.
     call.receive(Kind::Go, ANSWER).await?;
     let stream = timeout(ANSWER, sockets::connect(to)).await?.context("cannot connect to QEMU")?;
     send(call, &FromTarget::Running).await?;
-    Ok((vm, stream, placed))
+    Ok((listener, stream, placed))
 }
 
 async fn send(call: &mut Call, frame: &FromTarget) -> Result<()> {

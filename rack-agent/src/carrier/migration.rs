@@ -6,15 +6,14 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rackferry_migrator::carrier::StreamProgress;
 use rackferry_migrator::pace::Pace;
-use rackferry_migrator::rack::{Rack, Scope};
+use rackferry_migrator::rack::Rack;
 use rackferry_migrator::sender::Route;
-use rackferry_migrator::sender::pump::Claiming;
 use rackferry_migrator::sender::similar::{Departing, Similar};
 use rackferry_migrator::stats::{Counters, Totals};
 use rackferry_migrator_protocol::frame::{Holder, Listener};
 use rackferry_model::carrier::{CarriedVm, CarrierPeer, Carry, crossing_to};
 use rackferry_model::control::Progress;
-use rackferry_model::{Compress, Dedup, Outcome, Side};
+use rackferry_model::{Compress, Outcome, Side};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::info;
@@ -103,28 +102,13 @@ impl CarriedMigration {
         }
         let usual = (crossing_to(&self.peer.rack), Default::default());
         let (crossing, options) = order.borrow().map_or(usual, |it| (it.crossing, it.options));
-        let rack = self.rack.clone();
         let host = self.peer.member.id.0;
-        let crossing = crossing.0;
         let claimant = Holder { host, session };
-        let claiming = Scope::of(options.dedup).map(|scope| Claiming {
-            rack: rack.clone(),
-            scope,
-            crossing,
-            claimant,
-        });
+        let route =
+            Route::new(self.rack.clone(), self.pace.clone(), &options, crossing.0, claimant);
         let similar = self.state.lock().departing.as_ref().map(|vm| Similar::new(vm, host));
-        let similar = similar.filter(|_| claiming.is_some() && options.compress != Compress::Off);
-        let asks = options.dedup == Dedup::Rack && rack.present.ceiling() > 0;
-        Route {
-            rack,
-            pace: self.pace.clone(),
-            claiming,
-            compress: options.compress,
-            asks,
-            similar,
-            lane: None,
-        }
+        let is_used = route.claiming.is_some() && options.compress != Compress::Off;
+        Route { similar: similar.filter(|_| is_used), ..route }
     }
 
     pub fn count(&self, session: u64, counters: Arc<Counters>) {

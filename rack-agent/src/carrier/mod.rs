@@ -54,12 +54,13 @@ impl Carrier {
             });
             return Ok(None);
         };
-        let AgentContext { config, vms, peers, memories, inputs, .. } = context.clone();
+        let AgentContext { config, vms, peers, memories, images, inputs, .. } = context.clone();
         let shared = Arc::new(Shared {
             config,
             vms,
             peers,
             memories,
+            images,
             inputs,
             settings,
             accepted: TaskTracker::new(),

@@ -10,6 +10,7 @@ use tokio_util::task::TaskTracker;
 use super::migration::CarriedMigration;
 use crate::config::{CarrierSettings, Config};
 use crate::migration::inputs::Inputs;
+use crate::rack::images::Images;
 use crate::rack::{Memories, Peers};
 use crate::vm::VmManager;
 
@@ -27,6 +28,7 @@ pub(super) struct Shared {
     pub vms: VmManager,
     pub peers: Peers,
     pub memories: Arc<Memories>,
+    pub images: Arc<Images>,
     pub inputs: Inputs,
     pub settings: CarrierSettings,
     /// All connections that were diverted.

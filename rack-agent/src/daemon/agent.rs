@@ -29,6 +29,7 @@ use crate::migration::moves::AgentContext;
 use crate::migration::preflight::Preflight;
 use crate::protection::Protector;
 use crate::rack::contents::Contents;
+use crate::rack::images::{Folders, Images};
 use crate::rack::rdma::Rdma;
 use crate::rack::{Memories, Peers, scan};
 use crate::recovery::Recovery;
@@ -96,12 +97,14 @@ impl Agent {
         let left_ceiling =
             if config.scan.cpu_percent > 0.0 { config.scan.left_mib << 20 } else { 0 };
         let memories = Memories::new(vms.clone(), peers.clone(), left_ceiling);
+        let images = Images::new(&config.state_dir, config.images_index_bytes() > 0);
         let pipelines = Arc::default();
         let context = AgentContext {
             config,
             vms,
             peers,
             memories,
+            images,
             hooks,
             preflight,
             pipelines,
@@ -147,12 +150,15 @@ impl Agent {
 
     /// Begins to look for domains, to scan guests and to sample metrics, until the agent ends.
     pub fn watch_host(self: &Arc<Self>) -> std::io::Result<()> {
-        let AgentContext { config, vms, peers, memories, .. } = self.context.clone();
+        let AgentContext { config, vms, peers, memories, images, .. } = self.context.clone();
         tokio::spawn(self.clone().sample());
         tokio::spawn(self.clone().watch_cpus());
         if let Some(libvirt) = &self.domains.0 {
             tokio::spawn(discovery::watch(vms, libvirt.clone()));
         }
+        let folders =
+            Folders { paths: config.image_folders(), read_mib: config.scan.images_read_mib };
+        tokio::spawn(images.watch(folders, peers.clone(), memories.clone()));
         scan::start(config.scan.cpu_percent, peers, memories, self.contents.clone())
     }
 
@@ -266,7 +272,8 @@ impl Agent {
         let rack = self.peers().join(|| {
             let rack = Rack::new(welcome.host_id, &DomainKey(key), index, content, tls)
                 .with_arena(config.rdma.arena_pages())
-                .with_scans(known / 2, known / 2);
+                .with_scans(known / 2, known / 2)
+                .with_images(config.images_index_bytes());
             let rack = Arc::new(rack);
             let rdma = Rdma::begin(&config.rdma, config.page_addr().ip(), &rack);
             (rack, rdma)

@@ -12,10 +12,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rackferry_agent_core::Side;
+use rackferry_dedup_index::PAGE_SIZE;
 use rackferry_metrics::{
     BUILD_INFO, CA_EXPIRY, CERTIFICATE_EXPIRY, REFUSED, certificates, refused,
 };
 use rackferry_migrator::rack::Rack;
+use rackferry_migrator::rack::images::ImageFigures;
 use rackferry_migrator::stats::Totals;
 use rackferry_model::Metric;
 use rackferry_tls::{Admission, Tls};
@@ -47,6 +49,8 @@ const SCANNED_CONTENTS: &str = "rackferry_scanned_contents";
 const PRESENT_CONTENTS: &str = "rackferry_present_contents";
 const UNSCANNED_VMS: &str = "rackferry_unscanned_vms";
 const LEFT_BYTES: &str = "rackferry_left_bytes";
+const IMAGES: &str = "rackferry_indexed_images";
+const IMAGE_BYTES: &str = "rackferry_image_bytes_total";
 const HOOK_FAILURES: &str = "rackferry_hook_failures_total";
 const CHECKPOINTS: &str = "rackferry_checkpoints_total";
 const CHECKPOINT_BYTES: &str = "rackferry_checkpoint_bytes_total";
@@ -54,7 +58,7 @@ const CHECKPOINT_AGE: &str = "rackferry_checkpoint_age_seconds";
 const CONNECTED: &str = "rackferry_coordinator_connected";
 
 /// Every metric.
-pub const METRICS: [Metric; 32] = [
+pub const METRICS: [Metric; 34] = [
     Metric::counter(BYTES, "Bytes of guest memory and of the core link, by kind"),
     Metric::counter(STAGE_SECONDS, "CPU time of sessions in whole seconds, by side and stage"),
     Metric::counter(MIGRATIONS, "Finished migration sessions by side and outcome"),
@@ -77,6 +81,8 @@ pub const METRICS: [Metric; 32] = [
     Metric::gauge(PRESENT_CONTENTS, "Pages known to be present in the rack, in this host's shard"),
     Metric::gauge(UNSCANNED_VMS, "Running VMs that cannot be scanned"),
     Metric::gauge(LEFT_BYTES, "Memory kept of departed VMs, bytes"),
+    Metric::gauge(IMAGES, "Disk images whose blocks serve arriving VMs"),
+    Metric::counter(IMAGE_BYTES, "Bytes of those images, by use"),
     Metric::counter(HOOK_FAILURES, "Hooks that failed after a VM had moved or stayed"),
     Metric::counter(FALLBACKS, "Steps of migrations that took a second-best way, by kind"),
     Metric::counter(CHECKPOINTS, "Checkpoints of this host's protected VMs"),
@@ -139,6 +145,15 @@ pub(crate) fn sample_rack(rack: &Rack, left_bytes: u64) {
     sizes(rack.shard.len(), rack.shard.bytes(), rack.store.len());
     rdma::arena(rack.store.arena_use());
     contents(rack.store.scanned(), rack.present.len(), left_bytes);
+    ::metrics::gauge!(IMAGES).set(rack.store.images.count() as f64);
+    let ImageFigures { read, stale, skipped } = rack.store.images.figures();
+    for (kind, blocks) in [("read", read), ("stale", stale), ("skipped", skipped)] {
+        ::metrics::counter!(IMAGE_BYTES, "kind" => kind).absolute(blocks * PAGE_SIZE as u64);
+    }
+}
+
+pub(crate) fn image_scanned(bytes: u64) {
+    ::metrics::counter!(IMAGE_BYTES, "kind" => "scanned").increment(bytes);
 }
 
 fn sizes(index_entries: usize, index_bytes: usize, content_entries: usize) {

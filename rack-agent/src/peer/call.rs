@@ -76,7 +76,10 @@ impl Dialer<'_> {
                     conn::dial_if_known(page_addr, host, &hello, tls, COMPARES_SINCE).await?;
                 framed.map(Call::new).ok_or(CallError::TooOld)
             }
-            Role::Disk { .. } | Role::Replica { .. } | Role::Carried { .. } => {
+            Role::Blocks { .. }
+            | Role::Disk { .. }
+            | Role::Replica { .. }
+            | Role::Carried { .. } => {
                 let (framed, marks) = conn::dial_marked(page_addr, host, &hello, tls, dscp).await?;
                 Ok(Call { framed, marks: Some(marks) })
             }

@@ -1,6 +1,7 @@
 //! This host's part in its rack: the pages that it offers its neighbours, and the ways to them.
 
 pub(crate) mod contents;
+pub(crate) mod images;
 mod memories;
 mod peers;
 pub mod rdma;

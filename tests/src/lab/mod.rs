@@ -29,6 +29,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rackferry_test_support::Wait;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::Pid;
 
@@ -153,6 +154,14 @@ impl Lab {
         let logs = self.hosts().iter().map(|host| self.printed(&format!("agent-{}", host.name())));
         let is_one = |line: &&str| line.contains("fallback");
         logs.collect::<String>().lines().filter(is_one).map(str::to_owned).collect()
+    }
+
+    /// Waits until the agent of a host has indexed an image whose path ends like this.
+    pub fn wait_indexed(&self, host: &Host, image: &str) -> Result<()> {
+        let log = || self.printed(&format!("agent-{}", host.name()));
+        let is_indexed =
+            || Ok(log().lines().any(|line| line.contains(" indexed ") && line.ends_with(image)));
+        Wait::within(Duration::from_secs(300)).try_until(&format!("{image} is indexed"), is_indexed)
     }
 
     pub(crate) fn spawn_in(

@@ -17,7 +17,7 @@ const PHRASES: u64 = 40_000;
 const LETTERS: &[u8] = b"eeeetttaaooiinnsshrrdlcumwfgypbv";
 
 /// SplitMix64.
-pub(crate) struct Random(pub u64);
+pub struct Random(pub u64);
 
 impl Random {
     pub fn below(&mut self, limit: u64) -> u64 {

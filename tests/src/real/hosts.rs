@@ -24,8 +24,18 @@ const DISKS: [(&str, &str); 2] = [("vda", "system.qcow2"), ("vdb", "data.qcow2")
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Disks {
     Shared,
-    /// Migrations copy the overlay and the data disk. Every host has the base image.
+    /// Shared, and within reach of the target rack, which has indexed the images.
+    Nearby,
+    /// Migrations copy the overlay and the data disk. The target rack has indexed nothing.
     Local,
+    /// Local, and the target rack has indexed the base images.
+    Based,
+}
+
+impl Disks {
+    pub fn are_local(self) -> bool {
+        matches!(self, Self::Local | Self::Based)
+    }
 }
 
 /// How `virsh migrate --parallel` sends memory, over two connections.
@@ -73,9 +83,53 @@ impl<'a> Hosts<'a> {
         &self.libvirts
     }
 
-    /// Starts Rackferry with its default settings.
-    pub fn site(&self) -> Result<Site<'a>> {
-        Site::up(self.lab, Settings { libvirt: true, ..Settings::default() })
+    /// Starts Rackferry with its default settings, but for the [indexed images](Self::indexed).
+    pub fn site(&self, guests: &[Guest]) -> Result<Site<'a>> {
+        let images = self.indexed(guests);
+        let scan = if images.is_empty() { "" } else { format!("images = {images:?}").leak() };
+        let site = Site::up(
+            self.lab,
+            Settings { libvirt: true, scan: ["", scan], ..Settings::default() },
+        )?;
+        for host in self.lab.rack("b") {
+            images.iter().try_for_each(|image| self.lab.wait_indexed(host, &text(image)))?;
+        }
+        Ok(site)
+    }
+
+    /// The images that the target rack has indexed.
+    pub fn indexed(&self, guests: &[Guest]) -> Vec<PathBuf> {
+        let mut images: Vec<_> =
+            guests.iter().map(|it| it.level.folder().join("system.raw")).collect();
+        images.dedup();
+        match self.disks {
+            Disks::Shared | Disks::Local => images.clear(),
+            Disks::Nearby => images
+                .extend(guests.iter().flat_map(|it| DISKS.map(|(_, disk)| it.folder().join(disk)))),
+            Disks::Based => {}
+        }
+        images
+    }
+
+    /// The images of a guest on this host that migrations copy.
+    pub fn copied(&self, host: &Host, guest: &Guest) -> Result<Vec<PathBuf>> {
+        let copied = DISKS.iter().filter(|_| self.disks.are_local());
+        copied.map(|(_, disk)| self.image(self.libvirts.of(host)?, guest, disk)).collect()
+    }
+
+    /// Writes a guest's memory to a new file.
+    pub fn dump(&self, host: &Host, guest: &Guest, file: &Path) -> Result<()> {
+        fs::write(file, "")?;
+        std::os::unix::fs::chown(file, Some(libvirt::QEMU_USER), None)?;
+        let command = format!("pmemsave 0 {} {file:?}", MEMORY_MIB << 20);
+        let answer = self.libvirts.of(host)?.virsh(&[
+            "qemu-monitor-command",
+            guest.name,
+            "--hmp",
+            &command,
+        ])?;
+        ensure!(answer.trim().is_empty(), "{answer}");
+        Ok(())
     }
 
     /// Runs a program on a host.
@@ -115,13 +169,15 @@ impl<'a> Hosts<'a> {
             let saved = guest.folder().join(disk);
             let path = self.image(libvirt, guest, disk)?;
             match self.disks {
-                Disks::Shared => create_image(&path, &["-F", "qcow2", "-b", &text(&saved)])?,
-                Disks::Local => fs::copy(saved, path).map(drop)?,
+                Disks::Shared | Disks::Nearby => {
+                    create_image(&path, &["-F", "qcow2", "-b", &text(&saved)])?
+                }
+                Disks::Local | Disks::Based => fs::copy(saved, path).map(drop)?,
             }
         }
         let folder = match self.disks {
-            Disks::Shared => libvirt::shared(self.lab)?,
-            Disks::Local => libvirt::DISKS.into(),
+            Disks::Shared | Disks::Nearby => libvirt::shared(self.lab)?,
+            Disks::Local | Disks::Based => libvirt::DISKS.into(),
         };
         let xml = self.lab.folder().join(format!("{}.xml", guest.name));
         fs::write(&xml, self.xml(guest, |disk| folder.join(format!("{}-{disk}", guest.name))))?;
@@ -155,7 +211,7 @@ impl<'a> Hosts<'a> {
         if how == Virsh::ZstdTls {
             options.extend(["--compressed", "--comp-methods=zstd", "--tls"]);
         }
-        if self.disks == Disks::Local {
+        if self.disks.are_local() {
             let [system, data] =
                 DISKS.map(|(_, disk)| self.image(self.libvirts.of(to)?, guest, disk));
             let base = text(&guest.level.folder().join("system.raw"));
@@ -169,8 +225,8 @@ impl<'a> Hosts<'a> {
     /// A restored guest's disk, as it is reached from outside its host.
     fn image(&self, libvirt: &Libvirt, guest: &Guest, disk: &str) -> Result<PathBuf> {
         let folder = match self.disks {
-            Disks::Shared => libvirt::shared(self.lab)?,
-            Disks::Local => libvirt.disks()?,
+            Disks::Shared | Disks::Nearby => libvirt::shared(self.lab)?,
+            Disks::Local | Disks::Based => libvirt.disks()?,
         };
         Ok(folder.join(format!("{}-{disk}", guest.name)))
     }

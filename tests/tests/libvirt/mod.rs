@@ -3,6 +3,7 @@
 
 mod after_copy;
 mod assess;
+mod blocks;
 mod chosen;
 mod cpu;
 mod disks;

@@ -17,14 +17,14 @@ use crate::common::libvirt_lab;
 const MIB: usize = 1 << 20;
 const WEB: &str = "web";
 
-fn run(program: &str, arguments: &[&str], image: &Path) -> String {
+pub fn run(program: &str, arguments: &[&str], image: &Path) -> String {
     let output = Command::new(program).args(arguments).arg(image).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// A domain without an operating system.
-fn domain(lab: &Lab, name: &str, disks: &str) -> String {
+pub fn domain(lab: &Lab, name: &str, disks: &str) -> String {
     format!(
         "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
            <name>{name}</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
@@ -37,7 +37,7 @@ fn domain(lab: &Lab, name: &str, disks: &str) -> String {
     )
 }
 
-fn disk(name: &str, driver: &str, source: &str, more: &str) -> String {
+pub fn disk(name: &str, driver: &str, source: &str, more: &str) -> String {
     let kind = if source.starts_with("pool") { "volume" } else { "file" };
     format!(
         "<disk type='{kind}'><driver name='qemu' {driver}/><source {source}/><target dev='{name}' bus='virtio'/>{more}</disk>"

@@ -7,6 +7,7 @@
 //! pages lie, and a layout is made from the bytes themselves.
 
 mod layout;
+mod mirror;
 mod multifd;
 mod reassembly;
 mod splitter;

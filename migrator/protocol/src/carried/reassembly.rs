@@ -27,6 +27,8 @@ struct Hole {
     at: usize,
     id: PageId,
     digest: Option<Digest>,
+    /// This host did not have the content.
+    is_new: bool,
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +43,14 @@ impl Piece {
     /// Where QEMU will put the contents that have a label.
     pub fn labelled(&self) -> impl Iterator<Item = (PageId, Digest)> {
         self.holes.iter().filter_map(|hole| Some((hole.id, hole.digest?)))
+    }
+
+    /// Those of them that are new to this host.
+    pub fn new_contents(&self) -> impl Iterator<Item = (PageId, Digest)> {
+        self.holes
+            .iter()
+            .filter(|hole| hole.is_new)
+            .filter_map(|hole| Some((hole.id, hole.digest?)))
     }
 }
 
@@ -61,7 +71,7 @@ impl Reassembly {
             return Err(PieceError::Overrun);
         }
         let mut piece = self.spare.pop().unwrap_or_default();
-        let hole = |id, at| piece.holes.push(Hole { at, id, digest: None });
+        let hole = |id, at| piece.holes.push(Hole { at, id, digest: None, is_new: false });
         piece.checksum = layout::read(layout, &mut piece.bytes, hole)?;
         self.waiting_bytes += piece.bytes.len();
         self.waiting.push_back(piece);
@@ -86,12 +96,13 @@ impl Reassembly {
         }
     }
 
-    /// Notes the digests of pages whose contents are new to this host.
-    pub fn label(&mut self, block: u16, first: u32, digests: &[Digest]) {
+    /// Notes the digests of pages, and whether their contents are new to this host.
+    pub fn label(&mut self, block: u16, first: u32, digests: &[Digest], are_new: bool) {
         let index = self.index(block);
         let Some(piece) = self.waiting.get_mut(index) else { return };
         for (hole, digest) in piece.holes.iter_mut().skip(first as usize).zip(digests) {
             hole.digest = Some(*digest);
+            hole.is_new = are_new;
         }
     }
 

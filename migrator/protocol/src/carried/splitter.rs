@@ -1,9 +1,12 @@
 //! Cuts a connection of any kind into pieces.
 
+use rackferry_dedup_index::is_zero;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::layout::Writer;
+use super::mirror::Mirror;
 use super::{block_of, multifd};
+use crate::nbd;
 use crate::stream::wire::STREAM_MAGIC;
 use crate::stream::{Blocks, Item, PageId, StreamParser};
 
@@ -13,7 +16,7 @@ enum Parser {
     Unknown,
     Main(Box<StreamParser>),
     Multifd(multifd::Channel),
-    Nbd,
+    Nbd(Mirror),
     /// TLS, or anything else.
     Other,
 }
@@ -70,7 +73,13 @@ impl Splitter {
                 Item::Page { block, page, at } if writer.page(PageId { block, page }, at) => {
                     let block = block_of(self.pieces);
                     let page = cut.pages.len() as u32;
-                    cut.pages.push(Item::Page { block, page, at });
+                    // QEMU finds the zeros of memory itself.
+                    cut.pages.push(
+                        match self.is_disk() && buf[at..].first_chunk().is_some_and(is_zero) {
+                            true => Item::Zero { block, page },
+                            false => Item::Page { block, page, at },
+                        },
+                    );
                 }
                 Item::Zero { block, page } => {
                     writer.zero(PageId { block, page });
@@ -123,13 +132,13 @@ impl Splitter {
             Parser::Multifd(channel) => {
                 channel.last.map(|id| (&*channel.blocks[usize::from(id.block)], id.page))
             }
-            Parser::Unknown | Parser::Nbd | Parser::Other => None,
+            Parser::Unknown | Parser::Nbd(_) | Parser::Other => None,
         }
     }
 
     /// Whether the connection copies a disk.
     pub fn is_disk(&self) -> bool {
-        matches!(self.parser, Parser::Nbd)
+        matches!(self.parser, Parser::Nbd(_))
     }
 
     /// Why pages are no longer found in a connection that has some.
@@ -142,8 +151,7 @@ impl Splitter {
             self.parser = match u32::from_be_bytes(*magic) {
                 STREAM_MAGIC => Parser::Main(Box::new(StreamParser::onlooker())),
                 crate::stream::multifd::MAGIC => Parser::Multifd(multifd::Channel::default()),
-                // A client of NBD begins with two flags.
-                0..=3 => Parser::Nbd,
+                _ if nbd::is_client(magic) => Parser::Nbd(Mirror::new()),
                 _ => Parser::Other,
             };
         }
@@ -156,7 +164,10 @@ impl Splitter {
             Parser::Multifd(channel) => channel
                 .parse(buf, &mut self.items)
                 .ok_or_else(|| "a multifd packet is compressed, or of an unknown kind".to_owned()),
-            Parser::Nbd | Parser::Other => Ok(buf.len()),
+            Parser::Nbd(mirror) => mirror
+                .parse(buf, &mut self.items)
+                .ok_or_else(|| "an NBD message is of an unknown kind".to_owned()),
+            Parser::Other => Ok(buf.len()),
         };
         // Only the rest of the buffer can follow it.
         for item in self.items.iter().rev().take(2) {

@@ -46,7 +46,10 @@ pub enum Role {
         /// The migration's name in the control plane.
         migration_id: String,
     },
-    /// The contents of a disk that moves with its domain. Agents that know nothing of it take no
+    /// A disk that moves with its domain, as a carried connection. Older agents refuse it, and
+    /// take [`Role::Disk`]. `number` counts the connections of the migration.
+    Blocks { migration: u64, number: u8 },
+    /// The same as QEMU sends it. Agents that know nothing of it take no
     /// such domain.
     Disk {
         /// The migration's name in the control plane.
@@ -112,6 +115,11 @@ impl Hello {
                 out.put_u8(16);
                 out.put_u64(*session);
                 out.put_text(&to.to_string());
+            }
+            Role::Blocks { migration, number } => {
+                out.put_u8(19);
+                out.put_u64(*migration);
+                out.put_u8(*number);
             }
             Role::Neighbour => out.put_u8(2),
             Role::Accepted => out.put_u8(3),
@@ -181,6 +189,7 @@ impl Hello {
             },
             17 => Role::Pipeline { session: r.u64()?, number: r.u8()? },
             18 => Role::Lane { migration_id: r.text()?.to_owned(), pipeline: r.u8()? },
+            19 => Role::Blocks { migration: r.u64()?, number: r.u8()? },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

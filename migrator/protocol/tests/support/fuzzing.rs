@@ -74,9 +74,15 @@ pub fn carry(data: &[u8], cuts: impl Iterator<Item = (usize, bool)>) -> (usize, 
             assert!(layout.len() <= LAYOUT_BYTES);
             reassembly.open(&layout).expect("a valid layout");
             for item in cut.pages.iter().rev() {
-                let Item::Page { block, page, at } = *item else { panic!("{item:?}") };
+                let (block, page, content) = match *item {
+                    Item::Page { block, page, at } => {
+                        (block, page, buf[at..].first_chunk().expect("a whole page"))
+                    }
+                    Item::Zero { block, page } => (block, page, &[0; _]),
+                    _ => panic!("{item:?}"),
+                };
                 assert!(matches!(reassembly.take(), Ok(None)), "it is not whole yet");
-                reassembly.fill(block, page, buf[at..].first_chunk().expect("a whole page"));
+                reassembly.fill(block, page, content);
             }
             let piece = reassembly.take().expect("its checksum").expect("it is whole");
             output.extend_from_slice(&piece.bytes);

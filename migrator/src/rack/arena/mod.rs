@@ -51,6 +51,8 @@ pub enum Leased {
     Slot(u32),
     /// It is here, and the arena has no room for it.
     Full,
+    /// It is being read from an image.
+    Coming,
     /// It was here and has been overwritten.
     Gone,
     /// It has not come yet, if it comes at all.
@@ -205,8 +207,10 @@ impl ContentStore {
         let digests: Vec<Digest> = missing.iter().map(|i| wanted[*i]).collect();
         self.read(hasher, &digests, reader);
         for (i, state) in missing.iter().zip(reader.states()) {
-            if *state == Found::Gone {
-                answers[*i] = Leased::Gone;
+            match state {
+                Found::Gone => answers[*i] = Leased::Gone,
+                Found::Coming => answers[*i] = Leased::Coming,
+                Found::Here | Found::Unknown => {}
             }
         }
         self.arena.write(|arena| {

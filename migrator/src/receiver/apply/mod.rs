@@ -329,6 +329,9 @@ impl Applier {
                             self.changes.add(reference, whole, change);
                             self.similar.push((id, reference, digest, holder));
                         } else {
+                            if let Some(pieces) = &mut self.placer.pieces {
+                                pieces.label(id.block, page, &[digest], false);
+                            }
                             self.references.push((id, reference, digest, holder));
                         }
                         index += 1;
@@ -349,7 +352,7 @@ impl Applier {
         pages: &[[u8; PAGE_SIZE]],
     ) -> Result<(), ReceiveError> {
         if let Some(pieces) = &mut self.placer.pieces {
-            pieces.label(first.block, first.page, digests);
+            pieces.label(first.block, first.page, digests, true);
         }
         Ok(self.rack.store.keep(digests, pages)?)
     }

@@ -109,7 +109,7 @@ impl Applier {
             // reference that waits still: else it is gone.
             let gone = *state == Found::Gone && holder.host == self.rack.own_host;
             let is_own = holder.session == self.session && !waited_for && !may_follow;
-            if gone || (is_own && !self.changes.will_make(digest)) {
+            if gone || (is_own && *state != Found::Coming && !self.changes.will_make(digest)) {
                 self.ask_source(*digest);
             }
         }
@@ -344,6 +344,7 @@ impl Applier {
         for ((digest, holder), state) in due.iter().zip(reader.states()) {
             let lost = match state {
                 Found::Here => false,
+                Found::Coming => self.wanted.pending(digest),
                 Found::Gone => true,
                 Found::Unknown => !self.rack.expects(holder.session) || self.wanted.pending(digest),
             };

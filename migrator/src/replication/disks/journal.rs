@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::STEP_BYTES;
-use super::nbd::Client;
+use crate::nbd::Client;
 
 const HEADER_BYTES: usize = blake3::OUT_LEN + size_of::<u64>();
 /// Writes images of every format.

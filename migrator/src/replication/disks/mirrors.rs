@@ -8,8 +8,8 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::FIRST_EPOCH;
-use super::nbd::Server;
 use crate::limits::{KEPT_WRITE_BYTES, WRITE_STALL};
+use crate::nbd::Server;
 use crate::qmp::Qmp;
 use crate::replication::error::{ReplicationError, Result, cannot};
 use crate::replication::progress::Progress;

@@ -7,7 +7,6 @@
 mod files;
 mod journal;
 mod mirrors;
-mod nbd;
 mod replicas;
 
 pub use files::Files;

@@ -13,9 +13,9 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::nbd::Client;
 use super::{FIRST_EPOCH, Files, Image, STEP_BYTES, journal};
 use crate::limits::{BACKUP_SILENCE, KEPT_WRITE_BYTES};
+use crate::nbd::Client;
 use crate::qmp::Qmp;
 use crate::replication::error::ReplicationError::{Peer, Unusable};
 use crate::replication::error::{Result, cannot};

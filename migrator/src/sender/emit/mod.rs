@@ -209,6 +209,7 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
         let mut similar = self.similar.take();
         // A stopped VM waits for no content of another.
         let is_worth_it = !self.reading.is_straight()
+            && !self.reading.is_disk()
             && self.compression.known.is_likely()
             && self.effort().is_some();
         let mut bases = match &mut similar {

@@ -23,14 +23,25 @@ impl Feeder {
         &self,
         fill: impl FnOnce(&mut Vec<u8>) -> Result<Vec<Item>, E>,
     ) -> Result<Parsed, E> {
+        let mut parsed = self.unclaimed(fill).await?;
+        self.claim(&mut parsed).await;
+        Ok(parsed)
+    }
+
+    pub async fn claim(&self, parsed: &mut Parsed) {
+        self.0.claim(parsed).await;
+    }
+
+    pub async fn unclaimed<E>(
+        &self,
+        fill: impl FnOnce(&mut Vec<u8>) -> Result<Vec<Item>, E>,
+    ) -> Result<Parsed, E> {
         let Self(intake) = self;
         intake.flow.may_take().await;
         let start = CpuMoment::now();
         let mut buf = intake.pool.take(&[]);
         let items = fill(&mut buf.bytes)?;
         lap(&intake.counters.read_ns, start);
-        let mut parsed = intake.hash(Arc::new(buf), items);
-        intake.claim(&mut parsed).await;
-        Ok(parsed)
+        Ok(intake.hash(Arc::new(buf), items))
     }
 }

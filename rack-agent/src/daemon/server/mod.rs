@@ -8,6 +8,7 @@ use std::time::Duration;
 use rackferry_agent_core::MigrationId;
 use rackferry_dedup_index::Digest;
 use rackferry_migrator::conn::{self, ConnError, FrameWriter, Framed, PageWrite, Peer};
+use rackferry_migrator::rack::images::IN_IMAGES;
 use rackferry_migrator::rack::{Found, Rack, StoreReader};
 use rackferry_migrator_protocol::frame::{
     ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead,
@@ -126,7 +127,12 @@ async fn connection(
             receive_offer(&agent.domains, &agent.context, id(migration_id)?, &peer, framed).await
         }
         Role::Disk { migration_id } => {
-            receive_disk(&agent.domains, vms, peers, id(migration_id)?, &peer, framed).await
+            receive_disk(&agent.domains, &agent.context, id(migration_id)?, None, &peer, framed)
+                .await
+        }
+        Role::Blocks { migration, number } => {
+            let id = MigrationId(migration);
+            receive_disk(&agent.domains, &agent.context, id, Some(number), &peer, framed).await
         }
         Role::Compare { migration_id } => {
             preflight::answer_disks(vms, peers, id(migration_id)?, &peer, framed).await
@@ -207,7 +213,11 @@ impl Neighbour {
         match kind {
             Kind::Claim => {
                 let claim = ClaimRequest::decode(payload)?;
-                let answers = self.rack.claim_here(claim.crossing, claim.claimant, &claim.tokens);
+                let answers = match claim.crossing {
+                    IN_IMAGES if !self.rack.may_fetch(self.host_id) => Vec::new(),
+                    IN_IMAGES => self.rack.in_own_images(&claim.tokens).await,
+                    crossing => self.rack.claim_here(crossing, claim.claimant, &claim.tokens),
+                };
                 let mut out = Vec::new();
                 ClaimReply { request: claim.request, answers }.encode(&mut out);
                 self.writer.send(Kind::ClaimReply, &[&out]).await?;
@@ -242,7 +252,7 @@ impl Neighbour {
         let states =
             expected.into_iter().zip(self.store_reader.states()).map(|state| match state {
                 (_, Found::Here) => FETCH_PRESENT,
-                (true, Found::Unknown) => FETCH_PENDING,
+                (_, Found::Coming) | (true, Found::Unknown) => FETCH_PENDING,
                 (_, Found::Gone | Found::Unknown) => FETCH_ABSENT,
             });
         let states = states.collect();

@@ -4,6 +4,7 @@
 //! limited, and those that hang are counted.
 
 pub(crate) mod blank;
+pub(crate) mod blocks;
 mod digests;
 pub(crate) mod disk_identity;
 pub mod image;

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use rackferry_agent_core::Mark;
 use rackferry_migrator::pace::Pace;
 use rackferry_migrator::source::Command;
-use rackferry_migrator::stats::Counters;
+use rackferry_migrator::stats::{Counters, Totals};
 use rackferry_model::control::{PrepareTarget, StartSource};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
@@ -43,7 +44,21 @@ pub trait DiskCopy: Send {
 #[derive(Debug)]
 pub struct MirroredDisks {
     pub _task: AbortOnDropHandle<()>,
-    pub counters: Arc<Counters>,
+    pub counters: Arc<DiskCounters>,
+}
+
+/// Of each connection that copies a disk of one VM.
+#[derive(Debug, Default)]
+pub struct DiskCounters(Mutex<Vec<Arc<Counters>>>);
+
+impl DiskCounters {
+    pub fn add(&self, connection: Arc<Counters>) {
+        self.0.lock().push(connection);
+    }
+
+    pub fn totals(&self) -> Totals {
+        self.0.lock().iter().map(|counters| counters.totals().with_disk_apart()).sum()
+    }
 }
 
 #[async_trait]

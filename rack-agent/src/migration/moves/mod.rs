@@ -23,6 +23,7 @@ use super::preflight::{self, Preflight};
 use crate::config::Config;
 use crate::metrics::{self, Fallback, Meter};
 use crate::peer::Purpose;
+use crate::rack::images::Images;
 use crate::rack::{Memories, Peers};
 use crate::spec::VmSpec;
 use crate::vm::{Backends, Side, Vm, VmError, VmManager, VmState, Writing};
@@ -37,6 +38,7 @@ pub struct AgentContext {
     pub vms: VmManager,
     pub peers: Peers,
     pub memories: Arc<Memories>,
+    pub images: Arc<Images>,
     pub hooks: Arc<Hooks>,
     pub preflight: Arc<Preflight>,
     pub pipelines: Arc<Pipelines>,

@@ -302,8 +302,8 @@ pub async fn send(
         tokio::join!(session, pass_notices(&context.inputs, id, &vm, notice_queue));
     // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and
     // libvirt for that.
-    report.totals.disk_bytes = disks.map_or(0, |disks| disks.counters.totals().wire_bytes);
-    report.totals.wire_bytes += report.totals.disk_bytes;
+    report.totals =
+        disks.map(|disks| disks.counters.totals()).into_iter().chain([report.totals]).sum();
     if report.outcome == Outcome::Moved {
         console::follow(&context.peers, &context.config.state_dir, id, &vm, target).await;
     }

@@ -148,6 +148,7 @@ impl<'a> Holder<'a> {
         let answer = |(leased, (_, session)): (Leased, &(Digest, u64))| match leased {
             Leased::Slot(slot) => LeaseAnswer::Slot { region: 0, slot },
             Leased::Full => LeaseAnswer::Fetch,
+            Leased::Coming => LeaseAnswer::Pending,
             Leased::Unknown if self.rack.expects(*session) => LeaseAnswer::Pending,
             Leased::Unknown | Leased::Gone => LeaseAnswer::Absent,
         };

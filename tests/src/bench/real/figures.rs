@@ -25,6 +25,8 @@ pub struct Figures {
     pub core: String,
     /// By the link's counters, in both directions.
     pub core_bytes: u64,
+    /// The least that they could have been.
+    pub bound_bytes: Option<u64>,
     pub seconds: f64,
     pub downtimes_ms: Vec<f64>,
     pub answers: Answers,

@@ -1,5 +1,6 @@
 //! Evacuations of [real guests](crate::real): beside `virsh migrate`, and beside their forecasts.
 
+mod bound;
 mod figures;
 mod table;
 
@@ -68,18 +69,45 @@ pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
     let running = Running::start(&hosts, case)?;
     let assessment = running.assess()?;
     let figures = match method {
-        Method::Rackferry => running.evacuate(&hosts.site()?),
+        Method::Rackferry => running.evacuate(&hosts.site(&case.guests)?),
         Method::Multifd => running.virsh(method, Virsh::ZstdTls),
         Method::Parallel => running.virsh(method, Virsh::Plain),
     };
-    Ok(Figures { assessment, ..figures? })
+    let figures = figures?;
+    let has_bound = method == Method::Rackferry && disks != Disks::Shared;
+    let bound_bytes = has_bound.then(|| bound(&hosts, &case.guests)).transpose()?;
+    Ok(Figures { assessment, bound_bytes, ..figures })
+}
+
+/// By the memory and the disks that the guests have once they have moved.
+fn bound(hosts: &Hosts<'_>, guests: &[Guest]) -> Result<u64> {
+    let scratch = hosts.lab().folder().join("dump");
+    let mut bound = bound::Bound::default();
+    for image in hosts.indexed(guests) {
+        if image.ends_with("system.raw") {
+            bound.add(&image)?
+        } else {
+            bound.add_qcow2(&image, &scratch)?
+        };
+    }
+    let mut bytes = 0;
+    for libvirt in hosts.libvirts().all() {
+        for guest in guests.iter().filter(|guest| libvirt.state_of(guest.name).is_some()) {
+            for image in hosts.copied(&libvirt.host, guest)? {
+                bytes += bound.add_qcow2(&image, &scratch)?;
+            }
+            hosts.dump(&libvirt.host, guest, &scratch)?;
+            bytes += bound.add(&scratch)?;
+        }
+    }
+    Ok(bytes)
 }
 
 /// Plans and evacuates one case after the other at a new site, which learns meanwhile.
 pub fn series(cases: &[Case], progress: impl Fn(&Figures)) -> Result<Vec<Figures>> {
     let lab = Lab::up(&Topology::of(HOSTS))?;
     let hosts = Hosts::start(&lab, Disks::Shared)?;
-    let site = hosts.site()?;
+    let site = hosts.site(&[])?;
     let one = |case: &Case| {
         let figures = Running::start(&hosts, case)?.evacuate(&site)?;
         progress(&figures);
@@ -184,6 +212,7 @@ impl<'a> Running<'a> {
             seconds,
             answers,
             cpu,
+            bound_bytes: None,
             assessment: Value::Null,
             forecast: Value::Null,
         })

@@ -20,6 +20,9 @@ pub fn comparison(all: &[Figures]) -> String {
         table.add_row([name.to_owned()].into_iter().chain(all.iter().map(cell)));
     };
     row("core link", &|one| bytes(one.core_bytes));
+    row("over the bound", &|one| {
+        ratio(one.bound_bytes.map(|bound| one.core_bytes as f64 / bound as f64))
+    });
     row("time", &|one| format!("{:.1} s", one.seconds));
     row("downtime, median / longest", &|one| spread(&one.downtimes_ms));
     row("a client's longest wait, median / longest", &|one| spread(&one.answers.longest_waits_ms));

@@ -1,54 +1,66 @@
-//! Whether a host answers what it is sent.
+//! Whether the target answers the requests of a mirror.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use rackferry_migrator::socket::Duplex;
+use rackferry_migrator::stats::Counters;
 use tokio::time::sleep;
+use tokio_util::io::{InspectReader, InspectWriter};
 
 use super::LOOK_EVERY;
 
-/// What was said by a connection of a disk.
 #[derive(Debug, Default)]
 pub struct Answers {
-    /// Rises when a frame begins to be sent, and when it is sent.
-    sent: AtomicU64,
-    /// What that was when the other host said something last.
-    heard: AtomicU64,
+    is_awaited: AtomicBool,
 }
 
 impl Answers {
-    /// A frame begins to be sent.
-    pub fn sends(&self) {
-        self.sent.fetch_add(1, Ordering::SeqCst);
+    /// The connection to the source's QEMU, observed.
+    pub fn watch(&self, qemu: impl Duplex) -> impl Duplex {
+        let qemu = InspectReader::new(qemu, |_: &[u8]| self.is_awaited.store(true, Relaxed));
+        InspectWriter::new(qemu, |_: &[u8]| self.is_awaited.store(false, Relaxed))
     }
 
-    /// The frame is sent.
-    pub fn has_sent(&self) {
-        self.sent.fetch_add(1, Ordering::SeqCst);
-    }
-
-    /// The other host has said something.
-    pub fn hears(&self) {
-        self.heard.store(self.sent.load(Ordering::SeqCst), Ordering::SeqCst);
-    }
-
-    /// Completes when the other host has been silent for longer than `limit` since it was sent
-    /// something. While a frame is being sent nothing is expected.
-    pub async fn are_late(&self, limit: impl Fn() -> Duration) {
+    /// Completes when a request has had no answer for `limit`, and nothing was sent meanwhile.
+    pub async fn are_late(&self, sent: &Counters, limit: impl Fn() -> Duration) {
         let mut waited = Duration::ZERO;
-        let mut before = self.look();
         while waited < limit() {
+            let before = sent.wire_bytes.load(Relaxed);
             sleep(LOOK_EVERY).await;
-            let now = self.look();
-            let (sent, heard) = now;
-            // The answer may come before the frame counts as sent.
-            let awaits = sent % 2 == 0 && heard + 1 < sent;
-            waited = if awaits && now == before { waited + LOOK_EVERY } else { Duration::ZERO };
-            before = now;
+            let stands = self.is_awaited.load(Relaxed) && sent.wire_bytes.load(Relaxed) == before;
+            waited = if stands { waited + LOOK_EVERY } else { Duration::ZERO };
         }
     }
+}
 
-    fn look(&self) -> (u64, u64) {
-        (self.sent.load(Ordering::SeqCst), self.heard.load(Ordering::SeqCst))
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_target_is_late_only_with_what_it_was_sent() {
+        let answers = Answers::default();
+        let sent = Counters::default();
+        let limit = LOOK_EVERY * 5;
+        let is_late = async || timeout(limit * 3, answers.are_late(&sent, || limit)).await.is_ok();
+        assert!(!is_late().await, "nothing was sent");
+        let (mut qemu, agent) = duplex(8);
+        let mut agent = answers.watch(agent);
+        qemu.write_u8(1).await.unwrap();
+        agent.read_u8().await.unwrap();
+        let slow_link = async {
+            for _ in 0..6 {
+                sleep(limit / 2).await;
+                sent.wire_bytes.fetch_add(1, Relaxed);
+            }
+        };
+        assert!(!tokio::join!(is_late(), slow_link).0, "the request is still being sent");
+        assert!(is_late().await);
+        agent.write_u8(2).await.unwrap();
+        assert!(!is_late().await, "it has answered");
     }
 }

@@ -1,49 +1,50 @@
 //! Disks that are copied along with a domain. libvirt has the source's QEMU write them to a server
-//! in the target's QEMU; the agents carry that from one unix socket to the other, by a connection
+//! in the target's QEMU; the agents carry that through the page path, by a connection
 //! for each disk. QEMU sends memory when the disks are equal, and keeps them so until the domain is
 //! stopped: what the guest writes is written at both ends.
 
 mod answers;
+mod raw;
 
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt};
 use rackferry_agent_core::{Event, MigrationId, SourceWord};
-use rackferry_migrator::conn::{ConnError, FrameReader, FrameWriter, Framed, Peer};
+use rackferry_migrator::carrier::{Inbound, Outbound, StreamProgress};
+use rackferry_migrator::conn::{ConnError, Framed, Peer};
 use rackferry_migrator::dscp::Marks;
 use rackferry_migrator::pace::{Pace, Paced};
+use rackferry_migrator::rack::Rack;
 use rackferry_migrator::reading::Reading;
+use rackferry_migrator::sender::Route;
 use rackferry_migrator::source::Command;
 use rackferry_migrator::stats::Counters;
 use rackferry_migrator::uplink::Yielding;
 use rackferry_migrator::vm::{LeavingVm, Stop};
-use rackferry_migrator_protocol::frame::{FrameError, Kind, Role};
-use rackferry_model::control::{Member, Progress, StartSource};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use rackferry_migrator_protocol::frame::{Holder, Role};
+use rackferry_model::control::{Progress, StartSource};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{debug, info};
+use tracing::info;
 
 use crate::libvirt::{Domains, Leaving, disk_socket, listen_for_disks};
-use crate::migration::inputs::{Inputs, put_back};
+use crate::metrics::Fallback;
+use crate::migration::inputs::put_back;
 use crate::migration::moves::AgentContext;
-use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
+use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
 use crate::peer::{Address, CallError, Purpose, not_expected};
-use crate::rack::Peers;
-use crate::vm::{Vm, VmManager};
+use crate::rack::images::Arrival;
+use crate::vm::Vm;
 use answers::Answers;
 
-/// Bytes that are carried at a time.
-const PART: usize = 256 << 10;
 /// Pause between two looks at a copy.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A target writes within this, once disks are equal: its guest waits for that, and so does a QEMU
@@ -68,15 +69,14 @@ impl DiskCopy for LocalDisks {
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
         let Self { leaving, route, bytes } = *self;
-        let inputs = route.inputs.clone();
-        let id = route.id;
+        let route = Arc::new(route);
+        let id = route.order.migration;
         let counters = route.counters.clone();
-        let are_equal = route.are_equal.clone();
-        let stops = go_first_when_stopped(leaving.stops(), route.reading.clone());
+        let _moving = route.context.memories.begins_to_move();
         let listener = listen_for_disks(leaving.domain())?;
-        let carried = AbortOnDropHandle::new(tokio::spawn(async move {
-            tokio::join!(route.carry_all(listener), stops);
-        }));
+        let carried = AbortOnDropHandle::new(tokio::spawn(
+            route.clone().carry_all(listener, leaving.stops()),
+        ));
         info!(%id, bytes, "disks are being copied");
         let mut copied = pin!(leaving.copy_disks(carried.abort_handle(), channels));
         let all = bytes + vm.spec().needed_bytes();
@@ -88,7 +88,7 @@ impl DiskCopy for LocalDisks {
                     if let Err(why) = copied {
                         break format!("its disks could not be copied: {why}; the cause may be on the target");
                     }
-                    are_equal.store(true, Ordering::Relaxed);
+                    route.progress.set_disks_equal();
                     if let Some(command) = early {
                         put_back(commands, command);
                     }
@@ -96,13 +96,16 @@ impl DiskCopy for LocalDisks {
                     return Ok(MirroredDisks { _task: carried, counters });
                 }
                 () = sleep(LOOK_EVERY) => {
-                    let before = std::mem::replace(&mut sent, counters.totals().wire_bytes);
+                    let totals = counters.totals();
+                    let before = std::mem::replace(&mut sent, totals.wire_bytes);
+                    let copied = totals.disk_data_bytes.min(bytes);
                     let progress = Progress {
-                        pass1_ratio: sent.min(bytes) as f64 / all as f64,
+                        pass1_ratio: copied as f64 / all as f64,
                         send_bytes_per_second: sent - before,
-                        ..Progress::none(all.saturating_sub(sent))
+                        ..Progress::none(all - copied)
                     };
-                    inputs.happened(Event::SourceSaid(id, SourceWord::Progress(progress))).await;
+                    let event = Event::SourceSaid(id, SourceWord::Progress(progress));
+                    route.context.inputs.happened(event).await;
                 }
                 command = commands.recv() => match command {
                     Some(Command::Cancel(why)) => break why,
@@ -116,174 +119,171 @@ impl DiskCopy for LocalDisks {
     }
 }
 
-/// While the domain is stopped it waits for what it wrote last: others do not come first any more.
-async fn go_first_when_stopped(mut stops: BoxStream<'static, Stop>, reading: Arc<Reading>) {
-    while let Some(stop) = stops.next().await {
-        if stop == Stop::Seen {
-            reading.go_straight();
-        }
-    }
+/// The number of a disk's connection in index entries. No coordinator counts so far.
+fn session(id: MigrationId, number: u8) -> u64 {
+    (1 + u64::from(number)) << 48 | id.0
 }
 
 /// The route of disks to a domain's target.
 pub struct DiskRoute {
-    peers: Peers,
-    inputs: Inputs,
-    id: MigrationId,
-    target: Member,
+    context: AgentContext,
+    order: StartSource,
     pace: Arc<Pace>,
+    progress: StreamProgress,
+    /// Of raw connections.
     reading: Arc<Reading>,
-    counters: Arc<Counters>,
-    are_equal: Arc<AtomicBool>,
+    counters: Arc<DiskCounters>,
 }
 
 impl DiskRoute {
     /// By the connections of a migration's source, at its pace.
     pub fn new(context: &AgentContext, order: &StartSource, pace: Arc<Pace>) -> Self {
         Self {
-            peers: context.peers.clone(),
-            inputs: context.inputs.clone(),
-            id: order.migration,
-            target: order.target.clone(),
+            context: context.clone(),
+            order: order.clone(),
             pace,
+            progress: StreamProgress::default(),
             reading: Arc::default(),
             counters: Arc::default(),
-            are_equal: Arc::default(),
         }
     }
 
     /// Takes the connections of a QEMU that copies disks.
-    async fn carry_all(self, listener: UnixListener) {
-        let route = Arc::new(self);
+    async fn carry_all(
+        self: Arc<Self>,
+        listener: UnixListener,
+        mut stops: BoxStream<'static, Stop>,
+    ) {
         let mut carried = JoinSet::new();
-        while let Ok((stream, _)) = listener.accept().await {
-            let route = route.clone();
-            carried.spawn(async move {
-                let ended = route.carry(stream).await;
-                debug!(id = %route.id, ?ended, "a disk is not carried any more");
-            });
+        let accept = async {
+            while let Ok((stream, _)) = listener.accept().await {
+                let route = self.clone();
+                let number = carried.len() as u8;
+                carried.spawn(async move {
+                    if let Err(error) = route.carry(stream, number).await {
+                        info!(id = %route.order.migration, %error, "a disk's connection has broken");
+                    }
+                });
+            }
+            drop(listener);
+        };
+        // A stopped domain waits for its last writes, so they go first.
+        let hurry = async {
+            while let Some(stop) = stops.next().await {
+                if stop == Stop::Seen {
+                    self.progress.set_paused();
+                    self.reading.go_straight();
+                }
+            }
+        };
+        tokio::join!(accept, hurry);
+    }
+
+    async fn carry(&self, qemu: UnixStream, number: u8) -> Result<()> {
+        let StartSource { migration, target, crossing, options, .. } = &self.order;
+        let peers = &self.context.peers;
+        let rack = peers.rack().context("not welcomed")?;
+        let role = Role::Blocks { migration: migration.0, number };
+        let mut call = match peers.call(Address::from(target), role).await {
+            Err(CallError::Conn(error)) if error.is_hang_up() => {
+                return self.relay(qemu, rack).await;
+            }
+            call => call?,
+        };
+        let marks = call.take_marks();
+        let claimant = Holder { host: target.id.0, session: session(*migration, number) };
+        let route = Route::new(rack.clone(), self.pace.clone(), options, crossing.0, claimant);
+        let outbound = Outbound::start(call.into_framed(), route);
+        let counters = outbound.counters();
+        let answers = Answers::default();
+        let mut qemu = answers.watch(qemu);
+        tokio::select! {
+            carried = outbound.run(&mut qemu, &self.progress) => Ok(carried.map(drop)?),
+            late = self.supervise(&answers, &counters, marks) => late,
         }
     }
 
-    async fn carry(&self, stream: UnixStream) -> Result<()> {
-        let rack = self.peers.rack().context("not welcomed")?;
-        let role = Role::Disk { migration_id: self.id.to_string() };
-        let mut call = self.peers.call(Address::from(&self.target), role).await?;
+    async fn relay(&self, qemu: UnixStream, rack: &Rack) -> Result<()> {
+        let StartSource { migration, target, vm, .. } = &self.order;
+        let role = Role::Disk { migration_id: migration.to_string() };
+        let mut call = self.context.peers.call(Address::from(target), role).await?;
+        Fallback::DisksRaw.report(vm.as_str(), format!("the agent of {} is older", target.host));
         let marks = call.take_marks();
         let (reader, writer) = call.into_framed();
-        let yielding = Yielding::new(rack.uplink.clone());
+        let counters = Arc::<Counters>::default();
         let writer = writer.around(|inner| {
-            let paced = Paced::new(inner, self.pace.clone(), self.counters.clone());
-            paced.yielding(yielding, self.reading.clone())
+            let paced = Paced::new(inner, self.pace.clone(), counters.clone());
+            paced.yielding(Yielding::new(rack.uplink.clone()), self.reading.clone())
         });
         let answers = Answers::default();
         tokio::select! {
-            carried = carry(stream, (reader, writer), &answers) => Ok(carried?),
-            () = answers.are_late(|| self.patience()) => bail!("the target's storage does not answer"),
-            never = async {
-                self.reading.straight().await;
-                marks.iter().for_each(Marks::stopped);
-                pending().await
-            } => never,
+            relayed = raw::relay(answers.watch(qemu), reader, writer, &counters) => Ok(relayed?),
+            late = self.supervise(&answers, &counters, marks) => late,
         }
     }
 
-    fn patience(&self) -> Duration {
-        if self.are_equal.load(Ordering::Relaxed) { WRITTEN_WITHIN } else { FLUSHED_WITHIN }
+    /// Counts a connection, and fails when its target is late.
+    async fn supervise(
+        &self,
+        answers: &Answers,
+        counters: &Arc<Counters>,
+        marks: Option<Marks>,
+    ) -> Result<()> {
+        self.counters.add(counters.clone());
+        let patience =
+            || if self.progress.seen().disks_are_equal { WRITTEN_WITHIN } else { FLUSHED_WITHIN };
+        let mark = async {
+            self.reading.straight().await;
+            marks.iter().for_each(Marks::stopped);
+            pending().await
+        };
+        tokio::select! {
+            () = answers.are_late(counters, patience) => bail!("the target's storage does not answer"),
+            never = mark => never,
+        }
     }
 }
 
-/// Takes the contents of a disk for a domain that arrives.
+/// Takes the contents of a disk for a domain that arrives. A raw connection has no `number`.
 pub async fn receive_disk(
     domains: &Domains,
-    vms: &VmManager,
-    peers: &Peers,
+    context: &AgentContext,
     id: MigrationId,
+    number: Option<u8>,
     peer: &Peer,
     framed: Framed,
 ) -> Result<(), CallError> {
+    let AgentContext { vms, peers, memories, images, .. } = context;
     // A domain of that name may arrive from another host by now.
     let arrives = |name: &String| {
         let mark = vms.standing(name).and_then(|vm| vm.mark);
         mark.is_some_and(|mark| mark.migration == id)
     };
-    let name = peers.expected().get(Purpose::Disk, id, peer).filter(arrives);
-    let vm = name.and_then(|name| vms.get(&name).ok());
-    let Some(socket) = vm.and_then(|vm| Some(disk_socket(domains.driver(&vm).ok()?.domain())))
-    else {
-        return Err(not_expected());
+    let name =
+        peers.expected().get(Purpose::Disk, id, peer).filter(arrives).ok_or_else(not_expected)?;
+    let vm = vms.get(&name).map_err(|_| not_expected())?;
+    let socket = disk_socket(domains.driver(&vm).map_err(|_| not_expected())?.domain());
+    let pid = vm.process().map(|process| process.id().pid);
+    // Its connection to libvirt keeps its QEMU.
+    drop(vm);
+    let qemu = UnixStream::connect(&socket).await.map_err(ConnError::Io)?;
+    let (reader, writer) = peers.accept(framed).await?.into_framed();
+    let _moving = memories.begins_to_move();
+    let Some(number) = number else {
+        return Ok(raw::relay(qemu, reader, writer, &Counters::default()).await?);
     };
-    let stream = UnixStream::connect(socket).await.map_err(ConnError::Io)?;
-    let framed = peers.accept(framed).await?.into_framed();
-    Ok(carry(stream, framed, &Answers::default()).await?)
-}
-
-/// Carries what a QEMU and the other host say to each other, until either has no more to say.
-async fn carry(
-    stream: UnixStream,
-    (reader, writer): (FrameReader<impl AsyncRead + Unpin>, FrameWriter<impl AsyncWrite + Unpin>),
-    answers: &Answers,
-) -> Result<(), ConnError> {
-    let (from, to) = stream.into_split();
-    tokio::select! {
-        sent = send(from, writer, answers) => sent,
-        taken = take(reader, to, answers) => taken,
+    let rack = peers.rack().ok_or(CallError::NotWelcomed)?.clone();
+    let session = session(id, number);
+    let mut inbound = Box::new(Inbound::start((reader, writer), rack.clone(), session, None));
+    if let Some(pid) = pid {
+        images.follow(
+            Arrival { rack, vm: name, pid, session },
+            &mut inbound,
+            UnixStream::connect(socket),
+        );
     }
-}
-
-async fn send(
-    mut from: impl AsyncRead + Unpin,
-    mut writer: FrameWriter<impl AsyncWrite + Unpin>,
-    answers: &Answers,
-) -> Result<(), ConnError> {
-    let mut bytes = vec![0; PART];
-    loop {
-        let read = from.read(&mut bytes).await?;
-        answers.sends();
-        writer.send(Kind::Disk, &[&bytes[..read]]).await?;
-        answers.has_sent();
-        if read == 0 {
-            return Ok(());
-        }
+    if let Err(error) = Box::pin(inbound.run(qemu)).await {
+        info!(%id, %error, "a disk's connection has broken");
     }
-}
-
-async fn take(
-    mut reader: FrameReader<impl AsyncRead + Unpin>,
-    mut to: impl AsyncWrite + Unpin,
-    answers: &Answers,
-) -> Result<(), ConnError> {
-    let mut bytes = Vec::new();
-    loop {
-        let kind = reader.next(&mut bytes).await?;
-        answers.hears();
-        match kind {
-            Kind::Disk if bytes.is_empty() => return Ok(()),
-            Kind::Disk => to.write_all(&bytes).await?,
-            got => return Err(FrameError::Unexpected { got }.into()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::{duplex, sink};
-    use tokio::time::timeout;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_target_is_late_only_with_what_it_was_sent() {
-        let answers = Answers::default();
-        let is_late =
-            async || timeout(WRITTEN_WITHIN * 3, answers.are_late(|| WRITTEN_WITHIN)).await.is_ok();
-        assert!(!is_late().await, "nothing was sent");
-        let (there, back) = duplex(1 << 20);
-        let writer = FrameWriter::new(there, Default::default());
-        send(&b"what a guest writes"[..], writer, &answers).await.unwrap();
-        assert!(is_late().await);
-        let reader = FrameReader::new(back, Default::default());
-        take(reader, sink(), &answers).await.unwrap();
-        assert!(!is_late().await, "it has answered");
-    }
+    Ok(())
 }

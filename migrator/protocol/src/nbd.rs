@@ -1,0 +1,96 @@
+//! The messages of an NBD client, as QEMU's mirror sends them.
+
+use bytes::{Buf, BufMut};
+
+pub const OPTION: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+pub const OPTION_EXPORT_NAME: u32 = 1;
+pub const OPTION_START_TLS: u32 = 5;
+const OPTION_GO: u32 = 7;
+const REQUEST: u32 = 0x2560_9513;
+/// With a length of 64 bits, from QEMU 8.2 on.
+const EXTENDED_REQUEST: u32 = 0x21e4_1c71;
+
+pub const READ: u16 = 0;
+pub const WRITE: u16 = 1;
+pub const DISCONNECT: u16 = 2;
+pub const FLUSH: u16 = 3;
+pub const WRITE_ZEROES: u16 = 6;
+
+/// A client begins with so many bytes of flags.
+pub const GREETING_BYTES: usize = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Request {
+    pub command: u16,
+    pub cookie: u64,
+    pub offset: u64,
+    pub length: u64,
+}
+
+impl Request {
+    /// Of one that is not extended.
+    pub const BYTES: usize = 28;
+
+    pub fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        let mut out = &mut bytes[..];
+        out.put_u32(REQUEST);
+        out.put_u16(0);
+        out.put_u16(self.command);
+        out.put_u64(self.cookie);
+        out.put_u64(self.offset);
+        out.put_u32(self.length as u32);
+        bytes
+    }
+}
+
+/// The part of a message before its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Header {
+    Option { kind: u32, length: u32 },
+    Request(Request),
+    Unknown,
+}
+
+impl Header {
+    /// Also returns the bytes behind the header. None if it is incomplete.
+    pub fn decode(mut bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let header = match bytes.try_get_u32().ok()? {
+            magic @ (REQUEST | EXTENDED_REQUEST) => {
+                let _flags = bytes.try_get_u16().ok()?;
+                Self::Request(Request {
+                    command: bytes.try_get_u16().ok()?,
+                    cookie: bytes.try_get_u64().ok()?,
+                    offset: bytes.try_get_u64().ok()?,
+                    length: bytes.try_get_uint(if magic == REQUEST { 4 } else { 8 }).ok()?,
+                })
+            }
+            high if u64::from(high) << 32 | u64::from(bytes.try_get_u32().ok()?) == OPTION => {
+                Self::Option { kind: bytes.try_get_u32().ok()?, length: bytes.try_get_u32().ok()? }
+            }
+            _ => Self::Unknown,
+        };
+        Some((header, bytes))
+    }
+}
+
+/// Whether a connection that begins like this is a client's.
+pub fn is_client(first: &[u8]) -> bool {
+    matches!(first, [0, 0, 0, 0..=3, ..])
+}
+
+/// The disk that a client has chosen in the first bytes of its connection.
+pub fn export(first: &[u8]) -> Option<&str> {
+    let mut rest = first.get(GREETING_BYTES..).filter(|_| is_client(first))?;
+    loop {
+        let (Header::Option { kind, length }, behind) = Header::decode(rest)? else { return None };
+        let mut data;
+        (data, rest) = behind.split_at_checked(length as usize)?;
+        let name_bytes = match kind {
+            OPTION_EXPORT_NAME => length,
+            OPTION_GO => data.try_get_u32().ok()?,
+            _ => continue,
+        };
+        return str::from_utf8(data.get(..name_bytes as usize)?).ok();
+    }
+}

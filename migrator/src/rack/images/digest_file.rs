@@ -1,0 +1,60 @@
+//! The fingerprints of an image's blocks: 8 bytes each, little-endian, in the order of the disk.
+//! Zeros and holes stand for blocks without content. All calls block.
+
+use std::fs::File;
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt;
+
+use rackferry_dedup_index::{Fingerprint, SEGMENT_BLOCKS};
+use rustix::fs::{SeekFrom, fstatvfs, seek};
+use rustix::io::Errno;
+
+const ENTRY: usize = 8;
+const SEGMENT: usize = ENTRY * SEGMENT_BLOCKS as usize;
+/// Digest files leave so much of their file system to the agent's state.
+const LEFT_FREE: u64 = 1 << 30;
+
+#[derive(Debug)]
+pub struct DigestFile(pub File);
+
+impl DigestFile {
+    pub fn write(&self, blocks: &[(u32, Fingerprint)]) -> io::Result<()> {
+        let room = fstatvfs(&self.0)?;
+        if room.f_bavail * room.f_frsize < LEFT_FREE {
+            return Err(io::Error::other("less than 1 GiB is free for digest files in state_dir"));
+        }
+        let mut bytes = Vec::new();
+        for run in blocks.chunk_by(|one, next| one.0.checked_add(1) == Some(next.0)) {
+            bytes.clear();
+            bytes.extend(run.iter().flat_map(|(_, print)| print.0.get().to_le_bytes()));
+            self.0.write_all_at(&bytes, u64::from(run[0].0) * ENTRY as u64)?;
+        }
+        Ok(())
+    }
+
+    /// The blocks of the segment that begins with this one.
+    pub(super) fn segment(&self, first: u32) -> io::Result<Vec<(u32, Fingerprint)>> {
+        let mut bytes = [0; SEGMENT];
+        let read = self.0.read_at(&mut bytes, u64::from(first) * ENTRY as u64)?;
+        let print =
+            |entry: &[u8; ENTRY]| NonZeroU64::new(u64::from_le_bytes(*entry)).map(Fingerprint);
+        let entries = bytes[..read].as_chunks().0.iter().zip(first..=u32::MAX);
+        Ok(entries.filter_map(|(entry, number)| Some((number, print(entry)?))).collect())
+    }
+
+    pub(super) fn each_segment(
+        &self,
+        mut visit: impl FnMut(&[(u32, Fingerprint)]),
+    ) -> io::Result<()> {
+        let mut at = 0;
+        loop {
+            at = match seek(&self.0, SeekFrom::Data(at)) {
+                Err(Errno::NXIO) => return Ok(()),
+                data => data?,
+            };
+            visit(&self.segment(u32::try_from(at / ENTRY as u64).map_err(io::Error::other)?)?);
+            at += SEGMENT as u64;
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Contents in the disk images of this host (decision 87).
+//!
+//! No session and no neighbour waits for storage. A wanted block counts as coming, while its
+//! image's task reads it, checks it against its digest and puts it among the kept contents.
+
+mod digest_file;
+mod loader;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use rackferry_dedup_index::{
+    Block, BlockIndex, Digest, DigestBuildHasher, Fingerprint, PageHasher,
+};
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Found, Rack};
+use crate::limits::{IMAGE_LOADS, SLOW_IMAGE};
+pub use digest_file::DigestFile;
+pub use loader::BlockReader;
+use loader::{Load, Wanted};
+pub use search::IN_IMAGES;
+pub(super) use search::Search;
+
+/// The lock is never held during I/O.
+#[derive(Default)]
+pub struct ImageStore(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    index: BlockIndex,
+    images: HashMap<u32, Image>,
+    last_image: u32,
+    /// The index has entries of removed images.
+    is_outdated: bool,
+    figures: ImageFigures,
+}
+
+struct Image {
+    digests: Arc<DigestFile>,
+    loads: mpsc::Sender<Load>,
+    loading: HashSet<Digest, DigestBuildHasher>,
+    /// Since when the oldest of those has waited.
+    waiting_since: Option<Instant>,
+    _loader: AbortOnDropHandle<()>,
+}
+
+/// Blocks since the agent's start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ImageFigures {
+    pub read: u64,
+    /// Changed or unreadable, so the source had to supply them.
+    pub stale: u64,
+    /// Not offered, because their storage was slow.
+    pub skipped: u64,
+}
+
+/// An image serves blocks until this is dropped.
+pub struct StoredImage {
+    rack: Arc<Rack>,
+    id: u32,
+    digests: Arc<DigestFile>,
+}
+
+impl StoredImage {
+    /// The index has none of its blocks yet.
+    pub fn new(rack: Arc<Rack>, digests: Arc<DigestFile>, reader: Arc<dyn BlockReader>) -> Self {
+        let (loads, queue) = mpsc::channel(IMAGE_LOADS);
+        let mut state = rack.store.images.0.lock();
+        state.last_image += 1;
+        let id = state.last_image;
+        let loader = tokio::spawn(loader::run(rack.clone(), id, reader, queue));
+        let image = Image {
+            digests: digests.clone(),
+            loads,
+            loading: HashSet::default(),
+            waiting_since: None,
+            _loader: AbortOnDropHandle::new(loader),
+        };
+        state.images.insert(id, image);
+        drop(state);
+        Self { rack, id, digests }
+    }
+
+    /// Enters its digest file in the index. Blocks.
+    pub fn enter(&self) -> io::Result<()> {
+        self.rack.store.images.enter(self.id, &self.digests)
+    }
+
+    /// Notes blocks that were just written to it. Blocks.
+    pub fn add(&self, blocks: &[(u32, Fingerprint)]) -> io::Result<()> {
+        let mut state = self.rack.store.images.0.lock();
+        for &(number, print) in blocks {
+            let block = Block { image: self.id, number };
+            state.index.hook(print, block);
+            state.index.cache(print, block);
+        }
+        drop(state);
+        self.digests.write(blocks)
+    }
+}
+
+impl Drop for StoredImage {
+    fn drop(&mut self) {
+        let mut state = self.rack.store.images.0.lock();
+        let image = state.images.remove(&self.id);
+        state.is_outdated = true;
+        // Closing a deleted file takes time.
+        drop((state, image));
+    }
+}
+
+impl ImageStore {
+    pub(super) fn with_ceiling(bytes: usize) -> Self {
+        Self(Mutex::new(State { index: BlockIndex::with_ceiling(bytes), ..State::default() }))
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.lock().images.len()
+    }
+
+    pub fn figures(&self) -> ImageFigures {
+        self.0.lock().figures
+    }
+
+    /// Gives the index entries of removed images to the others. Blocks.
+    pub fn tidy(&self) -> io::Result<()> {
+        let mut state = self.0.lock();
+        let State { index, images, is_outdated, .. } = &mut *state;
+        if !std::mem::take(is_outdated) {
+            return Ok(());
+        }
+        index.retain_images(|id| images.contains_key(&id));
+        let files: Vec<_> = images.iter().map(|(id, it)| (*id, it.digests.clone())).collect();
+        drop(state);
+        files.iter().try_for_each(|(id, digests)| self.enter(*id, digests))
+    }
+
+    fn enter(&self, image: u32, digests: &DigestFile) -> io::Result<()> {
+        digests.each_segment(|blocks| {
+            let index = &mut self.0.lock().index;
+            blocks.iter().for_each(|&(number, print)| index.hook(print, Block { image, number }));
+        })
+    }
+
+    /// Reads the parts of digest files that may have more of these contents. Blocks.
+    fn cache(&self, segments: &[Block]) -> io::Result<()> {
+        for first in segments {
+            let file = self.0.lock().images.get(&first.image).map(|it| it.digests.clone());
+            let Some(file) = file else { continue };
+            let blocks = file.segment(first.number)?;
+            self.0.lock().index.cache_segment(*first, &blocks);
+        }
+        Ok(())
+    }
+
+    /// Which contents could be loaded now.
+    fn offers(&self, prints: &[Fingerprint]) -> Vec<bool> {
+        let State { index, images, figures, .. } = &mut *self.0.lock();
+        let now = Instant::now();
+        let offers = |print: &Fingerprint| {
+            index.get(*print).and_then(|block| images.get(&block.image)).is_some_and(|image| {
+                let is_slow = image.waiting_since.is_some_and(|since| now > since + SLOW_IMAGE);
+                figures.skipped += u64::from(is_slow);
+                !is_slow
+            })
+        };
+        prints.iter().map(offers).collect()
+    }
+
+    /// Begins to load the contents that are not here, as far as images have them.
+    pub(super) fn load(&self, hasher: &PageHasher, wanted: &[Digest], states: &mut [Found]) {
+        if states.iter().all(|state| *state == Found::Here) || self.count() == 0 {
+            return;
+        }
+        let contents = wanted.iter().zip(hasher.fingerprints(wanted)).zip(states);
+        let State { index, images, .. } = &mut *self.0.lock();
+        let mut loads: HashMap<u32, Vec<Wanted>> = HashMap::new();
+        for ((&digest, print), state) in contents.filter(|(_, state)| **state != Found::Here) {
+            let Some(Block { image: id, number }) = index.get(print) else { continue };
+            let Some(image) = images.get_mut(&id) else { continue };
+            *state = Found::Coming;
+            // With a full queue, the caller's next look begins the load.
+            if image.loads.capacity() > 0 && image.loading.insert(digest) {
+                loads.entry(id).or_default().push(Wanted { number, digest, print });
+            }
+        }
+        for (id, blocks) in loads {
+            // The queue has room, and its task lasts as long as the image.
+            let _ = images[&id].loads.try_send(Load { since: Instant::now(), blocks });
+        }
+    }
+}

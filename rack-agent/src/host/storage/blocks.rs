@@ -1,0 +1,258 @@
+//! Reads the blocks that a raw or qcow2 image has itself, by their numbers on the disk. QEMU may be
+//! writing to it, and a guest may have forged its header: so no lock is taken, no other file is
+//! opened, and callers check what they get against digests. All calls block.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use miniz_oxide::inflate::decompress_slice_iter_to_slice as inflate;
+use rackferry_dedup_index::{PAGE_SIZE, Page};
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
+use rustix::io::Errno;
+
+use super::image;
+
+const BLOCK: u64 = PAGE_SIZE as u64;
+/// In entries of both tables.
+const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
+const COMPRESSED: u64 = 1 << 62;
+const READS_AS_ZERO: u64 = 1;
+/// Incompatible features.
+const DATA_FILE: u64 = 1 << 2;
+const ZSTD: u64 = 1 << 3;
+const EXTENDED_L2: u64 = 1 << 4;
+
+pub struct Blocks {
+    file: File,
+    /// Of the disk, as far as it is read.
+    bytes: u64,
+    qcow2: Option<Qcow2>,
+}
+
+#[derive(Clone, Copy)]
+struct Qcow2 {
+    cluster_bits: u64,
+    l1_table: u64,
+    features: u64,
+}
+
+/// Where a part of the disk lies in the file.
+enum Extent {
+    Hole,
+    Plain { at: u64 },
+    Compressed { at: u64, length: u64, skip: u64, of: Qcow2 },
+}
+
+impl Blocks {
+    /// An encrypted image has no blocks.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let file = image::open(path)?;
+        let mut header = [0; 80];
+        file.read_at(&mut header, 0)?;
+        let field = |at: usize, bytes| {
+            header[at..][..bytes].iter().fold(0, |n, byte| n << 8 | u64::from(*byte))
+        };
+        let qcow2 = image::is_qcow2(&file)?.then(|| Qcow2 {
+            cluster_bits: field(20, 4),
+            l1_table: field(40, 8),
+            features: if field(4, 4) < 3 { 0 } else { field(72, 8) },
+        });
+        let is_encrypted = field(32, 4) != 0;
+        let bytes = match qcow2 {
+            Some(Qcow2 { cluster_bits: 12..=21, features, .. })
+                if !is_encrypted && features & DATA_FILE == 0 =>
+            {
+                field(24, 8)
+            }
+            None if !header.starts_with(b"LUKS\xba\xbe") => seek(&file, SeekFrom::End(0))?,
+            _ => 0,
+        };
+        Ok(Self { file, bytes: bytes.min(u64::from(u32::MAX) * BLOCK), qcow2 })
+    }
+
+    /// Appends the numbers of allocated blocks, from `first` on, in at most so many steps. Returns
+    /// where to go on.
+    pub fn allocated(
+        &self,
+        first: u32,
+        steps: usize,
+        numbers: &mut Vec<u32>,
+    ) -> io::Result<Option<u32>> {
+        let last = self.bytes / BLOCK;
+        let mut next = u64::from(first);
+        for _ in 0..steps {
+            if next >= last || numbers.len() >= steps {
+                break;
+            }
+            let (extent, end) = self.locate(next * BLOCK)?;
+            let mut end = (end / BLOCK).clamp(next + 1, last);
+            if !matches!(extent, Extent::Hole) {
+                end = end.min(next + (steps - numbers.len()) as u64);
+                numbers.extend(next as u32..end as u32);
+            }
+            next = end;
+        }
+        Ok((next < last).then_some(next as u32))
+    }
+
+    /// Blocks that it does not have are zeros.
+    pub fn read(&self, numbers: &[u32]) -> io::Result<Vec<Page>> {
+        let mut blocks = vec![[0; PAGE_SIZE]; numbers.len()];
+        let mut rest = blocks.as_flattened_mut();
+        let mut reads = Vec::new();
+        for run in numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next)) {
+            let mut offset = u64::from(run[0]) * BLOCK;
+            let run_end = offset + run.len() as u64 * BLOCK;
+            while offset < run_end {
+                let (extent, end) = self.locate(offset)?;
+                let length = end.min(run_end) - offset;
+                if let Extent::Plain { at } = extent {
+                    // The kernel then reads scattered blocks side by side.
+                    fadvise(&self.file, at, NonZeroU64::new(length), Advice::WillNeed)?;
+                }
+                reads.extend(rest.split_off_mut(..length as usize).map(|into| (extent, into)));
+                offset += length;
+            }
+        }
+        reads.into_iter().try_for_each(|(extent, into)| self.fill(&extent, into))?;
+        Ok(blocks)
+    }
+
+    fn fill(&self, extent: &Extent, into: &mut [u8]) -> io::Result<()> {
+        match *extent {
+            Extent::Hole => Ok(()),
+            Extent::Plain { at } => self.file.read_at(into, at).map(drop),
+            Extent::Compressed { at, length, skip, of } => {
+                let mut packed = vec![0; length as usize];
+                self.file.read_at(&mut packed, at)?;
+                let mut cluster = vec![0; 1 << of.cluster_bits];
+                if of.features & ZSTD != 0 {
+                    zstd::Decoder::with_buffer(&packed[..])?.read_exact(&mut cluster)?;
+                } else if inflate(&mut cluster, [&packed[..]].into_iter(), false, true).is_err() {
+                    return Err(io::Error::other("a compressed cluster is damaged"));
+                }
+                into.copy_from_slice(&cluster[skip as usize..][..into.len()]);
+                Ok(())
+            }
+        }
+    }
+
+    /// The extent at this offset of the disk, and the offset of its end.
+    fn locate(&self, offset: u64) -> io::Result<(Extent, u64)> {
+        match self.qcow2 {
+            _ if offset >= self.bytes => Ok((Extent::Hole, u64::MAX)),
+            Some(qcow2) => self.locate_cluster(qcow2, offset),
+            None => match seek(&self.file, SeekFrom::Data(offset)) {
+                Err(Errno::NXIO) => Ok((Extent::Hole, u64::MAX)),
+                Ok(data) if data >= offset + BLOCK => Ok((Extent::Hole, data)),
+                // Block devices know no holes, and the search for a file's next one may be long.
+                Ok(_) | Err(Errno::INVAL) => {
+                    Ok((Extent::Plain { at: offset }, offset + 16 * BLOCK))
+                }
+                Err(error) => Err(error.into()),
+            },
+        }
+    }
+
+    fn locate_cluster(&self, of: Qcow2, offset: u64) -> io::Result<(Extent, u64)> {
+        let cluster = 1 << of.cluster_bits;
+        let entry_bytes = if of.features & EXTENDED_L2 == 0 { 8 } else { 16 };
+        let covered = cluster / entry_bytes * cluster;
+        let table = self.entry((of.l1_table & OFFSET) + offset / covered * 8)? & OFFSET;
+        if table == 0 {
+            return Ok((Extent::Hole, (offset / covered + 1) * covered));
+        }
+        let entry = self.entry(table + offset % covered / cluster * entry_bytes)?;
+        let skip = offset % cluster;
+        let extent = if entry & COMPRESSED != 0 {
+            let offset_bits = 70 - of.cluster_bits;
+            let sectors = ((entry % COMPRESSED) >> offset_bits) + 1;
+            Extent::Compressed { at: entry % (1 << offset_bits), length: sectors * 512, skip, of }
+        } else if entry & OFFSET == 0 || entry & READS_AS_ZERO != 0 {
+            Extent::Hole
+        } else {
+            // Preallocated clusters are holes of the file.
+            let at = (entry & OFFSET) + skip;
+            match seek(&self.file, SeekFrom::Data(at)) {
+                Err(Errno::NXIO) => Extent::Hole,
+                Ok(data) if data >= at - skip + cluster => Extent::Hole,
+                _ => Extent::Plain { at },
+            }
+        };
+        Ok((extent, offset - skip + cluster))
+    }
+
+    fn entry(&self, at: u64) -> io::Result<u64> {
+        let mut entry = [0; 8];
+        self.file.read_at(&mut entry, at)?;
+        Ok(u64::from_be_bytes(entry))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use rackferry_dedup_index::is_zero;
+
+    use super::*;
+
+    const WRITTEN: [u32; 7] = [0, 1, 15, 16, 700, 200_000, 262_143];
+
+    fn content(number: u32) -> Page {
+        std::array::from_fn(|at| (at as u32 / 7 + number) as u8)
+    }
+
+    /// A disk of 1 GiB, as `qemu-img` converts it.
+    fn image(options: &str) -> tempfile::NamedTempFile {
+        let [raw, image] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+        for number in WRITTEN {
+            raw.as_file().write_all_at(&content(number), u64::from(number) * BLOCK).unwrap();
+        }
+        let mut convert = Command::new("qemu-img");
+        convert.args(["convert", "-f", "raw", "-O"]).args(options.split(' '));
+        assert!(convert.args([raw.path(), image.path()]).status().unwrap().success());
+        image
+    }
+
+    #[test]
+    fn every_layout_gives_the_blocks_that_qemu_has_stored() {
+        for options in [
+            "raw",
+            "qcow2",
+            "qcow2 -c",
+            "qcow2 -c -o compression_type=zstd",
+            "qcow2 -o compat=0.10,cluster_size=4k",
+            "qcow2 -o extended_l2=on,cluster_size=2M",
+            "qcow2 -o preallocation=metadata",
+        ] {
+            let blocks = Blocks::open(image(options).path()).unwrap();
+            let mut found = Vec::new();
+            let mut next = Some(0);
+            while let Some(first) = next {
+                let mut numbers = Vec::new();
+                next = blocks.allocated(first, 100, &mut numbers).unwrap();
+                found.extend(blocks.read(&numbers).unwrap().into_iter().zip(numbers));
+            }
+            assert!(found.len() < 10_000, "{options}: holes are read");
+            found.retain(|(block, _)| !is_zero(block));
+            assert!(found == WRITTEN.map(|number| (content(number), number)), "{options}");
+        }
+    }
+
+    #[test]
+    fn a_forged_header_gives_blocks_or_an_error() {
+        let image = image("qcow2 -c");
+        let header = fs::read(&image).unwrap();
+        for (at, forged) in (4..80).flat_map(|at| [0, 1, 21, 0xff].map(|byte| (at, byte))) {
+            image.as_file().write_all_at(&[forged], at).unwrap();
+            let read = Blocks::open(image.path()).and_then(|it| it.read(&[0, 700, u32::MAX]));
+            assert!(read.iter().all(|blocks| is_zero(&blocks[2])));
+            image.as_file().write_all_at(&header[..80], 0).unwrap();
+        }
+    }
+}

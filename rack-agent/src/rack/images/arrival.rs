@@ -1,0 +1,162 @@
+//! A disk serves its blocks while it arrives. QEMU keeps an image's tables in memory until the
+//! copy ends, so until then blocks are read from its NBD server, and afterwards from the file.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::Result;
+use futures::future::BoxFuture;
+use rackferry_dedup_index::{Digest, Page};
+use rackferry_migrator::carrier::{Copied, Inbound};
+use rackferry_migrator::nbd::Client;
+use rackferry_migrator::rack::Rack;
+use rackferry_migrator::rack::images::{BlockReader, StoredImage};
+use rackferry_migrator::socket::Duplex;
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+
+use super::{ImageFile, Images, Known, READ_WITHIN};
+use crate::host::storage::blocks::Blocks;
+use crate::host::storage::open_files;
+use crate::metrics::Fallback;
+
+/// Blocks by which the disk's file is recognized.
+const SAMPLES: usize = 64;
+
+/// A connection that may copy a disk.
+#[derive(Clone)]
+pub struct Arrival {
+    pub rack: Arc<Rack>,
+    pub vm: String,
+    /// Of the QEMU that writes the disk.
+    pub pid: u32,
+    pub session: u64,
+}
+
+enum Source {
+    Qemu(Client),
+    File(ImageFile),
+    Closed,
+}
+
+struct Arriving(Mutex<Source>);
+
+impl BlockReader for Arriving {
+    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+        Box::pin(async move {
+            let mut source = self.0.lock().await;
+            match &mut *source {
+                Source::Qemu(client) => {
+                    client.read(&numbers).await.inspect_err(|_| *source = Source::Closed)
+                }
+                Source::File(file) => file.read(numbers).await,
+                Source::Closed => Err(io::Error::other("its copy has failed")),
+            }
+        })
+    }
+}
+
+impl Images {
+    /// Indexes the disk that `inbound` copies, if any. `connect` reaches the same NBD server.
+    pub fn follow<S: Duplex + 'static>(
+        self: &Arc<Self>,
+        arrival: Arrival,
+        inbound: &mut Inbound,
+        connect: impl Future<Output = io::Result<S>> + Send + 'static,
+    ) {
+        let images = self.clone();
+        let mut copied = inbound.watch_disk();
+        tokio::spawn(async move {
+            let Some(Copied::Export(export)) = copied.recv().await else { return };
+            let indexed = async {
+                if !images.is_on || decrypts_disks(arrival.pid).await? {
+                    return Ok(());
+                }
+                let open = async { Client::open(connect.await?, &export).await };
+                let (client, _) = timeout(READ_WITHIN, open).await??;
+                images.index_copy(&arrival, client, &mut copied).await
+            };
+            if let Err(why) = indexed.await {
+                Fallback::ImageNotIndexed.report(&arrival.vm, format!("{export}: {why:#}"));
+            }
+            while copied.recv().await.is_some() {}
+            spawn_blocking(move || arrival.rack.revoke(arrival.session));
+        });
+    }
+
+    async fn index_copy(
+        self: &Arc<Self>,
+        arrival: &Arrival,
+        client: Client,
+        copied: &mut mpsc::Receiver<Copied>,
+    ) -> Result<()> {
+        let images = self.clone();
+        let (digests, unfinished) = spawn_blocking(move || images.create()).await??;
+        let reader = Arc::new(Arriving(Mutex::new(Source::Qemu(client))));
+        let mut stored = StoredImage::new(arrival.rack.clone(), digests, reader.clone());
+        let mut samples = Vec::new();
+        while let Some(Copied::Blocks(mut blocks)) = copied.recv().await {
+            while let Ok(Copied::Blocks(more)) = copied.try_recv() {
+                blocks.extend(more);
+            }
+            let (numbers, digests): (Vec<_>, Vec<_>) = blocks.iter().copied().unzip();
+            let prints: Vec<_> =
+                numbers.into_iter().zip(arrival.rack.hasher.fingerprints(&digests)).collect();
+            stored = spawn_blocking(move || stored.add(&prints).map(|()| stored)).await??;
+            // Digests are random, so the smallest are spread over the disk.
+            samples.extend(blocks.into_iter().min_by_key(|(_, digest)| digest.0));
+            samples.sort_unstable_by_key(|(_, digest)| digest.0);
+            samples.truncate(SAMPLES);
+        }
+        let mut source = reader.0.lock().await;
+        *source = Source::Closed;
+        let folder = format!("/proc/{}/fd", arrival.pid);
+        let of = arrival.clone();
+        let found = self
+            .storage
+            .ask_within(READ_WITHIN, folder.as_ref(), move |_| Ok(file_with(&of, &samples)));
+        // A copy that was rolled back has none.
+        let Some((path, about)) = found.await? else { return Ok(()) };
+        *source = Source::File(ImageFile { storage: self.storage.clone(), path: path.clone() });
+        drop(source);
+        let known = Known {
+            stored: Some(stored),
+            digest_file: self.digest_file(&arrival.rack, &path, &about),
+            modified: about.modified()?,
+            since: Instant::now(),
+        };
+        let images = self.clone();
+        Ok(spawn_blocking(move || images.publish(path, known, unfinished)).await??)
+    }
+}
+
+/// Decrypted blocks must leave no trace on storage. libvirt names all disks of an incoming QEMU in
+/// its arguments.
+async fn decrypts_disks(pid: u32) -> io::Result<bool> {
+    let arguments = tokio::fs::read(format!("/proc/{pid}/cmdline")).await?;
+    let arguments = String::from_utf8_lossy(&arguments);
+    Ok([r#""luks""#, r#""encrypt""#, "=luks", "encrypt."]
+        .iter()
+        .any(|word| arguments.contains(word)))
+}
+
+/// The file that QEMU writes, and that has most of these blocks. Blocks.
+fn file_with(
+    arrival: &Arrival,
+    samples: &[(u32, Digest)],
+) -> Option<(std::path::PathBuf, fs::Metadata)> {
+    let numbers: Vec<_> = samples.iter().map(|(number, _)| *number).collect();
+    let matches = |path: &Path| {
+        // QEMU also has devices and deleted files open.
+        let blocks = Blocks::open(path).and_then(|image| image.read(&numbers)).unwrap_or_default();
+        let digests = blocks.iter().map(|block| arrival.rack.hasher.digest(block));
+        digests.zip(samples).filter(|(is, (_, was))| is == was).count()
+    };
+    let files =
+        open_files::of_process(arrival.pid).ok()?.into_iter().filter(|file| file.is_written);
+    let (count, path) = files.map(|file| (matches(&file.name), file.name)).max()?;
+    let about = fs::metadata(&path).ok()?;
+    (count > 0).then_some((path, about))
+}

@@ -1,0 +1,121 @@
+//! The disk images whose blocks this host offers to arriving VMs (decision 87): those in its
+//! folders, and those that arrive. Each has a digest file for as long as it exists.
+
+mod arrival;
+mod scan;
+
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder, File, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use rackferry_dedup_index::{PAGE_SIZE, Page};
+use rackferry_migrator::rack::Rack;
+use rackferry_migrator::rack::images::{BlockReader, DigestFile, StoredImage};
+use tempfile::TempPath;
+use tokio::time::Instant;
+
+use crate::host::storage::Storage;
+use crate::host::storage::blocks::Blocks;
+pub use arrival::Arrival;
+pub use scan::Folders;
+
+/// Some MiB of an image are read within this, or its storage counts as hung.
+const READ_WITHIN: Duration = Duration::from_secs(30);
+
+pub struct Images {
+    /// Of the digest files.
+    folder: PathBuf,
+    is_on: bool,
+    /// With threads of its own: checks of migrations must not wait for these.
+    storage: Storage,
+    /// Held for look-ups only.
+    known: Mutex<HashMap<PathBuf, Known>>,
+}
+
+struct Known {
+    /// None if it could not be read.
+    stored: Option<StoredImage>,
+    digest_file: PathBuf,
+    /// Of the image, before it was read.
+    modified: SystemTime,
+    since: Instant,
+}
+
+impl std::fmt::Debug for Images {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.folder.fmt(f)
+    }
+}
+
+impl Images {
+    pub fn new(state_dir: &Path, is_on: bool) -> Arc<Self> {
+        let folder = state_dir.join("digests");
+        Arc::new(Self { folder, is_on, storage: Storage::default(), known: Mutex::default() })
+    }
+
+    /// Another file at this path, or another dedup key, gives another name.
+    fn digest_file(&self, rack: &Rack, image: &Path, about: &Metadata) -> PathBuf {
+        let mut name = blake3::Hasher::new();
+        name.update(&rack.hasher.digest(&[1; PAGE_SIZE]).0);
+        name.update(&about.ino().to_le_bytes());
+        name.update(image.as_os_str().as_bytes());
+        self.folder.join(&name.finalize().to_hex()[..32])
+    }
+
+    /// A digest file that is deleted unless [`Self::publish`] gets it. Blocks.
+    fn create(&self) -> io::Result<(Arc<DigestFile>, TempPath)> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+        let (file, path) = tempfile::NamedTempFile::new_in(&self.folder)?.into_parts();
+        Ok((Arc::new(DigestFile(file)), path))
+    }
+
+    /// Gives a digest file its name, and the time of the image that it describes. Blocks.
+    fn publish(&self, image: PathBuf, known: Known, unfinished: TempPath) -> io::Result<()> {
+        let file = File::open(&unfinished)?;
+        file.set_modified(known.modified)?;
+        file.sync_all()?;
+        unfinished.persist(&known.digest_file)?;
+        let _replaced = self.known.lock().insert(image, known);
+        Ok(())
+    }
+
+    /// Deletes the digest files of no known image, unless they were written after `start`. Blocks.
+    fn sweep(&self, start: SystemTime) -> io::Result<()> {
+        if !fs::exists(&self.folder)? {
+            return Ok(());
+        }
+        for entry in fs::read_dir(&self.folder)? {
+            let path = entry?.path();
+            let is_known = self.known.lock().values().any(|known| known.digest_file == path);
+            if !is_known
+                && fs::metadata(&path).and_then(|it| it.modified()).is_ok_and(|at| at < start)
+            {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Opened for each read, so that it can be deleted and its storage unmounted.
+struct ImageFile {
+    storage: Storage,
+    path: PathBuf,
+}
+
+impl BlockReader for ImageFile {
+    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+        Box::pin(async move {
+            let read = move |path: &Path| Blocks::open(path)?.read(&numbers);
+            let read = self.storage.ask_within(READ_WITHIN, &self.path, read).await;
+            read.map_err(|error| io::Error::other(format!("{}: {error}", self.path.display())))
+        })
+    }
+}

@@ -1,0 +1,308 @@
+//! Reads the images in this host's folders into digest files: one at a time, the smallest first,
+//! and not while VMs migrate.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, ensure};
+use rackferry_dedup_index::{PAGE_SIZE, SEGMENT_BLOCKS, is_zero};
+use rackferry_migrator::rack::Rack;
+use rackferry_migrator::rack::images::{DigestFile, StoredImage};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{info, warn};
+use walkdir::WalkDir;
+
+use super::{ImageFile, Images, Known, READ_WITHIN};
+use crate::host::storage::blocks::Blocks;
+use crate::host::storage::users::permitted;
+use crate::metrics::{self, Fallback};
+use crate::rack::scan::lower_priority;
+use crate::rack::{Memories, Peers};
+
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+const MOMENT: Duration = Duration::from_millis(500);
+/// The largest images of each folder that are indexed.
+const IMAGES_MAX: usize = 256;
+/// Levels and entries of a folder that are listed.
+const DEPTH: usize = 3;
+const ENTRIES_MAX: usize = 20_000;
+const IMAGE_BYTES_MIN: u64 = 1 << 20;
+/// Unused reading time is saved up to this, so that a new base image is indexed at once.
+const BURST: Duration = Duration::from_secs(120);
+/// An image that has changed is read again after this time at the earliest,
+const AGAIN_AFTER: Duration = Duration::from_secs(300);
+/// and with this part of the rate.
+const AGAIN_PART: u32 = 20;
+/// Forged tables could name the same clusters for terabytes.
+const EXPANSION_MAX: u64 = 256;
+
+pub struct Folders {
+    pub paths: Vec<PathBuf>,
+    /// Per second.
+    pub read_mib: u64,
+}
+
+impl Images {
+    /// Runs until the agent ends.
+    pub async fn watch(
+        self: Arc<Self>,
+        mut folders: Folders,
+        peers: Peers,
+        memories: Arc<Memories>,
+    ) {
+        let start = SystemTime::now();
+        let rack = loop {
+            match peers.rack() {
+                Some(rack) => break rack.clone(),
+                None => sleep(MOMENT).await,
+            }
+        };
+        folders.paths.retain(|_| self.is_on);
+        let now = Instant::now();
+        let mut scanner = Scanner {
+            images: self.clone(),
+            rack,
+            memories,
+            folders,
+            failed: HashSet::new(),
+            paid_until: now,
+            again_from: now,
+        };
+        scanner.look().await;
+        if let Err(error) = blocking(move || self.sweep(start)).await {
+            warn!(%error, "cannot delete unused digest files");
+        }
+        if scanner.images.is_on {
+            tokio::join!(tidy(scanner.rack.clone()), scanner.run());
+        }
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    call: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    spawn_blocking(call).await?
+}
+
+async fn tidy(rack: Arc<Rack>) {
+    loop {
+        sleep(MOMENT).await;
+        let rack = rack.clone();
+        if let Err(error) = blocking(move || rack.store.images.tidy()).await {
+            Fallback::ImageNotIndexed.report("", format!("a digest file: {error}"));
+        }
+    }
+}
+
+struct Scanner {
+    images: Arc<Images>,
+    rack: Arc<Rack>,
+    memories: Arc<Memories>,
+    folders: Folders,
+    /// Paths whose failure was reported.
+    failed: HashSet<PathBuf>,
+    /// When all reads so far would have ended at the rate.
+    paid_until: Instant,
+    again_from: Instant,
+}
+
+impl Scanner {
+    async fn run(&mut self) {
+        loop {
+            let listed = self.look().await;
+            let Some((path, about)) = self.next(listed) else {
+                sleep(LOOK_EVERY).await;
+                continue;
+            };
+            let read = self.read(&path, &about).await;
+            if self.checked(&path, read).is_none() {
+                let known = self.known(&path, &about, None);
+                let failed = Known { modified: SystemTime::UNIX_EPOCH, ..known };
+                self.images.known.lock().entry(path).or_insert(failed).since = Instant::now();
+            }
+        }
+    }
+
+    /// Reports a failure once.
+    fn checked<T>(&mut self, path: &Path, result: Result<T>) -> Option<T> {
+        match &result {
+            Ok(_) => drop(self.failed.remove(path)),
+            Err(why) if self.failed.insert(path.to_owned()) => {
+                Fallback::ImageNotIndexed.report("", format!("{}: {why:#}", path.display()));
+            }
+            Err(_) => {}
+        }
+        result.ok()
+    }
+
+    /// None if the path leads nowhere: images are deleted and renamed at any time.
+    async fn ask<T: Send + 'static>(
+        &self,
+        path: &Path,
+        call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<Option<T>> {
+        let call = move |path: &Path| match call(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            result => result.map(Some),
+        };
+        Ok(self.images.storage.ask_within(READ_WITHIN, path, call).await?)
+    }
+
+    /// Lists the images, forgets those that are gone, and takes up digest files of earlier agents.
+    async fn look(&mut self) -> HashMap<PathBuf, Metadata> {
+        let mut listed = HashMap::new();
+        for folder in self.folders.paths.clone() {
+            let found = self.ask(&folder, |folder| permitted(|| list(folder))).await;
+            listed.extend(self.checked(&folder, found).flatten().unwrap_or_default());
+        }
+        let mut paths: HashSet<_> = self.images.known.lock().keys().cloned().collect();
+        paths.extend(listed.keys().cloned());
+        for path in paths {
+            if let Err(why) = self.update(&path, listed.get(&path).cloned()).await {
+                self.checked::<()>(&path, Err(why));
+            }
+        }
+        listed
+    }
+
+    async fn update(&self, path: &Path, mut about: Option<Metadata>) -> Result<()> {
+        if about.is_none() {
+            about = self.ask(path, |path| permitted(|| fs::metadata(path))).await?;
+        }
+        let name = about.as_ref().map(|about| self.images.digest_file(&self.rack, path, about));
+        if self.images.known.lock().get(path).map(|known| &known.digest_file) == name.as_ref() {
+            return Ok(());
+        }
+        let gone = self.images.known.lock().remove(path);
+        if let Some(Known { stored: Some(_), digest_file, .. }) = gone {
+            self.ask(&digest_file, |file| fs::remove_file(file)).await?;
+        }
+        let Some((about, name)) = about.zip(name) else { return Ok(()) };
+        let Some(file) = self.ask(&name, |name| File::open(name)).await? else { return Ok(()) };
+        let modified = file.metadata()?.modified()?;
+        let stored = self.enter(path, Arc::new(DigestFile(file))).await?;
+        let known = Known { modified, ..self.known(path, &about, Some(stored)) };
+        self.images.known.lock().insert(path.to_owned(), known);
+        Ok(())
+    }
+
+    /// A new image, or else the one that has been outdated for longest.
+    fn next(&self, listed: HashMap<PathBuf, Metadata>) -> Option<(PathBuf, Metadata)> {
+        if self.folders.read_mib == 0 || self.memories.is_moving() {
+            return None;
+        }
+        let known = self.images.known.lock();
+        let now = Instant::now();
+        let is_due = |(path, about): &(PathBuf, Metadata)| {
+            known.get(path).is_none_or(|known| {
+                about.modified().ok() != Some(known.modified)
+                    && now > self.again_from.max(known.since + AGAIN_AFTER)
+            })
+        };
+        let due = listed.into_iter().filter(is_due);
+        due.min_by_key(|(path, about)| (known.get(path).map(|known| known.since), about.blocks()))
+    }
+
+    async fn read(&mut self, path: &Path, about: &Metadata) -> Result<()> {
+        let is_repeated = self.images.known.lock().contains_key(path);
+        let images = self.images.clone();
+        let (digests, unfinished) = blocking(move || images.create()).await?;
+        let mut next = Some(0);
+        let mut work = 0;
+        while let Some(first) = next {
+            while self.memories.is_moving() {
+                sleep(MOMENT).await;
+            }
+            let rack = self.rack.clone();
+            let file = digests.clone();
+            let step = self.ask(path, move |path| hash_segment(&rack, path, first, &file)).await?;
+            let Some((bytes, then)) = step else { return Ok(()) };
+            next = then;
+            work += bytes.max(PAGE_SIZE as u64);
+            ensure!(work / EXPANSION_MAX <= about.blocks() * 512, "its tables are not plausible");
+            metrics::image_scanned(bytes);
+            self.rest_after(bytes, is_repeated).await;
+        }
+        let known = self.known(path, about, Some(self.enter(path, digests).await?));
+        if !is_repeated {
+            info!(image = %path.display(), "indexed");
+        }
+        let images = self.images.clone();
+        let path = path.to_owned();
+        Ok(blocking(move || images.publish(path, known, unfinished)).await?)
+    }
+
+    async fn rest_after(&mut self, bytes: u64, is_repeated: bool) {
+        let cost = Duration::from_secs_f64(
+            bytes as f64 / self.folders.read_mib as f64 / f64::from(1 << 20),
+        );
+        let now = Instant::now();
+        if is_repeated {
+            self.again_from = self.again_from.max(now) + cost * AGAIN_PART;
+        }
+        self.paid_until = self.paid_until.max(now) + cost;
+        if self.paid_until > now + BURST {
+            sleep_until(self.paid_until - BURST).await;
+        }
+    }
+
+    async fn enter(&self, path: &Path, digests: Arc<DigestFile>) -> io::Result<StoredImage> {
+        let reader = ImageFile { storage: self.images.storage.clone(), path: path.to_owned() };
+        let stored = StoredImage::new(self.rack.clone(), digests, Arc::new(reader));
+        blocking(move || stored.enter().map(|()| stored)).await
+    }
+
+    fn known(&self, path: &Path, about: &Metadata, stored: Option<StoredImage>) -> Known {
+        Known {
+            stored,
+            digest_file: self.images.digest_file(&self.rack, path, about),
+            modified: about.modified().unwrap_or(SystemTime::UNIX_EPOCH),
+            since: Instant::now(),
+        }
+    }
+}
+
+/// Storage that is mounted below the folder is left out: it may lie beyond the core link. Blocks.
+fn list(folder: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let mut images = Vec::new();
+    let walk = WalkDir::new(fs::canonicalize(folder)?).max_depth(DEPTH).same_file_system(true);
+    for entry in walk.into_iter().take(ENTRIES_MAX) {
+        match entry.and_then(|entry| Ok((entry.metadata()?, entry))) {
+            Ok((about, entry)) if about.is_file() && about.blocks() * 512 >= IMAGE_BYTES_MIN => {
+                images.push((entry.into_path(), about));
+            }
+            Err(error) if error.depth() == 0 => return Err(error.into()),
+            // Deleted meanwhile, or `lost+found` on NFS.
+            _ => {}
+        }
+    }
+    images.sort_by_key(|(_, about)| std::cmp::Reverse(about.blocks()));
+    images.truncate(IMAGES_MAX);
+    Ok(images)
+}
+
+/// Returns the bytes that were read, and the block to go on with. Blocks, in a thread of its own.
+fn hash_segment(
+    rack: &Rack,
+    path: &Path,
+    first: u32,
+    file: &DigestFile,
+) -> io::Result<(u64, Option<u32>)> {
+    lower_priority();
+    let image = Blocks::open(path)?;
+    let mut numbers = Vec::new();
+    let next = image.allocated(first, SEGMENT_BLOCKS as usize, &mut numbers)?;
+    let blocks = image.read(&numbers)?;
+    let filled = numbers.into_iter().zip(&blocks).filter(|(_, block)| !is_zero(block));
+    let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
+    let mut digests = Vec::new();
+    rack.hasher.digest_batch(&filled, &mut digests);
+    file.write(&numbers.into_iter().zip(rack.hasher.fingerprints(&digests)).collect::<Vec<_>>())?;
+    Ok(((blocks.len() * PAGE_SIZE) as u64, next))
+}
