@@ -13,6 +13,8 @@ use crate::Digest;
 
 /// Blocks whose fingerprints are cached together: 4 MiB of a disk.
 pub const SEGMENT_BLOCKS: u32 = 1024;
+/// A question waits for them.
+const SEGMENTS_AT_ONCE: usize = 32;
 
 /// Half of a content's [token](crate::PageHasher::tokens). It is a hint, and fetches nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -56,6 +58,8 @@ pub struct BlockIndex {
     hooks: HashMap<Fingerprint, Block>,
     young: Cache,
     old: Cache,
+    /// Images whose entries count as absent.
+    removed: HashSet<u32>,
 }
 
 impl BlockIndex {
@@ -68,7 +72,9 @@ impl BlockIndex {
 
     pub fn get(&self, print: Fingerprint) -> Option<Block> {
         let tables = [&self.hooks, &self.young.blocks, &self.old.blocks];
-        tables.into_iter().find_map(|table| table.get(&print).copied())
+        tables.into_iter().find_map(|table| {
+            table.get(&print).copied().filter(|it| !self.removed.contains(&it.image))
+        })
     }
 
     /// Adds a block if the sample has it. The first place of a content stays: it has lasted longest.
@@ -79,7 +85,10 @@ impl BlockIndex {
             self.hooks = all.filter(|(print, _)| print.is_sampled(self.halvings)).collect();
         }
         if print.is_sampled(self.halvings) {
-            self.hooks.entry(print).or_insert(block);
+            let first = self.hooks.entry(print).or_insert(block);
+            if self.removed.contains(&first.image) {
+                *first = block;
+            }
         }
     }
 
@@ -107,6 +116,7 @@ impl BlockIndex {
         segments.sort_unstable();
         segments.dedup();
         segments.retain(|segment| !self.young.segments.contains(segment));
+        segments.truncate(SEGMENTS_AT_ONCE);
         segments
     }
 
@@ -124,15 +134,27 @@ impl BlockIndex {
         }
     }
 
-    /// Drops the other images. The caller hooks these again: they may share contents with the
-    /// dropped ones, and the sample may have room for more.
-    pub fn retain_images(&mut self, stays: impl Fn(u32) -> bool) {
+    pub fn remove_image(&mut self, image: u32) {
+        self.removed.insert(image);
+    }
+
+    /// Frees the entries of removed images, which reads the whole index. If there were some, the
+    /// caller hooks the others again: they may have the same contents, and the sample more room.
+    pub fn compact(&mut self) -> bool {
+        let removed = std::mem::take(&mut self.removed);
+        if removed.is_empty() {
+            return false;
+        }
         for table in [&mut self.hooks, &mut self.young.blocks, &mut self.old.blocks] {
-            *table = std::mem::take(table).into_iter().filter(|(_, it)| stays(it.image)).collect();
+            *table = std::mem::take(table)
+                .into_iter()
+                .filter(|(_, it)| !removed.contains(&it.image))
+                .collect();
         }
         self.young.segments.clear();
         let spare = self.capacity / self.hooks.len().max(1);
         self.halvings = self.halvings.saturating_sub(spare.max(1).ilog2());
+        true
     }
 
     pub fn bytes(&self) -> usize {
@@ -188,8 +210,9 @@ mod tests {
     #[test]
     fn the_index_is_exact_again_once_a_large_image_is_gone() {
         let mut index = of_image(100_000);
-        index.retain_images(|image| image != 1);
+        index.remove_image(1);
         assert_eq!(found(&mut index, &(0..1000).collect::<Vec<_>>()), 0.0);
+        assert!(index.compact());
         let block = Block { image: 2, number: 5 };
         (0..1000).for_each(|number| index.hook(print(number), Block { number, ..block }));
         assert!((0..1000).all(|number| index.get(print(number)).is_some()));

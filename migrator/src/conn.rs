@@ -125,19 +125,20 @@ pub struct FrameWriter<W> {
     inner: W,
     checksums: Checksums,
     is_direct: bool,
-    verifies_by_page: bool,
+    /// Of the protocol; not known without TLS.
+    version: Option<usize>,
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     /// Frames into `inner`.
     pub fn new(inner: W, checksums: Checksums) -> Self {
-        Self { inner, checksums, is_direct: false, verifies_by_page: false }
+        Self { inner, checksums, is_direct: false, version: None }
     }
 
     /// The same frames into something around its inside.
     pub fn around<X>(self, around: impl FnOnce(W) -> X) -> FrameWriter<X> {
-        let Self { inner, checksums, is_direct, verifies_by_page } = self;
-        FrameWriter { inner: around(inner), checksums, is_direct, verifies_by_page }
+        let Self { inner, checksums, is_direct, version } = self;
+        FrameWriter { inner: around(inner), checksums, is_direct, version }
     }
 
     /// What the frames are written to.
@@ -164,7 +165,12 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
 
     /// In verify mode the peer hashes the digests of pages, not their bytes.
     pub fn verifies_by_page(&self) -> bool {
-        self.verifies_by_page
+        self.version >= Some(5)
+    }
+
+    /// An older carrier would take the blocks of a disk for memory.
+    pub fn takes_blocks(&self) -> bool {
+        self.version.is_none_or(|version| version >= 6)
     }
 
     /// Sends one frame whose payload is the concatenation of `parts`; returns the bytes written.
@@ -223,7 +229,7 @@ fn secured(stream: Secured) -> Framed {
     let checksums = if version == 1 { Checksums::Xxh3 } else { Checksums::None };
     let (read, write) = tokio::io::split(stream);
     let (reader, writer) = framed(Either::Right(read), Either::Right(write), checksums);
-    (reader, FrameWriter { verifies_by_page: version >= 5, ..writer.direct(version >= 3) })
+    (reader, FrameWriter { version: Some(version), ..writer.direct(version >= 3) })
 }
 
 /// The caller's side of a socket: over TLS with the agent of `host` and no other peer, or plain.

@@ -48,6 +48,7 @@ pub struct Outbound {
     pace: Arc<Pace>,
     compresses: bool,
     asks: bool,
+    splitter: Splitter,
 }
 
 impl Outbound {
@@ -55,9 +56,10 @@ impl Outbound {
         let pace = route.pace.clone();
         let compresses = route.compress != Compress::Off;
         let asks = route.asks;
+        let splitter = Splitter::new(framed.1.takes_blocks());
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
-        Self { sender, pieces, heard, pace, compresses, asks }
+        Self { sender, pieces, heard, pace, compresses, asks, splitter }
     }
 
     pub fn counters(&self) -> Arc<Counters> {
@@ -70,7 +72,7 @@ impl Outbound {
         qemu: &mut dyn Duplex,
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
-        let Self { sender, pieces, heard, pace, compresses, asks } = self;
+        let Self { sender, pieces, heard, pace, compresses, asks, splitter } = self;
         let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
         let shared = Shared { sender: &sender, course, queue: &queue };
@@ -85,7 +87,7 @@ impl Outbound {
             feeder,
             pieces,
             packer,
-            splitter: Splitter::default(),
+            splitter,
             position: Position::default(),
             buf: Vec::new(),
             layout: Vec::new(),

@@ -15,7 +15,7 @@ use super::CarryError::{self, Packing, Peer, Qemu};
 use super::locate::Locator;
 use super::packing::Unpacker;
 use crate::conn::Framed;
-use crate::limits::{CARRIED_STALL, SESSION_EVENTS};
+use crate::limits::CARRIED_STALL;
 use crate::rack::Rack;
 use crate::receiver::{Placed, Ready, Receiver, lane::Awaited};
 use crate::socket::Duplex;
@@ -28,6 +28,9 @@ const LINGER: Duration = Duration::from_secs(5);
 /// An NBD client has chosen its disk within so many bytes.
 const HANDSHAKE_BYTES: usize = 16 << 10;
 
+/// Up to 4 GiB of a disk, in 20 MiB.
+const WATCHED_PIECES: usize = 4096;
+
 /// What QEMU was sent by a connection that copies a disk.
 #[derive(Debug)]
 pub enum Copied {
@@ -35,6 +38,8 @@ pub enum Copied {
     Export(String),
     /// With their numbers on the disk.
     Blocks(Vec<(u32, Digest)>),
+    /// The queue is full, and blocks are left out: the copy must not wait for it.
+    Overrun,
 }
 
 pub struct Inbound {
@@ -71,9 +76,9 @@ impl Inbound {
         }
     }
 
-    /// Reports the copy of a disk, which waits for the queue unless that is dropped.
+    /// Reports the copy of a disk.
     pub fn watch_disk(&mut self) -> mpsc::Receiver<Copied> {
-        let (sender, queue) = mpsc::channel(SESSION_EVENTS);
+        let (sender, queue) = mpsc::channel(WATCHED_PIECES);
         self.copied = Some(sender);
         queue
     }
@@ -168,9 +173,10 @@ impl Inbound {
         self.locator.iter_mut().for_each(|locator| locator.delivered(&piece));
         if let Some(copied) = self.of_disk(&piece)
             && let Some(watcher) = &self.copied
-            && watcher.send(copied).await.is_err()
         {
-            self.copied = None;
+            let copied = if watcher.capacity() > 1 { copied } else { Copied::Overrun };
+            // Nothing reads what follows an overrun.
+            let _ = watcher.try_send(copied);
         }
         self.pieces().give_back(piece);
     }

@@ -45,6 +45,8 @@ pub struct Cut {
 #[derive(Debug, Default)]
 pub struct Splitter {
     parser: Parser,
+    /// Blocks of disks stay in the layouts.
+    leaves_blocks: bool,
     /// Why the rest is copied.
     lost: Option<String>,
     items: Vec<Item>,
@@ -55,6 +57,10 @@ pub struct Splitter {
 }
 
 impl Splitter {
+    pub fn new(finds_blocks: bool) -> Self {
+        Self { leaves_blocks: !finds_blocks, ..Self::default() }
+    }
+
     /// Makes a piece of `buf`, which has at most [`PIECE_BYTES`](super::PIECE_BYTES). An incomplete
     /// record at its end is held back, unless `flush` is set.
     pub fn cut(&mut self, buf: &[u8], flush: bool, layout: &mut Vec<u8>) -> Cut {
@@ -164,6 +170,7 @@ impl Splitter {
             Parser::Multifd(channel) => channel
                 .parse(buf, &mut self.items)
                 .ok_or_else(|| "a multifd packet is compressed, or of an unknown kind".to_owned()),
+            Parser::Nbd(_) if self.leaves_blocks => Ok(buf.len()),
             Parser::Nbd(mirror) => mirror
                 .parse(buf, &mut self.items)
                 .ok_or_else(|| "an NBD message is of an unknown kind".to_owned()),

@@ -14,6 +14,7 @@ use crate::rack::Rack;
 
 /// Loads are merged up to so many blocks, so that scattered ones are read side by side.
 const MERGED_BLOCKS: usize = 256;
+const STALE_MAX: usize = 1 << 16;
 
 /// Reads a disk. The result may be wrong: the guest may be writing.
 pub trait BlockReader: Send + Sync {
@@ -54,15 +55,19 @@ pub(super) async fn run(
             }
             Vec::new()
         });
-        let State { index, images, figures, .. } = &mut *state.lock();
+        let State { index, images, figures, stale, .. } = &mut *state.lock();
         let Some(image) = images.get_mut(&id) else { return };
         image.waiting_since = None;
+        if stale.len() > STALE_MAX {
+            stale.clear();
+        }
         for (at, Wanted { number, digest, print }) in blocks.into_iter().enumerate() {
             image.loading.remove(&digest);
             if digests.get(at) == Some(&digest) {
                 figures.read += 1;
             } else {
                 figures.stale += 1;
+                stale.insert(print);
                 index.forget(print, Block { image: id, number });
             }
         }

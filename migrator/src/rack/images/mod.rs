@@ -38,8 +38,8 @@ struct State {
     index: BlockIndex,
     images: HashMap<u32, Image>,
     last_image: u32,
-    /// The index has entries of removed images.
-    is_outdated: bool,
+    /// Contents that were lately not where the index had them. Nobody must wait for these.
+    stale: HashSet<Fingerprint>,
     figures: ImageFigures,
 }
 
@@ -50,6 +50,12 @@ struct Image {
     /// Since when the oldest of those has waited.
     waiting_since: Option<Instant>,
     _loader: AbortOnDropHandle<()>,
+}
+
+impl Image {
+    fn is_slow(&self, now: Instant) -> bool {
+        self.waiting_since.is_some_and(|since| now > since + SLOW_IMAGE)
+    }
 }
 
 /// Blocks since the agent's start.
@@ -111,7 +117,7 @@ impl Drop for StoredImage {
     fn drop(&mut self) {
         let mut state = self.rack.store.images.0.lock();
         let image = state.images.remove(&self.id);
-        state.is_outdated = true;
+        state.index.remove_image(self.id);
         // Closing a deleted file takes time.
         drop((state, image));
     }
@@ -133,11 +139,10 @@ impl ImageStore {
     /// Gives the index entries of removed images to the others. Blocks.
     pub fn tidy(&self) -> io::Result<()> {
         let mut state = self.0.lock();
-        let State { index, images, is_outdated, .. } = &mut *state;
-        if !std::mem::take(is_outdated) {
+        let State { index, images, .. } = &mut *state;
+        if !index.compact() {
             return Ok(());
         }
-        index.retain_images(|id| images.contains_key(&id));
         let files: Vec<_> = images.iter().map(|(id, it)| (*id, it.digests.clone())).collect();
         drop(state);
         files.iter().try_for_each(|(id, digests)| self.enter(*id, digests))
@@ -167,7 +172,7 @@ impl ImageStore {
         let now = Instant::now();
         let offers = |print: &Fingerprint| {
             index.get(*print).and_then(|block| images.get(&block.image)).is_some_and(|image| {
-                let is_slow = image.waiting_since.is_some_and(|since| now > since + SLOW_IMAGE);
+                let is_slow = image.is_slow(now);
                 figures.skipped += u64::from(is_slow);
                 !is_slow
             })
@@ -181,11 +186,21 @@ impl ImageStore {
             return;
         }
         let contents = wanted.iter().zip(hasher.fingerprints(wanted)).zip(states);
-        let State { index, images, .. } = &mut *self.0.lock();
+        let State { index, images, stale, .. } = &mut *self.0.lock();
+        let now = Instant::now();
         let mut loads: HashMap<u32, Vec<Wanted>> = HashMap::new();
         for ((&digest, print), state) in contents.filter(|(_, state)| **state != Found::Here) {
-            let Some(Block { image: id, number }) = index.get(print) else { continue };
+            let Some(Block { image: id, number }) = index.get(print) else {
+                if stale.contains(&print) {
+                    *state = Found::Gone;
+                }
+                continue;
+            };
             let Some(image) = images.get_mut(&id) else { continue };
+            if image.is_slow(now) && !image.loading.contains(&digest) {
+                *state = Found::Gone;
+                continue;
+            }
             *state = Found::Coming;
             // With a full queue, the caller's next look begins the load.
             if image.loads.capacity() > 0 && image.loading.insert(digest) {
@@ -194,7 +209,7 @@ impl ImageStore {
         }
         for (id, blocks) in loads {
             // The queue has room, and its task lasts as long as the image.
-            let _ = images[&id].loads.try_send(Load { since: Instant::now(), blocks });
+            let _ = images[&id].loads.try_send(Load { since: now, blocks });
         }
     }
 }

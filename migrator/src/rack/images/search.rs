@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use rackferry_dedup_index::{Digest, Fingerprint};
 use rackferry_migrator_protocol::frame::{ClaimReply, ClaimRequest, Holder, Kind};
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
@@ -19,6 +20,9 @@ pub const IN_IMAGES: u64 = u64::MAX - 2;
 
 /// Hosts of each of the two kinds that are asked about a batch.
 const ASKED: usize = 3;
+
+/// Threads that read digest files.
+static CACHING: Semaphore = Semaphore::const_new(16);
 
 #[derive(Debug, Default)]
 pub struct Search {
@@ -49,9 +53,14 @@ impl Rack {
     pub async fn in_own_images(self: &Arc<Self>, tokens: &[Digest]) -> Vec<Option<Holder>> {
         let prints: Vec<_> = tokens.iter().copied().map(Fingerprint::of).collect();
         let segments = self.store.images.0.lock().index.missing_segments(&prints);
-        if !segments.is_empty() {
+        if !segments.is_empty()
+            && let Ok(permit) = CACHING.try_acquire()
+        {
             let rack = self.clone();
-            let cached = spawn_blocking(move || rack.store.images.cache(&segments));
+            let cached = spawn_blocking(move || {
+                let _permit = permit;
+                rack.store.images.cache(&segments)
+            });
             // Late segments serve the next question.
             if let Ok(done) = timeout(CLAIM_TIMEOUT / 4, cached).await
                 && let Err(error) = done.map_err(io::Error::other).flatten()

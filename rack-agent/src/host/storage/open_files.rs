@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
+use rustix::fs::{major, minor};
 
 use super::{Storage, StorageError, users};
 
@@ -46,6 +47,15 @@ pub struct OpenFile {
     pub is_written: bool,
     /// QEMU locks its images.
     is_locked: bool,
+}
+
+impl OpenFile {
+    /// Blocks.
+    pub fn is_dm_crypt(&self) -> bool {
+        let FileKey::Device(device) = self.key else { return false };
+        let uuid = format!("/sys/dev/block/{}:{}/dm/uuid", major(device), minor(device));
+        fs::read(uuid).is_ok_and(|uuid| uuid.starts_with(b"CRYPT-"))
+    }
 }
 
 /// An image that a QEMU was given by its path.

@@ -1,11 +1,11 @@
 //! A disk serves its blocks while it arrives. QEMU keeps an image's tables in memory until the
 //! copy ends, so until then blocks are read from its NBD server, and afterwards from the file.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use futures::future::BoxFuture;
 use rackferry_dedup_index::{Digest, Page};
 use rackferry_migrator::carrier::{Copied, Inbound};
@@ -24,6 +24,8 @@ use crate::metrics::Fallback;
 
 /// Blocks by which the disk's file is recognized.
 const SAMPLES: usize = 64;
+/// Indexed at a time.
+const PIECES: usize = 32;
 
 /// A connection that may copy a disk.
 #[derive(Clone)]
@@ -71,7 +73,7 @@ impl Images {
         tokio::spawn(async move {
             let Some(Copied::Export(export)) = copied.recv().await else { return };
             let indexed = async {
-                if !images.is_on || decrypts_disks(arrival.pid).await? {
+                if !images.is_on || images.ask_about(&arrival, |it| decrypts_disks(it.pid)).await? {
                     return Ok(());
                 }
                 let open = async { Client::open(connect.await?, &export).await };
@@ -81,9 +83,22 @@ impl Images {
             if let Err(why) = indexed.await {
                 Fallback::ImageNotIndexed.report(&arrival.vm, format!("{export}: {why:#}"));
             }
+            // Others must not wait for blocks that have arrived and cannot be found.
+            arrival.rack.session_closed(arrival.session);
             while copied.recv().await.is_some() {}
             spawn_blocking(move || arrival.rack.revoke(arrival.session));
         });
+    }
+
+    /// Looks at the files of its QEMU.
+    async fn ask_about<T: Send + 'static>(
+        &self,
+        arrival: &Arrival,
+        look: impl FnOnce(&Arrival) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let folder = format!("/proc/{}/fd", arrival.pid);
+        let arrival = arrival.clone();
+        Ok(self.storage.ask_within(READ_WITHIN, folder.as_ref(), move |_| look(&arrival)).await?)
     }
 
     async fn index_copy(
@@ -97,8 +112,11 @@ impl Images {
         let reader = Arc::new(Arriving(Mutex::new(Source::Qemu(client))));
         let mut stored = StoredImage::new(arrival.rack.clone(), digests, reader.clone());
         let mut samples = Vec::new();
-        while let Some(Copied::Blocks(mut blocks)) = copied.recv().await {
-            while let Ok(Copied::Blocks(more)) = copied.try_recv() {
+        let mut pieces = Vec::new();
+        while copied.recv_many(&mut pieces, PIECES).await > 0 {
+            let mut blocks = Vec::new();
+            for piece in pieces.drain(..) {
+                let Copied::Blocks(more) = piece else { bail!("state_dir is too slow") };
                 blocks.extend(more);
             }
             let (numbers, digests): (Vec<_>, Vec<_>) = blocks.iter().copied().unzip();
@@ -112,11 +130,7 @@ impl Images {
         }
         let mut source = reader.0.lock().await;
         *source = Source::Closed;
-        let folder = format!("/proc/{}/fd", arrival.pid);
-        let of = arrival.clone();
-        let found = self
-            .storage
-            .ask_within(READ_WITHIN, folder.as_ref(), move |_| Ok(file_with(&of, &samples)));
+        let found = self.ask_about(arrival, move |it| Ok(file_with(it, &samples)));
         // A copy that was rolled back has none.
         let Some((path, about)) = found.await? else { return Ok(()) };
         *source = Source::File(ImageFile { storage: self.storage.clone(), path: path.clone() });
@@ -133,20 +147,17 @@ impl Images {
 }
 
 /// Decrypted blocks must leave no trace on storage. libvirt names all disks of an incoming QEMU in
-/// its arguments.
-async fn decrypts_disks(pid: u32) -> io::Result<bool> {
-    let arguments = tokio::fs::read(format!("/proc/{pid}/cmdline")).await?;
+/// its arguments. Blocks.
+fn decrypts_disks(pid: u32) -> io::Result<bool> {
+    let arguments = fs::read(format!("/proc/{pid}/cmdline"))?;
     let arguments = String::from_utf8_lossy(&arguments);
-    Ok([r#""luks""#, r#""encrypt""#, "=luks", "encrypt."]
-        .iter()
-        .any(|word| arguments.contains(word)))
+    let words = [r#""luks""#, r#""encrypt""#, "=luks", "encrypt."];
+    Ok(words.iter().any(|word| arguments.contains(word))
+        || open_files::of_process(pid)?.iter().any(|file| file.is_dm_crypt()))
 }
 
 /// The file that QEMU writes, and that has most of these blocks. Blocks.
-fn file_with(
-    arrival: &Arrival,
-    samples: &[(u32, Digest)],
-) -> Option<(std::path::PathBuf, fs::Metadata)> {
+fn file_with(arrival: &Arrival, samples: &[(u32, Digest)]) -> Option<(PathBuf, fs::Metadata)> {
     let numbers: Vec<_> = samples.iter().map(|(number, _)| *number).collect();
     let matches = |path: &Path| {
         // QEMU also has devices and deleted files open.

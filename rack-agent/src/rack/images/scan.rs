@@ -79,7 +79,7 @@ impl Images {
             warn!(%error, "cannot delete unused digest files");
         }
         if scanner.images.is_on {
-            tokio::join!(tidy(scanner.rack.clone()), scanner.run());
+            tokio::join!(tidy(scanner.rack.clone(), scanner.memories.clone()), scanner.run());
         }
     }
 }
@@ -90,11 +90,14 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(call).await?
 }
 
-async fn tidy(rack: Arc<Rack>) {
+/// Sessions would wait for the index meanwhile.
+async fn tidy(rack: Arc<Rack>, memories: Arc<Memories>) {
     loop {
-        sleep(MOMENT).await;
+        sleep(LOOK_EVERY).await;
         let rack = rack.clone();
-        if let Err(error) = blocking(move || rack.store.images.tidy()).await {
+        if !memories.is_moving()
+            && let Err(error) = blocking(move || rack.store.images.tidy()).await
+        {
             Fallback::ImageNotIndexed.report("", format!("a digest file: {error}"));
         }
     }

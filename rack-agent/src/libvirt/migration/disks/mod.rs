@@ -170,7 +170,7 @@ impl DiskRoute {
         // A stopped domain waits for its last writes, so they go first.
         let hurry = async {
             while let Some(stop) = stops.next().await {
-                if stop == Stop::Seen {
+                if stop == Stop::Seen && self.progress.seen().disks_are_equal {
                     self.progress.set_paused();
                     self.reading.go_straight();
                 }
