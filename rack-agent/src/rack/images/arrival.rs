@@ -1,0 +1,173 @@
+//! A disk serves its blocks while it arrives. QEMU keeps an image's tables in memory until the
+//! copy ends, so until then blocks are read from its NBD server, and afterwards from the file.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::{Result, bail};
+use futures::future::BoxFuture;
+use rackferry_dedup_index::{Digest, Page};
+use rackferry_migrator::carrier::{Copied, Inbound};
+use rackferry_migrator::nbd::Client;
+use rackferry_migrator::rack::Rack;
+use rackferry_migrator::rack::images::{BlockReader, StoredImage};
+use rackferry_migrator::socket::Duplex;
+use tokio::sync::{Mutex, mpsc};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+
+use super::{ImageFile, Images, Known, READ_WITHIN};
+use crate::host::storage::blocks::Blocks;
+use crate::host::storage::open_files;
+use crate::metrics::Fallback;
+
+/// Blocks by which the disk's file is recognized.
+const SAMPLES: usize = 64;
+/// Indexed at a time.
+const PIECES: usize = 32;
+
+/// A connection that may copy a disk.
+#[derive(Clone)]
+pub struct Arrival {
+    pub rack: Arc<Rack>,
+    pub vm: String,
+    /// Of the QEMU that writes the disk.
+    pub pid: u32,
+    pub session: u64,
+}
+
+enum Source {
+    Qemu(Client),
+    File(ImageFile),
+    Closed,
+}
+
+struct Arriving(Mutex<Source>);
+
+impl BlockReader for Arriving {
+    fn read(&self, numbers: Vec<u32>) -> BoxFuture<'_, io::Result<Vec<Page>>> {
+        Box::pin(async move {
+            let mut source = self.0.lock().await;
+            match &mut *source {
+                Source::Qemu(client) => {
+                    client.read(&numbers).await.inspect_err(|_| *source = Source::Closed)
+                }
+                Source::File(file) => file.read(numbers).await,
+                Source::Closed => Err(io::Error::other("its copy has failed")),
+            }
+        })
+    }
+}
+
+impl Images {
+    /// Indexes the disk that `inbound` copies, if any. `connect` reaches the same NBD server.
+    pub fn follow<S: Duplex + 'static>(
+        self: &Arc<Self>,
+        arrival: Arrival,
+        inbound: &mut Inbound,
+        connect: impl Future<Output = io::Result<S>> + Send + 'static,
+    ) {
+        let images = self.clone();
+        let mut copied = inbound.watch_disk();
+        tokio::spawn(async move {
+            let Some(Copied::Export(export)) = copied.recv().await else { return };
+            let indexed = async {
+                if !images.is_on || images.ask_about(&arrival, |it| decrypts_disks(it.pid)).await? {
+                    return Ok(());
+                }
+                let open = async { Client::open(connect.await?, &export).await };
+                let (client, _) = timeout(READ_WITHIN, open).await??;
+                images.index_copy(&arrival, client, &mut copied).await
+            };
+            if let Err(why) = indexed.await {
+                Fallback::ImageNotIndexed.report(&arrival.vm, format!("{export}: {why:#}"));
+            }
+            // Others must not wait for blocks that have arrived and cannot be found.
+            arrival.rack.session_closed(arrival.session);
+            while copied.recv().await.is_some() {}
+            spawn_blocking(move || arrival.rack.revoke(arrival.session));
+        });
+    }
+
+    /// Looks at the files of its QEMU.
+    async fn ask_about<T: Send + 'static>(
+        &self,
+        arrival: &Arrival,
+        look: impl FnOnce(&Arrival) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let folder = format!("/proc/{}/fd", arrival.pid);
+        let arrival = arrival.clone();
+        Ok(self.storage.ask_within(READ_WITHIN, folder.as_ref(), move |_| look(&arrival)).await?)
+    }
+
+    async fn index_copy(
+        self: &Arc<Self>,
+        arrival: &Arrival,
+        client: Client,
+        copied: &mut mpsc::Receiver<Copied>,
+    ) -> Result<()> {
+        let images = self.clone();
+        let (digests, unfinished) = spawn_blocking(move || images.create()).await??;
+        let reader = Arc::new(Arriving(Mutex::new(Source::Qemu(client))));
+        let mut stored = StoredImage::new(arrival.rack.clone(), digests, reader.clone());
+        let mut samples = Vec::new();
+        let mut pieces = Vec::new();
+        while copied.recv_many(&mut pieces, PIECES).await > 0 {
+            let mut blocks = Vec::new();
+            for piece in pieces.drain(..) {
+                let Copied::Blocks(more) = piece else { bail!("state_dir is too slow") };
+                blocks.extend(more);
+            }
+            let (numbers, digests): (Vec<_>, Vec<_>) = blocks.iter().copied().unzip();
+            let prints: Vec<_> =
+                numbers.into_iter().zip(arrival.rack.hasher.fingerprints(&digests)).collect();
+            stored = spawn_blocking(move || stored.add(&prints).map(|()| stored)).await??;
+            // Digests are random, so the smallest are spread over the disk.
+            samples.extend(blocks.into_iter().min_by_key(|(_, digest)| digest.0));
+            samples.sort_unstable_by_key(|(_, digest)| digest.0);
+            samples.truncate(SAMPLES);
+        }
+        let mut source = reader.0.lock().await;
+        *source = Source::Closed;
+        let found = self.ask_about(arrival, move |it| Ok(file_with(it, &samples)));
+        // A copy that was rolled back has none.
+        let Some((path, about)) = found.await? else { return Ok(()) };
+        *source = Source::File(ImageFile { storage: self.storage.clone(), path: path.clone() });
+        drop(source);
+        let known = Known {
+            stored: Some(stored),
+            digest_file: self.digest_file(&arrival.rack, &path, &about),
+            modified: about.modified()?,
+            since: Instant::now(),
+        };
+        let images = self.clone();
+        Ok(spawn_blocking(move || images.publish(path, known, unfinished)).await??)
+    }
+}
+
+/// Decrypted blocks must leave no trace on storage. libvirt names all disks of an incoming QEMU in
+/// its arguments. Blocks.
+fn decrypts_disks(pid: u32) -> io::Result<bool> {
+    let arguments = fs::read(format!("/proc/{pid}/cmdline"))?;
+    let arguments = String::from_utf8_lossy(&arguments);
+    let words = [r#""luks""#, r#""encrypt""#, "=luks", "encrypt."];
+    Ok(words.iter().any(|word| arguments.contains(word))
+        || open_files::of_process(pid)?.iter().any(|file| file.is_dm_crypt()))
+}
+
+/// The file that QEMU writes, and that has most of these blocks. Blocks.
+fn file_with(arrival: &Arrival, samples: &[(u32, Digest)]) -> Option<(PathBuf, fs::Metadata)> {
+    let numbers: Vec<_> = samples.iter().map(|(number, _)| *number).collect();
+    let matches = |path: &Path| {
+        // QEMU also has devices and deleted files open.
+        let blocks = Blocks::open(path).and_then(|image| image.read(&numbers)).unwrap_or_default();
+        let digests = blocks.iter().map(|block| arrival.rack.hasher.digest(block));
+        digests.zip(samples).filter(|(is, (_, was))| is == was).count()
+    };
+    let files =
+        open_files::of_process(arrival.pid).ok()?.into_iter().filter(|file| file.is_written);
+    let (count, path) = files.map(|file| (matches(&file.name), file.name)).max()?;
+    let about = fs::metadata(&path).ok()?;
+    (count > 0).then_some((path, about))
+}
