@@ -9,6 +9,14 @@ use serde::Deserialize;
 pub struct Status {
     monitor: Monitor,
     job: Option<Job>,
+    #[serde(default)]
+    taint: Vec<Taint>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Taint {
+    #[serde(rename = "@flag")]
+    flag: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -32,6 +40,12 @@ impl Status {
     #[must_use]
     pub fn monitor(&self) -> &Path {
         &self.monitor.path
+    }
+
+    /// Somebody has passed a command to QEMU's monitor since the domain's start.
+    #[must_use]
+    pub fn was_monitor_used(&self) -> bool {
+        self.taint.iter().any(|taint| taint.flag == "custom-monitor")
     }
 
     /// libvirt has not finished the domain's incoming migration.

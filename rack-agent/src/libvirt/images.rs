@@ -13,8 +13,11 @@ use rackferry_text::unit::show_size;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{OF_QEMU, luks};
+use super::access::Access;
+use super::layout::Layout;
+use super::{OF_QEMU, luks, qemu_conf, user};
 use crate::host::storage::image;
+use crate::metrics::Fallback;
 use crate::policy;
 use crate::vm::copies::{FILE, Made, in_the_way, not_own, room, unfinished};
 use crate::vm::{StateDir, write_durably};
@@ -41,6 +44,11 @@ pub struct CopiedDisk {
     /// If it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub luks: Option<luks::Header>,
+    /// Counts for qcow2 only. Older agents neither send nor read it, nor `access`.
+    #[serde(default)]
+    pub layout: Layout,
+    #[serde(default)]
+    pub access: Option<Access>,
     /// What its image has and a copy has not, such as `snapshot monday`. Only its source knows.
     #[serde(skip)]
     pub left_behind: Vec<String>,
@@ -61,6 +69,8 @@ pub struct New {
     pub takes: u64,
     /// If it is encrypted.
     pub luks: Option<luks::Header>,
+    pub layout: Layout,
+    pub access: Option<Access>,
 }
 
 #[derive(Deserialize)]
@@ -71,16 +81,42 @@ struct Told {
     backing_filename: Option<String>,
     #[serde(default)]
     snapshots: Vec<Extra>,
-    format_specific: Option<Specific>,
+    cluster_size: Option<u64>,
+    #[serde(default)]
+    format_specific: Specific,
 }
 
-#[derive(Deserialize)]
+impl Told {
+    fn of(path: &Path, format: &str) -> Result<Self> {
+        // Never by its content: a guest writes what it likes to a raw disk.
+        let told = run(Command::new(TOOL)
+            .args(["info", "--force-share", "--output=json", "-f", format, "--"])
+            .arg(path))?;
+        Ok(serde_json::from_slice(&told)?)
+    }
+
+    fn extras(&self) -> Vec<String> {
+        let snapshots = self.snapshots.iter().map(|one| format!("snapshot {}", one.name));
+        let bitmaps = self.format_specific.data.bitmaps.iter();
+        snapshots.chain(bitmaps.map(|one| format!("bitmap {}", one.name))).collect()
+    }
+
+    fn layout(&self) -> Layout {
+        let mut layout = self.format_specific.data.layout.clone();
+        layout.cluster_size = self.cluster_size.unwrap_or(layout.cluster_size);
+        layout
+    }
+}
+
+#[derive(Default, Deserialize)]
 struct Specific {
-    data: Bitmaps,
+    data: Details,
 }
 
-#[derive(Deserialize)]
-struct Bitmaps {
+#[derive(Default, Deserialize)]
+struct Details {
+    #[serde(flatten)]
+    layout: Layout,
     #[serde(default)]
     bitmaps: Vec<Extra>,
 }
@@ -109,26 +145,32 @@ impl CopiedDisk {
         let image = json!({"driver": "qcow2", "backing": null, "file": file});
         let mut measure = tokio::process::Command::new(TOOL);
         measure.args(["measure", "--force-share", "--output=json", "-O", "qcow2"]);
+        measure.args(["-o", &self.layout.options()?]);
         let output = measure.arg(format!("json:{image}")).kill_on_drop(true).output().await;
         Ok(serde_json::from_slice::<Measured>(&printed(output)?)?.required)
     }
 
     /// Looks at the image of a disk that a guest may be writing to. Blocks.
     pub fn look(drive: &Drive, path: &Path, base: Option<(PathBuf, String)>) -> Result<Self> {
-        let luks = drive.encrypted.then(|| luks::Header::read(&image::open(path)?, &drive.format));
+        let image = image::open(path).with_context(|| path.display().to_string())?;
+        let luks = drive.encrypted.then(|| luks::Header::read(&image, &drive.format));
         let luks = luks.transpose().map_err(|why| {
             anyhow!("{} cannot be copied: {why:#}; move it to shared storage", path.display())
         })?;
         let format = if luks.is_some() && drive.format == "raw" { "luks" } else { &drive.format };
-        // Never by its content: a guest writes what it likes to a raw disk.
-        let told = run(Command::new(TOOL)
-            .args(["info", "--force-share", "--output=json", "-f", format, "--"])
-            .arg(path))?;
-        let Told { virtual_size, actual_size, backing_filename, snapshots, format_specific } =
-            serde_json::from_slice(&told)?;
-        let snapshots = snapshots.into_iter().map(|one| format!("snapshot {}", one.name));
-        let bitmaps = format_specific.into_iter().flat_map(|specific| specific.data.bitmaps);
-        let left_behind = snapshots.chain(bitmaps.map(|one| format!("bitmap {}", one.name)));
+        let told = Told::of(path, format)?;
+        let layout = told.layout();
+        let mut left_behind = told.extras();
+        if drive.is_slice {
+            left_behind.push("the data outside its slice".to_owned());
+        }
+        if luks.is_some() && layout != layout.for_luks() {
+            left_behind.push("its qcow2 layout".to_owned());
+        }
+        let access = Access::of(&image, user::usual()?, &mut left_behind).inspect_err(|why| {
+            Fallback::ImageDefaults.report("", format!("the owner of {}: {why:#}", path.display()));
+        });
+        let Told { virtual_size, actual_size, backing_filename, .. } = told;
         // Without the chain that QEMU runs with, its bases cannot be compared.
         if let Some(base) = backing_filename.filter(|_| drive.bases.is_none()) {
             bail!("{} is based on {base}: merge that first (virsh blockpull)", path.display());
@@ -148,7 +190,9 @@ impl CopiedDisk {
             used,
             base,
             luks,
-            left_behind: left_behind.collect(),
+            layout,
+            access: access.ok(),
+            left_behind,
         })
     }
 }
@@ -182,9 +226,13 @@ pub fn make(
         made.push(Made { inode: file.metadata()?.ino(), path: real.clone(), bytes: disk.takes });
         // Written down before it has its name: what is not would stay, and be in the way.
         let noted = write_durably(dir.path(), FILE, &serde_json::to_vec(&made)?);
-        let finished = noted.map_err(Into::into).and_then(|()| finish(disk, &file, &real, user));
+        let finished =
+            noted.map_err(Into::into).and_then(|()| finish(name, disk, &file, &real, user));
         let _ = fs::remove_file(&new);
         finished?;
+        if let Err(why) = give_access(disk, &file, xml) {
+            Fallback::ImageDefaults.report(name, format!("the owner of {shown}: {why:#}"));
+        }
     }
     // Looked at when all are written down: of two domains that arrive at once, one at least sees
     // the other.
@@ -201,33 +249,38 @@ pub fn make(
     Ok(())
 }
 
-/// The user and group of a domain's new images. As libvirt makes volumes: they are root's while no
-/// domain uses them.
+fn give_access(disk: &New, file: &File, xml: &str) -> Result<()> {
+    let Some(access) = &disk.access else { return Ok(()) };
+    let is_known = access.apply(file, user::usual()?, qemu_conf::changes_owners(xml))?;
+    ensure!(is_known, "this host lacks its user or its group");
+    Ok(())
+}
+
+/// The default user and group of a domain's new images. As libvirt makes volumes: they are root's
+/// while no domain uses them.
 fn owner(xml: &str) -> io::Result<(u32, u32)> {
-    let is_relabelled = super::qemu_conf::changes_owners(xml);
+    let is_relabelled = qemu_conf::changes_owners(xml);
     let like = fs::metadata(if is_relabelled { "/proc/self" } else { OF_QEMU })?;
     let own = rackferry_libvirt::identity::user(xml).filter(|_| !is_relabelled);
     Ok((own.map_or(Ok(like.uid()), |user| super::sockets::uid_of(&user))?, like.gid()))
 }
 
 /// Makes an image of a new file, and gives it its name.
-fn finish(disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Result<()> {
+fn finish(vm: &str, disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Result<()> {
     let new = unfinished(path);
     fchown(file, Some(uid), Some(gid))?;
     match (disk.format.as_str(), &disk.luks) {
         ("raw", None) => file.set_len(disk.bytes)?,
         ("raw", Some(header)) => header.write_raw(file, disk.bytes)?,
-        (format, header) => {
-            let mut create = Command::new(TOOL);
-            create.args(["create", "-q", "-f", format]);
-            if let Some((base, format)) = &disk.base {
-                // Not opened: another domain may have locked it, or it may be encrypted.
-                create.args(["-u", "-F", format, "-b"]).arg(base);
+        (_, header) => {
+            let layout =
+                if header.is_some() { disk.layout.for_luks() } else { disk.layout.clone() };
+            if let Err(why) = create(disk, &layout, &new) {
+                // This host's QEMU may be built without zstd.
+                create(disk, &Layout::default(), &new)?;
+                Fallback::ImageDefaults
+                    .report(vm, format!("the layout of {}: {why:#}", path.display()));
             }
-            if header.is_some() {
-                create.args(["-o", luks::QCOW2_OPTIONS]);
-            }
-            run(create.arg("--").arg(&new).arg(disk.bytes.to_string()))?;
             header.iter().try_for_each(|header| header.write_qcow2(file))?;
         }
     }
@@ -236,6 +289,19 @@ fn finish(disk: &New, file: &File, path: &Path, (uid, gid): (u32, u32)) -> Resul
         ErrorKind::AlreadyExists => anyhow::Error::msg(in_the_way(&disk.path)),
         _ => anyhow::Error::from(error).context(format!("cannot make {}", disk.path.display())),
     })
+}
+
+fn create(disk: &New, layout: &Layout, path: &Path) -> Result<()> {
+    let mut create = Command::new(TOOL);
+    create.args(["create", "-q", "-f", &disk.format]);
+    if let Some((base, format)) = &disk.base {
+        // Not opened: another domain may have locked it, or it may be encrypted.
+        create.args(["-u", "-F", format, "-b"]).arg(base);
+    }
+    if disk.format == "qcow2" {
+        create.args(["-o", &layout.options()?]);
+    }
+    run(create.arg("--").arg(path).arg(disk.bytes.to_string())).map(drop)
 }
 
 fn run(command: &mut Command) -> Result<Vec<u8>> {
@@ -295,21 +361,56 @@ mod tests {
         assert!(!ours.path.exists() && other.path.exists());
     }
 
+    fn new(path: &Path, format: &str) -> New {
+        New {
+            path: path.to_owned(),
+            format: format.to_owned(),
+            base: None,
+            bytes: 1 << 20,
+            takes: 7,
+            luks: None,
+            layout: Layout::default(),
+            access: None,
+        }
+    }
+
+    #[test]
+    fn a_copy_has_the_layout_of_its_original() {
+        if Command::new(TOOL).arg("--version").output().is_err() {
+            return rackferry_test_support::skip("no qemu-img");
+        }
+        let temp = tempfile::tempdir().unwrap();
+        let [original, copy] = ["a", "b"].map(|name| temp.path().join(name));
+        for option in [
+            "compat=0.10",
+            "cluster_size=4k",
+            "refcount_bits=8",
+            "lazy_refcounts=on",
+            "extended_l2=on",
+            "compression_type=zstd",
+        ] {
+            let arguments = ["create", "-f", "qcow2", "-o", option];
+            run(Command::new(TOOL).args(arguments).arg(&original).arg("1M")).unwrap();
+            let layout = Told::of(&original, "qcow2").unwrap().layout();
+            assert_ne!(layout, Layout::default(), "{option}");
+            create(&new(&copy, "qcow2"), &layout, &copy).unwrap();
+            assert_eq!(Told::of(&copy, "qcow2").unwrap().layout(), layout);
+        }
+    }
+
     #[test]
     fn a_new_image_gets_its_name_only_if_that_is_free() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("a.img");
-        let format = "raw".to_owned();
-        let disk =
-            New { path: path.clone(), format, base: None, bytes: 1 << 20, takes: 7, luks: None };
+        let disk = new(&path, "raw");
         let file = File::create(unfinished(&path)).unwrap();
         let user = file.metadata().map(|about| (about.uid(), about.gid())).unwrap();
-        finish(&disk, &file, &path, user).unwrap();
+        finish("web", &disk, &file, &path, user).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 1 << 20);
         fs::remove_file(unfinished(&path)).unwrap();
         fs::write(&path, "mine").unwrap();
         let file = File::create(unfinished(&path)).unwrap();
-        let why = finish(&disk, &file, &path, user).unwrap_err();
+        let why = finish("web", &disk, &file, &path, user).unwrap_err();
         assert!(why.to_string().contains("is not overwritten"), "{why}");
         assert_eq!(fs::read(&path).unwrap(), b"mine");
     }

@@ -32,8 +32,7 @@ const HEADER_LENGTH: u64 = 100;
 const BY_LUKS: u32 = 2;
 /// The type of the header extension that locates the LUKS header.
 const EXTENSION: u32 = 0x0537_be77;
-/// For `qemu-img create`: the layout that [`Header::write_qcow2`] extends.
-pub const QCOW2_OPTIONS: &str = "compat=1.1,cluster_size=65536,refcount_bits=16";
+/// Of `Layout::for_luks`, which also has version 3 and reference counts of 16 bits.
 const CLUSTER: u64 = 1 << 16;
 
 /// A LUKS header up to its last key slot in use, in Base64. The keys in it are encrypted.
@@ -70,8 +69,8 @@ impl Header {
         Ok(image.set_len(self.write(image, 0)?.saturating_add(size))?)
     }
 
-    /// Encrypts a qcow2 image that was just created with [`QCOW2_OPTIONS`]. `qemu-img` would need a
-    /// secret for that, and seconds of CPU time.
+    /// Encrypts a qcow2 image that was just created with `Layout::for_luks`. `qemu-img` would need
+    /// a secret for that, and seconds of CPU time.
     pub(super) fn write_qcow2(&self, image: &File) -> Result<()> {
         let start = image.metadata()?.len().next_multiple_of(CLUSTER);
         let length = self.write(image, start)?;

@@ -9,6 +9,7 @@
 //! | `vms` | `vm::Backend`, `vm::Toolstack` |
 //! | `preflight`, `migration`, `protection`, `recovery` | the `Backend` of that layer |
 
+mod access;
 pub mod assess;
 mod copied;
 mod definitions;
@@ -16,6 +17,7 @@ pub mod discovery;
 mod driver;
 mod functions;
 mod images;
+mod layout;
 mod local;
 mod luks;
 pub mod migration;

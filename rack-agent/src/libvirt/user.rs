@@ -10,6 +10,7 @@ use rackferry_libvirt::identity::user_and_group;
 
 use super::sockets::uid_of;
 use super::{OF_QEMU, qemu_conf};
+use crate::host::files::unless_missing;
 use crate::host::storage::users;
 use crate::host::user::User;
 
@@ -19,6 +20,11 @@ fn user_of(xml: &str) -> io::Result<User> {
         Some((user, group)) => Ok(User { uid: uid_of(&user)?, gid: gid_of(&group)? }),
         None => fs::metadata(OF_QEMU).map(|about| User { uid: about.uid(), gid: about.gid() }),
     }
+}
+
+/// libvirt's usual one; none on a host without libvirt.
+pub(super) fn usual() -> io::Result<Option<User>> {
+    unless_missing(user_of(""))
 }
 
 /// Lets the agent look at files as that user. A host without it says so when a check needs it.

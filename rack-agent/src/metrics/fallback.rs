@@ -17,6 +17,7 @@ macro_rules! kinds {
 kinds! {
     AddressesOmitted = "addresses_omitted",
     ArrivalUnknown = "arrival_unknown",
+    BitmapsUnknown = "bitmaps_unknown",
     CarriedLongQueue = "carried_long_queue",
     CarriedMemoryUnread = "carried_memory_unread",
     CarriedUnparsed = "carried_unparsed",
@@ -35,6 +36,7 @@ kinds! {
     DowntimeLimit = "downtime_limit",
     EpochRepeated = "epoch_repeated",
     FileOwner = "file_owner",
+    ImageDefaults = "image_defaults",
     ImageNotIndexed = "image_not_indexed",
     JournalStays = "journal_stays",
     LastCookie = "last_cookie",

@@ -69,6 +69,8 @@ pub struct Drive {
     pub shareable: bool,
     /// Its image opens only with a secret.
     pub encrypted: bool,
+    /// The guest sees only a part of its image.
+    pub is_slice: bool,
     /// QEMU reaches its volume over the network, and does not open the device.
     pub is_direct: bool,
     /// Whether libvirt may do without its image.
@@ -151,6 +153,7 @@ pub struct Named {
     volume: Option<String>,
     #[serde(rename = "@startupPolicy", default)]
     startup: String,
+    slices: Option<IgnoredAny>,
     #[serde(rename = "@mode", default)]
     pub mode: String,
     encryption: Option<IgnoredAny>,
@@ -196,6 +199,7 @@ impl Disk {
         };
         Some(Drive {
             startup,
+            is_slice: self.source.slices.is_some(),
             is_direct: self.source.mode == "direct",
             name: self.target.name,
             alias: self.alias.map(|alias| alias.name),

@@ -1,5 +1,6 @@
 //! Where the disks of a domain are, and which of them are copied along with it.
 
+mod bitmaps;
 pub mod users;
 
 use std::io;

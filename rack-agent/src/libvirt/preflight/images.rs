@@ -11,6 +11,7 @@ use rackferry_text::unit::show_size;
 use crate::host::storage::{STORAGE_LIMIT, StorageError, disk_identity};
 use crate::libvirt::copied::{Located, Survey};
 use crate::libvirt::{self, CopiedDisk, Libvirt};
+use crate::metrics::Fallback;
 use crate::migration::preflight::disks::judge::locate;
 use crate::migration::preflight::disks::{self, Chain, Image};
 use crate::migration::preflight::{blocks, files, listed, warns};
@@ -30,7 +31,10 @@ pub async fn check(
     vm: &Vm,
     survey: &Survey,
 ) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
-    let copied = survey.copied(vms, libvirt, vm).await?;
+    let mut copied = survey.copied(vms, libvirt, vm).await?;
+    if let Err(why) = survey.add_new_bitmaps(&mut copied).await {
+        Fallback::BitmapsUnknown.report(vm.name(), format!("{why:#}"));
+    }
     let mut disks = list(vms, vm, survey).await?;
     let mut findings = Vec::new();
     for (Located { drive, .. }, copy) in survey.own().zip(&copied) {
@@ -54,7 +58,7 @@ fn is_copied(disk: &CopiedDisk, takes: u64) -> v1::Finding {
     let mut cause =
         format!("its disk {} is copied to the target: {used} of {bytes}", disk.path.display());
     if takes > disk.used {
-        cause += "; the copy takes all of that, as only qcow2 stays thin";
+        cause += "; the copy takes all of that, as only qcow2 stays thin: holes are filled";
     }
     warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
 }

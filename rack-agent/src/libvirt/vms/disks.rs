@@ -72,7 +72,8 @@ impl Launcher<'_> {
         }
         let format = drive.format.clone();
         let takes = drive.copy_takes(disk.bytes, disk.used);
-        Ok(New { path, format, base, bytes: disk.bytes, takes, luks: disk.luks })
+        let CopiedDisk { bytes, luks, layout, access, .. } = disk;
+        Ok(New { path, format, base, bytes, takes, luks, layout, access })
     }
 
     async fn allowed(&self, path: PathBuf) -> Result<PathBuf> {
