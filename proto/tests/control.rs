@@ -159,6 +159,10 @@ fn reports_come_back() {
         contained: ["win10".to_owned()].into(),
         moves_definitions: true,
         domains_unknown: true,
+        left_images: rackferry_model::control::LeftImages {
+            bytes: 9,
+            problems: vec!["why".to_owned()],
+        },
     };
     let report = host_report(5, vec![vm()], strangers.clone(), gpus(), Vec::new());
     assert_eq!((Strangers::from(&report), devices(&report.free_devices)), (strangers, gpus()));

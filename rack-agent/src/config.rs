@@ -313,6 +313,16 @@ pub struct LibvirtSettings {
     /// Folders whose disks are this host's own: they are copied when their domains move.
     #[serde(default, deserialize_with = "folders")]
     pub local_disks: Vec<PathBuf>,
+    /// Space for the images that domains leave there, MiB; 0: the agent does not touch them.
+    #[serde(default, deserialize_with = "setting::mib")]
+    pub left_mib: u64,
+    /// Days after which such an image is deleted; 0: no limit.
+    #[serde(default = "default_left_days")]
+    pub left_days: u32,
+}
+
+fn default_left_days() -> u32 {
+    7
 }
 
 /// A list in which nothing is wrong; `advice` says what is right.

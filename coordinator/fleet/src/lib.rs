@@ -102,6 +102,7 @@ pub use scheduling::{
 pub use state::{Done, Refused, Wait};
 pub use view::{
     batches::{BatchMoveView, BatchView},
+    departure::Departure,
     figures::{Figures, HostState, LinkFigures},
     problems::Problem,
     published::{Changes, Published},

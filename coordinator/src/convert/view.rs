@@ -177,6 +177,7 @@ pub fn host(view: HostView) -> v1::Host {
         Listed::Elsewhere(rack) => (v1::Listed::Elsewhere, rack.to_string()),
     };
     v1::Host {
+        left_image_bytes: view.left_image_bytes,
         manager_note: view.manager_note.unwrap_or_default().to_owned(),
         name: view.name.to_string(),
         rack: view.rack.to_string(),

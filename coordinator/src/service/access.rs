@@ -39,7 +39,7 @@ fn allowed(path: &str) -> Option<&'static [Role]> {
         return foreign.contains(&service).then_some(ALL);
     };
     Some(match (service, method) {
-        ("AgentService", "Connect" | "GetVmOwner") | ("EnrolmentService", "Renew") => AGENTS,
+        ("AgentService", "Connect" | "GetVmOwner" | "GetDeparture") | ("EnrolmentService", "Renew") => AGENTS,
         ("RaftService", "AppendEntries" | "Vote" | "InstallSnapshot") => COORDINATORS,
         (
             "InventoryService",

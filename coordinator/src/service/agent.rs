@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
-use rackferry_fleet::{Act, Action, Connection, Devices, Hello, HostName, Said, Strangers, VmName};
+use rackferry_fleet::{
+    Act, Action, Connection, Departure, Devices, Hello, HostName, MigrationId, Said, Strangers,
+    VmName,
+};
 use rackferry_proto::{
     Reason,
     convert::{Invalid, cards, devices},
     refuse,
     v1::{
-        ConnectRequest, ConnectResponse, GetVmOwnerRequest, GetVmOwnerResponse,
-        agent_service_server::AgentService, connect_request::Message,
+        ConnectRequest, ConnectResponse, GetDepartureRequest, GetDepartureResponse,
+        GetVmOwnerRequest, GetVmOwnerResponse, agent_service_server::AgentService,
+        connect_request::Message,
     },
 };
 use rackferry_tls::grpc::Caller;
@@ -97,6 +101,24 @@ impl AgentService for Services {
             GetVmOwnerResponse { host: elsewhere.host.to_string(), advice: elsewhere.advice }
         });
         Ok(Response::new(response))
+    }
+
+    async fn get_departure(
+        &self,
+        request: Request<GetDepartureRequest>,
+    ) -> Reply<GetDepartureResponse> {
+        speaks_for(request.extensions().get(), &request.get_ref().host)?;
+        let GetDepartureRequest { vm, uuid, host, migration } = request.into_inner();
+        let asked = self.handle.ask(move |fleet, _| {
+            fleet.departure(
+                &vm.as_str().into(),
+                &uuid,
+                &host.as_str().into(),
+                MigrationId(migration),
+            )
+        });
+        let Departure { has_moved, is_alive, is_settled } = asked.await?;
+        Ok(Response::new(GetDepartureResponse { has_moved, is_alive, is_settled }))
     }
 }
 

@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use rackferry_model::{
     BootId, Generation, HostName, Installation, MigrationId, Phase, RackName, RunState, VmName,
     control::{
-        Activity, Devices, Hello, Progress, Said, SessionEnd, SessionFigures, Strangers, VmReport,
+        Activity, Devices, Hello, LeftImages, Progress, Said, SessionEnd, SessionFigures,
+        Strangers, VmReport,
     },
     name::RECEIVED_NAME_LIMIT,
     view::Card,
@@ -164,6 +165,8 @@ pub fn host_report(
         other_qemu_managers: strangers.managers.into_iter().collect(),
         other_qemu_uuids: strangers.uuids.into_iter().collect(),
         other_qemus_in_containers: strangers.contained.into_iter().collect(),
+        left_image_bytes: strangers.left_images.bytes,
+        left_image_problems: strangers.left_images.problems,
         domains_off: strangers.off,
         moves_definitions: strangers.moves_definitions,
         domains_unknown: strangers.domains_unknown,
@@ -186,10 +189,13 @@ impl From<&v1::HostReport> for Strangers {
         };
         let named = report.other_qemu_names.iter().take(STRANGERS_NAMED);
         let manager = |name| Some((clean(name), clean(report.other_qemu_managers.get(name)?)));
+        let problems = report.left_image_problems.iter().take(STRANGERS_NAMED);
+        let problems = problems.map(|it| readable(it.replace('\n', " "), REASON_LIMIT)).collect();
         Self {
             count: report.other_qemus,
             names: read(&report.other_qemu_names),
             managers: named.filter_map(manager).collect(),
+            left_images: LeftImages { bytes: report.left_image_bytes, problems },
             off: read(&report.domains_off),
             moves_definitions: report.moves_definitions,
             domains_unknown: report.domains_unknown,

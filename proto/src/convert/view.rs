@@ -230,6 +230,7 @@ impl From<v1::Host> for view::Host {
                 since_unix_ms: time(it.since_unix_ms),
             }),
             manager_note: text(host.manager_note),
+            left_image_bytes: Some(host.left_image_bytes).filter(|bytes| *bytes > 0),
             installation_id: host.installation_id,
         }
     }

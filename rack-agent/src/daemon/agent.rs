@@ -14,6 +14,7 @@ use rackferry_tls::{Admission, Tls};
 use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
+use super::control::departure::keep_images;
 use super::expelled::ExpelledList;
 use crate::carrier::Carrier;
 use crate::config::Config;
@@ -155,6 +156,7 @@ impl Agent {
         tokio::spawn(self.clone().watch_cpus());
         if let Some(libvirt) = &self.domains.0 {
             tokio::spawn(discovery::watch(vms, libvirt.clone()));
+            tokio::spawn(keep_images(self.clone(), libvirt.clone()));
         }
         let folders =
             Folders { paths: config.image_folders(), read_mib: config.scan.images_read_mib };
@@ -252,7 +254,9 @@ impl Agent {
         let cards = self.cards.list(self.vms().functions());
         // In this order: a stranger that is reported beside a dead VM is not that VM's last QEMU.
         let vms = self.vm_reports().await;
-        let strangers = self.vms().unmanaged().await;
+        let mut strangers = self.vms().unmanaged().await;
+        strangers.left_images =
+            self.domains.0.as_ref().map(Libvirt::left_images).unwrap_or_default();
         host_report(free, vms, strangers, self.vms().free_devices(), cards)
     }
 

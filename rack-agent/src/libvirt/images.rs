@@ -20,6 +20,7 @@ use crate::host::storage::image;
 use crate::metrics::Fallback;
 use crate::policy;
 use crate::vm::copies::{FILE, Made, in_the_way, not_own, room, unfinished};
+use crate::vm::state_dir::sync_dir;
 use crate::vm::{StateDir, write_durably};
 
 /// Makes and describes images of every format.
@@ -197,6 +198,11 @@ impl CopiedDisk {
     }
 }
 
+/// The snapshots and bitmaps of a qcow2 image. Blocks.
+pub fn extras(path: &Path) -> Result<Vec<String>> {
+    Ok(Told::of(path, "qcow2")?.extras())
+}
+
 /// Makes a file for each disk of a domain that arrives. `folders`: where disks are this host's own.
 /// Blocks.
 ///
@@ -238,6 +244,8 @@ pub fn make(
     // the other.
     for folder in used {
         let shown = folder.display();
+        // The source may delete its images, so the new names must outlast a power cut.
+        sync_dir(&folder)?;
         let room = room(state, &folder).with_context(|| format!("cannot use {shown}"))?;
         ensure!(
             room.to_come <= room.free,

@@ -18,6 +18,7 @@ mod driver;
 mod functions;
 mod images;
 mod layout;
+pub(crate) mod left_images;
 mod local;
 mod luks;
 pub mod migration;
@@ -105,6 +106,7 @@ pub struct Libvirt {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// The drivers that VMs were given. Held for look-ups only.
     drivers: Arc<Mutex<Vec<Weak<DomainDriver>>>>,
+    left: Arc<left_images::Shared>,
 }
 
 impl Libvirt {
@@ -117,7 +119,7 @@ impl Libvirt {
     /// As if it managed all domains, and copied every disk that is not on shared storage.
     #[must_use]
     pub fn without_settings() -> Self {
-        Self::new(LibvirtSettings { domains: None, labels: None, local_disks: vec!["/".into()] })
+        Self::new(LibvirtSettings { local_disks: vec!["/".into()], ..Default::default() })
     }
 
     /// Held while a domain that is shut off is changed.

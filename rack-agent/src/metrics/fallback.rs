@@ -41,6 +41,7 @@ kinds! {
     JournalStays = "journal_stays",
     LastCookie = "last_cookie",
     LateDefinition = "late_definition",
+    LeftImageStays = "left_image_stays",
     MemoryAsRecords = "memory_as_records",
     MemoryNotKept = "memory_not_kept",
     MemoryUnreachable = "memory_unreachable",

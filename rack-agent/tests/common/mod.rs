@@ -9,10 +9,11 @@ use rackferry_proto::v1::agent_service_server::{AgentService, AgentServiceServer
 use rackferry_proto::v1::enrolment_service_server::{EnrolmentService, EnrolmentServiceServer};
 use rackferry_proto::v1::{
     ConnectRequest, ConnectResponse, CreateTokenRequest, CreateTokenResponse,
-    ExpelCertificateRequest, ExpelCertificateResponse, Expelled, GetVmOwnerRequest,
-    GetVmOwnerResponse, ListExpelledCertificatesRequest, ListExpelledCertificatesResponse,
-    PrepareTarget, RackMember, RackView, ReadmitCertificateRequest, ReadmitCertificateResponse,
-    RenewRequest, RenewResponse, Welcome, connect_response::Message,
+    ExpelCertificateRequest, ExpelCertificateResponse, Expelled, GetDepartureRequest,
+    GetDepartureResponse, GetVmOwnerRequest, GetVmOwnerResponse, ListExpelledCertificatesRequest,
+    ListExpelledCertificatesResponse, PrepareTarget, RackMember, RackView,
+    ReadmitCertificateRequest, ReadmitCertificateResponse, RenewRequest, RenewResponse, Welcome,
+    connect_response::Message,
 };
 use rackferry_test_support::settings::{AgentSettings, SMALL_TABLES};
 use rackferry_test_support::{Daemon, free_addr};
@@ -215,6 +216,13 @@ impl AgentService for Played {
             }
         });
         Ok(Response::new(ReceiverStream::new(to_agent)))
+    }
+
+    async fn get_departure(
+        &self,
+        _: Request<GetDepartureRequest>,
+    ) -> Result<Response<GetDepartureResponse>, Status> {
+        Ok(Response::new(GetDepartureResponse::default()))
     }
 
     async fn get_vm_owner(

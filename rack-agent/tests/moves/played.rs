@@ -13,7 +13,8 @@ use rackferry_proto::v1::agent_service_server::{AgentService, AgentServiceServer
 use rackferry_proto::v1::connect_request::Message as Up;
 use rackferry_proto::v1::connect_response::Message as Down;
 use rackferry_proto::v1::{
-    ConnectRequest, ConnectResponse, GetVmOwnerRequest, GetVmOwnerResponse, Welcome,
+    ConnectRequest, ConnectResponse, GetDepartureRequest, GetDepartureResponse, GetVmOwnerRequest,
+    GetVmOwnerResponse, Welcome,
 };
 use rackferry_test_support::settings::{self, AgentSettings, SMALL_TABLES};
 use tokio::net::TcpListener;
@@ -155,6 +156,13 @@ impl AgentService for Played {
         let says = request.into_inner();
         self.streams.send(Stream { says, orders }).await.unwrap();
         Ok(Response::new(ReceiverStream::new(to_agent)))
+    }
+
+    async fn get_departure(
+        &self,
+        _: Request<GetDepartureRequest>,
+    ) -> Result<Response<GetDepartureResponse>, Status> {
+        Ok(Response::new(GetDepartureResponse::default()))
     }
 
     async fn get_vm_owner(

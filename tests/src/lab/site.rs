@@ -242,9 +242,9 @@ impl<'a> Site<'a> {
             settings => format!("\n[scan]\n{settings}\n"),
         };
         let libvirt = if self.settings.libvirt {
-            let labels = self.settings.label.map(|label| format!(", labels = [{label:?}]"));
+            let labels = self.settings.label.map(|label| format!("libvirt.labels = [{label:?}]\n"));
             let labels = labels.unwrap_or_default();
-            format!("libvirt = {{ local_disks = [\"{}\"]{labels} }}\n", libvirt::DISKS)
+            format!("libvirt.local_disks = [\"{}\"]\n{labels}", libvirt::DISKS)
         } else {
             String::new()
         };

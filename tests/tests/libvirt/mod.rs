@@ -17,6 +17,7 @@ mod real;
 mod relay;
 mod same_disks;
 mod survive;
+mod way_back;
 mod weights;
 
 use std::collections::BTreeSet;

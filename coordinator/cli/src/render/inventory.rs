@@ -50,6 +50,7 @@ pub fn host(host: &Host, owned: &[Vm], problems: &[Problem]) -> String {
         ("version", host.agent_version.clone()),
         ("memory", bytes(host.memory_bytes) + &free),
         ("migrations", format!("{} outgoing, {} incoming", host.outgoing, host.incoming)),
+        ("left images", host.left_image_bytes.map(bytes).unwrap_or_default()),
         ("note", note(host)),
         ("cordoned by", cordon.and_then(|it| it.by.clone()).unwrap_or_default()),
         ("since", cordon.and_then(|it| it.since_unix_ms).map(utc).unwrap_or_default()),

@@ -41,6 +41,7 @@ use crate::{
     scheduling::{jobs, links::LinkView},
     view::{
         batches::{self, BatchView},
+        departure::{self, Departure},
         figures::{self, Figures},
         problems::{self, Problem},
         protections,
@@ -242,6 +243,16 @@ impl Fleet {
 
     pub fn without_changed(&self, request: &EvacuationRequest, plan: Plan) -> Plan {
         planned::without_changed(&self.state, request, plan)
+    }
+
+    pub fn departure(
+        &self,
+        vm: &VmName,
+        uuid: &str,
+        source: &HostName,
+        id: MigrationId,
+    ) -> Departure {
+        departure::of(&self.state, vm, uuid, source, id)
     }
 
     pub fn strangers_on(&self, places: &[String]) -> Vec<Stranger> {

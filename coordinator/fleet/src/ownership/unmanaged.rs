@@ -29,6 +29,11 @@ pub(crate) fn see_strangers(state: &mut State, host: &HostName, strangers: Stran
     for name in &strangers.off {
         state.reports.shut_off.insert(name.as_str().into(), host.clone());
     }
+    if agent.strangers.as_ref().map_or(0, |all| all.left_images.bytes)
+        != strangers.left_images.bytes
+    {
+        state.unpublished.host(host);
+    }
     agent.strangers = Some(strangers);
 }
 

@@ -84,6 +84,8 @@ pub struct HostView {
     pub cards: Vec<Card>,
     /// Why it takes none of the manager's VMs.
     pub manager_note: Option<&'static str>,
+    /// Taken by the images that domains have left.
+    pub left_image_bytes: u64,
 }
 
 /// What the inventory says of a host.
@@ -219,7 +221,9 @@ fn phase(state: &State, record: &MigrationRecord) -> Phase {
 pub(crate) fn host(state: &State, name: &HostName) -> Option<HostView> {
     let record = state.store.host(name)?;
     let agent = state.reports.agents.get(&record.name);
+    let strangers = agent.and_then(|agent| agent.strangers.as_ref());
     Some(HostView {
+        left_image_bytes: strangers.map_or(0, |all| all.left_images.bytes),
         manager_note: super::managed::closure(state, &record.name),
         name: record.name.clone(),
         rack: record.rack.clone(),

@@ -141,4 +141,14 @@ pub struct Strangers {
     pub moves_definitions: bool,
     /// libvirt has not listed its domains since the agent started.
     pub domains_unknown: bool,
+    pub left_images: LeftImages,
+}
+
+/// The local images that domains have left on a host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeftImages {
+    /// What the renamed ones take.
+    pub bytes: u64,
+    /// Why some cannot be renamed or deleted.
+    pub problems: Vec<String>,
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod coordinators;
+pub(crate) mod departure;
 pub mod enrol;
 pub(crate) mod lists;
 pub(crate) mod owner;

@@ -7,7 +7,8 @@ use rackferry_proto::leader_of;
 use rackferry_proto::v1::agent_service_client::AgentServiceClient;
 use rackferry_proto::v1::{GetVmOwnerRequest, GetVmOwnerResponse};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{Code, Status};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
 
 use super::channel;
 use super::coordinators::Coordinators;
@@ -66,8 +67,6 @@ pub async fn start_failed(agent: &Agent, vm: &str) {
     let _ = timeout(REPORTED_WITHIN, ask(agent, vm, true, &mut last)).await;
 }
 
-/// Asks the coordinator that leads until it answers; none if it is of an earlier version. `last` is
-/// the latest error.
 async fn ask(
     agent: &Agent,
     vm: &str,
@@ -75,12 +74,23 @@ async fn ask(
     last: &mut Status,
 ) -> Option<GetVmOwnerResponse> {
     let host = agent.config().host.clone();
-    let request = GetVmOwnerRequest { vm: vm.to_owned(), host, start_failed };
+    let request = &GetVmOwnerRequest { vm: vm.to_owned(), host, start_failed };
+    ask_leader(agent, last, |mut client| async move { client.get_vm_owner(request.clone()).await })
+        .await
+}
+
+/// Asks the coordinator that leads until it answers; none if it is of an earlier version. `last` is
+/// the latest error.
+pub(super) async fn ask_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
+    agent: &Agent,
+    last: &mut Status,
+    call: impl Fn(AgentServiceClient<Channel>) -> F,
+) -> Option<T> {
     let mut coordinators = Coordinators::new(agent.coordinators());
     loop {
         let answer = async {
             let channel = channel(agent, coordinators.current()).await?;
-            AgentServiceClient::new(channel).get_vm_owner(request.clone()).await
+            call(AgentServiceClient::new(channel)).await
         };
         match answer.await {
             Ok(answer) => return Some(answer.into_inner()),

@@ -1,19 +1,25 @@
 //! Other VMs of this host that have a disk which is to be copied.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Error, Result};
 use futures::{StreamExt, stream};
+use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::{PoolError, drives};
 use rackferry_libvirt::domain::Obstacle;
+use rackferry_libvirt::wire::Domain;
 use rackferry_libvirt::wire::call::{self, storage};
+use rustix::io::Errno;
 
 use super::{Located, Survey};
-use crate::host::storage::{Storage, StorageError};
-use crate::libvirt::Libvirt;
-use crate::vm::Vm;
+use crate::host::files::unless_missing;
+use crate::host::storage::disk_identity::{Place, place};
+use crate::host::storage::{Storage, StorageError, image};
+use crate::libvirt::{FILES_WITHIN, Libvirt};
+use crate::vm::{Vm, VmManager};
 
 /// Images that are looked up at a time.
 const AT_A_TIME: usize = 4;
@@ -34,11 +40,7 @@ pub async fn other(
     if own.is_empty() {
         return Ok(None);
     }
-    let mut images = of_domains(survey).await?;
-    for other in vms.iter().filter(|other| !other.spec().is_domain()) {
-        let files = other.spec().needs().files.into_iter();
-        images.extend(files.map(|(path, _)| (path.to_owned(), other.name().to_owned())));
-    }
+    let images = images(&survey.client, Some(&survey.domain), vms).await?;
     let look = |(path, user): (PathBuf, String)| async move {
         let place = storage.place(&path).await;
         (path, user, place)
@@ -67,12 +69,49 @@ pub async fn other(
     }))
 }
 
-/// The images of all other domains, with the name of one that has each.
-async fn of_domains(Survey { client, domain, .. }: &Survey) -> Result<BTreeMap<PathBuf, String>> {
+/// A domain or VM that has this image, or one whose header leads to it. Fails if one cannot be read.
+pub async fn any(vms: &VmManager, libvirt: &Libvirt, image: &Path) -> Result<Option<String>> {
+    let wanted = vms.storage().place(image).await?.file();
+    for (path, user) in images(&libvirt.connect().await?, None, &vms.all()).await? {
+        let parts = vms.storage().ask_within(FILES_WITHIN, &path, parts).await;
+        let parts = parts.with_context(|| format!("{} of {user}", path.display()))?;
+        if parts.iter().any(|part| part.file() == wanted) {
+            return Ok(Some(user));
+        }
+    }
+    Ok(None)
+}
+
+/// An image with its bases and their data files: definitions do not name those. Blocks.
+fn parts(path: &Path) -> io::Result<Vec<Place>> {
+    let is_no_image = |error: &io::Error| {
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput)
+            || Errno::from_io_error(error) == Some(Errno::NOMEDIUM)
+    };
+    let bases = match image::chain(path) {
+        Err(error) if is_no_image(&error) => return Ok(Vec::new()),
+        chain => chain?.images,
+    };
+    let mut parts = Vec::new();
+    for path in bases.iter().map(PathBuf::as_path).chain([path]) {
+        parts.push(place(path)?);
+        if let Some(data) = image::data_file(path)? {
+            parts.extend(unless_missing(place(&data))?);
+        }
+    }
+    Ok(parts)
+}
+
+/// The images of these VMs and of all domains `except` one, with the name of one that has each.
+async fn images(
+    client: &Client,
+    except: Option<&Domain>,
+    vms: &[Arc<Vm>],
+) -> Result<BTreeMap<PathBuf, String>> {
     let mut all = client.call(call::list_active()).await?;
     all.extend(client.call(call::list_inactive()).await?);
     let mut images = BTreeMap::new();
-    for other in all.iter().filter(|other| other.uuid != domain.uuid) {
+    for other in all.iter().filter(|other| except.is_none_or(|it| it.uuid != other.uuid)) {
         let mut sources = Vec::new();
         for described in [call::live_xml(other), storage::next_xml(other)] {
             let xml = match client.call(described).await {
@@ -95,6 +134,10 @@ async fn of_domains(Survey { client, domain, .. }: &Survey) -> Result<BTreeMap<P
                 Err(_) => {}
             }
         }
+    }
+    for other in vms.iter().filter(|other| !other.spec().is_domain()) {
+        let files = other.spec().needs().files.into_iter();
+        images.extend(files.map(|(path, _)| (path.to_owned(), other.name().to_owned())));
     }
     Ok(images)
 }

@@ -116,7 +116,11 @@ async fn offer(
     let definitions = libvirt.definitions(vms.supervisor());
     let name = vm.name();
     let domain = driver.domain();
-    let copied = Survey::of(vms, libvirt, vm).await?.copied(vms, libvirt, vm).await?;
+    let survey = Survey::of(vms, libvirt, vm).await?;
+    // First, so that a file that replaces an image is refused, or is not the noted one.
+    libvirt.note_images(vms.supervisor(), domain, order.migration, &survey).await;
+    let copied = survey.copied(vms, libvirt, vm).await?;
+    drop(survey);
     let bytes = (!copied.is_empty()).then(|| copied.iter().map(|disk| disk.used).sum());
     make_socket_folder(domain, &vm.driver().description(vm).await?)?;
     let autostart = definitions.hold(name, domain).await?;

@@ -60,7 +60,8 @@ impl Backend for Libvirt {
         step: Step,
     ) -> Result<(), VmError> {
         let definitions = self.definitions(supervisor);
-        if vm.and_then(|vm| self.driver(vm)).is_some_and(|driver| driver.is_confirmed()) {
+        let is_confirmed = vm.and_then(|vm| self.driver(vm)).is_some_and(|it| it.is_confirmed());
+        if is_confirmed {
             // libvirt has ended it as migrated, and has given its files the right owners.
             definitions.forget_owners(name).await.map_err(of_domain(name))?;
         }
@@ -76,7 +77,11 @@ impl Backend for Libvirt {
             };
             held.await.map_err(of_domain(name))?;
         }
-        supervisor.withdraw_definition(name).await
+        supervisor.withdraw_definition(name).await?;
+        if step == Step::Quit {
+            self.leave_images(supervisor, name, is_confirmed).await;
+        }
+        Ok(())
     }
 
     async fn detach(&self, supervisor: &Supervisor, name: &str) -> Result<(), VmError> {

@@ -37,13 +37,16 @@ pub(crate) struct ImageMark {
 }
 
 impl ImageMark {
-    pub(super) fn of(about: &Metadata) -> Self {
+    pub(crate) fn of(about: &Metadata) -> Self {
         Self { inode: about.ino(), created: about.created().ok(), bytes: about.len() }
     }
 
+    pub(crate) fn matches(self, about: &Metadata) -> bool {
+        Self { bytes: about.len().min(self.bytes), ..Self::of(about) } == self
+    }
+
     fn is_at(self, folder: &File, file: &Path) -> io::Result<bool> {
-        let found = metadata(folder, file)?.as_ref().map(Self::of);
-        Ok(found.is_some_and(|it| Self { bytes: it.bytes.min(self.bytes), ..it } == self))
+        Ok(metadata(folder, file)?.is_some_and(|about| self.matches(&about)))
     }
 }
 

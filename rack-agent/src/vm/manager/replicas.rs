@@ -290,7 +290,7 @@ impl Supervisor {
     }
 
     /// Changes the folder of an image durably, as far as the policy allows.
-    pub(super) async fn in_folder<T: Send + 'static>(
+    pub(crate) async fn in_folder<T: Send + 'static>(
         &self,
         name: &str,
         path: &Path,

@@ -26,6 +26,7 @@ pub(super) fn hosts() -> Vec<v1::Host> {
         installation_id: String::new(),
         listed: v1::Listed::Unspecified.into(),
         listed_rack: String::new(),
+        left_image_bytes: 0,
         manager_note: String::new(),
     };
     let away = v1::Host {

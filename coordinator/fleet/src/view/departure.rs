@@ -1,0 +1,38 @@
+//! What a host must know before it renames or deletes the images that a domain has left there
+//! (decision 89).
+
+use rackferry_model::{HostName, MigrationId, RunState, VmName};
+
+use crate::{ownership::adopt, records::OwnerState, state::State};
+
+/// What has become of a domain. Whatever is not known is false.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Departure {
+    /// The migration has taken it from that host, and it has run on the target.
+    pub has_moved: bool,
+    /// Its present owner lists it as running or paused.
+    pub is_alive: bool,
+    /// It runs there and nowhere else, and does not migrate. A paused VM may have a disk error.
+    pub is_settled: bool,
+}
+
+pub(crate) fn of(
+    state: &State,
+    vm: &VmName,
+    uuid: &str,
+    source: &HostName,
+    id: MigrationId,
+) -> Departure {
+    let record = state.store.vm(vm).filter(|it| it.uuid.as_deref() == Some(uuid));
+    let Some(record) = record else { return Departure::default() };
+    let migration = state.store.migration(id);
+    let listed = state.listed_vm(&record.owner, vm);
+    Departure {
+        has_moved: migration
+            .is_some_and(|it| it.vm == *vm && it.source == *source && it.has_moved()),
+        is_alive: adopt::runs_at_owner(state, vm),
+        is_settled: listed.is_some_and(|it| it.run_state == RunState::Running)
+            && record.standing == OwnerState::Stable
+            && !state.reports.astray.contains(vm),
+    }
+}

@@ -1,0 +1,248 @@
+//! The task that renames left images, and deletes those beyond the limits.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use async_trait::async_trait;
+use rackferry_model::control::LeftImages;
+use rackferry_proto::v1::{GetDepartureRequest, GetDepartureResponse};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tracing::info;
+
+use super::RENAMED_WITHIN;
+use super::record::{FOLDER, Record};
+use crate::host::files::{names_in, read_json};
+use crate::libvirt::copied::users;
+use crate::libvirt::{FILES_WITHIN, Libvirt, images};
+use crate::metrics::Fallback;
+use crate::vm::VmManager;
+
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// After the agent's start, until libvirt and the coordinator are likely to answer.
+const FIRST_LOOK: Duration = Duration::from_secs(5);
+const USERS_WITHIN: Duration = Duration::from_secs(60);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Knows what has become of a VM that has left.
+#[async_trait]
+pub trait Coordinator: Sync {
+    async fn departure(&self, request: GetDepartureRequest) -> Result<GetDepartureResponse>;
+}
+
+pub struct Keeper<'a> {
+    pub vms: &'a VmManager,
+    pub libvirt: &'a Libvirt,
+    pub coordinator: &'a dyn Coordinator,
+}
+
+impl Keeper<'_> {
+    /// Runs until the agent ends, if the settings keep images.
+    pub async fn run(self) {
+        let shared = &self.libvirt.left;
+        let mut pause = FIRST_LOOK;
+        while self.libvirt.keeps_images() {
+            tokio::select! { () = shared.wake.notified() => {}, () = sleep(pause) => {} }
+            pause = LOOK_EVERY;
+            let report = self.look().await;
+            let mut last = shared.report.lock();
+            for problem in report.problems.iter().filter(|it| !last.problems.contains(it)) {
+                Fallback::LeftImageStays.report("", problem);
+            }
+            *last = report;
+        }
+    }
+
+    async fn look(&self) -> LeftImages {
+        let mut problems = Vec::new();
+        let mut found = self.find_all(&mut problems).await;
+        let problem = |record: &Record, what, why: anyhow::Error| {
+            let path = record.present_path();
+            format!("the old image {} of {} {what}: {why:#}", path.display(), record.vm)
+        };
+        for (record, _) in found.iter_mut().filter(|(record, _)| !record.is_renamed) {
+            // At first the target's report may still be on its way.
+            if let Err(why) = self.rename(record).await
+                && record.age() > RENAMED_WITHIN
+            {
+                problems.push(problem(record, "is not renamed", why));
+            }
+        }
+        found.retain(|(record, _)| record.is_renamed);
+        let bytes_max = self.libvirt.settings.left_mib.saturating_mul(1 << 20);
+        let mut bytes = found.iter().map(|(_, takes)| takes).sum();
+        // One that can never fit must not push out the others.
+        found.sort_by_key(|(record, takes)| (*takes <= bytes_max, record.left_at));
+        for (record, takes) in found {
+            if bytes > bytes_max || self.has_expired(&record) {
+                match self.delete(&record).await {
+                    Ok(()) => bytes -= takes,
+                    Err(why) => problems.push(problem(&record, "stays beyond the limits", why)),
+                }
+            }
+        }
+        LeftImages { bytes, problems }
+    }
+
+    /// The recorded images that are there, with the bytes that they take.
+    async fn find_all(&self, problems: &mut Vec<String>) -> Vec<(Record, u64)> {
+        let folder = self.state().join(FOLDER);
+        let names = names_in(&folder).unwrap_or_else(|why| {
+            problems.push(format!("cannot list {}: {why}", folder.display()));
+            Vec::new()
+        });
+        let mut found = Vec::new();
+        for file in names.iter().filter(|it| it.ends_with(".json")).map(|it| folder.join(it)) {
+            match self.find(&file).await {
+                Ok(image) => found.extend(image),
+                Err(why) => problems.push(format!("the image in {}: {why:#}", file.display())),
+            }
+        }
+        found
+    }
+
+    async fn find(&self, file: &Path) -> Result<Option<(Record, u64)>> {
+        let Some(mut record) = read_json::<Record>(file)? else { return Ok(None) };
+        if !record.is_renamed
+            && self.bytes_at(&record, &record.aside(&record.path)).await?.is_some()
+        {
+            // An agent was killed after the rename.
+            self.note_renamed(&mut record).await?;
+        }
+        let bytes = self.bytes_at(&record, &record.present_path()).await?;
+        // Not sooner: its file system may not be mounted yet.
+        if bytes.is_none() && self.has_expired(&record) {
+            fs::remove_file(file)?;
+        }
+        Ok(bytes.map(|bytes| (record, bytes)))
+    }
+
+    async fn rename(&self, record: &mut Record) -> Result<()> {
+        let departure = self.departure(record).await?;
+        ensure!(departure.has_moved, "{} is not known to have moved the VM", record.migration);
+        ensure!(departure.is_alive, "the VM is not known to run");
+        self.check_unused(record).await?;
+        self.change(record, Record::rename).await?;
+        info!(vm = record.vm, image = %record.path.display(), "a left image is renamed");
+        self.note_renamed(record).await
+    }
+
+    async fn delete(&self, record: &Record) -> Result<()> {
+        if let Some(why) = &record.pinned {
+            bail!("{why}");
+        }
+        ensure!(
+            self.departure(record).await?.is_settled,
+            "the VM is migrating, or not known to run"
+        );
+        let path = record.present_path();
+        if record.is_qcow2 {
+            let look = |path: &Path| images::extras(path).map_err(io::Error::other);
+            let extras = self.vms.storage().ask_within(FILES_WITHIN, &path, look).await?;
+            ensure!(extras.is_empty(), "its copy lacks {}", extras.join(", "));
+        }
+        self.check_unused(record).await?;
+        self.change(record, Record::delete).await?;
+        info!(vm = record.vm, image = %path.display(), "a left image is deleted");
+        Ok(fs::remove_file(record.file(self.state()))?)
+    }
+
+    async fn departure(&self, record: &Record) -> Result<GetDepartureResponse> {
+        let Record { vm, uuid, migration, .. } = record.clone();
+        let request =
+            GetDepartureRequest { vm, uuid, migration: migration.0, ..Default::default() };
+        self.coordinator.departure(request).await
+    }
+
+    async fn check_unused(&self, record: &Record) -> Result<()> {
+        let path = record.present_path();
+        let user = timeout(USERS_WITHIN, users::any(self.vms, self.libvirt, &path)).await;
+        match user.context("libvirt does not answer")?? {
+            Some(user) => bail!("{user} uses it"),
+            None => Ok(()),
+        }
+    }
+
+    async fn change(
+        &self,
+        record: &Record,
+        change: fn(&Record, &File, &Path) -> io::Result<()>,
+    ) -> Result<()> {
+        let own = record.clone();
+        let change = move |folder: &File, file: &Path| change(&own, folder, file);
+        Ok(self.vms.supervisor().in_folder(&record.vm, &record.present_path(), change).await?)
+    }
+
+    async fn bytes_at(&self, record: &Record, path: &Path) -> Result<Option<u64>> {
+        let record = record.clone();
+        Ok(self.vms.storage().ask_within(FILES_WITHIN, path, move |it| record.bytes_at(it)).await?)
+    }
+
+    async fn note_renamed(&self, record: &mut Record) -> Result<()> {
+        record.is_renamed = true;
+        let record = record.clone();
+        let state = self.state().to_owned();
+        spawn_blocking(move || record.save(&state)).await?
+    }
+
+    fn has_expired(&self, record: &Record) -> bool {
+        let days = self.libvirt.settings.left_days;
+        days > 0 && record.age() > DAY * days
+    }
+
+    fn state(&self) -> &Path {
+        &self.vms.supervisor().config.state_dir
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::super::record::tests::left;
+    use super::*;
+    use crate::vm::ManagerConfig;
+
+    #[async_trait]
+    impl Coordinator for GetDepartureResponse {
+        async fn departure(&self, _: GetDepartureRequest) -> Result<Self> {
+            Ok(*self)
+        }
+    }
+
+    #[tokio::test]
+    async fn images_stay_while_they_may_be_the_last_ones() {
+        let temp = tempfile::tempdir().unwrap();
+        let state = temp.path().join("state");
+        let config = ManagerConfig {
+            state_dir: state.clone(),
+            memory_ceiling_bytes: 0,
+            qemu: Default::default(),
+            preallocate: None,
+            policy: Default::default(),
+            qemu_uids: Default::default(),
+            devices: Default::default(),
+        };
+        let vms = &VmManager::open(config).await.unwrap().0;
+        let libvirt = &Libvirt::new(toml::from_str("left_mib = 1").unwrap());
+        let record = Record { left_at: SystemTime::UNIX_EPOCH, ..left(temp.path().join("a")) };
+        record.save(&state).unwrap();
+        let problems = async |has_moved, is_alive| {
+            let coordinator = &GetDepartureResponse { has_moved, is_alive, is_settled: false };
+            Keeper { vms, libvirt, coordinator }.look().await.problems.concat()
+        };
+        assert!(problems(false, true).await.contains("not known to have moved"));
+        assert!(problems(true, false).await.contains("not renamed: the VM is not known to run"));
+        // As an agent that is killed before it notes the rename.
+        let aside = record.aside(&record.path);
+        fs::rename(&record.path, &aside).unwrap();
+        assert!(problems(true, false).await.contains("beyond the limits: the VM is"));
+        // An operator takes it back.
+        fs::rename(&aside, &record.path).unwrap();
+        assert_eq!(problems(true, false).await, "");
+        assert!(record.path.exists() && !record.file(&state).exists());
+    }
+}

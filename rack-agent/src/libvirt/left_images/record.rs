@@ -1,0 +1,145 @@
+//! The record of one left image, and the changes to its file. All file access here blocks.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Result;
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, openat, renameat_with, unlinkat};
+use serde::{Deserialize, Serialize};
+
+use crate::host::files::{unless_missing, with_suffix};
+use crate::vm::manager::ImageMark;
+use crate::vm::state_dir::sync_dir;
+use crate::vm::{MigrationId, write_durably};
+
+/// In the state directory.
+pub const FOLDER: &str = "left-images";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Record {
+    /// Of the record's file. A recovered cluster may repeat the numbers of migrations.
+    pub name: String,
+    pub vm: String,
+    pub uuid: String,
+    pub migration: MigrationId,
+    /// Where the domain had it.
+    pub path: PathBuf,
+    pub is_qcow2: bool,
+    pub mark: ImageMark,
+    /// Its QEMU was gone by then.
+    pub left_at: SystemTime,
+    /// Why no limit may delete it.
+    pub pinned: Option<String>,
+    pub is_renamed: bool,
+}
+
+impl Record {
+    pub fn file(&self, state: &Path) -> PathBuf {
+        state.join(FOLDER).join(&self.name)
+    }
+
+    pub fn save(&self, state: &Path) -> Result<()> {
+        let folder = state.join(FOLDER);
+        fs::create_dir_all(&folder)?;
+        sync_dir(state)?;
+        Ok(write_durably(&folder, &self.name, &serde_json::to_vec(self)?)?)
+    }
+
+    pub fn age(&self) -> Duration {
+        self.left_at.elapsed().unwrap_or_default()
+    }
+
+    pub fn aside(&self, path: &Path) -> PathBuf {
+        with_suffix(path, &format!(".rackferry-left-{}", self.migration.0))
+    }
+
+    pub fn present_path(&self) -> PathBuf {
+        if self.is_renamed { self.aside(&self.path) } else { self.path.clone() }
+    }
+
+    /// The space that the image takes, if it is at this path.
+    pub fn bytes_at(&self, path: &Path) -> io::Result<Option<u64>> {
+        let about = unless_missing(fs::metadata(path))?;
+        Ok(about.filter(|it| self.mark.matches(it)).map(|it| it.blocks() * 512))
+    }
+
+    pub fn rename(&self, folder: &File, file: &Path) -> io::Result<()> {
+        self.check_untouched(folder, file)?;
+        Ok(renameat_with(folder, file, folder, self.aside(file), RenameFlags::NOREPLACE)?)
+    }
+
+    pub fn delete(&self, folder: &File, file: &Path) -> io::Result<()> {
+        self.check_untouched(folder, file)?;
+        Ok(unlinkat(folder, file, AtFlags::empty())?)
+    }
+
+    fn check_untouched(&self, folder: &File, file: &Path) -> io::Result<()> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let about = File::from(openat(folder, file, flags, Mode::empty())?).metadata()?;
+        if !about.is_file() || about.nlink() != 1 {
+            return Err(io::Error::other("it is a link"));
+        }
+        if !self.mark.matches(&about) || about.modified()? > self.left_at {
+            return Err(io::Error::other("it has changed since its VM left"));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub fn left(path: PathBuf) -> Record {
+        fs::write(&path, "disk").unwrap();
+        Record {
+            name: format!("{}.json", path.file_name().unwrap().display()),
+            vm: "web".to_owned(),
+            uuid: String::new(),
+            migration: MigrationId(7),
+            mark: ImageMark::of(&fs::metadata(&path).unwrap()),
+            path,
+            is_qcow2: false,
+            left_at: SystemTime::now(),
+            pinned: None,
+            is_renamed: false,
+        }
+    }
+
+    #[test]
+    fn only_the_untouched_image_is_renamed_or_deleted() {
+        let changes: [fn(&Path) -> io::Result<()>; _] = [
+            |path| fs::hard_link(path, path.with_extension("link")),
+            |path| File::open(path)?.set_modified(SystemTime::now() + Duration::from_secs(1)),
+            |path| {
+                fs::rename(path, path.with_extension("old"))?;
+                fs::write(path, "disk")?;
+                File::open(path)?.set_modified(SystemTime::UNIX_EPOCH)
+            },
+        ];
+        for change in changes {
+            let temp = tempfile::tempdir().unwrap();
+            let folder = File::open(temp.path()).unwrap();
+            let record = left(temp.path().join("a"));
+            change(&record.path).unwrap();
+            assert!(record.rename(&folder, "a".as_ref()).is_err());
+            assert!(record.delete(&folder, "a".as_ref()).is_err());
+        }
+    }
+
+    #[test]
+    fn a_rename_replaces_nothing() {
+        let temp = tempfile::tempdir().unwrap();
+        let folder = File::open(temp.path()).unwrap();
+        let record = left(temp.path().join("a"));
+        let aside = record.aside(&record.path);
+        fs::write(&aside, "mine").unwrap();
+        assert!(record.rename(&folder, "a".as_ref()).is_err());
+        fs::remove_file(&aside).unwrap();
+        record.rename(&folder, "a".as_ref()).unwrap();
+        assert!(record.bytes_at(&aside).unwrap().is_some());
+    }
+}

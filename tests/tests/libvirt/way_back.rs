@@ -1,0 +1,59 @@
+//! A disk arrives as it was made, and its domain returns without an operator's help.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::DISKS;
+
+use super::same_disks::{disk, domain, run};
+use super::wait_for;
+use crate::common::{libvirt_lab, two_libvirts};
+
+const VM: &str = "web";
+
+fn left(folder: &Path, image: &str) -> Option<PathBuf> {
+    let name = format!("/{image}.rackferry-left-");
+    let mut paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    paths.find(|path| path.to_string_lossy().contains(&name))
+}
+
+#[test]
+fn left_images_make_way_and_only_those_without_snapshots_are_deleted() {
+    let Some(lab) = libvirt_lab(1) else { return };
+    let [here, there] = two_libvirts(&lab);
+    let [from, to] = [here.disks().unwrap(), there.disks().unwrap()];
+    let agent = ["libvirt.left_mib = 1\n", "libvirt.left_mib = 100\n"];
+    let site = Site::up(&lab, Settings { agent, ..Settings::with_libvirt() }).unwrap();
+    let disks = ["vda", "vdb"].map(|name| {
+        let image = from.join(name);
+        run("qemu-img", &["create", "-f", "qcow2", "-o", "size=8M,cluster_size=128k"], &image);
+        run("qemu-io", &["-c", "write -P 7 0 2M"], &image);
+        fs::set_permissions(&image, Permissions::from_mode(0o640)).unwrap();
+        disk(name, "type='qcow2'", &format!("file='{DISKS}/{name}'"), "")
+    });
+    run("qemu-img", &["snapshot", "-c", "monday"], &from.join("vdb"));
+    here.start_xml(VM, &domain(&lab, VM, &disks.concat())).unwrap();
+    site.wait_listed(&[VM]).unwrap();
+    let says = |command: &[&str], text: &str| {
+        String::from_utf8(site.cli(command).unwrap().stdout).unwrap().contains(text)
+    };
+    let add = r#"{"execute":"block-dirty-bitmap-add","arguments":{"node":"libvirt-1-format","name":"new"}}"#;
+    here.virsh(&["qemu-monitor-command", VM, add]).unwrap();
+    assert!(says(&["check", VM, "--to", "b-1", "--output", "json"], "bitmap new"));
+
+    let ended = site.cli_json(&["evacuate", "a", "--to", "b", "--yes"]).unwrap();
+    wait_for(|| says(&["doctor"], "its copy lacks snapshot monday"));
+    wait_for(|| left(&from, "vda").is_none());
+    assert!(left(&from, "vdb").is_some());
+
+    site.cli_json(&["restore", ended["id"].as_str().unwrap(), "--yes"]).unwrap();
+    assert_eq!(here.state_of(VM).as_deref(), Some("running"));
+    let image = from.join("vda");
+    run("qemu-io", &["-r", "-U", "-c", "read -P 7 0 2M"], &image);
+    assert!(run("qemu-img", &["info", "-U"], &image).contains("cluster_size: 131072"));
+    assert_eq!(fs::metadata(&image).unwrap().mode() & 0o7777, 0o640);
+    wait_for(|| says(&["host", "show", "b-1"], "left images"));
+    assert!(left(&to, "vda").is_some() && !to.join("vda").exists());
+}
