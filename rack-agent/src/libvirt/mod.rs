@@ -9,6 +9,7 @@
 //! | `vms` | `vm::Backend`, `vm::Toolstack` |
 //! | `preflight`, `migration`, `protection`, `recovery` | the `Backend` of that layer |
 
+mod access;
 pub mod assess;
 mod copied;
 mod definitions;
@@ -16,6 +17,8 @@ pub mod discovery;
 mod driver;
 mod functions;
 mod images;
+mod layout;
+pub(crate) mod left_images;
 mod local;
 mod luks;
 pub mod migration;
@@ -103,6 +106,7 @@ pub struct Libvirt {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// The drivers that VMs were given. Held for look-ups only.
     drivers: Arc<Mutex<Vec<Weak<DomainDriver>>>>,
+    left: Arc<left_images::Shared>,
 }
 
 impl Libvirt {
@@ -115,7 +119,7 @@ impl Libvirt {
     /// As if it managed all domains, and copied every disk that is not on shared storage.
     #[must_use]
     pub fn without_settings() -> Self {
-        Self::new(LibvirtSettings { domains: None, labels: None, local_disks: vec!["/".into()] })
+        Self::new(LibvirtSettings { local_disks: vec!["/".into()], ..Default::default() })
     }
 
     /// Held while a domain that is shut off is changed.
