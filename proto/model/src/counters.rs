@@ -67,6 +67,9 @@ pub struct Saving {
     pub memory_wire_bytes: u64,
     /// Of the wire: copied disks.
     pub disk_wire_bytes: u64,
+    /// What stock QEMU sends for these disks. Earlier agents count none.
+    #[serde(default)]
+    pub disk_stock_bytes: u64,
     /// Not sent because the target's rack had equal or similar pages.
     pub deduplication_bytes: u64,
     /// By which compression shrank the other pages.
@@ -79,6 +82,7 @@ impl AddAssign for Saving {
         add(&mut self.stock_bytes, other.stock_bytes);
         add(&mut self.memory_wire_bytes, other.memory_wire_bytes);
         add(&mut self.disk_wire_bytes, other.disk_wire_bytes);
+        add(&mut self.disk_stock_bytes, other.disk_stock_bytes);
         add(&mut self.deduplication_bytes, other.deduplication_bytes);
         add(&mut self.compression_bytes, other.compression_bytes);
     }

@@ -46,10 +46,12 @@ same_fields! {
         checkpoints, paused_us, logical_bytes, wire_bytes, send_bytes_per_second
     }
     Saving => v1::Saving {
-        stock_bytes, memory_wire_bytes, disk_wire_bytes, deduplication_bytes, compression_bytes
+        stock_bytes, memory_wire_bytes, disk_wire_bytes, disk_stock_bytes, deduplication_bytes,
+        compression_bytes
     }
     v1::Saving => Saving {
-        stock_bytes, memory_wire_bytes, disk_wire_bytes, deduplication_bytes, compression_bytes
+        stock_bytes, memory_wire_bytes, disk_wire_bytes, disk_stock_bytes, deduplication_bytes,
+        compression_bytes
     }
     v1::MoveLimits => MovesAtOnce {
         moves_total, outgoing_per_host, incoming_per_host, switchovers_total, switchovers_per_host

@@ -91,6 +91,7 @@ pub fn counters(t: &Totals) -> Counters {
             stock_bytes: t.stock_bytes(),
             memory_wire_bytes: t.wire_bytes - t.disk_bytes,
             disk_wire_bytes: t.disk_bytes,
+            disk_stock_bytes: t.disk_data_bytes,
             deduplication_bytes: t.deduplication_bytes(),
             compression_bytes: t.compression_bytes,
         },

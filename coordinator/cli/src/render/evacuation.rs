@@ -281,8 +281,8 @@ fn against_stock(counters: &Counters) -> String {
     };
     let mut lines = Vec::new();
     if saving.disk_wire_bytes > 0 {
-        let note = "of that, copied as they are and left out below";
-        lines.push(line("disks", &bytes(saving.disk_wire_bytes), note));
+        let note = format!("of that, left out below{}", stock_disks(&saving));
+        lines.push(line("disks", &bytes(saving.disk_wire_bytes), &note));
     }
     let note = "would send for this memory, without compression";
     lines.push(line("stock QEMU", &bytes(saving.stock_bytes), note));
@@ -298,9 +298,16 @@ fn saving_so_far(saving: &Saving) -> String {
     }
     if saving.disk_wire_bytes > 0 {
         let disks = bytes(saving.disk_wire_bytes);
-        text += &format!("\n  disks   {disks} of what was sent, copied as they are");
+        text += &format!("\n  disks   {disks} of what was sent{}", stock_disks(saving));
     }
     text
+}
+
+fn stock_disks(saving: &Saving) -> String {
+    match saving.disk_stock_bytes {
+        0 => String::new(),
+        stock => format!("; stock QEMU would send {}", bytes(stock)),
+    }
 }
 
 fn causes(saving: &Saving) -> String {

@@ -194,7 +194,8 @@ impl Countdown {
         let job = |rest: &&Rest<'_>| {
             let job = &rest.planned.job;
             let core_bytes = (case.bytes)(&rest.wire(bias));
-            let cpu = case.cpu * (rest.work / rest.planned.filled_bytes.max(1.0)).min(1.0);
+            let work = rest.planned.filled_bytes + rest.planned.disk_bytes;
+            let cpu = case.cpu * (rest.work / work.max(1.0)).min(1.0);
             Job {
                 cpu: job.cpu.iter().map(|&(machine, seconds)| (machine, seconds * cpu)).collect(),
                 lanes: job.lanes.iter().copied().chain([core]).collect(),

@@ -74,7 +74,12 @@ impl<'a> Rest<'a> {
         };
         let Progress { counters, pass1_ratio, remaining_bytes, .. } = progress;
         let total = planned.job.guest_bytes - planned.disk_bytes;
-        let in_qemu = total * (1.0 - pass1_ratio).max(0.0);
+        let in_qemu = if planned.disk_bytes > 0.0 && pass1_ratio < 1.0 {
+            // The ratio includes disks, beside which the memory may be a rounding error.
+            (total - counters.logical as f64).max(0.0)
+        } else {
+            total * (1.0 - pass1_ratio).max(0.0)
+        };
         let buffered = if matches!(transfer, Transfer::Over(_)) { 0.0 } else { BUFFERED };
         let memory = (total - counters.logical as f64).max(in_qemu).min(in_qemu + buffered);
         let read = counters.logical.saturating_sub(counters.zero) as f64;
@@ -84,12 +89,18 @@ impl<'a> Rest<'a> {
             logical @ 1.. if !is_scanned => memory * read / logical as f64,
             _ => (planned.filled_bytes - read).max(0.0).min(memory),
         };
-        let page_cost = ((wire as f64 - planned.disk_bytes) / read.max(1.0)).clamp(0.0, 1.0);
-        // Disks are copied before the memory.
-        let disks =
-            if pass1_ratio > 0.0 { 0.0 } else { (planned.disk_bytes - wire as f64).max(0.0) };
+        let disks = disks_left(planned, &progress);
+        let copied = planned.disk_bytes - disks;
+        let disk_cost = match counters.saving.disk_stock_bytes {
+            0 => 1.0,
+            stock => (counters.saving.disk_wire_bytes as f64 / stock as f64).min(1.0),
+        };
         let bytes = planned.before.core_bytes.expected.max(1.0);
         let of_memory = (bytes - planned.disk_bytes).max(0.0) / planned.filled_bytes.max(1.0);
+        let memory_wire = wire.saturating_sub(counters.saving.disk_wire_bytes) as f64;
+        let only_disks = copied > 0.0 && read == 0.0;
+        let page_cost = if only_disks { of_memory } else { memory_wire / read.max(1.0) }.min(1.0);
+        let done = (copied + read) / (planned.disk_bytes + read + filled).max(1.0);
         let written = if pass1_ratio < 1.0 { 0.0 } else { remaining_bytes as f64 };
         Self {
             planned,
@@ -98,13 +109,14 @@ impl<'a> Rest<'a> {
             sent: wire as f64 * on_core,
             work: disks + filled + (memory - filled) / ZEROS_FASTER,
             measured: Estimate {
-                low: disks + if is_scanned { filled * page_cost / 2.0 } else { 0.0 },
-                expected: disks + filled * page_cost,
+                low: disks * disk_cost / 2.0
+                    + if is_scanned { filled * page_cost / 2.0 } else { 0.0 },
+                expected: disks * disk_cost + filled * page_cost,
                 high: disks + if is_scanned { filled } else { memory },
             } * on_core,
-            evidence: if wire as f64 > bytes { 1.0 } else { read / (read + filled).max(1.0) },
+            evidence: if wire as f64 > bytes { 1.0 } else { done },
             unsent: ((disks + filled * of_memory) / bytes).min(1.0),
-            dirty: written * (wire as f64 / counters.raw.max(1) as f64).min(1.0) * on_core,
+            dirty: written * (memory_wire / counters.raw.max(1) as f64).min(1.0) * on_core,
         }
     }
 
@@ -151,6 +163,17 @@ impl<'a> Rest<'a> {
     }
 }
 
+/// Bytes of disks that QEMU has yet to copy. They precede the memory.
+fn disks_left(planned: &VmForecast, progress: &Progress) -> f64 {
+    let copied = match progress.counters.saving.disk_stock_bytes {
+        _ if progress.counters.logical > 0 => planned.disk_bytes,
+        // Earlier agents report only the ratio.
+        0 => progress.pass1_ratio * planned.job.guest_bytes,
+        copied => copied as f64,
+    };
+    (planned.disk_bytes - copied).max(0.0)
+}
+
 #[cfg(test)]
 mod tests {
     use rackferry_fleet::{Counters, Manner};
@@ -158,41 +181,63 @@ mod tests {
     use super::*;
     use crate::{Ending, Forecast, Job};
 
+    fn planned(bytes: f64, disk_bytes: f64) -> VmForecast {
+        let core_bytes = Estimate::exact(bytes);
+        let before = Forecast {
+            core_bytes,
+            seconds: core_bytes,
+            stop_ms: core_bytes,
+            ending: Ending::Converges,
+        };
+        VmForecast {
+            forecast: before,
+            before,
+            cost: None,
+            manner: Manner { policies: vec![], priority: 0, options: Default::default() },
+            job: Job {
+                source: 0,
+                target: 1,
+                lanes: vec![],
+                core_bytes: bytes,
+                guest_bytes: 8e6 + disk_bytes,
+                cpu: vec![],
+                rate: 1e9,
+                fixed_seconds: 0.0,
+            },
+            disk_bytes,
+            filled_bytes: 8e6,
+        }
+    }
+
     /// Sketches of small VMs have no samples, and writes counted during a boot are far too many.
     #[test]
     fn measurements_overrule_a_forecast_that_is_far_off() {
         // In the last case QEMU has written all its pages to buffers.
         for (bytes, pass1_ratio) in [(4e4, 0.25), (4e10, 0.25), (8e6, 1.0)] {
-            let core_bytes = Estimate::exact(bytes);
-            let before = Forecast {
-                core_bytes,
-                seconds: core_bytes,
-                stop_ms: core_bytes,
-                ending: Ending::Converges,
-            };
-            let planned = VmForecast {
-                forecast: before,
-                before,
-                cost: None,
-                manner: Manner { policies: vec![], priority: 0, options: Default::default() },
-                job: Job {
-                    source: 0,
-                    target: 1,
-                    lanes: vec![],
-                    core_bytes: bytes,
-                    guest_bytes: 8e6,
-                    cpu: vec![],
-                    rate: 1e9,
-                    fixed_seconds: 0.0,
-                },
-                disk_bytes: 0.0,
-                filled_bytes: 8e6,
-            };
+            let planned = planned(bytes, 0.0);
             let counters = Counters { logical: 2_000_000, wire: 2_000_000, ..Counters::default() };
             let quarter =
                 Transfer::Sending(Progress { pass1_ratio, counters, ..Progress::none(0) });
             let left = Rest::new(&planned, &quarter).wire(1.0);
             assert!(left.expected == 6e6 && left.high <= 1e7, "{left:?}");
         }
+    }
+
+    #[test]
+    fn disks_advance_by_copied_bytes_and_cost_what_they_have_so_far() {
+        let planned = planned(108e6, 100e6);
+        let mut counters = Counters { wire: 5_000_000, ..Counters::default() };
+        counters.saving.disk_wire_bytes = 5_000_000;
+        counters.saving.disk_stock_bytes = 40_000_000;
+        let left = |pass1_ratio, counters| {
+            let sending =
+                Transfer::Sending(Progress { pass1_ratio, counters, ..Progress::none(0) });
+            let rest = Rest::new(&planned, &sending);
+            (rest.work, rest.measured.expected)
+        };
+        assert_eq!(left(0.37, counters), (68e6, 7.5e6 + 8e6));
+        assert_eq!(left(0.5, Counters::default()), (54e6, 54e6), "an earlier agent");
+        let memory = Counters { logical: 2_000_000, wire: 6_000_000, ..counters };
+        assert_eq!(left(0.94, memory), (6e6, 3e6));
     }
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use rackferry_agent_core::Mark;
 use rackferry_migrator::pace::Pace;
-use rackferry_migrator::source::Command;
+use rackferry_migrator::source::{Command, Progress};
 use rackferry_migrator::stats::{Counters, Totals};
 use rackferry_model::control::{PrepareTarget, StartSource};
 use tokio::sync::mpsc;
@@ -45,6 +45,16 @@ pub trait DiskCopy: Send {
 pub struct MirroredDisks {
     pub _task: AbortOnDropHandle<()>,
     pub counters: Arc<DiskCounters>,
+    /// Their part of the first pass.
+    pub share: f64,
+}
+
+impl MirroredDisks {
+    /// Turns the progress of the memory into that of the whole VM.
+    pub fn add_to(&self, progress: &mut Progress) {
+        progress.totals = [self.counters.totals(), progress.totals].into_iter().sum();
+        progress.pass1_ratio = 1.0 - (1.0 - progress.pass1_ratio) * (1.0 - self.share);
+    }
 }
 
 /// Of each connection that copies a disk of one VM.

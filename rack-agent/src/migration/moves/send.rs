@@ -299,7 +299,7 @@ pub async fn send(
     // In one task: a session that cannot be heard any more must not wait for answers. What it has
     // said comes before its end.
     let (mut report, mut meter) =
-        tokio::join!(session, pass_notices(&context.inputs, id, &vm, notice_queue));
+        tokio::join!(session, pass_notices(&context.inputs, id, &vm, disks.as_ref(), notice_queue));
     // Nothing keeps them equal from here on: a QEMU that stops its domain waits for them, and
     // libvirt for that.
     report.totals =
@@ -398,12 +398,18 @@ async fn pass_notices(
     inputs: &Inputs,
     id: MigrationId,
     vm: &Vm,
+    disks: Option<&MirroredDisks>,
     mut notices: mpsc::Receiver<Notice>,
 ) -> Meter {
     let mut meter = Meter::new(Side::Source);
-    while let Some(notice) = notices.recv().await {
-        match &notice {
-            Notice::Progress(progress) => meter.read(&progress.totals),
+    while let Some(mut notice) = notices.recv().await {
+        match &mut notice {
+            Notice::Progress(progress) => {
+                if let Some(disks) = disks {
+                    disks.add_to(progress);
+                }
+                meter.read(&progress.totals);
+            }
             Notice::SourceStopped => vm.note(VmState::MovedOut),
             Notice::AskSlot | Notice::AskCommit => {}
         }

@@ -37,6 +37,7 @@ use tracing::info;
 
 use crate::libvirt::{Domains, Leaving, disk_socket, listen_for_disks};
 use crate::metrics::Fallback;
+use crate::migration::convert;
 use crate::migration::inputs::put_back;
 use crate::migration::moves::AgentContext;
 use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
@@ -93,7 +94,8 @@ impl DiskCopy for LocalDisks {
                         put_back(commands, command);
                     }
                     info!(%id, "disks are equal, and memory follows");
-                    return Ok(MirroredDisks { _task: carried, counters });
+                    let share = bytes as f64 / all as f64;
+                    return Ok(MirroredDisks { _task: carried, counters, share });
                 }
                 () = sleep(LOOK_EVERY) => {
                     let totals = counters.totals();
@@ -102,6 +104,7 @@ impl DiskCopy for LocalDisks {
                     let progress = Progress {
                         pass1_ratio: copied as f64 / all as f64,
                         send_bytes_per_second: sent - before,
+                        counters: convert::counters(&totals),
                         ..Progress::none(all - copied)
                     };
                     let event = Event::SourceSaid(id, SourceWord::Progress(progress));
