@@ -19,6 +19,7 @@ mod batch;
 mod blocks;
 mod content;
 mod digest;
+pub mod disks;
 mod estimate;
 mod owners;
 mod present;

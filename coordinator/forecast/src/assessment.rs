@@ -23,6 +23,8 @@ pub struct Assessment {
     cpus: BTreeMap<HostName, Cpus>,
     targets: Vec<HostName>,
     vms: BTreeMap<VmName, AssessedVm>,
+    /// While stock QEMU is forecast, which sends disks raw.
+    hides_disks: bool,
 }
 
 #[derive(Debug)]
@@ -31,6 +33,7 @@ pub struct AssessedVm {
     pub sample: MemorySample,
     pub content: Option<Arc<VmContent>>,
     pub disk_bytes: u64,
+    pub disks: Option<Arc<VmContent>>,
 }
 
 impl AssessedVm {
@@ -92,11 +95,12 @@ impl Assessment {
         Ok(Comparison { stock, stock_zstd, rackferry, busy })
     }
 
-    fn forecasts(&self, link: u64) -> Result<[PlanForecast; 3], Refusal> {
-        let forecast = |options: MoveOptions| {
+    fn forecasts(&mut self, link: u64) -> Result<[PlanForecast; 3], Refusal> {
+        let mut forecast = |options: MoveOptions| {
             let dedup = options.dedup;
+            self.hides_disks = dedup == Dedup::Off;
             let planning = Planning {
-                memories: self,
+                memories: &*self,
                 by_content: true,
                 dedup,
                 calibration: Default::default(),
@@ -155,6 +159,10 @@ impl Memories for Assessment {
     fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
         self.vms.get(vm)?.content.clone()
     }
+
+    fn disks(&self, vm: &VmName) -> Option<Arc<VmContent>> {
+        self.vms.get(vm)?.disks.clone().filter(|_| !self.hides_disks)
+    }
 }
 
 impl Measurements for Assessment {
@@ -191,6 +199,7 @@ mod tests {
                 sample,
                 content: None,
                 disk_bytes: 0,
+                disks: None,
             });
         }
         assessment.compare(link).unwrap()

@@ -215,7 +215,8 @@ fn cost(problem: &Problem, hosts: &[HostName], contents: &BTreeMap<Pair<'_>, f64
         if rack.name != vm.source {
             // A reference of 20 bytes for a page of 4 KiB.
             let memory = if vm.content.is_some() { memory / 4096 * 20 } else { memory / 4 };
-            *pairs.entry((&vm.source, &rack.name)).or_default() += (memory + vm.disk_bytes) as f64;
+            *pairs.entry((&vm.source, &rack.name)).or_default() +=
+                (memory + vm.raw_disk_bytes) as f64;
         }
     }
     let bytes = pairs.values().sum();

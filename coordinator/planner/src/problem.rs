@@ -36,9 +36,12 @@ pub struct Vm {
     pub demand: Demand,
     /// Bytes of disks that go along.
     pub disk_bytes: u64,
+    /// Those of them that the sketch of `content` does not cover.
+    pub raw_disk_bytes: u64,
     /// The rack it leaves.
     pub source: RackName,
     /// What its memory holds, if that is known. A VM without it is placed by its memory.
+    /// The sketch includes its disks.
     pub content: Option<Arc<VmContent>>,
     /// The lowest goes first, 0 to 100.
     pub priority: u8,
@@ -52,7 +55,7 @@ pub struct Rack {
     pub name: RackName,
     /// Its hosts that take VMs.
     pub rooms: Vec<Room>,
-    /// Memories of VMs that run there: its hosts can hand out what they hold.
+    /// Memories of VMs that run there, and images: its hosts can hand out what they hold.
     pub served: Vec<Arc<VmContent>>,
 }
 
@@ -66,6 +69,6 @@ impl Vm {
     /// or unknown memory.
     pub(crate) fn other_bytes(&self) -> f64 {
         let part = if self.content.is_some() { REFERENCES } else { UNKNOWN };
-        self.disk_bytes as f64 + self.demand.memory_bytes as f64 * part
+        self.raw_disk_bytes as f64 + self.demand.memory_bytes as f64 * part
     }
 }

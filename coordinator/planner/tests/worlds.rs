@@ -40,7 +40,15 @@ fn vm(number: u64, content: Option<Arc<VmContent>>) -> Vm {
         avoid: Default::default(),
         devices: Default::default(),
     };
-    Vm { demand, disk_bytes: 0, source: "s".into(), content, priority: 0, is_last: false }
+    Vm {
+        demand,
+        disk_bytes: 0,
+        raw_disk_bytes: 0,
+        source: "s".into(),
+        content,
+        priority: 0,
+        is_last: false,
+    }
 }
 
 /// A rack with hosts of these sizes.

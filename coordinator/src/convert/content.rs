@@ -1,5 +1,6 @@
 //! Conversion and validation of agents' memory statistics (sketches).
 
+use rackferry_dedup_index::disks::{HOST_IMAGES_MAX, HOST_SAMPLES_MAX};
 use rackferry_dedup_index::{DirtyWindow, EncodedSketch, Sketch, VmContent};
 use rackferry_fleet::VmName;
 use rackferry_model::sample::WINDOWS_MAX;
@@ -36,6 +37,15 @@ pub fn vm_content(message: v1::VmContent) -> Result<(VmName, VmContent), Invalid
         return Err(Invalid("pages"));
     }
     Ok((name(message.vm, "vm")?.as_str().into(), content))
+}
+
+/// The sketches of a host's images.
+pub fn images(message: v1::ImageSketches) -> Result<Vec<Sketch>, Invalid> {
+    let samples: usize = message.sketches.iter().map(|one| one.size_classes.len()).sum();
+    if samples > HOST_SAMPLES_MAX || message.sketches.len() > HOST_IMAGES_MAX {
+        return Err(Invalid("images"));
+    }
+    message.sketches.into_iter().map(Some).map(sketch).collect()
 }
 
 fn sketch(message: Option<v1::ContentSketch>) -> Result<Sketch, Invalid> {

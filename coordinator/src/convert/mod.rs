@@ -15,7 +15,7 @@ mod view;
 mod vms;
 
 pub use balance::{Goal, batch, batch_request, rebalance_request, weighed};
-pub use content::vm_content;
+pub use content::{images, vm_content};
 pub use event::event;
 pub use expelled::{denial, expelled};
 pub use forecast::{

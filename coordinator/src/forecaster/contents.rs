@@ -8,7 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rackferry_dedup_index::VmContent;
+use rackferry_dedup_index::{Sketch, VmContent};
 use rackferry_fleet::{HostName, Leaving, VmName};
 use rackferry_forecast::{Measurements, windows};
 use rackferry_model::sample::{Cpus, MemorySample};
@@ -36,6 +36,7 @@ struct State {
     order: BTreeMap<u64, VmName>,
     /// Of connected agents.
     hosts: HashMap<HostName, Host>,
+    images: HashMap<HostName, Vec<Arc<VmContent>>>,
     turn: u64,
     bytes: usize,
 }
@@ -52,11 +53,14 @@ struct Heard {
     turn: u64,
     content: Option<Arc<VmContent>>,
     sample: Option<MemorySample>,
+    /// They outlast a migration, until the new host has read its copies.
+    disks: Option<Arc<VmContent>>,
 }
 
 impl Heard {
     fn bytes(&self) -> usize {
-        ENTRY + self.content.as_ref().map_or(0, |content| content.sketch.len() * SAMPLE)
+        let contents = self.content.iter().chain(&self.disks);
+        ENTRY + contents.map(|content| content.sketch.len() * SAMPLE).sum::<usize>()
     }
 }
 
@@ -74,6 +78,14 @@ impl rackferry_planner::Memories for Contents {
     fn vm(&self, vm: &VmName) -> Option<Arc<VmContent>> {
         Self::vm(self, vm)
     }
+
+    fn disks(&self, vm: &VmName) -> Option<Arc<VmContent>> {
+        self.0.lock().vms.get(vm)?.disks.clone()
+    }
+
+    fn images(&self, host: &HostName) -> Vec<Arc<VmContent>> {
+        self.0.lock().images.get(host).cloned().unwrap_or_default()
+    }
 }
 
 impl Contents {
@@ -86,12 +98,23 @@ impl Contents {
         self.0.lock().put(vm, |heard| heard.sample = Some(sample), BYTES_MAX);
     }
 
+    pub fn put_disks(&self, vm: VmName, disks: VmContent) {
+        self.0.lock().put(vm, |heard| heard.disks = Some(Arc::new(disks)), BYTES_MAX);
+    }
+
+    pub fn put_images(&self, host: &HostName, images: Vec<Sketch>) {
+        let content = |sketch| Arc::new(VmContent { sketch, ..VmContent::default() });
+        self.0.lock().images.insert(host.clone(), images.into_iter().map(content).collect());
+    }
+
     pub fn put_host(&self, host: &HostName, cpus: Option<Cpus>, is_pending: bool) {
         self.0.lock().hosts.insert(host.clone(), Host { cpus, is_pending });
     }
 
     pub fn forget_host(&self, host: &HostName) {
-        self.0.lock().hosts.remove(host);
+        let mut state = self.0.lock();
+        state.hosts.remove(host);
+        state.images.remove(host);
     }
 
     /// Whether any agent is about to report on new VMs.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use rackferry_fleet::{End, EvacuationId, MigrationView, Published, Revision, Stage};
-use rackferry_forecast::{Class, Forecast, Measured};
+use rackferry_forecast::{Class, Estimate, Forecast, Measured};
 
 use super::Forecaster;
 use crate::{driver::Handle, metrics};
@@ -58,7 +58,7 @@ impl Forecaster {
             };
             self.note(
                 Class::Evacuation(record.options.dedup, forecast.bottleneck),
-                &forecast.before,
+                &learnable(forecast.before, forecast.vms.values().any(|vm| vm.has_unread_disks)),
                 &forecast.all,
                 &measured,
             );
@@ -82,7 +82,7 @@ impl Forecaster {
             stop_ms: f64::from(record.result.figures.blackout_ms),
         };
         let class = Class::Migration(record.options.dedup, forecast.bottleneck);
-        self.note(class, &vm.before, &vm.forecast, &measured);
+        self.note(class, &learnable(vm.before, vm.has_unread_disks), &vm.forecast, &measured);
     }
 
     fn note(&self, class: Class, before: &Forecast, shown: &Forecast, measured: &Measured) {
@@ -93,4 +93,14 @@ impl Forecaster {
         };
         metrics::forecast_error(of, shown, measured);
     }
+}
+
+/// The bytes and the time of unread disks are upper bounds, whose errors say nothing of other
+/// forecasts. The calibration skips figures that are zero.
+fn learnable(mut before: Forecast, has_unread_disks: bool) -> Forecast {
+    if has_unread_disks {
+        before.core_bytes = Estimate::default();
+        before.seconds = Estimate::default();
+    }
+    before
 }

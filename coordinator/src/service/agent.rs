@@ -147,6 +147,15 @@ impl Says<'_> {
                 self.contents.put_sample(vm, sample.try_into()?);
             }
         }
+        for disks in samples.disks {
+            let (vm, disks) = convert::vm_content(disks)?;
+            if self.owns(&vm) {
+                self.contents.put_disks(vm, disks);
+            }
+        }
+        if let Some(images) = samples.images {
+            self.contents.put_images(self.host, convert::images(images)?);
+        }
         let cpus = samples.cpus.map(TryInto::try_into).transpose()?;
         self.contents.put_host(self.host, cpus, samples.pending);
         Ok(())

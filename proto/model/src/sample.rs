@@ -78,6 +78,9 @@ pub struct VmSample {
     pub scan: Option<Scan>,
     /// Space used by the disks that a migration would copy.
     pub local_disk_bytes: u64,
+    /// How many of their blocks were read, and what those hold.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_scan: Option<(u64, Scan)>,
     /// Whether its devices and disks could be checked.
     pub is_checked: bool,
     pub findings: Vec<Finding>,

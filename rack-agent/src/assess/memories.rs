@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rackferry_agent_core::scan::{PIECE_PAGES, Pass, Share};
-use rackferry_dedup_index::{DomainKey, PageHasher, SketchBuilder, SketchKey, threshold_bits};
+use rackferry_dedup_index::{
+    DomainKey, PageHasher, SketchBuilder, SketchKey, VmContent, threshold_bits,
+};
 use rackferry_migrator::memory::GuestMemory;
 use rackferry_migrator::stats::CpuMoment;
 use rackferry_model::sample::{Scan, VmSample};
@@ -22,8 +24,8 @@ use crate::vm::foreign::ForeignQemu;
 const SWAPPED_BYTES: u64 = 64 << 20;
 
 pub struct Reader {
-    key: DomainKey,
-    share: Share,
+    pub key: DomainKey,
+    pub share: Share,
     /// In the order of the VMs.
     guests: Vec<Result<Guest>>,
 }
@@ -121,17 +123,21 @@ impl Reader {
         }
         let pass = Pass { memory: 0, number: 1, seen: pages, changed: 0, since_last: None };
         let content = collector.finish(&pass).context("the scan has left pages out")?;
-        let sketch = content.sketch.encode();
         if let Ok(guest) = &mut self.guests[at] {
-            guest.scan = Some(Scan {
-                zero_pages: content.zero_pages,
-                distinct_pages: content.distinct_pages,
-                threshold_bits: sketch.threshold_bits,
-                tokens: BASE64_STANDARD.encode(sketch.tokens),
-                sizes: BASE64_STANDARD.encode(sketch.sizes),
-            });
+            guest.scan = Some(encoded(&content));
         }
         Ok(())
+    }
+}
+
+pub fn encoded(content: &VmContent) -> Scan {
+    let sketch = content.sketch.encode();
+    Scan {
+        zero_pages: content.zero_pages,
+        distinct_pages: content.distinct_pages,
+        threshold_bits: sketch.threshold_bits,
+        tokens: BASE64_STANDARD.encode(sketch.tokens),
+        sizes: BASE64_STANDARD.encode(sketch.sizes),
     }
 }
 

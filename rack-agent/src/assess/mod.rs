@@ -1,5 +1,6 @@
 //! Samples a host for `rackferry assess`. It needs no settings and no site, and changes nothing.
 
+mod disks;
 mod memories;
 
 use std::fs;
@@ -13,13 +14,14 @@ use tokio::task::spawn_blocking;
 use crate::host::cpus::CpuMeter;
 use crate::libvirt::assess::check_all;
 use crate::vm::foreign::ForeignQemu;
+use disks::DiskReader;
 use memories::Reader;
 
 #[derive(Debug)]
 pub struct Options {
     /// Of one core.
     pub cpu_percent: f64,
-    /// Memory that is not scanned by then is estimated from its sample.
+    /// Memory that is not scanned by then is estimated from its sample; disks count raw.
     pub max_time: Duration,
     /// Keys the sketches; may be empty.
     pub secret: Vec<u8>,
@@ -39,16 +41,13 @@ pub async fn sample(options: Options) -> Result<HostSample> {
             contained.len()
         ));
     }
-    let vms = check_all(&qemus).await;
+    let (vms, images) = check_all(&qemus).await;
     let reader = Reader::new(&options.secret, share);
     let key_id = reader.key_id();
-    let vms = spawn_blocking(move || reader.read(&qemus, vms, options.max_time)).await?;
-    Ok(HostSample {
-        rackferry_sample: VERSION,
-        host,
-        cpus: cpus.read(false)?,
-        key_id,
-        vms,
-        warnings,
-    })
+    let disks = DiskReader::new(&reader, options.max_time);
+    let mut vms = spawn_blocking(move || reader.read(&qemus, vms, options.max_time)).await?;
+    // Before the disks, whose reads would count as the host's load.
+    let cpus = cpus.read(false)?;
+    disks.read(&mut vms, images).await;
+    Ok(HostSample { rackferry_sample: VERSION, host, cpus, key_id, vms, warnings })
 }

@@ -154,10 +154,11 @@ impl Agent {
         tokio::spawn(self.clone().sample());
         tokio::spawn(self.clone().watch_cpus());
         if let Some(libvirt) = &self.domains.0 {
-            tokio::spawn(discovery::watch(vms, libvirt.clone()));
+            tokio::spawn(discovery::watch(vms.clone(), libvirt.clone()));
         }
         let folders =
             Folders { paths: config.image_folders(), read_mib: config.scan.images_read_mib };
+        tokio::spawn(images.clone().report(vms, memories.clone(), self.contents.clone()));
         tokio::spawn(images.watch(folders, peers.clone(), memories.clone()));
         scan::start(config.scan.cpu_percent, peers, memories, self.contents.clone())
     }

@@ -1,6 +1,7 @@
 //! What would keep a VM on this host, as far as that is known without a target.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -31,8 +32,11 @@ const UNCHECKED: &str = "its devices and disks were not checked";
 /// libvirt serves five calls of a connection at a time.
 const AT_A_TIME: usize = 4;
 
+/// The images that a migration of a VM would copy, and the bytes that each uses.
+pub type LocalImages = Vec<(PathBuf, u64)>;
+
 /// The VM of each QEMU, with its findings and local disks.
-pub async fn check_all(qemus: &[ForeignQemu]) -> Vec<VmSample> {
+pub async fn check_all(qemus: &[ForeignQemu]) -> (Vec<VmSample>, Vec<LocalImages>) {
     let libvirt = Libvirt::without_settings();
     let storage = Storage::default();
     // Once: a frozen daemon must not cost a time-out for each domain.
@@ -45,13 +49,15 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> Vec<VmSample> {
     let check = async |qemu: &ForeignQemu| {
         let mut vm =
             VmSample { name: qemu.name.clone(), uuid: qemu.uuid.clone(), ..VmSample::default() };
+        let mut images = Vec::new();
         if let Some(finding) = without_libvirt(qemu) {
             vm.findings.push(finding);
-            return vm;
+            return (vm, images);
         }
         let failure = match client.get_or_init(|| in_time(connect())).await {
             Ok(client) => {
-                let checked = in_time(domain(&libvirt, client, &storage, &mut vm)).await;
+                let checked =
+                    in_time(domain(&libvirt, client, &storage, &mut vm, &mut images)).await;
                 checked.err().map(|error| format!("{error:#}"))
             }
             Err(error) => Some(error.to_string()),
@@ -63,9 +69,9 @@ pub async fn check_all(qemus: &[ForeignQemu]) -> Vec<VmSample> {
                 "assess again when libvirt and the VM's storage answer",
             )
         }));
-        vm
+        (vm, images)
     };
-    stream::iter(qemus).map(check).buffered(AT_A_TIME).collect().await
+    stream::iter(qemus).map(check).buffered(AT_A_TIME).unzip().await
 }
 
 async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
@@ -86,6 +92,7 @@ async fn domain(
     client: &Client,
     storage: &Storage,
     vm: &mut VmSample,
+    images: &mut LocalImages,
 ) -> Result<()> {
     let domain = client.call(call::lookup_by_uuid(Uuid::parse_str(&vm.uuid)?.into_bytes())).await?;
     let xml = client.call(call::live_xml(&domain)).await?;
@@ -95,7 +102,7 @@ async fn domain(
     let answer = may_leave(client, &domain, &Disks::default()).await.map(drop);
     let copied = match answer {
         Ok(()) => Vec::new(),
-        Err(_) => local_disks(libvirt, storage, &domain, vm).await?,
+        Err(_) => local_disks(libvirt, storage, &domain, vm, images).await?,
     };
     // Only disks that go along can change libvirt's answer.
     let consent = if copied.is_empty() { Consent::Known(answer) } else { Consent::Ask(copied) };
@@ -133,6 +140,7 @@ async fn local_disks(
     storage: &Storage,
     domain: &Domain,
     vm: &mut VmSample,
+    images: &mut LocalImages,
 ) -> Result<Vec<String>> {
     let survey = Survey::of_running(storage, libvirt, domain.clone()).await?;
     let obstacle = match survey.obstacle() {
@@ -151,7 +159,10 @@ async fn local_disks(
             continue;
         }
         match look(storage, &vm.name, disk).await {
-            Ok(copy) => vm.local_disk_bytes += copy.used,
+            Ok(copy) => {
+                vm.local_disk_bytes += copy.used;
+                images.push((disk.path.clone(), copy.used));
+            }
             Err(error) => vm.findings.push(finding(disks_refused(&error))),
         }
     }

@@ -4,17 +4,21 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use rackferry_agent_core::scan::Pass;
 use rackferry_dedup_index::{
-    Digest, DirtyWindow, PAGE_SIZE, Page, PageHasher, SketchBuilder, VmContent, is_zero,
+    Digest, DirtyWindow, PAGE_SIZE, Page, PageHasher, SEGMENT_BLOCKS, Sketch, SketchBuilder,
+    VmContent, disks, is_zero,
 };
 use rackferry_migrator::compress::Sizes;
 use rackferry_migrator::memory::{GuestMemory, MemoryError};
 use rackferry_model::sample::{Cpus, MemorySample};
 use rackferry_proto::v1;
+
+use crate::host::storage::blocks::Blocks;
 
 /// Contents told with one report of the host: 15 KiB for each guest of 8 GiB.
 const TOLD_AT_ONCE: usize = 8;
@@ -40,9 +44,30 @@ impl Hashed {
         hasher: &PageHasher,
         collector: Option<&mut Collector>,
     ) -> Result<(), MemoryError> {
+        self.buffer.resize((piece.end - piece.start) as usize, [0; PAGE_SIZE]);
+        memory.read_stored(piece.start, self.buffer.as_flattened_mut())?;
+        self.hash(hasher, collector);
+        Ok(())
+    }
+
+    /// Reads a segment of an image, and returns the block to go on with. Blocks.
+    pub fn read_image(
+        &mut self,
+        path: &Path,
+        first: u32,
+        hasher: &PageHasher,
+        collector: &mut Collector,
+    ) -> io::Result<Option<u32>> {
+        let image = Blocks::open(path)?;
+        let mut numbers = Vec::new();
+        let next = image.allocated(first, SEGMENT_BLOCKS as usize, &mut numbers)?;
+        self.buffer = image.read(&numbers)?;
+        self.hash(hasher, Some(collector));
+        Ok(next)
+    }
+
+    fn hash(&mut self, hasher: &PageHasher, collector: Option<&mut Collector>) {
         let Self { buffer, filled, digests } = self;
-        buffer.resize((piece.end - piece.start) as usize, [0; PAGE_SIZE]);
-        memory.read_stored(piece.start, buffer.as_flattened_mut())?;
         filled.clear();
         filled.extend((0..buffer.len()).filter(|at| !is_zero(&buffer[*at])));
         let pages: Vec<&Page> = filled.iter().map(|at| &buffer[*at]).collect();
@@ -51,33 +76,43 @@ impl Hashed {
         if let Some(collector) = collector {
             collector.add(buffer.len() - pages.len(), digests, &pages);
         }
-        Ok(())
     }
 }
 
-/// Collects what one pass over a memory finds.
+/// Collects what one pass over a memory or an image finds.
 pub struct Collector {
     /// Of the whole memory.
     pages: u64,
     sketch: SketchBuilder,
     sizes: Sizes,
     zero_pages: u64,
+    filled_pages: u64,
 }
 
 impl Collector {
     /// Nothing seen yet of a memory of so many pages.
     pub fn new(sketch: SketchBuilder, pages: u64) -> io::Result<Self> {
-        Ok(Self { pages, sketch, sizes: Sizes::new()?, zero_pages: 0 })
+        Ok(Self { pages, sketch, sizes: Sizes::new()?, zero_pages: 0, filled_pages: 0 })
     }
 
     /// So many zero pages, and these contents.
-    fn add(&mut self, zero_pages: usize, digests: &[Digest], pages: &[&Page]) {
+    pub fn add(&mut self, zero_pages: usize, digests: &[Digest], pages: &[&Page]) {
         self.zero_pages += zero_pages as u64;
+        self.filled_pages += pages.len() as u64;
         for (at, digest) in digests.iter().enumerate() {
             if self.sketch.samples(digest) {
                 self.sketch.insert(digest, self.sizes.of(pages, at));
             }
         }
+    }
+
+    /// What was read of an image. If that is all of it, the rest of its space counts as zeros:
+    /// tables and preallocated clusters are not sent. An encrypted image has no pages.
+    pub fn finish_image(self, is_whole: bool) -> VmContent {
+        let read = self.zero_pages + self.filled_pages;
+        let pages = if is_whole && read > 0 { read.max(self.pages) } else { read };
+        let sketch = disks::thinned(&self.sketch.finish());
+        VmContent { pages, zero_pages: pages - self.filled_pages, sketch, ..VmContent::default() }
     }
 
     /// What the pass has found; none if it has left out too much. Pages are left out because they
@@ -113,6 +148,11 @@ struct State {
     /// With the end of its scan: the wall clock may be set since.
     contents: Latest<(VmContent, Instant)>,
     samples: Latest<MemorySample>,
+    disks: Latest<VmContent>,
+    images: Vec<Sketch>,
+    are_images_told: bool,
+    /// Sketches of new images follow within seconds.
+    awaits_images: bool,
     cpus: Option<Cpus>,
     /// New VMs are scanned at full speed.
     is_quick: bool,
@@ -153,10 +193,35 @@ impl Contents {
 
     /// Replaces a VM's sample, unless that has more windows.
     pub fn put_sample(&self, vm: &str, sample: MemorySample) {
-        let samples = &mut self.0.lock().samples.0;
+        let State { samples: Latest(samples), disks, .. } = &mut *self.0.lock();
+        // The coordinator drops what it hears of a new VM before it knows the owner.
+        let is_new =
+            samples.get(vm).is_none_or(|(last, _)| last.written.len() < sample.written.len());
+        if is_new && let Some((_, told)) = disks.0.get_mut(vm) {
+            *told = false;
+        }
         if samples.get(vm).is_none_or(|(last, _)| last.written.len() <= sample.written.len()) {
             samples.insert(vm.to_owned(), (sample, false));
         }
+    }
+
+    /// Replaces what is known of a VM's copied disks.
+    pub fn put_disks(&self, vm: &str, content: Option<VmContent>) {
+        let disks = &mut self.0.lock().disks.0;
+        match content {
+            Some(content) => disks.insert(vm.to_owned(), (content, false)),
+            None => disks.remove(vm),
+        };
+    }
+
+    pub fn put_images(&self, images: Vec<Sketch>) {
+        let mut state = self.0.lock();
+        state.are_images_told &= state.images == images;
+        state.images = images;
+    }
+
+    pub fn set_awaits_images(&self, awaits_images: bool) {
+        self.0.lock().awaits_images = awaits_images;
     }
 
     pub fn put_cpus(&self, cpus: Option<Cpus>) {
@@ -179,6 +244,8 @@ impl Contents {
         let mut state = self.0.lock();
         state.contents.tell_again();
         state.samples.tell_again();
+        state.disks.tell_again();
+        state.are_images_told = false;
     }
 
     /// What is to be told next, a few at a time.
@@ -193,12 +260,19 @@ impl Contents {
         let mut state = self.0.lock();
         let untold = state.samples.take_untold();
         let memories = untold.map(|(vm, sample)| (vm.clone(), sample.clone().into())).collect();
+        let untold = state.disks.take_untold().take(TOLD_AT_ONCE);
+        let disks: Vec<_> = untold.map(|(vm, disks)| message(vm, disks, Duration::ZERO)).collect();
+        let were_told = std::mem::replace(&mut state.are_images_told, true);
+        let sketches = state.images.iter().map(sketch_message);
+        let images = (!were_told).then(|| v1::ImageSketches { sketches: sketches.collect() });
         let is_known = |vm: &String| {
             state.contents.told(vm).is_some()
                 && state.samples.told(vm).is_some_and(|sample| !sample.written.is_empty())
         };
-        let pending = state.is_quick && !scanned.iter().all(is_known);
-        v1::Samples { cpus: state.cpus.clone().map(Into::into), memories, pending }
+        let pending = (state.is_quick && !scanned.iter().all(is_known))
+            || state.awaits_images
+            || disks.len() == TOLD_AT_ONCE;
+        v1::Samples { cpus: state.cpus.clone().map(Into::into), memories, pending, disks, images }
     }
 }
 
@@ -206,8 +280,17 @@ fn now_unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-fn message(vm: &str, content: &VmContent, age: Duration) -> v1::VmContent {
-    let sketch = content.sketch.encode();
+fn sketch_message(sketch: &Sketch) -> v1::ContentSketch {
+    let sketch = sketch.encode();
+    v1::ContentSketch {
+        epoch: sketch.epoch,
+        threshold_bits: sketch.threshold_bits,
+        tokens: sketch.tokens,
+        size_classes: sketch.sizes,
+    }
+}
+
+pub(super) fn message(vm: &str, content: &VmContent, age: Duration) -> v1::VmContent {
     let window = |w: &DirtyWindow| v1::DirtyWindow { milliseconds: w.milliseconds, pages: w.pages };
     v1::VmContent {
         vm: vm.to_owned(),
@@ -216,12 +299,7 @@ fn message(vm: &str, content: &VmContent, age: Duration) -> v1::VmContent {
         pages: content.pages,
         zero_pages: content.zero_pages,
         distinct_pages: content.distinct_pages,
-        sketch: Some(v1::ContentSketch {
-            epoch: sketch.epoch,
-            threshold_bits: sketch.threshold_bits,
-            tokens: sketch.tokens,
-            size_classes: sketch.sizes,
-        }),
+        sketch: Some(sketch_message(&content.sketch)),
         dirty_windows: content.dirty_windows.iter().map(window).collect(),
     }
 }

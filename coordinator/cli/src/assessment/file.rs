@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use rackferry_dedup_index::{EncodedSketch, Sketch, VmContent};
+use rackferry_dedup_index::{EncodedSketch, PAGE_SIZE, Sketch, VmContent};
 use rackferry_forecast::windows;
-use rackferry_model::sample::{HostSample, VERSION, VmSample};
+use rackferry_model::sample::{HostSample, Scan, VERSION, VmSample};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -39,6 +39,7 @@ pub struct Host {
     pub sample: HostSample,
     /// Of each VM.
     pub contents: Vec<Option<Arc<VmContent>>>,
+    pub disks: Vec<Option<Arc<VmContent>>>,
 }
 
 impl Host {
@@ -70,7 +71,12 @@ impl Host {
             }
         }
         let contents = sample.vms.iter().map(|vm| content(vm, sample.key_id));
-        Ok(Self { contents: contents.collect::<Result<_, _>>()?, sample })
+        let disks = sample.vms.iter().map(|vm| disks(vm, sample.key_id));
+        Ok(Self {
+            contents: contents.collect::<Result<_, _>>()?,
+            disks: disks.collect::<Result<_, _>>()?,
+            sample,
+        })
     }
 }
 
@@ -80,22 +86,22 @@ fn content(vm: &VmSample, epoch: u32) -> Result<Option<Arc<VmContent>>, SampleEr
         return Err(damaged());
     }
     let Some((memory, scan)) = vm.memory.as_ref().zip(vm.scan.as_ref()) else { return Ok(None) };
-    let decode = |text| BASE64_STANDARD.decode(text).map_err(|_| damaged());
-    let encoded = EncodedSketch {
-        epoch,
-        threshold_bits: scan.threshold_bits,
-        tokens: decode(&scan.tokens)?,
-        sizes: decode(&scan.sizes)?,
-    };
-    if scan.zero_pages.saturating_add(scan.distinct_pages) > memory.pages {
-        return Err(damaged());
-    }
-    Ok(Some(Arc::new(VmContent {
-        taken_unix_ms: 0,
-        pages: memory.pages,
-        zero_pages: scan.zero_pages,
-        distinct_pages: scan.distinct_pages,
-        sketch: Sketch::decode(encoded).map_err(|_| damaged())?,
-        dirty_windows: windows(memory),
-    })))
+    let content = decode(memory.pages, scan, epoch).ok_or_else(damaged)?;
+    Ok(Some(Arc::new(VmContent { dirty_windows: windows(memory), ..content })))
+}
+
+fn disks(vm: &VmSample, epoch: u32) -> Result<Option<Arc<VmContent>>, SampleError> {
+    let Some((pages, scan)) = &vm.disk_scan else { return Ok(None) };
+    let content = decode(*pages, scan, epoch).filter(|_| *pages <= DISK_BYTES / PAGE_SIZE as u64);
+    Ok(Some(Arc::new(content.ok_or_else(|| SampleError::Damaged(vm.name.clone()))?)))
+}
+
+/// None if it is damaged.
+fn decode(pages: u64, scan: &Scan, epoch: u32) -> Option<VmContent> {
+    let Scan { zero_pages, distinct_pages, threshold_bits, .. } = *scan;
+    let tokens = BASE64_STANDARD.decode(&scan.tokens).ok()?;
+    let sizes = BASE64_STANDARD.decode(&scan.sizes).ok()?;
+    let sketch = Sketch::decode(EncodedSketch { epoch, threshold_bits, tokens, sizes }).ok()?;
+    let content = VmContent { pages, zero_pages, distinct_pages, sketch, ..VmContent::default() };
+    (zero_pages.saturating_add(distinct_pages) <= pages).then_some(content)
 }

@@ -25,7 +25,9 @@ pub struct Report {
     pub link_bytes_per_second: u64,
     /// Of all VMs that can move, with their local disks.
     pub core_bytes: Option<CoreBytes>,
+    /// The part of disks, with stock QEMU and with Rackferry.
     pub disk_bytes: u64,
+    pub disk_wire_bytes: u64,
     /// With Rackferry.
     pub seconds: Option<Estimate>,
     /// `link` or `hosts`.
@@ -61,11 +63,11 @@ impl Report {
         let mut report = Self { link_bytes_per_second: link, ..Self::default() };
         let mut assessment = Assessment::default();
         let mut uuids = BTreeMap::new();
-        for Host { sample: host, contents } in hosts {
+        for Host { sample: host, contents, disks } in hosts {
             let mut warn = |text: &str| report.warnings.push(format!("{}: {text}", host.host));
             host.warnings.iter().for_each(|text| warn(text));
             let mut source = None;
-            for (vm, content) in host.vms.into_iter().zip(contents) {
+            for ((vm, content), disks) in host.vms.into_iter().zip(contents).zip(disks) {
                 // The VM has moved between the samples, and would share all pages with itself.
                 if !vm.uuid.is_empty()
                     && vm.memory.is_some()
@@ -79,7 +81,8 @@ impl Report {
                     let source =
                         source.get_or_insert_with(|| assessment.add_host(host.cpus.clone()));
                     let disk_bytes = vm.local_disk_bytes;
-                    let vm = AssessedVm { host: source.clone(), sample, content, disk_bytes };
+                    let vm =
+                        AssessedVm { host: source.clone(), sample, content, disk_bytes, disks };
                     row.name = Some(assessment.add_vm(vm));
                 }
                 report.vms.push(row);
@@ -96,7 +99,8 @@ impl Report {
     fn add(&mut self, comparison: &Comparison) {
         let ours = &comparison.rackferry;
         let seconds = ours.all.seconds;
-        self.disk_bytes = ours.disk_bytes() as u64;
+        self.disk_bytes = comparison.stock.disk_bytes() as u64;
+        self.disk_wire_bytes = ours.disk_bytes() as u64;
         self.seconds =
             Some(Estimate { expected: seconds.expected, low: seconds.low, high: seconds.high });
         self.bottleneck = Some(if ours.bottleneck == Bottleneck::Link { "link" } else { "hosts" });
@@ -114,6 +118,11 @@ impl Report {
             total.stock_zstd = total.stock_zstd.saturating_add(sent.stock_zstd);
             total.rackferry = total.rackferry.saturating_add(sent.rackferry);
             vm.findings.extend(comparison.busy.get(name).map(too_busy));
+            vm.findings.extend(ours.vms[name].has_unread_disks.then(|| Finding {
+                blocks: false,
+                cause: "its disks were not read in full: the rest counts without any saving".into(),
+                fix: "raise --max-time or --cpu, unless they are encrypted".into(),
+            }));
             vm.findings.extend(ours.vms[name].cost.is_none().then(|| Finding {
                 blocks: false,
                 cause: "it was not scanned in time: its figures rest on a sample, and its equal pages are a guess".into(),

@@ -69,7 +69,8 @@ fn totals(report: &Report, sent: CoreBytes) -> String {
     let ratio = sent.rackferry as f64 / sent.stock_zstd.max(1) as f64;
     line("Rackferry", format!("{}, {ratio:.2} of that", bytes(sent.rackferry)));
     if report.disk_bytes > 0 {
-        line("local disks", format!("{} of each, copied as they are", bytes(report.disk_bytes)));
+        let [stock, ours] = [report.disk_bytes, report.disk_wire_bytes].map(bytes);
+        line("local disks", format!("{stock} of QEMU's bytes, {ours} of Rackferry's"));
     }
     let limit = report.bottleneck.unwrap_or_default();
     line(

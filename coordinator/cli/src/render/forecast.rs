@@ -18,7 +18,7 @@ pub fn plan(forecast: &EvacuationForecast) -> String {
     }
     line("core links", core);
     if forecast.disk_bytes > 0 {
-        line("disks", format!("{} of that, copied as they are", bytes(forecast.disk_bytes)));
+        line("disks", format!("{} of that", bytes(forecast.disk_bytes)));
     }
     if let Some(stock) = forecast.stock_bytes.filter(|stock| *stock > 0) {
         line(

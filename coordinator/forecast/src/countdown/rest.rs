@@ -91,12 +91,13 @@ impl<'a> Rest<'a> {
         };
         let disks = disks_left(planned, &progress);
         let copied = planned.disk_bytes - disks;
+        let of_disks = planned.disk_wire_bytes / planned.disk_bytes.max(1.0);
         let disk_cost = match counters.saving.disk_stock_bytes {
-            0 => 1.0,
+            0 => of_disks.min(1.0),
             stock => (counters.saving.disk_wire_bytes as f64 / stock as f64).min(1.0),
         };
         let bytes = planned.before.core_bytes.expected.max(1.0);
-        let of_memory = (bytes - planned.disk_bytes).max(0.0) / planned.filled_bytes.max(1.0);
+        let of_memory = (bytes - planned.disk_wire_bytes).max(0.0) / planned.filled_bytes.max(1.0);
         let memory_wire = wire.saturating_sub(counters.saving.disk_wire_bytes) as f64;
         let only_disks = copied > 0.0 && read == 0.0;
         let page_cost = if only_disks { of_memory } else { memory_wire / read.max(1.0) }.min(1.0);
@@ -115,7 +116,7 @@ impl<'a> Rest<'a> {
                 high: disks + if is_scanned { filled } else { memory },
             } * on_core,
             evidence: if wire as f64 > bytes { 1.0 } else { done },
-            unsent: ((disks + filled * of_memory) / bytes).min(1.0),
+            unsent: ((disks * of_disks + filled * of_memory) / bytes).min(1.0),
             dirty: written * (memory_wire / counters.raw.max(1) as f64).min(1.0) * on_core,
         }
     }
@@ -205,6 +206,8 @@ mod tests {
                 fixed_seconds: 0.0,
             },
             disk_bytes,
+            disk_wire_bytes: disk_bytes,
+            has_unread_disks: false,
             filled_bytes: 8e6,
         }
     }

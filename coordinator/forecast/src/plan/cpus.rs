@@ -14,7 +14,6 @@ use crate::{Measurements, Rates};
 /// its parts are estimates.
 const PER_PAGE: f64 = 1.25;
 const PER_ZERO_PAGE: f64 = 0.1;
-const PER_DISK_PAGE: f64 = 0.6;
 const PER_MIGRATION: f64 = 30_000.0;
 /// The part of busy cores that the scheduler takes from guests for migrations.
 const TAKEN: f64 = 0.5;
@@ -44,8 +43,7 @@ impl Machines {
             self.cores.push(available(cpus));
             self.cores.len() - 1
         });
-        let bytes =
-            work.filled * PER_PAGE + work.zeros * PER_ZERO_PAGE + work.disks * PER_DISK_PAGE;
+        let bytes = (work.filled + work.disks) * PER_PAGE + work.zeros * PER_ZERO_PAGE;
         (number, (PER_MIGRATION + bytes / PAGE_SIZE as f64) * f64::from(cpus.page_ns) / 1e9)
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use rackferry_fleet::{Dedup, RackName, Survey, VmName};
-use rackferry_planner::lacking;
+use rackferry_planner::{Cost, lacking};
 
-use super::{choose::problem, cpus::compressors, link_rate};
+use super::{choose::problem, cpus::compressors, disks::Parts, link_rate};
 use crate::{Guest, HOST_RATE, Measurements, Rates, forecast};
 
 /// Bytes of each VM for each rack. VMs whose contents are not known are not in it, nor is any if
@@ -22,27 +22,32 @@ pub fn core_bytes(
     let together = survey.together() as f64;
     let vms = survey.leaving.iter().zip(&problem.vms);
     let all = vms.zip(lacking(&problem)).filter_map(|((one, vm), racks)| {
-        let content = vm.content.as_deref()?;
         let memory_bytes = vm.demand.memory_bytes;
-        let bytes = |rack, new_bytes| {
+        let bytes = |rack, sent_bytes| {
+            let parts = Parts::new(vm, Some(&Cost { sent_bytes, ..Cost::default() }), contents);
+            let (content, cost) = parts.memory.as_ref()?;
             // Contents are compressed for slow links only.
             let link = link_rate(survey, &one.rack, rack, together);
             let rates = Rates { link, host: HOST_RATE };
             let compressors = compressors(survey, contents.cpus(&one.source), rates);
-            let guest = Guest { compressors, ..Guest::known(memory_bytes, content, new_bytes) };
-            let memory = forecast(&guest, rates, &one.manner.options).core_bytes.expected as u64;
-            memory + one.disk_bytes
+            let guest =
+                Guest { compressors, ..Guest::known(memory_bytes, content, cost.sent_bytes) };
+            let memory = forecast(&guest, rates, &one.manner.options).core_bytes.expected;
+            Some(
+                (memory + parts.disk_bytes(compressors, rates, &one.manner.options).expected)
+                    as u64,
+            )
         };
         let racks = problem.racks.iter().zip(racks?);
         let racks =
-            racks.map(|(rack, new_bytes)| (rack.name.clone(), bytes(&rack.name, new_bytes)));
+            racks.filter_map(|(rack, new)| Some((rack.name.clone(), bytes(&rack.name, new)?)));
         Some((vm.demand.vm.clone(), racks.collect()))
     });
     all.collect()
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use rackferry_dedup_index::{Digest, DomainKey, SketchBuilder, SketchKey, VmContent};
     use rackferry_fleet::{
         Leaving, Limits, LinkDirection, Manner, MoveOptions, USUAL_PRIORITY,
@@ -62,7 +67,7 @@ mod tests {
     }
 
     /// "web" leaves rack a for b, which has its contents, or for c.
-    fn survey() -> Survey {
+    pub fn survey() -> Survey {
         let room = |host: &str| Room {
             host: host.into(),
             free_bytes: 1 << 40,

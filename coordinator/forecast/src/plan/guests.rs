@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use rackferry_dedup_index::{Estimate, PAGE_SIZE, VmContent};
 use rackferry_fleet::{Compress, Dedup, MoveOptions, Survey};
 use rackferry_model::sample::MemorySample;
-use rackferry_planner::{Cost, Problem, Solution};
+use rackferry_planner::{Cost, Solution};
 
-use super::cpus::compressors;
+use super::{cpus::compressors, disks::Parts};
 use crate::{Guest, Measurements, Rates};
 
 /// Of the contents that only one VM has, the part that does not cross if a VM before it has gone
@@ -27,7 +27,7 @@ const SAMPLED: Estimate = Estimate { expected: 1.0, low: 0.9, high: 1.1 };
 pub(super) fn guests(
     survey: &Survey,
     known: &impl Measurements,
-    problem: &Problem,
+    parts: &[Parts],
     solution: &Solution,
     rates: impl Fn(usize) -> Rates,
 ) -> Vec<Guest> {
@@ -37,7 +37,7 @@ pub(super) fn guests(
         let options = &one.manner.options;
         let memory_bytes = one.demand.memory_bytes;
         let sample = known.sample(&one.demand.vm);
-        let scan = problem.vms[vm].content.as_deref().zip(solution.costs[vm].as_ref());
+        let scan = parts[vm].memory.as_ref();
         let guest = match (scan, &sample) {
             (Some((content, cost)), _) => {
                 scanned(memory_bytes, content, cost, sample.as_ref(), options)
@@ -73,7 +73,7 @@ fn follows(survey: &Survey, solution: &Solution) -> Vec<bool> {
     follows
 }
 
-fn scanned(
+pub(super) fn scanned(
     memory_bytes: u64,
     content: &VmContent,
     cost: &Cost,

@@ -3,6 +3,7 @@
 mod choose;
 mod cpus;
 mod crossing;
+mod disks;
 mod guests;
 #[cfg(test)]
 mod worlds;
@@ -17,13 +18,14 @@ use rackferry_planner::{Cost, Problem, Solution, Vm};
 
 use crate::alone::{host_rate, vm_rate};
 use crate::{
-    Calibration, Ending, FIXED_SECONDS, Forecast, Job, LINK_RATE, Measurements, Rates, Site, Span,
-    forecast, largest, timetable,
+    Calibration, Ending, FIXED_SECONDS, Forecast, Guest, Job, LINK_RATE, Measurements, Rates, Site,
+    Span, forecast, largest, timetable,
 };
 pub use choose::Planning;
 use choose::rate;
 use cpus::{Machines, Work};
 pub use crossing::core_bytes;
+use disks::Parts;
 
 /// A copy sends its memory at the worst again and again; this many times is what is planned with.
 const SENT_MOST: f64 = 20.0;
@@ -34,6 +36,8 @@ const TIME_OFF: f64 = 1.1;
 const HOSTS_OFF: f64 = 1.5;
 /// A link that is full for this part of the time is the bottleneck.
 const LINK_BOUND: f64 = 0.6;
+/// Unread disks matter from this part of a VM's bytes on.
+const UNREAD_MATTERS: f64 = 0.1;
 
 /// What decides how long an evacuation takes. An error in the one says nothing of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,9 +99,9 @@ impl PlanForecast {
         self.crossing().map(|vm| vm.cost.as_ref().map(|_| vm.filled_bytes)).sum()
     }
 
-    /// Disks that are copied between racks.
+    /// What copied disks send between racks.
     pub fn disk_bytes(&self) -> f64 {
-        self.crossing().map(|vm| vm.disk_bytes).sum()
+        self.crossing().map(|vm| vm.disk_wire_bytes).sum()
     }
 
     fn crossing(&self) -> impl Iterator<Item = &VmForecast> {
@@ -116,8 +120,12 @@ pub struct VmForecast {
     pub cost: Option<Cost>,
     /// How it is moved.
     pub manner: Manner,
+    /// Much of its bytes are disks that nobody has read, and that count raw.
+    pub has_unread_disks: bool,
     pub(crate) job: Job,
     pub(crate) disk_bytes: f64,
+    /// Their part of the bytes in `before`.
+    pub(crate) disk_wire_bytes: f64,
     /// Memory that is not zero; all of it if its contents are not known.
     pub(crate) filled_bytes: f64,
 }
@@ -151,21 +159,13 @@ impl PlanForecast {
         calibration: &Calibration<Class>,
     ) -> Self {
         let ways = Ways::new(survey, known, problem, solution);
-        let manners = survey.leaving.iter().map(|one| &one.manner);
-        let guests = guests::guests(survey, known, problem, solution, |vm| ways.rates(vm));
-        let forecast = |(vm, manner): (usize, &Manner)| {
-            let mut one = forecast(&guests[vm], ways.rates(vm), &manner.options);
-            let Estimate { expected, low, high } = &mut one.core_bytes;
-            for bytes in [expected, low, high] {
-                *bytes = bytes.min(ways.jobs[vm].guest_bytes * SENT_MOST);
-            }
-            if ways.stays_in_rack[vm] {
-                return Forecast { core_bytes: Estimate::default(), ..one };
-            }
-            let disks = Estimate::exact(survey.leaving[vm].disk_bytes as f64);
-            Forecast { core_bytes: [one.core_bytes, disks].into_iter().sum(), ..one }
-        };
-        let mut forecasts: Vec<Forecast> = manners.clone().enumerate().map(forecast).collect();
+        let costs = problem.vms.iter().zip(&solution.costs);
+        let parts: Vec<_> = costs.map(|(vm, cost)| Parts::new(vm, cost.as_ref(), known)).collect();
+        let guests = guests::guests(survey, known, &parts, solution, |vm| ways.rates(vm));
+        let forecast =
+            |(vm, one): (usize, &Leaving)| ways.one(vm, &guests[vm], &parts[vm], &one.manner);
+        let (mut forecasts, disks): (Vec<_>, Vec<_>) =
+            survey.leaving.iter().enumerate().map(forecast).unzip();
         let before = ways.all(&mut forecasts, solution);
         let busiest = ways.busiest(&forecasts);
         let bottleneck = Bottleneck::of(busiest.as_ref(), before.seconds.expected);
@@ -175,21 +175,23 @@ impl PlanForecast {
             let chance = Estimate { expected: 0.0, low: -chance, high: chance };
             one.core_bytes = [one.core_bytes, chance].into_iter().sum();
         }
-        let vms = problem.vms.iter().zip(&forecasts).zip(&solution.costs).zip(manners);
-        let vms: BTreeMap<VmName, VmForecast> = vms
-            .zip(ways.jobs.clone())
-            .map(|((((vm, &before), cost), manner), job)| {
-                let forecast = calibration.correct(&one, None, before);
-                let cost = cost.clone();
-                let manner = manner.clone();
-                let filled_bytes = filled_bytes(vm, known);
-                let disk_bytes = vm.disk_bytes as f64;
-                (
-                    vm.demand.vm.clone(),
-                    VmForecast { forecast, before, cost, manner, job, disk_bytes, filled_bytes },
-                )
-            })
-            .collect();
+        let of_vm = |(at, vm): (usize, &Vm)| {
+            let before = forecasts[at];
+            let bytes = before.core_bytes.expected;
+            let forecast = VmForecast {
+                forecast: calibration.correct(&one, None, before),
+                before,
+                cost: solution.costs[at].clone(),
+                manner: survey.leaving[at].manner.clone(),
+                has_unread_disks: parts[at].unread_bytes.min(bytes) > bytes * UNREAD_MATTERS,
+                job: ways.jobs[at].clone(),
+                disk_bytes: vm.disk_bytes as f64,
+                disk_wire_bytes: disks[at],
+                filled_bytes: filled_bytes(vm, known),
+            };
+            (vm.demand.vm.clone(), forecast)
+        };
+        let vms: BTreeMap<_, _> = problem.vms.iter().enumerate().map(of_vm).collect();
         let diverges = |one: &&Forecast| one.ending != Ending::Converges;
         let corrected =
             calibration.correct(&Class::Evacuation(dedup, bottleneck), Some(&one), before);
@@ -328,6 +330,21 @@ impl Ways {
             link: self.links[vm],
             host: job.rate.min(by_cpus.fold(self.site.host_rate, f64::min) / moves),
         }
+    }
+
+    /// One migration, and the bytes that its disks send between racks.
+    fn one(&self, vm: usize, guest: &Guest, parts: &Parts, manner: &Manner) -> (Forecast, f64) {
+        let mut one = forecast(guest, self.rates(vm), &manner.options);
+        if self.stays_in_rack[vm] {
+            return (Forecast { core_bytes: Estimate::default(), ..one }, 0.0);
+        }
+        let mut disks = parts.disk_bytes(guest.compressors, self.rates(vm), &manner.options);
+        for Estimate { expected, low, high } in [&mut one.core_bytes, &mut disks] {
+            for bytes in [expected, low, high] {
+                *bytes = bytes.min(self.jobs[vm].guest_bytes * SENT_MOST);
+            }
+        }
+        (Forecast { core_bytes: [one.core_bytes, disks].into_iter().sum(), ..one }, disks.expected)
     }
 
     /// All migrations together. Sets how long each takes beside the others.

@@ -101,7 +101,15 @@ impl Fleet {
             let source = format!("s{}", number % self.sources).as_str().into();
             // Of every 16th nothing is known.
             let content = (random >> 60 != 0).then(|| Arc::new(content));
-            vms.push(Vm { demand, disk_bytes, source, content, priority: 0, is_last: false });
+            vms.push(Vm {
+                demand,
+                disk_bytes,
+                raw_disk_bytes: disk_bytes,
+                source,
+                content,
+                priority: 0,
+                is_last: false,
+            });
         }
         let needed: u64 = vms.iter().map(|vm| vm.demand.memory_bytes).sum();
         let hosts = (self.racks * self.hosts) as f64;

@@ -123,6 +123,7 @@ impl Images {
         drop(source);
         let known = Known {
             stored: Some(stored),
+            content: None,
             digest_file: self.digest_file(&arrival.rack, &path, &about),
             modified: about.modified()?,
             since: Instant::now(),

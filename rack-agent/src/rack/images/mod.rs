@@ -3,6 +3,7 @@
 
 mod arrival;
 mod scan;
+mod sketches;
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Metadata};
@@ -11,11 +12,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use rackferry_dedup_index::{PAGE_SIZE, Page};
+use rackferry_dedup_index::{PAGE_SIZE, Page, VmContent};
 use rackferry_migrator::rack::Rack;
 use rackferry_migrator::rack::images::{BlockReader, DigestFile, StoredImage};
 use tempfile::TempPath;
@@ -33,6 +35,8 @@ pub struct Images {
     /// Of the digest files.
     folder: PathBuf,
     is_on: bool,
+    /// New images are being read at full speed.
+    is_quick: AtomicBool,
     /// With threads of its own: checks of migrations must not wait for these.
     storage: Storage,
     /// Held for look-ups only.
@@ -43,6 +47,8 @@ struct Known {
     /// None if it could not be read.
     stored: Option<StoredImage>,
     digest_file: PathBuf,
+    /// None until the scanner has read it.
+    content: Option<Arc<VmContent>>,
     /// Of the image, before it was read.
     modified: SystemTime,
     since: Instant,
@@ -57,7 +63,13 @@ impl std::fmt::Debug for Images {
 impl Images {
     pub fn new(state_dir: &Path, is_on: bool) -> Arc<Self> {
         let folder = state_dir.join("digests");
-        Arc::new(Self { folder, is_on, storage: Storage::default(), known: Mutex::default() })
+        Arc::new(Self {
+            folder,
+            is_on,
+            is_quick: is_on.into(),
+            storage: Storage::default(),
+            known: Mutex::default(),
+        })
     }
 
     /// Another file at this path, or another dedup key, gives another name.
@@ -93,7 +105,8 @@ impl Images {
         }
         for entry in fs::read_dir(&self.folder)? {
             let path = entry?.path();
-            let is_known = self.known.lock().values().any(|known| known.digest_file == path);
+            let name = path.with_extension("");
+            let is_known = self.known.lock().values().any(|known| known.digest_file == name);
             if !is_known
                 && fs::metadata(&path).and_then(|it| it.modified()).is_ok_and(|at| at < start)
             {

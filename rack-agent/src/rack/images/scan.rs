@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, ensure};
@@ -18,10 +19,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 use walkdir::WalkDir;
 
-use super::{ImageFile, Images, Known, READ_WITHIN};
+use super::{ImageFile, Images, Known, READ_WITHIN, sketches};
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::users::permitted;
 use crate::metrics::{self, Fallback};
+use crate::rack::contents::Collector;
 use crate::rack::scan::lower_priority;
 use crate::rack::{Memories, Peers};
 
@@ -117,6 +119,7 @@ impl Scanner {
         loop {
             let listed = self.look().await;
             let Some((path, about)) = self.next(listed) else {
+                self.images.is_quick.store(false, Relaxed);
                 sleep(LOOK_EVERY).await;
                 continue;
             };
@@ -182,12 +185,14 @@ impl Scanner {
         let gone = self.images.known.lock().remove(path);
         if let Some(Known { stored: Some(_), digest_file, .. }) = gone {
             self.ask(&digest_file, |file| fs::remove_file(file)).await?;
+            self.ask(&sketches::path(&digest_file), |file| fs::remove_file(file)).await?;
         }
         let Some((about, name)) = about.zip(name) else { return Ok(()) };
         let Some(file) = self.ask(&name, |name| File::open(name)).await? else { return Ok(()) };
         let modified = file.metadata()?.modified()?;
         let stored = self.enter(path, Arc::new(DigestFile(file))).await?;
-        let known = Known { modified, ..self.known(path, &about, Some(stored)) };
+        let content = self.ask(&sketches::path(&name), sketches::load).await?.flatten();
+        let known = Known { modified, content, ..self.known(path, &about, Some(stored)) };
         self.images.known.lock().insert(path.to_owned(), known);
         Ok(())
     }
@@ -201,7 +206,7 @@ impl Scanner {
         let now = Instant::now();
         let is_due = |(path, about): &(PathBuf, Metadata)| {
             known.get(path).is_none_or(|known| {
-                about.modified().ok() != Some(known.modified)
+                (known.content.is_none() || about.modified().ok() != Some(known.modified))
                     && now > self.again_from.max(known.since + AGAIN_AFTER)
             })
         };
@@ -211,6 +216,9 @@ impl Scanner {
 
     async fn read(&mut self, path: &Path, about: &Metadata) -> Result<()> {
         let is_repeated = self.images.known.lock().contains_key(path);
+        self.images.is_quick.store(!is_repeated, Relaxed);
+        let pages = about.blocks() * 512 / PAGE_SIZE as u64;
+        let mut collector = Collector::new(self.rack.sketch(pages), pages)?;
         let images = self.images.clone();
         let (digests, unfinished) = blocking(move || images.create()).await?;
         let mut next = Some(0);
@@ -221,8 +229,13 @@ impl Scanner {
             }
             let rack = self.rack.clone();
             let file = digests.clone();
-            let step = self.ask(path, move |path| hash_segment(&rack, path, first, &file)).await?;
-            let Some((bytes, then)) = step else { return Ok(()) };
+            let step = move |path: &Path| {
+                Ok((hash_segment(&rack, path, first, &file, &mut collector)?, collector))
+            };
+            let Some(((bytes, then), collected)) = self.ask(path, step).await? else {
+                return Ok(());
+            };
+            collector = collected;
             next = then;
             work += bytes.max(PAGE_SIZE as u64);
             ensure!(work / EXPANSION_MAX <= about.blocks() * 512, "its tables are not plausible");
@@ -230,6 +243,10 @@ impl Scanner {
             self.rest_after(bytes, is_repeated).await;
         }
         let known = self.known(path, about, Some(self.enter(path, digests).await?));
+        let content = Arc::new(collector.finish_image(true));
+        let known = Known { content: Some(content.clone()), ..known };
+        let file = sketches::path(&known.digest_file);
+        blocking(move || sketches::store(&file, &content)).await?;
         if !is_repeated {
             info!(image = %path.display(), "indexed");
         }
@@ -248,6 +265,7 @@ impl Scanner {
         }
         self.paid_until = self.paid_until.max(now) + cost;
         if self.paid_until > now + BURST {
+            self.images.is_quick.store(false, Relaxed);
             sleep_until(self.paid_until - BURST).await;
         }
     }
@@ -261,6 +279,7 @@ impl Scanner {
     fn known(&self, path: &Path, about: &Metadata, stored: Option<StoredImage>) -> Known {
         Known {
             stored,
+            content: None,
             digest_file: self.images.digest_file(&self.rack, path, about),
             modified: about.modified().unwrap_or(SystemTime::UNIX_EPOCH),
             since: Instant::now(),
@@ -293,6 +312,7 @@ fn hash_segment(
     path: &Path,
     first: u32,
     file: &DigestFile,
+    collector: &mut Collector,
 ) -> io::Result<(u64, Option<u32>)> {
     lower_priority();
     let image = Blocks::open(path)?;
@@ -303,6 +323,7 @@ fn hash_segment(
     let (numbers, filled): (Vec<_>, Vec<_>) = filled.unzip();
     let mut digests = Vec::new();
     rack.hasher.digest_batch(&filled, &mut digests);
+    collector.add(blocks.len() - filled.len(), &digests, &filled);
     file.write(&numbers.into_iter().zip(rack.hasher.fingerprints(&digests)).collect::<Vec<_>>())?;
     Ok(((blocks.len() * PAGE_SIZE) as u64, next))
 }

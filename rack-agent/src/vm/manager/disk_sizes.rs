@@ -18,6 +18,8 @@ pub struct Sizes {
     /// Those that are volumes of pools, by VM, as its last check or attempt has found them: specs
     /// do not name them.
     volumes: Mutex<HashMap<String, Vec<PathBuf>>>,
+    /// Those that took any space at the last report, by VM.
+    copied: Mutex<HashMap<String, Vec<PathBuf>>>,
 }
 
 impl Sizes {
@@ -54,6 +56,11 @@ impl VmManager {
         volumes.insert(vm.to_owned(), paths);
     }
 
+    /// The disks that [`Self::copied_disk_bytes`] has last counted, by VM.
+    pub(crate) fn copied_disks(&self) -> HashMap<String, Vec<PathBuf>> {
+        self.supervisor.disk_sizes.copied.lock().clone()
+    }
+
     /// What the disks of each VM take on storage that go along with it, bytes. Takes no longer than
     /// two calls into storage. Cancel safe.
     pub async fn copied_disk_bytes(&self, vms: &[VmSummary]) -> Vec<u64> {
@@ -67,6 +74,11 @@ impl VmManager {
             (path, taken)
         });
         let known = self.supervisor.disk_sizes.renew(join_all(looks).await);
+        let copied = vms.iter().zip(disks.clone()).map(|(vm, mut paths)| {
+            paths.retain(|path| known[path] > 0);
+            (vm.name.clone(), paths)
+        });
+        *self.supervisor.disk_sizes.copied.lock() = copied.collect();
         disks.iter().map(|disks| disks.iter().filter_map(|path| known.get(path)).sum()).collect()
     }
 }
