@@ -14,17 +14,6 @@ pub struct Location {
     pub page: u32,
 }
 
-/// Counters since the map was built, and its size now.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ContentStats {
-    /// Digests with a location.
-    pub entries: usize,
-    /// Bytes held.
-    pub bytes: usize,
-    /// Insertions refused because there was no room.
-    pub refused: u64,
-}
-
 /// Digest -> one location that had this content when it was last looked at.
 ///
 /// A hint, never a proof: guests write, so a reader of a location hashes the page first. Full, the
@@ -108,10 +97,5 @@ impl ContentMap {
     /// Insertions refused since the map was built because there was no room.
     pub fn refused(&self) -> u64 {
         self.refused.load(Relaxed)
-    }
-
-    /// Size and counters.
-    pub fn stats(&self) -> ContentStats {
-        ContentStats { entries: self.len(), bytes: self.bytes(), refused: self.refused() }
     }
 }

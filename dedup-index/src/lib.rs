@@ -29,12 +29,12 @@ mod vm_content;
 mod zero;
 
 pub use batch::PageHasher;
-pub use content::{ContentMap, ContentStats, Location};
+pub use content::{ContentMap, Location};
 pub use digest::{Digest, DigestBuildHasher, DigestHasher, DomainKey};
 pub use estimate::{Estimate, Tally};
 pub use present::PresentIndex;
 pub use rendezvous::Rendezvous;
-pub use shard::{ClaimAnswer, Holder, IndexShard, ShardStats};
+pub use shard::{ClaimAnswer, Holder, IndexShard};
 pub use similar::{Features, Place, SimilarPages, difference, xor};
 pub use sketch::{
     EncodedSketch, OtherEpoch, SAMPLES_MAX, Sketch, SketchBuilder, SketchError, SketchKey,

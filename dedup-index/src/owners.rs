@@ -74,11 +74,6 @@ impl Owners {
         self.free.extend(retired);
     }
 
-    /// Live owners.
-    pub(crate) fn len(&self) -> usize {
-        self.numbers.len()
-    }
-
     /// Bytes held, at most: what was once numbered stays allocated.
     pub(crate) fn bytes(&self) -> usize {
         self.names.len() * Self::OWNER_BYTES
@@ -108,7 +103,7 @@ mod tests {
         owners.free(retired);
         owners.enter(owner(2));
         assert_eq!((owners.number(&owner(2)), owners.name(0)), (Some(0), Some(&owner(2))));
-        assert_eq!(owners.len(), 2);
+        assert_eq!(owners.numbers.len(), 2);
     }
 
     #[test]

@@ -27,23 +27,6 @@ pub enum ClaimAnswer {
     Taken(Holder),
 }
 
-/// Counters since the shard was built, and its size now.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ShardStats {
-    /// Claims in force.
-    pub entries: usize,
-    /// Bytes held.
-    pub bytes: usize,
-    /// Pairs of crossing and claimant that have claimed and were neither revoked nor closed.
-    pub owners: usize,
-    /// Digests claimed.
-    pub claims: u64,
-    /// Claims answered [`ClaimAnswer::Taken`]: contents that need not cross again.
-    pub taken: u64,
-    /// Claims answered [`ClaimAnswer::Yours`] without an entry because there was no room for one.
-    pub unentered: u64,
-}
-
 /// The claims of the digests that [`Rendezvous`](crate::Rendezvous) places on this agent.
 ///
 /// All calls are thread-safe and atomic per digest, not per batch. Two crossings never meet: the
@@ -54,8 +37,6 @@ pub struct IndexShard {
     /// owner all the while and no entry appears for an owner already retired. Written when a
     /// session begins and ends.
     owners: RwLock<Owners>,
-    claimed: AtomicU64,
-    taken: AtomicU64,
     unentered: AtomicU64,
 }
 
@@ -79,8 +60,6 @@ impl IndexShard {
         Self {
             claims: Table::with_ceiling(ceiling_bytes - owners_max * Owners::OWNER_BYTES),
             owners: RwLock::new(Owners::with_max(owners_max)),
-            claimed: AtomicU64::new(0),
-            taken: AtomicU64::new(0),
             unentered: AtomicU64::new(0),
         }
     }
@@ -101,7 +80,6 @@ impl IndexShard {
         let start = out.len();
         out.resize(start + digests.len(), ClaimAnswer::Yours);
         let answers = &mut out[start..];
-        let mut taken = 0;
         let mut unentered = 0;
         let scope = scope(crossing);
         self.claims.visit(
@@ -116,18 +94,13 @@ impl IndexShard {
                     Offer::Entered => {}
                     Offer::Refused => unentered += 1,
                     Offer::Present(number) => match (owners.name(*number), mine) {
-                        (Some(owner), _) => {
-                            answers[at] = ClaimAnswer::Taken(owner.claimant);
-                            taken += 1;
-                        }
+                        (Some(owner), _) => answers[at] = ClaimAnswer::Taken(owner.claimant),
                         (None, Some(mine)) => *number = mine,
                         (None, None) => unentered += 1,
                     },
                 }
             },
         );
-        self.claimed.fetch_add(digests.len() as u64, Relaxed);
-        self.taken.fetch_add(taken, Relaxed);
         self.unentered.fetch_add(unentered, Relaxed);
     }
 
@@ -189,18 +162,6 @@ impl IndexShard {
         self.claims.bytes() + self.read_owners().bytes()
     }
 
-    /// Size and counters.
-    pub fn stats(&self) -> ShardStats {
-        ShardStats {
-            entries: self.len(),
-            bytes: self.bytes(),
-            owners: self.read_owners().len(),
-            claims: self.claimed.load(Relaxed),
-            taken: self.taken.load(Relaxed),
-            unentered: self.unentered(),
-        }
-    }
-
     /// The number of `owner`, held valid by the guard; `None` if there are too many owners.
     fn enlist(&self, owner: Owner) -> (RwLockReadGuard<'_, Owners>, Option<u32>) {
         let owners = self.read_owners();
@@ -248,4 +209,25 @@ fn scope(crossing: u64) -> u128 {
     const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
     let bits = u128::from(crossing).wrapping_add(1).wrapping_mul(ODD);
     (bits ^ (bits >> 67)).wrapping_mul(ODD)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_owner_goes_with_its_session_or_its_crossing() {
+        let shard = IndexShard::with_ceiling(1 << 20);
+        let owners =
+            [1, 2].map(|n| Owner { crossing: n, claimant: Holder { host: 1, session: n } });
+        for Owner { crossing, claimant } in owners {
+            shard.claim(crossing, claimant, &[Digest::default()], &mut Vec::new());
+        }
+        let known = || owners.map(|owner| shard.read_owners().number(&owner).is_some());
+        assert_eq!(known(), [true, true]);
+        shard.revoke(1);
+        assert_eq!(known(), [false, true]);
+        shard.retain_crossings(&[]);
+        assert_eq!(known(), [false, false]);
+    }
 }

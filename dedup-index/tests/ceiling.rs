@@ -103,9 +103,8 @@ fn a_full_shard_keeps_what_its_entry_size_promises() {
         let peak = peak(|| {
             let shard = IndexShard::with_ceiling(ceiling);
             shard.claim(1, Holder { host: 1, session: 1 }, &offered, &mut answers);
-            let stats = shard.stats();
-            assert!(stats.entries >= room, "{} entries of {room}", stats.entries);
-            assert_eq!(stats.entries as u64 + stats.unentered, offered.len() as u64);
+            assert!(shard.len() >= room, "{} entries of {room}", shard.len());
+            assert_eq!(shard.len() as u64 + shard.unentered(), offered.len() as u64);
         });
         assert!(peak <= ceiling, "{peak} bytes of {ceiling}");
     }

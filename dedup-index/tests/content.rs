@@ -73,12 +73,12 @@ fn full_it_refuses_the_unknown_and_updates_the_known() {
     let map = ContentMap::with_ceiling(100_000);
     let entries: Vec<(Digest, u32)> = digests(10_000, 2).into_iter().zip(0..).collect();
     map.insert_batch(1, &entries);
-    let stats = map.stats();
-    assert!(stats.refused > 0);
-    assert_eq!(stats.entries as u64 + stats.refused, entries.len() as u64);
+    let kept = map.len();
+    assert!(map.refused() > 0);
+    assert_eq!(kept as u64 + map.refused(), entries.len() as u64);
 
     map.insert_batch(2, &entries);
-    assert_eq!(map.len(), stats.entries);
+    assert_eq!(map.len(), kept);
     assert_eq!(map.remove_memory(1), 0, "all of them lie in the new memory now");
-    assert_eq!(map.remove_memory(2), stats.entries);
+    assert_eq!(map.remove_memory(2), kept);
 }

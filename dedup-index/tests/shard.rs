@@ -100,7 +100,7 @@ proptest! {
                 }
             }
             prop_assert_eq!(shard.len(), model.0.len());
-            prop_assert_eq!(shard.stats().unentered, 0);
+            prop_assert_eq!(shard.unentered(), 0);
         }
     }
 }
@@ -112,8 +112,7 @@ fn the_same_digest_twice_in_a_batch_is_granted_once() {
     let mut answers = Vec::new();
     shard.claim(9, me, &[digest; 3], &mut answers);
     assert_eq!(answers, [ClaimAnswer::Yours, ClaimAnswer::Taken(me), ClaimAnswer::Taken(me)]);
-    let stats = shard.stats();
-    assert_eq!((stats.entries, stats.owners, stats.claims, stats.taken), (1, 1, 3, 2));
+    assert_eq!(shard.len(), 1);
 }
 
 #[test]
@@ -141,7 +140,7 @@ fn churn_does_not_wear_the_table_out() {
             assert!(shard.forget(1, &all[at - kept], me), "entry {}", at - kept);
         }
     }
-    assert_eq!((shard.len(), shard.stats().unentered), (kept, 0));
+    assert_eq!((shard.len(), shard.unentered()), (kept, 0));
 }
 
 #[test]
@@ -199,5 +198,5 @@ fn nobody_inherits_a_revoked_claim() {
             scope.spawn(move || claim_and_revoke(worker));
         }
     });
-    assert_eq!((shard.len(), shard.stats().owners), (0, 0));
+    assert_eq!(shard.len(), 0);
 }
