@@ -100,7 +100,7 @@ pub(crate) struct Inner {
     pub(crate) mtu: Mtu,
     gid: Gid,
     /// Room of the completion queue that is not promised to a send queue.
-    room: Mutex<Credits>,
+    pub(crate) room: Mutex<Credits>,
     stop: CancellationToken,
 }
 
@@ -187,22 +187,6 @@ impl Device {
     pub(crate) fn endpoint(&self, qpn: u32, psn: u32, reads: u8) -> Result<Endpoint, RdmaError> {
         Ok(Endpoint::new(self.gid(), qpn, psn, self.inner.mtu.bytes(), reads.into())?)
     }
-
-    /// Promises room in the completion queue.
-    pub(crate) fn take_room(&self, entries: u32) -> Result<(), RdmaError> {
-        let mut room = self.inner.room.lock();
-        if room.take(entries) {
-            return Ok(());
-        }
-        let taken = room.taken();
-        let total = room.total();
-        Err(RdmaError::Full { queue: "completion queue", wanted: entries, taken, total })
-    }
-
-    /// Takes the promise back.
-    pub(crate) fn give_room(&self, entries: u32) {
-        self.inner.room.lock().give(entries);
-    }
 }
 
 /// The port to use of a device, or why there is none.
@@ -235,7 +219,10 @@ fn port(context: &Context, which: &Which) -> Result<Result<(u8, Mtu, Address), S
 }
 
 /// What a domain is for.
-pub trait Kind: sealed::Kind + fmt::Debug + Send + Sync + 'static {}
+pub trait Kind: fmt::Debug + Send + Sync + 'static {
+    /// Other crates cannot name this type, so they can add no kind.
+    const ACCESS: Access;
+}
 
 /// Memory that peers read, and the queue pairs by which they do.
 #[derive(Debug)]
@@ -245,27 +232,11 @@ pub enum Export {}
 #[derive(Debug)]
 pub enum Landing {}
 
-impl Kind for Export {}
-impl Kind for Landing {}
-
-pub(crate) mod sealed {
-    use super::Access;
-
-    /// What may be done to memory of the kind.
-    pub trait Kind {
-        #[doc(hidden)]
-        #[allow(private_interfaces, reason = "the trait is sealed")]
-        const ACCESS: Access;
-    }
-}
-
-#[allow(private_interfaces, reason = "the trait is sealed")]
-impl sealed::Kind for Export {
+impl Kind for Export {
     const ACCESS: Access = Access::RemoteRead;
 }
 
-#[allow(private_interfaces, reason = "the trait is sealed")]
-impl sealed::Kind for Landing {
+impl Kind for Landing {
     const ACCESS: Access = Access::LocalWrite;
 }
 

@@ -3,6 +3,7 @@
 //! A slot that was posted belongs to the device. When it is given back is the rule of
 //! [`table`](crate::table).
 
+use std::convert::Infallible;
 use std::mem;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -19,8 +20,7 @@ use crate::limits::POLL;
 use crate::pair::Pair;
 use crate::region::Slot;
 use crate::removal::Removal;
-use crate::slab::{Key, WrId};
-use crate::table::{Outcome, Table};
+use crate::table::{Key, Outcome, Table, WrId};
 use crate::verbs::{Completion, Completions, Context};
 use crate::watched::readable;
 
@@ -201,7 +201,7 @@ pub(crate) fn begin(engine: &Arc<Engine>, stop: CancellationToken) -> Result<(),
                 Ok(()) => engine.give_up("it is being removed"),
                 Err(error) => engine.give_up(&error.to_string()),
             },
-            error = wait(&engine, &completions) => engine.give_up(&error.to_string()),
+            Err(error) = wait(&engine, &completions) => engine.give_up(&error.to_string()),
             why = watch(&engine, &events) => engine.give_up(&why),
         }
     });
@@ -210,22 +210,15 @@ pub(crate) fn begin(engine: &Arc<Engine>, stop: CancellationToken) -> Result<(),
 
 /// Arm, poll, wait: a completion that came before the queue was armed is polled, one that comes
 /// later wakes.
-async fn wait(engine: &Engine, source: &AsyncFd<OwnedFd>) -> RdmaError {
+async fn wait(engine: &Engine, source: &AsyncFd<OwnedFd>) -> Result<Infallible, RdmaError> {
     let read = |source| RdmaError::Call { call: "ibv_get_cq_event", source };
     loop {
-        if let Err(error) = engine.completions.arm().and_then(|()| engine.pump()) {
-            return error;
-        }
-        match source.readable().await {
-            Ok(mut ready) => {
-                // To the last one: the descriptor tells of new notices only.
-                if let Err(error) = engine.completions.drain() {
-                    return read(error);
-                }
-                ready.clear_ready();
-            }
-            Err(error) => return read(error),
-        }
+        engine.completions.arm()?;
+        engine.pump()?;
+        let mut ready = source.readable().await.map_err(read)?;
+        // To the last one: the descriptor tells of new notices only.
+        engine.completions.drain().map_err(read)?;
+        ready.clear_ready();
     }
 }
 

@@ -72,6 +72,11 @@ pub enum RdmaError {
 }
 
 impl RdmaError {
+    /// The result of a call that returns 0 or an error number.
+    pub(crate) fn check(call: &'static str, errno: i32) -> Result<(), Self> {
+        if errno == 0 { Ok(()) } else { Err(Self::number(call, errno)) }
+    }
+
     /// The error that `errno` names, of this call.
     pub(crate) fn last(call: &'static str) -> Self {
         Self::Call { call, source: io::Error::last_os_error() }

@@ -3,20 +3,19 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use crate::device::{Device, Domain, Landing};
 use crate::engine::{Done, Posted};
 use crate::error::{RdmaError, Status};
-use crate::limits::{BATCH_MAX, FLUSH_SECONDS};
+use crate::limits::BATCH_MAX;
 use crate::pair::{Pair, Room};
 use crate::peer::{Endpoint, RemoteArena};
 use crate::plan::{self, RemoteSlot};
 use crate::region::Slot;
 use crate::serving::random_psn;
-use crate::slab::{Key, WrId};
+use crate::table::{Key, WrId};
 use crate::verbs::{Entry, Pd, Qp, Read};
 
 /// Pages to fetch, each into a slot of its own.
@@ -157,16 +156,6 @@ impl Fetching {
         self.pair.queue().posted()
     }
 
-    /// Stops the queue pair, waits until the device has let go of all that was posted, and destroys
-    /// it. All tickets are ready then. Cancel safe: yes, the queue pair flushes all the same.
-    pub async fn close(self) {
-        let patience = Duration::from_secs(FLUSH_SECONDS);
-        if !self.pair.fail() || tokio::time::timeout(patience, self.pair.drained()).await.is_err() {
-            tracing::warn!(device = self.device.name(), "a queue pair does not flush");
-        }
-        self.pair.destroy(&self.device.inner.engine);
-    }
-
     /// The READs of a batch, without their numbers.
     fn lay_out(&self, batch: &ReadBatch) -> Result<(Vec<Read>, Vec<Entry>), RdmaError> {
         if !(1..=BATCH_MAX).contains(&batch.len()) {
@@ -246,6 +235,8 @@ impl Fetching {
 impl Drop for Fetching {
     fn drop(&mut self) {
         // What is posted flushes, and its end destroys the queue pair.
-        self.pair.fail();
+        if let Err(error) = self.pair.fail() {
+            tracing::warn!(device = self.device.name(), %error, "a queue pair does not flush");
+        }
     }
 }

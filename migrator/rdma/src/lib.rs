@@ -13,7 +13,7 @@
 //! A buffer that was posted belongs to the device until its completion, success or flush. That is
 //! kept by ownership: a [`Slot`] is moved into a [`ReadBatch`], by [`Fetching::post`] into the
 //! device's table, and comes back in [`Done`]. Patience that runs out frees nothing;
-//! [`Fetching::close`] does, by stopping the queue pair first.
+//! dropping the [`Fetching`] does, by stopping the queue pair first.
 //!
 //! A machine without devices is no error of the program: [`Device::open`] says
 //! [`RdmaError::NoDevice`].
@@ -32,7 +32,6 @@ mod plan;
 mod region;
 mod removal;
 mod serving;
-mod slab;
 mod table;
 mod verbs;
 mod watched;
@@ -41,7 +40,7 @@ pub use device::{Device, Domain, Export, Kind, Landing, Limits, Which};
 pub use engine::Done;
 pub use error::{RdmaError, Status};
 pub use fetching::{Fetching, FetchingSetup, NotPosted, ReadBatch, Ticket};
-pub use memory::{Backing, Memory, Pages};
+pub use memory::Memory;
 pub use peer::{Endpoint, Gid, Mtu, PeerError, RemoteArena, RemoteRegion};
 pub use plan::RemoteSlot;
 pub use region::{Region, Slot};

@@ -18,9 +18,6 @@ pub const BATCH_MAX: usize = 128;
 pub const REGIONS_MAX: usize = 64;
 /// Slots of one region: 1 TiB.
 pub const SLOTS_MAX: u32 = 1 << 28;
-/// How long a queue pair in the error state may take to flush, in seconds, before it is destroyed
-/// instead.
-pub const FLUSH_SECONDS: u64 = 5;
 /// Completions taken at a time.
 pub(crate) const POLL: usize = 64;
 /// Local ACK timeout as devices count it: 4.096 us x 2^14 = 67 ms.

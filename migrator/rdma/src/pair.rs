@@ -1,7 +1,6 @@
 //! Shared state of a fetching queue pair and its posted work.
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
 
 use crate::credits::Credits;
 use crate::device::Device;
@@ -18,14 +17,14 @@ pub(crate) struct Room {
 
 impl Room {
     pub(crate) fn take(device: &Device, entries: u32) -> Result<Self, RdmaError> {
-        device.take_room(entries)?;
+        reserve(&mut device.inner.room.lock(), "completion queue", entries)?;
         Ok(Self { device: device.clone(), entries })
     }
 }
 
 impl Drop for Room {
     fn drop(&mut self) {
-        self.device.give_room(self.entries);
+        self.device.inner.room.lock().give(self.entries);
     }
 }
 
@@ -33,8 +32,6 @@ impl Drop for Room {
 #[derive(Debug)]
 pub(crate) struct Pair {
     queue: Mutex<Queue>,
-    /// Told when the last batch is over.
-    idle: Notify,
     _room: Room,
 }
 
@@ -44,7 +41,6 @@ pub(crate) struct Queue {
     /// None once it is closed, or has failed for good.
     qp: Option<Qp>,
     credits: Credits,
-    batches: usize,
     /// A READ has failed: the device flushes all others.
     broken: bool,
 }
@@ -55,12 +51,7 @@ impl Queue {
         let Some(qp) = self.qp.as_ref().filter(|_| !self.broken) else {
             return Err(RdmaError::Closed);
         };
-        let taken = self.credits.taken();
-        let total = self.credits.total();
-        if !self.credits.take(reads) {
-            return Err(RdmaError::Full { queue: "send queue", wanted: reads, taken, total });
-        }
-        self.batches += 1;
+        reserve(&mut self.credits, "send queue", reads)?;
         Ok(qp)
     }
 
@@ -74,8 +65,8 @@ impl Pair {
     /// A connected queue pair with as much room in its send queue as was promised to it.
     pub(crate) fn new(qp: Qp, room: Room) -> Self {
         let credits = Credits::of(room.entries);
-        let queue = Queue { qp: Some(qp), credits, batches: 0, broken: false };
-        Self { queue: Mutex::new(queue), idle: Notify::new(), _room: room }
+        let queue = Queue { qp: Some(qp), credits, broken: false };
+        Self { queue: Mutex::new(queue), _room: room }
     }
 
     pub(crate) fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -87,28 +78,13 @@ impl Pair {
         let mut queue = self.queue();
         queue.broken |= failed;
         queue.credits.give(reads);
-        queue.batches -= 1;
-        if queue.batches == 0 {
-            self.idle.notify_waiters();
-        }
     }
 
-    /// Tells the device to flush; false if that cannot be.
-    pub(crate) fn fail(&self) -> bool {
+    /// Tells the device to flush.
+    pub(crate) fn fail(&self) -> Result<(), RdmaError> {
         let mut queue = self.queue();
         queue.broken = true;
-        queue.qp.as_ref().is_some_and(|qp| qp.fail().is_ok())
-    }
-
-    /// Waits until no batch is left.
-    pub(crate) async fn drained(&self) {
-        loop {
-            let idle = self.idle.notified();
-            if self.queue().batches == 0 {
-                return;
-            }
-            idle.await;
-        }
+        queue.qp.as_ref().map_or(Ok(()), Qp::fail)
     }
 
     /// Ends the queue pair and with it all its batches. If another thread is at it, that one ends
@@ -124,4 +100,11 @@ impl Pair {
             }
         }
     }
+}
+
+fn reserve(credits: &mut Credits, queue: &'static str, wanted: u32) -> Result<(), RdmaError> {
+    if credits.take(wanted) {
+        return Ok(());
+    }
+    Err(RdmaError::Full { queue, wanted, taken: credits.taken(), total: credits.total() })
 }

@@ -14,7 +14,7 @@ use rustix::process::{Resource, getrlimit};
 use crate::device::{Domain, Export, Kind, Landing};
 use crate::error::RdmaError;
 use crate::limits::{PAGE_BYTES, SLOTS_MAX};
-use crate::memory::{Backing, SharedFile};
+use crate::memory::{Mapping, Memory};
 use crate::peer::RemoteRegion;
 use crate::verbs::{Entry, Mr, Pd};
 
@@ -25,9 +25,9 @@ use crate::verbs::{Entry, Mr, Pd};
 /// knows it:
 ///
 /// ```no_run
-/// # use rackferry_rdma::{Domain, Export, Memory, Pages, Region, RdmaError};
+/// # use rackferry_rdma::{Domain, Export, Memory, Region, RdmaError};
 /// # fn f(domain: &Domain<Export>) -> Result<(), RdmaError> {
-/// let memory = Memory::new(16, Pages::Small)?;
+/// let memory = Memory::new(16)?;
 /// let region = Region::register(domain, memory)?;
 /// region.slots();
 /// # Ok(())
@@ -35,11 +35,11 @@ use crate::verbs::{Entry, Mr, Pd};
 /// ```
 ///
 /// ```compile_fail,E0382
-/// # use rackferry_rdma::{Domain, Export, Memory, Pages, Region, RdmaError};
+/// # use rackferry_rdma::{Domain, Export, Memory, Region, RdmaError};
 /// # fn f(domain: &Domain<Export>) -> Result<(), RdmaError> {
-/// let memory = Memory::new(16, Pages::Small)?;
+/// let memory = Memory::new(16)?;
 /// let region = Region::register(domain, memory)?;
-/// memory.slots();
+/// drop(memory);
 /// # Ok(())
 /// # }
 /// ```
@@ -52,7 +52,7 @@ pub struct Region<K: Kind> {
 /// The registration and what it needs, in the order in which they end.
 pub(crate) struct Registered {
     mr: Option<Mr>,
-    memory: Option<Owned>,
+    memory: Option<Mapping>,
     start: NonNull<u8>,
     slots: u32,
     lkey: u32,
@@ -60,14 +60,6 @@ pub(crate) struct Registered {
     pd: Arc<Pd>,
     /// Slots that are not handed out, the next one last.
     free: Mutex<Vec<u32>>,
-}
-
-/// What the registration keeps mapped.
-enum Owned {
-    /// Slots are pieces of it.
-    Exclusive(#[expect(dead_code, reason = "kept, not used")] Box<dyn Backing>),
-    /// A shared file has no slots.
-    Shared(#[expect(dead_code, reason = "kept, not used")] SharedFile),
 }
 
 // SAFETY: `start` is the address of `memory`, which may be shared between threads; slots say which
@@ -93,21 +85,15 @@ impl Drop for Registered {
 }
 
 impl<K: Kind> Region<K> {
-    pub fn register(domain: &Domain<K>, memory: impl Backing) -> Result<Self, RdmaError> {
-        let start = memory.start();
-        let bytes = memory.bytes();
-        let region = Self::own(domain, Owned::Exclusive(Box::new(memory)), start, bytes)?;
+    pub fn register(domain: &Domain<K>, memory: Memory) -> Result<Self, RdmaError> {
+        let region = Self::own(domain, memory.0)?;
         region.inner.free.lock().extend((0..region.slots()).rev());
         Ok(region)
     }
 
-    /// Registers what is mapped from `start` on for as long as `memory` lives. No slot is free.
-    fn own(
-        domain: &Domain<K>,
-        memory: Owned,
-        start: NonNull<u8>,
-        bytes: usize,
-    ) -> Result<Self, RdmaError> {
+    /// Registers the whole mapping. No slot is free.
+    fn own(domain: &Domain<K>, memory: Mapping) -> Result<Self, RdmaError> {
+        let Mapping { start, bytes, .. } = memory;
         let slots = u32::try_from(bytes / PAGE_BYTES).unwrap_or(u32::MAX);
         if slots > SLOTS_MAX {
             return Err(RdmaError::Unsupported(format!(
@@ -155,10 +141,7 @@ impl Region<Export> {
     ///
     /// All of its pages take memory from now on. The file must be sealed against becoming shorter.
     pub fn of_file(domain: &Domain<Export>, file: BorrowedFd<'_>) -> Result<Self, RdmaError> {
-        let memory = SharedFile::new(file)?;
-        let start = memory.start();
-        let bytes = memory.bytes();
-        Self::own(domain, Owned::Shared(memory), start, bytes)
+        Self::own(domain, Mapping::of_file(file)?)
     }
 
     /// What a peer must know to read it, if it is of this domain.

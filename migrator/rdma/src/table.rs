@@ -4,15 +4,43 @@
 //! **last** work request has completed, well or not, or with its queue pair. That an earlier one
 //! failed is kept in mind and changes nothing: those after it are not flushed yet.
 
+use std::collections::BTreeMap;
+
 use crate::error::Status;
-use crate::slab::{Key, Slab, WrId};
+
+/// Names a batch. No key is used twice, so a completion that comes late, or twice, finds nothing.
+pub(crate) type Key = u64;
+
+/// The number of a work request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WrId {
+    /// The batch it belongs to.
+    pub key: Key,
+    /// Whether it is the batch's last: with its completion the device has let go of all of them.
+    pub last: bool,
+}
+
+impl WrId {
+    /// As the device is given it.
+    pub(crate) fn to_bits(self) -> u64 {
+        self.key << 1 | u64::from(self.last)
+    }
+
+    /// From a completion; any number is one, though perhaps none that is in use.
+    pub(crate) fn from_bits(bits: u64) -> Self {
+        Self { key: bits >> 1, last: bits & 1 == 1 }
+    }
+}
 
 /// How a batch ended: its first failure, or success, and what the device says of it.
 pub(crate) type Outcome = (Status, u32);
 
 /// Batches by their keys.
 #[derive(Debug)]
-pub(crate) struct Table<T>(Slab<Batch<T>>);
+pub(crate) struct Table<T> {
+    batches: BTreeMap<Key, Batch<T>>,
+    last: Key,
+}
 
 #[derive(Debug)]
 struct Batch<T> {
@@ -22,49 +50,51 @@ struct Batch<T> {
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
-        Self(Slab::default())
+        Self { batches: BTreeMap::new(), last: 0 }
     }
 }
 
 impl<T> Table<T> {
     /// A batch that is about to be posted.
     pub(crate) fn insert(&mut self, value: T) -> Key {
-        self.0.insert(Batch { value, failure: None })
+        self.last += 1;
+        self.batches.insert(self.last, Batch { value, failure: None });
+        self.last
     }
 
     /// A batch that the device may have.
     pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut T> {
-        self.0.get_mut(key).map(|batch| &mut batch.value)
+        self.batches.get_mut(&key).map(|batch| &mut batch.value)
     }
 
     /// Takes out a batch of which the device got nothing.
     pub(crate) fn unpost(&mut self, key: Key) -> Option<T> {
-        self.0.remove(key).map(|batch| batch.value)
+        self.batches.remove(&key).map(|batch| batch.value)
     }
 
     /// A work request has completed; the batch, if that was its last. One that is not in the table
     /// is of a queue pair that was destroyed.
     pub(crate) fn complete(&mut self, id: WrId, outcome: Outcome) -> Option<(T, Outcome)> {
-        let batch = self.0.get_mut(id.key)?;
+        let batch = self.batches.get_mut(&id.key)?;
         if outcome.0 != Status::Success && batch.failure.is_none() {
             batch.failure = Some(outcome);
         }
         if !id.last {
             return None;
         }
-        let batch = self.0.remove(id.key)?;
+        let batch = self.batches.remove(&id.key)?;
         Some((batch.value, batch.failure.unwrap_or((Status::Success, 0))))
     }
 
     /// Takes out all batches of a queue pair that is destroyed.
     pub(crate) fn abandon(&mut self, is_its: impl Fn(&T) -> bool) -> Vec<(T, Outcome)> {
-        let left = self.0.remove_where(|batch| is_its(&batch.value));
+        let left = self.batches.extract_if(.., |_, batch| is_its(&batch.value));
         let abandoned = (Status::Abandoned, 0);
-        left.into_iter().map(|batch| (batch.value, batch.failure.unwrap_or(abandoned))).collect()
+        left.map(|(_, batch)| (batch.value, batch.failure.unwrap_or(abandoned))).collect()
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
-        self.0.values().map(|batch| &batch.value)
+        self.batches.values().map(|batch| &batch.value)
     }
 }
 
@@ -107,7 +137,22 @@ mod tests {
         assert_eq!(table.values().count(), 0);
     }
 
+    #[test]
+    fn a_late_completion_does_not_end_the_next_batch() {
+        let mut table = Table::default();
+        let first = table.insert("first");
+        assert_eq!(table.unpost(first), Some("first"));
+        let second = table.insert("second");
+        assert_eq!(table.complete(id(first, true), (Status::Success, 0)), None);
+        assert_eq!(table.unpost(second), Some("second"));
+    }
+
     proptest! {
+        #[test]
+        fn numbers_come_back_as_they_went(bits: u64) {
+            prop_assert_eq!(WrId::from_bits(bits).to_bits(), bits);
+        }
+
         /// Queue pairs with batches of some READs complete in order, one of them fails at one of
         /// them and flushes the rest, and is perhaps destroyed on the way; its later completions
         /// come all the same. Each value comes out once, and not while a READ of it may still be

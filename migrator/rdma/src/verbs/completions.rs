@@ -3,7 +3,7 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;
-use std::ptr::NonNull;
+use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
 use rdma_mummy_sys::{
@@ -12,7 +12,7 @@ use rdma_mummy_sys::{
     ibv_wc,
 };
 
-use super::context::{Context, none};
+use super::context::Context;
 use crate::error::RdmaError;
 use crate::limits::POLL;
 
@@ -60,7 +60,8 @@ impl Completions {
         let channel = Channel(channel.ok_or_else(|| RdmaError::last("ibv_create_comp_channel"))?);
         let entries = i32::try_from(entries).unwrap_or(i32::MAX);
         // SAFETY: context and channel live; the queue is destroyed before the channel.
-        let queue = unsafe { ibv_create_cq(context.raw(), entries, none(), channel.0.as_ptr(), 0) };
+        let queue =
+            unsafe { ibv_create_cq(context.raw(), entries, null_mut(), channel.0.as_ptr(), 0) };
         let queue = NonNull::new(queue).ok_or_else(|| RdmaError::last("ibv_create_cq"))?;
         Ok(Self { queue, channel, context: Arc::clone(context) })
     }
@@ -84,17 +85,15 @@ impl Completions {
     /// poll after it.
     pub(crate) fn arm(&self) -> Result<(), RdmaError> {
         // SAFETY: the queue lives.
-        match unsafe { ibv_req_notify_cq(self.raw(), 0) } {
-            0 => Ok(()),
-            errno => Err(RdmaError::number("ibv_req_notify_cq", errno)),
-        }
+        let errno = unsafe { ibv_req_notify_cq(self.raw(), 0) };
+        RdmaError::check("ibv_req_notify_cq", errno)
     }
 
     /// Takes all notices out of the channel, which must not block.
     pub(crate) fn drain(&self) -> io::Result<()> {
         loop {
-            let mut queue = none();
-            let mut ours = none();
+            let mut queue = null_mut();
+            let mut ours = null_mut();
             // SAFETY: the channel lives, and the pointers are places for what it writes.
             let code =
                 unsafe { ibv_get_cq_event(self.channel.0.as_ptr(), &raw mut queue, &raw mut ours) };

@@ -4,7 +4,7 @@ use std::ffi::CStr;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;
-use std::ptr::{self, NonNull, addr_of};
+use std::ptr::{NonNull, addr_of};
 
 use rdma_mummy_sys::{
     ibv_ack_async_event, ibv_async_event, ibv_close_device, ibv_context, ibv_device,
@@ -111,9 +111,7 @@ impl Context {
         let mut attributes = MaybeUninit::<ibv_device_attr>::zeroed();
         // SAFETY: the context is open, and the struct is one that the library fills.
         let code = unsafe { ibv_query_device(self.raw(), attributes.as_mut_ptr()) };
-        if code != 0 {
-            return Err(RdmaError::number("ibv_query_device", code));
-        }
+        RdmaError::check("ibv_query_device", code)?;
         // SAFETY: it holds numbers only, so all zeros are a value, and the call filled it.
         Ok(unsafe { attributes.assume_init() })
     }
@@ -123,9 +121,7 @@ impl Context {
         let mut attributes = MaybeUninit::<ibv_port_attr>::zeroed();
         // SAFETY: the context is open, and the struct is one that the library fills.
         let code = unsafe { ibv_query_port(self.raw(), number, attributes.as_mut_ptr()) };
-        if code != 0 {
-            return Err(RdmaError::number("ibv_query_port", code));
-        }
+        RdmaError::check("ibv_query_port", code)?;
         // SAFETY: it holds numbers only, so all zeros are a value, and the call filled it.
         Ok(unsafe { attributes.assume_init() })
     }
@@ -165,9 +161,4 @@ impl Drop for Context {
             tracing::warn!(device = self.name, "ibv_close_device failed");
         }
     }
-}
-
-/// A null pointer, where the library takes none.
-pub(super) fn none<T>() -> *mut T {
-    ptr::null_mut()
 }

@@ -48,7 +48,7 @@ impl Drop for Pd {
 
 /// What may be done to registered memory. There is no more than this: no peer ever writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub enum Access {
     /// Peers read it.
     RemoteRead,
     /// Our own READs land in it.
@@ -110,9 +110,7 @@ impl Mr {
     pub(crate) fn release(self) -> Result<(), RdmaError> {
         // SAFETY: the registration was not released before, as this takes it; domain and context
         // live.
-        match unsafe { ibv_dereg_mr(self.raw.as_ptr()) } {
-            0 => Ok(()),
-            errno => Err(RdmaError::number("ibv_dereg_mr", errno)),
-        }
+        let errno = unsafe { ibv_dereg_mr(self.raw.as_ptr()) };
+        RdmaError::check("ibv_dereg_mr", errno)
     }
 }

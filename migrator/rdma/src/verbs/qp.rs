@@ -1,7 +1,7 @@
 //! Queue pairs of type reliable connected (RC).
 
 use std::mem::{self, MaybeUninit};
-use std::ptr::NonNull;
+use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
 use rdma_mummy_sys::{
@@ -11,7 +11,6 @@ use rdma_mummy_sys::{
 };
 
 use super::completions::Completions;
-use super::context::none;
 use super::domain::Pd;
 use crate::error::RdmaError;
 use crate::limits::{ACK_TIMEOUT, RETRIES};
@@ -185,10 +184,8 @@ impl Qp {
         let mask = (mask | ibv_qp_attr_mask::IBV_QP_STATE).0;
         let mask = i32::try_from(mask).expect("flags of few bits");
         // SAFETY: the queue pair lives; the fields that the mask names are set.
-        match unsafe { ibv_modify_qp(self.raw.as_ptr(), &raw mut to, mask) } {
-            0 => Ok(()),
-            errno => Err(RdmaError::number("ibv_modify_qp", errno)),
-        }
+        let errno = unsafe { ibv_modify_qp(self.raw.as_ptr(), &raw mut to, mask) };
+        RdmaError::check("ibv_modify_qp", errno)
     }
 
     /// Posts READs in order. `entries` are those of all READs, one after the other.
@@ -214,7 +211,7 @@ impl Qp {
             // SAFETY: both lie in the vector, which is not moved any more.
             unsafe { (*first.add(at - 1)).next = first.add(at) };
         }
-        let mut refused: *mut ibv_send_wr = none();
+        let mut refused: *mut ibv_send_wr = null_mut();
         // SAFETY: the queue pair lives; requests and entries are read before the call returns; the
         // memory that they name is the caller's promise.
         let errno = unsafe { ibv_post_send(self.raw.as_ptr(), first, &raw mut refused) };

@@ -4,9 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use rackferry_rdma::{
-    Device, Domain, Endpoint, Export, Fetching, FetchingSetup, Landing, Memory, Pages, ReadBatch,
-    Region, RemoteArena, RemoteRegion, RemoteSlot, Serving, ServingSetup, Slot, Which,
-    limits::PAGE_BYTES,
+    Device, Domain, Endpoint, Export, Fetching, FetchingSetup, Landing, Memory, ReadBatch, Region,
+    RemoteArena, RemoteRegion, RemoteSlot, Serving, ServingSetup, Slot, Which, limits::PAGE_BYTES,
 };
 
 /// The device of Lab B.
@@ -44,7 +43,7 @@ impl Holder {
     pub fn new(pages: u32) -> Self {
         let device = device();
         let domain = device.domain().unwrap();
-        let memory = Memory::new(pages, Pages::Small).unwrap();
+        let memory = Memory::new(pages).unwrap();
         let region = Region::register(&domain, memory).unwrap();
         let mut slots = region.take(pages as usize).unwrap();
         for slot in &mut slots {
@@ -65,7 +64,7 @@ impl Waiter {
     pub fn new(slots: u32) -> Self {
         let device = device();
         let domain = device.domain().unwrap();
-        let memory = Memory::new(slots, Pages::Small).unwrap();
+        let memory = Memory::new(slots).unwrap();
         let ring = Region::register(&domain, memory).unwrap();
         Self { device, domain, ring }
     }

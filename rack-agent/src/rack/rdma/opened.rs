@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rackferry_migrator::rack::{Member, Rack};
-use rackferry_rdma::{Device, Domain, Export, Landing, Memory, Pages, RdmaError, Region, Which};
+use rackferry_rdma::{Device, Domain, Export, Landing, Memory, RdmaError, Region, Which};
 
 use super::Settings;
 use super::reader::Reader;
@@ -52,8 +52,7 @@ impl Opened {
         let export = device.domain()?;
         let landing = device.domain()?;
         let arena = Region::of_file(&export, rack.store.arena_memory()?.as_fd())?;
-        let ring =
-            Region::register(&landing, Memory::new(settings.landing_pages(), Pages::Small)?)?;
+        let ring = Region::register(&landing, Memory::new(settings.landing_pages())?)?;
         Ok(Self { device, export, arena, landing, ring, readers: Mutex::default() })
     }
 

@@ -9,9 +9,7 @@ use rackferry_agent_core::MigrationId;
 use rackferry_migrator::receiver::lane::RingReader;
 use rackferry_migrator_protocol::frame::{PLACE_BYTES, Posted};
 use rackferry_rdma::limits::{BATCH_MAX, PAGE_BYTES};
-use rackferry_rdma::{
-    Fetching, Landing, Memory, Pages, RdmaError, ReadBatch, Region, RemoteSlot, Ticket,
-};
+use rackferry_rdma::{Fetching, Landing, Memory, RdmaError, ReadBatch, Region, RemoteSlot, Ticket};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
@@ -46,7 +44,7 @@ impl SourceRing {
         id: MigrationId,
         fetching: Fetching,
     ) -> Result<Self, RdmaError> {
-        let memory = Memory::new((PLACE_BYTES / PAGE_BYTES) as u32, Pages::Small)?;
+        let memory = Memory::new((PLACE_BYTES / PAGE_BYTES) as u32)?;
         let landing = Region::register(&opened.landing, memory)?;
         let owned = Arc::new(Connected { fetching, landing });
         let device = opened.device.clone();

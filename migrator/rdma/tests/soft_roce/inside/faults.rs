@@ -33,7 +33,7 @@ async fn slots_are_the_devices_until_it_flushes() {
     let kept = tickets.pop().unwrap();
     drop(tickets);
     assert_eq!(waiter.ring.free(), BATCH as usize, "a slot was given up while it may be written");
-    fetching.close().await;
+    drop(fetching);
     let done = kept.await;
     assert_eq!(done.status, Status::Flushed, "{done:?}");
     drop(done);
@@ -52,7 +52,7 @@ async fn closing_does_not_wait_for_the_peer() {
         let (serving, fetching) = connect(&holder, &waiter);
         drop(serving);
         let ticket = fetching.post(singles(&waiter).unwrap()).unwrap();
-        fetching.close().await;
+        drop(fetching);
         statuses.push(ticket.await.status);
         assert!(waiter.has_all());
     }

@@ -22,6 +22,6 @@ async fn reads_well(holder: &Holder, waiter: &Waiter) {
         assert!(*slot.bytes() == page(number), "page {number} is another");
     }
     drop(slots);
-    fetching.close().await;
+    drop(fetching);
     assert!(waiter.has_all());
 }

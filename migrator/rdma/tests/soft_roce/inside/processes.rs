@@ -6,8 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rackferry_rdma::{
-    Endpoint, Export, Fetching, Gid, Memory, Pages, RdmaError, Region, RemoteRegion, ServingSetup,
-    Status,
+    Endpoint, Export, Fetching, Gid, Memory, RdmaError, Region, RemoteRegion, ServingSetup, Status,
 };
 
 use super::{BATCH, reads_well, singles};
@@ -102,12 +101,12 @@ async fn memlock_process() {
         return;
     }
     let domain = device().domain::<Export>().unwrap();
-    let memory = Memory::new(256, Pages::Small).unwrap();
+    let memory = Memory::new(256).unwrap();
     match Region::register(&domain, memory) {
         Err(RdmaError::Memlock { needed: 1_048_576, limit: 65_536 }) => {}
         other => panic!("{other:?}"),
     }
-    Region::register(&domain, Memory::new(4, Pages::Small).unwrap()).unwrap();
+    Region::register(&domain, Memory::new(4).unwrap()).unwrap();
 }
 
 #[test]

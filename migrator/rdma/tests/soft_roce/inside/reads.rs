@@ -88,7 +88,7 @@ async fn every_page_lands_whole_and_by_reads_alone() {
     let packets = counter("rcvd_pkts") - packets;
     assert!(packets >= u64::from(PAGES) * 4096 / u64::from(mtu), "{packets} packets are too few");
     assert_eq!(counter("rdma_sends"), sends, "the peer's program took part");
-    fetching.close().await;
+    drop(fetching);
 }
 
 #[tokio::test]
