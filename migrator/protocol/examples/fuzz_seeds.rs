@@ -25,17 +25,7 @@ fn main() -> Outcome<()> {
         seed(&folder.join("carried"), capture.case.name, &capture.main)?;
         seed(&folder.join("qemu_stream"), capture.case.name, &capture.main)?;
     }
-    let block: Box<str> = "pc.ram".into();
-    let messages = [
-        Message::Pong(1),
-        Message::Pong(0x7a00_0000),
-        Message::SwitchoverAck,
-        Message::ReqPages { block: Some(block.clone()), start: 4096, len: 4096 },
-        Message::ReqPages { block: None, start: 0, len: 4096 },
-        Message::RecvBitmap { block, bitmap: [0xff; 16].into() },
-        Message::ResumeAck(1),
-        Message::Shut(0),
-    ];
+    let messages = [Message::Pong(1), Message::SwitchoverAck, Message::Shut(0)];
     let mut bytes = Vec::new();
     messages.iter().for_each(|message| message.encode(&mut bytes));
     seed(&folder.join("return_path"), "all", &bytes)?;

@@ -295,5 +295,4 @@ fn the_end_of_the_source_is_checked() {
     raw.part(3, RAM).eos(RAM);
     parser.parse(&raw.0, &mut Vec::new()).expect("good");
     assert_eq!(parser.finish(), Ok(()));
-    assert!(parser.is_opaque());
 }

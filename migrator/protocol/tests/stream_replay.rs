@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
-use rackferry_migrator_protocol::stream::return_path::{ReturnPath, ReturnPathEvent};
-use rackferry_migrator_protocol::stream::{Item, PAGE_SIZE, StreamParser, StreamWriter};
+use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPathParser};
+use rackferry_migrator_protocol::stream::{PAGE_SIZE, StreamParser, StreamWriter};
 
 use crate::support::captures::{self, Capture};
 use crate::support::qemu::{Outcome, Qemu, SHADOWED, Version, wait};
@@ -20,8 +20,7 @@ fn replay(name: &str, version: Version, machine: &str) {
     load(capture, version, machine).expect("the stream is loaded");
 }
 
-/// Gives a rebuilt capture to a destination, with a barrier before the end of memory and one behind
-/// it.
+/// Gives a rebuilt capture to a destination.
 fn load(capture: &Capture, version: Version, machine: &str) -> Outcome<()> {
     let folder = tempfile::tempdir()?;
     let socket = folder.path().join("in.sock");
@@ -31,19 +30,16 @@ fn load(capture: &Capture, version: Version, machine: &str) -> Outcome<()> {
     target.execute("migrate-incoming", serde_json::json!({ "uri": uri }))?;
     let mut connection = UnixStream::connect(&socket)?;
 
-    let mut path = ReturnPath::new();
-    let (stream, started) = with_barriers(&capture.main, &mut path)?;
-    connection.write_all(&stream)?;
-    let mut events = Vec::new();
+    let mut path = ReturnPathParser::default();
+    connection.write_all(&rebuilt(&capture.main)?)?;
+    let mut messages = Vec::new();
     let mut buffer = [0; 512];
-    while !events.iter().any(|event| matches!(event, ReturnPathEvent::Shut(_))) {
+    while !messages.iter().any(|message| matches!(message, Message::Shut(_))) {
         let len = connection.read(&mut buffer)?;
         assert!(len > 0, "the destination gave up");
-        path.push(&buffer[..len], &mut events)?;
+        path.push(&buffer[..len], &mut messages)?;
     }
-    assert_eq!(events.last(), Some(&ReturnPathEvent::Shut(0)));
-    let passed = events.iter().filter(|event| matches!(event, ReturnPathEvent::Passed(_)));
-    assert_eq!(passed.count() as u64, started);
+    assert_eq!(messages.last(), Some(&Message::Shut(0)));
     wait("the end", || Ok((target.run_state()? == "paused").then_some(())))?;
 
     let memory = target.memory(&folder.path().join("memory"))?;
@@ -54,17 +50,14 @@ fn load(capture: &Capture, version: Version, machine: &str) -> Outcome<()> {
     Ok(())
 }
 
-fn with_barriers(stream: &[u8], path: &mut ReturnPath) -> Outcome<(Vec<u8>, u64)> {
+fn rebuilt(stream: &[u8]) -> Outcome<Vec<u8>> {
     let mut items = Vec::new();
     StreamParser::new().parse(stream, &mut items)?;
     let (mut writer, mut out) = (StreamWriter::new(), Vec::new());
     for item in &items {
         write(&mut writer, item, stream, &mut out);
-        if matches!(item, Item::SectionEnd | Item::RamEnd) {
-            writer.inject_ping(path.start_barrier()?.1, &mut out)?;
-        }
     }
-    Ok((out, path.barriers().under_way()))
+    Ok(out)
 }
 
 #[test]

@@ -28,7 +28,6 @@ fn names_and_sections_are_made_anew() {
     writer.flush_section(&mut out);
     writer.page(0, 7, &TWOS, &mut out).expect("a page");
     writer.page(1, 0, &TWOS, &mut out).expect("a page");
-    writer.inject_ping(0x7a00_0000, &mut out).expect("between sections");
     writer.forward(b"opaque", true, &mut out);
     writer.ram_end(&mut out).expect("memory is open");
     writer.forward(b"devices", false, &mut out);
@@ -37,17 +36,9 @@ fn names_and_sections_are_made_anew() {
     expected.ram_start(RAM);
     expected.part(2, RAM).page("pc.ram", 5, &ONES).zero_continued(6).eos(RAM);
     expected.part(2, RAM).page_continued(7, &TWOS).page("pc.bios", 0, &TWOS).eos(RAM);
-    expected.command(2, &0x7a00_0000u32.to_be_bytes()).put(b"opaque");
+    expected.put(b"opaque");
     expected.part(3, RAM).eos(RAM).put(b"devices");
     assert!(out == expected.0);
-}
-
-#[test]
-fn a_return_path_can_be_opened() {
-    let (mut writer, mut out) = started();
-    out.clear();
-    writer.inject_open_return_path(&mut out).expect("between sections");
-    assert_eq!(out, [8, 0, 1, 0, 0]);
 }
 
 #[test]
@@ -55,12 +46,11 @@ fn nothing_is_put_into_forwarded_bytes() {
     let (mut writer, mut out) = started();
     writer.forward(b"half a section", false, &mut out);
     let written = out.len();
-    assert_eq!(writer.inject_ping(1, &mut out), Err(WriteError::NotBetween));
     assert_eq!(writer.zero(0, 0, &mut out), Err(WriteError::NotBetween));
     assert_eq!(writer.ram_end(&mut out), Err(WriteError::NotBetween));
     assert_eq!(out.len(), written);
     writer.forward(b"the other half", true, &mut out);
-    assert_eq!(writer.inject_ping(1, &mut out), Ok(()));
+    assert_eq!(writer.zero(0, 0, &mut out), Ok(()));
 }
 
 /// A reference to a ROM or to video memory is resolved while VFIO's section is half through.
@@ -118,9 +108,8 @@ fn records_stay_in_their_blocks_and_in_the_memory_section() {
 
     writer.ram_end(&mut out).expect("memory is open");
     assert_eq!(writer.zero(0, 0, &mut out), Err(WriteError::NoMemory));
-    assert_eq!(writer.inject_ping(1, &mut out), Ok(()), "the last barrier, before device state");
     writer.forward(b"devices", true, &mut out);
-    assert_eq!(writer.inject_ping(1, &mut out), Err(WriteError::NotBetween));
+    assert_eq!(writer.zero(0, 0, &mut out), Err(WriteError::NoMemory));
 }
 
 #[test]

@@ -16,8 +16,8 @@ use tracing::warn;
 
 use crate::channel::Channel;
 use crate::qmp::{
-    Accelerator, Event, MigrationInfo, MigrationStatus, Qmp, QmpError, Rest, RunState, SourceCaps,
-    SourceFacts, Valve,
+    Accelerator, Event, MigrationInfo, MigrationStatus, Obstacle, Qmp, QmpError, Rest, RunState,
+    SourceCaps, SourceFacts, Valve,
 };
 use crate::socket::StreamSocket;
 use crate::vm::{LeavingVm, Left, Pages, Perform, Performing, Sent, Stop, Stopped};
@@ -73,12 +73,14 @@ impl LeavingQemu {
         let facts = self.facts.get_or_init(|| facts);
         let is_paused = self.is_paused.load(Ordering::SeqCst);
         if is_paused && facts.run_state.is_live() {
-            return Err(QmpError::Blocked { reasons: vec![RESUMED.to_owned()] });
+            return Err(QmpError::Blocked { reasons: vec![Obstacle::Other(RESUMED.to_owned())] });
         }
         let is_stopped = self.is_off && facts.run_state == RunState::Prelaunch
             || is_paused && facts.run_state == RunState::Paused;
         if !facts.run_state.is_live() && !is_stopped {
-            return Err(QmpError::Blocked { reasons: vec![Stopped::from(&facts.run_state).why] });
+            return Err(QmpError::Blocked {
+                reasons: vec![Obstacle::Other(Stopped::from(&facts.run_state).why)],
+            });
         }
         self.rolls_back.store(false, Ordering::SeqCst);
         let caps = SourceCaps {
@@ -155,7 +157,7 @@ impl LeavingVm for LeavingQemu {
                 return Some((Stop::ByOthers((&state).into()), (events, vm, false)));
             }
             loop {
-                match events.recv().await.map(|timed| timed.event) {
+                match events.recv().await {
                     Ok(Event::Stop) => return Some((Stop::Seen, (events, vm, true))),
                     // Its target would leave it paused.
                     Ok(Event::Resume) if is_paused.swap(false, Ordering::SeqCst) => {

@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tracing::{debug, trace, warn};
 
-use super::event::{Parsed, RawEvent, TimedEvent};
+use super::event::Event;
 use super::give::Outbox;
 use super::{QemuVersion, QmpError};
 
@@ -49,15 +49,13 @@ pub(super) struct Refusal {
 pub(super) struct Ends {
     pub(super) requests: mpsc::Sender<Request>,
     /// Never read; kept to be cloned from, so that receivers see the end of the channel.
-    pub(super) events: broadcast::Receiver<TimedEvent>,
-    pub(super) passes: watch::Receiver<u64>,
+    pub(super) events: broadcast::Receiver<Event>,
     pub(super) closed: watch::Receiver<Option<Arc<str>>>,
 }
 
 /// The task's side of them.
 pub(super) struct Senders {
-    events: broadcast::Sender<TimedEvent>,
-    passes: watch::Sender<u64>,
+    events: broadcast::Sender<Event>,
     closed: watch::Sender<Option<Arc<str>>>,
 }
 
@@ -65,10 +63,9 @@ impl Ends {
     pub(super) fn new() -> (Self, mpsc::Receiver<Request>, Senders) {
         let (requests, queue) = mpsc::channel(QUEUED_MAX);
         let events = broadcast::channel(EVENTS_MAX);
-        let passes = watch::channel(0);
         let closed = watch::channel(None);
-        let ends = Self { requests, events: events.1, passes: passes.1, closed: closed.1 };
-        (ends, queue, Senders { events: events.0, passes: passes.0, closed: closed.0 })
+        let ends = Self { requests, events: events.1, closed: closed.1 };
+        (ends, queue, Senders { events: events.0, closed: closed.0 })
     }
 }
 
@@ -83,24 +80,7 @@ struct Task {
     requests: mpsc::Receiver<Request>,
     outbox: Outbox,
     unanswered: BTreeMap<u64, oneshot::Sender<Result<Value, Refusal>>>,
-    events: broadcast::Sender<TimedEvent>,
-    passes: watch::Sender<u64>,
-}
-
-#[derive(Deserialize)]
-struct Greeting {
-    #[serde(rename = "QMP")]
-    qmp: GreetingBody,
-}
-
-#[derive(Deserialize)]
-struct GreetingBody {
-    version: GreetingVersion,
-}
-
-#[derive(Deserialize)]
-struct GreetingVersion {
-    qemu: QemuVersion,
+    events: broadcast::Sender<Event>,
 }
 
 #[derive(Deserialize)]
@@ -127,21 +107,21 @@ impl Connection {
             Some(Err(error)) => return Err(QmpError::NotQmp { reason: error.to_string() }),
             None => return Err(QmpError::Closed { reason: "closed before the greeting".into() }),
         };
-        let greeting: Greeting = serde_json::from_str(&line)
-            .map_err(|error| QmpError::NotQmp { reason: error.to_string() })?;
-        Ok((Self { lines, writer }, greeting.qmp.version.qemu))
+        let not_qmp = |error| QmpError::NotQmp { reason: format!("its greeting: {error}") };
+        let greeting: Value = serde_json::from_str(&line).map_err(not_qmp)?;
+        let version = QemuVersion::deserialize(&greeting["QMP"]["version"]["qemu"]);
+        Ok((Self { lines, writer }, version.map_err(not_qmp)?))
     }
 
     /// Starts the task; it ends with the socket or with the last handle.
     pub(super) fn spawn(self) -> Ends {
-        let (ends, requests, Senders { events, passes, closed }) = Ends::new();
+        let (ends, requests, Senders { events, closed }) = Ends::new();
         let task = Task {
             connection: self,
             requests,
             outbox: Outbox::default(),
             unanswered: BTreeMap::new(),
             events,
-            passes,
         };
         tokio::spawn(task.run(closed));
         ends
@@ -207,21 +187,15 @@ impl Task {
     }
 
     fn handle_event(&self, value: Value) {
-        let raw: RawEvent = match serde_json::from_value(value) {
-            Ok(raw) => raw,
-            Err(error) => return warn!(%error, "event from QEMU not understood"),
+        let Some(name) = value["event"].as_str() else {
+            return warn!(%value, "event from QEMU not understood");
         };
-        match raw.parse() {
-            Parsed::Event(event) => {
-                debug!(event = ?event.event, "QEMU event");
-                // No receiver is fine: no task waits for events at the moment.
-                let _ = self.events.send(event);
-            }
-            Parsed::Pass(pass) => {
-                self.passes.send_replace(pass);
-            }
-            Parsed::Unknown(name) => trace!(name, "QEMU event ignored"),
-        }
+        let Some(event) = Event::parse(name, &value["data"]) else {
+            return trace!(name, "QEMU event ignored");
+        };
+        debug!(?event, "QEMU event");
+        // No receiver is fine: no task waits for events at the moment.
+        let _ = self.events.send(event);
     }
 
     fn handle_answer(&mut self, value: Value) {

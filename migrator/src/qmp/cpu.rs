@@ -5,20 +5,13 @@ use std::collections::{BTreeMap, HashSet};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::command::{QomGet, json_command, plain_command};
 use super::{Qmp, QmpError};
-
-plain_command!(QueryCpus, "query-cpus-fast", Vec<Cpu>);
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) struct Cpu {
+struct Cpu {
     qom_path: String,
 }
-
-json_command!(Expand, "query-cpu-model-expansion", Expansion);
-
-plain_command!(QueryDefinitions, "query-cpu-definitions", Vec<CpuDefinition>);
 
 /// Answer to `query-cpu-model-expansion`.
 #[derive(Debug, Deserialize)]
@@ -58,15 +51,16 @@ impl Qmp {
     /// Names of the features that the guest's CPU has, sorted: the same in all versions of QEMU.
     /// Cancel safe.
     pub async fn cpu_features(&self) -> Result<Vec<String>, QmpError> {
-        let cpus = self.execute(QueryCpus {}).await?;
+        let cpus: Vec<Cpu> = self.query("query-cpus-fast").await?;
         let Some(Cpu { qom_path }) = cpus.into_iter().next() else { return Ok(Vec::new()) };
-        let name = self.execute(QomGet(json!({"path": qom_path, "property": "type"}))).await?;
+        let name: Value =
+            self.call("qom-get", json!({"path": qom_path, "property": "type"})).await?;
         let name = name.as_str().and_then(|name| name.strip_suffix("-x86_64-cpu"));
         let name = name.unwrap_or_default();
         // With the options that this QEMU was started with.
-        let expand = Expand(json!({"type": "static", "model": {"name": name}}));
-        let expansion = self.execute(expand).await?;
-        let definitions = self.execute(QueryDefinitions {}).await?;
+        let model = json!({"type": "static", "model": {"name": name}});
+        let expansion: Expansion = self.call("query-cpu-model-expansion", model).await?;
+        let definitions: Vec<CpuDefinition> = self.query("query-cpu-definitions").await?;
         Ok(expansion.available(name, &definitions))
     }
 }

@@ -3,26 +3,17 @@
 
 use std::time::Duration;
 
-use qapi::Empty;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::command::{json_command, plain_command};
-use super::hardware::{Child, QomList};
-use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState, TimedEvent};
+use super::hardware::Child;
+use super::{DEFAULT_TIMEOUT, Event, Qmp, QmpError, RunState};
 
 /// Devices with an id.
 const NAMED: &str = "/machine/peripheral";
 /// QEMU maps all guest memory for a device of the host before it answers, which takes long for a
 /// large VM with small pages.
 const PLUG_LIMIT: Duration = Duration::from_secs(600);
-
-json_command!(DeviceAdd, "device_add", Empty);
-json_command!(DeviceDel, "device_del", Empty);
-json_command!(SetAction, "set-action", Empty);
-plain_command!(SystemPowerdown, "system_powerdown", Empty);
-plain_command!(SystemReset, "system_reset", Empty);
-json_command!(ListProperties, "device-list-properties", Vec<Child>);
 
 /// A value of `-device` as JSON of the property's type: from 9.2 on, QEMU takes no text for numbers
 /// and switches.
@@ -46,7 +37,7 @@ fn typed(value: &str, kind: &str) -> Value {
 impl Qmp {
     /// Ids of the VM's devices. Cancel safe.
     pub async fn devices(&self) -> Result<Vec<String>, QmpError> {
-        let found = self.execute(QomList(json!({"path": NAMED}))).await?;
+        let found: Vec<Child> = self.call("qom-list", json!({"path": NAMED})).await?;
         Ok(found.into_iter().map(|child| child.name).collect())
     }
 
@@ -55,8 +46,10 @@ impl Qmp {
         let mut words = device.split(',');
         let driver = words.next().unwrap_or_default();
         // If QEMU does not know the driver, it says so below.
-        let known =
-            self.execute(ListProperties(json!({"typename": driver}))).await.unwrap_or_default();
+        let known: Vec<Child> = self
+            .call("device-list-properties", json!({"typename": driver}))
+            .await
+            .unwrap_or_default();
         let kind_of = |key| known.iter().find(|one| one.name == key).map_or("", |one| &one.r#type);
         let mut arguments: Value = words
             .map(|word| word.split_once('=').unwrap_or((word, "on")))
@@ -65,8 +58,7 @@ impl Qmp {
         arguments["driver"] = driver.into();
         arguments["id"] = id.into();
         arguments["bus"] = bus.into();
-        self.within(PLUG_LIMIT).execute(DeviceAdd(arguments)).await?;
-        Ok(())
+        self.within(PLUG_LIMIT).execute("device_add", arguments).await
     }
 
     /// Asks the guest to release a device. It may take its time, or never do it. A VM that is shut
@@ -75,7 +67,7 @@ impl Qmp {
     /// # Errors
     /// QEMU refuses: the guest is being asked already, or the device cannot be unplugged.
     pub async fn unplug(&self, id: &str) -> Result<(), QmpError> {
-        self.execute(DeviceDel(json!({"id": id}))).await.map(drop)
+        self.execute("device_del", json!({"id": id})).await
     }
 
     /// Waits until none of these devices is left. Cancel safe.
@@ -91,24 +83,19 @@ impl Qmp {
     /// they are.
     pub async fn outlives_guest(&self, stays: bool) -> Result<(), QmpError> {
         let shutdown = if stays { "pause" } else { "poweroff" };
-        self.execute(SetAction(json!({"shutdown": shutdown}))).await.map(drop)
+        self.execute("set-action", json!({"shutdown": shutdown})).await
     }
 
     /// Presses the VM's power button.
     pub async fn press_power_button(&self) -> Result<(), QmpError> {
-        self.execute(SystemPowerdown {}).await.map(drop)
+        self.execute("system_powerdown", json!({})).await
     }
 
     /// Resets a stopped VM. It stays stopped, as before its first start.
     pub async fn reset(&self) -> Result<(), QmpError> {
         let mut events = self.events();
-        self.execute(SystemReset {}).await?;
-        let is_reset = async {
-            while !matches!(
-                events.recv().await,
-                Ok(TimedEvent { event: Event::Reset, .. }) | Err(_)
-            ) {}
-        };
+        self.execute("system_reset", json!({})).await?;
+        let is_reset = async { while !matches!(events.recv().await, Ok(Event::Reset) | Err(_)) {} };
         let _ = timeout(DEFAULT_TIMEOUT, is_reset).await;
         self.wait_run_state(DEFAULT_TIMEOUT, |state| *state == RunState::Prelaunch).await.map(drop)
     }

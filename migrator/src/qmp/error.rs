@@ -62,13 +62,6 @@ pub enum QmpError {
         /// QEMU's words.
         desc: String,
     },
-    /// The command cannot be written as JSON.
-    #[error("cannot encode {command}")]
-    Encode {
-        /// Command not sent.
-        command: &'static str,
-        source: serde_json::Error,
-    },
     /// The answer has another shape than expected.
     #[error("answer to {command} not understood")]
     Answer {
@@ -77,10 +70,10 @@ pub enum QmpError {
         source: serde_json::Error,
     },
     /// This VM cannot be migrated; every known reason.
-    #[error("this VM cannot migrate: {}", reasons.join("; "))]
+    #[error("this VM cannot migrate: {}", reasons.iter().map(Obstacle::to_string).collect::<Vec<_>>().join("; "))]
     Blocked {
         /// Reasons, for people.
-        reasons: Vec<String>,
+        reasons: Vec<Obstacle>,
     },
     /// The migration ended in a state that cannot become the one waited for.
     #[error("migration {status}: {}", desc.as_deref().unwrap_or("QEMU gives no reason"))]
@@ -100,4 +93,14 @@ impl QmpError {
     pub(super) fn is_unknown_command(&self) -> bool {
         matches!(self, Self::Refused { class, .. } if class == "CommandNotFound")
     }
+}
+
+/// Why a VM cannot migrate.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    /// Passes by itself. With the state of that migration, if QEMU was asked.
+    #[error("it is already migrating{}", .0.as_ref().map_or(String::new(), |it| format!(" (QEMU says: {it})")))]
+    Migrating(Option<MigrationStatus>),
+    #[error("{0}")]
+    Other(String),
 }

@@ -1,14 +1,6 @@
-use serde::Deserialize;
+use serde_json::Value;
 
 use super::MigrationStatus;
-
-/// One event of QEMU with its times.
-#[derive(Clone, Debug)]
-pub struct TimedEvent {
-    /// When QEMU sent it: microseconds since the epoch by this host's wall clock.
-    pub sent_at_us: u64,
-    pub event: Event,
-}
 
 /// The events a migration needs; others are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,46 +23,18 @@ pub enum Event {
     },
 }
 
-#[derive(Debug, Deserialize)]
-pub(super) struct RawEvent {
-    event: String,
-    #[serde(default)]
-    data: serde_json::Value,
-    #[serde(default)]
-    timestamp: RawTimestamp,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct RawTimestamp {
-    seconds: i64,
-    microseconds: i64,
-}
-
-/// An event as the connection task sees it.
-pub(super) enum Parsed {
-    Event(TimedEvent),
-    Pass(u64),
-    Unknown(String),
-}
-
-impl RawEvent {
-    pub(super) fn parse(self) -> Parsed {
-        let text = |key: &str| self.data.get(key).and_then(|v| v.as_str()).unwrap_or_default();
-        let event = match self.event.as_str() {
-            "MIGRATION" => Event::Migration(MigrationStatus::from_name(text("status"))),
-            "MIGRATION_PASS" => {
-                return Parsed::Pass(self.data.get("pass").and_then(|v| v.as_u64()).unwrap_or(0));
-            }
-            "STOP" => Event::Stop,
-            "RESUME" => Event::Resume,
-            "RESET" => Event::Reset,
-            "DEVICE_DELETED" => Event::Unplugged,
-            "SHUTDOWN" => Event::Shutdown { reason: text("reason").to_owned() },
-            _ => return Parsed::Unknown(self.event),
-        };
-        let RawTimestamp { seconds, microseconds } = self.timestamp;
-        let sent_at_us = seconds.saturating_mul(1_000_000).saturating_add(microseconds);
-        let sent_at_us = u64::try_from(sent_at_us).unwrap_or(0);
-        Parsed::Event(TimedEvent { sent_at_us, event })
+impl Event {
+    /// None for all others, such as MIGRATION_PASS, of which a held QEMU makes thousands a second.
+    pub(super) fn parse(name: &str, data: &Value) -> Option<Self> {
+        let text = |key: &str| data[key].as_str().unwrap_or_default();
+        Some(match name {
+            "MIGRATION" => Self::Migration(MigrationStatus::from_name(text("status"))),
+            "STOP" => Self::Stop,
+            "RESUME" => Self::Resume,
+            "RESET" => Self::Reset,
+            "DEVICE_DELETED" => Self::Unplugged,
+            "SHUTDOWN" => Self::Shutdown { reason: text("reason").to_owned() },
+            _ => return None,
+        })
     }
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::unix::OwnedWriteHalf;
 
-use super::command::GetFd;
+use super::answers::Empty;
 use super::{Qmp, QmpError};
 
 /// QEMU's name of its end of the migration stream.
@@ -52,13 +52,18 @@ fn send_with(socket: &impl AsFd, line: &[u8], fd: &OwnedFd) -> io::Result<usize>
 }
 
 impl Qmp {
+    /// Gives QEMU a descriptor, which later commands refer to by this name.
+    pub(super) async fn give(&self, name: &str, fd: OwnedFd) -> Result<(), QmpError> {
+        self.call_with::<Empty>("getfd", json!({"fdname": name}), Some(fd)).await.map(drop)
+    }
+
     /// Starts a migration whose stream QEMU writes to the other end of this connection: it has no
     /// name that QEMU would have to reach. Not for several connections.
     pub async fn migrate_to_connection(&self) -> Result<tokio::net::UnixStream, QmpError> {
         let failed = |source| QmpError::Connect { path: self.path().to_owned(), source };
         let (ours, qemus) = UnixStream::pair().map_err(failed)?;
         ours.set_nonblocking(true).map_err(failed)?;
-        self.execute_with(GetFd(json!({"fdname": STREAM})), Some(qemus.into())).await?;
+        self.give(STREAM, qemus.into()).await?;
         self.migrate_to(format!("fd:{STREAM}")).await?;
         tokio::net::UnixStream::from_std(ours).map_err(failed)
     }

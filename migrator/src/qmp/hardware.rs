@@ -4,9 +4,8 @@
 use std::path::PathBuf;
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::command::{QomGet, json_command};
 use super::{Qmp, QmpError};
 
 /// How a VM's CPUs are arranged: a guest sees it.
@@ -33,15 +32,11 @@ fn one() -> u32 {
     1
 }
 
-json_command!(QomList, "qom-list", Vec<Child>);
-
 #[derive(Debug, Deserialize)]
 pub(super) struct Child {
     pub(super) name: String,
     pub(super) r#type: String,
 }
-
-json_command!(QueryNodes, "query-named-block-nodes", Vec<Node>);
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Node {
@@ -53,16 +48,16 @@ pub(super) struct Node {
 impl Qmp {
     /// How the VM's CPUs are arranged. Cancel safe.
     pub async fn topology(&self) -> Result<Topology, QmpError> {
-        let value = self.execute(QomGet(json!({"path": "/machine", "property": "smp"}))).await?;
-        serde_json::from_value(value)
-            .map_err(|source| QmpError::Answer { command: "qom-get", source })
+        self.call("qom-get", json!({"path": "/machine", "property": "smp"})).await
     }
 
     /// QOM paths and types of the devices that are not part of the machine type. Cancel safe.
     pub async fn peripherals(&self) -> Result<Vec<(String, String)>, QmpError> {
         let mut found = Vec::new();
         for path in ["/machine/peripheral", "/machine/peripheral-anon"] {
-            for Child { name, r#type } in self.execute(QomList(json!({"path": path}))).await? {
+            for Child { name, r#type } in
+                self.call::<Vec<Child>>("qom-list", json!({"path": path})).await?
+            {
                 let kind = r#type.strip_prefix("child<").and_then(|rest| rest.strip_suffix('>'));
                 found.extend(kind.map(|kind| (format!("{path}/{name}"), kind.to_owned())));
             }
@@ -75,8 +70,11 @@ impl Qmp {
         let mut found = Vec::new();
         for (path, kind) in self.peripherals().await? {
             let name = path.rsplit('/').next().unwrap_or_default().to_owned();
-            match self.execute(QomGet(json!({"path": path, "property": "hotplugged"}))).await {
-                Ok(serde_json::Value::Bool(true)) => found.push((name, kind)),
+            match self
+                .call::<Value>("qom-get", json!({"path": path, "property": "hotplugged"}))
+                .await
+            {
+                Ok(Value::Bool(true)) => found.push((name, kind)),
                 // No device, or one that has just gone.
                 Ok(_) | Err(QmpError::Refused { .. }) => {}
                 Err(error) => return Err(error),
@@ -88,7 +86,7 @@ impl Qmp {
     /// Files and devices that the VM's disks are written to, by the names that QEMU has for them.
     /// Cancel safe.
     pub async fn written_files(&self) -> Result<Vec<PathBuf>, QmpError> {
-        let nodes = self.execute(QueryNodes(json!({"flat": true}))).await?;
+        let nodes: Vec<Node> = self.call("query-named-block-nodes", json!({"flat": true})).await?;
         let is_file = |node: &Node| !node.ro && matches!(&*node.drv, "file" | "host_device");
         Ok(nodes.into_iter().filter(is_file).map(|node| node.file).collect())
     }

@@ -1,7 +1,9 @@
 //! Keeps QEMU from stopping the VM, and from searching for dirty pages in the middle of a pass;
 //! decision 15 explains the latter.
 
-use super::command::{QueryAccelerators, QueryKvm, SetParameters};
+use serde_json::json;
+
+use super::answers::{AcceleratorInfo, KvmInfo};
 use super::{QemuVersion, Qmp, QmpError};
 
 /// The longest stop QEMU takes as a limit: 2000 s.
@@ -51,18 +53,18 @@ impl Rest {
 impl Qmp {
     /// Changes what QEMU may have left to send when it stops the VM; acts within about 100 ms.
     pub async fn allow_rest(&self, rest: Rest) -> Result<(), QmpError> {
-        let (downtime_limit, avail_switchover_bandwidth) = rest.parameters();
-        let downtime_limit = Some(downtime_limit);
-        let set =
-            SetParameters { downtime_limit, avail_switchover_bandwidth, ..Default::default() };
-        self.execute(set).await.map(drop)
+        let (limit, bandwidth) = rest.parameters();
+        let parameters = json!({"downtime-limit": limit, "avail-switchover-bandwidth": bandwidth});
+        self.set_parameters(parameters).await
     }
 
     /// What runs the VM's CPUs. Cancel safe.
     pub async fn accelerator(&self) -> Result<Accelerator, QmpError> {
-        let kvm = match self.execute(QueryAccelerators {}).await {
+        let kvm = match self.query::<AcceleratorInfo>("query-accelerators").await {
             Ok(accelerators) => accelerators.enabled == "kvm",
-            Err(error) if error.is_unknown_command() => self.execute(QueryKvm {}).await?.enabled,
+            Err(error) if error.is_unknown_command() => {
+                self.query::<KvmInfo>("query-kvm").await?.enabled
+            }
             Err(error) => return Err(error),
         };
         Ok(if kvm { Accelerator::Kvm } else { Accelerator::Emulation })

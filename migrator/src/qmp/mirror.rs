@@ -3,37 +3,24 @@
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use qapi::Empty;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::command::{GetFd, json_command, plain_command};
 use super::{DEFAULT_TIMEOUT, Qmp, QmpError};
 
 const SOCKET: &str = "rackferry-nbd";
 /// The names of our jobs and of their targets begin with this.
 const MIRROR: &str = "rackferry-mirror-";
 
-plain_command!(NbdServerStop, "nbd-server-stop", Empty);
-json_command!(QueryBlock, "query-block", Vec<Drive>);
-json_command!(QueryNodes, "query-named-block-nodes", Vec<Node>);
-json_command!(QueryJobs, "query-block-jobs", Vec<Job>);
-json_command!(AddNode, "blockdev-add", Empty);
-json_command!(DeleteNode, "blockdev-del", Empty);
-json_command!(Mirror, "blockdev-mirror", Empty);
-json_command!(CancelJob, "block-job-cancel", Empty);
-json_command!(StartServer, "nbd-server-start", Empty);
-json_command!(AddExport, "block-export-add", Empty);
-
 #[derive(Debug, Deserialize)]
-pub(super) struct Drive {
+struct Drive {
     qdev: Option<String>,
     inserted: Option<Node>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) struct Node {
+struct Node {
     node_name: String,
     ro: bool,
     image: Image,
@@ -53,7 +40,7 @@ struct Snapshot {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct Job {
+struct Job {
     device: String,
     ready: bool,
 }
@@ -77,7 +64,7 @@ impl Qmp {
             let snapshots = image.snapshots.into_iter().map(|it| it.name).collect();
             Some(WritableDisk { device: qdev?, bytes: image.virtual_size, node, snapshots })
         };
-        let drives = self.execute(QueryBlock(json!({}))).await?;
+        let drives: Vec<Drive> = self.query("query-block").await?;
         let mut disks: Vec<_> = drives.into_iter().filter_map(writable).collect();
         disks.sort();
         Ok(disks)
@@ -93,13 +80,13 @@ impl Qmp {
         let name = format!("{MIRROR}{number}");
         // Not a descriptor: after an error QEMU would reconnect to whatever has its number then.
         let server = json!({"type": "unix", "path": socket.to_string_lossy()});
-        self.execute(AddNode(json!({"driver": "nbd", "node-name": name, "server": server})))
+        self.execute("blockdev-add", json!({"driver": "nbd", "node-name": name, "server": server}))
             .await?;
         let job = json!({
             "job-id": name, "device": disk.node, "target": name,
             "sync": "full", "copy-mode": "write-blocking",
         });
-        self.execute(Mirror(job)).await.map(drop)
+        self.execute("blockdev-mirror", job).await
     }
 
     /// For each mirror that still runs: whether it has copied its whole disk.
@@ -108,25 +95,26 @@ impl Qmp {
     }
 
     async fn mirror_jobs(&self) -> Result<impl Iterator<Item = Job>, QmpError> {
-        let jobs = self.execute(QueryJobs(json!({}))).await?;
+        let jobs: Vec<Job> = self.query("query-block-jobs").await?;
         Ok(jobs.into_iter().filter(|job| job.device.starts_with(MIRROR)))
     }
 
     /// Removes all mirrors, also those that a killed agent has left.
     pub async fn end_mirrors(&self) -> Result<(), QmpError> {
         for Job { device, .. } in self.mirror_jobs().await? {
-            match self.execute(CancelJob(json!({"device": device, "force": true}))).await {
+            match self.execute("block-job-cancel", json!({"device": device, "force": true})).await {
                 // The job is ending by itself.
-                Ok(_) | Err(QmpError::Refused { .. }) => {}
+                Ok(()) | Err(QmpError::Refused { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
         let ended =
             |qmp: Qmp| async move { Ok(qmp.mirrors_ready().await?.is_empty().then_some(())) };
         self.wait_until("the end of disk mirrors", DEFAULT_TIMEOUT, ended).await?;
-        for Node { node_name, .. } in self.execute(QueryNodes(json!({"flat": true}))).await? {
+        let nodes: Vec<Node> = self.call("query-named-block-nodes", json!({"flat": true})).await?;
+        for Node { node_name, .. } in nodes {
             if node_name.starts_with(MIRROR) {
-                self.execute(DeleteNode(json!({"node-name": node_name}))).await?;
+                self.execute("blockdev-del", json!({"node-name": node_name})).await?;
             }
         }
         Ok(())
@@ -134,19 +122,20 @@ impl Qmp {
 
     /// Serves disks for writing by NBD. The name of each is its position.
     pub async fn export(&self, disks: &[WritableDisk], listener: OwnedFd) -> Result<(), QmpError> {
-        self.execute_with(GetFd(json!({"fdname": SOCKET})), Some(listener)).await?;
-        self.execute(StartServer(json!({"addr": {"type": "fd", "data": {"str": SOCKET}}}))).await?;
+        self.give(SOCKET, listener).await?;
+        self.execute("nbd-server-start", json!({"addr": {"type": "fd", "data": {"str": SOCKET}}}))
+            .await?;
         for (number, disk) in disks.iter().enumerate() {
             let export = json!({
                 "type": "nbd", "id": format!("rackferry-export-{number}"),
                 "name": number.to_string(), "node-name": disk.node, "writable": true,
             });
-            self.execute(AddExport(export)).await?;
+            self.execute("block-export-add", export).await?;
         }
         Ok(())
     }
 
     pub async fn end_exports(&self) -> Result<(), QmpError> {
-        self.execute(NbdServerStop {}).await.map(drop)
+        self.execute("nbd-server-stop", json!({})).await
     }
 }

@@ -4,12 +4,12 @@
 //! a caller that stops waiting (a QEMU in its completion phase holds its big lock and answers no
 //! command) leaves the connection intact, its late answer is dropped.
 //!
-//! Commands are small types of our own that implement `qapi`'s `Command`. That crate's schema is slow
-//! to compile and differs between QEMU versions. Its connection closes on an unknown event or enum
-//! value, and a command that is given up breaks it.
+//! Commands are plain JSON. The schema of the crate `qapi` is slow to compile and differs between
+//! QEMU versions. Its connection closes on an unknown event or enum value, and a command that is
+//! given up breaks it.
 
+mod answers;
 mod checkpoint;
-mod command;
 mod connection;
 mod cpu;
 mod devices;
@@ -34,21 +34,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use qapi::Execute;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use tokio::net::UnixStream;
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use checkpoint::LentFile;
 pub use cpu::{CpuDefinition, Expansion};
-pub use error::QmpError;
-pub use event::{Event, TimedEvent};
+pub use error::{Obstacle, QmpError};
+pub use event::Event;
 pub use hardware::Topology;
 pub use hold::{Accelerator, Rest};
 pub use mirror::WritableDisk;
 pub use names::FdSets;
 pub use settings::MigrationSettings;
-pub use source::{MIGRATES_ALREADY, SourceCaps, SourceFacts};
+pub use source::{SourceCaps, SourceFacts};
 pub use types::{MigrationInfo, MigrationStatus, QemuVersion, RamInfo, RunState, Valve};
 
 use connection::{Connection, Ends, Request};
@@ -99,7 +100,7 @@ impl Qmp {
             waited: DEFAULT_TIMEOUT,
         })??;
         let qmp = Self::new(path.to_owned(), version, peer_pid, connection.spawn());
-        qmp.execute(command::QmpCapabilities {}).await?;
+        qmp.execute("qmp_capabilities", json!({})).await?;
         Ok(qmp)
     }
 
@@ -169,14 +170,8 @@ impl Qmp {
     /// Events from now on, closed with the connection. A receiver that falls behind by more than
     /// 256 is told so and must query.
     #[must_use]
-    pub fn events(&self) -> broadcast::Receiver<TimedEvent> {
+    pub fn events(&self) -> broadcast::Receiver<Event> {
         self.shared.ends.events.resubscribe()
-    }
-
-    /// Last MIGRATION_PASS seen. Kept out of [`Qmp::events`]: a held QEMU makes thousands a second.
-    #[must_use]
-    pub fn passes(&self) -> watch::Receiver<u64> {
-        self.shared.ends.passes.clone()
     }
 
     /// True once the connection is lost; every command fails from then on.
@@ -192,36 +187,48 @@ impl Qmp {
         reason.ok().and_then(|reason| reason.clone()).unwrap_or_else(|| "task ended".into())
     }
 
+    /// Runs a command that returns nothing.
+    async fn execute(&self, command: &'static str, arguments: Value) -> Result<(), QmpError> {
+        self.call::<answers::Empty>(command, arguments).await.map(drop)
+    }
+
+    /// Runs a command without arguments.
+    async fn query<T: DeserializeOwned>(&self, command: &'static str) -> Result<T, QmpError> {
+        self.call(command, json!({})).await
+    }
+
     /// Runs one command.
     ///
     /// Cancel safe for the connection; QEMU may still carry the command out.
-    pub async fn execute<C: qapi::Command>(&self, command: C) -> Result<C::Ok, QmpError> {
-        self.execute_with(command, None).await
+    async fn call<T: DeserializeOwned>(
+        &self,
+        command: &'static str,
+        arguments: Value,
+    ) -> Result<T, QmpError> {
+        self.call_with(command, arguments, None).await
     }
 
     /// The same; QEMU is given a descriptor with it.
-    async fn execute_with<C: qapi::Command>(
+    async fn call_with<T: DeserializeOwned>(
         &self,
-        command: C,
+        command: &'static str,
+        arguments: Value,
         fd: Option<OwnedFd>,
-    ) -> Result<C::Ok, QmpError> {
-        let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
-        let mut line = serde_json::to_vec(&Execute::with_id(command, id))
-            .map_err(|source| QmpError::Encode { command: C::NAME, source })?;
-        line.push(b'\n');
-        let value = self.exchange(C::NAME, id, line, fd).await?;
-        serde_json::from_value(value)
-            .map_err(|source| QmpError::Answer { command: C::NAME, source })
+    ) -> Result<T, QmpError> {
+        let value = self.exchange(command, arguments, fd).await?;
+        serde_json::from_value(value).map_err(|source| QmpError::Answer { command, source })
     }
 
     /// Not generic, so that it is compiled once for all commands.
     async fn exchange(
         &self,
         command: &'static str,
-        id: u64,
-        line: Vec<u8>,
+        arguments: Value,
         fd: Option<OwnedFd>,
-    ) -> Result<serde_json::Value, QmpError> {
+    ) -> Result<Value, QmpError> {
+        let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
+        let message = json!({"execute": command, "arguments": arguments, "id": id});
+        let line = format!("{message}\n").into_bytes();
         let (reply, answer) = oneshot::channel();
         let request = Request { id, line, fd, reply };
         self.shared.ends.requests.try_send(request).map_err(|error| match error {

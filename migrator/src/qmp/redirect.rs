@@ -2,25 +2,17 @@
 
 use std::os::fd::OwnedFd;
 
-use qapi::Empty;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::command::{GetFd, json_command, plain_command};
-use super::hardware::QomList;
+use super::hardware::Child;
 use super::{Qmp, QmpError};
 
 /// The names of our filters and sockets begin with this.
 const GATE: &str = "rackferry-gate";
 
-json_command!(ObjectDel, "object-del", Empty);
-plain_command!(QueryChardev, "query-chardev", Vec<Chardev>);
-json_command!(ChardevRemove, "chardev-remove", Empty);
-json_command!(AddChardev, "chardev-add", Empty);
-json_command!(AddObject, "object-add", Empty);
-
 #[derive(Deserialize)]
-pub(super) struct Chardev {
+struct Chardev {
     label: String,
 }
 
@@ -40,27 +32,27 @@ impl Qmp {
     ) -> Result<(), QmpError> {
         let [id, outdev, indev] = ["filter", "out", "in"].map(|it| format!("{GATE}-{it}-{netdev}"));
         for (id, socket) in [(&outdev, out), (&indev, back)] {
-            self.execute_with(GetFd(json!({"fdname": GATE})), Some(socket)).await?;
+            self.give(GATE, socket).await?;
             let data = json!({"addr": {"type": "fd", "data": {"str": GATE}}, "server": false});
             let backend = json!({"type": "socket", "data": data});
-            self.execute(AddChardev(json!({"id": id, "backend": backend}))).await?;
+            self.execute("chardev-add", json!({"id": id, "backend": backend})).await?;
         }
         let filter = json!({
             "qom-type": "filter-redirector", "id": id, "netdev": netdev,
             "queue": "rx", "outdev": outdev, "indev": indev,
         });
-        self.execute(AddObject(filter)).await.map(drop)
+        self.execute("object-add", filter).await
     }
 
     /// Removes all redirections, also those that a killed agent has left.
     pub async fn end_redirections(&self) -> Result<(), QmpError> {
-        let objects = self.execute(QomList(json!({"path": "/objects"}))).await?;
+        let objects: Vec<Child> = self.call("qom-list", json!({"path": "/objects"})).await?;
         for id in objects.into_iter().map(|it| it.name).filter(|id| id.starts_with(GATE)) {
-            self.execute(ObjectDel(json!({"id": id}))).await?;
+            self.execute("object-del", json!({"id": id})).await?;
         }
-        let sockets = self.execute(QueryChardev {}).await?;
+        let sockets: Vec<Chardev> = self.query("query-chardev").await?;
         for id in sockets.into_iter().map(|it| it.label).filter(|id| id.starts_with(GATE)) {
-            self.execute(ChardevRemove(json!({"id": id}))).await?;
+            self.execute("chardev-remove", json!({"id": id})).await?;
         }
         Ok(())
     }

@@ -8,10 +8,10 @@
 
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::io::{copy, sink};
 use tracing::warn;
 
-use super::command::SetParameters;
 use super::source::ALWAYS_OFF;
 use super::{MigrationStatus, Qmp, QmpError, RunState};
 
@@ -77,12 +77,7 @@ impl Qmp {
         states.retain(|(name, _)| *name != "x-ignore-shared");
         states.push(("x-ignore-shared", true));
         self.set_capabilities(&known, &states).await?;
-        let at_once = SetParameters {
-            max_bandwidth: Some(0),
-            downtime_limit: Some(AT_ONCE_MS),
-            ..Default::default()
-        };
-        self.execute(at_once).await?;
+        self.set_parameters(json!({"max-bandwidth": 0, "downtime-limit": AT_ONCE_MS})).await?;
         let mut stream = self.migrate_to_connection().await?;
         // Never given up: QEMU would end.
         let qmp = self.clone();

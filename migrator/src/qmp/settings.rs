@@ -4,9 +4,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::command::{
-    Capability, QueryAllParameters, QueryCapabilities, SetAllParameters, SetCapabilities,
-};
+use super::answers::Capability;
 use super::{Qmp, QmpError};
 
 /// Capabilities and parameters of a QEMU's migrations, in its own words.
@@ -17,10 +15,18 @@ pub struct MigrationSettings {
 }
 
 impl Qmp {
+    /// Sets parameters of migrations; those that are null stay as they are.
+    pub(super) async fn set_parameters(&self, mut parameters: Value) -> Result<(), QmpError> {
+        if let Value::Object(parameters) = &mut parameters {
+            parameters.retain(|_, value| !value.is_null());
+        }
+        self.execute("migrate-set-parameters", parameters).await
+    }
+
     /// How QEMU would migrate now. Cancel safe.
     pub async fn migration_settings(&self) -> Result<MigrationSettings, QmpError> {
-        let capabilities = self.execute(QueryCapabilities {}).await?;
-        let parameters = self.execute(QueryAllParameters {}).await?;
+        let capabilities: Vec<Capability> = self.query("query-migrate-capabilities").await?;
+        let parameters: Map<String, Value> = self.query("query-migrate-parameters").await?;
         Ok(MigrationSettings { capabilities, parameters })
     }
 
@@ -30,7 +36,7 @@ impl Qmp {
         settings: MigrationSettings,
     ) -> Result<(), QmpError> {
         let MigrationSettings { capabilities, parameters } = settings;
-        self.execute(SetCapabilities(json!({"capabilities": capabilities}))).await?;
-        self.execute(SetAllParameters(parameters.into())).await.map(drop)
+        self.execute("migrate-set-capabilities", json!({"capabilities": capabilities})).await?;
+        self.execute("migrate-set-parameters", parameters.into()).await
     }
 }

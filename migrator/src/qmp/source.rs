@@ -3,19 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use qapi::Empty;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::command::{
-    Capabilities, Capability, QomGet, QueryCapabilities, QueryMemorySize, QueryMigrate,
-    QueryParameters, QueryStatus, SetCapabilities, SetParameters, json_command, plain_command,
-};
+use super::answers::{Capabilities, Capability, MemorySize, Parameters, StatusInfo};
 use super::{
-    Accelerator, MigrationInfo, MigrationStatus, QemuVersion, Qmp, QmpError, Rest, RunState, Valve,
+    Accelerator, MigrationInfo, MigrationStatus, Obstacle, QemuVersion, Qmp, QmpError, Rest,
+    RunState, Valve,
 };
-
-/// Begins the one reason of [`Qmp::check_can_migrate`] that passes by itself.
-pub const MIGRATES_ALREADY: &str = "it is already migrating";
 
 /// Capabilities that change the stream in ways we cannot carry, or are not ours to use: always off.
 /// Only [`Qmp::use_channels`] turns multifd on.
@@ -62,12 +56,6 @@ const THROTTLE_STEP: u8 = 20;
 
 /// Longest path a unix socket can have.
 const SOCKET_PATH_MAX: usize = 107;
-
-json_command!(Migrate, "migrate", Empty);
-plain_command!(MigrateCancel, "migrate_cancel", Empty);
-plain_command!(Cont, "cont", Empty);
-plain_command!(Stop, "stop", Empty);
-plain_command!(Quit, "quit", Empty);
 
 /// How an outgoing migration is to be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,15 +107,12 @@ impl Qmp {
     /// Asks everything that could forbid a migration. Changes nothing. Cancel safe.
     pub async fn check_can_migrate(&self) -> Result<SourceFacts, QmpError> {
         let caps = self.capabilities().await?;
-        let parameters = self.execute(QueryParameters {}).await?;
+        let parameters: Parameters = self.query("query-migrate-parameters").await?;
         let migration = self.migration_status().await?;
         let run_state = self.run_state().await?;
         let mut reasons = migration.blocked_reasons.clone();
         if !caps.contains_key("return-path") {
             reasons.push("this QEMU has no return path".to_owned());
-        }
-        if !migration.status().is_final() {
-            reasons.push(format!("{MIGRATES_ALREADY} (QEMU says: {})", migration.status()));
         }
         match parameters.mode.as_deref() {
             None | Some("normal") => {}
@@ -139,6 +124,10 @@ impl Qmp {
         let left = run_state == RunState::FinishMigrate && migration.status().is_final();
         if matches!(run_state, RunState::InMigrate | RunState::PostMigrate) || left {
             reasons.push(format!("the VM is in state {run_state}"));
+        }
+        let mut reasons: Vec<_> = reasons.into_iter().map(Obstacle::Other).collect();
+        if !migration.status().is_final() {
+            reasons.push(Obstacle::Migrating(Some(migration.status())));
         }
         if !reasons.is_empty() {
             return Err(QmpError::Blocked { reasons });
@@ -168,32 +157,28 @@ impl Qmp {
         let (downtime_limit, avail_switchover_bandwidth) = wanted.rest.parameters();
         // The capability cannot be set later, so what it does is held down until it is wanted.
         let throttle = |percent: u8| wanted.auto_converge.then_some(percent);
-        self.execute(SetParameters {
-            max_bandwidth: Some(0),
-            downtime_limit: Some(downtime_limit),
-            avail_switchover_bandwidth,
-            throttle_trigger_threshold: throttle(THROTTLE_FROM),
-            cpu_throttle_initial: throttle(THROTTLE_OFF),
-            cpu_throttle_increment: throttle(THROTTLE_STEP),
-            max_cpu_throttle: throttle(THROTTLE_OFF),
-            ..Default::default()
-        })
+        self.set_parameters(json!({
+            "max-bandwidth": 0,
+            "downtime-limit": downtime_limit,
+            "avail-switchover-bandwidth": avail_switchover_bandwidth,
+            "throttle-trigger-threshold": throttle(THROTTLE_FROM),
+            "cpu-throttle-initial": throttle(THROTTLE_OFF),
+            "cpu-throttle-increment": throttle(THROTTLE_STEP),
+            "max-cpu-throttle": throttle(THROTTLE_OFF),
+        }))
         .await
-        .map(drop)
     }
 
     /// After [`Qmp::prepare_source`]: pages leave by so many multifd channels.
     pub async fn use_channels(&self, count: u8) -> Result<(), QmpError> {
         self.set_capabilities(&Capabilities::new(), &[("multifd", true)]).await?;
-        self.execute(SetParameters {
-            multifd_channels: Some(count),
-            multifd_compression: Some("none"),
+        self.set_parameters(json!({
+            "multifd-channels": count,
+            "multifd-compression": "none",
             // With older machine types the migration thread would look at every page.
-            zero_page_detection: self.version().at_least(9, 0).then_some("multifd"),
-            ..Default::default()
-        })
+            "zero-page-detection": self.version().at_least(9, 0).then_some("multifd"),
+        }))
         .await
-        .map(drop)
     }
 
     /// Starts the migration into a unix socket that is already listened on.
@@ -202,19 +187,18 @@ impl Qmp {
     }
 
     pub(super) async fn migrate_to(&self, uri: String) -> Result<(), QmpError> {
-        self.execute(Migrate(json!({"uri": uri}))).await.map(drop)
+        self.execute("migrate", json!({"uri": uri})).await
     }
 
     /// Lets QEMU take up to half of a guest's time, in steps, as long as it writes faster than is
     /// sent. Does nothing without [`SourceCaps::auto_converge`].
     pub async fn slow_guest_down(&self) -> Result<(), QmpError> {
-        let max_cpu_throttle = Some(THROTTLE_MAX);
-        self.execute(SetParameters { max_cpu_throttle, ..Default::default() }).await.map(drop)
+        self.set_parameters(json!({"max-cpu-throttle": THROTTLE_MAX})).await
     }
 
     /// State and counters of the migration. Cancel safe.
     pub async fn migration_status(&self) -> Result<MigrationInfo, QmpError> {
-        let mut info = self.execute(QueryMigrate {}).await?;
+        let mut info: MigrationInfo = self.query("query-migrate").await?;
         for said in info.error_desc.iter_mut().chain(&mut info.blocked_reasons) {
             *said = self.files.explain(said);
         }
@@ -225,12 +209,12 @@ impl Qmp {
     ///
     /// In the completion phase QEMU may hang until its socket is read or closed.
     pub async fn cancel(&self) -> Result<(), QmpError> {
-        self.execute(MigrateCancel {}).await.map(drop)
+        self.execute("migrate_cancel", json!({})).await
     }
 
     /// Run state of the VM. Cancel safe.
     pub async fn run_state(&self) -> Result<RunState, QmpError> {
-        Ok(self.execute(QueryStatus {}).await?.status)
+        Ok(self.query::<StatusInfo>("query-status").await?.status)
     }
 
     /// Waits until the migration's state fulfils `wanted`. Cancel safe.
@@ -280,37 +264,38 @@ impl Qmp {
 
     /// Lets the VM run.
     pub async fn cont(&self) -> Result<(), QmpError> {
-        self.execute(Cont {}).await.map(drop)
+        self.execute("cont", json!({})).await
     }
 
     /// Stops the VM.
     pub async fn stop(&self) -> Result<(), QmpError> {
-        self.execute(Stop {}).await.map(drop)
+        self.execute("stop", json!({})).await
     }
 
     /// Asks QEMU to end. A connection that closes instead of an answer counts as done.
     pub async fn quit(&self) -> Result<(), QmpError> {
-        match self.execute(Quit {}).await {
-            Ok(_) | Err(QmpError::Closed { .. }) => Ok(()),
+        match self.execute("quit", json!({})).await {
+            Ok(()) | Err(QmpError::Closed { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Machine type with its version, e.g. `pc-q35-7.2`. Cancel safe.
     pub async fn machine_type(&self) -> Result<String, QmpError> {
-        let value = self.execute(QomGet(json!({"path": "/machine", "property": "type"}))).await?;
+        let value: Value =
+            self.call("qom-get", json!({"path": "/machine", "property": "type"})).await?;
         let name = value.as_str().unwrap_or_default();
         Ok(name.strip_suffix("-machine").unwrap_or(name).to_owned())
     }
 
     /// Guest memory in bytes. Cancel safe.
     pub async fn memory_bytes(&self) -> Result<u64, QmpError> {
-        let size = self.execute(QueryMemorySize {}).await?;
+        let size: MemorySize = self.query("query-memory-size-summary").await?;
         Ok(size.base_memory.saturating_add(size.plugged_memory))
     }
 
     pub(super) async fn capabilities(&self) -> Result<Capabilities, QmpError> {
-        let list = self.execute(QueryCapabilities {}).await?;
+        let list: Vec<Capability> = self.query("query-migrate-capabilities").await?;
         Ok(list.into_iter().map(|cap| (cap.capability, cap.state)).collect())
     }
 
@@ -325,7 +310,7 @@ impl Qmp {
             .filter(|(name, state)| *state || known.contains_key(*name))
             .map(|(name, state)| Capability { capability: (*name).to_owned(), state: *state })
             .collect();
-        self.execute(SetCapabilities(json!({"capabilities": capabilities}))).await.map(drop)
+        self.execute("migrate-set-capabilities", json!({"capabilities": capabilities})).await
     }
 }
 

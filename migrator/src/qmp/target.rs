@@ -3,14 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use qapi::Empty;
 use serde_json::json;
 
-use super::command::{MigrateIncoming, json_command};
 use super::source::unix_uri;
 use super::{MigrationStatus, Qmp, QmpError, RunState};
-
-json_command!(AnnounceSelf, "announce-self", Empty);
 
 impl Qmp {
     /// Sets capabilities for an incoming migration. Cancel safe: may be repeated.
@@ -32,8 +28,11 @@ impl Qmp {
     /// Lets QEMU listen for the stream; it listens when this returns. From 9.1 on a failed load
     /// leaves QEMU alive to be asked why, before that it exits.
     pub async fn incoming(&self, socket: &Path) -> Result<(), QmpError> {
-        let exit_on_error = self.version().at_least(9, 1).then_some(false);
-        self.execute(MigrateIncoming { uri: unix_uri(socket)?, exit_on_error }).await.map(drop)
+        let mut arguments = json!({"uri": unix_uri(socket)?});
+        if self.version().at_least(9, 1) {
+            arguments["exit-on-error"] = false.into();
+        }
+        self.execute("migrate-incoming", arguments).await
     }
 
     /// Waits until everything is loaded and the VM is stopped, ready for [`Qmp::cont`]. Gives the
@@ -49,6 +48,6 @@ impl Qmp {
     /// sends by itself goes out before the VM runs.
     pub async fn announce_self(&self) -> Result<(), QmpError> {
         let timing = json!({"initial": 50, "max": 550, "rounds": 5, "step": 100});
-        self.execute(AnnounceSelf(timing)).await.map(drop)
+        self.execute("announce-self", timing).await
     }
 }

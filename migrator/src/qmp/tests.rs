@@ -114,9 +114,7 @@ async fn unknown_events_fields_and_states_are_no_trouble() {
         )
         .await;
     let event = events.recv().await.unwrap();
-    assert_eq!(event.event, Event::Migration(MigrationStatus::Failing));
-    assert_eq!(event.sent_at_us, 5_000_006);
-    assert_eq!(*qmp.passes().borrow(), 3);
+    assert_eq!(event, Event::Migration(MigrationStatus::Failing));
     let info = r#"{"status": "new-state", "ram": {"remaining": 4096, "new": 1}, "new": []}"#;
     let (told, ()) = tokio::join!(qmp.migration_status(), monitor.answer("query-migrate", info));
     let told = told.unwrap();
@@ -199,9 +197,9 @@ async fn last_events_are_read_although_a_command_cannot_be_written() {
         monitor.say(r#"{"event": "SHUTDOWN", "data": {"reason": "guest-panic"}}"#).await;
         drop(monitor);
         assert!(matches!(qmp.run_state().await, Err(QmpError::Closed { .. })));
-        assert_eq!(events.try_recv().unwrap().event, Event::Stop);
+        assert_eq!(events.try_recv().unwrap(), Event::Stop);
         let reason = "guest-panic".to_owned();
-        assert_eq!(events.try_recv().unwrap().event, Event::Shutdown { reason });
+        assert_eq!(events.try_recv().unwrap(), Event::Shutdown { reason });
     }
 }
 

@@ -71,28 +71,16 @@ named! {
     MigrationStatus {
         /// No migration yet.
         None = "none",
-        /// Connecting, first sections.
-        Setup = "setup",
-        /// Waiting for the guest to give up a failover device.
-        WaitUnplug = "wait-unplug",
         /// Copying; the VM runs, or (completion) has just been stopped.
         Active = "active",
-        /// VM stopped, waiting for migrate-continue.
-        PreSwitchover = "pre-switchover",
         /// VM stopped, device state on its way or the target's answer awaited.
         Device = "device",
-        /// The VM runs at the target before its memory is there.
-        PostcopyActive = "postcopy-active",
-        /// Postcopy with a broken connection.
-        PostcopyPaused = "postcopy-paused",
         /// Done: at the source the VM cannot run by itself any more, at the target all is loaded.
         Completed = "completed",
         /// About to fail (11.0 on).
         Failing = "failing",
         /// Failed; at the source the VM runs on.
         Failed = "failed",
-        /// Being cancelled.
-        Cancelling = "cancelling",
         /// Cancelled; the VM runs on.
         Cancelled = "cancelled",
     }
@@ -132,8 +120,6 @@ named! {
         Shutdown = "shutdown",
         /// Stopped by an I/O error.
         IoError = "io-error",
-        /// Stopped by an internal error.
-        InternalError = "internal-error",
         GuestPanicked = "guest-panicked",
         /// Stopped by its watchdog.
         Watchdog = "watchdog",
@@ -202,8 +188,6 @@ impl MigrationInfo {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct RamInfo {
-    /// Bytes put into the stream.
-    pub transferred: u64,
     /// Bytes dirty at the last sync and not sent since.
     pub remaining: u64,
     /// Bytes of guest memory.

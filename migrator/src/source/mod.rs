@@ -327,7 +327,7 @@ impl Session {
     async fn carry_out(&mut self, effect: Effect) -> Result<(), String> {
         match effect {
             Effect::StartMigrate => self.start_migrate().await?,
-            Effect::AskSlot { .. } => {
+            Effect::AskSlot => {
                 self.senders.main.reading.brake(BRAKE);
                 if self.asked_at.is_none_or(|at| at.elapsed() >= ASK_AGAIN) {
                     self.asked_at = Some(Instant::now());

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use rackferry_migrator_protocol::session::target::Event;
-use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPath, ReturnPathEvent};
+use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPathParser};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::mpsc;
@@ -33,9 +33,9 @@ pub async fn return_path(
     has_devices: bool,
     inputs: mpsc::Sender<Input>,
 ) {
-    let mut path = ReturnPath::new();
+    let mut path = ReturnPathParser::default();
     let mut bytes = vec![0; 64 << 10];
-    let mut events = Vec::new();
+    let mut messages = Vec::new();
     let mut hung = pin!(vm.hangs());
     loop {
         let read = tokio::select! {
@@ -45,32 +45,28 @@ pub async fn return_path(
                 return;
             }
         };
-        let n = match read {
-            Ok(0) | Err(_) => return,
-            Ok(n) => n,
-        };
-        if let Err(error) = path.push(&bytes[..n], &mut events) {
+        let Ok(n @ 1..) = read else { return };
+        if let Err(error) = path.push(&bytes[..n], &mut messages) {
             let failed = failed(&format!("return path: {error}"), &*vm);
             let _ = inputs.send(Input::Event(failed)).await;
             return;
         }
-        for event in events.drain(..) {
-            let is_last = matches!(event, ReturnPathEvent::Shut(_));
-            let input = match event {
+        for message in messages.drain(..) {
+            let is_last = matches!(message, Message::Shut(_));
+            let input = match message {
                 // The source's session says when its VM may stop. Earlier ones would give this to
                 // their QEMU.
-                ReturnPathEvent::Forward(Message::SwitchoverAck) if !has_devices => continue,
-                ReturnPathEvent::Forward(message) => {
+                Message::SwitchoverAck if !has_devices => continue,
+                Message::SwitchoverAck | Message::Pong(_) => {
                     let mut out = Vec::new();
                     message.encode(&mut out);
                     Input::ReturnPath(out)
                 }
-                ReturnPathEvent::Passed(_) => continue,
-                ReturnPathEvent::Shut(0) => Input::Event(match vm.loaded().await {
+                Message::Shut(0) => Input::Event(match vm.loaded().await {
                     Ok(()) => Event::QemuLoaded,
                     Err(why) => Event::QemuFailed(why),
                 }),
-                ReturnPathEvent::Shut(_) => Input::Event(failed("it could not load the VM", &*vm)),
+                Message::Shut(_) => Input::Event(failed("it could not load the VM", &*vm)),
             };
             if inputs.send(input).await.is_err() || is_last {
                 return;

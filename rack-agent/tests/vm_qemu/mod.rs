@@ -321,9 +321,9 @@ async fn giving_up_on_a_command_leaves_the_monitor_usable() {
         }
         let mut events = qmp.events();
         qmp.stop().await.unwrap();
-        assert_eq!(events.recv().await.unwrap().event, Event::Stop);
+        assert_eq!(events.recv().await.unwrap(), Event::Stop);
         qmp.cont().await.unwrap();
-        assert_eq!(events.recv().await.unwrap().event, Event::Resume);
+        assert_eq!(events.recv().await.unwrap(), Event::Resume);
         // Its monitor is held by us.
         let second = Qmp::connect_within(qmp.path(), Duration::from_millis(200)).await;
         assert!(matches!(second, Err(QmpError::NoGreeting { .. })), "{second:?}");
@@ -386,7 +386,7 @@ async fn migrate(source: &Host, target: &mut Host) {
     assert_eq!(state_of(&arrival).await, VmState::Loaded);
     let mut stopped = false;
     while let Ok(event) = events.try_recv() {
-        stopped |= event.event == Event::Stop && event.sent_at_us > 0;
+        stopped |= event == Event::Stop;
     }
     assert!(stopped, "no STOP event");
     let info = qmp.migration_status().await.unwrap();
@@ -417,7 +417,8 @@ async fn migrate(source: &Host, target: &mut Host) {
 /// Carries what the target says to its source, except for its word that the VM may stop: QEMU 7.2
 /// does not know it.
 async fn answer(says: &mut ReadHalf<'_>, answers: &mut WriteHalf<'_>) -> std::io::Result<()> {
-    let (mut path, mut bytes, mut messages) = (ReturnPathParser::new(), vec![0; 4096], Vec::new());
+    let (mut path, mut bytes, mut messages) =
+        (ReturnPathParser::default(), vec![0; 4096], Vec::new());
     while let n @ 1.. = says.read(&mut bytes).await? {
         path.push(&bytes[..n], &mut messages).unwrap();
         let mut out = Vec::new();

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPath, ReturnPathEvent};
+use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPathParser};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
@@ -60,28 +60,21 @@ async fn carry_back(
     loaded: oneshot::Sender<()>,
     released: oneshot::Receiver<()>,
 ) -> io::Result<()> {
-    let (mut path, mut bytes, mut events) = (ReturnPath::new(), [0; 4096], Vec::new());
+    let (mut path, mut bytes, mut messages) = (ReturnPathParser::default(), [0; 4096], Vec::new());
     let (mut loaded, mut released) = (Some(loaded), Some(released));
     loop {
         let read = from.read(&mut bytes).await?;
         if read == 0 {
             return Ok(());
         }
-        path.push(&bytes[..read], &mut events).map_err(io::Error::other)?;
-        for event in events.drain(..) {
-            let message = match event {
-                ReturnPathEvent::Forward(message) => message,
-                ReturnPathEvent::Passed(_) => continue,
-                ReturnPathEvent::Shut(code) => {
-                    if let (0, Some(loaded), Some(released)) =
-                        (code, loaded.take(), released.take())
-                    {
-                        let _ = loaded.send(());
-                        released.await.map_err(io::Error::other)?;
-                    }
-                    Message::Shut(code)
-                }
-            };
+        path.push(&bytes[..read], &mut messages).map_err(io::Error::other)?;
+        for message in messages.drain(..) {
+            if let Message::Shut(code) = message
+                && let (0, Some(loaded), Some(released)) = (code, loaded.take(), released.take())
+            {
+                let _ = loaded.send(());
+                released.await.map_err(io::Error::other)?;
+            }
             let mut out = Vec::new();
             message.encode(&mut out);
             to.write_all(&out).await?;

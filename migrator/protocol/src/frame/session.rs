@@ -53,7 +53,7 @@ pub enum FromTarget {
     Ack(Ack),
     /// References that cannot be resolved at the target: send the bytes.
     Missing(Vec<Lost>),
-    /// Bytes of the return path (never SHUT, never a PONG of our own).
+    /// Bytes of the return path (never SHUT).
     ReturnPath(Vec<u8>),
     /// QEMU has loaded everything and is paused. The digest is there in verify mode.
     Loaded(Option<MemoryDigest>),

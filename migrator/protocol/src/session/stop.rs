@@ -148,7 +148,7 @@ impl Stop {
         }
         let ready = self.convergence.fits(stop_ms, sight.first_pass_done)
             && (copies || *phase == Phase::AwaitingSlot);
-        Verdict { event: ready.then_some(Event::Ready { predicted_ms: stop_ms }), raised }
+        Verdict { event: ready.then_some(Event::Ready), raised }
     }
 
     /// The VM is to be stopped soon, however long. True if that changes the limit.
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn a_stop_that_fits_is_ready_while_it_is_copied_or_waits_for_its_slot() {
         let mut stop = Stop::new(Disruption::Brief, 300);
-        let ready = Some(Event::Ready { predicted_ms: 100 });
+        let ready = Some(Event::Ready);
         for (phase, event) in [
             (Phase::Copying, &ready),
             (Phase::AwaitingSlot, &ready),

@@ -19,7 +19,6 @@ pub(crate) const SECTION_COMMAND: u8 = 0x08;
 pub(crate) const SECTION_FOOTER: u8 = 0x7e;
 
 pub(crate) const COMMAND_OPEN_RETURN_PATH: u16 = 1;
-pub(crate) const COMMAND_PING: u16 = 2;
 pub(crate) const COMMAND_POSTCOPY_ADVISE: u16 = 3;
 pub(crate) const COMMAND_POSTCOPY_LISTEN: u16 = 4;
 pub(crate) const COMMAND_PACKAGED: u16 = 7;
@@ -91,10 +90,7 @@ impl<'a> Cursor<'a> {
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Step<[u8; N]> {
-        let rest = self.buf.get(self.at..).ok_or(Halt::More)?;
-        let taken = rest.first_chunk::<N>().ok_or(Halt::More)?;
-        self.at += N;
-        Ok(*taken)
+        self.take(N)?.first_chunk().copied().ok_or(Halt::More)
     }
 
     pub(crate) fn u8(&mut self) -> Step<u8> {

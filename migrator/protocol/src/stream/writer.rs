@@ -4,8 +4,7 @@ use super::blocks::{Block, Blocks, RamHead};
 use super::error::StreamError;
 use super::item::PageId;
 use super::wire::{
-    COMMAND_OPEN_RETURN_PATH, COMMAND_PING, PAGE_SIZE, RAM_CONTINUE, RAM_EOS, RAM_PAGE, RAM_ZERO,
-    SECTION_COMMAND, SECTION_END, SECTION_FOOTER, SECTION_PART,
+    PAGE_SIZE, RAM_CONTINUE, RAM_EOS, RAM_PAGE, RAM_ZERO, SECTION_END, SECTION_FOOTER, SECTION_PART,
 };
 
 /// Pages that are kept until the source's section ends: more than the window of a session has
@@ -167,18 +166,6 @@ impl StreamWriter {
         Ok(())
     }
 
-    /// Makes the destination open its return path, if the source does not do so itself.
-    pub fn inject_open_return_path(&mut self, out: &mut Vec<u8>) -> Result<(), WriteError> {
-        self.command(COMMAND_OPEN_RETURN_PATH, &[], out)
-    }
-
-    /// Makes the destination answer with a PONG of this value when it has loaded all that was
-    /// written before. The return path must be open. [`Barriers`](super::return_path::Barriers) has
-    /// values for it.
-    pub fn inject_ping(&mut self, value: u32, out: &mut Vec<u8>) -> Result<(), WriteError> {
-        self.command(COMMAND_PING, &value.to_be_bytes(), out)
-    }
-
     /// Whether [`StreamWriter::fallback`] will need the content of the source's last page.
     pub fn fallback_needs_content(&self, last: Option<PageId>) -> bool {
         last.is_some_and(|last| Some(last.block) != self.last)
@@ -243,18 +230,6 @@ impl StreamWriter {
             (Phase::Memory, false) => Err(WriteError::NotBetween),
             _ => Err(WriteError::NoMemory),
         }
-    }
-
-    fn command(&mut self, command: u16, data: &[u8], out: &mut Vec<u8>) -> Result<(), WriteError> {
-        if !self.open && !self.boundary {
-            return Err(WriteError::NotBetween);
-        }
-        self.flush_section(out);
-        out.push(SECTION_COMMAND);
-        out.extend_from_slice(&command.to_be_bytes());
-        out.extend_from_slice(&(data.len() as u16).to_be_bytes());
-        out.extend_from_slice(data);
-        Ok(())
     }
 
     fn head(&self, kind: u8, out: &mut Vec<u8>) {

@@ -2,7 +2,7 @@
 //! damaged captures.
 
 use rackferry_migrator_protocol::carried::{LAYOUT_BYTES, PIECE_BYTES, Reassembly, Splitter};
-use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPath, ReturnPathParser};
+use rackferry_migrator_protocol::stream::return_path::{Message, ReturnPathParser};
 use rackferry_migrator_protocol::stream::{Item, MAX_LOOKAHEAD, StreamError, StreamParser};
 
 use super::{Loaded, rewrite};
@@ -51,11 +51,10 @@ pub fn return_path(data: &[u8]) {
     let mut bytes = Vec::new();
     whole.0.iter().for_each(|message| message.encode(&mut bytes));
     assert!(messages(&bytes, 512) == (whole.0, true));
-    let _ = ReturnPath::new().push(data, &mut Vec::new());
 }
 
 fn messages(data: &[u8], piece: usize) -> (Vec<Message>, bool) {
-    let (mut parser, mut messages) = (ReturnPathParser::new(), Vec::new());
+    let (mut parser, mut messages) = (ReturnPathParser::default(), Vec::new());
     let good = data.chunks(piece).all(|piece| parser.push(piece, &mut messages).is_ok());
     (messages, good)
 }

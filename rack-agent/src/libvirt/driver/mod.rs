@@ -21,7 +21,7 @@ use rackferry_libvirt::moves::{Arrival, Departure};
 use rackferry_libvirt::phases::Copy;
 use rackferry_libvirt::wire::call::{self, Cookie};
 use rackferry_libvirt::wire::{Domain, DomainState, Lifecycle, Reason};
-use rackferry_migrator::qmp::{Accelerator, MIGRATES_ALREADY, QemuVersion, Qmp, QmpError};
+use rackferry_migrator::qmp::{Accelerator, Obstacle, QemuVersion, Qmp, QmpError};
 use rackferry_migrator::vm::{ArrivingVm, LeavingVm};
 use rackferry_model::control::GROUP_PORT;
 use serde_json::{Value, json};
@@ -446,7 +446,7 @@ impl Driver for DomainDriver {
         if is_over {
             return Ok(self.accelerator);
         }
-        Err(QmpError::Blocked { reasons: vec![MIGRATES_ALREADY.to_owned()] }.into())
+        Err(QmpError::Blocked { reasons: vec![Obstacle::Migrating(None)] }.into())
     }
 
     async fn settings(&self) -> Result<Value, DriverError> {

@@ -1,6 +1,6 @@
 //! Preflight checks at the source.
 
-use rackferry_migrator::qmp::{MIGRATES_ALREADY, QemuVersion, QmpError};
+use rackferry_migrator::qmp::{Obstacle, QemuVersion, QmpError};
 use rackferry_migrator::sender::recorder::FreePages;
 use rackferry_proto::v1::{self, FindingCode, Severity};
 
@@ -137,14 +137,13 @@ async fn qemu(preflight: &Preflight, vm: &Vm, state: VmState) -> Vec<v1::Finding
     match vm.check_source().await {
         Err(DriverError::Qmp(QmpError::Blocked { mut reasons })) => {
             let given = devices::detached(vm);
-            reasons.retain(|reason| !devices::is_about(reason, &given));
+            reasons.retain(|reason| !devices::is_about(&reason.to_string(), &given));
             findings.extend(reasons.into_iter().map(|reason| {
-                let fix = if reason.starts_with(MIGRATES_ALREADY) {
-                    "wait until that migration has ended"
-                } else {
-                    "remove that from the VM, or stop the VM"
+                let fix = match reason {
+                    Obstacle::Migrating(_) => "wait until that migration has ended",
+                    Obstacle::Other(_) => "remove that from the VM, or stop the VM",
                 };
-                blocks(FindingCode::QemuBlocks, reason, fix)
+                blocks(FindingCode::QemuBlocks, reason.to_string(), fix)
             }));
         }
         Err(error) if state == VmState::Running => {

@@ -113,7 +113,7 @@ impl Driver for QemuDriver {
                 let events = driver.reconnect().await.events();
                 return Some((Event::Changed, (driver, Some(events))));
             };
-            let event = match events.recv().await.map(|timed| timed.event) {
+            let event = match events.recv().await {
                 Ok(qmp::Event::Shutdown { reason }) => Event::Shutdown(reason),
                 Ok(qmp::Event::Resume | qmp::Event::Reset) => Event::Resumed,
                 Ok(qmp::Event::Unplugged) => Event::Unplugged,

@@ -22,10 +22,7 @@ pub enum Event {
     /// The target accepted the session.
     Accepted,
     /// The rest fits into the VM's limit: a slot should be asked for.
-    Ready {
-        /// How long the VM would be stopped, by the forecast.
-        predicted_ms: u32,
-    },
+    Ready,
     /// The coordinator gave a switchover slot.
     SlotGranted,
     /// QEMU stopped the VM for the last pass.
@@ -111,10 +108,7 @@ pub enum Effect {
     /// Start QEMU's migration into our socket.
     StartMigrate,
     /// Ask the coordinator for a switchover slot, now and then again until there is one.
-    AskSlot {
-        /// The forecast.
-        predicted_ms: u32,
-    },
+    AskSlot,
     /// Let QEMU stop the VM.
     OpenValve,
     /// Hash the whole guest memory of this side.
@@ -266,8 +260,8 @@ impl Source {
             }
             // The coordinator that was asked may have been restarted; it takes a second question
             // for the first.
-            (Phase::Copying | Phase::AwaitingSlot, Event::Ready { predicted_ms }) => {
-                out.push(Effect::AskSlot { predicted_ms });
+            (Phase::Copying | Phase::AwaitingSlot, Event::Ready) => {
+                out.push(Effect::AskSlot);
                 Phase::AwaitingSlot
             }
             (Phase::AwaitingSlot, Event::SlotGranted) => {

@@ -12,7 +12,7 @@ fn granted() -> Event {
 }
 
 fn until_loaded() -> Vec<Event> {
-    let ready = Event::Ready { predicted_ms: 20 };
+    let ready = Event::Ready;
     vec![
         Event::Accepted,
         ready,
@@ -33,7 +33,7 @@ fn a_move_takes_the_steps_in_order() {
         out,
         [
             Effect::StartMigrate,
-            Effect::AskSlot { predicted_ms: 20 },
+            Effect::AskSlot,
             Effect::OpenValve,
             Effect::AskCommit,
             Effect::ForwardShut,
@@ -48,7 +48,7 @@ fn a_move_takes_the_steps_in_order() {
 
 #[test]
 fn different_memory_is_never_committed() {
-    let ready = Event::Ready { predicted_ms: 1 };
+    let ready = Event::Ready;
     let mut events = vec![Event::Accepted, ready, Event::SlotGranted];
     events.extend([Event::Loaded { digest: Some([1; 32]) }, Event::Hashed([2; 32]), granted()]);
     let (source, out) = drive(true, &events);
@@ -113,7 +113,7 @@ fn an_overdue_decision_rolls_back_and_a_late_grant_changes_nothing() {
 
 #[test]
 fn a_stopped_vm_that_is_not_loaded_in_time_goes_on_at_the_source() {
-    let ready = Event::Ready { predicted_ms: 1 };
+    let ready = Event::Ready;
     let stopped = [Event::Accepted, ready, Event::SlotGranted, Event::VmStopped];
     let overdue = [&stopped[..], &[Event::LoadOverdue, Event::Resumed]].concat();
     let (_, out) = drive(false, &overdue);
@@ -140,8 +140,8 @@ fn qemu_completing_by_itself_needs_no_slot() {
 
 #[test]
 fn a_slot_is_asked_for_until_it_is_there() {
-    let ready = Event::Ready { predicted_ms: 1 };
-    let asked = Effect::AskSlot { predicted_ms: 1 };
+    let ready = Event::Ready;
+    let asked = Effect::AskSlot;
     let events = [Event::Accepted, ready.clone(), ready.clone(), Event::SlotGranted, ready];
     let (_, out) = drive(false, &events);
     assert_eq!(out, [Effect::StartMigrate, asked.clone(), asked, Effect::OpenValve]);
@@ -150,7 +150,7 @@ fn a_slot_is_asked_for_until_it_is_there() {
 fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         Just(Event::Accepted),
-        Just(Event::Ready { predicted_ms: 1 }),
+        Just(Event::Ready),
         Just(Event::SlotGranted),
         Just(Event::VmStopped),
         Just(Event::Loaded { digest: None }),
@@ -214,7 +214,7 @@ proptest! {
 #[test]
 fn a_difference_tells_whose_loss_it_is() {
     let told = |unsent: Unsent| {
-        let ready = Event::Ready { predicted_ms: 1 };
+        let ready = Event::Ready;
         let mut events = vec![Event::Accepted, ready, Event::SlotGranted];
         events.extend([Event::Loaded { digest: Some([1; 32]) }, Event::Hashed([2; 32])]);
         events.push(Event::Recorded(unsent));

@@ -11,7 +11,7 @@ use super::wire::{
     Cursor, Halt, PAGE_SIZE, RAM, SECTION_COMMAND, SECTION_END, SECTION_EOF, SECTION_FOOTER,
     SECTION_FULL, SECTION_PART, SECTION_START, Step,
 };
-use opaque::Opaque;
+use opaque::{Body, Opaque};
 use ram::RamReader;
 
 /// Most bytes of a page record: word, name, content.
@@ -68,8 +68,7 @@ enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Iterable {
     Ram,
-    DirtyBitmap,
-    Vfio,
+    Opaque(Body),
 }
 
 impl StreamParser {
@@ -146,11 +145,6 @@ impl StreamParser {
         self.postcopy_advised
     }
 
-    /// Whether the rest of the stream is passed on without a look.
-    pub fn is_opaque(&self) -> bool {
-        matches!(self.state, State::Verbatim)
-    }
-
     fn fail(&mut self, problem: Problem, at: usize) -> StreamError {
         let error = StreamError::at(problem, self.offset + at as u64);
         self.failed = Some(error.clone());
@@ -204,8 +198,7 @@ impl StreamParser {
                 self.has_paused |= kind == SECTION_END;
                 self.state = match iterable {
                     Iterable::Ram => State::Records { end: kind == SECTION_END },
-                    Iterable::DirtyBitmap => State::Opaque(Opaque::dirty_bitmap(id)),
-                    Iterable::Vfio => State::Opaque(Opaque::vfio(id)),
+                    Iterable::Opaque(body) => State::Opaque(Opaque::new(id, body)),
                 };
                 if iterable != Iterable::Ram {
                     chunk.forward(cursor.at, false);
@@ -228,9 +221,9 @@ impl StreamParser {
         let head = SectionHead::read(&mut cursor)?;
         let iterable = match head.name {
             RAM => Iterable::Ram,
-            b"dirty-bitmap" => Iterable::DirtyBitmap,
+            b"dirty-bitmap" => Iterable::Opaque(Body::DirtyBitmap),
             b"block" => return Err(Refusal::BlockMigration.into()),
-            name if name == b"vfio" || name.ends_with(b"/vfio") => Iterable::Vfio,
+            name if name == b"vfio" || name.ends_with(b"/vfio") => Iterable::Opaque(Body::Vfio),
             name if name.starts_with(b"s390-") || name == b"spapr/htab" => {
                 return Err(Refusal::Architecture(lossy(name)).into());
             }
@@ -245,13 +238,9 @@ impl StreamParser {
         if self.sections.len() == MAX_SECTIONS {
             return Err(Refusal::TooMany { what: "iterable sections", limit: MAX_SECTIONS }.into());
         }
-        let id = head.id;
-        match iterable {
-            Iterable::Ram => return self.ram_start(&head, cursor, chunk),
-            Iterable::DirtyBitmap => self.state = State::Opaque(Opaque::dirty_bitmap(id)),
-            Iterable::Vfio => self.state = State::Opaque(Opaque::vfio(id)),
-        }
-        self.sections.push((id, iterable));
+        let Iterable::Opaque(body) = iterable else { return self.ram_start(&head, cursor, chunk) };
+        self.state = State::Opaque(Opaque::new(head.id, body));
+        self.sections.push((head.id, iterable));
         chunk.forward(cursor.at, false);
         Ok(())
     }
@@ -282,7 +271,7 @@ impl StreamParser {
             return Ok(());
         }
         chunk.forward(cursor.at, false);
-        self.state = State::Opaque(Opaque::virtio_mem(head.id));
+        self.state = State::Opaque(Opaque::new(head.id, Body::VirtioMem));
         Ok(())
     }
 

@@ -17,8 +17,8 @@ pub(super) struct Opaque {
     data: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Body {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Body {
     DirtyBitmap,
     Vfio,
     VirtioMem,
@@ -27,16 +27,8 @@ enum Body {
 }
 
 impl Opaque {
-    pub(super) fn dirty_bitmap(section: u32) -> Self {
-        Self { section, body: Body::DirtyBitmap, data: 0 }
-    }
-
-    pub(super) fn vfio(section: u32) -> Self {
-        Self { section, body: Body::Vfio, data: 0 }
-    }
-
-    pub(super) fn virtio_mem(section: u32) -> Self {
-        Self { section, body: Body::VirtioMem, data: 0 }
+    pub(super) fn new(section: u32, body: Body) -> Self {
+        Self { section, body, data: 0 }
     }
 
     /// Forwards one piece. Returns what is left of the section, or nothing after its footer.
