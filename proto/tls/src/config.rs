@@ -16,7 +16,7 @@ use crate::{
     authorities::Authorities,
     files::{CA, CERTIFICATE, Contents, FileError, Parsed},
     identity::{Identity, Role},
-    links::Purpose,
+    links::{JOINING, Purpose},
     token::Pinned,
     trust::{Shown, Trust},
     verifier::Unless,
@@ -92,11 +92,17 @@ impl Loaded {
         let servers: Arc<dyn ServerCertVerifier> = servers;
         let servers: Arc<dyn ServerCertVerifier> =
             Arc::new(Unless::expelled(trust.clone(), servers));
-        let ends = |purpose: Purpose| -> Result<Ends, FileError> {
-            Ok(Ends {
-                client: Arc::new(client(servers.clone(), &parsed, purpose, dir)?),
-                server: Arc::new(server(clients.clone(), &parsed, purpose, dir)?),
-            })
+        let unusable = |error| match error {
+            rustls::Error::InconsistentKeys(_) => {
+                FileError::Mismatch { path: dir.join(CERTIFICATE) }
+            }
+            error => invalid(error.to_string()),
+        };
+        let ends = |purpose: Purpose| {
+            let client = client(servers.clone(), &parsed, purpose)?;
+            let server =
+                server(clients.clone(), &parsed, parsed.chain.clone(), purpose.protocols())?;
+            Ok(Ends { client: Arc::new(client), server: Arc::new(server) })
         };
         Ok(Self {
             holder: parsed.holder.clone(),
@@ -104,9 +110,9 @@ impl Loaded {
             expires: expires(&parsed.chain[..1]),
             ca_expires: expires(&parsed.authorities),
             authorities: Authorities::of(&parsed.authorities, &parsed.chain, valid_at),
-            control: ends(Purpose::Control)?,
-            pages: ends(Purpose::Pages)?,
-            joining: Arc::new(joining(&parsed, dir)?),
+            control: ends(Purpose::Control).map_err(unusable)?,
+            pages: ends(Purpose::Pages).map_err(unusable)?,
+            joining: Arc::new(joining(&parsed).map_err(unusable)?),
             contents,
         })
     }
@@ -158,11 +164,9 @@ fn client(
     verifier: Arc<dyn ServerCertVerifier>,
     parsed: &Parsed,
     purpose: Purpose,
-    dir: &Path,
-) -> Result<ClientConfig, FileError> {
-    let mut config = client_of(verifier)
-        .with_client_auth_cert(parsed.chain.clone(), parsed.key.clone_key())
-        .map_err(|error| mismatch(&error, dir))?;
+) -> Result<ClientConfig, rustls::Error> {
+    let mut config =
+        client_of(verifier).with_client_auth_cert(parsed.chain.clone(), parsed.key.clone_key())?;
     config.alpn_protocols = purpose.protocols();
     config.resumption = Resumption::disabled();
     Ok(config)
@@ -182,7 +186,7 @@ pub fn client_of(
 /// A client that knows nothing but the digest of its CA.
 pub fn newcomer(pinned: Pinned) -> ClientConfig {
     let mut config = client_of(Arc::new(pinned)).with_no_client_auth();
-    config.alpn_protocols = vec![crate::links::JOINING.to_vec()];
+    config.alpn_protocols = vec![JOINING.to_vec()];
     config.resumption = Resumption::disabled();
     config
 }
@@ -190,45 +194,24 @@ pub fn newcomer(pinned: Pinned) -> ClientConfig {
 fn server(
     verifier: Arc<dyn ClientCertVerifier>,
     parsed: &Parsed,
-    purpose: Purpose,
-    dir: &Path,
-) -> Result<ServerConfig, FileError> {
+    chain: Vec<CertificateDer<'static>>,
+    protocols: Vec<Vec<u8>>,
+) -> Result<ServerConfig, rustls::Error> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .expect("ring has TLS 1.3")
         .with_client_cert_verifier(verifier)
-        .with_single_cert(parsed.chain.clone(), parsed.key.clone_key())
-        .map_err(|error| mismatch(&error, dir))?;
-    config.alpn_protocols = purpose.protocols();
-    never_resume(&mut config);
+        .with_single_cert(chain, parsed.key.clone_key())?;
+    config.alpn_protocols = protocols;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
     Ok(config)
 }
 
 /// A server for newcomers. It shows its CA too: a newcomer has only the CA's digest.
-fn joining(parsed: &Parsed, dir: &Path) -> Result<ServerConfig, FileError> {
+fn joining(parsed: &Parsed) -> Result<ServerConfig, rustls::Error> {
     let chain = parsed.chain.iter().chain(&parsed.authorities).cloned().collect();
-    let mut config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])
-        .expect("ring has TLS 1.3")
-        .with_no_client_auth()
-        .with_single_cert(chain, parsed.key.clone_key())
-        .map_err(|error| mismatch(&error, dir))?;
-    config.alpn_protocols = vec![crate::links::JOINING.to_vec()];
-    never_resume(&mut config);
-    Ok(config)
-}
-
-fn never_resume(config: &mut ServerConfig) {
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
-}
-
-fn mismatch(error: &rustls::Error, dir: &Path) -> FileError {
-    let path = dir.join(CERTIFICATE);
-    match error {
-        rustls::Error::InconsistentKeys(_) => FileError::Mismatch { path },
-        error => FileError::Invalid { path, why: error.to_string() },
-    }
+    server(WebPkiClientVerifier::no_client_auth(), parsed, chain, vec![JOINING.to_vec()])
 }
 
 /// When the first of some certificates expires, in seconds of Unix; those that were verified can be

@@ -16,6 +16,7 @@ use tokio::{
     sync::mpsc,
     time::timeout,
 };
+use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint, Error, Uri, server::Connected};
 
 use crate::{
@@ -69,19 +70,13 @@ impl Connected for Connection {
     }
 }
 
-macro_rules! either {
-    ($self:ident, $stream:ident => $call:expr) => {
-        match $self.get_mut() {
-            Self::Plain(stream, _) => {
-                let $stream = Pin::new(stream);
-                $call
-            }
-            Self::Secured(stream, _) => {
-                let $stream = Pin::new(stream);
-                $call
-            }
+impl Connection {
+    fn stream(self: Pin<&mut Self>) -> Either<&mut TcpStream, &mut Stream<TcpStream>> {
+        match self.get_mut() {
+            Self::Plain(stream, _) => Either::Left(stream),
+            Self::Secured(stream, _) => Either::Right(stream),
         }
-    };
+    }
 }
 
 impl AsyncRead for Connection {
@@ -90,7 +85,7 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        either!(self, stream => stream.poll_read(cx, buf))
+        Pin::new(&mut self.stream()).poll_read(cx, buf)
     }
 }
 
@@ -100,15 +95,15 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        either!(self, stream => stream.poll_write(cx, buf))
+        Pin::new(&mut self.stream()).poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        either!(self, stream => stream.poll_flush(cx))
+        Pin::new(&mut self.stream()).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        either!(self, stream => stream.poll_shutdown(cx))
+        Pin::new(&mut self.stream()).poll_shutdown(cx)
     }
 }
 

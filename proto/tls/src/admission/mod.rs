@@ -8,10 +8,7 @@ use std::{
     collections::HashMap,
     hash::Hash,
     net::{IpAddr, SocketAddr},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -122,8 +119,8 @@ struct Inner {
     handshakes: Arc<Semaphore>,
     /// Held for a count only, never over an await.
     counts: Mutex<Counts>,
-    refused: [AtomicU64; Refused::ALL.len()],
-    complained: Mutex<[Option<Instant>; Refused::ALL.len()]>,
+    /// By reason: how many, and when the log last said so.
+    refused: Mutex<[(u64, Option<Instant>); Refused::ALL.len()]>,
 }
 
 #[derive(Debug, Default)]
@@ -185,13 +182,8 @@ impl Admission {
     /// Makes the admission of a port that nothing is connected to yet.
     pub fn new(limits: Limits) -> Self {
         let handshakes = Arc::new(Semaphore::new(limits.handshakes.max(1)));
-        let inner = Inner {
-            limits,
-            handshakes,
-            counts: Mutex::default(),
-            refused: [const { AtomicU64::new(0) }; Refused::ALL.len()],
-            complained: Mutex::default(),
-        };
+        let inner =
+            Inner { limits, handshakes, counts: Mutex::default(), refused: Mutex::default() };
         Self { inner: Arc::new(inner) }
     }
 
@@ -223,7 +215,7 @@ impl Admission {
 
     /// How many callers were refused so far, by reason.
     pub fn refusals(&self) -> [(Refused, u64); Refused::ALL.len()] {
-        Refused::ALL.map(|why| (why, self.inner.refused[why as usize].load(Ordering::Relaxed)))
+        Refused::ALL.map(|why| (why, self.inner.refused.lock()[why as usize].0))
     }
 
     /// How long the connection of a caller may last.
@@ -283,12 +275,11 @@ impl Admission {
     }
 
     fn refuse(&self, why: Refused) {
-        let count = self.inner.refused[why as usize].fetch_add(1, Ordering::Relaxed) + 1;
-        let mut all = self.inner.complained.lock();
-        let complained = &mut all[why as usize];
+        let (count, complained) = &mut self.inner.refused.lock()[why as usize];
+        *count += 1;
         if why != Refused::Handshake && complained.is_none_or(|at| at.elapsed() > COMPLAIN_EVERY) {
             *complained = Some(Instant::now());
-            tracing::warn!(%why, so_far = count, "callers are refused");
+            tracing::warn!(%why, so_far = *count, "callers are refused");
         }
     }
 }
