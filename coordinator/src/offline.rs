@@ -50,11 +50,17 @@ pub enum Command {
 /// Runs a command to its end.
 pub fn run(command: Command, config: &Config) -> anyhow::Result<()> {
     let members = config.members().context("the settings")?;
-    match command {
-        Command::Recover { yes, .. } => recover(&config.storage.dir, &members, yes),
-        Command::Restore { file, data_dir } => {
-            restore(&file, data_dir.as_deref().unwrap_or(&config.storage.dir), &members)
-        }
+    let dir = match &command {
+        Command::Restore { data_dir: Some(dir), .. } => dir,
+        _ => &config.storage.dir,
+    };
+    if offline::finish(dir)? {
+        print::line("completed the interrupted command; now start the coordinator");
+        return Ok(());
+    }
+    match &command {
+        Command::Recover { yes, .. } => recover(dir, &members, *yes),
+        Command::Restore { file, .. } => restore(file, dir, &members),
     }
 }
 
@@ -63,10 +69,6 @@ fn unix_seconds() -> u64 {
 }
 
 fn recover(dir: &Path, members: &Members, yes: bool) -> anyhow::Result<()> {
-    if offline::finish(dir)? {
-        print::line("completed the interrupted command; now start the coordinator");
-        return Ok(());
-    }
     let found = offline::examine(dir, members.id)?;
     let last = found.seed.last.index;
     let term = found.seed.last.leader_id.term;
@@ -94,10 +96,6 @@ fn recover(dir: &Path, members: &Members, yes: bool) -> anyhow::Result<()> {
 }
 
 fn restore(file: &Path, dir: &Path, members: &Members) -> anyhow::Result<()> {
-    if offline::finish(dir)? {
-        print::line("completed the interrupted command; now start the coordinator");
-        return Ok(());
-    }
     let size = fs::metadata(file).with_context(|| format!("reading {}", file.display()))?.len();
     ensure!(size <= SNAPSHOT_LIMIT, "{} is larger than a backup can be", file.display());
     let bytes = fs::read(file).with_context(|| format!("reading {}", file.display()))?;
