@@ -26,6 +26,17 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// The hosts of all racks.
+    pub fn hosts(&self) -> impl Iterator<Item = &Host> {
+        self.racks.iter().flat_map(|rack| &rack.hosts)
+    }
+
+    /// Whether a rack or a host has this name.
+    pub fn has_place(&self, name: &str) -> bool {
+        self.racks.iter().any(|rack| rack.name == name)
+            || self.hosts().any(|host| host.name == name)
+    }
+
     /// The number of entries of each kind.
     pub fn summary(&self) -> Summary {
         Summary {
@@ -45,7 +56,7 @@ pub struct Rack {
     pub hosts: Vec<Host>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Host {
     pub name: String,
     /// Where it is managed.

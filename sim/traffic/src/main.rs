@@ -19,7 +19,7 @@ use rackferry_traffic::{
     report::{csv, html, text},
     run::run,
     scenario::Scenario,
-    study::{Questions, Study, Verdict},
+    study::{Questions, Verdict},
     validate,
 };
 
@@ -139,7 +139,9 @@ fn carry_out(command: &Command) -> Result<ResultCode, Failure> {
             };
         }
     };
-    let (input, study) = find_out(question, questions)?;
+    let mut input = Input::read(&question.scenario)?;
+    input.scenario.seeds = question.seeds.unwrap_or(input.scenario.seeds);
+    let study = work::study(&input.scenario, questions)?;
     match command {
         Command::Report { out, force, .. } => {
             let page = html::page(&input.scenario, &study, &input.origin(question, out));
@@ -168,13 +170,6 @@ fn carry_out(command: &Command) -> Result<ResultCode, Failure> {
     }
     let answered = matches!(command, Command::Run(_)) && study.answer.verdict != Verdict::Yes;
     Ok(if answered { ResultCode::NotFeasible } else { ResultCode::Done })
-}
-
-fn find_out(question: &Question, questions: Questions) -> Result<(Input, Study), Failure> {
-    let mut input = Input::read(&question.scenario)?;
-    input.scenario.seeds = question.seeds.unwrap_or(input.scenario.seeds);
-    let study = work::study(&input.scenario, questions)?;
-    Ok((input, study))
 }
 
 fn trace(question: &Question) -> Result<ResultCode, Failure> {

@@ -65,7 +65,7 @@ impl Network {
         let limited =
             limits.iter().flat_map(|limit| [limit.map_or(f64::INFINITY, |l| l as f64); 2]);
         let mut capacities: Vec<f64> = rates.chain(limited).collect();
-        for host in site.racks.iter().flat_map(|rack| &rack.hosts) {
+        for host in site.hosts() {
             let nic = host.nic.unwrap_or(u64::MAX) as f64;
             capacities.extend([nic, nic, per_host as f64]);
         }

@@ -44,7 +44,7 @@ pub struct Vm {
 }
 
 /// Hosts and VMs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Population {
     /// Every host of the site, in the order of the inventory.
     pub hosts: Vec<Host>,
@@ -63,13 +63,8 @@ impl Population {
     pub fn new(scenario: &Scenario, seed: u64) -> Self {
         let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut table = PoolTable::default();
-        let mut found = Self {
-            hosts: Vec::new(),
-            racks: scenario.site.racks.iter().map(|rack| rack.name.clone()).collect(),
-            vms: Vec::new(),
-            pools: Pools::default(),
-            served: BTreeSet::new(),
-        };
+        let racks = scenario.site.racks.iter().map(|rack| rack.name.clone()).collect();
+        let mut found = Self { racks, ..Self::default() };
         for (number, rack) in scenario.site.racks.iter().enumerate() {
             for host in &rack.hosts {
                 let leaves = listed(&scenario.empty, rack, &host.name);

@@ -54,43 +54,31 @@ impl Strategy {
     pub fn all() -> Vec<Self> {
         // As many at a time as the coordinator starts by default.
         let alike = Control::Fixed { total: 64, outgoing: 2, incoming: 2, rate: None };
-        let one = |name, about, dedup, zstd, control| Self { name, about, dedup, zstd, control };
+        let stock =
+            |name, about, control| Self { name, about, dedup: Dedup::Off, zstd: false, control };
         vec![
             Self::rackferry(),
-            one(
-                "host-dedup",
-                "Rackferry, each page once per host",
-                Dedup::Host,
-                true,
-                Control::Coordinator,
-            ),
-            one("multifd-zstd", "stock QEMU with multifd and zstd", Dedup::Off, true, alike),
-            one(
-                "precopy",
-                "stock QEMU, the same number of concurrent migrations",
-                Dedup::Off,
-                false,
-                alike,
-            ),
-            one(
+            Self {
+                name: "host-dedup",
+                about: "Rackferry, each page once per host",
+                dedup: Dedup::Host,
+                ..Self::rackferry()
+            },
+            Self { zstd: true, ..stock("multifd-zstd", "stock QEMU with multifd and zstd", alike) },
+            stock("precopy", "stock QEMU, the same number of concurrent migrations", alike),
+            stock(
                 "kubevirt",
                 "stock QEMU, KubeVirt's defaults: 5 at a time, 2 from a host, 64 MiB/s each",
-                Dedup::Off,
-                false,
                 Control::Fixed { total: 5, outgoing: 2, incoming: ANY, rate: Some(64 << 20) },
             ),
-            one(
+            stock(
                 "nova",
                 "stock QEMU, Nova's default: one at a time from a host",
-                Dedup::Off,
-                false,
                 Control::Fixed { total: ANY, outgoing: 1, incoming: ANY, rate: None },
             ),
-            one(
+            stock(
                 "vmware",
                 "plain pre-copy, vSphere's limit: 8 at a time on a host",
-                Dedup::Off,
-                false,
                 Control::Fixed { total: ANY, outgoing: 8, incoming: 8, rate: None },
             ),
         ]

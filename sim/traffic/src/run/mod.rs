@@ -23,7 +23,7 @@ use crate::{
     fair::{Divider, Flow, Resource},
     network::{Network, Part},
     pages::PageClaims,
-    population::Population,
+    population::{Population, Vm},
     scenario::{Fidelity, Scenario},
     strategy::Strategy,
 };
@@ -103,20 +103,14 @@ impl<'a> Run<'a> {
         let limit = |link: &str| scenario.moves.limit(link).filter(|_| strategy.has_sessions());
         let mut network = Network::new(&scenario.site, limit, scenario.hosts.per_host);
         let lanes = lanes(&mut network, population);
-        let way = |vm: &crate::population::Vm| {
+        let way = |vm: &Vm| {
             let from = population.hosts[vm.host as usize].rack;
             Way { source: vm.host, from, target: vm.host, to: from }
         };
         // Plain precopy has one connection.
-        let is_parallel =
-            strategy.zstd || strategy.control == crate::strategy::Control::Coordinator;
-        let most = |vm: &crate::population::Vm| {
-            scenario.hosts.vm_rate(if is_parallel {
-                vm.memory.zero + vm.memory.filled()
-            } else {
-                0
-            })
-        };
+        let is_parallel = strategy.zstd || strategy.has_sessions();
+        let most =
+            |vm: &Vm| scenario.hosts.vm_rate(if is_parallel { vm.memory.total() } else { 0 });
         let mut timers = BTreeSet::new();
         for (number, failure) in scenario.failures.iter().enumerate() {
             timers.insert((failure.at_ns, Timer::Link(number, false)));

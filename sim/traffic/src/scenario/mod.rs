@@ -287,10 +287,7 @@ impl Scenario {
 
     /// Racks of which something is emptied.
     pub fn racks_emptied(&self) -> impl Iterator<Item = &str> {
-        let emptied = |rack: &&Rack| {
-            self.empty.contains(&rack.name)
-                || rack.hosts.iter().any(|host| self.empty.contains(&host.name))
-        };
+        let emptied = |rack: &&Rack| check::touches(rack, &self.empty);
         self.site.racks.iter().filter(emptied).map(|rack| rack.name.as_str())
     }
 

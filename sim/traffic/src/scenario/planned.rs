@@ -1,8 +1,11 @@
 //! Scenario from a coordinator's plan.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use rackferry_fleet::{Link as FleetLink, LinkLimit, Topology};
+use rackferry_fleet::{LinkLimit, Topology};
 use rackferry_forecast::LINK_RATE;
 use rackferry_inventory::{Host, Inventory, Link, Rack};
 use rackferry_model::{
@@ -17,6 +20,7 @@ use super::{
 };
 use crate::{
     mix::Mix,
+    network::links_of,
     recorded::{self, Recorded},
     report::units,
     strategy::Strategy,
@@ -59,11 +63,7 @@ impl Scenario {
             ));
         }
         assumed.push("Links have no other traffic.".to_owned());
-        let exists = |place: &String| {
-            let of =
-                |rack: &Rack| rack.name == *place || rack.hosts.iter().any(|h| h.name == *place);
-            site.racks.iter().any(of)
-        };
+        let exists = |place: &String| site.has_place(place);
         let strategy = Strategy {
             dedup: options.dedup,
             zstd: options.compress != Compress::Off,
@@ -103,19 +103,12 @@ impl Scenario {
 }
 
 fn limits(at_once: MovesAtOnce) -> Limits {
-    let MovesAtOnce {
-        moves_total,
-        outgoing_per_host,
-        incoming_per_host,
-        switchovers_total,
-        switchovers_per_host,
-    } = at_once;
     Limits {
-        moves_total,
-        outgoing_per_host,
-        incoming_per_host,
-        switchovers_total,
-        switchovers_per_host,
+        moves_total: at_once.moves_total,
+        outgoing_per_host: at_once.outgoing_per_host,
+        incoming_per_host: at_once.incoming_per_host,
+        switchovers_total: at_once.switchovers_total,
+        switchovers_per_host: at_once.switchovers_per_host,
         ..Limits::default()
     }
 }
@@ -133,19 +126,8 @@ fn joins(site: &Inventory, moves: &[SimulatedMove]) -> bool {
     let racks = site.racks.iter();
     let hosts = racks.flat_map(|rack| rack.hosts.iter().map(move |host| (&host.name, &rack.name)));
     let hosts: BTreeMap<&String, &String> = hosts.collect();
-    let link = |link: &Link| FleetLink {
-        name: link.name.as_str().into(),
-        a: link.a.clone(),
-        b: link.b.clone(),
-        rate: link.rate,
-        cost: link.cost,
-    };
-    let links = site.links.iter().map(link).collect();
-    let topology = Topology { links, ..Topology::default() };
-    let mut ways: Vec<(&String, &String)> =
-        moves.iter().map(|one| (&one.source.1, &one.target.1)).collect();
-    ways.sort_unstable();
-    ways.dedup();
+    let topology = Topology { links: links_of(site), ..Topology::default() };
+    let ways: BTreeSet<_> = moves.iter().map(|one| (&one.source.1, &one.target.1)).collect();
     let there = |(host, rack): &(String, String)| hosts.get(host) == Some(&rack);
     moves.iter().all(|one| there(&one.source) && there(&one.target))
         && ways.iter().all(|(from, to)| {
@@ -155,31 +137,18 @@ fn joins(site: &Inventory, moves: &[SimulatedMove]) -> bool {
 
 /// Hosts as large as the smallest, if the inventory has the CPUs of all.
 fn by_cores(site: &Inventory) -> Processing {
-    let cpus = site.racks.iter().flat_map(|rack| &rack.hosts).map(|host| host.cpus).min();
+    let cpus = site.hosts().map(|host| host.cpus).min();
     Processing::default().with_cores(cpus.flatten().unwrap_or(0))
 }
 
 /// The racks and hosts of the moves, and a switch that joins them.
 fn made_up(moves: &[SimulatedMove]) -> Inventory {
-    let mut racks: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+    let mut racks: BTreeMap<&String, BTreeSet<&String>> = BTreeMap::new();
     for (host, rack) in moves.iter().flat_map(|one| [&one.source, &one.target]) {
-        racks.entry(rack).or_default().push(host);
+        racks.entry(rack).or_default().insert(host);
     }
-    let rack = |(name, mut hosts): (&String, Vec<&String>)| {
-        hosts.sort_unstable();
-        hosts.dedup();
-        let host = |name: &&String| Host {
-            name: (*name).clone(),
-            addr: None,
-            mig_addr: None,
-            mem: None,
-            cpus: None,
-            hugepages_2m: 0,
-            hugepages_1g: 0,
-            nic: None,
-            mem_headroom: None,
-            labels: Default::default(),
-        };
+    let rack = |(name, hosts): (&String, BTreeSet<&String>)| {
+        let host = |name: &&String| Host { name: (*name).clone(), ..Host::default() };
         Rack { name: name.clone(), hosts: hosts.iter().map(host).collect() }
     };
     let link = |rack: &&String| Link {

@@ -94,7 +94,7 @@ pub(super) fn check(
     if check.mistakes.is_empty() { Ok(scenario) } else { Err(check.mistakes) }
 }
 
-fn touches(rack: &Rack, places: &[String]) -> bool {
+pub(super) fn touches(rack: &Rack, places: &[String]) -> bool {
     places.contains(&rack.name) || rack.hosts.iter().any(|host| places.contains(&host.name))
 }
 
@@ -138,16 +138,13 @@ impl Check<'_> {
 
     fn word<T: Copy>(&mut self, text: Option<&Text>, default: T, words: &[(&str, T)]) -> T {
         let Some(text) = text else { return default };
-        let known = words.iter().find(|(word, _)| word == text.get_ref());
-        known.map_or_else(
-            || {
-                let all: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-                let advice = format!("write one of {}", all.join(", "));
-                self.found(text, &format!("{:?} is not known", text.get_ref()), &advice);
-                default
-            },
-            |(_, value)| *value,
-        )
+        if let Some((_, value)) = words.iter().find(|(word, _)| word == text.get_ref()) {
+            return *value;
+        }
+        let all: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
+        let advice = format!("write one of {}", all.join(", "));
+        self.found(text, &format!("{:?} is not known", text.get_ref()), &advice);
+        default
     }
 
     /// Page by page is for small sites.
@@ -172,8 +169,7 @@ impl Check<'_> {
     /// Racks and hosts that exist.
     fn places(&mut self, site: &Inventory, names: &[Text]) -> Vec<String> {
         for name in names {
-            let exists = |rack: &Rack| touches(rack, std::slice::from_ref(name.get_ref()));
-            if !site.racks.is_empty() && !site.racks.iter().any(exists) {
+            if !site.racks.is_empty() && !site.has_place(name.get_ref()) {
                 let what = format!("the site has no rack or host {:?}", name.get_ref());
                 let first = &site.racks[0].name;
                 self.found(name, &what, &format!("its racks have names like {first}"));

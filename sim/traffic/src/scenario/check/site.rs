@@ -44,9 +44,7 @@ impl Check<'_> {
 
     /// An inventory says of every host what is needed here.
     fn complete(&mut self, at: &Text, site: Inventory) -> Inventory {
-        let hosts = site.racks.iter().flat_map(|rack| &rack.hosts);
-        if let Some(host) = hosts.into_iter().find(|host| host.mem.is_none() || host.nic.is_none())
-        {
+        if let Some(host) = site.hosts().find(|host| host.mem.is_none() || host.nic.is_none()) {
             let what = format!("host {} has no mem or no nic in the inventory", host.name);
             self.found(at, &what, "add them there, or under defaults and templates");
         }
@@ -76,15 +74,9 @@ impl Check<'_> {
         let rate = (nic * hosts * above / below / spines).max(1);
         let host = |rack: u64, host: u64| Host {
             name: format!("r{rack:02}-h{host:02}"),
-            addr: None,
-            mig_addr: None,
             mem: Some(memory),
-            cpus: None,
-            hugepages_2m: 0,
-            hugepages_1g: 0,
             nic: Some(nic),
-            mem_headroom: None,
-            labels: Default::default(),
+            ..Host::default()
         };
         let link = |rack: u64, spine: u64| Link {
             name: format!("r{rack:02}-s{spine}"),
