@@ -390,7 +390,7 @@ async fn migrate(source: &Host, target: &mut Host) {
     }
     assert!(stopped, "no STOP event");
     let info = qmp.migration_status().await.unwrap();
-    assert!(info.downtime.is_some() && info.ram.unwrap().transferred > 0);
+    assert!(info.downtime.is_some() && info.ram.unwrap().normal > 0);
     let digest = |vm: &rackferry_agent::vm::Vm| -> MemoryDigest {
         vm.memory().unwrap().digest_all(&KEY, 2).unwrap()
     };
