@@ -90,8 +90,8 @@ impl Access {
         let uid = self.user.id(qemu.map(|it| it.uid), find_user)?;
         let gid = self.group.id(qemu.map(|it| it.gid), find_group)?;
         fchown(image, uid.filter(|_| relabels), gid)?;
-        // The source chooses the contents, so the file must never be a program.
-        let mut mode = self.mode & 0o666 | 0o600;
+        // The source chooses the contents, so the file must never be a program, nor anybody's to change.
+        let mut mode = self.mode & 0o664 | 0o600;
         if gid.is_none() {
             mode &= !GROUP_BITS;
         }

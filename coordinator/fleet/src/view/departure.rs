@@ -13,6 +13,7 @@ pub struct Departure {
     /// Its present owner lists it as running or paused.
     pub is_alive: bool,
     /// It runs there and nowhere else, and does not migrate. A paused VM may have a disk error.
+    /// It has come there by migrations alone, and not from an older copy of its disks.
     pub is_settled: bool,
 }
 
@@ -27,11 +28,16 @@ pub(crate) fn of(
     let Some(record) = record else { return Departure::default() };
     let migration = state.store.migration(id);
     let listed = state.listed_vm(&record.owner, vm);
+    let later = state.store.migrations().range(id..).map(|(_, it)| it);
+    let mut moves = later.filter(|it| it.vm == *vm && it.has_moved());
+    let reached = moves.try_fold(source, |at, it| (it.source == *at).then_some(&it.target));
     Departure {
         has_moved: migration
             .is_some_and(|it| it.vm == *vm && it.source == *source && it.has_moved()),
         is_alive: adopt::runs_at_owner(state, vm),
         is_settled: listed.is_some_and(|it| it.run_state == RunState::Running)
+            && migration.is_some()
+            && reached == Some(&record.owner)
             && record.standing == OwnerState::Stable
             && !state.reports.astray.contains(vm),
     }

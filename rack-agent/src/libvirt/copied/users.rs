@@ -41,7 +41,7 @@ pub async fn other(
         return Ok(None);
     }
     let images = images(&survey.client, Some(&survey.domain), vms).await?;
-    let look = |(path, user): (PathBuf, String)| async move {
+    let look = |(path, Use { user, .. }): (PathBuf, Use)| async move {
         let place = storage.place(&path).await;
         (path, user, place)
     };
@@ -72,8 +72,9 @@ pub async fn other(
 /// A domain or VM that has this image, or one whose header leads to it. Fails if one cannot be read.
 pub async fn any(vms: &VmManager, libvirt: &Libvirt, image: &Path) -> Result<Option<String>> {
     let wanted = vms.storage().place(image).await?.file();
-    for (path, user) in images(&libvirt.connect().await?, None, &vms.all()).await? {
-        let parts = vms.storage().ask_within(FILES_WITHIN, &path, parts).await;
+    for (path, Use { user, is_raw }) in images(&libvirt.connect().await?, None, &vms.all()).await? {
+        let parts =
+            vms.storage().ask_within(FILES_WITHIN, &path, move |it| parts(it, is_raw)).await;
         let parts = parts.with_context(|| format!("{} of {user}", path.display()))?;
         if parts.iter().any(|part| part.file() == wanted) {
             return Ok(Some(user));
@@ -83,13 +84,20 @@ pub async fn any(vms: &VmManager, libvirt: &Libvirt, image: &Path) -> Result<Opt
 }
 
 /// An image with its bases and their data files: definitions do not name those. Blocks.
-fn parts(path: &Path) -> io::Result<Vec<Place>> {
+fn parts(path: &Path, is_raw: bool) -> io::Result<Vec<Place>> {
     let is_no_image = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput)
             || Errno::from_io_error(error) == Some(Errno::NOMEDIUM)
     };
+    // Its guest may have written anything where a header would be.
+    if is_raw {
+        return Ok(unless_missing(place(path))?.into_iter().collect());
+    }
     let bases = match image::chain(path) {
         Err(error) if is_no_image(&error) => return Ok(Vec::new()),
+        Ok(image::Chain { broken: Some((base, why)), .. }) => {
+            return Err(io::Error::other(format!("its base {}: {why}", base.display())));
+        }
         chain => chain?.images,
     };
     let mut parts = Vec::new();
@@ -102,12 +110,19 @@ fn parts(path: &Path) -> io::Result<Vec<Place>> {
     Ok(parts)
 }
 
-/// The images of these VMs and of all domains `except` one, with the name of one that has each.
+/// One of the VMs that have an image.
+struct Use {
+    user: String,
+    is_raw: bool,
+}
+
+/// The images of these VMs and of all domains `except` one. Without that, a pool that does not
+/// answer is an error.
 async fn images(
     client: &Client,
     except: Option<&Domain>,
     vms: &[Arc<Vm>],
-) -> Result<BTreeMap<PathBuf, String>> {
+) -> Result<BTreeMap<PathBuf, Use>> {
     let mut all = client.call(call::list_active()).await?;
     all.extend(client.call(call::list_inactive()).await?);
     let mut images = BTreeMap::new();
@@ -119,15 +134,24 @@ async fn images(
                 xml => xml?,
             };
             for drive in drives(&xml).with_context(|| format!("the domain {}", other.name))? {
-                sources.extend(drive.bases.into_iter().flatten().filter_map(|base| base.source));
-                sources.push(drive.source);
+                sources.extend(
+                    drive
+                        .bases
+                        .into_iter()
+                        .flatten()
+                        .filter_map(|base| Some((base.source?, base.format == "raw"))),
+                );
+                sources.push((drive.source, drive.format == "raw"));
             }
         }
         sources.dedup();
-        for source in sources {
+        for (source, is_raw) in sources {
             match source.path(client).await {
-                Ok(path) => drop(images.insert(path, other.name.clone())),
+                Ok(path) => drop(images.insert(path, Use { user: other.name.clone(), is_raw })),
                 Err(PoolError::Libvirt(_, error)) if error.code().is_none() => {
+                    return Err(error.into());
+                }
+                Err(error @ PoolError::Libvirt(..)) if except.is_none() && !error.is_gone() => {
                     return Err(error.into());
                 }
                 // A volume that is no file of this host.
@@ -137,7 +161,9 @@ async fn images(
     }
     for other in vms.iter().filter(|other| !other.spec().is_domain()) {
         let files = other.spec().needs().files.into_iter();
-        images.extend(files.map(|(path, _)| (path.to_owned(), other.name().to_owned())));
+        images.extend(files.map(|(path, _)| {
+            (path.to_owned(), Use { user: other.name().to_owned(), is_raw: false })
+        }));
     }
     Ok(images)
 }

@@ -74,14 +74,17 @@ impl Keeper<'_> {
         found.retain(|(record, _)| record.is_renamed);
         let bytes_max = self.libvirt.settings.left_mib.saturating_mul(1 << 20);
         let mut bytes = found.iter().map(|(_, takes)| takes).sum();
-        // One that can never fit must not push out the others.
-        found.sort_by_key(|(record, takes)| (*takes <= bytes_max, record.left_at));
+        found.sort_by_key(|(record, _)| std::cmp::Reverse(record.left_at));
+        // The newest get the room. One that does not fit, and cannot be deleted, takes none of it.
+        let mut room = bytes_max;
         for (record, takes) in found {
-            if bytes > bytes_max || self.has_expired(&record) {
-                match self.delete(&record).await {
-                    Ok(()) => bytes -= takes,
-                    Err(why) => problems.push(problem(&record, "stays beyond the limits", why)),
-                }
+            if takes <= room && !self.has_expired(&record) {
+                room -= takes;
+                continue;
+            }
+            match self.delete(&record).await {
+                Ok(()) => bytes -= takes,
+                Err(why) => problems.push(problem(&record, "stays beyond the limits", why)),
             }
         }
         LeftImages { bytes, problems }
@@ -134,10 +137,6 @@ impl Keeper<'_> {
         if let Some(why) = &record.pinned {
             bail!("{why}");
         }
-        ensure!(
-            self.departure(record).await?.is_settled,
-            "the VM is migrating, or not known to run"
-        );
         let path = record.present_path();
         if record.is_qcow2 {
             let look = |path: &Path| images::extras(path).map_err(io::Error::other);
@@ -145,6 +144,10 @@ impl Keeper<'_> {
             ensure!(extras.is_empty(), "its copy lacks {}", extras.join(", "));
         }
         self.check_unused(record).await?;
+        ensure!(
+            self.departure(record).await?.is_settled,
+            "the VM is migrating, or not known to run from a copy of it"
+        );
         self.change(record, Record::delete).await?;
         info!(vm = record.vm, image = %path.display(), "a left image is deleted");
         Ok(fs::remove_file(record.file(self.state()))?)
