@@ -145,8 +145,11 @@ pub(crate) fn sample_rack(rack: &Rack, left_bytes: u64) {
     sizes(rack.shard.len(), rack.shard.bytes(), rack.store.len());
     rdma::arena(rack.store.arena_use());
     contents(rack.store.scanned(), rack.present.len(), left_bytes);
-    ::metrics::gauge!(IMAGES).set(rack.store.images.count() as f64);
-    let ImageFigures { read, stale, skipped } = rack.store.images.figures();
+    images(rack.store.images.count(), rack.store.images.figures());
+}
+
+fn images(count: usize, ImageFigures { read, stale, skipped }: ImageFigures) {
+    ::metrics::gauge!(IMAGES).set(count as f64);
     for (kind, blocks) in [("read", read), ("stale", stale), ("skipped", skipped)] {
         ::metrics::counter!(IMAGE_BYTES, "kind" => kind).absolute(blocks * PAGE_SIZE as u64);
     }
@@ -320,6 +323,7 @@ mod tests {
             rdma_ended("flushed");
             rdma_sizes([1, 2], [3, 4]);
             contents(1, 2, 3);
+            images(1, ImageFigures::default());
             scanned(4);
             unscanned(5);
             certificates(4, 5);

@@ -72,12 +72,16 @@ impl Images {
         })
     }
 
-    /// Another file at this path, or another dedup key, gives another name.
+    /// Another file or dedup key gives another name. An image that is renamed in its folder keeps it.
     fn digest_file(&self, rack: &Rack, image: &Path, about: &Metadata) -> PathBuf {
         let mut name = blake3::Hasher::new();
         name.update(&rack.hasher.digest(&[1; PAGE_SIZE]).0);
         name.update(&about.ino().to_le_bytes());
-        name.update(image.as_os_str().as_bytes());
+        // Numbers of inodes are used again.
+        let born =
+            about.created().ok().and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+        name.update(&born.unwrap_or_default().as_nanos().to_le_bytes());
+        name.update(image.parent().unwrap_or(image).as_os_str().as_bytes());
         self.folder.join(&name.finalize().to_hex()[..32])
     }
 

@@ -167,17 +167,28 @@ impl Scanner {
             let found = self.ask(&folder, |folder| permitted(|| list(folder))).await;
             listed.extend(self.checked(&folder, found).flatten().unwrap_or_default());
         }
-        let mut paths: HashSet<_> = self.images.known.lock().keys().cloned().collect();
+        let mut paths: Vec<_> = self.images.known.lock().keys().cloned().collect();
+        paths.retain(|path| !listed.contains_key(path));
+        let used: HashSet<_> = listed
+            .iter()
+            .map(|(path, about)| self.images.digest_file(&self.rack, path, about))
+            .collect();
+        // A renamed image leaves the index before it is entered again.
         paths.extend(listed.keys().cloned());
         for path in paths {
-            if let Err(why) = self.update(&path, listed.get(&path).cloned()).await {
+            if let Err(why) = self.update(&path, listed.get(&path).cloned(), &used).await {
                 self.checked::<()>(&path, Err(why));
             }
         }
         listed
     }
 
-    async fn update(&self, path: &Path, mut about: Option<Metadata>) -> Result<()> {
+    async fn update(
+        &self,
+        path: &Path,
+        mut about: Option<Metadata>,
+        used: &HashSet<PathBuf>,
+    ) -> Result<()> {
         if about.is_none() {
             about = self.ask(path, |path| permitted(|| fs::metadata(path))).await?;
         }
@@ -186,7 +197,9 @@ impl Scanner {
             return Ok(());
         }
         let gone = self.images.known.lock().remove(path);
-        if let Some(Known { stored: Some(_), digest_file, .. }) = gone {
+        if let Some(Known { stored: Some(_), digest_file, .. }) = gone
+            && !used.contains(&digest_file)
+        {
             self.ask(&digest_file, |file| fs::remove_file(file)).await?;
             self.ask(&sketches::path(&digest_file), |file| fs::remove_file(file)).await?;
         }
@@ -197,6 +210,7 @@ impl Scanner {
         let content = self.ask(&sketches::path(&name), sketches::load).await?.flatten();
         let known = Known { modified, content, ..self.known(path, &about, Some(stored)) };
         self.images.known.lock().insert(path.to_owned(), known);
+        info!(image = %path.display(), "indexed");
         Ok(())
     }
 
