@@ -1,5 +1,7 @@
 //! `cargo xtask bench real`.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use clap::Args;
 use rackferry_tests::bench::real::{self, Case, Figures, Method};
@@ -24,6 +26,9 @@ pub struct Arguments {
     /// Methods to run; one may be repeated.
     #[arg(long, value_delimiter = ',', default_value = "rackferry,multifd,parallel")]
     only: Vec<Method>,
+    /// Also measure the way back to a rack that has kept its images, after so many seconds.
+    #[arg(long, value_name = "SECONDS", requires = "disks")]
+    back: Option<u64>,
     /// Instead, compare plans with so many evacuations of differing guests, links and loads.
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["guests", "core", "load", "disks", "only"])]
     forecasts: Option<u64>,
@@ -60,6 +65,13 @@ fn compare(arguments: &Arguments) -> Result<Vec<Figures>> {
         let methods = arguments.only.iter().map(run).collect::<Result<Vec<_>>>()?;
         let title = format!("{guests} real guests, {load:?}, {disks:?} disks, core link {core}");
         show(arguments, &format!("\n{}\n{}", title.to_lowercase(), real::comparison(&methods)));
+        if let Some(seconds) = arguments.back {
+            let bytes = real::way_back(&case, Duration::from_secs(seconds))?;
+            show(
+                arguments,
+                &format!("the way back after {seconds} s: {:.1} MB", bytes as f64 / 1e6),
+            );
+        }
         all.extend(methods);
     }
     Ok(all)

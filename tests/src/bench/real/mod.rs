@@ -79,6 +79,28 @@ pub fn run(case: &Case, disks: Disks, method: Method) -> Result<Figures> {
     Ok(Figures { assessment, bound_bytes, ..figures })
 }
 
+/// Evacuates rack `a`, which keeps its images, and restores it after so long. Returns the bytes of
+/// the way back.
+pub fn way_back(case: &Case, away: Duration) -> Result<u64> {
+    let lab = Lab::up(&Topology::of(HOSTS))?;
+    let hosts = Hosts::start(&lab, Disks::Local)?;
+    let running = Running::start(&hosts, case)?;
+    let agent = ["libvirt.left_mib = 16384\n", ""];
+    let scan = ["left_mib = 4096", ""];
+    let site = Site::up(&lab, Settings { agent, scan, ..Settings::with_libvirt() })?;
+    site.wait_listed(&case.names())?;
+    let left = site.cli_outcome(&["evacuate", "a", "--to", "b", "--yes"])?;
+    let id = left["id"].as_str().with_context(|| left.to_string())?;
+    thread::sleep(away);
+    let back = running.measure(Method::Rackferry, || {
+        let outcome = site.cli_outcome(&["restore", id, "--yes"])?;
+        ensure!(outcome["totals"]["done"] == case.guests.len(), "{outcome:#}");
+        Ok(())
+    })?;
+    ensure!(back.answers.errors.is_empty(), "{:#?}", back.answers.errors);
+    Ok(back.core_bytes)
+}
+
 /// By the memory and the disks that the guests have once they have moved.
 fn bound(hosts: &Hosts<'_>, guests: &[Guest]) -> Result<u64> {
     let scratch = hosts.lab().folder().join("dump");
