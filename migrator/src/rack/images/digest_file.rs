@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 const ENTRY: usize = 8;
 const SEGMENT: usize = ENTRY * SEGMENT_BLOCKS as usize;
-/// Digest files leave so much of their file system to the agent's state.
+/// Digest files leave so much of their file system to the agent's state, or a tenth of a small one.
 const LEFT_FREE: u64 = 1 << 30;
 
 #[derive(Debug)]
@@ -21,8 +21,8 @@ pub struct DigestFile(pub File);
 impl DigestFile {
     pub fn write(&self, blocks: &[(u32, Fingerprint)]) -> io::Result<()> {
         let room = fstatvfs(&self.0)?;
-        if room.f_bavail * room.f_frsize < LEFT_FREE {
-            return Err(io::Error::other("less than 1 GiB is free for digest files in state_dir"));
+        if room.f_bavail * room.f_frsize < LEFT_FREE.min(room.f_blocks * room.f_frsize / 10) {
+            return Err(io::Error::other("state_dir is too full for digest files"));
         }
         let mut bytes = Vec::new();
         for run in blocks.chunk_by(|one, next| one.0.checked_add(1) == Some(next.0)) {
