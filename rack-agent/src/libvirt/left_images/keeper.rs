@@ -137,6 +137,7 @@ impl Keeper<'_> {
         if let Some(why) = &record.pinned {
             bail!("{why}");
         }
+        self.check_settled(record).await?;
         let path = record.present_path();
         if record.is_qcow2 {
             let look = |path: &Path| images::extras(path).map_err(io::Error::other);
@@ -144,10 +145,8 @@ impl Keeper<'_> {
             ensure!(extras.is_empty(), "its copy lacks {}", extras.join(", "));
         }
         self.check_unused(record).await?;
-        ensure!(
-            self.departure(record).await?.is_settled,
-            "the VM is migrating, or not known to run from a copy of it"
-        );
+        // Those checks may have taken a minute.
+        self.check_settled(record).await?;
         self.change(record, Record::delete).await?;
         info!(vm = record.vm, image = %path.display(), "a left image is deleted");
         Ok(fs::remove_file(record.file(self.state()))?)
@@ -158,6 +157,14 @@ impl Keeper<'_> {
         let request =
             GetDepartureRequest { vm, uuid, migration: migration.0, ..Default::default() };
         self.coordinator.departure(request).await
+    }
+
+    async fn check_settled(&self, record: &Record) -> Result<()> {
+        ensure!(
+            self.departure(record).await?.is_settled,
+            "the VM is migrating, or not known to run from a copy of it"
+        );
+        Ok(())
     }
 
     async fn check_unused(&self, record: &Record) -> Result<()> {
