@@ -30,6 +30,8 @@ pub(crate) fn of(
     let listed = state.listed_vm(&record.owner, vm);
     let later = state.store.migrations().range(id..).map(|(_, it)| it);
     let mut moves = later.filter(|it| it.vm == *vm && it.has_moved());
+    // A domain that has ended is recorded anew, and may have been restored from a backup.
+    let generation = moves.clone().next_back().map(|it| it.generation);
     let reached = moves.try_fold(source, |at, it| (it.source == *at).then_some(&it.target));
     Departure {
         has_moved: migration
@@ -38,6 +40,7 @@ pub(crate) fn of(
         is_settled: listed.is_some_and(|it| it.run_state == RunState::Running)
             && migration.is_some()
             && reached == Some(&record.owner)
+            && generation == Some(record.generation)
             && record.standing == OwnerState::Stable
             && !state.reports.astray.contains(vm),
     }
