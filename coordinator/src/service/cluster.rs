@@ -243,7 +243,9 @@ impl ClusterService for Services {
         recorded(&self.handle, request, |message, act| async move {
             timeout(CHANGE_WITHIN, self.remove_member(message.id, &act)).await.map_err(late)??;
             // The leader may have removed itself.
-            let _ = self.record(&act, DONE).await;
+            if let Err(error) = self.record(&act, DONE).await {
+                tracing::warn!(%error, "a coordinator is removed, but the events do not show that");
+            }
             Ok(RemoveNodeResponse { cluster: Some(self.cluster()) })
         })
         .await

@@ -52,6 +52,8 @@ pub struct LeavingQemu {
     pub rolls_back: Arc<AtomicBool>,
     /// Called when QEMU has connected its multifd channels.
     pub on_channels: fn(&[Channel]),
+    /// Called when QEMU does not slow its guest down. The migration goes on.
+    pub on_throttle_error: fn(QmpError),
 }
 
 impl LeavingQemu {
@@ -67,6 +69,7 @@ impl LeavingQemu {
             facts: OnceLock::new(),
             rolls_back: Arc::default(),
             on_channels: |_| (),
+            on_throttle_error: drop,
         }
     }
 
@@ -202,8 +205,7 @@ impl LeavingVm for LeavingQemu {
         // Under emulation it must not: QEMU looks for dirty pages every few seconds then, also
         // in the middle of a pass.
         if self.facts.get().is_some_and(|facts| facts.accelerator == Accelerator::Kvm) {
-            // Nothing depends on it.
-            let _ = self.qmp.slow_guest_down().await;
+            self.qmp.slow_guest_down().await.unwrap_or_else(self.on_throttle_error);
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::host::storage::Storage;
 use crate::libvirt::{Libvirt, TPMS, qemu_conf, variables_in_the_way};
+use crate::metrics::Fallback;
 use crate::migration::preflight::{blocks, files, host, listed, network, warns};
 use crate::vm::VmManager;
 
@@ -78,7 +79,10 @@ impl Departure<'_> {
         let asked = async {
             let client = libvirt.connect().await?;
             let xml = client.call(call::migratable_xml(domain)).await?;
-            let checkpoints = checkpoints_stay(&client, domain).await.unwrap_or_default();
+            let checkpoints = checkpoints_stay(&client, domain)
+                .await
+                .inspect_err(|why| Fallback::BitmapsUnknown.report(&domain.name, why))
+                .unwrap_or_default();
             let refused = match consent {
                 Consent::Ask(names) => {
                     may_leave(&client, domain, &Disks { names, ..Disks::default() }).await.err()

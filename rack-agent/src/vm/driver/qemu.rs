@@ -18,6 +18,7 @@ use tracing::warn;
 
 use super::{Driver, Event, SessionSetup, may_crash};
 use crate::host::scope;
+use crate::metrics::Fallback;
 use crate::vm::machine::OBSERVE_LIMIT;
 use crate::vm::{DriverError, Vm, VmError};
 
@@ -184,6 +185,7 @@ impl Driver for QemuDriver {
         qemu.is_paused = Arc::new(setup.is_paused.into());
         qemu.rolls_back = self.rolls_back.clone();
         qemu.on_channels = scope::for_keepers;
+        qemu.on_throttle_error = |error| Fallback::Throttle.report("", error);
         Ok(Arc::new(qemu))
     }
 

@@ -210,7 +210,13 @@ impl DiskRoute {
         let StartSource { migration, target, vm, .. } = &self.order;
         let role = Role::Disk { migration_id: migration.to_string() };
         let mut call = self.context.peers.call(Address::from(target), role).await?;
-        Fallback::DisksRaw.report(vm.as_str(), format!("the agent of {} is older", target.host));
+        Fallback::DisksRaw.report(
+            vm.as_str(),
+            format!(
+                "the agent of {} is older, and keeps no owner, mode or qcow2 options",
+                target.host
+            ),
+        );
         let marks = call.take_marks();
         let (reader, writer) = call.into_framed();
         let counters = Arc::<Counters>::default();
