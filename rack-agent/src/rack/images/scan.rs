@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use tracing::{info, warn};
 use walkdir::WalkDir;
 
 use super::{ImageFile, Images, Known, READ_WITHIN, sketches};
+use crate::host::files::unless_missing;
 use crate::host::storage::blocks::Blocks;
 use crate::host::storage::users::permitted;
 use crate::metrics::{self, Fallback};
@@ -77,7 +78,9 @@ impl Images {
             again_from: now,
         };
         scanner.look().await;
-        if let Err(error) = blocking(move || self.sweep(start)).await {
+        if let Err(error) =
+            spawn_blocking(move || self.sweep(start)).await.map_err(io::Error::from).flatten()
+        {
             warn!(%error, "cannot delete unused digest files");
         }
         if scanner.images.is_on {
@@ -86,19 +89,16 @@ impl Images {
     }
 }
 
-async fn blocking<T: Send + 'static>(
-    call: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    spawn_blocking(call).await?
-}
-
 /// Sessions would wait for the index meanwhile.
 async fn tidy(rack: Arc<Rack>, memories: Arc<Memories>) {
     loop {
         sleep(LOOK_EVERY).await;
         let rack = rack.clone();
         if !memories.is_moving()
-            && let Err(error) = blocking(move || rack.store.images.tidy()).await
+            && let Err(error) = spawn_blocking(move || rack.store.images.tidy())
+                .await
+                .map_err(io::Error::from)
+                .flatten()
         {
             Fallback::ImageNotIndexed.report("", format!("a digest file: {error}"));
         }
@@ -153,10 +153,7 @@ impl Scanner {
         path: &Path,
         call: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<Option<T>> {
-        let call = move |path: &Path| match call(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            result => result.map(Some),
-        };
+        let call = move |path: &Path| unless_missing(call(path));
         Ok(self.images.storage.ask_within(READ_WITHIN, path, call).await?)
     }
 
@@ -237,7 +234,7 @@ impl Scanner {
         let pages = about.blocks() * 512 / PAGE_SIZE as u64;
         let mut collector = Collector::new(self.rack.sketch(pages), pages)?;
         let images = self.images.clone();
-        let (digests, unfinished) = blocking(move || images.create()).await?;
+        let (digests, unfinished) = spawn_blocking(move || images.create()).await??;
         let mut next = Some(0);
         let mut work = 0;
         while let Some(first) = next {
@@ -263,13 +260,13 @@ impl Scanner {
         let content = Arc::new(collector.finish_image(true));
         let known = Known { content: Some(content.clone()), ..known };
         let file = sketches::path(&known.digest_file);
-        blocking(move || sketches::store(&file, &content)).await?;
+        spawn_blocking(move || sketches::store(&file, &content)).await??;
         if !is_repeated {
             info!(image = %path.display(), "indexed");
         }
         let images = self.images.clone();
         let path = path.to_owned();
-        Ok(blocking(move || images.publish(path, known, unfinished)).await?)
+        Ok(spawn_blocking(move || images.publish(path, known, unfinished)).await??)
     }
 
     async fn rest_after(&mut self, bytes: u64, is_repeated: bool) {
@@ -290,7 +287,7 @@ impl Scanner {
     async fn enter(&self, path: &Path, digests: Arc<DigestFile>) -> io::Result<StoredImage> {
         let reader = ImageFile { storage: self.images.storage.clone(), path: path.to_owned() };
         let stored = StoredImage::new(self.rack.clone(), digests, Arc::new(reader));
-        blocking(move || stored.enter().map(|()| stored)).await
+        spawn_blocking(move || stored.enter().map(|()| stored)).await?
     }
 
     fn known(&self, path: &Path, about: &Metadata, stored: Option<StoredImage>) -> Known {
