@@ -62,6 +62,26 @@ impl Console {
     }
 }
 
+/// Rarely, a second emulated CPU gets no timer interrupts from early in the boot. That is before
+/// any replication, so such a guest is started once more.
+async fn boot(machine: &Machine) -> (Qemu, Console) {
+    const STALLED: &str = "detected stalls";
+    for _ in 0..2 {
+        let vm = machine.start().await;
+        let mut console = Console::of(&vm).await;
+        let has_ended = |text: &String| text.contains("RF ") || text.contains(STALLED);
+        let is_late = timeout(LIMIT, console.1.wait_for(has_ended)).await.is_err();
+        let text = console.1.borrow().clone();
+        assert!(!is_late, "the guest does not boot: {text}");
+        if !text.contains(STALLED) {
+            console.expect("RF READY", 1).await;
+            return (vm, console);
+        }
+        eprintln!("the guest's kernel has stalled: {text}");
+    }
+    panic!("the guest's kernel has stalled twice");
+}
+
 /// Compares both sides at each checkpoint. Then kills the VM, and has the guest check its memory,
 /// disk and network on the backup.
 async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
@@ -69,9 +89,7 @@ async fn replicate(machine: Machine, cpus: u32, wanted: u32) {
         return;
     }
     let (machine, began) = (linux(machine, cpus), Instant::now());
-    let vm = machine.start().await;
-    let mut console = Console::of(&vm).await;
-    console.expect("RF READY", 1).await;
+    let (vm, mut console) = boot(&machine).await;
     console.expect("RF IO", 1).await;
     let (mut primary, standby) = Hosts::new().protect(&vm, &machine).await.unwrap();
     let (mut contents, mut balloons) = (Contents::default(), Vec::new());
