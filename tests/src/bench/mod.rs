@@ -4,6 +4,7 @@
 
 pub mod baseline;
 pub mod counters;
+pub mod disk;
 pub mod evacuate;
 pub mod forecast;
 pub mod limit;

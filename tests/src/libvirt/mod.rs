@@ -1,6 +1,7 @@
 //! libvirt on hosts of the lab: each has a daemon with folders of its own, as on a machine of its
 //! own.
 
+pub mod bare;
 mod domain;
 mod hosts;
 pub mod nfs;
@@ -125,7 +126,7 @@ const START_WAIT: Duration = Duration::from_secs(30);
 const ENTER: &str = r#"set -e
 folder=$1 host=$2; shift 2
 [ ! -e "$folder/cards" ] || { mount -t sysfs sysfs /sys; mount -t cgroup2 cgroup2 /sys/fs/cgroup; }
-while [ "$1" != -- ]; do mount --bind "$folder/$1" "$2"; shift 2; done
+while [ "$1" != -- ]; do mount --rbind "$folder/$1" "$2"; shift 2; done
 shift; hostname "$host"; exec "$@""#;
 
 /// AppArmor, where it confines libvirt's daemon: `cargo xtask lab-b --apparmor`.

@@ -36,6 +36,8 @@ pub enum Load {
     Idle,
     /// Besides: pgbench, writes to Redis, downloads, or builds.
     Loaded,
+    /// Small requests 10 ms apart, to measure their latency. PostgreSQL flushes its disk for each.
+    Frequent,
 }
 
 /// What the clients have seen.
@@ -46,6 +48,9 @@ pub struct Answers {
     pub errors: Vec<String>,
     /// Of each guest, the longest wait for an answer to a small request.
     pub longest_waits_ms: Vec<f64>,
+    /// The waits of all small requests.
+    #[serde(skip)]
+    pub waits_ms: Vec<f64>,
 }
 
 /// A connection to a guest's service.
@@ -181,6 +186,19 @@ impl Client {
         Ok(Duration::from_millis(pause_ms))
     }
 
+    /// Sums of all that PostgreSQL has committed, apart from the counter.
+    pub fn sums(&mut self) -> Result<String> {
+        self.ask(
+            "select (select count(*) from pgbench_history), (select sum(abalance) from \
+             pgbench_accounts), (select sum(hashtext(note)) from orders);",
+        )
+    }
+
+    /// Fails unless its first request has followed the last one of an earlier client.
+    pub fn follows(&self, earlier: &Self) -> Result<()> {
+        same(self.counter, earlier.counter.map(|last| last + 1))
+    }
+
     /// Appends to one of many values, and compares the whole of it.
     fn write_cart(&mut self) -> Result<()> {
         let id = self.random.below(10_000);
@@ -224,12 +242,13 @@ impl<'a> Clients<'a> {
             if load == Load::Loaded && guest.role == Role::Postgres {
                 let name = format!("pgbench-{}", guest.name);
                 let mut command = postgres(guest, "pgbench");
-                command.args(["--no-vacuum", "--time=3600", "--protocol=prepared", TRANSACTIONS]);
+                command.args(["--no-vacuum", "--time=86400", "--protocol=prepared", TRANSACTIONS]);
                 let namespace = topology::management(lab.prefix());
                 let process = lab.spawn_in(&namespace, &name, &mut command)?;
                 clients.pgbench.push((name, process));
             }
-            let request = |client: &mut Client| client.small_request().map(|()| PAUSE);
+            let pause = if load == Load::Frequent { PAUSE / 20 } else { PAUSE };
+            let request = move |client: &mut Client| client.small_request().map(|()| pause);
             clients.repeat(Client::connect(lab, guest)?, Some(index), request);
         }
         Ok(clients)
@@ -240,7 +259,7 @@ impl<'a> Clients<'a> {
         &mut self,
         mut client: Client,
         timed: Option<usize>,
-        request: fn(&mut Client) -> Result<Duration>,
+        request: impl Fn(&mut Client) -> Result<Duration> + Send + 'static,
     ) {
         let stop = self.stop.clone();
         let answers = self.answers.clone();
@@ -252,8 +271,10 @@ impl<'a> Clients<'a> {
                 let result = request(&mut client);
                 let mut answers = answers.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(index) = timed {
+                    let wait = start.elapsed().as_secs_f64() * 1e3;
+                    answers.waits_ms.push(wait);
                     let longest = &mut answers.longest_waits_ms[index];
-                    *longest = longest.max(start.elapsed().as_secs_f64() * 1e3);
+                    *longest = longest.max(wait);
                 }
                 let pause = match result {
                     Ok(pause) => pause,
@@ -275,6 +296,7 @@ impl<'a> Clients<'a> {
     pub fn begin(&self) {
         let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         answers.checked = 0;
+        answers.waits_ms.clear();
         answers.longest_waits_ms.fill(0.0);
     }
 

@@ -142,17 +142,7 @@ impl<'a> Hosts<'a> {
     pub fn boot_and_save(&self, host: &Host, guest: &Guest) -> Result<()> {
         let libvirt = self.libvirts.of(host)?;
         libvirt.start_xml(guest.name, &self.xml(guest, |disk| guest.folder().join(disk)))?;
-        let start = Instant::now();
-        let mut client = loop {
-            match Client::connect(self.lab, guest) {
-                Ok(client) => break client,
-                Err(error) if start.elapsed() > BOOT_WAIT => {
-                    let console = libvirt.folder().join(format!("log/{}.console", guest.name));
-                    return Err(error.context(fs::read_to_string(console)?));
-                }
-                Err(_) => thread::sleep(Duration::from_secs(3)),
-            }
-        };
+        let mut client = self.wait_booted(libvirt, guest)?;
         if guest.role == Role::Postgres {
             let blocks = client.ask("select pg_prewarm('orders');")?;
             ensure!(blocks.parse::<u32>().is_ok(), "{blocks}");
@@ -160,6 +150,35 @@ impl<'a> Hosts<'a> {
         client.load()?;
         drop(client);
         libvirt.virsh(&["save", guest.name, &text(&guest.state())]).map(drop)
+    }
+
+    fn wait_booted(&self, libvirt: &Libvirt, guest: &Guest) -> Result<Client> {
+        let start = Instant::now();
+        loop {
+            match Client::connect(self.lab, guest) {
+                Ok(client) => return Ok(client),
+                Err(error) if start.elapsed() > BOOT_WAIT => {
+                    let console = libvirt.folder().join(format!("log/{}.console", guest.name));
+                    return Err(error.context(fs::read_to_string(console)?));
+                }
+                Err(_) => thread::sleep(Duration::from_secs(3)),
+            }
+        }
+    }
+
+    /// Cuts the power of a guest with PostgreSQL, and fails unless its disks have every
+    /// transaction. Until then, its memory hides what they lack.
+    pub fn check_durability(&self, libvirt: &Libvirt, guest: &Guest) -> Result<()> {
+        let mut before = Client::connect(self.lab, guest)?;
+        let sums = before.sums()?;
+        ensure!(sums.split('|').all(|sum| sum.parse::<i64>().is_ok()), "{sums}");
+        libvirt.virsh(&["destroy", guest.name])?;
+        libvirt.virsh(&["start", guest.name])?;
+        let mut after = self.wait_booted(libvirt, guest)?;
+        after.follows(&before)?;
+        let found = after.sums()?;
+        ensure!(found == sums, "the sums are {found}, and were {sums}");
+        after.load().map(drop)
     }
 
     /// Continues a saved guest, with disks of its own.

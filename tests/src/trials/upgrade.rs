@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::bench::disk;
 use crate::lab::rate::Rate;
 use crate::lab::site::{Settings, Site};
 use crate::lab::topology::{RACKS, Topology};
@@ -57,6 +58,29 @@ pub struct Report {
     pub again: usize,
     /// From the order to the last VM.
     pub whole: Duration,
+}
+
+/// Moves a local disk from an old agent to a new one, and back.
+pub fn exchange_disk(old: &Path, new: &Path) -> Result<()> {
+    let lab = Lab::up(&Topology::of(1))?;
+    let libvirts = Libvirts::start(&lab)?;
+    let older = libvirts.of(lab.host("a", 1))?;
+    let newer = libvirts.of(lab.host("b", 1))?;
+    let mut site = Site::up(&lab, Settings { programs: old.into(), ..Settings::with_libvirt() })?;
+    site.use_programs(new);
+    site.kill_coordinators();
+    site.start_coordinators()?;
+    site.restart_agent(&newer.host.name())?;
+    site.wait_connected(2)?;
+    let noise = disk::start(&lab, older, 64)?;
+    site.wait_listed(&[disk::VM])?;
+    for (from, to) in [(older, newer), (newer, older)] {
+        let copy = to.disks()?.join(disk::VM);
+        disk::migrate(&site, to)?;
+        noise.compare(&copy)?;
+        fs::remove_file(from.disks()?.join(disk::VM))?;
+    }
+    Ok(())
 }
 
 /// Coordinators first, the leader last; then the agents that receive, then those that send.

@@ -4,35 +4,33 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, chown};
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
 
-use rackferry_test_support::Wait;
-use rackferry_tests::lab::rate::Rate;
 use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::bare::{disk, domain};
 use rackferry_tests::libvirt::{DISKS, Libvirt, Libvirts, QEMU_USER};
 use rackferry_tests::real::data::Random;
 use rackferry_tests::{Lab, image};
 
-use super::same_disks::{disk, domain, run};
-use super::{has_ended, wait_for};
+use super::same_disks::run;
+use super::wait_for;
 use crate::common::libvirt_lab;
 
-const MIB: usize = 1 << 20;
+pub const MIB: usize = 1 << 20;
 /// More than an agent keeps in memory.
 const BYTES: usize = 80 * MIB;
 
-fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut noise = vec![0; bytes];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut noise);
     noise
 }
 
-fn path(host: &Libvirt<'_>, name: &str) -> PathBuf {
+pub fn path(host: &Libvirt<'_>, name: &str) -> PathBuf {
     host.disks().unwrap().join(name)
 }
 
 /// Starts a domain with one disk. The lab's folder has that disk's contents under the same name.
-fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, format: &str, content: &[u8]) {
+pub fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, format: &str, content: &[u8]) {
     let expected = site.lab().folder().join(name);
     fs::write(&expected, content).unwrap();
     run(
@@ -47,7 +45,7 @@ fn start(site: &Site<'_>, host: &Libvirt<'_>, name: &str, format: &str, content:
 }
 
 /// Writes and flushes through the domain's device, as its guest would.
-fn write(lab: &Lab, host: &Libvirt<'_>, name: &str, random: &mut Random) {
+pub fn write(lab: &Lab, host: &Libvirt<'_>, name: &str, random: &mut Random) {
     let offset = random.below(16_000) * 512;
     let bytes = vec![random.below(3) as u8; (1 + random.below(64) as usize) * 512];
     for command in [&format!("write -q -P {} {offset} {}", bytes[0], bytes.len()), "flush"] {
@@ -59,7 +57,7 @@ fn write(lab: &Lab, host: &Libvirt<'_>, name: &str, random: &mut Random) {
     expected.write_all_at(&bytes, offset).unwrap();
 }
 
-fn assert_equal(lab: &Lab, host: &Libvirt<'_>, name: &str) {
+pub fn assert_equal(lab: &Lab, host: &Libvirt<'_>, name: &str) {
     let expected = image::text(&lab.folder().join(name));
     run("qemu-img", &["compare", "-U", "-f", "raw", &expected], &path(host, name));
 }
@@ -118,65 +116,4 @@ fn blocks_that_the_target_rack_has_are_not_sent() {
     wait_for(|| fs::read_dir(&digests).map_or(0, Iterator::count) == 0);
     assert!(migrate(&site, &[("one", a1)]) < 0.1, "the way back");
     assert_eq!(lab.fallbacks(), [""; 0]);
-}
-
-/// `RACKFERRY_ROUNDS` sets the number of migrations.
-#[test]
-#[ignore = "takes minutes"]
-fn a_written_disk_stays_equal_whatever_fails_during_its_copy() {
-    const VM: &str = "writer";
-    let Some(lab) = libvirt_lab(2) else { return };
-    let libvirts = Libvirts::start(&lab).unwrap();
-    let [a1, a2, b1, b2] = libvirts.all() else { panic!("four hosts") };
-    let content = noise(1, 32 * MIB);
-    let mut site = Site::up(&lab, Settings::with_libvirt()).unwrap();
-    start(&site, a1, VM, "qcow2", &content);
-    let mut random = Random(1);
-    let mut racks = [[a1, a2], [b1, b2]];
-    for round in 0..std::env::var("RACKFERRY_ROUNDS").map_or(6, |it| it.parse().unwrap()) {
-        let [[from, _], [to, holder]] = racks;
-        let base = format!("base-{round}");
-        fs::write(path(holder, &base), &content[16 * MIB..]).unwrap();
-        lab.wait_indexed(&holder.host, &base).unwrap();
-        to.disks().unwrap();
-        // Agents keep recent blocks in memory.
-        site.restart_agent(&to.host.name()).unwrap();
-        lab.core().shape(Rate::mbit(8)).unwrap();
-        let begun = site.cli_patient(&[
-            "evacuate",
-            from.host.rack,
-            "--to",
-            &to.host.name(),
-            "--no-cordon",
-            "--verify",
-            "--yes",
-            "--detach",
-        ]);
-        let id = begun.unwrap()["id"].as_str().unwrap().to_owned();
-        wait_for(|| fs::metadata(path(to, VM)).is_ok_and(|about| about.len() > MIB as u64 / 2));
-        write(&lab, from, VM, &mut random);
-        match round % 6 {
-            victim @ 0..3 => {
-                let host = [from, to, holder][victim].host.name();
-                site.kill_agent(&host).unwrap();
-                site.start_agent(&host).unwrap();
-            }
-            3 => fs::write(path(holder, &base), noise(2, 4 * MIB)).unwrap(),
-            4 => drop(to.virsh(&["destroy", VM]).unwrap()),
-            _ => {
-                lab.core().cut().unwrap();
-                thread::sleep(Duration::from_secs(5));
-                lab.core().heal().unwrap();
-            }
-        }
-        lab.core().shape(Rate::gbit(1)).unwrap();
-        Wait::within(Duration::from_secs(180))
-            .until("the evacuation's end", || has_ended(&site, &id));
-        libvirts.assert_once(&[VM]).unwrap();
-        assert!(to.state_of(VM).is_some(), "round {round}: {:?}", site.cli(&["status", &id]));
-        assert_equal(&lab, to, VM);
-        fs::remove_file(path(from, VM)).unwrap();
-        fs::remove_file(path(holder, &base)).unwrap();
-        racks.reverse();
-    }
 }

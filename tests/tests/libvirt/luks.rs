@@ -71,10 +71,17 @@ fn encrypted_disks_arrive_encrypted_by_the_same_secret() {
     hosts[0].start_xml("vault", &xml).unwrap();
     let site = Site::up(&lab, Settings::with_libvirt()).unwrap();
     site.wait_listed(&["vault"]).unwrap();
+    lab.wait_indexed(&hosts[1].host, "/base").unwrap();
 
     let moved = site.cli_json(&["migrate", "vault", "--to", "b-1"]).unwrap();
     assert_eq!(moved["phase"], "done", "{moved:#}");
     assert_eq!(lab.fallbacks(), [""; 0]);
+    // Equal decrypted blocks would have equal fingerprints. The base has one kind of block only.
+    for file in fs::read_dir(lab.folder().join("b-1/state/digests")).unwrap() {
+        let prints = fs::read(file.unwrap().path()).unwrap_or_default();
+        let [first, one, next] = [0, 1792, 1793].map(|block| prints.chunks(8).nth(block));
+        assert!(one.is_none() || one != next || one == first, "decrypted blocks were indexed");
+    }
     hosts[1].virsh(&["destroy", "vault"]).unwrap();
     let about = String::from_utf8(tool(&to, "qemu-img info vdc").stdout).unwrap();
     assert!(about.contains(&format!("backing file: {DISKS}/base\n")), "{about}");

@@ -6,6 +6,7 @@ mod assess;
 mod blocks;
 mod chosen;
 mod cpu;
+mod disk_faults;
 mod disks;
 mod hook;
 mod kinds;

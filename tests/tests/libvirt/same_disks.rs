@@ -6,10 +6,9 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
 
-use rackferry_tests::Lab;
 use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::libvirt::bare::{disk, domain};
 use rackferry_tests::libvirt::{self, DISKS, Libvirt, QEMU_USER};
-use rackferry_tests::procs::MARK;
 
 use super::wait_for;
 use crate::common::libvirt_lab;
@@ -21,27 +20,6 @@ pub fn run(program: &str, arguments: &[&str], image: &Path) -> String {
     let output = Command::new(program).args(arguments).arg(image).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
-}
-
-/// A domain without an operating system.
-pub fn domain(lab: &Lab, name: &str, disks: &str) -> String {
-    format!(
-        "<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
-           <name>{name}</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
-           <os><type arch='x86_64' machine='pc-q35-7.2'>hvm</type></os><features><acpi/></features>
-           <devices><emulator>{}</emulator>{disks}</devices>
-           <qemu:commandline><qemu:env name='{MARK}' value='{}'/></qemu:commandline>
-         </domain>",
-        libvirt::QEMU.binary().display(),
-        lab.prefix()
-    )
-}
-
-pub fn disk(name: &str, driver: &str, source: &str, more: &str) -> String {
-    let kind = if source.starts_with("pool") { "volume" } else { "file" };
-    format!(
-        "<disk type='{kind}'><driver name='qemu' {driver}/><source {source}/><target dev='{name}' bus='virtio'/>{more}</disk>"
-    )
 }
 
 /// Makes an overlay on a base, a sparse volume, and one that both hosts reach; what a domain's XML

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use rackferry_tests::lab::site::{Settings, Site};
 use rackferry_tests::libvirt::DISKS;
+use rackferry_tests::libvirt::bare::{disk, domain};
 
-use super::same_disks::{disk, domain, run};
+use super::same_disks::run;
 use super::wait_for;
 use crate::common::{libvirt_lab, two_libvirts};
 

@@ -36,6 +36,9 @@ pub struct Arguments {
     /// The VMs are domains of libvirt.
     #[arg(long)]
     libvirt: bool,
+    /// Instead, move a local disk from an old agent to a new one, and back.
+    #[arg(long)]
+    disk: bool,
     /// Memory of each VM, MiB.
     #[arg(long, default_value_t = 128)]
     memory: u32,
@@ -59,6 +62,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Some(programs) => programs.clone(),
         None => build_daemons().map(|()| target().join("release"))?,
     };
+    if arguments.disk {
+        upgrade::exchange_disk(&old, &new)?;
+        println!("the disk has arrived equal in both directions");
+        return Ok(());
+    }
     let options = Options {
         hosts: arguments.hosts,
         coordinators: arguments.coordinators,

@@ -26,6 +26,10 @@ pub fn comparison(all: &[Figures]) -> String {
     row("time", &|one| format!("{:.1} s", one.seconds));
     row("downtime, median / longest", &|one| spread(&one.downtimes_ms));
     row("a client's longest wait, median / longest", &|one| spread(&one.answers.longest_waits_ms));
+    row("all waits, median / 99th percentile", &|one| {
+        let Spread { median, p99, .. } = Spread::of(one.answers.waits_ms.iter().copied());
+        format!("{median:.1} / {p99:.1} ms")
+    });
     row("clients' errors / answers", &|one| {
         format!("{} / {}", one.answers.errors.len(), one.answers.checked)
     });
