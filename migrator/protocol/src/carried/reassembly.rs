@@ -9,8 +9,8 @@ use super::{PIECE_BYTES, QUEUE_BYTES, QUEUE_PIECES, block_of, layout};
 use crate::frame::{Digest, FrameError};
 use crate::stream::{PAGE_SIZE, PageId};
 
-/// Delivered pieces whose memory is kept for later ones.
-const SPARE: usize = 4;
+/// Delivered pieces whose memory is kept for later ones: a full queue.
+const SPARE: usize = QUEUE_BYTES / PIECE_BYTES + 1;
 
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum PieceError {

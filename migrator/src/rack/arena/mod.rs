@@ -137,6 +137,29 @@ impl Open {
         }
         written.map(|()| Some(slot))
     }
+
+    /// The same for many, with one write for each run of slots.
+    fn put_all(
+        &mut self,
+        digests: &[Digest],
+        contents: &[[u8; PAGE_SIZE]],
+    ) -> Result<(), MemoryError> {
+        let mut new = Vec::with_capacity(contents.len());
+        for (at, digest) in digests.iter().enumerate().take(contents.len()) {
+            if !matches!(self.book.find(digest), Place::Slot(_)) {
+                new.extend(self.book.put(*digest).map(|slot| (at, slot)));
+            }
+        }
+        let mut runs = new.chunk_by(|&(at, slot), next| (at + 1, slot + 1) == *next);
+        let written = runs.try_for_each(|run| {
+            let (at, slot) = run[0];
+            self.memory.write_pages(slot.into(), &contents[at..at + run.len()])
+        });
+        if written.is_err() {
+            new.iter().for_each(|(at, _)| self.book.forget(&digests[*at]));
+        }
+        written
+    }
 }
 
 impl ContentStore {
@@ -146,12 +169,7 @@ impl ContentStore {
         digests: &[Digest],
         contents: &[[u8; PAGE_SIZE]],
     ) -> Result<(), MemoryError> {
-        self.kept.write(|kept| {
-            for (digest, content) in digests.iter().zip(contents) {
-                kept.put(*digest, content)?;
-            }
-            Ok(())
-        })
+        self.kept.write(|kept| kept.put_all(digests, contents))
     }
 
     /// The arena's memory, for a device that serves reads of it.

@@ -182,3 +182,14 @@ fn nothing_is_noted_of_a_memory_that_is_gone() {
     host.store.insert_scanned(memory, &[(host.digest(0), 0)]);
     assert_eq!((host.store.len(), host.store.scanned()), (0, 0));
 }
+
+#[test]
+fn kept_contents_are_right_around_known_ones_and_across_the_last_slot() {
+    let mut host = Host::new();
+    host.keep(100..KEPT_PAGES + 90);
+    host.keep(3..5);
+    host.keep(0..20);
+    let wanted: Vec<_> = (0..20).map(|number| host.digest(number)).collect();
+    host.store.read(&host.hasher, &wanted, &mut host.reader);
+    assert!(host.reader.pages().iter().copied().eq((0..20).map(page)));
+}

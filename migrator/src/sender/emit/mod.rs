@@ -247,6 +247,10 @@ impl<W: AsyncWrite + Unpin> Emitter<W> {
                 }
                 Item::Interval(next) => interval = next,
                 Item::SectionEnd => {}
+                // A layout may overtake earlier batches, so that these are compressed side by side.
+                layout @ Item::Bytes { .. } if self.reading.is_disk() => {
+                    self.outside_ram(layout, &buf, orders).await?;
+                }
                 other => {
                     self.flush(&buf).await?;
                     self.write_all().await?;
