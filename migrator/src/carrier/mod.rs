@@ -6,9 +6,12 @@ mod course;
 mod locate;
 mod pacing;
 mod packing;
+mod patience;
 mod queue;
 mod source;
 mod target;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use rackferry_migrator_protocol::carried::PieceError;
 use thiserror::Error;

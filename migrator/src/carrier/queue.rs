@@ -23,6 +23,9 @@ pub(super) struct Queue {
     /// Bytes of QEMU per second.
     pub rate: f64,
     round_trip: Option<Duration>,
+    last_delivery: Option<Instant>,
+    /// When a piece last had a write of the guest to its disk.
+    pub guest_wrote: Option<Instant>,
 }
 
 impl Queue {
@@ -40,6 +43,12 @@ impl Queue {
         self.pieces.is_empty()
     }
 
+    /// For how long the oldest piece has been the next to be delivered.
+    pub fn standstill(&self, now: Instant) -> Duration {
+        let Some(&(_, _, read)) = self.pieces.front() else { return Duration::ZERO };
+        now - self.last_delivery.map_or(read, |last| last.max(read))
+    }
+
     pub fn push(&mut self, bytes: usize, now: Instant) {
         self.bytes += bytes;
         self.pieces.push_back((bytes, self.bytes, now));
@@ -54,6 +63,7 @@ impl Queue {
             self.rate += (queued as f64 / took.as_secs_f64() - self.rate) / 4.0;
             self.bytes -= bytes;
             self.delivered += 1;
+            self.last_delivery = Some(now);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::BufMut;
 use futures::FutureExt;
 use rackferry_dedup_index::PAGE_SIZE;
-use rackferry_migrator_protocol::carried::{QUEUE_BYTES, Splitter};
+use rackferry_migrator_protocol::carried::{QUEUE_BYTES, Splitter, Writes};
 use rackferry_migrator_protocol::frame::FromTarget;
 use rackferry_migrator_protocol::session::open::{Hurry, OPEN_LIMIT};
 use rackferry_migrator_protocol::stream::Item;
@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::CarryError::{self, Packing, Peer, Qemu};
 use super::course::{Position, StreamProgress};
 use super::packing::Packer;
+use super::patience::patience;
 use super::queue::Queue;
 use crate::conn::Framed;
 use crate::limits::{self, CARRIED_STALL, SESSION_EVENTS, STREAMING};
@@ -75,13 +76,12 @@ impl Outbound {
         let Self { sender, pieces, heard, pace, compresses, asks, splitter } = self;
         let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
-        let shared = Shared { sender: &sender, course, queue: &queue };
+        let shared = Shared { sender: &sender, course, queue: &queue, pace: &pace };
         let feeder = sender.feeder();
         let packer = Packer::new().map_err(Packing)?;
         let mut reader = Reader {
             shared,
             read,
-            pace,
             compresses,
             asks,
             feeder,
@@ -105,6 +105,7 @@ impl Outbound {
             result = both => result,
             Err(error) = shared.hear(heard, write, &ended) => Err(error),
             Err(error) = shared.watch_pause() => Err(error),
+            never = shared.watch_holders() => match never {},
         }
     }
 }
@@ -114,9 +115,32 @@ struct Shared<'a> {
     sender: &'a Sender,
     course: &'a StreamProgress,
     queue: &'a watch::Sender<Queue>,
+    pace: &'a Pace,
 }
 
 impl Shared<'_> {
+    fn link_rate(self) -> f64 {
+        self.pace.held(self.sender.flow.bulk_rate()).max(SLOWEST)
+    }
+
+    /// Sends the blocks of a disk itself if their holders keep the guest waiting.
+    async fn watch_holders(self) -> Infallible {
+        let Self { sender, course, queue, .. } = self;
+        let mut changes = queue.subscribe();
+        loop {
+            // Its sender outlives this.
+            let _ = changes.wait_for(|queue| sender.reading.is_disk() && !queue.is_empty()).await;
+            sleep(OPEN_LIMIT).await;
+            let since_guest_wrote = queue.borrow().guest_wrote.map(|at| at.elapsed());
+            let standstill = queue.borrow().standstill(Instant::now());
+            let limit =
+                patience(course.seen().disks_are_equal, since_guest_wrote, self.link_rate());
+            if let Some(limit) = limit.filter(|limit| standstill >= *limit) {
+                sender.supply(sender.flow.take_open_for(limit)).await;
+            }
+        }
+    }
+
     async fn hear(
         self,
         mut heard: mpsc::Receiver<Heard>,
@@ -171,7 +195,6 @@ impl Shared<'_> {
 struct Reader<'a> {
     shared: Shared<'a>,
     read: ReadHalf<&'a mut dyn Duplex>,
-    pace: Arc<Pace>,
     compresses: bool,
     asks: bool,
     feeder: Feeder,
@@ -193,7 +216,8 @@ impl Reader<'_> {
             if !is_open {
                 // An empty frame is the end.
                 self.shared.queue.send_modify(|queue| queue.push(0, Instant::now()));
-                self.send(vec![Item::Bytes { range: 0..0, boundary: false }], 0..0).await;
+                let end = Item::Bytes { range: 0..0, boundary: false };
+                self.send(vec![end], 0..0, Writes::default()).await;
                 return Ok(());
             }
         }
@@ -201,7 +225,7 @@ impl Reader<'_> {
 
     /// Waits until QEMU may be read. Returns how much, and how long that may take.
     async fn turn(&self) -> (usize, Duration) {
-        let Shared { sender, course, queue } = self.shared;
+        let Shared { sender, course, queue, .. } = self.shared;
         let has_pages = self.splitter.last_page().is_some();
         let mut changes = queue.subscribe();
         let is_early = has_pages && course.due() > Instant::now();
@@ -211,11 +235,11 @@ impl Reader<'_> {
         }
         loop {
             let seen = course.seen();
+            // A write that finds the connection idle may be the only one.
+            let is_urgent = seen.disks_are_equal || queue.borrow().is_empty();
             let (allowed, gather) = match seen.remaining_bytes {
                 // The mirror bounds what it has under way.
-                _ if self.splitter.is_disk() && seen.disks_are_equal => {
-                    (QUEUE_BYTES, Duration::ZERO)
-                }
+                _ if self.splitter.is_disk() && is_urgent => (QUEUE_BYTES, Duration::ZERO),
                 _ if self.splitter.is_disk() => (QUEUE_BYTES, limits::GATHER),
                 _ if !has_pages => (0, Duration::ZERO),
                 _ if seen.has_paused => (QUEUE_BYTES, Duration::ZERO),
@@ -263,7 +287,7 @@ impl Reader<'_> {
     }
 
     async fn cut(&mut self, flush: bool) -> Result<(), CarryError> {
-        let Shared { sender, course, queue } = self.shared;
+        let Shared { sender, course, queue, pace } = self.shared;
         let cpu = CpuMoment::now();
         let mut cut = self.splitter.cut(&self.buf, flush, &mut self.layout);
         lap(&sender.counters.parse_ns, cpu);
@@ -276,14 +300,19 @@ impl Reader<'_> {
             add(&sender.counters.disk_data_bytes, cut.bytes);
         }
         add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
-        queue.send_modify(|queue| queue.push(cut.bytes, Instant::now()));
-        let link_rate = self.pace.held(sender.flow.bulk_rate()).max(SLOWEST);
-        course.note(&self.splitter, &mut self.position, cut.bytes, link_rate);
+        let now = Instant::now();
+        queue.send_modify(|queue| {
+            queue.push(cut.bytes, now);
+            if cut.writes.has_short {
+                queue.guest_wrote = Some(now);
+            }
+        });
+        course.note(&self.splitter, &mut self.position, cut.bytes, self.shared.link_rate());
 
         if course.seen().passes > 0 {
             sender.flow.end_first_pass();
         }
-        let is_short = cut.zeros > 0 || self.pace.get().is_some() || queue.borrow().rate < FAST;
+        let is_short = cut.zeros > 0 || pace.get().is_some() || queue.borrow().rate < FAST;
         let end = self.buf.len();
         self.packer
             .pack(&self.layout, self.compresses && is_short, &mut self.buf)
@@ -292,12 +321,12 @@ impl Reader<'_> {
         let counted = cut.pages.len() * PAGE_RECORD + self.buf.len() - end;
         add(&sender.counters.as_stream, cut.bytes.saturating_sub(counted));
         cut.pages.insert(0, Item::Bytes { range: end..self.buf.len(), boundary: false });
-        self.send(cut.pages, cut.consumed..end).await;
+        self.send(cut.pages, cut.consumed..end, cut.writes).await;
         Ok(())
     }
 
     /// Hands the buffer to the sender, and begins the next one with its `rest`.
-    async fn send(&mut self, items: Vec<Item>, rest: std::ops::Range<usize>) {
+    async fn send(&mut self, items: Vec<Item>, rest: std::ops::Range<usize>, writes: Writes) {
         let swap = |empty: &mut Vec<u8>| {
             empty.extend_from_slice(&self.buf[rest]);
             std::mem::swap(empty, &mut self.buf);
@@ -306,7 +335,7 @@ impl Reader<'_> {
         let Ok(mut piece) = self.feeder.unclaimed(swap).await;
         match self.splitter.is_disk() {
             // The guest may be waiting for this write.
-            true if self.shared.course.seen().disks_are_equal => {}
+            true if !writes.has_long || self.shared.course.seen().disks_are_equal => {}
             // Disks would fill the shards of this rack, so the target alone finds holders.
             true if self.asks => {
                 piece.claims = Some(PendingClaims::answered(vec![None; piece.digests.len()]))

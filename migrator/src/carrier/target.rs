@@ -60,8 +60,19 @@ pub struct Inbound {
 impl Inbound {
     /// `placed` is the memory of the QEMU, which is only read.
     pub fn start(framed: Framed, rack: Arc<Rack>, session: u64, placed: Option<Placed>) -> Self {
+        Self::with_lane(framed, Awaited::None, rack, session, placed)
+    }
+
+    /// The same if the source may have set up RDMA.
+    pub fn with_lane(
+        framed: Framed,
+        lane: Awaited,
+        rack: Arc<Rack>,
+        session: u64,
+        placed: Option<Placed>,
+    ) -> Self {
         let locator = placed.map(|placed| Locator::new(rack.clone(), placed));
-        let mut receiver = Receiver::start(framed, Awaited::None, rack, session, None);
+        let mut receiver = Receiver::start(framed, lane, rack, session, None);
         receiver.applier.placer.pieces = Some(Reassembly::default());
         Self {
             handshake: Vec::new(),

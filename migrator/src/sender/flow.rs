@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rackferry_dedup_index::{PAGE_SIZE, xor};
@@ -227,10 +228,19 @@ impl Flow {
 
     /// References whose contents are to be supplied now although the target has not asked for them.
     pub fn take_due(&self) -> Vec<Lost> {
+        self.references(|open| open.take_due(self.began.elapsed()))
+    }
+
+    /// The same for those that have been open for `limit`, however far the VM's stop is.
+    pub fn take_open_for(&self, limit: Duration) -> Vec<Lost> {
+        self.references(|open| open.take_open_for(limit, self.began.elapsed()))
+    }
+
+    fn references(&self, batches: impl FnOnce(&mut Open) -> Vec<u64>) -> Vec<Lost> {
         self.with(|s| {
             let State { open, unresolved, .. } = s;
             let mut due = Vec::new();
-            for seq in open.take_due(self.began.elapsed()) {
+            for seq in batches(open) {
                 let pages = unresolved.get(&seq).and_then(|kept| Some(kept.as_ref()?.pages.len()));
                 due.extend((0..pages.unwrap_or(0) as u32).map(|index| Lost { seq, index }));
             }

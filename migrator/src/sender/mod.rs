@@ -33,7 +33,7 @@ pub(crate) mod stop_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rackferry_migrator_protocol::frame::{FromSource, FromTarget, Holder};
+use rackferry_migrator_protocol::frame::{FromSource, FromTarget, Holder, Lost};
 use rackferry_migrator_protocol::session::open::Hurry;
 use rackferry_model::{Compress, Dedup, MoveOptions};
 use tokio::io::AsyncRead;
@@ -211,7 +211,11 @@ impl Sender {
 
     /// Sends the contents of references that have been open for too long, by [`Flow::hurry`].
     pub async fn supply_due(&self) {
-        let due = self.flow.take_due();
+        self.supply(self.flow.take_due()).await;
+    }
+
+    /// Sends contents that the receiver has not asked for.
+    pub async fn supply(&self, due: Vec<Lost>) {
         if !due.is_empty() {
             debug!(references = due.len(), "supplied unasked");
             let _ = self.orders.send(Order::SupplyUnasked(due)).await;

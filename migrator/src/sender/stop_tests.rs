@@ -24,7 +24,7 @@ pub(super) const SESSION: u64 = 3;
 /// What the index says of every page: it lies at a neighbour of the target.
 const HOLDER: Holder = Holder { host: silent::HOST, session: 9 };
 
-pub(super) fn page(number: u32) -> [u8; PAGE_SIZE] {
+pub(crate) fn page(number: u32) -> [u8; PAGE_SIZE] {
     let mut page = [7; PAGE_SIZE];
     page[..4].copy_from_slice(&number.to_le_bytes());
     page

@@ -4,6 +4,16 @@ use crate::nbd::{self, Header, Request};
 use crate::stream::{Item, PAGE_SIZE};
 
 const BLOCK: u64 = PAGE_SIZE as u64;
+/// QEMU copies a disk to an NBD server in whole chunks of this size.
+pub const CHUNK_BYTES: u64 = 64 << 10;
+
+/// The kinds of writes that a piece has data of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Writes {
+    /// Shorter than a chunk: the guest's own, for which it waits.
+    pub has_short: bool,
+    pub has_long: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Mirror {
@@ -11,16 +21,22 @@ pub(super) struct Mirror {
     data: u64,
     /// Their place on the disk, if they are written to it.
     offset: Option<u64>,
+    is_short: bool,
 }
 
 impl Mirror {
     pub fn new() -> Self {
-        Self { data: nbd::GREETING_BYTES as u64, offset: None }
+        Self { data: nbd::GREETING_BYTES as u64, offset: None, is_short: false }
     }
 
     /// Lists whole aligned blocks as pages, with their number on the disk. Returns the bytes that
     /// were consumed; none if they are not NBD.
-    pub fn parse(&mut self, buf: &[u8], items: &mut Vec<Item>) -> Option<usize> {
+    pub fn parse(
+        &mut self,
+        buf: &[u8],
+        items: &mut Vec<Item>,
+        writes: &mut Writes,
+    ) -> Option<usize> {
         let mut at = 0;
         while at < buf.len() {
             if self.data == 0 {
@@ -42,6 +58,8 @@ impl Mirror {
                 } else if part == BLOCK {
                     break;
                 }
+                writes.has_short |= self.is_short;
+                writes.has_long |= !self.is_short;
                 *offset = offset.wrapping_add(here);
             }
             self.data -= here;
@@ -60,6 +78,6 @@ impl Mirror {
             Header::Request(_) => (0, None),
             Header::Unknown => return None,
         };
-        Some(Self { data, offset })
+        Some(Self { data, offset, is_short: data < CHUNK_BYTES })
     }
 }

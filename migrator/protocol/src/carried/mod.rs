@@ -13,6 +13,7 @@ mod reassembly;
 mod splitter;
 
 pub use layout::LAYOUT_BYTES;
+pub use mirror::{CHUNK_BYTES, Writes};
 pub use reassembly::{Piece, PieceError, Reassembly};
 pub use splitter::{Cut, Splitter, Traits};
 

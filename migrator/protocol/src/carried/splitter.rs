@@ -4,7 +4,7 @@ use rackferry_dedup_index::is_zero;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::layout::Writer;
-use super::mirror::Mirror;
+use super::mirror::{Mirror, Writes};
 use super::{block_of, multifd};
 use crate::nbd;
 use crate::stream::wire::STREAM_MAGIC;
@@ -40,6 +40,7 @@ pub struct Cut {
     /// Pages that the layout leaves out, named as [`Reassembly`](super::Reassembly) expects them.
     pub pages: Vec<Item>,
     pub zeros: usize,
+    pub writes: Writes,
 }
 
 #[derive(Debug, Default)]
@@ -65,10 +66,11 @@ impl Splitter {
     /// record at its end is held back, unless `flush` is set.
     pub fn cut(&mut self, buf: &[u8], flush: bool, layout: &mut Vec<u8>) -> Cut {
         self.items.clear();
-        let consumed = self.parse(buf);
+        let mut writes = Writes::default();
+        let consumed = self.parse(buf, &mut writes);
         let range = self.flushed..if flush { buf.len() } else { consumed.max(self.flushed) };
         self.flushed = range.end - consumed;
-        let mut cut = Cut { consumed, bytes: range.len(), pages: Vec::new(), zeros: 0 };
+        let mut cut = Cut { consumed, bytes: range.len(), pages: Vec::new(), zeros: 0, writes };
         if range.is_empty() {
             return cut;
         }
@@ -152,7 +154,7 @@ impl Splitter {
         self.lost.as_deref()
     }
 
-    fn parse(&mut self, buf: &[u8]) -> usize {
+    fn parse(&mut self, buf: &[u8], writes: &mut Writes) -> usize {
         if let (Parser::Unknown, Some(magic)) = (&self.parser, buf.first_chunk()) {
             self.parser = match u32::from_be_bytes(*magic) {
                 STREAM_MAGIC => Parser::Main(Box::new(StreamParser::onlooker())),
@@ -172,7 +174,7 @@ impl Splitter {
                 .ok_or_else(|| "a multifd packet is compressed, or of an unknown kind".to_owned()),
             Parser::Nbd(_) if self.leaves_blocks => Ok(buf.len()),
             Parser::Nbd(mirror) => mirror
-                .parse(buf, &mut self.items)
+                .parse(buf, &mut self.items, writes)
                 .ok_or_else(|| "an NBD message is of an unknown kind".to_owned()),
             Parser::Other => Ok(buf.len()),
         };

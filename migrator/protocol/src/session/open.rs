@@ -75,6 +75,11 @@ impl Open {
             Hurry::StopsSoon => OPEN_LIMIT,
             Hurry::Stopped => Duration::ZERO,
         };
+        self.take_open_for(limit, at)
+    }
+
+    /// The same by a limit of the caller's.
+    pub fn take_open_for(&mut self, limit: Duration, at: Duration) -> Vec<u64> {
         let due = self.batches.iter_mut().filter(|(_, batch)| {
             let open = batch.open_since.is_some_and(|since| at.saturating_sub(since) >= limit);
             open && !batch.supplied

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use futures::future::OptionFuture;
+use rackferry_migrator_protocol::carried::CHUNK_BYTES;
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite};
 use roaring::RoaringBitmap;
 use tokio::sync::Notify;
@@ -22,8 +23,6 @@ use crate::replication::error::{Result, cannot};
 use crate::socket::StreamSocket;
 
 const WRITE: &str = "write the backup's disks";
-/// QEMU mirrors disks in such chunks.
-const CHUNK_BYTES: u64 = 64 << 10;
 
 /// A backup's writable disks. They are overwritten, so they must not be the primary's.
 #[derive(Default)]

@@ -1,0 +1,88 @@
+//! Both ends of a disk's connection over real sockets. The QEMUs are played.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rackferry_dedup_index::{Holder, PAGE_SIZE};
+use rackferry_migrator_protocol::nbd::{self, Request};
+use rackferry_model::Compress;
+use tokio::io::{AsyncReadExt, duplex};
+use tokio::time::timeout;
+
+use super::*;
+use crate::limits::PENDING_TIMEOUT;
+use crate::rack::{ARRIVING, Rack, Scope};
+use crate::receiver::lane::Awaited;
+use crate::sender::Route;
+use crate::sender::lane::Lane;
+use crate::sender::pump::Claiming;
+use crate::sender::stop_tests::{CROSSING, connection, page, rack};
+use crate::stats::Totals;
+
+/// A client's flags, and its choice of the export `a`.
+const HANDSHAKE: &[u8] = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x01a";
+
+pub(crate) fn write(blocks: Range<u32>) -> Vec<u8> {
+    let offset = u64::from(blocks.start) * PAGE_SIZE as u64;
+    let length = (blocks.len() * PAGE_SIZE) as u64;
+    let request = Request { command: nbd::WRITE, cookie: 0, offset, length };
+    request.encode().into_iter().chain(blocks.flat_map(page)).collect()
+}
+
+/// Carries requests to `target`, and compares what arrives. Returns the source's counters.
+pub(crate) async fn carry(
+    target: Arc<Rack>,
+    (lane, awaited): (Option<Lane>, Awaited),
+    requests: &[u8],
+) -> Totals {
+    let (near, far) = connection().await;
+    let rack = rack(11);
+    let claimant = Holder { host: target.own_host, session: 3 };
+    let claiming =
+        Some(Claiming { rack: rack.clone(), scope: Scope::Rack, crossing: CROSSING, claimant });
+    let pace = Arc::default();
+    let route =
+        Route { rack, pace, claiming, compress: Compress::Off, asks: true, similar: None, lane };
+    let outbound = Outbound::start(near, route);
+    let counters = outbound.counters();
+    let mut inbound = Box::new(Inbound::with_lane(far, awaited, target, claimant.session, None));
+    let (mut client, mut from_client) = duplex(usize::MAX);
+    let (mut server, to_server) = duplex(usize::MAX);
+    let qemus = async {
+        for sent in [HANDSHAKE, requests] {
+            client.write_all(sent).await.unwrap();
+            let mut arrived = vec![0; sent.len()];
+            server.read_exact(&mut arrived).await.unwrap();
+            assert!(arrived == sent, "other bytes have arrived");
+        }
+        client.shutdown().await.unwrap();
+        server.shutdown().await.unwrap();
+    };
+    let course = StreamProgress::default();
+    let sending = Box::pin(outbound.run(&mut from_client, &course));
+    let (sent, received, ()) = tokio::join!(sending, Box::pin(inbound.run(to_server)), qemus);
+    assert_eq!(sent.unwrap(), received.unwrap());
+    counters.totals()
+}
+
+/// A rack in which another connection has claimed block 0, and never brings it.
+async fn rack_that_waits() -> Arc<Rack> {
+    let rack = rack(1);
+    rack.session_opened(9);
+    rack.whereabouts(ARRIVING, 9, &[rack.hasher.digest(&page(0))]).await;
+    rack
+}
+
+#[tokio::test]
+async fn a_guests_write_waits_for_no_late_block_of_the_copy() {
+    let requests = [write(0..200), write(500..501)].concat();
+    let carried = carry(rack_that_waits().await, Default::default(), &requests);
+    let totals = timeout(PENDING_TIMEOUT, carried).await.unwrap();
+    assert_eq!(totals.supplied_bytes, PAGE_SIZE as u64);
+}
+
+#[tokio::test]
+async fn a_guests_write_leaves_without_a_question() {
+    let totals = carry(rack_that_waits().await, Default::default(), &write(0..1)).await;
+    assert_eq!((totals.raw_bytes, totals.duplicate_bytes), (PAGE_SIZE as u64, 0));
+}
