@@ -12,8 +12,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::lane::{Lane, Ring};
 use super::pump::Pump;
-use super::stop_tests::{BYTES, PAGES, connection, page};
+use super::stop_tests::{BYTES, PAGES, connection, page, rack};
 use super::*;
+use crate::carrier::tests::{carry, write};
 use crate::limits::WORTH_A_READ;
 use crate::pace::{Pace, Paced};
 use crate::receiver::apply::tests::head;
@@ -74,20 +75,24 @@ fn batch(seq: u64, bytes: usize) -> [Vec<u8>; 2] {
     [seq.to_le_bytes().into(), data]
 }
 
-/// Sends batches with so many bytes of data each, and compares what arrives. Gives the bytes that
-/// the source has counted, too.
-async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (Seen, u64) {
-    let ((_, writer), (mut reader, _open)) = connection().await;
+async fn both_ends(fault: Option<(u64, Fault)>) -> (Lane, Awaited, Arc<Mutex<Seen>>) {
     let (near, control) = connection().await;
     let ring = Arc::new(Ring::new().unwrap());
     let seen = Arc::<Mutex<Seen>>::default();
     let device = Device { ring: ring.clone(), fault, seen: seen.clone() };
     let (set_up, coming) = oneshot::channel();
     set_up.send(far::Lane { ring: Some(Box::new(device)), control }).unwrap();
+    let readable = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
+    (Lane { ring, control: near, readable }, Awaited::Coming(coming), seen)
+}
+
+/// Sends batches with so many bytes of data each, and compares what arrives. Gives the bytes that
+/// the source has counted, too.
+async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (Seen, u64) {
+    let ((_, writer), (mut reader, _open)) = connection().await;
+    let (lane, mut awaited, seen) = both_ends(fault).await;
     let counters = Arc::<Counters>::default();
     let flow = Flow::default();
-    let readable = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
-    let lane = Lane { ring, control: near, readable };
     let (mut posting, serving) = lane.start(pace.clone(), counters.clone());
     let _serving = AbortOnDropHandle::new(tokio::spawn(serving));
     let mut writer = writer.around(|inner| Paced::new(inner, pace, counters.clone()));
@@ -99,11 +104,10 @@ async fn cross(bytes: usize, fault: Option<(u64, Fault)>, pace: Arc<Pace>) -> (S
         }
     };
     let target = async {
-        let mut lane = Awaited::Coming(coming);
         let mut payload = Vec::new();
         for seq in 0..BATCHES {
             if reader.next(&mut payload).await.unwrap() == Kind::Posted {
-                lane.complete(&mut payload).await.unwrap();
+                awaited.complete(&mut payload).await.unwrap();
             }
             assert!(payload == batch(seq, bytes).concat(), "batch {seq} is another");
             flow.acked(&Ack { received: seq + 1, resolved: vec![seq], waited: None });
@@ -138,6 +142,17 @@ async fn the_first_error_ends_rdma_and_loses_no_batch() {
             assert_eq!(seen.reads, at, "{fault:?}");
             assert!(matches!(&seen.given_up[..], [one] if one.contains(why)), "{seen:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_disk_crosses_by_its_lane_and_outlasts_it() {
+    for fault in [None, Some((2, Fault::Fails)), Some((2, Fault::Damages))] {
+        let (lane, awaited, seen) = both_ends(fault).await;
+        carry(rack(1), (Some(lane), awaited), &write(0..1000)).await;
+        let seen = seen.lock();
+        assert_eq!(seen.reads > 2, fault.is_none(), "{seen:?}");
+        assert_eq!(seen.given_up.len(), usize::from(fault.is_some()), "{seen:?}");
     }
 }
 

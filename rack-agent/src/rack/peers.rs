@@ -5,7 +5,10 @@ use std::sync::{Arc, OnceLock};
 use rackferry_migrator::conn::Framed;
 use rackferry_migrator::dscp::Dscp;
 use rackferry_migrator::rack::Rack;
-use rackferry_migrator_protocol::frame::Role;
+use rackferry_migrator::receiver::lane::Awaited;
+use rackferry_migrator::sender::lane::Lane;
+use rackferry_migrator_protocol::frame::{DISK_LANES, Role};
+use rackferry_model::MigrationId;
 use rackferry_tls::Tls;
 
 use super::rdma::Rdma;
@@ -60,6 +63,25 @@ impl Peers {
         self.joined.get()?.1.as_ref()
     }
 
+    /// Sets up RDMA for a disk, before the call with that `number`; none if it has to use TCP.
+    /// Cancel safe.
+    pub async fn open_disk_lane(
+        &self,
+        id: MigrationId,
+        number: u8,
+        to: Address<'_>,
+    ) -> Option<Lane> {
+        self.rdma()?.open_lane(self.rack()?, (id, disk_lane(number)?), to).await
+    }
+
+    /// The target's end of that.
+    pub fn take_disk_lane(&self, id: MigrationId, number: u8) -> Awaited {
+        match (self.rdma(), disk_lane(number)) {
+            (Some(rdma), Some(lane)) => rdma.take_lane((id, lane)),
+            _ => Awaited::None,
+        }
+    }
+
     /// Joins the rack at the first welcome. Later ones keep it, with its index and contents.
     pub fn join(&self, first: impl FnOnce() -> Joined) -> &Rack {
         &self.joined.get_or_init(first).0
@@ -73,4 +95,8 @@ impl Peers {
         peers.join(|| (Arc::new(Rack::new(1, &key, 1 << 20, 1 << 20, None)), None));
         peers
     }
+}
+
+fn disk_lane(number: u8) -> Option<u8> {
+    DISK_LANES.start.checked_add(number).filter(|lane| DISK_LANES.contains(lane))
 }

@@ -1,11 +1,15 @@
 //! The first frame of a connection: version, role and caller.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use super::{FrameError, Put, Reader};
 
 /// Version of the page protocol. A peer of another version is refused by name, not by accident.
 pub const PROTOCOL_VERSION: u16 = 1;
+
+/// The lanes of a migration's first disks. Each locks memory, so further disks use TCP.
+pub const DISK_LANES: Range<u8> = 128..136;
 
 /// What a connection is for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +64,7 @@ pub enum Role {
     Lane {
         /// The migration's name in the control plane.
         migration_id: String,
-        /// 0 for the session's own connection.
+        /// 0 for the session's own connection; [`DISK_LANES`] for those of disks.
         pipeline: u8,
     },
     /// A further connection for pages of the session that follows, numbered from 1. Older agents

@@ -28,7 +28,7 @@ mod wire;
 pub use ask::{Ask, Present};
 pub use batch::{BatchHead, BatchView, Digests, MAX_BATCH_PAGES, Run, RunKind};
 pub use disk::{DiskData, DiskWrite};
-pub use hello::{Hello, PROTOCOL_VERSION, Role};
+pub use hello::{DISK_LANES, Hello, PROTOCOL_VERSION, Role};
 pub use lane::{LANE_PLACES, PLACE_BYTES, Posted};
 pub use neighbour::{
     ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead,

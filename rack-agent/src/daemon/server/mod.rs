@@ -11,8 +11,8 @@ use rackferry_migrator::conn::{self, ConnError, FrameWriter, Framed, PageWrite, 
 use rackferry_migrator::rack::images::IN_IMAGES;
 use rackferry_migrator::rack::{Found, Rack, StoreReader};
 use rackferry_migrator_protocol::frame::{
-    ClaimReply, ClaimRequest, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT, FetchReplyHead,
-    FetchRequest, Forget, FrameError, HoldBack, Kind, Revoke, Role,
+    ClaimReply, ClaimRequest, DISK_LANES, FETCH_ABSENT, FETCH_PENDING, FETCH_PRESENT,
+    FetchReplyHead, FetchRequest, Forget, FrameError, HoldBack, Kind, Revoke, Role,
 };
 use rackferry_migrator_protocol::session::pipelines;
 use rackferry_tls::Identity;
@@ -142,7 +142,9 @@ async fn connection(
             let expected = match pipeline {
                 // The main lane comes last, and ends the setup.
                 0 => peers.expected().take(Purpose::Setup, id, &peer),
-                1..=pipelines::MOST => peers.expected().get(Purpose::Setup, id, &peer),
+                _ if pipeline <= pipelines::MOST || DISK_LANES.contains(&pipeline) => {
+                    peers.expected().get(Purpose::Setup, id, &peer)
+                }
                 _ => None,
             };
             let rdma = expected.and(peers.rdma()).ok_or_else(not_expected)?;

@@ -37,7 +37,7 @@ const SET_UP: Duration = Duration::from_secs(5);
 /// both.
 const UNUSED: Duration = Duration::from_secs(30);
 
-/// A migration and one of its pipelines; 0 is the session's own connection.
+/// A migration and one of its pipelines or disks; 0 is the session's own connection.
 type Key = (MigrationId, u8);
 
 /// RdmaLanes whose sessions have not begun. Held for look-ups only.
