@@ -186,6 +186,7 @@ impl DiskRoute {
         let StartSource { migration, target, crossing, options, .. } = &self.order;
         let peers = &self.context.peers;
         let rack = peers.rack().context("not welcomed")?;
+        let lane = peers.open_disk_lane(*migration, number, Address::from(target)).await;
         let role = Role::Blocks { migration: migration.0, number };
         let mut call = match peers.call(Address::from(target), role).await {
             Err(CallError::Conn(error)) if error.is_hang_up() => {
@@ -196,7 +197,7 @@ impl DiskRoute {
         let marks = call.take_marks();
         let claimant = Holder { host: target.id.0, session: session(*migration, number) };
         let route = Route::new(rack.clone(), self.pace.clone(), options, crossing.0, claimant);
-        let outbound = Outbound::start(call.into_framed(), route);
+        let outbound = Outbound::start(call.into_framed(), Route { lane, ..route });
         let counters = outbound.counters();
         let answers = Answers::default();
         let mut qemu = answers.watch(qemu);
@@ -283,7 +284,9 @@ pub async fn receive_disk(
     };
     let rack = peers.rack().ok_or(CallError::NotWelcomed)?.clone();
     let session = session(id, number);
-    let mut inbound = Box::new(Inbound::start((reader, writer), rack.clone(), session, None));
+    let lane = peers.take_disk_lane(id, number);
+    let mut inbound =
+        Box::new(Inbound::with_lane((reader, writer), lane, rack.clone(), session, None));
     if let Some(pid) = pid {
         images.follow(
             Arrival { rack, vm: name, pid, session },
