@@ -119,6 +119,9 @@ pub const KEPT_WRITE_BYTES: usize = 256 << 20;
 /// Replication ends if a disk write of the guest waits, and the backup makes no progress for so long.
 pub const WRITE_STALL: Duration = Duration::from_secs(3);
 
+/// A backup's first copy stands still no longer for a holder: well within [`WRITE_STALL`].
+pub const FIRST_COPY_PATIENCE: Duration = Duration::from_secs(1);
+
 /// Replication ends if the backup makes no progress for so long.
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(30);
 /// A carried connection is broken if its guest is paused and it delivers nothing for so long.

@@ -34,8 +34,8 @@ impl Reading {
         self.has_time.load(Relaxed)
     }
 
-    pub(crate) fn set_disk(&self) {
-        self.is_disk.store(true, Relaxed);
+    pub(crate) fn set_disk(&self, is_disk: bool) {
+        self.is_disk.store(is_disk, Relaxed);
     }
 
     pub(crate) fn is_disk(&self) -> bool {

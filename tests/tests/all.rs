@@ -9,6 +9,7 @@ mod devices;
 mod ends;
 mod evacuate;
 mod faults;
+mod first_copy;
 mod guests;
 mod jobs;
 mod lab;

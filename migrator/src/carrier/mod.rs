@@ -20,7 +20,9 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 use crate::receiver::apply::ReceiveError;
 use crate::socket::Duplex;
 pub use course::{Seen, StreamProgress};
+pub(crate) use source::Cutting;
 pub use source::Outbound;
+pub(crate) use target::receive_first_copy;
 pub use target::{Copied, Inbound};
 
 #[derive(Debug, Error)]
@@ -29,6 +31,9 @@ pub enum CarryError {
     Qemu(std::io::Error),
     #[error("the connection to the other agent: {0}")]
     Peer(String),
+    /// With the target's reason.
+    #[error("the connection to the other agent: {0}")]
+    Aborted(String),
     #[error("compression: {0}")]
     Packing(std::io::Error),
     #[error(transparent)]

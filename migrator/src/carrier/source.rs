@@ -16,13 +16,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::CarryError::{self, Packing, Peer, Qemu};
+use super::CarryError::{self, Aborted, Packing, Peer, Qemu};
 use super::course::{Position, StreamProgress};
 use super::packing::Packer;
 use super::patience::patience;
 use super::queue::Queue;
 use crate::conn::Framed;
-use crate::limits::{self, CARRIED_STALL, SESSION_EVENTS, STREAMING};
+use crate::limits::{self, CARRIED_STALL, FIRST_COPY_PATIENCE, SESSION_EVENTS, STREAMING};
 use crate::pace::Pace;
 use crate::rack::PendingClaims;
 use crate::sender::pump::{Feeder, Parsed};
@@ -46,21 +46,15 @@ pub struct Outbound {
     sender: Sender,
     pieces: mpsc::Sender<Parsed>,
     heard: mpsc::Receiver<Heard>,
-    pace: Arc<Pace>,
-    compresses: bool,
-    asks: bool,
-    splitter: Splitter,
+    cutting: Cutting,
 }
 
 impl Outbound {
     pub fn start(framed: Framed, route: Route) -> Self {
-        let pace = route.pace.clone();
-        let compresses = route.compress != Compress::Off;
-        let asks = route.asks;
-        let splitter = Splitter::new(framed.1.takes_blocks());
+        let cutting = Cutting::new(&route, framed.1.takes_blocks());
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
-        Self { sender, pieces, heard, pace, compresses, asks, splitter }
+        Self { sender, pieces, heard, cutting }
     }
 
     pub fn counters(&self) -> Arc<Counters> {
@@ -73,10 +67,49 @@ impl Outbound {
         qemu: &mut dyn Duplex,
         course: &StreamProgress,
     ) -> Result<u64, CarryError> {
-        let Self { sender, pieces, heard, pace, compresses, asks, splitter } = self;
+        let Self { sender, pieces, mut heard, cutting } = self;
+        cutting.run(&sender, pieces, &mut heard, qemu, course).await
+    }
+}
+
+/// Carries one connection by a sender that may go on afterwards.
+pub(crate) struct Cutting {
+    pace: Arc<Pace>,
+    compresses: bool,
+    asks: bool,
+    is_for_backup: bool,
+    splitter: Splitter,
+}
+
+impl Cutting {
+    fn new(route: &Route, finds_blocks: bool) -> Self {
+        Self {
+            pace: route.pace.clone(),
+            compresses: route.compress != Compress::Off,
+            asks: route.asks,
+            is_for_backup: false,
+            splitter: Splitter::new(finds_blocks),
+        }
+    }
+
+    /// For the first copy of a protected VM's disks.
+    pub fn for_backup(route: &Route) -> Self {
+        Self { is_for_backup: true, ..Self::new(route, true) }
+    }
+
+    /// See [`Outbound::run`].
+    pub async fn run(
+        self,
+        sender: &Sender,
+        pieces: mpsc::Sender<Parsed>,
+        heard: &mut mpsc::Receiver<Heard>,
+        qemu: &mut dyn Duplex,
+        course: &StreamProgress,
+    ) -> Result<u64, CarryError> {
+        let Self { pace, compresses, asks, is_for_backup, splitter } = self;
         let (read, write) = split::<&mut dyn Duplex>(qemu);
         let queue = watch::Sender::default();
-        let shared = Shared { sender: &sender, course, queue: &queue, pace: &pace };
+        let shared = Shared { sender, course, queue: &queue, pace: &pace, is_for_backup };
         let feeder = sender.feeder();
         let packer = Packer::new().map_err(Packing)?;
         let mut reader = Reader {
@@ -98,6 +131,7 @@ impl Outbound {
             // Their senders outlive this.
             let _ = queue.subscribe().wait_for(Queue::is_empty).await;
             let _ = ended.subscribe().wait_for(|ended| *ended).await;
+            sender.reading.set_disk(false);
             Ok(reader.splitter.checksum())
         };
         tokio::select! {
@@ -116,6 +150,7 @@ struct Shared<'a> {
     course: &'a StreamProgress,
     queue: &'a watch::Sender<Queue>,
     pace: &'a Pace,
+    is_for_backup: bool,
 }
 
 impl Shared<'_> {
@@ -135,7 +170,8 @@ impl Shared<'_> {
             let standstill = queue.borrow().standstill(Instant::now());
             let limit =
                 patience(course.seen().disks_are_equal, since_guest_wrote, self.link_rate());
-            if let Some(limit) = limit.filter(|limit| standstill >= *limit) {
+            let limits = limit.into_iter().chain(self.is_for_backup.then_some(FIRST_COPY_PATIENCE));
+            if let Some(limit) = limits.min().filter(|limit| standstill >= *limit) {
                 sender.supply(sender.flow.take_open_for(limit)).await;
             }
         }
@@ -143,7 +179,7 @@ impl Shared<'_> {
 
     async fn hear(
         self,
-        mut heard: mpsc::Receiver<Heard>,
+        heard: &mut mpsc::Receiver<Heard>,
         mut qemu: WriteHalf<&mut dyn Duplex>,
         ended: &watch::Sender<bool>,
     ) -> Result<Infallible, CarryError> {
@@ -159,9 +195,8 @@ impl Shared<'_> {
                 Some(Heard::Frame(FromTarget::ReturnPath(bytes))) => {
                     qemu.write_all(&bytes).await.map_err(Qemu)?
                 }
-                Some(Heard::Lost(why) | Heard::Frame(FromTarget::Abort(why))) => {
-                    return Err(Peer(why));
-                }
+                Some(Heard::Lost(why)) => return Err(Peer(why)),
+                Some(Heard::Frame(FromTarget::Abort(why))) => return Err(Aborted(why)),
                 _ => return Err(Peer("an unexpected frame".into())),
             }
         }
@@ -287,7 +322,7 @@ impl Reader<'_> {
     }
 
     async fn cut(&mut self, flush: bool) -> Result<(), CarryError> {
-        let Shared { sender, course, queue, pace } = self.shared;
+        let Shared { sender, course, queue, pace, .. } = self.shared;
         let cpu = CpuMoment::now();
         let mut cut = self.splitter.cut(&self.buf, flush, &mut self.layout);
         lap(&sender.counters.parse_ns, cpu);
@@ -296,7 +331,7 @@ impl Reader<'_> {
             return Ok(());
         }
         if self.splitter.is_disk() {
-            sender.reading.set_disk();
+            sender.reading.set_disk(true);
             add(&sender.counters.disk_data_bytes, cut.bytes);
         }
         add(&sender.counters.zero_bytes, cut.zeros * PAGE_SIZE);
@@ -340,6 +375,8 @@ impl Reader<'_> {
             true if self.asks => {
                 piece.claims = Some(PendingClaims::answered(vec![None; piece.digests.len()]))
             }
+            // Others would wait for blocks that its session, which lasts, no longer has.
+            true if self.shared.is_for_backup => {}
             _ => self.feeder.claim(&mut piece).await,
         }
         if self.pieces.send(piece).await.is_err() {

@@ -43,18 +43,9 @@ pub enum Copied {
 }
 
 pub struct Inbound {
-    /// The first bytes of the connection.
-    handshake: Vec<u8>,
-    is_disk: bool,
     copied: Option<mpsc::Sender<Copied>>,
     receiver: Receiver,
     locator: Option<Locator>,
-    unpacker: Unpacker,
-    /// The piece that QEMU is reading, and how much of it was written.
-    writing: Option<(Piece, usize)>,
-    delivered: u64,
-    /// The source has sent its last piece.
-    is_complete: bool,
 }
 
 impl Inbound {
@@ -72,19 +63,8 @@ impl Inbound {
         placed: Option<Placed>,
     ) -> Self {
         let locator = placed.map(|placed| Locator::new(rack.clone(), placed));
-        let mut receiver = Receiver::start(framed, lane, rack, session, None);
-        receiver.applier.placer.pieces = Some(Reassembly::default());
-        Self {
-            handshake: Vec::new(),
-            is_disk: false,
-            copied: None,
-            receiver,
-            locator,
-            unpacker: Unpacker::default(),
-            writing: None,
-            delivered: 0,
-            is_complete: false,
-        }
+        let receiver = Receiver::start(framed, lane, rack, session, None);
+        Self { copied: None, receiver, locator }
     }
 
     /// Reports the copy of a disk.
@@ -105,26 +85,71 @@ impl Inbound {
 
     /// Runs until both directions have ended. Returns the checksum of what QEMU was sent.
     pub async fn run(&mut self, mut qemu: impl Duplex) -> Result<u64, CarryError> {
-        let result = self.carry(&mut qemu).await;
+        let delivery = Delivery::new(&mut self.receiver, &mut self.locator);
+        let result = Delivery { copied: self.copied.take(), ..delivery }.carry(&mut qemu).await;
         self.locator.iter_mut().for_each(|locator| locator.enter(true));
-        self.copied = None;
         drop(qemu);
         if let Err(error) = &result {
             self.receiver.send(&FromTarget::Abort(error.to_string())).await;
         }
-        if matches!(result, Ok(()) | Err(Qemu(_))) {
+        if matches!(result, Ok(_) | Err(Qemu(_))) {
             let closed =
                 async { while !matches!(self.receiver.ready(true).await, Ready::Lost(_)) {} };
             let _ = timeout(LINGER, closed).await;
         }
-        result.map(|()| self.pieces().checksum())
+        result
+    }
+}
+
+/// Carries the first copy of a backup's disks to `store`. The receiver then places memory again,
+/// unless this fails or is dropped.
+pub(crate) async fn receive_first_copy(
+    receiver: &mut Receiver,
+    store: &mut dyn Duplex,
+) -> Result<(), CarryError> {
+    receiver.begin_first_copy();
+    Delivery { is_disk: true, ..Delivery::new(receiver, &mut None) }.carry(store).await?;
+    receiver.end_first_copy();
+    Ok(())
+}
+
+/// Writes the pieces that a receiver completes to QEMU, and sends back what that answers.
+struct Delivery<'a> {
+    receiver: &'a mut Receiver,
+    locator: &'a mut Option<Locator>,
+    copied: Option<mpsc::Sender<Copied>>,
+    /// The first bytes of the connection.
+    handshake: Vec<u8>,
+    is_disk: bool,
+    unpacker: Unpacker,
+    /// The piece that QEMU is reading, and how much of it was written.
+    writing: Option<(Piece, usize)>,
+    delivered: u64,
+    /// The source has sent its last piece.
+    is_complete: bool,
+}
+
+impl<'a> Delivery<'a> {
+    fn new(receiver: &'a mut Receiver, locator: &'a mut Option<Locator>) -> Self {
+        receiver.applier.placer.pieces = Some(Reassembly::default());
+        Self {
+            receiver,
+            locator,
+            copied: None,
+            handshake: Vec::new(),
+            is_disk: false,
+            unpacker: Unpacker::default(),
+            writing: None,
+            delivered: 0,
+            is_complete: false,
+        }
     }
 
     fn pieces(&mut self) -> &mut Reassembly {
         self.receiver.applier.placer.pieces.get_or_insert_default()
     }
 
-    async fn carry(&mut self, qemu: &mut dyn Duplex) -> Result<(), CarryError> {
+    async fn carry(&mut self, qemu: &mut dyn Duplex) -> Result<u64, CarryError> {
         let (mut read, mut write) = split::<&mut dyn Duplex>(qemu);
         let mut back = vec![0; RETURN_BYTES];
         let mut reads = true;
@@ -158,7 +183,7 @@ impl Inbound {
                 writes = false;
             }
         }
-        result
+        result.map(|()| self.pieces().checksum())
     }
 
     async fn receive(&mut self, ready: Ready) -> Result<(), CarryError> {
@@ -201,7 +226,7 @@ impl Inbound {
         self.handshake.extend(piece.bytes.iter().take(HANDSHAKE_BYTES - self.handshake.len()));
         let export = nbd::export(&self.handshake)?.to_owned();
         self.is_disk = true;
-        self.locator = None;
+        *self.locator = None;
         self.receiver.set_disk();
         Some(Copied::Export(export))
     }

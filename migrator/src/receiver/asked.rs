@@ -12,7 +12,7 @@ use crate::rack::{PRESENT, Rack};
 #[derive(Debug)]
 pub struct Questions {
     rack: Arc<Rack>,
-    session: u64,
+    pub session: u64,
     /// See [`Rack::whereabouts`].
     pub index: u64,
     tasks: JoinSet<Present>,

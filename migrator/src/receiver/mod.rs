@@ -25,13 +25,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget, Present};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use crate::conn::{FrameWriter, Framed, PageWrite};
 use crate::limits::PENDING_RETRY;
-use crate::rack::{ARRIVING, Fetched, Rack};
+use crate::rack::{ARRIVING, Fetched, PRESENT, Rack};
 use crate::stats::{Counters, timed};
 use apply::{Applier, ReceiveError};
 use asked::Questions;
@@ -42,6 +43,9 @@ pub use place::{PlaceError, Placed};
 
 /// A sender that does not read its answers for so long is gone.
 const SEND_LIMIT: Duration = Duration::from_secs(10);
+
+/// Set in the number under which a backup claims blocks. No coordinator counts so far.
+const FIRST_COPY: u64 = 1 << 62;
 
 /// Work for [`Receiver::handle`].
 pub enum Ready {
@@ -99,6 +103,22 @@ impl Receiver {
     /// Its pages are the blocks of a disk.
     pub fn set_disk(&mut self) {
         self.questions.index = ARRIVING;
+    }
+
+    /// The same for a backup. Its images serve no blocks yet, so it claims them under a number that
+    /// is never opened: whoever does not find one asks its own source at once.
+    pub(crate) fn begin_first_copy(&mut self) {
+        self.set_disk();
+        self.questions.session = self.session | FIRST_COPY;
+    }
+
+    /// Its pages are guest memory from now on.
+    pub(crate) fn end_first_copy(&mut self) {
+        self.applier.placer.pieces = None;
+        self.questions.index = PRESENT;
+        let claimant = std::mem::replace(&mut self.questions.session, self.session);
+        let rack = self.rack.clone();
+        spawn_blocking(move || rack.revoke(claimant));
     }
 
     /// Waits for work. Cancel safe.

@@ -4,21 +4,26 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget};
+use rackferry_migrator_protocol::frame::{Ack, FromSource, FromTarget, Kind};
 use rackferry_text::causes;
 use tokio::sync::{Notify, watch};
 
-use super::disks::Replicas;
+use super::disks::{CopyReader, FirstCopy, Replicas};
 use super::error::ReplicationError::{Peer, Unusable};
 use super::error::{Result, cannot};
+use crate::carrier::receive_first_copy;
 use crate::limits::DEVICE_STATE_BYTES;
 use crate::receiver::{Ready, Receiver};
 use crate::vm::ArrivingVm;
+
+const COPY: &str = "receive the first copy of the disks";
 
 pub struct Backup {
     vm: Arc<dyn ArrivingVm>,
     receiver: Receiver,
     disks: Replicas,
+    /// A carried first copy has yet to end.
+    awaits_copy: bool,
     /// Device state of the next checkpoint.
     devices: Vec<u8>,
     /// Epoch and device state. None before the first one, and if one was applied in part.
@@ -33,6 +38,7 @@ impl Backup {
         vm: Arc<dyn ArrivingVm>,
         disks: Replicas,
         mut receiver: Receiver,
+        first_copy: FirstCopy,
     ) -> Result<Self> {
         let stream = vm.connect().await.map_err(cannot("connect to the backup's QEMU"))?;
         receiver.applier.qemu = Some(stream.into_split().1);
@@ -41,6 +47,7 @@ impl Backup {
             vm,
             receiver,
             disks,
+            awaits_copy: first_copy == FirstCopy::Carried,
             devices: Vec::new(),
             checkpoint: None,
             checkpoints,
@@ -60,18 +67,54 @@ impl Backup {
     /// Takes checkpoints until `stop` completes or something fails. The last checkpoint outlives
     /// failures of the primary and of the link. Not cancel safe.
     pub async fn follow(&mut self, stop: impl Future<Output = ()>) -> Result<()> {
+        let followed = self.receive(stop).await;
+        if let Err(error) = &followed {
+            self.receiver.send(&FromTarget::Abort(self.vm.explain(&causes(error)))).await;
+        }
+        followed
+    }
+
+    async fn receive(&mut self, stop: impl Future<Output = ()>) -> Result<()> {
         let mut stop = pin!(stop);
+        if self.awaits_copy {
+            // There is no checkpoint yet that half a write could spoil.
+            tokio::select! {
+                biased;
+                () = &mut stop => return Ok(()),
+                copied = Box::pin(self.take_first_copy()) => copied?,
+            }
+            self.awaits_copy = false;
+        }
         loop {
             let ready = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
                 ready = self.receiver.ready(true) => ready,
             };
-            if let Err(error) = self.handle(ready).await {
-                self.receiver.send(&FromTarget::Abort(self.vm.explain(&causes(&error)))).await;
-                return Err(error);
-            }
+            self.handle(ready).await?;
         }
+    }
+
+    async fn take_first_copy(&mut self) -> Result<()> {
+        // The last frames before it, in either order.
+        let mut due = vec![Kind::RamStart, Kind::Disks];
+        while !due.is_empty() {
+            let ready = self.receiver.ready(true).await;
+            if let Ready::Frame(frame) = &ready {
+                due.retain(|kind| *kind != frame.kind);
+            }
+            self.handle(ready).await?;
+        }
+        let (mut copy, mut stream) = CopyReader::new();
+        let carried = async { Ok(receive_first_copy(&mut self.receiver, &mut stream).await?) };
+        let stored = async {
+            copy.open().await.map_err(cannot(COPY))?;
+            while let Some(write) = copy.next().await.map_err(cannot(COPY))? {
+                self.disks.write(write).await?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(carried, stored).map(drop)
     }
 
     async fn handle(&mut self, ready: Ready) -> Result<()> {

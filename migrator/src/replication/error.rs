@@ -2,6 +2,7 @@
 
 use std::io;
 
+use crate::carrier::CarryError;
 use crate::memory::MemoryError;
 use crate::qmp::QmpError;
 use crate::receiver::PlaceError;
@@ -28,10 +29,16 @@ pub enum ReplicationError {
     Receive(#[from] ReceiveError),
     #[error(transparent)]
     Place(#[from] PlaceError),
+    #[error(transparent)]
+    Carry(#[from] CarryError),
 }
 
 pub(super) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
 pub(super) fn cannot<E: Into<io::Error>>(what: &'static str) -> impl Fn(E) -> ReplicationError {
     move |source| ReplicationError::Io { what, source: source.into() }
+}
+
+pub(super) fn silent() -> ReplicationError {
+    ReplicationError::Peer("the backup does not answer".into())
 }

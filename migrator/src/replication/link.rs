@@ -1,16 +1,22 @@
 //! The primary's connection to its backup.
 
+use std::pin::pin;
+
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
+use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
+use super::disks::{CopyWriter, FirstCopy, Mirrors};
 use super::error::ReplicationError::{self, Peer, Refused};
-use super::error::Result;
+use super::error::{Result, silent};
 use super::progress::Progress;
 use super::tracker::Tracker;
+use crate::carrier::{CarryError, Cutting, StreamProgress};
 use crate::conn::Framed;
 use crate::limits::{BACKUP_SILENCE, READ_BYTES, SESSION_EVENTS};
 use crate::sender::pump::{Feeder, Parsed};
 use crate::sender::{Heard, Route, Sender};
+use crate::stats::Totals;
 
 pub(super) struct Link {
     pub sender: Sender,
@@ -18,23 +24,26 @@ pub(super) struct Link {
     feeder: Feeder,
     pieces: mpsc::Sender<Parsed>,
     heard: mpsc::Receiver<Heard>,
-    /// Sent since the start.
-    pages: u64,
+    /// Until the first copy, if that is carried.
+    cutting: Option<Box<Cutting>>,
+    /// At the end of the first copy.
+    copied: Totals,
 }
 
 impl Link {
-    pub fn new(framed: Framed, route: Route) -> Self {
+    pub fn new(framed: Framed, route: Route, first_copy: FirstCopy) -> Self {
+        let cutting =
+            (first_copy == FirstCopy::Carried).then(|| Box::new(Cutting::for_backup(&route)));
         let (tell, heard) = mpsc::channel(SESSION_EVENTS);
         let (sender, pieces) = Sender::start(framed, route, tell);
-        // Clients wait for checkpoints: they earn no credit for compression.
-        sender.flow.end_first_pass();
         Self {
             progress: Progress::of(&sender),
             feeder: sender.feeder(),
             sender,
             pieces,
             heard,
-            pages: 0,
+            cutting,
+            copied: Totals::default(),
         }
     }
 
@@ -43,6 +52,62 @@ impl Link {
             Ok(Some(piece)) => self.send(piece).await,
             Ok(None) => Err(Refused("it has no memory".into())),
             Err(error) => Err(Refused(error.to_string())),
+        }
+    }
+
+    /// Sends the disks. `mirror` starts their mirrors, and ends when these are ready.
+    pub async fn copy_disks<F: Future<Output = Result<Mirrors>>>(
+        &mut self,
+        mirror: impl FnOnce(Option<CopyWriter>) -> F,
+    ) -> Result<Mirrors> {
+        let mirrors = match self.cutting.take() {
+            None => mirror(None).await.map_err(|error| self.explain(error))?,
+            Some(cutting) => {
+                let (copy, stream) = CopyWriter::new();
+                let progress = self.progress.clone();
+                let mut mirrored = pin!(mirror(Some(copy)));
+                let mut carried = Box::pin(self.carry(*cutting, stream));
+                tokio::select! {
+                    biased;
+                    // The mirrors end by themselves, and not in the middle of a command.
+                    carried = &mut carried => carried.and(mirrored.await)?,
+                    mirrors = &mut mirrored => {
+                        let mirrors = mirrors?;
+                        mirrors.end_first_copy();
+                        progress.watch(BACKUP_SILENCE, carried).await.ok_or_else(silent)??;
+                        mirrors
+                    }
+                }
+            }
+        };
+        self.copied = self.sender.counters.totals();
+        // Clients wait for checkpoints: they earn no credit for compression.
+        self.sender.flow.end_first_pass();
+        Ok(mirrors)
+    }
+
+    async fn carry(&mut self, cutting: Cutting, mut stream: DuplexStream) -> Result<()> {
+        let Self { sender, pieces, heard, .. } = self;
+        let course = StreamProgress::default();
+        match cutting.run(sender, pieces.clone(), heard, &mut stream, &course).await {
+            Ok(_) => Ok(()),
+            Err(CarryError::Aborted(why)) => {
+                Err(failure(Some(Heard::Frame(FromTarget::Abort(why)))))
+            }
+            Err(CarryError::Peer(why)) => Err(failure(Some(Heard::Lost(why)))),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Its logical bytes are those of memory, and its disk bytes those of the first copy.
+    pub fn totals(&self) -> Totals {
+        let all = self.sender.counters.totals();
+        Totals {
+            zero_bytes: all.zero_bytes - self.copied.zero_bytes,
+            duplicate_bytes: all.duplicate_bytes - self.copied.duplicate_bytes,
+            raw_bytes: all.raw_bytes - self.copied.raw_bytes,
+            disk_bytes: self.copied.wire_bytes,
+            ..all
         }
     }
 
@@ -55,22 +120,22 @@ impl Link {
 
     /// Sends the pages that are owed, and waits until they are in place. Returns their number.
     pub async fn send_pages(&mut self, tracker: &Tracker) -> Result<u64> {
-        let before = self.pages;
+        let mut pages = 0;
         loop {
             let piece = self.feeder.piece(|buffer| tracker.read(buffer));
             let piece = watching(&mut self.heard, &self.progress, piece).await??;
             if piece.items.is_empty() {
                 break;
             }
-            self.pages += piece.items.len() as u64;
+            pages += piece.items.len() as u64;
             self.send(piece).await?;
         }
-        watching(&mut self.heard, &self.progress, self.sender.flow.placed(self.pages)).await?;
+        watching(&mut self.heard, &self.progress, self.sender.flow.all_placed()).await?;
         // The wait above also ends when only the way back breaks.
         if self.sender.flow.is_broken() {
             return Err(failure(self.heard.recv().await));
         }
-        Ok(self.pages - before)
+        Ok(pages)
     }
 
     /// `writes` ends when the epoch's disk writes are sent.
@@ -118,6 +183,6 @@ fn failure(heard: Option<Heard>) -> ReplicationError {
         Some(Heard::Frame(FromTarget::Abort(why))) => format!("the backup failed: {why}"),
         Some(Heard::Frame(_)) => "the backup sent an unexpected frame".into(),
         Some(Heard::Lost(why)) => format!("connection to the backup lost: {why}"),
-        None => "the backup does not answer".into(),
+        None => return silent(),
     })
 }

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::brake;
-use super::disks::Mirrors;
+use super::disks::{FirstCopy, Mirrors};
 use super::error::ReplicationError::{self, Refused};
 use super::error::Result;
 use super::ledger::Spoiled;
@@ -32,11 +32,12 @@ pub struct Settings {
     pub copy_on_write: bool,
     /// Most memory for copies of pages that are not sent yet.
     pub copy_bytes: usize,
+    pub first_copy: FirstCopy,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { copy_on_write: true, copy_bytes: 256 << 20 }
+        Self { copy_on_write: true, copy_bytes: 256 << 20, first_copy: FirstCopy::Carried }
     }
 }
 
@@ -101,7 +102,7 @@ impl Primary {
         let tracker = Arc::new(hardware.track(&qmp, pidfd).await?);
         qmp.take_all_back().await?;
         let devices = StateFile::new(&qmp).await?;
-        let link = Link::new(framed, route);
+        let link = Link::new(framed, route, settings.first_copy);
         let mut primary = Self {
             qmp,
             settings,
@@ -128,10 +129,15 @@ impl Primary {
         }
         self.link.open(&self.hardware.opening(&qmp.machine_type().await?)).await?;
         let orders = self.link.sender.orders();
-        let mut mirrors = Mirrors::start(qmp, socket, orders, &self.link.progress).await?;
-        while !mirrors.are_ready(qmp).await.map_err(|error| self.link.explain(error))? {
-            sleep(POLL).await;
-        }
+        let progress = self.progress();
+        let mirror = |copy| async move {
+            let mut mirrors = Mirrors::start(qmp, socket, orders, &progress, copy).await?;
+            while !mirrors.are_ready(qmp).await? {
+                sleep(POLL).await;
+            }
+            Ok(mirrors)
+        };
+        let mirrors = Box::pin(self.link.copy_disks(mirror)).await?;
         self.link.send_pages(&tracker).await?;
         self.watched = Some((tracker, mirrors));
         Ok(())
@@ -250,7 +256,7 @@ impl Primary {
     }
 
     pub fn totals(&self) -> Totals {
-        self.link.sender.counters.totals()
+        self.link.totals()
     }
 
     /// Leaves the VM as it was found.

@@ -93,7 +93,9 @@ impl Questions {
             if positions.is_empty() {
                 return None;
             }
-            open.asking.asked(positions.len());
+            if !is_disk {
+                open.asking.asked(positions.len());
+            }
             open.number = open.number.wrapping_add(1);
             let asked = positions.iter().map(|i| digests[*i as usize]).collect();
             let ask = Ask { number: open.number, digests: asked };

@@ -1,5 +1,6 @@
 //! Failures and refusals. The VM runs on, and the backup has a whole checkpoint or none.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::future::pending;
 use std::ops::Range;
@@ -8,9 +9,10 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::FutureExt;
 use rackferry_migrator::limits::WRITE_STALL;
 use rackferry_migrator::qmp::RunState;
-use rackferry_migrator::replication::{Outcome, Primary, Spoiled};
+use rackferry_migrator::replication::{FirstCopy, Outcome, Primary, Spoiled};
 use rackferry_tests::image;
 use rackferry_text::causes;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -97,6 +99,35 @@ async fn half_an_epoch_is_undone_in_memory_video_memory_and_disk() {
         backup.qmp.cont().await.unwrap();
         let (mut primary, standby) = hosts.protect(&backup, &machine).await.unwrap();
         checkpoint(&mut primary, &backup, &standby).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_keep_their_order_across_the_end_of_the_first_copy() {
+    if !runs_here() {
+        return;
+    }
+    let machine = Machine::default();
+    let vm = idle(&machine).await;
+    vm.write_disk("-P 9 1M 3M").await;
+    for first_copy in [FirstCopy::Carried, FirstCopy::Raw] {
+        let mut hosts = Hosts::new();
+        hosts.settings.first_copy = first_copy;
+        hosts.pace.set(20 * SLOW);
+        let is_copied = Cell::new(false);
+        let writes = async {
+            // Each overwrites a part of the one before.
+            for round in (0..2000).take_while(|_| !is_copied.get()) {
+                vm.write_disk(&format!("-P {} {} 9k", round % 251, MIB + round * 1024)).await;
+                sleep(POLL).await;
+            }
+        };
+        let protect = hosts.protect(&vm, &machine).inspect(|_| is_copied.set(true));
+        let (mut primary, standby) = tokio::join!(protect, writes).0.unwrap();
+        checkpoint(&mut primary, &vm, &standby).await;
+        let is_carried = primary.totals().disk_data_bytes >= 3 * MIB;
+        assert_eq!(is_carried, first_copy == FirstCopy::Carried);
+        primary.end().await.unwrap();
     }
 }
 

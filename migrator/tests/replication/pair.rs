@@ -78,7 +78,8 @@ impl Hosts {
         let placed = Placed { id: rack.store.add_memory(memory.clone()), memory };
         let receiver = Receiver::start(framed, Default::default(), rack, session, Some(placed));
         let disks = Replicas::export(qmp, &qemu.path("nbd")).await.unwrap();
-        let mut backup = Backup::start(vm, disks, receiver).await.unwrap();
+        let mut backup =
+            Backup::start(vm, disks, receiver, self.settings.first_copy).await.unwrap();
         let (stop, stopped) = oneshot::channel();
         let following = tokio::spawn(async move {
             if let Err(error) = backup.follow(async { stopped.await.unwrap_or(()) }).await {

@@ -49,9 +49,9 @@ impl Backend for Domains {
         let socket = sockets::mirror_socket(driver.domain())?;
         let mut call = offer::send(session, duty, disks).await?;
         send_handover(&mut call, &handover).await.with_context(|| offer::cannot_reach(duty))?;
-        offer::wait_until_prepared(&mut call, duty).await?;
+        let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
         compare_disks(preflight, peers, session.id, vm, Address::from(&duty.peer)).await?;
-        Ok(Offered { call, images, noted: Some(noted(&handover)), socket })
+        Ok(Offered { call, images, noted: Some(noted(&handover)), socket, first_copy })
     }
 
     async fn prepare_backup(

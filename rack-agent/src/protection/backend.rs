@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context, Error, Result, bail, ensure};
 use async_trait::async_trait;
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::{Image, Replicas};
+use rackferry_migrator::replication::{FirstCopy, Image, Replicas};
 use rackferry_migrator::socket::StreamSocket;
 use rackferry_migrator::vm::ArrivingVm;
 use rackferry_model::protection::Duty;
@@ -33,6 +33,7 @@ pub struct Offered {
     pub noted: Option<NotedDomain>,
     /// Where the primary's QEMU reaches the agent.
     pub socket: StreamSocket,
+    pub first_copy: FirstCopy,
 }
 
 /// A VM's configuration as its backup has it.
@@ -88,9 +89,9 @@ impl Backend for Direct {
         let images = disks.iter().map(|disk| disk.path.clone().into()).collect();
         let socket = vm.departure_socket();
         let mut call = offer::send(session, duty, disks).await?;
-        offer::wait_until_prepared(&mut call, duty).await?;
+        let first_copy = offer::wait_until_prepared(&mut call, duty).await?;
         compare_read_only(vms, peers, session.id, vm, Address::from(&duty.peer)).await?;
-        Ok(Offered { call, images, noted: None, socket })
+        Ok(Offered { call, images, noted: None, socket, first_copy })
     }
 
     async fn prepare_backup(

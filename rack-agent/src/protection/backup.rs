@@ -115,16 +115,17 @@ async fn stand_by(
     let (vm, disks) = offer::take(session, duty, &mut call).await?;
     let rack = session.rack()?;
     context.memories.watch_memory(&vm);
-    tokio::select! {
-        true = offer::is_confirmed(&mut call) => {}
+    let first_copy = tokio::select! {
+        Some(first_copy) = offer::confirmed(&mut call) => first_copy,
         event = interrupted(session, Effect::StandBy) => return Ok(event),
-    }
+    };
     let placed = context.memories.placed(&rack, &vm, id.0).context("its memory is out of reach")?;
     let lane = context.peers.rdma().map(|rdma| rdma.take_lane((id, 0))).unwrap_or_default();
     let receiver = Receiver::start(call.into_framed(), lane, rack, id.0, Some(placed));
     let arriving = vm.arriving()?;
     let receive = async {
-        let mut backup = replication::Backup::start(arriving.clone(), disks, receiver).await?;
+        let mut backup =
+            replication::Backup::start(arriving.clone(), disks, receiver, first_copy).await?;
         follow(session, &mut backup).await?;
         *received = Some(Received { vm: vm.clone(), arriving: arriving.clone(), backup });
         Ok(interrupted(session, Effect::StandBy).await)

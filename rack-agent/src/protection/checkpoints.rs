@@ -14,7 +14,7 @@ use rackferry_agent_core::protection::checkpoints::Effect;
 use rackferry_dedup_index::Holder;
 use rackferry_migrator::qmp::{Qmp, RunState};
 use rackferry_migrator::rack::Scope;
-use rackferry_migrator::replication::{Outcome, OutputGate, Primary, Settings};
+use rackferry_migrator::replication::{FirstCopy, Outcome, OutputGate, Primary, Settings};
 use rackferry_migrator::sender::Route;
 use rackferry_migrator::sender::pump::Claiming;
 use rackferry_model::Compress;
@@ -23,6 +23,7 @@ use rackferry_model::protection::{
 };
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::info;
 
 use super::backend::{Configuration, Offered};
 use super::session::Session;
@@ -105,15 +106,18 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let id = session.id;
     let process = vm.process().context("its process is not known")?;
     ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
-    let Offered { mut call, images, noted, socket } =
+    let Offered { mut call, images, noted, socket, first_copy } =
         backends.of(vm.spec()).offer(session, duty, vm, qmp).await?;
+    if first_copy == FirstCopy::Raw && !images.is_empty() {
+        Fallback::DisksRaw.report(vm.name(), format!("the agent of {} is older", duty.peer.host));
+    }
     let backup = Address::from(&duty.peer);
     let rack = session.rack()?;
     let lane = match peers.rdma() {
         Some(rdma) => rdma.open_lane(&rack, (id, 0), backup).await,
         None => None,
     };
-    offer::confirm(&mut call).await?;
+    offer::confirm(&mut call, first_copy).await?;
     let framed = call.into_framed();
     let claimant = Holder { host: duty.peer.id.0, session: id.0 };
     let crossing = duty.crossing.0;
@@ -133,7 +137,11 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     vms.note_complete(vm.name()).await?;
     let pid = process.id().pid;
     let pidfd = process.pidfd()?;
-    Ok(Primary::start(qmp.clone(), pid, pidfd, &socket, framed, route, Settings::default()).await?)
+    let settings = Settings { first_copy, ..Settings::default() };
+    let primary = Primary::start(qmp.clone(), pid, pidfd, &socket, framed, route, settings).await?;
+    let totals = primary.totals();
+    info!(vm = vm.name(), totals.disk_data_bytes, totals.disk_bytes, "the first copy is sent");
+    Ok(primary)
 }
 
 async fn set_pausing(session: &Session, vm: &Vm, is_pausing: bool) -> Result<()> {

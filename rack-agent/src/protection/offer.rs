@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
 use rackferry_migrator::qmp::Qmp;
-use rackferry_migrator::replication::{Image, OutputGate, Primary, Replicas};
+use rackferry_migrator::replication::{FirstCopy, Image, OutputGate, Primary, Replicas};
 use rackferry_migrator_protocol::frame::{Kind, Role};
 use rackferry_model::protection::{Duty, ProtectionMode};
 use rackferry_proto::v1;
@@ -27,6 +27,9 @@ const OFFER: Kind = Kind::Compare;
 const PREPARED: Kind = Kind::Compare;
 /// From the primary: pages follow.
 const CONFIRMED: Kind = Kind::Compare;
+/// The payload by which the backup offers [`FirstCopy::Carried`], and the primary chooses it. Older
+/// agents send none, and ignore it.
+const CARRIED: &[u8] = &[1];
 
 /// The backup has started its QEMU within this.
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
@@ -51,11 +54,16 @@ pub async fn send(session: &Session, duty: &Duty, disks: Vec<v1::DiskPlace>) -> 
     Ok(call)
 }
 
-pub async fn wait_until_prepared(call: &mut Call, duty: &Duty) -> Result<()> {
+/// Returns the best way that the backup knows.
+pub async fn wait_until_prepared(call: &mut Call, duty: &Duty) -> Result<FirstCopy> {
     match call.receive(PREPARED, PREPARED_WITHIN).await {
         Err(CallError::Refused(why)) => bail!("{} refuses: {why}", duty.peer.host),
-        answer => answer.map(drop).with_context(|| cannot_reach(duty)),
+        answer => Ok(first_copy(&answer.with_context(|| cannot_reach(duty))?)),
     }
+}
+
+fn first_copy(payload: &[u8]) -> FirstCopy {
+    if payload.starts_with(CARRIED) { FirstCopy::Carried } else { FirstCopy::Raw }
 }
 
 pub fn cannot_reach(duty: &Duty) -> String {
@@ -67,7 +75,7 @@ pub async fn take(session: &Session, duty: &Duty, call: &mut Call) -> Result<(Ar
     let offer = call.receive(OFFER, READ_WITHIN).await?;
     let prepared = prepare(session, duty, call, &v1::CheckTarget::decode(&offer[..])?.disks).await;
     let sent = match &prepared {
-        Ok(_) => call.send(PREPARED, &[]).await,
+        Ok(_) => call.send(PREPARED, CARRIED).await,
         Err(error) => call.refuse(&format!("{error:#}")).await,
     };
     prepared.and_then(|vm| Ok(sent.map(|_| vm)?))
@@ -119,11 +127,12 @@ pub async fn guard(
 }
 
 /// The primary has compared its read-only images, and set up RDMA.
-pub async fn confirm(call: &mut Call) -> Result<()> {
-    Ok(call.send(CONFIRMED, &[]).await?)
+pub async fn confirm(call: &mut Call, first_copy: FirstCopy) -> Result<()> {
+    let payload = if first_copy == FirstCopy::Carried { CARRIED } else { &[] };
+    Ok(call.send(CONFIRMED, payload).await?)
 }
 
 /// Waits for [`confirm`]. A primary that gives up reports its own reason, and the pair ends.
-pub async fn is_confirmed(call: &mut Call) -> bool {
-    call.receive(CONFIRMED, Duration::MAX).await.is_ok()
+pub async fn confirmed(call: &mut Call) -> Option<FirstCopy> {
+    call.receive(CONFIRMED, Duration::MAX).await.ok().as_deref().map(first_copy)
 }

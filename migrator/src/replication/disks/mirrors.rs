@@ -5,19 +5,18 @@ use std::io;
 use rackferry_migrator_protocol::frame::{DiskData, DiskWrite, FromSource};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::FIRST_EPOCH;
-use crate::limits::{KEPT_WRITE_BYTES, WRITE_STALL};
+use super::{CopyWriter, FIRST_EPOCH, PART_BYTES};
+use crate::limits::{BACKUP_SILENCE, KEPT_WRITE_BYTES, WRITE_STALL};
 use crate::nbd::Server;
 use crate::qmp::Qmp;
-use crate::replication::error::{ReplicationError, Result, cannot};
+use crate::replication::error::{ReplicationError, Result, cannot, silent};
 use crate::replication::progress::Progress;
 use crate::sender::emit::Order;
 use crate::socket::StreamSocket;
 
-/// Of one frame.
-const PART_BYTES: usize = 256 << 10;
 /// Outside of pauses a write waits while so many bytes wait for the link.
 const QUEUED_BYTES: u64 = 1 << 20;
 /// More than [`KEPT_WRITE_BYTES`] can be made of.
@@ -56,24 +55,32 @@ impl Backlog {
 pub struct Mirrors {
     backlog: watch::Sender<Backlog>,
     servers: JoinSet<io::Result<()>>,
+    copied: CancellationToken,
     _forwarder: AbortOnDropHandle<()>,
 }
 
 impl Mirrors {
+    /// Writes go to `copy`, if there is one, until [`Mirrors::end_first_copy`].
     pub async fn start(
         qmp: &Qmp,
         socket: &StreamSocket,
         orders: mpsc::Sender<Order>,
         progress: &Progress,
+        mut copy: Option<CopyWriter>,
     ) -> Result<Self> {
         qmp.end_mirrors().await?;
         let disks = qmp.writable_disks().await?;
         let sizes = FromSource::Disks(disks.iter().map(|disk| disk.bytes).collect());
         orders.send(Order::Frame(sizes)).await.map_err(lost).map_err(cannot(MIRROR))?;
+        if let Some(copy) = &mut copy {
+            let opened = progress.watch(BACKUP_SILENCE, copy.open()).await;
+            opened.ok_or_else(silent)?.map_err(cannot(MIRROR))?;
+        }
         let backlog = watch::Sender::new(Backlog { epoch: FIRST_EPOCH, ..Backlog::default() });
         let (queue, queued) = mpsc::channel(QUEUED_WRITES);
-        let forwarder =
-            AbortOnDropHandle::new(tokio::spawn(forward(queued, backlog.clone(), orders)));
+        let copied = CancellationToken::new();
+        let forwarder = Forwarder { queued, backlog: backlog.clone(), copied: copied.clone() };
+        let forwarder = AbortOnDropHandle::new(tokio::spawn(forwarder.run(copy, orders)));
         let mut servers = JoinSet::new();
         for (number, disk) in (0..).zip(&disks) {
             let listener = socket.listen().map_err(cannot(MIRROR))?;
@@ -90,7 +97,12 @@ impl Mirrors {
             socket.remove();
             started?;
         }
-        Ok(Self { backlog, servers, _forwarder: forwarder })
+        Ok(Self { backlog, servers, copied, _forwarder: forwarder })
+    }
+
+    /// Ends the carried stream behind the writes that are queued now.
+    pub fn end_first_copy(&self) {
+        self.copied.cancel();
     }
 
     /// Whether all disks are copied. An error if a write may have been missed.
@@ -167,18 +179,46 @@ async fn serve(
     Ok(())
 }
 
-/// Ends with the connection, whose loss the link reports.
-async fn forward(
-    mut queued: mpsc::Receiver<DiskWrite>,
+/// Passes the writes of all disks on, in their order.
+struct Forwarder {
+    queued: mpsc::Receiver<DiskWrite>,
     backlog: watch::Sender<Backlog>,
-    orders: mpsc::Sender<Order>,
-) {
-    while let Some(write) = queued.recv().await {
-        let cost = write.data.cost() as u64;
-        if orders.send(Order::Frame(FromSource::DiskWrite(write))).await.is_err() {
+    copied: CancellationToken,
+}
+
+impl Forwarder {
+    /// Ends with the connection, whose loss the link reports.
+    async fn run(mut self, copy: Option<CopyWriter>, orders: mpsc::Sender<Order>) {
+        if let Some(copy) = copy
+            && self.carry(copy).await.is_err()
+        {
             return;
         }
-        backlog.send_modify(|backlog| backlog.passed += cost);
+        while let Some(write) = self.queued.recv().await {
+            let cost = write.data.cost() as u64;
+            if orders.send(Order::Frame(FromSource::DiskWrite(write))).await.is_err() {
+                return;
+            }
+            self.backlog.send_modify(|backlog| backlog.passed += cost);
+        }
+    }
+
+    async fn carry(&mut self, mut copy: CopyWriter) -> io::Result<()> {
+        while let Some(Some(write)) = self.copied.run_until_cancelled(self.queued.recv()).await {
+            self.pass(&mut copy, &write).await?;
+        }
+        // No more than these: a busy guest may never leave the queue empty.
+        for _ in 0..self.queued.len() {
+            let Some(write) = self.queued.recv().await else { break };
+            self.pass(&mut copy, &write).await?;
+        }
+        copy.close().await
+    }
+
+    async fn pass(&self, copy: &mut CopyWriter, write: &DiskWrite) -> io::Result<()> {
+        copy.write(write).await?;
+        self.backlog.send_modify(|backlog| backlog.passed += write.data.cost() as u64);
+        Ok(())
     }
 }
 

@@ -5,16 +5,21 @@
 //! until that comes.
 
 mod files;
+mod first_copy;
 mod journal;
 mod mirrors;
 mod replicas;
 
 pub use files::Files;
+pub use first_copy::FirstCopy;
+pub(super) use first_copy::{CopyReader, CopyWriter};
 pub use journal::{Image, redo};
 pub(super) use mirrors::Mirrors;
 pub use replicas::Replicas;
 
 /// Its writes, and the first copy with them, overwrite no checkpoint: the backup need not keep them.
 const FIRST_EPOCH: u64 = 1;
+/// Larger writes travel in parts.
+const PART_BYTES: usize = 256 << 10;
 /// A backup flushes after so many bytes, so that no flush is taken for a failure.
 const STEP_BYTES: usize = 32 << 20;
