@@ -186,6 +186,7 @@ impl Shared<'_> {
         loop {
             match heard.recv().await {
                 Some(Heard::Frame(FromTarget::Delivered(count))) => {
+                    self.sender.flow.delivered();
                     self.queue.send_modify(|queue| queue.deliver(count, Instant::now()));
                 }
                 Some(Heard::Frame(FromTarget::ReturnPath(bytes))) if bytes.is_empty() => {

@@ -201,6 +201,11 @@ impl Flow {
         self.changed.notify_waiters();
     }
 
+    /// The target has passed on a piece of a carried connection, which counts as an acknowledgement.
+    pub fn delivered(&self) {
+        self.with(|s| s.acks += 1);
+    }
+
     /// How many acknowledgements have arrived.
     pub fn acks(&self) -> u64 {
         self.with(|s| s.acks)
