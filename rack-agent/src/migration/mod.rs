@@ -2,10 +2,11 @@
 //! what goes along with a VM.
 //!
 //! Each folder imports only those before it: `hooks`, `console`, `preflight`. `moves`
-//! calls them in their order.
+//! calls them in their order; `disks` is its part for local disks.
 
 pub(crate) mod console;
 pub(crate) mod convert;
+pub(crate) mod disks;
 pub(crate) mod group;
 pub mod hooks;
 pub mod inputs;

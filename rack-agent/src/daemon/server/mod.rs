@@ -22,8 +22,8 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::Agent;
-use crate::libvirt::migration::disks::receive_disk;
 use crate::libvirt::migration::receive_offer;
+use crate::migration::disks::receive_disk;
 use crate::migration::inputs::Input;
 use crate::migration::moves::AgentContext;
 use crate::migration::{console, preflight};
@@ -127,12 +127,11 @@ async fn connection(
             receive_offer(&agent.domains, &agent.context, id(migration_id)?, &peer, framed).await
         }
         Role::Disk { migration_id } => {
-            receive_disk(&agent.domains, &agent.context, id(migration_id)?, None, &peer, framed)
-                .await
+            receive_disk(&agent.context, id(migration_id)?, None, &peer, framed).await
         }
         Role::Blocks { migration, number } => {
             let id = MigrationId(migration);
-            receive_disk(&agent.domains, &agent.context, id, Some(number), &peer, framed).await
+            receive_disk(&agent.context, id, Some(number), &peer, framed).await
         }
         Role::Compare { migration_id } => {
             preflight::answer_disks(vms, peers, id(migration_id)?, &peer, framed).await

@@ -8,6 +8,7 @@ pub(crate) mod blocks;
 mod digests;
 pub(crate) mod disk_identity;
 pub mod image;
+mod local;
 pub(crate) mod open_files;
 pub(crate) mod users;
 

@@ -12,10 +12,11 @@
 //! | source | the cookie of the end of the stream |
 //! | target | nothing: it was received |
 
-pub mod disks;
+mod disks;
 pub mod off;
 mod wire;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +43,7 @@ use super::{
     make_socket_folder,
 };
 use crate::metrics::Fallback;
+use crate::migration::disks::DiskRoute;
 use crate::migration::hooks::{Hooks, Note};
 use crate::migration::moves::backend::{Backend, Offered};
 use crate::migration::moves::{AgentContext, expect_source};
@@ -49,7 +51,7 @@ use crate::peer::{Address, Call, CallError, Purpose, not_expected};
 use crate::rack::Peers;
 use crate::spec::VmSpec;
 use crate::vm::{Vm, VmManager};
-use disks::{DiskRoute, LocalDisks};
+use disks::LocalDisks;
 
 /// A libvirt that asks its QEMU for the first time what it can do takes seconds, and the target's
 /// hook may take 30 s.
@@ -80,6 +82,10 @@ impl Backend for Domains {
         let source = order.source.clone();
         context.peers.expected().insert(Purpose::Offer, id, order.vm.as_str(), source);
         Ok(())
+    }
+
+    fn disk_socket(&self, vm: &Vm) -> Option<PathBuf> {
+        self.driver(vm).ok().map(|driver| disk_socket(driver.domain()))
     }
 
     fn can_seed(&self, _spec: &VmSpec) -> bool {

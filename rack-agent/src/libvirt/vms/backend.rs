@@ -10,8 +10,8 @@ use rackferry_libvirt::functions::Pool;
 use tracing::warn;
 
 use super::find_domain;
-use crate::host::storage::{STORAGE_LIMIT, Storage, StorageError};
-use crate::libvirt::{Libvirt, local};
+use crate::host::storage::{Storage, StorageError};
+use crate::libvirt::Libvirt;
 use crate::spec::{Device, VmSpec};
 use crate::vm::error::of_domain;
 use crate::vm::manager::backend::Connected;
@@ -119,8 +119,7 @@ impl Toolstack for Libvirt {
     }
 
     async fn is_own(&self, storage: &Storage, path: &Path) -> Result<bool, StorageError> {
-        let Some(folder) = self.folder_of(path).cloned() else { return Ok(false) };
-        storage.ask_within(STORAGE_LIMIT, path, move |path| local::is_own(&folder, path)).await
+        storage.is_own(self.local_disks(), path).await
     }
 
     async fn volume_path(&self, volume: &Volume, is_new: bool) -> Result<PathBuf, PoolError> {

@@ -6,7 +6,6 @@ mod disks;
 use std::sync::Arc;
 
 use anyhow::Context;
-use rackferry_agent_core::{Preparation, preparation};
 use rackferry_libvirt::client::Client;
 use rackferry_libvirt::disks::Startup;
 use rackferry_libvirt::domain::Description;
@@ -20,12 +19,11 @@ use crate::spec::VmSpec;
 use crate::vm::error::of_domain;
 use crate::vm::machine::Parts;
 use crate::vm::machine::memory::Memory;
-use crate::vm::manager::left;
 use crate::vm::manager::table::Taken;
 use crate::vm::state_dir::note;
 use crate::vm::{
     LocalRole, Mark, MigrationId, QemuProcess, Side, Status, Supervisor, Toolstack, Vm, VmDir,
-    VmError, VmManager, VmState, VmSummary, identity,
+    VmError, VmManager, VmState, identity,
 };
 
 impl Libvirt {
@@ -86,9 +84,8 @@ impl Libvirt {
             let named = |source| VmError::Device { name: spec.name().to_owned(), source };
             vms.lacks_functions(&spec).map_err(named)?;
         }
-        let libvirt = self.clone();
         vms.detached(async move |supervisor| {
-            libvirt.launcher(&supervisor).expect(spec, LocalRole::incoming(mark)).await
+            supervisor.expect(spec, LocalRole::incoming(mark)).await
         })
         .await
     }
@@ -101,7 +98,7 @@ impl Libvirt {
         handover: Handover,
     ) -> Result<Arc<Vm>, VmError> {
         let name = spec.name().to_owned();
-        self.launcher(vms.supervisor()).expect(spec, LocalRole::BACKUP).await?;
+        vms.supervisor().expect(spec, LocalRole::BACKUP).await?;
         Ok(self.launcher(vms.supervisor()).receive(&name, None, handover).await?.0)
     }
 
@@ -201,36 +198,6 @@ impl Launcher<'_> {
         self.supervisor.table.insert(&name, vm);
         info!(vm = name, "the domain has changed");
         Ok(true)
-    }
-
-    async fn expect(&self, spec: VmSpec, standing: LocalRole) -> Result<(), VmError> {
-        let name = spec.name().to_owned();
-        let _busy = self.supervisor.table.busy(&name).await;
-        let facts = match self.supervisor.table.get(&name) {
-            Some(vm) => Some(vm.facts().await),
-            None => self.supervisor.table.left(&name).as_ref().map(left::facts),
-        };
-        let step = match standing.mark {
-            Some(mark) => preparation(facts.as_ref(), mark.migration),
-            None => facts.map_or(Preparation::Boot, |_| Preparation::Taken),
-        };
-        match step {
-            Preparation::Ready => return Ok(()),
-            Preparation::Taken => return Err(VmError::Exists { name }),
-            Preparation::Replace => self.supervisor.forget(&name).await?,
-            Preparation::Boot => {}
-        }
-        // libvirt says how its QEMU is held, so the answer matters only if it is a refusal.
-        self.supervisor.is_confined(&spec).await?;
-        self.supervisor.reserve(&spec, false)?;
-        let status = Status::new(standing, false);
-        if let Err(error) = self.supervisor.create_dir(&spec, &status).await {
-            self.supervisor.table.vacate(&name);
-            return Err(error);
-        }
-        let expected = VmSummary::without_qemu(&name, Some(&spec), VmState::Incoming, standing);
-        self.supervisor.insert_left(expected);
-        Ok(())
     }
 
     /// The spec of a domain whose place is kept, if it is what is offered.

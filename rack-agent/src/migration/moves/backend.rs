@@ -1,6 +1,7 @@
 //! The steps of a migration that depend on who runs the VM's QEMU.
 
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -81,6 +82,9 @@ pub(crate) trait Backend: Debug + Send + Sync {
         spec: VmSpec,
     ) -> anyhow::Result<()>;
 
+    /// Where the QEMU of an arriving VM takes the disks that are copied.
+    fn disk_socket(&self, vm: &Vm) -> Option<PathBuf>;
+
     /// Whether memory can be copied while the VM still has the devices of its host.
     fn can_seed(&self, spec: &VmSpec) -> bool;
 
@@ -107,6 +111,10 @@ impl Backend for Direct {
         let vm = context.vms.prepare_incoming(spec, order.migration, order.generation.0).await?;
         context.memories.watch_memory(&vm);
         Ok(())
+    }
+
+    fn disk_socket(&self, vm: &Vm) -> Option<PathBuf> {
+        Some(vm.dir().export_socket())
     }
 
     fn can_seed(&self, spec: &VmSpec) -> bool {

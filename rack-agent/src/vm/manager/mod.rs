@@ -13,6 +13,7 @@ mod disk_sizes;
 mod duties;
 mod elsewhere;
 mod end;
+mod expected;
 mod kept;
 pub(crate) mod left;
 mod local_disks;

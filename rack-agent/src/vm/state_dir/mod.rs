@@ -244,6 +244,11 @@ impl VmDir {
         }
     }
 
+    /// Where an arriving QEMU serves its disks.
+    pub(crate) fn export_socket(&self) -> PathBuf {
+        self.path.join("nbd.sock")
+    }
+
     /// QEMU's output.
     #[must_use]
     pub fn log(&self) -> PathBuf {

@@ -1,7 +1,7 @@
-//! Disks that are copied along with a domain. libvirt has the source's QEMU write them to a server
-//! in the target's QEMU; the agents carry that through the page path, by a connection
-//! for each disk. QEMU sends memory when the disks are equal, and keeps them so until the domain is
-//! stopped: what the guest writes is written at both ends.
+//! Disks that are copied along with a VM. The source's QEMU writes them to a server in the target's
+//! QEMU; the agents carry that through the page path, by a connection for each disk. QEMU sends
+//! memory when the disks are equal, and keeps them so until the VM is stopped: what the guest
+//! writes is written at both ends.
 
 mod answers;
 mod raw;
@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt};
 use rackferry_agent_core::{Event, MigrationId, SourceWord};
 use rackferry_migrator::carrier::{Inbound, Outbound, StreamProgress};
@@ -25,22 +24,21 @@ use rackferry_migrator::sender::Route;
 use rackferry_migrator::source::Command;
 use rackferry_migrator::stats::Counters;
 use rackferry_migrator::uplink::Yielding;
-use rackferry_migrator::vm::{LeavingVm, Stop};
+use rackferry_migrator::vm::Stop;
 use rackferry_migrator_protocol::frame::{Holder, Role};
 use rackferry_model::control::{Progress, StartSource};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
-use crate::libvirt::{Domains, Leaving, disk_socket, listen_for_disks};
 use crate::metrics::Fallback;
 use crate::migration::convert;
 use crate::migration::inputs::put_back;
 use crate::migration::moves::AgentContext;
-use crate::migration::moves::backend::{DiskCopy, DiskCounters, MirroredDisks};
+use crate::migration::moves::backend::{DiskCounters, MirroredDisks};
 use crate::peer::{Address, CallError, Purpose, not_expected};
 use crate::rack::images::Arrival;
 use crate::vm::Vm;
@@ -54,32 +52,33 @@ const WRITTEN_WITHIN: Duration = Duration::from_secs(5);
 /// Before that, the target may have to bring everything to its storage that it has taken so far.
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
 
-/// The disks of a domain that was offered to its target.
-pub struct LocalDisks {
-    pub leaving: Arc<Leaving>,
-    pub route: DiskRoute,
+/// A QEMU that is about to mirror its disks.
+pub struct MirrorSource {
+    /// QEMU connects once for each disk.
+    pub listener: UnixListener,
+    pub stops: BoxStream<'static, Stop>,
+    /// Of all disks.
     pub bytes: u64,
 }
 
-#[async_trait]
-impl DiskCopy for LocalDisks {
-    async fn run(
-        self: Box<Self>,
+impl DiskRoute {
+    /// Carries the disks until they are equal, which is when `mirror` ends. That gets the task that
+    /// carries them.
+    pub async fn copy<F: Future<Output = Result<(), String>>>(
+        self,
         vm: &Vm,
-        channels: u8,
+        MirrorSource { listener, stops, bytes }: MirrorSource,
+        mirror: impl FnOnce(AbortHandle) -> F,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<MirroredDisks> {
-        let Self { leaving, route, bytes } = *self;
-        let route = Arc::new(route);
+        let route = Arc::new(self);
         let id = route.order.migration;
         let counters = route.counters.clone();
         let _moving = route.context.memories.begins_to_move();
-        let listener = listen_for_disks(leaving.domain())?;
-        let carried = AbortOnDropHandle::new(tokio::spawn(
-            route.clone().carry_all(listener, leaving.stops()),
-        ));
+        let carried =
+            AbortOnDropHandle::new(tokio::spawn(route.clone().carry_all(listener, stops)));
         info!(%id, bytes, "disks are being copied");
-        let mut copied = pin!(leaving.copy_disks(carried.abort_handle(), channels));
+        let mut copied = pin!(mirror(carried.abort_handle()));
         let all = bytes + vm.spec().needed_bytes();
         let mut sent = 0;
         let mut early = None;
@@ -112,7 +111,7 @@ impl DiskCopy for LocalDisks {
                 }
                 command = commands.recv() => match command {
                     Some(Command::Cancel(why)) => break why,
-                    // Only that the domain is to be stopped soon: the session is told.
+                    // Only that the VM is to be stopped soon: the session is told.
                     Some(command) => early = Some(command),
                     None => break "the agent is ending".to_owned(),
                 },
@@ -127,7 +126,7 @@ fn session(id: MigrationId, number: u8) -> u64 {
     (1 + u64::from(number)) << 48 | id.0
 }
 
-/// The route of disks to a domain's target.
+/// The route of disks to a VM's target.
 pub struct DiskRoute {
     context: AgentContext,
     order: StartSource,
@@ -170,7 +169,7 @@ impl DiskRoute {
             }
             drop(listener);
         };
-        // A stopped domain waits for its last writes, so they go first.
+        // A stopped VM waits for its last writes, so they go first.
         let hurry = async {
             while let Some(stop) = stops.next().await {
                 if stop == Stop::Seen && self.progress.seen().disks_are_equal {
@@ -254,9 +253,8 @@ impl DiskRoute {
     }
 }
 
-/// Takes the contents of a disk for a domain that arrives. A raw connection has no `number`.
+/// Takes the contents of a disk for a VM that arrives. A raw connection has no `number`.
 pub async fn receive_disk(
-    domains: &Domains,
     context: &AgentContext,
     id: MigrationId,
     number: Option<u8>,
@@ -264,7 +262,7 @@ pub async fn receive_disk(
     framed: Framed,
 ) -> Result<(), CallError> {
     let AgentContext { vms, peers, memories, images, .. } = context;
-    // A domain of that name may arrive from another host by now.
+    // A VM of that name may arrive from another host by now.
     let arrives = |name: &String| {
         let mark = vms.standing(name).and_then(|vm| vm.mark);
         mark.is_some_and(|mark| mark.migration == id)
@@ -272,7 +270,7 @@ pub async fn receive_disk(
     let name =
         peers.expected().get(Purpose::Disk, id, peer).filter(arrives).ok_or_else(not_expected)?;
     let vm = vms.get(&name).map_err(|_| not_expected())?;
-    let socket = disk_socket(domains.driver(&vm).map_err(|_| not_expected())?.domain());
+    let socket = context.backends.of(vm.spec()).disk_socket(&vm).ok_or_else(not_expected)?;
     let pid = vm.process().map(|process| process.id().pid);
     // Its connection to libvirt keeps its QEMU.
     drop(vm);
