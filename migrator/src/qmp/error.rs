@@ -83,6 +83,9 @@ pub enum QmpError {
         /// QEMU's words, often absent in 7.2.
         desc: Option<String>,
     },
+    /// The copy of a disk may lack a write.
+    #[error("the mirror of a disk has failed: {why}")]
+    Mirror { why: String },
     /// A path QEMU cannot take.
     #[error("socket path {path:?} is not valid UTF-8 or longer than 107 bytes")]
     Path { path: PathBuf },

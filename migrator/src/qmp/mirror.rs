@@ -2,15 +2,18 @@
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::time::Duration;
 
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{DEFAULT_TIMEOUT, Qmp, QmpError};
 
 const SOCKET: &str = "rackferry-nbd";
 /// The names of our jobs and of their targets begin with this.
 const MIRROR: &str = "rackferry-mirror-";
+/// A copy takes as long as it takes; its caller watches the connection.
+const COPIED_WITHIN: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Debug, Deserialize)]
 struct Drive {
@@ -43,6 +46,23 @@ struct Snapshot {
 struct Job {
     device: String,
     ready: bool,
+    status: String,
+    error: Option<String>,
+}
+
+impl Job {
+    fn has_ended(&self) -> bool {
+        self.status == "concluded"
+    }
+}
+
+/// Fails unless there are `count` jobs, none of which has failed.
+fn intact(jobs: Vec<Job>, count: usize) -> Result<Vec<Job>, QmpError> {
+    let missing = || (jobs.len() != count).then(|| "its job is gone".to_owned());
+    match jobs.iter().find_map(|job| job.error.clone()).or_else(missing) {
+        Some(why) => Err(QmpError::Mirror { why }),
+        None => Ok(jobs),
+    }
 }
 
 /// A disk that the guest can write.
@@ -77,16 +97,51 @@ impl Qmp {
         disk: &WritableDisk,
         socket: &Path,
     ) -> Result<(), QmpError> {
-        let name = format!("{MIRROR}{number}");
-        // Not a descriptor: after an error QEMU would reconnect to whatever has its number then.
-        let server = json!({"type": "unix", "path": socket.to_string_lossy()});
-        self.execute("blockdev-add", json!({"driver": "nbd", "node-name": name, "server": server}))
-            .await?;
-        let job = json!({
-            "job-id": name, "device": disk.node, "target": name,
-            "sync": "full", "copy-mode": "write-blocking",
-        });
+        let (target, job) = mirror_arguments(number.into(), &disk.node, socket);
+        self.execute("blockdev-add", target).await?;
         self.execute("blockdev-mirror", job).await
+    }
+
+    /// Mirrors these nodes to the [exports](Self::export) of another QEMU. The jobs keep their
+    /// results until [`Self::end_mirrors`].
+    pub async fn mirror_to_exports(&self, nodes: &[String], socket: &Path) -> Result<(), QmpError> {
+        for (number, node) in nodes.iter().enumerate() {
+            let (mut target, mut job) = mirror_arguments(number, node, socket);
+            target["export"] = number.to_string().into();
+            target["discard"] = "unmap".into();
+            job["auto-dismiss"] = false.into();
+            self.execute("blockdev-add", target).await?;
+            self.execute("blockdev-mirror", job).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until so many mirrors have copied their whole disks. Cancel safe.
+    pub async fn wait_mirrored(&self, count: usize) -> Result<(), QmpError> {
+        self.wait_for_jobs(count, COPIED_WITHIN, |job| job.ready || job.has_ended()).await
+    }
+
+    /// Ends the mirrors of a stopped VM. Success proves that their targets have flushed every write;
+    /// a job that is only ready may not have noticed a failed write yet.
+    pub async fn finish_mirrors(&self, count: usize) -> Result<(), QmpError> {
+        for Job { device, .. } in intact(self.mirror_jobs().await?.collect(), count)? {
+            // QEMU refuses this for a job that somebody else has ended.
+            self.execute("block-job-cancel", json!({"device": device})).await?;
+        }
+        self.wait_for_jobs(count, DEFAULT_TIMEOUT, Job::has_ended).await
+    }
+
+    async fn wait_for_jobs(
+        &self,
+        count: usize,
+        limit: Duration,
+        is_done: fn(&Job) -> bool,
+    ) -> Result<(), QmpError> {
+        let done = |qmp: Qmp| async move {
+            let jobs = intact(qmp.mirror_jobs().await?.collect(), count)?;
+            Ok(jobs.iter().all(is_done).then_some(()))
+        };
+        self.wait_until("disk mirrors", limit, done).await
     }
 
     /// For each mirror that still runs: whether it has copied its whole disk.
@@ -108,9 +163,13 @@ impl Qmp {
                 Err(error) => return Err(error),
             }
         }
-        let ended =
-            |qmp: Qmp| async move { Ok(qmp.mirrors_ready().await?.is_empty().then_some(())) };
-        self.wait_until("the end of disk mirrors", DEFAULT_TIMEOUT, ended).await?;
+        let ended = |qmp: Qmp| async move {
+            let jobs: Vec<_> = qmp.mirror_jobs().await?.collect();
+            Ok(jobs.iter().all(Job::has_ended).then_some(jobs))
+        };
+        for job in self.wait_until("the end of disk mirrors", DEFAULT_TIMEOUT, ended).await? {
+            self.execute("job-dismiss", json!({"id": job.device})).await?;
+        }
         let nodes: Vec<Node> = self.call("query-named-block-nodes", json!({"flat": true})).await?;
         for Node { node_name, .. } in nodes {
             if node_name.starts_with(MIRROR) {
@@ -137,5 +196,45 @@ impl Qmp {
 
     pub async fn end_exports(&self) -> Result<(), QmpError> {
         self.execute("nbd-server-stop", json!({})).await
+    }
+}
+
+/// For `blockdev-add` and `blockdev-mirror`.
+fn mirror_arguments(number: usize, node: &str, socket: &Path) -> (Value, Value) {
+    let name = format!("{MIRROR}{number}");
+    // Not a descriptor: after an error QEMU would reconnect to whatever has its number then.
+    let server = json!({"type": "unix", "path": socket.to_string_lossy()});
+    let job = json!({
+        "job-id": name, "device": node, "target": name,
+        "sync": "full", "copy-mode": "write-blocking",
+    });
+    (json!({"driver": "nbd", "node-name": name, "server": server}), job)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::qmp::tests::Monitor;
+
+    #[tokio::test]
+    async fn only_a_job_that_ends_without_an_error_proves_a_copy() {
+        let job = |status: &str, error: Option<&str>| {
+            json!([{"device": MIRROR, "ready": true, "status": status, "error": error}]).to_string()
+        };
+        let ends = [
+            (job("concluded", None), true),
+            (job("concluded", Some("No space left on device")), false),
+            ("[]".to_owned(), false),
+        ];
+        for (end, is_whole) in ends {
+            let (qmp, mut monitor) = Monitor::connected().await;
+            let serve = async {
+                monitor.answer("query-block-jobs", &job("ready", None)).await;
+                monitor.answer("block-job-cancel", "{}").await;
+                monitor.answer("query-block-jobs", &job("ready", None)).await;
+                monitor.answer("query-block-jobs", &end).await;
+            };
+            assert_eq!(tokio::join!(qmp.finish_mirrors(1), serve).0.is_ok(), is_whole, "{end}");
+        }
     }
 }

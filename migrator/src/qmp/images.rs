@@ -1,0 +1,117 @@
+//! What QEMU knows of the images of its disks. Hosts need not have `qemu-img`.
+
+use std::iter::successors;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Qmp, QmpError};
+
+/// An image as the source of a mirror.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageFacts {
+    pub node: String,
+    /// What the guest sees.
+    pub bytes: u64,
+    /// What it takes on storage with its bases, bytes.
+    pub used: u64,
+    /// What it has, and a full mirror to an image with default options has not.
+    pub left_behind: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Drive {
+    inserted: Option<Node>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Node {
+    node_name: String,
+    image: Image,
+    #[serde(default)]
+    dirty_bitmaps: Vec<Named>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Image {
+    virtual_size: u64,
+    actual_size: Option<u64>,
+    cluster_size: Option<u64>,
+    backing_image: Option<Box<Image>>,
+    #[serde(default)]
+    snapshots: Vec<Named>,
+    #[serde(default)]
+    format_specific: Value,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    /// The bitmaps of jobs have none.
+    name: Option<String>,
+}
+
+impl Image {
+    fn has_default_layout(&self) -> bool {
+        let defaults = [
+            ("compat", json!("1.1")),
+            ("refcount-bits", json!(16)),
+            ("lazy-refcounts", json!(false)),
+            ("extended-l2", json!(false)),
+            ("compression-type", json!("zlib")),
+            ("data-file", Value::Null),
+        ];
+        let options = &self.format_specific["data"];
+        self.cluster_size.is_none_or(|bytes| bytes == 1 << 16)
+            && defaults.iter().all(|(key, usual)| options.get(key).is_none_or(|it| it == usual))
+    }
+}
+
+impl From<Node> for ImageFacts {
+    fn from(Node { node_name, image, dirty_bitmaps }: Node) -> Self {
+        let mut left_behind = Vec::new();
+        for (kind, all) in [("snapshot", &image.snapshots), ("bitmap", &dirty_bitmaps)] {
+            let names = all.iter().filter_map(|it| it.name.as_ref());
+            left_behind.extend(names.map(|name| format!("{kind} {name}")));
+        }
+        if image.backing_image.is_some() {
+            left_behind.push("the link to its base, which is merged into it".to_owned());
+        }
+        if !image.has_default_layout() {
+            left_behind.push("its qcow2 layout".to_owned());
+        }
+        let bytes = image.virtual_size;
+        let chain = successors(Some(&image), |image| image.backing_image.as_deref());
+        let used: u64 = chain.map(|image| image.actual_size.unwrap_or(bytes)).sum();
+        Self { node: node_name, bytes, used: used.min(bytes), left_behind }
+    }
+}
+
+impl Qmp {
+    /// The images that the guest's devices use directly.
+    pub async fn images(&self) -> Result<Vec<ImageFacts>, QmpError> {
+        let drives: Vec<Drive> = self.query("query-block").await?;
+        Ok(drives.into_iter().filter_map(|drive| drive.inserted).map(Into::into).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_mirror_leaves_behind_is_named() {
+        let facts = |node| ImageFacts::from(serde_json::from_value::<Node>(node).unwrap());
+        let raw = json!({"virtual-size": 9, "actual-size": 3});
+        assert_eq!(facts(json!({"node-name": "a", "image": raw})).left_behind, [""; 0]);
+        let image = json!({
+            "virtual-size": 9, "actual-size": 2, "backing-image": raw,
+            "snapshots": [{"name": "monday"}], "format-specific": {"data": {"extended-l2": true}},
+        });
+        let bitmaps = json!([{"name": "new"}, {}]);
+        let overlay = facts(json!({"node-name": "a", "image": image, "dirty-bitmaps": bitmaps}));
+        assert_eq!(overlay.left_behind[..2], ["snapshot monday", "bitmap new"]);
+        assert_eq!((overlay.used, overlay.left_behind.len()), (5, 4));
+    }
+}
