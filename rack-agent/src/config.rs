@@ -85,6 +85,9 @@ pub struct Config {
     /// Pages by RDMA, from rack neighbours and over the core link.
     #[serde(default, deserialize_with = "rdma::Settings::checked")]
     pub rdma: rdma::Settings,
+    /// Folders whose disks are this host's own: they are copied when VMs without libvirt move.
+    #[serde(default, deserialize_with = "folders")]
+    pub local_disks: Vec<PathBuf>,
     /// Domains of this host's libvirt; none if absent.
     pub libvirt: Option<LibvirtSettings>,
     /// Carries the migrations of a manager; none if absent.
@@ -284,7 +287,7 @@ impl Config {
 
     pub fn image_folders(&self) -> Vec<PathBuf> {
         let local = self.libvirt.iter().flat_map(|libvirt| &libvirt.local_disks);
-        local.chain(&self.scan.images).cloned().collect()
+        local.chain(&self.local_disks).chain(&self.scan.images).cloned().collect()
     }
 
     /// 0 if this host uses no images.

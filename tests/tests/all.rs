@@ -16,6 +16,7 @@ mod lab;
 mod lab_b;
 mod libvirt;
 mod limits;
+mod local_disks;
 mod machines;
 mod managers;
 mod memory;

@@ -175,6 +175,7 @@ pub async fn source(folder: PathBuf, load: Load) -> Figures {
         pipelines: Vec::new(),
         seed: None,
         last_look: None,
+        finish_disks: None,
         vm: Arc::new(Leaving { folder, bytes: load.bytes() }),
         memory: Some(Arc::new(memory)),
         rack,

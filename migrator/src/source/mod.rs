@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use futures::future::try_join_all;
 use rackferry_migrator_protocol::frame::{FromSource, FromTarget};
 use rackferry_migrator_protocol::session::source::{Effect, Event, Outcome, Phase, Source};
 use rackferry_migrator_protocol::session::stop::{DECISION_TIMEOUT, Share, Stop};
@@ -224,11 +225,11 @@ impl Session {
     async fn handle(&mut self, input: Input) -> Option<Outcome> {
         let event = match input {
             Input::Event(event @ (Event::SlotGranted | Event::Loaded { .. })) => {
-                let look = self.parts.last_look.as_ref().map(|LastLook(look)| look());
-                match look {
-                    Some(look) => look.await.map_or_else(Event::Cancel, |()| event),
-                    None => event,
-                }
+                let is_loaded = matches!(event, Event::Loaded { .. });
+                let finish = self.parts.finish_disks.as_ref().filter(|_| is_loaded);
+                let looks = self.parts.last_look.iter().chain(finish);
+                let looks = try_join_all(looks.map(|LastLook(look)| look()).collect::<Vec<_>>());
+                looks.await.map_or_else(Event::Cancel, |_| event)
             }
             Input::Event(event) => event,
             Input::Begin => {

@@ -112,6 +112,8 @@ pub struct SourceParts {
     /// None with seeding.
     pub pipelines: Vec<Pipeline>,
     pub last_look: Option<LastLook>,
+    /// Ends the mirrors of disks. Called once, when the target has loaded the stopped VM.
+    pub finish_disks: Option<LastLook>,
 }
 
 impl SourceReport {

@@ -45,7 +45,8 @@ async fn run(config: Config, policy: Policy) -> anyhow::Result<()> {
         devices: config.devices.clone(),
     };
     let toolstack = libvirt.clone().map(|libvirt| Arc::new(libvirt) as Arc<dyn Toolstack>);
-    let (vms, adoption) = VmManager::open_with(manager, toolstack).await?;
+    let (vms, adoption) =
+        VmManager::open_with(manager, toolstack, config.local_disks.clone()).await?;
     info!(adopted = adoption.adopted.len(), dead = adoption.dead.len(), "VMs");
     let orders = local::listen(&config.state_dir).context("socket for local orders")?;
     let (agent, inputs) = Agent::with_libvirt(config.clone(), vms, tls.clone(), libvirt)?;

@@ -17,6 +17,8 @@ pub enum Purpose {
     Setup,
     /// The offer of a domain.
     Offer,
+    /// The offer of another VM's local disks.
+    DiskOffer,
     /// The contents of a disk that is copied.
     Disk,
     /// The history of a console.

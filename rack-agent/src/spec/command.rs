@@ -259,6 +259,9 @@ impl Argv {
             "driver={format},node-name={name},read-only={readonly},\
              file.driver={driver},file.filename=/dev/fdset/{set}"
         ));
+        if fds.discards {
+            node.push(",discard=unmap");
+        }
         if let Some(base) = &fds.base {
             let driver = file_driver(base.is_device);
             let format = base.format.replace(',', ",,");

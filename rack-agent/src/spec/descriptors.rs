@@ -39,6 +39,8 @@ pub struct OpenDisk {
     pub write: Option<RawFd>,
     /// A block device: QEMU has another driver for it.
     pub is_device: bool,
+    /// Holes may be punched into it.
+    pub discards: bool,
     /// What it is based on, if QEMU could not find that by itself.
     pub base: Option<Base>,
 }

@@ -44,6 +44,7 @@ fn descriptors(spec: &VmSpec) -> Descriptors {
         read: 20 + 2 * n as i32,
         write: (!disk.readonly).then_some(21 + 2 * n as i32),
         is_device: n == 1,
+        discards: false,
         base: None,
     };
     Descriptors {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use super::{Role, StateDir, VmDir};
+use crate::host::files::unless_missing;
 
 /// Which files were made, in the folder of a domain that arrives.
 pub const FILE: &str = "copied-disks.json";
@@ -58,7 +59,7 @@ pub fn room(state: &StateDir, folder: &Path) -> io::Result<Room> {
             continue;
         }
         for Made { path, inode, bytes } in noted(&dir) {
-            let there = fs::metadata(&path).ok();
+            let there = fs::metadata(&path).or_else(|_| fs::metadata(unfinished(&path))).ok();
             let there = there.filter(|there| (there.dev(), there.ino()) == (device, inode));
             to_come += there.map_or(0, |there| bytes.saturating_sub(there.blocks() * 512));
         }
@@ -84,6 +85,11 @@ pub fn keep(dir: &VmDir) -> io::Result<()> {
 
 /// Whether this is a file that was made for a domain. Blocks.
 pub fn is_made(dir: &VmDir, path: &Path) -> io::Result<bool> {
+    if let Some(new) = unless_missing(fs::metadata(unfinished(path)))?
+        && noted(dir).iter().any(|made| made.path == path && made.inode == new.ino())
+    {
+        return Ok(true);
+    }
     let real = fs::canonicalize(path)?;
     let inode = fs::metadata(path)?.ino();
     Ok(noted(dir).iter().any(|made| made.path == real && made.inode == inode))
@@ -92,7 +98,7 @@ pub fn is_made(dir: &VmDir, path: &Path) -> io::Result<bool> {
 /// What is said of a copy that would not be on this host's own storage.
 pub fn not_own(path: &Path) -> String {
     format!(
-        "no copy of {} is taken: its folder is not in libvirt.local_disks of the agent's settings, or is shared storage",
+        "no copy of {} is taken: its folder is not in local_disks of the agent's settings, or is shared storage",
         path.display()
     )
 }

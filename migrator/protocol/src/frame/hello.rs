@@ -76,6 +76,9 @@ pub enum Role {
         /// The migration's name in the control plane.
         migration_id: String,
     },
+    /// The offer of the local disks of a VM without libvirt. Older agents refuse it: then the VM
+    /// stays.
+    DiskOffer { migration: u64 },
     /// Checkpoints of a protected VM: the caller is its primary.
     Replica { session: u64 },
     /// A connection of a manager's migration, which was diverted on its way `to` this address.
@@ -110,6 +113,10 @@ impl Hello {
                 out.put_u64(*session);
                 out.put_u64(*generation);
                 out.put_text(migration_id);
+            }
+            Role::DiskOffer { migration } => {
+                out.put_u8(23);
+                out.put_u64(*migration);
             }
             Role::Replica { session } => {
                 out.put_u8(15);
@@ -194,6 +201,7 @@ impl Hello {
             17 => Role::Pipeline { session: r.u64()?, number: r.u8()? },
             18 => Role::Lane { migration_id: r.text()?.to_owned(), pipeline: r.u8()? },
             19 => Role::Blocks { migration: r.u64()?, number: r.u8()? },
+            23 => Role::DiskOffer { migration: r.u64()? },
             n => return Err(FrameError::Value { field: "role", value: n.into() }),
         };
         r.finish()?;

@@ -23,7 +23,7 @@ use tracing::{debug, info, warn};
 
 use super::Agent;
 use crate::libvirt::migration::receive_offer;
-use crate::migration::disks::receive_disk;
+use crate::migration::disks::{direct, receive_disk};
 use crate::migration::inputs::Input;
 use crate::migration::moves::AgentContext;
 use crate::migration::{console, preflight};
@@ -135,6 +135,9 @@ async fn connection(
         }
         Role::Compare { migration_id } => {
             preflight::answer_disks(vms, peers, id(migration_id)?, &peer, framed).await
+        }
+        Role::DiskOffer { migration } => {
+            direct::receive_offer(&agent.context, MigrationId(migration), &peer, framed).await
         }
         Role::Lane { migration_id, pipeline } => {
             let id = id(migration_id)?;

@@ -4,6 +4,7 @@
 //! writes is written at both ends.
 
 mod answers;
+pub mod direct;
 mod raw;
 
 use std::future::pending;
@@ -94,7 +95,7 @@ impl DiskRoute {
                     }
                     info!(%id, "disks are equal, and memory follows");
                     let share = bytes as f64 / all as f64;
-                    return Ok(MirroredDisks { _task: carried, counters, share });
+                    return Ok(MirroredDisks { _task: carried, counters, share, finish: None });
                 }
                 () = sleep(LOOK_EVERY) => {
                     let totals = counters.totals();

@@ -9,13 +9,14 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use rackferry_agent_core::Mark;
 use rackferry_migrator::pace::Pace;
-use rackferry_migrator::source::{Command, Progress};
+use rackferry_migrator::source::{Command, LastLook, Progress};
 use rackferry_migrator::stats::{Counters, Totals};
 use rackferry_model::control::{PrepareTarget, StartSource};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{AgentContext, expect_source};
+use crate::migration::disks::direct;
 use crate::migration::hooks::{Begun, Note};
 use crate::migration::preflight;
 use crate::spec::VmSpec;
@@ -48,6 +49,8 @@ pub struct MirroredDisks {
     pub counters: Arc<DiskCounters>,
     /// Their part of the first pass.
     pub share: f64,
+    /// Proves that the copies are whole, unless libvirt does.
+    pub finish: Option<LastLook>,
 }
 
 impl MirroredDisks {
@@ -108,6 +111,9 @@ impl Backend for Direct {
     ) -> anyhow::Result<()> {
         let _begun = begins_to_arrive(context, order, &spec).await?;
         expect_source(context, order, &spec).await?;
+        if direct::lacks_disks(&context.vms, &spec).await? {
+            return direct::expect(context, order, spec).await;
+        }
         let vm = context.vms.prepare_incoming(spec, order.migration, order.generation.0).await?;
         context.memories.watch_memory(&vm);
         Ok(())
@@ -124,15 +130,15 @@ impl Backend for Direct {
 
     async fn offer(
         &self,
-        _context: &AgentContext,
-        _order: &StartSource,
+        context: &AgentContext,
+        order: &StartSource,
         vm: &Arc<Vm>,
-        _pace: &Arc<Pace>,
+        pace: &Arc<Pace>,
     ) -> anyhow::Result<Offered> {
         if vm.moves_paused().await {
             vm.note_paused().await?;
         }
-        Ok(Offered::default())
+        Ok(Offered { disks: direct::offer(context, order, vm, pace).await?, ..Offered::default() })
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tracing::{debug, info, warn};
 
 use super::convert;
+use super::disks::direct;
 use super::hooks::Hooks;
 use super::inputs::Inputs;
 use super::pipelines::Pipelines;
@@ -149,7 +150,10 @@ pub async fn receive(
     let id = order.migration;
     let session = order.migration.0;
     let pipelines = context.pipelines.take(id).await;
-    let found = context.vms.get(order.vm.as_str()).and_then(|vm| Ok((vm.arriving()?, vm)));
+    let found = context
+        .vms
+        .get(order.vm.as_str())
+        .and_then(|vm| Ok((direct::arriving(&context.vms, &vm)?, vm)));
     let (rack, (arriving, vm)) = match (context.peers.rack(), found) {
         (Some(rack), Ok(found)) => (rack.clone(), found),
         (_, vm) => {

@@ -266,7 +266,7 @@ pub async fn send(
         false => (Some(release), None),
     };
     let ready = get_ready(context, &order, &vm, &pace, first, &mut queue).await;
-    let Ready { vm: leaving, shut, disks, mut pipelines, cores: _cores, last_look, free_pages } =
+    let Ready { vm: leaving, shut, mut disks, mut pipelines, cores: _cores, last_look, free_pages } =
         match ready {
             Ok(ready) => ready,
             Err(error) => {
@@ -292,6 +292,7 @@ pub async fn send(
         seed,
         pipelines,
         last_look: Some(last_look),
+        finish_disks: disks.as_mut().and_then(|disks| disks.finish.take()),
     };
     let (notices, notice_queue) = mpsc::channel(SESSION_QUEUE);
     let watched = vm.clone();

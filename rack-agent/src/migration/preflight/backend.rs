@@ -111,8 +111,7 @@ impl Backend for Direct {
     }
 
     async fn check_source(&self, vms: &VmManager, vm: &Vm) -> SourceCheck {
-        let found = async { Ok((Vec::new(), self.list_disks(vms, vm).await?)) };
-        let (findings, disks) = disks::check(vms, found).await;
+        let (findings, disks) = disks::check(vms, disks::copied::check(vms, vm)).await;
         SourceCheck { findings, disks, ..SourceCheck::default() }
     }
 
@@ -137,7 +136,7 @@ impl Backend for Direct {
     }
 
     async fn list_disks(&self, vms: &VmManager, vm: &Vm) -> anyhow::Result<Vec<v1::DiskPlace>> {
-        disks::list(vms.storage(), vm, disks::of_spec(vm.spec())).await
+        disks::copied::list(vms, vm).await
     }
 
     fn check_devices(&self, preflight: &Preflight, spec: &VmSpec) -> Vec<v1::Finding> {

@@ -1,4 +1,4 @@
-//! Preflight checks at the target for disks that are copied along with a domain.
+//! Preflight checks at the target for disks that are copied along with a VM.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,7 +20,13 @@ use crate::vm::copies::{Room, in_the_way, not_own};
 /// disks are.
 pub fn take_out<'a>(vms: &VmManager, spec: &VmSpec, needs: &mut Needs<'a>) -> Vec<&'a Path> {
     let (copied, shared) = needs.disks.iter().partition(|path| vms.may_copy(spec, path));
-    let copied: Vec<&Path> = copied;
+    let mut copied: Vec<&Path> = copied;
+    let is_flash = |path: &Path| !spec.is_domain() && spec.flash().iter().any(|it| it.path == path);
+    for &(path, is_written) in &needs.files {
+        if is_written && is_flash(path) && vms.may_copy(spec, path) {
+            copied.push(path);
+        }
+    }
     needs.disks = shared;
     needs.files.retain(|(path, _)| !copied.contains(path));
     needs.images.retain(|path| !copied.contains(path));
@@ -32,15 +38,16 @@ pub async fn arrive(
     preflight: &Preflight,
     copies: &[(PathBuf, &v1::DiskPlace)],
 ) -> Vec<v1::Finding> {
-    let looks = copies.iter().map(async |(path, disk)| match preflight.vms.is_own_disk(path).await {
-        Ok(true) => Ok((place_for(preflight, path, Some(disk)).await?, disk.bytes)),
-        Ok(false) => {
-            let fix =
-                "give all hosts the same libvirt.local_disks and mounts, or choose another target";
-            Err(blocks(FindingCode::File, not_own(path), fix))
-        }
-        Err(error) => Err(files::out_of_reach(path, &error)),
-    });
+    let looks =
+        copies.iter().map(async |(path, disk)| match preflight.vms.is_own_disk(path).await {
+            Ok(true) => Ok((place_for(preflight, path, Some(disk)).await?, disk.bytes)),
+            Ok(false) => {
+                let fix =
+                    "give all hosts the same local_disks and mounts, or choose another target";
+                Err(blocks(FindingCode::File, not_own(path), fix))
+            }
+            Err(error) => Err(files::out_of_reach(path, &error)),
+        });
     let mut findings = Vec::new();
     let mut needed = BTreeMap::new();
     for look in join_all(looks).await {
@@ -110,10 +117,10 @@ fn is_taken(path: &Path, here: &v1::DiskPlace, original: Option<&v1::DiskPlace>)
 /// A disk that both hosts reach, and this one takes for its own.
 pub fn is_shared(path: &Path) -> v1::Finding {
     let cause = format!(
-        "{} is the disk that the VM uses, on shared storage, but libvirt.local_disks calls it this host's own",
+        "{} is the disk that the VM uses, on shared storage, but local_disks calls it this host's own",
         path.display()
     );
-    let fix = "keep the file, and take its folder out of libvirt.local_disks in the settings of the agents";
+    let fix = "keep the file, and take its folder out of local_disks in the settings of the agents";
     blocks(FindingCode::File, cause, fix)
 }
 

@@ -8,6 +8,7 @@ use rackferry_text::causes;
 use tracing::warn;
 
 use super::end::Ending;
+use super::moving_images::end_copy;
 use super::table::Taken;
 use crate::vm::error::Named;
 use crate::vm::machine::paused;
@@ -28,11 +29,20 @@ impl Supervisor {
             // Before its folder goes, so that a crash leaves one of the two.
             self.set_elsewhere(&name, true).await;
         }
+        match act.what {
+            What::Resume(_) => self.take_over_images(&name).await?,
+            What::KeepDead(_) => self.set_unnamed_images_aside(&name).await?,
+            What::Discard => self.discard_images(&name).await,
+            _ => {}
+        }
         for step in steps {
             self.step_of(&taken, step).await?;
         }
         if is_owned {
             self.set_elsewhere(&name, false).await;
+        }
+        if let Taken::Vm(vm) = &taken {
+            end_copy(vm).await;
         }
         self.restore_definition(&name).await;
         Ok(true)

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::backend::Connected;
+use super::moving_images::end_copy;
 use crate::host::{devices, scope};
 use crate::spec::{SpecError, VmSpec};
 use crate::vm::driver::{AGAIN, ANSWER_LIMIT, Driver, SETTLE_LIMIT};
@@ -169,6 +170,7 @@ async fn adopt(supervisor: &Supervisor, name: &str, dir: &VmDir) -> Result<Found
     let parts =
         Parts { spec, dir, machine, process, driver, memory, status, state, let_run, changes };
     let vm = Vm::new(parts);
+    end_copy(&vm).await;
     vm.complete();
     vm.ends_with_guest_later();
     Ok(Found::Alive(vm))

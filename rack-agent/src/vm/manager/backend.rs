@@ -126,7 +126,7 @@ impl Backend for Direct {
         if status.attached {
             supervisor.attach(spec, status).await
         } else {
-            supervisor.boot(spec, status, confined).await
+            supervisor.boot(spec, status, confined, &[]).await
         }
     }
 

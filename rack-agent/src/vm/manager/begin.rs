@@ -12,8 +12,8 @@ use tracing::{info, warn};
 
 use super::confine::Hold;
 use super::descriptors::Opened;
-use super::process_behind;
 use super::table::used_devices;
+use super::{NewImage, process_behind};
 use crate::host::scope;
 use crate::host::user::User;
 use crate::metrics::Fallback;
@@ -119,12 +119,13 @@ impl Supervisor {
         come
     }
 
-    /// Makes the folder and starts QEMU in it; both are gone again if anything fails.
+    /// Makes the folder and the images, and starts QEMU; all are gone again if anything fails.
     pub(super) async fn boot(
         &self,
         spec: VmSpec,
         mut status: Status,
         confined: bool,
+        images: &[NewImage],
     ) -> Result<Arc<Vm>, VmError> {
         // The agent reserves a memfd while QEMU starts; ordinary memory only QEMU could, and it
         // would not answer meanwhile.
@@ -136,7 +137,10 @@ impl Supervisor {
         let lent = status.clone();
         let dir = self.create_dir(&spec, &status).await?;
         let mut started = None;
-        let booted = self.boot_in(&dir, spec.clone(), status, hold, &mut started).await;
+        let booted = match self.create_images(spec.name(), images).await {
+            Ok(()) => self.boot_in(&dir, spec.clone(), status, hold, &mut started).await,
+            Err(error) => Err(error),
+        };
         let Err(error) = booted else { return booted };
         if let Some(process) = started {
             process.kill().await?;

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -22,7 +22,7 @@ use crate::host::storage::image::{Base, is_qcow2, relative_base};
 use crate::policy::{Policy, folder_beneath, open_beneath};
 use crate::spec::{Boot, Descriptors, Disk, DiskFormat, Firmware, OpenDisk, Serial, VmSpec};
 use crate::vm::state_dir::at;
-use crate::vm::{VmDir, VmError};
+use crate::vm::{VmDir, VmError, copies};
 
 /// Longest kernel or initrd that is copied.
 const COPY_BYTES_MAX: u64 = 1 << 30;
@@ -50,7 +50,8 @@ impl Opened {
         policy: &Policy,
         incoming: bool,
     ) -> Result<Self, VmError> {
-        let opening = Opening { vm: spec.name(), storage, policy, incoming };
+        let copied = &copies::made(dir);
+        let opening = Opening { vm: spec.name(), storage, policy, incoming, copied };
         let mut opened = Self::default();
         let qmp = dir.qmp_socket();
         opened.numbers.qmp = opened.keep(bind(&qmp).map_err(at(&qmp))?);
@@ -100,7 +101,13 @@ impl Opened {
         let mut keep = |disk: DiskFiles| {
             let read = self.keep(disk.read);
             let write = disk.write.map(|fd| self.keep(fd));
-            OpenDisk { read, write, is_device: disk.is_device, base: disk.base }
+            OpenDisk {
+                read,
+                write,
+                is_device: disk.is_device,
+                discards: disk.discards,
+                base: disk.base,
+            }
         };
         disks.into_iter().map(&mut keep).collect()
     }
@@ -120,12 +127,15 @@ struct Opening<'a> {
     storage: &'a Storage,
     policy: &'a Policy,
     incoming: bool,
+    /// Disks whose images do not have their names yet.
+    copied: &'a [PathBuf],
 }
 
 struct DiskFiles {
     read: File,
     write: Option<File>,
     is_device: bool,
+    discards: bool,
     base: Option<Base>,
 }
 
@@ -149,6 +159,9 @@ impl Opening<'_> {
         let is_chained = disk.format() == DiskFormat::Qcow2;
         // One that arrives runs with it already.
         let may_be_mistaken = disk.format.is_none() && !self.incoming;
+        let is_copied = self.copied.contains(&disk.path);
+        // Else the mirror of QEMU 10.0 fills the holes.
+        let discards = is_copied && disk.format() == DiskFormat::Raw;
         let open = move |path: &Path| {
             let open = |flags| policy.open(path, flags, Mode::empty());
             let read = open(OFlags::RDONLY)?;
@@ -160,9 +173,10 @@ impl Opening<'_> {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, why));
             }
             let base = if is_chained { relative_base(&read, path)? } else { None };
-            Ok(DiskFiles { read, write, is_device, base })
+            Ok(DiskFiles { read, write, is_device, discards, base })
         };
-        self.ask(&disk.path, open).await
+        let path = if is_copied { copies::unfinished(&disk.path) } else { disk.path.clone() };
+        self.ask(&path, open).await
     }
 
     async fn serial(&self, serial: &Serial, dir: &Path) -> Result<Option<OwnedFd>, VmError> {
@@ -309,7 +323,8 @@ mod tests {
         fs::write(&path, "kernel").unwrap();
         let storage = Storage::default();
         let policy = Policy { paths: vec![folder.path().to_owned()], ..Policy::default() };
-        let opening = Opening { vm: "web", storage: &storage, policy: &policy, incoming: false };
+        let opening =
+            Opening { vm: "web", storage: &storage, policy: &policy, incoming: false, copied: &[] };
         for (mode, is_copied) in [(0o644, false), (0o600, true), (0o640, true)] {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
             let file = opening.readable(&path).await.unwrap();
@@ -338,7 +353,8 @@ mod tests {
             (Some(DiskFormat::Raw), false, true),
             (Some(DiskFormat::Qcow2), false, true),
         ] {
-            let opening = Opening { vm: "web", storage: &storage, policy: &policy, incoming };
+            let opening =
+                Opening { vm: "web", storage: &storage, policy: &policy, incoming, copied: &[] };
             let disk = Disk { path: path.clone(), format, readonly: true };
             let opened = opening.disk(&disk).await;
             assert_eq!(opened.is_ok(), opens, "{format:?}, arriving: {incoming}");
@@ -360,7 +376,8 @@ mod tests {
         }
         let storage = Storage::default();
         let policy = Policy { paths: vec![shared.clone()], ..Policy::default() };
-        let opening = Opening { vm: "web", storage: &storage, policy: &policy, incoming: false };
+        let opening =
+            Opening { vm: "web", storage: &storage, policy: &policy, incoming: false, copied: &[] };
         for folder in [Path::new(""), &shared] {
             for bad in
                 [Serial::Unix(folder.join("link/qmp.sock")), Serial::File(folder.join("new"))]

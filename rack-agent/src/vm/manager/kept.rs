@@ -45,7 +45,7 @@ impl ImageMark {
         Self { bytes: about.len().min(self.bytes), ..Self::of(about) } == self
     }
 
-    fn is_at(self, folder: &File, file: &Path) -> io::Result<bool> {
+    pub(super) fn is_at(self, folder: &File, file: &Path) -> io::Result<bool> {
         Ok(metadata(folder, file)?.is_some_and(|about| self.matches(&about)))
     }
 }
@@ -225,7 +225,7 @@ impl ReplicaNote {
     }
 }
 
-fn metadata(folder: &File, file: &Path) -> io::Result<Option<Metadata>> {
+pub(super) fn metadata(folder: &File, file: &Path) -> io::Result<Option<Metadata>> {
     let opened = openat(folder, file, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     unless_missing(opened)?.map(|it| File::from(it).metadata()).transpose()
 }

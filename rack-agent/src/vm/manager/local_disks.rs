@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use rackferry_libvirt::disks::{PoolError, Volume};
 
 use crate::host::storage::{STORAGE_LIMIT, StorageError};
 use crate::policy::Breach;
-use crate::spec::VmSpec;
+use crate::spec::{Disk, VmSpec};
 use crate::vm::VmManager;
 use crate::vm::copies::{self, Room};
 
@@ -27,11 +27,33 @@ impl VmManager {
 
     /// Whether a disk of this spec may be copied along with its VM, by its path alone.
     pub(crate) fn may_copy(&self, spec: &VmSpec, path: &Path) -> bool {
-        self.supervisor.backend(spec).is_ok_and(|backend| backend.may_copy(path))
+        if spec.is_domain() {
+            return self.supervisor.backend(spec).is_ok_and(|backend| backend.may_copy(path));
+        }
+        // The block nodes of a QEMU that others have started are not known.
+        spec.attach().is_none()
+            && self.supervisor.local_disks.iter().any(|folder| path.starts_with(folder))
+    }
+
+    /// The disks that go along with a VM that is no domain. They need not exist. Cancel safe.
+    pub(crate) async fn own_disks<'a>(&self, spec: &'a VmSpec) -> Result<Vec<&'a Disk>> {
+        let mut own = Vec::new();
+        for disk in Vec::from_iter(spec.writable()) {
+            let shown = || disk.path.display().to_string();
+            if self.may_copy(spec, &disk.path)
+                && self.is_own_disk(&disk.path).await.with_context(shown)?
+            {
+                own.push(disk);
+            }
+        }
+        Ok(own)
     }
 
     /// Whether the settings call a disk this host's own, whichever VM has it. Cancel safe.
     pub(crate) async fn is_own_disk(&self, path: &Path) -> Result<bool, StorageError> {
+        if self.storage().is_own(&self.supervisor.local_disks, path).await? {
+            return Ok(true);
+        }
         let Some(toolstack) = &self.supervisor.toolstack else { return Ok(false) };
         toolstack.is_own(self.storage(), path).await
     }

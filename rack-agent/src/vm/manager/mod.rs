@@ -17,6 +17,7 @@ mod expected;
 mod kept;
 pub(crate) mod left;
 mod local_disks;
+mod moving_images;
 mod replace;
 mod replicas;
 pub(crate) mod restarted;
@@ -28,6 +29,7 @@ pub(super) mod unmanaged;
 pub use adopt::{Adoption, DeadVm};
 pub use duties::duties;
 pub(crate) use kept::ImageMark;
+pub(crate) use moving_images::NewImage;
 pub(crate) use replicas::{NotedDomain, ReplicaNote};
 pub(crate) use supervisor::Supervisor;
 
@@ -81,17 +83,18 @@ pub struct VmManager {
 impl VmManager {
     /// Takes the state directory and adopts the VMs that run since an earlier agent.
     pub async fn open(config: ManagerConfig) -> Result<(Self, Adoption), VmError> {
-        Self::open_with(config, None).await
+        Self::open_with(config, None, Vec::new()).await
     }
 
-    /// The same, on a host whose libvirt has domains to manage.
+    /// The same, on a host with domains to manage, or with folders of local disks.
     pub(crate) async fn open_with(
         config: ManagerConfig,
         toolstack: Option<Arc<dyn Toolstack>>,
+        local_disks: Vec<PathBuf>,
     ) -> Result<(Self, Adoption), VmError> {
         let path = config.state_dir.clone();
         let state = blocking(move || StateDir::open(&path)).await?;
-        let supervisor = Arc::new(Supervisor::new(config, Arc::new(state), toolstack));
+        let supervisor = Arc::new(Supervisor::new(config, Arc::new(state), toolstack, local_disks));
         let adoption = adopt::adopt_all(&supervisor).await?;
         let weak = Arc::downgrade(&supervisor);
         tokio::spawn(super::logs::keep_small(move || Some(weak.upgrade()?.table.logs())));

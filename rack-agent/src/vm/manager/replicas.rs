@@ -315,7 +315,7 @@ impl Supervisor {
     }
 }
 
-fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
+pub(super) fn open(folder: &fs::File, file: &Path, flags: OFlags) -> io::Result<fs::File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(folder, file, flags, Mode::RUSR | Mode::WUSR)?.into())
 }

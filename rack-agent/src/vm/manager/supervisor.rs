@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::ManagerConfig;
@@ -28,6 +29,8 @@ pub(crate) struct Supervisor {
     pub(super) disk_sizes: Sizes,
     /// `None` without `[libvirt]` in the settings.
     pub(super) toolstack: Option<Arc<dyn Toolstack>>,
+    /// Folders whose disks are copied along with VMs that are no domains.
+    pub(super) local_disks: Vec<PathBuf>,
 }
 
 impl Supervisor {
@@ -35,6 +38,7 @@ impl Supervisor {
         config: ManagerConfig,
         state: Arc<StateDir>,
         toolstack: Option<Arc<dyn Toolstack>>,
+        local_disks: Vec<PathBuf>,
     ) -> Self {
         Self {
             programs: Programs::new(config.qemu_uids),
@@ -45,6 +49,7 @@ impl Supervisor {
             unmanaged: Unmanaged::default(),
             disk_sizes: Sizes::default(),
             toolstack,
+            local_disks,
         }
     }
 
@@ -122,7 +127,7 @@ mod tests {
         let spec = |name| VmSpec::parse(&format!("name = 'vm{name}'\nmemory = '64MiB'")).unwrap();
         let specs: Vec<_> = (0..4).map(spec).collect();
         for _ in 0..500 {
-            let supervisor = Supervisor::new(config.clone(), state.clone(), None);
+            let supervisor = Supervisor::new(config.clone(), state.clone(), None, Vec::new());
             let start = std::sync::Barrier::new(specs.len());
             let reserve = |spec| {
                 start.wait();

@@ -223,10 +223,20 @@ impl VmDir {
     /// Socket of the migration stream that the agent listens on, when the VM leaves.
     #[must_use]
     pub fn departure_socket(&self, uid: Option<u32>) -> StreamSocket {
-        let path = self.path.join("migrate.sock");
+        self.socket_of_agent("migrate.sock", uid)
+    }
+
+    /// Where the agent takes the mirrors of a VM that leaves. QEMU connects again after an error,
+    /// and must not reach the socket of its stream then.
+    pub(crate) fn mirror_socket(&self, uid: Option<u32>) -> StreamSocket {
+        self.socket_of_agent("disks.sock", uid)
+    }
+
+    fn socket_of_agent(&self, name: &str, uid: Option<u32>) -> StreamSocket {
+        let path = self.path.join(name);
         match uid {
             // As QEMU sees it from where it stands.
-            Some(_) => StreamSocket { path, qemu_path: "../migrate.sock".into(), uid },
+            Some(_) => StreamSocket { path, qemu_path: Path::new("..").join(name), uid },
             None => StreamSocket::shared(path),
         }
     }

@@ -234,7 +234,7 @@ async fn verdict(vms: &VmManager, vm: &Vm, disk: &v1::DiskPlace) -> Verdict {
         Ok(true) => Verdict::Same,
         Ok(false) => {
             let cause = format!("{} is not the file that was made for the copy", path.display());
-            let fix = "check the mounts and libvirt.local_disks of both hosts";
+            let fix = "check the mounts and local_disks of both hosts";
             Verdict::Refused(blocks(FindingCode::File, cause, fix))
         }
         Err(error) => Verdict::Refused(files::out_of_reach(&path, &error)),

@@ -1,0 +1,95 @@
+//! The source offers its disks, and runs their mirrors.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use futures::FutureExt;
+use rackferry_migrator::pace::Pace;
+use rackferry_migrator::qmp::Qmp;
+use rackferry_migrator::source::{Command, LastLook};
+use rackferry_migrator_protocol::frame::{Kind, Role};
+use rackferry_model::control::StartSource;
+use rackferry_text::causes;
+use tokio::sync::mpsc;
+
+use super::PREPARED_WITHIN;
+use crate::migration::disks::{DiskRoute, MirrorSource};
+use crate::migration::moves::AgentContext;
+use crate::migration::moves::backend::{DiskCopy, MirroredDisks};
+use crate::migration::preflight::disks::copied::survey;
+use crate::peer::Address;
+use crate::vm::Vm;
+
+/// QEMU answers only when it has greeted the target's NBD server, across the core link.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Has the target prepare for the VM's local disks, if it has some.
+pub async fn offer(
+    context: &AgentContext,
+    order: &StartSource,
+    vm: &Vm,
+    pace: &Arc<Pace>,
+) -> Result<Option<Box<dyn DiskCopy>>> {
+    let disks = survey(&context.vms, vm).await?;
+    if disks.is_empty() {
+        return Ok(None);
+    }
+    let marks = disks.iter().map(|disk| (disk.copy.path.clone(), disk.mark)).collect();
+    context.vms.supervisor().note_images(vm.name(), marks).await?;
+    let host = &order.target.host;
+    let role = Role::DiskOffer { migration: order.migration.0 };
+    let called = context.peers.call(Address::from(&order.target), role).await;
+    let mut call = called
+        .with_context(|| format!("cannot offer its local disks to {host}; is its agent older?"))?;
+    let images = serde_json::to_vec(&Vec::from_iter(disks.iter().map(|disk| &disk.copy)))?;
+    let answer = call.ask(Kind::Disk, &images, PREPARED_WITHIN).await;
+    answer.with_context(|| format!("{host} does not take its local disks"))?;
+    Ok(Some(Box::new(Mirrors {
+        route: DiskRoute::new(context, order, pace.clone()),
+        bytes: disks.iter().map(|disk| disk.copy.used).sum(),
+        nodes: disks.into_iter().map(|disk| disk.node).collect(),
+    })))
+}
+
+struct Mirrors {
+    route: DiskRoute,
+    bytes: u64,
+    nodes: Vec<String>,
+}
+
+#[async_trait]
+impl DiskCopy for Mirrors {
+    async fn run(
+        self: Box<Self>,
+        vm: &Vm,
+        _channels: u8,
+        commands: &mut mpsc::Receiver<Command>,
+    ) -> Result<MirroredDisks> {
+        let Self { route, bytes, nodes } = *self;
+        let count = nodes.len();
+        let qmp = vm.monitor();
+        // Before the socket exists: a mirror of an earlier attempt would connect to it.
+        qmp.end_mirrors().await?;
+        let socket = vm.dir().mirror_socket(vm.status().uid);
+        let listener = socket.listen().with_context(|| socket.path.display().to_string())?;
+        let source = MirrorSource { listener, stops: vm.leaving()?.stops(), bytes };
+        let mirror = async {
+            let started =
+                qmp.within(CONNECTED_WITHIN).mirror_to_exports(&nodes, &socket.qemu_path).await;
+            socket.remove();
+            started?;
+            qmp.wait_mirrored(count).await
+        };
+        let mirror = |_| async { mirror.await.map_err(|error| causes(&error)) };
+        let disks = route.copy(vm, source, mirror, commands).await?;
+        let finish = LastLook(Box::new(move || finish(qmp.clone(), count).boxed()));
+        Ok(MirroredDisks { finish: Some(finish), ..disks })
+    }
+}
+
+async fn finish(qmp: Qmp, count: usize) -> Result<(), String> {
+    let finished = qmp.finish_mirrors(count).await;
+    finished.map_err(|error| format!("the target's disks may lack a write: {}", causes(&error)))
+}

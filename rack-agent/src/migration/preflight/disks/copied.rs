@@ -1,0 +1,106 @@
+//! The local disks of a VM that is no domain, as its checks and its offer see them.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use rackferry_proto::v1::{self, DiskUsage, FindingCode};
+use rackferry_text::unit::show_size;
+use rustix::fs::getxattr;
+use rustix::process::{getegid, geteuid};
+
+use super::{Image, of_spec};
+use crate::host::storage::STORAGE_LIMIT;
+use crate::migration::preflight::{listed, warns};
+use crate::vm::manager::{ImageMark, NewImage};
+use crate::vm::{Vm, VmManager};
+
+/// A disk that goes along.
+pub struct LocalDisk {
+    /// QEMU's name for it.
+    pub node: String,
+    pub mark: ImageMark,
+    pub copy: NewImage,
+    left_behind: Vec<String>,
+}
+
+pub async fn survey(vms: &VmManager, vm: &Vm) -> Result<Vec<LocalDisk>> {
+    let own = vms.own_disks(vm.spec()).await?;
+    if own.is_empty() {
+        return Ok(Vec::new());
+    }
+    let images = vm.monitor().images().await?;
+    let mut disks = Vec::new();
+    for disk in own {
+        let shown = disk.path.display();
+        let image = images.iter().find(|it| vm.spec().disk_of_node(&it.node) == Some(disk));
+        let image = image.with_context(|| format!("its guest no longer writes to {shown}"))?;
+        let look = |path: &Path| {
+            let has_acl = getxattr(path, "system.posix_acl_access", &mut [0_u8; 0][..]).is_ok();
+            Ok((fs::metadata(path)?, has_acl))
+        };
+        let looked = vms.storage().ask_within(STORAGE_LIMIT, &disk.path, look).await;
+        let (about, has_acl) = looked.with_context(|| shown.to_string())?;
+        // The copy is the agent's, so any other mode could give rights to other users.
+        let is_plain =
+            !has_acl && about.uid() == geteuid().as_raw() && about.gid() == getegid().as_raw();
+        let copy = NewImage {
+            path: disk.path.clone(),
+            format: disk.format(),
+            bytes: image.bytes,
+            used: image.used,
+            mode: if is_plain { about.mode() & 0o7777 } else { 0 },
+        };
+        let mut left_behind = image.left_behind.clone();
+        if copy.mode != copy.safe_mode() {
+            left_behind.push("its owner and permissions".to_owned());
+        }
+        disks.push(LocalDisk {
+            node: image.node.clone(),
+            mark: ImageMark::of(&about),
+            copy,
+            left_behind,
+        });
+    }
+    Ok(disks)
+}
+
+/// All images of the VM. A copy has the contents of its bases, so targets need none of those.
+pub async fn list(vms: &VmManager, vm: &Vm) -> Result<Vec<v1::DiskPlace>> {
+    let mut chains = of_spec(vm.spec());
+    for disk in vms.own_disks(vm.spec()).await? {
+        chains.retain(|chain| chain[0].path != disk.path);
+        chains.push(vec![Image::at(disk.path.clone(), DiskUsage::Copied)]);
+    }
+    super::list(vms.storage(), vm, chains).await
+}
+
+/// The same for a check, with warnings about the copies.
+pub async fn check(vms: &VmManager, vm: &Vm) -> Result<(Vec<v1::Finding>, Vec<v1::DiskPlace>)> {
+    let mut places = list(vms, vm).await?;
+    let mut findings = Vec::new();
+    for LocalDisk { copy, left_behind, .. } in survey(vms, vm).await? {
+        findings.push(is_copied(&copy.path, copy.used, copy.bytes));
+        findings.extend(stays_behind(&copy.path, &left_behind));
+        for place in places.iter_mut().filter(|place| Path::new(&place.path) == copy.path) {
+            place.bytes = copy.used;
+        }
+    }
+    Ok((findings, places))
+}
+
+/// Names a disk that goes along, and how much that is.
+pub fn is_copied(path: &Path, used: u64, bytes: u64) -> v1::Finding {
+    let [used, bytes] = [used, bytes].map(show_size);
+    let cause = format!("its disk {} is copied to the target: {used} of {bytes}", path.display());
+    warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
+}
+
+pub fn stays_behind(path: &Path, left_behind: &[String]) -> Option<v1::Finding> {
+    let path = path.display();
+    let what = listed(left_behind);
+    let cause = format!("the copy of {path} will lack what the guest does not see: {what}");
+    let fix = "keep the old image if you need them, or move the disk to shared storage";
+    (!left_behind.is_empty()).then(|| warns(FindingCode::File, cause, fix))
+}

@@ -1,0 +1,171 @@
+//! The names that an image has during a migration. All of it blocks, and nothing replaces a file.
+
+use std::fs::{File, Metadata, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, OFlags, RenameFlags, renameat, renameat_with, statat, unlinkat};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use tracing::info;
+
+use crate::host::files::{unless_missing, with_suffix};
+use crate::host::storage::blank;
+use crate::spec::DiskFormat;
+use crate::vm::MigrationId;
+use crate::vm::copies::{in_the_way, unfinished};
+use crate::vm::manager::ImageMark;
+use crate::vm::manager::kept::metadata;
+use crate::vm::manager::replicas::open;
+
+/// An image that a source asks its target to create.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct NewImage {
+    pub path: PathBuf,
+    pub format: DiskFormat,
+    /// What the guest sees.
+    pub bytes: u64,
+    /// What it will take on storage, bytes.
+    pub used: u64,
+    pub mode: u32,
+}
+
+impl NewImage {
+    /// The source chooses the contents, so a copy is no program, and not everybody's to change.
+    pub fn safe_mode(&self) -> u32 {
+        self.mode & 0o664 | 0o600
+    }
+
+    pub(super) fn format(&self, file: &File) -> io::Result<()> {
+        match self.format {
+            DiskFormat::Raw => file.set_len(self.bytes)?,
+            DiskFormat::Qcow2 => blank::write_qcow2(file, self.bytes)?,
+        }
+        file.set_permissions(Permissions::from_mode(self.safe_mode()))?;
+        file.sync_all()
+    }
+}
+
+/// An empty file that is to get this name.
+pub(super) fn create(folder: &File, name: &Path) -> io::Result<(File, Metadata)> {
+    ensure_free(folder, name)?;
+    let new = unfinished(name);
+    // An agent has ended before it could note this file.
+    if metadata(folder, &new)?.is_some_and(|about| about.len() == 0) {
+        unlinkat(folder, &new, AtFlags::empty())?;
+    }
+    ensure_free(folder, &new)?;
+    let file = open(folder, &new, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+    let about = file.metadata()?;
+    Ok((file, about))
+}
+
+fn is_free(folder: &File, name: &Path) -> io::Result<bool> {
+    Ok(unless_missing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW))?.is_none())
+}
+
+fn ensure_free(folder: &File, name: &Path) -> io::Result<()> {
+    if is_free(folder, name)? { Ok(()) } else { Err(io::Error::other(in_the_way(name))) }
+}
+
+/// A noted image.
+pub(super) struct Image<'a> {
+    pub folder: &'a File,
+    /// As in the spec.
+    pub name: &'a Path,
+    pub mark: ImageMark,
+    pub migration: MigrationId,
+}
+
+impl Image<'_> {
+    pub fn check(&self) -> io::Result<()> {
+        if !self.is_at(&unfinished(self.name))? {
+            return Err(io::Error::other("its copy was deleted or replaced"));
+        }
+        ensure_free(self.folder, self.name)
+    }
+
+    pub fn take_name(&self) -> io::Result<()> {
+        if self.is_at(self.name)? {
+            return Ok(());
+        }
+        self.check()?;
+        self.rename(&unfinished(self.name), self.name)
+    }
+
+    pub fn discard(&self) -> io::Result<()> {
+        let new = unfinished(self.name);
+        if self.is_at(&new)? {
+            unlinkat(self.folder, &new, AtFlags::empty())?;
+        }
+        Ok(())
+    }
+
+    pub fn set_aside(&self) -> io::Result<()> {
+        self.set_aside_from(self.name)?;
+        self.set_unnamed_aside()
+    }
+
+    pub fn set_unnamed_aside(&self) -> io::Result<()> {
+        self.set_aside_from(&unfinished(self.name))
+    }
+
+    fn set_aside_from(&self, name: &Path) -> io::Result<()> {
+        if !self.is_at(name)? {
+            return Ok(());
+        }
+        let mut aside = with_suffix(self.name, &format!(".rackferry-left-{}", self.migration.0));
+        // A recovered cluster may repeat the numbers of migrations.
+        while !is_free(self.folder, &aside)? {
+            aside = with_suffix(&aside, "+");
+        }
+        self.rename(name, &aside)?;
+        info!(image = %aside.display(), "a left image is renamed");
+        Ok(())
+    }
+
+    fn is_at(&self, name: &Path) -> io::Result<bool> {
+        self.mark.is_at(self.folder, name)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        match renameat_with(self.folder, from, self.folder, to, RenameFlags::NOREPLACE) {
+            // ZFS before 2.2 and NFS lack the flag. Callers have seen that the name is free.
+            Err(Errno::INVAL) => Ok(renameat(self.folder, from, self.folder, to)?),
+            renamed => Ok(renamed?),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn no_step_replaces_a_file_and_a_named_image_is_never_deleted() {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |name: &str| temp.path().join(name);
+        let folder = &File::open(temp.path()).unwrap();
+        let name = Path::new("a");
+        create(folder, name).unwrap();
+        let (mut file, about) = create(folder, name).expect("an empty file is a leftover");
+        file.write_all(b"ours").unwrap();
+        assert!(create(folder, name).is_err() && !at("a").exists());
+
+        let image = Image { folder, name, mark: ImageMark::of(&about), migration: MigrationId(7) };
+        fs::write(at("a"), "theirs").unwrap();
+        assert!(image.check().is_err() && image.take_name().is_err());
+        fs::rename(at("a"), at("a.rackferry-left-7")).unwrap();
+        for step in [Image::take_name, Image::discard, Image::set_aside] {
+            step(&image).unwrap();
+            step(&image).expect("it may be repeated");
+        }
+        assert_eq!(fs::read(at("a.rackferry-left-7")).unwrap(), b"theirs");
+        assert_eq!(fs::read(at("a.rackferry-left-7+")).unwrap(), b"ours");
+        assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 2);
+    }
+}

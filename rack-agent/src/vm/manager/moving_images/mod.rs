@@ -1,0 +1,179 @@
+//! The local images of a migrating VM that is no domain, on both of its hosts (decision 92).
+//!
+//! **Invariant:** a copy gets the name in the spec only after the commit, and a host that loses the
+//! VM renames its images before it forgets the VM. Only a copy that no guest has used is deleted.
+
+mod files;
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rackferry_migrator::qmp::QmpError;
+use rackferry_text::causes;
+use rackferry_text::unit::show_size;
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use super::ImageMark;
+use crate::host::files::read_json;
+use crate::vm::copies::{self, Made};
+use crate::vm::error::Named;
+use crate::vm::state_dir::{at, remove_if_there};
+use crate::vm::{MigrationId, Supervisor, Vm, VmError};
+use files::Image;
+pub(crate) use files::NewImage;
+
+/// In the VM's folder.
+const NOTE: &str = "moving-images.json";
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Noted {
+    /// The entry is void unless the VM takes part in this migration.
+    migration: MigrationId,
+    path: PathBuf,
+    mark: ImageMark,
+}
+
+impl Supervisor {
+    /// Notes which files the VM's migration copies from, or to.
+    pub(crate) async fn note_images(
+        &self,
+        name: &str,
+        images: Vec<(PathBuf, ImageMark)>,
+    ) -> Result<(), VmError> {
+        let migration = self.migration_of(name);
+        let migration = migration.ok_or_else(|| VmError::Unknown { name: name.to_owned() })?;
+        let noted = images.into_iter().map(|(path, mark)| Noted { migration, path, mark });
+        let text = serde_json::to_vec(&Vec::from_iter(noted));
+        self.save_json(name, NOTE, text).await
+    }
+
+    /// Creates the empty images of a target, under names that no spec has.
+    pub(super) async fn create_images(
+        &self,
+        name: &str,
+        images: &[NewImage],
+    ) -> Result<(), VmError> {
+        let mut made = Vec::new();
+        let mut marks = Vec::new();
+        for image in images.iter().cloned() {
+            let path = image.path.clone();
+            let (file, about) = self.in_folder(name, &path, files::create).await?;
+            made.push(Made { path: path.clone(), inode: about.ino(), bytes: image.used });
+            self.save_json(name, copies::FILE, serde_json::to_vec(&made)).await?;
+            let state = self.state.clone();
+            let format = move |_: &File, _: &Path| {
+                image.format(&file)?;
+                // After the note, so that one of two VMs that arrive at once sees the other.
+                let room = copies::room(&state, &copies::unfinished(&image.path))?;
+                if room.to_come > room.free {
+                    let [needed, free] = [room.to_come, room.free].map(show_size);
+                    return Err(io::Error::other(format!(
+                        "copies need {needed}, and {free} are free"
+                    )));
+                }
+                Ok(())
+            };
+            self.in_folder(name, &path, format).await?;
+            marks.push((path, ImageMark::of(&about)));
+        }
+        if marks.is_empty() { Ok(()) } else { self.note_images(name, marks).await }
+    }
+
+    /// Fails if [`Self::take_over_images`] would.
+    pub(crate) async fn check_images(&self, name: &str) -> Result<(), VmError> {
+        self.for_each_image(name, |image| image.check()).await
+    }
+
+    /// Gives the copies their names, and ends the source's access. Only after the commit. May be
+    /// repeated.
+    pub(crate) async fn take_over_images(&self, name: &str) -> Result<(), VmError> {
+        if !self.has_moving_images(name)? {
+            return Ok(());
+        }
+        self.for_each_image(name, |image| image.take_name()).await?;
+        let Some(vm) = self.table.get(name).filter(|vm| !vm.is_dead()) else { return Ok(()) };
+        match vm.monitor().end_exports().await {
+            // An earlier call has stopped the server.
+            Err(QmpError::Refused { .. }) => Ok(()),
+            ended => ended.of_vm(name),
+        }
+    }
+
+    /// Deletes the copies that never had their names. A failure must not keep their QEMU alive.
+    pub(super) async fn discard_images(&self, name: &str) {
+        if let Err(error) = self.for_each_image(name, |image| image.discard()).await {
+            warn!(vm = name, error = %causes(&error), "cannot remove the copy of a disk");
+        }
+    }
+
+    /// Renames the images of a VM that is removed during its migration. May be repeated. After a
+    /// failure the VM must stay listed, which keeps it from being started.
+    pub(super) async fn set_images_aside(&self, name: &str) -> Result<(), VmError> {
+        if self.table.standing(name).is_some_and(|standing| standing.may_have_run(true)) {
+            self.for_each_image(name, |image| image.set_aside()).await?;
+        }
+        Ok(())
+    }
+
+    /// For a VM that stays here dead. That proves no commit, so a copy without its name may lack a
+    /// write; but it may also be the last one.
+    pub(super) async fn set_unnamed_images_aside(&self, name: &str) -> Result<(), VmError> {
+        self.for_each_image(name, |image| image.set_unnamed_aside()).await
+    }
+
+    pub(crate) fn has_moving_images(&self, name: &str) -> Result<bool, VmError> {
+        Ok(!self.noted_images(name)?.is_empty())
+    }
+
+    async fn for_each_image(
+        &self,
+        name: &str,
+        work: fn(Image<'_>) -> io::Result<()>,
+    ) -> Result<(), VmError> {
+        for Noted { migration, path, mark } in self.noted_images(name)? {
+            let work =
+                move |folder: &File, name: &Path| work(Image { folder, name, mark, migration });
+            self.in_folder(name, &path, work).await?;
+        }
+        Ok(())
+    }
+
+    fn noted_images(&self, name: &str) -> Result<Vec<Noted>, VmError> {
+        let Some(migration) = self.migration_of(name) else { return Ok(Vec::new()) };
+        let path = self.state.vm(name).path().join(NOTE);
+        let mut noted: Vec<Noted> = read_json(&path).map_err(at(&path))?.unwrap_or_default();
+        noted.retain(|image| image.migration == migration);
+        Ok(noted)
+    }
+
+    fn migration_of(&self, name: &str) -> Option<MigrationId> {
+        Some(self.table.standing(name)?.mark?.migration)
+    }
+
+    async fn save_json(
+        &self,
+        name: &str,
+        file: &'static str,
+        text: serde_json::Result<Vec<u8>>,
+    ) -> Result<(), VmError> {
+        let dir = self.state.vm(name);
+        let text = text.map_err(|error| at(dir.path())(error.into()))?;
+        dir.save(file, text).await
+    }
+}
+
+/// Removes the mirrors of a VM whose migration is over. If that fails, the next migration or the
+/// next agent does it.
+pub(super) async fn end_copy(vm: &Vm) {
+    let note = vm.dir().path().join(NOTE);
+    if vm.status().standing.mark.is_some() || vm.is_dead() || !note.exists() {
+        return;
+    }
+    let ended = vm.monitor().end_mirrors().await.of_vm(vm.name());
+    if let Err(error) = ended.and_then(|()| remove_if_there(&note).map_err(at(&note))) {
+        warn!(vm = vm.name(), error = %causes(&error), "cannot remove the mirrors of its disks");
+    }
+}

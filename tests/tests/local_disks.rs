@@ -1,0 +1,115 @@
+//! VMs without libvirt migrate with their local disks.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use rackferry_tests::Lab;
+use rackferry_tests::bench::limit;
+use rackferry_tests::image::Qemu;
+use rackferry_tests::lab::qmp::Qmp;
+use rackferry_tests::lab::site::{Settings, Site};
+use rackferry_tests::trials::protect::wait_until;
+use serde_json::json;
+
+use crate::common::test_lab;
+
+/// Runs a script in the folder of a-1; `$B` is that of b-1.
+fn shell(site: &Site<'_>, script: &str) {
+    let [a, b] = ["a-1", "b-1"].map(|host| site.disks_of(host).unwrap());
+    let status = Command::new("sh").args(["-exc", script]).current_dir(a).env("B", b).status();
+    assert!(status.unwrap().success(), "{script}");
+}
+
+/// A site with the VM `db` on a-1, under QEMU 7.2; b-1 has 10.0. Also gives the VM's spec.
+fn site_with_vm(lab: &Lab) -> (Site<'_>, String) {
+    let local = lab.folder().join("local").display().to_string();
+    let agent = [&*format!("local_disks = ['{local}']\n").leak(); 2];
+    let qemu = [Qemu::V7_2, Qemu::V10_0];
+    let site = Site::up(lab, Settings { local_disks: true, agent, qemu, ..Settings::default() });
+    let site = site.unwrap();
+    shell(
+        &site,
+        "qemu-img create -qf qcow2 disk 3G; qemu-io -c 'write -qP 7 2G 1M' disk
+         qemu-img snapshot -c monday disk
+         head -c 4M /dev/urandom > thin; truncate -s 64M thin; chmod 640 thin",
+    );
+    let spec = format!(
+        "name = 'db'\nmemory = '32MiB'
+         extra_args = ['-chardev', 'socket,id=labmon,path=lab.sock,server=on,wait=off',
+                       '-mon', 'chardev=labmon,mode=control']
+         disk = [{{ path = '{local}/disk', format = 'qcow2' }}, {{ path = '{local}/thin' }}]"
+    );
+    site.start_spec(lab.host("a", 1), "db", &spec).unwrap();
+    site.wait_listed(&["db"]).unwrap();
+    (site, spec)
+}
+
+fn monitor(lab: &Lab, host: &str) -> Qmp {
+    let socket = lab.folder().join(host).join("state/vms/db/run/lab.sock");
+    Qmp::connect(&socket, Duration::from_secs(10)).unwrap()
+}
+
+fn has_mirror(qmp: &mut Qmp) -> bool {
+    let lists = ["query-jobs", "query-named-block-nodes"].map(|it| qmp.execute(it, json!({})));
+    lists.into_iter().any(|list| list.unwrap().to_string().contains("rackferry-mirror"))
+}
+
+fn is_empty(folder: &Path) -> bool {
+    fs::read_dir(folder).unwrap().next().is_none()
+}
+
+#[test]
+fn a_vm_takes_its_disks_along_and_returns() {
+    let Some(lab) = test_lab(1) else { return };
+    let (site, spec) = site_with_vm(&lab);
+    shell(&site, "echo theirs > $B/thin");
+    let check = site.cli(&["check", "db", "--to", "b-1", "--output", "json"]).unwrap();
+    let said = String::from_utf8(check.stdout).unwrap();
+    assert!(said.contains("snapshot monday") && said.contains("thin exists already"), "{said}");
+    shell(&site, "rm $B/thin");
+
+    site.cli_json(&["migrate", "db", "--to", "b-1"]).unwrap();
+    shell(&site, "test ! -e disk; test ! -e thin; qemu-img compare -U disk.*-left-* $B/disk");
+    assert!(site.start_spec(lab.host("a", 1), "db", &spec).is_err());
+    monitor(&lab, "b-1").human(r#"qemu-io -d vd0/virtio-backend "write -P 9 1G 4k""#).unwrap();
+
+    site.cli_json(&["migrate", "db", "--to", "a-1"]).unwrap();
+    shell(
+        &site,
+        "qemu-io -rU -c 'read -qP 7 2G 1M' -c 'read -qP 9 1G 4k' disk; cmp thin thin.*-left-*
+         test $(stat -c %a thin) = 640; test $(du -mc thin $B/thin.* | tail -1 | cut -f1) -lt 16",
+    );
+    assert_eq!(lab.fallbacks(), [""; 0]);
+    drop(site);
+    lab.down().unwrap();
+}
+
+#[test]
+#[ignore = "restarts both agents"]
+fn a_rollback_leaves_no_mirror_and_no_image() {
+    let Some(lab) = test_lab(1) else { return };
+    let (mut site, _) = site_with_vm(&lab);
+    let target = site.disks_of("b-1").unwrap();
+    let mut source = monitor(&lab, "a-1");
+    limit::import(&site).unwrap();
+    site.cli_json(&["limit", "set", "core0=1Mbit"]).unwrap();
+    for killed in [None, Some("a-1"), Some("b-1")] {
+        let begun = site.cli_patient(&["migrate", "db", "--to", "b-1", "--detach"]).unwrap();
+        wait_until("the copy has begun", || Ok(has_mirror(&mut source))).unwrap();
+        shell(&site, "test ! -e $B/disk; test ! -e $B/thin");
+        if let Some(host) = killed {
+            site.kill_agent(host).unwrap();
+            site.start_agent(host).unwrap();
+        }
+        // After a kill it may have ended already.
+        site.cli(&["cancel", begun["id"].as_str().unwrap()]).unwrap();
+        wait_until("all is undone", || Ok(!has_mirror(&mut source) && is_empty(&target))).unwrap();
+    }
+    site.cli_json(&["limit", "set", "core0=1Gbit"]).unwrap();
+    site.cli_patient(&["migrate", "db", "--to", "b-1"]).unwrap();
+    shell(&site, "cmp thin.*-left-* $B/thin");
+    drop(site);
+    lab.down().unwrap();
+}
