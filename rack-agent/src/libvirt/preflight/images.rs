@@ -6,7 +6,6 @@ use std::path::Path;
 use anyhow::Result;
 use rackferry_libvirt::disks::Startup;
 use rackferry_proto::v1::{self, DiskUsage, FindingCode};
-use rackferry_text::unit::show_size;
 
 use crate::host::storage::{STORAGE_LIMIT, StorageError, disk_identity};
 use crate::libvirt::copied::{Located, Survey};
@@ -14,7 +13,7 @@ use crate::libvirt::{self, CopiedDisk, Libvirt};
 use crate::metrics::Fallback;
 use crate::migration::preflight::disks::judge::locate;
 use crate::migration::preflight::disks::{self, Chain, Image};
-use crate::migration::preflight::{blocks, files, listed, warns};
+use crate::migration::preflight::{blocks, files};
 use crate::vm::{Vm, VmManager};
 
 /// All images of a domain that runs, and where they are.
@@ -40,7 +39,7 @@ pub async fn check(
     for (Located { drive, .. }, copy) in survey.own().zip(&copied) {
         let takes = drive.copy_takes(copy.bytes, copy.used);
         findings.push(is_copied(copy, takes));
-        findings.extend(stays_behind(copy));
+        findings.extend(disks::copied::stays_behind(&copy.path, &copy.left_behind));
         for disk in disks.iter_mut().filter(|disk| Path::new(&disk.path) == copy.path) {
             disk.bytes = takes;
         }
@@ -54,21 +53,11 @@ pub fn chains(survey: &Survey) -> Vec<Chain> {
 
 /// Names what goes along, and how much that is.
 fn is_copied(disk: &CopiedDisk, takes: u64) -> v1::Finding {
-    let [used, bytes] = [disk.used, disk.bytes].map(show_size);
-    let mut cause =
-        format!("its disk {} is copied to the target: {used} of {bytes}", disk.path.display());
+    let mut finding = disks::copied::is_copied(&disk.path, disk.used, disk.bytes);
     if takes > disk.used {
-        cause += "; the copy takes all of that, as only qcow2 stays thin: holes are filled";
+        finding.cause += "; the copy takes all of that, as only qcow2 stays thin: holes are filled";
     }
-    warns(FindingCode::File, cause, "allow for the time, or leave the VM out: --exclude")
-}
-
-fn stays_behind(disk: &CopiedDisk) -> Option<v1::Finding> {
-    let path = disk.path.display();
-    let what = listed(&disk.left_behind);
-    let cause = format!("the copy of {path} will lack what the guest does not see: {what}");
-    let fix = "keep the old image if you need them, or move the disk to shared storage";
-    (!disk.left_behind.is_empty()).then(|| warns(FindingCode::File, cause, fix))
+    finding
 }
 
 fn chain(disk: &Located) -> Chain {
