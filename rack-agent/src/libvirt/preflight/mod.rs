@@ -13,7 +13,7 @@ use self::domain::{Consent, Departure, blocked_by};
 use super::copied::Survey;
 use super::{Domains, note_user, optional_media};
 use crate::migration::preflight::{
-    Advice, Backend, Preflight, SourceCheck, blocks, devices, disks, hook, target,
+    Advice, Backend, Preflight, SourceCheck, blocks, devices, disks, hook, presumed_copies, target,
 };
 use crate::spec::{Needs, VmSpec};
 use crate::vm::{Vm, VmManager};
@@ -107,6 +107,9 @@ impl Backend for Domains {
         let optional: Vec<_> =
             spec.disks().iter().map(|disk| Source::Path(disk.path.clone())).collect();
         // Its hook is called later.
-        hook::can_mend(&preflight.hooks, target::not_ready(preflight, spec, &optional).await)
+        let mut findings =
+            hook::can_mend(&preflight.hooks, target::not_ready(preflight, spec, &optional).await);
+        findings.extend(presumed_copies(preflight, spec, 0).await);
+        findings
     }
 }

@@ -28,7 +28,7 @@ impl Backend for Libvirt {
         &[]
     }
 
-    fn may_copy(&self, path: &Path) -> bool {
+    fn may_copy(&self, _supervisor: &Supervisor, _spec: &VmSpec, path: &Path) -> bool {
         self.is_local(path)
     }
 

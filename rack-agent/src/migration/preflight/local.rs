@@ -21,7 +21,7 @@ use crate::vm::copies::{Room, in_the_way, not_own};
 pub fn take_out<'a>(vms: &VmManager, spec: &VmSpec, needs: &mut Needs<'a>) -> Vec<&'a Path> {
     let (copied, shared) = needs.disks.iter().partition(|path| vms.may_copy(spec, path));
     let mut copied: Vec<&Path> = copied;
-    let is_flash = |path: &Path| !spec.is_domain() && spec.flash().iter().any(|it| it.path == path);
+    let is_flash = |path: &Path| spec.flash().iter().any(|it| it.path == path);
     for &(path, is_written) in &needs.files {
         if is_written && is_flash(path) && vms.may_copy(spec, path) {
             copied.push(path);

@@ -38,6 +38,7 @@ use reach::Reach;
 pub(crate) use backend::{Advice, Backend, SourceCheck};
 pub(crate) use disks::attempt::{answer as answer_disks, compare_disks, compare_read_only};
 pub(crate) use disks::{READS_ON, refused as disks_refused};
+pub(crate) use local::presumed as presumed_copies;
 pub use source::free_pages;
 pub(crate) use source::{crashes, loses_writes};
 pub use target::{ensure_allowed, ensure_ready};

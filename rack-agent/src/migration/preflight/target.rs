@@ -196,10 +196,6 @@ pub async fn ensure_ready(
     // First, as the other checks open the spec's files and run its QEMU.
     ensure_allowed(preflight, spec).await?;
     let mut findings = preflight.backends.of(spec).check_arrival(preflight, spec).await;
-    // Other VMs also come here as backups and for restarts, when their images exist already.
-    if spec.is_domain() {
-        findings.extend(local::presumed(preflight, spec, 0).await);
-    }
     findings.extend(free_space::finding(&preflight.config.state_dir));
     ensure_unblocked(&findings)?;
     if cpu.is_empty() {

@@ -52,9 +52,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
     fn host_devices<'a>(&self, spec: &'a VmSpec) -> &'a [Device];
 
     /// Whether a disk at this path may be copied along with its VM.
-    fn may_copy(&self, _path: &Path) -> bool {
-        false
-    }
+    fn may_copy(&self, supervisor: &Supervisor, spec: &VmSpec, path: &Path) -> bool;
 
     /// Makes the VM's folder, and starts its QEMU or takes it over. Called with the name taken.
     async fn launch(
@@ -114,6 +112,12 @@ impl Backend for Direct {
 
     fn host_devices<'a>(&self, spec: &'a VmSpec) -> &'a [Device] {
         spec.devices()
+    }
+
+    fn may_copy(&self, supervisor: &Supervisor, spec: &VmSpec, path: &Path) -> bool {
+        // The block nodes of a QEMU that others have started are not known.
+        spec.attach().is_none()
+            && supervisor.local_disks.iter().any(|folder| path.starts_with(folder))
     }
 
     async fn launch(

@@ -27,12 +27,8 @@ impl VmManager {
 
     /// Whether a disk of this spec may be copied along with its VM, by its path alone.
     pub(crate) fn may_copy(&self, spec: &VmSpec, path: &Path) -> bool {
-        if spec.is_domain() {
-            return self.supervisor.backend(spec).is_ok_and(|backend| backend.may_copy(path));
-        }
-        // The block nodes of a QEMU that others have started are not known.
-        spec.attach().is_none()
-            && self.supervisor.local_disks.iter().any(|folder| path.starts_with(folder))
+        let supervisor = self.supervisor();
+        supervisor.backend(spec).is_ok_and(|backend| backend.may_copy(supervisor, spec, path))
     }
 
     /// The disks that go along with a VM that is no domain. They need not exist. Cancel safe.
