@@ -106,7 +106,7 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
     let id = session.id;
     let process = vm.process().context("its process is not known")?;
     ensure!(vm.spec().huge_pages().is_none(), "it uses huge pages; give it ordinary memory");
-    let Offered { mut call, images, noted, socket, first_copy } =
+    let Offered { mut call, images, noted, socket, mut first_copy } =
         backends.of(vm.spec()).offer(session, duty, vm, qmp).await?;
     if first_copy == FirstCopy::Raw && !images.is_empty() {
         Fallback::DisksRaw.report(vm.name(), format!("the agent of {} is older", duty.peer.host));
@@ -117,6 +117,11 @@ async fn seed(session: &Session, duty: &Duty, vm: &Vm, qmp: &Qmp) -> Result<Prim
         Some(rdma) => rdma.open_lane(&rack, (id, 0), backup).await,
         None => None,
     };
+    // A carried copy would share the lane of the memory.
+    if lane.is_some() && !images.is_empty() && !peers.rdma().is_some_and(|it| it.sends_disks()) {
+        Fallback::DisksRaw.report(vm.name(), "rdma.core is set without rdma.core_disks");
+        first_copy = FirstCopy::Raw;
+    }
     offer::confirm(&mut call, first_copy).await?;
     let framed = call.into_framed();
     let claimant = Holder { host: duty.peer.id.0, session: id.0 };

@@ -71,7 +71,8 @@ impl Peers {
         number: u8,
         to: Address<'_>,
     ) -> Option<Lane> {
-        self.rdma()?.open_lane(self.rack()?, (id, disk_lane(number)?), to).await
+        let rdma = self.rdma().filter(|rdma| rdma.sends_disks())?;
+        rdma.open_lane(self.rack()?, (id, disk_lane(number)?), to).await
     }
 
     /// The target's end of that.

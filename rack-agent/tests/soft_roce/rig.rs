@@ -67,6 +67,7 @@ impl Host {
         let settings = Settings {
             fabric: Fabric::Trusted,
             core: Fabric::Off,
+            core_disks: false,
             device: Some(DEVICE.to_owned()),
             arena_mib: 16,
             landing_mib: 4,

@@ -121,8 +121,11 @@ fn written_disks_stay_equal_whatever_fails_during_their_copy() {
         ["a", "b"].map(|rack| SmallStorage::mount(&lab, lab.host(rack, 1), 2048).unwrap());
     let hosts = Hosts::start(&lab, Disks::Local).unwrap();
     let [a1, a2, b1, b2] = hosts.libvirts().all() else { panic!("four hosts") };
-    let coordinator = "[limits]\noutgoing_per_host = 4\nincoming_per_host = 4\n";
-    let mut site = Site::up(&lab, Settings { coordinator, ..Settings::with_libvirt() }).unwrap();
+    let mut site = Site::up(
+        &lab,
+        Settings { outgoing_per_host: 4, incoming_per_host: 4, ..Settings::with_libvirt() },
+    )
+    .unwrap();
     hosts.restore(&a1.host, &database).unwrap();
     let common = noise(1, 16 * MIB);
     for (seed, vm) in (2..).zip(WRITERS) {

@@ -27,6 +27,8 @@ pub struct Settings {
     pub fabric: Fabric,
     /// The same for the way from a VM's source to its target, which crosses core links.
     pub core: Fabric,
+    /// Disks that leave this host take that way too. Otherwise they stay within TLS.
+    pub core_disks: bool,
     /// Name of the device (`rdma link` lists them). If none is given: the one that has the page
     /// server's address, else the first whose port is up.
     pub device: Option<String>,
@@ -46,6 +48,7 @@ impl Default for Settings {
         Self {
             fabric: Fabric::Off,
             core: Fabric::Off,
+            core_disks: false,
             device: None,
             arena_mib: 1024,
             landing_mib: 64,
@@ -60,6 +63,9 @@ impl Settings {
         let settings = Self::deserialize(deserializer)?;
         if settings.core != Fabric::Off && settings.fabric == Fabric::Off {
             return Err(de::Error::custom("core is set while fabric is off: set fabric, too"));
+        }
+        if settings.core_disks && settings.core == Fabric::Off {
+            return Err(de::Error::custom("core_disks is set while core is off: set core, too"));
         }
         Ok(settings)
     }
@@ -89,11 +95,13 @@ mod tests {
     #[test]
     fn every_key_is_in_the_manual_with_its_default() {
         let manual = include_str!("../../../../docs/rdma.md");
-        let Settings { fabric, core, device, arena_mib, landing_mib, dscp } = Settings::default();
+        let Settings { fabric, core, core_disks, device, arena_mib, landing_mib, dscp } =
+            Settings::default();
         assert_eq!((fabric, core, device), (Fabric::Off, Fabric::Off, None));
         for (key, default) in [
             ("fabric", "`\"off\"`".to_owned()),
             ("core", "`\"off\"`".to_owned()),
+            ("core_disks", format!("`{core_disks}`")),
             ("device", "none".to_owned()),
             ("arena_mib", arena_mib.to_string()),
             ("landing_mib", landing_mib.to_string()),
@@ -110,7 +118,13 @@ mod tests {
         assert_eq!((unnamed.fabric, unnamed.arena_pages()), (Fabric::Off, 0));
         assert_eq!(read("fabric = \"trusted\"\narena_mib = 8").unwrap().arena_pages(), 2048);
         assert_eq!(read("fabric = \"trusted\"\narena_mib = 0").unwrap().arena_pages(), 256);
-        for wrong in ["fabric = \"on\"", "core = \"trusted\"", "dscp = 64", "arena_mb = 8"] {
+        for wrong in [
+            "fabric = \"on\"",
+            "core = \"trusted\"",
+            "core_disks = true",
+            "dscp = 64",
+            "arena_mb = 8",
+        ] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
     }

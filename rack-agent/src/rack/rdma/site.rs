@@ -41,6 +41,7 @@ pub struct Rdma {
     serving: AtomicU64,
     /// None unless RDMA may cross the core link.
     lanes: Option<RdmaLanes>,
+    sends_disks: bool,
 }
 
 impl Rdma {
@@ -52,10 +53,15 @@ impl Rdma {
             return None;
         }
         let lanes = (settings.core != Fabric::Off).then(RdmaLanes::default);
-        let rdma = Arc::new(Self { lanes, ..Self::default() });
+        let rdma = Arc::new(Self { lanes, sends_disks: settings.core_disks, ..Self::default() });
         rack.set_reads(rdma.clone());
         tokio::spawn(keep(rdma.clone(), settings.clone(), address, rack.clone()));
         Some(rdma)
+    }
+
+    /// Whether disks may use a lane.
+    pub fn sends_disks(&self) -> bool {
+        self.sends_disks
     }
 
     /// The device, if there is one now.

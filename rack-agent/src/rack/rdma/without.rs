@@ -28,6 +28,11 @@ impl Rdma {
     }
 
     /// Cannot be called.
+    pub fn sends_disks(&self) -> bool {
+        match *self {}
+    }
+
+    /// Cannot be called.
     pub async fn serve(&self, _: Arc<Rack>, _: u32, _: Framed) -> Result<(), ConnError> {
         match *self {}
     }
